@@ -94,7 +94,7 @@ async fn a_listing_waits_until_its_range_changes() {
 async fn who_waits_for_a_lock_gets_it_in_turn_when_it_is_free_or_expires() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
-    let lease = r#"{"expected":{"absent":true},"data":"held","ttl":"400ms"}"#;
+    let lease = r#"{"expected":{"absent":true},"data":"held","ttl":"1h"}"#;
     let held = client.post("/cas/lock", lease).await.expect(200);
     let take = r#"{"expected":{"absent":true},"data":"taken"}"#;
     let first = waiting(client, Method::POST, "/cas/lock?wait=1m", &[], take).await;
@@ -103,6 +103,7 @@ async fn who_waits_for_a_lock_gets_it_in_turn_when_it_is_free_or_expires() {
     let txn = r#"{"compare":[{"key":"lock","expected":{"absent":true}}],
         "success":[{"put":{"key":"lock","data":"third"}}],"failure":[{"get":{"key":"lock"}}]}"#;
     let third = waiting(client, Method::POST, "/txn?wait=1m", &[], txn).await;
+    client.post("/touch/lock?ttl=50ms", "").await.expect(200);
     let first = first.await.unwrap().expect(200).json();
     assert_eq!((&first["swapped"], &first["previous"]), (&json!(true), &json!(null)));
     assert!(first["timestamp"].as_u64() > Some(held.timestamp()));
@@ -128,9 +129,9 @@ async fn a_client_that_leaves_takes_its_request_along() {
     gone.write_all(request.as_bytes()).await.unwrap();
     let mut half = TcpStream::connect(node.http).await.unwrap();
     half.write_all(request.as_bytes()).await.unwrap();
+    waits(client, 2).await;
     let stays =
         waiting(client, Method::PUT, "/kv/lock?wait=1m", &[("if-none-match", "*")], "stays").await;
-    waits(client, 3).await;
     drop(gone);
     half.shutdown().await.unwrap();
     waits(client, 1).await;
