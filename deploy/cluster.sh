@@ -4,12 +4,11 @@
 #   deploy/cluster.sh [--inventory FILE] [--dry-run] [--yes] VERB [ARGUMENTS]
 #
 #   up                   install and start what is missing or has changed, on every node; a node that is
-#                        new in the inventory joins the others
+#                        new in the inventory, or whose host was replaced, is filled by the others
 #   status               one line for each node
-#   upgrade              install the program anew: one node after the other, each back and converged
-#                        before the next; a node that does not come back gets the old program again
+#   upgrade              install a new program, one node at a time; each must sync with every alive
+#                        member before the next; a node that does not gets the old program again
 #   remove NODE          let a node leave the cluster, and stop it; then delete its line
-#   replace NODE         install a node on a new or emptied host, under the name of one that is lost
 #   rotate-certs         another authority and other certificates, without an interruption
 #   rotate-gossip-key    another key for gossip, without an interruption
 #   backup [DIR]         make a backup on the first node that is ready, and copy it to DIR (backups)
@@ -126,32 +125,32 @@ kvs_on() {
 # line_of NODE WORDS: what `kvs status` there says behind WORDS.
 line_of() { kvs_on "$1" status 2>/dev/null | sed -n "s/^$2  *//p"; }
 
-# ready NODE TIME: whether it serves, and all nodes hold what was written up to this time. While clients
-# write, two nodes seldom hold the same.
-ready() {
-    local status through
-    status=$(kvs_on "$1" status 2>/dev/null) || return 1
-    if grep -q '^\(syncing\|not ready\) ' <<<"$status"; then return 1; fi
-    through=$(sed -n 's/^in sync through *//p' <<<"$status")
-    [[ $through > $2 ]] || grep -q '^converged *yes' <<<"$status"
+# peers_of NODE: how many other members it sees alive; 0 if it does not answer.
+peers_of() {
+    if [[ $(line_of "$1" members) =~ ([0-9]+)\ alive ]]; then say $((BASH_REMATCH[1] - 1)); else say 0; fi
 }
+
+# ready NODE PEERS: whether it serves and completes a session with every alive member, at least PEERS
+# of them. Fingerprints would not do: they are seldom equal while clients write.
+ready() {
+    (($(peers_of "$1") >= $2)) && kvs_on "$1" status --health ready && kvs_on "$1" sync
+} >/dev/null 2>&1
 
 now() { date -u +%Y-%m-%dT%H:%M:%S; }
 
-# wait_ready NODE: fails when it takes too long.
+# wait_ready NODE [PEERS]: fails when it takes too long.
 wait_ready() {
-    local end=$((SECONDS + converge_s)) since
-    since=$(now)
-    until ready "$1" "$since"; do
+    local end=$((SECONDS + converge_s))
+    until ready "$1" "${2:-0}"; do
         ((SECONDS < end)) || return 1
         sleep 1
     done
 }
 
 must_be_ready() {
-    wait_ready "$1" && return
+    wait_ready "$@" && return
     kvs_on "$1" status >&2 || on "$1" 'journalctl -u kvs -n 20 --no-pager' >&2 || true
-    fail "$1 was not ready and converged within $converge_s s; its state stands above"
+    fail "$1 was not ready and in sync within $converge_s s; its state stands above"
 }
 
 # --- before anything is changed -----------------------------------------------------------------
@@ -293,7 +292,7 @@ install_on() {
 }
 
 up() {
-    local name changed fresh=() stale=()
+    local name changed peers fresh=() stale=()
     check "${names[@]}"
     make_keys
     for name in "${names[@]}"; do
@@ -312,8 +311,9 @@ up() {
     for name in "${fresh[@]}"; do must_be_ready "$name"; done
     for name in "${stale[@]}"; do
         step "$name" "start again, as something has changed"
+        peers=$(peers_of "$name")
         on "$name" 'systemctl restart kvs' || fail "$name does not start"
-        must_be_ready "$name"
+        must_be_ready "$name" "$peers"
     done
     say "all ${#names[@]} nodes are ready and have converged"
 }
@@ -327,7 +327,7 @@ status() {
             "$(on "$name" 'systemctl is-active kvs || true' 2>/dev/null || printf unreached)" \
             "$(on "$name" 'kvs --version 2>/dev/null | cut -d " " -f 2' 2>/dev/null || printf -- -)" \
             "$(sed -n 's/^keys *//p' <<<"$found")" \
-            "$(sed -n 's/^\(syncing\|not ready\|no sync with\|seeds\|certificate\|floor waits for\) */\1: /p
+            "$(sed -n 's/^\(syncing\|not ready\|no sync with\|seeds\|certificate\|down\) */\1: /p
                 s/^converged *//p' <<<"$found" | paste -sd ';')"
         [[ $found ]] || bad=1
     done
@@ -335,14 +335,16 @@ status() {
 }
 
 upgrade() {
-    local name changed
+    local name changed peers
     check "${names[@]}"
     for name in "${names[@]}"; do
-        step "$name" "install the program, start again, wait until it has converged" || continue
+        step "$name" "install the program, restart, sync with every alive member" || continue
+        # a node that has just started sees no peers yet, and would pass without a session
+        peers=$(peers_of "$name")
         changed=$(put_program "$name") || fail "$name: the program cannot be installed"
         if [[ -z $changed ]]; then continue; fi
         on "$name" 'systemctl restart kvs' || true
-        wait_ready "$name" && continue
+        wait_ready "$name" "$peers" && continue
         on "$name" 'journalctl -u kvs -n 20 --no-pager' >&2 || true
         step "$name" "does not come back: the old program returns"
         on "$name" 'mv /usr/local/bin/kvs.before /usr/local/bin/kvs; systemctl restart kvs'
@@ -355,27 +357,9 @@ upgrade() {
 remove() {
     known "$1"
     step "$1" "leave the cluster, stop for good" || return 0
-    if is_active "$1"; then kvs_on "$1" leave || fail "$1 does not leave, see above"; fi
+    if is_active "$1"; then kvs_on "$1" leave "$1" || fail "$1 does not leave, see above"; fi
     on "$1" 'systemctl disable --quiet --now kvs' || true
     say "now delete the line of $1 in $inventory, and run: deploy/cluster.sh up"
-}
-
-replace() {
-    local name other=''
-    known "$1"
-    for name in "${names[@]}"; do [[ $name == "$1" ]] || other=$name; done
-    [[ $other ]] || fail "$1 is the only node; see restore"
-    up
-    [[ -z $dry_run ]] || return 0
-    # the former self is down, or will be within seconds, under the same name
-    if [[ $(kvs_on "$other" members) =~ (^|$'\n')"$1 "+(down|left|suspect) ]]; then
-        step "$other" "forget the former $1"
-        for _ in {1..30}; do
-            kvs_on "$other" forget "$1" 2>/dev/null && return
-            sleep 1
-        done
-        fail "the former $1 is still a member; see \`kvs members\` on $other"
-    fi
 }
 
 # push_files WORDS: new files for all nodes, which read them at once.
@@ -506,7 +490,7 @@ verb=${1:-}
 (($# == 0)) || shift
 case $verb in
     up | status | upgrade | rotate-certs | rotate-gossip-key | uninstall) (($# == 0)) || usage "$verb takes no $1" ;;
-    remove | replace | restore) (($# == 1)) || usage "$verb takes one argument" ;;
+    remove | restore) (($# == 1)) || usage "$verb takes one argument" ;;
     backup | logs) (($# <= 1)) || usage "$verb takes one argument at most" ;;
     '') usage "say what to do" ;;
     *) usage "no such verb: $verb" ;;

@@ -14,6 +14,9 @@ use uuid::Uuid;
 
 use crate::model::Timestamp;
 
+/// The start of 2026. This program is younger, so a clock that shows an earlier time is wrong.
+pub const EARLIEST: Timestamp = Timestamp::saturating(1_767_225_600_000_000);
+
 /// A source of wall time and entropy.
 pub trait Source: Send + Sync {
     /// Wall time. It may step forward or back between two calls.
@@ -94,6 +97,14 @@ impl Clock {
         let mut bytes = [0; N];
         self.0.fill(&mut bytes);
         bytes
+    }
+
+    /// A new actor. Both clocks go into it, because a virtual machine that is resumed from a
+    /// snapshot resumes its random state, too.
+    #[must_use]
+    pub fn actor(&self, since: Instant) -> u64 {
+        let nanos = u64::from((self.instant() - since).subsec_nanos());
+        u64::from_le_bytes(self.random()) ^ self.now().micros() ^ (nanos << 32)
     }
 
     /// An independent generator with a seed from the entropy. For choices that need no secrecy.

@@ -41,7 +41,7 @@
 //! | word | meaning |
 //! |---|---|
 //! | node | one running `kvs serve`, with a persistent id and `joined_at` |
-//! | member | a node as gossip knows it: `alive`, `suspect`, `down` or `left` |
+//! | member | a node as gossip knows it: `alive`, `suspect`, `down` or `stopped` |
 //! | peer | a node that this node talks to over QUIC |
 //! | key, prefix | a path of segments; a range of keys that begin with whole segments |
 //! | value | the bytes that a client stores, with a content type |
@@ -49,11 +49,10 @@
 //! | header | all of a record but the bytes of its value |
 //! | version | timestamp, `joined_at` of the origin, uuid: the order among the writes of a key |
 //! | origin | the node that accepted a write from a client |
-//! | parent, seen | the uuid that a write replaced; what its line of writes knew of each origin |
+//! | parent, ancestry | the uuid that a write replaced; what its line of writes knew of each origin |
 //! | tombstone | the record of a delete |
 //! | dead | said of a tombstone and of an expired value |
 //! | expired | said of a value whose `expires_at` has passed |
-//! | swept | said of an expired value whose bytes were freed; its header stays |
 //! | revision | a record that a key has or had, in this node's history |
 //! | outcome | what became of a revision: current, replaced, superseded, expired |
 //! | superseded | said of an acknowledged write that lost a merge to one that did not know it |
@@ -75,8 +74,6 @@
 //! | feed | all changes of records in the order in which they became durable |
 //! | position, epoch | the place of a change in the feed; positions of one epoch are comparable |
 //! | ring, window | the feed's recent changes in memory; those on the disk |
-//! | expiry clock | turns wall time into the time that expiry is judged by |
-//! | watermark | the durable time up to which expiry may have been reported |
 //! | digest | the tree of sums over key order that sessions compare |
 //! | element, sum, block | what a record adds to the digest; their total; a range of the tree |
 //! | sketch, symbol | a few bytes that tell in which elements two sets differ; one of its parts |
@@ -85,13 +82,13 @@
 //! | initiator, responder | the two sides of a session |
 //! | push | sending a client's write to the peers at once |
 //! | merge | deciding between the current record and one from a peer |
-//! | floor | the time up to which nothing changes any more; dead records leave as it passes them |
-//! | collect | raising the floor by one bounded step, and dropping the dead that it passes |
-//! | held | said of a record from a peer that lies too far ahead to be merged yet |
-//! | horizon | how far ahead records may lie that a node merges: its clock and the bound on drift |
-//! | due | said of a held record once the horizon has reached it |
-//! | void | said of versions that a wrong clock gave and that their origin has written anew |
-//! | sweep | freeing the bytes of expired values |
+//! | dot | the name of one write: an actor, which a process draws at random, and a counter |
+//! | context | the dots that a node has seen |
+//! | let go | said of a write that a node has seen and does not hold: it is gone on purpose |
+//! | whole | said of a session that compared all keys; only then are the contexts united |
+//! | high | the greatest timestamp that a node has taken from a peer, or may have given to one |
+//! | restamp | giving an own write the present time if it lay in the future, or a new dot after a resumed snapshot |
+//! | sweep | announcing that values have expired, and dropping records that are long dead |
 //! | permit | a part of a memory budget |
 //! | share | how much of a memory budget one address, or one peer, may hold |
 //! | system set | what every node knows besides the data: revoked tokens, gossip keys |

@@ -269,10 +269,10 @@ if [[ -z $short ]]; then
     all_ready 3
     did "replaced the gossip key, the authority and all certificates"
     on 2 'systemctl stop kvs; rm -rf /etc/kvs /var/lib/kvs /usr/local/bin/kvs'
-    cluster replace edge-2
+    cluster up
     all_ready 3
     [[ $(client 2 get a) == one ]] || fail "the new edge-2 lacks a value"
-    [[ $(client 1 members | grep -c '^edge-2') == 1 ]] || fail "the former edge-2 is still a member"
+    [[ $(client 1 members | grep -c '^edge-2  *alive') == 1 ]] || fail "the new edge-2 is not a member"
     did "replaced a lost host"
     cluster remove edge-3
     sed -i '/edge-3/d' "$work/cluster.conf"

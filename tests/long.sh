@@ -38,10 +38,9 @@
 #   tests/long.sh api     schemathesis sends KVS_API_SECONDS (300) of requests that it makes from
 #                         /openapi.json, right and wrong ones, and holds the answers against it;
 #                         needs python3 with venv, and PyPI
-#   tests/long.sh model   all schedules of the stability machines (tests/model) from each of fifteen
-#                         beginnings, to KVS_MODEL_DEPTH (20) actions or KVS_MODEL_STATES (10000000)
-#                         distinct states; prints how many there were, and in how many a floor had
-#                         moved, a record was collected or a node began anew; takes 1 GB of memory
+#   tests/long.sh model   the rules of replication over the real merge and session code: KVS_RULES_RUNS
+#                         (50000) random schedules, and every schedule of two nodes up to
+#                         KVS_RULES_DEPTH (6) actions
 #   tests/long.sh mutants [OPTION | NAME ...]
 #                         plants each bug of tests/mutants and checks that the tests notice it;
 #                         tests/mutants/run.sh --help describes the options
@@ -125,8 +124,8 @@ run_limits() {
     done
 }
 
-# Watches have no end, a node that leaves answers nothing more, one without a cluster joins none, one in
-# the mode read_only refuses writes, and no tool makes lines of an export: all have tests of their own.
+# Watches have no end, a node that leaves answers nothing more, one in the mode read_only refuses
+# writes, and no tool makes lines of an export: all have tests of their own.
 run_api() {
     local seconds=${KVS_API_SECONDS:-300} port=8199 node status=0
     # with the tests, as the gate has built it
@@ -141,7 +140,7 @@ run_api() {
     local config=$PWD/tests/outside/schemathesis.toml
     # it keeps what it finds where it runs
     (cd "$work" && "$tools/schemathesis/bin/schemathesis" --config-file "$config" run \
-        "http://127.0.0.1:$port/openapi.json" --exclude-path-regex 'watch|leave|join|import|mode' \
+        "http://127.0.0.1:$port/openapi.json" --exclude-path-regex 'watch|leave|import|mode' \
         --seed 1 --max-examples 100000 --max-time "$seconds") || status=$?
     kill "$node"
     return "$status"
@@ -238,9 +237,10 @@ run_hosts() {
 }
 
 run_model() {
-    KVS_MODEL_DEPTH=${KVS_MODEL_DEPTH:-20} KVS_MODEL_STATES=${KVS_MODEL_STATES:-10000000} \
-        cargo test --locked --release --manifest-path tests/model/Cargo.toml --lib explore -- \
-        --nocapture --test-threads 2
+    KVS_RULES_RUNS=${KVS_RULES_RUNS:-50000} KVS_RULES_DEPTH=${KVS_RULES_DEPTH:-6} \
+        cargo test --locked --lib -- --nocapture store::tests::rules | tee "$work/model"
+    # fail when no test ran, for example after the module was renamed
+    grep -q '^test result: ok. [1-9]' "$work/model"
 }
 
 run_bench() {

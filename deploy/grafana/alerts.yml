@@ -25,7 +25,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} does not reach {{ $labels.name }}"
-          description: "`kvs status` names the reason. Dead records stay until the member is back, or is forgotten."
+          description: "`kvs status` names the reason. A member catches up when it returns, and leaves the lists after gossip.forget_after."
 
       - alert: KvsNotConverged
         expr: kvs_converged == 0
@@ -43,6 +43,23 @@ groups:
           summary: "{{ $labels.name }} confirms writes of {{ $labels.instance }} late"
           description: "Its disk or the link is too slow, or its clock is wrong."
 
+      - alert: KvsWritesUnreplicated
+        # a busy node always has a few on their way
+        expr: kvs_unreplicated_writes > 0 and on (instance) max by (instance) (kvs_peer_up) == 0
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has writes that no other member has seen"
+          description: "Its disk has the only copy. `kvs status` says why it reaches no peer."
+
+      - alert: KvsSyncWouldDelete
+        expr: kvs_peer_unreached{reason="let_go"} > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} stopped a session that would delete many values"
+          description: "A peer may have lost records. Read the runbook before you run `kvs sync --let-go`."
+
       - alert: KvsWritesLost
         expr: increase(kvs_superseded_total[15m]) > 0
         labels: { severity: warning }
@@ -56,7 +73,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The clocks of {{ $labels.instance }} and another member disagree"
-          description: "Set them right (NTP); then `kvs clock repair --dry-run` on the node that was wrong."
+          description: "Correct the wrong one (NTP). Beyond sync.clock_drift_max the two exchange no data."
 
       - alert: KvsDiskFills
         expr: kvs_storage_free_bytes < 2e9 or predict_linear(kvs_storage_free_bytes[6h], 86400) < 0

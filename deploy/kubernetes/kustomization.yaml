@@ -10,7 +10,7 @@
 # whoever has it owns the cluster.
 #
 # More nodes: run both again with a --node for each, their certificates below, and `replicas` raised.
-# Fewer: first let a node leave (`kvs leave` there), then lower `replicas`.
+# Fewer: first let a node leave (`kvs leave NAME` there), then lower `replicas`.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 

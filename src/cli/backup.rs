@@ -23,14 +23,12 @@ use crate::store::backup::{Restored, restore as restore_all};
 const RESTORE_HELP: &str = "\
 Examples:
   kvs restore /var/backups/kvs/monday --data-dir /var/lib/kvs
-      one node lost its disk: it goes back to its cluster as a new member, and the others bring it
-      up to date
+      one node lost its disk: it goes back to its cluster, and the others bring it up to date
   kvs restore monday --data-dir /var/lib/kvs --new-cluster --key-file /etc/kvs/gossip.key
       all nodes are lost: this one becomes the first node of a new cluster, with everything that the
       backup has. Copy the secret file to the other nodes, and start them with empty directories
 
-A node that is restored has another id, as its former self may have written more than the backup
-knows. Never start the former self again.";
+A backup of any age is safe: what the cluster has deleted since then stays deleted.";
 
 /// `kvs backup`
 #[derive(Debug, Args)]
@@ -121,23 +119,22 @@ pub fn restore(command: &Restore, out: &mut Output<'_>) -> Result<(), CliError> 
         counter.set(bytes / 1_000_000);
     });
     counter.end();
-    let Restored { backup, rejoins } = restored.map_err(|e| CliError::Usage(e.to_string()))?;
+    let Restored { backup } = restored.map_err(|e| CliError::Usage(e.to_string()))?;
     let dir = data_dir.display().to_string();
     if out.is_json() {
         let (keys, at) = (backup.keys, backup.made_at.rfc3339());
-        let shown = json!({ "data_dir": dir, "keys": keys, "at": at, "rejoins": rejoins });
+        let shown = json!({ "data_dir": dir, "keys": keys, "at": at });
         return out.line(&shown.to_string());
     }
     let (keys, at) = (count(backup.keys, "live record"), backup.made_at.rfc3339());
     out.line(&printable(&format!("restored {keys} of {at} into {dir}")))?;
-    out.line(&match (rejoins, &command.key_file) {
-        (true, _) => "next: start the node; it joins its cluster again as a new member".to_owned(),
-        (false, Some(file)) => format!(
+    out.line(&match &command.key_file {
+        Some(file) => format!(
             "next: start the node with gossip.key_file = {}, then the others with the same file \
              and empty data directories",
             printable(&file.display().to_string())
         ),
-        (false, None) => "next: start the node".to_owned(),
+        None => "next: start the node".to_owned(),
     })
 }
 

@@ -50,9 +50,9 @@ The name of a file tells its content type. Skipped and listed: other links, name
 
 A line needs `key`, and `data` or `data_base64`; it may have `content_type`, and `expires_at` or
 `ttl`. The versions that an export has (`uuid`, `timestamp`, `origin`) are left behind, as an import
-makes new writes; with --keep-versions they are kept, and a line needs them. Any other member is an
-error. A value with `expires_at` gets the rest of its time to live, by the clock of this machine;
-one that has expired is skipped and listed.
+makes new writes; with --keep-versions a line needs them, loses against a later write, and keeps its
+uuid. Any other member is an error. A value with `expires_at` gets the rest of its time to live, by
+the clock of this machine; one that has expired is skipped and listed.
 
 An import stops at the first failure. What it stored stays; to go on, run it again, with the --from
 that the message names.";
@@ -87,8 +87,9 @@ pub struct Import {
     #[arg(long = "from", value_name = "LINE", default_value_t = 1, hide_default_value = true,
           value_parser = clap::value_parser!(u64).range(1..))]
     first_line: u64,
-    /// Store each line under the version that it had (uuid, timestamp, origin) where that wins, and
-    /// leave alone what the node has in a newer one
+    /// Merge by version: skip a line if the node has the same or a later write of its key; write
+    /// the others under their uuids, with new timestamps. Of several exports, import the newest
+    /// first
     #[arg(long, conflicts_with_all = ["prefix", "private", "if_absent", "dry_run"])]
     keep_versions: bool,
 }

@@ -42,7 +42,6 @@ type Read = Result<Batch, (String, u64, CliError)>;
 struct Fates {
     written: u64,
     lost: u64,
-    restamped: u64,
     expired: u64,
 }
 
@@ -50,12 +49,11 @@ impl Fates {
     fn add(&mut self, more: &Self) {
         self.written += more.written;
         self.lost += more.lost;
-        self.restamped += more.restamped;
         self.expired += more.expired;
     }
 
     fn all(&self) -> u64 {
-        self.written + self.lost + self.restamped + self.expired
+        self.written + self.lost + self.expired
     }
 }
 
@@ -82,21 +80,19 @@ pub(super) async fn import(
             Err(failure) => Err(failure),
         };
         if let Err((at, line, cause)) = sent {
-            let (stored, cause) = (fates.written + fates.restamped, Box::new(cause));
+            let (stored, cause) = (fates.written, Box::new(cause));
             return Err(CliError::Stopped { at, stored, cause, next: Some(line) });
         }
         counter.set(fates.all());
     }
     counter.end();
-    let Fates { written, lost, restamped, expired } = fates;
+    let Fates { written, lost, expired } = fates;
     if out.is_json() {
-        return out.line(&format!(
-            r#"{{"written":{written},"lost":{lost},"restamped":{restamped},"expired":{expired}}}"#
-        ));
+        return out.line(&format!(r#"{{"written":{written},"lost":{lost},"expired":{expired}}}"#));
     }
     out.line(&format!(
-        "imported {}, {lost} left as the node has a newer or the same write, {restamped} written \
-         as new, {expired} left as expired",
+        "imported {}, {lost} left as the node has a newer or the same write, {expired} left as \
+         expired",
         count(written, "record")
     ))
 }

@@ -179,15 +179,8 @@ enum Command {
     /// A node keeps its mode over restarts. In `read_only` it answers reads, and receives what the
     /// other members write.
     Mode(cluster::ModeArguments),
-    /// Take a node out of its cluster for good, and end it: no write of it is lost
+    /// Take a node out of its cluster and stop it, once another member has all of its writes
     Leave(cluster::Leave),
-    /// Forget a member that is gone for good: dead records wait for it no longer
-    Forget(cluster::Forget),
-    /// Let this node join a cluster that was founded apart from it, or that has forgotten it
-    Join(cluster::Join),
-    /// Give what a node wrote by a wrong clock the right time
-    #[command(subcommand)]
-    Clock(cluster::ClockCommand),
     /// Store a directory tree, or the records that `export` wrote
     Import(import::Import),
     /// Print all live records in key order, one JSON object per line
@@ -326,12 +319,9 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result<(), CliError> 
         Command::Status(args) => block_on(cluster::status(&args, &open()?, out)),
         Command::Members(_) => block_on(cluster::members(&open()?, out)),
         Command::Bench(command) => block_on(bench::bench(&command, &connection, out)),
-        Command::Sync(_) => block_on(cluster::sync(&open()?, out)),
+        Command::Sync(command) => block_on(cluster::sync(&open()?, &command, out)),
         Command::Mode(command) => block_on(cluster::mode(&open()?, &command, out)),
         Command::Leave(command) => block_on(cluster::leave(&open()?, &command, out)),
-        Command::Forget(command) => block_on(cluster::forget(&open()?, &command, out)),
-        Command::Join(command) => block_on(cluster::join(&open()?, &command, out)),
-        Command::Clock(command) => block_on(cluster::clock(&open()?, &command, out)),
         Command::Import(command) => {
             block_on(import::import(&open()?, &command, &Clock::system(), out))
         }

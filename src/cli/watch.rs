@@ -25,7 +25,7 @@ Examples:
   kvs -o json watch flags | while read -r event; do ./reload; done
 
 It goes on after a broken connection, and after a restart of the node, where it was. Where changes
-are lost to it, it prints `reset`: read the keys anew then (`kvs scan`). With -o json each line has
+are lost to it, it prints `reset`: read the keys again then (`kvs scan`). With -o json each line has
 the `position` behind it, which --since takes.";
 
 /// `kvs watch`
@@ -119,7 +119,7 @@ fn show(
         return out.json(&line.unwrap_or_default());
     }
     if event == "reset" {
-        return out.line("reset       changes are lost to this watch; read the keys anew");
+        return out.line("reset       changes are lost to this watch; read the keys again");
     }
     let envelope: Envelope<'_> = client.parse(data.as_bytes())?;
     let mut line = format!("{event:<10}  {}", envelope.key);

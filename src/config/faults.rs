@@ -83,6 +83,7 @@ impl Config {
         let own_connections = limits.connections_per_address_max;
         let depth = usize::try_from(self.revision_history_depth).unwrap_or(usize::MAX);
         let free = usize::try_from(self.storage.free_bytes_min).unwrap_or(usize::MAX);
+        let dead = usize::try_from(self.storage.dead_bytes_max).unwrap_or(usize::MAX);
         let audited = usize::try_from(self.audit.bytes_max).unwrap_or(usize::MAX);
         let remembered = usize::try_from(limits.idempotency_bytes_max).unwrap_or(usize::MAX);
         let numbers = [
@@ -95,6 +96,7 @@ impl Config {
             ("storage.cache_bytes", self.storage.cache_bytes, MIB, TIB),
             ("storage.feed_bytes_max", self.storage.feed_bytes_max, MIB, TIB),
             ("storage.superseded_bytes_max", self.storage.superseded_bytes_max, MIB, TIB),
+            ("storage.dead_bytes_max", dead, MIB, TIB),
             ("storage.free_bytes_min", free, 0, 1024 * TIB),
             ("storage.blob_threshold_bytes", self.storage.blob_threshold_bytes, 64, MIB / 16),
             ("auth.revocations_max", self.auth.revocations_max, 1, 8192),
@@ -122,6 +124,8 @@ impl Config {
             ("auth.token_lifetime_max", self.auth.token_lifetime_max, s(60), s(3650 * 86400)),
             ("backup.every", backup_every, s(10), s(365 * 86400)),
             ("gossip.probe_period", self.gossip.probe_period, ms(50), s(60)),
+            ("gossip.forget_after", self.gossip.forget_after, s(1), 3650 * day),
+            ("storage.tombstones_kept", self.storage.tombstones_kept, s(1), 3650 * day),
             ("sync.interval", self.sync.interval, ms(100), day),
             ("sync.clock_drift_max", self.sync.clock_drift_max, ms(1), day),
             ("sync.bootstrap_wait", self.sync.bootstrap_wait, ms(1), hour),

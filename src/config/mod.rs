@@ -122,6 +122,8 @@ pub struct GossipConfig {
     pub key_file: Option<PathBuf>,
     #[serde(deserialize_with = "span")]
     pub probe_period: Duration,
+    #[serde(deserialize_with = "span")]
+    pub forget_after: Duration,
 }
 
 /// `[peer]`
@@ -168,6 +170,9 @@ pub struct StorageConfig {
     pub feed_bytes_max: usize,
     pub superseded_bytes_max: usize,
     pub free_bytes_min: u64,
+    #[serde(deserialize_with = "span")]
+    pub tombstones_kept: Duration,
+    pub dead_bytes_max: u64,
 }
 
 /// `[sync]`

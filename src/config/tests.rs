@@ -71,6 +71,9 @@ fn ranges_and_pairs_are_checked() {
         ("http.origins", "[\"null\"]", "every page of the web"),
         ("http.origins", "[\"https://a/\"]", "without a path"),
         ("limits.idle_timeout", "999ms", "limits.idle_timeout"),
+        ("storage.tombstones_kept", "999ms", "use 1s to 3650d"),
+        ("storage.dead_bytes_max", "1048575", "use 1048576 to"),
+        ("gossip.forget_after", "3651d", "use 1s to 3650d"),
         ("storage.durability", "maybe", "use \"sync\" or \"os\""),
         ("clustering_enabled", "true", "gossip.key_file"),
     ] {

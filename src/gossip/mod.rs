@@ -4,10 +4,11 @@
 //! are dropped and counted; that network errors never end it; and that the watch changes only when
 //! the members do. Must not know the protocol inside the datagrams, or who reads the members.
 
+mod roster;
 pub mod seal;
 mod seeds;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,17 +20,21 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use self::roster::Roster;
 use self::seal::{Keyring, LOCKED_OUT, SEALED_BYTES_MAX, SealError};
 use self::seeds::Seeds;
 use crate::clock::Clock;
 use crate::config;
-use crate::model::member::SeedAnswer;
-use crate::model::{Member, MemberState, NodeId};
+use crate::model::member::{KnownMember, SeedAnswer};
+use crate::model::{Member, MemberState, NodeId, Timestamp};
 use crate::proto::membership::{Membership, MembershipError, MembershipSettings, Output};
 use crate::telemetry::Metrics;
 
 /// Dropped datagrams are summed up in at most one log line per this time.
 const DROPS_LOGGED_EVERY: Duration = Duration::from_secs(60);
+/// An absence is saved this many times before `gossip.forget_after` is over: every ten minutes by
+/// default, and at most once a second. A crash delays forgetting by one such step.
+const ABSENCE_STEPS: u32 = 1000;
 
 /// A datagram socket: UDP, or the simulator's.
 pub trait Datagrams: Send + Sync + 'static {
@@ -65,16 +70,18 @@ pub struct Gossip {
     pub me: Member,
     /// The keys that seal and open datagrams, on each change.
     pub keys: watch::Receiver<Arc<Keyring>>,
-    /// The seeds and the probe period; the other fields are unused here.
+    /// The seeds, the probe period and `forget_after`; the other fields are unused here.
     pub settings: config::GossipConfig,
-    /// The members that earlier runs of this node met. They start as down.
-    pub known: Vec<Member>,
+    /// Holds the members of earlier runs at the start, and then receives what the next run needs.
+    pub known: watch::Sender<Vec<KnownMember>>,
     /// Time, and entropy for nonces and probe targets.
     pub clock: Clock,
     /// Counts datagrams and members.
     pub metrics: Arc<Metrics>,
     /// Receives all members in order of their ids, this node included, on each change.
     pub members: watch::Sender<Vec<(Member, MemberState)>>,
+    /// Receives since when each member is in its state, before `members` shows that state.
+    pub since: watch::Sender<BTreeMap<NodeId, Timestamp>>,
     /// Whether this node waits for its first data, which the others shall know.
     pub syncing: watch::Receiver<bool>,
     /// Receives the members that wait for their first data themselves, before `members` shows what
@@ -90,7 +97,9 @@ impl Gossip {
     pub async fn run(self, stop: CancellationToken) {
         let incarnation = self.clock.now().micros();
         let settings = MembershipSettings { probe_period: self.settings.probe_period };
-        let (me, known, rng) = (self.me, self.known, self.clock.rng());
+        let roster = Roster::new(&self.known.borrow());
+        let known: Vec<_> = self.known.borrow().iter().map(|known| known.member.clone()).collect();
+        let (me, rng) = (self.me, self.clock.rng());
         let own = me.gossip;
         let machine = match Membership::new(me, incarnation, settings, &known, rng) {
             Ok(machine) => machine,
@@ -106,7 +115,12 @@ impl Gossip {
             start: self.clock.instant(),
             clock: self.clock,
             metrics: self.metrics,
+            roster,
+            forget_after: self.settings.forget_after,
+            known: self.known,
+            save_at: Duration::ZERO,
             members: self.members,
+            since: self.since,
             syncing: self.syncing,
             syncing_members: self.syncing_members,
             seeds: Seeds::new(self.settings.seeds, own, self.settings.probe_period),
@@ -126,7 +140,13 @@ struct Driver {
     start: Instant,
     clock: Clock,
     metrics: Arc<Metrics>,
+    roster: Roster,
+    forget_after: Duration,
+    known: watch::Sender<Vec<KnownMember>>,
+    /// When `known` is due although no member has changed.
+    save_at: Duration,
     members: watch::Sender<Vec<(Member, MemberState)>>,
+    since: watch::Sender<BTreeMap<NodeId, Timestamp>>,
     syncing: watch::Receiver<bool>,
     syncing_members: watch::Sender<BTreeSet<NodeId>>,
     seeds: Seeds,
@@ -149,11 +169,11 @@ impl Driver {
             self.flush().await;
             self.publish();
             let due = self.start + self.machine.next_timeout().unwrap_or_default();
-            let alone = self.machine.is_alone();
+            let eager = syncing || self.machine.is_alone();
             tokio::select! { biased;
                 () = stop.cancelled() => break,
                 // before `receive`, so that a flood cannot keep a new node from its seeds
-                seeds = self.seeds.next(alone) => {
+                seeds = self.seeds.next(eager) => {
                     let now = self.now();
                     for seed in seeds {
                         self.machine.announce(now, seed);
@@ -227,18 +247,28 @@ impl Driver {
         self.metrics.gossip_bytes.get_or_create(&labels).inc_by(bytes);
     }
 
-    fn publish(&self) {
+    fn publish(&mut self) {
         show(&self.seeds_shown, self.seeds.answers());
         show(&self.syncing_members, self.machine.syncing());
-        let members = self.machine.members();
-        if !show(&self.members, members.clone()) {
+        let now = self.now();
+        self.roster.update(self.machine.members(), now, self.clock.now());
+        for Member { name, id, .. } in self.roster.forget(self.forget_after) {
+            tracing::info!("dropped {name} ({id}) from the members: away for gossip.forget_after");
+            self.machine.forget(id);
+        }
+        let members = self.roster.members();
+        if now < self.save_at && *self.members.borrow() == members {
             return;
         }
+        self.save_at = now + (self.forget_after / ABSENCE_STEPS).max(Duration::from_secs(1));
+        show(&self.known, self.roster.known());
+        show(&self.since, self.roster.since());
+        show(&self.members, members.clone());
         for (name, state) in [
             ("alive", MemberState::Alive),
             ("suspect", MemberState::Suspect),
             ("down", MemberState::Down),
-            ("left", MemberState::Left),
+            ("stopped", MemberState::Stopped),
         ] {
             let count = members.iter().filter(|(_, found)| *found == state).count();
             let count = i64::try_from(count).unwrap_or(i64::MAX);
@@ -276,15 +306,15 @@ impl Driver {
     }
 }
 
-/// Sends `now` to a watch that shows something else; returns whether it did.
-fn show<T: PartialEq>(watch: &watch::Sender<T>, now: T) -> bool {
+/// Sends `now` to a watch that shows something else.
+fn show<T: PartialEq>(watch: &watch::Sender<T>, now: T) {
     watch.send_if_modified(|shown| {
         let changed = *shown != now;
         if changed {
             *shown = now;
         }
         changed
-    })
+    });
 }
 
 /// Ignores the ICMP errors that a stopped peer causes. Logs other errors and pauses, so that a

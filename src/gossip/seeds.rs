@@ -40,6 +40,8 @@ type LookedUp = Result<Vec<SocketAddr>, String>;
 struct Seed {
     text: String,
     is_name: bool,
+    /// Whether the latest look-up gave this node's own address, among others or not.
+    names_own: bool,
     /// For a name, those of the latest look-up.
     addresses: Vec<SocketAddr>,
     /// Why the latest look-up failed, or what came from the seed instead of an answer.
@@ -68,6 +70,7 @@ impl Seeds {
             let address = text.parse::<SocketAddr>().ok();
             Seed {
                 is_name: address.is_none(),
+                names_own: false,
                 addresses: address.into_iter().collect(),
                 text,
                 problem: None,
@@ -82,9 +85,9 @@ impl Seeds {
     }
 
     /// Waits until it is time to announce and returns the addresses: immediately on the first call,
-    /// then in each probe period while this node is `alone`, then every 30th. Addresses of names
+    /// then in each probe period while this node is `eager`, then every 30th. Addresses of names
     /// follow in a later return, when the look-up has ended. Cancel-safe.
-    pub(super) async fn next(&mut self, alone: bool) -> Vec<SocketAddr> {
+    pub(super) async fn next(&mut self, eager: bool) -> Vec<SocketAddr> {
         loop {
             tokio::select! { biased;
                 found = finish(&mut self.lookup) => {
@@ -93,7 +96,7 @@ impl Seeds {
                 }
                 () = &mut self.tick => {
                     self.tick = Box::pin(sleep(self.period));
-                    let due = alone || self.ticks.is_multiple_of(PERIODS_BETWEEN);
+                    let due = eager || self.ticks.is_multiple_of(PERIODS_BETWEEN);
                     self.ticks = self.ticks.wrapping_add(1);
                     if due {
                         return self.begin();
@@ -129,6 +132,7 @@ impl Seeds {
             let Some(seed) = self.all.get_mut(at) else { continue };
             match looked_up {
                 Ok(addresses) => {
+                    seed.names_own = addresses.contains(&self.own);
                     let others = addresses.into_iter().filter(|address| *address != self.own);
                     seed.addresses = others.take(ADDRESSES_MAX).collect();
                     seed.problem = None;
@@ -153,15 +157,15 @@ impl Seeds {
 
     /// Which seeds answer. A seed that is this node itself is left out.
     pub(super) fn answers(&self) -> Vec<SeedAnswer> {
-        let itself = |seed: &&Seed| {
-            seed.is_name && seed.addresses.is_empty() && seed.problem.is_none() && seed.attempts > 1
-        };
-        let others = self.all.iter().filter(|seed| !itself(seed));
         let answer = |seed: &Seed| {
+            let mut addresses = seed.addresses.clone();
+            // a name such as `localhost` gives one node an address of each family
+            addresses.retain(|address| address.is_ipv4() == self.own.is_ipv4());
+            let is_other = !seed.names_own || !addresses.is_empty();
             let (error, is_locked) = (seed.error(), seed.locked_for > 0);
-            SeedAnswer { seed: seed.text.clone(), error, is_locked }
+            is_other.then(|| SeedAnswer { seed: seed.text.clone(), addresses, error, is_locked })
         };
-        others.map(answer).collect()
+        self.all.iter().filter_map(answer).collect()
     }
 }
 

@@ -40,10 +40,8 @@ async fn bind() -> UdpSocket {
     UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap()
 }
 
-async fn start(id: u128, secret: Arc<Secret>, listed: &[String]) -> Node {
-    let socket = bind().await;
-    let address = socket.local_addr().unwrap();
-    let me = Member {
+pub(super) fn member(id: u128, address: SocketAddr) -> Member {
+    Member {
         id: NodeId::from_u128(id),
         name: format!("n{id}"),
         joined_at: Timestamp::ZERO,
@@ -52,7 +50,13 @@ async fn start(id: u128, secret: Arc<Secret>, listed: &[String]) -> Node {
         peer: address,
         http: address,
         software: "0.1.0".into(),
-    };
+    }
+}
+
+async fn start(id: u128, secret: Arc<Secret>, listed: &[String]) -> Node {
+    let socket = bind().await;
+    let address = socket.local_addr().unwrap();
+    let me = member(id, address);
     let defaults = Config::defaults().unwrap().gossip;
     let probe_period = Duration::from_millis(100);
     let settings = config::GossipConfig { seeds: listed.to_vec(), probe_period, ..defaults };
@@ -67,7 +71,8 @@ async fn start(id: u128, secret: Arc<Secret>, listed: &[String]) -> Node {
         me,
         keys: ring(&secret),
         settings,
-        known: vec![],
+        known: watch::Sender::default(),
+        since: watch::Sender::default(),
         clock: Clock::system(),
         metrics: metrics.clone(),
         members: sender,
@@ -132,11 +137,11 @@ async fn three_nodes_join_by_one_seed_and_see_one_leave() {
     assert!(first.metrics.gossip_bytes.get_or_create(&[("direction", "sent")]).get() > 0);
     third.stop.cancel();
     timeout(DEADLINE, third.task).await.unwrap().unwrap();
-    let rest = [(1, MemberState::Alive), (2, MemberState::Alive), (3, MemberState::Left)];
+    let rest = [(1, MemberState::Alive), (2, MemberState::Alive), (3, MemberState::Stopped)];
     first.sees(&rest).await;
     second.sees(&rest).await;
-    assert_eq!(third.members.borrow()[2].1, MemberState::Left);
-    assert!(first.line("kvs_members{state=\"left\"} 1"), "{}", first.metrics.text());
+    assert_eq!(third.members.borrow()[2].1, MemberState::Stopped);
+    assert!(first.line("kvs_members{state=\"stopped\"} 1"), "{}", first.metrics.text());
 }
 
 #[tokio::test]
@@ -240,7 +245,8 @@ async fn a_seed_that_starts_later_is_found() {
         me: later,
         keys: ring(&secret(1)),
         settings: config::GossipConfig { probe_period: Duration::from_millis(100), ..defaults },
-        known: vec![],
+        known: watch::Sender::default(),
+        since: watch::Sender::default(),
         clock: Clock::system(),
         metrics: Metrics::new(),
         members: sender,

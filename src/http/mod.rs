@@ -30,8 +30,6 @@ use std::sync::Arc;
 pub use access::scope::{ScopeError, TokenScope};
 pub use access::token::{Claims, TokenError, read as read_token, sign as sign_token};
 pub use access::{KeysError, PublicKeys, SigningKey};
-pub(crate) use answer::envelope::write_record_line;
-pub(crate) use request::import_lines::{AsideLine, read_aside_line};
 pub use resources::reference::reference;
 pub(crate) use server::crowd::SURPLUS_MAX;
 pub use server::head_check::HeadCheck;

@@ -18,7 +18,7 @@ use super::server::waits::Waits;
 use crate::clock::Clock;
 use crate::config::{Config, LimitsConfig};
 use crate::model::member::{CertificateLife, ClockOff, PeerStatus, SeedAnswer, SyncReport};
-use crate::model::{Member, MemberState, NodeId};
+use crate::model::{Member, MemberState, NodeId, Timestamp};
 use crate::store::{Store, WriteError};
 use crate::telemetry::Metrics;
 
@@ -73,10 +73,6 @@ pub struct State {
     pub sync: mpsc::Sender<oneshot::Sender<Vec<SyncReport>>>,
     /// `true` while this node waits for its first data and refuses reads and writes.
     pub syncing: watch::Receiver<bool>,
-    /// The operator's word that this node may join a cluster that was founded apart from it.
-    pub may_join: watch::Sender<bool>,
-    /// The operator's word that what this node sets aside is written anew once it has joined.
-    pub rewrites: watch::Sender<bool>,
     /// Lets this node leave the cluster.
     pub leave: mpsc::Sender<LeaveRequest>,
     /// What else the API shows of the cluster.
@@ -89,9 +85,9 @@ pub struct State {
 
 /// A request to leave the cluster. If it succeeds, the node ends after the answer.
 pub struct LeaveRequest {
-    /// Leave although no other member holds all writes of this node.
+    /// Leave although no other member has seen all writes of this node.
     pub force: bool,
-    /// Receives the outcome: the text says why no other member holds them.
+    /// Receives the outcome: the text says why no other member has seen them.
     pub answer: oneshot::Sender<Result<Result<(), String>, WriteError>>,
 }
 
@@ -100,6 +96,8 @@ pub struct Outlook {
     /// What a node waits for that waits for its first data, in words; empty when there is nothing
     /// to say.
     pub waits_for: watch::Receiver<String>,
+    /// Since when each member has been in its state.
+    pub since: watch::Receiver<BTreeMap<NodeId, Timestamp>>,
     /// Which seeds answer.
     pub seeds: watch::Receiver<Vec<SeedAnswer>>,
     /// What is to be known of the gossip key, in words; empty while all members use one.
@@ -114,6 +112,7 @@ impl Default for Outlook {
         Self {
             waits_for: watch::channel(String::new()).1,
             gossip_key: watch::channel(String::new()).1,
+            since: watch::channel(BTreeMap::new()).1,
             seeds: watch::channel(Vec::new()).1,
             certificates: Vec::new(),
         }

@@ -1,6 +1,6 @@
 //! The decision table of all conditions, to be read as documentation.
 
-use super::super::{ContentType, NodeId, Seen, Version};
+use super::super::{Ancestry, ContentType, Dot, NodeId, Version};
 use super::*;
 
 const UUID: Uuid = Uuid::from_u128(1);
@@ -13,9 +13,11 @@ fn at(micros: u64) -> Timestamp {
 fn header(body: &[u8]) -> Header {
     Header {
         version: Version { timestamp: at(10), origin_joined_at: at(1), uuid: UUID },
+        dot: Dot::new(9, 1),
+        revision: 0,
         origin: NodeId::from_u128(9),
         parent: None,
-        seen: Seen::default(),
+        ancestry: Ancestry::default(),
         expires_at: None,
         content: Content::value(ContentType::json(), body),
     }

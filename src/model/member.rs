@@ -72,7 +72,7 @@ pub enum MemberState {
     /// The member was declared down, or was not heard of since this node started.
     Down,
     /// The member stopped in order and said so.
-    Left,
+    Stopped,
 }
 
 impl MemberState {
@@ -103,6 +103,26 @@ pub struct Member {
     pub http: SocketAddr,
     /// The version of the software, for people; empty when unknown.
     pub software: String,
+}
+
+/// What a node remembers about a member across restarts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KnownMember {
+    /// The member as it was last seen.
+    pub member: Member,
+    /// `None` while it is up.
+    pub absence: Option<Absence>,
+}
+
+/// How and for how long a member has been away.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Absence {
+    /// Down or stopped.
+    pub state: MemberState,
+    /// When this node noticed, by its wall clock. Only for display.
+    pub since: Timestamp,
+    /// How long this node has run since then, in monotonic time.
+    pub lasted: Duration,
 }
 
 /// The rule that a member breaks.
@@ -179,11 +199,6 @@ pub struct Report {
     pub syncing: bool,
     /// The clock of the reporting node when it made the report.
     pub now: Timestamp,
-    /// Up to where it holds all writes of the members that it sees alive; `None` before it counts.
-    pub holds_through: Option<Timestamp>,
-    /// How far ahead the records may lie that it merges: `now` plus its `sync.clock_drift_max`. It
-    /// holds back those beyond.
-    pub horizon: Timestamp,
 }
 
 /// A report, and when it came.
@@ -221,21 +236,12 @@ pub struct PeerStatus {
     pub error: Option<String>,
     /// When the latest session with the peer ended, on either side's initiative.
     pub last_sync_at: Option<Timestamp>,
-    /// Up to which point of this node it told, at the begin of the latest session, that it holds
-    /// all that this node held.
-    pub holds_of_this: Option<Timestamp>,
-    /// Whether its cluster was founded apart from this node's, and this node does not join it by
-    /// itself.
-    pub is_apart: bool,
     /// How far the peer's clock is ahead of this node's, in milliseconds; wrong by at most half a
     /// round trip. `None` while the peer is not reached.
     pub clock_skew_ms: Option<i64>,
     /// When the oldest of the writes was sent that were pushed to the peer and that it has not
     /// confirmed.
     pub unconfirmed_since: Option<Instant>,
-    /// How many records this node and the peer do not share, because they lie too far ahead of the
-    /// clock of one of the two: those of the latest session, and of pushes since.
-    pub held_records: u64,
 }
 
 impl PeerStatus {
@@ -302,6 +308,8 @@ impl fmt::Display for ClockOff {
 pub struct SeedAnswer {
     /// The seed as it is configured.
     pub seed: String,
+    /// The addresses of other nodes that it stands for; empty until its name is resolved.
+    pub addresses: Vec<SocketAddr>,
     /// Why it has not answered lately; `None` when it has.
     pub error: Option<String>,
     /// Whether something there sends datagrams, and this node cannot open them.

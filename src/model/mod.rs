@@ -4,10 +4,10 @@
 //! as arguments, so that every node, the simulator and the tests decide alike. Must not know how
 //! data is stored, sent or served.
 
+pub mod ancestry;
 pub mod condition;
 mod decimal;
 pub mod duration;
-pub mod held;
 pub mod json;
 pub mod key;
 pub mod member;
@@ -15,20 +15,18 @@ pub mod merge;
 pub mod network;
 pub mod patch;
 pub mod record;
-pub mod seen;
 pub mod timestamp;
 pub mod version;
 
+pub use ancestry::Ancestry;
 pub use condition::{Condition, Expected, Tags};
-pub use held::HeldBack;
 pub use key::{Key, KeyError, Prefix};
 pub use member::{Member, MemberError, MemberState, NodeId};
 pub use merge::{Merged, merge};
 pub use network::client_network;
 pub use record::{Content, ContentType, Header, Record};
-pub use seen::Seen;
 pub use timestamp::Timestamp;
-pub use version::Version;
+pub use version::{Dot, Version};
 
 /// The first 64 characters of a text from outside, for an error message.
 #[must_use]

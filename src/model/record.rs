@@ -12,7 +12,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{NodeId, Seen, Timestamp, Version};
+use super::{Ancestry, Dot, NodeId, Timestamp, Version};
 
 /// The longest content type, in bytes.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
@@ -131,15 +131,19 @@ impl Content {
 /// Everything about a record but the bytes of its value.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Header {
-    /// Names the write and orders it among the writes of its key.
+    /// Orders the write among the writes of its key.
     pub version: Version,
+    /// Names the write in the contexts of the nodes that have seen it.
+    pub dot: Dot,
+    /// Reserved for strong prefixes; 0 everywhere else.
+    pub revision: u64,
     /// The node that accepted the write from a client.
     pub origin: NodeId,
     /// The uuid of the write that this one replaced on its origin; `None` when there was none.
     #[serde(with = "optional_uuid")]
     pub parent: Option<Uuid>,
     /// The earlier writes that this one knew.
-    pub seen: Seen,
+    pub ancestry: Ancestry,
     /// The instant from which the record is dead; `None` when it does not expire.
     pub expires_at: Option<Timestamp>,
     /// The value or the tombstone.
@@ -177,15 +181,18 @@ impl Header {
         number(&mut fields, self.version.timestamp.micros());
         number(&mut fields, self.version.origin_joined_at.micros());
         fields.extend_from_slice(self.version.uuid.as_bytes());
+        for n in [self.dot.actor, self.dot.counter.get(), self.revision] {
+            number(&mut fields, n);
+        }
         fields.extend_from_slice(self.origin.as_bytes());
         fields.push(u8::from(self.parent.is_some()));
         fields.extend_from_slice(self.parent.unwrap_or_default().as_bytes());
-        number(&mut fields, self.seen.entries().len() as u64);
-        for (origin, timestamp) in self.seen.entries() {
+        number(&mut fields, self.ancestry.entries().len() as u64);
+        for (origin, timestamp) in self.ancestry.entries() {
             fields.extend_from_slice(origin.as_bytes());
             number(&mut fields, timestamp.micros());
         }
-        number(&mut fields, self.seen.cut_through().micros());
+        number(&mut fields, self.ancestry.cut_through().micros());
         fields.push(u8::from(self.expires_at.is_some()));
         number(&mut fields, self.expires_at.unwrap_or_default().micros());
         match &self.content {
@@ -207,19 +214,11 @@ impl Header {
 pub struct Record {
     /// Everything but the bytes.
     pub header: Header,
-    /// The bytes of the value; empty for a tombstone and after a sweep.
+    /// The bytes of the value; empty for a tombstone.
     pub body: Bytes,
 }
 
 impl Record {
-    /// Whether the bytes of the value are gone although the header names some, as a node that
-    /// sweeps expired records leaves them. Only a record that can expire counts.
-    #[must_use]
-    pub fn is_swept(&self) -> bool {
-        let expires = self.header.expires_at.is_some();
-        expires && self.body.is_empty() && self.header.content.size() > 0
-    }
-
     /// Whether the body has the bytes that the header names. Check it before merging a record from
     /// a peer.
     #[must_use]
@@ -245,16 +244,17 @@ pub(crate) mod tests {
             (0..3_u8).prop_map(|b| Content::value(ContentType::octet_stream(), &[b])),
             Just(Content::value(ContentType::json(), b"1")),
         ];
-        (any_version(), 0..3_u128, content, proptest::option::of(0..3_u64)).prop_map(
-            |(version, origin, content, expires)| Header {
+        (any_version(), 0..3_u128, content, proptest::option::of(0..3_u64), [0..3_u64, 1..3, 0..2])
+            .prop_map(|(version, origin, content, expires, [actor, counter, revision])| Header {
                 version,
+                dot: Dot::new(actor, counter),
+                revision,
                 origin: NodeId::from_u128(origin),
                 parent: None,
-                seen: Seen::after_write(None, NodeId::from_u128(origin), version.timestamp),
+                ancestry: Ancestry::after_write(None, NodeId::from_u128(origin), version.timestamp),
                 expires_at: expires.map(Timestamp::saturating),
                 content,
-            },
-        )
+            })
     }
 
     fn sample() -> Header {
@@ -266,9 +266,11 @@ pub(crate) mod tests {
                 origin_joined_at: Timestamp::saturating(1_600_000_000_000_000),
                 uuid: Uuid::from_u128(0x0123_4567_89ab_cdef),
             },
+            dot: Dot::new(3, 4),
+            revision: 0,
             origin,
             parent: Some(Uuid::from_u128(1)),
-            seen: Seen::after_write(None, origin, timestamp),
+            ancestry: Ancestry::after_write(None, origin, timestamp),
             expires_at: Some(Timestamp::saturating(5)),
             content: Content::value(ContentType::json(), b"{}"),
         }
@@ -277,13 +279,13 @@ pub(crate) mod tests {
     #[test]
     fn every_field_moves_the_hash() {
         let base = sample();
-        let mut others = vec![base.clone(); 13];
+        let mut others = vec![base.clone(); 16];
         others[0].version.timestamp = Timestamp::ZERO;
         others[1].version.origin_joined_at = Timestamp::ZERO;
         others[2].version.uuid = Uuid::nil();
         others[3].origin = NodeId::from_u128(8);
         others[4].parent = None;
-        others[5].seen = Seen::default();
+        others[5].ancestry = Ancestry::default();
         others[6].expires_at = None;
         others[7].content = Content::Tombstone;
         others[8].content = Content::value(ContentType::octet_stream(), b"{}");
@@ -292,6 +294,9 @@ pub(crate) mod tests {
         others[11].expires_at = Some(Timestamp::saturating(6));
         let of_equal_length = ContentType::parse("application/jsox").unwrap();
         others[12].content = Content::value(of_equal_length, b"{}");
+        others[13].dot = Dot::new(4, 4);
+        others[14].dot = Dot::new(3, 3);
+        others[15].revision = 1;
         others.push(base);
         let hashes: std::collections::BTreeSet<_> = others.iter().map(Header::hash).collect();
         assert_eq!(hashes.len(), others.len());
@@ -303,7 +308,7 @@ pub(crate) mod tests {
         assert_eq!(hex.as_str(), GOLDEN, "a change of the hash splits every mixed cluster");
     }
 
-    const GOLDEN: &str = "466e609f75a889e987f9306e8d3ad551ee1c5f1b094ddb5990afadfd662cc291";
+    const GOLDEN: &str = "4ac45e4cc2a53b91b52fb777813620d629ec6d3a0bacce3db1644bc79a46669b";
 
     #[test]
     fn a_record_is_dead_from_the_instant_of_its_expiry() {

@@ -21,6 +21,8 @@ pub struct TimestampError(pub u64);
 impl Timestamp {
     /// The greatest timestamp: 2^53 - 1, in the year 2255.
     pub const MAX: Self = Self((1 << 53) - 1);
+    /// The start of 2201. A clock that shows more is wrong.
+    pub const YEAR_2201: Self = Self(7_289_654_400_000_000);
     /// The Unix epoch.
     pub const ZERO: Self = Self(0);
 
@@ -34,8 +36,8 @@ impl Timestamp {
 
     /// The timestamp `micros` microseconds after the epoch, at most [`Self::MAX`].
     #[must_use]
-    pub fn saturating(micros: u64) -> Self {
-        Self(micros.min(Self::MAX.0))
+    pub const fn saturating(micros: u64) -> Self {
+        if micros < Self::MAX.0 { Self(micros) } else { Self::MAX }
     }
 
     /// Microseconds since the Unix epoch.
@@ -68,6 +70,12 @@ impl Timestamp {
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
+    }
+
+    /// The time between two timestamps, whichever is later.
+    #[must_use]
+    pub fn distance(self, other: Self) -> Duration {
+        Duration::from_micros(self.0.abs_diff(other.0))
     }
 
     /// RFC 3339 in UTC with six decimals, the form of `at` and `*_at` in the API.

@@ -5,13 +5,37 @@
 //! [`merge`](super::merge()), which has the records.
 
 use std::cmp::Ordering;
+use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::Timestamp;
 
-/// Names one write, and orders it among the writes of its key.
+/// Names one write: the `counter`th of `actor`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Dot {
+    /// A random number, which a process draws before its first write.
+    pub actor: u64,
+    /// Counts the writes of the actor from 1.
+    pub counter: NonZeroU64,
+}
+
+impl Dot {
+    /// A `counter` of 0 counts as 1.
+    #[must_use]
+    pub fn new(actor: u64, counter: u64) -> Self {
+        Self { actor, counter: NonZeroU64::new(counter).unwrap_or(NonZeroU64::MIN) }
+    }
+
+    /// The actor's next write.
+    #[must_use]
+    pub fn next(self) -> Self {
+        Self { counter: self.counter.saturating_add(1), ..self }
+    }
+}
+
+/// Orders a write among the writes of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Version {
     /// When the origin accepted the write, by the origin's clock.

@@ -15,7 +15,6 @@ use crate::config::Config;
 use crate::gossip::seal::Keyring;
 use crate::model::{Member, MemberState, NodeId};
 use crate::proto::secret::Secret;
-use crate::proto::stability::DurableSet;
 use crate::proto::system::gossip_keys::FileKey;
 use crate::proto::system::{GossipKey, GossipKeys, KeysInUse};
 use crate::store::{Store, WriteError};
@@ -109,8 +108,11 @@ impl KeyKeeper {
             self.shown.send_replace(Arc::new(Keyring::new(&in_use, self.cluster_id)));
             self.in_use = in_use;
         }
-        // only now: whoever confirms a key opens datagrams under it
-        keys.confirm(self.me, &self.in_use, &all);
+        // a new node may hear of a rotation before it lists anybody, and must not finish it alone
+        if all.len() > 1 || self.store.is_filled() {
+            // only now: whoever confirms a key opens datagrams under it
+            keys.confirm(self.me, &self.in_use, &all);
+        }
         self.metrics.gossip_keys.set(i64::from(keys.is_changing()) + 1);
         self.tell(&keys, taken, &all);
         keys
@@ -123,11 +125,14 @@ impl KeyKeeper {
         self.store.change_system(move |set, _| set.gossip_keys.unite(&keys)).await
     }
 
-    /// All that must follow: the members that count, here or away, and those that are up.
+    /// The members that a rotation waits for: all in the list, up or away, except those that a
+    /// running node of the same name has replaced.
     fn members_now(&self) -> BTreeSet<NodeId> {
-        let (members, ledger) = (self.members.borrow(), self.store.ledger());
-        let up = members.iter().filter(|(_, state)| state.is_up()).map(|(member, _)| member.id);
-        up.chain(ledger.set.iter().flat_map(DurableSet::members)).chain([self.me]).collect()
+        let members = self.members.borrow();
+        let up = members.iter().filter(|(_, state)| state.is_up());
+        let taken: BTreeSet<_> = up.map(|(member, _)| &member.name).collect();
+        let awaited = members.iter().filter(|(m, state)| state.is_up() || !taken.contains(&m.name));
+        awaited.map(|(member, _)| member.id).chain([self.me]).collect()
     }
 
     fn read_file(&mut self) {
@@ -149,7 +154,7 @@ impl KeyKeeper {
             self.problem.clone()
         } else if keys.is_changing() {
             let names = self.names(&keys.waits_for(all));
-            format!("another gossip key replaces that of before, and waits for {names}")
+            format!("rotating the gossip key; waiting for {names}")
         } else if file == FileKey::Retired {
             "gossip.key_file holds a key that was replaced; copy the new file here, or this node \
              finds no other once its data directory is empty"

@@ -1,16 +1,13 @@
 //! Leaves the cluster when the API asks for it, and ends the node then.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::parts::{self, RunningPart};
 use crate::clock::Clock;
 use crate::http::LeaveRequest;
-use crate::model::NodeId;
-use crate::model::member::PeerStatus;
 use crate::replication::{LeaveError, Leaving, SyncRequest};
 use crate::store::Store;
 
@@ -19,16 +16,10 @@ use crate::store::Store;
 pub(super) fn start(
     store: &Store,
     sync: &mpsc::Sender<SyncRequest>,
-    peers: &watch::Receiver<BTreeMap<NodeId, PeerStatus>>,
     clock: &Clock,
     parts: &mut Vec<RunningPart>,
 ) -> (mpsc::Sender<LeaveRequest>, Arc<Notify>) {
-    let leaving = Leaving {
-        store: store.clone(),
-        sync: sync.clone(),
-        peers: peers.clone(),
-        clock: clock.clone(),
-    };
+    let leaving = Leaving { store: store.clone(), sync: sync.clone(), clock: clock.clone() };
     let (leave, requests) = mpsc::channel(1);
     let left = Arc::new(Notify::new());
     let hears = left.clone();

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::model::member::KnownMember;
 use crate::model::{Member, MemberState};
 use crate::store::{Store, WriteError};
 
@@ -12,46 +13,45 @@ use crate::store::{Store, WriteError};
 const RETRY: Duration = Duration::from_secs(5);
 
 /// The members that the store has from earlier runs; none when it cannot tell.
-pub(super) fn known(store: &Store) -> Vec<Member> {
+pub(super) fn known(store: &Store) -> Vec<KnownMember> {
     store.members().unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot read the members of earlier runs; joining by the seeds");
         Vec::new()
     })
 }
 
-/// Writes all members to the store on each change, this node included. `known` are those that the
-/// store has already. Retries failed writes. Runs until `stop`.
+/// The list of members before gossip has run. It includes the `known` ones, so that no part takes
+/// this node for the only member meanwhile.
+#[must_use]
+pub fn at_start(me: &Member, known: &[KnownMember]) -> Vec<(Member, MemberState)> {
+    let others = known.iter().filter(|known| known.member.id != me.id);
+    let state = |known: &KnownMember| known.absence.map_or(MemberState::Down, |away| away.state);
+    let others = others.map(|known| (known.member.clone(), state(known)));
+    others.chain([(me.clone(), MemberState::Alive)]).collect()
+}
+
+/// Writes each change of `known` to the store, and retries failed writes. Runs until `stop`.
 pub async fn persist(
     store: Store,
-    known: Vec<Member>,
-    mut members: watch::Receiver<Vec<(Member, MemberState)>>,
+    mut known: watch::Receiver<Vec<KnownMember>>,
     stop: CancellationToken,
 ) {
-    let mut stored = known;
-    members.mark_changed();
     loop {
         tokio::select! {
             biased;
+            // before `stop`, so that what gossip said last is stored
+            Ok(()) = known.changed() => {}
             () = stop.cancelled() => return,
-            changed = members.changed() => if changed.is_err() {
-                // gossip has ended, so the node is stopping
-                return stop.cancelled().await;
-            },
         }
-        let now: Vec<Member> =
-            members.borrow_and_update().iter().map(|(member, _)| member.clone()).collect();
-        if now == stored {
-            continue;
-        }
+        let now = known.borrow_and_update().clone();
         match store.put_members(&now).await {
-            Ok(()) => stored = now,
-            Err(WriteError::ShuttingDown) => {}
+            Ok(()) | Err(WriteError::ShuttingDown) => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot store the members; trying again in 5 s");
                 tokio::select! {
                     biased;
                     () = stop.cancelled() => return,
-                    () = tokio::time::sleep(RETRY) => members.mark_changed(),
+                    () = tokio::time::sleep(RETRY) => known.mark_changed(),
                 }
             }
         }

@@ -4,10 +4,8 @@
 //! Promises that the ready line appears only once the node serves, and that a signal or the end of
 //! any part stops all of them. Knows every part and contains the logic of none.
 
-mod aside;
 mod backups;
 mod certificates;
-mod copied;
 mod error;
 mod gossip_keys;
 mod leaving;
@@ -17,7 +15,6 @@ mod news;
 mod parts;
 mod process;
 mod ready;
-mod rewrite;
 mod signals;
 mod sockets;
 mod supervisor;
@@ -25,36 +22,31 @@ mod tokens;
 mod views;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem::replace;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::Arc;
 
 use tokio::sync::{mpsc, watch};
 
-use crate::clock::Clock;
+use crate::clock::{Clock, EARLIEST};
 use crate::config::{Config, Durability};
 use crate::gossip::Gossip;
 use crate::http;
-use crate::model::{Member, MemberState, Timestamp};
-use crate::peer::{Bound, Endpoint, Incoming};
+use crate::model::{Member, Timestamp};
+use crate::peer::Endpoint;
 use crate::proto::reconcile::SessionLimits;
-use crate::proto::secret::PeerKey;
-use crate::proto::stability::WhyGone;
-use crate::replication::{self, Replication};
+use crate::replication::Replication;
 use crate::store::identity::OpenError;
 use crate::store::rocks::{Rocks, RocksSettings, database_dir};
 use crate::store::writer::Writer;
 use crate::store::{self, Store};
 use crate::telemetry::Metrics;
-use aside::AsideFile;
 pub use error::NodeError;
 use gossip_keys::KeyKeeper;
 use news::News;
 use parts::{RunningPart, first_ended, shut_down, spawn_writer, start};
 use signals::Signals;
 pub use sockets::read_secret;
-use sockets::{ClusterSockets, bind_cluster, open_http};
+use sockets::{ClusterSockets, bind_cluster, bind_http};
 use views::{Views, alone};
 
 /// Streams that peers opened and that may wait for replication.
@@ -65,38 +57,8 @@ const SYNC_REQUESTS_MAX: usize = 16;
 const WRITER: &str = "the writer";
 const GOSSIP: &str = "gossip";
 
-/// How one life of a node ended.
-enum LifeEnd {
-    /// By a signal.
-    Stopped,
-    /// The node begins anew under another id, with the listener for HTTP that it had, at which
-    /// clients wait meanwhile, and at the addresses of gossip and peers that it had.
-    Anew(std::net::TcpListener, Option<(SocketAddr, SocketAddr)>),
-}
-
-/// What one life of a node hands on to the next.
-struct Carried {
-    is_first: bool,
-    /// Whether the ready line was printed.
-    is_announced: bool,
-    /// The listener for HTTP.
-    door: Option<std::net::TcpListener>,
-    /// The operator's word that what is set aside is written anew.
-    rewrites: watch::Sender<bool>,
-}
-
-impl Carried {
-    /// Whether this life prints the ready line, which comes once.
-    fn announces(&mut self, store: &Store) -> bool {
-        // such a node begins anew at once, and has another id then
-        let had_left = store.ledger().gone() == Some(WhyGone::Left);
-        !had_left && !replace(&mut self.is_announced, true)
-    }
-}
-
 /// Runs a node until SIGTERM, SIGINT or a failure. Returns when all parts have stopped and the
 /// database is closed; after a failure of the writer, or a second signal, without waiting for that.
-/// A node that begins anew under another id stops all parts and starts them again in place.
 ///
 /// # Errors
 /// Why the node cannot start, or which part ended by itself.
@@ -108,41 +70,11 @@ pub async fn run(mut config: Config) -> Result<(), NodeError> {
     limits.connections_per_address_max = (of_one / limits.connections_max).max(1);
     limits.connections_max = descriptors.connections_max;
     let mut signals = Signals::new().map_err(NodeError::System)?;
-    let mut carried = Carried {
-        is_first: true,
-        is_announced: false,
-        door: None,
-        rewrites: watch::Sender::default(),
-    };
-    loop {
-        let config_now = Arc::new(config.clone());
-        let files_max = descriptors.data_files_max;
-        match live(&config_now, files_max, &mut signals, &mut carried).await? {
-            LifeEnd::Stopped => return Ok(()),
-            LifeEnd::Anew(http, cluster) => {
-                config.http.listen = http.local_addr().map_err(NodeError::System)?;
-                carried.door = Some(http);
-                if let Some((gossip, peer)) = cluster {
-                    (config.gossip.listen, config.peer.listen) = (gossip, peer);
-                }
-            }
-        }
-        carried.is_first = false;
-        tracing::info!("starts again as a new member, and waits for the cluster's data");
-    }
-}
-
-/// One life of a node, under one id.
-async fn live(
-    config: &Arc<Config>,
-    data_files_max: u32,
-    signals: &mut Signals,
-    carried: &mut Carried,
-) -> Result<LifeEnd, NodeError> {
+    let (config, data_files_max) = (&Arc::new(config), descriptors.data_files_max);
     let (clock, metrics) = (Clock::system(), Metrics::new());
     let https = certificates::open_https(config, &clock)?;
-    let sockets = bind_cluster(config, &clock, carried.is_first).await?;
-    let (listener, door) = open_http(config, carried.door.take()).await?;
+    let sockets = bind_cluster(config, &clock).await?;
+    let listener = bind_http(config).await?;
     let (store, writer) = open_store(config, data_files_max, &clock, &metrics, sockets.as_ref())?;
     let http_address = listener.local_addr().map_err(NodeError::System)?;
     let me = describe(config, &store, clock.now(), http_address, sockets.as_ref())?;
@@ -153,11 +85,10 @@ async fn live(
     let cluster_id = sockets.as_ref().map(|sockets| sockets.secret.cluster_id());
     let (https, shown) = certificates::follow(https, sockets.as_ref(), &metrics, &mut parts)?;
     let views = if let Some(sockets) = sockets {
-        start_cluster(config, &clock, &metrics, &store, &me, sockets, &mut parts).await?
+        start_cluster(config, &clock, &metrics, &store, &me, sockets, &mut parts)?
     } else {
-        start_alone(config, &store, &me, &mut parts)
+        alone(&me)
     };
-    rewrite::start(config, &store, &me, &views, &carried.rewrites, &mut parts);
     let told = (views.syncing.clone(), views.outlook.waits_for.clone());
     let state = http::State {
         store: store.clone(),
@@ -169,9 +100,7 @@ async fn live(
         members: views.members,
         peers: views.peers,
         sync: views.sync,
-        syncing: views.syncing,
-        may_join: views.may_join,
-        rewrites: carried.rewrites.clone(),
+        syncing: views.syncing.clone(),
         leave: views.leave,
         outlook: http::Outlook { certificates: shown, ..views.outlook },
         https,
@@ -179,27 +108,20 @@ async fn live(
     };
     start(&mut parts, "the HTTP front end", |stop| http::serve(listener, state, stop));
     start(&mut parts, "the word to the service manager", |stop| supervisor::tell(told, stop));
-    if carried.announces(&store) {
-        ready::announce(config, &me, http_address, bound);
-    }
+    let addresses = ready::listening(config, &me, http_address, bound);
+    start(&mut parts, "the ready line", |stop| ready::announce(addresses, views.syncing, stop));
     let ended = tokio::select! {
         biased;
-        () = signals.stop() => Ok(false),
-        () = views.left.notified() => Ok(false),
-        () = store.begun_anew() => Ok(true),
+        () = signals.stop() => Ok(()),
+        () = views.left.notified() => Ok(()),
         _ = &mut writer => Err(NodeError::Ended(WRITER)),
         name = first_ended(&mut parts) => Err(NodeError::Ended(name)),
     };
     drop(store);
-    // a node that stops lets nobody wait at its door
-    let end = |anew| if anew { LifeEnd::Anew(door, bound) } else { LifeEnd::Stopped };
-    let ended = ended.map(end);
-    if !matches!(ended, Ok(LifeEnd::Anew(..))) {
-        tracing::info!("stopping; a second signal stops immediately");
-    }
+    tracing::info!("stopping; a second signal stops immediately");
     tokio::select! {
         biased;
-        () = signals.stop() => ended.map(|_| LifeEnd::Stopped),
+        () = signals.stop() => ended,
         stopped = shut_down(parts, writer, ended.is_ok()) => stopped.and(ended),
     }
 }
@@ -224,6 +146,10 @@ fn open_store(
         let settings = store::Settings {
             blob_threshold_bytes: config.storage.blob_threshold_bytes,
             clock_drift_max: config.sync.clock_drift_max,
+            clock_min: EARLIEST,
+            name: config.node.name.clone(),
+            tombstones_kept: config.storage.tombstones_kept,
+            dead_bytes_max: config.storage.dead_bytes_max,
             feed_entries_max: config.sync.push_queue_max,
             feed_bytes_max: config.storage.feed_bytes_max as u64,
             superseded_bytes_max: config.storage.superseded_bytes_max as u64,
@@ -279,8 +205,6 @@ fn store_parts(config: &Arc<Config>, store: &Store, clock: &Clock) -> Vec<Runnin
     let (mut parts, audit_dir) = (Vec::new(), config.node.data_dir.join("audit"));
     start(&mut parts, "the audit log", |stop| store.clone().keep_audited(audit_dir, stop));
     start(&mut parts, "the sweep", |stop| store.clone().keep_swept(stop));
-    start(&mut parts, "the collection", |stop| store.clone().keep_collected(stop));
-    start(&mut parts, "the repair", |stop| store.clone().keep_repaired(stop));
     start(&mut parts, "the watchers", |stop| store.clone().keep_watched(stop));
     start(&mut parts, "the watch on the disk", |stop| store.clone().watch_disk(stop));
     let (config, clock) = (Arc::clone(config), clock.clone());
@@ -288,15 +212,8 @@ fn store_parts(config: &Arc<Config>, store: &Store, clock: &Clock) -> Vec<Runnin
     parts
 }
 
-/// Starts what a node without a cluster needs.
-fn start_alone(config: &Config, store: &Store, me: &Member, parts: &mut Vec<RunningPart>) -> Views {
-    let (store, interval) = (store.clone(), config.sync.interval);
-    start(parts, "the floor", |stop| replication::live_alone(store, interval, stop));
-    alone(me)
-}
-
 /// Starts gossip, the peer endpoint and replication.
-async fn start_cluster(
+fn start_cluster(
     config: &Arc<Config>,
     clock: &Clock,
     metrics: &Arc<Metrics>,
@@ -305,33 +222,42 @@ async fn start_cluster(
     sockets: ClusterSockets,
     parts: &mut Vec<RunningPart>,
 ) -> Result<Views, NodeError> {
-    let (members_sender, members) = watch::channel(vec![(me.clone(), MemberState::Alive)]);
+    let (known_sender, known) = watch::channel(members::known(store));
+    let (members_sender, members) = watch::channel(members::at_start(me, &known.borrow()));
+    let (since_sender, since) = watch::channel(BTreeMap::new());
     let (peers_sender, peers) = watch::channel(BTreeMap::new());
-    let waits = store.ledger().waits_for_others(!config.gossip.seeds.is_empty());
+    let waits = !config.gossip.seeds.is_empty() && !store.is_filled();
     let (syncing_sender, syncing) = watch::channel(waits);
     let (syncing_members_sender, syncing_members) = watch::channel(BTreeSet::new());
     let (seeds_sender, seeds) = watch::channel(Vec::new());
     let (waits_for_sender, waits_for) = watch::channel(String::new());
     let (sync, requests) = mpsc::channel(SYNC_REQUESTS_MAX);
-    let (kept, may_join) = (members_sender.clone(), watch::channel(false).0);
-    let (known, secret, watched) = (members::known(store), &sockets.secret, (clock, metrics));
-    let keys = KeyKeeper::new(config, store, watched, secret, members.clone());
+    let kept = members_sender.clone();
+    let keys = KeyKeeper::new(config, store, (clock, metrics), &sockets.secret, members.clone());
     let gossip = Gossip {
         socket: Box::new(sockets.gossip),
         me: me.clone(),
         keys: keys.shown(),
         settings: config.gossip.clone(),
-        known: known.clone(),
+        known: known_sender,
         clock: clock.clone(),
         metrics: metrics.clone(),
         members: members_sender,
+        since: since_sender,
         syncing: syncing.clone(),
         syncing_members: syncing_members_sender,
         seeds: seeds_sender,
     };
-    let data_dir = &config.node.data_dir;
-    let (endpoint, incoming) =
-        open_endpoint(sockets.peer, secret.peer_key(), &gossip, data_dir).await?;
+    let (streams, incoming) = mpsc::channel(INCOMING_MAX);
+    let endpoint = Arc::new(Endpoint::new(
+        sockets.peer,
+        me.clone(),
+        sockets.secret.peer_key(),
+        clock.clone(),
+        metrics.clone(),
+        streams,
+        members.clone(),
+    )?);
     let replication = Replication {
         store: store.clone(),
         dialer: endpoint.clone(),
@@ -344,47 +270,21 @@ async fn start_cluster(
         metrics: metrics.clone(),
         peers: peers_sender,
         requests,
-        aside: Arc::new(AsideFile::new(data_dir, me.started_at)),
-        may_join: may_join.subscribe(),
-        has_seeds: !config.gossip.seeds.is_empty(),
         seeds: seeds.clone(),
         syncing: syncing_sender,
         syncing_members,
         waits_for: waits_for_sender,
     };
-    let outlook = http::Outlook { waits_for, seeds, gossip_key: keys.news(), ..Default::default() };
-    let (held, seen) = (store.clone(), members.clone());
+    let gossip_key = keys.news();
+    let outlook = http::Outlook { waits_for, since, seeds, gossip_key, ..Default::default() };
     start(parts, GOSSIP, |stop| gossip.run(stop));
     start(parts, "the gossip keys", |stop| keys.run(stop));
     start(parts, "the peer endpoint", |stop| async move { endpoint.run(stop).await });
     start(parts, "replication", |stop| replication.run(stop));
-    start(parts, "the member table", |stop| members::persist(held, known, seen, stop));
-    let (leave, left) = leaving::start(store, &sync, &peers, clock, parts);
-    let views =
-        Views { members, peers, sync, syncing, may_join, leave, left, outlook, _members: kept };
+    start(parts, "the member table", |stop| members::persist(store.clone(), known, stop));
+    let (leave, left) = leaving::start(store, &sync, clock, parts);
+    let views = Views { members, peers, sync, syncing, leave, left, outlook, _members: kept };
     let news = News::new(config, clock, metrics, me.id, &views);
     start(parts, "the news of members", |stop| news.tell(stop));
     Ok(views)
-}
-
-/// Opens the endpoint for peers, and the streams that they open, unless this node's data directory
-/// is a copy of that of a process that runs.
-async fn open_endpoint(
-    bound: Bound,
-    key: PeerKey,
-    gossip: &Gossip,
-    data_dir: &Path,
-) -> Result<(Arc<Endpoint>, mpsc::Receiver<Incoming>), NodeError> {
-    let (sender, incoming) = mpsc::channel(INCOMING_MAX);
-    let endpoint = Endpoint::new(
-        bound,
-        gossip.me.clone(),
-        key,
-        gossip.clock.clone(),
-        gossip.metrics.clone(),
-        sender,
-        gossip.members.subscribe(),
-    )?;
-    copied::refuse(&endpoint, &gossip.me, &gossip.known, data_dir).await?;
-    Ok((Arc::new(endpoint), incoming))
 }

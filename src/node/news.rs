@@ -58,7 +58,7 @@ struct ToldMember {
 enum Standing {
     Up,
     Down,
-    Left,
+    Stopped,
 }
 
 /// A line of the log.
@@ -127,6 +127,7 @@ impl Teller {
     /// What has changed since the last look.
     fn look(&mut self, news: &News, now: Instant) -> Vec<NewsLine> {
         let members = news.members.borrow().clone();
+        self.told.retain(|id, _| members.iter().any(|(member, _)| member.id == *id));
         let others = || members.iter().filter(|(member, _)| member.id != news.me);
         let off = {
             let peers = news.peers.borrow();
@@ -175,7 +176,7 @@ impl Teller {
             _ if is_new => return None,
             (Standing::Up, Standing::Up) => NewsLine::Good(format!("{who} has restarted")),
             (Standing::Up, _) => NewsLine::Good(format!("{who} is back{was_away}")),
-            (Standing::Left, _) => NewsLine::Good(format!("{who} has stopped in order{was_up}")),
+            (Standing::Stopped, _) => NewsLine::Good(format!("{who} has stopped in order{was_up}")),
             (Standing::Down, _) => {
                 NewsLine::Bad(format!("{who} is down: it does not answer{was_up}"))
             }
@@ -220,7 +221,7 @@ impl Teller {
         let seconds = skew_ms.unsigned_abs() / 1000;
         Some(NewsLine::Bad(format!(
             "the clock of member {name} ({id}) is {seconds} s {way} this node's; set the wrong one \
-             right (NTP), because the later write wins"
+             right (NTP): until then the two exchange no data"
         )))
     }
 
@@ -267,7 +268,7 @@ impl Standing {
         match state {
             MemberState::Alive | MemberState::Suspect => Self::Up,
             MemberState::Down => Self::Down,
-            MemberState::Left => Self::Left,
+            MemberState::Stopped => Self::Stopped,
         }
     }
 }
@@ -316,7 +317,10 @@ mod tests {
         assert_eq!(say(1, Standing::Up, 1), "", "a line so soon would be the second");
         assert_eq!(say(1, Standing::Up, 9), "member n2 is back; it was away for 10 s");
         assert_eq!(say(2, Standing::Up, 9), "member n2 has restarted");
-        assert_eq!(say(2, Standing::Left, 9), "member n2 has stopped in order; it was up for 9 s");
+        assert_eq!(
+            say(2, Standing::Stopped, 9),
+            "member n2 has stopped in order; it was up for 9 s"
+        );
     }
 
     #[test]
@@ -337,6 +341,7 @@ mod tests {
         let start = Clock::system().instant();
         let seed = |error: &str| SeedAnswer {
             seed: "a:1".to_owned(),
+            addresses: Vec::new(),
             error: Some(error.into()),
             is_locked: false,
         };

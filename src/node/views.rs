@@ -17,7 +17,6 @@ pub(super) struct Views {
     pub(super) peers: watch::Receiver<BTreeMap<NodeId, PeerStatus>>,
     pub(super) sync: mpsc::Sender<tokio::sync::oneshot::Sender<Vec<SyncReport>>>,
     pub(super) syncing: watch::Receiver<bool>,
-    pub(super) may_join: watch::Sender<bool>,
     pub(super) leave: mpsc::Sender<LeaveRequest>,
     /// Hears that this node has left the cluster.
     pub(super) left: Arc<Notify>,
@@ -41,7 +40,6 @@ pub(super) fn alone(me: &Member) -> Views {
         peers: watch::channel(BTreeMap::new()).1,
         sync,
         syncing: watch::channel(false).1,
-        may_join: watch::channel(false).0,
         leave: mpsc::channel(1).0,
         left: Arc::default(),
         outlook: Outlook::default(),

@@ -72,15 +72,13 @@ pub(super) async fn serve(
         Err(Failure::RefusedByPeer(why) | Failure::Lost(why)) => {
             tracing::debug!("{address} left before this node answered its hello: {why}");
         }
-        // only a dialed peer can say so
-        Err(Failure::Copy(_)) => {}
     }
 }
 
 /// The refusal in a failed handshake; `None` when the connection was merely lost.
 fn refusal_of(error: &ConnectionError) -> Option<Refusal> {
     let advice = "give both nodes certificates of the same CA (`kvs cert node NAME`) and the same \
-                  ca.pem";
+                  ca.pem, and check their clocks";
     let tls = |said: String| Refusal::new(Reason::Tls, format!("{said}; {advice}"));
     match error {
         ConnectionError::TransportError(e) if speaks_otherwise(e.code) => {
@@ -166,7 +164,7 @@ async fn answer(
     receiver: Receiver,
 ) -> Result<Member, Failure> {
     let peer = read_hello(receiver, &shared.own, connection).await?;
-    hello::check_double(&peer, &shared.members.borrow())?;
+    hello::check_id(&peer, &shared.members.borrow())?;
     sender.put(&shared.own_bytes).await?;
     sender.finish().await.map_err(|e| Failure::Lost(e.to_string()))?;
     Ok(peer)

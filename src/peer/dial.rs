@@ -16,7 +16,6 @@ use super::connections::{CLOSED_IN_ORDER, CountedConnection};
 use super::endpoint::Endpoint;
 use super::error::PeerError;
 use super::framing::{Counters, Stream};
-use super::identity::decode_member;
 use super::link::{Dialer, Link, StreamKind};
 use super::refusal::{Failure, Reason, Refusal, printable};
 use super::room::PeerRoom;
@@ -50,7 +49,6 @@ impl Dialer for Endpoint {
                     self.shared.refusals.note(*peer, &refusal);
                     PeerError::Refused(format!("{name} at {peer}: {}", refusal.detail))
                 }
-                Failure::Copy(double) => PeerError::Copy(double),
                 Failure::RefusedByPeer(why) => {
                     PeerError::Refused(format!("by {name} at {peer}: {why}"))
                 }
@@ -76,13 +74,9 @@ impl Endpoint {
                 refusal.close(&connection);
                 Failure::Refused(refusal)
             }
-            other => other,
+            other @ Failure::RefusedByPeer(_) => other,
         };
-        let first = self.prove(&connection, to).await.map_err(|failure| match end(failure) {
-            // nobody is believed before its proof
-            Failure::Copy(_) => Failure::Lost("it closed the connection".to_owned()),
-            other => other,
-        })?;
+        let first = self.prove(&connection, to).await.map_err(end)?;
         self.greet(&connection, first, to).await.map_err(end)?;
         Ok(connection)
     }
@@ -133,9 +127,26 @@ fn unconnectable(error: quinn::ConnectError, to: &Member) -> Failure {
 /// Why a dialed connection ended before both identities were proven.
 fn failure_of(error: &ConnectionError, to: &Member) -> Failure {
     let name = &to.name;
+    // a machine that boots with a wrong date fails here, before a session can compare clocks
+    let out_of_date =
+        quinn::TransportErrorCode::crypto(rustls::AlertDescription::CertificateExpired.into());
     match error {
         ConnectionError::ConnectionClosed(e) if speaks_otherwise(e.error_code) => {
             Failure::RefusedByPeer(tls::OTHER_RELEASE.to_owned())
+        }
+        ConnectionError::TransportError(e) if e.code == out_of_date => {
+            let detail = format!(
+                "by this node's clock its certificate has expired or is not valid yet; correct the \
+                 clock, or renew the certificate (`kvs cert node {}`)",
+                name.escape_debug(),
+            );
+            Refusal::new(Reason::Tls, detail).into()
+        }
+        ConnectionError::ConnectionClosed(e) if e.error_code == out_of_date => {
+            let why = "it rejects this node's certificate, which by its clock has expired or is \
+                       not valid yet; correct that clock, or renew the certificate \
+                       (`kvs cert node NAME`)";
+            Failure::RefusedByPeer(why.to_owned())
         }
         ConnectionError::TransportError(e) if is_crypto(e.code) => {
             let detail = format!(
@@ -160,10 +171,6 @@ fn failure_of(error: &ConnectionError, to: &Member) -> Failure {
             Failure::RefusedByPeer(why.to_owned())
         }
         ConnectionError::ApplicationClosed(e) if e.error_code != CLOSED_IN_ORDER => {
-            let is_copy = e.error_code == VarInt::from_u32(Reason::Copy.code());
-            if is_copy && let Ok(double) = decode_member(&e.reason) {
-                return Failure::Copy(Box::new(double));
-            }
             let said = String::from_utf8_lossy(&e.reason);
             Failure::RefusedByPeer(printable(&said))
         }

@@ -316,44 +316,18 @@ async fn a_peer_with_another_name_or_another_id_is_refused() {
     n1.serves(&n2).await;
 }
 
-/// The process that answers the dial, or that the answer names.
-async fn double(from: &Node, to: &Node) -> Option<NodeId> {
-    match from.dial(&to.me).await {
-        Err(PeerError::Copy(double)) => {
-            assert_ne!(double.peer, from.me.peer);
-            Some(double.id)
-        }
-        Err(other) => panic!("{other}"),
-        Ok(_) => None,
-    }
-}
-
 #[tokio::test]
-async fn a_process_under_the_id_of_another_is_refused_by_that_one_and_by_who_sees_it_up() {
-    let (ca, mut n1, n2) = pair();
-    let mut copy = Node::good(&ca, "n3", 1);
-    assert_eq!(double(&copy, &n1).await, Some(n1.me.id));
-    n1.counted("copy", 1).await;
-    // n2 sees nobody, then the one as another process that started before, and at last as itself
-    assert_eq!(double(&copy, &n2).await, None);
-    let started_at = |micros| Member { started_at: Timestamp::saturating(micros), ..n1.me.clone() };
-    copy = Node::start_as(ca.tls("n3", &ca), Member { name: "n3".into(), ..started_at(2) }, 1);
-    for (member, state, is_refused) in [
-        (started_at(1), MemberState::Alive, true),
-        (started_at(1), MemberState::Suspect, true),
-        (started_at(1), MemberState::Down, false),
-        (started_at(1), MemberState::Left, false),
-        (Member { name: "n3".into(), ..started_at(3) }, MemberState::Alive, false),
-        (copy.me.clone(), MemberState::Alive, false),
-    ] {
-        n2.shown.send_replace(vec![(member, state)]);
-        assert_eq!(double(&copy, &n2).await.is_some(), is_refused, "{state:?}");
-    }
-    n2.counted("copy", 2).await;
-    // an id alone proves nothing: the certificate is for another name than that of the member
-    n2.shown.send_replace(vec![(started_at(3), MemberState::Alive)]);
-    let why = copy.refused(&n2.me).await;
+async fn the_id_of_a_member_is_refused_under_another_name_but_not_at_another_address() {
+    let (ca, mut n1, mut n2) = pair();
+    n2.shown.send_replace(vec![(n1.me.clone(), MemberState::Alive)]);
+    let impostor = Node::good(&ca, "n3", 1);
+    let why = impostor.refused(&n1.me).await;
+    assert!(why.contains("both ends have the id"), "{why}");
+    let why = impostor.refused(&n2.me).await;
     assert!(why.contains("under the id of \"n1\""), "{why}");
+    n2.counted("name", 1).await;
+    let moved = Member { started_at: Timestamp::saturating(2), ..n1.me.clone() };
+    n2.serves(&Node::start_as(ca.tls("n1", &ca), moved, 1)).await;
     n1.serves(&n2).await;
 }
 

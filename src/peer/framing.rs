@@ -322,7 +322,7 @@ impl Receiver {
 
     /// Like [`Receiver::receive`], but gives up when no byte arrives for `idle`, or when a frame
     /// that has begun brings, after another `idle`, fewer than 1,000 bytes a second. Each call
-    /// starts anew.
+    /// starts both limits again.
     ///
     /// # Errors
     /// As [`Receiver::receive`], and `Unreachable` when it gave up; then it can be called again.

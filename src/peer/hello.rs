@@ -21,33 +21,23 @@ pub(super) fn read(hello: &[u8], own: &Member, certified: &[String]) -> Result<M
         return Err(Refusal::new(Reason::Name, detail));
     }
     if member.id == own.id {
-        return Err(Refusal::copy(own.clone(), copied(&member, own)));
+        let detail = format!("both ends have the id {}; give one another node.name", own.id);
+        return Err(Refusal::new(Reason::Name, detail));
     }
     Ok(member)
 }
 
-/// Checks that nobody among `members` is up under the id of `peer` with another name, which no
-/// certificate of the peer proves; nor at another address, who started before it: one data directory
-/// is a copy of the other then. The peer finds out whether that process answers; it may have ended,
-/// and this node does not know yet.
-pub(super) fn check_double(
-    peer: &Member,
-    members: &[(Member, MemberState)],
-) -> Result<(), Refusal> {
-    let same_id = |(member, state): &&(Member, MemberState)| member.id == peer.id && state.is_up();
-    let Some((double, _)) = members.iter().find(same_id) else { return Ok(()) };
-    if double.peer != peer.peer && double.started_at < peer.started_at {
-        return Err(Refusal::copy(double.clone(), copied(peer, double)));
+/// Checks that `peer` does not claim the id of a running member with another name. Its certificate
+/// proves only its name.
+pub(super) fn check_id(peer: &Member, members: &[(Member, MemberState)]) -> Result<(), Refusal> {
+    let Member { id, name, .. } = peer;
+    match members.iter().find(|(member, state)| member.id == *id && state.is_up()) {
+        Some((owner, _)) if owner.name != *name => {
+            let detail = format!("{name:?} comes under the id of {:?}, {id}", owner.name);
+            Err(Refusal::new(Reason::Name, detail))
+        }
+        _ => Ok(()),
     }
-    if double.name != peer.name {
-        let detail = format!(
-            "{:?} comes under the id of {:?}, {}; if it is the same node with a new node.name, this \
-             ends by itself once the others know that",
-            peer.name, double.name, peer.id,
-        );
-        return Err(Refusal::new(Reason::Name, detail));
-    }
-    Ok(())
 }
 
 /// Checks that `peer`, which answered, is the member that was dialed.
@@ -61,14 +51,6 @@ pub(super) fn check_dialed(peer: &Member, to: &Member) -> Result<(), Refusal> {
         to.name, to.id,
     );
     Err(Refusal::new(Reason::Name, detail))
-}
-
-fn copied(peer: &Member, double: &Member) -> String {
-    format!(
-        "{:?} at {} and {:?} at {} have one id, {}: the data directory of one is a copy of the \
-         other's; the process that started later refuses to run",
-        peer.name, peer.peer, double.name, double.peer, peer.id
-    )
 }
 
 #[cfg(test)]

@@ -74,7 +74,7 @@ fn a_peer_is_checked_by_name_then_by_id() {
     assert_eq!(judge(&other("N2", 7)), Ok(()));
     assert_eq!(judge(&other("n3", 7)), Err(Reason::Name));
     assert_eq!(judge(&other("a.example", 7)), Err(Reason::Name));
-    assert_eq!(judge(&other("n2", 0x0102)), Err(Reason::Copy));
+    assert_eq!(judge(&other("n2", 0x0102)), Err(Reason::Name));
 
     let dialed = other("n2", 7);
     assert!(check_dialed(&dialed, &dialed).is_ok());

@@ -1,4 +1,4 @@
-//! How slow a stream may be: silence is bounded, and the speed in all has a floor.
+//! How slow a stream may be: silence is bounded, and the speed in all has a minimum.
 //!
 //! The length of a frame sets no limit, so that a thin link gets the largest one through. Must not
 //! know what a frame is.
@@ -19,13 +19,13 @@ const BYTES_PER_SECOND_MIN: u32 = 1000;
 pub(super) struct StreamPace {
     idle: Duration,
     /// Fires when too few bytes have moved in all. Each byte moves it by its share of a second.
-    floor: Pin<Box<Sleep>>,
+    too_slow: Pin<Box<Sleep>>,
 }
 
 impl StreamPace {
     /// The bounds of a frame that begins now. Takes `idle` for the longest silence.
     pub(super) fn new(idle: Duration) -> Self {
-        Self { idle, floor: Box::pin(sleep(idle)) }
+        Self { idle, too_slow: Box::pin(sleep(idle)) }
     }
 
     /// Waits for one read or write, which says how many bytes it moved. Cancel-safe if that is.
@@ -37,12 +37,12 @@ impl StreamPace {
         let moved = tokio::select! {
             biased;
             moved = timeout(self.idle, moving) => moved.map_err(|_| silent(self.idle))??,
-            () = &mut self.floor => return Err(FrameError::Slow),
+            () = &mut self.too_slow => return Err(FrameError::Slow),
         };
         let share = Duration::from_secs(1) / BYTES_PER_SECOND_MIN;
         let earned = share.saturating_mul(u32::try_from(moved).unwrap_or(u32::MAX));
-        let deadline = self.floor.deadline() + earned;
-        self.floor.as_mut().reset(deadline);
+        let deadline = self.too_slow.deadline() + earned;
+        self.too_slow.as_mut().reset(deadline);
         Ok(moved)
     }
 }

@@ -11,9 +11,7 @@ use quinn::{Connection, VarInt};
 use tokio::time::Instant;
 
 use super::error::FrameError;
-use super::identity::encode_member;
 use crate::clock::Clock;
-use crate::model::Member;
 use crate::telemetry::Metrics;
 
 /// Refusals logged per [`LOG_SPAN`]; further ones are only counted.
@@ -37,8 +35,6 @@ pub(super) enum Reason {
     Oversized,
     /// The peer missed a deadline.
     Timeout,
-    /// Another process runs under the peer's id: one data directory is a copy of the other.
-    Copy,
 }
 
 impl Reason {
@@ -50,7 +46,6 @@ impl Reason {
             Self::Malformed => "malformed",
             Self::Oversized => "oversized",
             Self::Timeout => "timeout",
-            Self::Copy => "copy",
         }
     }
 
@@ -63,7 +58,6 @@ impl Reason {
             Self::Malformed => 4,
             Self::Oversized => 5,
             Self::Timeout => 6,
-            Self::Copy => 7,
         }
     }
 }
@@ -74,27 +68,19 @@ impl Reason {
 pub(super) struct Refusal {
     pub(super) reason: Reason,
     pub(super) detail: String,
-    /// For [`Reason::Copy`], the process that runs under the peer's id.
-    double: Option<Box<Member>>,
 }
 
 impl Refusal {
     pub(super) fn new(reason: Reason, detail: impl Into<String>) -> Self {
-        Self { reason, detail: detail.into(), double: None }
-    }
-
-    /// Refuses a peer under whose id `double` runs.
-    pub(super) fn copy(double: Member, detail: String) -> Self {
-        Self { reason: Reason::Copy, detail, double: Some(Box::new(double)) }
+        Self { reason, detail: detail.into() }
     }
 
     /// Closes the connection for this reason, and tells the peer why, unless it does not know the
     /// cluster's secret: a stranger learns nothing.
     pub(super) fn close(&self, connection: &Connection) {
-        let double = self.double.as_ref().and_then(|double| encode_member(double).ok());
         let said = match self.reason {
             Reason::Secret => &[],
-            _ => double.as_deref().unwrap_or(self.detail.as_bytes()),
+            _ => self.detail.as_bytes(),
         };
         connection.close(VarInt::from_u32(self.reason.code()), said);
     }
@@ -107,8 +93,6 @@ pub(super) enum Failure {
     Refused(Refusal),
     /// The peer refuses this node, for this reason.
     RefusedByPeer(String),
-    /// The peer refuses this node, because it knows this process under the same id.
-    Copy(Box<Member>),
     /// The connection broke, or the peer cannot be reached.
     Lost(String),
 }
@@ -179,7 +163,7 @@ impl Refusals {
 
     /// Counts a refusal of the peer at `address`, and logs it unless too many were logged lately.
     pub(super) fn note(&self, address: SocketAddr, refusal: &Refusal) {
-        let Refusal { reason, detail, .. } = refusal;
+        let Refusal { reason, detail } = refusal;
         self.metrics.peer_refused.get_or_create(&[("reason", reason.label())]).inc();
         let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
         let (admitted, silenced) = window.admit(self.clock.instant());

@@ -11,20 +11,12 @@ use rangemap::RangeInclusiveSet;
 use serde::{Deserialize, Serialize};
 
 use super::list::list;
+use crate::model::Dot;
 
 /// Two contexts are compared by the sums of so many buckets of actors. With 50,000 actors the sums
 /// take 5 kB, and the runs in one bucket 1.4 kB.
 const BUCKETS: u128 = 512;
 const BUCKET_WIDTH: u128 = u128::MAX / BUCKETS + 1;
-
-/// Names one write: the `counter`th of `actor`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Dot {
-    /// A random number, which a process draws before its first write.
-    pub actor: u64,
-    /// Counts the writes of the actor from 1.
-    pub counter: NonZeroU64,
-}
 
 /// A set of dots. It takes memory for each run of counters: usually one for each actor.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,7 +29,7 @@ pub struct Context(
 /// Dots of one actor without a gap, as they are sent and stored: the first, and the last counter.
 /// What comes from outside may be upside down, and is empty then.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Run(Dot, u64);
+pub struct Run(pub Dot, pub u64);
 
 /// The sums of a context's buckets, by which two nodes find where their contexts differ.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,6 +56,43 @@ impl Context {
         self.0.extend(other.0.iter().cloned());
     }
 
+    /// The dots that `other` lacks.
+    #[must_use]
+    pub fn without(&self, other: &Self) -> Self {
+        Self(self.0.iter().flat_map(|run| other.0.gaps(run)).collect())
+    }
+
+    /// Removes the dots of `other`.
+    pub fn remove(&mut self, other: &Self) {
+        other.0.iter().for_each(|run| self.0.remove(run.clone()));
+    }
+
+    /// The whole runs that overlap or adjoin one of `other`.
+    #[must_use]
+    pub fn touching(&self, other: &Self) -> Self {
+        let wider = other.0.iter().map(|run| run.start() - 1..=run.end().saturating_add(1));
+        Self(wider.flat_map(|run| self.0.overlapping(run)).cloned().collect())
+    }
+
+    /// The dots of some actors.
+    #[must_use]
+    pub fn of(&self, actors: impl IntoIterator<Item = u64>) -> Self {
+        self.touching(&actors.into_iter().map(|actor| Run(Dot::new(actor, 1), u64::MAX)).collect())
+    }
+
+    /// All runs, in order.
+    pub fn runs(&self) -> impl Iterator<Item = Run> {
+        self.0.iter().filter_map(run)
+    }
+
+    /// The number of dots.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.runs()
+            .map(|Run(first, last)| last - first.counter.get() + 1)
+            .fold(0, u64::saturating_add)
+    }
+
     /// The sums of the buckets.
     #[must_use]
     pub fn sums(&self) -> Sums {
@@ -72,10 +101,7 @@ impl Context {
 
     /// The runs that a peer lacks to know this context, if its own has the sums `theirs`.
     pub fn difference(&self, theirs: &Sums) -> impl Iterator<Item = Run> {
-        self.unlike(theirs).flat_map(|bucket| self.0.overlapping(bucket)).filter_map(|run| {
-            let ([actor, first], [_, last]) = (halves(*run.start()), halves(*run.end()));
-            Some(Run(Dot { actor, counter: NonZeroU64::new(first)? }, last))
-        })
+        self.unlike(theirs).flat_map(|bucket| self.0.overlapping(bucket)).filter_map(run)
     }
 
     /// What this context shares with that of a peer, which has the sums `theirs`. With the runs of
@@ -97,6 +123,10 @@ impl Context {
     /// Equal sums of unlike buckets would lose data: each side would take what the other has never
     /// seen for something that it let go. So the sum has 64 bits of a hash.
     fn sum(&self, bucket: &RangeInclusive<u128>) -> u64 {
+        if !self.0.overlaps(bucket) {
+            // most buckets are empty, and zeros take next to nothing on the wire
+            return 0;
+        }
         let mut hasher = blake3::Hasher::new();
         for run in self.0.overlapping(bucket) {
             hasher.update(&run.start().to_le_bytes()).update(&run.end().to_le_bytes());
@@ -113,6 +143,19 @@ impl Extend<Run> for Context {
             |Run(first, last)| number(first.actor, first.counter.get())..=number(first.actor, last);
         self.0.extend(runs.into_iter().map(numbers).filter(|run| !run.is_empty()));
     }
+}
+
+impl FromIterator<Run> for Context {
+    fn from_iter<T: IntoIterator<Item = Run>>(runs: T) -> Self {
+        let mut context = Self::default();
+        context.extend(runs);
+        context
+    }
+}
+
+fn run(numbers: &RangeInclusive<u128>) -> Option<Run> {
+    let ([actor, first], [_, last]) = (halves(*numbers.start()), halves(*numbers.end()));
+    Some(Run(Dot { actor, counter: NonZeroU64::new(first)? }, last))
 }
 
 fn buckets() -> impl Iterator<Item = RangeInclusive<u128>> {
@@ -160,6 +203,11 @@ mod tests {
             let (plain_a, plain_b) = (BTreeSet::from_iter(&a), BTreeSet::from_iter(&b));
             let (mut united, of_b) = (context(&a), context(&b));
             prop_assert_eq!(united == of_b, plain_a == plain_b);
+            let only_a: Vec<_> = plain_a.difference(&plain_b).map(|dot| **dot).collect();
+            prop_assert_eq!(united.without(&of_b), context(&only_a));
+            prop_assert_eq!(united.count(), plain_a.len() as u64);
+            let of_one: Vec<_> = a.iter().copied().filter(|dot| dot.actor == other.actor).collect();
+            prop_assert_eq!(united.of([other.actor]), context(&of_one));
             united.unite(&of_b);
             for dot in a.iter().chain(&b).chain([&other]) {
                 prop_assert_eq!(united.contains(*dot), plain_a.contains(dot) || plain_b.contains(dot));

@@ -8,9 +8,7 @@
 //! - [`sketch`]: a few bytes that tell in which elements two large sets differ.
 //! - [`reconcile`]: one session in which two nodes exchange the records in which they differ.
 //! - [`wire`]: the bytes of the frames between peers.
-//! - [`stability`]: when dead records may go, and who counts for it.
-//! - [`context`]: which writes a node has seen. Nothing rests on it yet: it will replace
-//!   [`stability`].
+//! - [`context`]: which writes a node has seen.
 //! - [`membership`]: which nodes are alive.
 //! - [`system`]: what all nodes know besides the data, such as revoked tokens.
 //! - [`secret`]: the file with the cluster's secret, and the keys derived from it.
@@ -23,6 +21,5 @@ pub mod membership;
 pub mod reconcile;
 pub mod secret;
 pub mod sketch;
-pub mod stability;
 pub mod system;
 pub mod wire;

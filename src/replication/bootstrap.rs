@@ -1,11 +1,12 @@
 //! When a node that waits for its first data may serve.
 //!
-//! The rule: after a finished session with a member that does not wait itself, which `status` sees.
-//! Or, `sync.bootstrap_wait` after the start, when nobody is up but members that wait, too, and
-//! this node holds the same records as each of these that answers: nobody then holds more. The
-//! oldest of them then founds the durable set, and the others follow it. A member
-//! that does not wait and does not answer may hold everything, so it holds the node up, unless
-//! `sync.serve_alone` says to go on without it. Must not know gossip nor sessions.
+//! Usually a whole session with a member that serves ends the wait. This module decides the other
+//! case, in which all members that are up wait, too. Once they hold the same records, the oldest
+//! serves and the others follow it: at once if they are empty and every seed is among them, else
+//! after `sync.bootstrap_wait`.
+//!
+//! A member that serves and does not answer may have all the data, so it holds the node up, unless
+//! `sync.serve_alone` is set. Must not know gossip nor sessions.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::model::NodeId;
-use crate::model::member::Reach;
+use crate::model::member::{Reach, SeedAnswer};
 
 /// How often a node that waits asks for sessions with the members that hold it up.
 const ASK_EVERY: Duration = Duration::from_secs(1);
@@ -31,6 +32,8 @@ pub(super) struct Candidate {
     pub(super) name: String,
     /// Where its peers reach it.
     pub(super) address: SocketAddr,
+    /// The address by which a seed names it.
+    pub(super) gossip: SocketAddr,
     /// Whether it joined before this node.
     pub(super) is_older: bool,
     /// Whether it waits for its first data itself.
@@ -40,15 +43,13 @@ pub(super) struct Candidate {
     pub(super) equal: bool,
     /// Why the latest attempt failed.
     pub(super) error: Option<String>,
-    /// How far its clock is ahead of this node's, in seconds, where this node holds back records
-    /// because the two differ by more than clocks may.
-    pub(super) skew_s: Option<i64>,
 }
 
 impl Candidate {
     /// Whether the node has to wait for this member.
     fn holds_up(&self, serve_alone: bool) -> bool {
         match (self.syncing, self.reach) {
+            (_, Reach::Reached) if serve_alone && self.error.is_some() => false,
             // whether the one answers will show soon, and a finished session with the other would
             // have ended the wait
             (_, Reach::Untried) | (false, Reach::Reached) => true,
@@ -65,14 +66,6 @@ impl Candidate {
                 format!("{name} at {address} does not answer: {error}")
             }
             (_, Some(error)) => format!("no session with {name} at {address} succeeds: {error}"),
-            (Reach::Reached, None) if let Some(skew_s) = self.skew_s => {
-                let (seconds, way) =
-                    (skew_s.unsigned_abs(), if skew_s > 0 { "ahead of" } else { "behind" });
-                format!(
-                    "the clock of {name} at {address} is {seconds} s {way} this node's, so records \
-                     are held back; set the wrong one right (NTP)"
-                )
-            }
             (Reach::Reached, None) if self.syncing && self.equal => {
                 format!("{name} at {address} is older, waits, too, and will be the first to serve")
             }
@@ -109,14 +102,25 @@ impl Bootstrap {
         Self { began, wait, serve_alone, asked_at: began, said_at: began }
     }
 
-    /// Decides anew. `candidates` are all other members that are up, but for former lives of this
-    /// node at its own address and those that it refuses.
-    pub(super) fn look(&mut self, now: Instant, candidates: &[Candidate]) -> Advice {
-        let waited = now.saturating_duration_since(self.began) >= self.wait;
+    /// Decides for the present. `candidates` are all other members that are up, except those that
+    /// this node refuses or whose address it took. `is_empty`: this node has no record.
+    pub(super) fn look(
+        &mut self,
+        now: Instant,
+        candidates: &[Candidate],
+        seeds: &[SeedAnswer],
+        is_empty: bool,
+    ) -> Advice {
+        let waited = now.saturating_duration_since(self.began) >= self.wait
+            || (is_empty && is_new_cluster(candidates, seeds));
         let obstacles: Vec<_> =
             candidates.iter().filter(|member| member.holds_up(self.serve_alone)).collect();
         if waited && obstacles.is_empty() {
-            return Advice { serve: true, ..Advice::default() };
+            let is_alone = candidates.is_empty() && !self.serve_alone;
+            return match seeds.iter().find(|seed| seed.is_locked && is_alone) {
+                Some(seed) => self.waits_for(now, locked_out(seed)),
+                None => Advice { serve: true, ..Advice::default() },
+            };
         }
         let is_due = |at: Instant, every| now.saturating_duration_since(at) >= every;
         let mut ask = Vec::new();
@@ -133,7 +137,7 @@ impl Bootstrap {
     }
 
     /// Advises to wait for this, in words.
-    pub(super) fn waits_for(&mut self, now: Instant, what: String) -> Advice {
+    fn waits_for(&mut self, now: Instant, what: String) -> Advice {
         let is_due = now.saturating_duration_since(self.said_at) >= SAY_EVERY;
         let say = is_due && !what.is_empty();
         if say {
@@ -141,6 +145,24 @@ impl Bootstrap {
         }
         Advice { waits_for: what, say, ..Advice::default() }
     }
+}
+
+/// Whether every seed is among `candidates`, and all of these wait with the same records. A node
+/// that is its own only seed cannot tell: it may have lost its disk, and the others will call.
+fn is_new_cluster(candidates: &[Candidate], seeds: &[SeedAnswer]) -> bool {
+    let is_up = |address: &SocketAddr| candidates.iter().any(|member| member.gossip == *address);
+    !seeds.is_empty()
+        && seeds.iter().all(|seed| !seed.addresses.is_empty() && seed.addresses.iter().all(is_up))
+        && candidates.iter().all(|member| member.syncing && member.equal)
+}
+
+/// What to do where a seed runs, and uses a gossip key that this node does not have.
+fn locked_out(seed: &SeedAnswer) -> String {
+    format!(
+        "the seed {} uses another gossip key; copy the file gossip.key_file of a node that runs, \
+         or let this node serve without their data (sync.serve_alone = true)",
+        seed.seed
+    )
 }
 
 #[cfg(test)]
@@ -154,14 +176,47 @@ mod tests {
         let error = (reach == Reach::Unreached).then(|| "no answer within 5 s".to_owned());
         let address = SocketAddr::from(([10, 0, 0, 1], 7947));
         let id = NodeId::from_u128(1);
-        let (name, is_older, skew_s) = ("n1".to_owned(), false, None);
-        Candidate { id, name, address, is_older, syncing, reach, equal, error, skew_s }
+        let (name, is_older) = ("n1".to_owned(), false);
+        Candidate { id, name, address, gossip: address, is_older, syncing, reach, equal, error }
     }
 
     /// What a node does that has waited for so long.
     fn after(waited: Duration, serve_alone: bool, members: &[Candidate]) -> Advice {
         let began = Clock::system().instant();
-        Bootstrap::new(began, WAIT, serve_alone).look(began + waited, members)
+        Bootstrap::new(began, WAIT, serve_alone).look(began + waited, members, &[], true)
+    }
+
+    #[test]
+    fn the_oldest_empty_node_serves_at_once_only_when_every_seed_is_empty_too() {
+        let at_once = |other: &Candidate, seeds: &[&[SocketAddr]], is_empty| {
+            let seed = |addresses: &&[SocketAddr]| SeedAnswer {
+                seed: String::new(),
+                addresses: addresses.to_vec(),
+                error: None,
+                is_locked: false,
+            };
+            let seeds: Vec<_> = seeds.iter().map(seed).collect();
+            let (now, others) = (Clock::system().instant(), std::slice::from_ref(other));
+            Bootstrap::new(now, WAIT, false).look(now, others, &seeds, is_empty).serve
+        };
+        let empty = member(true, Reach::Reached, true);
+        let (up, silent) = (empty.gossip, SocketAddr::from(([10, 0, 0, 9], 1)));
+        assert!(at_once(&empty, &[&[up]], true));
+        assert!(!at_once(&empty, &[&[up]], false), "both hold a part of somebody's data");
+        assert!(!at_once(&empty, &[&[up], &[silent]], true));
+        assert!(!at_once(&empty, &[&[up, silent]], true), "one name for two nodes");
+        assert!(!at_once(&empty, &[&[up], &[]], true), "a name that does not resolve");
+        assert!(!at_once(&empty, &[], true));
+        assert!(!at_once(&member(true, Reach::Unreached, false), &[&[up]], true));
+        assert!(!at_once(&Candidate { is_older: true, ..empty }, &[&[up]], true));
+    }
+
+    #[test]
+    fn serve_alone_ends_the_wait_for_a_member_that_refuses_every_session() {
+        let error = Some("the clocks disagree".to_owned());
+        let refusing = [Candidate { error, ..member(false, Reach::Reached, false) }];
+        assert!(after(WAIT, false, &refusing).waits_for.contains("the clocks disagree"));
+        assert!(after(WAIT, true, &refusing).serve);
     }
 
     #[test]

@@ -2,8 +2,8 @@
 
 use crate::peer::PeerError;
 use crate::proto::reconcile::SessionError;
-use crate::proto::wire;
-use crate::store::{Obstacle, ReadError, WriteError};
+use crate::proto::wire::{self, Stop};
+use crate::store::{ExchangeError, Obstacle, ReadError, WriteError};
 
 /// Why a session or a push stream ended early, on either side. Records merged before that stay
 /// merged.
@@ -23,43 +23,50 @@ pub(super) enum StreamError {
     NotMyTurn,
     #[error("this node takes no records now: {0}")]
     Paused(Obstacle),
-    #[error("cannot set aside what the cluster does not hold: {0}")]
-    Aside(std::io::Error),
-    #[error(transparent)]
-    Anew(#[from] BeginAnewError),
-    #[error("malformed: {0}")]
-    Introduction(String),
-    #[error("{0}")]
-    NoSession(String),
     #[error("{0}")]
     Refused(String),
-}
-
-/// Why a node could not begin anew.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum BeginAnewError {
     #[error(transparent)]
-    Read(#[from] ReadError),
-    #[error(transparent)]
-    Write(#[from] WriteError),
+    Exchange(#[from] ExchangeError),
+    #[error(
+        "the two clocks are further apart than sync.clock_drift_max, or show an impossible date; \
+         no data is exchanged until the wrong clock is set right (NTP)"
+    )]
+    Clocks,
+    #[error(
+        "this node lacks many live values that it once had, so the peer keeps them; if this node \
+         lost data, restart it with an empty data directory; if they were deleted, run \
+         `kvs sync --let-go` on the peer"
+    )]
+    PeerGuards,
+    #[error("the contexts of peers take too much memory now")]
+    NoRoom,
 }
 
 impl StreamError {
-    /// The peer goes on as if this node had judged it otherwise, or is another node by now.
-    pub(super) fn changed() -> Self {
-        Self::NoSession("one of the two nodes has just changed; another session follows".to_owned())
+    pub(super) fn out_of_turn() -> Self {
+        Self::Session(SessionError::Malformed("a message out of turn".to_owned()))
+    }
+
+    pub(super) fn stop(&self) -> Option<Stop> {
+        match self {
+            Self::Clocks => Some(Stop::Clocks),
+            Self::PeerGuards | Self::Exchange(ExchangeError::Guarded(_)) => Some(Stop::LetGo),
+            _ => None,
+        }
     }
 }
 
 /// How a session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SessionEnd {
-    /// Each side has every record that the other had, but for those that one holds back.
+    /// The session was whole.
     Done,
     /// The peer asked this node to try again later.
     Busy,
     /// One side takes no records, as its disk has too little room. It goes on by itself.
     Paused,
+    /// One side waits for a clock to be set, or for an operator.
+    Stopped(Stop),
     /// The session broke, or the peer violated the protocol.
     Failed,
 }
@@ -70,7 +77,7 @@ impl SessionEnd {
         match self {
             Self::Done => "done",
             Self::Busy => "busy",
-            Self::Paused => "paused",
+            Self::Paused | Self::Stopped(_) => "paused",
             Self::Failed => "failed",
         }
     }
@@ -84,7 +91,7 @@ impl From<&Result<(), StreamError>> for SessionEnd {
             Err(StreamError::Session(SessionError::Paused(_)) | StreamError::Paused(_)) => {
                 Self::Paused
             }
-            Err(_) => Self::Failed,
+            Err(error) => error.stop().map_or(Self::Failed, Self::Stopped),
         }
     }
 }

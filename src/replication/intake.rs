@@ -12,6 +12,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 /// A session that has brought this many records makes other sessions wait.
 const LARGE_SESSION_RECORDS: u64 = 1000;
 
+/// How many runs of peers' contexts all sessions may hold together; about 100 bytes each.
+const RUNS_HELD_MAX: usize = 1 << 20;
+
 /// Shared by all sessions of a node. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Intake {
@@ -21,8 +24,7 @@ pub(super) struct Intake {
     large: Arc<AtomicBool>,
     /// Whether the node waits for its first data.
     syncing: watch::Receiver<bool>,
-    /// One permit: the right to follow a source.
-    follow: Arc<Semaphore>,
+    runs: Arc<Semaphore>,
 }
 
 /// The right to move records in a session that this node drives. Dropping it passes it on.
@@ -37,8 +39,8 @@ impl Intake {
         Self {
             turn: Arc::new(Semaphore::new(1)),
             large: Arc::default(),
+            runs: Arc::new(Semaphore::new(RUNS_HELD_MAX)),
             syncing,
-            follow: Arc::new(Semaphore::new(1)),
         }
     }
 
@@ -48,14 +50,9 @@ impl Intake {
         self.large.load(Ordering::Relaxed) || (moving && *self.syncing.borrow())
     }
 
-    /// The right to follow a source, if this node follows none now. Held until it is dropped.
-    pub(super) fn try_follow(&self) -> Option<OwnedSemaphorePermit> {
-        self.follow.clone().try_acquire_owned().ok()
-    }
-
-    /// Whether this node follows a source now.
-    pub(super) fn is_following(&self) -> bool {
-        self.follow.available_permits() == 0
+    /// Room for so many runs of a peer's context, if there is any.
+    pub(super) fn room(&self, runs: usize) -> Option<OwnedSemaphorePermit> {
+        self.runs.clone().try_acquire_many_owned(u32::try_from(runs).ok()?).ok()
     }
 
     /// The turn, if it is free.

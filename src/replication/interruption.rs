@@ -67,7 +67,7 @@ impl Interruption {
     pub(super) fn not_dialed(&mut self, error: &PeerError) {
         let reason = match error {
             PeerError::Unreachable(_) => "unreachable",
-            PeerError::Refused(_) | PeerError::Copy(_) => "refused",
+            PeerError::Refused(_) => "refused",
             PeerError::Malformed(_) => "malformed",
         };
         self.count(reason);
@@ -82,12 +82,12 @@ impl Interruption {
         self.end();
     }
 
-    /// A session ended early as one side takes no records for lack of room; the text says which.
-    pub(super) fn session_paused(&mut self, why: Option<String>) {
+    /// A session ended early for a `reason` that no new connection would change.
+    pub(super) fn session_paused(&mut self, why: Option<String>, reason: &'static str) {
         let why = why.unwrap_or_default();
         self.sessions_failed = 0;
         self.status.failed(self.id, &why);
-        self.say(why, "storage_full");
+        self.say(why, reason);
     }
 
     /// A session failed.

@@ -20,14 +20,14 @@ use super::{pull, push, system};
 use crate::model::Member;
 use crate::model::member::SyncReport;
 use crate::peer;
-use crate::proto::reconcile::HeldDifference;
-use crate::proto::stability::SetName;
+use crate::proto::wire::Stop;
 
 /// The wait after the first failed attempt; it doubles with each further one.
 const RETRY_MIN: Duration = Duration::from_millis(100);
 /// The longest wait between two attempts.
 const RETRY_MAX: Duration = Duration::from_secs(2);
-/// How long to leave a peer alone that is busy receiving records from another one.
+/// How long to leave a peer alone that is busy receiving records from another one, or whose clock
+/// disagrees.
 const BUSY_WAIT: Duration = Duration::from_secs(1);
 /// How long to wait while one side takes no records. A node begins sessions itself when it takes
 /// them again, so its peers need not ask often.
@@ -48,23 +48,18 @@ pub(super) struct PeerLink {
     /// The wait before the next attempt, from [`RETRY_MIN`] to [`RETRY_MAX`].
     retry: Duration,
     interruption: Interruption,
-    /// The held records that were all that differed at the end of the latest session.
-    known: Option<HeldDifference>,
-    /// The durable set at its begin. Which versions are void is a part of its name.
-    set: Option<SetName>,
 }
 
 /// The session under way, and the orders it answers.
 struct RunningSession {
-    run: BoxFuture<'static, (SyncReport, SessionEnd, Option<HeldDifference>)>,
+    run: BoxFuture<'static, (SyncReport, SessionEnd)>,
     waiting: Vec<oneshot::Sender<SyncReport>>,
 }
 
 impl PeerLink {
     pub(super) fn new(shared: Shared, member: Member, orders: mpsc::Receiver<Order>) -> Self {
         let interruption = Interruption::new(&shared, &member);
-        let (known, set) = (None, None);
-        Self { shared, member, orders, retry: RETRY_MIN, interruption, known, set }
+        Self { shared, member, orders, retry: RETRY_MIN, interruption }
     }
 
     /// Connects and serves, again and again. Runs until aborted.
@@ -126,8 +121,7 @@ impl PeerLink {
             tokio::select! {
                 biased;
                 () = link.closed() => break,
-                (report, end, known) = running => {
-                    self.known = known;
+                (report, end) = running => {
                     for waiting in session.take().map(|s| s.waiting).unwrap_or_default() {
                         let _ = waiting.send(report.clone());
                     }
@@ -168,7 +162,9 @@ impl PeerLink {
     fn note(&mut self, end: SessionEnd, error: Option<String>) {
         match end {
             SessionEnd::Failed => self.interruption.session_failed(error),
-            SessionEnd::Paused => self.interruption.session_paused(error),
+            SessionEnd::Paused => self.interruption.session_paused(error, "storage_full"),
+            SessionEnd::Stopped(Stop::Clocks) => self.interruption.session_paused(error, "clock"),
+            SessionEnd::Stopped(Stop::LetGo) => self.interruption.session_paused(error, "let_go"),
             SessionEnd::Done | SessionEnd::Busy => self.interruption.session_ended(),
         }
     }
@@ -177,24 +173,19 @@ impl PeerLink {
     fn wait_after(&self, end: SessionEnd) -> Option<Duration> {
         match end {
             SessionEnd::Done | SessionEnd::Failed => None,
-            SessionEnd::Busy => Some(BUSY_WAIT),
+            SessionEnd::Busy | SessionEnd::Stopped(Stop::Clocks) => Some(BUSY_WAIT),
             SessionEnd::Paused if self.shared.store.merge_pause().is_some() => Some(PAUSED_WAIT),
-            SessionEnd::Paused => Some(PEER_PAUSED_WAIT),
+            SessionEnd::Paused | SessionEnd::Stopped(Stop::LetGo) => Some(PEER_PAUSED_WAIT),
         }
     }
 
     fn session(
-        &mut self,
+        &self,
         link: &Arc<dyn peer::Link>,
         waiting: Vec<oneshot::Sender<SyncReport>>,
     ) -> RunningSession {
         let (shared, id) = (self.shared.clone(), self.member.id);
-        let set = shared.store.ledger().set_name();
-        if std::mem::replace(&mut self.set, set) != set {
-            // a held record that has become void is not all that there is of its key
-            self.known = None;
-        }
-        let run = pull::pull(shared, link.clone(), id, self.known).boxed();
+        let run = pull::pull(shared, link.clone(), id).boxed();
         RunningSession { run, waiting }
     }
 }

@@ -12,8 +12,8 @@ use tokio::task::JoinSet;
 use super::bootstrap::{Bootstrap, Candidate};
 use super::link::{Order, PeerLink};
 use super::shared::Shared;
-use super::{ORDERS_MAX, SyncRequest, life, serve};
-use crate::model::member::{Reach, SeedAnswer, SyncReport};
+use super::{ORDERS_MAX, SyncRequest, serve};
+use crate::model::member::{SeedAnswer, SyncReport};
 use crate::model::{Member, MemberState, NodeId};
 use crate::peer::Incoming;
 
@@ -46,6 +46,8 @@ pub(super) struct PeerLinks {
     pub(super) refused: BTreeSet<NodeId>,
     /// The member that came first under the name of this node, and so keeps it out.
     pub(super) rival: Option<Member>,
+    /// Whether [`Self::start_serving`] was called.
+    is_starting: bool,
     /// These tasks, and those that serve streams and requests.
     pub(super) tasks: JoinSet<()>,
     pub(super) rng: StdRng,
@@ -60,6 +62,7 @@ impl PeerLinks {
             running: BTreeMap::new(),
             refused: BTreeSet::new(),
             rival: None,
+            is_starting: false,
             tasks: JoinSet::new(),
             rng: shared.clock.rng(),
             me,
@@ -159,22 +162,18 @@ impl PeerLinks {
         self.rival = rival.cloned();
     }
 
-    /// Founds a durable set beside members that are `waiting`, too. The node serves once that is
-    /// stored.
-    pub(super) fn found(&mut self, has_seeds: bool, waiting: BTreeSet<NodeId>) {
+    /// Stores that this node serves, and then does. Tries again while storage fails.
+    pub(super) fn start_serving(&mut self) {
+        if std::mem::replace(&mut self.is_starting, true) {
+            return;
+        }
         let shared = self.shared.clone();
         self.tasks.spawn(async move {
-            match shared.store.found_beside(has_seeds, waiting).await {
-                Ok(()) => {}
-                Err(error) => tracing::warn!(%error, "cannot found the durable set; trying again"),
+            while let Err(error) = shared.serve().await {
+                tracing::warn!(%error, "cannot store that this node serves; trying again in 5 s");
+                tokio::time::sleep(Duration::from_secs(5)).await;
             }
         });
-    }
-
-    /// Moves the floor of a node that is alone in its durable set.
-    pub(super) fn advance_alone(&mut self) {
-        let store = self.shared.store.clone();
-        self.tasks.spawn(async move { life::advance_alone(&store).await });
     }
 
     /// Orders a session with one peer.
@@ -189,52 +188,35 @@ impl PeerLinks {
         self.running.values().for_each(PeerTask::order);
     }
 
-    /// Decides whether this node has waited for its first data long enough, and is the one to found
-    /// the durable set: then gives the members that answer and wait, too.
+    /// Decides whether this node has waited for its first data long enough.
     pub(super) fn look(
         &self,
         rule: &mut Bootstrap,
         syncing: &BTreeSet<NodeId>,
         seeds: &[SeedAnswer],
         waits_for: &watch::Sender<String>,
-    ) -> Option<BTreeSet<NodeId>> {
-        let own = self.shared.report().fingerprint;
+    ) -> bool {
+        let own = self.shared.report();
         let rank = |member: &Member| (member.joined_at, member.id);
         let candidate = |(id, running): (&NodeId, &PeerTask)| {
             let status = self.shared.status.of(*id);
             let held = status.report.filter(|held| held.received >= running.since);
-            let equal = held.is_some_and(|held| held.report.fingerprint == own);
-            // held records cannot come before their time; but where a clock is wrong, they may be
-            // everything
-            let most = self.shared.settings.clock_drift_max;
-            let skew_ms = status.skew_beyond(most).filter(|_| status.held_records > 0);
-            let equal = equal || (status.held_records > 0 && skew_ms.is_none());
+            let equal = held.is_some_and(|held| held.report.fingerprint == own.fingerprint);
             Candidate {
                 id: *id,
                 name: running.member.name.clone(),
                 address: running.member.peer,
+                gossip: running.member.gossip,
                 is_older: rank(&running.member) < rank(&self.me),
                 syncing: syncing.contains(id),
                 reach: status.reach,
                 equal: equal && status.last_sync_at.is_some(),
                 error: status.error,
-                skew_s: skew_ms.map(|ms| ms / 1000),
             }
         };
         let candidates: Vec<_> = self.running.iter().map(candidate).collect();
         assert!(candidates.iter().all(|member| member.id != self.me.id), "a node waits for itself");
-        let mut advice = rule.look(self.shared.clock.instant(), &candidates);
-        let is_alone = candidates.is_empty() && !self.shared.settings.serve_alone;
-        let locked = || seeds.iter().find(|seed| seed.is_locked && is_alone).map(locked_out);
-        let waits = |member: &&Candidate| member.syncing && member.reach == Reach::Reached;
-        let waiting = candidates.iter().filter(waits).map(|member| member.id).collect();
-        let awaited = self.members_awaited(&waiting).or_else(locked);
-        if let Some(others) = awaited.filter(|_| advice.serve) {
-            advice = rule.waits_for(self.shared.clock.instant(), others);
-        }
-        if advice.serve {
-            return Some(waiting);
-        }
+        let advice = rule.look(self.shared.clock.instant(), &candidates, seeds, own.records == 0);
         advice.ask.into_iter().for_each(|id| self.order(id));
         if advice.say {
             tracing::warn!("this node waits for its first data: {}", advice.waits_for);
@@ -244,26 +226,7 @@ impl PeerLinks {
             *shown = advice.waits_for;
             changed
         });
-        None
-    }
-
-    /// The members that this node waits for to be counted anew, in words: it founds no set while
-    /// there are some, because they hold what it has to follow.
-    fn members_awaited(&self, waiting: &BTreeSet<NodeId>) -> Option<String> {
-        let ledger = self.shared.store.ledger();
-        let known = self.shared.members.borrow();
-        let named = |id: NodeId| match known.iter().find(|(member, _)| member.id == id) {
-            Some((member, _)) => format!("{} ({id})", member.name),
-            None => id.to_string(),
-        };
-        let awaits = ledger.awaits_but(waiting).filter(|_| ledger.begins_anew());
-        let awaited: Vec<_> = awaits.map(named).collect();
-        let text = format!(
-            "this node begins anew and follows one of these members, and none of them answers: \
-             {}; start one of them, or run `kvs forget ID` here for each of them if all are lost",
-            awaited.join(", ")
-        );
-        (!awaited.is_empty()).then_some(text)
+        advice.serve
     }
 
     pub(super) fn serve(&mut self, incoming: Incoming) {
@@ -333,13 +296,4 @@ impl SyncReport {
             error: Some(error),
         }
     }
-}
-
-/// What to do where a seed runs, and uses a gossip key that this node does not have.
-fn locked_out(seed: &SeedAnswer) -> String {
-    format!(
-        "the seed {} uses another gossip key; copy the file gossip.key_file of a node that runs, \
-         or let this node serve without their data (sync.serve_alone = true)",
-        seed.seed
-    )
 }

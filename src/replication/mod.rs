@@ -4,17 +4,14 @@
 //! (`serve`). Records from peers go through the store's one writer like all others, and are never
 //! forwarded. Must not know HTTP, gossip, or how frames travel.
 
-mod aside;
 mod bootstrap;
 mod ended;
 mod intake;
 mod interruption;
 mod lag;
 mod leave;
-mod life;
 mod link;
 mod links;
-mod merging;
 mod opening;
 mod pull;
 mod push;
@@ -38,11 +35,9 @@ use crate::peer::{Dialer, Incoming};
 use crate::proto::reconcile::SessionLimits;
 use crate::store::Store;
 use crate::telemetry::Metrics;
-pub use aside::Aside;
 use bootstrap::Bootstrap;
 use intake::Intake;
 pub use leave::{LeaveError, Leaving};
-pub use life::live_alone;
 use links::{PeerLinks, log_panic};
 use shared::Shared;
 use status::Status;
@@ -79,13 +74,6 @@ pub struct Replication {
     pub peers: watch::Sender<BTreeMap<NodeId, PeerStatus>>,
     /// Requests for sessions now.
     pub requests: mpsc::Receiver<SyncRequest>,
-    /// Where records go that this node sets aside when it begins anew.
-    pub aside: Arc<dyn Aside>,
-    /// Whether the operator lets this node join a cluster that was founded apart, or begin anew
-    /// after it was removed.
-    pub may_join: watch::Receiver<bool>,
-    /// Whether this node has seeds: it then moves no floor before it has met another member.
-    pub has_seeds: bool,
     /// Which seeds answer, from gossip.
     pub seeds: watch::Receiver<Vec<SeedAnswer>>,
     /// Whether this node still waits for its first data, as an empty node with seeds does. Becomes
@@ -107,8 +95,6 @@ impl Replication {
             limits: self.limits,
             clock: self.clock.clone(),
             metrics: self.metrics.clone(),
-            aside: self.aside.clone(),
-            may_join: self.may_join.clone(),
             due,
             intake: Intake::new(self.syncing.subscribe()),
             status: Status::new(self.peers.clone(), self.syncing.clone(), self.metrics.clone()),
@@ -121,21 +107,18 @@ impl Replication {
         let (due, mut due_now) = mpsc::channel(ORDERS_MAX);
         let shared = self.shared(due);
         let mut links = PeerLinks::new(self.me.clone(), shared.clone());
-        let founds = (!shared.status.is_syncing()).then_some(self.has_seeds);
-        let life = life::begin_among_others(&shared, founds);
-        if stop.run_until_cancelled(life).await.is_none() {
-            return;
+        // whether this node has yet to serve
+        let mut waits = shared.status.is_syncing();
+        if !waits && !self.store.is_filled() {
+            links.start_serving();
         }
-        let mut ledger = self.store.watch_ledger();
-        let mut set = ledger.borrow_and_update().set_name();
         let wait = &self.settings;
         let began = self.clock.instant();
         let mut rule = Bootstrap::new(began, wait.bootstrap_wait, wait.serve_alone);
         let (mut incoming, mut requests) = (self.incoming, self.requests);
-        let mut members = self.members;
+        let (mut members, mut syncing_members) = (self.members, self.syncing_members);
         members.mark_changed();
         let mut serves = Box::pin(shared.status.serves());
-        let mut waits = true;
         let mut glance = Box::pin(tokio::time::sleep(Duration::ZERO));
         let mut next = Box::pin(tokio::time::sleep(links.jittered(self.settings.interval)));
         loop {
@@ -152,24 +135,18 @@ impl Replication {
                 Some(stream) = incoming.recv() => links.serve(stream),
                 Some(id) = due_now.recv() => links.order(id),
                 Some(request) = requests.recv() => links.sync_all(request),
-                Ok(()) = ledger.changed() => {
-                    let now = ledger.borrow_and_update().set_name();
-                    shared.status.counts(set.is_some(), now.is_some());
-                    // the others learn who joined, and who is gone, in sessions
-                    if std::mem::replace(&mut set, now) != now {
-                        links.order_all();
-                    }
+                // one of them may have begun to serve, and this node can follow it
+                Ok(()) = syncing_members.changed(), if shared.status.is_syncing() => {
+                    links.order_all();
                 }
                 () = &mut next => {
-                    links.advance_alone();
                     links.sync_one();
                     next.set(tokio::time::sleep(links.jittered(self.settings.interval)));
                 }
                 () = &mut glance, if shared.status.is_syncing() => {
-                    let (syncing, seeds) = (self.syncing_members.borrow(), self.seeds.borrow());
-                    let waiting = links.look(&mut rule, &syncing, &seeds, &self.waits_for);
-                    if let Some(waiting) = waiting {
-                        links.found(self.has_seeds, waiting);
+                    let (syncing, seeds) = (syncing_members.borrow(), self.seeds.borrow());
+                    if links.look(&mut rule, &syncing, &seeds, &self.waits_for) {
+                        links.start_serving();
                     }
                     glance.set(tokio::time::sleep(LOOK_EVERY));
                 }

@@ -3,6 +3,7 @@
 //! The feed's ring is the queue: a peer that is too slow misses commits and gets a session instead.
 //! Must not know how frames travel.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,17 +13,19 @@ use tokio::sync::mpsc;
 use super::shared::{SEND_SILENCE_MAX, Shared};
 use crate::model::{NodeId, Record};
 use crate::peer::{Link, PeerError, Receiver, Sender, StreamKind};
-use crate::proto::stability::Introduction;
+use crate::proto::context::Context;
+use crate::proto::reconcile::Replica;
 use crate::proto::wire::{self, Push, PushAnswer, WireRecord};
 use crate::store::ReadError;
 use crate::store::feed::{Cause, FeedEntry, FeedReader, Missed};
 
 /// A frame is closed once its records reach this size, so it exceeds this by at most one record.
 const BATCH_BYTES_MAX: usize = 256 << 10;
+/// A peer that leaves so many frames unanswered gets no more until it answers.
+const UNANSWERED_MAX: usize = 4096;
 /// Delay of the report after a commit, so that one report covers a burst.
 const REPORT_AFTER: Duration = Duration::from_millis(20);
-/// How often to look for what no change of a record announces: a word on stability. Where
-/// `sync.push` is off, that goes for all changes.
+/// How often to look for changes that the feed does not show, or all if `sync.push` is off.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 /// The longest time between two reports; with a shorter `sync.interval` that one, so that the peer
 /// never holds an old report while all is well.
@@ -37,14 +40,13 @@ pub(super) async fn push(
     mut feed: FeedReader,
     lost: mpsc::Sender<()>,
 ) -> PeerError {
-    let me = shared.introduce();
-    let start = me.start;
-    let (mut sender, mut receiver) = match open(&shared, link.as_ref(), id, me).await {
+    let (mut sender, mut receiver) = match open(&shared, link.as_ref(), id).await {
         Ok(stream) => stream,
         Err(error) => return error,
     };
     let (mut reported, mut reported_at) = ([0; 32], shared.clock.instant());
-    let mut told = None;
+    // the writes in each frame that the peer has not answered yet
+    let mut unanswered: VecDeque<Context> = VecDeque::new();
     let mut report_at = reported_at;
     let report_again = shared.settings.interval.min(REPORT_AGAIN_MAX);
     loop {
@@ -52,10 +54,15 @@ pub(super) async fn push(
         tokio::select! {
             biased;
             answer = receiver.receive() => match read_answer(answer) {
-                Ok(durable) => shared.status.lags(id, |lag| lag.answered(durable)),
+                Ok(is_taken) => {
+                    shared.status.lags(id, |lag| lag.answered(is_taken));
+                    if let Some(writes) = unanswered.pop_front().filter(|_| is_taken) {
+                        shared.store.note_seen(id, &writes);
+                    }
+                }
                 Err(error) => return error,
             },
-            first = feed.next(), if shared.settings.push => {
+            first = feed.next(), if shared.settings.push && unanswered.len() < UNANSWERED_MAX => {
                 match batch(&shared, id, first, &mut feed).await {
                     Ok(records) => message = records,
                     Err(Missed { entries: missed }) => {
@@ -72,24 +79,24 @@ pub(super) async fn push(
                 report_at = report_at.min(shared.clock.instant() + REPORT_AFTER);
             }
             () = tokio::time::sleep_until(report_at) => {
-                if shared.store.ledger().start != start {
-                    return PeerError::Unreachable("this node names a later start".to_owned());
-                }
-                let (report, word) = (shared.report(), shared.store.ledger().word());
+                let report = shared.report();
                 let now = shared.clock.instant();
                 let again = now >= reported_at + report_again;
                 report_at = now + LOOK_AGAIN.min(report_again);
-                if let Some(word) = word.filter(|_| word != told || again) {
-                    told = Some(word);
-                    if let Err(error) = send(&shared, id, &mut sender, &Push::Stable(word)).await {
-                        return error;
-                    }
-                }
                 if report.fingerprint != reported || again {
                     (reported, reported_at) = (report.fingerprint, now);
                     message = Some(Push::Report(report));
                 }
             }
+        }
+        if let Some(Push::Records { whole, touched, replaced, .. }) = &message {
+            let headers = whole.iter().map(|r| &r.header).chain(touched.iter().map(|(_, h)| h));
+            let mut writes = Context::default();
+            headers
+                .map(|header| header.dot)
+                .chain(replaced.iter().copied())
+                .for_each(|dot| writes.insert(dot));
+            unanswered.push_back(writes);
         }
         if let Some(message) = message
             && let Err(error) = send(&shared, id, &mut sender, &message).await
@@ -107,18 +114,16 @@ fn read_answer(frame: Result<Option<Bytes>, PeerError>) -> Result<bool, PeerErro
     Ok(answer == PushAnswer::Durable)
 }
 
-/// Opens a stream, and says on it who this node is.
+/// Opens a stream.
 async fn open(
     shared: &Shared,
     link: &dyn Link,
     id: NodeId,
-    me: Introduction,
 ) -> Result<(Sender, Receiver), PeerError> {
-    let (mut sender, receiver) = link.open(StreamKind::Push).await?.split();
+    let (sender, receiver) = link.open(StreamKind::Push).await?.split();
     // what went over an earlier stream is answered no more
     let now = shared.clock.instant().into_std();
     shared.status.lags(id, |lag| lag.cut(now));
-    send(shared, id, &mut sender, &Push::Hello(me)).await?;
     Ok((sender, receiver))
 }
 
@@ -128,7 +133,7 @@ async fn send(
     sender: &mut Sender,
     message: &Push,
 ) -> Result<(), PeerError> {
-    if let Push::Records { whole, touched } = message {
+    if let Push::Records { whole, touched, .. } = message {
         let counter = shared.metrics.push_records.get_or_create(&[("direction", "sent")]);
         counter.inc_by((whole.len() + touched.len()) as u64);
         let now = shared.clock.instant().into_std();
@@ -139,8 +144,7 @@ async fn send(
 
 /// The records of the client writes among `first` and the changes behind it, up to one frame;
 /// `None` where there are none. Leaves out records from peers, because the node that took such a
-/// write pushes it to all, and those beyond the horizon of the peer `id`, which would hold them
-/// back: a session brings them in time.
+/// write pushes it to all.
 ///
 /// # Errors
 /// When the peer missed changes, because the feed overran or a record cannot be read.
@@ -150,23 +154,29 @@ async fn batch(
     first: Result<Arc<FeedEntry>, Missed>,
     feed: &mut FeedReader,
 ) -> Result<Option<Push>, Missed> {
-    let horizon = shared.status.horizon(id, &shared.clock);
     let mut next = Some(first?);
     let (mut whole, mut touched, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut replaced = Vec::new();
     while let Some(entry) = next {
-        let is_held = entry.header.version.timestamp > horizon;
-        if entry.cause != Cause::Client || is_held {
+        if entry.cause != Cause::Client {
             // a peer that the write comes from, or a session, brings it
         } else if entry.is_touch {
             bytes += wire::record_bytes(entry.key.as_bytes().len(), 0);
+            replaced.extend(entry.replaced);
             touched.push((entry.key.clone(), entry.header.clone()));
         } else {
             match load(shared, &entry).await {
                 Ok(Some(record)) => {
                     bytes += record.size();
+                    replaced.extend(entry.replaced);
                     whole.push(record);
                 }
                 Ok(None) => {}
+                Err(ReadError::Unconfirmed) => {
+                    let now = shared.clock.instant().into_std();
+                    shared.status.lags(id, |lag| lag.missed(now));
+                    shared.session_due(id);
+                }
                 Err(error) => {
                     tracing::warn!(key = %entry.key, %error, "cannot read a record to push it");
                     // give up those before it too: the session brings all of them
@@ -177,15 +187,17 @@ async fn batch(
         next = if bytes < BATCH_BYTES_MAX { feed.try_next() } else { None };
     }
     let is_empty = whole.is_empty() && touched.is_empty();
-    Ok((!is_empty).then_some(Push::Records { whole, touched }))
+    Ok((!is_empty).then_some(Push::Records { now: shared.clock.now(), whole, touched, replaced }))
 }
 
 /// The record of a change. The feed leaves out large values: reads the record from the store then,
 /// which gives a newer one if a later write has replaced it.
 async fn load(shared: &Shared, entry: &FeedEntry) -> Result<Option<WireRecord>, ReadError> {
-    let record = match &entry.body {
-        Some(body) => Some(Record { header: entry.header.clone(), body: body.clone() }),
-        None => shared.store.record(&entry.key).await?,
+    let record = if let Some(body) = &entry.body {
+        Some(Record { header: entry.header.clone(), body: body.clone() })
+    } else {
+        let key = entry.key.clone();
+        shared.store.blocking(move |store| Replica::record(store, &key)).await?
     };
     Ok(record.map(|record| WireRecord::new(entry.key.clone(), record)))
 }

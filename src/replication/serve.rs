@@ -3,23 +3,20 @@
 //! Promises to read the next frame only after the records of the last one are durable, so that a
 //! peer cannot fill this node's memory. Must not know how frames travel.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use super::ended::StreamError;
-use super::merging::merge;
+use super::ended::{SessionEnd, StreamError};
+use super::opening::{self, SwapRuns};
 use super::shared::{SEND_SILENCE_MAX, Shared};
-use super::{opening, system};
-use crate::model::{Header, HeldBack, Key, Member, Record, Timestamp};
+use super::system;
+use crate::model::{Dot, Header, Key, Member, Record, Timestamp};
 use crate::peer::{Incoming, PeerError, Stream, StreamKind};
+use crate::proto::context::Run;
 use crate::proto::reconcile::{Reply, Responder, SessionError};
-use crate::proto::stability::{
-    Bar, Bearer, Claim, Introduction, Judgement, LastWord, Ledger, Life, NoOpening, Offer,
-    SessionBegin, StableTold, Start,
-};
 use crate::proto::wire::{
     self, Ask, Push, PushAnswer, Request, Response, SessionAnswer, WireRecord,
 };
-use crate::store::{Applied, Store};
+use crate::store::{Exchange, Store};
 
 /// How long a stream may be silent. The driver of a session sends its next request immediately, a
 /// push stream a report every few seconds.
@@ -35,22 +32,27 @@ pub(super) async fn serve(shared: Shared, incoming: Incoming) {
         StreamKind::System => system::answer(&shared, &mut stream).await,
         StreamKind::Session => {
             let result = serve_session(&shared, &from, &mut stream).await;
-            let outcome = if result.is_ok() { "done" } else { "failed" };
-            let labels = [("side", "serve"), ("outcome", outcome)];
+            let outcome = match result {
+                Err(StreamError::Ended) => SessionEnd::Busy,
+                _ => SessionEnd::from(&result),
+            };
+            let labels = [("side", "serve"), ("outcome", outcome.label())];
             shared.metrics.sync_sessions.get_or_create(&labels).inc();
             result
         }
     };
+    if let Err(error) = &result
+        && let Some(stop) = error.stop()
+    {
+        // a session of its own makes this node show and log it, too
+        shared.session_due(from.id);
+        return end_with(&mut stream, &SessionAnswer::Refused(stop)).await;
+    }
     match result {
-        Ok(()) => {}
+        // the initiator ends a session early when it has to wait for its turn
+        Ok(()) | Err(StreamError::Ended) => {}
         Err(StreamError::Peer(PeerError::Unreachable(why))) => {
             tracing::debug!(peer = %from.name, why, "a stream ended");
-        }
-        Err(StreamError::NoSession(why)) => {
-            tracing::debug!(peer = %from.name, why, "no session with this peer now");
-            if kind == StreamKind::Session {
-                fail(&mut stream, why).await;
-            }
         }
         Err(StreamError::Refused(why)) => {
             // the log tells it once, where the members are followed
@@ -63,9 +65,7 @@ pub(super) async fn serve(shared: Shared, incoming: Incoming) {
             // `peer::framing` has already counted truncated and oversized frames
             if matches!(
                 error,
-                StreamError::Malformed(_)
-                    | StreamError::Introduction(_)
-                    | StreamError::Session(SessionError::Malformed(_))
+                StreamError::Malformed(_) | StreamError::Session(SessionError::Malformed(_))
             ) {
                 shared.metrics.peer_refused.get_or_create(&[("reason", "malformed")]).inc();
             }
@@ -79,8 +79,11 @@ pub(super) async fn serve(shared: Shared, incoming: Incoming) {
 
 /// Tells the peer why its session ends. Best effort: it may be gone already.
 async fn fail(stream: &mut Stream, why: String) {
-    let response = wire::encode(&SessionAnswer::Compared(Response::Failed(why)));
-    let _ = stream.send_within(&response, SEND_SILENCE_MAX).await;
+    end_with(stream, &SessionAnswer::Compared(Response::Failed(why))).await;
+}
+
+async fn end_with(stream: &mut Stream, answer: &SessionAnswer) {
+    let _ = send(stream, answer).await;
     let _ = stream.finish().await;
 }
 
@@ -95,77 +98,50 @@ async fn merge_pushes(
     from: &Member,
     stream: &mut Stream,
 ) -> Result<(), StreamError> {
-    let mut start = None;
     while let Some(frame) = stream.receive_within(SILENCE_MAX).await? {
         check_name(shared, from)?;
         match wire::decode(&frame)? {
-            Push::Hello(them) => start = Some(greet(shared, from, &them).await?),
-            Push::Records { whole, touched } => {
-                let taken = take_pushed(shared, from, start, whole, touched).await?;
+            Push::Records { now, whole, touched, replaced } => {
+                let taken = take_pushed(shared, from, now, whole, touched, replaced).await?;
                 let answer = if taken { PushAnswer::Durable } else { PushAnswer::NotTaken };
                 stream.send_within(&wire::encode(&answer), SEND_SILENCE_MAX).await?;
             }
             Push::Report(report) => shared.status.reported(from.id, report, &shared.clock),
-            Push::Stable(word) => hear(shared, from, word).await?,
         }
     }
     Ok(())
 }
 
-/// Judges who the sender of a push stream is; gives its start.
-async fn greet(shared: &Shared, from: &Member, them: &Introduction) -> Result<Start, StreamError> {
-    opening::check(them, from.id)?;
-    // whether its records are taken, each frame of them decides; the stream stays, as the end of it
-    // would cut a session in which the sender learns what became of it
-    shared.judge(them).await?;
-    Ok(them.start)
-}
-
-/// Merges records that a member pushes in the life that the durable set names. Others are left to a
-/// session, which proves what they rest on. Answers whether they were taken.
+/// Merges records that a peer pushed when its clock showed `now`. Returns whether all were taken.
 async fn take_pushed(
     shared: &Shared,
     from: &Member,
-    start: Option<Start>,
+    now: Timestamp,
     whole: Vec<WireRecord>,
     touched: Vec<(Key, Header)>,
+    replaced: Vec<Dot>,
 ) -> Result<bool, StreamError> {
     let count = (whole.len() + touched.len()) as u64;
     shared.metrics.push_records.get_or_create(&RECEIVED).inc_by(count);
-    let start = start.ok_or_else(out_of_turn)?;
-    let bearer = Bearer::Pushed(from.id, start);
-    if !shared.store.ledger().takes(bearer) {
-        shared.metrics.pushes_untaken.inc_by(count);
-        tracing::debug!(peer = %from.name, count, "pushes of no member were not taken");
-        return Ok(false);
-    }
-    match merge(shared, bearer, checked(shared, whole).await?, touched).await {
-        Ok(applied) => {
-            shared.status.held(from.id, applied.held);
-            if !applied.lacking.is_empty() {
-                // a session brings the values; a full channel: one is due anyway
-                let _ = shared.due.try_send(from.id);
+    let is_taken = if shared.store.agrees_with(now) {
+        touched.iter().try_for_each(|(_, header)| wire::check_time(header.version.timestamp))?;
+        match shared.store.apply_pushed(checked(shared, whole).await?, touched, replaced).await {
+            Ok(applied) => applied.lacking.is_empty(),
+            Err(_) if shared.store.merge_pause().is_some() => {
+                // a session brings them once there is room; the stream stays open for its reports
+                shared.metrics.merges_paused.inc_by(count);
+                return Ok(false);
             }
-            // what a push may not bring, a session may
-            Ok(!applied.held.is_any() && applied.below_floor == 0 && applied.lacking.is_empty())
+            Err(error) => return Err(error.into()),
         }
-        Err(StreamError::Paused(why)) => {
-            // a session brings them once merges go on; the stream goes on for its reports
-            shared.metrics.merges_paused.inc_by(count);
-            tracing::debug!(peer = %from.name, count, %why, "pushes were not taken");
-            Ok(false)
-        }
-        Err(error) => Err(error),
+    } else {
+        shared.metrics.pushes_untaken.inc_by(count);
+        false
+    };
+    if !is_taken {
+        shared.session_due(from.id);
     }
-}
-
-/// Hears a member's stable; writes it only when it is news.
-async fn hear(shared: &Shared, from: &Member, word: StableTold) -> Result<(), StreamError> {
-    if word.id != from.id {
-        return Err(out_of_turn());
-    }
-    shared.change_ledger_if_news(move |ledger, _| ledger.hear(&word)).await?;
-    Ok(())
+    Ok(is_taken)
 }
 
 /// Checks the hashes of all values, on a thread that may block.
@@ -177,188 +153,96 @@ async fn checked(
     shared.store.blocking(check).await
 }
 
-/// One session that a peer drives.
-struct ServedSession<'a> {
-    shared: &'a Shared,
-    from: &'a Member,
-    /// Who the peer is, what follows from it, and the life of this node in which it was judged;
-    /// `None` until it has said so.
-    opened: Option<(Introduction, Judgement, Life)>,
-    /// What this node may claim when the comparison has ended.
-    claim: Option<Claim>,
-    /// What the peer follows, if it is a newcomer.
-    offer: Option<Offer>,
-    /// When the comparison began.
-    began: Instant,
-    /// How far ahead the records may lie that the peer merges.
-    peer_horizon: Timestamp,
-}
-
 async fn serve_session(
     shared: &Shared,
     from: &Member,
     stream: &mut Stream,
 ) -> Result<(), StreamError> {
-    let (opened, claim, offer) = (None, None, None);
-    let (began, peer_horizon) = (shared.clock.instant().into_std(), Timestamp::MAX);
-    let mut session = ServedSession { shared, from, opened, claim, offer, began, peer_horizon };
-    while let Some(frame) = stream.receive_within(SILENCE_MAX).await? {
+    let Ask::Open(clock) = receive(stream).await? else { return Err(StreamError::out_of_turn()) };
+    check_name(shared, from)?;
+    let began = shared.clock.instant().into_std();
+    send(stream, &SessionAnswer::Opened(shared.clock.now())).await?;
+    let opened = opening::open(shared, clock).await;
+    // read before failing, so that the peer can send its message and then learns why
+    let asked = receive(stream).await;
+    let (own, own_sums) = opened?;
+    let Ask::Sums(high, sums) = asked? else { return Err(StreamError::out_of_turn()) };
+    send(stream, &SessionAnswer::Sums(own.high, own_sums.clone())).await?;
+    let (mut exchange, _room) =
+        opening::exchange(shared, from.id, (own, own_sums), (high, sums), stream).await?;
+    // the peer's first report, for as long as the session can still become whole
+    let mut first = None;
+    let last = loop {
+        let Ask::Compare(request) = receive(stream).await? else {
+            return Err(StreamError::out_of_turn());
+        };
         check_name(shared, from)?;
-        let answer = session.answer(wire::decode(&frame)?).await?;
-        stream.send_within(&wire::encode(&answer), SEND_SILENCE_MAX).await?;
+        match request {
+            Request::Begin { report, .. } => {
+                shared.status.reported(from.id, report, &shared.clock);
+                first = Some(report);
+            }
+            Request::End { report } => break report,
+            _ => {}
+        }
+        let response = respond(shared, &mut exchange, request).await?;
+        if matches!(response, Response::Busy | Response::Paused(_)) {
+            first = None;
+        }
+        send(stream, &SessionAnswer::Compared(response)).await?;
+    };
+    let first = first.ok_or_else(StreamError::out_of_turn)?;
+    exchange.finish().await?;
+    shared.status.finished(from.id, last, began, &shared.clock);
+    if !first.syncing {
+        shared.serve().await?;
     }
+    send(stream, &SessionAnswer::Compared(Response::Ended(shared.report()))).await?;
+    // the initiator closes the stream
+    stream.receive_within(SILENCE_MAX).await?;
     Ok(())
 }
 
-impl ServedSession<'_> {
-    async fn answer(&mut self, ask: Ask) -> Result<SessionAnswer, StreamError> {
-        match ask {
-            Ask::Open(them) => self.open(them).await,
-            Ask::Tell(theirs) => self.tell(theirs).await,
-            Ask::Compare(request) => Ok(SessionAnswer::Compared(self.compare(request).await?)),
-            Ask::Close(word) => self.close(word).await,
-            Ask::Follow => self.offer().await,
-            Ask::Count => self.count().await,
+async fn respond(
+    shared: &Shared,
+    exchange: &mut Exchange,
+    request: Request,
+) -> Result<Response, StreamError> {
+    let responder =
+        Responder { report: shared.report(), busy: shared.intake.is_busy(), limits: shared.limits };
+    let answer = move |store: &Store| responder.respond(request, store);
+    let (records, outlines, is_offer) = match shared.store.blocking(answer).await? {
+        Reply::Answer(response) => return Ok(response),
+        Reply::Apply(records) => (records, Vec::new(), false),
+        Reply::ApplyOutlines(outlines) => (Vec::new(), outlines, true),
+    };
+    let count = (records.len() + outlines.len()) as u64;
+    let lacking = match exchange.apply(records, outlines).await.map_err(|e| shared.merge_error(e)) {
+        Err(StreamError::Paused(why)) => {
+            shared.metrics.merges_paused.inc_by(count);
+            return Ok(Response::Paused(why.to_string()));
         }
-    }
+        merged => merged?.lacking,
+    };
+    let taken = count.saturating_sub(lacking.len() as u64);
+    shared.metrics.sync_records.get_or_create(&RECEIVED).inc_by(taken);
+    Ok(if is_offer { Response::Accepted { lacking } } else { Response::Taken })
+}
 
-    async fn open(&mut self, them: Introduction) -> Result<SessionAnswer, StreamError> {
-        opening::check(&them, self.from.id)?;
-        if self.shared.is_busy_with(&them) {
-            return Ok(SessionAnswer::Compared(Response::Busy));
-        }
-        // one that is refused hears who refuses it: that may be news to it
-        let judgement = self.shared.judge(&them).await?;
-        if matches!(judgement, Judgement::Follow | Judgement::BeginAnew(_)) {
-            // this node has to do it; a full channel: sessions are due anyway
-            let _ = self.shared.due.try_send(self.from.id);
-        }
-        let life = self.shared.store.ledger().life();
-        self.opened = Some((them, judgement, life));
-        Ok(SessionAnswer::Opened(self.shared.introduce()))
-    }
-
-    fn opened(&self) -> Result<&(Introduction, Judgement, Life), StreamError> {
-        match self.opened.as_ref().ok_or_else(out_of_turn)? {
-            (_, Judgement::Refuse(why), _) => Err(StreamError::NoSession(opening::in_words(*why))),
-            opened => Ok(opened),
-        }
-    }
-
-    async fn tell(&mut self, theirs: SessionBegin) -> Result<SessionAnswer, StreamError> {
-        let (them, Judgement::Compare { claims }, _) = self.opened()? else {
-            return Err(StreamError::changed());
+impl SwapRuns for Stream {
+    async fn swap(&mut self, runs: Vec<Run>) -> Result<Vec<Run>, StreamError> {
+        let Ask::Runs(theirs) = receive(self).await? else {
+            return Err(StreamError::out_of_turn());
         };
-        if theirs.id != them.id {
-            return Err(out_of_turn());
-        }
-        let Some(begin) = self.shared.begin(them, *claims).await? else {
-            let why = "one of the two nodes counts no more".to_owned();
-            return Err(StreamError::NoSession(why));
-        };
-        self.claim = Some(self.shared.hear_begin(theirs).await?);
-        Ok(SessionAnswer::Told(begin))
-    }
-
-    /// Whether the peer may compare records now, and whether it may give any.
-    fn admits(&self) -> Result<bool, StreamError> {
-        match (self.opened()?.1, &self.claim, &self.offer) {
-            (Judgement::Compare { .. }, Some(_), _) | (Judgement::Exchange, ..) => Ok(true),
-            (Judgement::Serve, _, Some(_)) => Ok(false),
-            _ => Err(out_of_turn()),
-        }
-    }
-
-    async fn compare(&mut self, request: Request) -> Result<Response, StreamError> {
-        let shared = self.shared;
-        let gives = self.admits()?;
-        match &request {
-            Request::Begin { report, .. } => {
-                (self.began, self.peer_horizon) =
-                    (shared.clock.instant().into_std(), report.horizon);
-                shared.status.reported(self.from.id, *report, &shared.clock);
-            }
-            Request::End { report, held } if gives => {
-                self.hold(*held);
-                shared.status.finished(self.from.id, *report, *held, self.began, &shared.clock);
-            }
-            Request::Give(_) | Request::Offer(_) if !gives => return Err(out_of_turn()),
-            _ => {}
-        }
-        let responder = Responder {
-            report: shared.report(),
-            busy: shared.intake.is_busy(),
-            peer_horizon: self.peer_horizon,
-            limits: shared.limits,
-        };
-        let answer = move |store: &Store| responder.respond(request, store);
-        let (records, outlines, is_offer) = match shared.store.blocking(answer).await? {
-            Reply::Answer(response) => return Ok(response),
-            Reply::Apply(records) => (records, Vec::new(), false),
-            Reply::ApplyOutlines(outlines) => (Vec::new(), outlines, true),
-        };
-        let count = (records.len() + outlines.len()) as u64;
-        let bearer = Bearer::in_session(self.from.id, self.opened()?.2, self.claim.as_ref());
-        let Applied { held, lacking, .. } = match merge(shared, bearer, records, outlines).await {
-            Err(StreamError::Paused(why)) => {
-                shared.metrics.merges_paused.inc_by(count);
-                return Ok(Response::Paused(why.to_string()));
-            }
-            merged => merged?,
-        };
-        self.hold(held);
-        let taken = count.saturating_sub(lacking.len() as u64);
-        shared.metrics.sync_records.get_or_create(&RECEIVED).inc_by(taken);
-        Ok(if is_offer { Response::Accepted { held, lacking } } else { Response::Taken(held) })
-    }
-
-    /// A comparison in which one of the sides holds records back proves nothing.
-    fn hold(&mut self, held: HeldBack) {
-        if let Some(claim) = self.claim.as_mut().filter(|_| held.is_any()) {
-            claim.bar(Bar::HeldBack);
-        }
-    }
-
-    async fn close(&mut self, word: LastWord) -> Result<SessionAnswer, StreamError> {
-        let claim = self.claim.take().ok_or_else(out_of_turn)?;
-        let own = self.shared.store.ledger().last_word(&claim);
-        self.shared.finish(claim, word).await?;
-        Ok(SessionAnswer::Closed(own))
-    }
-
-    /// What the peer, a newcomer, follows.
-    async fn offer(&mut self) -> Result<SessionAnswer, StreamError> {
-        let (_, Judgement::Serve, _) = self.opened()? else { return Err(StreamError::changed()) };
-        let drift = self.shared.settings.clock_drift_max;
-        let offer = move |ledger: &mut Ledger, now| {
-            // nobody inherits the numbers of a clock that was wrong
-            ledger.set_clock_right(now, drift);
-            ledger.offer()
-        };
-        let offer = self.shared.store.change_ledger(offer).await?;
-        let gone = || StreamError::NoSession("this node counts no more".to_owned());
-        let offer = offer.ok_or_else(gone)?.ledger_is_durable();
-        self.offer = Some(offer.clone());
-        Ok(SessionAnswer::Offered(offer))
-    }
-
-    async fn count(&mut self) -> Result<SessionAnswer, StreamError> {
-        let them = self.opened()?.0.clone();
-        let offer = self.offer.clone().ok_or_else(out_of_turn)?;
-        let enter = move |ledger: &mut Ledger, _| ledger.enter(them.id, them.start, &offer);
-        if let Some(set) = self.shared.store.change_ledger(enter).await? {
-            return Ok(SessionAnswer::Counted(set.ledger_is_durable()));
-        }
-        let ledger = self.shared.store.ledger();
-        let gone = ledger.set.as_ref().and_then(|set| set.gone.get(&self.from.id).copied());
-        match gone {
-            // it hears so when it opens the next session
-            Some(why) => Err(StreamError::NoSession(opening::in_words(NoOpening::Gone(why)))),
-            None => self.offer().await,
-        }
+        send(self, &SessionAnswer::Runs(runs)).await?;
+        Ok(theirs)
     }
 }
 
-fn out_of_turn() -> StreamError {
-    StreamError::Session(SessionError::Malformed("a message out of turn".to_owned()))
+async fn receive(stream: &mut Stream) -> Result<Ask, StreamError> {
+    Ok(wire::decode(&stream.receive_within(SILENCE_MAX).await?.ok_or(StreamError::Ended)?)?)
+}
+
+async fn send(stream: &mut Stream, answer: &SessionAnswer) -> Result<(), StreamError> {
+    Ok(stream.send_within(&wire::encode(answer), SEND_SILENCE_MAX).await?)
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
 
+use super::ended::StreamError;
 use super::intake::Intake;
 use super::status::Status;
 use crate::clock::Clock;
@@ -13,7 +14,7 @@ use crate::model::member::Report;
 use crate::model::{Member, MemberState, NodeId};
 use crate::peer::Dialer;
 use crate::proto::reconcile::{Replica, SessionLimits};
-use crate::store::Store;
+use crate::store::{ExchangeError, Store, WriteError};
 use crate::telemetry::Metrics;
 
 /// How long a peer may take no byte of a frame. A slower one loses the connection.
@@ -28,10 +29,6 @@ pub(super) struct Shared {
     pub(super) limits: SessionLimits,
     pub(super) clock: Clock,
     pub(super) metrics: Arc<Metrics>,
-    pub(super) aside: Arc<dyn super::Aside>,
-    /// Whether the operator lets this node join a cluster that was founded apart, or begin anew
-    /// after it was removed.
-    pub(super) may_join: watch::Receiver<bool>,
     /// Takes the peers with which this node has to begin a session soon.
     pub(super) due: mpsc::Sender<NodeId>,
     pub(super) status: Status,
@@ -44,18 +41,32 @@ impl Shared {
     /// What this node reports to its peers about its store.
     pub(super) fn report(&self) -> Report {
         let (root, now) = (self.store.root(), self.clock.now());
-        let ledger = self.store.ledger();
-        let members = self.members.borrow();
-        let alive = members.iter().filter(|(_, state)| *state == MemberState::Alive);
-        let others = alive.map(|(member, _)| member.id).filter(|id| *id != ledger.id);
         Report {
             fingerprint: root.fingerprint(),
             records: root.count,
             syncing: self.status.is_syncing(),
             now,
-            holds_through: ledger.holds_through(others).map(|at| at.min(now)),
-            horizon: now.plus(self.settings.clock_drift_max),
         }
+    }
+
+    /// Ends the wait for the first data, for good.
+    pub(super) async fn serve(&self) -> Result<(), WriteError> {
+        self.store.set_filled().await?;
+        self.status.serve();
+        Ok(())
+    }
+
+    /// Asks for a session with a peer, unless the last one failed: then the next is scheduled.
+    pub(super) fn session_due(&self, id: NodeId) {
+        if self.status.of(id).error.is_none() {
+            // a full channel: sessions are due anyway
+            let _ = self.due.try_send(id);
+        }
+    }
+
+    /// Why a merge failed. A full disk is the cause of whatever storage says meanwhile.
+    pub(super) fn merge_error(&self, error: ExchangeError) -> StreamError {
+        self.store.merge_pause().map_or(error.into(), StreamError::Paused)
     }
 
     /// Why this node refuses `peer`; `None` when it does not.

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use super::lag::Lag;
 use crate::clock::Clock;
 use crate::model::member::{HeldReport, PeerStatus, Reach, Report};
-use crate::model::{HeldBack, NodeId, Timestamp};
+use crate::model::{NodeId, Timestamp};
 use crate::proto::membership::MEMBERS_MAX;
 use crate::telemetry::Metrics;
 
@@ -83,22 +83,6 @@ impl Status {
         self.syncing.send_if_modified(std::mem::take);
     }
 
-    /// Begins to wait for data again.
-    pub(super) fn wait_again(&self) {
-        self.metrics.syncing.set(1);
-        self.syncing.send_if_modified(|syncing| !std::mem::replace(syncing, true));
-    }
-
-    /// Follows whether this node counts: the session in which it begins anew may be cut before it
-    /// says so.
-    pub(super) fn counts(&self, did: bool, does: bool) {
-        match (did, does) {
-            (_, true) => self.serve(),
-            (true, false) => self.wait_again(),
-            (false, false) => {}
-        }
-    }
-
     /// Resolves when this node no longer waits for its first data.
     pub(super) async fn serves(&self) {
         // an error means that the sender is gone, and it is in `self`
@@ -124,18 +108,6 @@ impl Status {
         self.change(id, |status| status.error = Some(error.to_owned()));
     }
 
-    /// Records whether this node stands apart from the cluster of the peer `id`.
-    pub(super) fn stands_apart(&self, id: NodeId, is_apart: bool) {
-        if self.of(id).is_apart != is_apart {
-            self.change(id, |status| status.is_apart = is_apart);
-        }
-    }
-
-    /// Records up to which point the peer `id` told that it holds what this node held.
-    pub(super) fn holds_of_this(&self, id: NodeId, point: Option<Timestamp>) {
-        self.change(id, |status| status.holds_of_this = point);
-    }
-
     /// Records that the peer `id` answers sessions.
     pub(super) fn works(&self, id: NodeId) {
         self.change(id, |status| status.error = None);
@@ -151,24 +123,6 @@ impl Status {
     /// Records a report of the peer `id` that arrives now.
     pub(super) fn reported(&self, id: NodeId, report: Report, clock: &Clock) {
         self.change(id, |status| replace_older(&mut status.report, report, clock));
-    }
-
-    /// The horizon of the peer `id` by now, as its latest report tells; the end of time before the
-    /// first.
-    pub(super) fn horizon(&self, id: NodeId, clock: &Clock) -> Timestamp {
-        let held = self.peers.borrow().get(&id).and_then(|status| status.report);
-        held.map_or(Timestamp::MAX, |held| {
-            let age = clock.instant().into_std().saturating_duration_since(held.received);
-            held.report.horizon.plus(age)
-        })
-    }
-
-    /// What the clock of each reached peer showed last, and when that came.
-    pub(super) fn clocks(&self) -> Vec<(Timestamp, Instant)> {
-        let peers = self.peers.borrow();
-        let reached = peers.values().filter(|status| status.reach == Reach::Reached);
-        let reports = reached.filter_map(|status| status.report);
-        reports.map(|held| (held.report.now, held.received)).collect()
     }
 
     /// Records the skew of a peer's clock, which showed `theirs` at some instant between `before`
@@ -189,30 +143,13 @@ impl Status {
         self.change(id, |status| status.clock_skew_ms = Some(millis(theirs) - middle));
     }
 
-    /// Records that this node holds back records that the peer `id` has pushed.
-    pub(super) fn held(&self, id: NodeId, held: HeldBack) {
-        if held.is_any() {
-            self.change(id, |status| {
-                status.held_records = status.held_records.saturating_add(held.records);
-            });
-        }
-    }
-
     /// Records a complete session with a peer: each side has every record that the other had when
-    /// it began, at `began`, unless one of them only received, and but for those that are `held`.
-    pub(super) fn finished(
-        &self,
-        id: NodeId,
-        report: Report,
-        held: HeldBack,
-        began: Instant,
-        clock: &Clock,
-    ) {
+    /// it began, at `began`.
+    pub(super) fn finished(&self, id: NodeId, report: Report, began: Instant, clock: &Clock) {
         self.lags(id, |lag| lag.session(began));
         self.change(id, |status| {
             replace_older(&mut status.report, report, clock);
             status.last_sync_at = Some(clock.now());
-            status.held_records = held.records;
         });
     }
 }

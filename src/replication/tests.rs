@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use super::links::SYNC_WAIT;
 use super::*;
 use crate::clock::Fixed;
-use crate::model::{Key, Record, Timestamp};
+use crate::model::Timestamp;
 use crate::peer::{self, PeerError};
 use crate::store::memory::Memory;
 
@@ -68,9 +68,6 @@ fn run(dialer: Arc<dyn Dialer>, to_peers: u128) -> Running {
         metrics,
         peers: watch::channel(BTreeMap::new()).0,
         requests: asked,
-        aside: Arc::new(NothingAside),
-        may_join: watch::channel(false).1,
-        has_seeds: false,
         seeds: watch::Sender::default().subscribe(),
         syncing: watch::channel(false).0,
         syncing_members: watch::channel(BTreeSet::new()).1,
@@ -79,15 +76,6 @@ fn run(dialer: Arc<dyn Dialer>, to_peers: u128) -> Running {
     let mut tasks = JoinSet::new();
     tasks.spawn(replication.run(CancellationToken::new()));
     Running { requests, _incoming: incoming, _members: members, _tasks: tasks }
-}
-
-/// No node begins anew here.
-struct NothingAside;
-
-impl Aside for NothingAside {
-    fn keep(&self, _: &[(Key, Record)]) -> std::io::Result<()> {
-        unreachable!("nothing is set aside")
-    }
 }
 
 type Dialed<'a> = BoxFuture<'a, Result<Arc<dyn peer::Link>, PeerError>>;

@@ -10,8 +10,7 @@ use uuid::Uuid;
 use super::feed::FeedPosition;
 use crate::model::patch::{Patch, PatchError};
 use crate::model::record::RecordHash;
-use crate::model::{Condition, Content, ContentType, Header, HeldBack, Key, Timestamp};
-use crate::proto::stability::Floor;
+use crate::model::{Condition, Content, ContentType, Header, Key, Timestamp};
 
 /// The lifetime of a new value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -244,8 +243,7 @@ impl Entry {
 pub struct Revision {
     /// Its header. That of a tombstone says that the key was deleted.
     pub header: Header,
-    /// Its bytes, empty for a tombstone. `None` where they are larger than asked for, or were freed
-    /// after they expired.
+    /// Its bytes, empty for a tombstone. `None` where they are larger than asked for.
     pub body: Option<Bytes>,
     /// How often it got a new lifetime.
     pub touched: u64,
@@ -307,8 +305,10 @@ impl Superseded {
 pub enum Causal {
     /// Neither knew the other.
     Concurrent,
-    /// The list of what the winner knew was cut: it may have known the lost write.
+    /// The winner is gone, or its ancestry was cut: it may have known the lost write.
     Unknown,
+    /// Another node's value, which a peer had deleted while this node was away.
+    LetGo,
 }
 
 impl Causal {
@@ -318,6 +318,7 @@ impl Causal {
         match self {
             Self::Concurrent => "concurrent",
             Self::Unknown => "unknown",
+            Self::LetGo => "let_go",
         }
     }
 }
@@ -333,35 +334,21 @@ pub struct SupersededPage {
     pub truncated: bool,
 }
 
-/// What a step of collection did.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Collected {
-    /// How many dead records left.
-    pub records: u64,
-    /// The floor after the step.
-    pub floor: Floor,
-    /// Whether the floor is to rise further.
-    pub more: bool,
-}
-
-/// How a batch of records from a peer was merged: each is counted once.
+/// How a batch of records from a peer was merged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
     /// Records that were new, or replaced an older one.
     pub replaced: u64,
     /// Records that this node held already, or that lost against a newer one.
     pub kept: u64,
-    /// Nothing was merged: the session that brought the records has ended, or their bearer is no
-    /// member any more.
-    pub ended: bool,
-    /// Records that would have been taken, but lie at or below the floor: all that counts there was
-    /// here already.
-    pub below_floor: u64,
     /// The keys of touches that would have been taken, of a value that is not here.
     pub lacking: Vec<Key>,
-    /// Records that lie too far ahead of this node's clock, or whose bytes were swept too early for
-    /// it: neither merged nor stored before their time comes. They bar the claim of a session.
-    pub held: HeldBack,
+    /// Live values that went because the peer had let them go, with nothing in their place.
+    pub let_go: u64,
+    /// The keys of live values that would have gone the same way, and were spared for now.
+    pub spared: Vec<Key>,
+    /// The keys that hold nothing although a record came: this node had let it go.
+    pub absent: Vec<Key>,
 }
 
 /// The largest value, in bytes, that comes with a refusal.

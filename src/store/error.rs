@@ -2,8 +2,8 @@
 
 use super::ask::Entry;
 use super::engine::EngineError;
+use crate::model::Key;
 use crate::model::patch::PatchError;
-use crate::model::{Key, NodeId};
 
 /// Why a write was refused. Unless a variant says otherwise, nothing changed.
 #[derive(Debug, thiserror::Error)]
@@ -60,14 +60,6 @@ pub enum WriteError {
     /// More values lie in a range than may be deleted in one step.
     #[error("too many values are to be deleted in one step")]
     RangeTooLarge,
-    /// The write's timestamp would lie too far ahead of this node's clock.
-    #[error("the current record's timestamp lies too far ahead of this node's clock")]
-    ClockSkewed {
-        /// How far ahead, in milliseconds.
-        ahead_ms: u64,
-        /// The node that wrote the record in the way, if there is one.
-        origin: Option<NodeId>,
-    },
     /// The mode of this node is [`NodeMode::ReadOnly`](super::NodeMode::ReadOnly).
     #[error("the mode of this node is read_only")]
     ReadOnly,
@@ -99,7 +91,6 @@ impl WriteError {
             | Self::RangeTooLarge
             | Self::PatchNeedsWork
             | Self::ValueTooLarge(_) => "too_much",
-            Self::ClockSkewed { .. } => "clock_skewed",
             Self::ReadOnly => "read_only",
             Self::ShuttingDown | Self::StorageFull(_) | Self::Failed(_) => "failed",
             Self::OutcomeUnknown(_) => "unknown",
@@ -122,6 +113,9 @@ pub enum ReadError {
     /// Storage cannot be opened until there is room on the disk.
     #[error("there is no room on the disk: {0}")]
     Full(String),
+    /// The record cannot go to a peer before the next session has opened.
+    #[error("a record was written by a clock that no peer has confirmed yet")]
+    Unconfirmed,
     /// The disk holds other bytes than were written.
     #[error("the record of key {key:?} is damaged: {problem}")]
     Damaged {

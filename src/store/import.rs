@@ -1,8 +1,10 @@
-//! Import under kept versions: what goes in, and what becomes of it.
+//! Importing an export: what goes in, and what becomes of it.
+
+use bytes::Bytes;
 
 use super::write::job::Job;
 use super::{Store, WriteError};
-use crate::model::{Key, Record};
+use crate::model::{Content, Key, Timestamp, Version};
 
 /// How many bytes of values, about, and how many records one job has at most, so that an import
 /// never holds up other writes for long.
@@ -16,19 +18,23 @@ const RECORD_BYTES: usize = 256;
 pub struct ImportedRecord {
     /// Its key.
     pub key: Key,
-    /// The record, whole.
-    pub record: Record,
+    /// Decides whether it wins against what the key has.
+    pub version: Version,
+    /// Type, size and hash of `body`.
+    pub content: Content,
+    /// When the value expires.
+    pub expires_at: Option<Timestamp>,
+    /// The value.
+    pub body: Bytes,
 }
 
 /// What became of an imported record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ImportFate {
-    /// It was stored under its version.
+    /// It was stored as a new write, under its uuid.
     Written,
     /// It was left alone, as its key has a newer record, or this one.
     Lost,
-    /// It was stored as a new write, under its uuid.
-    Restamped,
     /// It was left alone, as it has expired.
     Expired,
 }
@@ -36,12 +42,10 @@ pub(super) enum ImportFate {
 /// What became of many.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Imported {
-    /// Stored under their versions.
+    /// Stored as new writes, under their uuids.
     pub written: u64,
     /// Left alone, as their keys have newer records, or these.
     pub lost: u64,
-    /// Stored as new writes, under their uuids.
-    pub restamped: u64,
     /// Left alone, as they have expired.
     pub expired: u64,
 }
@@ -51,7 +55,6 @@ impl Imported {
         *match fate {
             ImportFate::Written => &mut self.written,
             ImportFate::Lost => &mut self.lost,
-            ImportFate::Restamped => &mut self.restamped,
             ImportFate::Expired => &mut self.expired,
         } += 1;
     }
@@ -60,7 +63,6 @@ impl Imported {
     pub fn add(&mut self, more: Self) {
         self.written += more.written;
         self.lost += more.lost;
-        self.restamped += more.restamped;
         self.expired += more.expired;
     }
 }
@@ -75,7 +77,7 @@ impl Store {
     pub async fn import(&self, records: Vec<ImportedRecord>) -> Result<Imported, WriteError> {
         let (mut imported, mut part, mut bytes) = (Imported::default(), Vec::new(), 0);
         for record in records {
-            bytes += record.record.body.len() + RECORD_BYTES;
+            bytes += record.body.len() + RECORD_BYTES;
             part.push(record);
             if bytes >= PART_BYTES_MAX || part.len() == PART_RECORDS_MAX {
                 imported.add(self.import_part(std::mem::take(&mut part)).await?);

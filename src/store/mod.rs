@@ -3,19 +3,22 @@
 //! Reads go to the engine (`read`). Every change, of a client, from a peer or by expiry, passes
 //! the one writer (`write`), which decides, commits with sync, and only then lets anybody see it
 //! ([`feed`]). [`backup`] copies all of it meanwhile. `ask` holds what can be asked and answered,
-//! `disk` the engines and the bytes, `expiry` the clock of lifetimes. Knows nothing of HTTP or of
-//! peers.
+//! `disk` the engines and the bytes, `expiry` the sweep, `context` the writes that this node has
+//! seen, `session` what a peer may change. Knows nothing of HTTP or of connections.
 
 mod ask;
 pub mod audit;
 pub mod backup;
+mod context;
 mod disk;
+mod due;
 mod error;
 mod expiry;
 pub mod feed;
 mod import;
 mod mode;
 mod read;
+mod session;
 mod settings;
 mod state;
 mod system;
@@ -27,26 +30,26 @@ pub(crate) mod tests;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
-use std::time::Duration;
 
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc};
 
 use crate::clock::Clock;
+use crate::model::member::KnownMember;
 use crate::model::{Key, NodeId};
 use crate::proto::digest::ElementKey;
-use crate::proto::stability::Ledger;
 use crate::telemetry::Metrics;
 pub use ask::{
-    Applied, CURRENT_BYTES_MAX, Causal, Change, Collected, Counts, Entry, Lifetime, Operation,
+    Applied, CURRENT_BYTES_MAX, Causal, Change, Counts, Entry, Lifetime, Operation,
     OperationResult, Outcome, Page, PatchChange, Revision, Superseded, SupersededPage, Txn,
     TxnDone, Write, Written,
 };
 use audit::{AuditLog, Author};
+use context::Knowledge;
 pub use disk::{engine, identity, layout, memory, rocks};
+use due::Due;
 use engine::{Engine, Family};
 pub use error::{ReadError, WriteError};
 pub use expiry::Swept;
-use expiry::{Due, ExpiryClock};
 use feed::{Feed, Watchers, Window};
 use identity::{Identity, OpenError};
 use import::ImportFate;
@@ -58,16 +61,18 @@ pub use read::children::{ChildEntry, ChildPlace, Children};
 use read::digest::Tree;
 use read::large::LargeReads;
 use read::recent::Recent;
+use session::Witnesses;
+pub use session::{Exchange, ExchangeError, Opening};
 pub use settings::Settings;
 use state::DiskState;
 pub use state::{Obstacle, StorageRoom};
 use system::SystemState;
 pub(crate) use write::Overrun;
-use write::Rest;
+pub use write::Wait;
 use write::durable::Durable;
 use write::job::Job;
 pub use write::writer;
-pub use write::{ClockRepair, Wait};
+use write::{Rest, Rules};
 use writer::Writer;
 
 /// How many jobs wait in the writer's queue; further ones wait before it.
@@ -84,10 +89,12 @@ struct Shared {
     identity: Identity,
     /// Held while a backup is made.
     backups: Mutex<()>,
-    /// The ids that it had before it began anew, the oldest first.
+    /// The ids that it had before it was restored or renamed, the oldest first.
     former_ids: Vec<NodeId>,
-    /// What this node knows of stability, as it is durable.
-    ledger: watch::Sender<Arc<Ledger>>,
+    knowledge: Mutex<Knowledge>,
+    witnesses: Mutex<Witnesses>,
+    is_filled: AtomicBool,
+    opened_at: tokio::time::Instant,
     system: SystemState,
     /// Whether there are other members: set by the node, read by the writer.
     others: AtomicBool,
@@ -95,8 +102,9 @@ struct Shared {
     rest: Rest,
     /// Bounds how many requests compare contents at once.
     comparisons: tokio::sync::Semaphore,
-    expiry_clock: ExpiryClock,
-    due: Due,
+    due: Mutex<Due>,
+    /// Wakes the sweep when a value expires earlier than it knew.
+    due_earlier: Notify,
     disk: DiskState,
     mode: ModeState,
     large_reads: LargeReads,
@@ -107,8 +115,7 @@ struct Shared {
     reports: Mutex<Extent>,
     /// `None`: there is no audit log.
     audit: Option<AuditLog>,
-    compared_bytes_max: usize,
-    clock_drift_max: Duration,
+    rules: Rules,
 }
 
 /// A handle to the data of this node. Cheap to clone.
@@ -140,25 +147,27 @@ impl Store {
         settings: &Settings,
     ) -> Result<(Self, Writer), OpenError> {
         let note = engine.take_note();
-        let identity = identity::open(engine.as_ref(), &clock, settings.cluster)?;
+        let identity = identity::open(engine.as_ref(), &clock, settings.cluster, &settings.name)?;
         let digest_key = ElementKey::new(&settings.digest_key);
         let tree = match note.and_then(|note| Tree::of_note(&note, &digest_key)) {
             Some(tree) => tree,
             None => Tree::build(engine.as_ref(), &digest_key)?,
         };
-        let watermark = meta(engine.as_ref(), layout::WATERMARK)?.unwrap_or_default();
         let requests: Extent = meta(engine.as_ref(), layout::REMEMBERED)?.unwrap_or_default();
         let reports: Extent = meta(engine.as_ref(), layout::REPORTS)?.unwrap_or_default();
         let (boot, feed_bytes_max) = (settings.boot.as_deref(), settings.feed_bytes_max);
         let window = Window::open(engine.as_ref(), &clock, boot, feed_bytes_max)?;
         let former_ids = meta(engine.as_ref(), layout::FORMER_IDS)?.unwrap_or_default();
-        let ledger = write::ledger::load(engine.as_ref(), &identity)?;
+        let knowledge = Knowledge::load(engine.as_ref())?;
+        let is_filled =
+            meta::<()>(engine.as_ref(), layout::FILLED)?.is_some() || !knowledge.actors.is_empty();
         let audit = settings.audit_bytes_max.map(|most| AuditLog::open(engine.as_ref(), most));
         let audit = audit.transpose()?;
         let system = SystemState::open(engine.as_ref())?;
         let mode = ModeState::open(engine.as_ref(), metrics.clone())?;
         let recent = Recent::new(settings.recent_bytes_max, &clock);
-        let rest = Rest::new(clock.instant());
+        let opened_at = clock.instant();
+        let rest = Rest::new(opened_at);
         let shared = Arc::new(Shared {
             engine,
             clock,
@@ -168,13 +177,16 @@ impl Store {
             identity,
             backups: Mutex::default(),
             former_ids,
-            ledger: watch::channel(Arc::new(ledger)).0,
+            knowledge: knowledge.into(),
+            witnesses: Mutex::default(),
+            is_filled: is_filled.into(),
+            opened_at,
             system,
             others: AtomicBool::new(false),
             rest,
             comparisons: tokio::sync::Semaphore::new(write::COMPARISONS_MAX),
-            expiry_clock: ExpiryClock::new(watermark, settings.clock_drift_max),
-            due: Due::default(),
+            due: Mutex::default(),
+            due_earlier: Notify::new(),
             large_reads: LargeReads::default(),
             recent,
             disk: DiskState::new(settings.free_bytes_min, metrics.clone()),
@@ -182,12 +194,11 @@ impl Store {
             requests: requests.into(),
             reports: reports.into(),
             audit,
-            compared_bytes_max: settings.compared_bytes_max,
-            clock_drift_max: settings.clock_drift_max,
+            rules: Rules::of(settings),
         });
         shared.begin_disk_state();
         let (jobs, queue) = mpsc::channel(QUEUE_JOBS_MAX);
-        let writer = Writer::new(shared.clone(), queue, metrics, settings);
+        let writer = Writer::new(shared.clone(), queue, metrics);
         Ok((Self { shared, jobs, author: None }, writer))
     }
 
@@ -197,7 +208,7 @@ impl Store {
         self.shared.identity
     }
 
-    /// Sets whether there are other members, which bounds how far ahead timestamps may lie.
+    /// Sets whether there are other members. Without any, the own clock judges the age of records.
     pub fn set_others(&self, others: bool) {
         self.shared.others.store(others, Ordering::Relaxed);
     }
@@ -213,17 +224,35 @@ impl Store {
     ///
     /// # Errors
     /// When the node is stopping or storage failed.
-    pub async fn put_members(&self, members: &[crate::model::Member]) -> Result<(), WriteError> {
+    pub async fn put_members(&self, members: &[KnownMember]) -> Result<(), WriteError> {
         let value = layout::encode_meta(&members);
-        self.submit(|reply| Job::Meta { name: layout::MEMBERS, value, reply }).await
+        self.put_meta(layout::MEMBERS, value).await
     }
 
     /// The members of the last [`Self::put_members`].
     ///
     /// # Errors
     /// When storage fails or the entry is damaged.
-    pub fn members(&self) -> Result<Vec<crate::model::Member>, ReadError> {
+    pub fn members(&self) -> Result<Vec<KnownMember>, ReadError> {
         Ok(meta(self.shared.engine.as_ref(), layout::MEMBERS)?.unwrap_or_default())
+    }
+
+    /// Whether the node has served from this data before.
+    #[must_use]
+    pub fn is_filled(&self) -> bool {
+        self.shared.is_filled.load(Ordering::Relaxed)
+    }
+
+    /// Records on disk that the node serves.
+    ///
+    /// # Errors
+    /// When the node is stopping or storage failed.
+    pub async fn set_filled(&self) -> Result<(), WriteError> {
+        if !self.is_filled() {
+            self.put_meta(layout::FILLED, layout::encode_meta(&())).await?;
+            self.shared.is_filled.store(true, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     /// Whether the writer has stopped, so that nothing can be written.
@@ -249,7 +278,7 @@ impl Store {
     }
 
     /// Checks the digest's sums against each other and, with `settled`, digest, counts, the
-    /// feed's window, the reports and the index of the dead against the disk. `settled` demands
+    /// feed's window, the reports and the context against the disk. `settled` demands
     /// that no write is under way.
     ///
     /// # Panics
@@ -267,7 +296,8 @@ impl Store {
             window.expect("the feed can be read");
             self.shared.check_reports().expect("the reports can be read");
             self.shared.check_audit();
-            self.shared.check_dead().expect("the index of the dead can be read");
+            let stored = Knowledge::load(engine).expect("the context can be read");
+            assert_eq!(stored.context, self.context(), "memory and disk hold different contexts");
             self.shared.recent.check_invariants(engine).expect("the records can be read");
         }
     }
@@ -341,10 +371,11 @@ impl Shared {
         if let Some(mode) = durable.mode {
             self.mode.set(mode);
         }
-        self.due.apply(durable.due);
-        if let Some(watermark) = durable.watermark {
-            self.expiry_clock.advance(watermark);
-        }
+        self.set_due(durable.due);
+    }
+
+    fn knowledge(&self) -> MutexGuard<'_, Knowledge> {
+        self.knowledge.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn node(&self) -> NodeId {

@@ -4,14 +4,23 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
+use crate::model::Timestamp;
+
 /// The settings of a store.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// Values of at least this size lie apart from their headers.
     pub blob_threshold_bytes: usize,
-    /// How far ahead of the clock the timestamp of a write may lie while there are other members,
-    /// and how far the clock may step back without reviving an expired value.
+    /// How far apart the clocks of two nodes may be that exchange data.
     pub clock_drift_max: Duration,
+    /// A clock that shows an earlier time is wrong.
+    pub clock_min: Timestamp,
+    /// How long dead records stay.
+    pub tombstones_kept: Duration,
+    /// When dead records take more bytes than this, the oldest go early.
+    pub dead_bytes_max: u64,
+    /// The name of the node. Data that was served under another name takes a new id.
+    pub name: String,
     /// How many changes the feed's ring holds for its slowest reader.
     pub feed_entries_max: usize,
     /// How many bytes the feed's window may take on the disk.
@@ -46,6 +55,10 @@ impl Default for Settings {
         Self {
             blob_threshold_bytes: 4096,
             clock_drift_max: Duration::from_secs(60),
+            clock_min: Timestamp::ZERO,
+            tombstones_kept: Duration::from_secs(86_400),
+            dead_bytes_max: 1 << 30,
+            name: String::new(),
             feed_entries_max: 4096,
             feed_bytes_max: 64 << 20,
             free_bytes_min: 0,

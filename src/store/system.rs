@@ -8,7 +8,6 @@ use super::engine::Engine;
 use super::{ReadError, Store, WriteError, layout, meta};
 use crate::model::Timestamp;
 use crate::proto::system::{SystemSet, TokenId, TooManyRevocations};
-use crate::store::write::job::Job;
 
 /// The system set of a store.
 pub(super) struct SystemState {
@@ -55,7 +54,7 @@ impl Store {
         if set != *known {
             let value =
                 layout::encode_readable(layout::SYSTEM, &set).map_err(WriteError::Failed)?;
-            self.submit(|reply| Job::Meta { name: layout::SYSTEM, value, reply }).await?;
+            self.put_meta(layout::SYSTEM, value).await?;
             state.shown.send_replace(Arc::new(set));
         }
         Ok(answer)

@@ -8,8 +8,6 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use super::agreement::Agreement;
-
 /// A gauge that holds fractions.
 type Fraction = Gauge<f64, AtomicU64>;
 /// The labels of a peer: its id and its name.
@@ -18,13 +16,13 @@ type OnePeer = [(&'static str, String); 2];
 /// What a node shows of one moment.
 #[derive(Clone, Debug, Default)]
 pub struct NodeFigures {
-    /// How far the members agree.
-    pub agreement: Agreement,
+    /// How many writes of this node no other member has seen; `None` while that is unknown.
+    pub unreplicated: Option<u64>,
     /// Whether `/health/ready` says so.
     pub is_ready: bool,
     /// Whether all alive members hold the same; `None` while that is unknown.
     pub has_converged: Option<bool>,
-    /// The other members that are up or durable.
+    /// The other members.
     pub peers: Vec<PeerFigures>,
     /// What the files of the data take.
     pub used_bytes: Option<u64>,
@@ -111,13 +109,13 @@ fn number(value: u64) -> f64 {
 }
 
 impl NodeFigures {
-    pub(super) fn registries(&self) -> [Registry; 3] {
+    pub(super) fn registries(&self) -> [Registry; 2] {
         let mut shown = Shown(Registry::with_prefix("kvs"));
         self.node(&mut shown);
         if let Some(figures) = &self.engine {
             figures.show(&mut shown);
         }
-        [self.agreement.registry(), shown.0, process()]
+        [shown.0, process()]
     }
 
     fn node(&self, shown: &mut Shown) {
@@ -129,6 +127,11 @@ impl NodeFigures {
         if let Some(converged) = self.has_converged {
             let help = "1 while all alive members hold the same; missing while that is unknown";
             shown.gauge("converged", help, f64::from(u8::from(converged)));
+        }
+        if let Some(writes) = self.unreplicated {
+            let help = "Acknowledged writes of this node that no other member has seen; missing \
+                        while that is unknown";
+            shown.gauge("unreplicated_writes", help, number(writes));
         }
         if let Some(bytes) = self.used_bytes {
             shown.gauge("storage_used_bytes", "What the files of the data take", number(bytes));

@@ -4,7 +4,6 @@
 //! to the process, so that several nodes in one test have separate counts. Must not know the parts
 //! that count.
 
-mod agreement;
 mod figures;
 pub(crate) mod log;
 mod plain;
@@ -18,7 +17,6 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
-pub use agreement::Agreement;
 pub use figures::{EngineFigures, NodeFigures, PeerFigures};
 pub use log::{LevelError, LogFormat, start as start_logging};
 
@@ -53,7 +51,7 @@ pub struct Metrics {
     pub storage_writable: Gauge,
     pub read_only: Gauge,
     pub store_collected: Counter,
-    pub merges_below_floor: Counter,
+    pub let_go: Counter,
     pub superseded: Family<OneLabel, Counter>,
     pub gossip_datagrams: Family<OneLabel, Counter>,
     pub gossip_bytes: Family<OneLabel, Counter>,
@@ -71,12 +69,11 @@ pub struct Metrics {
     pub sync_sessions: Family<TwoLabels, Counter>,
     pub sync_records: Family<OneLabel, Counter>,
     pub sync_rounds: Counter,
+    pub sync_context_bytes: Counter,
     pub push_records: Family<OneLabel, Counter>,
     pub push_dropped: Counter,
     pub merges_paused: Counter,
     pub pushes_untaken: Counter,
-    pub set_aside: Counter,
-    pub records_held: Counter,
     pub clock_skewed: Gauge,
 }
 
@@ -107,7 +104,7 @@ impl Metrics {
             storage_writable: Gauge::default(),
             read_only: Gauge::default(),
             store_collected: Counter::default(),
-            merges_below_floor: Counter::default(),
+            let_go: Counter::default(),
             superseded: Family::default(),
             gossip_datagrams: Family::default(),
             gossip_bytes: Family::default(),
@@ -125,17 +122,16 @@ impl Metrics {
             sync_sessions: Family::default(),
             sync_records: Family::default(),
             sync_rounds: Counter::default(),
+            sync_context_bytes: Counter::default(),
             push_records: Family::default(),
             push_dropped: Counter::default(),
             merges_paused: Counter::default(),
             pushes_untaken: Counter::default(),
-            set_aside: Counter::default(),
-            records_held: Counter::default(),
             clock_skewed: Gauge::default(),
         };
         m.register_http();
         m.register_store();
-        m.register_stability();
+        m.register_merges();
         m.register_cluster();
         Arc::new(m)
     }
@@ -160,13 +156,13 @@ impl Metrics {
         );
         r.register(
             "http_waiting",
-            "Requests whose answer may be held back (wait)",
+            "Requests that wait for a change (?wait=)",
             self.http_waiting.clone(),
         );
         r.register("watchers", "Clients that watch a prefix", self.watchers.clone());
         r.register(
             "watch_resets",
-            "Watches that lost changes and were told to read anew",
+            "Watches that lost changes and were told to read again",
             self.watch_resets.clone(),
         );
     }
@@ -226,24 +222,22 @@ impl Metrics {
         );
     }
 
-    fn register_stability(&mut self) {
+    fn register_merges(&mut self) {
         let r = &mut self.registry;
         r.register(
             "superseded",
-            "Acknowledged writes of this node that lost a merge, as /superseded reports them, by \
-             causal: concurrent, unknown",
+            "Reports added to /superseded, by causal: concurrent, unknown, let_go",
             self.superseded.clone(),
         );
         r.register(
             "store_collected",
-            "Dead records dropped because the floor has passed them",
+            "Dead records dropped after storage.tombstones_kept, or beyond storage.dead_bytes_max",
             self.store_collected.clone(),
         );
         r.register(
-            "merges_below_floor",
-            "Records of peers refused because they lie at or below the floor, where nothing \
-             changes any more",
-            self.merges_below_floor.clone(),
+            "let_go",
+            "Live values removed because a peer had seen them and no longer held them",
+            self.let_go.clone(),
         );
     }
 
@@ -287,7 +281,7 @@ impl Metrics {
         r.register(
             "peer_unreached",
             "Peers that this node cannot sync with now, with the address and the reason: \
-             unreachable, refused, malformed, session, storage_full",
+             unreachable, refused, malformed, session, storage_full, clock, let_go",
             self.peer_unreached.clone(),
         );
         r.register(
@@ -321,6 +315,11 @@ impl Metrics {
             "Requests in the sessions that this node began, each with its answer",
             self.sync_rounds.clone(),
         );
+        r.register(
+            "sync_context_bytes",
+            "Bytes sent and received to compare contexts, in the sessions that this node began",
+            self.sync_context_bytes.clone(),
+        );
         r.register("push_records", "Records pushed, by direction", self.push_records.clone());
         r.register(
             "push_dropped",
@@ -335,20 +334,9 @@ impl Metrics {
         );
         r.register(
             "pushes_untaken",
-            "Records that were pushed by a node that the durable set does not name in this start; \
-             sessions bring them when it does",
+            "Pushed records refused because the clocks of the two nodes disagree; sessions bring \
+             them once they agree",
             self.pushes_untaken.clone(),
-        );
-        r.register(
-            "set_aside",
-            "Records that this node set aside as it began anew, as the cluster did not hold them",
-            self.set_aside.clone(),
-        );
-        r.register(
-            "records_held",
-            "Records received and not merged, because they lie more than sync.clock_drift_max \
-             ahead of this node's clock; sessions bring them when their time comes",
-            self.records_held.clone(),
         );
         r.register(
             "clock_skewed",

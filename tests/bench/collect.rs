@@ -20,9 +20,8 @@ use bytes::Bytes;
 use figure::figure;
 use kvs::clock::Clock;
 use kvs::model::{
-    Content, ContentType, Header, Key, NodeId, Prefix, Record, Seen, Timestamp, Version,
+    Ancestry, Content, ContentType, Dot, Header, Key, NodeId, Prefix, Record, Timestamp, Version,
 };
-use kvs::proto::stability::{Floor, Founding, Ledger, Start, WhyGone, floor};
 use kvs::store::engine::{Engine, Family};
 use kvs::store::layout::{self, Body, FeedItem, Stored};
 use kvs::store::rocks::Rocks;
@@ -45,27 +44,24 @@ fn main() {
     let dead = number("KVS_BENCH_DEAD", 1_000_000_u64);
     costs();
     row("bytes of the index of the dead for each, on the disk", index_bytes(dead));
-    for bounded in [true, false] {
-        println!();
-        runtime.block_on(collection(dead, bounded));
-    }
+    runtime.block_on(collection(dead));
 }
 
-/// What a record and a node pay for knowing who knew what, in bytes before compression.
+/// What a record pays for knowing who knew what, in bytes before compression.
 fn costs() {
     let now = Clock::system().now();
     let seen_by = |origins: u128| {
         let ids = (0..origins).map(|n| NodeId::from_u128(u128::MAX / 3 + n));
-        ids.fold(None, |seen, id| Some(Seen::after_write(seen.as_ref(), id, now)))
+        ids.fold(None, |ancestry, id| Some(Ancestry::after_write(ancestry.as_ref(), id, now)))
     };
     let header = |origins| {
         let Record { header, .. } = record(now, Some(b""));
-        Header { seen: seen_by(origins).unwrap_or_default(), ..header }
+        Header { ancestry: seen_by(origins).unwrap_or_default(), ..header }
     };
     let stored = |header: Header| Stored::new(header, Body::Inline(Bytes::new())).encode().len();
     for origins in [1, 2, 3, 16] {
         let bytes = stored(header(origins)) - stored(header(0));
-        row(&format!("bytes of `seen` in a record that {origins} nodes wrote"), bytes);
+        row(&format!("bytes of `ancestry` in a record that {origins} nodes wrote"), bytes);
     }
     row("bytes of all else of a record, key and value apart", stored(header(0)));
     let item = FeedItem {
@@ -74,21 +70,6 @@ fn costs() {
         header: Cow::Owned(header(1)),
     };
     row("bytes of a change in the feed", layout::encode_feed(&[item], &[]).len());
-    for members in [1, 3, 16] {
-        let start = Start { at: now, random: u64::MAX };
-        let founding = Founding { at: now, id: Uuid::from_u128(u128::MAX / 5) };
-        let id = |n: u128| NodeId::from_u128(u128::MAX / 3 + n);
-        let mut ledger = Ledger::founder(id(0), start, founding, false);
-        let entry = ledger.set.as_ref().and_then(|set| set.joined.get(&id(0)).copied());
-        for n in 1..members {
-            if let (Some(set), Some(entry)) = (ledger.set.as_mut(), entry) {
-                set.joined.insert(id(n), entry);
-            }
-        }
-        ledger.remove(id(members), WhyGone::Forgotten);
-        let bytes = layout::encode_meta(&ledger).len();
-        row(&format!("bytes of the ledger of a node among {members} members, one gone"), bytes);
-    }
 }
 
 fn key(n: u64) -> Key {
@@ -104,8 +85,19 @@ fn record(at: Timestamp, body: Option<&[u8]>) -> Record {
         Some(body) => Content::value(ContentType::octet_stream(), body),
         None => Content::Tombstone,
     };
-    let seen = Seen::after_write(None, origin, at);
-    let header = Header { version, origin, parent: None, seen, expires_at: None, content };
+    let ancestry = Ancestry::after_write(None, origin, at);
+    // `fill` writes every ten microseconds
+    let dot = Dot::new(u64::MAX - u64::from(body.is_some()), (at.micros() / 10) % (1 << 32));
+    let header = Header {
+        version,
+        dot,
+        revision: 0,
+        origin,
+        parent: None,
+        ancestry,
+        expires_at: None,
+        content,
+    };
     Record { header, body: Bytes::copy_from_slice(body.unwrap_or_default()) }
 }
 
@@ -134,20 +126,18 @@ fn put(at: String) -> Write {
     Write { key: Key::parse(&at).expect("a key"), change, conditions: Vec::new(), uuid: None }
 }
 
-/// Collects `dead` records, at the bounded rate or as one node adopts the floor of another.
-async fn collection(dead: u64, bounded: bool) {
+/// Collects `dead` tombstones that are two days old.
+async fn collection(dead: u64) {
     let (dir, clock) = (tempfile::tempdir().expect("a directory"), Clock::system());
     let engine = Arc::new(Rocks::open(dir.path(), CACHE_BYTES, true).expect("a database"));
     let opened = Store::open(engine, clock.clone(), Metrics::new(), &Settings::default());
     let (store, writer) = opened.expect("a store");
     let writer = std::thread::spawn(move || writer.run_blocking());
-    store.found(false).await.expect("founded");
+    store.set_others(true);
     let now = clock.now();
-    fill(&store, dead, now).await;
-    row(
-        if bounded { "collection at the bounded rate, dead" } else { "adopting a floor, dead" },
-        store.counts().tombstones,
-    );
+    fill(&store, dead, now.minus(2 * Settings::default().tombstones_kept)).await;
+    store.open_session(clock.now()).await.expect("a store").expect("a peer confirms the clock");
+    row("dead records", store.counts().tombstones);
     row("  bytes of the directory", bytes(dir.path()));
     row("  a page behind the dead, ms", page(&store).await);
     let stop = Arc::new(AtomicBool::new(false));
@@ -158,30 +148,19 @@ async fn collection(dead: u64, bounded: bool) {
     row("  puts without it", described(&quiet));
     let (stop, began) = (Arc::new(AtomicBool::new(false)), Instant::now());
     let puts = tokio::spawn(putting(store.clone(), stop.clone()));
-    if bounded {
-        let end = CancellationToken::new();
-        let keeping = tokio::spawn(store.clone().keep_collected(end.clone()));
-        store
-            .change_ledger(|ledger, now| {
-                let _ = ledger.alone(now);
-            })
-            .await
-            .expect("durable");
-        let mut ledger = store.watch_ledger();
-        ledger.wait_for(|ledger| ledger.next_floor().is_none()).await.expect("a store");
-        end.cancel();
-        keeping.await.expect("no panic");
-    } else {
-        store.adopt_floor(Floor(now)).await.expect("collected");
+    let end = CancellationToken::new();
+    let sweeping = tokio::spawn(store.clone().keep_swept(end.clone()));
+    while store.counts().tombstones > 0 {
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
+    end.cancel();
+    sweeping.await.expect("no panic");
     row("  collection, s", format!("{:.1}", began.elapsed().as_secs_f64()));
     stop.store(true, Ordering::Relaxed);
     let beside = puts.await.expect("no panic");
     row("  puts during it", described(&beside));
-    if bounded {
-        let ratio = part(&beside, 999).as_secs_f64() / part(&quiet, 999).as_secs_f64();
-        figure("put during a collection, p99.9, of a quiet one", [ratio]);
-    }
+    let ratio = part(&beside, 999).as_secs_f64() / part(&quiet, 999).as_secs_f64();
+    figure("put during a collection, p99.9, of a quiet one", [ratio]);
     row("  dead records left", store.counts().tombstones);
     for wait in [0, 2, 10] {
         tokio::time::sleep(Duration::from_secs(wait)).await;
@@ -246,14 +225,13 @@ fn index_bytes(dead: u64) -> u64 {
             let mut transaction = opened.begin();
             for n in begin..dead.min(begin + BATCH) {
                 let at = Timestamp::saturating(1_800_000_000_000_000 + 10 * n);
-                let at = floor::goes_at(&record(at, None).header).expect("it is dead");
-                transaction.put(family, &layout::expiry_key(at.0, &key(n)), &[]).expect("put");
+                transaction.put(family, &layout::expiry_key(at, &key(n)), &[]).expect("put");
             }
             transaction.commit().expect("committed");
         }
     };
     let engine = Rocks::open(dir.path(), CACHE_BYTES, false).expect("a database");
-    fill(&engine, Family::Dead);
+    fill(&engine, Family::Tombstones);
     // opening writes all logs to tables
     engine.reopen().expect("open again");
     drop(engine);

@@ -22,7 +22,7 @@ use serde_json::Value;
 use settings::number;
 use support::cluster::converged;
 use support::command::kvs;
-use support::{Node, Site, ensure, eventually};
+use support::{Node, Site};
 
 /// Bytes of a value.
 const VALUE_BYTES: usize = 100;
@@ -252,12 +252,6 @@ async fn idle(node: &Node) {
         let gossip = node.client.metric("kvs_gossip_bytes_total", &direction).await;
         gossip + node.client.metric("kvs_peer_bytes_total", &direction).await
     };
-    // what `kvs bench` deleted is collected first
-    eventually(FILLED_WITHIN, "nothing dead is left", async || {
-        let dead = node.client.cluster().await["tombstones"].as_u64();
-        ensure(dead == Some(0), || format!("{dead:?}"))
-    })
-    .await;
     let (began, busy, bytes) = (Instant::now(), cpu().await, sent().await);
     tokio::time::sleep(Duration::from_secs(60)).await;
     let seconds = began.elapsed().as_secs_f64();

@@ -5,7 +5,8 @@
 //! find leave out those that only move records of known keys, or end the session. The time is the
 //! CPU's, without a storage engine and without merging. `KVS_BENCH_RECORDS` (1000000) sets how many
 //! records each side holds, `KVS_BENCH_DIFFERENCES` (10000) how many of them differ at most. It
-//! asserts nothing but that the sides end up equal.
+//! asserts nothing but that the sides end up equal. The bytes of the contexts stand apart:
+//! `KVS_BENCH_ACTORS` (100) sets how many processes have ever written.
 
 mod figure;
 mod settings;
@@ -13,17 +14,19 @@ mod settings;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ops::{Bound, ControlFlow};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use figure::figure;
 use kvs::model::member::Report;
 use kvs::model::record::RecordHash;
 use kvs::model::{
-    Content, ContentType, Header, HeldBack, Key, NodeId, Record, Seen, Timestamp, Version,
+    Ancestry, Content, ContentType, Dot, Header, Key, NodeId, Record, Timestamp, Version,
 };
+use kvs::proto::context::{Context, Run};
 use kvs::proto::digest::{Delta, Digest, ElementKey, Piece, Place, ShortId, Sum};
 use kvs::proto::reconcile::{Initiator, Listed, Replica, Reply, Responder, SessionLimits, Step};
-use kvs::proto::wire::{self, Request, Response};
+use kvs::proto::wire::{self, Ask, Request, Response};
 use settings::number;
 use uuid::Uuid;
 
@@ -35,8 +38,14 @@ fn main() {
     let mut sides = [Side::new(records), Side::new(records)];
     let mut at = 1;
     println!(
-        "{:<42}{:>12}{:>8}{:>8}{:>10}{:>10}",
-        "differences among the records", "bytes", "rounds", "to find", "ms here", "ms there"
+        "{:<42}{:>12}{:>8}{:>8}{:>10}{:>10}{:>10}",
+        "differences among the records",
+        "bytes",
+        "rounds",
+        "to find",
+        "ms here",
+        "ms there",
+        "contexts"
     );
     for differences in [1, 100, 10_000].into_iter().filter(|count| *count <= most) {
         for (place, step) in [("spread", records / differences), ("neighbours", 1)] {
@@ -59,13 +68,14 @@ fn main() {
                     }
                     let runs = runs as f64;
                     println!(
-                        "{:<42}{:>12.0}{:>8.1}{:>8.1}{:>10.1}{:>10.1}",
+                        "{:<42}{:>12.0}{:>8.1}{:>8.1}{:>10.1}{:>10.1}{:>10.0}",
                         format!("{differences} {kind}, {place}, by {way}"),
                         all.bytes as f64 / runs,
                         all.rounds as f64 / runs,
                         all.rounds_to_find as f64 / runs,
                         all.own_ms / runs,
-                        all.their_ms / runs
+                        all.their_ms / runs,
+                        all.context_bytes as f64 / runs
                     );
                     if (place, kind, way) == ("spread", "replaced", "sketches") {
                         let name = |what| format!("{what} to find replaced records: {differences}");
@@ -81,6 +91,7 @@ fn main() {
 #[derive(Default)]
 struct Cost {
     bytes: usize,
+    context_bytes: usize,
     rounds: u64,
     rounds_to_find: u64,
     own_ms: f64,
@@ -96,7 +107,14 @@ fn cpu_ms() -> f64 {
 
 /// Runs a session to its end, and adds what it costs.
 fn session(ours: &mut Side, theirs: &mut Side, limits: SessionLimits, cost: &mut Cost) {
-    let mut initiator = Initiator::new(limits);
+    for (from, to) in [(&ours.context, &theirs.context), (&theirs.context, &ours.context)] {
+        let (now, runs) = (Timestamp::MAX, from.difference(&to.sums()).collect());
+        // the answers have the form of the questions
+        for message in [Ask::Open(now), Ask::Sums(now, from.sums()), Ask::Runs(runs)] {
+            cost.context_bytes += travelling(&wire::encode(&message));
+        }
+    }
+    let mut initiator = Initiator::new(limits, Arc::new(theirs.context.clone()));
     let mut began = cpu_ms();
     loop {
         let request = match initiator.poll(ours, ours.report()).expect("memory does not fail") {
@@ -109,7 +127,7 @@ fn session(ours: &mut Side, theirs: &mut Side, limits: SessionLimits, cost: &mut
             }
             Step::Done(_) => break,
             Step::Send(request) => request,
-            other => unreachable!("values are small, and this side gives: {other:?}"),
+            Step::ApplyOutlines(_) => unreachable!("values are small, and nothing was let go"),
         };
         let moves =
             matches!(request, Request::WantKeys(_) | Request::Give(_) | Request::End { .. });
@@ -118,15 +136,14 @@ fn session(ours: &mut Side, theirs: &mut Side, limits: SessionLimits, cost: &mut
         cost.own_ms += cpu_ms() - began;
         cost.bytes += bare_request(request);
         began = cpu_ms();
-        let (report, peer_horizon) = (theirs.report(), Timestamp::MAX);
-        let responder = Responder { report, busy: false, peer_horizon, limits };
+        let responder = Responder { report: theirs.report(), busy: false, limits };
         let request = wire::decode(&frame).expect("what was encoded");
         let response = match responder.respond(request, theirs).expect("memory does not fail") {
             Reply::Answer(response) => response,
             Reply::Apply(records) => {
                 let records = records.into_iter().map(|(key, record)| (key, record.header));
                 theirs.apply(records.collect());
-                Response::Taken(HeldBack::default())
+                Response::Taken
             }
             Reply::ApplyOutlines(_) => unreachable!("values are small"),
         };
@@ -171,6 +188,7 @@ struct Side {
     records: BTreeMap<Box<[u8]>, (Timestamp, RecordHash)>,
     digest: Digest,
     element: ElementKey,
+    context: Context,
 }
 
 /// The key of record `n`, or a new one beside it.
@@ -190,9 +208,11 @@ fn header(at: u64) -> Header {
             origin_joined_at: Timestamp::saturating(1),
             uuid: Uuid::from_u128(at.into()),
         },
+        dot: Dot::new(7, at),
+        revision: 0,
         origin,
         parent: None,
-        seen: Seen::after_write(None, origin, timestamp),
+        ancestry: Ancestry::after_write(None, origin, timestamp),
         expires_at: None,
         content: Content::value(ContentType::octet_stream(), BODY),
     }
@@ -201,8 +221,15 @@ fn header(at: u64) -> Header {
 impl Side {
     fn new(records: u64) -> Self {
         let element = ElementKey::new(&[3; 32]);
-        let mut side =
-            Self { records: BTreeMap::new(), digest: Digest::new(element.clone()), element };
+        let run = |n: u64| Run(Dot::new(n.wrapping_mul(0x9E37_79B9_7F4A_7C15), 1), records);
+        let mut context: Context = (1..number("KVS_BENCH_ACTORS", 100)).map(run).collect();
+        context.insert(header(1).dot);
+        let mut side = Self {
+            records: BTreeMap::new(),
+            digest: Digest::new(element.clone()),
+            element,
+            context,
+        };
         let (header, at) = (header(1), Timestamp::saturating(1));
         let hash = header.hash();
         for n in 0..records {
@@ -217,6 +244,7 @@ impl Side {
     fn apply(&mut self, records: Vec<(Key, Header)>) {
         let mut deltas = Vec::new();
         for (key, header) in records {
+            self.context.insert(header.dot);
             let (key, hash) = (key.as_bytes(), header.hash());
             let old = self.records.insert(key.into(), (header.version.timestamp, hash));
             let old = old.map(|(_, hash)| self.element.element(key, &hash));
@@ -235,8 +263,6 @@ impl Side {
             records: root.count,
             syncing: false,
             now: Timestamp::ZERO,
-            holds_through: None,
-            horizon: Timestamp::MAX,
         }
     }
 }
@@ -291,10 +317,9 @@ impl Replica for Side {
         to: Option<&[u8]>,
         visit: &mut dyn FnMut(Listed<'_>) -> ControlFlow<()>,
     ) -> Result<(), Infallible> {
-        for (key, (timestamp, hash)) in inside(&self.records, from, to) {
+        for (key, (_, hash)) in inside(&self.records, from, to) {
             let id = self.element.element(key, hash).short();
-            let (bytes, timestamp) = (BODY.len() as u64, *timestamp);
-            if visit(Listed { key, id, bytes, timestamp, due: timestamp }).is_break() {
+            if visit(Listed { key, id, bytes: BODY.len() as u64 }).is_break() {
                 break;
             }
         }

@@ -3,31 +3,31 @@
 //!
 //! - A node shows only what a client asked some node to write, with the bytes of that request, and
 //!   made as often as it was asked.
-//! - A node never forgets what it acknowledged or showed once: what it holds for a key only grows
-//!   in the order of versions, over any number of crashes, as long as its disk is the same.
-//! - A write knows what it replaced, and no two writes of a node replaced the same record. A swap
+//! - A node shows exactly what its disk holds, and a value exactly until its clock reaches the end.
+//!   It stores a write before it acknowledges it, and before any peer has it.
+//! - Disks (`disks`): a record leaves only for a greater one, because it has long been dead, or
+//!   because a dead record that beats it was dropped. What left a disk never returns to it, nor to
+//!   a node that had a whole session with it. All nodes hold the same in the end, so no write is
+//!   lost and no delete undone, unless all disks that knew of it were lost.
+//! - A write knows what it replaced, and is later than all that its node took from others. A swap
 //!   replaced what it expected, and was not refused when that was there.
 //! - Transactions (`txns`): all or nothing on their node at any time, also after a crash; compares
 //!   and reads are of one moment; reads see what the transaction wrote before them.
 //! - Retries (`retries`): the same request gets the same answer and writes nothing more; another
 //!   request with its request id is refused; the outcome of a request is decided once.
-//! - Expiry (`expiry`): no value lives at or after its end by the clock of its node, none dies
-//!   before, and none comes back; its header stays.
 //! - History (`history`): newest first, without holes, of bounded depth, with the outcome of each
 //!   revision.
-//! - Superseded writes (`superseded`): from the order in which a node met the versions of each key,
-//!   read off its disk, follows which of its clients' writes lost a merge against a write that did
-//!   not know them. It reports just these, whole, once, in the commit of the merge, and for ever.
-//! - Held records: no node shows a record of another origin that was at no time within the bound of
-//!   its clock. While records are held back, the nodes agree on all other keys.
-//! - In the end every node holds, for each key, the greatest acknowledged write, or one that beats
-//!   it. A lost disk can take with it what no other disk held at that time.
+//! - Superseded writes (`superseded`): a node reports its writes that lost against a write that did
+//!   not know them, and the live values that it let go: only these, whole, once, in that commit.
+//! - Clocks (`clocks`): a node whose clock agrees with no other takes nothing. One clock alone gets
+//!   no timestamp to another node, and makes no record old enough to be dropped.
 //!
 //! Not checked at all: that a request is forgotten after its window.
 
 mod answers;
 pub mod asked;
-mod expiry;
+mod clocks;
+mod disks;
 mod history;
 mod records;
 mod retries;
@@ -39,15 +39,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvs::model::{Content, Header, Key, NodeId, Timestamp, Version};
+use kvs::clock::Source as _;
+use kvs::model::{Content, Dot, Header, Key, Record, Version};
 use kvs::store::{Change, WriteError};
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::clock::SimClock;
+use crate::disk::Journal;
 use crate::story::Story;
-use asked::{Answer, Asked, Attempt, Held, Moment, Request};
+use asked::{Answer, Asked, Attempt, Held, Request};
+pub use disks::Replay;
 pub use retries::Ticket;
-pub use superseded::{Past, Replay};
 
 /// The settings of the nodes that the promises depend on.
 #[derive(Clone, Copy, Debug)]
@@ -55,6 +58,8 @@ pub struct Rules {
     pub clock_drift_max: Duration,
     /// Whether the nodes have room to remember all requests with a request id.
     pub remembers: bool,
+    /// How long dead records must stay; `None` where there is no room for them.
+    pub dead_kept: Option<Duration>,
     pub history_depth: u32,
 }
 
@@ -75,12 +80,14 @@ pub struct Tally {
     pub mismatched: u64,
     /// Compares and reads of transactions whose result was known before the answer came.
     pub foreseen: u64,
-    /// Values seen to be dead because their time had ended.
+    /// How often a node hid a value because its time had ended.
     pub expired: u64,
-    /// How often a client learned that a value had expired.
-    pub learned_dead: u64,
-    /// Values seen without their bytes, which a sweep had removed.
-    pub swept: u64,
+    /// Dead records that were dropped.
+    pub dropped: u64,
+    /// Live values that went because a peer had let them go.
+    pub let_go: u64,
+    /// Writes of a clock that was ahead which got the present time.
+    pub restamped: u64,
     /// Earlier revisions that were checked.
     pub revisions: u64,
 }
@@ -97,21 +104,26 @@ impl Tally {
             mismatched: self.mismatched + other.mismatched,
             foreseen: self.foreseen + other.foreseen,
             expired: self.expired + other.expired,
-            learned_dead: self.learned_dead + other.learned_dead,
-            swept: self.swept + other.swept,
+            dropped: self.dropped + other.dropped,
+            let_go: self.let_go + other.let_go,
+            restamped: self.restamped + other.restamped,
             revisions: self.revisions + other.revisions,
         }
     }
 }
 
+/// Names one record. A write that gets the present time keeps its dot.
+type RecordId = (Dot, Version);
+
+fn id(header: &Header) -> RecordId {
+    (header.dot, header.version)
+}
+
 /// A record that was seen or acknowledged.
 struct Known {
-    header: Header,
     /// The attempt that wrote it.
     owner: u64,
     acked: bool,
-    /// The node that wrote it, and on which of its disks.
-    disk: (usize, u32),
 }
 
 /// All that is known about the requests of clients. A node is named by its `slot`, its place in the
@@ -129,44 +141,33 @@ pub struct Audit {
     open: BTreeSet<u64>,
     by_uuid: BTreeMap<Uuid, Vec<u64>>,
     next_attempt: u64,
-    records: BTreeMap<(Key, Version), Known>,
-    versions: BTreeMap<(Key, Uuid), Vec<Version>>,
+    records: BTreeMap<RecordId, Known>,
     /// The values that are JSON, by their hashes.
     json: BTreeMap<[u8; 32], Bytes>,
-    /// The nodes that are not counted: they serve nothing, and what they take is judged again.
-    newcomers: BTreeSet<usize>,
-    /// The greatest version that each node acknowledged or showed.
-    floors: BTreeMap<(usize, Key), Version>,
-    /// All versions that a node is known to have held on its present disk.
-    held: BTreeMap<(usize, Key), BTreeSet<Version>>,
-    /// The greatest acknowledged version of each key that some disk has stored.
-    greatest: BTreeMap<Key, Version>,
-    /// For each replaced record, by the id of the node and the disk on which it was replaced: the
-    /// version that replaced it. One that begins anew may get the record again.
-    over: BTreeMap<(Key, Option<Uuid>, NodeId, u32), Version>,
     retries: retries::Retries,
-    expiry: expiry::Expiry,
     txns: txns::Txns,
-    /// What each node met on its present disk.
-    replays: BTreeMap<usize, superseded::Replay>,
-    pasts: BTreeMap<usize, superseded::Past>,
-    /// What the copies had met that took the place of disks.
-    bases: BTreeMap<usize, superseded::Replay>,
-    /// The latest known points of the nodes, or their floors where these are greater: no write gets
-    /// a timestamp at or below them.
-    points: BTreeMap<usize, Timestamp>,
-    /// The greatest version of each key that the floor of some node has passed.
-    collected: BTreeMap<Key, Version>,
+    journal: Journal,
+    /// Every write that a disk ever held.
+    writes: BTreeMap<RecordId, disks::Made>,
+    /// What happened on the present disk of each node.
+    replays: Vec<Replay>,
+    /// The greatest dead version of each key that some node has dropped.
+    dropped: BTreeMap<Key, Version>,
+    /// The writes that gave way to a lesser version because their clock was ahead.
+    lowered: BTreeMap<Key, BTreeSet<RecordId>>,
+    /// The writes that a copied or set-back disk has brought back.
+    restored: BTreeSet<RecordId>,
     /// How many disks each node has lost.
     disks_lost: BTreeMap<usize, u32>,
 }
 
 impl Audit {
-    pub fn new(story: Story, clocks: Vec<Arc<SimClock>>, rules: Rules) -> Self {
+    pub fn new(story: Story, clocks: Vec<Arc<SimClock>>, journal: Journal, rules: Rules) -> Self {
         Self {
             story,
             tally: Tally::default(),
             rules,
+            replays: vec![Replay::default(); clocks.len()],
             clocks,
             keys: BTreeSet::new(),
             attempts: BTreeMap::new(),
@@ -174,21 +175,14 @@ impl Audit {
             by_uuid: BTreeMap::new(),
             next_attempt: 0,
             records: BTreeMap::new(),
-            versions: BTreeMap::new(),
             json: BTreeMap::new(),
-            newcomers: BTreeSet::new(),
-            floors: BTreeMap::new(),
-            held: BTreeMap::new(),
-            greatest: BTreeMap::new(),
-            over: BTreeMap::new(),
             retries: retries::Retries::default(),
-            expiry: expiry::Expiry::default(),
             txns: txns::Txns::default(),
-            replays: BTreeMap::new(),
-            pasts: BTreeMap::new(),
-            bases: BTreeMap::new(),
-            points: BTreeMap::new(),
-            collected: BTreeMap::new(),
+            journal,
+            writes: BTreeMap::new(),
+            dropped: BTreeMap::new(),
+            lowered: BTreeMap::new(),
+            restored: BTreeSet::new(),
             disks_lost: BTreeMap::new(),
         }
     }
@@ -224,9 +218,8 @@ impl Audit {
                 self.json.insert(*hash, body.clone());
             }
         }
-        let began = Moment::of(&self.clocks[asked.slot]);
         let disk = self.disk(asked.slot);
-        let mut attempt = Attempt::new(asked, disk, request.clone(), before, began);
+        let mut attempt = Attempt::new(asked, disk, request.clone(), before, Instant::now());
         attempt.waiting = 1;
         if let Some(uuid) = attempt.uuid {
             self.by_uuid.entry(uuid).or_default().push(number);
@@ -241,6 +234,7 @@ impl Audit {
 
     /// Checks the answer of a node, which holds `after` now.
     pub fn answered(&mut self, ticket: &Ticket, outcome: Result<Answer, WriteError>, after: &Held) {
+        self.follow_commits();
         match (ticket, outcome) {
             (Ticket::Attempt(number), Ok(answer)) => self.accepted(*number, &answer, after),
             (Ticket::Attempt(_), Err(WriteError::OutcomeUnknown(_))) => {
@@ -264,102 +258,29 @@ impl Audit {
         self.story.add(key.as_ref(), text);
     }
 
-    /// Notes whether the node at `slot` is counted.
-    pub fn is_counted(&mut self, slot: usize, counted: bool) {
-        if counted {
-            self.newcomers.remove(&slot);
-        } else {
-            self.newcomers.insert(slot);
-        }
-    }
-
-    /// Checks what the node at `slot` shows for a key, dead or alive.
-    pub fn shown(&mut self, slot: usize, key: &Key, held: Option<&Header>) {
-        let floor = self.floors.get(&(slot, key.clone())).copied();
-        let floor = floor.filter(|floor| !self.is_set_aside(slot, key, *floor));
-        let Some(header) = held else {
-            if let Some(floor) = floor
-                && self.gone(slot, key) < Some(floor)
-            {
-                let what = format!("node {slot} has forgotten {floor:?} and shows nothing");
-                self.violated(Some(key), &what);
-            }
-            return;
-        };
-        self.attribute(key, header);
-        // another newcomer may bring what came before a delete that all members have dropped
-        let is_judged_again = self.newcomers.contains(&slot) && self.left(slot, key) >= floor;
-        if !is_judged_again && floor.is_some_and(|floor| header.version < floor) {
-            let met = self.met(slot, key);
-            let what =
-                format!("node {slot} went back from {floor:?} to {}{met}", described(header));
+    /// Checks that the node at `slot` holds `record` for a key and shows `live` for it now.
+    pub fn looked(
+        &mut self,
+        slot: usize,
+        key: &Key,
+        record: Option<&Record>,
+        live: Option<&Header>,
+    ) {
+        self.follow_commits();
+        let (held, now) = (record.map(|record| &record.header), self.clocks[slot].now());
+        if held != self.current(slot, key) || !record.is_none_or(Record::is_whole) {
+            let what = format!("node {slot} reads {:?}, unlike its disk", held.map(described));
             self.violated(Some(key), &what);
         }
-        if floor != Some(header.version) {
-            self.story.add(Some(key), format!("node {slot} shows {}", described(header)));
-            self.floor(slot, key, header.version);
-        }
-    }
-
-    /// Checks that a record of another node than `node`, which runs at `slot`, is not further ahead
-    /// than that node's clock has ever allowed.
-    pub fn is_timely(&self, slot: usize, node: NodeId, key: &Key, held: &Header) {
-        let latest = self.clocks[slot].latest().plus(self.rules.clock_drift_max);
-        if held.origin != node && held.version.timestamp > latest {
-            let what = format!("node {slot} shows {}, which it had to hold back", described(held));
+        let has_ended = held.and_then(|held| held.expires_at).is_some_and(|end| end <= now);
+        if live != held.filter(|held| held.content != Content::Tombstone && !has_ended) {
+            let what = format!("node {slot} shows {:?} at {}", live.map(described), now.micros());
             self.violated(Some(key), &what);
         }
-    }
-
-    /// Notes that the node at `slot` holds this version of a key, or a greater one.
-    fn floor(&mut self, slot: usize, key: &Key, version: Version) {
-        // Answers can overtake each other: greater versions may have come before this answer was
-        // heard.
-        let floor = self.floors.entry((slot, key.clone())).or_insert(version);
-        *floor = version.max(*floor);
-        self.held.entry((slot, key.clone())).or_default().insert(version);
-    }
-
-    /// Notes that the node at `slot` lost its disk, or the unsynced end of it. `survives` returns
-    /// the greatest version of a key on all disks as they are now.
-    pub fn disk_lost(&mut self, slot: usize, survives: impl Fn(&Key) -> Option<Version>) {
-        *self.disks_lost.entry(slot).or_default() += 1;
-        self.floors.retain(|(at, _), _| *at != slot);
-        self.held.retain(|(at, _), _| *at != slot);
-        self.expiry.disk_lost(slot);
-        self.txns.disk_lost(slot);
-        self.replays.remove(&slot);
-        // the commits of a copy are known from there on only
-        self.replays.extend(self.bases.get(&slot).map(|base| (slot, base.clone())));
-        self.greatest = std::mem::take(&mut self.greatest)
-            .into_iter()
-            .filter_map(|(key, greatest)| {
-                let survives = survives(&key)?.min(greatest);
-                Some((key, survives))
-            })
-            .collect();
-    }
-
-    /// The confirmed point of the node at `slot`, or its floor where that is greater.
-    pub fn took_point(&mut self, slot: usize, point: Timestamp) {
-        self.points.insert(slot, point);
-    }
-
-    /// Checks the final state: all nodes hold `held` for `key`, and no request is under way.
-    pub fn stands_at_the_end(&self, key: &Key, held: Option<&Header>) {
-        let Some(greatest) = self.greatest.get(key) else { return };
-        if held.is_none() && self.collected.get(key) >= Some(greatest) {
-            return;
+        self.tally.expired += u64::from(has_ended);
+        if let Some(held) = held {
+            self.attribute(key, held);
         }
-        if held.is_none_or(|held| held.version < *greatest) {
-            let what = format!("the acknowledged {greatest:?} is lost; {held:?} is current");
-            self.violated(Some(key), &what);
-        }
-    }
-
-    /// Whether this version of a key, or a later one that was dead, has left some node.
-    pub fn is_collected(&self, key: &Key, version: Version) -> bool {
-        self.collected.get(key).is_some_and(|collected| *collected >= version)
     }
 
     /// All keys that a client asked to write or to read.
@@ -379,5 +300,5 @@ fn described(header: &Header) -> String {
     let origin = header.origin.to_string();
     let parent = header.parent.map_or("nothing".to_owned(), |parent| parent.to_string());
     let at = timestamp.micros();
-    format!("{what}{until} at {at} by {}, {uuid} over {parent}", &origin[..8])
+    format!("{what}{until} at {at} by {}, {uuid} over {parent}", &origin[28..])
 }

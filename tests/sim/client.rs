@@ -7,8 +7,7 @@ pub use draw::READ_BYTES_MAX;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
-use kvs::model::{Content, Header, Key, NodeId, Record, Timestamp, Version};
+use kvs::model::{Header, Key, NodeId, Record, Timestamp};
 use kvs::store::{Store, WriteError};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -17,7 +16,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::audit::asked::{Answer, Asked, Held, Request};
 use crate::audit::{Audit, Ticket};
-use crate::disk::Disk;
 use crate::network::Network;
 use crate::plan::Load;
 
@@ -28,7 +26,6 @@ pub fn lock(audit: &Mutex<Audit>) -> MutexGuard<'_, Audit> {
 
 pub struct Client {
     pub store: Store,
-    pub disk: Arc<Disk>,
     pub audit: Arc<Mutex<Audit>>,
     pub network: Network,
     pub rng: StdRng,
@@ -61,8 +58,7 @@ impl Drop for Pending<'_> {
 /// cannot be read.
 pub fn look(store: &Store, key: &Key) -> Option<(Option<Record>, Option<Header>)> {
     let record = store.record_now(key).ok()?;
-    // Waits only when an expiry is not persisted yet.
-    let live = store.head(key).now_or_never().unwrap_or(Ok(None));
+    let live = store.head(key);
     Some((record, live.ok()?))
 }
 
@@ -78,36 +74,17 @@ impl Client {
                 self.retry().await;
             } else if self.rng.random_bool(0.3) {
                 let key = self.draw_key();
-                self.read(&key).await;
+                self.read(&key);
             } else {
                 self.ask_something().await;
             }
         }
     }
 
-    async fn read(&self, key: &Key) {
-        let (held, failures) = (self.held_value(key), self.disk.failures());
-        let shown = self.store.head(key).await;
+    fn read(&self, key: &Key) {
         // A disk that cannot be read shows nothing.
         let Some((record, live)) = look(&self.store, key) else { return };
-        let mut audit = lock(&self.audit);
-        let commits = self.disk.commits(audit.replayed(self.slot));
-        audit.follow_commits(self.slot, self.store.identity().node, commits);
-        audit.looked(self.slot, key, record.as_ref(), live.as_ref());
-        drop(audit);
-        // A disk that refuses writes cannot persist that a client learned of an expiry.
-        let could_keep = failures.is_some() && failures == self.disk.failures();
-        if let (Some(version), Ok(None), true) = (held, shown, could_keep)
-            && self.held_value(key) == held
-        {
-            lock(&self.audit).learned_dead(self.slot, key, version);
-        }
-    }
-
-    /// The version of the value that the node holds, dead or alive.
-    fn held_value(&self, key: &Key) -> Option<Version> {
-        let header = self.store.record_now(key).ok()??.header;
-        (header.content != Content::Tombstone).then_some(header.version)
+        lock(&self.audit).looked(self.slot, key, record.as_ref(), live.as_ref());
     }
 
     async fn ask_something(&mut self) {
@@ -132,7 +109,7 @@ impl Client {
         }
         let elsewhere = self.rng.random_bool(0.05);
         let slot = if elsewhere { self.rng.random_range(0..self.nodes) } else { self.slot };
-        let count = lock(&self.audit).asked_before_count(slot);
+        let count = lock(&self.audit).asked_before_count(slot, self.slot);
         if count == 0 {
             return;
         }
@@ -155,12 +132,6 @@ impl Client {
         request.keys().into_iter().filter_map(held).collect()
     }
 
-    /// No write of the node gets a timestamp at or below this.
-    fn point(&self) -> Timestamp {
-        let ledger = self.store.ledger();
-        ledger.point.0.max(ledger.floor.0)
-    }
-
     fn asked(&self) -> Asked {
         let identity = self.store.identity();
         let (origin, joined_at): (NodeId, Timestamp) = (identity.node, identity.joined_at);
@@ -171,13 +142,13 @@ impl Client {
     /// it.
     async fn ask(&mut self, request: Request) -> bool {
         let wait = self.draw_wait(&request);
-        // a node that begins anew meanwhile has none any more
-        let point = self.point();
         let before = self.held(&request);
         let ticket = lock(&self.audit).begins(self.asked(), &request, before);
         let mut pending = Pending { audit: &self.audit, ticket, answered: false };
         let outcome: Result<Answer, WriteError> = match request.clone() {
-            Request::Write(write) => self.store.write_within(write, wait).await.map(Answer::Write),
+            Request::Write(write) => {
+                self.store.write_within(write, wait).await.map(Box::new).map(Answer::Write)
+            }
             Request::Txn(txn) => self.store.txn_within(txn, wait).await.map(Answer::Txn),
         };
         pending.answered = true;
@@ -185,7 +156,6 @@ impl Client {
         let said = outcome.as_ref().map_or_else(ToString::to_string, Answer::brief);
         self.network.note(&format!("{} {said};", self.slot));
         let after = self.held(&request);
-        lock(&self.audit).took_point(self.slot, point.max(self.point()));
         lock(&self.audit).answered(&pending.ticket, outcome, &after);
         was_accepted
     }

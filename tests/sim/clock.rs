@@ -1,7 +1,6 @@
 //! Virtual time with a wall clock that can be wrong and can be set, and entropy from the seed.
 
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use kvs::clock::Source;
@@ -11,69 +10,75 @@ use rand::rngs::StdRng;
 use tokio::time::Instant;
 
 /// The time at which each simulation begins: January 2027.
-const EPOCH_US: i64 = 1_800_000_000_000_000;
+pub const EPOCH_US: i64 = 1_800_000_000_000_000;
+
+/// The year 2200 begins.
+const LATEST_US: u64 = 7_258_118_400_000_000;
+
+/// Whether a node believes a clock that shows this.
+pub fn is_plausible(now: Timestamp) -> bool {
+    kvs::clock::EARLIEST <= now && now.micros() <= LATEST_US
+}
 
 /// The clock of one node.
 pub struct SimClock {
     start: Instant,
-    skew_us: AtomicI64,
-    /// The latest time that it showed before it was set.
-    latest_us: AtomicI64,
-    /// The sum of all settings, forward and back.
-    stepped_us: AtomicU64,
+    /// When it was set, and how far it was ahead from then on, in microseconds. Never empty.
+    skews: Mutex<Vec<(Instant, i64)>>,
     rng: Mutex<StdRng>,
 }
 
 impl SimClock {
     pub fn new(start: Instant, skew_us: i64, rng: StdRng) -> Arc<Self> {
-        Arc::new(Self {
-            start,
-            skew_us: skew_us.into(),
-            latest_us: 0.into(),
-            stepped_us: 0.into(),
-            rng: Mutex::new(rng),
-        })
+        Arc::new(Self { start, skews: Mutex::new(vec![(start, skew_us)]), rng: Mutex::new(rng) })
+    }
+
+    fn skews(&self) -> MutexGuard<'_, Vec<(Instant, i64)>> {
+        self.skews.lock().expect("one thread")
+    }
+
+    fn skew_us(&self) -> i64 {
+        self.skews().last().expect("never empty").1
     }
 
     /// Sets the wall clock forward or back.
     pub fn step(&self, by_us: i64) {
-        self.latest_us.fetch_max(self.now_us(), Ordering::Relaxed);
-        self.skew_us.fetch_add(by_us, Ordering::Relaxed);
-        self.stepped_us.fetch_add(by_us.unsigned_abs(), Ordering::Relaxed);
+        self.set(self.skew_us() + by_us);
     }
 
-    /// Sets the wall clock to `to`, or to the true time if that is later, plus `off_us`.
-    pub fn set_right(&self, to: Timestamp, off_us: i64) {
-        let to_us = i64::try_from(to.micros()).expect("below 2^53").max(self.true_us());
-        self.step(to_us + off_us - self.now_us());
+    /// Sets the wall clock this far ahead of the true time.
+    pub fn set(&self, skew_us: i64) {
+        self.skews().push((Instant::now(), skew_us));
     }
 
-    /// The latest time that a node can have read here.
-    pub fn latest(&self) -> Timestamp {
-        timestamp(self.latest_us.load(Ordering::Relaxed).max(self.now_us()))
+    /// The skews that it had within `span` before `at`.
+    pub fn skews_within(&self, span: Duration, at: Instant) -> Vec<i64> {
+        let skews = self.skews();
+        let first = skews.iter().rposition(|(set, _)| at - *set > span).unwrap_or_default();
+        skews[first..].iter().filter(|(set, _)| *set <= at).map(|(_, skew)| *skew).collect()
     }
 
-    /// The sum of all settings so far, forward and back.
-    pub fn stepped(&self) -> Duration {
-        Duration::from_micros(self.stepped_us.load(Ordering::Relaxed))
+    /// What it would show `at` that moment had it kept its greatest skew until then.
+    pub fn furthest(&self, at: Instant) -> Timestamp {
+        self.shows(at, self.skews_within(Duration::MAX, at).into_iter().max().expect("never empty"))
     }
 
-    fn true_us(&self) -> i64 {
-        EPOCH_US + i64::try_from(self.start.elapsed().as_micros()).expect("short runs")
+    /// A lower and an upper bound of all that it has shown `since` then.
+    pub fn range(&self, since: Instant) -> (Timestamp, Timestamp) {
+        let mut skews = self.skews_within(since.elapsed(), Instant::now());
+        skews.sort_unstable();
+        (self.shows(since, skews[0]), self.shows(Instant::now(), skews[skews.len() - 1]))
     }
 
-    fn now_us(&self) -> i64 {
-        self.true_us() + self.skew_us.load(Ordering::Relaxed)
+    fn shows(&self, at: Instant, skew_us: i64) -> Timestamp {
+        let passed_us = i64::try_from((at - self.start).as_micros()).expect("short runs");
+        Timestamp::saturating(u64::try_from(EPOCH_US + passed_us + skew_us).unwrap_or_default())
     }
-}
-
-fn timestamp(us: i64) -> Timestamp {
-    Timestamp::saturating(u64::try_from(us).unwrap_or_default())
 }
 
 impl Source for SimClock {
     fn now(&self) -> Timestamp {
-        timestamp(self.now_us())
+        self.shows(Instant::now(), self.skew_us())
     }
 
     fn fill(&self, bytes: &mut [u8]) {

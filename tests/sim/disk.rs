@@ -12,10 +12,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use kvs::clock::Source;
 use kvs::model::{Header, Key, Timestamp};
-use kvs::proto::stability::Ledger;
 use kvs::store::engine::{Engine, EngineError, Family, Opened, Transaction, Visit};
-use kvs::store::layout::{self, Body, Stored};
+use kvs::store::layout::{self, Stored};
 use kvs::store::memory::Memory;
+use tokio::time::Instant;
 
 use crate::clock::SimClock;
 
@@ -28,65 +28,48 @@ type Undo = Vec<(Family, Vec<u8>, Option<Bytes>)>;
 /// The changes of a transaction, in order.
 type Changes = Vec<(Family, Vec<u8>, Option<Bytes>)>;
 
-/// A record that a commit wrote.
-#[derive(Clone, Debug)]
-pub struct Met {
-    pub key: Key,
-    /// `None` where the record went.
-    pub header: Option<Header>,
-    pub is_swept: bool,
-}
-
-/// What a commit wrote, as far as the auditor replays it.
+/// What a commit wrote, as far as the auditor follows it.
 #[derive(Clone, Debug)]
 pub struct Commit {
-    /// Records, in order.
-    pub met: Vec<Met>,
+    pub slot: usize,
+    /// Its number on its disk, from 1.
+    pub number: usize,
+    /// How often its disk had been opened.
+    pub opened: u32,
+    /// Records, in order; `None` where one went.
+    pub records: Vec<(Key, Option<Header>)>,
     /// How many reports of lost writes.
     pub reports: usize,
-    /// The ledger, where it was written.
-    pub ledger: Option<Ledger>,
-    /// What the clock of the node showed, and the latest that it had shown.
+    /// When it was made, and what the clock of its node showed.
+    pub at: Instant,
     pub now: Timestamp,
-    pub latest: Timestamp,
 }
 
-impl Commit {
-    fn of(changes: &Changes, clock: &SimClock) -> Self {
-        let (mut met, mut reports, mut ledger) = (Vec::new(), 0, None);
-        for (family, key, value) in changes {
-            let Some(value) = value else {
-                if *family == Family::Records {
-                    let key = Key::from_bytes(key).expect("a key");
-                    met.push(Met { key, header: None, is_swept: false });
-                }
-                continue;
-            };
-            match family {
-                Family::Records => {
-                    let stored = Stored::decode_for(key, value).expect("an entry");
-                    let key = Key::from_bytes(key).expect("a key");
-                    let is_swept = stored.body == Body::Swept;
-                    met.push(Met { key, header: Some(stored.header), is_swept });
-                }
-                Family::Superseded => {
-                    reports += usize::from(layout::report_number(key).is_some());
-                }
-                Family::Meta if key == layout::STABILITY.as_bytes() => {
-                    let decoded = layout::decode_meta(layout::STABILITY, value);
-                    ledger = Some(decoded.expect("a ledger"));
-                }
-                _ => {}
-            }
-        }
-        Self { met, reports, ledger, now: clock.now(), latest: clock.latest() }
+/// The commits of all disks that the auditor has not followed yet, in order.
+#[derive(Clone, Default)]
+pub struct Journal(Arc<Mutex<Vec<Commit>>>);
+
+impl Journal {
+    pub fn take(&self) -> Vec<Commit> {
+        std::mem::take(&mut self.0.lock().expect("one thread"))
     }
+}
+
+/// The machine that a disk is in.
+#[derive(Clone)]
+pub struct Host {
+    pub slot: usize,
+    /// Whether commits wait until they are on the disk.
+    pub synced: bool,
+    pub clock: Arc<SimClock>,
+    pub journal: Journal,
 }
 
 #[derive(Default)]
 struct State {
-    /// All commits, for the auditor.
-    commits: Vec<Commit>,
+    /// How many commits it holds.
+    commits: usize,
+    opened: u32,
     /// Whether the next commit fails, and whether it takes place all the same.
     commit_fails: Option<bool>,
     /// How many more changes within transactions succeed before one fails.
@@ -110,31 +93,47 @@ struct State {
 /// The disk of one node.
 pub struct Disk {
     memory: Memory,
-    synced: bool,
-    /// The clock of its node; none where nobody replays its commits.
-    clock: Option<Arc<SimClock>>,
+    pub host: Host,
     state: Mutex<State>,
 }
 
 impl Disk {
-    /// An empty disk. With `synced`, commits wait until they are on it.
-    pub fn new(synced: bool) -> Self {
-        Self { memory: Memory::default(), synced, clock: None, state: Mutex::default() }
+    /// An empty disk.
+    pub fn new(host: Host) -> Self {
+        Self { memory: Memory::default(), host, state: Mutex::default() }
     }
 
-    /// The disk of the node with this clock, whose commits can be replayed.
-    pub fn watched(synced: bool, clock: Arc<SimClock>) -> Self {
-        Self { clock: Some(clock), ..Self::new(synced) }
+    /// How many commits it holds.
+    pub fn commits(&self) -> usize {
+        self.state().commits
     }
 
-    /// All commits but the first `from`.
-    pub fn commits(&self, from: usize) -> Vec<Commit> {
-        self.state().commits[from..].to_vec()
+    /// What the auditor follows of the next commit.
+    fn commit_of(&self, state: &State, changes: &Changes) -> Commit {
+        let (mut records, mut reports) = (Vec::new(), 0);
+        for (family, key, value) in changes {
+            if *family == Family::Records {
+                let header = |value| Stored::decode_for(key, value).expect("an entry").header;
+                records.push((Key::from_bytes(key).expect("a key"), value.as_ref().map(header)));
+            } else if *family == Family::Superseded && value.is_some() {
+                reports += usize::from(layout::report_number(key).is_some());
+            }
+        }
+        let (at, now) = (Instant::now(), self.host.clock.now());
+        Commit {
+            slot: self.host.slot,
+            number: state.commits + 1,
+            opened: state.opened,
+            records,
+            reports,
+            at,
+            now,
+        }
     }
 
-    /// What the auditor replays of a commit that is made now.
-    fn commit_of(&self, changes: &Changes) -> Option<Commit> {
-        self.clock.as_ref().map(|clock| Commit::of(changes, clock))
+    fn publish(&self, state: &mut State, commit: Commit) {
+        state.commits = commit.number;
+        self.host.journal.0.lock().expect("one thread").push(commit);
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -173,7 +172,7 @@ impl Disk {
     }
 
     /// What can be read from it, on a disk without faults.
-    pub fn copy(&self) -> Self {
+    pub fn copy(&self, host: Host) -> Self {
         let mut held = Changes::new();
         for family in Family::ALL {
             let scanned = self.memory.scan(family, &[], None, &mut |key, value| {
@@ -182,25 +181,16 @@ impl Disk {
             });
             scanned.expect("memory does not fail");
         }
-        let copy = Self::new(true);
+        let copy = Self::new(host);
+        copy.state().commits = self.commits();
         copy.change(held);
         copy
-    }
-
-    /// A copy for a node with this clock.
-    pub fn copy_watched(&self, synced: bool, clock: Arc<SimClock>) -> Self {
-        Self { synced, clock: Some(clock), ..self.copy() }
-    }
-
-    /// Whether commits wait until they are on the disk.
-    pub fn is_synced(&self) -> bool {
-        self.synced
     }
 
     /// Undoes the latest `count` commits that were not synced; returns how many there were.
     pub fn lose_power(&self, count: usize) -> usize {
         let mut lost = 0;
-        if count > 0 && !self.synced && !std::mem::take(&mut self.state().hidden).is_empty() {
+        if count > 0 && !self.host.synced && !std::mem::take(&mut self.state().hidden).is_empty() {
             // the latest of all
             self.state().hidden_commit = None;
             lost += 1;
@@ -209,7 +199,7 @@ impl Disk {
             && let Some(undo) = { self.state().unsynced.pop_back() }
         {
             self.change(undo);
-            self.state().commits.pop();
+            self.state().commits -= 1;
             lost += 1;
         }
         self.state().unsynced.clear();
@@ -227,6 +217,12 @@ impl Disk {
             changed.expect("memory does not fail");
         }
         transaction.commit().expect("memory does not fail");
+    }
+
+    /// Whether a sweep has marked the value of a key as expired.
+    pub fn is_marked(&self, key: &Key) -> bool {
+        let raw = self.memory.get(Family::Records, key.as_bytes()).expect("memory does not fail");
+        raw.is_some_and(|raw| Stored::decode_for(&[], &raw).expect("an entry").marks.expired)
     }
 
     /// How many entries a family has.
@@ -283,8 +279,10 @@ impl Engine for Disk {
             // An opened disk has synced everything.
             state.unsynced.clear();
             state.broken = false;
-            let commit = state.hidden_commit.take();
-            state.commits.extend(commit);
+            state.opened += 1;
+            if let Some(commit) = state.hidden_commit.take() {
+                self.publish(&mut state, commit);
+            }
             std::mem::take(&mut state.hidden)
         };
         self.change(hidden);
@@ -328,7 +326,9 @@ impl Recorded<'_> {
                 return Err(broken("change"));
             }
         }
-        if !self.disk.synced && !self.undo.iter().any(|(f, k, _)| (*f, &k[..]) == (family, key)) {
+        if !self.disk.host.synced
+            && !self.undo.iter().any(|(f, k, _)| (*f, &k[..]) == (family, key))
+        {
             let before = self.disk.memory.get(family, key)?;
             self.undo.push((family, key.to_vec(), before));
         }
@@ -358,20 +358,21 @@ impl Transaction for Recorded<'_> {
         if state.broken {
             return Err(broken("write before it is opened again"));
         }
+        let commit = self.disk.commit_of(&state, &self.changes);
         if let Some(applied) = state.commit_fails.take() {
             state.broken = true;
             state.failures += 1;
             state.reopen_fails = state.failures % 4;
             if applied {
                 // decided now, not when it is found
-                state.hidden_commit = self.disk.commit_of(&self.changes);
+                state.hidden_commit = Some(commit);
                 state.hidden = self.changes;
             }
             return Err(broken("say whether it has written"));
         }
         self.inner.commit()?;
-        state.commits.extend(self.disk.commit_of(&self.changes));
-        if !self.disk.synced {
+        self.disk.publish(&mut state, commit);
+        if !self.disk.host.synced {
             state.unsynced.push_back(self.undo);
             if state.unsynced.len() > UNSYNCED_MAX {
                 state.unsynced.pop_front();

@@ -6,18 +6,17 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kvs::clock::Clock;
-use kvs::model::{Key, Version};
-use kvs::proto::stability::WhyGone;
 use kvs::replication::Leaving;
 use rand::RngExt;
 use tokio::time::Instant;
 
+use crate::audit::Replay;
 use crate::client::lock;
 use crate::disk::Disk;
 use crate::mirror::Mirror;
 use crate::network::Way;
-use crate::node::{Up, address};
-use crate::plan::Event;
+use crate::node::{Node, Up, address};
+use crate::plan::{Event, HOUR_US};
 use crate::world::World;
 
 /// A step on the agenda of a world.
@@ -105,10 +104,9 @@ impl World {
             Event::Emptied { at, .. } => ("emptied", here(at)),
             Event::Copied { at } => ("copied", here(at) && self.nodes[at].disk.is_readable()),
             Event::SetBack { at, .. } => ("set back", self.copies.contains_key(&at)),
-            Event::Forgotten { by, whom } => {
-                ("forgotten", here(by) && self.nodes[whom].id.is_some())
-            }
-            Event::Allowed { .. } => ("allowed to join", true),
+            Event::Cloned { of, .. } => ("cloned", self.copies.contains_key(&of)),
+            Event::Synced { at } => ("synced", here(at)),
+            Event::DaysPass => ("days pass", true),
             Event::Left { at, .. } => ("left", self.nodes[at].up.as_ref().is_some_and(Up::serves)),
             Event::CommitFails { at, .. } => ("commit fails", here(at)),
             Event::ChangeFails { at, .. } => ("change fails", here(at)),
@@ -156,17 +154,16 @@ impl World {
             }
             Event::Emptied { at, absent } => {
                 self.take_down(at);
-                let clock = self.nodes[at].clock.clone();
-                self.nodes[at].disk = Arc::new(Disk::watched(self.plan.synced, clock));
+                self.nodes[at].disk = Arc::new(Disk::new(self.nodes[at].disk.host.clone()));
                 self.nodes[at].was_started = false;
-                self.disk_lost(at);
-                lock(&self.audit).emptied(at);
+                lock(&self.audit).disk_lost(at, Replay::default());
                 self.plan_after(absent, Action::Start(at));
             }
             Event::Copied { at } => self.copy(at),
-            Event::SetBack { at, absent } => self.set_back(at, absent),
-            Event::Forgotten { by, whom } => self.forget(by, whom),
-            Event::Allowed { at } => drop(self.nodes[at].may_join.send_replace(true)),
+            Event::SetBack { at, absent } => self.restore(at, at, absent),
+            Event::Cloned { at, of, absent } => self.restore(at, of, absent),
+            Event::Synced { at } => self.sync(at),
+            Event::DaysPass => self.pass_days(),
             Event::Left { at, absent } => self.leave(at, absent),
             Event::CommitFails { at, applied } => self.nodes[at].disk.fail_commit(applied),
             Event::ChangeFails { at, after } => self.nodes[at].disk.fail_change(after),
@@ -178,10 +175,7 @@ impl World {
                 self.nodes[at].disk_ms_max.store(ms_max, Ordering::Relaxed);
                 self.plan_after(lasting, Action::Quick(at));
             }
-            Event::ClockStep { at, by_us } => {
-                self.nodes[at].clock.step(by_us);
-                lock(&self.audit).clock_set(at);
-            }
+            Event::ClockStep { at, by_us } => self.nodes[at].clock.step(by_us),
             Event::Join { at } => self.start(at),
         }
     }
@@ -228,66 +222,69 @@ impl World {
         let lost = self.nodes[slot].disk.lose_power(most);
         if lost > 0 {
             self.report(format!("node {slot} loses {lost} commits that were not synced"));
-            self.disk_lost(slot);
+            let mut audit = lock(&self.audit);
+            let replay = audit.replay(slot, self.nodes[slot].disk.commits());
+            audit.disk_lost(slot, replay);
         }
         self.plan_after(absent, Action::Start(slot));
     }
 
     fn copy(&mut self, slot: usize) {
-        let node = &self.nodes[slot];
-        let Some(up) = node.up.as_ref() else { return };
-        let mut audit = lock(&self.audit);
-        let commits = node.disk.commits(audit.replayed(slot));
-        audit.follow_commits(slot, up.identity.node, commits);
-        let disk = node.disk.copy_watched(self.plan.synced, node.clock.clone());
-        let met = audit.copied(slot);
-        drop(audit);
-        self.copies.insert(slot, (disk, met));
+        let disk = &self.nodes[slot].disk;
+        let replay = lock(&self.audit).replay(slot, disk.commits());
+        self.copies.insert(slot, (disk.copy(disk.host.clone()), replay));
     }
 
-    /// Kills the process, and sets its disk back to the copy.
-    fn set_back(&mut self, slot: usize, absent: Duration) {
-        let Some((disk, met)) = self.copies.remove(&slot) else { return };
+    /// Kills the process, and gives it the copy `of` its own disk or of another node's.
+    fn restore(&mut self, slot: usize, of: usize, absent: Duration) {
         self.take_down(slot);
-        self.nodes[slot].disk = Arc::new(disk);
-        self.nodes[slot].was_started = true;
-        self.nodes[slot].was_set_back = true;
+        let ((disk, replay), node) = (&self.copies[&of], &mut self.nodes[slot]);
+        node.disk = Arc::new(disk.copy(node.disk.host.clone()));
+        node.was_started = true;
         // nobody can tell a disk that was copied by hand from the one that a client had followed
-        self.nodes[slot].mirror.iter().for_each(Mirror::forget);
-        self.disk_lost(slot);
-        lock(&self.audit).set_back(slot, met);
+        node.mirror.iter().for_each(Mirror::forget);
+        lock(&self.audit).disk_lost(slot, replay.clone());
+        if of != slot {
+            lock(&self.audit).cloned(slot);
+        }
         self.plan_after(absent, Action::Start(slot));
     }
 
-    /// Lets the node at `by` forget the one at `whom`, as soon as it can write.
-    fn forget(&mut self, by: usize, whom: usize) {
-        if let (Some(id), Some(up)) = (self.nodes[whom].id, self.nodes[by].up.as_mut()) {
-            let store = up.store.clone();
-            // one that cannot write does not forget
-            up.spawn(async move { drop(store.remove_member(id, WhyGone::Forgotten).await) });
-        }
+    pub fn pass_days(&mut self) {
+        self.skipped_us += 48 * HOUR_US;
+        self.nodes.iter().for_each(|node| node.clock.step(48 * HOUR_US));
+    }
+
+    /// Asks a node for sessions with all peers, and tells the auditor which were whole.
+    fn sync(&mut self, slot: usize) {
+        let gone = |node: &Node| {
+            let up = node.up.as_ref().filter(|up| up.is_settled())?;
+            Some((up.identity.node, lock(&self.audit).gone(node.slot)))
+        };
+        let mut gone: BTreeMap<_, _> = self.nodes.iter().filter_map(gone).collect();
+        let Some(up) = self.nodes[slot].up.as_mut() else { return };
+        let (sync, audit) = (up.sync.clone(), self.audit.clone());
+        up.spawn(async move {
+            let (request, reports) = tokio::sync::oneshot::channel();
+            let _ = sync.send(request).await;
+            for report in reports.await.unwrap_or_default() {
+                if let (None, Some(gone)) = (report.error, gone.remove(&report.id)) {
+                    lock(&audit).exchanged(slot, gone);
+                }
+            }
+        });
     }
 
     /// Lets the node at `slot` leave, if it can.
     fn leave(&mut self, slot: usize, absent: Duration) {
         let clock = Clock::from_source(self.nodes[slot].clock.clone());
         let Some(up) = self.nodes[slot].up.as_mut() else { return };
-        let (store, sync, peers) = (up.store.clone(), up.sync.clone(), up.peers.clone());
-        let (leaving, left) = (Leaving { store, sync, peers, clock }, up.left.clone());
+        let (store, sync) = (up.store.clone(), up.sync.clone());
+        let (leaving, left) = (Leaving { store, sync, clock }, up.left.clone());
         up.spawn(async move {
             if leaving.leave(false).await.is_ok() {
                 *left.lock().expect("one thread") = Some(absent);
             }
         });
-    }
-
-    fn disk_lost(&mut self, slot: usize) {
-        let keys = lock(&self.audit).keys();
-        let kept = self.nodes.iter().map(|node| node.kept(&self.common, &keys));
-        let kept: Vec<_> = kept.collect();
-        let survives = |key: &Key| -> Option<Version> {
-            kept.iter().filter_map(|disk: &BTreeMap<Key, Version>| disk.get(key)).max().copied()
-        };
-        lock(&self.audit).disk_lost(slot, survives);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::plan::{Event, HOUR_US, Load, Noise, Plan, YEAR_US};
+use crate::plan::{DAY, Event, HOUR_US, Load, Noise, Plan, YEAR_US};
 use crate::world::{Outcome, run};
 
 /// A little of everything.
@@ -31,6 +31,9 @@ fn plan(nodes: usize, events: impl IntoIterator<Item = (Duration, Event)>) -> Pl
         push_queue_max: 64,
         disk_ms_max: 2,
         clock_drift_max: Duration::from_secs(5),
+        tombstones_kept: Duration::from_secs(2),
+        dead_bytes_max: 1 << 30,
+        forget_after: 7 * DAY,
         idempotency_bytes_max: 1 << 30,
         history_depth: 3,
         mirrored: false,
@@ -50,31 +53,35 @@ fn count(outcome: &Outcome, fault: &str) -> u64 {
     outcome.faults.get(fault).copied().unwrap_or_default()
 }
 
-/// A newcomer may follow a node whose disk was set back while all others are away that could tell.
-/// What it had dropped itself comes back with that older state, until they meet again.
+/// A node misses deletes, and the others drop the tombstones. It comes back with its disk, with an
+/// older copy of it, or with an old copy of another node's.
 #[test]
-fn a_newcomer_may_follow_a_node_that_was_set_back_unawares() {
+fn what_was_deleted_meanwhile_goes_from_any_disk_that_comes_back() {
+    let (at, absent) = (Duration::from_secs, Duration::from_secs(10));
+    for away in [
+        Event::Isolated { at: 0, lasting: absent },
+        Event::SetBack { at: 0, absent },
+        Event::Cloned { at: 2, of: 0, absent },
+    ] {
+        let mut plan = plan(3, [(at(5), Event::Copied { at: 0 }), (at(7), away)]);
+        plan.load = Load { keys: 300, pause_ms_max: 50, ..LOAD };
+        let audited = run(plan).audited;
+        assert!(audited.let_go > 0, "{away:?}: {audited:?}");
+    }
+}
+
+/// A disk is set back, and its clock, too. The node's new writes lost in silence to those that it
+/// had forgotten, because these seemed to know all earlier writes of their origin.
+#[test]
+fn a_write_that_loses_to_a_forgotten_one_of_its_own_node_is_reported() {
     let at = Duration::from_secs;
     let events = [
         (at(3), Event::Copied { at: 0 }),
-        (at(15), Event::Stopped { at: 1, absent: at(15) }),
-        (at(18), Event::Left { at: 2, absent: at(3) }),
-        (at(19), Event::SetBack { at: 0, absent: at(1) }),
+        (at(10), Event::SetBack { at: 0, absent: at(1) }),
+        (at(10), Event::ClockStep { at: 0, by_us: -HOUR_US }),
     ];
-    let load = Load { keys: 300, pause_ms_max: 200, ending: 0.4, ..LOAD };
-    let plan = Plan { load, lasting: at(40), ..plan(3, events) };
-    let outcome = run(plan);
-    assert_eq!(count(&outcome, "set back"), 1);
-}
-
-/// All clocks run ahead, and are set right just as a newcomer starts. It serves without what the
-/// other node wrote ahead of the new time, which it holds back. The auditor took that for lost.
-#[test]
-fn a_newcomer_serves_without_what_it_holds_back() {
-    let away = (Duration::from_secs(15), Event::Emptied { at: 0, absent: Duration::from_secs(10) });
-    let mut plan = plan(2, [away]);
-    plan.skews = vec![12_000_000, 12_100_001];
-    assert!(run(plan).held_keys > 0, "nothing was held back");
+    let outcome = run(Plan { tombstones_kept: DAY, ..plan(2, events) });
+    assert!(count(&outcome, "set back") == 1 && outcome.lost_merges > 0);
 }
 
 /// A write is several changes: a large value goes, another one comes, and the record names it. When
@@ -122,7 +129,7 @@ fn a_node_with_an_empty_disk_gets_everything() {
 /// Values expire before the sweep, because the disk is slow, and the clock goes back and forth a
 /// little.
 #[test]
-fn a_clock_that_goes_back_by_little_revives_nothing() {
+fn expiry_follows_a_clock_that_goes_back_and_forth() {
     let by_us = |i: u32| if i.is_multiple_of(2) { 1_000_000 } else { -1_000_000 };
     let mut plan = plan(2, often(|i| Event::ClockStep { at: 0, by_us: by_us(i) }));
     plan.disk_ms_max = 300;
@@ -130,22 +137,6 @@ fn a_clock_that_goes_back_by_little_revives_nothing() {
     let outcome = run(plan);
     let audited = outcome.audited;
     assert!(audited.expired > 50 && count(&outcome, "clock step") > 100, "{audited:?}");
-}
-
-/// Not found by chance: a clock runs an hour ahead for a while and is set right. The others hold
-/// back what its node wrote then, no session leads to a claim meanwhile, and all merge it in its
-/// time.
-#[test]
-fn what_a_wrong_clock_wrote_proves_nothing_before_its_time() {
-    let step = |at_s, by_us| (Duration::from_secs(at_s), Event::ClockStep { at: 2, by_us });
-    // whether clients write there before the node notices its clock is up to the seed
-    let is_held = (1..=20).any(|seed| {
-        let mut plan = plan(3, [step(8, HOUR_US), step(11, -HOUR_US)]);
-        // nodes that join at one instant would give a retry on two of them one version
-        (plan.seed, plan.skews) = (seed, vec![0, 100_001, 200_002]);
-        run(plan).held_keys > 0
-    });
-    assert!(is_held, "no clock that was wrong has left a record");
 }
 
 /// A clock runs ahead and is set right, and falls behind and is set right: by seconds, by hours and
@@ -168,37 +159,13 @@ fn a_node_whose_clock_ran_ahead_and_was_set_right_loses_nothing() {
             let back = (away.0 + Duration::from_secs(1), Event::ClockStep { at, by_us: -by_us });
             [away, back]
         };
-        // whether clients write there before the node notices its clock is up to the seed
-        let is_held = (1..=20).any(|seed| {
-            let mut plan = plan(3, (0..).zip(STEPS_US).flat_map(step));
-            (plan.seed, plan.skews) = (seed, vec![0, 100_001, 200_002]);
-            let outcome = run(plan);
-            assert_eq!(count(&outcome, "clock step"), 16);
-            outcome.held_keys > 0
-        });
-        assert!(is_held, "no clock that was wrong has left a record");
+        let outcome = run(plan(3, (0..).zip(STEPS_US).flat_map(step)));
+        assert_eq!(count(&outcome, "clock step"), 16);
+        assert!(outcome.audited.restamped > 0, "no clock that was wrong has left a record");
     }
 }
 
-/// Clients learn that values have expired before the sweep; the node is killed, and its clock goes
-/// back a little.
-#[test]
-fn a_value_that_a_client_saw_expire_stays_dead_after_a_kill() {
-    // The node is down while its clock goes back.
-    let absent = Duration::from_millis(150);
-    let events = |i: u32| match i % 4 {
-        0 => Event::Killed { at: 0, absent },
-        1 => Event::ClockStep { at: 0, by_us: -1_000_000 },
-        2 => Event::Slow { at: 0, lasting: absent, ms_max: 50 },
-        _ => Event::ClockStep { at: 0, by_us: 1_000_000 },
-    };
-    let mut plan = plan(2, often(events));
-    plan.load.ending = 0.8;
-    let outcome = run(plan);
-    assert!(outcome.audited.learned_dead > 100 && count(&outcome, "killed") > 40);
-}
-
-/// Clocks differ by seconds, so nodes sweep at different times; no records move because of that.
+/// Clocks differ by seconds, so nodes sweep at different times.
 #[test]
 fn nodes_that_swept_and_nodes_that_did_not_hold_the_same() {
     let mut plan = plan(3, []);
@@ -206,14 +173,14 @@ fn nodes_that_swept_and_nodes_that_did_not_hold_the_same() {
     plan.skews = vec![0, 400_000, -400_000];
     plan.load = Load { ending: 0.8, keys: 100, large: 0.1, ..plan.load };
     let outcome = run(plan);
-    assert!(outcome.audited.swept > 100);
+    assert!(outcome.audited.dropped > 50);
 }
 
 /// Storage fails before or after it has done its work, and the client asks again.
 #[test]
 fn a_retry_tells_what_became_of_a_request() {
     let fails = |i: u32| Event::CommitFails { at: i as usize % 2, applied: i % 4 < 2 };
-    let mut plan = plan(2, often(fails));
+    let mut plan = plan(2, often(fails).skip(20));
     plan.load = Load { named: 0.9, retried: 0.5, txns: 0.5, ..plan.load };
     let outcome = run(plan);
     let audited = outcome.audited;
@@ -249,69 +216,10 @@ fn an_empty_node_waits_for_a_member_that_it_only_hears_of() {
     assert_eq!(outcome.waits_ended, 1, "the end of its wait was checked");
 }
 
-/// Two nodes found sets apart. One gives way and would follow the other, but for the wrong clock of
-/// that one, whose disk is then set back to before the founding. Nobody is left who could count
-/// either of them.
-#[test]
-fn a_newcomer_does_not_wait_for_a_founder_that_waits_itself() {
-    let (cut, absent) = (Duration::from_secs(8), Duration::from_secs(1));
-    let events = [
-        (Duration::ZERO, Event::Halves { mask: 1, lasting: cut }),
-        (Duration::from_millis(300), Event::Copied { at: 0 }),
-        (Duration::from_millis(400), Event::ClockStep { at: 0, by_us: -60_000_000 }),
-        (Duration::from_secs(14), Event::SetBack { at: 0, absent }),
-    ];
-    let mut plan = plan(2, events);
-    // the newcomer is the older node, whose turn it is to found the next set
-    plan.skews = vec![100_000, 0];
-    let outcome = run(plan);
-    assert!(count(&outcome, "set back") == 1 && outcome.audited.acked > 100);
-}
-
 /// Nodes that are all empty and have the same seeds wait for each other no longer than they need.
 #[test]
 fn nodes_that_start_together_all_serve() {
     let outcome = run(plan(3, []));
     assert!(outcome.audited.acked > 1000, "{:?}", outcome.audited);
     assert_eq!(outcome.waits_ended, 0, "nobody served before them");
-}
-
-/// A node leaves, and what dies meanwhile goes from the others. It sets that aside when it comes
-/// back, whatever transaction it belonged to; a later start found such transactions in part.
-#[test]
-fn what_a_node_set_aside_tears_no_transaction() {
-    let absent = Duration::from_secs(8);
-    let events = [
-        (Duration::from_secs(8), Event::Left { at: 1, absent }),
-        (Duration::from_secs(28), Event::Killed { at: 1, absent: Duration::from_millis(100) }),
-    ];
-    let mut plan = plan(3, events);
-    plan.lasting = Duration::from_secs(30);
-    // so few writes that half of a transaction is still there when the node starts again
-    plan.load = Load { keys: 1000, pause_ms_max: 200, ending: 0.3, txns: 1.0, ..plan.load };
-    let outcome = run(plan);
-    assert!(count(&outcome, "left in order") == 1 && count(&outcome, "killed") == 1);
-}
-
-/// The others hold back what a clock that was ahead wrote. A node begins anew from that one, sets
-/// its own writes aside, which were replaced there, and takes them again from a third node. They
-/// are reported, but the writes that replace them in the end knew them: their history says so.
-#[test]
-fn what_was_set_aside_and_comes_again_can_be_replaced() {
-    let then = Duration::from_secs(11);
-    let events = [
-        (Duration::from_secs(8), Event::ClockStep { at: 1, by_us: 60_000_000 }),
-        (then, Event::ClockStep { at: 1, by_us: -60_000_000 }),
-        (then, Event::Forgotten { by: 1, whom: 2 }),
-        (then, Event::Allowed { at: 2 }),
-        // nobody else can be the source
-        (then, Event::Stopped { at: 0, absent: Duration::from_secs(13) }),
-    ];
-    let mut plan = plan(3, events);
-    plan.lasting = Duration::from_secs(25);
-    plan.skews = vec![0, 100_001, 200_002];
-    // so many keys that most are not written again before the clocks agree
-    plan.load = Load { keys: 1000, pause_ms_max: 50, ending: 0.0, ..plan.load };
-    let outcome = run(plan);
-    assert!(outcome.held_keys > 0 && count(&outcome, "forgotten") == 1);
 }

@@ -7,8 +7,8 @@
 //! Findings stay as tests in `kept`.
 //!
 //! `KVS_SIM_SEEDS` (60) is the number of fresh seeds, `KVS_SIM_FIRST` (drawn anew each time) the
-//! first one; `KVS_SIM_MINUTES` plays for that long instead. All cores take part. `tests/long.sh
-//! sim` plays many.
+//! first one; `KVS_SIM_MINUTES` plays for that long instead. `KVS_SIM_THREADS` (all cores) take
+//! part, and stop after `KVS_SIM_FAILURES` (1) violations. `tests/long.sh sim` plays many.
 
 #![allow(clippy::disallowed_methods, reason = "time is virtual here")]
 

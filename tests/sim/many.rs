@@ -35,7 +35,8 @@ pub fn run_many(first: u64, until: Until) {
         Until::Played(seeds) => played >= seeds,
         Until::Passed(time) => began.elapsed() >= time,
     };
-    let has_failed = || !failed.lock().expect("not poisoned").is_empty();
+    let failures_max = crate::number("KVS_SIM_FAILURES").unwrap_or(1);
+    let has_failed = || failed.lock().expect("not poisoned").len() as u64 >= failures_max;
     let play = || {
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -51,8 +52,9 @@ pub fn run_many(first: u64, until: Until) {
             }
         }
     };
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
-        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
+        for _ in 0..crate::number("KVS_SIM_THREADS").unwrap_or(cores as u64) {
             scope.spawn(play);
         }
     });
@@ -88,7 +90,7 @@ fn summary(outcomes: &[Outcome]) -> String {
     let slowest = outcomes.iter().map(|o| o.agreed_after).max().unwrap_or_default();
     format!(
         "{:?}, {} writes lost a merge, {} packets lost, {} twice, {} connections broken, \
-         {} ends of a wait for data judged, records of {} keys held back, {} changes watched, \
+         {} ends of a wait for data judged, {} changes watched, \
          all agreed within {slowest:?}; {:?}",
         audited(outcomes),
         sum(outcomes, |o| o.lost_merges),
@@ -96,7 +98,6 @@ fn summary(outcomes: &[Outcome]) -> String {
         sum(outcomes, |o| o.network.duplicated),
         sum(outcomes, |o| o.network.broken),
         sum(outcomes, |o| o.waits_ended),
-        sum(outcomes, |o| o.held_keys),
         sum(outcomes, |o| o.watched),
         faults(outcomes),
     )
@@ -110,11 +111,12 @@ fn shows_enough(outcomes: &[Outcome]) -> bool {
     let merges = sum(outcomes, |o| o.lost_merges.min(1));
     let kinds = faults(outcomes).len();
     let waits = sum(outcomes, |o| o.waits_ended);
-    let held = sum(outcomes, |o| o.held_keys.min(1));
     let all = audited(outcomes);
     let much = [all.acked / 100, all.swapped / 10, all.txns / 10, all.foreseen / 5, all.repeated];
-    let some = [all.mismatched, all.expired, all.swept, all.revisions / 10];
+    let some = [all.mismatched, all.expired, all.dropped, all.revisions / 10];
     let is_enough = much.iter().chain(&some).all(|count| *count > seeds);
-    let lasting = waits > seeds / 20 && held > 0 && sum(outcomes, |o| o.watched) > seeds;
+    let lasting = waits > seeds / 20
+        && all.let_go.min(all.restamped) > 0
+        && sum(outcomes, |o| o.watched) > seeds;
     is_enough && lasting && network > seeds / 2 && merges > 5 && kinds >= 21
 }

@@ -11,11 +11,11 @@ use kvs::config::{self, Config};
 use kvs::gossip::Gossip;
 use kvs::gossip::seal::Keyring;
 use kvs::model::member::PeerStatus;
-use kvs::model::{Key, Member, MemberState, NodeId, Record, Version};
+use kvs::model::{Key, Member, MemberState, NodeId, Version};
 use kvs::node::members;
 use kvs::proto::reconcile::SessionLimits;
 use kvs::proto::secret::Secret;
-use kvs::replication::{Aside, Replication, SyncRequest};
+use kvs::replication::{Replication, SyncRequest};
 use kvs::store::engine::Engine;
 use kvs::store::identity::Identity;
 use kvs::store::identity::OpenError;
@@ -28,8 +28,6 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 
-use crate::audit::Audit;
-use crate::client::lock;
 use crate::clock::SimClock;
 use crate::disk::Disk;
 use crate::mirror::Mirror;
@@ -40,6 +38,9 @@ pub const BLOB_THRESHOLD_BYTES: usize = 64;
 
 /// What the store may hold of the audit log. Nobody copies it, so the oldest lines go.
 const AUDIT_BYTES: u64 = 16 << 10;
+
+/// How long an empty node looks for others.
+pub const BOOTSTRAP_WAIT: Duration = Duration::from_secs(1);
 
 /// How often a held-up writer checks whether it can go on.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
@@ -54,16 +55,10 @@ pub struct Node {
     pub up: Option<Up>,
     /// Whether a process ever ran over this disk.
     pub was_started: bool,
-    /// The id that the latest process began with.
-    pub id: Option<NodeId>,
-    /// Whether its disk was ever set back.
-    pub was_set_back: bool,
     /// How often its machine lost its power.
     pub power_losses: u64,
     /// A copy of its values, if the plan wants one.
     pub mirror: Option<Mirror>,
-    /// Whether the operator lets it join a cluster that was founded apart.
-    pub may_join: watch::Sender<bool>,
 }
 
 /// A process.
@@ -171,7 +166,6 @@ impl Node {
     pub fn new(slot: usize, clock: Arc<SimClock>, disk: Disk, disk_ms_max: u64) -> Self {
         let disk_ms_max = Arc::new(AtomicU64::new(disk_ms_max));
         let disk = Arc::new(disk);
-        let may_join = watch::channel(false).0;
         Self {
             slot,
             disk,
@@ -179,23 +173,20 @@ impl Node {
             disk_ms_max,
             up: None,
             was_started: false,
-            id: None,
-            was_set_back: false,
             power_losses: 0,
             mirror: None,
-            may_join,
         }
     }
 
     /// Starts the process. Returns false when the disk cannot be read or written, which keeps a
     /// real node from starting too.
-    pub fn start(&mut self, common: &Common, audit: Arc<Mutex<Audit>>, rng: &mut StdRng) -> bool {
+    pub fn start(&mut self, common: &Common, rng: &mut StdRng) -> bool {
         if self.disk.reopen().is_err() {
             return false;
         }
         let (metrics, clock) = (Metrics::new(), Clock::from_source(self.clock.clone()));
         let failures = self.disk.failures();
-        let (store, writer) = match self.open(common, self.disk.clone(), &metrics) {
+        let (store, writer) = match self.open(common, &metrics) {
             Ok(opened) => opened,
             Err(_) if self.disk.failures() != failures => return false,
             Err(error) => panic!("the store does not open what it wrote: {error}"),
@@ -205,14 +196,10 @@ impl Node {
         assert_eq!(store.fingerprint(), recomputed, "VIOLATION: the digest after a restart");
         let (between, writer) = self.spawn_writer(writer, common.network.clone(), rng);
         let identity = store.identity();
-        self.id = Some(identity.node);
         let me = member(self.slot, identity, &clock);
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
-        let (metrics_shared, aside) =
-            (metrics.clone(), Arc::new(SetAside { slot: self.slot, audit }));
-        let may_join = self.may_join.subscribe();
-        let parts = Parts { store: &store, me, clock, metrics: metrics_shared, aside, may_join };
+        let parts = Parts { store: &store, me, clock, metrics: metrics.clone() };
         let Views { syncing, waits_for, members, full, peers, sync } =
             parts.spawn(common, &stop, &mut tasks);
         if let Some(mirror) = self.mirror.clone() {
@@ -244,20 +231,19 @@ impl Node {
         true
     }
 
-    fn open(
-        &self,
-        common: &Common,
-        disk: Arc<Disk>,
-        metrics: &Arc<Metrics>,
-    ) -> Result<(Store, Writer), OpenError> {
+    fn open(&self, common: &Common, metrics: &Arc<Metrics>) -> Result<(Store, Writer), OpenError> {
         let settings = Settings {
             blob_threshold_bytes: BLOB_THRESHOLD_BYTES,
             clock_drift_max: common.config.sync.clock_drift_max,
+            clock_min: kvs::clock::EARLIEST,
+            tombstones_kept: common.config.storage.tombstones_kept,
+            dead_bytes_max: common.config.storage.dead_bytes_max,
+            name: format!("n{}", self.slot),
             feed_entries_max: common.config.sync.push_queue_max,
             feed_bytes_max: 16 << 10,
             superseded_bytes_max: 64 << 20,
             free_bytes_min: 0,
-            boot: (!self.disk.is_synced()).then(|| self.power_losses.to_string()),
+            boot: (!self.disk.host.synced).then(|| self.power_losses.to_string()),
             recent_bytes_max: 8192,
             digest_key: common.secret.digest_key(),
             cluster: Some(common.secret.cluster_id()),
@@ -267,22 +253,7 @@ impl Node {
             compared_bytes_max: common.config.limits.body_bytes_max,
         };
         let clock = Clock::from_source(self.clock.clone());
-        Store::open(disk, clock, metrics.clone(), &settings)
-    }
-
-    /// The versions of these keys on this disk, whether the process is up or not.
-    pub fn kept(&self, common: &Common, keys: &BTreeSet<Key>) -> BTreeMap<Key, Version> {
-        if !self.was_started {
-            return BTreeMap::new();
-        }
-        let disk = Arc::new(self.disk.copy());
-        let opened = self.open(common, disk, &Metrics::new());
-        let (store, _) = opened.expect("the store opens what it wrote");
-        let version = |key: &Key| {
-            let record = store.record_now(key).expect("the disk can be read")?;
-            Some((key.clone(), record.header.version))
-        };
-        keys.iter().filter_map(version).collect()
+        Store::open(self.disk.clone(), clock, metrics.clone(), &settings)
     }
 
     /// Runs the writer over this disk, which is slow at times.
@@ -332,24 +303,6 @@ struct Parts<'a> {
     me: Member,
     clock: Clock,
     metrics: Arc<Metrics>,
-    aside: Arc<SetAside>,
-    may_join: watch::Receiver<bool>,
-}
-
-/// Tells the auditor what a node sets aside.
-pub struct SetAside {
-    slot: usize,
-    audit: Arc<Mutex<Audit>>,
-}
-
-impl Aside for SetAside {
-    fn keep(&self, records: &[(Key, Record)]) -> std::io::Result<()> {
-        let mut audit = lock(&self.audit);
-        for (key, record) in records {
-            audit.set_aside(self.slot, key, record.header.version);
-        }
-        Ok(())
-    }
 }
 
 /// What the running parts show.
@@ -376,43 +329,57 @@ impl Views {
         syncing: watch::Receiver<BTreeSet<NodeId>>,
         full: Arc<Mutex<Option<BTreeSet<NodeId>>>>,
     ) {
-        if !*waits.borrow() || waits.wait_for(|waits| !waits).await.is_err() {
-            return;
+        let serving = || -> BTreeSet<_> {
+            let (members, syncing) = (members.borrow(), syncing.borrow());
+            let others = members.iter().filter(|(member, state)| {
+                member.gossip != me.gossip && state.is_up() && !syncing.contains(&member.id)
+            });
+            others.map(|(member, _)| member.id).collect()
+        };
+        // A node that sees nobody may decide to serve, and meet the others while it stores that.
+        let alone = async {
+            tokio::time::sleep(BOOTSTRAP_WAIT).await;
+            while !serving().is_empty() {
+                tokio::time::sleep(LOOK_AGAIN).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = alone => {}
+            ended = waits.wait_for(|waits| !waits) => {
+                *full.lock().expect("one thread") = ended.is_ok().then(serving);
+            }
         }
-        let (members, syncing) = (members.borrow(), syncing.borrow());
-        let others = members.iter().filter(|(member, state)| {
-            member.gossip != me.gossip && state.is_up() && !syncing.contains(&member.id)
-        });
-        let ids = others.map(|(member, _)| member.id).collect();
-        *full.lock().expect("one thread") = Some(ids);
     }
 }
 
 impl Parts<'_> {
     /// Starts gossip, the member table and replication.
     fn spawn(self, common: &Common, stop: &CancellationToken, tasks: &mut JoinSet<()>) -> Views {
-        let Self { store, me, clock, metrics, aside, may_join } = self;
+        let Self { store, me, clock, metrics } = self;
         let (socket, incoming) = common.network.attach(&me);
         let (peers, peers_seen) = watch::channel(BTreeMap::new());
         // The list names this node itself, too.
         let seeds = common.seeds.clone();
-        let (has_seeds, ledger) = (!seeds.is_empty(), store.ledger());
-        let (syncing_sender, syncing) = watch::channel(ledger.waits_for_others(has_seeds));
-        let (members_sender, members) = watch::channel(vec![(me.clone(), MemberState::Alive)]);
-        let (syncing_members_sender, syncing_members) = watch::channel(BTreeSet::new());
+        let (syncing_sender, syncing) = watch::channel(!store.is_filled());
         let known = store.members().expect("the disk can be read");
+        let (members_sender, members) = watch::channel(members::at_start(&me, &known));
+        let (syncing_members_sender, syncing_members) = watch::channel(BTreeSet::new());
+        let (known, to_store) = watch::channel(known);
+        let (answers_sender, answers) = watch::channel(Vec::new());
         let gossip = Gossip {
             socket,
             me: me.clone(),
             keys: watch::channel(Arc::new(Keyring::first(&common.secret))).1,
             settings: config::GossipConfig { seeds, ..common.config.gossip.clone() },
-            known: known.clone(),
+            known,
+            since: watch::Sender::default(),
             clock: clock.clone(),
             metrics: metrics.clone(),
             members: members_sender,
             syncing: syncing.clone(),
             syncing_members: syncing_members_sender,
-            seeds: watch::channel(Vec::new()).0,
+            seeds: answers_sender,
         };
         let (sync, requests) = mpsc::channel(1);
         let (waits_for_sender, waits_for) = watch::channel(String::new());
@@ -428,19 +395,14 @@ impl Parts<'_> {
             metrics,
             peers,
             requests,
-            aside,
-            may_join,
-            has_seeds,
-            seeds: watch::Sender::default().subscribe(),
+            seeds: answers,
             syncing: syncing_sender,
             syncing_members: syncing_members.clone(),
             waits_for: waits_for_sender,
         };
         tasks.spawn(gossip.run(stop.clone()));
         tasks.spawn(store.clone().keep_swept(stop.clone()));
-        tasks.spawn(store.clone().keep_collected(stop.clone()));
-        tasks.spawn(store.clone().keep_repaired(stop.clone()));
-        tasks.spawn(members::persist(store.clone(), known, members.clone(), stop.clone()));
+        tasks.spawn(members::persist(store.clone(), to_store, stop.clone()));
         tasks.spawn(replication.run(stop.clone()));
         let full = Arc::default();
         let (waits, noted) = (syncing.clone(), Arc::clone(&full));

@@ -1,8 +1,8 @@
-//! What operators do with a cluster, whoever is killed or away meanwhile. The auditor does not know
-//! it, as it writes under versions that were made before; each of these has its own rules.
+//! What operators do with a cluster, whoever is killed or away meanwhile. The auditor follows the
+//! disks, but does not know these requests; each test has its own rules for them.
 
+mod clocks;
 mod import;
-mod repair;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use kvs::store::{Change, Lifetime, Write, WriteError};
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use crate::plan::{Load, Noise, Plan};
+use crate::plan::{DAY, Load, Noise, Plan};
 use crate::world::World;
 
 const NODES: usize = 3;
@@ -42,6 +42,9 @@ fn plan(seed: u64, rng: &mut StdRng) -> Plan {
         push_queue_max: 64,
         disk_ms_max: 5,
         clock_drift_max: Duration::from_secs(5),
+        tombstones_kept: DAY,
+        dead_bytes_max: 1 << 30,
+        forget_after: 7 * DAY,
         idempotency_bytes_max: 1 << 30,
         history_depth: rng.random_range(0..4),
         mirrored: false,
@@ -71,8 +74,7 @@ async fn write(world: &World, rng: &mut StdRng, written: &mut Written) {
         let write = Write { key: key.clone(), change, conditions: Vec::new(), uuid: None };
         match up.store.write(write).await {
             Ok(_) => drop(written.insert((key, slot), shown)),
-            // written by a clock that is ahead, and merged while this one was, too
-            Err(WriteError::NotFound | WriteError::ClockSkewed { .. }) => {}
+            Err(WriteError::NotFound) => {}
             Err(error) => panic!("{error}"),
         }
         tokio::time::sleep(Duration::from_millis(rng.random_range(0..100))).await;

@@ -8,6 +8,11 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use crate::clock::EPOCH_US;
+
+/// How long tombstones are kept by default.
+pub const DAY: Duration = Duration::from_secs(24 * 3600);
+const SECOND: Duration = Duration::from_secs(1);
 /// A year in microseconds.
 pub const YEAR_US: i64 = 365 * 24 * HOUR_US;
 /// An hour in microseconds.
@@ -30,9 +35,13 @@ pub struct Plan {
     pub push_queue_max: usize,
     /// The longest that a group waits for a healthy disk.
     pub disk_ms_max: u64,
-    /// How far ahead of its clock a node dates a write, and how far back its clock can be set
-    /// without reviving an expired value.
+    /// How far the clocks of two nodes that exchange data can differ.
     pub clock_drift_max: Duration,
+    /// How long dead records stay, and how many bytes they can take.
+    pub tombstones_kept: Duration,
+    pub dead_bytes_max: u64,
+    /// How long a member that is down stays in the lists.
+    pub forget_after: Duration,
     /// In how many bytes requests with a request id are remembered.
     pub idempotency_bytes_max: u64,
     /// How many earlier revisions of a key are stored.
@@ -123,10 +132,12 @@ pub enum Event {
     Copied { at: usize },
     /// A process is killed, and its disk is set back to the copy.
     SetBack { at: usize, absent: Duration },
-    /// An operator lets `by` forget `whom` for good, wherever that one is.
-    Forgotten { by: usize, whom: usize },
-    /// An operator lets a node join a cluster that was founded apart or has forgotten it.
-    Allowed { at: usize },
+    /// A process is killed, and comes back over the copy of another node's disk.
+    Cloned { at: usize, of: usize, absent: Duration },
+    /// An operator asks a node for sessions with all peers.
+    Synced { at: usize },
+    /// Two days pass at once on all clocks.
+    DaysPass,
     /// A node leaves the cluster in order, if others hold its writes, and is started again later.
     Left { at: usize, absent: Duration },
     /// The next commit fails; with `applied` it takes place all the same.
@@ -144,20 +155,6 @@ pub enum Event {
 }
 
 impl Plan {
-    /// Whether no two clocks are ever further apart than the cluster expects.
-    pub fn clocks_agree(&self) -> bool {
-        let mut shown = self.skews.clone();
-        let (mut least, mut most) = (shown.iter().min().copied(), shown.iter().max().copied());
-        for (_, event) in &self.events {
-            if let Event::ClockStep { at, by_us } = event {
-                shown[*at] += by_us;
-                (least, most) = (least.min(Some(shown[*at])), most.max(Some(shown[*at])));
-            }
-        }
-        let apart = most.unwrap_or_default().abs_diff(least.unwrap_or_default());
-        Duration::from_micros(apart) <= self.clock_drift_max
-    }
-
     /// The plan of a seed.
     pub fn draw(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
@@ -176,6 +173,9 @@ impl Plan {
             push_queue_max: *pick(&mut rng, &[2, 16, 64]),
             disk_ms_max: *pick(&mut rng, &[0, 2, 10]),
             clock_drift_max: Duration::from_secs(*pick(&mut rng, &[2, 5, 10])),
+            tombstones_kept: *pick(&mut rng, &[SECOND, SECOND, 4 * SECOND, DAY, DAY]),
+            dead_bytes_max: *pick(&mut rng, &[0, 2 << 10, 1 << 30, 1 << 30, 1 << 30, 1 << 30]),
+            forget_after: *pick(&mut rng, &[10 * SECOND, 7 * DAY, 7 * DAY]),
             idempotency_bytes_max: *pick(&mut rng, &[4 << 10, 1 << 30, 1 << 30, 1 << 30, 1 << 30]),
             history_depth: *pick(&mut rng, &[0, 1, 3, 3, 8]),
             mirrored: seed % 4 == 1,
@@ -185,7 +185,6 @@ impl Plan {
             events: Vec::new(),
         };
         plan.events = plan.draw_events(&mut rng);
-        // only in odd seeds: the others play as before there were touches
         plan.load.touching = if seed % 2 == 1 { [0.1, 0.4][nodes % 2] } else { 0.0 };
         plan
     }
@@ -209,7 +208,8 @@ impl Plan {
             events.push((when, Event::Join { at }));
         }
         events.extend(self.draw_block());
-        events.extend(self.draw_removals());
+        events.extend(self.draw_copies(rng));
+        events.extend(self.draw_wrong_clocks(rng));
         events.sort_by_key(|(at, _)| *at);
         events
     }
@@ -229,35 +229,43 @@ impl Plan {
         [(begin, Event::Blocked { at, lasting })].into_iter().chain(emptied).collect()
     }
 
-    /// Sometimes a disk that is set back, or a member that is forgotten. Drawn apart, too.
-    fn draw_removals(&self) -> Vec<(Duration, Event)> {
-        let mut rng = StdRng::seed_from_u64(self.seed.wrapping_mul(37).wrapping_add(11));
-        let millis = self.lasting.as_secs() * 1000;
+    fn draw_moment(&self, rng: &mut StdRng) -> Duration {
+        Duration::from_millis(rng.random_range(0..self.lasting.as_secs() * 1000))
+    }
+
+    /// Sometimes disks that are copied, and served later by their own node or by another one.
+    fn draw_copies(&self, rng: &mut StdRng) -> Vec<(Duration, Event)> {
         let mut events = Vec::new();
-        if rng.random_bool(0.3) {
-            let at = rng.random_range(0..self.nodes);
-            let copied = rng.random_range(0..millis * 3 / 4);
-            let set_back = rng.random_range(copied..millis);
+        for _ in 0..*pick(rng, &[0, 0, 1, 1, 3]) {
+            let of = rng.random_range(0..self.nodes);
+            let (a, b) = (self.draw_moment(rng), self.draw_moment(rng));
             let absent = Duration::from_millis(rng.random_range(10..5_000));
-            events.push((Duration::from_millis(copied), Event::Copied { at }));
-            events.push((Duration::from_millis(set_back), Event::SetBack { at, absent }));
+            let at = (of + rng.random_range(1..self.nodes)) % self.nodes;
+            let uses = [Event::SetBack { at: of, absent }, Event::Cloned { at, of, absent }];
+            events.extend([(a.min(b), Event::Copied { at: of }), (a.max(b), *pick(rng, &uses))]);
         }
-        for _ in 0..*pick(&mut rng, &[0, 0, 1, 2]) {
-            let by = rng.random_range(0..self.nodes);
-            let whom = (by + rng.random_range(1..self.nodes)) % self.nodes;
-            let at = Duration::from_millis(rng.random_range(0..millis));
-            events.push((at, Event::Forgotten { by, whom }));
-        }
-        if rng.random_bool(0.4) {
-            let at = rng.random_range(0..self.nodes);
-            let absent = Duration::from_millis(rng.random_range(10..5_000));
-            let when = Duration::from_millis(rng.random_range(0..millis));
-            events.push((when, Event::Left { at, absent }));
-        }
-        if rng.random_bool(0.3) {
-            let at = rng.random_range(0..self.nodes);
-            events
-                .push((Duration::from_millis(rng.random_range(0..millis)), Event::Allowed { at }));
+        events
+    }
+
+    /// Sometimes clocks that are far off for a while; now and then two of them by the same amount.
+    /// What they wrote may come back with a copy.
+    fn draw_wrong_clocks(&self, rng: &mut StdRng) -> Vec<(Duration, Event)> {
+        const STEPS_US: [i64; 7] =
+            [15_000_000, -15_000_000, 2 * HOUR_US, -HOUR_US, YEAR_US, 300 * YEAR_US, -EPOCH_US];
+        let mut events = Vec::new();
+        for _ in 0..*pick(rng, &[0, 0, 0, 1, 1, 3]) {
+            let (first, by_us) = (rng.random_range(0..self.nodes), *pick(rng, &STEPS_US));
+            let begin = self.draw_moment(rng);
+            for at in (first..self.nodes).take(*pick(rng, &[1, 1, 1, 2])) {
+                let end = begin + Duration::from_millis(rng.random_range(10..8_000));
+                events.push((begin, Event::ClockStep { at, by_us }));
+                events.push((end, Event::ClockStep { at, by_us: -by_us }));
+                if rng.random_bool(0.2) {
+                    let later = end + self.draw_moment(rng) / 2;
+                    events.push((end, Event::Copied { at }));
+                    events.push((later, Event::SetBack { at, absent: SECOND }));
+                }
+            }
         }
         events
     }
@@ -284,13 +292,16 @@ impl Plan {
             11 => Event::Unreadable { at, lasting: lasting / 2 },
             12 => Event::Slow { at, lasting, ms_max: rng.random_range(10..2_000) },
             13 => Event::ChangeFails { at, after: rng.random_range(0..10) },
+            14 => Event::Left { at, absent },
+            15 | 16 => Event::Synced { at },
+            17 if rng.random_bool(0.3) => Event::DaysPass,
             _ => Event::ClockStep { at, by_us: draw_step(rng) },
         }
     }
 }
 
 /// How many kinds of events are drawn; joins are added to them.
-const KINDS: u32 = 15;
+const KINDS: u32 = 18;
 
 impl Noise {
     fn draw(rng: &mut StdRng) -> Self {

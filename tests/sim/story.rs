@@ -28,13 +28,18 @@ impl Story {
     }
 
     pub fn add(&mut self, key: Option<&Key>, text: String) {
-        self.lines.push(Line { at: self.start.elapsed(), key: key.cloned(), text });
+        self.add_at(Instant::now(), key, text);
+    }
+
+    pub fn add_at(&mut self, at: Instant, key: Option<&Key>, text: String) {
+        self.lines.push(Line { at: at - self.start, key: key.cloned(), text });
     }
 
     /// The lines about a key, with those about nodes and the network.
     pub fn about(&self, key: Option<&Key>) -> String {
         let matters = |line: &&Line| line.key.is_none() || line.key.as_ref() == key;
-        let lines: Vec<_> = self.lines.iter().filter(matters).collect();
+        let mut lines: Vec<_> = self.lines.iter().filter(matters).collect();
+        lines.sort_by_key(|line| line.at);
         let printed = &lines[lines.len().saturating_sub(LINES_MAX)..];
         let mut text = String::new();
         if printed.len() < lines.len() {

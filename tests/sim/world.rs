@@ -8,25 +8,23 @@ use std::time::Duration;
 
 use kvs::clock::Source as _;
 use kvs::config::Config;
-use kvs::model::{Header, Key, MemberState, NodeId, Prefix, Timestamp, Version};
+use kvs::model::{Content, Header, Key, MemberState, Prefix, Timestamp, Version};
 use kvs::proto::digest::{Digest, ElementKey};
 use kvs::proto::reconcile::SessionLimits;
 use kvs::proto::secret::Secret;
-use kvs::proto::stability::WhyGone;
-use kvs::proto::stability::floor::goes_at;
 use kvs::store::engine::Family;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 use tokio::time::Instant;
 
-use crate::audit::{Audit, Past, Replay, Rules, Tally as Audited};
+use crate::audit::{Audit, Replay, Rules, Tally as Audited};
 use crate::client::{Client, lock, look};
 use crate::clock::SimClock;
-use crate::disk::Disk;
+use crate::disk::{Disk, Host, Journal};
 use crate::faults::Action;
 use crate::mirror::Mirror;
 use crate::network::{Network, Tally};
-use crate::node::{BLOB_THRESHOLD_BYTES, Common, Node, Source, Up, address};
+use crate::node::{BLOB_THRESHOLD_BYTES, BOOTSTRAP_WAIT, Common, Node, Source, Up, address};
 use crate::panics;
 use crate::plan::Plan;
 use crate::story::Story;
@@ -52,10 +50,6 @@ const SMALL: SessionLimits = SessionLimits {
     ..SessionLimits::STANDARD
 };
 
-/// For each two slots: the node at the first one, and up to where it claims to hold all writes of
-/// the node at the second one.
-type Claimed = BTreeMap<(usize, usize), ([NodeId; 2], Timestamp)>;
-
 /// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
@@ -74,8 +68,6 @@ pub struct Outcome {
     pub agreed_after: Duration,
     /// How many ends of a wait for first data were checked against a node that served.
     pub waits_ended: u64,
-    /// How many keys had a record that some node held back after the faults.
-    pub held_keys: u64,
     /// How many changes the watching clients learned.
     pub watched: u64,
 }
@@ -84,8 +76,10 @@ pub struct World {
     pub plan: Plan,
     pub common: Common,
     pub nodes: Vec<Node>,
-    /// Copies of disks, and what their nodes had met by then.
-    pub copies: BTreeMap<usize, (Disk, (Replay, Past))>,
+    /// Copies of disks, and what had happened on them.
+    pub copies: BTreeMap<usize, (Disk, Replay)>,
+    /// How much time has passed at once on all clocks.
+    pub skipped_us: i64,
     pub audit: Arc<Mutex<Audit>>,
     pub rng: StdRng,
     pub start: Instant,
@@ -93,6 +87,8 @@ pub struct World {
     /// The actions to come, by their times and then in the order in which they were added.
     pub agenda: BTreeMap<(Instant, u64), Action>,
     pub decided: u64,
+    /// Whether the faults ended long ago.
+    has_rested: bool,
     /// How many ends of a wait for first data were checked.
     waits_ended: RefCell<u64>,
 }
@@ -139,15 +135,20 @@ impl World {
         rng.fill_bytes(&mut entropy);
         let mut config = Config::defaults().expect("valid defaults");
         config.sync.interval = Duration::from_secs(2);
-        config.sync.bootstrap_wait = Duration::from_secs(1);
+        config.sync.bootstrap_wait = BOOTSTRAP_WAIT;
         config.sync.push = plan.push;
         config.sync.push_queue_max = plan.push_queue_max;
         config.sync.clock_drift_max = plan.clock_drift_max;
         config.limits.idempotency_bytes_max = plan.idempotency_bytes_max;
         config.revision_history_depth = plan.history_depth;
+        config.storage.tombstones_kept = plan.tombstones_kept;
+        config.storage.dead_bytes_max = plan.dead_bytes_max;
+        config.gossip.forget_after = plan.forget_after;
+        let (journal, synced) = (Journal::default(), plan.synced);
         let nodes = (0..plan.nodes).map(|slot| {
             let clock = SimClock::new(start, plan.skews[slot], StdRng::from_rng(&mut rng));
-            let disk = Disk::watched(plan.synced, clock.clone());
+            let disk =
+                Disk::new(Host { slot, synced, clock: clock.clone(), journal: journal.clone() });
             let mut node = Node::new(slot, clock, disk, plan.disk_ms_max);
             node.mirror = plan.mirrored.then(Mirror::default);
             node
@@ -157,6 +158,7 @@ impl World {
         let rules = Rules {
             clock_drift_max: plan.clock_drift_max,
             remembers: plan.idempotency_bytes_max > 1 << 20,
+            dead_kept: (plan.dead_bytes_max > 1 << 20).then_some(plan.tombstones_kept),
             history_depth: plan.history_depth,
         };
         let common = Common {
@@ -168,7 +170,7 @@ impl World {
         };
         let mut story = Story::new(start);
         story.add(None, format!("{plan:?}"));
-        let audit = Arc::new(Mutex::new(Audit::new(story, clocks, rules)));
+        let audit = Arc::new(Mutex::new(Audit::new(story, clocks, journal, rules)));
         let (faults, agenda, copies) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let waits_ended = RefCell::default();
         Self {
@@ -182,6 +184,8 @@ impl World {
             faults,
             agenda,
             decided: 0,
+            has_rested: false,
+            skipped_us: 0,
             waits_ended,
         }
     }
@@ -203,57 +207,25 @@ impl World {
         }
         self.trouble().await;
         self.end_faults().await;
-        let (mut agreed_after, mut held_keys) = (Duration::ZERO, 0);
-        let held = self.held_keys();
-        if let Some(latest) = held.values().max().copied() {
-            held_keys = held.len() as u64;
-            self.report(format!("{held_keys} keys have records that are held back"));
-            // unless a newcomer waits, as it holds back what every member has
-            let settled = self.settled_held(held.keys());
-            if !settled {
-                agreed_after = self.wait_until(Self::all_agree_on_the_rest).await;
-            }
-            // unless the time of one comes meanwhile
-            if !settled && self.first_held(held.keys()) > self.horizon().plus(AGREE) {
-                let claimed = self.claimed_where_held(held.keys());
-                self.stay(Self::all_agree_on_the_rest).await;
-                self.nothing_was_claimed(&claimed);
-            }
-            self.audit_all();
-            self.report("the time of the held records comes".to_owned());
-            self.set_clocks_right(latest);
-        }
-        agreed_after = agreed_after.max(self.wait_until(Self::all_agree).await);
-        self.stay(Self::all_agree).await;
-        self.wait_until_the_dead_are_gone().await;
-        self.wait_until(Self::mirrors_are_equal).await;
+        let agreed_after = self.agree().await;
+        self.stay().await;
+        self.has_rested = true;
+        self.wait_until("watchers know all values", Self::mirrors_are_equal).await;
         self.audit_all();
         self.audit_the_end().await;
+        self.wait_until_the_dead_are_gone().await;
+        self.wait_until("watchers know all values", Self::mirrors_are_equal).await;
+        self.audit_all();
         let fingerprint = self.up().map(|up| up.store.fingerprint()).next();
         self.network().note(&format!("{fingerprint:?} {agreed_after:?}"));
         let audit = lock(&self.audit);
-        let stands = |key: &Key| Some(self.held_by_first(key)?.version);
-        let lost = self.nodes.iter().filter_map(|node| {
-            let id = node.up.as_ref()?.identity.node;
-            Some(audit.nothing_is_lost_in_silence(node.slot, id, stands))
-        });
-        let (audited, lost_merges) = (audit.tally, lost.sum());
+        let (audited, lost_merges) = (audit.tally, audit.lost_merges());
         let (trace, network) = (self.network().trace(), self.network().tally());
         let waits_ended = *self.waits_ended.borrow();
         let faults = self.faults.clone();
         let watched = self.nodes.iter().filter_map(|node| node.mirror.as_ref());
         let watched = watched.map(Mirror::changes).sum();
-        Outcome {
-            trace,
-            audited,
-            lost_merges,
-            network,
-            faults,
-            agreed_after,
-            waits_ended,
-            held_keys,
-            watched,
-        }
+        Outcome { trace, audited, lost_merges, network, faults, agreed_after, waits_ended, watched }
     }
 
     /// Runs faults and clients until their time is over.
@@ -270,7 +242,7 @@ impl World {
                 self.act(action).await;
             }
             self.check_panics();
-            self.start_anew();
+            self.end_leavers();
             if Instant::now() >= look {
                 looks += 1;
                 self.audit_shown(looks.is_multiple_of(THOROUGH_EVERY));
@@ -279,9 +251,8 @@ impl World {
         }
     }
 
-    /// Ends the processes of nodes that have left, and starts those again that begin anew under
-    /// another id.
-    fn start_anew(&mut self) {
+    /// Ends the processes of nodes that have left.
+    fn end_leavers(&mut self) {
         for slot in 0..self.plan.nodes {
             let left = |up: &Up| up.left.lock().expect("one thread").take();
             if let Some(absent) = self.nodes[slot].up.as_ref().and_then(left) {
@@ -293,13 +264,6 @@ impl World {
                 } else {
                     self.start_with(slot, 0);
                 }
-            }
-            let begun = |up: &Up| up.store.has_other_identity();
-            if self.nodes[slot].up.as_ref().is_some_and(begun) {
-                let clients = self.nodes[slot].up.as_ref().map_or(0, |up| up.clients.len());
-                self.take_down(slot);
-                self.report(format!("node {slot} begins anew"));
-                self.start_with(slot, clients.min(self.plan.load.clients));
             }
         }
     }
@@ -323,155 +287,51 @@ impl World {
                 self.start_with(slot, 0);
             }
         }
-        self.set_clocks_right(Timestamp::ZERO);
-        // the operator's word for those that were founded apart
-        for node in &self.nodes {
-            node.may_join.send_replace(true);
+        for (node, skew) in self.nodes.iter().zip(&self.plan.skews) {
+            node.clock.set(self.skipped_us + skew % 500_000);
         }
         self.agenda.clear();
     }
 
-    /// Sets all clocks nearly right, and late enough for all nodes to agree on which values have
-    /// expired: a value whose bytes a node that was ahead has swept can reach others only when it
-    /// has expired there too. Not before `earliest`.
-    fn set_clocks_right(&self, earliest: Timestamp) {
-        let over = |node: &Node| {
-            let latest = node.clock.latest();
-            let keys = lock(&self.audit).keys();
-            let headers = keys.iter().filter_map(|key| self.held_by(node, key));
-            let ends = headers.filter_map(|header| header.expires_at);
-            ends.filter(|at| *at <= latest).max()
-        };
-        let over = self.nodes.iter().filter_map(over).max().unwrap_or_default().max(earliest);
-        for (node, skew) in self.nodes.iter().zip(&self.plan.skews) {
-            node.clock.set_right(over, *skew % 500_000);
-            lock(&self.audit).clock_set(node.slot);
-        }
-    }
-
-    /// The greatest timestamp that every node merges now.
-    fn horizon(&self) -> Timestamp {
-        let now = self.nodes.iter().map(|node| node.clock.now()).min().unwrap_or_default();
-        now.plus(self.plan.clock_drift_max)
-    }
-
-    /// The keys of which a node has a record that others hold back.
-    fn held_keys(&self) -> BTreeMap<Key, Timestamp> {
-        let horizon = self.horizon();
-        let latest = |key: &Key| {
-            let held = self.nodes.iter().filter_map(|node| self.held_by(node, key));
-            held.map(|header| header.version.timestamp).max()
-        };
-        let keys = lock(&self.audit).keys().into_iter();
-        let keys = keys.filter_map(|key| Some((latest(&key)?, key)));
-        keys.filter(|(at, _)| *at > horizon).map(|(at, key)| (key, at)).collect()
-    }
-
-    /// The least timestamp of the records of these `keys` that are held back: of one key, nodes may
-    /// hold several.
-    fn first_held<'a>(&self, keys: impl Iterator<Item = &'a Key>) -> Timestamp {
-        let horizon = self.horizon();
-        let held = keys.flat_map(|key| self.nodes.iter().map(|node| self.held_by(node, key)));
-        let held = held.flatten().map(|header| header.version.timestamp);
-        held.filter(|at| *at > horizon).min().unwrap_or(Timestamp::MAX)
-    }
-
-    /// Whether a node has told that all members hold what it wrote at such a time.
-    fn settled_held<'a>(&self, keys: impl Iterator<Item = &'a Key>) -> bool {
-        let told = self.up().map(|up| up.store.ledger().told.0).max();
-        told >= Some(self.first_held(keys))
-    }
-
-    /// Up to which point each node claims to hold all of each other one between which and itself
-    /// records of these `keys` are held back.
-    fn claimed_where_held<'a>(&self, keys: impl Iterator<Item = &'a Key> + Clone) -> Claimed {
-        let shown =
-            |node: &Node| keys.clone().map(|key| self.held_by(node, key)).collect::<Vec<_>>();
-        let shown: Vec<_> = self.nodes.iter().map(shown).collect();
-        let mut claimed = BTreeMap::new();
-        for (a, of_a) in shown.iter().enumerate() {
-            for b in (0..shown.len()).filter(|b| shown[*b] != *of_a) {
-                let (Some(own), Some(other)) = (&self.nodes[a].up, &self.nodes[b].up) else {
-                    continue;
-                };
-                // a newcomer inherits what its source has told, and a floor may reach there
-                let ledger = own.store.ledger();
-                // of two sets that were founded apart one gives way, and follows the other
-                let founding = |up: &Up| up.store.ledger().set.as_ref().map(|set| set.founding);
-                if !ledger.counted || founding(own) != founding(other) {
-                    continue;
-                }
-                let until = ledger.holds_of(other.identity.node).max(ledger.told.0);
-                claimed.insert((a, b), ([own, other].map(|up| up.identity.node), until));
-            }
-        }
-        claimed
-    }
-
-    /// Checks that no session has led to a claim since, as each held something back. A node may
-    /// have learned what another one had claimed before.
-    fn nothing_was_claimed(&self, claimed: &Claimed) {
-        for ((a, b), (ids, _)) in claimed {
-            // one that began anew has set aside what it held back
-            let living =
-                |at: usize, id| self.nodes[at].up.as_ref().filter(|up| up.identity.node == id);
-            let (Some(own), Some(other)) = (living(*a, ids[0]), living(*b, ids[1])) else {
-                continue;
-            };
-            let now = own.store.ledger().holds_of(other.identity.node);
-            let before =
-                claimed.iter().filter(|((_, of), _)| of == b).map(|(_, (_, at))| *at).max();
-            if Some(now) > before {
-                let what = format!(
-                    "node {a} claims to hold all of node {b} up to {now:?}, although one of the \
-                     two holds records back"
-                );
-                lock(&self.audit).violated(None, &what);
-            }
-        }
-    }
-
-    /// Waits until the nodes agree, as `agree` judges it.
-    pub async fn wait_until(&mut self, agree: fn(&Self) -> bool) -> Duration {
-        let healed = Instant::now();
-        while !agree(self) {
+    /// Waits until the nodes are `done`; returns how long that took.
+    pub async fn wait_until(&mut self, what: &str, done: impl Fn(&Self) -> bool) -> Duration {
+        let began = Instant::now();
+        while !done(self) {
             self.check_panics();
-            self.start_anew();
-            if healed.elapsed() > AGREE / 2 {
-                // nodes that begin anew can wait for members whose disks are lost
-                self.forget_the_lost().await;
-            }
-            if healed.elapsed() > AGREE {
-                let what = format!("the nodes do not agree:\n{}", self.describe());
+            self.end_leavers();
+            lock(&self.audit).follow_commits();
+            if began.elapsed() > AGREE {
+                let what = format!("waited in vain until {what}:\n{}", self.describe());
                 lock(&self.audit).violated(None, &what);
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        healed.elapsed()
+        began.elapsed()
     }
 
-    /// Checks that nodes which `agree` stay unchanged and move no more records.
-    pub async fn stay(&mut self, agree: fn(&Self) -> bool) {
-        // Lets transfers end that were under way when the nodes came to agree. What the former life
-        // of a node had sent may reach some of the others, and a session brings it to the rest.
+    /// Waits until the nodes agree; returns how long that took.
+    pub async fn agree(&mut self) -> Duration {
+        self.wait_until("the nodes agree", Self::all_agree).await
+    }
+
+    /// Checks that nodes which agree keep their values, and move no more records.
+    pub async fn stay(&mut self) {
+        let dropped = self.dropped();
+        // Lets transfers end that were under way when the nodes came to agree. What a process sent
+        // before it lost its disk may reach some nodes, and a session brings it to the rest.
         tokio::time::sleep(STAY / 2).await;
-        self.wait_until(agree).await;
-        let (mut moved, mut reached) = (self.records_moved(), self.all_are_reached());
-        let before = self.living();
-        let end = Instant::now() + STAY;
+        self.wait_until("all are reached", |it| it.all_agree() && it.all_are_reached()).await;
+        let (moved, end) = (self.records_moved(), Instant::now() + STAY);
+        let then = self.nodes[0].clock.now().plus(STAY);
+        let before = self.live_at(&self.nodes[0], then);
         while Instant::now() < end {
             self.check_panics();
-            // one that was refused, as its former self seemed to run, has its first session
-            if !reached {
-                (moved, reached) = (self.records_moved(), self.all_are_reached());
-            }
-            // While a sweep is on its way to the disk, its node is not settled, but it shows the
-            // same records.
-            let agree = agree(self) || !self.up().all(Up::is_settled) || self.all_live_equal();
-            // a session counts what it refused as below the floor before it counts what it got
-            let moves = self.records_moved().saturating_sub(moved);
-            let is_same = self.living() == before;
-            if !agree || moves > 0 || !is_same {
+            let agree = self.all_hold_the_same() || !self.up().all(Up::is_settled);
+            let moves = self.records_moved() - moved;
+            // Each node drops the dead in its own time.
+            let rests = (agree && moves == 0) || self.dropped() > dropped;
+            let is_same = self.nodes.iter().all(|node| self.live_at(node, then) == before);
+            if !rests || !is_same {
                 let what = format!(
                     "nodes that agreed go on changing (agree: {agree}, {moves} records moved, \
                      same values: {is_same}):\n{}",
@@ -483,6 +343,12 @@ impl World {
         }
     }
 
+    fn dropped(&self) -> u64 {
+        let mut audit = lock(&self.audit);
+        audit.follow_commits();
+        audit.tally.dropped
+    }
+
     /// Whether no attempt of a node to reach another one that runs has failed last.
     fn all_are_reached(&self) -> bool {
         self.up().all(|up| {
@@ -492,69 +358,30 @@ impl World {
         })
     }
 
-    /// What the first node holds, but for the dead: these go, at each node in its time.
-    fn living(&self) -> BTreeMap<Key, Version> {
-        self.nodes.first().map(|node| self.living_at(node)).unwrap_or_default()
-    }
-
-    /// What a node holds that no floor passes.
-    fn living_at(&self, node: &Node) -> BTreeMap<Key, Version> {
-        let keys = lock(&self.audit).keys();
-        let held = |key: Key| Some((key.clone(), self.held_by(node, &key)?));
-        let lives = |(_, header): &(Key, Header)| goes_at(header).is_none();
-        let version = |(key, header): (Key, Header)| (key, header.version);
-        keys.into_iter().filter_map(held).filter(lives).map(version).collect()
-    }
-
-    /// Whether all hold the same that no floor passes, but for what some hold back.
-    fn all_live_equal(&self) -> bool {
-        let held = self.held_keys();
-        let lives_at = |node: &Node| {
-            let mut living = self.living_at(node);
-            living.retain(|key, _| !held.contains_key(key));
-            living
+    /// The values of a node that are still live `then`.
+    fn live_at(&self, node: &Node, then: Timestamp) -> BTreeMap<Key, Version> {
+        let live = |key: Key| {
+            let header = self.held_by(node, &key).filter(|header| header.is_live(then))?;
+            Some((key, header.version))
         };
-        let living: Vec<_> = self.nodes.iter().map(lives_at).collect();
-        living.windows(2).all(|pair| pair[0] == pair[1])
+        lock(&self.audit).keys().into_iter().filter_map(live).collect()
     }
 
-    fn holds_dead(&self, node: &Node, before: Timestamp) -> bool {
-        let keys = lock(&self.audit).keys();
-        let held = keys.iter().filter_map(|key| self.held_by(node, key));
-        held.filter_map(|header| goes_at(&header)).any(|at| at.0 < before)
-    }
-
-    /// Forgets the members whose disks are lost, as an operator does: each pins what is dead.
-    async fn forget_the_lost(&self) {
-        let ids: BTreeSet<_> = self.up().map(|up| up.store.ledger().id).collect();
-        for up in self.up() {
-            let ledger = up.store.ledger();
-            let members = ledger.set.iter().flat_map(|set| set.members());
-            let lost: Vec<_> = members.filter(|id| !ids.contains(id)).collect();
-            for id in lost {
-                // one that stops or cannot write is asked again
-                if up.store.remove_member(id, WhyGone::Forgotten).await.is_ok() {
-                    self.report(format!("{id} is forgotten at {}", ledger.id));
-                }
-            }
-        }
-    }
-
-    /// Waits until no node holds anything dead.
+    /// Lets days pass, and waits until no node holds what was dead before.
     async fn wait_until_the_dead_are_gone(&mut self) {
-        let began = Instant::now();
-        // What a clock had written that was far ahead goes when that time has come.
-        let now = self.nodes.iter().map(|node| node.clock.now()).min().unwrap_or_default();
-        while self.nodes.iter().any(|node| self.holds_dead(node, now)) {
-            self.check_panics();
-            self.start_anew();
-            self.forget_the_lost().await;
-            if began.elapsed() > AGREE {
-                let what = format!("what is dead does not go:\n{}", self.describe());
-                lock(&self.audit).violated(None, &what);
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        let (now, keys) = (self.nodes[0].clock.now(), lock(&self.audit).keys());
+        self.report("days pass".to_owned());
+        self.pass_days();
+        // What two wrong clocks agreed on goes when its time has come.
+        let is_due = |header: Header| match header.content {
+            Content::Tombstone => header.version.timestamp <= now,
+            Content::Value { .. } => !header.is_live(now),
+        };
+        let are_gone = |world: &Self| {
+            let mut held = keys.iter().filter_map(|key| world.held_by(&world.nodes[0], key));
+            world.all_agree() && !held.any(is_due)
+        };
+        self.wait_until("the dead are gone", are_gone).await;
     }
 
     fn records_moved(&self) -> u64 {
@@ -562,8 +389,7 @@ impl World {
             let received = [("direction", "received")];
             let pushed = up.metrics.push_records.get_or_create(&received).get();
             let in_sessions = up.metrics.sync_records.get_or_create(&received).get();
-            // what is dead may be given by a node whose floor has not passed it yet
-            (pushed + in_sessions).saturating_sub(up.metrics.merges_below_floor.get())
+            pushed + in_sessions
         };
         self.up().map(counted).sum()
     }
@@ -575,15 +401,13 @@ impl World {
 
     fn start_with(&mut self, slot: usize, clients: usize) {
         let node = &mut self.nodes[slot];
-        if !node.start(&self.common, self.audit.clone(), &mut self.rng) {
+        if !node.start(&self.common, &mut self.rng) {
             // Tries again later, as a supervisor does.
             self.plan_at(Instant::now() + STEP, Action::Start(slot));
             return;
         }
-        // None of its tasks has run yet. Without clients of the plan the auditor knows no request.
-        if self.plan.load.clients > 0 {
-            self.audit_start(slot);
-        }
+        // None of its tasks has run yet.
+        self.audit_start(slot);
         let sources = self.sources(slot);
         if let Some(up) = &mut self.nodes[slot].up {
             up.sources = sources;
@@ -591,11 +415,9 @@ impl World {
         for _ in 0..clients {
             let rng = StdRng::from_rng(&mut self.rng);
             let (audit, network) = (self.audit.clone(), self.common.network.clone());
-            let disk = self.nodes[slot].disk.clone();
             let Some(up) = &mut self.nodes[slot].up else { continue };
             let client = Client {
                 store: up.store.clone(),
-                disk,
                 audit,
                 network,
                 rng,
@@ -624,8 +446,8 @@ impl World {
             if !node.disk.is_readable() {
                 return None;
             }
-            // One that ends may have lost its bytes.
-            let lasts = |header: &Header| header.expires_at.is_none();
+            // What lies ahead may get another timestamp.
+            let lasts = |header: &Header| header.version.timestamp <= up.store.high();
             let version =
                 |key: &Key| Some((key.clone(), self.held_by(node, key).filter(lasts)?.version));
             let held = keys.iter().filter_map(version).collect();
@@ -646,20 +468,13 @@ impl World {
         };
         let others = self.up().count() - 1;
         let all = up.sources.len() == others && full.len() == others;
-        // A node drops the bytes of a value that has ended, and one whose clock is behind does not
-        // take it so.
-        let judged = all && others > 0 && up.sources.iter().all(runs) && self.plan.clocks_agree();
-        // One that saw nobody when it decided to go on alone met the others a moment later.
-        let ledger = up.store.ledger();
-        if !judged || ledger.lone || !ledger.counted {
+        if !all || others == 0 || !up.sources.iter().all(runs) {
             return;
         }
         let has = |(key, version): (&Key, &Version)| {
             let held = self.held_by(node, key);
             held.is_some_and(|header| header.version >= *version)
-                || lock(&self.audit).is_collected(key, *version)
-                // it is held back
-                || version.timestamp > self.horizon()
+                || lock(&self.audit).is_dropped(key, *version)
         };
         if !up.sources.iter().any(|source| source.held.iter().all(has)) {
             let lacks = |source: &Source| {
@@ -699,8 +514,16 @@ impl World {
     }
 
     /// Whether each node serves, sees all others alive, and holds the same records.
-    pub fn all_agree(&self) -> bool {
-        self.all_show_the_same(|_, up| up.store.fingerprint())
+    fn all_agree(&self) -> bool {
+        let seen = |id| self.up().all(|up| up.sees(id) == Some(MemberState::Alive));
+        self.up().all(|up| seen(up.identity.node) && up.serves() && up.is_settled())
+            && self.all_hold_the_same()
+    }
+
+    fn all_hold_the_same(&self) -> bool {
+        let print = |node: &Node| node.up.as_ref().map(|up| up.store.fingerprint());
+        let prints: Vec<_> = self.nodes.iter().map(print).collect();
+        prints.iter().all(|print| print.is_some() && *print == prints[0])
     }
 
     /// Whether each copy that a client keeps has what its node shows.
@@ -713,37 +536,6 @@ impl World {
         })
     }
 
-    /// Whether each node serves, sees all others alive, and holds the same records of all keys, but
-    /// for the records that some node holds back.
-    fn all_agree_on_the_rest(&self) -> bool {
-        let (held, keys, horizon) = (self.held_keys(), lock(&self.audit).keys(), self.horizon());
-        let is_far = |held: &Header| held.version.timestamp > horizon;
-        let agree_on = |key: &Key| {
-            let shown = self.nodes.iter().map(|node| self.held_by(node, key));
-            let timely: Vec<_> = shown.filter(|held| !held.as_ref().is_some_and(is_far)).collect();
-            timely.windows(2).all(|pair| pair[0] == pair[1])
-        };
-        if !held.keys().all(agree_on) {
-            return false;
-        }
-        let rest: Vec<_> = keys.into_iter().filter(|key| !held.contains_key(key)).collect();
-        self.all_show_the_same(|node, _| {
-            let record = |key: &Key| Some((key.clone(), self.held_by(node, key)?));
-            self.fingerprint(&rest.iter().filter_map(record).collect())
-        })
-    }
-
-    fn all_show_the_same(&self, print: impl Fn(&Node, &Up) -> [u8; 32]) -> bool {
-        let seen = |id| self.up().all(|up| up.sees(id) == Some(MemberState::Alive));
-        if !self.up().all(|up| seen(up.identity.node)) {
-            return false;
-        }
-        let serves = |up: &&Up| !*up.syncing.borrow() && up.is_settled();
-        let print = |node: &Node| node.up.as_ref().filter(serves).map(|up| print(node, up));
-        let prints: Vec<_> = self.nodes.iter().map(print).collect();
-        prints.iter().all(|print| print.is_some() && *print == prints[0])
-    }
-
     fn describe(&self) -> String {
         let describe = |node: &Node| match &node.up {
             Some(up) => {
@@ -752,20 +544,12 @@ impl World {
                 let peers = up.peers.borrow().clone();
                 let errors: Vec<_> =
                     peers.values().map(|peer| (peer.reach, peer.error.clone())).collect();
-                let ledger = up.store.ledger();
-                let set = ledger.set.as_ref().map(|set| set.members().collect::<Vec<_>>());
                 format!(
                     "node {}: {counts:?}, syncing: {syncing}, waits for {:?}, sees {sees:?}, \
-                     errors {errors:?}, counted: {}, lone: {}, floor {:?}, point {:?}, told {:?}, \
-                     stable {:?}, set {set:?}",
+                     errors {errors:?}, high {:?}",
                     node.slot,
                     up.waits_for.borrow(),
-                    ledger.counted,
-                    ledger.lone,
-                    ledger.floor,
-                    ledger.point,
-                    ledger.told,
-                    ledger.stable()
+                    up.store.high()
                 )
             }
             None => format!("node {} is down", node.slot),
@@ -798,7 +582,7 @@ impl World {
             let held = self.audit_node(node.slot, up);
             if is_thorough {
                 let page = up.store.superseded_now(&Prefix::all(), None, usize::MAX, usize::MAX);
-                lock(&self.audit).reports(node.slot, page.expect("the disk can be read"));
+                lock(&self.audit).reports(node.slot, &page.expect("the disk can be read"));
             }
             lock(&self.audit).shows_whole(node.slot, &held);
             if up.is_settled() && up.store.fingerprint() != self.fingerprint(&held) {
@@ -826,16 +610,15 @@ impl World {
     /// Checks what one node shows for each key; returns its records.
     fn audit_node(&self, slot: usize, up: &Up) -> BTreeMap<Key, Header> {
         let mut audit = lock(&self.audit);
-        let commits = self.nodes[slot].disk.commits(audit.replayed(slot));
-        audit.follow_commits(slot, up.identity.node, commits);
-        audit.is_counted(slot, up.store.ledger().counted);
+        audit.follow_commits();
         let (mut held, mut dead) = (BTreeMap::new(), 0);
         for key in audit.keys() {
             let (record, live) = look(&up.store, &key).expect("the disk can be read");
             audit.looked(slot, &key, record.as_ref(), live.as_ref());
             let Some(record) = record else { continue };
-            audit.is_timely(slot, up.identity.node, &key, &record.header);
-            dead += u64::from(live.is_none());
+            // After a clock went back, the counts follow with the next sweep.
+            let may_lag = !self.has_rested && record.header.expires_at.is_some();
+            dead += u64::from(live.is_none() || (may_lag && self.nodes[slot].disk.is_marked(&key)));
             held.insert(key, record.header);
         }
         let counts = up.store.counts();
@@ -847,28 +630,14 @@ impl World {
         held
     }
 
-    /// Checks that nothing reaches a peer before it is durable at its origin: records that others
-    /// have from a starting node must be on its disk before another node gives them back. (A disk
-    /// that forgets what it had not synced can lose them.)
+    /// Checks what a starting node has stored, before any peer sends it something.
     fn audit_start(&self, slot: usize) {
         let Some(up) = &self.nodes[slot].up else { return };
-        // What the node itself has stored.
-        lock(&self.audit).starts(slot);
-        let held = self.audit_node(slot, up);
-        lock(&self.audit).starts_whole(slot, &held);
-        let lost_nothing = self.plan.synced && !self.nodes[slot].was_set_back;
-        let Some(up) = self.nodes[slot].up.as_ref().filter(|_| lost_nothing) else { return };
-        let audit = lock(&self.audit);
-        for other in self.nodes.iter().filter(|node| node.slot != slot && node.disk.is_readable()) {
-            for key in audit.keys() {
-                let theirs = self.held_by(other, &key).filter(|h| h.origin == up.identity.node);
-                let Some(theirs) = theirs.map(|header| header.version) else { continue };
-                let held = self.held_by(&self.nodes[slot], &key).map(|header| header.version);
-                if held.max(audit.left(slot, &key)) < Some(theirs) {
-                    let (other, what) = (other.slot, "and the node that wrote it does not");
-                    audit.violated(Some(&key), &format!("node {other} has {theirs:?}, {what}"));
-                }
-            }
+        lock(&self.audit).starts(slot, up.identity.node);
+        // Without clients of the plan the auditor knows no request.
+        if self.plan.load.clients > 0 {
+            let held = self.audit_node(slot, up);
+            lock(&self.audit).starts_whole(slot, &held);
         }
     }
 
@@ -877,17 +646,10 @@ impl World {
         Some(up.store.record_now(key).expect("the disk can be read")?.header)
     }
 
-    fn held_by_first(&self, key: &Key) -> Option<Header> {
-        self.held_by(self.nodes.first()?, key)
-    }
-
     async fn audit_the_end(&self) {
         let keys = lock(&self.audit).keys();
-        for key in &keys {
-            lock(&self.audit).stands_at_the_end(key, self.held_by_first(key).as_ref());
-        }
         for node in &self.nodes {
-            // a value may expire, and be swept, while the others are counted
+            // a value may be dropped while the others are counted
             let mut attempts = 0;
             while !self.audit_what_is_kept(node, &keys).await {
                 attempts += 1;

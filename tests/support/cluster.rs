@@ -25,8 +25,6 @@ impl Site {
         let mut settings = toml::Table::new();
         set(&mut settings, "http.listen", "127.0.0.1:0");
         set(&mut settings, "clustering_enabled", false);
-        // what is dead stays while a test counts it
-        set(&mut settings, "sync.interval", "1d");
         let home = Arc::new(tempfile::tempdir().expect("a temporary directory"));
         Self { home, settings, clustered: false, secure: false }
     }
@@ -102,12 +100,12 @@ impl Site {
     /// Makes certificate and key for `name` if they are missing.
     pub fn certify(&self, name: &str) {
         if !Path::new(&self.file(&format!("{name}.pem"))).exists() {
-            self.certify_anew(name, "");
+            self.recertify(name, "");
         }
     }
 
     /// Makes certificate and key for `name`, in the directory `dir` of their authority.
-    pub fn certify_anew(&self, name: &str, dir: &str) {
+    pub fn recertify(&self, name: &str, dir: &str) {
         self.certify_at(name, dir, "127.0.0.1");
     }
 
@@ -130,11 +128,8 @@ impl Site {
         let others = futures_util::future::join_all(others).await;
         let mut nodes = vec![first];
         nodes.extend(others);
-        let mut cluster = Cluster { nodes, site: self };
+        let cluster = Cluster { nodes, site: self };
         cluster.converged().await;
-        for node in &mut cluster.nodes {
-            node.learn_id().await;
-        }
         cluster
     }
 }
@@ -182,9 +177,8 @@ pub async fn converged(nodes: &[&Node], within: Duration) {
             let name = &node.place.name;
             ensure(cluster["node"]["syncing"] == false, || format!("{name} is syncing"))?;
             let members = cluster["members"].as_array().expect("members");
-            // one that was founded apart has begun anew under another id
-            for (other, of_other) in nodes.iter().zip(&all) {
-                let found = members.iter().find(|member| member["id"] == of_other["node"]["id"]);
+            for other in nodes {
+                let found = members.iter().find(|member| member["id"] == other.id);
                 let state = found.map_or("nowhere", |m| m["state"].as_str().unwrap_or_default());
                 ensure(state == "alive", || format!("{name} sees {} {state}", other.place.name))?;
             }

@@ -10,7 +10,6 @@ use kvs::gossip::Gossip;
 use kvs::gossip::seal::Keyring;
 use kvs::model::{Member, MemberState, NodeId};
 use kvs::peer::{Bound, Endpoint, Incoming, StreamKind};
-use kvs::proto::stability::{Introduction, LastWord, SessionBegin};
 use kvs::proto::wire::{self, Ask, Request, SessionAnswer};
 use kvs::telemetry::Metrics;
 use tokio::net::UdpSocket;
@@ -20,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::cluster::Site;
 use super::node::Node;
-use super::peer::{Peer, secret};
+use super::peer::secret;
 
 /// The tasks of the member. Dropping it ends them.
 pub struct Impostor {
@@ -54,8 +53,6 @@ impl Impostor {
             http: socket.local_addr().expect("an address"),
             software: "test".to_owned(),
         };
-        // a node compares with members of its durable set alone
-        let said = Peer::connect_as(site, me.clone(), seed).await.counted().await.clone();
         let (streams, mut incoming) = mpsc::channel(16);
         let alone = watch::channel(Vec::new()).1;
         let (m, key) = (metrics.clone(), secret.peer_key());
@@ -66,7 +63,8 @@ impl Impostor {
             me: me.clone(),
             keys: watch::channel(Arc::new(Keyring::first(&secret))).1,
             settings: config.gossip.clone(),
-            known: Vec::new(),
+            known: watch::Sender::default(),
+            since: watch::Sender::default(),
             clock,
             metrics,
             members: watch::channel(vec![(me.clone(), MemberState::Alive)]).0,
@@ -81,39 +79,25 @@ impl Impostor {
         tasks.spawn(async move {
             let mut streams = JoinSet::new();
             while let Some(stream) = incoming.recv().await {
-                streams.spawn(serve(stream, said.clone(), answer.clone()));
+                streams.spawn(serve(stream, answer.clone()));
             }
         });
         Self { id: me.id.to_string(), _tasks: tasks }
     }
 }
 
-async fn serve(
-    incoming: Incoming,
-    said: Introduction,
-    answer: Arc<impl Fn(Request) -> Option<Vec<u8>>>,
-) {
+async fn serve(incoming: Incoming, answer: Arc<impl Fn(Request) -> Option<Vec<u8>>>) {
     let Incoming { kind, mut stream, .. } = incoming;
     while let Ok(Some(frame)) = stream.receive().await {
         if kind != StreamKind::Session {
             continue;
         }
-        let (id, told) = (said.id, said.told);
-        let set = said.set.as_ref().expect("it is counted").name(&said.void);
         let answer = match wire::decode(&frame).expect("a node sends what a session has") {
-            Ask::Open(_) => {
-                let clock = Clock::system().now();
-                Some(wire::encode(&SessionAnswer::Opened(Introduction { clock, ..said.clone() })))
-            }
-            Ask::Tell(_) => {
-                let begin = SessionBegin { id, set, point: None, have: BTreeMap::new(), told };
-                Some(wire::encode(&SessionAnswer::Told(begin)))
-            }
+            Ask::Open(now) => Some(wire::encode(&SessionAnswer::Opened(now))),
+            // it claims to have seen all that the node has, so a lie could cost the node its data
+            Ask::Sums(high, sums) => Some(wire::encode(&SessionAnswer::Sums(high, sums))),
+            Ask::Runs(_) => panic!("runs follow equal sums"),
             Ask::Compare(request) => answer(request),
-            Ask::Close(_) => {
-                Some(wire::encode(&SessionAnswer::Closed(LastWord { set: Some(set) })))
-            }
-            other => panic!("{other:?} of a counted node"),
         };
         if let Some(answer) = answer
             && stream.send(&answer).await.is_err()

@@ -63,7 +63,6 @@ pub struct Node {
     pub http: SocketAddr,
     pub gossip: Option<SocketAddr>,
     pub peer: Option<SocketAddr>,
-    /// The id with which it said that it was ready.
     pub id: String,
     pub client: Client,
     child: Child,
@@ -133,6 +132,11 @@ impl Place {
         self.settings.get(part).is_some_and(|table| table.get("advertise").is_some())
     }
 
+    fn has_seeds(&self) -> bool {
+        let seeds = self.settings.get("gossip").and_then(|table| table.get("seeds")?.as_array());
+        seeds.is_some_and(|seeds| !seeds.is_empty())
+    }
+
     pub fn config_file(&self) -> PathBuf {
         self.dir.join("kvs.toml")
     }
@@ -176,8 +180,9 @@ impl Place {
         command::finish(command, b"")
     }
 
-    /// Starts the node and waits until it serves.
+    /// Starts the node and waits until it serves; with seeds, only until it listens.
     pub async fn start(self) -> Node {
+        let logged = fs::read(self.log_file()).map_or(0, |log| log.len());
         let out = self.dir.join("out");
         let mut command = self.command();
         let log = OpenOptions::new().create(true).append(true).open(self.log_file());
@@ -197,7 +202,7 @@ impl Place {
             child,
         };
         let what = format!("{} is ready", node.place.name);
-        let line = eventually(SOON, &what, async || node.ready_line(&out)).await;
+        let line = eventually(SOON, &what, async || node.addresses(&out, logged)).await;
         node.take(&line);
         node
     }
@@ -215,34 +220,65 @@ pub fn set(settings: &mut toml::Table, key: &str, value: impl Into<toml::Value>)
     table.insert(name.to_owned(), value.into());
 }
 
+/// Copies the directory `from` to `to`, which must not exist.
+pub fn copy_directory(from: &Path, to: &Path) {
+    let status = Command::new("cp").arg("-a").args([from, to]).status().expect("cp runs");
+    assert!(status.success(), "{} is copied", from.display());
+}
+
 impl Node {
-    /// Learns the id that the node has now: it may have begun anew since it said it was ready.
-    pub async fn learn_id(&mut self) {
-        let cluster = self.client.cluster().await;
-        self.id = cluster["node"]["id"].as_str().expect("an id").to_owned();
+    /// Waits until the node serves reads and writes.
+    pub async fn serves(&self) {
+        eventually(SOON, &format!("{} serves", self.place.name), async || {
+            let answer = self.client.get("/health/ready").await;
+            ensure(answer.status == 200, || answer.text())
+        })
+        .await;
     }
 
-    fn ready_line(&mut self, out: &Path) -> Result<String, String> {
+    /// Waits until the node has `value` at `path`.
+    pub async fn reads(&self, path: &str, value: &str) {
+        eventually(SOON, &format!("{} shows {path}", self.place.name), async || {
+            let answer = self.client.get(path).await;
+            ensure(answer.status == 200 && answer.text() == value, || answer.text())
+        })
+        .await;
+    }
+
+    /// Tries sessions until the node shows an error with `words` for the member `other`.
+    pub async fn cannot_sync_with(&self, other: &Self, words: &str) {
+        let what = format!("{} says {words:?} of {}", self.place.name, other.place.name);
+        eventually(SOON, &what, async || {
+            self.client.post("/cluster/sync", "").await.expect(200);
+            let member = self.member(&other.id).await.unwrap_or_default();
+            let error = member["error"].as_str().unwrap_or_default();
+            ensure(error.contains(words), || member.to_string())
+        })
+        .await;
+    }
+
+    /// The addresses and the id that the node announced in `out`, or in its log after the first
+    /// `logged` bytes.
+    fn addresses(&mut self, out: &Path, logged: usize) -> Result<String, String> {
         if let Some(status) = self.child.try_wait().expect("its status") {
             panic!("{} ended instead of serving: {status}", self.place.name);
         }
-        if self.place.surroundings.ready_in_log {
+        if self.place.surroundings.ready_in_log || self.place.has_seeds() {
             let log = self.log();
-            let line = log.lines().rev().find_map(|line| line.split_once("ready http="));
-            return line
-                .map(|(_, rest)| format!("ready http={rest}"))
-                .ok_or("not ready".to_owned());
+            let found = log.get(logged..).and_then(|new| new.split_once("listening http="));
+            if let Some((rest, _)) = found.and_then(|(_, rest)| rest.split_once('\n')) {
+                return Ok(format!("http={rest}"));
+            }
         }
         let text = fs::read_to_string(out).unwrap_or_default();
         let line = text.strip_suffix('\n').ok_or("no line on its output yet")?;
         assert!(!line.contains('\n'), "more than one line: {text:?}");
-        Ok(line.to_owned())
+        Ok(line.strip_prefix("ready ").unwrap_or_else(|| panic!("not ready: {line:?}")).to_owned())
     }
 
     fn take(&mut self, line: &str) {
-        let rest = line.strip_prefix("ready ").unwrap_or_else(|| panic!("not ready: {line:?}"));
         let field = |name: &str| {
-            let found = rest.split(' ').filter_map(|pair| pair.split_once('='));
+            let found = line.split(' ').filter_map(|pair| pair.split_once('='));
             found.filter(|(key, _)| *key == name).map(|(_, value)| value.to_owned()).next()
         };
         let address = |name: &str| field(name).map(|text| text.parse().expect("an address"));

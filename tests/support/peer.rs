@@ -4,24 +4,24 @@
 //! It implements QUIC, the proof and the hello itself, because the product's endpoint cannot send
 //! truncated or oversized frames.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kvs::clock::Clock;
-use kvs::model::{Member, NodeId, Timestamp};
+use kvs::model::{
+    Ancestry, Content, ContentType, Dot, Header, Key, Member, NodeId, Timestamp, Version,
+};
 use kvs::peer::encode_member;
+use kvs::proto::context::Context;
 use kvs::proto::secret::{Secret, Side};
-use kvs::proto::stability::{Introduction, Ledger, SessionBegin, Start};
-use kvs::proto::wire::{self, Ask, Push, Request, Response, SessionAnswer, WireRecord};
+use kvs::proto::wire::{self, Ask, Push, PushAnswer, Request, Response, SessionAnswer, WireRecord};
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::AsyncReadExt;
-use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
 use super::cluster::Site;
@@ -37,21 +37,12 @@ pub struct Peer {
     connection: Connection,
     _endpoint: Endpoint,
     me: Member,
-    /// What it says of itself once the node has counted it.
-    counted: OnceCell<Introduction>,
 }
 
 impl Peer {
     /// Connects to `to` as the node `name` of `site`.
     pub async fn connect(site: &Site, name: &str, to: &Node) -> Self {
-        Self::connect_as(site, stranger(name), to).await
-    }
-
-    /// Connects to `to` as the node `me` of `site`.
-    pub async fn connect_as(site: &Site, me: Member, to: &Node) -> Self {
-        let name = &*me.name.clone();
-        let mut peer = Self::dial(site, name, to).await.expect("the certificate is good");
-        peer.me = me;
+        let peer = Self::dial(site, name, to).await.expect("the certificate is good");
         let answer = peer.says_hello(&secret(site), name).await;
         assert!(answer.is_some_and(|bytes| !bytes.is_empty()), "a hello comes back");
         peer
@@ -72,38 +63,7 @@ impl Peer {
         let connecting = endpoint.connect(address, &to.place.name).expect("a name");
         let connection = timeout(WAIT, connecting).await.expect("an answer");
         let connection = connection.map_err(|e| e.to_string())?;
-        let (me, counted) = (stranger(name), OnceCell::new());
-        Ok(Self { connection, _endpoint: endpoint, me, counted })
-    }
-
-    /// Joins the durable set of the node, as an empty node does; gives what it says of itself from
-    /// then on.
-    pub async fn counted(&self) -> &Introduction {
-        self.counted.get_or_init(async || self.join_set().await).await
-    }
-
-    async fn join_set(&self) -> Introduction {
-        let (mut to, mut from) = self.open_session().await;
-        let mut ask = async |ask: &Ask| -> SessionAnswer {
-            to.write_all(&framed(&wire::encode(ask))).await.expect("it takes it");
-            let frame = read_frame(&mut from).await.expect("an answer");
-            wire::decode(&frame).expect("an answer of a session")
-        };
-        let start = Start { at: Clock::system().now(), random: 7 };
-        let ledger = Ledger::empty(self.me.id, start);
-        let now = Clock::system().now();
-        let opened = ask(&Ask::Open(ledger.introduce(now))).await;
-        assert!(matches!(opened, SessionAnswer::Opened(_)), "{opened:?}");
-        let mut answer = ask(&Ask::Follow).await;
-        loop {
-            let SessionAnswer::Offered(offer) = answer else { panic!("{answer:?}") };
-            answer = ask(&Ask::Count).await;
-            if let SessionAnswer::Counted(set) = answer {
-                let (floor, told) = (offer.floor, offer.told);
-                let introduction = ledger.introduce(now);
-                break Introduction { counted: true, set: Some(set), floor, told, ..introduction };
-            }
-        }
+        Ok(Self { connection, _endpoint: endpoint, me: stranger(name) })
     }
 
     /// The proof that this end of the connection knows `secret`.
@@ -150,46 +110,42 @@ impl Peer {
         self.open_with(&[SESSION]).await
     }
 
-    /// Opens a session with these words about itself; returns the answer.
-    pub async fn says(&self, me: Introduction) -> SessionAnswer {
-        let me = Introduction { id: self.me.id, ..me };
-        let (mut to, mut from) = self.open_session().await;
-        to.write_all(&framed(&wire::encode(&Ask::Open(me)))).await.expect("it takes it");
-        wire::decode(&read_frame(&mut from).await.expect("an answer")).expect("one of a session")
-    }
-
-    /// Pushes records as a member, and waits until the node has read them all or ended the stream.
+    /// Pushes records, and waits for the node's answer or the end of the stream.
     pub async fn push(&self, records: Vec<WireRecord>) {
-        let (mut to, _from) = self.open_push().await;
-        let hello = Push::Hello(self.counted().await.clone());
-        for message in [hello, Push::Records { whole: records, touched: Vec::new() }] {
-            to.write_all(&framed(&wire::encode(&message))).await.expect("it takes them");
-        }
-        to.finish().expect("the stream is open");
-        // resolves when the node has acknowledged all, or stopped the stream
-        let _ = timeout(WAIT, to.stopped()).await.expect("it takes note");
+        self.send_push(&push(records, Vec::new())).await;
     }
 
-    /// Sends requests of a comparison on a new stream, as a member, and returns the answers.
-    pub async fn ask(&self, requests: &[Request]) -> Vec<Response> {
-        let me = self.counted().await.clone();
-        let set = me.set.as_ref().expect("it is counted").name(&me.void);
-        let (id, told) = (me.id, me.told);
-        let begin = SessionBegin { id, set, point: None, have: BTreeMap::new(), told };
-        let begun = [Ask::Open(me), Ask::Tell(begin)];
-        let asks = begun.into_iter().chain(requests.iter().cloned().map(Ask::Compare));
+    /// Sends one push; returns the answer, unless the node ends the stream.
+    pub async fn send_push(&self, push: &Push) -> Option<PushAnswer> {
+        let (mut to, mut from) = self.open_push().await;
+        to.write_all(&framed(&wire::encode(push))).await.expect("it takes it");
+        Some(wire::decode(&read_frame(&mut from).await?).expect("an answer to a push"))
+    }
+
+    /// Sends `asks` on a new session stream until the node ends it, and returns the answers.
+    pub async fn says(&self, asks: impl IntoIterator<Item = Ask>) -> Vec<SessionAnswer> {
         let (mut to, mut from) = self.open_session().await;
         let mut answers = Vec::new();
         for ask in asks {
-            to.write_all(&framed(&wire::encode(&ask))).await.expect("it takes it");
-            let frame = read_frame(&mut from).await.expect("an answer");
-            match wire::decode(&frame).expect("an answer of a session") {
-                SessionAnswer::Compared(response) => answers.push(response),
-                SessionAnswer::Opened(_) | SessionAnswer::Told(_) => {}
-                other => panic!("{other:?}"),
-            }
+            // fails if the node has ended the stream; its last answer may still be there
+            let _ = to.write_all(&framed(&wire::encode(&ask))).await;
+            let Some(frame) = read_frame(&mut from).await else { break };
+            answers.push(wire::decode(&frame).expect("an answer of a session"));
         }
         answers
+    }
+
+    /// Opens a session as a node that has seen nothing, sends `requests`, and returns the answers.
+    /// The node must have seen a write.
+    pub async fn ask(&self, requests: &[Request]) -> Vec<Response> {
+        let asks = opening(Timestamp::ZERO).into_iter().chain([Ask::Runs(Vec::new())]);
+        let answers = self.says(asks.chain(requests.iter().cloned().map(Ask::Compare))).await;
+        assert!(matches!(answers.get(2), Some(SessionAnswer::Runs(_))), "{answers:?}");
+        let response = |answer| match answer {
+            SessionAnswer::Compared(response) => response,
+            other => panic!("{other:?}"),
+        };
+        answers.into_iter().skip(3).map(response).collect()
     }
 
     /// Waits until the node closes the connection, and returns the reason.
@@ -217,6 +173,33 @@ impl Peer {
     pub fn is_open(&self) -> bool {
         self.connection.close_reason().is_none()
     }
+}
+
+/// The first two messages of a session, with the sums of an empty context.
+pub fn opening(high: Timestamp) -> [Ask; 2] {
+    [Ask::Open(Clock::system().now()), Ask::Sums(high, Context::default().sums())]
+}
+
+/// A push of the records `whole`, which replaced the writes `replaced`.
+pub fn push(whole: Vec<WireRecord>, replaced: Vec<Dot>) -> Push {
+    Push::Records { now: Clock::system().now(), whole, touched: Vec::new(), replaced }
+}
+
+/// A valid record that no node has seen.
+pub fn record(key: &str, value: &'static [u8]) -> WireRecord {
+    let (clock, origin) = (Clock::system(), NodeId::from_u128(99));
+    let (timestamp, origin_joined_at) = (clock.now(), Timestamp::saturating(1));
+    let header = Header {
+        version: Version { timestamp, origin_joined_at, uuid: clock.uuid() },
+        dot: Dot::new(u64::from_le_bytes(clock.random()), 1),
+        revision: 0,
+        origin,
+        parent: None,
+        ancestry: Ancestry::after_write(None, origin, timestamp),
+        expires_at: None,
+        content: Content::value(ContentType::octet_stream(), value),
+    };
+    WireRecord { key: Key::parse(key).expect("a key"), header, body: value.into() }
 }
 
 /// A member that no node has met.

@@ -44,7 +44,6 @@ impl SkewedClock {
     /// Sets the skew, effective immediately.
     pub fn set(&self, millis: i64) {
         // one write of eight bytes, so that a reader never sees a mixture
-        let nanos = (millis * 1_000_000).to_ne_bytes();
-        self.file.write_all_at(&nanos, 0).expect("the clock is set");
+        self.file.write_all_at(&millis.to_ne_bytes(), 0).expect("the clock is set");
     }
 }

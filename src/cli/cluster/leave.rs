@@ -12,7 +12,9 @@ use crate::cli::output::Output;
 /// `kvs leave`
 #[derive(Debug, Args)]
 pub struct Leave {
-    /// Leave although no other member holds all writes of this node; they stay in its directory
+    /// The name of the node at --url; any other node refuses
+    name: String,
+    /// Leave even if no other member has seen all writes of this node; they stay in its directory
     #[arg(long)]
     force: bool,
 }
@@ -31,13 +33,14 @@ pub async fn leave(
     arguments: &Leave,
     out: &mut Output<'_>,
 ) -> Result<(), CliError> {
-    let force = serde_json::json!({ "force": arguments.force });
-    let body = tell(client, Method::POST, "/cluster/leave", &force).await?;
+    let Leave { name, force } = arguments;
+    let request = serde_json::json!({ "name": name, "force": force });
+    let body = tell(client, Method::POST, "/cluster/leave", &request).await?;
     let answer: Left = client.parse(&body)?;
     if out.is_json() {
         return out.json(&body);
     }
-    out.line("left the cluster; the node ends, and its directory would begin anew")?;
+    out.line(&format!("{name} left the cluster and is stopping; start it again to bring it back"))?;
     match answer.superseded {
         0 => Ok(()),
         count => out.line(&format!("{count} reports of superseded writes go with it")),

@@ -3,8 +3,6 @@
 //! Puts the node's report into words and judges nothing itself. Shows fields that the report lacks
 //! as unknown, so that it works with newer and older nodes too.
 
-mod clock;
-mod forget;
 mod health;
 mod leave;
 mod mode;
@@ -23,8 +21,6 @@ use super::error::CliError;
 use super::output::{Grid, Output, printable, size};
 use super::words::span;
 use crate::model::Timestamp;
-pub use clock::{ClockCommand, clock};
-pub use forget::{Forget, Join, forget, join};
 pub use leave::{Leave, leave};
 pub use mode::{ModeArguments, mode};
 pub use sync::{Sync, sync};
@@ -61,27 +57,7 @@ struct Cluster {
     keys: Option<u64>,
     tombstones: Option<u64>,
     converged: Option<bool>,
-    in_sync_through: Option<u64>,
-    floor: Option<u64>,
-    floor_waits_for: Vec<WaitedFor>,
-    apart: Vec<Apart>,
-}
-
-/// A member that holds the floor back.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct WaitedFor {
-    id: String,
-    since: String,
-}
-
-/// A member whose cluster was founded apart.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Apart {
-    id: String,
-    name: String,
-    keys: u64,
+    unreplicated: Option<u64>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -91,7 +67,7 @@ struct Node {
     name: Option<String>,
     syncing: bool,
     waits_for: String,
-    clock_skewed: Option<String>,
+    clock_error: Option<String>,
     seeds: Vec<Seed>,
     gossip_key: String,
     certificates: Vec<troubles::Certificate>,
@@ -120,6 +96,7 @@ struct Member {
     id: String,
     name: Option<String>,
     state: Option<String>,
+    since: Option<String>,
     gossip: Option<String>,
     peer: Option<String>,
     http: Option<String>,
@@ -127,8 +104,7 @@ struct Member {
     fingerprint_at: Option<String>,
     last_sync_at: Option<String>,
     clock_skew_ms: Option<i64>,
-    replication_lag_ms: Option<u64>,
-    held_records: u64,
+    unseen: Option<u64>,
     error: Option<String>,
 }
 
@@ -201,14 +177,14 @@ fn status_lines(cluster: &Cluster) -> Vec<(&'static str, String)> {
         ("keys", number(cluster.keys)),
         ("tombstones", number(cluster.tombstones)),
         ("fingerprint", cluster.fingerprint.as_deref().map_or_else(unknown, short)),
-        ("converged", convergence(cluster, &id)),
+        ("converged", convergence(cluster, &id) + &troubles::not_compared(cluster)),
     ];
+    if cluster.id.is_some() {
+        lines.push(("unreplicated", number(cluster.unreplicated)));
+    }
+    lines.extend(troubles::absent(cluster));
     lines.extend(own_state(&cluster.node));
     lines.extend(troubles::troubles(cluster, &id));
-    if let Some(micros) = cluster.in_sync_through {
-        lines.push(("in sync through", Timestamp::saturating(micros).rfc3339()));
-    }
-    lines.extend(troubles::floor(cluster));
     lines
 }
 
@@ -249,7 +225,7 @@ fn short(fingerprint: &str) -> String {
 
 /// `3: 2 alive, 1 down`, the healthiest state first.
 fn member_counts(members: &[Member]) -> String {
-    let known = ["alive", "suspect", "down", "left"];
+    let known = ["alive", "suspect", "down", "stopped"];
     let count = |state: &str| members.iter().filter(|m| m.state.as_deref() == Some(state)).count();
     let mut counts: Vec<_> = known
         .iter()
@@ -284,9 +260,6 @@ fn convergence(cluster: &Cluster, own: &str) -> String {
                 .filter_map(|m| match &m.fingerprint {
                     None => Some(format!("{} has not reported yet", m.label())),
                     reported if *reported == cluster.fingerprint => None,
-                    Some(_) if m.held_records > 0 => {
-                        Some(format!("{} differs by held records", m.label()))
-                    }
                     Some(_) => Some(format!("{} differs", m.label())),
                 })
                 .collect();
@@ -316,11 +289,11 @@ pub async fn members(client: &Client, out: &mut Output<'_>) -> Result<(), CliErr
             "PEER",
             "FINGERPRINT",
             "LAST SYNC",
-            "LAG",
+            "UNSEEN",
             "CLOCK SKEW",
         ]
     } else {
-        vec!["NAME", "STATE", "HTTP", "DATA", "LAST SYNC", "LAG", "SKEW"]
+        vec!["NAME", "STATE", "HTTP", "DATA", "LAST SYNC", "UNSEEN", "SKEW"]
     };
     let row = |member| if wide { wide_row(&cluster, member) } else { short_row(&cluster, member) };
     let rows: Vec<_> = cluster.members.iter().map(row).collect();
@@ -342,8 +315,8 @@ fn skew(member: &Member) -> String {
     member.clock_skew_ms.map_or_else(|| or_dash(None), |ms| format!("{ms} ms"))
 }
 
-fn lag(member: &Member) -> String {
-    member.replication_lag_ms.map_or_else(|| or_dash(None), |ms| format!("{ms} ms"))
+fn unseen(member: &Member) -> String {
+    member.unseen.map_or_else(|| or_dash(None), |writes| writes.to_string())
 }
 
 /// How a member's data compares to this node's; `wide` shows another fingerprint, too.
@@ -378,7 +351,7 @@ fn short_row(cluster: &Cluster, member: &Member) -> Vec<String> {
         dash(member.http.as_ref()),
         data(cluster, member, false),
         short_time(synced, false),
-        lag(member),
+        unseen(member),
         skew(member),
     ]
 }
@@ -393,7 +366,7 @@ fn wide_row(cluster: &Cluster, member: &Member) -> Vec<String> {
         dash(member.peer.as_ref()),
         data(cluster, member, true),
         dash(member.last_sync_at.as_ref()),
-        lag(member),
+        unseen(member),
         skew(member),
     ]
 }

@@ -7,8 +7,8 @@ use clap::Args;
 use reqwest::Method;
 use serde::Deserialize;
 
-use super::{Cluster, ask, dash, short_id};
-use crate::cli::client::Client;
+use super::{Cluster, dash, short_id};
+use crate::cli::client::{Client, WORK_MAX};
 use crate::cli::error::CliError;
 use crate::cli::note;
 use crate::cli::output::{Grid, Output, size};
@@ -16,7 +16,12 @@ use crate::cli::words::span;
 
 /// `kvs sync`
 #[derive(Debug, Args)]
-pub struct Sync;
+pub struct Sync {
+    /// Allow sessions that were stopped because they would remove many live values from this node.
+    /// Check first that the values were deleted on purpose
+    #[arg(long)]
+    pub(super) let_go: bool,
+}
 
 #[derive(Deserialize)]
 struct SyncAnswer {
@@ -40,8 +45,10 @@ struct Session {
 ///
 /// # Errors
 /// [`CliError::Sessions`] if some failed; the others have finished.
-pub async fn sync(client: &Client, out: &mut Output<'_>) -> Result<(), CliError> {
-    let body = ask(client, Method::POST, "/cluster/sync").await?;
+pub async fn sync(client: &Client, args: &Sync, out: &mut Output<'_>) -> Result<(), CliError> {
+    let options = serde_json::json!({ "let_go": args.let_go });
+    let request = client.request(Method::POST, "/cluster/sync").body(options.to_string());
+    let body = client.body(client.send_within(request, WORK_MAX).await?).await?;
     let answer: SyncAnswer = client.parse(&body)?;
     if out.is_json() {
         out.json(&body)?;

@@ -14,12 +14,13 @@ fn report() -> Value {
             {"id": "i1", "name": "n1", "state": "alive", "fingerprint": print, "http": "h1:1"},
             {"id": "i2", "name": "n2", "state": "alive", "fingerprint": "cd".repeat(32),
              "gossip": "h2:2", "peer": "h2:3", "clock_skew_ms": -12,
-             "last_sync_at": "2026-11-23T03:12:45.000000Z", "replication_lag_ms": 1500},
+             "last_sync_at": "2026-11-23T03:12:45.000000Z", "unseen": 1500},
             {"id": "i3", "name": "n\u{1b}3", "state": "alive", "fingerprint": null},
-            {"id": "i4", "name": "n4", "state": "down", "fingerprint": null},
+            {"id": "i4", "name": "n4", "state": "down", "fingerprint": null, "unseen": 4,
+             "since": "2026-11-23T01:00:00.000000Z"},
         ],
         "fingerprint": print, "keys": 812, "tombstones": 3, "converged": false,
-        "in_sync_through": null, "floor": 0, "floor_waits_for": [],
+        "unreplicated": 2,
     })
 }
 
@@ -38,16 +39,19 @@ fn status_says_what_is_missing_for_convergence() {
     assert_eq!(words(&report, "node"), "n1  i1");
     assert_eq!(words(&report, "members"), "4: 3 alive, 1 down");
     assert_eq!(words(&report, "fingerprint"), "abababababab");
-    let lines = status_lines(&cluster(&report));
-    assert!(lines.iter().all(|(name, _)| *name != "in sync through"), "not reported, not shown");
-    let no = "no: n2 differs, n\\u{1b}3 has not reported yet";
+    assert_eq!(words(&report, "unreplicated"), "2");
+    let down = "n4 since 2026-11-23T01:00:00Z; has not seen 4 writes of this node";
+    assert_eq!(words(&report, "down"), down);
+    let no = "no: n2 differs, n\\u{1b}3 has not reported yet; down: n4";
     assert_eq!(words(&report, "converged"), no);
     report["converged"] = json!(true);
-    report["in_sync_through"] = json!(1_700_000_000_000_000_u64);
     assert!(words(&report, "converged").starts_with("yes, every alive member"));
-    assert_eq!(words(&report, "in sync through"), "2023-11-14T22:13:20.000000Z");
     report["members"] = json!([report["members"][0], report["members"][3]]);
-    assert_eq!(words(&report, "converged"), "yes, with no other alive member");
+    assert_eq!(words(&report, "converged"), "yes, with no other alive member; down: n4");
+    report["members"][1]["state"] = json!("stopped");
+    report["members"][1]["unseen"] = json!(0);
+    assert_eq!(words(&report, "members"), "2: 1 alive, 1 stopped");
+    assert_eq!(words(&report, "stopped"), "n4 since 2026-11-23T01:00:00Z");
     assert_eq!(words(&json!({}), "keys"), "unknown");
 }
 
@@ -76,11 +80,11 @@ fn members_are_a_table() {
     let (text, ended) = run(Format::Text, async |out| members(&node.client(), out).await);
     assert!(ended.is_ok());
     let lines: Vec<Vec<_>> = text.lines().map(|l| l.split_whitespace().collect()).collect();
-    assert_eq!(lines[0], ["NAME", "STATE", "HTTP", "DATA", "LAST", "SYNC", "LAG", "SKEW"]);
+    assert_eq!(lines[0], ["NAME", "STATE", "HTTP", "DATA", "LAST", "SYNC", "UNSEEN", "SKEW"]);
     assert_eq!(lines[1], ["n1", "alive", "h1:1", "(this", "node)", "-", "-", "-"]);
     assert_eq!(
         lines[2],
-        ["n2", "alive", "-", "differs", "2026-11-23T03:12:45Z", "1500", "ms", "-12", "ms"]
+        ["n2", "alive", "-", "differs", "2026-11-23T03:12:45Z", "1500", "-12", "ms"]
     );
     assert_eq!((lines.len(), lines[4][3]), (5, "unknown"));
     assert!(text.lines().all(|line| line.len() <= 80) && !text.contains('\u{1b}'), "{text}");
@@ -94,7 +98,7 @@ fn members_are_a_table() {
     let n2: Vec<_> = lines[2].split_whitespace().collect();
     let row = ["n2", "i2", "alive", "-", "h2:2", "h2:3", "differs:", "cdcdcdcdcdcd"];
     assert_eq!(n2[..8], row);
-    assert_eq!(n2[8..], ["2026-11-23T03:12:45.000000Z", "1500", "ms", "-12", "ms"]);
+    assert_eq!(n2[8..], ["2026-11-23T03:12:45.000000Z", "1500", "-12", "ms"]);
     let (json, ended) = run(Format::Json, async |out| members(&node.client(), out).await);
     assert!(ended.is_ok());
     assert_eq!(json, format!("{}\n", report()["members"]));
@@ -112,7 +116,8 @@ fn sync_shows_each_session_and_fails_when_one_did() {
         "GET /cluster" => answer("200 OK", "", &report().to_string()),
         _ => answer("200 OK", "", &body),
     });
-    let (text, ended) = run(Format::Text, async |out| sync(&node.client(), out).await);
+    let args = Sync { let_go: true };
+    let (text, ended) = run(Format::Text, async |out| sync(&node.client(), &args, out).await);
     let error = ended.expect_err("one failed");
     assert_eq!(error.to_string(), "1 of 2 sessions failed; see RESULT in the table");
     assert_eq!(error.exit_code(), 1);
@@ -121,6 +126,7 @@ fn sync_shows_each_session_and_fails_when_one_did() {
     assert_eq!((rows[1][0], &rows[1][1..9], rows[1][9]), ("n2", &numbers[..], "done"));
     assert_eq!((rows[2][0], rows[2].last()), ("..c2e1b55d", Some(&"unreachable")));
     assert_eq!(node.requests()[0].line, "POST /cluster/sync");
+    assert_eq!(node.requests()[0].body, r#"{"let_go":true}"#);
 }
 
 #[test]
@@ -132,7 +138,7 @@ fn status_says_what_is_known_no_longer_and_what_is_wrong() {
     report["members"][1]["fingerprint"] = report["fingerprint"].clone();
     report["members"][1]["fingerprint_at"] = at("12:45");
     report["members"][1]["error"] = json!("unreachable: no answer within 5 s");
-    let unknown = "unknown, n2 reported 45.00 s ago, n\\u{1b}3 has not reported yet";
+    let unknown = "unknown, n2 reported 45.00 s ago, n\\u{1b}3 has not reported yet; down: n4";
     assert_eq!(words(&report, "converged"), unknown);
     assert_eq!(words(&report, "no sync with"), "n2: unreachable: no answer within 5 s");
     let cluster = cluster(&report);

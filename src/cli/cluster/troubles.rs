@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::{Apart, Cluster, Member, WaitedFor, reported_at};
+use super::{Cluster, Member, reported_at};
+use crate::cli::envelope::short_time;
+use crate::cli::words::count;
 use crate::model::Timestamp;
 use crate::model::member::RENEW_BEFORE;
 
@@ -17,31 +19,25 @@ pub(super) struct Certificate {
     error: Option<String>,
 }
 
-/// How far dead records are gone, and what to do where that waits for a member or stands apart.
-pub(super) fn floor(cluster: &Cluster) -> Vec<(&'static str, String)> {
-    let mut lines = Vec::new();
-    if let Some(floor) = cluster.floor {
-        let at = Timestamp::saturating(floor);
-        let words = if floor == 0 { "none yet".to_owned() } else { at.rfc3339() };
-        lines.push(("floor", words));
-    }
-    for WaitedFor { id, since } in &cluster.floor_waits_for {
-        let member = cluster.members.iter().find(|member| member.id == *id);
-        let name = member.map_or_else(|| id.clone(), |member| format!("{} ({id})", member.label()));
-        let mut words = format!("{name}, of which nothing is proven since {since}");
-        if !member.is_some_and(Member::is_alive) {
-            words = format!("{words}; if it is gone for good: kvs forget {id}");
-        }
-        lines.push(("floor waits for", words));
-    }
-    for Apart { id, name, keys } in &cluster.apart {
-        let words = format!(
-            "from {name} ({id}), which holds {keys} records: its cluster was founded apart; join \
-             it: kvs join --own set_aside"
-        );
-        lines.push(("apart", words));
-    }
-    lines
+/// Names the members that `converged` does not cover, as in `; down: n3, n4`.
+pub(super) fn not_compared(cluster: &Cluster) -> String {
+    let group = |state| {
+        let members = cluster.members.iter().filter(|m| m.state.as_deref() == Some(state));
+        let names: Vec<_> = members.map(Member::label).collect();
+        (!names.is_empty()).then(|| format!("; {state}: {}", names.join(", ")))
+    };
+    ["suspect", "down", "stopped"].into_iter().filter_map(group).collect()
+}
+
+/// A line for each member that is down or stopped: since when, and how much it has missed.
+pub(super) fn absent(cluster: &Cluster) -> impl Iterator<Item = (&'static str, String)> {
+    cluster.members.iter().filter_map(|member| {
+        let state = ["down", "stopped"].into_iter().find(|s| member.state.as_deref() == Some(s))?;
+        let since = member.since.as_ref().map(|at| format!(" since {}", short_time(at, false)));
+        let unseen = member.unseen.filter(|writes| *writes > 0);
+        let unseen = unseen.map(|n| format!("; has not seen {} of this node", count(n, "write")));
+        Some((state, [Some(member.label()), since, unseen].into_iter().flatten().collect()))
+    })
 }
 
 /// What keeps the node from being a member like others, one line each.
@@ -53,15 +49,12 @@ pub(super) fn troubles(cluster: &Cluster, id: &str) -> Vec<(&'static str, String
         let words = waits.map_or_else(|| "for its first data".to_owned(), Clone::clone);
         lines.push(("syncing", format!("yes, waits: {words}")));
     }
-    lines.extend(node.clock_skewed.clone().map(|words| ("not ready", words)));
+    lines.extend(node.clock_error.clone().map(|words| ("not ready", words)));
     let running = |member: &&Member| matches!(member.state.as_deref(), Some("alive" | "suspect"));
     let others = || cluster.members.iter().filter(|member| member.id != id).filter(running);
     for member in others() {
         if let Some(error) = &member.error {
             lines.push(("no sync with", format!("{}: {error}", member.label())));
-        }
-        if member.held_records > 0 {
-            lines.push(("held records", held(member)));
         }
     }
     if others().next().is_none() && !node.seeds.is_empty() {
@@ -100,20 +93,4 @@ pub(super) fn troubles(cluster: &Cluster, id: &str) -> Vec<(&'static str, String
         lines.push(("certificate", words));
     }
     lines
-}
-
-/// The records that this node and a member do not share because a clock is wrong.
-fn held(member: &Member) -> String {
-    let (count, name) = (member.held_records, member.label());
-    let repair = "run `kvs clock repair` on the node that wrote them";
-    let seconds = member.clock_skew_ms.unwrap_or_default() / 1000;
-    if seconds == 0 {
-        return format!("{count}, not shared with {name}: a wrong clock wrote them; {repair}");
-    }
-    let way = if seconds > 0 { "ahead of" } else { "behind" };
-    format!(
-        "{count}, not shared with {name}, whose clock is {} s {way} this node's: they lie too far \
-         ahead of one of the two; set the wrong clock right, then {repair}",
-        seconds.unsigned_abs()
-    )
 }

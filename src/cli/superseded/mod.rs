@@ -39,7 +39,8 @@ Examples:
 When two nodes write one key without knowing of each other, one write loses as they merge. The node
 that acknowledged it reports it, so ask that node, or each in turn. CAUSAL:
   concurrent  the winner did not know the lost write
-  unknown     it may have known it: more than 16 nodes wrote the key
+  unknown     it may have known it: more than 16 nodes wrote the key, or the winner is gone
+  let_go      another node's value, which was deleted while this node was away
 
 --keep writes only if the key still has the version that won; give another one that you have looked
 at with --expect-uuid. The node stores the reports of `storage.superseded_bytes_max`; a report stays

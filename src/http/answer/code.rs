@@ -76,8 +76,6 @@ codes! {
         "This node has no bytes of that revision.";
     NoSuchRoute = "no_such_route", NOT_FOUND, None, "No such route",
         "No resource has this path.";
-    MemberNotFound = "member_not_found", NOT_FOUND, None, "Member not found",
-        "No member of the cluster has this id.";
     MethodNotAllowed = "method_not_allowed", METHOD_NOT_ALLOWED, None, "Method not allowed",
         "The resource does not have this method; `Allow` lists those that it has.";
     RequestTimeout = "request_timeout", REQUEST_TIMEOUT, None, "Request timeout",
@@ -85,10 +83,8 @@ codes! {
          slow.";
     IdempotencyMismatch = "idempotency_mismatch", CONFLICT, None, "Idempotency mismatch",
         "The uuid already names another request or version, or the expected one.";
-    MemberAlive = "member_alive", CONFLICT, None, "Member alive",
-        "The member runs, so it cannot be forgotten.";
     NotReplicated = "not_replicated", CONFLICT, None, "Not replicated",
-        "No other member holds all writes of this node, so it does not leave.";
+        "No other member has seen all writes of this node, so it does not leave.";
     PreconditionFailed = "precondition_failed", PRECONDITION_FAILED, None, "Precondition failed",
         "A condition does not hold; `current` shows the live value.";
     ValueTooLarge = "value_too_large", PAYLOAD_TOO_LARGE, None, "Value too large",
@@ -119,10 +115,8 @@ codes! {
     FeatureDisabled = "feature_disabled", NOT_IMPLEMENTED, None, "Feature disabled",
         "The configuration of this node turns the feature off; the text names the key.";
     Syncing = "syncing", SERVICE_UNAVAILABLE, Some(1), "Syncing",
-        "This node waits for its first data from a peer.";
-    ClockSkewed = "clock_skewed", SERVICE_UNAVAILABLE, Some(1), "Clock skewed",
-        "The write's timestamp would lie too far ahead of this node's clock, or that clock \
-         disagrees with those of most peers.";
+        "This node waits for its first data from a peer. From `/health/ready` also: it cannot \
+         sync because its clock disagrees with those of most peers.";
     StorageFull = "storage_full", SERVICE_UNAVAILABLE, Some(5), "Storage full",
         "The disk of this node is full.";
     ReadOnly = "read_only", SERVICE_UNAVAILABLE, None, "Read only",

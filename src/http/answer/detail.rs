@@ -44,14 +44,11 @@ impl Error {
             Self::InOperation(operation, error) => in_operation(*operation, &error.detail()).into(),
             Self::KeyNotFound => "the key has no live value".into(),
             Self::KeyUnknown => "this node has no revision of the key; those of a deleted key \
-                                 go with it, soon after all members know of the delete"
+                                 are dropped with its tombstone (storage.tombstones_kept)"
                 .into(),
             Self::RevisionNotFound(why) | Self::Forbidden(why) => (*why).into(),
             Self::Token(refused) => refused.detail().into(),
-            Self::MemberNotFound(id) => no_member(*id).into(),
-            Self::NoSuchRoute(detail)
-            | Self::MethodNotAllowed(detail)
-            | Self::MemberAlive(detail) => detail.into(),
+            Self::NoSuchRoute(detail) | Self::MethodNotAllowed(detail) => detail.into(),
             Self::NotReplicated(why) => not_replicated(why).into(),
             Self::Misdirected(host) => misdirected(host).into(),
             Self::RateLimited(limit, _) => limit.detail().into(),
@@ -160,14 +157,10 @@ fn bad_wait(DurationError(text): &DurationError) -> String {
     )
 }
 
-fn no_member(id: Uuid) -> String {
-    format!("no member has the id {id}; `kvs members --wide` lists the ids")
-}
-
 fn not_replicated(why: &str) -> String {
     format!(
         "no other member is known to hold all writes of this node ({why}), so it does not leave; \
-         try again when one is up, or leave without them: `{{\"force\":true}}`, `kvs leave --force`"
+         try again when one is up, or leave anyway: `\"force\":true`, `kvs leave NAME --force`"
     )
 }
 
@@ -188,19 +181,6 @@ impl Unavailable {
     pub(crate) fn detail(self) -> Cow<'static, str> {
         match self {
             Self::Syncing => "this node waits for its first data from a peer; try again",
-            Self::ClockSkewed { ahead_ms, origin } => {
-                let what = origin.map_or_else(
-                    || "the latest time that this node has confirmed to others".to_owned(),
-                    |origin| format!("the current record, written by node {origin},"),
-                );
-                let cure =
-                    if origin.is_some() { ", then run `kvs clock repair` there" } else { "" };
-                return format!(
-                    "{what} lies {ahead_ms} ms ahead of this node's clock; set the wrong clock \
-                     right{cure}, or try again later"
-                )
-                .into();
-            }
             Self::ReadOnly => {
                 "the mode of this node is read_only, and nothing was written; write to another \
                  node, or end the mode: `kvs mode normal`"

@@ -3,7 +3,7 @@
 use base64::Engine as _;
 
 use super::*;
-use crate::model::{ContentType, NodeId, Seen, Version};
+use crate::model::{Ancestry, ContentType, Dot, NodeId, Version};
 use bytes::Bytes;
 
 fn entry(content_type: &str, body: &'static [u8]) -> Entry {
@@ -13,9 +13,11 @@ fn entry(content_type: &str, body: &'static [u8]) -> Entry {
             origin_joined_at: Timestamp::saturating(1_600_000_000_000_000),
             uuid: Uuid::from_u128(5),
         },
+        dot: Dot::new(7, 1),
+        revision: 0,
         origin: NodeId::from_u128(7),
         parent: None,
-        seen: Seen::default(),
+        ancestry: Ancestry::default(),
         expires_at: None,
         content: Content::value(ContentType::parse(content_type).unwrap(), body),
     };

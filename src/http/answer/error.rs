@@ -63,11 +63,7 @@ pub(crate) enum Error {
     KeyUnknown,
     /// No bytes exist for the revision; the text says why.
     RevisionNotFound(&'static str),
-    /// No member has this id.
-    MemberNotFound(Uuid),
-    /// The member runs; the text says what to do.
-    MemberAlive(String),
-    /// No other member holds all writes of this node, which therefore does not leave; the text
+    /// No other member has seen all writes of this node, which therefore does not leave; the text
     /// says why.
     NotReplicated(String),
     /// No resource has the path; the text says which one was probably meant.
@@ -211,8 +207,6 @@ impl Error {
             Self::At { error, .. } | Self::InOperation(_, error) => error.code(),
             Self::KeyNotFound | Self::KeyUnknown => Code::KeyNotFound,
             Self::RevisionNotFound(_) => Code::RevisionNotFound,
-            Self::MemberNotFound(_) => Code::MemberNotFound,
-            Self::MemberAlive(_) => Code::MemberAlive,
             Self::NotReplicated(_) => Code::NotReplicated,
             Self::NoSuchRoute(_) => Code::NoSuchRoute,
             Self::MethodNotAllowed(_) => Code::MethodNotAllowed,
@@ -247,9 +241,6 @@ impl Error {
     pub(crate) fn retry_after(&self) -> Option<u64> {
         let usual = self.code().info().retry_after?;
         Some(match self {
-            Self::Unavailable(Unavailable::ClockSkewed { ahead_ms, .. }) => {
-                ahead_ms.div_ceil(1000).clamp(1, 3600)
-            }
             Self::RateLimited(_, wait) => {
                 u64::try_from(wait.as_nanos().div_ceil(1_000_000_000)).unwrap_or(usual).max(usual)
             }
@@ -276,7 +267,9 @@ impl From<ReadError> for Error {
             ReadError::Full(_) => Unavailable::StorageFull.into(),
             ReadError::Reopening => Unavailable::Reopening.into(),
             ReadError::NoDescriptor(_) => Unavailable::NoDescriptor.into(),
-            ReadError::Engine(_) | ReadError::Damaged { .. } => Self::internal(error.to_string()),
+            ReadError::Engine(_) | ReadError::Unconfirmed | ReadError::Damaged { .. } => {
+                Self::internal(error.to_string())
+            }
         }
     }
 }
@@ -312,9 +305,6 @@ impl Error {
             }
             WriteError::OtherRequest => Self::IdempotencyMismatch,
             WriteError::ContentTooLarge => Self::AnswerTooLarge,
-            WriteError::ClockSkewed { ahead_ms, origin } => {
-                Unavailable::ClockSkewed { ahead_ms, origin }.into()
-            }
             WriteError::Crowded => Unavailable::TooManyWrites.into(),
             WriteError::ReadOnly => Unavailable::ReadOnly.into(),
             WriteError::ShuttingDown => Unavailable::ShuttingDown.into(),
@@ -323,9 +313,9 @@ impl Error {
             }
             WriteError::Failed(ReadError::Reopening) => Unavailable::Reopening.into(),
             WriteError::Failed(ReadError::NoDescriptor(_)) => Unavailable::NoDescriptor.into(),
-            WriteError::Failed(cause @ (ReadError::Engine(_) | ReadError::Damaged { .. })) => {
-                Self::Failed(NodeFailure::NothingWritten(cause.to_string()))
-            }
+            WriteError::Failed(
+                cause @ (ReadError::Engine(_) | ReadError::Unconfirmed | ReadError::Damaged { .. }),
+            ) => Self::Failed(NodeFailure::NothingWritten(cause.to_string())),
             WriteError::OutcomeUnknown(cause) => Self::Failed(NodeFailure::OutcomeUnknown(cause)),
             // the store reports a compare that does not hold in its result
             WriteError::PreconditionFailed { .. }

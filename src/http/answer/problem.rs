@@ -13,7 +13,6 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use schemars::JsonSchema;
 use serde::Serialize;
-use uuid::Uuid;
 
 use super::code::Code;
 use super::envelope::Envelope;
@@ -65,10 +64,6 @@ pub(crate) struct Problem<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "usize")]
     failed: Option<usize>,
-    /// The node that wrote the record that lies too far ahead.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Uuid")]
-    origin: Option<Uuid>,
 }
 
 impl Error {
@@ -84,10 +79,6 @@ impl Error {
             }
             Self::RangeChanged => (None, Some(Nullable(None))),
             _ => (None, None),
-        };
-        let origin = match self {
-            Self::Unavailable(Unavailable::ClockSkewed { origin, .. }) => *origin,
-            _ => None,
         };
         let operation = match self {
             Self::InOperation(operation, _) => Some(*operation),
@@ -108,7 +99,6 @@ impl Error {
             current,
             operation,
             failed,
-            origin: origin.map(|origin| origin.uuid()),
         };
         (info.status, serde_json::to_vec(&problem).unwrap_or_default())
     }
@@ -235,7 +225,6 @@ mod tests {
     fn every_503_says_when_to_come_back() {
         let reasons = [
             Unavailable::Syncing,
-            Unavailable::ClockSkewed { ahead_ms: 1, origin: None },
             Unavailable::StorageFull,
             Unavailable::ShuttingDown,
             Unavailable::Overloaded,

@@ -93,13 +93,13 @@ impl JsonSchema for MemberStateSchema {
 
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
         let states =
-            [MemberState::Alive, MemberState::Suspect, MemberState::Down, MemberState::Left];
+            [MemberState::Alive, MemberState::Suspect, MemberState::Down, MemberState::Stopped];
         // a state that is missing above must not compile here
         let name = |state| match state {
             MemberState::Alive => "alive",
             MemberState::Suspect => "suspect",
             MemberState::Down => "down",
-            MemberState::Left => "left",
+            MemberState::Stopped => "stopped",
         };
         json_schema!({ "enum": states.map(name) })
     }
@@ -112,7 +112,7 @@ mod tests {
     #[test]
     fn states_of_members_are_named_as_they_are_serialized() {
         let states =
-            [MemberState::Alive, MemberState::Suspect, MemberState::Down, MemberState::Left];
+            [MemberState::Alive, MemberState::Suspect, MemberState::Down, MemberState::Stopped];
         let names = states.map(|state| serde_json::to_value(state).unwrap());
         let schema = schema_of::<MemberStateSchema>(&mut SchemaGenerator::default());
         assert_eq!(schema.get("enum"), Some(&serde_json::Value::from(names.to_vec())));

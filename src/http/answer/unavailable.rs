@@ -1,7 +1,6 @@
 //! Why a node cannot serve a request now, though nothing is wrong with the request.
 
 use super::code::Code;
-use crate::model::NodeId;
 use crate::model::member::ClockOff;
 use crate::proto::system::TooManyRevocations;
 use crate::store::Obstacle;
@@ -11,13 +10,6 @@ use crate::store::Obstacle;
 pub(crate) enum Unavailable {
     /// It waits for its first data.
     Syncing,
-    /// The record that the write replaces lies too far ahead of its clock.
-    ClockSkewed {
-        /// How far ahead of it, in milliseconds.
-        ahead_ms: u64,
-        /// The node that wrote that record.
-        origin: Option<NodeId>,
-    },
     /// Its clock disagrees with those of most peers.
     ClockOff(ClockOff),
     /// Its mode is `read_only`.
@@ -49,8 +41,7 @@ pub(crate) enum Unavailable {
 impl Unavailable {
     pub(super) fn code(self) -> Code {
         match self {
-            Self::Syncing => Code::Syncing,
-            Self::ClockSkewed { .. } | Self::ClockOff(_) => Code::ClockSkewed,
+            Self::Syncing | Self::ClockOff(_) => Code::Syncing,
             Self::StorageFull | Self::Storage(Obstacle::Full | Obstacle::Low { .. }) => {
                 Code::StorageFull
             }

@@ -11,7 +11,7 @@ use super::intent::{timestamp, uuid};
 use super::json::{self, JsonMember};
 use crate::http::answer::error::Error;
 use crate::http::answer::schema::{AnySchema, Base64Schema, KeySchema, MicrosSchema, MomentSchema};
-use crate::model::{Content, ContentType, Header, Key, NodeId, Record, Seen, Timestamp, Version};
+use crate::model::{Content, ContentType, Key, Timestamp, Version};
 use crate::store::ImportedRecord;
 
 /// A live value with its version, on one line.
@@ -72,43 +72,6 @@ pub(crate) fn parse(
     Ok(records)
 }
 
-/// A line of what a node set aside.
-pub(crate) enum AsideLine {
-    /// A value with its version.
-    Live(Box<ImportedRecord>),
-    /// A delete, under this version.
-    Deleted(Key, Version),
-}
-
-/// The members of a line that says that a key was deleted.
-#[derive(Deserialize)]
-struct DeletedLine {
-    #[serde(default)]
-    deleted: bool,
-    key: String,
-    uuid: Uuid,
-    timestamp: u64,
-    origin_joined_at: String,
-}
-
-/// Reads a line that a node wrote as it set a record aside.
-///
-/// # Errors
-/// What is wrong with it, for the log.
-pub(crate) fn read_aside_line(line: &Bytes, value_bytes_max: usize) -> Result<AsideLine, String> {
-    let members: DeletedLine = serde_json::from_slice(line).map_err(|error| error.to_string())?;
-    if !members.deleted {
-        let record = record(line, value_bytes_max);
-        let record = record.map_err(|error| format!("{:?}", error.code()))?;
-        return Ok(AsideLine::Live(Box::new(record)));
-    }
-    let key = Key::parse(&members.key).map_err(|error| error.to_string())?;
-    let joined_at = Timestamp::from_rfc3339(&members.origin_joined_at);
-    let origin_joined_at = joined_at.ok_or("`origin_joined_at` is no moment")?;
-    let timestamp = Timestamp::saturating(members.timestamp);
-    Ok(AsideLine::Deleted(key, Version { timestamp, origin_joined_at, uuid: members.uuid }))
-}
-
 fn record(line: &Bytes, value_bytes_max: usize) -> Result<ImportedRecord, Error> {
     let members: ImportLine<'_> = json::body(line)?;
     let key = json::text(needed(members.key.text(), "key")?, "key")?;
@@ -119,9 +82,9 @@ fn record(line: &Bytes, value_bytes_max: usize) -> Result<ImportedRecord, Error>
         origin_joined_at: moment(joined_at, "origin_joined_at")?,
         uuid: uuid(needed(members.uuid.text(), "uuid")?)?,
     };
-    let origin = uuid_of(needed(members.origin.text(), "origin")?, "origin")?;
-    let origin = NodeId::from_bytes(*origin.as_bytes());
-    let parent = given(members.parent.text()).map(|raw| uuid_of(raw, "parent")).transpose()?;
+    // only checked: the new write has its own origin and parent
+    uuid_of(needed(members.origin.text(), "origin")?, "origin")?;
+    given(members.parent.text()).map(|raw| uuid_of(raw, "parent")).transpose()?;
     let expires_at = given(members.expires_at.text());
     let expires_at = expires_at.map(|raw| moment(raw, "expires_at")).transpose()?;
     let (content_type, body) = value(&members, line, value_bytes_max)?;
@@ -129,15 +92,13 @@ fn record(line: &Bytes, value_bytes_max: usize) -> Result<ImportedRecord, Error>
         return Err(Error::bad("`size` is not that of the value; export with `exact=true`"));
     }
     let content = Content::value(content_type, &body);
-    let seen = Seen::of_unknown_line(origin, version.timestamp);
-    let header = Header { version, origin, parent, seen, expires_at, content };
-    Ok(ImportedRecord { key, record: Record { header, body } })
+    Ok(ImportedRecord { key, version, content, expires_at, body })
 }
 
 fn needed<'a>(raw: Option<&'a RawValue>, name: &str) -> Result<&'a RawValue, Error> {
     raw.ok_or_else(|| {
         Error::bad(format!(
-            "`{name}` is missing: a line keeps the version that it names; import lines that name \
+            "`{name}` is missing: a line is merged by the version it names; import lines that name \
              none as ordinary writes (`kvs import` without --keep-versions)"
         ))
     })

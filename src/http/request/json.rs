@@ -211,6 +211,12 @@ pub(crate) fn text(raw: &RawValue, name: &str) -> Result<String, Error> {
     serde_json::from_str(raw.get()).map_err(|_| Error::bad(format!("`{name}` must be a string")))
 }
 
+/// A boolean member; `false` if it is missing.
+pub(crate) fn flag(member: &JsonMember<'_, bool>, name: &str) -> Result<bool, Error> {
+    let text = member.text().map_or("false", RawValue::get);
+    text.parse().map_err(|_| Error::bad(format!("`{name}` must be true or false")))
+}
+
 /// Refuses a member that is not `true`.
 pub(crate) fn only_true(raw: &RawValue, name: &str) -> Result<(), Error> {
     if raw.get() == "true" {

@@ -11,7 +11,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::cluster::millis;
 use super::operation::{AnswerForm, ApiOperation, BodyForm, Example, Resource, Verb};
 use crate::http::access::Right;
 use crate::http::answer::code::Code;
@@ -166,7 +165,8 @@ async fn make(ctx: Ctx, request: Request) -> Result<Response, Error> {
     let took = app.state.clock.instant() - began;
     tracing::info!(path, keys = made.keys, bytes = made.bytes(), ?took, "made a backup");
     let backup = BackupBody::of(path, &made);
-    text::json(StatusCode::OK, &MadeBody { backup, duration_ms: millis(took) })
+    let duration_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
+    text::json(StatusCode::OK, &MadeBody { backup, duration_ms })
 }
 
 fn refusal(error: BackupError) -> Error {

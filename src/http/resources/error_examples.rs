@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use serde_json::{Map, Value, json};
-use uuid::Uuid;
 
 use super::{RESOURCES, misroutes};
 use crate::http::answer::code::Code;
@@ -12,7 +11,7 @@ use crate::http::answer::error::{Error, FOREIGN_PAGE, RefusalForm, Unavailable};
 use crate::http::answer::rate_limit::RateLimit;
 use crate::http::answer::refused_token::RefusedToken;
 use crate::http::request::intent::bad_duration;
-use crate::model::{KeyError, NodeId, duration};
+use crate::model::{KeyError, duration};
 
 /// All examples, by the names of their codes.
 pub(super) fn all() -> Map<String, Value> {
@@ -26,7 +25,6 @@ pub(super) fn all() -> Map<String, Value> {
 
 /// An error of this code.
 fn sample(code: Code) -> Error {
-    let member = Uuid::from_u128(0x6f3c_9a52_7c3c_4b6f_9d11_0f5f_0c2b_9a10);
     match code {
         Code::BadRequest => Error::bad("give exactly one of `data` and `data_base64`"),
         Code::BadKey => Error::Key(KeyError::EmptySegment),
@@ -47,15 +45,11 @@ fn sample(code: Code) -> Error {
             "this revision is a delete and has no bytes; ask for an earlier one",
         ),
         Code::NoSuchRoute => misroutes::no_such_route(&RESOURCES, "/kvs/app"),
-        Code::MemberNotFound => Error::MemberNotFound(member),
         Code::MethodNotAllowed => {
             misroutes::method_not_allowed(&super::cas::RESOURCE, &axum::http::Method::GET)
         }
         Code::RequestTimeout => Error::RequestTimeout,
         Code::IdempotencyMismatch => Error::IdempotencyMismatch,
-        Code::MemberAlive => Error::MemberAlive(
-            "gossip shows the member alive; stop it first, or let it leave: kvs leave".to_owned(),
-        ),
         Code::NotReplicated => Error::NotReplicated("no other member is alive".to_owned()),
         Code::PreconditionFailed => {
             Error::PreconditionFailed { current: None, form: RefusalForm::default() }
@@ -72,10 +66,6 @@ fn sample(code: Code) -> Error {
         Code::RateLimited => Error::RateLimited(RateLimit::Requests, Duration::from_millis(20)),
         Code::FeatureDisabled => Error::FeatureDisabled("cas_enabled = true"),
         Code::Syncing => Unavailable::Syncing.into(),
-        Code::ClockSkewed => {
-            let origin = Some(NodeId::from_bytes(*member.as_bytes()));
-            Unavailable::ClockSkewed { ahead_ms: 3_600_000, origin }.into()
-        }
         Code::StorageFull => Unavailable::StorageFull.into(),
         Code::ReadOnly => Unavailable::ReadOnly.into(),
         Code::ShuttingDown => Unavailable::ShuttingDown.into(),

@@ -80,7 +80,7 @@ static READY: ApiOperation = ApiOperation {
         schema: Some(schema_of::<HealthBody>),
         headers: &[],
     }],
-    errors: &[&[Code::Syncing, Code::StorageFull, Code::ClockSkewed]],
+    errors: &[&[Code::Syncing, Code::StorageFull]],
     example: Example {
         path: "/health/ready",
         headers: &[],
@@ -132,7 +132,7 @@ struct HealthBody {
 /// What `/health/ready` answers, in short.
 #[derive(Serialize, JsonSchema)]
 struct UnreadyBody {
-    /// The code that a write gets.
+    /// The code of its refusal.
     code: &'static str,
     /// What happened, and what to do about it.
     detail: String,

@@ -295,7 +295,7 @@ async fn one(
             continue;
         }
         let body = revision.body.ok_or(Error::RevisionNotFound(
-            "this revision expired and its bytes are gone; `/history` still lists it",
+            "this node no longer keeps the bytes of this revision",
         ))?;
         let mut headers = value::headers(&revision.header, app.state.clock.now());
         // the request names the version, so that there is nothing to validate

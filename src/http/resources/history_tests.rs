@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::http::tests::rig;
-use crate::model::{ContentType, Header, NodeId, Seen, Version};
+use crate::model::{Ancestry, ContentType, Dot, Header, NodeId, Version};
 use crate::store::memory::Memory;
 
 fn revision(content: Content, body: Option<&'static [u8]>, outcome: Outcome) -> Revision {
@@ -17,9 +17,11 @@ fn revision(content: Content, body: Option<&'static [u8]>, outcome: Outcome) -> 
             origin_joined_at: Timestamp::saturating(1_600_000_000_000_000),
             uuid: Uuid::from_u128(5),
         },
+        dot: Dot::new(7, 1),
+        revision: 0,
         origin: NodeId::from_u128(7),
         parent: None,
-        seen: Seen::default(),
+        ancestry: Ancestry::default(),
         expires_at: None,
         content,
     };

@@ -1,4 +1,4 @@
-//! `/admin/import`: stores lines of an export under the versions that they had.
+//! `/admin/import`: merges the lines of an export by their versions.
 
 use axum::extract::Request;
 use axum::handler::Handler as _;
@@ -33,12 +33,11 @@ static IMPORT: ApiOperation = ApiOperation {
     verb: Verb::Post,
     right: Right::Admin,
     handler: |request, app| import.call(request, app),
-    summary: "Stores lines as an export writes them, each under the version that it had: at most \
-              `limits.txn_operations_max` lines, and `limits.body_bytes_max` bytes. A line that \
-              loses against what its key has is left alone, and so is one that has expired. One \
-              that cannot keep its version, as it lies ahead of this node's clock or where the \
-              members already agree on all writes, is written as new under its uuid. A body with \
-              a bad line is refused as a whole. To send a body again changes nothing.",
+    summary: "Merges the lines of an export: at most `limits.txn_operations_max` lines, and \
+              `limits.body_bytes_max` bytes. A line is skipped if it has expired, or if its key \
+              has the same or a later version. Any other becomes a new write under its uuid, so \
+              an import brings back deleted values whose tombstones are gone. A body with a bad \
+              line is refused as a whole. Sending a body again changes nothing.",
     query: &[],
     headers: &[],
     body: Some(BodyForm {
@@ -63,19 +62,17 @@ static IMPORT: ApiOperation = ApiOperation {
             r#""origin_joined_at":"2020-09-01T00:00:00.000000Z","data":{"a":1}}"#,
         ),
         status: 200,
-        answer: r#"{"written":1,"lost":0,"restamped":0,"expired":0}"#,
+        answer: r#"{"written":1,"lost":0,"expired":0}"#,
     },
 };
 
 /// What became of the lines.
 #[derive(Serialize, JsonSchema)]
 struct ImportAnswer {
-    /// Stored under their versions.
+    /// Stored as new writes, under their uuids.
     written: u64,
     /// Left alone, as the key has a newer write, or this one.
     lost: u64,
-    /// Stored as new writes, under their uuids.
-    restamped: u64,
     /// Left alone, as they have expired.
     expired: u64,
 }
@@ -97,6 +94,6 @@ async fn import(ctx: Ctx, request: Request) -> Result<Response, Error> {
         imported
     };
     let imported = detached::to_its_end(app, submitted).await?;
-    let Imported { written, lost, restamped, expired } = imported;
-    text::json(StatusCode::OK, &ImportAnswer { written, lost, restamped, expired })
+    let Imported { written, lost, expired } = imported;
+    text::json(StatusCode::OK, &ImportAnswer { written, lost, expired })
 }

@@ -7,7 +7,6 @@ use axum::response::Response;
 use bytes::Bytes;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
 use tokio::sync::oneshot;
 
 use super::operation::{AnswerForm, ApiOperation, BodyForm, Example, Resource, Verb};
@@ -31,15 +30,15 @@ static LEAVE: ApiOperation = ApiOperation {
     verb: Verb::Post,
     right: Right::Admin,
     handler: |request, app| leave.call(request, app),
-    summary: "Lets this node leave the cluster for good and end: it takes no more writes, brings \
-              all that it has to the others, and the floor waits for it no longer. Its directory \
-              begins anew as a new member if it is started again.",
+    summary: "Takes this node out of the cluster: it refuses further writes, syncs until another \
+              member has seen all of its writes, tells the others and exits. If it is started \
+              again, it is a member again.",
     query: &[],
     headers: &[],
     body: Some(BodyForm {
         media_types: &[JSON],
         schema: Some(schema_of::<LeaveBody<'static>>),
-        required: false,
+        required: true,
     }),
     answers: &[AnswerForm {
         status: 200,
@@ -59,7 +58,7 @@ static LEAVE: ApiOperation = ApiOperation {
     example: Example {
         path: BASE,
         headers: &[],
-        body: r#"{"force":true}"#,
+        body: r#"{"name":"n1"}"#,
         status: 200,
         answer: r#"{"superseded":0}"#,
     },
@@ -72,10 +71,14 @@ struct LeaveAnswer {
     superseded: u64,
 }
 
-#[derive(Default, Deserialize, JsonSchema)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(extend("required" = ["name"]))]
 struct LeaveBody<'a> {
-    /// Leave although no other member holds all writes of this node: they stay in its directory.
+    /// The name of this node, so that a request to the wrong address stops nothing.
+    #[serde(borrow = "'a", default)]
+    name: JsonMember<'a, String>,
+    /// Leave even if no other member has seen all writes of this node; they stay in its directory.
     #[serde(borrow = "'a", default)]
     force: JsonMember<'a, bool>,
 }
@@ -83,10 +86,17 @@ struct LeaveBody<'a> {
 async fn leave(ctx: Ctx, request: Request) -> Result<Response, Error> {
     Query::parse(LEAVE.query, request.uri().query())?.finish()?;
     headers::check_encoding(request.headers())?;
-    let (force, _permit) = body::parsed(&ctx.0, request, 0, parse).await?;
+    let ((name, force), _permit) = body::parsed(&ctx.0, request, 0, parse).await?;
     let state = &ctx.0.state;
     if !state.config.clustering_enabled {
         return Err(Error::FeatureDisabled("clustering_enabled = true"));
+    }
+    if name != state.me.name {
+        return Err(Error::bad(format!(
+            "this node is {}, not the one you named; send the request to the node that should \
+             leave (`kvs members` shows its address). A member that is down needs no command",
+            state.me.name
+        )));
     }
     ctx.0.check_serving()?;
     let (answer, answered) = oneshot::channel();
@@ -97,14 +107,12 @@ async fn leave(ctx: Ctx, request: Request) -> Result<Response, Error> {
     text::json(StatusCode::OK, &LeaveAnswer { superseded: state.store.superseded_count() })
 }
 
-fn parse(body: &Bytes) -> Result<bool, Error> {
+fn parse(body: &Bytes) -> Result<(String, bool), Error> {
+    let unnamed = || Error::bad(r#"`name` is missing; name the node that leaves: {"name":"n1"}"#);
     if body.is_empty() {
-        return Ok(false);
+        return Err(unnamed());
     }
     let members: LeaveBody<'_> = json::body(body)?;
-    match members.force.text().map(RawValue::get) {
-        None | Some("false") => Ok(false),
-        Some("true") => Ok(true),
-        Some(_) => Err(Error::bad("`force` must be true or false")),
-    }
+    let name = json::text(members.name.text().ok_or_else(unnamed)?, "name")?;
+    Ok((name, json::flag(&members.force, "force")?))
 }

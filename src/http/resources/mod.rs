@@ -7,18 +7,15 @@
 mod agreement;
 mod backup;
 mod cas;
-mod clock_repair;
 mod cluster;
 mod erase;
 mod error_examples;
 mod health;
 mod history;
 mod import;
-mod join;
 mod kv;
 mod leave;
 mod ls;
-mod members;
 mod metrics;
 mod misroutes;
 mod mode;
@@ -49,7 +46,7 @@ use super::access::{Grant, Right};
 use super::state::App;
 
 /// All resources.
-pub(crate) static RESOURCES: [&Resource; 24] = [
+pub(crate) static RESOURCES: [&Resource; 21] = [
     &kv::RESOURCE,
     &touch::RESOURCE,
     &cas::RESOURCE,
@@ -62,11 +59,8 @@ pub(crate) static RESOURCES: [&Resource; 24] = [
     &cluster::RESOURCE,
     &sync::RESOURCE,
     &mode::RESOURCE,
-    &members::RESOURCE,
-    &join::RESOURCE,
     &leave::RESOURCE,
     &import::RESOURCE,
-    &clock_repair::RESOURCE,
     &backup::RESOURCE,
     &revocations::RESOURCE,
     &health::LIVE_RESOURCE,

@@ -124,10 +124,7 @@ fn path(resource: &Resource, schemas: &mut Schemas) -> Value {
     let mut path: Map<_, _> = operations.collect();
     let name = resource.template.split_once('{').and_then(|(_, rest)| rest.strip_suffix('}'));
     if let Some(name) = name {
-        let schema = match name {
-            "id" => json!({ "type": "string", "format": "uuid" }),
-            _ => json!({ "type": "string", "minLength": 1, "maxLength": 1024 }),
-        };
+        let schema = json!({ "type": "string", "minLength": 1, "maxLength": 1024 });
         let parameter = json!({ "name": name, "in": "path", "required": true, "schema": schema });
         path.insert("parameters".to_owned(), json!([parameter]));
     }

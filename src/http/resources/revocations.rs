@@ -77,7 +77,7 @@ static REVOKE: ApiOperation = ApiOperation {
         schema: Some(schema_of::<RevocationAnswer>),
         headers: &[],
     }],
-    errors: &[&[Code::BadJson, Code::BodyTooLarge, Code::StorageFull, Code::ClockSkewed]],
+    errors: &[&[Code::BadJson, Code::BodyTooLarge, Code::StorageFull]],
     example: Example {
         path: BASE,
         headers: &[],

@@ -53,7 +53,8 @@ static SUPERSEDED: ApiOperation = ApiOperation {
     right: Right::ReadPrefix,
     handler: |request, app| superseded.call(request, app),
     summary: "Lists the acknowledged writes of this node below a prefix that lost a merge against \
-              a write that did not know them.",
+              a write that did not know them and, as `let_go`, live values that others deleted \
+              while this node was away.",
     query: &[&LIMIT, &SINCE, &EXACT],
     headers: &[],
     body: None,
@@ -102,8 +103,7 @@ pub(crate) struct SupersededItem<'a> {
     key: &'a str,
     /// The write that lost.
     lost: AnyEnvelope<'a>,
-    /// The write that took its place; `null` when this node set the lost one aside, as it began
-    /// anew and the others had nothing in its place.
+    /// The write that took its place; `null` when the peer no longer had a record of the key.
     winner: Option<AnyEnvelope<'a>>,
     causal: CausalName,
     /// The transaction that the lost write was a part of: all its writes have this uuid.
@@ -117,10 +117,11 @@ pub(crate) struct SupersededItem<'a> {
 
 /// A [`Causal`] by its name.
 #[derive(Serialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "snake_case")]
 enum CausalName {
     Concurrent,
     Unknown,
+    LetGo,
 }
 
 impl<'a> SupersededItem<'a> {
@@ -132,6 +133,7 @@ impl<'a> SupersededItem<'a> {
             causal: match item.causal {
                 Causal::Concurrent => CausalName::Concurrent,
                 Causal::Unknown => CausalName::Unknown,
+                Causal::LetGo => CausalName::LetGo,
             },
             txn: item.txn,
             at: Timestamp::rfc3339(item.at),

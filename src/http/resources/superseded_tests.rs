@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::*;
 use crate::http::tests::rig;
-use crate::model::{Content, ContentType, Header, Key, NodeId, Record, Seen, Version};
+use crate::model::{Ancestry, Content, ContentType, Dot, Header, Key, NodeId, Record, Version};
 use crate::store::memory::Memory;
 use crate::store::{Change, Lifetime, Write};
 
@@ -15,9 +15,11 @@ fn winner(lost: &Header, body: Option<&'static [u8]>) -> Record {
     let (origin, timestamp) = (NodeId::from_u128(9), lost.version.timestamp.next());
     let header = Header {
         version: Version { timestamp, origin_joined_at: Timestamp::ZERO, uuid: Uuid::from_u128(5) },
+        dot: Dot::new(9, lost.dot.counter.get()),
+        revision: 0,
         origin,
         parent: None,
-        seen: Seen::after_write(None, origin, timestamp),
+        ancestry: Ancestry::after_write(None, origin, timestamp),
         expires_at: None,
         content: body.map_or(Content::Tombstone, |b| Content::value(ContentType::json(), b)),
     };

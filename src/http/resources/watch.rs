@@ -77,7 +77,7 @@ static WATCH: ApiOperation = ApiOperation {
     summary: "Sends every change below a prefix as it happens, from now on or from `since`: the \
               events `put`, `delete`, `expire` and `superseded`, each with an envelope or an item \
               of `/superseded`, and `reset` where changes are lost to this client, which must \
-              then read the keys anew. Nothing is coalesced.",
+              then read the keys again. Nothing is coalesced.",
     query: &[&SINCE, &VALUES],
     headers: &[&LAST_EVENT_ID],
     body: None,
@@ -180,7 +180,7 @@ impl EventStream {
 
     fn reset(&mut self, Missed { entries }: Missed) -> Bytes {
         self.app.state.metrics.watch_resets.inc();
-        tracing::debug!(entries, "a watcher missed changes and is told to read anew");
+        tracing::debug!(entries, "a watcher missed changes and is told to read again");
         let position = self.watcher.position().unwrap_or(FeedPosition { epoch: 0, position: 0 });
         event("reset", position, &ResetData { position: position.to_string() })
     }
@@ -196,15 +196,14 @@ impl EventStream {
 /// The text of a change. What cannot be read is left out of it; the event never is.
 async fn shown(app: &App, entry: &FeedEntry, position: FeedPosition, values: bool) -> Bytes {
     let FeedEntry { key, header, cause, .. } = entry;
-    let bare = Entry { header: header.clone(), body: None };
     match (cause, &header.content) {
         (Cause::Superseded { report }, _) => {
             let item = lost(app, *report, key, header, values).await;
             event("superseded", position, &SupersededItem::of(&item, ContentForm::Readable))
         }
         (Cause::Expiry, _) => event("expire", position, &Envelope::bare(key, header)),
-        (_, Content::Tombstone) => {
-            event("delete", position, &AnyEnvelope::of(key, &bare, ContentForm::Readable))
+        (Cause::LetGo, _) | (_, Content::Tombstone) => {
+            event("delete", position, &AnyEnvelope::deleted(key, header))
         }
         (_, Content::Value { .. }) if !values => {
             event("put", position, &Envelope::bare(key, header))
@@ -214,7 +213,7 @@ async fn shown(app: &App, entry: &FeedEntry, position: FeedPosition, values: boo
                 Some(body) => Some(body.clone()),
                 None => value(app, key, header).await,
             };
-            let whole = Entry { body, ..bare };
+            let whole = Entry { header: header.clone(), body };
             event("put", position, &AnyEnvelope::of(key, &whole, ContentForm::Readable))
         }
     }

@@ -1,4 +1,4 @@
-//! Requests whose answer is held back (`?wait=`): until when, and for whom.
+//! Requests that wait for a change (`?wait=`): until when, and for whom.
 
 use std::future::Future;
 use std::sync::Arc;

@@ -9,7 +9,7 @@
 //! - [`audit`]: what the audit log learns of requests.
 //! - [`pressure`]: whether too many requests come; [`limits`]: memory budgets; [`shares`]: what one
 //!   address may take of them; [`detached`]: writes that outlive their client; [`waits`], [`hold`]:
-//!   requests whose answer is held back.
+//!   requests that wait for a change.
 
 pub(crate) mod activity;
 pub(crate) mod audit;

@@ -106,9 +106,8 @@ const ROUTES: &[Mistake] = &[
         "no_such_route",
         "nothing is served at `/`; the routes are `/kv/{key}`, `/touch/{key}`, `/cas/{key}`, \
          `/txn`, `/ls/{prefix}`, `/scan/{prefix}`, `/history/{key}`, `/superseded/{prefix}`, \
-         `/watch/{prefix}`, `/cluster`, `/cluster/sync`, `/cluster/mode`, `/cluster/members/{id}`, \
-         `/cluster/join`, `/cluster/leave`, `/admin/import`, `/admin/clock-repair`, \
-         `/admin/backup`, `/access/revocations`, `/health/live`, `/health/ready`, \
+         `/watch/{prefix}`, `/cluster`, `/cluster/sync`, `/cluster/mode`, `/cluster/leave`, \
+         `/admin/import`, `/admin/backup`, `/access/revocations`, `/health/live`, `/health/ready`, \
          `/health/readable`, `/metrics`, `/openapi.json`",
     ),
     (

@@ -23,8 +23,6 @@ use crate::http::answer::text::JSON;
 use crate::http::resources::operation::{ApiOperation, COMMON_ERRORS, Example};
 use crate::http::resources::{RESOURCES, superseded};
 use crate::http::state::App;
-use crate::model::NodeId;
-use crate::proto::stability::Ledger;
 use crate::store::memory::Memory;
 use crate::store::rocks::Rocks;
 
@@ -104,20 +102,6 @@ async fn node() -> Arc<App> {
     app
 }
 
-/// Lets the node have the durable member whose id ends the path.
-async fn has_member(app: &App, path: &str) {
-    let id = path.rsplit('/').next().and_then(|id| id.parse::<uuid::Uuid>().ok()).unwrap();
-    let store = &app.state.store;
-    store.found(false).await.unwrap();
-    let enter = move |ledger: &mut Ledger, _| {
-        let mut set = ledger.set.clone().unwrap();
-        let entry = set.joined[&ledger.id];
-        set.joined.insert(NodeId::from_bytes(*id.as_bytes()), entry);
-        ledger.learn(&set);
-    };
-    store.change_ledger(enter).await.unwrap();
-}
-
 /// A node on a disk that has one backup.
 async fn with_backup(home: &TempDir) -> Arc<App> {
     let dir = home.path().join("backups");
@@ -149,7 +133,7 @@ async fn every_example_is_answered_as_it_says() {
     for operation in operations().filter(|operation| operation.id != "openapi") {
         let (id, example) = (operation.id, &operation.example);
         let app = match id {
-            "leave" | "join" => {
+            "leave" => {
                 rig::app(Arc::new(Memory::default()), |config| config.clustering_enabled = true)
             }
             "backups" | "back_up" => with_backup(&home).await,
@@ -158,9 +142,6 @@ async fn every_example_is_answered_as_it_says() {
         if id == "watch" {
             // else its answer has no end
             app.stop.cancel();
-        }
-        if id == "forget_member" {
-            has_member(&app, example.path).await;
         }
         let response = rig::send(&app, request(operation)).await;
         assert_eq!(response.status(), example.status, "{id}");
@@ -226,6 +207,11 @@ async fn schema_and_parser_of_a_body_agree() {
         ("swap", "/cas/k", r#"{"expected":{"absent":true},"data":1,"content_type":"a/b"}"#),
         ("swap", "/cas/k", r#"{"expected":{"absent":true},"data":1,"uuid":7}"#),
         ("swap", "/cas/k", r#"{"expected":{"absent":true},"data":1,"ttl":0}"#),
+        ("sync", "/cluster/sync", r#"{"let_go":"true"}"#),
+        ("sync", "/cluster/sync", r#"{"letgo":true}"#),
+        ("leave", "/cluster/leave", r#"{"force":true}"#),
+        ("leave", "/cluster/leave", r#"{"name":1}"#),
+        ("leave", "/cluster/leave", r#"{"name":"n1","force":1}"#),
         ("txn", "/txn", r#"{"successes":[]}"#),
         ("txn", "/txn", r#"{"compare":{}}"#),
         ("txn", "/txn", r#"{"compare":[{"key":"k"}]}"#),
@@ -270,5 +256,16 @@ async fn bodies_with_conditions_refuse_conditional_headers() {
             request.headers_mut().insert(header, "*".parse().unwrap());
             assert_eq!(rig::send(&app, request).await.status(), 400, "{path} {header}");
         }
+    }
+}
+
+#[tokio::test]
+async fn a_node_leaves_only_under_its_own_name() {
+    let app = rig::app(Arc::new(Memory::default()), |config| config.clustering_enabled = true);
+    for (body, part) in [("", "`name` is missing"), (r#"{"name":"n2","force":true}"#, "is n1")] {
+        let refused = rig::send(&app, rig::request("POST", "/cluster/leave", body)).await;
+        let problem = rig::json(refused).await;
+        assert_eq!(problem["code"], "bad_request");
+        assert!(problem["detail"].as_str().unwrap().contains(part), "{problem}");
     }
 }

@@ -40,6 +40,7 @@ pub(crate) fn app(engine: Arc<dyn Engine>, change: impl FnOnce(&mut Config)) -> 
         idempotency_bytes_max: config.limits.idempotency_bytes_max,
         audit_bytes_max: config.audit.enabled.then_some(config.audit.bytes_max),
         compared_bytes_max: config.limits.body_bytes_max,
+        ..Settings::default()
     };
     let (clock, metrics) = (Clock::system(), Metrics::new());
     let (store, writer) = Store::open(engine, clock.clone(), metrics.clone(), &settings).unwrap();
@@ -65,8 +66,6 @@ pub(crate) fn app(engine: Arc<dyn Engine>, change: impl FnOnce(&mut Config)) -> 
         peers: watch::channel(BTreeMap::new()).1,
         sync: mpsc::channel(1).0,
         syncing: watch::channel(false).1,
-        may_join: watch::channel(false).0,
-        rewrites: watch::channel(false).0,
         leave,
         outlook: crate::http::Outlook::default(),
         https: None,

@@ -1,7 +1,7 @@
 //! The effects of a call into foca, collected until the call returns: datagrams, timers, and
 //! members that came or went. Must not act on them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use foca::{Notification, Runtime};
@@ -30,8 +30,10 @@ pub(super) struct Effects {
     /// Datagrams that foca wants sent, in order.
     pub(super) sends: VecDeque<(MemberIdentity, Vec<u8>)>,
     pub(super) timers: Timers<Event>,
-    /// All members ever met except this node, as last seen; at most [`MEMBERS_MAX`].
+    /// The other members, as last seen, until they are forgotten; at most [`MEMBERS_MAX`].
     pub(super) known: BTreeMap<NodeId, Member>,
+    /// Forgotten members that foca still holds as down, so that old news cannot revive them.
+    pub(super) forgotten: BTreeSet<NodeId>,
     /// Whether foca probes others. It stops when it has nobody to probe, or renews itself.
     pub(super) connected: bool,
 }
@@ -43,12 +45,14 @@ impl Effects {
             sends: VecDeque::new(),
             timers: Timers::new(),
             known: BTreeMap::new(),
+            forgotten: BTreeSet::new(),
             connected: false,
         }
     }
 
     /// Remembers a member in its latest form, unless [`MEMBERS_MAX`] others are known.
     pub(super) fn meet(&mut self, member: &Member) {
+        self.forgotten.remove(&member.id);
         if self.known.len() < MEMBERS_MAX || self.known.contains_key(&member.id) {
             self.known.insert(member.id, member.clone());
         }

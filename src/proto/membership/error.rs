@@ -21,7 +21,7 @@ pub enum MembershipError {
     /// is that of the sender. This node renews itself each time, so both flap until one is stopped.
     #[error(
         "another process runs with this node's id (seen through {0}), so its data directory was \
-         copied; stop one of the two processes"
+         copied; give one of the two another node.name"
     )]
     SameId(SocketAddr),
     /// The datagram is for another node. Its updates may have been applied.

@@ -62,7 +62,7 @@ pub enum Output {
 /// - views, which change nothing: [`Self::members`], [`Self::heard`], [`Self::syncing`],
 ///   [`Self::is_alone`], [`Self::incarnation`].
 ///
-/// After each input, drain [`Self::poll_output`] to `None`, then ask [`Self::next_timeout`] anew
+/// After each input, drain [`Self::poll_output`] to `None`, then ask [`Self::next_timeout`] again
 /// and call [`Self::handle_timeout`] at that time; later is allowed, and only slows the machine
 /// down. An input that gives an error can still have outputs.
 ///
@@ -92,9 +92,9 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// A node that knows `known` from earlier lives and has heard of nobody yet. It ignores those
+    /// A node that knows `known` from earlier runs and has heard of nobody yet. It ignores those
     /// of `known` that other nodes would refuse. `incarnation` should be greater than in its
-    /// earlier lives, as the wall clock in microseconds is; if it is not, the other nodes report
+    /// earlier runs, as the wall clock in microseconds is; if it is not, the other nodes report
     /// theirs and this node goes above it.
     ///
     /// # Errors
@@ -286,6 +286,14 @@ impl Membership {
         self.flush();
     }
 
+    /// Drops a member that is away from [`Self::members`], until it returns.
+    pub fn forget(&mut self, id: NodeId) {
+        let away = self.heard().filter(|(_, state)| !state.is_up()).map(|(member, _)| member.id);
+        let forgotten = away.filter(|held| *held == id || self.effects.forgotten.contains(held));
+        self.effects.forgotten = forgotten.collect();
+        self.effects.known.remove(&id);
+    }
+
     /// The next output; `None` when there is none until the next input.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
@@ -311,7 +319,7 @@ impl Membership {
         self.foca.num_members() == 0
     }
 
-    /// All members ever met, this node included, in the order of their ids. One that was not heard
+    /// All listed members, this node included, in the order of their ids. One that was not heard
     /// of since the start shows as down.
     #[must_use]
     pub fn members(&self) -> Vec<(Member, MemberState)> {
@@ -319,20 +327,21 @@ impl Membership {
         let mut members: BTreeMap<_, _> =
             known.map(|(id, member)| (*id, (member.clone(), MemberState::Down))).collect();
         members.extend(self.heard().map(|(member, state)| (member.id, (member.clone(), state))));
+        members.retain(|id, _| !self.effects.forgotten.contains(id));
         let me = self.foca.identity().member.clone();
-        let state = if self.left { MemberState::Left } else { MemberState::Alive };
+        let state = if self.left { MemberState::Stopped } else { MemberState::Alive };
         members.insert(me.id, (me, state));
         members.into_values().collect()
     }
 
     /// The other members that were heard of since the start, in no order.
     pub fn heard(&self) -> impl Iterator<Item = (&Member, MemberState)> {
-        // An earlier life of this node can be among them.
+        // An earlier run of this node can be among them.
         let me = self.foca.identity().member.id;
         let held = self.foca.iter_membership_state();
         held.map(|held| {
             let left = held.id().stage == Stage::Leaving;
-            let state = if left { MemberState::Left } else { from_foca(held.state()) };
+            let state = if left { MemberState::Stopped } else { from_foca(held.state()) };
             (&held.id().member, state)
         })
         .filter(move |(member, _)| member.id != me)

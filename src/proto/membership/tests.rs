@@ -304,7 +304,7 @@ fn repeated_datagrams_neither_revive_nor_kill() {
         net.nodes.remove(&4);
         net.nodes.remove(&5);
         let settled = |net: &Net| {
-            net.seen(1..=3, 4, MemberState::Left) && net.seen(1..=3, 5, MemberState::Down)
+            net.seen(1..=3, 4, MemberState::Stopped) && net.seen(1..=3, 5, MemberState::Down)
         };
         net.run_until(20, "one has left and one is down", settled);
         let lives = |net: &Net| [1, 2, 3].map(|port| net.nodes[&port].machine.incarnation());
@@ -315,7 +315,7 @@ fn repeated_datagrams_neither_revive_nor_kill() {
             net.wire.push(Reverse((net.now, net.sent, to, bytes.clone())));
             if at % 100 == 0 {
                 net.run(1);
-                assert!(net.seen(1..=3, 4, MemberState::Left), "one that left comes back");
+                assert!(net.seen(1..=3, 4, MemberState::Stopped), "one that left comes back");
                 assert!((1..=3).all(|of| net.seen(1..=3, of, MemberState::Alive)), "one dies");
             }
         }
@@ -481,13 +481,30 @@ fn a_node_that_leaves_is_shown_so_at_once_and_stays_so() {
     net.leave(3);
     let others = || (1..=10).filter(|port| *port != 3);
     let what = "the leaving node has left to all";
-    let took = net.run_until(2, what, |net| net.seen(others(), 3, MemberState::Left));
+    let took = net.run_until(2, what, |net| net.seen(others(), 3, MemberState::Stopped));
     assert!(took <= Duration::from_millis(100), "{took:?}");
     assert_eq!(net.nodes[&3].machine.next_timeout(), None);
-    assert_eq!(net.state(3, 3), Some(MemberState::Left));
+    assert_eq!(net.state(3, 3), Some(MemberState::Stopped));
     net.run(60);
-    assert!(net.seen(others(), 3, MemberState::Left));
+    assert!(net.seen(others(), 3, MemberState::Stopped));
     assert!(others().all(|of| net.seen(others(), of.into(), MemberState::Alive)));
+}
+
+#[test]
+fn a_forgotten_member_stays_out_of_the_list_until_it_returns() {
+    let mut net = Net::cluster(4, 8, 0.0);
+    net.leave(3);
+    net.nodes.remove(&4);
+    net.run_until(30, "it is down", |net| net.seen(1..=1, 4, MemberState::Down));
+    for away in [3, 4] {
+        net.nodes.get_mut(&1).unwrap().machine.forget(id(away));
+    }
+    // node 2 still spreads the news
+    net.run(60);
+    assert_eq!((net.state(1, 3), net.state(1, 4)), (None, None));
+    net.start(3, 3, &[member(2, 2)]);
+    net.start(4, 4, &[member(2, 2)]);
+    net.run_until(10, "they are back", |net| net.all_alive(4));
 }
 
 #[test]

@@ -12,17 +12,15 @@
 //! the blocks that differ ([`sketch`](super::sketch)): that takes fewer bytes and rounds. Where a
 //! sketch does not tell, or what it told has changed meanwhile, they go on as above.
 //!
-//! Each side tells at the begin how far ahead the records may lie that it merges, its horizon, and
-//! the other side leaves out those beyond. Two sides that differ by such records alone compare
-//! their roots and stop there, until one of the two changes or a record is due
-//! ([`HeldDifference`]).
+//! The initiator never gives a record that the responder has seen: it asks what the responder holds
+//! for that key instead. And where it is left with nothing for a key, it says so. That is how each
+//! side learns what the other has let go.
 //!
 //! A session that breaks off is begun again from the start: what it moved is merged and no longer
 //! differs. Concurrent writes cost at most a record sent in vain, because every record goes through
 //! the ordinary merge. Reads the store through [`Replica`] and returns the records to merge; must
 //! not know how either is done.
 
-mod ahead;
 mod align;
 mod initiator;
 mod replica;
@@ -30,7 +28,6 @@ mod responder;
 mod sketching;
 mod task;
 
-pub use ahead::HeldDifference;
 pub use initiator::{Initiator, Step, Tally};
 pub use replica::{Listed, Replica, SessionError, SessionLimits};
 pub use responder::{Reply, Responder};

@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use crate::model::{Header, Key, Record, Timestamp};
+use crate::model::{Header, Key, Record};
 use crate::proto::digest::{Piece, Place, ShortId, Sum};
 use crate::proto::list::LIST_ITEMS_MAX;
 use crate::proto::wire::WireError;
@@ -16,14 +16,11 @@ pub struct Listed<'a> {
     pub id: ShortId,
     /// The size of its value, in bytes.
     pub bytes: u64,
-    /// The timestamp of its version.
-    pub timestamp: Timestamp,
-    /// The least horizon of a node that merges it; see [`Header::due`](crate::model::Header::due).
-    pub due: Timestamp,
 }
 
 /// A store as a session reads it. Records and digest may change between two calls; a session then
-/// moves a record in vain, or leaves one to the next session.
+/// may move a record in vain, but still brings each record that was there at its start, or what
+/// has replaced it.
 ///
 /// A range is `[from, to)` over the bytes of keys, and `to` = `None` means the end. A range from a
 /// peer may be empty or upside down: it then holds no records.

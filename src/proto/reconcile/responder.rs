@@ -1,21 +1,20 @@
 //! The answering side of a session; see [`reconcile`](super).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
 use super::replica::{Listed, Replica, SessionError, SessionLimits};
 use super::sketching::{ListedRecords, block_ids, sketch_of};
-use super::task::withhold;
 use crate::model::member::Report;
-use crate::model::{Key, KeyError, Record, Timestamp};
+use crate::model::{Key, KeyError, Record};
 use crate::proto::digest::{Piece, ShortId, Sum};
 use crate::proto::list::LIST_ITEMS_MAX;
 use crate::proto::sketch::{Difference, SYMBOLS_MAX, Sketch};
 use crate::proto::wire::{
     self, Child, CutRange, Given, Mode, Outline, Outlined, Range, Request, Response, Wanted,
-    WireError, WireRecord, Withheld,
+    WireError, WireRecord,
 };
 
 /// How many neighbouring blocks are joined into one child at most; where that is not enough, the
@@ -27,8 +26,7 @@ const JOINED_MAX: usize = 8;
 pub enum Reply {
     /// Send this response.
     Answer(Response),
-    /// Merge these records; once they are durable, send [`Response::Taken`] with those that this
-    /// side holds back.
+    /// Merge these records; once they are durable, send [`Response::Taken`].
     Apply(Vec<(Key, Record)>),
     /// Merge these; once they are durable, send [`Response::Accepted`].
     ApplyOutlines(Vec<Outline>),
@@ -37,9 +35,8 @@ pub enum Reply {
 /// The answering side of a session.
 ///
 /// It keeps no state between requests: make one for each request, with a fresh report, and drop it.
-/// Requests may come in any order, because each one says all that its answer depends on but the
-/// initiator's horizon, which the caller keeps; the stream ends when the initiator ends it. After
-/// an error, send [`Response::Failed`] and end the stream.
+/// Requests may come in any order, because each one says all that its answer depends on.
+/// After an error, send [`Response::Failed`] and end the stream.
 ///
 /// The caller answers requests in the order in which they came, and reads the next request only
 /// after the records of [`Reply::Apply`] are durable, so that a peer cannot fill this node's
@@ -51,9 +48,6 @@ pub struct Responder {
     /// Set while this side receives many records from another peer: it then refuses to begin a
     /// session that would bring most of them twice.
     pub busy: bool,
-    /// The initiator's horizon, as its [`Request::Begin`] told it: what lies beyond is left out.
-    /// [`Timestamp::MAX`] before that.
-    pub peer_horizon: Timestamp,
     /// How much it answers at once.
     pub limits: SessionLimits,
 }
@@ -81,20 +75,23 @@ impl Responder {
             Request::Want(wanted) => {
                 check_ranges(wanted.len())?;
                 let whole = SessionLimits { outlined_bytes_min: u64::MAX, ..*limits };
-                let given = give(replica, &wanted, self.peer_horizon, &whole)?;
+                let given = give(replica, &wanted, &whole)?;
                 Response::Given(given.into_iter().map(|outlined| outlined.given).collect())
             }
             Request::WantOutlined(wanted) => {
                 check_ranges(wanted.len())?;
-                Response::Outlined(give(replica, &wanted, self.peer_horizon, limits)?)
+                Response::Outlined(give(replica, &wanted, limits)?)
             }
             Request::Sketch { level, symbols } => sketch_blocks(replica, level, symbols, limits)?,
-            Request::WantSketched { ranges, sketch, withheld } => {
-                self.tell_sketched(replica, &ranges, &sketch, &withheld)?
+            Request::WantSketched { ranges, sketch } => {
+                self.tell_sketched(replica, &ranges, &sketch)?
             }
             Request::WantKeys(keys) => self.tell(replica, keys, Vec::new())?,
             Request::Give(records) => return Ok(Reply::Apply(checked(records)?)),
-            Request::Offer(outlines) => return Ok(Reply::ApplyOutlines(outlines)),
+            Request::Offer(outlines) => {
+                wire::check_outlines(&outlines)?;
+                return Ok(Reply::ApplyOutlines(outlines));
+            }
             Request::End { .. } => Response::Ended(report),
         };
         Ok(Reply::Answer(answer))
@@ -106,7 +103,6 @@ impl Responder {
         replica: &R,
         ranges: &[Range],
         sketch: &[u8],
-        withheld: &[Withheld],
     ) -> Result<Response, SessionError<R::Error>> {
         let theirs = Sketch::decode(sketch);
         let theirs = theirs.ok_or_else(|| SessionError::Malformed("not a sketch".to_owned()))?;
@@ -118,23 +114,16 @@ impl Responder {
         if records > self.limits.sketched_max.saturating_mul(4) {
             return Ok(Response::Undecoded(u64::MAX));
         }
-        let (winners, mut losers) = (Winners::new(withheld), BTreeSet::new());
-        let visit = &mut |listed: &Listed<'_>| {
-            if winners.beat(listed) {
-                losers.extend(Key::from_bytes(listed.key));
-            }
-        };
-        let mine = ListedRecords::read(replica, ranges, visit).map_err(SessionError::Store)?;
+        let mine = ListedRecords::read(replica, ranges).map_err(SessionError::Store)?;
         let difference = match mine.sketch(theirs.symbols()).difference(&theirs) {
             Ok(difference) => difference,
             Err(elements) => return Ok(Response::Undecoded(elements)),
         };
         let Difference { first, second } = difference;
         let is_short = first.len().max(second.len()) <= LIST_ITEMS_MAX;
-        let Some(mut keys) = mine.keys(&first).filter(|_| is_short) else {
+        let Some(keys) = mine.keys(&first).filter(|_| is_short) else {
             return Ok(Response::Undecoded(u64::MAX));
         };
-        keys.retain(|key| !losers.contains(key));
         self.tell(replica, keys, second.into_iter().collect())
     }
 
@@ -145,7 +134,7 @@ impl Responder {
         keys: Vec<Key>,
         lacking: Vec<ShortId>,
     ) -> Result<Response, SessionError<R::Error>> {
-        let (outlined, rest) = read(replica, keys, self.peer_horizon, &self.limits)?;
+        let (outlined, rest) = read(replica, keys, &self.limits)?;
         Ok(Response::Decoded { outlined, rest, lacking })
     }
 
@@ -233,15 +222,13 @@ fn sketch_blocks<R: Replica>(
 fn give<R: Replica>(
     replica: &R,
     wanted: &[Wanted],
-    horizon: Timestamp,
     limits: &SessionLimits,
 ) -> Result<Vec<Outlined>, SessionError<R::Error>> {
     let (mut answers, mut room) = (Vec::new(), limits.records_bytes_max);
     for wanted in wanted {
-        let outlined = give_range(replica, wanted, horizon, &mut room, limits)?;
+        let outlined = give_range(replica, wanted, &mut room, limits)?;
         let given = &outlined.given;
-        let has_records = !given.records.is_empty() || !outlined.outlines.is_empty();
-        let is_empty = !has_records && given.withheld.is_empty();
+        let is_empty = given.records.is_empty() && outlined.outlines.is_empty();
         if given.resume.is_some() && is_empty && !answers.is_empty() {
             // Not even its first record fits: the initiator asks for this range again.
             break;
@@ -255,25 +242,10 @@ fn give<R: Replica>(
     Ok(answers)
 }
 
-/// The records that the initiator leaves out: keys and timestamps.
-struct Winners<'a>(BTreeMap<&'a [u8], Timestamp>);
-
-impl<'a> Winners<'a> {
-    fn new(withheld: &'a [Withheld]) -> Self {
-        Self(withheld.iter().map(|winner| (winner.key.as_bytes(), winner.timestamp)).collect())
-    }
-
-    /// Whether a record of this side would lose against one of them.
-    fn beat(&self, listed: &Listed<'_>) -> bool {
-        self.0.get(listed.key).is_some_and(|winner| *winner > listed.timestamp)
-    }
-}
-
 /// What a listing of a wanted range found.
 struct Picked {
     /// The keys of the records to give.
     keys: Vec<Result<Key, KeyError>>,
-    withheld: Vec<Withheld>,
     /// The wanted ids that are here.
     seen: BTreeSet<ShortId>,
     resume: Option<Bytes>,
@@ -283,32 +255,26 @@ struct Picked {
 fn pick<R: Replica>(
     replica: &R,
     wanted: &Wanted,
-    horizon: Timestamp,
     room: &mut usize,
     limits: &SessionLimits,
 ) -> Result<Picked, SessionError<R::Error>> {
     let ids: BTreeSet<ShortId> = wanted.ids.iter().copied().collect();
-    let winners = Winners::new(&wanted.withheld);
     let (mut seen, mut keys, mut resume) = (BTreeSet::new(), Vec::new(), None);
-    let (mut withheld, range) = (Vec::new(), &wanted.range);
+    let range = &wanted.range;
     let walk = &mut |listed: Listed<'_>| {
         let is_listed = ids.contains(&listed.id);
         if is_listed {
             seen.insert(listed.id);
         }
-        let is_wanted = is_listed == (wanted.mode == Mode::Only) && !winners.beat(&listed);
+        let is_wanted = is_listed == (wanted.mode == Mode::Only);
         if is_wanted && resume.is_none() {
-            let held = withhold(&listed, horizon);
-            let stays = held.is_some() || listed.bytes >= limits.outlined_bytes_min;
+            let stays = listed.bytes >= limits.outlined_bytes_min;
             let value_bytes = if stays { 0 } else { listed.bytes };
             let size = wire::record_bytes(listed.key.len(), value_bytes);
             // The first record of a frame always goes, so that the session makes progress.
             if size <= *room || *room == limits.records_bytes_max {
                 *room = room.saturating_sub(size);
-                match held {
-                    Some(held) => withheld.push(held),
-                    None => keys.push(Key::from_bytes(listed.key)),
-                }
+                keys.push(Key::from_bytes(listed.key));
             } else {
                 resume = Some(Bytes::copy_from_slice(listed.key));
             }
@@ -316,26 +282,24 @@ fn pick<R: Replica>(
         if resume.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     };
     replica.list(&range.from, range.to.as_deref(), walk).map_err(SessionError::Store)?;
-    Ok(Picked { keys, withheld, seen, resume })
+    Ok(Picked { keys, seen, resume })
 }
 
 /// Gives the records of one wanted range while they fit into `room`, which it reduces.
 fn give_range<R: Replica>(
     replica: &R,
     wanted: &Wanted,
-    horizon: Timestamp,
     room: &mut usize,
     limits: &SessionLimits,
 ) -> Result<Outlined, SessionError<R::Error>> {
-    let picked = pick(replica, wanted, horizon, room, limits)?;
-    let Picked { keys, withheld, seen, resume } = picked;
+    let picked = pick(replica, wanted, room, limits)?;
+    let Picked { keys, seen, resume } = picked;
     let keys = keys.into_iter().collect::<Result<_, _>>();
     let keys = keys.map_err(|e| SessionError::Malformed(e.to_string()))?;
-    let (mut outlined, rest) = read(replica, keys, horizon, limits)?;
+    let (mut outlined, rest) = read(replica, keys, limits)?;
     // A record has grown since it was listed.
     let grown = rest.first().map(|key| Bytes::copy_from_slice(key.as_bytes()));
     let resume = grown.or(resume);
-    outlined.given.withheld.extend(withheld);
     let unknown = |(at, id): (usize, &ShortId)| {
         (!seen.contains(id)).then(|| u32::try_from(at).unwrap_or(u32::MAX))
     };
@@ -355,10 +319,9 @@ fn give_range<R: Replica>(
 fn read<R: Replica>(
     replica: &R,
     keys: Vec<Key>,
-    horizon: Timestamp,
     limits: &SessionLimits,
 ) -> Result<(Outlined, Vec<Key>), SessionError<R::Error>> {
-    let (mut records, mut withheld, mut outlines) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut records, mut outlines) = (Vec::new(), Vec::new());
     let (mut keys, mut rest, mut bytes) = (keys.into_iter(), Vec::new(), 0);
     for key in keys.by_ref() {
         if bytes > limits.records_bytes_max {
@@ -368,18 +331,14 @@ fn read<R: Replica>(
         let outline = replica.outline(&key, limits.outlined_bytes_min);
         if let Some(header) = outline.map_err(SessionError::Store)? {
             bytes += wire::record_bytes(key.as_bytes().len(), 0);
-            if header.due(false) > horizon {
-                withheld.push(Withheld::new(key, &header, false));
-            } else {
-                outlines.push((key, header));
-            }
+            outlines.push((key, Some(header)));
             continue;
         }
-        let Some(record) = replica.record(&key).map_err(SessionError::Store)? else { continue };
-        if record.header.due(record.is_swept()) > horizon {
-            withheld.push(Withheld::new(key, &record.header, record.is_swept()));
+        let Some(record) = replica.record(&key).map_err(SessionError::Store)? else {
+            bytes += wire::record_bytes(key.as_bytes().len(), 0);
+            outlines.push((key, None));
             continue;
-        }
+        };
         let record = WireRecord::new(key, record);
         bytes += record.size();
         if bytes > limits.records_bytes_max && !records.is_empty() {
@@ -389,6 +348,6 @@ fn read<R: Replica>(
         records.push(record);
     }
     rest.extend(keys);
-    let given = Given { records, unknown: Vec::new(), withheld, resume: None };
+    let given = Given { records, unknown: Vec::new(), resume: None };
     Ok((Outlined { given, outlines }, rest))
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use super::replica::{Listed, Replica};
+use super::replica::Replica;
 use crate::model::Key;
 use crate::proto::digest::{Piece, ShortId};
 use crate::proto::sketch::Sketch;
@@ -29,17 +29,12 @@ pub(super) fn sketch_of<'a>(ids: impl IntoIterator<Item = &'a ShortId>, symbols:
 pub(super) struct ListedRecords(Vec<(Box<[u8]>, ShortId)>);
 
 impl ListedRecords {
-    /// Lists the records of `ranges`, and shows each to `visit`.
-    pub(super) fn read<R: Replica>(
-        replica: &R,
-        ranges: &[Range],
-        visit: &mut dyn FnMut(&Listed<'_>),
-    ) -> Result<Self, R::Error> {
+    /// Lists the records of `ranges`.
+    pub(super) fn read<R: Replica>(replica: &R, ranges: &[Range]) -> Result<Self, R::Error> {
         let mut all = Vec::new();
         for Range { from, to } in ranges {
             replica.list(from, to.as_deref(), &mut |listed| {
                 all.push((listed.key.into(), listed.id));
-                visit(&listed);
                 ControlFlow::Continue(())
             })?;
         }

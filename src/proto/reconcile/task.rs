@@ -8,14 +8,10 @@ use bytes::Bytes;
 
 use super::replica::{Listed, Replica, SessionError, SessionLimits};
 use super::sketching::ListedRecords;
-use crate::model::{Key, Timestamp};
+use crate::model::Key;
 use crate::proto::digest::ShortId;
 use crate::proto::sketch::SYMBOLS_MAX;
-use crate::proto::wire::{Mode, Outline, Range, Wanted, Withheld};
-
-/// How many records that are left out a wanted range names. Of more, a few records may travel in
-/// vain.
-pub(super) const WITHHELD_MAX: usize = 4096;
+use crate::proto::wire::{Mode, Outline, Range, Wanted};
 
 /// A difference to settle.
 #[derive(Clone, Debug)]
@@ -39,7 +35,7 @@ pub(super) enum Task {
     Sketch { level: u8, symbols: usize, tries: u8 },
     /// Compare the records of ranges by a sketch, and receive those that this side lacks.
     WantSketched(Sketched),
-    /// Receive the records of `keys`, which the responder has. It lacks those that this side has at
+    /// Receive what the responder holds for `keys`. It lacks the records that this side has at
     /// the keys `mine`: give them afterwards, unless they are replaced.
     WantKeys { keys: Vec<Key>, mine: Vec<Key> },
 }
@@ -78,8 +74,6 @@ impl Task {
             assert!(mine.len() <= limits.ids_max, "a want lists too many ids");
             assert!(mine.is_sorted_by(|a, b| a < b), "the keys of a want are in order");
         }
-        let most = WITHHELD_MAX.max(limits.ids_max);
-        assert!(wanted.withheld.len() <= most, "a want names too many keys");
     }
 }
 
@@ -87,24 +81,21 @@ impl Task {
 const LISTS_MAX: usize = 16;
 
 /// Lists this side's records of a range, and wants all others: at least one task. What lies behind
-/// [`LISTS_MAX`] lists stays one task, as the range may hold every record. `horizon` is the
-/// responder's.
+/// [`LISTS_MAX`] lists stays one task, as the range may hold every record.
 pub(super) fn want_others<R: Replica>(
     replica: &R,
     range: Range,
     limits: &SessionLimits,
-    horizon: Timestamp,
 ) -> Result<Vec<Task>, SessionError<R::Error>> {
     let mut tasks = Vec::new();
     let mut mine: Vec<(Bytes, ShortId)> = Vec::new();
-    let (mut withheld, mut rest) = (Vec::new(), None);
+    let mut rest = None;
     let walk = &mut |listed: Listed<'_>| {
         if mine.len() == limits.ids_max.saturating_mul(LISTS_MAX) {
             rest = Some(Bytes::copy_from_slice(listed.key));
             return ControlFlow::Break(());
         }
         mine.push((Bytes::copy_from_slice(listed.key), listed.id));
-        withheld.extend(withhold(&listed, horizon));
         ControlFlow::Continue(())
     };
     replica.list(&range.from, range.to.as_deref(), walk).map_err(SessionError::Store)?;
@@ -119,44 +110,22 @@ pub(super) fn want_others<R: Replica>(
     for (at, chunk) in chunks.iter().enumerate().rev() {
         let start = chunk.first().map(|(key, _)| key.clone());
         let from = if at == 0 { range.from.clone() } else { start.unwrap_or_default() };
-        let before = |withheld: &Withheld| *withheld.key.as_bytes() < *from;
-        let withheld = withheld.split_off(withheld.partition_point(before));
         let range = Range { from: from.clone(), to: end.replace(from) };
         let ids = chunk.iter().map(|(_, id)| *id).collect();
         let keys: Result<Vec<_>, _> = chunk.iter().map(|(k, _)| Key::from_bytes(k)).collect();
         let mine = keys.map_err(|e| SessionError::Malformed(e.to_string()))?;
-        let wanted = Wanted { range, ids, mode: Mode::AllBut, withheld };
+        let wanted = Wanted { range, ids, mode: Mode::AllBut };
         tasks.push(Task::Want { wanted, mine });
     }
     Ok(tasks)
 }
 
-/// What stands for a listed record that the responder, with this `horizon`, would hold back.
-pub(super) fn withhold(listed: &Listed<'_>, horizon: Timestamp) -> Option<Withheld> {
-    let key = Key::from_bytes(listed.key).ok().filter(|_| listed.due > horizon)?;
-    Some(Withheld { key, timestamp: listed.timestamp, due: listed.due })
-}
-
-/// The rest of a wanted range, from the key at which the response stopped after it gave the records
-/// with the ids `given`.
-pub(super) fn rest_of(
-    wanted: &Wanted,
-    mine: &[Key],
-    from: Bytes,
-    given: &BTreeSet<ShortId>,
-) -> Task {
-    let mode = wanted.mode;
-    let (mut ids, mut keys) = (wanted.ids.clone(), Vec::new());
-    if mode == Mode::Only {
-        ids.retain(|id| !given.contains(id));
-    } else {
-        // The ids before that key have been answered.
-        let done = mine.iter().take_while(|key| *key.as_bytes() < *from).count();
-        ids.drain(..done.min(ids.len()));
-        keys.extend(mine.iter().skip(done).cloned());
-    }
-    let mut withheld = wanted.withheld.clone();
-    withheld.retain(|withheld| *withheld.key.as_bytes() >= *from);
+/// The rest of a range that was wanted with [`Mode::AllBut`], from the key at which the response
+/// stopped.
+pub(super) fn rest_of(wanted: &Wanted, mine: &[Key], from: Bytes) -> Task {
+    let done = mine.iter().take_while(|key| *key.as_bytes() < *from).count();
+    let ids = wanted.ids.iter().skip(done).copied().collect();
+    let mine = mine.iter().skip(done).cloned().collect();
     let range = Range { from, to: wanted.range.to.clone() };
-    Task::Want { wanted: Wanted { range, ids, mode, withheld }, mine: keys }
+    Task::Want { wanted: Wanted { range, ids, mode: Mode::AllBut }, mine }
 }

@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 
 pub use frame::{FRAME_BYTES_MAX, WireError, decode, encode, pack, unpack};
 
+use super::context::{Run, Sums};
 use super::digest::{ShortId, Sum};
 use super::list::list;
-use super::stability::{DurableSet, Introduction, LastWord, Offer, SessionBegin, StableTold};
 use crate::model::member::Report;
-use crate::model::{Header, HeldBack, Key, Record, Timestamp};
+use crate::model::{Dot, Header, Key, Record, Timestamp};
 
 /// A record with its key, as frames carry it. Decoding does not compare the body with the header:
 /// call [`WireRecord::checked`].
@@ -25,13 +25,13 @@ pub struct WireRecord {
     pub key: Key,
     /// Everything about the record but the bytes of its value.
     pub header: Header,
-    /// The bytes of the value; empty when there is none, or when the record has expired.
+    /// The bytes of the value; empty when there is none.
     pub body: Bytes,
 }
 
-/// A record but for the bytes of its value, which the receiver may have already: under a touch, or
-/// in a record that wins.
-pub type Outline = (Key, Header);
+/// What the sender holds for a key: a record without the bytes of its value, which the receiver
+/// may have already or not need; or nothing.
+pub type Outline = (Key, Option<Header>);
 
 /// A range of keys, `[from, to)`; `to` = `None` means the end. Any bytes, also upside down: a range
 /// comes from outside.
@@ -71,18 +71,6 @@ pub enum CutRange {
     Ids(#[serde(deserialize_with = "list")] Vec<ShortId>),
 }
 
-/// A record that its holder leaves out of the session, because it lies beyond the horizon of the
-/// other side, which would hold it back.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Withheld {
-    /// The key of the record.
-    pub key: Key,
-    /// The timestamp of its version.
-    pub timestamp: Timestamp,
-    /// The least horizon at which the other side merges it.
-    pub due: Timestamp,
-}
-
 /// A range whose records the responder shall send.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wanted {
@@ -93,10 +81,6 @@ pub struct Wanted {
     pub ids: Vec<ShortId>,
     /// Which records of the range to send.
     pub mode: Mode,
-    /// Records of the range that the initiator leaves out: the responder's older ones of the same
-    /// keys need not be sent, since they would lose.
-    #[serde(deserialize_with = "list")]
-    pub withheld: Vec<Withheld>,
 }
 
 /// Which records of a range to send.
@@ -121,9 +105,6 @@ pub struct Given {
     /// come by yet.
     #[serde(deserialize_with = "list")]
     pub unknown: Vec<u32>,
-    /// Those of the wanted records that the responder leaves out.
-    #[serde(deserialize_with = "list")]
-    pub withheld: Vec<Withheld>,
     /// The key at which a full frame ended the response; ask again for the range from there.
     pub resume: Option<Bytes>,
 }
@@ -158,8 +139,6 @@ pub enum Request {
     End {
         /// The initiator's report about its store.
         report: Report,
-        /// The records that one of the sides holds back from the other's, as the session found.
-        held: HeldBack,
     },
     /// As [`Request::Want`], and large values may stay behind.
     WantOutlined(#[serde(deserialize_with = "list")] Vec<Wanted>),
@@ -180,11 +159,8 @@ pub enum Request {
         ranges: Vec<Range>,
         /// A [`Sketch`](crate::proto::sketch::Sketch) of the short ids of all records there.
         sketch: Bytes,
-        /// As [`Wanted::withheld`].
-        #[serde(deserialize_with = "list")]
-        withheld: Vec<Withheld>,
     },
-    /// Asks for the records of keys that a frame did not hold. Large values may stay behind.
+    /// Asks what the responder holds for these keys. Large values may stay behind.
     WantKeys(#[serde(deserialize_with = "list")] Vec<Key>),
 }
 
@@ -202,8 +178,8 @@ pub enum Response {
     Pieces(#[serde(deserialize_with = "list")] Vec<CutRange>),
     /// To [`Request::Want`], one for each range, in their order; fewer when the frame was full.
     Given(#[serde(deserialize_with = "list")] Vec<Given>),
-    /// To [`Request::Give`]: all records are durable, but for those that the responder holds back.
-    Taken(HeldBack),
+    /// To [`Request::Give`]: all records are merged and on disk.
+    Taken,
     /// To [`Request::End`].
     Ended(Report),
     /// To any request: the responder cannot go on, and why, for people.
@@ -216,11 +192,8 @@ pub enum Response {
     Paused(String),
     /// To [`Request::WantOutlined`], as [`Response::Given`].
     Outlined(#[serde(deserialize_with = "list")] Vec<Outlined>),
-    /// To [`Request::Offer`]: all of them are durable, but for those that the responder holds back
-    /// and those that it needs whole.
+    /// To [`Request::Offer`]: all are merged and on disk, except those that it needs whole.
     Accepted {
-        /// What the responder holds back.
-        held: HeldBack,
         /// The keys of the records whose values it lacks.
         #[serde(deserialize_with = "list")]
         lacking: Vec<Key>,
@@ -249,16 +222,13 @@ pub enum Response {
 pub enum Ask {
     /// A message of the comparison.
     Compare(Request),
-    /// Who it is. The first message of each session.
-    Open(Introduction),
-    /// What it tells before the comparison, where both are counted.
-    Tell(SessionBegin),
-    /// Its last word: all that it gives was given.
-    Close(LastWord),
-    /// Asks for what a newcomer follows.
-    Follow,
-    /// Asks to be counted: the comparison that followed the last offer has ended.
-    Count,
+    /// Its clock. The first message of each session.
+    Open(Timestamp),
+    /// Its *high*, and the sums of its context. The second message.
+    Sums(Timestamp, Sums),
+    /// Where the sums differ: the next runs of the buckets that differ. Repeated until both sides
+    /// have sent fewer than [`RUNS_MAX`].
+    Runs(#[serde(deserialize_with = "list")] Vec<Run>),
 }
 
 /// What the responder of a session answers.
@@ -267,23 +237,34 @@ pub enum SessionAnswer {
     /// To [`Ask::Compare`]; [`Response::Failed`] to any message.
     Compared(Response),
     /// To [`Ask::Open`].
-    Opened(Introduction),
-    /// To [`Ask::Tell`].
-    Told(SessionBegin),
-    /// To [`Ask::Close`].
-    Closed(LastWord),
-    /// To [`Ask::Follow`]; to [`Ask::Count`], when the responder told something new meanwhile: the
-    /// newcomer goes over it once more.
-    Offered(Offer),
-    /// To [`Ask::Count`]: the durable set with the newcomer in it.
-    Counted(DurableSet),
+    Opened(Timestamp),
+    /// To [`Ask::Sums`].
+    Sums(Timestamp, Sums),
+    /// To [`Ask::Runs`].
+    Runs(#[serde(deserialize_with = "list")] Vec<Run>),
+    /// To any message: the session stops, and the connection stays.
+    Refused(Stop),
 }
+
+/// Why a node stops a session although nothing is broken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Stop {
+    /// The two clocks disagree.
+    Clocks,
+    /// The session would take too many live values from it.
+    LetGo,
+}
+
+/// The most runs of a context in one message.
+pub const RUNS_MAX: usize = 8192;
 
 /// A message of a push stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Push {
     /// Fresh writes of the sender, to be merged in this order.
     Records {
+        /// The sender's clock.
+        now: Timestamp,
         /// Those with a new value, or none.
         #[serde(deserialize_with = "list")]
         whole: Vec<WireRecord>,
@@ -291,13 +272,12 @@ pub enum Push {
         /// version before.
         #[serde(deserialize_with = "list")]
         touched: Vec<(Key, Header)>,
+        /// The writes that these replaced.
+        #[serde(deserialize_with = "list")]
+        replaced: Vec<Dot>,
     },
     /// The sender's report about its store.
     Report(Report),
-    /// Who the sender is. The first message of each stream.
-    Hello(Introduction),
-    /// The sender's stable.
-    Stable(StableTold),
 }
 
 /// A message of the receiver of a push stream: one to each [`Push::Records`], in their order.
@@ -320,6 +300,29 @@ pub fn record_bytes(key_bytes: usize, value_bytes: u64) -> usize {
     value_bytes.saturating_add(key_bytes).saturating_add(HEADER_BYTES)
 }
 
+/// Checks a timestamp that a peer would raise this node's *high* to.
+///
+/// # Errors
+/// When no plausible clock can have given it. New writes would run out of timestamps behind it.
+pub fn check_time(at: Timestamp) -> Result<(), WireError> {
+    if at < Timestamp::YEAR_2201 {
+        Ok(())
+    } else {
+        Err(WireError(format!("{} is an impossible time", at.rfc3339())))
+    }
+}
+
+/// Calls [`check_time`] for each header.
+///
+/// # Errors
+/// As there.
+pub fn check_outlines(outlines: &[Outline]) -> Result<(), WireError> {
+    outlines
+        .iter()
+        .flat_map(|(_, header)| header)
+        .try_for_each(|header| check_time(header.version.timestamp))
+}
+
 impl WireRecord {
     /// A record in the form of the wire.
     #[must_use]
@@ -327,14 +330,14 @@ impl WireRecord {
         Self { key, header: record.header, body: record.body }
     }
 
-    /// The key and the record, if the body has the bytes that the header names, or none where the
-    /// record can expire.
+    /// The key and the record, if the body has the bytes that the header names.
     ///
     /// # Errors
-    /// When the body has other bytes: it was damaged or forged on the way.
+    /// When the body has other bytes: it was damaged or forged on the way. And see [`check_time`].
     pub fn checked(self) -> Result<(Key, Record), WireError> {
+        check_time(self.header.version.timestamp)?;
         let record = Record { header: self.header, body: self.body };
-        if record.is_whole() || record.is_swept() {
+        if record.is_whole() {
             Ok((self.key, record))
         } else {
             Err(WireError(format!(
@@ -348,14 +351,6 @@ impl WireRecord {
     #[must_use]
     pub fn size(&self) -> usize {
         record_bytes(self.key.as_bytes().len(), self.body.len() as u64)
-    }
-}
-
-impl Withheld {
-    /// Stands in a frame in place of the record of `key` with this header.
-    #[must_use]
-    pub fn new(key: Key, header: &Header, is_swept: bool) -> Self {
-        Self { key, timestamp: header.version.timestamp, due: header.due(is_swept) }
     }
 }
 

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use uuid::Uuid;
 
 use super::*;
-use crate::model::{Content, ContentType, NodeId, Seen, Timestamp, Version};
+use crate::model::{Ancestry, Content, ContentType, NodeId, Timestamp, Version};
 use crate::proto::list::{ITEMS_MAX, LIST_ITEMS_MAX};
 use crate::proto::reconcile::SessionLimits;
 
@@ -21,12 +21,23 @@ fn sample() -> WireRecord {
         },
         origin,
         parent: Some(Uuid::from_u128(1)),
-        seen: Seen::after_write(None, origin, timestamp),
+        dot: Dot::new(5, 6),
+        revision: 0,
+        ancestry: Ancestry::after_write(None, origin, timestamp),
         expires_at: None,
         content: Content::value(ContentType::json(), b"{}"),
     };
     let key = Key::parse("app/x").unwrap();
     WireRecord { key, header, body: Bytes::from_static(b"{}") }
+}
+
+fn push(whole: Vec<WireRecord>) -> Push {
+    Push::Records {
+        now: Timestamp::saturating(9),
+        whole,
+        touched: Vec::new(),
+        replaced: Vec::new(),
+    }
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -40,11 +51,11 @@ fn hex(bytes: &[u8]) -> String {
 #[test]
 fn the_bytes_are_pinned() {
     let pinned = [
-        hex(&encode(&Push::Records { whole: vec![sample()], touched: Vec::new() })),
+        hex(&encode(&push(vec![sample()]))),
         hex(&encode(&Request::Cut(vec![(Range { from: Bytes::from_static(b"a"), to: None }, 3)]))),
         hex(&encode(&Response::Pieces(vec![CutRange::Ids(vec![[9; 8]])]))),
         hex(&encode(&Request::Offer(Vec::new()))),
-        hex(&encode(&Response::Accepted { held: HeldBack::default(), lacking: Vec::new() })),
+        hex(&encode(&Response::Accepted { lacking: Vec::new() })),
         hex(&encode(&Request::Sketch { level: 1, symbols: 16 })),
         hex(&encode(&Request::WantKeys(Vec::new()))),
         hex(&encode(&Response::Undecoded(7))),
@@ -53,15 +64,15 @@ fn the_bytes_are_pinned() {
 }
 
 const GOLDEN: [&str; 8] = [
-    "0001056170702f78fd00401e18240a0600fd0000a40731af0500000000000000000001234567\
-     89abcdef000000000000000000000000000000070100000000000000000000000000000001010000\
+    "000901056170702f78fd00401e18240a0600fd0000a40731af0500000000000000000001234567\
+     89abcdef050600000000000000000000000000000000070100000000000000000000000000000001010000\
      0000000000000000000000000007fd00401e18240a0600000001106170706c69636174696f6e2f6a\
      736f6e026e46dd10defc9b56c29a6ec56b508c21f54c08192194e4df25bf36f0c9c3c279027b7d\
-     00",
+     0000",
     "010101610003",
     "010101010909090909090909",
     "0600",
-    "0900fdffffffffffff1f0000",
+    "0900",
     "070110",
     "0900",
     "0c07",
@@ -72,7 +83,7 @@ fn a_message_decodes_as_it_was_encoded() {
     let mut large = sample();
     large.body = Bytes::from(vec![7; 100_000]);
     for record in [sample(), large] {
-        let message = Push::Records { whole: vec![record; 3], touched: Vec::new() };
+        let message = push(vec![record; 3]);
         assert_eq!(decode::<Push>(&encode(&message)), Ok(message));
     }
 }
@@ -105,7 +116,7 @@ fn a_list_that_would_take_far_more_memory_than_its_frame_is_refused() {
     let error = decode::<Request>(&cut(LIST_ITEMS_MAX + 1)).unwrap_err();
     assert!(error.0.contains("more than 16384 items"), "{error}");
     // nor can lists in lists get round it
-    let wanted = |ids| Wanted { range: range.clone(), ids, mode: Mode::Only, withheld: Vec::new() };
+    let wanted = |ids| Wanted { range: range.clone(), ids, mode: Mode::Only };
     let ids = vec![ShortId::default(); LIST_ITEMS_MAX - 1];
     let want = |ranges| encode(&Request::Want(vec![wanted(ids.clone()); ranges]));
     assert!(decode::<Request>(&want(ITEMS_MAX / LIST_ITEMS_MAX)).is_ok());
@@ -118,7 +129,7 @@ fn a_list_that_would_take_far_more_memory_than_its_frame_is_refused() {
 
 #[test]
 fn cut_messages_and_trailing_bytes_are_refused() {
-    let frame = encode(&Push::Records { whole: vec![sample()], touched: Vec::new() });
+    let frame = encode(&push(vec![sample()]));
     let longer = [frame.as_slice(), &[0]].concat();
     assert_eq!(decode::<Push>(&longer), Err(WireError("trailing bytes".to_owned())));
     for cut in 0..frame.len() {
@@ -134,6 +145,14 @@ fn a_record_whose_body_does_not_match_its_hash_is_refused() {
     assert!(record.checked().is_err());
 }
 
+#[test]
+fn a_record_from_the_end_of_time_is_refused() {
+    let mut record = sample();
+    record.header.version.timestamp = Timestamp::MAX;
+    assert!(check_outlines(&[(record.key.clone(), Some(record.header.clone()))]).is_err());
+    assert!(record.checked().is_err());
+}
+
 proptest! {
     #[test]
     fn any_bytes_are_a_message_or_an_error(
@@ -146,7 +165,7 @@ proptest! {
 
     #[test]
     fn a_flipped_byte_never_panics(at in 0..150_usize, with in 1..=255_u8) {
-        let mut frame = encode(&Push::Records { whole: vec![sample()], touched: Vec::new() });
+        let mut frame = encode(&push(vec![sample()]));
         if let Some(byte) = frame.get_mut(at) {
             *byte ^= with;
         }

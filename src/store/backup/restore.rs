@@ -1,9 +1,7 @@
 //! Restoring: a backup becomes the data directory of a node that does not run yet.
 //!
-//! The node takes another id, since the one that it had may have written more than the backup
-//! knows. Among members of its cluster it then begins anew as a new member: it follows one of them,
-//! so that nothing dead comes back, and sets aside what they do not have. Alone, or as the first
-//! node of a new cluster, it keeps everything.
+//! The result is an old data directory like any other: its first session brings what it missed and
+//! removes what was deleted since. The first node of a new cluster also takes a new id.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,11 +11,9 @@ use uuid::Uuid;
 
 use super::{Backup, COPY, FileError, FileSum, MANIFEST, PARTIAL, sync_dir};
 use crate::clock::Clock;
-use crate::model::NodeId;
-use crate::proto::stability::{Ledger, Start, WhyGone};
 use crate::proto::system::{GossipKeys, SystemSet};
-use crate::store::disk::engine::{Engine, EngineError, Family};
-use crate::store::disk::identity::{Identity, OpenError};
+use crate::store::disk::engine::{Engine, EngineError};
+use crate::store::disk::identity::{Identity, OpenError, change_meta};
 use crate::store::disk::layout::{self, encode_meta};
 use crate::store::rocks::{DATABASE_DIR, Rocks, database_dir};
 use crate::store::{ReadError, meta};
@@ -68,8 +64,6 @@ pub enum RestoreError {
 pub struct Restored {
     /// What was restored.
     pub backup: Backup,
-    /// Whether the node will follow the members of its cluster. Else it keeps everything.
-    pub rejoins: bool,
 }
 
 /// Makes the backup in `from` the data of a node, in `data_dir`. `new_cluster` is the id of a new
@@ -110,11 +104,11 @@ pub fn restore(
     }
     assert_eq!(copied, backup.bytes(), "each file was copied whole");
     let engine = Rocks::open_with(&partial, COPY)?;
-    let rejoins = rename_node(&engine, new_cluster, clock)?;
+    prepare(&engine, new_cluster, clock)?;
     drop(engine);
     fs::rename(&partial, &database).map_err(FileError::at(&database))?;
     sync_dir(&database).map_err(FileError::at(data_dir))?;
-    Ok(Restored { backup, rejoins })
+    Ok(Restored { backup })
 }
 
 fn copy(from: &Path, to: &Path, sum: &FileSum) -> Result<(), RestoreError> {
@@ -137,50 +131,20 @@ fn copy(from: &Path, to: &Path, sum: &FileSum) -> Result<(), RestoreError> {
     }
 }
 
-/// Ends the id that the data had. Returns whether the node follows its cluster.
-fn rename_node(
+/// Removes from the copy what no longer applies.
+fn prepare(
     engine: &dyn Engine,
     new_cluster: Option<Uuid>,
     clock: &Clock,
-) -> Result<bool, RestoreError> {
-    let missing = || ReadError::Damaged {
-        key: layout::IDENTITY.to_owned(),
-        problem: "it is missing".to_owned(),
-    };
-    let before: Identity = meta(engine, layout::IDENTITY)?.ok_or_else(missing)?;
-    let ledger: Option<Ledger> = meta(engine, layout::STABILITY)?;
-    let opened = engine.opened()?;
-    let mut changes = opened.begin();
-    let mut put = |name: &str, value: Vec<u8>| changes.put(Family::Meta, name.as_bytes(), &value);
-    let was_member = ledger.as_ref().is_some_and(|ledger| ledger.set.is_some());
-    if let Some(mut ledger) = ledger.clone().filter(|_| new_cluster.is_none() && was_member)
-        && before.cluster.is_some()
-    {
-        // as if it had left: it begins anew when it starts, and tells the others of its former id
-        ledger.remove(before.node, WhyGone::Left);
-        put(layout::STABILITY, encode_meta(&ledger))?;
-        changes.commit()?;
-        return Ok(true);
+) -> Result<(), RestoreError> {
+    // watchers may hold positions that the feed reached after the backup
+    let mut entries = vec![(layout::FEED_EPOCH, None)];
+    if new_cluster.is_some() {
+        entries.extend(Identity::draw(clock, new_cluster).entries(engine)?);
+        let system: Option<SystemSet> = meta(engine, layout::SYSTEM)?;
+        let keyless = |set| encode_meta(&SystemSet { gossip_keys: GossipKeys::default(), ..set });
+        entries.push((layout::SYSTEM, system.map(keyless)));
+        entries.extend([(layout::MEMBERS, None), (layout::NAME, None)]);
     }
-    let node = NodeId::from_bytes(*clock.uuid().as_bytes());
-    assert_ne!(node, before.node, "its former self may have written more");
-    let cluster = new_cluster.or(before.cluster);
-    put(layout::IDENTITY, encode_meta(&Identity { node, joined_at: clock.now(), cluster }))?;
-    let mut formers: Vec<NodeId> = meta(engine, layout::FORMER_IDS)?.unwrap_or_default();
-    formers.push(before.node);
-    put(layout::FORMER_IDS, encode_meta(&formers))?;
-    let mut empty = Ledger::empty(node, Start::default());
-    // what was void stays so
-    empty.void = ledger.map(|ledger| ledger.void).unwrap_or_default();
-    put(layout::STABILITY, encode_meta(&empty))?;
-    let system: Option<SystemSet> = meta(engine, layout::SYSTEM)?;
-    if let Some(system) = system {
-        let gossip_keys = GossipKeys::default();
-        put(layout::SYSTEM, encode_meta(&SystemSet { gossip_keys, ..system }))?;
-    }
-    for name in [layout::MEMBERS, layout::FEED_EPOCH] {
-        changes.delete(Family::Meta, name.as_bytes())?;
-    }
-    changes.commit()?;
-    Ok(false)
+    Ok(change_meta(engine, entries)?)
 }

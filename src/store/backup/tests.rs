@@ -26,7 +26,7 @@ fn value(store: &Store, key: &str) -> Option<Vec<u8>> {
 }
 
 #[tokio::test]
-async fn a_backup_holds_what_was_there_and_becomes_a_node_with_another_id() {
+async fn a_backup_holds_what_was_there_and_becomes_the_same_node() {
     let (home, source) = (tempfile::tempdir().unwrap(), Fixed::new(1_000_000_000, 1));
     let opened = filled(&home, &source).await;
     let store = &opened.store;
@@ -42,14 +42,14 @@ async fn a_backup_holds_what_was_there_and_becomes_a_node_with_another_id() {
     let data = home.path().join("restored");
     let mut copied = 0;
     let restored = restore(&dir, &data, None, &clock, &mut |bytes| copied = bytes).unwrap();
-    assert_eq!(restored, Restored { backup: backup.clone(), rejoins: false });
+    assert_eq!(restored, Restored { backup: backup.clone() });
     assert_eq!(copied, backup.bytes());
     let second = restore(&dir, &data, None, &clock, &mut |_| ()).unwrap_err();
     assert!(matches!(second, RestoreError::NotEmpty(_)), "{second}");
     assert_eq!(verified(&data.join(DATABASE_DIR)).unwrap(), 1);
     let reopened = Opened::new(rocks(&data.join(DATABASE_DIR)), &source);
     let other = &reopened.store;
-    assert_ne!(other.identity().node, store.identity().node);
+    assert_eq!(other.identity().node, store.identity().node);
     assert_eq!((value(other, "a"), value(other, "b")), (Some(b"one".to_vec()), None));
     other.write(put("a", b"two")).await.unwrap();
     assert_eq!(value(other, "a"), Some(b"two".to_vec()));

@@ -19,11 +19,14 @@ pub enum Family {
     Values,
     /// key, NUL, number -> an earlier record of the key, as it stood in `records`.
     History,
-    /// instant, key -> nothing: the index of records that expire and were not swept.
+    /// `expires_at`, key -> nothing: the values that are not marked as expired yet.
     Expiry,
-    /// instant, key -> nothing: the index of records that are dead or will be, by the least floor
-    /// at which each goes.
-    Dead,
+    /// `expires_at`, key -> nothing: the values that are.
+    Expired,
+    /// timestamp, key -> nothing: the tombstones.
+    Tombstones,
+    /// actor, first counter -> last counter: the context. actor -> nothing: this node's actors.
+    Context,
     /// Remembered requests, and their index by time of acceptance.
     Requests,
     /// position -> changes of records: the window of the feed.
@@ -38,12 +41,14 @@ pub enum Family {
 
 impl Family {
     /// All families.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 12] = [
         Self::Records,
         Self::Values,
         Self::History,
         Self::Expiry,
-        Self::Dead,
+        Self::Expired,
+        Self::Tombstones,
+        Self::Context,
         Self::Requests,
         Self::Feed,
         Self::Superseded,
@@ -59,7 +64,9 @@ impl Family {
             Self::Values => "values",
             Self::History => "history",
             Self::Expiry => "expiry",
-            Self::Dead => "dead",
+            Self::Expired => "expired",
+            Self::Tombstones => "tombstones",
+            Self::Context => "context",
             Self::Requests => "requests",
             Self::Feed => "feed",
             Self::Superseded => "superseded",

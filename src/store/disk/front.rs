@@ -9,9 +9,9 @@ use bincode::enc::Encoder;
 use bincode::error::{DecodeError, EncodeError};
 use uuid::Uuid;
 
+use crate::model::ancestry::ANCESTRY_ENTRIES_MAX;
 use crate::model::record::RecordHash;
-use crate::model::seen::SEEN_ENTRIES_MAX;
-use crate::model::{Content, ContentType, Header, NodeId, Seen, Timestamp, Version};
+use crate::model::{Ancestry, Content, ContentType, Dot, Header, NodeId, Timestamp, Version};
 
 /// The name of a value among those of its key: the hash of the record that brought it, unless a
 /// value has that name already. A touch keeps it.
@@ -31,7 +31,6 @@ pub struct Touched {
 pub(super) enum BodyPlace {
     Inline,
     Apart,
-    Swept,
 }
 
 /// The front of an entry, to be encoded.
@@ -69,7 +68,6 @@ impl<'de, C> BorrowDecode<'de, C> for RecordFront {
             place: match take::<u32, _>(from)? {
                 0 => BodyPlace::Inline,
                 1 => BodyPlace::Apart,
-                2 => BodyPlace::Swept,
                 _ => return Err(DecodeError::Other("unknown place of a value")),
             },
             revisions: (take(from)?, take(from)?),
@@ -95,7 +93,6 @@ impl Encode for StoredFront<'_> {
         let place = match self.place {
             BodyPlace::Inline => 0_u32,
             BodyPlace::Apart => 1,
-            BodyPlace::Swept => 2,
         };
         (self.hash, self.marks, place, self.revisions).encode(to)?;
         self.header.encode(to)
@@ -113,12 +110,14 @@ impl Encode for Header {
     fn encode<E: Encoder>(&self, to: &mut E) -> Result<(), EncodeError> {
         let Version { timestamp, origin_joined_at, uuid } = self.version;
         (timestamp.micros(), origin_joined_at.micros(), uuid.as_bytes()).encode(to)?;
+        (self.dot.actor, self.dot.counter, self.revision).encode(to)?;
         (self.origin.as_bytes(), self.parent.as_ref().map(Uuid::as_bytes)).encode(to)?;
-        self.seen.entries().len().encode(to)?;
-        for (origin, at) in self.seen.entries() {
+        self.ancestry.entries().len().encode(to)?;
+        for (origin, at) in self.ancestry.entries() {
             (origin.as_bytes(), at.micros()).encode(to)?;
         }
-        (self.seen.cut_through().micros(), self.expires_at.map(Timestamp::micros)).encode(to)?;
+        (self.ancestry.cut_through().micros(), self.expires_at.map(Timestamp::micros))
+            .encode(to)?;
         match &self.content {
             Content::Tombstone => 0_u32.encode(to),
             Content::Value { content_type, size, hash } => {
@@ -143,9 +142,11 @@ fn header<'de, D: BorrowDecoder<'de>>(from: &mut D) -> Result<Header, DecodeErro
             origin_joined_at: timestamp(from)?,
             uuid: Uuid::from_bytes(take(from)?),
         },
+        dot: Dot { actor: take(from)?, counter: take(from)? },
+        revision: take(from)?,
         origin: node(from)?,
         parent: take::<Option<[u8; 16]>, _>(from)?.map(Uuid::from_bytes),
-        seen: seen(from)?,
+        ancestry: ancestry(from)?,
         expires_at: take::<Option<u64>, _>(from)?.map(checked).transpose()?,
         content: match take::<u32, _>(from)? {
             0 => Content::Tombstone,
@@ -159,14 +160,14 @@ fn header<'de, D: BorrowDecoder<'de>>(from: &mut D) -> Result<Header, DecodeErro
     })
 }
 
-fn seen<'de, D: BorrowDecoder<'de>>(from: &mut D) -> Result<Seen, DecodeError> {
+fn ancestry<'de, D: BorrowDecoder<'de>>(from: &mut D) -> Result<Ancestry, DecodeError> {
     let count = take::<u64, _>(from)?;
-    if count > SEEN_ENTRIES_MAX as u64 {
-        return Err(DecodeError::Other("`seen` is too long"));
+    if count > ANCESTRY_ENTRIES_MAX as u64 {
+        return Err(DecodeError::Other("`ancestry` is too long"));
     }
     let entries = (0..count).map(|_| Ok((node(from)?, timestamp(from)?)));
     let entries = entries.collect::<Result<_, DecodeError>>()?;
-    Seen::from_parts(entries, timestamp(from)?).map_err(other)
+    Ancestry::from_parts(entries, timestamp(from)?).map_err(other)
 }
 
 fn node<'de, D: BorrowDecoder<'de>>(from: &mut D) -> Result<NodeId, DecodeError> {
@@ -197,7 +198,7 @@ mod tests {
 
     /// The front with this header, as serde encodes it.
     fn encoded(header: &Header) -> Vec<u8> {
-        let front = ([7_u8; 32], 3_u8, 2_u32, (1_u64, 300_u64), header);
+        let front = ([7_u8; 32], 3_u8, 1_u32, (1_u64, 300_u64), header);
         bincode::serde::encode_to_vec(front, bincode::config::standard()).unwrap()
     }
 
@@ -210,15 +211,15 @@ mod tests {
         fn a_header_comes_back_and_a_part_of_one_is_refused(
             header in any_header(),
             parent: Option<u128>,
-            line in prop::collection::btree_map(0..99_u128, 0..1_u64 << 53, 0..SEEN_ENTRIES_MAX),
+            line in prop::collection::btree_map(0..99_u128, 0..1_u64 << 53, 0..ANCESTRY_ENTRIES_MAX),
         ) {
             let line: BTreeMap<_, _> = line;
             let entry = |(o, at)| (NodeId::from_u128(o), Timestamp::saturating(at));
             let line = line.into_iter().map(entry);
-            let seen = Seen::from_parts(line.collect(), Timestamp::MAX).unwrap();
-            let header = Header { parent: parent.map(Uuid::from_u128), seen, ..header };
+            let ancestry = Ancestry::from_parts(line.collect(), Timestamp::MAX).unwrap();
+            let header = Header { parent: parent.map(Uuid::from_u128), ancestry, ..header };
             let bytes = encoded(&header);
-            let (hash, place) = ([7; 32], BodyPlace::Swept);
+            let (hash, place) = ([7; 32], BodyPlace::Apart);
             let front =
                 StoredFront { hash, marks: 3, place, revisions: (1, 300), header: &header };
             let plain = bincode::encode_to_vec(&front, bincode::config::standard()).unwrap();
@@ -226,7 +227,7 @@ mod tests {
             let (front, used) = decoded(&bytes).unwrap();
             prop_assert_eq!(used, bytes.len());
             prop_assert_eq!((front.hash, front.marks, front.revisions), ([7; 32], 3, (1, 300)));
-            prop_assert!(front.place == BodyPlace::Swept && front.header == header);
+            prop_assert!(front.place == BodyPlace::Apart && front.header == header);
             for end in 0..bytes.len() {
                 prop_assert!(decoded(&bytes[..end]).is_err());
             }

@@ -21,8 +21,8 @@ pub use super::front::{Touched, ValueName};
 pub use super::record_entry::{Body, Marks, Stored, Summary, decode_summary};
 
 pub use super::meta_entries::{
-    AUDIT, FEED_EPOCH, FORMER_IDS, IDENTITY, MEMBERS, REMEMBERED, REPORTS, SET_ASIDE, STABILITY,
-    SYSTEM, WATERMARK,
+    AUDIT, FEED_EPOCH, FILLED, FORMER_IDS, IDENTITY, MEMBERS, NAME, REMEMBERED, REPORTS, SESSIONS,
+    SYSTEM, TOTALS,
 };
 
 /// The format byte of meta entries and remembered requests.
@@ -53,7 +53,7 @@ pub fn revision_key(key: &Key, number: u64) -> Vec<u8> {
     [key.as_bytes(), &[0], &number.to_be_bytes()].concat()
 }
 
-/// Key in `expiry` and `dead`: the instant, then the record's key.
+/// Key in the indexes by time: the instant, then the record's key.
 #[must_use]
 pub fn expiry_key(at: Timestamp, key: &Key) -> Vec<u8> {
     [&at.micros().to_be_bytes(), key.as_bytes()].concat()

@@ -5,19 +5,19 @@
 
 /// The [`Identity`](super::identity::Identity) of the node, under which the data was opened.
 pub const IDENTITY: &str = "identity";
-/// The members that this node has ever met, to find them again after a restart.
+/// The `node.name` under which the data was last served.
+pub const NAME: &str = "name";
+/// The members that this node lists, to find them again after a restart.
 pub const MEMBERS: &str = "members";
-/// The watermark of the expiry clock: what was judged as expired by then stays so, even when the
-/// wall clock is set back.
-pub const WATERMARK: &str = "judged";
-/// Present once records were set aside: they left the store whole, and changes in the feed may
-/// still name them.
-pub const SET_ASIDE: &str = "set_aside";
-/// The ids that this node had before it began anew, in the order in which it had them. Writes of
+/// *High*, the latest timestamp of any record, and the bytes of the dead records.
+pub const TOTALS: &str = "totals";
+/// Present once the node has served: it never waits for its first data again.
+pub const FILLED: &str = "filled";
+/// The ids that this node had before it was restored or renamed, oldest first. Writes of
 /// these origins are its own, too.
 pub const FORMER_IDS: &str = "former_ids";
-/// The [`Ledger`](crate::proto::stability::Ledger): what this node knows of stability.
-pub const STABILITY: &str = "stability";
+/// About when this node last had a whole session with each peer.
+pub const SESSIONS: &str = "sessions";
 /// The [`SystemSet`](crate::proto::system::SystemSet): what all nodes know besides the data.
 pub const SYSTEM: &str = "system";
 /// The [`Extent`](super::layout::Extent) of the remembered requests.

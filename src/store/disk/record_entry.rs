@@ -4,9 +4,11 @@
 use bytes::Bytes;
 
 use super::codec::{DECODE_BYTES_MAX, encode_plain_into};
+use super::engine::Family;
 use super::front::{Addition, BodyPlace, RecordFront, StoredFront, Touched, ValueName};
 use crate::model::record::RecordHash;
 use crate::model::{Content, Header, Timestamp};
+use crate::proto::wire::record_bytes;
 use crate::store::ReadError;
 
 /// The format byte of an entry of `records` and `history`.
@@ -19,8 +21,6 @@ pub enum Body {
     Inline(Bytes),
     /// In the family `values`, under this name.
     Apart(ValueName),
-    /// Nowhere: a sweep freed it after it expired. The record is dead at any time.
-    Swept,
 }
 
 /// Facts about a record that only this node knows: neither hashed nor replicated.
@@ -35,18 +35,37 @@ pub struct Marks {
     pub in_txn: bool,
     /// It lost a merge against a write that did not know it, which was reported. Said of revisions.
     pub superseded: bool,
+    /// The feed has announced that it expired. Reads ignore this and ask the clock.
+    pub expired: bool,
+    /// It was written here by a clock that no peer had confirmed, so it did not raise *high*.
+    pub unconfirmed: bool,
 }
 
 impl Marks {
     fn bits(self) -> u8 {
-        let all = [self.displaced_twin, self.named, self.in_txn, self.superseded];
+        let all = [
+            self.displaced_twin,
+            self.named,
+            self.in_txn,
+            self.superseded,
+            self.expired,
+            self.unconfirmed,
+        ];
         (0..).zip(all).map(|(place, mark)| u8::from(mark) << place).sum()
     }
 
     fn of_bits(bits: u8) -> Option<Self> {
         let mark = |place: u8| bits >> place & 1 != 0;
-        let [displaced_twin, named, in_txn, superseded] = [0, 1, 2, 3].map(mark);
-        (bits < 16).then_some(Self { displaced_twin, named, in_txn, superseded })
+        let [displaced_twin, named, in_txn, superseded, expired, unconfirmed] =
+            [0, 1, 2, 3, 4, 5].map(mark);
+        (bits < 64).then_some(Self {
+            displaced_twin,
+            named,
+            in_txn,
+            superseded,
+            expired,
+            unconfirmed,
+        })
     }
 }
 
@@ -85,7 +104,6 @@ impl Stored {
         let (place, inline): (_, &[u8]) = match &self.body {
             Body::Inline(bytes) => (BodyPlace::Inline, bytes),
             Body::Apart(_) => (BodyPlace::Apart, &[]),
-            Body::Swept => (BodyPlace::Swept, &[]),
         };
         let name = match &self.body {
             Body::Apart(name) if *name != self.hash => Some(*name),
@@ -114,7 +132,6 @@ impl Stored {
         let body = match front.place {
             BodyPlace::Inline => Body::Inline(bytes.slice(bytes.len() - rest..)),
             BodyPlace::Apart => Body::Apart(name.unwrap_or(front.hash)),
-            BodyPlace::Swept => Body::Swept,
         };
         Ok(Self {
             header: front.header,
@@ -135,19 +152,35 @@ impl Stored {
     /// Whether there is a value to read at `now`.
     #[must_use]
     pub fn is_live(&self, now: Timestamp) -> bool {
-        self.body != Body::Swept && self.header.is_live(now)
+        self.header.is_live(now)
     }
 
-    /// When it expired, if it has by `now` and was not swept.
+    /// When it expired, if it has by `now` and is not marked yet.
     #[must_use]
     pub fn expired_at(&self, now: Timestamp) -> Option<Timestamp> {
-        self.header.expires_at.filter(|at| *at <= now && self.body != Body::Swept)
+        self.header.expires_at.filter(|at| *at <= now && !self.marks.expired)
     }
 
-    /// Whether it counts as dead at any time: a tombstone, or swept.
+    /// Whether it is a tombstone, or marked as expired.
     #[must_use]
     pub fn is_dead(&self) -> bool {
-        self.body == Body::Swept || self.header.content == Content::Tombstone
+        self.marks.expired || self.header.content == Content::Tombstone
+    }
+
+    /// The index by time that lists it, if any, and under which time.
+    #[must_use]
+    pub fn index(&self) -> Option<(Family, Timestamp)> {
+        if self.header.content == Content::Tombstone {
+            return Some((Family::Tombstones, self.header.version.timestamp));
+        }
+        let family = if self.marks.expired { Family::Expired } else { Family::Expiry };
+        Some((family, self.header.expires_at?))
+    }
+
+    /// What it counts towards `storage.dead_bytes_max`.
+    #[must_use]
+    pub fn dead_bytes(&self, key: &[u8]) -> u64 {
+        if self.is_dead() { record_bytes(key.len(), self.header.content.size()) as u64 } else { 0 }
     }
 }
 
@@ -195,6 +228,7 @@ pub struct Summary {
 pub fn decode_summary(key: &[u8], bytes: &[u8]) -> Result<Summary, ReadError> {
     let (front, ..) = decode_front(key, bytes)?;
     let header = front.header;
-    let is_dead = front.place == BodyPlace::Swept || header.content == Content::Tombstone;
+    let is_dead = Marks::of_bits(front.marks).is_some_and(|marks| marks.expired)
+        || header.content == Content::Tombstone;
     Ok(Summary { header, hash: front.hash, is_dead })
 }

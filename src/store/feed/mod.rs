@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::Bytes;
 use tokio::sync::broadcast;
 
-use crate::model::{Header, Key};
+use crate::model::{Dot, Header, Key};
 pub use changes::Changes;
 pub use reader::{FeedReader, Missed};
 pub(super) use watchers::Watchers;
@@ -33,6 +33,10 @@ pub enum Cause {
     Peer,
     /// Its time ended. The header is the one that the record had before.
     Expiry,
+    /// It had expired, and is live again because the clock was set back.
+    Revival,
+    /// It was live, a peer had let it go, and nothing took its place.
+    LetGo,
     /// It was a client's write of this node, and the change that follows took its place without
     /// knowing it. The header is that of the lost write.
     Superseded {
@@ -49,6 +53,8 @@ impl Cause {
             Self::Peer => (1, None),
             Self::Expiry => (2, None),
             Self::Superseded { report } => (3, Some(report)),
+            Self::Revival => (4, None),
+            Self::LetGo => (5, None),
         }
     }
 
@@ -59,6 +65,8 @@ impl Cause {
             1 => Some(Self::Peer),
             2 => Some(Self::Expiry),
             3 => reports.next().map(|report| Self::Superseded { report }),
+            4 => Some(Self::Revival),
+            5 => Some(Self::LetGo),
             _ => None,
         }
     }
@@ -72,6 +80,8 @@ pub(super) struct Announcement {
     pub cause: Cause,
     pub body: Option<Bytes>,
     pub is_touch: bool,
+    /// The write that it replaced. Only known in the ring.
+    pub replaced: Option<Dot>,
 }
 
 /// One durable change of a record.
@@ -90,14 +100,15 @@ pub struct FeedEntry {
     pub body: Option<Bytes>,
     /// Whether it is known to have the value of the version before it. Told through the ring alone.
     pub is_touch: bool,
+    /// The write that it replaced. Only known in the ring.
+    pub replaced: Option<Dot>,
 }
 
 /// How far a reader has read: all changes up to and including `position`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FeedPosition {
     /// Positions of different epochs cannot be compared. An epoch ends when changes may have been
-    /// lost that a reader has seen, when the node begins anew under another id, and when records
-    /// are set aside, which no change says.
+    /// lost that a reader has seen, and when the node takes another id.
     pub epoch: u64,
     /// The position of the last change that was read; zero before the first.
     pub position: u64,

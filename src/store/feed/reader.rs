@@ -111,11 +111,6 @@ impl FeedReader {
     fn take(&mut self, entry: Arc<FeedEntry>) -> Option<Arc<FeedEntry>> {
         match entry.position.cmp(&(self.position.position + 1)) {
             Ordering::Less => None,
-            // records that left without a change would else go unnoticed
-            Ordering::Equal if self.store.feed_position().epoch != self.position.epoch => {
-                self.is_behind = true;
-                None
-            }
             Ordering::Equal => Some(self.give(entry)),
             Ordering::Greater => {
                 self.is_behind = true;

@@ -51,8 +51,6 @@ pub(in crate::store) struct WindowChange {
     pub added: Vec<(Block, Vec<u8>)>,
     /// The blocks to delete, from the oldest on.
     pub dropped: Vec<Block>,
-    /// The epoch that begins behind these changes, and its first position.
-    epoch: Option<(u64, u64)>,
 }
 
 impl Window {
@@ -166,20 +164,11 @@ impl Window {
             .into_iter()
             .zip(self.next..)
             .map(|(announced, position)| {
-                let Announcement { key, header, cause, body, is_touch } = announced;
-                FeedEntry { position, key, header, cause, body, is_touch }
+                let Announcement { key, header, cause, body, is_touch, replaced } = announced;
+                FeedEntry { position, key, header, cause, body, is_touch, replaced }
             })
             .collect();
         change
-    }
-
-    /// Adds to `change` that a new epoch begins behind it. Returns the meta entry that says
-    /// so after a restart.
-    pub fn plan_epoch(&self, change: &mut WindowChange, clock: &Clock) -> Vec<u8> {
-        let begin = self.next + change.entries.len() as u64;
-        let epoch = u64::from_be_bytes(clock.random());
-        change.epoch = Some((epoch, begin));
-        layout::encode_meta(&(epoch, begin, &self.boot))
     }
 
     /// Follows the commit of a group; gives its changes.
@@ -201,10 +190,6 @@ impl Window {
             assert_eq!(first.position, self.next, "positions of the feed are consecutive");
         }
         self.next += change.entries.len() as u64;
-        if let Some((epoch, begin)) = change.epoch {
-            assert_eq!(begin, self.next, "an epoch begins behind the changes of its group");
-            (self.epoch, self.begin) = (epoch, begin);
-        }
         change.entries
     }
 
@@ -259,7 +244,7 @@ fn entry(
         .ok_or_else(|| damaged(format!("unknown cause {}", item.cause)))?;
     let key = Key::parse(&item.key).map_err(|error| damaged(error.to_string()))?;
     let header = item.header.into_owned();
-    Ok(FeedEntry { position, key, header, cause, body: None, is_touch: false })
+    Ok(FeedEntry { position, key, header, cause, body: None, is_touch: false, replaced: None })
 }
 
 impl Store {

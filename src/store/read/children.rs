@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use crate::model::{Key, Prefix, Timestamp, Version};
+use crate::model::{Key, Prefix, Version};
 use crate::store::disk::engine::Family;
 use crate::store::disk::layout::Stored;
 use crate::store::{ReadError, Store, checked_key};
@@ -70,20 +70,17 @@ impl Store {
         let from = after.map(ChildPlace::end).unwrap_or_default().max(prefix.first());
         let prefix = prefix.clone();
         let list = move |store: &Self| store.children_now(&prefix, from, limit);
-        let (children, expired_at) = self.blocking(list).await?;
-        self.cover_expiry(expired_at).await;
-        Ok(children)
+        self.blocking(list).await
     }
 
-    /// The children, and the latest expiry among the values that are left out.
     fn children_now(
         &self,
         prefix: &Prefix,
         from: Vec<u8>,
         limit: usize,
-    ) -> Result<(Children, Option<Timestamp>), ReadError> {
+    ) -> Result<Children, ReadError> {
         let (now, end) = (self.shared.now(), prefix.end());
-        let (mut items, mut more, mut latest_expiry) = (Vec::new(), false, None);
+        let (mut items, mut more) = (Vec::new(), false);
         let (mut next, mut damaged) = (Some(from), Ok(()));
         while let Some(from) = next.take() {
             self.shared.engine.scan(
@@ -94,7 +91,6 @@ impl Store {
                     let stored = Stored::decode_for(key, &Bytes::copy_from_slice(bytes));
                     let (key, stored) = match stored.and_then(|s| Ok((checked_key(key)?, s))) {
                         Ok((_, stored)) if !stored.is_live(now) => {
-                            latest_expiry = latest_expiry.max(stored.expired_at(now));
                             return ControlFlow::Continue(());
                         }
                         Ok(found) => found,
@@ -121,6 +117,6 @@ impl Store {
             damaged.clone()?;
         }
         assert!(items.len() <= limit, "a page has no more children than were asked for");
-        Ok((Children { items, more }, latest_expiry))
+        Ok(Children { items, more })
     }
 }

@@ -17,7 +17,7 @@ use crate::store::{Counts, ReadError};
 pub struct RangeSums {
     /// Of all records, which peers compare.
     pub all: Sum,
-    /// Of the live values, for the tags of ranges: those that are neither deleted nor swept.
+    /// Of the live values, for the tags of ranges: those that are neither deleted nor expired.
     pub live: Sum,
 }
 

@@ -3,7 +3,7 @@
 //! A replaced record becomes a revision, unchanged, under the key and a number that only grows. The
 //! entry of the current record says which numbers there are, so keeping a revision is one write,
 //! dropping the oldest one deletion, and reading them searches for nothing. They leave with the
-//! current record, when the floor passes it.
+//! current record, when that is dropped.
 
 use bytes::Bytes;
 use uuid::Uuid;
@@ -39,8 +39,7 @@ impl Store {
         self.revisions(key, limit, small).await
     }
 
-    /// The newest revision of `key` with this uuid, with its value unless that was freed after it
-    /// expired.
+    /// The newest revision of `key` with this uuid, with its value.
     ///
     /// # Errors
     /// When storage fails or a record is damaged.
@@ -58,31 +57,27 @@ impl Store {
     ) -> Result<Vec<Revision>, ReadError> {
         let key = key.clone();
         let read = move |store: &Self| store.shared.history(&key, limit, with_body);
-        let (revisions, expired_at) = self.blocking(read).await?;
-        self.cover_expiry(expired_at).await;
-        Ok(revisions)
+        self.blocking(read).await
     }
 }
 
 impl Shared {
-    /// The revisions, and when the newest one expired if it has. (Whether an older one expired
-    /// follows from the timestamp of the one that replaced it, and from no clock.)
     pub(super) fn history(
         &self,
         key: &Key,
         limit: usize,
         with_body: impl Fn(&Stored) -> bool,
-    ) -> Result<(Vec<Revision>, Option<Timestamp>), ReadError> {
+    ) -> Result<Vec<Revision>, ReadError> {
         let mut attempts = 0;
         loop {
-            let Some(read) = self.read_history(key, limit)? else { return Ok((Vec::new(), None)) };
+            let Some(read) = self.read_history(key, limit)? else { return Ok(Vec::new()) };
             let now = self.now();
             let revisions = self.revisions(key, &read, now, &with_body)?;
             attempts += 1;
             // if it was written meanwhile, a revision may have been dropped before it was read
             let same = self.stored(key)?.is_some_and(|now| now == read.current);
             if same || attempts == ATTEMPTS_MAX {
-                return Ok((revisions, read.current.expired_at(now)));
+                return Ok(revisions);
             }
         }
     }
@@ -115,7 +110,6 @@ impl Shared {
             let outcome = match (stored.header.expires_at, successor) {
                 _ if stored.marks.superseded => Outcome::Superseded,
                 (Some(at), _) if at <= ended => Outcome::Expired,
-                (Some(_), None) if stored.body == Body::Swept => Outcome::Expired,
                 (_, Some(_)) => Outcome::Replaced,
                 (_, None) => Outcome::Current,
             };
@@ -132,7 +126,6 @@ impl Shared {
         match &stored.body {
             Body::Inline(body) => Ok(Some(body.clone())),
             Body::Apart(name) => self.value(key, name, &stored.header),
-            Body::Swept => Ok(None),
         }
     }
 }

@@ -2,8 +2,7 @@
 //! [`history`], reports of lost writes in [`superseded`]. Beside the data lie the [`digest`] and
 //! the [`recent`] records.
 //!
-//! Reads go to the engine and never wait for the writer, with one exception: before a client learns
-//! that a value has expired, the watermark must cover that.
+//! Reads go to the engine and never wait for the writer.
 
 pub(super) mod children;
 pub(super) mod digest;
@@ -14,36 +13,21 @@ pub(super) mod recent;
 mod scan;
 mod superseded;
 
-use std::ops::ControlFlow;
-
 use bytes::Bytes;
 
 use super::disk::engine::Family;
 use super::disk::layout::{self, Body, Stored, ValueName};
 use super::{Entry, ReadError, Shared, Store, missing_value};
-use crate::model::{Header, Key, Record, Timestamp};
+use crate::model::{Header, Key, Record};
 
 impl Store {
-    /// Whether it holds a record with a timestamp at or below `end`, dead or alive. May read all.
-    ///
-    /// # Errors
-    /// When storage fails or a record is damaged.
-    pub fn holds_up_to(&self, end: Timestamp) -> Result<bool, ReadError> {
-        let mut found = false;
-        digest::visit_headers(self.shared.engine.as_ref(), &[], None, |_, summary| {
-            found = summary.header.version.timestamp <= end;
-            if found { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        })?;
-        Ok(found)
-    }
-
     /// The live value of `key` with its bytes. A value kept apart from its header is read on a
     /// thread that may block.
     ///
     /// # Errors
     /// When storage fails or the record is damaged.
     pub async fn get(&self, key: &Key) -> Result<Option<Entry>, ReadError> {
-        while let Some(stored) = self.living(key).await? {
+        while let Some(stored) = self.living(key)? {
             if let Body::Inline(body) = stored.body {
                 return Ok(Some(Entry { header: stored.header, body: Some(body) }));
             }
@@ -58,17 +42,11 @@ impl Store {
     }
 
     /// The entry of `key`, if there is a live value.
-    async fn living(&self, key: &Key) -> Result<Option<Stored>, ReadError> {
-        let Some(stored) = self.shared.stored(key)? else { return Ok(None) };
-        let now = self.shared.now();
-        if stored.is_live(now) {
-            return Ok(Some(stored));
-        }
-        self.cover_expiry(stored.expired_at(now)).await;
-        Ok(None)
+    fn living(&self, key: &Key) -> Result<Option<Stored>, ReadError> {
+        Ok(self.shared.stored(key)?.filter(|stored| stored.is_live(self.shared.now())))
     }
 
-    /// As [`Self::get`], on a thread that may block, and without covering an expiry.
+    /// As [`Self::get`], on a thread that may block.
     pub(super) fn get_now(&self, key: &Key) -> Result<Option<Entry>, ReadError> {
         let live = self.shared.live(key)?;
         Ok(live.map(|(stored, body)| Entry { header: stored.header, body: Some(body) }))
@@ -78,11 +56,11 @@ impl Store {
     ///
     /// # Errors
     /// When storage fails or the record is damaged.
-    pub async fn peek(&self, key: &Key) -> Result<Option<Entry>, ReadError> {
-        Ok(self.living(key).await?.map(|stored| {
+    pub fn peek(&self, key: &Key) -> Result<Option<Entry>, ReadError> {
+        Ok(self.living(key)?.map(|stored| {
             let body = match stored.body {
                 Body::Inline(body) => Some(body),
-                Body::Apart(_) | Body::Swept => None,
+                Body::Apart(_) => None,
             };
             Entry { header: stored.header, body }
         }))
@@ -92,12 +70,11 @@ impl Store {
     ///
     /// # Errors
     /// When storage fails or the record is damaged.
-    pub async fn head(&self, key: &Key) -> Result<Option<Header>, ReadError> {
-        Ok(self.peek(key).await?.map(|entry| entry.header))
+    pub fn head(&self, key: &Key) -> Result<Option<Header>, ReadError> {
+        Ok(self.peek(key)?.map(|entry| entry.header))
     }
 
-    /// The record of `key`, dead or alive, as replication sends it; without bytes when they were
-    /// swept.
+    /// The record of `key`, dead or alive.
     ///
     /// # Errors
     /// When storage fails or the record is damaged.
@@ -130,19 +107,18 @@ impl Shared {
             .transpose()
     }
 
-    /// The entry of `key` with its bytes, which are empty when they were swept.
+    /// The entry of `key` with its bytes.
     pub(super) fn whole(&self, key: &Key) -> Result<Option<(Stored, Bytes)>, ReadError> {
         let mut found = self.stored(key)?;
         while let Some(stored) = found {
             let body = match &stored.body {
                 Body::Inline(body) => Some(body.clone()),
-                Body::Swept => Some(Bytes::new()),
                 Body::Apart(name) => self.value(key, name, &stored.header)?,
             };
             if let Some(body) = body {
                 return Ok(Some((stored, body)));
             }
-            // its record was replaced or swept between the two reads, or is damaged
+            // its record was replaced or dropped between the two reads, or is damaged
             found = self.stored(key)?;
             if found.as_ref().is_some_and(|now| *now == stored) {
                 return Err(missing_value(key));

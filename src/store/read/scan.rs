@@ -31,9 +31,7 @@ impl Store {
         let (prefix, after) = (prefix.clone(), after.cloned());
         let scan =
             move |store: &Self| store.scan_now(&prefix, after.as_ref(), limit, content_bytes_max);
-        let (page, expired_at) = self.blocking(scan).await?;
-        self.cover_expiry(expired_at).await;
-        Ok(page)
+        self.blocking(scan).await
     }
 
     /// A tag of the live values below `prefix`: it is another one whenever these are others, and
@@ -54,7 +52,7 @@ impl Store {
     /// Returns once the digest holds all that can be read by now, and nothing that has expired.
     async fn settle(&self) -> Result<(), WriteError> {
         // when the writer answers, all that was durable before is published, and known to be due
-        self.change_ledger(|_, _| ()).await?;
+        self.chore(|_| Ok(())).await?;
         while self.shared.is_due() {
             if !self.sweep().await?.more {
                 break;
@@ -72,14 +70,13 @@ impl Store {
         Ok(digest::tag_of(&sums.live))
     }
 
-    /// The page, and the latest expiry among the values that it leaves out.
     fn scan_now(
         &self,
         prefix: &Prefix,
         after: Option<&Key>,
         limit: usize,
         content_bytes_max: Option<usize>,
-    ) -> Result<(Page, Option<Timestamp>), ReadError> {
+    ) -> Result<Page, ReadError> {
         let mut from = prefix.first();
         if let Some(after) = after {
             let mut successor = after.as_bytes().to_vec();
@@ -87,7 +84,6 @@ impl Store {
             from = from.max(successor);
         }
         let now = self.shared.now();
-        let mut latest_expiry = None;
         let (mut found, mut content_bytes) = (Vec::new(), 0_u64);
         let (mut more, mut damaged) = (false, Ok(()));
         let bytes_max = content_bytes_max.map_or(u64::MAX, |max| max as u64);
@@ -96,7 +92,6 @@ impl Store {
             let stored = Stored::decode_for(key, &Bytes::copy_from_slice(bytes));
             let stored = match stored.and_then(|s| Ok((checked_key(key)?, s))) {
                 Ok((_, stored)) if !stored.is_live(now) => {
-                    latest_expiry = latest_expiry.max(stored.expired_at(now));
                     return ControlFlow::Continue(());
                 }
                 Ok(stored) => stored,
@@ -116,37 +111,32 @@ impl Store {
             ControlFlow::Continue(())
         })?;
         damaged?;
-        let (page, expired_meanwhile) = self.page(found, more, content_bytes_max)?;
-        Ok((page, latest_expiry.max(expired_meanwhile)))
+        self.page(found, more, content_bytes_max)
     }
 
     /// Reads the bytes of the found values. One that grew since ends the page early. Those that
-    /// expired since are left out, and the latest of their expiries is given.
+    /// expired since are left out.
     fn page(
         &self,
         found: Vec<(Key, Stored)>,
         more: bool,
         content_bytes_max: Option<usize>,
-    ) -> Result<(Page, Option<Timestamp>), ReadError> {
+    ) -> Result<Page, ReadError> {
         let last = found.len().saturating_sub(1);
         let mut items = Vec::with_capacity(found.len());
-        let (mut next, mut content_bytes, mut latest_expiry) = (None, 0, None);
+        let (mut next, mut content_bytes) = (None, 0);
         for (at, (key, stored)) in found.into_iter().enumerate() {
-            let expires_at = stored.header.expires_at;
             let entry = self.entry(&key, stored, content_bytes_max.is_some())?;
             let bytes = entry.as_ref().map_or(0, Entry::content_bytes);
             content_bytes += bytes;
             let full = content_bytes_max.is_some_and(|max| content_bytes >= max);
             next = (more || at < last).then(|| key.clone());
-            match entry {
-                Some(entry) => items.push((key, entry)),
-                None => latest_expiry = latest_expiry.max(expires_at),
-            }
+            items.extend(entry.map(|entry| (key, entry)));
             if full {
                 break;
             }
         }
-        Ok((Page { items, next }, latest_expiry))
+        Ok(Page { items, next })
     }
 
     /// The entry, with its bytes if `with_body`; `None` when a large value expired meanwhile.
@@ -164,6 +154,15 @@ impl Store {
         }
         self.get_now(key)
     }
+}
+
+/// Nothing above the stored `high` is sent: it may still get an earlier timestamp. That is an error
+/// and not an absence, which the peer would take for a delete.
+fn sendable(stored: Stored, high: Timestamp) -> Result<Header, ReadError> {
+    if stored.marks.unconfirmed && stored.header.version.timestamp > high {
+        return Err(ReadError::Unconfirmed);
+    }
+    Ok(stored.header)
 }
 
 impl Replica for Store {
@@ -210,24 +209,16 @@ impl Replica for Store {
         visit: &mut dyn FnMut(Listed<'_>) -> ControlFlow<()>,
     ) -> Result<(), ReadError> {
         let element_key = self.shared.tree().element_key();
-        let ledger = self.ledger();
         digest::visit_headers(self.shared.engine.as_ref(), from, to, |key, summary| {
             let id: ShortId = element_key.element(key, &summary.hash).short();
-            let header = &summary.header;
-            let bytes = header.content.size();
-            let (mut timestamp, mut due) =
-                (header.version.timestamp, header.due(summary.is_dead && bytes > 0));
-            if ledger.void.holds(header) {
-                // it loses against any other, and is not given
-                (timestamp, due) = (Timestamp::ZERO, Timestamp::ZERO);
-            }
-            visit(Listed { key, id, bytes, timestamp, due })
+            visit(Listed { key, id, bytes: summary.header.content.size() })
         })
     }
 
     fn record(&self, key: &Key) -> Result<Option<Record>, ReadError> {
-        let record = self.record_now(key)?;
-        Ok(record.filter(|record| !self.ledger().void.holds(&record.header)))
+        let high = self.shared.knowledge().stored.high;
+        let Some((stored, body)) = self.shared.whole(key)? else { return Ok(None) };
+        Ok(Some(Record { header: sendable(stored, high)?, body }))
     }
 
     fn outline(&self, key: &Key, bytes_min: u64) -> Result<Option<Header>, ReadError> {
@@ -235,13 +226,9 @@ impl Replica for Store {
             // no value is that large: spares the search
             return Ok(None);
         }
-        let stored = self.shared.stored(key)?;
-        let is_large = |stored: &Stored| {
-            stored.header.content.size() >= bytes_min
-                && stored.body != Body::Swept
-                && !self.ledger().void.holds(&stored.header)
-        };
-        Ok(stored.filter(is_large).map(|stored| stored.header))
+        let high = self.shared.knowledge().stored.high;
+        let large = self.shared.stored(key)?.filter(|s| s.header.content.size() >= bytes_min);
+        large.map(|stored| sendable(stored, high)).transpose()
     }
 
     fn id(&self, key: &Key, header: &Header) -> ShortId {

@@ -153,7 +153,7 @@ impl Shared {
         }
         // a touch may have taken its place, with the same value
         let has_it = |stored: &Stored| stored.header.content == winner.content;
-        let (revisions, _) = match self.history(key, usize::MAX, has_it) {
+        let revisions = match self.history(key, usize::MAX, has_it) {
             Ok(found) => found,
             // the report itself is whole
             Err(error @ ReadError::Damaged { .. }) => {

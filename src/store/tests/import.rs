@@ -1,24 +1,20 @@
-//! Import under kept versions: what keeps its version, what is left alone, what is written anew.
+//! Imports: the version of a line decides, and a winner is a new write.
 
 use super::*;
-use crate::model::Prefix;
-use crate::proto::stability::{Floor, Point};
 use crate::store::{Imported, ImportedRecord, NodeMode};
 
 const SECOND: u64 = 1_000_000;
 
 /// A line of an export of node 9.
 fn line(at: &str, timestamp: u64, body: &[u8]) -> ImportedRecord {
-    let mut record = foreign(timestamp, 9, Some(body));
-    let version = record.header.version;
-    record.header.seen = Seen::of_unknown_line(record.header.origin, version.timestamp);
-    ImportedRecord { key: key(at), record }
+    let Record { header, body } = foreign(timestamp, 9, Some(body));
+    let Header { version, content, expires_at, .. } = header;
+    ImportedRecord { key: key(at), version, content, expires_at, body }
 }
 
-async fn import(store: &Store, lines: &[ImportedRecord]) -> [u64; 4] {
-    let Imported { written, lost, restamped, expired } =
-        store.import(lines.to_vec()).await.unwrap();
-    [written, lost, restamped, expired]
+async fn import(store: &Store, lines: &[ImportedRecord]) -> [u64; 3] {
+    let Imported { written, lost, expired } = store.import(lines.to_vec()).await.unwrap();
+    [written, lost, expired]
 }
 
 async fn header(store: &Store, at: &str) -> Header {
@@ -26,107 +22,40 @@ async fn header(store: &Store, at: &str) -> Header {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_wins_keeps_its_version_and_what_loses_is_left_alone() {
+async fn what_wins_is_a_new_write_and_what_loses_is_left_alone() {
     on_both(|opened, _| async move {
         let store = &opened.store;
         let own = store.write(put("newer", b"own")).await.unwrap().header;
         let old = START - 10 * SECOND;
         let mut ended = line("ended", old, b"x");
-        ended.record.header.expires_at = Some(Timestamp::saturating(START - SECOND));
+        ended.expires_at = Some(Timestamp::saturating(START - SECOND));
         let mut leased = line("lives", old, &[7; 900]);
-        leased.record.header.expires_at = Some(Timestamp::saturating(START + 900 * SECOND));
-        let lines = [line("a", old, b"x"), leased, ended, line("newer", old, b"x")];
-        assert_eq!(import(store, &lines).await, [2, 1, 0, 1]);
-        for line in &lines[..2] {
-            assert_eq!(header(store, line.key.as_str()).await, line.record.header);
+        leased.expires_at = Some(Timestamp::saturating(START + 900 * SECOND));
+        store.write(put("older", b"own")).await.unwrap();
+        let ahead = line("older", START + 9000 * SECOND, b"x");
+        let lines = [line("a", old, b"x"), leased, ahead, ended, line("newer", old, b"x")];
+        assert_eq!(import(store, &lines).await, [3, 1, 1]);
+        for line in &lines[..3] {
+            let Entry { header, body } = store.get(&line.key).await.unwrap().unwrap();
+            assert_eq!(body.as_ref(), Some(&line.body));
+            assert_eq!(
+                (header.version.uuid, header.expires_at),
+                (line.version.uuid, line.expires_at)
+            );
+            assert!((START..START + SECOND).contains(&header.version.timestamp.micros()));
+            assert_eq!((header.origin, header.dot.actor), (own.origin, own.dot.actor));
+            assert!(store.context().contains(header.dot));
         }
         assert_eq!(header(store, "newer").await, own);
-        assert_eq!(store.counts().keys, 3);
+        assert_eq!(store.counts().keys, 4);
         let print = store.fingerprint();
-        assert_eq!(import(store, &lines).await, [0, 3, 0, 1], "again");
+        assert_eq!(import(store, &lines).await, [0, 4, 1], "again");
         assert_eq!(store.fingerprint(), print);
         // deleted here after the export was made: it stays deleted
         store.write(delete("a")).await.unwrap();
-        assert_eq!(import(store, &lines[..1]).await, [0, 1, 0, 0]);
+        assert_eq!(import(store, &lines[..1]).await, [0, 1, 0]);
         let many: Vec<_> = (0..1000).map(|n| line(&format!("m/{n}"), old + n, b"x")).collect();
-        assert_eq!(import(store, &many).await, [1000, 0, 0, 0]);
-        store.check_invariants(true);
-        opened.close();
-    })
-    .await;
-}
-
-/// A node that told others its point nine seconds before `START`.
-async fn told(engine: Arc<dyn Engine>, cluster: Option<Uuid>) -> Opened {
-    let settings = Settings { cluster, ..settings() };
-    let opened = Opened::with(engine, &Fixed::new(START, 1), &settings);
-    let point = Point(Timestamp::saturating(START - 9 * SECOND));
-    opened.store.change_ledger(move |ledger, _| ledger.point = point).await.unwrap();
-    opened
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn what_lies_ahead_or_below_a_told_point_is_written_anew_and_once() {
-    let dir = tempfile::tempdir().unwrap();
-    let memory: Arc<dyn Engine> = Arc::new(Memory::default());
-    for engine in [memory, rocks(dir.path())] {
-        let opened = told(engine, Some(Uuid::from_u128(1))).await;
-        let store = &opened.store;
-        let (old, ahead) = (START - 10 * SECOND, START + 50 * SECOND);
-        let lines = [
-            line("ahead", ahead, b"x"),
-            line("below", old, b"x"),
-            line("above", START - 8 * SECOND, b"x"),
-        ];
-        assert_eq!(import(store, &lines).await, [1, 0, 2, 0]);
-        for line in &lines[..2] {
-            let now = header(store, line.key.as_str()).await;
-            let version = now.version;
-            assert_eq!(version.uuid, line.record.header.version.uuid, "uuids are kept");
-            assert_eq!(now.origin, store.identity().node);
-            assert!((START..ahead).contains(&version.timestamp.micros()), "{version:?}");
-        }
-        assert_eq!(import(store, &lines).await, [0, 3, 0, 0], "again");
-        store.check_invariants(true);
-        opened.close();
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_without_a_cluster_keeps_all_versions_but_those_that_the_floor_would_collect() {
-    let opened = told(Arc::new(Memory::default()), None).await;
-    let store = &opened.store;
-    store.found(false).await.unwrap();
-    let mut ends = line("ends", START - 10 * SECOND, b"x");
-    ends.record.header.expires_at = Some(Timestamp::saturating(START + SECOND));
-    let lines = [line("old", START - 10 * SECOND, b"x"), ends.clone()];
-    assert_eq!(import(store, &lines).await, [2, 0, 0, 0]);
-    // an adopted floor lies ahead of the clock
-    store.adopt_floor(Floor(Timestamp::saturating(START + 2 * SECOND))).await.unwrap();
-    assert!(store.get(&key("ends")).await.unwrap().is_none());
-    assert_eq!(import(store, &lines).await, [0, 1, 1, 0]);
-    assert!(header(store, "ends").await.version.timestamp.micros() > START + 2 * SECOND);
-    store.check_invariants(true);
-    opened.close();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_write_of_this_node_that_an_import_displaces_is_reported_unless_it_was_known() {
-    on_both(|opened, clock| async move {
-        let store = &opened.store;
-        let displaced = store.write(put("a", b"own")).await.unwrap().header;
-        let known = store.write(put("b", b"own")).await.unwrap().header;
-        clock.pass(Duration::from_secs(100));
-        let mut follows = line("b", START + 50 * SECOND, b"x");
-        follows.record.header.parent = Some(known.version.uuid);
-        let lines = [line("a", START + 50 * SECOND, b"x"), follows];
-        assert_eq!(import(store, &lines).await, [2, 0, 0, 0]);
-        let page = store.superseded(&Prefix::all(), None, 10, 1 << 20).await.unwrap();
-        assert_eq!(page.items.len(), 1);
-        assert_eq!(
-            (&page.items[0].lost.header, page.items[0].causal),
-            (&displaced, Causal::Unknown)
-        );
+        assert_eq!(import(store, &many).await, [1000, 0, 0]);
         store.check_invariants(true);
         opened.close();
     })

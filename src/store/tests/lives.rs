@@ -3,18 +3,19 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::model::{Condition, ContentType, Expected, HeldBack, Prefix, Tags, Timestamp, json};
+use crate::model::{Condition, ContentType, Expected, Prefix, Tags, Timestamp, json};
+use crate::store::feed::Cause;
 use crate::store::verify::tests::verified;
 
-const SECOND: u64 = 1_000_000;
-const YEAR: u64 = 365 * 24 * 3600 * SECOND;
+pub(super) const SECOND: u64 = 1_000_000;
+pub(super) const YEAR: u64 = 365 * 24 * 3600 * SECOND;
 
-fn lasting(at: &str, body: &[u8], lifetime: Lifetime) -> Write {
+pub(super) fn lasting(at: &str, body: &[u8], lifetime: Lifetime) -> Write {
     let body = Bytes::copy_from_slice(body);
     plain(at, Change::put(ContentType::octet_stream(), body, lifetime))
 }
 
-fn seconds(n: u64) -> Lifetime {
+pub(super) fn seconds(n: u64) -> Lifetime {
     Lifetime::For(Duration::from_secs(n))
 }
 
@@ -23,7 +24,7 @@ fn named(mut write: Write, n: u128) -> Write {
     write
 }
 
-async fn value(store: &Store, at: &str) -> Option<Vec<u8>> {
+pub(super) async fn value(store: &Store, at: &str) -> Option<Vec<u8>> {
     let entry = store.get(&key(at)).await.unwrap();
     entry.map(|entry| entry.body.unwrap().to_vec())
 }
@@ -48,41 +49,16 @@ async fn a_value_is_dead_from_its_instant_on_swept_or_not() {
         assert_eq!(written.header.expires_at, Some(at));
         clock.set(at.micros() - 1);
         assert!(value(store, "a").await.is_some());
-        assert_eq!(store.sweep().await.unwrap().records, 0);
+        assert_eq!(store.sweep().await.unwrap().expired, 0);
         clock.set(at.micros());
         assert!(value(store, "a").await.is_none());
         assert_eq!(store.counts(), Counts { keys: 0, tombstones: 1 }, "not swept yet");
         let fingerprint = store.fingerprint();
-        let swept = Swept { records: 1, more: false };
+        let swept = Swept { expired: 1, dropped: 0, more: false };
         assert_eq!(store.sweep().await.unwrap(), swept);
         assert_eq!(store.counts(), Counts { keys: 0, tombstones: 1 });
         assert_eq!(store.fingerprint(), fingerprint, "a sweep moves no digest");
         assert_eq!(store.recomputed_fingerprint().unwrap(), fingerprint);
-        assert_eq!((entries(store, Family::Values), entries(store, Family::Expiry)), (0, 0));
-        let record = store.record(&key("a")).await.unwrap().unwrap();
-        assert!(record.is_swept() && record.header == written.header);
-        clock.set(START);
-        assert!(value(store, "a").await.is_none(), "nothing brings it back");
-        opened.close();
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_clock_that_steps_back_by_little_revives_nothing_and_by_much_is_followed() {
-    on_both(|opened, clock| async move {
-        let store = &opened.store;
-        store.write(lasting("a", b"1", seconds(10))).await.unwrap();
-        clock.set(START + 20 * SECOND);
-        assert!(value(store, "a").await.is_none());
-        clock.set(START);
-        assert!(value(store, "a").await.is_none(), "20 s back, which is borne");
-        store.write(lasting("b", b"1", seconds(1))).await.unwrap();
-        assert!(value(store, "b").await.is_some(), "a new life begins by the same time");
-        clock.set(START + 3600 * SECOND);
-        assert!(value(store, "b").await.is_none());
-        clock.set(START + SECOND);
-        assert!(value(store, "a").await.is_some(), "the clock was wrong and was set right");
         opened.close();
     })
     .await;
@@ -112,7 +88,7 @@ async fn keep_keeps_the_expiry_and_a_plain_put_clears_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sweep_frees_a_bounded_number_and_goes_on_where_it_stopped() {
+async fn a_sweep_marks_a_bounded_number_and_goes_on_where_it_stopped() {
     on_both(|opened, clock| async move {
         let store = &opened.store;
         let many = u64::try_from(expiry::SWEEP_MAX).unwrap() + 10;
@@ -122,40 +98,18 @@ async fn a_sweep_frees_a_bounded_number_and_goes_on_where_it_stopped() {
         store.write(lasting("later", b"x", seconds(60))).await.unwrap();
         clock.set(START + 5 * SECOND);
         let first = store.sweep().await.unwrap();
-        assert_eq!((first.records, first.more), (many - 10, true));
+        assert_eq!((first.expired, first.more), (many - 10, true));
         // expired before what was swept last, and come later
         let mut late = foreign(START, 1, Some(b"late"));
         late.header.expires_at = Some(Timestamp::saturating(START + SECOND / 2));
         store.apply(vec![(key("late"), late)]).await.unwrap();
         let second = store.sweep().await.unwrap();
-        assert_eq!((second.records, second.more), (11, false));
+        assert_eq!((second.expired, second.more), (11, false));
         assert_eq!(store.counts(), Counts { keys: 1, tombstones: many + 1 });
-        opened.close();
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_record_without_its_bytes_is_taken_when_it_has_expired_here_too() {
-    on_both(|opened, clock| async move {
-        let store = &opened.store;
-        let mut swept = foreign(START, 1, Some(&[1; 100]));
-        swept.header.expires_at = Some(Timestamp::saturating(START + 100 * SECOND));
-        swept.body = Bytes::new();
-        assert!(swept.is_swept());
-        let early = store.apply(vec![(key("a"), swept.clone())]).await.unwrap();
-        let held = HeldBack { records: 1, until: swept.header.expires_at.unwrap() };
-        assert_eq!(early, Applied { held, ..Applied::default() });
-        assert!(store.record(&key("a")).await.unwrap().is_none());
-        // expired as far as clocks may differ
-        clock.set(START + 41 * SECOND);
-        let taken = store.apply(vec![(key("a"), swept.clone())]).await.unwrap();
-        assert_eq!(taken, Applied { replaced: 1, ..Applied::default() });
-        assert!(value(store, "a").await.is_none(), "without bytes there is nothing to show");
-        assert_eq!(store.counts(), Counts { keys: 0, tombstones: 1 });
-        let older = foreign(START - 5, 1, Some(b"old copy"));
-        store.apply(vec![(key("a"), older)]).await.unwrap();
-        assert!(value(store, "a").await.is_none(), "an older copy does not come back");
+        clock.set(START);
+        assert!(store.sweep().await.unwrap().more, "taking the marks back is bounded, too");
+        assert!(!store.sweep().await.unwrap().more);
+        assert_eq!(store.counts(), Counts { keys: many + 2, tombstones: 0 });
         opened.close();
     })
     .await;
@@ -194,34 +148,6 @@ async fn revisions_are_kept_to_their_depth_with_what_became_of_them() {
         assert_eq!(store.history(&key("a"), 2, 50).await.unwrap().len(), 2);
         assert_eq!(entries(store, Family::History), 3);
         assert_eq!(entries(store, Family::Values), 1, "dropped revisions leave nothing behind");
-        opened.close();
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_sweep_frees_expired_revisions_too_and_keeps_what_had_no_expiry() {
-    on_both(|opened, clock| async move {
-        let store = &opened.store;
-        let lasting_one = store.write(put("a", &[1; 100])).await.unwrap();
-        let first = store.write(lasting("a", &[2; 100], seconds(1))).await.unwrap();
-        store.write(lasting("a", &[3; 100], seconds(2))).await.unwrap();
-        assert_eq!(entries(store, Family::Values), 3);
-        clock.set(START + 3 * SECOND);
-        assert_eq!(store.sweep().await.unwrap().records, 1);
-        assert_eq!(entries(store, Family::Values), 1);
-        let revision = async |written: &Written| {
-            store.revision(&key("a"), written.header.version.uuid).await.unwrap().unwrap()
-        };
-        assert_eq!(revision(&lasting_one).await.body.unwrap(), vec![1; 100]);
-        let freed = revision(&first).await;
-        assert_eq!(
-            (freed.body, freed.outcome),
-            (None, Outcome::Replaced),
-            "it was replaced in time"
-        );
-        let all = store.history(&key("a"), 9, 999).await.unwrap();
-        assert_eq!(all[0].outcome, Outcome::Expired);
         opened.close();
     })
     .await;
@@ -280,9 +206,9 @@ async fn requests_in_one_group_that_are_the_same_are_done_once() {
 
 /// Whether the answer to this request is remembered: the retry writes nothing.
 async fn remembers(store: &Store, n: u64) -> bool {
-    let now = store.head(&key("a")).await.unwrap().unwrap().version;
-    let again = store.write(named(put("a", b"1"), n.into())).await.unwrap();
-    again.header.version <= now
+    let before = store.feed_position();
+    store.write(named(put("a", b"1"), n.into())).await.unwrap();
+    store.feed_position() == before
 }
 
 /// The remembered requests fit, and index and sum agree with them.
@@ -321,20 +247,22 @@ async fn the_oldest_requests_are_forgotten_first_whatever_the_clock_shows() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_in_one_group_make_room_for_each_other() {
-    on_both(|opened, _| async move {
+    let dir = tempfile::tempdir().unwrap();
+    for engine in [Arc::new(Memory::default()) as Arc<dyn Engine>, rocks(dir.path())] {
+        // time stands still, so a busy machine does not refuse them as too many
+        let opened = Opened::new(engine, &Fixed::still(START, 1));
         let store = &opened.store;
         let all = (1..6000).map(|n| {
             let (store, write) = (store.clone(), named(put("b", b"1"), n));
             tokio::spawn(async move { store.write(write).await.unwrap() })
         });
         for one in all.collect::<Vec<_>>() {
-            one.await.unwrap();
+            soon(one).await.unwrap();
         }
         assert!(store.shared.requests().first > 1);
         check_requests(store);
         opened.close();
-    })
-    .await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -484,21 +412,15 @@ async fn operations_see_earlier_ones_and_the_branch_follows_from_the_compares() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_that_cannot_be_done_whole_leaves_nothing() {
-    on_both(|opened, clock| async move {
+    on_both(|opened, _| async move {
         let store = &opened.store;
-        let ahead = foreign(START + 120 * SECOND, 1, Some(b"far ahead"));
-        clock.set(START + 120 * SECOND);
-        store.apply(vec![(key("far"), ahead)]).await.unwrap();
-        clock.set(START);
-        store.set_others(true);
-        let before = store.fingerprint();
-        let skewed = store.txn(txn(vec![], vec![puts("a", b"1"), puts("far", b"1")], vec![])).await;
-        assert!(matches!(skewed, Err(WriteError::ClockSkewed { .. })), "{skewed:?}");
-        let mut much = txn(vec![], vec![puts("a", b"1"), gets("far")], vec![]);
+        store.write(put("long", b"too long")).await.unwrap();
+        let before = (store.fingerprint(), store.context());
+        let mut much = txn(vec![], vec![puts("a", b"1"), gets("long")], vec![]);
         much.content_bytes_max = 3;
         let much = store.txn(much).await;
         assert!(matches!(much, Err(WriteError::ContentTooLarge)), "{much:?}");
-        assert_eq!(store.fingerprint(), before);
+        assert_eq!((store.fingerprint(), store.context()), before);
         assert!(value(store, "a").await.is_none());
         opened.close();
     })
@@ -548,14 +470,13 @@ async fn what_is_remembered_swept_and_kept_outlives_the_process() {
     let (requests, fingerprint) = (*opened.store.shared.requests(), opened.store.fingerprint());
     assert!(requests.bytes > 0);
     opened.close();
-    clock.set(START);
     let opened = open();
     let store = &opened.store;
     assert_eq!(store.fingerprint(), fingerprint);
     assert_eq!(*store.shared.requests(), requests);
     assert_eq!(store.write(named(put("a", &[1; 100]), 5)).await.unwrap(), first);
     assert!(value(store, "b").await.is_none() && value(store, "c").await.is_none());
-    assert_eq!(store.shared.now().micros(), START + 50 * SECOND, "the clock was set back");
+    assert_eq!(store.sweep().await.unwrap().expired, 0, "both are marked already");
     assert_eq!(store.history(&key("a"), 9, 999).await.unwrap().len(), 2);
     opened.close();
 }
@@ -568,7 +489,7 @@ async fn lives(store: &Store, way: &str) -> bool {
     let at = key("a");
     match way {
         "get" => store.get(&at).await.unwrap().is_some(),
-        "head" => store.head(&at).await.unwrap().is_some(),
+        "head" => store.head(&at).unwrap().is_some(),
         "scan" => !store.scan(&Prefix::all(), None, 9, None).await.unwrap().items.is_empty(),
         "history" => store.history(&at, 9, 9).await.unwrap()[0].outcome == Outcome::Current,
         "refusal" => !matches!(store.write(delete("a")).await, Err(WriteError::NotFound)),
@@ -580,23 +501,36 @@ async fn lives(store: &Store, way: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_told_to_be_dead_stays_dead_after_a_restart() {
-    for way in WAYS {
-        for value in [&[1; 9][..], &[1; 9000]] {
-            let (dir, clock) = (tempfile::tempdir().unwrap(), crate::clock::Fixed::new(START, 1));
-            let open = || Opened::new(tests::rocks(dir.path()), &clock);
-            let opened = open();
-            opened.store.write(lasting("a", value, seconds(10))).await.unwrap();
-            opened.store.write(put("b", b"1")).await.unwrap();
-            opened.store.write(delete("b")).await.unwrap();
-            assert!(opened.store.get(&key("a")).await.unwrap().is_some());
-            clock.set(START + 20 * SECOND);
-            assert!(!lives(&opened.store, way).await, "{way}");
-            // nobody has swept
+async fn a_clock_that_is_ahead_hides_a_value_and_loses_none() {
+    for ahead in [7200 * SECOND, YEAR, 300 * YEAR] {
+        for others in [false, true] {
+            let (engine, clock) = (Arc::new(Memory::default()), Fixed::new(START, 1));
+            let opened = Opened::new(engine.clone(), &clock);
+            let store = &opened.store;
+            store.set_others(others);
+            store.open_session(store.shared.now()).await.unwrap().unwrap();
+            store.write(lasting("a", &[1; 9000], seconds(10))).await.unwrap();
+            let position = store.feed_position();
+            clock.set(START + ahead);
+            for way in WAYS {
+                assert!(!lives(store, way).await, "{way}");
+            }
+            // a write must not turn the wrong clock into high
+            store.write(put("b", b"1")).await.unwrap();
+            for _ in 0..5 {
+                store.sweep().await.unwrap();
+                clock.pass(Duration::from_secs(1));
+            }
             opened.close();
-            clock.set(START + SECOND);
-            let opened = open();
-            assert!(opened.store.get(&key("a")).await.unwrap().is_none(), "{way}");
+
+            clock.set(START + 5 * SECOND);
+            let opened = Opened::new(engine, &clock);
+            let store = &opened.store;
+            assert_eq!(value(store, "a").await.unwrap(), [1; 9000], "even before a sweep");
+            store.sweep().await.unwrap();
+            let changes = store.read_feed(position, 9).unwrap().unwrap();
+            let causes: Vec<_> = changes.iter().map(|change| change.cause).collect();
+            assert_eq!(causes, [Cause::Client, Cause::Expiry, Cause::Revival]);
             opened.close();
         }
     }

@@ -1,16 +1,15 @@
 //! The store on both engines: decisions, what stays after reopening, the digest against a
 //! recomputed one.
 
-mod ahead;
+mod clocks;
 mod dead;
 mod feed;
 mod import;
-mod ledger;
 mod lives;
 mod machine;
 pub(crate) mod racing;
 mod ranges;
-mod repair;
+mod rules;
 mod superseded;
 mod touch;
 mod waiting;
@@ -31,12 +30,12 @@ use super::*;
 use crate::clock::Fixed;
 use crate::model::Record;
 use crate::model::{
-    Condition, Content, ContentType, Expected, Header, Seen, Timestamp, Version, json,
+    Ancestry, Condition, Content, ContentType, Dot, Expected, Header, Timestamp, Version, json,
 };
 
 pub(super) const START: u64 = 1_800_000_000_000_000;
 
-fn settings() -> Settings {
+pub(super) fn settings() -> Settings {
     Settings {
         blob_threshold_bytes: 64,
         clock_drift_max: Duration::from_secs(60),
@@ -52,6 +51,7 @@ fn settings() -> Settings {
         idempotency_bytes_max: 1 << 20,
         audit_bytes_max: Some(1 << 20),
         compared_bytes_max: 64 << 10,
+        ..Settings::default()
     }
 }
 
@@ -107,8 +107,9 @@ pub(super) fn expecting(mut write: Write, expected: Expected) -> Write {
     write
 }
 
-/// A record of another node.
+/// A record of another node, with a fresh dot.
 pub(super) fn foreign(timestamp: u64, node: u128, body: Option<&[u8]>) -> Record {
+    static WRITES: AtomicU64 = AtomicU64::new(1);
     let origin = NodeId::from_u128(node);
     let timestamp = Timestamp::saturating(timestamp);
     let header = Header {
@@ -117,9 +118,11 @@ pub(super) fn foreign(timestamp: u64, node: u128, body: Option<&[u8]>) -> Record
             origin_joined_at: Timestamp::saturating(1),
             uuid: Uuid::from_u128(node << 64 | u128::from(timestamp.micros())),
         },
+        dot: Dot::new(u64::MAX, WRITES.fetch_add(1, Ordering::Relaxed)),
+        revision: 0,
         origin,
         parent: None,
-        seen: Seen::after_write(None, origin, timestamp),
+        ancestry: Ancestry::after_write(None, origin, timestamp),
         expires_at: None,
         content: body
             .map_or(Content::Tombstone, |body| Content::value(ContentType::octet_stream(), body)),
@@ -325,9 +328,9 @@ async fn another_process_and_another_cluster_are_refused_by_name() {
 
 #[test]
 fn the_disk_bytes_are_pinned_and_any_other_bytes_are_an_error() {
-    let header = foreign(START, 9, Some(b"{}")).header;
+    let header = Header { dot: Dot::new(3, 4), ..foreign(START, 9, Some(b"{}")).header };
     let body = layout::Body::Inline(Bytes::from_static(b"{}"));
-    let marks = Marks { displaced_twin: true, ..Marks::default() };
+    let marks = Marks { displaced_twin: true, unconfirmed: true, ..Marks::default() };
     let plain = Stored { marks, revisions: (3, 9), ..Stored::new(header, body) };
     let touched = Touched { times: 7, written_at: Timestamp::saturating(START - 5) };
     let touched = Stored { touched: Some(touched), ..plain.clone() };
@@ -349,6 +352,6 @@ fn the_disk_bytes_are_pinned_and_any_other_bytes_are_an_error() {
     }
 }
 
-const TOUCHED: &str = "38eb4b9b752bd89b1fd8ec9ee9b1328a6135ef8fde478cf29648187ecba5c06d";
-const RENAMED: &str = "186df46be73928d07ee52f6a7b36975e55dd3d50847dc60f6f0726425df01b48";
-const PLAIN: &str = "e1ae479dcb71dece1ea74d871b72ab7fe64790d9c59ae3e59c68c94b41caddbd";
+const TOUCHED: &str = "211ca9c11109749838cf91c6475fd3ae7860d3afacb768d0451d9f43036677de";
+const RENAMED: &str = "533762ecc253f8c41d115ddfe06c51015f048b704caff77672a9e711f3ce4577";
+const PLAIN: &str = "fae1c304ccca30a1e107b1aecfe87a71a111a2e29268e0384ecf1ce5f98cf118";

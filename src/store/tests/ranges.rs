@@ -25,7 +25,7 @@ async fn a_tag_stays_exactly_while_the_range_shows_the_same() {
         let mut tags = BTreeMap::new();
         for _ in 0..300 {
             let at = keys[rng.random_range(0..keys.len())];
-            match rng.random_range(0..6) {
+            match rng.random_range(0..7) {
                 0 | 1 => {
                     let _ = store.write(delete(at)).await;
                 }
@@ -35,6 +35,7 @@ async fn a_tag_stays_exactly_while_the_range_shows_the_same() {
                     store.write(plain(at, value)).await.unwrap();
                 }
                 3 => clock.pass(Duration::from_millis(900)),
+                5 => clock.set(store.shared.now().micros() - 700_000),
                 4 => {
                     store.sweep().await.unwrap();
                 }

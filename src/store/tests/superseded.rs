@@ -77,7 +77,8 @@ async fn no_report_is_made_of_what_the_winner_knew_repeats_or_outlived() {
             |at: &'static str| async move { store.write(put(at, b"own")).await.unwrap().header };
         let knows = |record: &mut Record, header: &Header| {
             let (origin, timestamp) = (record.header.origin, record.header.version.timestamp);
-            record.header.seen = Seen::after_write(Some(&header.seen), origin, timestamp);
+            record.header.ancestry =
+                Ancestry::after_write(Some(&header.ancestry), origin, timestamp);
         };
         let lost = own("known").await;
         let mut record = winner(&lost, Some(b"won"));
@@ -118,10 +119,11 @@ async fn where_the_list_of_the_winner_was_cut_nobody_knows() {
         let lost = opened.store.write(put("a", b"own")).await.unwrap().header;
         let mut record = winner(&lost, None);
         let timestamp = record.header.version.timestamp;
-        let many = (100..120).fold(None, |seen: Option<Seen>, node| {
-            Some(Seen::after_write(seen.as_ref(), NodeId::from_u128(node), timestamp))
+        let many = (100..120).fold(None, |ancestry: Option<Ancestry>, node| {
+            Some(Ancestry::after_write(ancestry.as_ref(), NodeId::from_u128(node), timestamp))
         });
-        record.header.seen = Seen::after_write(many.as_ref(), record.header.origin, timestamp);
+        record.header.ancestry =
+            Ancestry::after_write(many.as_ref(), record.header.origin, timestamp);
         merge(&opened.store, "a", record).await;
         let page = reports(&opened.store).await;
         assert_eq!(page.items[0].causal, Causal::Unknown);
@@ -148,11 +150,11 @@ async fn a_lost_part_of_a_transaction_names_it() {
             content_bytes_max: 0,
         });
         done.await.unwrap();
-        let lost = store.head(&key("a")).await.unwrap().unwrap();
+        let lost = store.head(&key("a")).unwrap().unwrap();
         merge(store, "a", winner(&lost, Some(b"won"))).await;
         let page = reports(store).await;
         assert_eq!(page.items[0].txn, Some(lost.version.uuid));
-        assert_eq!(store.head(&key("b")).await.unwrap().unwrap().version.uuid, lost.version.uuid);
+        assert_eq!(store.head(&key("b")).unwrap().unwrap().version.uuid, lost.version.uuid);
         opened.close();
     })
     .await;

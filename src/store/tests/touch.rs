@@ -3,7 +3,6 @@
 use super::*;
 use crate::store::disk::engine::Family;
 use crate::store::tests::lives::entries;
-use crate::store::write::job::Job;
 
 const SECOND: u64 = 1_000_000;
 
@@ -66,12 +65,14 @@ async fn a_touch_from_a_peer_comes_without_the_value_that_is_here() {
         let mut header = foreign(START + 5, 1, Some(&[7; 1000])).header;
         header.parent = Some(first.header.version.uuid);
         header.expires_at = Some(end(50));
+        let replaced = first.header.dot;
         let push = async |touched: &Header| {
-            let (records, touches) = (Vec::new(), vec![(key("a"), touched.clone())]);
-            store.submit(|reply| Job::Apply { records, touches, bearer: None, reply }).await
+            let touches = vec![(key("a"), touched.clone())];
+            store.apply_pushed(Vec::new(), touches, vec![replaced]).await
         };
         let lacks = || Applied { lacking: vec![key("a")], ..Applied::default() };
         assert_eq!(push(&header).await.unwrap(), lacks());
+        assert_eq!(store.context().count(), 0, "what is not stored is not seen");
         store.apply(vec![(key("a"), first)]).await.unwrap();
         for replaced in [1, 0] {
             let kept = 1 - replaced;

@@ -5,12 +5,10 @@ use std::ops::ControlFlow;
 
 use super::meta::MetaEntries;
 use super::{Check, problem_of};
-use crate::model::Key;
-use crate::proto::stability::Floor;
-use crate::proto::stability::floor::may_go;
+use crate::model::{Content, Key};
 use crate::store::ReadError;
 use crate::store::disk::engine::{EngineError, Family};
-use crate::store::disk::layout::{self, Body, Stored};
+use crate::store::disk::layout::{self, Stored};
 use crate::store::feed::{Cause, FeedEntry, block_entries};
 
 const FOLLOWERS: &str = "whoever follows the changes of this node must read the keys anew; the \
@@ -51,13 +49,12 @@ impl Check<'_> {
             let problem = format!("the epoch begins at {begin}, behind the last change");
             self.found(Family::Feed, "", problem, FOLLOWERS);
         }
-        let floor = meta.ledger.as_ref().map_or(Floor::default(), |ledger| ledger.floor);
         self.each_block(|check, _, entries| {
             for entry in entries.unwrap_or_default() {
-                // what was changed in an earlier epoch may have been set aside at its end
+                // nobody reads the changes of an earlier epoch
                 let counts = begin.is_none_or(|begin| entry.position >= begin);
                 if counts && latest.get(&hash(&entry.key)) == Some(&entry.position) {
-                    check.latest_change(&entry, floor, meta.has_set_aside)?;
+                    check.latest_change(&entry)?;
                 }
             }
             Ok(())
@@ -83,21 +80,19 @@ impl Check<'_> {
     }
 
     /// Verifies that the latest change of a key in the window is what the key has now.
-    fn latest_change(
-        &mut self,
-        entry: &FeedEntry,
-        floor: Floor,
-        has_set_aside: bool,
-    ) -> Result<(), EngineError> {
+    fn latest_change(&mut self, entry: &FeedEntry) -> Result<(), EngineError> {
         let FeedEntry { key, header, cause, position, .. } = entry;
         let raw = self.engine.get(Family::Records, key.as_bytes())?;
         let problem = match raw.map(|raw| Stored::decode_for(key.as_bytes(), &raw)) {
-            // it was collected, or set aside
-            None if has_set_aside || may_go(header, floor) => return Ok(()),
+            // dead records are dropped without a further change
+            None if header.content == Content::Tombstone => return Ok(()),
+            None if matches!(cause, Cause::Expiry | Cause::LetGo) => return Ok(()),
             None => "is of a record that is not there",
-            Some(Ok(stored)) if stored.header != *header => "is not what the key has now",
-            Some(Ok(stored)) if *cause == Cause::Expiry && stored.body != Body::Swept => {
-                "says that the value was swept, and it was not"
+            Some(Ok(stored)) if stored.header != *header || *cause == Cause::LetGo => {
+                "is not what the key has now"
+            }
+            Some(Ok(stored)) if stored.marks.expired != (*cause == Cause::Expiry) => {
+                "disagrees with the record on whether it has expired"
             }
             // one that cannot be decoded is named with the records
             Some(_) => return Ok(()),

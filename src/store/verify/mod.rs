@@ -2,9 +2,10 @@
 //! disagrees.
 //!
 //! Reads alone. One pass in key order covers records, revisions and large values; each index and
-//! each log has a pass of its own. What is held in memory is bounded, however much data there is.
+//! each log has a pass of its own. It holds the context in memory, and a bounded part of the rest.
 
 mod audit;
+mod context;
 mod feed;
 mod meta;
 mod records;
@@ -15,13 +16,16 @@ mod times;
 #[cfg(test)]
 pub(super) mod tests;
 
+use std::sync::Arc;
+
 use uuid::Uuid;
 
+use super::context::Totals;
 use super::disk::engine::{Engine, Family};
 use super::disk::identity::{Identity, OpenError};
 use super::{Counts, ReadError};
+use crate::proto::context::Context;
 use crate::proto::digest::ElementKey;
-use crate::proto::stability::Floor;
 
 /// After how many entries the progress is told again.
 const PROGRESS_ENTRIES: u64 = 1000;
@@ -70,7 +74,7 @@ pub struct Verified {
     pub revisions: u64,
     /// Values that lie apart from their records.
     pub values: u64,
-    /// Values that expire and were not swept.
+    /// Values that expire and are not marked as expired yet.
     pub expiring: u64,
     /// Remembered requests.
     pub requests: u64,
@@ -88,8 +92,10 @@ pub struct Verified {
 struct Check<'a> {
     engine: &'a dyn Engine,
     tell: &'a mut dyn FnMut(VerifyNews),
-    /// The floor of a counted node: it has dropped every dead record up to there.
-    floor: Floor,
+    /// The stored context, if it can be read.
+    context: Option<Arc<Context>>,
+    /// The totals of the records that were read so far.
+    totals: Totals,
     read: u64,
     done: Verified,
 }
@@ -104,17 +110,17 @@ pub fn verify(
     keys: Option<&ClusterKeys>,
     tell: &mut dyn FnMut(VerifyNews),
 ) -> Result<Verified, OpenError> {
-    let (floor, done) = (Floor::default(), Verified::default());
-    let mut check = Check { engine, tell, floor, read: 0, done };
+    let (totals, done) = (Totals::default(), Verified::default());
+    let mut check = Check { engine, tell, context: None, totals, read: 0, done };
     let meta = check.meta();
-    let counted = meta.ledger.as_ref().filter(|ledger| ledger.counted);
-    check.floor = counted.map_or(floor, |ledger| ledger.floor);
+    let stored_totals = check.context();
     check.audit(meta.audit);
     let key = digest_key(meta.identity.as_ref(), keys)?;
     for (family, pass) in [
-        (Family::Records, check.records(key)),
-        (Family::Expiry, check.expiry()),
-        (Family::Dead, check.dead()),
+        (Family::Records, check.records(key).map(|()| check.totals(stored_totals))),
+        (Family::Expiry, check.times(Family::Expiry)),
+        (Family::Expired, check.times(Family::Expired)),
+        (Family::Tombstones, check.times(Family::Tombstones)),
         (Family::Requests, check.requests(meta.requests)),
         (Family::Feed, check.feed(&meta)),
         (Family::Superseded, check.reports(meta.reports)),

@@ -9,9 +9,8 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::{Check, RESTORE, problem_of, shown};
-use crate::model::{Content, Header, Version};
+use crate::model::Content;
 use crate::proto::digest::{Digest, ElementKey, Sum};
-use crate::proto::stability::floor;
 use crate::store::checked_key;
 use crate::store::disk::engine::{EngineError, Family};
 use crate::store::disk::layout::{self, Body, Stored};
@@ -25,12 +24,6 @@ const WRITE_AGAIN: &str = "write the key again (`kvs put`), with the value that 
                            a backup has";
 const HISTORY: &str = "the key's history is not whole; its present value is not concerned";
 const ROOM: &str = "it takes room on the disk and does no other harm";
-const NEVER_DROPPED: &str = "the record stays until the key is written again, though the floor \
-                             passes it";
-const PASSED: &str = "write the key again and delete it (`kvs put`, `kvs del`): other members have \
-                      dropped it, so fingerprints differ until then";
-const NEVER_SWEPT: &str = "the value ends in time, but its bytes stay until the key is written \
-                           again (`kvs touch`, `kvs put`, `kvs del`)";
 
 /// The records of a range of keys, and what must lie beside them.
 #[derive(Default)]
@@ -50,11 +43,10 @@ struct ChunkRecord {
 }
 
 struct HeldRecord {
-    version: Version,
     /// The numbers of its revisions, `[first, next)`.
     revisions: (u64, u64),
-    /// How many of them were met, and the version of the last of these.
-    met: (u64, Option<Version>),
+    /// How many of them were met.
+    met: u64,
 }
 
 /// The digest as a node builds it, and the sum of all records as it should be.
@@ -126,15 +118,16 @@ impl Check<'_> {
             sums.computed.add(&sums.key.element(key, &stored.header.hash()));
         }
         self.content(Family::Records, key, &stored, WRITE_AGAIN, apart);
-        self.expiry_of(key, &stored.header, &stored.body);
-        self.dead_of(key, &stored.header);
+        self.dot_of(key, &stored);
+        let name = checked_key(key).ok()?;
+        self.index_of(&name, &stored);
+        self.totals.add(&name, &stored);
         let (first, next) = stored.revisions;
         if first > next {
             let problem = format!("its revisions are numbered from {first} to {next}");
             self.found(Family::Records, &shown(key), problem, RESTORE);
         }
-        let version = stored.header.version;
-        Some(HeldRecord { version, revisions: stored.revisions, met: (0, None) })
+        Some(HeldRecord { revisions: stored.revisions, met: 0 })
     }
 
     /// Decodes an entry of `records` or `history` and verifies its key and its hash.
@@ -172,7 +165,6 @@ impl Check<'_> {
         apart: &mut BTreeMap<Vec<u8>, Content>,
     ) {
         let content = &stored.header.content;
-        let is_value = *content != Content::Tombstone;
         let problem = match &stored.body {
             Body::Inline(bytes) if names(content, bytes) => return,
             Body::Inline(_) => "its value is not the one that its header names",
@@ -183,47 +175,8 @@ impl Check<'_> {
                 }
                 return;
             }
-            Body::Swept if is_value && stored.header.expires_at.is_some() => return,
-            Body::Swept => "its value is gone, and it does not expire",
         };
         self.found(family, &shown(key), problem.to_owned(), advice);
-    }
-
-    /// Verifies that the index of expiry knows a value that expires.
-    fn expiry_of(&mut self, key: &[u8], header: &Header, body: &Body) {
-        let Some(at) = header.expires_at.filter(|_| *body != Body::Swept) else { return };
-        let Ok(name) = checked_key(key) else { return };
-        match self.engine.get(Family::Expiry, &layout::expiry_key(at, &name)) {
-            Ok(Some(_)) => {}
-            Ok(None) => {
-                let problem = format!("the index of expiry lacks it, at {}", at.rfc3339());
-                self.found(Family::Expiry, name.as_str(), problem, NEVER_SWEPT);
-            }
-            Err(error) => {
-                self.found(Family::Expiry, name.as_str(), error.to_string(), NEVER_SWEPT);
-            }
-        }
-    }
-
-    /// Verifies that the floor has not passed a record that dies, and that the index of the dead
-    /// knows it.
-    fn dead_of(&mut self, key: &[u8], header: &Header) {
-        let Some(at) = floor::goes_at(header) else { return };
-        let Ok(name) = checked_key(key) else { return };
-        if at <= self.floor {
-            let problem = format!("it is dead, and the floor has passed it, at {}", at.0.rfc3339());
-            return self.found(Family::Records, name.as_str(), problem, PASSED);
-        }
-        match self.engine.get(Family::Dead, &layout::expiry_key(at.0, &name)) {
-            Ok(Some(_)) => {}
-            Ok(None) => {
-                let problem = format!("the index of the dead lacks it, at {}", at.0.rfc3339());
-                self.found(Family::Dead, name.as_str(), problem, NEVER_DROPPED);
-            }
-            Err(error) => {
-                self.found(Family::Dead, name.as_str(), error.to_string(), NEVER_DROPPED);
-            }
-        }
     }
 
     /// Verifies the revisions of a chunk.
@@ -260,14 +213,8 @@ impl Check<'_> {
             return self.found(Family::History, &shown(key), problem, ROOM);
         }
         self.done.revisions += 1;
-        held.met.0 += 1;
+        held.met += 1;
         let Some(stored) = self.decoded(Family::History, key, bytes, HISTORY) else { return };
-        let version = stored.header.version;
-        if held.met.1.is_some_and(|before| version < before) || version > held.version {
-            let problem = format!("revision {number} is newer than what followed it");
-            self.found(Family::History, &shown(key), problem, HISTORY);
-        }
-        held.met.1 = Some(version);
         self.content(Family::History, key, &stored, HISTORY, apart);
     }
 
@@ -302,7 +249,7 @@ impl Check<'_> {
         for record in &chunk.records {
             let Some(held) = &record.held else { continue };
             let (first, next) = held.revisions;
-            let missing = next.saturating_sub(first).saturating_sub(held.met.0);
+            let missing = next.saturating_sub(first).saturating_sub(held.met);
             if missing > 0 {
                 let problem = format!("{missing} of the revisions {first} to {next} are missing");
                 self.found(Family::History, &shown(&record.key), problem, HISTORY);

@@ -8,8 +8,7 @@ use uuid::Uuid;
 
 use super::*;
 use crate::clock::Fixed;
-use crate::model::{NodeId, Timestamp};
-use crate::proto::stability::{Floor, Ledger, Stable, floor};
+use crate::model::Timestamp;
 use crate::store::disk::layout::{self, Body, Stored};
 use crate::store::memory::Memory;
 use crate::store::tests::{Opened, START, delete, foreign, key, plain, put};
@@ -34,8 +33,6 @@ async fn filled() -> (Arc<Memory>, [u8; 32]) {
     let (engine, clock) = (Arc::new(Memory::default()), Fixed::new(START, 1));
     let opened = Opened::new(engine.clone(), &clock);
     let store = &opened.store;
-    store.begin_life().await.unwrap();
-    store.found(false).await.unwrap();
     let short = |at: &str, seconds: u64| {
         let lifetime = Lifetime::For(std::time::Duration::from_secs(seconds));
         plain(
@@ -58,7 +55,7 @@ async fn filled() -> (Arc<Memory>, [u8; 32]) {
     let winner = foreign(START + 50 * SECOND, 9, Some(b"won"));
     store.apply(vec![(key("lost"), winner)]).await.unwrap();
     clock.pass(std::time::Duration::from_secs(2));
-    assert_eq!(store.sweep().await.unwrap().records, 1);
+    assert_eq!(store.sweep().await.unwrap().expired, 1);
     let print = store.fingerprint();
     opened.close();
     (engine, print)
@@ -125,8 +122,6 @@ async fn faults_of_records_values_and_revisions_are_named() {
     let mut other = stored(engine, records, b"a");
     other.body = Body::Inline(Bytes::from_static(b"smalL"));
     plant(engine, records, b"a", Some(&other.encode()), &[("records", "a")]);
-    other.body = Body::Swept;
-    plant(engine, records, b"a", Some(&other.encode()), &[("records", "a")]);
     let copy = engine.get(records, b"a").unwrap();
     plant(engine, records, b"no//key", copy.as_deref(), &[("records", "no//key")]);
     let large = stored(engine, records, b"large");
@@ -140,8 +135,6 @@ async fn faults_of_records_values_and_revisions_are_named() {
     plant(engine, Family::History, &revision(first), None, &[("history", "often")]);
     plant(engine, Family::History, &revision(next), copy.as_deref(), &[("history", "often")]);
     plant(engine, Family::History, &revision(first), Some(b"?"), &[("history", "often")]);
-    let newest = engine.get(Family::History, &revision(next - 1)).unwrap();
-    plant(engine, Family::History, &revision(first), newest.as_deref(), &[("history", "often")]);
     assert_eq!(verified(engine).1, [], "every fault was undone");
 }
 
@@ -149,15 +142,19 @@ async fn faults_of_records_values_and_revisions_are_named() {
 async fn faults_of_indexes_and_logs_are_named() {
     let (engine, _) = filled().await;
     let engine = engine.as_ref();
-    let at = stored(engine, Family::Records, b"expires").header.expires_at.unwrap();
-    let expiry = layout::expiry_key(at, &key("expires"));
-    plant(engine, Family::Expiry, &expiry, None, &[("expiry", "expires")]);
-    let wrong = layout::expiry_key(at, &key("a"));
-    plant(engine, Family::Expiry, &wrong, Some(b""), &[("expiry", "a")]);
-    let goes = floor::goes_at(&stored(engine, Family::Records, b"expires").header).unwrap();
-    let dead = layout::expiry_key(goes.0, &key("expires"));
-    plant(engine, Family::Dead, &dead, None, &[("dead", "expires")]);
-    plant(engine, Family::Dead, &wrong, Some(b""), &[("dead", "a")]);
+    for (family, name) in
+        [(Family::Expiry, "expires"), (Family::Expired, "swept"), (Family::Tombstones, "a/b")]
+    {
+        let (_, at) = stored(engine, Family::Records, name.as_bytes()).index().unwrap();
+        let named = [(family.name(), name)];
+        plant(engine, family, &layout::expiry_key(at, &key(name)), None, &named);
+        plant(engine, family, &layout::expiry_key(at.next(), &key(name)), Some(b""), &named);
+    }
+    let mut marked = stored(engine, Family::Records, b"expires");
+    marked.marks.expired = true;
+    let named =
+        [("expiry", "expires"), ("expired", "expires"), ("feed", "expires"), ("meta", "totals")];
+    plant(engine, Family::Records, b"expires", Some(&marked.encode()), &named);
     let request = "00000000-0000-0000-0000-000000000007 once";
     let both = [("requests", request), ("requests", "")];
     let remembered = layout::request_key(Uuid::from_u128(7), b"once");
@@ -189,7 +186,7 @@ async fn faults_of_indexes_and_logs_are_named() {
     plant(engine, Family::Superseded, &value, None, &[("superseded", "report 1")]);
     let stray = layout::report_value_key(2);
     plant(engine, Family::Superseded, &stray, Some(b"x"), &[("superseded", "report 2")]);
-    for name in [layout::IDENTITY, layout::FEED_EPOCH, layout::STABILITY, "mode"] {
+    for name in [layout::IDENTITY, layout::FEED_EPOCH, layout::TOTALS, layout::SESSIONS, "mode"] {
         plant(engine, Family::Meta, name.as_bytes(), Some(b"?"), &[("meta", name)]);
     }
     let name = layout::REMEMBERED.as_bytes();
@@ -198,27 +195,23 @@ async fn faults_of_indexes_and_logs_are_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_ledger_that_contradicts_itself_or_the_records_is_named() {
+async fn faults_of_the_context_and_the_totals_are_named() {
     let (engine, _) = filled().await;
-    let name = layout::STABILITY.as_bytes();
-    let raw = engine.get(Family::Meta, name).unwrap().unwrap();
-    let ledger: Ledger = layout::decode_meta(layout::STABILITY, &raw).unwrap();
-    let plant = |change: &dyn Fn(&mut Ledger), named: &[(&str, &str)]| {
-        let mut ledger = ledger.clone();
-        change(&mut ledger);
-        plant(&engine, Family::Meta, name, Some(&layout::encode_meta(&ledger)), named);
-    };
-    let itself = [("meta", layout::STABILITY)];
-    plant(&|ledger| ledger.id = NodeId::from_u128(9), &itself);
-    plant(&|ledger| ledger.set = None, &itself);
-    plant(&|ledger| ledger.start = ledger.start.next(), &itself);
-    plant(&|ledger| ledger.told = Stable(Timestamp::MAX), &itself);
-    plant(&|ledger| ledger.floor = Floor(ledger.floor.0.next()), &itself);
-    let goes = floor::goes_at(&stored(&engine, Family::Records, b"a/b").header).unwrap();
-    let below = Floor(Timestamp::new(goes.0.micros() - 1).unwrap());
-    plant(&|ledger| ledger.raise_floor(below), &[]);
-    plant(&|ledger| ledger.raise_floor(goes), &[("records", "a/b")]);
-    assert_eq!(verified(engine.as_ref()).1, [], "every fault was undone");
+    plant(&engine, Family::Context, b"?", Some(b""), &[("context", "")]);
+    // the run of this node's writes ends too early
+    let dot = stored(&engine, Family::Records, b"swept").header.dot;
+    let (run, last) = ([dot.actor, 1].map(u64::to_be_bytes), dot.counter.get().to_be_bytes());
+    plant(&engine, Family::Context, run.as_flattened(), Some(&last), &[("context", "expires")]);
+    let totals: Totals = crate::store::meta(engine.as_ref(), layout::TOTALS).unwrap().unwrap();
+    let early = Timestamp::saturating(START + 50 * SECOND - 1);
+    for wrong in [
+        Totals { high: early, ..totals },
+        Totals { latest: early, ..totals },
+        Totals { dead_bytes: totals.dead_bytes + 1, ..totals },
+    ] {
+        let (name, wrong) = (layout::TOTALS, layout::encode_meta(&wrong));
+        plant(&engine, Family::Meta, name.as_bytes(), Some(&wrong), &[("meta", name)]);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,42 +1,31 @@
-//! The indexes by time, of expiry and of the dead: each entry must lead to a record that expires,
-//! or may go, at just that time. What they lack is found with the records.
+//! The three indexes by time: each lists exactly the records that [`Stored::index`] assigns to it.
 
 use std::ops::ControlFlow;
 
 use super::{Check, shown};
-use crate::model::Timestamp;
-use crate::proto::stability::floor;
+use crate::model::Key;
 use crate::store::disk::engine::{EngineError, Family};
-use crate::store::disk::layout::{self, Body, Stored};
+use crate::store::disk::layout::{self, Stored};
 
 const DROPPED: &str = "nothing: the node drops the entry when its time has come";
+const NEVER_SWEPT: &str = "reads are correct, but the sweep misses the record until the key is \
+                           written again (`kvs put`)";
 
 impl Check<'_> {
-    /// Verifies the index of expiry.
-    pub(super) fn expiry(&mut self) -> Result<(), EngineError> {
-        let expires = |stored: &Stored, at| {
-            stored.header.expires_at == Some(at) && stored.body != Body::Swept
+    /// Verifies that a record is in its index, if it has one.
+    pub(super) fn index_of(&mut self, key: &Key, stored: &Stored) {
+        let Some((family, at)) = stored.index() else { return };
+        let problem = match self.engine.get(family, &layout::expiry_key(at, key)) {
+            Ok(Some(_)) => return,
+            Ok(None) => format!("the index lacks it, at {}", at.rfc3339()),
+            Err(error) => error.to_string(),
         };
-        self.done.expiring = self.times(Family::Expiry, "no value of this key expires", expires)?;
-        Ok(())
+        self.found(family, key.as_str(), problem, NEVER_SWEPT);
     }
 
-    /// Verifies the index of the dead.
-    pub(super) fn dead(&mut self) -> Result<(), EngineError> {
-        let goes =
-            |stored: &Stored, at| floor::goes_at(&stored.header).is_some_and(|floor| floor.0 == at);
-        self.times(Family::Dead, "no record of this key may go", goes)?;
-        Ok(())
-    }
-
-    /// Verifies an index by time; gives how many of its entries are right.
-    fn times(
-        &mut self,
-        family: Family,
-        problem: &str,
-        is_right: impl Fn(&Stored, Timestamp) -> bool,
-    ) -> Result<u64, EngineError> {
-        let (engine, mut failed, mut right) = (self.engine, Ok(()), 0);
+    /// Verifies that each entry of an index leads to its record.
+    pub(super) fn times(&mut self, family: Family) -> Result<(), EngineError> {
+        let (engine, mut failed) = (self.engine, Ok(()));
         engine.scan(family, &[], None, &mut |entry, _| {
             self.count();
             let Some((at, key)) = layout::split_instant(entry) else {
@@ -57,14 +46,14 @@ impl Check<'_> {
                 Some(Ok(stored)) => Some(stored),
                 None => None,
             };
-            if stored.is_some_and(|stored| is_right(&stored, at)) {
-                right += 1;
+            if stored.is_some_and(|stored| stored.index() == Some((family, at))) {
+                self.done.expiring += u64::from(family == Family::Expiry);
             } else {
-                let problem = format!("{problem} at {}", at.rfc3339());
+                let problem = format!("the key has no such record at {}", at.rfc3339());
                 self.found(family, &shown(key), problem, DROPPED);
             }
             ControlFlow::Continue(())
         })?;
-        failed.map(|()| right)
+        failed
     }
 }

@@ -45,8 +45,7 @@ impl Job {
             Self::Write { author, .. }
             | Self::Txn { author, .. }
             | Self::DeleteRange { author, .. }
-            | Self::Import { author, .. }
-            | Self::Repair { author, .. } => author.as_ref(),
+            | Self::Import { author, .. } => author.as_ref(),
             _ => None,
         }
     }
@@ -87,7 +86,7 @@ impl Group<'_> {
         if self.audit.is_full() {
             self.put_audit_block(&mut queue)?;
         }
-        self.audit.add(&mut queue, self.wall, kind, (key, version));
+        self.audit.add(&mut queue, self.now, kind, (key, version));
         self.follows.audit = Some(queue);
         Ok(())
     }

@@ -69,7 +69,7 @@ impl Store {
         // the semaphore is never closed
         let _permit = self.shared.comparisons.acquire().await.ok();
         let compare = move |store: &Self| {
-            let mut budget = ContentBudget::new(store.shared.compared_bytes_max);
+            let mut budget = ContentBudget::new(store.shared.rules.compared_bytes_max);
             let compare = |(key, condition): &(Key, Condition)| {
                 store.compare_now(key, condition, &mut budget)
             };

@@ -14,7 +14,7 @@ use super::replay::{self, RememberedAnswer, charge};
 use super::requests::{self, RequestId};
 use super::view::{CurrentEntry, View};
 use crate::model::condition::Current;
-use crate::model::{Condition, Content, Header, Key, Seen, Timestamp, Version};
+use crate::model::{Condition, Content, Key, Timestamp};
 use crate::store::disk::layout::{Marks, Stored};
 use crate::store::feed::Cause;
 use crate::store::{
@@ -323,7 +323,7 @@ fn refuse_own_uuid(
 
 /// The record that a client's change of `key` leaves in the place of `current`, dead or alive.
 pub(super) fn replacement(
-    view: &View<'_>,
+    view: &mut View<'_>,
     key: &Key,
     current: Option<CurrentEntry>,
     change: &Change,
@@ -334,7 +334,7 @@ pub(super) fn replacement(
     let end = |lifetime: &Lifetime| match lifetime {
         Lifetime::Unbounded => None,
         Lifetime::Keep => live.and_then(|live| live.expires_at),
-        Lifetime::For(span) => Some(view.now.plus(*span)),
+        Lifetime::For(span) => Some(view.write_time().plus(*span)),
     };
     let (content, value, expires_at) = match change {
         Change::Delete => (Content::Tombstone, NewValue::Bytes(Bytes::new()), None),
@@ -347,46 +347,8 @@ pub(super) fn replacement(
             (live.content.clone(), NewValue::Kept, end(lifetime))
         }
     };
-    let header = header_over(view, before, uuid, (content, expires_at))?;
+    let header = view.header_over(before, uuid, content, expires_at);
     let marks = Marks { named: is_named, in_txn, ..Marks::default() };
     let (key, cause, kind) = (key.clone(), Cause::Client, change.kind());
     Ok(Replacement { key, current, header, value, marks, cause, kind })
-}
-
-/// The header of a new write of this node over `before`: what it writes, and until when.
-pub(super) fn header_over(
-    view: &View<'_>,
-    before: Option<&Header>,
-    uuid: Uuid,
-    (content, expires_at): (Content, Option<Timestamp>),
-) -> Result<Header, WriteError> {
-    let origin = view.node();
-    let parent = before.map(|header| header.version.uuid);
-    let void = before.filter(|header| view.is_void(header));
-    let version = next_version(view, before.filter(|_| void.is_none()), uuid)?;
-    let seen = match void {
-        Some(void) => Seen::after_void(&void.seen, origin, version.timestamp),
-        None => Seen::after_write(before.map(|header| &header.seen), origin, version.timestamp),
-    };
-    Ok(Header { version, origin, parent, seen, expires_at, content })
-}
-
-/// The version of a new write over `before`.
-fn next_version(
-    view: &View<'_>,
-    before: Option<&Header>,
-    uuid: Uuid,
-) -> Result<Version, WriteError> {
-    let after = before.map_or(Timestamp::ZERO, |header| header.version.timestamp.next());
-    let timestamp = view.wall.max(after).max(view.point().next());
-    let ahead = timestamp.since(view.wall);
-    // a record at the end of time has no successor
-    let is_last = before.is_some_and(|header| header.version.timestamp >= timestamp);
-    if is_last || (view.has_others() && ahead > view.rules.clock_drift_max) {
-        let ahead_ms = u64::try_from(ahead.as_millis()).unwrap_or(u64::MAX);
-        // unless it is not that record, but the confirmed point, above which it lies
-        let origin = before.filter(|_| after >= timestamp).map(|header| header.origin);
-        return Err(WriteError::ClockSkewed { ahead_ms, origin });
-    }
-    Ok(Version { timestamp, origin_joined_at: view.joined_at(), uuid })
 }

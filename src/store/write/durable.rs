@@ -1,15 +1,13 @@
 //! What a group has made durable, which memory then follows; or why it was not committed.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 
 use super::view::Leaf;
-use crate::model::{Key, Timestamp};
-use crate::proto::stability::Ledger;
+use crate::model::Key;
 use crate::store::audit::queue::AuditQueue;
+use crate::store::context::Learnt;
 use crate::store::disk::layout::Extent;
-use crate::store::expiry::DueChange;
+use crate::store::due::Due;
 use crate::store::feed::WindowChange;
 use crate::store::{Causal, NodeMode, ReadError};
 
@@ -44,13 +42,10 @@ pub(in crate::store) struct Durable {
     pub reports: Option<Extent>,
     /// The new ones among them.
     pub superseded: Vec<Causal>,
-    /// The ledger, where it changed.
-    pub ledger: Option<Arc<Ledger>>,
+    pub learnt: Learnt,
     /// What the store holds of the audit log, where that changed.
     pub audit: Option<AuditQueue>,
     /// The mode of the node, where it was written.
     pub mode: Option<NodeMode>,
-    pub due: DueChange,
-    /// The watermark, where it was advanced.
-    pub watermark: Option<Timestamp>,
+    pub due: Due,
 }

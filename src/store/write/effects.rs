@@ -3,17 +3,17 @@
 
 use bytes::Bytes;
 
-use crate::model::{Header, Key, Timestamp, Version};
-use crate::proto::stability::Floor;
+use crate::model::{Dot, Header, Key, Version};
 use crate::store::disk::layout::{Extent, Stored, ValueName};
 use crate::store::feed::{Announcement, Cause};
 use crate::store::{Causal, NodeMode};
 
 /// One change of what the store holds.
+#[expect(clippy::large_enum_variant, reason = "a box would cost each write an allocation")]
 pub(in crate::store) enum Effect {
     /// The entry of `key` becomes `stored`.
     PutRecord { key: Key, stored: Box<Stored> },
-    /// The entry of `key` leaves: the floor has passed it, or it was set aside.
+    /// The entry of `key` leaves.
     DropRecord { key: Key },
     /// A value is written apart from its record.
     PutValue { key: Key, name: ValueName, body: Bytes },
@@ -23,14 +23,6 @@ pub(in crate::store) enum Effect {
     PutRevision { key: Key, number: u64, raw: Bytes },
     /// The revision of this number goes.
     DropRevision { key: Key, number: u64 },
-    /// The index of expiry gains an entry.
-    PutExpiry { at: Timestamp, key: Key },
-    /// The index of expiry loses an entry.
-    DropExpiry { at: Timestamp, key: Key },
-    /// The index of the dead gains an entry.
-    PutDead { at: Floor, key: Key },
-    /// The index of the dead loses an entry.
-    DropDead { at: Floor, key: Key },
     /// A request is remembered at this key, under this number.
     PutRequest { number: u64, at: Vec<u8>, remembered: Vec<u8> },
     /// A request is forgotten.
@@ -45,22 +37,14 @@ pub(in crate::store) enum Effect {
     SetReports(Extent),
     /// A meta entry is written.
     PutMeta { name: &'static str, value: Vec<u8> },
-    /// A meta entry goes.
-    DropMeta { name: &'static str },
     /// The mode of the node changes.
     SetMode(NodeMode),
-    /// The floor rises.
-    RaiseFloor(Floor),
-    /// The feed begins a new epoch: something changed that no change in it says.
-    BeginEpoch,
     /// The feed gains a change.
     Announce(Announcement),
     /// The audit log gains the line of an accepted write of a client.
     Audit { kind: &'static str, key: Key, version: Version },
-    /// The watermark of the expiry clock becomes the time of this group.
-    AdvanceWatermark,
-    /// No record expires before this instant any more.
-    SweepTo(Timestamp),
+    /// A write of this node enters the context.
+    Wrote(Dot),
 }
 
 /// All effects of one decision, in the order in which they are applied.
@@ -68,19 +52,15 @@ pub(in crate::store) enum Effect {
 pub(in crate::store) struct Effects(Vec<Effect>);
 
 impl Effects {
-    pub fn of(effect: Effect) -> Self {
-        Self(vec![effect])
-    }
-
     pub fn push(&mut self, effect: Effect) {
         self.0.push(effect);
     }
 
-    /// Adds a change to the feed. `body` is the value, where the feed is to carry it.
-    pub fn announce(&mut self, key: &Key, header: &Header, cause: Cause, body: Option<Bytes>) {
+    /// Adds a change to the feed.
+    pub fn announce(&mut self, key: &Key, header: &Header, cause: Cause) {
         let (key, header) = (key.clone(), header.clone());
-        let is_touch = false;
-        self.push(Effect::Announce(Announcement { key, header, cause, body, is_touch }));
+        let (body, is_touch, replaced) = (None, false, None);
+        self.push(Effect::Announce(Announcement { key, header, cause, body, is_touch, replaced }));
     }
 }
 

@@ -4,7 +4,7 @@
 //! Asked by each decision, after a remembered request has got its answer: a retry changes nothing,
 //! so no state of the node may refuse it.
 
-use super::job::Job;
+use super::effects::Effect;
 use super::view::View;
 use crate::store::{Change, NodeMode, Operation, Shared, Store, Txn, Write, WriteError};
 
@@ -15,7 +15,7 @@ impl Store {
     /// # Errors
     /// When the node is stopping or storage failed.
     pub async fn set_mode(&self, mode: NodeMode) -> Result<(), WriteError> {
-        self.submit(|reply| Job::SetMode { mode, reply }).await
+        self.chore(move |group| group.apply(Effect::SetMode(mode))).await
     }
 }
 
@@ -39,10 +39,6 @@ impl View<'_> {
         &self,
         changes: impl Iterator<Item = &'a Change>,
     ) -> Result<(), WriteError> {
-        if self.ledger.begins_anew() {
-            // it would be of an origin that counts no more
-            return Err(WriteError::ShuttingDown);
-        }
         let mut changes = changes.peekable();
         if self.shared.mode.is_leaving() && changes.peek().is_some() {
             return Err(WriteError::ShuttingDown);
@@ -60,11 +56,8 @@ impl View<'_> {
 
     /// Refuses records of an export where a client's put would be refused.
     pub(super) fn admit_import(&self) -> Result<(), WriteError> {
-        self.admit(std::iter::empty())?;
-        match self.shared.mode.get() {
-            NodeMode::ReadOnly => Err(WriteError::ReadOnly),
-            NodeMode::Normal => self.shared.admit_merge(),
-        }
+        self.admit(std::iter::once(&Change::Delete))?;
+        self.shared.admit_merge()
     }
 }
 

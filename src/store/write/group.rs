@@ -2,19 +2,17 @@
 //! transaction.
 //!
 //! Nothing leaves a group before its commit. What follows the commit in memory (digest, counts,
-//! feed, watermark) is gathered here and handed to the writer once everything is durable.
+//! feed, context) is gathered here and handed to the writer once everything is durable.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::Rules;
 use super::durable::{CommitError, Durable, RecordDelta};
 use super::effects::{Effect, Effects};
-use super::job::LedgerChange;
 use super::view::{CurrentEntry, Entries, Leaf, View};
-use crate::model::{Key, Timestamp};
-use crate::proto::stability::{Floor, Ledger};
+use crate::model::{Dot, Key, Timestamp};
+use crate::proto::context::Context;
 use crate::store::audit::lines::AuditLines;
+use crate::store::context::{Learnt, Stamps};
 use crate::store::disk::engine::{EngineError, Family, Opened, Transaction};
 use crate::store::disk::layout::{self, Extent, Stored, ValueName};
 use crate::store::feed::Announcement;
@@ -25,19 +23,18 @@ use crate::store::{ReadError, Shared, WriteError, mode};
 /// Invariant: `transaction` holds the effects of all decisions so far, each whole or, after
 /// `spoiled` was set, in part; then it is never committed.
 pub(in crate::store) struct Group<'a> {
-    pub(super) shared: &'a Shared,
-    rules: &'a Rules,
+    pub shared: &'a Shared,
     transaction: Box<dyn Transaction + 'a>,
-    entries: Entries,
-    pub(super) wall: Timestamp,
-    now: Timestamp,
+    pub(super) entries: Entries,
+    /// The clock when the group began.
+    pub now: Timestamp,
+    /// See [`View::is_confirmed`].
+    pub is_confirmed: bool,
+    /// The context before the group.
+    pub context: Arc<Context>,
     pub(super) audit: AuditLines,
     announcements: Vec<Announcement>,
-    /// See [`Self::added_dead`].
-    pub(super) added_dead: BTreeSet<(Floor, Key)>,
-    pub(super) follows: Durable,
-    advance_watermark: bool,
-    begin_epoch: bool,
+    pub follows: Durable,
     /// Whether the transaction holds a change.
     changed: bool,
     /// Why the transaction must not be committed.
@@ -45,56 +42,52 @@ pub(in crate::store) struct Group<'a> {
 }
 
 impl<'a> Group<'a> {
-    pub fn new(shared: &'a Shared, rules: &'a Rules, opened: &'a dyn Opened) -> Self {
-        let wall = shared.clock.now();
+    pub fn new(shared: &'a Shared, opened: &'a dyn Opened) -> Self {
+        let (now, due) = (shared.clock.now(), *shared.due());
+        let knowledge = shared.knowledge();
+        let stamps = knowledge.stamps;
         Self {
             shared,
-            rules,
             transaction: opened.begin(),
             entries: Entries::default(),
-            wall,
-            now: shared.expiry_clock.now(wall),
+            now,
+            is_confirmed: stamps.peer_clock.is_some_and(|peer| shared.confirms(peer, now)),
+            context: knowledge.context.clone(),
             audit: AuditLines::default(),
             announcements: Vec::new(),
-            added_dead: BTreeSet::new(),
-            follows: Durable::default(),
-            advance_watermark: shared.expiry_clock.must_persist(),
-            begin_epoch: false,
+            follows: Durable {
+                due,
+                learnt: Learnt { stamps, ..Learnt::default() },
+                ..Durable::default()
+            },
             changed: false,
             spoiled: None,
         }
     }
 
-    /// Changes the ledger, as the group has changed it so far. It stays as it is where the change,
-    /// which may rest on the word of a peer, would leave one that no start can use.
-    pub fn change_ledger(&mut self, change: LedgerChange) -> Result<(), WriteError> {
-        let (wall, before) = (self.wall, self.follows.ledger.clone());
-        self.edit_ledger(|ledger| change.make(ledger, wall));
-        let Some(ledger) = &self.follows.ledger else { return Ok(()) };
-        let checked = match ledger.contradiction() {
-            Some(problem) => Err(ReadError::damaged(layout::STABILITY, problem)),
-            None => layout::encode_readable(layout::STABILITY, ledger.as_ref()).map(drop),
-        };
-        checked.map_err(|error| {
-            self.follows.ledger = before;
-            WriteError::Failed(error)
-        })
+    pub fn stamps(&mut self) -> &mut Stamps {
+        &mut self.follows.learnt.stamps
     }
 
-    fn edit_ledger(&mut self, edit: impl FnOnce(&mut Ledger)) {
-        let mut ledger = self.ledger();
-        edit(Arc::make_mut(&mut ledger));
-        self.follows.ledger = (ledger != *self.shared.ledger.borrow()).then_some(ledger);
+    /// A meta entry, as the group has changed it so far.
+    pub fn meta<T: serde::de::DeserializeOwned>(
+        &mut self,
+        name: &str,
+    ) -> Result<Option<T>, WriteError> {
+        let entry = self.transaction.get_for_update(Family::Meta, name.as_bytes());
+        let entry = entry.map_err(|error| WriteError::Failed(error.into()))?;
+        entry.map(|bytes| layout::decode_meta(name, &bytes)).transpose().map_err(WriteError::Failed)
     }
 
-    /// The ledger, as the group has changed it so far.
-    pub fn ledger(&self) -> Arc<Ledger> {
-        self.follows.ledger.clone().unwrap_or_else(|| self.shared.ledger.borrow().clone())
+    pub fn has_seen(&self, dot: Dot) -> bool {
+        self.context.contains(dot) || self.follows.learnt.seen.contains(dot)
     }
 
-    /// The entries that the group adds to the index of the dead: when each goes, and its key.
-    pub fn added_dead(&self) -> &BTreeSet<(Floor, Key)> {
-        &self.added_dead
+    /// Enters a write into the context.
+    pub fn see(&mut self, dot: Dot) {
+        if !self.context.contains(dot) {
+            self.follows.learnt.seen.insert(dot);
+        }
     }
 
     /// What the group has changed so far, in order.
@@ -109,28 +102,23 @@ impl<'a> Group<'a> {
         decide: impl FnOnce(&mut View<'_>) -> Result<(T, Effects), WriteError>,
     ) -> Result<T, WriteError> {
         let (requests, reports) = (self.requests(), self.reports());
-        let ledger = self.ledger();
         let mut view = View {
             shared: self.shared,
             transaction: self.transaction.as_mut(),
             entries: &mut self.entries,
-            rules: self.rules,
-            wall: self.wall,
+            rules: &self.shared.rules,
             now: self.now,
             requests,
             reports,
-            ledger,
+            stamps: self.follows.learnt.stamps,
+            is_confirmed: self.is_confirmed,
         };
         let (answer, effects) = decide(&mut view)?;
+        self.follows.learnt.stamps.last = view.stamps.last;
         for effect in effects {
             self.apply(effect)?;
         }
         Ok(answer)
-    }
-
-    /// The time that expiry is judged by.
-    pub fn now(&self) -> Timestamp {
-        self.now
     }
 
     fn requests(&self) -> Extent {
@@ -151,10 +139,10 @@ impl<'a> Group<'a> {
 
     /// Makes one effect a part of the transaction. After an error nothing of the group may be
     /// committed, since a decision may be in it in part.
-    fn apply(&mut self, effect: Effect) -> Result<(), WriteError> {
+    pub fn apply(&mut self, effect: Effect) -> Result<(), WriteError> {
         match effect {
-            Effect::PutRecord { key, stored } => self.put_record(&key, *stored),
-            Effect::DropRecord { key } => self.drop_record(&key),
+            Effect::PutRecord { key, stored } => self.set_record(&key, Some(*stored)),
+            Effect::DropRecord { key } => self.set_record(&key, None),
             Effect::PutValue { key, name, body } => self.put_value(&key, &name, &body),
             Effect::DropValue { key, name } => self.drop_value(&key, &name),
             Effect::PutRevision { key, number, raw } => {
@@ -163,10 +151,6 @@ impl<'a> Group<'a> {
             Effect::DropRevision { key, number } => {
                 self.delete(Family::History, &layout::revision_key(&key, number))
             }
-            Effect::PutExpiry { at, key } => self.put_expiry(at, &key),
-            Effect::DropExpiry { at, key } => self.drop_expiry(at, &key),
-            Effect::PutDead { at, key } => self.put_dead(at, key),
-            Effect::DropDead { at, key } => self.drop_dead(at, key),
             Effect::PutRequest { number, at, remembered } => {
                 self.put_request(number, &at, &remembered)
             }
@@ -188,62 +172,56 @@ impl<'a> Group<'a> {
                 self.put(Family::Meta, mode::MODE.as_bytes(), &layout::encode_meta(&mode))
             }
             Effect::PutMeta { name, value } => self.put(Family::Meta, name.as_bytes(), &value),
-            Effect::DropMeta { name } => self.delete(Family::Meta, name.as_bytes()),
-            Effect::RaiseFloor(floor) => {
-                self.edit_ledger(|ledger| ledger.raise_floor(floor));
-                Ok(())
-            }
             Effect::Announce(announcement) => {
                 self.announcements.push(announcement);
                 Ok(())
             }
-            Effect::BeginEpoch => {
-                self.begin_epoch = true;
-                Ok(())
-            }
             Effect::Audit { kind, key, version } => self.add_audit_line(kind, &key, version),
-            Effect::AdvanceWatermark => {
-                self.advance_watermark = true;
-                Ok(())
-            }
-            Effect::SweepTo(end) => {
-                self.follows.due.sweep_to(end);
+            Effect::Wrote(dot) => {
+                if dot.counter.get() == 1 && !self.has_seen(dot) {
+                    self.follows.learnt.actors.push(dot.actor);
+                }
+                self.see(dot);
                 Ok(())
             }
         }
     }
 
-    fn put_record(&mut self, key: &Key, stored: Stored) -> Result<(), WriteError> {
-        let raw = stored.encode();
-        // a record from a peer may have expired before it arrived
-        self.advance_watermark |= self.shared.expiry_clock.is_uncovered(&stored, self.now);
-        self.put(Family::Records, key.as_bytes(), &raw)?;
+    /// Puts or drops the record of a key, and derives indexes, totals and context from that.
+    fn set_record(&mut self, key: &Key, new: Option<Stored>) -> Result<(), WriteError> {
+        let new = new.map(|stored| CurrentEntry { raw: stored.encode(), stored });
         let slot = self.entries.slots.get_mut(key);
         let slot = slot.unwrap_or_else(|| unreachable!("{key} is written and was not read"));
-        slot.now = Some(CurrentEntry { stored, raw });
         slot.written = true;
+        self.follows.learnt.stores_totals = true;
+        if let Some(CurrentEntry { stored, .. }) = slot.now.take() {
+            // a record that leaves was let go on purpose
+            if new.as_ref().is_none_or(|new| new.stored.header.dot != stored.header.dot) {
+                self.see(stored.header.dot);
+            }
+            self.stamps().totals.remove(key, &stored);
+            if let Some((family, at)) = stored.index() {
+                self.delete(family, &layout::expiry_key(at, key))?;
+            }
+        }
+        let Some(new) = new else { return self.delete(Family::Records, key.as_bytes()) };
+        self.stamps().totals.add(key, &new.stored);
+        if let Some((family, at)) = new.stored.index() {
+            self.put(family, &layout::expiry_key(at, key), &[])?;
+        }
+        self.put(Family::Records, key.as_bytes(), &new.raw)?;
+        if let Some(slot) = self.entries.slots.get_mut(key) {
+            slot.now = Some(new);
+        }
         Ok(())
     }
 
-    fn drop_record(&mut self, key: &Key) -> Result<(), WriteError> {
-        self.delete(Family::Records, key.as_bytes())?;
-        let slot = self.entries.slots.get_mut(key);
-        let slot = slot.unwrap_or_else(|| unreachable!("{key} is collected and was not read"));
-        (slot.now, slot.written, slot.collected) = (None, true, true);
-        Ok(())
-    }
-
-    pub(super) fn put(
-        &mut self,
-        family: Family,
-        at: &[u8],
-        value: &[u8],
-    ) -> Result<(), WriteError> {
+    pub fn put(&mut self, family: Family, at: &[u8], value: &[u8]) -> Result<(), WriteError> {
         self.entries.bytes += at.len() + value.len();
         self.change(|transaction| transaction.put(family, at, value))
     }
 
-    pub(super) fn delete(&mut self, family: Family, at: &[u8]) -> Result<(), WriteError> {
+    pub fn delete(&mut self, family: Family, at: &[u8]) -> Result<(), WriteError> {
         self.change(|transaction| transaction.delete(family, at))
     }
 
@@ -266,12 +244,7 @@ impl<'a> Group<'a> {
 
     /// Whether there is anything to commit.
     pub(super) fn has_changes(&self) -> bool {
-        let counts = self.changed || self.follows.ledger.is_some();
-        counts || self.advances_watermark()
-    }
-
-    fn advances_watermark(&self) -> bool {
-        self.advance_watermark || self.entries.uncovered_expiry
+        self.changed || self.follows.learnt.is_stored()
     }
 
     /// Checks what must hold before a commit, in time linear in the number of records it has read.
@@ -283,9 +256,7 @@ impl<'a> Group<'a> {
         for (key, slot) in &self.entries.slots {
             let now = slot.now.as_ref().map(|entry| Leaf::of(&entry.stored));
             assert!(slot.written || slot.before == now, "{key} changed and was not written");
-            let holds = now.is_some() || slot.collected;
-            assert!(!slot.written || holds, "{key} was written and holds nothing");
-            // what the floor passes is no news
+            // dropping a dead record is no news
             written |= slot.written && now.is_some();
         }
         assert!(self.changed || !written, "a record was written and the group holds no change");
@@ -313,6 +284,9 @@ impl<'a> Group<'a> {
         }
         for (key, slot) in self.entries.slots.into_iter().filter(|(_, slot)| slot.written) {
             let new = slot.now.as_ref().map(|entry| Leaf::of(&entry.stored));
+            if let Some((family, at)) = slot.now.as_ref().and_then(|entry| entry.stored.index()) {
+                self.follows.due.add(family, at);
+            }
             self.follows.entries.push((key.clone(), slot.now.map(|entry| entry.raw)));
             // one that came and went in the group was never in the digest
             if slot.before.is_some() || new.is_some() {
@@ -322,10 +296,11 @@ impl<'a> Group<'a> {
         Ok(self.follows)
     }
 
-    /// Writes what belongs to the group as a whole: the feed, the watermark, and which requests and
+    /// Writes what belongs to the group as a whole: the feed, the context, and which requests and
     /// reports there are. A failure spoils the group.
     fn close(&mut self) -> Result<(), WriteError> {
         self.close_audit()?;
+        self.close_context()?;
         if let Some(requests) = self.follows.requests {
             let value = layout::encode_meta(&requests);
             self.put(Family::Meta, layout::REMEMBERED.as_bytes(), &value)?;
@@ -334,27 +309,11 @@ impl<'a> Group<'a> {
             let value = layout::encode_meta(&reports);
             self.put(Family::Meta, layout::REPORTS.as_bytes(), &value)?;
         }
-        if let Some(ledger) = &self.follows.ledger {
-            let value = layout::encode_meta(ledger.as_ref());
-            self.put(Family::Meta, layout::STABILITY.as_bytes(), &value)?;
-        }
-        if self.advances_watermark() {
-            self.follows.watermark = Some(self.now);
-            let value = layout::encode_meta(&self.now);
-            self.put(Family::Meta, layout::WATERMARK.as_bytes(), &value)?;
-        }
         let announcements = std::mem::take(&mut self.announcements);
-        if announcements.is_empty() && !self.begin_epoch {
+        if announcements.is_empty() {
             return Ok(());
         }
-        let mut feed = self.shared.feed.window().plan(announcements);
-        if self.begin_epoch {
-            let entry = self.shared.feed.window().plan_epoch(&mut feed, &self.shared.clock);
-            // under another id the next opening does that
-            if self.ledger().id == self.shared.node() {
-                self.put(Family::Meta, layout::FEED_EPOCH.as_bytes(), &entry)?;
-            }
-        }
+        let feed = self.shared.feed.window().plan(announcements);
         for (block, value) in &feed.added {
             self.put(Family::Feed, &layout::feed_key(block.first), value)?;
         }

@@ -1,35 +1,11 @@
-//! How a group changes the families beside the records: the indexes by time, the remembered
-//! requests, and the reports.
+//! How a group changes the remembered requests and the reports.
 
 use super::group::Group;
-use crate::model::{Key, Timestamp};
-use crate::proto::stability::Floor;
 use crate::store::disk::engine::Family;
 use crate::store::disk::layout;
 use crate::store::{Causal, WriteError};
 
 impl Group<'_> {
-    pub(super) fn put_expiry(&mut self, at: Timestamp, key: &Key) -> Result<(), WriteError> {
-        self.follows.due.add(at);
-        self.put(Family::Expiry, &layout::expiry_key(at, key), &[])
-    }
-
-    pub(super) fn drop_expiry(&mut self, at: Timestamp, key: &Key) -> Result<(), WriteError> {
-        self.delete(Family::Expiry, &layout::expiry_key(at, key))
-    }
-
-    pub(super) fn put_dead(&mut self, at: Floor, key: Key) -> Result<(), WriteError> {
-        self.put(Family::Dead, &layout::expiry_key(at.0, &key), &[])?;
-        self.added_dead.insert((at, key));
-        Ok(())
-    }
-
-    pub(super) fn drop_dead(&mut self, at: Floor, key: Key) -> Result<(), WriteError> {
-        self.delete(Family::Dead, &layout::expiry_key(at.0, &key))?;
-        self.added_dead.remove(&(at, key));
-        Ok(())
-    }
-
     pub(super) fn put_request(
         &mut self,
         number: u64,

@@ -10,18 +10,38 @@ use uuid::Uuid;
 use super::compare::Comparisons;
 use super::counts::AnswerCounts;
 use super::durable::CommitError;
+use super::group::Group;
 use super::requests::RequestId;
-use crate::model::{Condition, Header, Key, Prefix, Record, Tags, Timestamp};
-use crate::proto::stability::{Bearer, Floor, Ledger};
+use crate::model::{Condition, Dot, Key, Prefix, Record, Tags};
+use crate::proto::context::Context;
+use crate::proto::wire::Outline;
 use crate::store::audit::Author;
-use crate::store::identity::Identity;
 use crate::store::{
-    Applied, Collected, Imported, ImportedRecord, NodeMode, Operation, Swept, Txn, TxnDone, Write,
-    WriteError, Written,
+    Applied, Imported, ImportedRecord, Operation, Swept, Txn, TxnDone, Write, WriteError, Written,
 };
 
 /// Where an answer goes. A receiver that is gone belongs to a client that left.
 pub(in crate::store) type Reply<T> = oneshot::Sender<Result<T, WriteError>>;
+
+/// What a peer holds for some keys.
+#[derive(Debug)]
+pub struct Batch {
+    pub(in crate::store) records: Vec<(Key, Record)>,
+    pub(in crate::store) outlines: Vec<Outline>,
+    pub(in crate::store) via: Via,
+}
+
+#[derive(Debug)]
+pub(in crate::store) enum Via {
+    /// A push of writes that replaced these.
+    Push(Vec<Dot>),
+    Session {
+        /// The peer's context, copied before it read any of the batch.
+        seen: Arc<Context>,
+        /// Whether a live value stays for now if nothing would take its place.
+        spares: bool,
+    },
+}
 
 /// A request to the writer.
 #[derive(Debug)]
@@ -81,29 +101,10 @@ pub enum Job {
         /// Where the answer goes.
         reply: Reply<Swept>,
     },
-    /// A step of collection.
-    Collect {
-        /// The floor to rise to; `None`: the one that the ledger allows.
-        to: Option<Floor>,
-        /// The floor that the asker has seen. One below it is that of a ledger that has begun anew
-        /// since, and does not rise.
-        since: Floor,
-        /// Where the answer goes.
-        reply: Reply<Collected>,
-    },
-    /// Makes the time of the group the durable watermark of the expiry clock.
-    AdvanceWatermark {
-        /// Where the answer goes.
-        reply: Reply<()>,
-    },
     /// Records from a peer, to be merged.
     Apply {
         /// The records.
-        records: Vec<(Key, Record)>,
-        /// Touches, to be merged behind them.
-        touches: Vec<(Key, Header)>,
-        /// How they came; `None` where stability has no say.
-        bearer: Option<Bearer>,
+        batch: Batch,
         /// Where the answer goes.
         reply: Reply<Applied>,
     },
@@ -116,51 +117,10 @@ pub enum Job {
         /// Where the answer goes.
         reply: Reply<Imported>,
     },
-    /// A change of the ledger.
-    Ledger {
-        /// The change.
-        change: LedgerChange,
-        /// Where the answer goes.
-        reply: Reply<()>,
-    },
-    /// Removes records that were set aside.
-    SetAside {
-        /// The keys, and the headers that they must have.
-        records: Vec<(Key, Header)>,
-        /// Where the answer goes.
-        reply: Reply<()>,
-    },
-    /// Begins anew under another identity.
-    Anew {
-        /// The change of the ledger.
-        change: LedgerChange,
-        /// The identity from the next opening on.
-        identity: Identity,
-        /// Where the answer goes.
-        reply: Reply<()>,
-    },
-    /// Ends that these keys have void records, one way or the other.
-    Repair {
-        /// The keys.
-        keys: Vec<Key>,
-        /// Who asks.
-        author: Option<Arc<Author>>,
-        /// Where the answer goes.
-        reply: Reply<()>,
-    },
-    /// Changes the mode of the node.
-    SetMode {
-        /// The mode.
-        mode: NodeMode,
-        /// Where the answer goes.
-        reply: Reply<()>,
-    },
-    /// Writes an entry of the meta family.
-    Meta {
-        /// Its name.
-        name: &'static str,
-        /// Its bytes.
-        value: Vec<u8>,
+    /// Any other work.
+    Chore {
+        /// The work.
+        chore: Chore,
         /// Where the answer goes.
         reply: Reply<()>,
     },
@@ -196,25 +156,14 @@ pub enum RangeDelete {
     },
 }
 
-type LedgerEdit = dyn FnOnce(&mut Ledger, Timestamp) + Send;
+type ChoreWork = dyn FnOnce(&mut Group<'_>) + Send;
 
-/// One change of the ledger. It gets the wall clock, too.
-pub struct LedgerChange(Box<LedgerEdit>);
+/// Work that runs as a part of a group.
+pub struct Chore(pub(super) Box<ChoreWork>);
 
-impl fmt::Debug for LedgerChange {
+impl fmt::Debug for Chore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("LedgerChange")
-    }
-}
-
-impl LedgerChange {
-    pub(super) fn new(change: impl FnOnce(&mut Ledger, Timestamp) + Send + 'static) -> Self {
-        Self(Box::new(change))
-    }
-
-    /// Makes the change on `ledger`.
-    pub(super) fn make(self, ledger: &mut Ledger, now: Timestamp) {
-        (self.0)(ledger, now);
+        f.write_str("Chore")
     }
 }
 
@@ -297,16 +246,9 @@ impl Job {
             Self::Txn { reply, .. } => reply.send(Err(why)).map_err(drop),
             Self::DeleteRange { reply, .. } => reply.send(Err(why)).map_err(drop),
             Self::Sweep { reply } => reply.send(Err(why)).map_err(drop),
-            Self::Collect { reply, .. } => reply.send(Err(why)).map_err(drop),
             Self::Apply { reply, .. } => reply.send(Err(why)).map_err(drop),
             Self::Import { reply, .. } => reply.send(Err(why)).map_err(drop),
-            Self::AdvanceWatermark { reply }
-            | Self::Ledger { reply, .. }
-            | Self::SetAside { reply, .. }
-            | Self::Repair { reply, .. }
-            | Self::Anew { reply, .. }
-            | Self::SetMode { reply, .. }
-            | Self::Meta { reply, .. } => reply.send(Err(why)).map_err(drop),
+            Self::Chore { reply, .. } => reply.send(Err(why)).map_err(drop),
         };
     }
 }
@@ -319,11 +261,9 @@ pub(super) enum Decided {
     Txn(Answer<Option<TxnDone>>),
     DeleteRange(Answer<u64>),
     Sweep(Answer<Swept>),
-    Collect(Answer<Collected>),
     Apply(Answer<Applied>),
     Import(Answer<Imported>),
-    /// A watermark, the ledger, a mode or a meta entry, which are not counted.
-    Meta(Answer<()>),
+    Chore(Answer<()>),
 }
 
 pub(super) struct Answer<T> {
@@ -348,19 +288,18 @@ impl Decided {
             Self::Swap(answer) => answer.send(failure, Some(("swap", counts))),
             Self::Txn(answer) => answer.send(failure, Some(("txn", counts))),
             Self::DeleteRange(answer) => answer.send(failure, Some(("delete_range", counts))),
-            Self::Sweep(answer) => answer.send(failure, Some(("sweep", counts))),
-            Self::Collect(answer) => {
-                let records = answer.done(failure).map_or(0, |collected| collected.records);
+            Self::Sweep(answer) => {
+                let records = answer.done(failure).map_or(0, |swept| swept.dropped);
                 counts.metrics.store_collected.inc_by(records);
-                answer.send(failure, Some(("collect", counts)));
+                answer.send(failure, Some(("sweep", counts)));
             }
             Self::Apply(answer) => {
-                let below_floor = answer.done(failure).map_or(0, |applied| applied.below_floor);
-                counts.metrics.merges_below_floor.inc_by(below_floor);
+                let let_go = answer.done(failure).map_or(0, |applied| applied.let_go);
+                counts.metrics.let_go.inc_by(let_go);
                 answer.send(failure, Some(("merge", counts)));
             }
             Self::Import(answer) => answer.send(failure, Some(("import", counts))),
-            Self::Meta(answer) => answer.send(failure, None),
+            Self::Chore(answer) => answer.send(failure, None),
         }
     }
 }

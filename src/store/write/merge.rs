@@ -1,148 +1,181 @@
-//! Deciding on records that come from a peer.
+//! Merges what a peer holds for a key with what this node holds.
+//!
+//! What a node has seen and does not hold, it let go on purpose. So each key takes two steps:
+//! the own record goes if the peer has let it go; then the peer's record merges by version, unless
+//! this node has let it go.
+
+use bytes::Bytes;
 
 use super::effects::Effects;
-use super::job::Job;
-use super::replace::{NewValue, Replacement};
+use super::group::Group;
+use super::job::{Batch, Job, Via};
+use super::replace::{self, NewValue, Replacement};
 use super::superseded;
 use super::view::{CurrentEntry, View};
-use crate::model::{Header, Key, Record, Timestamp};
-use crate::proto::stability::Bearer;
-use crate::proto::stability::floor::{self, Arrival, ArrivalBound};
-use crate::store::disk::layout::{Body, Marks, Stored};
+use crate::model::{Dot, Header, Key, Merged, Record, merge};
+use crate::store::disk::layout::Marks;
 use crate::store::feed::Cause;
-use crate::store::{Applied, Store, WriteError};
+use crate::store::{Applied, ReadError, Store, WriteError};
+
+/// Values that go are copied into reports. Beyond this size a group spares them for the next one.
+const LET_GO_BYTES_MAX: usize = 8 << 20;
 
 impl Store {
-    /// Merges records from a peer, which must be whole ([`Record::is_whole`]) or swept
-    /// ([`Record::is_swept`]). When this returns `Ok`, each is durable, has lost against what is,
-    /// or is counted among those that were not taken ([`Applied`]): it lies below the floor, or is
-    /// held back because it lies more than [`Settings::clock_drift_max`] ahead of this node's
-    /// clock, or is swept and ends later than that here.
-    ///
-    /// [`Settings::clock_drift_max`]: crate::store::Settings::clock_drift_max
+    /// Merges whole records ([`Record::is_whole`]) as if a peer had pushed them.
     ///
     /// # Errors
-    /// When the node is stopping or storage failed; some may then have been merged.
+    /// When the node is stopping or storage failed; some may have been merged.
     pub async fn apply(&self, records: Vec<(Key, Record)>) -> Result<Applied, WriteError> {
-        let touches = Vec::new();
-        self.submit(|reply| Job::Apply { records, touches, bearer: None, reply }).await
+        self.apply_pushed(records, Vec::new(), Vec::new()).await
     }
 
-    /// As [`Self::apply`], as far as the ledger takes what comes so, and merges touches behind the
-    /// records. A touch comes without its value: it is not taken where the key has another one
-    /// ([`Applied::lacking`]).
+    /// Merges a push: whole records, then touches, which come without their values
+    /// ([`Applied::lacking`]). These writes, and those that they `replaced`, enter the context.
     ///
     /// # Errors
     /// As [`Self::apply`].
-    pub async fn apply_from(
+    pub async fn apply_pushed(
         &self,
-        bearer: Bearer,
         records: Vec<(Key, Record)>,
         touches: Vec<(Key, Header)>,
+        replaced: Vec<Dot>,
     ) -> Result<Applied, WriteError> {
-        self.submit(|reply| Job::Apply { records, touches, bearer: Some(bearer), reply }).await
+        let outlines = touches.into_iter().map(|(key, header)| (key, Some(header))).collect();
+        let batch = Batch { records, outlines, via: Via::Push(replaced) };
+        self.submit(|reply| Job::Apply { batch, reply }).await
     }
 }
 
-/// What becomes of a record that comes from a peer.
+/// What a merge did with a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reception {
-    /// It took the place of what its key had, if anything.
+enum Reception {
+    /// The peer's record is stored.
     Taken,
-    /// It would have, but is a touch of a value that is not here.
+    /// It would be, but its value is missing.
     Lacking,
-    /// It is here already, or what its key has wins, or its version is void.
+    /// Nothing changes.
     Kept,
-    /// Nothing changes any more where it lies.
-    BelowFloor,
-    /// It lies too far ahead of this node's clock, which merges it at this horizon: bars a
-    /// session's claim until then.
-    Held(Timestamp),
+    /// The key holds nothing, and held no live value.
+    Empty,
+    /// A live value went with nothing in its place.
+    LetGo,
+    /// It would have.
+    Spared,
 }
 
-/// What a peer sends of a record.
-pub(super) enum Sent {
-    /// All of it, or what a sweep has left.
-    Whole(Record),
-    /// The header of a touch, whose value the key has already.
-    Touch(Header),
-}
+/// A peer's record, with the value if that came along.
+type Sent = (Header, Option<Bytes>);
 
-impl Sent {
-    fn header(&self) -> &Header {
-        match self {
-            Self::Whole(record) => &record.header,
-            Self::Touch(header) => header,
+pub(super) fn merge_all(group: &mut Group<'_>, batch: Batch) -> Result<Applied, WriteError> {
+    let Batch { records, outlines, via } = batch;
+    let records = records.into_iter().map(|(key, r)| (key, Some((r.header, Some(r.body)))));
+    let outlines = outlines.into_iter().map(|(key, header)| (key, header.map(|h| (h, None))));
+    let mut applied = Applied::default();
+    for (key, sent) in records.chain(outlines) {
+        let write = sent.as_ref().map(|(header, _)| (header.dot, header.version.timestamp));
+        let is_seen = write.is_some_and(|(dot, _)| group.has_seen(dot));
+        let reception = group.run(|view| {
+            let mut effects = Effects::default();
+            let reception = decide(view, &key, sent, is_seen, &via, &mut effects);
+            Ok((reception.map_err(WriteError::Failed)?, effects))
+        })?;
+        let is_merged = matches!(reception, Reception::Taken | Reception::Kept);
+        if let Some((dot, timestamp)) = write.filter(|_| is_merged) {
+            group.stamps().totals.raise(timestamp);
+            // What a session brings enters when it leaves, or with the peer's context at the end.
+            // It comes in key order, which would break the context into millions of runs.
+            if matches!(via, Via::Push(_)) {
+                group.see(dot);
+            }
+        }
+        applied.let_go += u64::from(reception == Reception::LetGo);
+        match reception {
+            Reception::Taken => applied.replaced += 1,
+            Reception::Kept => applied.kept += 1,
+            Reception::Lacking => applied.lacking.push(key),
+            Reception::Spared => applied.spared.push(key),
+            Reception::Empty | Reception::LetGo => applied.absent.extend(write.map(|_| key)),
         }
     }
-
-    fn is_swept(&self) -> bool {
-        matches!(self, Self::Whole(record) if record.is_swept())
+    if let Via::Push(replaced) = via
+        && applied.lacking.is_empty()
+    {
+        for dot in replaced {
+            group.see(dot);
+        }
     }
+    Ok(applied)
 }
 
-/// Merges one record with what its key has.
-pub(super) fn decide(
+fn decide(
     view: &mut View<'_>,
     key: &Key,
-    sent: Sent,
-    bound: ArrivalBound,
-) -> Result<(Reception, Effects), WriteError> {
-    let mut effects = Effects::default();
-    if view.is_void(sent.header()) {
-        return Ok((Reception::Kept, effects));
+    sent: Option<Sent>,
+    is_seen: bool,
+    via: &Via,
+    effects: &mut Effects,
+) -> Result<Reception, ReadError> {
+    let current = view.current(key)?;
+    let own = current.as_ref().map(|current| &current.stored.header);
+    let theirs = sent.as_ref().map(|(header, _)| header);
+    if own == theirs {
+        return Ok(Reception::Kept);
     }
-    let mut current = view.current(key).map_err(WriteError::Failed)?;
-    let header = current.as_ref().map(|current| &current.stored.header);
-    // a void record loses against any other
-    let header = header.filter(|header| !view.is_void(header));
-    let latest = view.wall.plus(view.rules.clock_drift_max);
-    match floor::arrive(header, sent.header(), bound, latest) {
-        Arrival::Same | Arrival::Kept => return Ok((Reception::Kept, effects)),
-        Arrival::BelowFloor => return Ok((Reception::BelowFloor, effects)),
-        Arrival::Taken if may_be_swept(view, &sent) => {}
-        Arrival::TooEarly | Arrival::Taken => {
-            let due = sent.header().due(sent.is_swept());
-            return Ok((Reception::Held(due), effects));
-        }
+    // a resumed snapshot, or a copy that restamps, may use one dot twice: versions decide then
+    let is_twin = own.map(|own| own.dot) == theirs.map(|theirs| theirs.dot);
+    let is_let_go =
+        |own: &Header| matches!(via, Via::Session { seen, .. } if seen.contains(own.dot));
+    let own = own.filter(|own| is_twin || !is_let_go(own));
+    let sent = sent.filter(|_| is_twin || !is_seen);
+    if let Some(sent) = sent.filter(|(header, _)| merge(own, header) == Merged::Replaced) {
+        return take(view, key, current, sent, effects);
     }
-    let displaced_twin =
-        header.is_some_and(|header| header.version.timestamp == sent.header().version.timestamp);
-    let touches = |current| !sent.is_swept() && touches(view, sent.header(), current);
-    let is_touch = current.as_ref().is_some_and(touches);
-    let (header, value) = match sent {
-        Sent::Whole(Record { header, .. }) | Sent::Touch(header) if is_touch => {
-            (header, NewValue::Kept)
+    if own.is_some() {
+        return Ok(Reception::Kept);
+    }
+    let Some(mut current) = current else { return Ok(Reception::Empty) };
+    let is_live = current.stored.is_live(view.now);
+    if is_live {
+        if matches!(via, Via::Session { spares: true, .. }) || view.entries.bytes > LET_GO_BYTES_MAX
+        {
+            return Ok(Reception::Spared);
         }
-        Sent::Whole(record) => NewValue::split(record),
-        Sent::Touch(_) => return Ok((Reception::Lacking, effects)),
+        superseded::let_go(view, key, &mut current, effects)?;
+        effects.announce(key, &current.stored.header, Cause::LetGo);
+    }
+    replace::drop_record(view, key, &current.stored, effects)?;
+    Ok(if is_live { Reception::LetGo } else { Reception::Empty })
+}
+
+/// Puts a peer's record in the place of `current`.
+fn take(
+    view: &mut View<'_>,
+    key: &Key,
+    mut current: Option<CurrentEntry>,
+    (header, body): Sent,
+    effects: &mut Effects,
+) -> Result<Reception, ReadError> {
+    let before = current.as_ref().map(|current| &current.stored.header);
+    let value = match body {
+        _ if before.is_some_and(|before| touches(&header, before)) => NewValue::Kept,
+        Some(body) => NewValue::Bytes(body),
+        None => return Ok(Reception::Lacking),
     };
+    let displaced_twin =
+        before.is_some_and(|before| before.version.timestamp == header.version.timestamp);
     if let Some(current) = &mut current {
-        let reported = superseded::decide(view, key, current, &header, &mut effects);
-        reported.map_err(WriteError::Failed)?;
+        superseded::decide(view, key, current, &header, effects)?;
     }
     let marks = Marks { displaced_twin, named: true, ..Marks::default() };
     let (key, cause, kind) = (key.clone(), Cause::Peer, "merge");
-    let replacement = Replacement { key, current, header, value, marks, cause, kind };
-    replacement.decide(view, &mut effects).map_err(WriteError::Failed)?;
-    Ok((Reception::Taken, effects))
+    Replacement { key, current, header, value, marks, cause, kind }.decide(view, effects)?;
+    Ok(Reception::Taken)
 }
 
-/// Whether the record has its bytes, or can be taken without them: not before it has expired on
-/// this node, as far as clocks may differ. Otherwise a peer whose clock is ahead would end values
-/// early here.
-fn may_be_swept(view: &View<'_>, sent: &Sent) -> bool {
-    let latest = view.now.plus(view.rules.clock_drift_max);
-    !sent.is_swept() || sent.header().expires_at.is_some_and(|at| at <= latest)
-}
-
-/// Whether a record writes again what `current`, which it replaced on its origin, has still, before
-/// that expired: a touch, or a put of the same value, which looks the same here.
-fn touches(view: &View<'_>, header: &Header, current: &CurrentEntry) -> bool {
-    let Stored { header: before, body, .. } = &current.stored;
+/// Whether `header` replaced the live value `before` with the same bytes: a touch, or a put that
+/// looks like one.
+fn touches(header: &Header, before: &Header) -> bool {
     header.parent == Some(before.version.uuid)
         && header.content == before.content
         && before.is_live(header.version.timestamp)
-        && *body != Body::Swept
-        && !view.is_void(before)
 }

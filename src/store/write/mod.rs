@@ -3,21 +3,19 @@
 //! In the order in which a write passes: [`Store::write`] here submits a [`job`] to the
 //! [`writer`], which gathers jobs into a [`group`] and has each decided ([`dispatch`]). A decision
 //! ([`decide`] and [`patch`] for clients, [`range`] for deletes of a prefix, [`merge`] for peers,
-//! [`import`] for exports, `expiry::sweep` for time, [`collect`] for the floor) reads a [`view`]
-//! and returns named [`effects`]. [`replace`], [`requests`] and [`superseded`] add those of
-//! replacing a record, of remembering a request and of reporting a lost write. [`ledger`] changes
-//! what this node knows of stability, [`repair`] writes anew what a wrong clock wrote. The group
-//! applies the effects in one transaction, with the lines of the [`audit`] log, and commits it; the
-//! writer publishes what is [`durable`].
+//! [`import`] for exports, [`restamp`] for wrong clocks) reads a [`view`] and returns named
+//! [`effects`]. [`replace`], [`requests`] and [`superseded`] add those of replacing a record, of
+//! remembering a request and of reporting a lost write. The group applies the effects in one
+//! transaction, with the lines of the [`audit`] log, and commits it; the writer publishes what is
+//! [`durable`].
 //!
 //! [`compare`] takes work off the writer before, and [`parked`] holds requests whose conditions do
 //! not hold yet, for as long as their clients wait ([`place`]). [`recovery`] takes over after
 //! storage has failed, and [`gate`] says what is taken while the disk has little room.
 
-mod aside;
 mod audit;
-pub(super) mod collect;
 mod compare;
+mod context;
 mod counts;
 mod crowding;
 mod decide;
@@ -29,18 +27,17 @@ pub(super) mod group;
 mod import;
 mod indexes;
 pub(super) mod job;
-pub(super) mod ledger;
-mod merge;
+pub(super) mod merge;
 mod parked;
 mod patch;
 mod place;
 mod range;
 mod recovery;
-mod repair;
 pub(super) mod replace;
 mod replay;
 pub(super) mod reports;
 pub(super) mod requests;
+mod restamp;
 mod superseded;
 pub(super) mod view;
 pub mod writer;
@@ -51,14 +48,16 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::{Change, Operation, Settings, Store, Txn, TxnDone, Write, WriteError, Written};
+use crate::model::Timestamp;
 pub(super) use compare::COMPARISONS_MAX;
 use compare::{Comparisons, ContentConditions};
 pub(crate) use crowding::Overrun;
 pub(super) use crowding::Rest;
-use job::{Job, Patience, Reply};
+use effects::Effect;
+use group::Group;
+use job::{Chore, Job, Patience, Reply};
 pub use place::Wait;
 use place::WaitPlace;
-pub use repair::ClockRepair;
 use requests::RequestId;
 
 /// How often contents are compared before the writer decides, each time because another write came
@@ -72,6 +71,9 @@ pub(super) struct Rules {
     pub blob_threshold_bytes: usize,
     /// How far clocks of healthy nodes may differ.
     pub clock_drift_max: Duration,
+    pub clock_min: Timestamp,
+    pub tombstones_kept: Duration,
+    pub dead_bytes_max: u64,
     /// How many earlier revisions of a key stay.
     pub history_depth: u64,
     /// What all remembered requests may take.
@@ -83,10 +85,23 @@ pub(super) struct Rules {
 }
 
 impl Rules {
-    fn of(settings: &Settings) -> Self {
+    /// Whether a clock that shows `now` can be right at all.
+    pub fn is_plausible(&self, now: Timestamp) -> bool {
+        (self.clock_min..Timestamp::YEAR_2201).contains(&now)
+    }
+
+    /// Whether nodes with these two clocks exchange data.
+    pub fn clocks_agree(&self, own: Timestamp, peer: Timestamp) -> bool {
+        self.is_plausible(own) && own.distance(peer) <= self.clock_drift_max
+    }
+
+    pub fn of(settings: &Settings) -> Self {
         Self {
             blob_threshold_bytes: settings.blob_threshold_bytes,
             clock_drift_max: settings.clock_drift_max,
+            clock_min: settings.clock_min,
+            tombstones_kept: settings.tombstones_kept,
+            dead_bytes_max: settings.dead_bytes_max,
             history_depth: u64::from(settings.history_depth),
             idempotency_bytes_max: settings.idempotency_bytes_max,
             superseded_bytes_max: settings.superseded_bytes_max,
@@ -224,6 +239,25 @@ impl Store {
                 return Ok(answer);
             }
         }
+    }
+
+    /// Runs `work` in the writer. Returns its result once its changes are on disk and in the digest.
+    pub(super) async fn chore<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Group<'_>) -> Result<T, WriteError> + Send + 'static,
+    ) -> Result<T, WriteError> {
+        let (give, given) = oneshot::channel();
+        let chore = Chore(Box::new(|group| drop(give.send(work(group)))));
+        self.submit(|reply| Job::Chore { chore, reply }).await?;
+        answered(given.await)
+    }
+
+    pub(super) async fn put_meta(
+        &self,
+        name: &'static str,
+        value: Vec<u8>,
+    ) -> Result<(), WriteError> {
+        self.chore(move |group| group.apply(Effect::PutMeta { name, value })).await
     }
 
     /// Hands a job to the writer and waits for its answer.

@@ -5,15 +5,16 @@
 //! to be on the disk, it is readable, in the digest and in the feed's window, and a session brings
 //! it to the peers.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::PoisonError;
 use std::time::Duration;
 
 use tokio::sync::mpsc::error::TryRecvError;
 
 use super::durable::CommitError;
 use super::writer::Writer;
+use crate::store::context::Knowledge;
 use crate::store::disk::layout;
-use crate::store::expiry::DueChange;
+use crate::store::due::Due;
 use crate::store::read::digest::Tree;
 use crate::store::{ReadError, WriteError, meta};
 
@@ -154,15 +155,16 @@ impl Writer {
         self.shared.load_audit()?;
         *self.shared.requests() = meta(engine, layout::REMEMBERED)?.unwrap_or_default();
         *self.shared.reports() = meta(engine, layout::REPORTS)?.unwrap_or_default();
-        let ledger = super::ledger::load(engine, &self.shared.identity)?;
-        self.shared.ledger.send_replace(Arc::new(ledger));
+        let knowledge = Knowledge::load(engine)?;
         // the group of unknown outcome may have added entries to the indexes and to the feed
-        self.shared.due.apply(DueChange::restart());
+        self.shared.set_due(Due::default());
         let told = self.shared.feed_position();
         self.shared.feed.window().load(engine)?;
         // readers would hear of those only with the next change
         let unheard = self.shared.read_feed(told, UNHEARD_MAX)?;
         *self.shared.tree.write().unwrap_or_else(PoisonError::into_inner) = tree;
+        // after the digest, which must never be older than the context
+        *self.shared.knowledge() = knowledge;
         self.count_records();
         self.shared.feed.tell(unheard.unwrap_or_default());
         Ok(())

@@ -9,7 +9,7 @@ use crate::clock::{Clock, Fixed};
 use crate::model::{ContentType, Key};
 use crate::store::disk::engine::{Engine, EngineError, Family, Opened, Transaction, Visit};
 use crate::store::disk::memory::Memory;
-use crate::store::{Change, Lifetime, ReadError, Settings, Store, Write, WriteError};
+use crate::store::{Change, Lifetime, ReadError, Store, Write, WriteError};
 use crate::telemetry::Metrics;
 
 /// What goes wrong.
@@ -138,22 +138,7 @@ impl Transaction for FailingTransaction<'_> {
 
 fn open() -> (Arc<Failing>, Store, JoinHandle<()>) {
     let engine = Arc::new(Failing::default());
-    let settings = Settings {
-        blob_threshold_bytes: 64,
-        clock_drift_max: std::time::Duration::from_secs(60),
-        feed_entries_max: 16,
-        feed_bytes_max: 1 << 20,
-        superseded_bytes_max: 1 << 20,
-        free_bytes_min: 0,
-        boot: None,
-        recent_bytes_max: 1 << 20,
-        digest_key: [5; 32],
-        cluster: None,
-        history_depth: 3,
-        idempotency_bytes_max: 1 << 20,
-        audit_bytes_max: Some(1 << 20),
-        compared_bytes_max: 1 << 20,
-    };
+    let settings = crate::store::tests::settings();
     let clock = Clock::from_source(Fixed::new(1_800_000_000_000_000, 1));
     let (store, writer) =
         Store::open(engine.clone(), clock, Metrics::new(), &settings).expect("it opens");
@@ -185,6 +170,7 @@ async fn after_a_failed_commit_the_store_finds_out_and_goes_on() {
         assert_eq!(engine.times_opened(), 1);
         assert_eq!(is_there(&store, "unknown").await, applied);
         assert_eq!(store.counts().keys, 2 + u64::from(applied));
+        assert_eq!(store.context().count(), store.counts().keys, "one dot for each write");
         assert_eq!(store.fingerprint(), store.recomputed_fingerprint().unwrap());
         if applied {
             // it was durable before its outcome was known

@@ -6,8 +6,7 @@ use bytes::Bytes;
 use super::effects::{Effect, Effects};
 use super::view::{CurrentEntry, View};
 use crate::model::record::RecordHash;
-use crate::model::{Header, Key, Record};
-use crate::proto::stability::floor;
+use crate::model::{Header, Key};
 use crate::store::ReadError;
 use crate::store::disk::layout::{Body, Marks, Stored, Touched};
 use crate::store::feed::{Announcement, Cause};
@@ -29,59 +28,55 @@ pub(super) struct Replacement {
 pub(super) enum NewValue {
     /// These bytes; none for a tombstone.
     Bytes(Bytes),
-    /// None: the record has expired, and its bytes were freed.
-    Swept,
+    /// What the key has stays: it is the same write under a new dot.
+    Restamped,
     /// What the key has stays, and the record is a touch of it.
     Kept,
-}
-
-impl NewValue {
-    /// Splits a record that brings its value, or has none any more.
-    pub fn split(record: Record) -> (Header, Self) {
-        let value = if record.is_swept() { Self::Swept } else { Self::Bytes(record.body) };
-        (record.header, value)
-    }
 }
 
 impl Replacement {
     /// Adds all that follows from it to `effects`.
     pub fn decide(self, view: &mut View<'_>, effects: &mut Effects) -> Result<(), ReadError> {
-        let Self { key, current, header, value, marks, cause, kind } = self;
-        let before = current.as_ref().map(|current| &current.stored.header);
-        let before = before.filter(|before| !view.is_void(before)).map(|before| before.version);
-        assert!(before <= Some(header.version), "{key} falls back behind its version");
+        let Self { key, current, header, value, mut marks, cause, kind } = self;
+        // the old dot of a restamped write may also name another write, which peers must not skip
+        let replaced = current.as_ref().filter(|_| !matches!(value, NewValue::Restamped));
+        let replaced = replaced.map(|current| current.stored.header.dot);
         if let Some(current) = &current {
             announce_expiry(view, &key, &current.stored, effects);
         }
         if cause == Cause::Client {
             view.audit(kind, &key, &header, effects);
+            effects.push(Effect::Wrote(header.dot));
+            // a timestamp right after high owes nothing to the clock
+            marks.unconfirmed =
+                !view.is_confirmed && header.version.timestamp > view.stamps.totals.high.next();
         }
         let hash = header.hash();
         let is_touch = matches!(value, NewValue::Kept);
         let (revisions, touched, body) = match (value, current) {
             (NewValue::Kept, Some(CurrentEntry { stored, .. })) => {
                 assert_eq!(stored.header.content, header.content, "a touch changes no value");
-                drop_entries(&key, &stored, effects);
                 let times = 1 + stored.touched.map_or(0, |touched| touched.times);
                 let touched = Touched { times, written_at: stored.written_at() };
                 (stored.revisions, Some(touched), stored.body)
             }
-            (NewValue::Kept, None) => unreachable!("{key} has no value to keep"),
-            (value, current) => {
+            (NewValue::Restamped, Some(CurrentEntry { stored, .. })) => {
+                (stored.revisions, stored.touched, stored.body)
+            }
+            (NewValue::Kept | NewValue::Restamped, None) => {
+                unreachable!("{key} has no value to keep")
+            }
+            (NewValue::Bytes(value), current) => {
                 let kept = current.map(|current| keep_revision(view, &key, current, effects));
                 let revisions = kept.transpose()?.unwrap_or_default();
                 (revisions, None, place(view, &key, hash, value, effects)?)
             }
         };
-        if let Some(at) = header.expires_at.filter(|_| body != Body::Swept) {
-            effects.push(Effect::PutExpiry { at, key: key.clone() });
-        }
-        if let Some(at) = floor::goes_at(&header) {
-            effects.push(Effect::PutDead { at, key: key.clone() });
-        }
+        // anything else is read from the store for a push, which checks it against high
+        let is_pushed = cause == Cause::Client && !marks.unconfirmed;
         // a copy, since the feed must not keep the whole request alive that the value is a part of
         let small = match &body {
-            Body::Inline(body) if cause == Cause::Client => Some(Bytes::copy_from_slice(body)),
+            Body::Inline(body) if is_pushed => Some(Bytes::copy_from_slice(body)),
             _ => None,
         };
         effects.push(Effect::Announce(Announcement {
@@ -89,11 +84,9 @@ impl Replacement {
             header: header.clone(),
             cause,
             body: small,
-            is_touch,
+            is_touch: is_touch && !marks.unconfirmed,
+            replaced,
         }));
-        if body == Body::Swept {
-            effects.announce(&key, &header, Cause::Expiry, None);
-        }
         let stored = Stored { header, hash, marks, revisions, touched, body };
         effects.push(Effect::PutRecord { key, stored: Box::new(stored) });
         Ok(())
@@ -105,10 +98,9 @@ fn place(
     view: &mut View<'_>,
     key: &Key,
     hash: RecordHash,
-    value: NewValue,
+    body: Bytes,
     effects: &mut Effects,
 ) -> Result<Body, ReadError> {
-    let NewValue::Bytes(body) = value else { return Ok(Body::Swept) };
     if body.len() < view.rules.blob_threshold_bytes {
         return Ok(Body::Inline(body));
     }
@@ -121,7 +113,7 @@ fn place(
 /// of the feed learn that it expired before they learn what followed.
 fn announce_expiry(view: &View<'_>, key: &Key, stored: &Stored, effects: &mut Effects) {
     if stored.expired_at(view.now).is_some() {
-        effects.announce(key, &stored.header, Cause::Expiry, None);
+        effects.announce(key, &stored.header, Cause::Expiry);
     }
 }
 
@@ -137,7 +129,6 @@ fn keep_revision(
     let depth = view.rules.history_depth;
     let (mut first, mut next) = stored.revisions;
     assert!(first <= next, "revisions of {key} are numbered from {first} to {next}");
-    drop_entries(key, &stored, effects);
     if depth == 0 {
         drop_value(key, &stored, effects);
     } else {
@@ -151,25 +142,15 @@ fn keep_revision(
     Ok((first, next))
 }
 
-/// Drops what the indexes know of the current record.
-fn drop_entries(key: &Key, stored: &Stored, effects: &mut Effects) {
-    if let Some(at) = stored.header.expires_at.filter(|_| stored.body != Body::Swept) {
-        effects.push(Effect::DropExpiry { at, key: key.clone() });
-    }
-    if let Some(at) = floor::goes_at(&stored.header) {
-        effects.push(Effect::DropDead { at, key: key.clone() });
-    }
-}
-
 /// Drops the current record `stored` of `key` whole: with its value, its earlier revisions and all
 /// that indexes know of it. Gives how many records these are together.
-pub(super) fn drop_record(
+pub(in crate::store) fn drop_record(
     view: &mut View<'_>,
     key: &Key,
     stored: &Stored,
     effects: &mut Effects,
 ) -> Result<u64, ReadError> {
-    drop_entries(key, stored, effects);
+    announce_expiry(view, key, stored, effects);
     drop_value(key, stored, effects);
     let (first, next) = stored.revisions;
     for number in first..next {
@@ -180,7 +161,7 @@ pub(super) fn drop_record(
 }
 
 /// Drops an earlier record, and its value where that lies apart.
-pub(super) fn drop_revision(
+fn drop_revision(
     view: &mut View<'_>,
     key: &Key,
     number: u64,
@@ -200,7 +181,7 @@ pub(super) fn drop_revision(
 }
 
 /// Frees the value of `stored` where it lies apart.
-pub(in crate::store) fn drop_value(key: &Key, stored: &Stored, effects: &mut Effects) {
+fn drop_value(key: &Key, stored: &Stored, effects: &mut Effects) {
     if let Body::Apart(name) = stored.body {
         effects.push(Effect::DropValue { key: key.clone(), name });
     }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::view::View;
 use crate::model::{Header, Key};
-use crate::store::disk::layout::{Body, Stored};
+use crate::store::disk::layout::Stored;
 use crate::store::{
     CURRENT_BYTES_MAX, Entry, OperationResult, ReadError, Txn, TxnDone, WriteError, Written,
 };
@@ -130,7 +130,7 @@ fn kept(view: &mut View<'_>, key: &Key, header: &Header) -> Result<Option<Stored
     let (first, next) = current.stored.revisions;
     let mut stored = current.stored;
     for number in (first..next).rev().map(Some).chain([None]) {
-        if stored.header.content == header.content && stored.body != Body::Swept {
+        if stored.header.content == header.content {
             return Ok(Some(stored));
         }
         let Some(number) = number else { break };

@@ -10,9 +10,9 @@ use bytes::Bytes;
 use super::effects::{Effect, Effects};
 use super::reports::StoredReport;
 use super::view::{CurrentEntry, View};
-use crate::model::seen::Knew;
+use crate::model::ancestry::Knew;
 use crate::model::{Header, Key};
-use crate::store::disk::layout::{self, Body, Extent, Stored};
+use crate::store::disk::layout::{self, Extent, Stored};
 use crate::store::feed::Cause;
 use crate::store::{Causal, ReadError};
 
@@ -35,19 +35,15 @@ pub(super) fn decide(
     }
 }
 
-/// Reports that `current` is set aside, if it is a write of this node: whether the cluster knew of
-/// it, nobody can tell.
-pub(super) fn set_aside(
+/// Reports a live value that goes with nothing in its place.
+pub(super) fn let_go(
     view: &mut View<'_>,
     key: &Key,
     current: &mut CurrentEntry,
     effects: &mut Effects,
 ) -> Result<(), ReadError> {
-    if is_lost(view, &current.stored) {
-        report(view, key, current, None, Causal::Unknown, effects)
-    } else {
-        Ok(())
-    }
+    let is_own = view.is_own(current.stored.header.origin);
+    report(view, key, current, None, if is_own { Causal::Unknown } else { Causal::LetGo }, effects)
 }
 
 /// Adds the report, and marks the write as superseded, for its history.
@@ -63,7 +59,7 @@ fn report(
     let value = kept_value(view, key, stored)?;
     let report = StoredReport {
         key: key.clone(),
-        at: view.wall,
+        at: view.now,
         causal,
         in_txn: stored.marks.in_txn,
         lost: stored.header.clone(),
@@ -74,10 +70,13 @@ fn report(
     let bytes = layout::encode_meta(&report);
     reports.next += 1;
     reports.bytes += report.cost(number, bytes.len());
-    make_room(view, &mut reports, effects)?;
+    let Some(dropped) = make_room(view, &mut reports, causal)? else { return Ok(()) };
+    for effect in dropped {
+        effects.push(effect);
+    }
     effects.push(Effect::PutReport { number, causal, report: bytes, value });
     effects.push(Effect::SetReports(reports));
-    effects.announce(key, &stored.header, Cause::Superseded { report: number }, None);
+    effects.announce(key, &stored.header, Cause::Superseded { report: number });
     stored.marks.superseded = true;
     current.raw = stored.encode();
     Ok(())
@@ -86,7 +85,7 @@ fn report(
 /// Whether a write is lost when something takes its place that did not know it: it is this node's
 /// own, under any of its ids, and has not expired.
 fn is_lost(view: &View<'_>, stored: &Stored) -> bool {
-    let has_expired = stored.body == Body::Swept || stored.expired_at(view.now).is_some();
+    let has_expired = stored.header.expires_at.is_some_and(|at| at <= view.now);
     view.is_own(stored.header.origin) && !has_expired
 }
 
@@ -96,12 +95,17 @@ fn causal(view: &View<'_>, stored: &Stored, winner: &Header) -> Option<Causal> {
     let lost = &stored.header;
     // one request that was sent to two nodes is one write
     let is_same = lost.version.uuid == winner.version.uuid && lost.content == winner.content;
-    // what is written anew after a clock was wrong says so only here
-    let is_anew = view.is_void(lost) && winner.parent == Some(lost.version.uuid);
-    if is_same || is_anew || !is_lost(view, stored) {
+    if is_same || !is_lost(view, stored) {
         return None;
     }
-    match winner.seen.knew(lost.origin, lost.version.timestamp) {
+    let knew = |timestamp| winner.ancestry.knew(lost.origin, timestamp);
+    // This process wrote nothing later to the key. If the winner knows a later write of this node,
+    // that was made before the disk was set back, and cannot have known this one.
+    let is_of_this_process = view.stamps.last.is_some_and(|last| last.actor == lost.dot.actor);
+    if is_of_this_process && knew(lost.version.timestamp.next()) == Knew::Yes {
+        return Some(Causal::Concurrent);
+    }
+    match knew(lost.version.timestamp) {
         Knew::Yes => None,
         Knew::No => Some(Causal::Concurrent),
         Knew::Unknown => Some(Causal::Unknown),
@@ -121,17 +125,23 @@ fn kept_value(view: &mut View<'_>, key: &Key, stored: &Stored) -> Result<Option<
     }
 }
 
-/// Drops the oldest reports until all fit; the newest stays in any case.
+/// Drops the oldest reports until all fit; the newest stays in any case. `None` if the copy of
+/// a deleted value would push out the recent report of a lost write.
 fn make_room(
     view: &mut View<'_>,
     reports: &mut Extent,
-    effects: &mut Effects,
-) -> Result<(), ReadError> {
+    new: Causal,
+) -> Result<Option<Effects>, ReadError> {
+    let mut effects = Effects::default();
     let end = reports.next.saturating_sub(1).min(reports.first.saturating_add(DROPPED_MAX));
     while reports.bytes > view.rules.superseded_bytes_max && reports.first < end {
         let number = reports.first;
         let has_value = match view.report(number) {
             Ok(Some((report, bytes))) => {
+                let is_recent = view.now.since(report.at) < view.rules.tombstones_kept;
+                if new == Causal::LetGo && report.causal != Causal::LetGo && is_recent {
+                    return Ok(None);
+                }
                 reports.bytes = reports.bytes.saturating_sub(report.cost(number, bytes));
                 report.has_value
             }
@@ -146,5 +156,5 @@ fn make_room(
         effects.push(Effect::DropReport { number, has_value });
         reports.first += 1;
     }
-    Ok(())
+    Ok(Some(effects))
 }

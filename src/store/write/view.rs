@@ -4,8 +4,6 @@
 //! rest on the same state.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use uuid::Uuid;
@@ -13,8 +11,8 @@ use uuid::Uuid;
 use super::Rules;
 use super::reports::StoredReport;
 use crate::model::record::RecordHash;
-use crate::model::{Header, Key, NodeId, Timestamp};
-use crate::proto::stability::{Floor, Ledger};
+use crate::model::{Ancestry, Content, Dot, Header, Key, NodeId, Timestamp, Version};
+use crate::store::context::Stamps;
 use crate::store::disk::engine::{Family, Transaction};
 use crate::store::disk::layout::{self, Body, Extent, Stored, ValueName};
 use crate::store::{CURRENT_BYTES_MAX, Entry, ReadError, Shared, WriteError, missing_value};
@@ -44,8 +42,6 @@ pub(super) struct Slot {
     pub before: Option<Leaf>,
     pub now: Option<CurrentEntry>,
     pub written: bool,
-    /// The floor has passed what it had.
-    pub collected: bool,
 }
 
 /// The records that the group has read, as it has changed them so far.
@@ -54,9 +50,6 @@ pub(super) struct Entries {
     pub slots: BTreeMap<Key, Slot>,
     /// How many bytes the group has read and written, about.
     pub bytes: usize,
-    /// A decision may rest on an expiry that the watermark does not cover yet: a client will learn
-    /// of it, so the group must advance the watermark.
-    pub uncovered_expiry: bool,
 }
 
 /// A view of the store for one decision.
@@ -65,15 +58,15 @@ pub(in crate::store) struct View<'g> {
     pub(super) transaction: &'g mut (dyn Transaction + 'g),
     pub(super) entries: &'g mut Entries,
     pub(super) rules: &'g Rules,
-    /// Wall time when the group began: timestamps come from it.
-    pub(super) wall: Timestamp,
-    /// The time that expiry is judged by.
+    /// The clock when the group began.
     pub(in crate::store) now: Timestamp,
     /// The remembered requests, this group's included.
     pub(super) requests: Extent,
     /// The reports of superseded writes, this group's included.
     pub(super) reports: Extent,
-    pub(super) ledger: Arc<Ledger>,
+    pub(super) stamps: Stamps,
+    /// Whether the clock agrees with that of the last peer that this node met.
+    pub(super) is_confirmed: bool,
 }
 
 impl View<'_> {
@@ -91,12 +84,8 @@ impl View<'_> {
             Ok(CurrentEntry { stored: Stored::decode_for(key.as_bytes(), &raw)?, raw })
         };
         let now = raw.map(decode).transpose()?;
-        let expiry_clock = &self.shared.expiry_clock;
-        let is_uncovered =
-            |entry: &CurrentEntry| expiry_clock.is_uncovered(&entry.stored, self.now);
-        self.entries.uncovered_expiry |= now.as_ref().is_some_and(is_uncovered);
         let before = now.as_ref().map(|entry| Leaf::of(&entry.stored));
-        let slot = Slot { before, now: now.clone(), written: false, collected: false };
+        let slot = Slot { before, now: now.clone(), written: false };
         self.entries.slots.insert(key.clone(), slot);
         Ok(now)
     }
@@ -126,11 +115,10 @@ impl View<'_> {
         WriteError::PreconditionFailed { current: Some(Box::new(Entry { header, body })) }
     }
 
-    /// The bytes of the value of `stored`; none where they were swept.
+    /// The bytes of the value of `stored`.
     pub fn body(&mut self, key: &Key, stored: &Stored) -> Result<Bytes, ReadError> {
         match &stored.body {
             Body::Inline(body) => Ok(body.clone()),
-            Body::Swept => Ok(Bytes::new()),
             Body::Apart(name) => {
                 let at = layout::blob_key(key, name);
                 let body = self.transaction.get_for_update(Family::Values, &at)?;
@@ -141,7 +129,7 @@ impl View<'_> {
     }
 
     /// The name of a new value of `key`, brought by the record of this hash. A record can come
-    /// twice, after a void one took its place, and the value that it brought first is a revision.
+    /// twice, after a resumed machine forgot it, and the value that it brought first is a revision.
     pub(super) fn free_name(
         &mut self,
         key: &Key,
@@ -176,49 +164,59 @@ impl View<'_> {
         Ok(Some((layout::decode_meta(layout::REPORTS, &raw)?, raw.len())))
     }
 
-    /// Nothing changes any more at or below it. A newcomer takes all that its source holds.
-    pub(super) fn floor(&self) -> Floor {
-        if self.ledger.counted { self.ledger.floor } else { Floor::default() }
-    }
-
-    /// The confirmed point, or the floor where that is greater: no write gets a timestamp at or
-    /// below it.
-    pub(super) fn point(&self) -> Timestamp {
-        self.ledger.point.0.max(self.floor().0)
-    }
-
-    /// Whether the version of this record is one that nobody takes any more.
-    pub(super) fn is_void(&self, header: &Header) -> bool {
-        self.ledger.void.holds(header)
-    }
-
     /// A uuid for a version that the client has given none.
     pub(super) fn new_uuid(&self) -> Uuid {
         self.shared.clock.uuid()
     }
 
-    /// This node, which is the origin of what its clients write.
-    pub(super) fn node(&self) -> NodeId {
-        self.shared.node()
-    }
-
-    /// Whether `origin` is this node, under its id or one that it had before it began anew.
+    /// Whether `origin` is this node, under its present id or a former one.
     pub(super) fn is_own(&self, origin: NodeId) -> bool {
-        self.shared.is_own(origin)
+        origin == self.shared.node() || self.shared.former_ids.contains(&origin)
     }
 
-    /// The `joined_at` of new versions.
-    pub(super) fn joined_at(&self) -> Timestamp {
-        self.ledger.void.joined_at(self.node(), self.shared.identity.joined_at)
+    /// The time of a new write. While the clock cannot be right, it continues from the records.
+    pub(super) fn write_time(&self) -> Timestamp {
+        let totals = self.stamps.totals;
+        if self.rules.is_plausible(self.now) {
+            self.now
+        } else {
+            totals.latest.max(totals.high).next()
+        }
     }
 
-    /// Whether the data belong to a cluster, or ever have.
-    pub(super) fn is_of_cluster(&self) -> bool {
-        self.shared.identity.cluster.is_some()
+    pub(super) fn new_dot(&mut self) -> Dot {
+        let first = || Dot::new(self.shared.clock.actor(self.shared.opened_at), 1);
+        *self.stamps.last.insert(self.stamps.last.map_or_else(first, Dot::next))
     }
 
-    /// Whether there are other members, which bounds how far timestamps may lie ahead.
-    pub(super) fn has_others(&self) -> bool {
-        self.shared.others.load(Ordering::Relaxed)
+    /// The header of a new write over `before`. Its version is greater than every version that this
+    /// node has seen and another node may have.
+    pub(super) fn header_over(
+        &mut self,
+        before: Option<&Header>,
+        uuid: Uuid,
+        content: Content,
+        expires_at: Option<Timestamp>,
+    ) -> Header {
+        let (now, identity) = (self.write_time(), self.shared.identity);
+        // one further ahead is either covered by high, or was never sent and does not count
+        let replaced = before
+            .map(|header| header.version.timestamp)
+            .filter(|at| at.since(now) <= self.rules.clock_drift_max);
+        let timestamp = now.max(replaced.unwrap_or_default().max(self.stamps.totals.high).next());
+        Header {
+            version: Version { timestamp, origin_joined_at: identity.joined_at, uuid },
+            dot: self.new_dot(),
+            revision: 0,
+            origin: identity.node,
+            parent: before.map(|header| header.version.uuid),
+            ancestry: Ancestry::after_write(
+                before.map(|header| &header.ancestry),
+                identity.node,
+                timestamp,
+            ),
+            expires_at,
+            content,
+        }
     }
 }

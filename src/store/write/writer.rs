@@ -13,7 +13,6 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::Rules;
 use super::counts::AnswerCounts;
 use super::crowding::Crowding;
 use super::durable::{CommitError, Durable, RecordDelta};
@@ -25,7 +24,7 @@ use crate::proto::digest::Delta;
 use crate::store::disk::engine::Engine;
 use crate::store::read::digest::{Summand, Tree};
 use crate::store::state::{LOOK_AFTER_BYTES, LOOK_EVERY};
-use crate::store::{ReadError, Settings, Shared, WriteError};
+use crate::store::{ReadError, Shared, WriteError};
 use crate::telemetry::Metrics;
 
 /// A group takes no further job once it has read and written this many bytes (or one larger job).
@@ -60,7 +59,6 @@ pub struct Writer {
     counts: AnswerCounts,
     /// How many records are live, and how many dead.
     records: [Gauge; 2],
-    rules: Rules,
     /// How much was written since the writer last looked at the disk.
     unlooked_bytes: usize,
     looked_at: Option<Instant>,
@@ -74,9 +72,7 @@ impl Writer {
         shared: Arc<Shared>,
         queue: mpsc::Receiver<Job>,
         metrics: Arc<Metrics>,
-        settings: &Settings,
     ) -> Self {
-        let rules = Rules::of(settings);
         let (unlooked_bytes, looked_at, parked) = (0, None, Parked::default());
         let crowding = Crowding::default();
         let counts = AnswerCounts::new(Arc::clone(&metrics));
@@ -88,7 +84,6 @@ impl Writer {
             metrics,
             counts,
             records,
-            rules,
             unlooked_bytes,
             looked_at,
             parked,
@@ -146,8 +141,7 @@ impl Writer {
             Ok(opened) => opened,
             Err(error) => return self.refused(first, error.into()),
         };
-        let rules = self.rules;
-        let mut group = Group::new(&shared, &rules, opened.as_ref());
+        let mut group = Group::new(&shared, opened.as_ref());
         let (mut decided, mut taken) = (Vec::new(), 0);
         let (mut next, now) = (Some(first), shared.clock.instant());
         while let Some(job) = next {
@@ -225,9 +219,8 @@ impl Writer {
         // from here on whoever asks for the digest waits for it, so that clients can have their
         // answers while it follows
         let mut tree = shared.tree.write().unwrap_or_else(PoisonError::into_inner);
-        if let Some(ledger) = durable.ledger {
-            shared.ledger.send_replace(ledger);
-        }
+        // under that lock, so that no session sees sums that are older than its copy of the context
+        shared.knowledge().follow(durable.learnt);
         shared.feed.publish(durable.feed);
         for decided in group.decided {
             decided.send(None, &mut self.counts);

@@ -4,22 +4,21 @@
 use std::fmt::Debug;
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{self, Poll};
 
 use bytes::Bytes;
-use kvs::model::{Header, HeldBack, Member, NodeId, Timestamp};
+use kvs::model::{Dot, Header, Member, NodeId, Timestamp};
 use kvs::peer::{Counters, FRAME_BYTES_MAX, Stream, decode_member, encode_member};
+use kvs::proto::context::{Context, Run};
 use kvs::proto::digest::Sum;
 use kvs::proto::sketch::Sketch;
-use kvs::proto::stability::{Founding, LastWord, Ledger, Start};
 use kvs::proto::wire::{
     self, Ask, Child, CutRange, Given, Mode, Outline, Outlined, Push, Range, Request, Response,
-    SessionAnswer, Wanted, WireRecord,
+    SessionAnswer, Stop, Wanted, WireRecord,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, ReadBuf};
-use uuid::Uuid;
 
 use super::memory::peak;
 use super::record;
@@ -64,7 +63,7 @@ struct Pieces {
 impl AsyncRead for Pieces {
     fn poll_read(
         mut self: Pin<&mut Self>,
-        _: &mut Context<'_>,
+        _: &mut task::Context<'_>,
         to: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let end = self.bytes.len().min(self.at + self.piece.min(to.remaining()));
@@ -145,8 +144,18 @@ fn decode_all(message: &[u8]) {
     if let Some(Push::Records { whole: records, .. }) = decode::<Push>(message) {
         records.into_iter().for_each(check);
     }
-    if let Some(Ask::Compare(Request::Give(records))) = decode::<Ask>(message) {
-        records.into_iter().for_each(check);
+    match decode::<Ask>(message) {
+        Some(Ask::Compare(Request::Give(records))) => records.into_iter().for_each(check),
+        Some(Ask::Sums(_, sums)) => {
+            let mut rebuilt = context().shared(&sums);
+            rebuilt.extend(context().difference(&sums));
+            assert_eq!(rebuilt, context(), "each run is either shared or sent");
+        }
+        Some(Ask::Runs(runs)) => {
+            let context = Context::from_iter(runs);
+            assert_eq!(context.runs().collect::<Context>(), context);
+        }
+        _ => {}
     }
     let given = match decode::<SessionAnswer>(message) {
         Some(SessionAnswer::Compared(Response::Given(given))) => given,
@@ -207,7 +216,7 @@ fn range(to: Option<&'static [u8]>) -> Range {
 
 fn outline() -> Outline {
     let WireRecord { key, header, .. } = record::sample(&[7; 40]);
-    (key, header)
+    (key, Some(header))
 }
 
 fn sketch() -> Bytes {
@@ -217,26 +226,17 @@ fn sketch() -> Bytes {
 }
 
 fn requests() -> Vec<Request> {
-    let wanted = |mode| Wanted {
-        range: range(Some(b"b")),
-        ids: vec![[1; 8], [2; 8]],
-        mode,
-        withheld: vec![super::session::withheld(3)],
-    };
+    let wanted = |mode| Wanted { range: range(Some(b"b")), ids: vec![[1; 8], [2; 8]], mode };
     vec![
         Request::Begin { report: super::session::report(3), root: Sum::default() },
         Request::Cut(vec![(range(None), 3), (range(Some(b"b")), 1)]),
         Request::Want(vec![wanted(Mode::Only), wanted(Mode::AllBut)]),
         Request::Give(vec![record::sample(b"{}"), record::sample(&[7; 40])]),
-        Request::End { report: super::session::report(4), held: HeldBack::default() },
+        Request::End { report: super::session::report(4) },
         Request::WantOutlined(vec![wanted(Mode::AllBut)]),
-        Request::Offer(vec![outline()]),
+        Request::Offer(vec![outline(), (outline().0, None)]),
         Request::Sketch { level: 2, symbols: 16 },
-        Request::WantSketched {
-            ranges: vec![range(Some(b"b")), range(None)],
-            sketch: sketch(),
-            withheld: vec![super::session::withheld(5)],
-        },
+        Request::WantSketched { ranges: vec![range(Some(b"b")), range(None)], sketch: sketch() },
         Request::WantKeys(vec![outline().0]),
     ]
 }
@@ -246,12 +246,7 @@ fn responses() -> Vec<Response> {
     let children = vec![child.clone(), child];
     let records = vec![record::sample(b"{}")];
     let resume = Some(Bytes::from_static(b"app/y"));
-    let given = Given {
-        records,
-        unknown: vec![0, 300],
-        withheld: vec![super::session::withheld(4)],
-        resume,
-    };
+    let given = Given { records, unknown: vec![0, 300], resume };
     vec![
         Response::Begun { report: super::session::report(3), root: Sum::default() },
         Response::Pieces(vec![
@@ -259,13 +254,13 @@ fn responses() -> Vec<Response> {
             CutRange::Ids(vec![[9; 8]]),
         ]),
         Response::Given(vec![given.clone()]),
-        Response::Taken(HeldBack { records: 1, until: Timestamp::saturating(9) }),
+        Response::Taken,
         Response::Ended(super::session::report(4)),
         Response::Failed("why".to_owned()),
         Response::Busy,
         Response::Paused("why".to_owned()),
         Response::Outlined(vec![Outlined { given: given.clone(), outlines: vec![outline()] }]),
-        Response::Accepted { held: HeldBack::default(), lacking: vec![outline().0] },
+        Response::Accepted { lacking: vec![outline().0] },
         Response::Sketched(sketch()),
         Response::Decoded {
             outlined: Outlined { given, outlines: vec![outline()] },
@@ -276,42 +271,24 @@ fn responses() -> Vec<Response> {
     ]
 }
 
-/// A realistic ledger, of a node that has met another one.
-fn ledger() -> Ledger {
-    let at = |micros| Timestamp::saturating(micros);
-    let start = Start { at: at(5), random: 6 };
-    let founding = Founding { at: at(5), id: Uuid::from_u128(8) };
-    let mut ledger = Ledger::founder(NodeId::from_u128(7), start, founding, false);
-    let offer = ledger.offer().expect("it is counted").ledger_is_durable();
-    drop(ledger.enter(NodeId::from_u128(9), start, &offer));
-    ledger
+fn context() -> Context {
+    Context::from_iter([Run(Dot::new(7, 1), 300), Run(Dot::new(u64::MAX, 5), u64::MAX)])
 }
 
+const NOW: Timestamp = Timestamp::saturating(9);
+
 fn asks() -> Vec<Ask> {
-    let mut ledger = ledger();
-    let introduction = ledger.introduce(Timestamp::saturating(9));
-    let begin = ledger.begin(true, Timestamp::saturating(9)).expect("it is counted");
-    let own = [
-        Ask::Open(introduction),
-        Ask::Tell(begin.ledger_is_durable()),
-        Ask::Close(LastWord { set: ledger.set_name() }),
-        Ask::Follow,
-        Ask::Count,
-    ];
+    let own =
+        [Ask::Open(NOW), Ask::Sums(NOW, context().sums()), Ask::Runs(context().runs().collect())];
     own.into_iter().chain(requests().into_iter().map(Ask::Compare)).collect()
 }
 
 fn answers() -> Vec<SessionAnswer> {
-    let mut ledger = ledger();
-    let introduction = ledger.introduce(Timestamp::saturating(9));
-    let begin = ledger.begin(true, Timestamp::saturating(9)).expect("it is counted");
-    let offer = ledger.offer().expect("it is counted");
     let own = [
-        SessionAnswer::Opened(introduction),
-        SessionAnswer::Told(begin.ledger_is_durable()),
-        SessionAnswer::Closed(LastWord { set: ledger.set_name() }),
-        SessionAnswer::Offered(offer.ledger_is_durable()),
-        SessionAnswer::Counted(ledger.set.clone().expect("it is counted")),
+        SessionAnswer::Opened(NOW),
+        SessionAnswer::Sums(NOW, context().sums()),
+        SessionAnswer::Runs(context().runs().collect()),
+        SessionAnswer::Refused(Stop::Clocks),
     ];
     own.into_iter().chain(responses().into_iter().map(SessionAnswer::Compared)).collect()
 }
@@ -332,18 +309,17 @@ pub fn member() -> Member {
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
-    let mut ledger = ledger();
-    let stable = ledger.tell().expect("it is counted").ledger_is_durable();
-    let pushes = [
-        Push::Records { whole: vec![record::sample(b"{}")], touched: Vec::new() },
-        Push::Report(super::session::report(2)),
-        Push::Hello(ledger.introduce(Timestamp::saturating(9))),
-        Push::Stable(stable),
-    ];
+    let push = |whole| Push::Records {
+        now: NOW,
+        whole,
+        touched: Vec::new(),
+        replaced: vec![Dot::new(7, 2)],
+    };
+    let pushes = [push(vec![record::sample(b"{}")]), Push::Report(super::session::report(2))];
     let mut frames: Vec<Vec<u8>> = pushes.iter().map(wire::encode).collect();
     frames.extend(asks().iter().map(wire::encode));
     frames.extend(answers().iter().map(wire::encode));
-    let large = Push::Records { whole: vec![record::sample(&[7; 2000]); 3], touched: Vec::new() };
+    let large = push(vec![record::sample(&[7; 2000]); 3]);
     frames.push(wire::encode(&large));
     let mut seeds: Vec<_> = frames.iter().map(|frame| [&[MESSAGE], &**frame].concat()).collect();
     let length = |frame: &[u8]| u32::try_from(frame.len()).expect("short").to_le_bytes();
@@ -361,7 +337,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         Pen::default().byte(REPEATED).bytes(head).bytes(unit).number(3, 700).done()
     };
     seeds.push(repeated(&[0, 1, 1, 1, 0xfb, 0xbc, 2], &[9; 8]));
-    seeds.push(repeated(&[0, 0xfb, 0xbc, 2], &wire::encode(&record::sample(b"{}"))));
+    seeds.push(repeated(&[0, 9, 0xfb, 0xbc, 2], &wire::encode(&record::sample(b"{}"))));
     // Long lists of items of two or three bytes: ranges, cut ranges, wanted and given ones.
     let many = |variant: u8, unit: &[u8]| {
         let head = [0, variant, 0xfc, 0xff, 0xff, 0xff, 0];

@@ -35,7 +35,7 @@ const BODY_BYTES_MAX: usize = 600;
 const OPERATIONS_MAX: usize = 4;
 
 /// The codes of the contract, with their statuses.
-const CODES: [(&str, u16); 31] = [
+const CODES: [(&str, u16); 29] = [
     ("bad_request", 400),
     ("bad_key", 400),
     ("bad_json", 400),
@@ -45,7 +45,6 @@ const CODES: [(&str, u16); 31] = [
     ("key_not_found", 404),
     ("revision_not_found", 404),
     ("no_such_route", 404),
-    ("member_not_found", 404),
     ("method_not_allowed", 405),
     ("request_timeout", 408),
     ("idempotency_mismatch", 409),
@@ -61,7 +60,6 @@ const CODES: [(&str, u16); 31] = [
     ("feature_disabled", 501),
     ("read_only", 503),
     ("syncing", 503),
-    ("clock_skewed", 503),
     ("shutting_down", 503),
     ("storage_full", 503),
     ("overloaded", 503),
@@ -149,8 +147,6 @@ impl Node {
             peers: watch::channel(BTreeMap::new()).1,
             sync: mpsc::channel(1).0,
             syncing: watch::channel(false).1,
-            may_join: watch::channel(false).0,
-            rewrites: watch::channel(false).0,
             leave: mpsc::channel(1).0,
             outlook: Outlook::default(),
             https: None,

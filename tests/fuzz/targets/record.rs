@@ -1,8 +1,9 @@
 //! Records: the bytes on the disk and on the wire, and the laws of the values that they decode to.
 
 use bytes::Bytes;
+use kvs::model::member::KnownMember;
 use kvs::model::{
-    Content, ContentType, Header, Key, Member, Merged, NodeId, Record, Seen, Timestamp, Version,
+    Ancestry, Content, ContentType, Dot, Header, Key, Merged, NodeId, Record, Timestamp, Version,
     merge,
 };
 use kvs::proto::wire::{self, WireRecord};
@@ -34,7 +35,8 @@ pub fn run(data: &[u8]) {
         }
         META => {
             let bytes = script.rest();
-            let (members, taken) = peak(|| layout::decode_meta::<Vec<Member>>("members", bytes));
+            let (members, taken) =
+                peak(|| layout::decode_meta::<Vec<KnownMember>>("members", bytes));
             assert!(
                 taken <= 64 * bytes.len() + HINTED_BYTES,
                 "{taken} bytes taken for {}",
@@ -43,7 +45,8 @@ pub fn run(data: &[u8]) {
             if let Ok(members) = members {
                 let again = layout::encode_meta(&members);
                 assert!(again.len() <= bytes.len());
-                let came: Vec<Member> = layout::decode_meta("members", &again).expect("encoded");
+                let came: Vec<KnownMember> =
+                    layout::decode_meta("members", &again).expect("encoded");
                 assert_eq!(came, members);
             }
         }
@@ -77,14 +80,21 @@ fn disk(bytes: &[u8]) {
 
 /// Checks what holds for every record.
 pub fn laws(key: &Key, record: &Record) {
-    assert!(record.is_whole() || record.is_swept());
+    assert!(record.is_whole());
     let hash = record.header.hash();
     assert_eq!(merge(Some(&record.header), &record.header), Merged::Same);
     assert_eq!(merge(None, &record.header), Merged::Replaced);
-    let bodies = [Body::Inline(record.body.clone()), Body::Apart(hash), Body::Swept];
+    let bodies = [Body::Inline(record.body.clone()), Body::Apart(hash), Body::Apart([7; 32])];
     let marks = [(true, false), (false, true), (true, true)];
     for ((displaced_twin, named), body) in marks.into_iter().zip(bodies) {
-        let marks = Marks { displaced_twin, named, in_txn: named, superseded: displaced_twin };
+        let marks = Marks {
+            displaced_twin,
+            named,
+            in_txn: named,
+            superseded: displaced_twin,
+            expired: !named,
+            unconfirmed: !displaced_twin,
+        };
         let written_at = record.header.version.timestamp;
         let touched = named.then_some(Touched { times: 3, written_at });
         let plain = Stored::new(record.header.clone(), body);
@@ -96,6 +106,9 @@ pub fn laws(key: &Key, record: &Record) {
     }
     let sent = WireRecord::new(key.clone(), record.clone());
     let came = wire::decode::<WireRecord>(&wire::encode(&sent)).expect("just encoded");
+    if record.header.version.timestamp >= Timestamp::YEAR_2201 {
+        return assert!(came.checked().is_err(), "no plausible clock gave it");
+    }
     let (came_key, came) = came.checked().expect("it was whole");
     assert!(came_key == *key && came == *record);
     assert_eq!(came.header.hash(), hash, "the hash outlives the wire");
@@ -133,10 +146,10 @@ fn made(script: &mut Script<'_>) -> Record {
         _ => Timestamp::saturating(script.number(8)),
     };
     let origin = NodeId::from_u128(u128::from(script.byte() % 4));
-    let mut seen: Option<Seen> = None;
+    let mut ancestry: Option<Ancestry> = None;
     for _ in 0..script.byte() % 24 {
         let node = NodeId::from_u128(u128::from(script.byte() % 32));
-        seen = Some(Seen::after_write(seen.as_ref(), node, small(script)));
+        ancestry = Some(Ancestry::after_write(ancestry.as_ref(), node, small(script)));
     }
     let content_type = ContentType::parse(&script.text()).unwrap_or(ContentType::json());
     let version = Version {
@@ -154,8 +167,10 @@ fn made(script: &mut Script<'_>) -> Record {
         None => Content::Tombstone,
         Some(body) => Content::value(content_type, body),
     };
-    let seen = Seen::after_write(seen.as_ref(), origin, timestamp);
-    let header = Header { version, origin, parent, seen, expires_at, content };
+    let ancestry = Ancestry::after_write(ancestry.as_ref(), origin, timestamp);
+    let bits = script.number(1);
+    let (dot, revision) = (Dot::new(bits & 1, bits >> 1 & 3), bits >> 7);
+    let header = Header { version, dot, revision, origin, parent, ancestry, expires_at, content };
     Record { header, body: body.unwrap_or_default() }
 }
 
@@ -170,9 +185,11 @@ pub fn sample(body: &[u8]) -> WireRecord {
     };
     let header = Header {
         version,
+        dot: Dot::new(7, 1),
+        revision: 0,
         origin,
         parent: Some(Uuid::from_u128(1)),
-        seen: Seen::after_write(None, origin, timestamp),
+        ancestry: Ancestry::after_write(None, origin, timestamp),
         expires_at: None,
         content: Content::value(ContentType::json(), body),
     };
@@ -188,18 +205,18 @@ pub fn seeds() -> Vec<Vec<u8>> {
         let stored = Stored { revisions: (0, 2), ..Stored::new(header.clone(), body) };
         [&[DISK], &*stored.encode()].concat()
     };
+    let member = KnownMember { member: super::frame::member(), absence: None };
     let made = |bytes: &[u8]| Pen::default().byte(3).raw(bytes).done();
     vec![
         on_disk(&header, Body::Inline(body)),
         on_disk(&header, Body::Apart([7; 32])),
         on_disk(&dead, Body::Inline(Bytes::new())),
         on_disk(&expiring, Body::Apart(expiring.hash())),
-        on_disk(&expiring, Body::Swept),
         [&[WIRE], &*wire::encode(&sample(b"{}"))].concat(),
-        [&[META], &*layout::encode_meta(&Vec::<Member>::new())].concat(),
-        [&[META], &*layout::encode_meta(&vec![super::frame::member()])].concat(),
+        [&[META], &*layout::encode_meta(&Vec::<KnownMember>::new())].concat(),
+        [&[META], &*layout::encode_meta(&vec![member])].concat(),
         // Two that differ only in their content types.
-        made(b"\0\x01\0\0\x03a/b\0\0\0\0\x01\x01v\0\x01\0\0\x03a/c\0\0\0\0\x01\x01v"),
+        made(b"\0\x01\0\0\x03a/b\0\0\0\0\x01\x01v\0\0\x01\0\0\x03a/c\0\0\0\0\x01\x01v"),
         made(&[1, 2, 3, 1, 2, 3, b'a', b'/', b'b', 1, 2, 1, 9, 1, 3, 1, 2, b'h', b'i']),
         made(&[0, 1, 2, 20, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19]),
     ]

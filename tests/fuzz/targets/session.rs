@@ -10,21 +10,20 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use kvs::clock::{Clock, Source};
 use kvs::model::member::Report;
-use kvs::model::{Content, HeldBack, Key, NodeId, Record, Seen, Timestamp};
+use kvs::model::{Ancestry, Content, Dot, Header, Key, NodeId, Record, Timestamp};
 use kvs::proto::digest::Sum;
 use kvs::proto::reconcile::{
     Initiator, Replica, Reply, Responder, SessionError, SessionLimits, Step,
 };
 use kvs::proto::sketch::Sketch;
-use kvs::proto::stability::Bearer;
 use kvs::proto::wire::{
     self, Child, CutRange, FRAME_BYTES_MAX, Given, Mode, Outline, Outlined, Range, Request,
-    Response, Wanted, WireRecord, Withheld,
+    Response, Wanted, WireRecord,
 };
 use kvs::store::engine::{Engine, Family};
 use kvs::store::layout::{self, Body, Stored};
 use kvs::store::memory::Memory;
-use kvs::store::{Applied, Settings, Store};
+use kvs::store::{Applied, Exchange, Opening, Settings, Store};
 use kvs::telemetry::Metrics;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -94,24 +93,25 @@ impl Side {
 
     fn report(&self) -> Report {
         let root = self.store.root();
-        let (now, horizon) = (still(), still().plus(Settings::default().clock_drift_max));
-        Report { fingerprint: root.fingerprint(), records: root.count, now, horizon, ..report(0) }
+        Report { fingerprint: root.fingerprint(), records: root.count, now: still(), ..report(0) }
     }
 
-    async fn apply(&self, records: Vec<(Key, Record)>) -> HeldBack {
-        for (_, record) in &records {
-            assert!(
-                record.is_whole() || record.is_swept(),
-                "what is handed out to be merged is authentic"
-            );
-        }
-        self.store.apply(records).await.expect("memory does not fail").held
+    async fn apply(&self, records: Vec<(Key, Record)>) {
+        self.store.apply(records).await.expect("memory does not fail");
     }
 
-    async fn apply_outlines(&self, outlines: Vec<Outline>) -> Applied {
-        let bearer = Bearer::in_session(NodeId::from_u128(9), self.store.ledger().life(), None);
-        let applied = self.store.apply_from(bearer, Vec::new(), outlines).await;
-        applied.expect("memory does not fail")
+    async fn open(&self) -> Opening {
+        let opening = self.store.open_session(still()).await;
+        opening.expect("memory does not fail").expect("the clocks agree")
+    }
+
+    async fn exchange(&self, own: &Opening, theirs: &Opening) -> Exchange {
+        let (peer, context) = (NodeId::from_u128(9), theirs.context.clone());
+        self.store.exchange(peer, own, context, theirs.high).await.expect("memory does not fail")
+    }
+
+    fn header(&self, number: usize) -> Option<Header> {
+        self.store.record_now(&key(number)).expect("readable").map(|record| record.header)
     }
 
     /// Checks that each stored record matches its hash, and that the digest is that of the records.
@@ -159,14 +159,16 @@ impl Side {
 }
 
 pub fn report(records: u64) -> Report {
-    let (now, horizon) = (Timestamp::saturating(5), Timestamp::MAX);
-    let (syncing, holds_through) = (false, None);
-    Report { fingerprint: [7; 32], records, syncing, now, holds_through, horizon }
+    Report { fingerprint: [7; 32], records, syncing: false, now: Timestamp::saturating(5) }
 }
 
-pub fn withheld(number: usize) -> Withheld {
-    let (timestamp, due) = (Timestamp::saturating(7), Timestamp::saturating(9));
-    Withheld { key: key(number), timestamp, due }
+async fn merge(
+    side: &mut Exchange,
+    records: Vec<(Key, Record)>,
+    outlines: Vec<Outline>,
+) -> Applied {
+    assert!(records.iter().all(|(_, record)| record.is_whole()), "only authentic records merge");
+    side.apply(records, outlines).await.expect("memory does not fail")
 }
 
 fn key(number: usize) -> Key {
@@ -180,8 +182,9 @@ fn record(number: usize, version: u64, node: u8, size: usize) -> Record {
         size => Bytes::from(format!("{number}-{version}-").repeat(size)),
     };
     header.version.timestamp = Timestamp::saturating(version);
+    header.dot = Dot::new((size as u64) << 16 | version << 8 | u64::from(node), 1 + number as u64);
     header.origin = NodeId::from_u128(node.into());
-    header.seen = Seen::after_write(None, header.origin, header.version.timestamp);
+    header.ancestry = Ancestry::after_write(None, header.origin, header.version.timestamp);
     header.content = match (size, &header.content) {
         (1.., Content::Value { content_type, .. }) => Content::value(content_type.clone(), &body),
         _ => Content::Tombstone,
@@ -201,6 +204,12 @@ async fn fill(script: &mut Script<'_>, a: &Side, b: &Side) {
         }
         let (n, version, size) = (script.below(KEYS_MAX), script.byte(), script.below(6));
         let record = |node| record(n, 1 + u64::from(version % 3), node, size);
+        if version & 0x70 == 0x10 {
+            // one side has let it go
+            let side = if version & 1 == 0 { a } else { b };
+            let seen = side.store.apply_pushed(Vec::new(), Vec::new(), vec![record(2).header.dot]);
+            seen.await.expect("memory does not fail");
+        }
         if version & 4 == 0 {
             a.apply(vec![(key(n), record(2))]).await;
         }
@@ -255,22 +264,29 @@ struct Session<'a> {
 impl Session<'_> {
     /// Runs to the end. As long as `script` lasts, it changes messages and frames.
     async fn run(&self, script: &mut Script<'_>) -> End {
-        let mut initiator = Initiator::new(self.initiator_limits);
+        let (first, second) = (self.initiator.open().await, self.responder.open().await);
+        let mut ours = self.initiator.exchange(&first, &second).await;
+        let mut theirs = self.responder.exchange(&second, &first).await;
+        let mut initiator = Initiator::new(self.initiator_limits, ours.theirs());
         loop {
             let step = initiator.poll(&self.initiator.store, self.initiator.report());
             let mut request = match step {
                 Ok(Step::Apply(records)) => {
-                    initiator.hold(self.initiator.apply(records).await);
+                    initiator.tell_absent(&merge(&mut ours, records, Vec::new()).await.absent);
                     continue;
                 }
                 Ok(Step::ApplyOutlines(outlines)) => {
-                    let applied = self.initiator.apply_outlines(outlines).await;
-                    initiator.hold(applied.held);
+                    let applied = merge(&mut ours, Vec::new(), outlines).await;
+                    initiator.tell_absent(&applied.absent);
                     initiator.lack(applied.lacking);
                     continue;
                 }
-                Ok(Step::Surplus(_)) => unreachable!("this side gives"),
-                Ok(Step::Done(_)) => return End::Done,
+                Ok(Step::Done(_)) => {
+                    for side in [ours, theirs] {
+                        side.finish().await.expect("memory does not fail");
+                    }
+                    return End::Done;
+                }
                 Ok(Step::Send(request)) => request,
                 Err(error) => return refused(&error),
             };
@@ -283,7 +299,9 @@ impl Session<'_> {
             }
             let frame = frame(&request);
             let Some(request) = changed(script, changing, &frame) else { return End::Refused };
-            let Some(mut response) = self.answer(request).await else { return End::Refused };
+            let Some(mut response) = self.answer(&mut theirs, request).await else {
+                return End::Refused;
+            };
             if changing {
                 change_response(script, &mut response);
             }
@@ -295,23 +313,22 @@ impl Session<'_> {
         }
     }
 
-    async fn answer(&self, request: Request) -> Option<Response> {
+    async fn answer(&self, side: &mut Exchange, request: Request) -> Option<Response> {
         let responder = Responder {
             report: self.responder.report(),
             busy: false,
-            peer_horizon: self.initiator.report().horizon,
             limits: self.responder_limits,
         };
         responder.check_invariants();
         match responder.respond(request, &self.responder.store) {
             Ok(Reply::Answer(response)) => Some(response),
             Ok(Reply::Apply(records)) => {
-                let held = self.responder.apply(records).await;
-                Some(Response::Taken(held))
+                merge(side, records, Vec::new()).await;
+                Some(Response::Taken)
             }
             Ok(Reply::ApplyOutlines(outlines)) => {
-                let Applied { held, lacking, .. } = self.responder.apply_outlines(outlines).await;
-                Some(Response::Accepted { held, lacking })
+                let Applied { lacking, .. } = merge(side, Vec::new(), outlines).await;
+                Some(Response::Accepted { lacking })
             }
             Err(error) => {
                 refused(&error);
@@ -387,19 +404,11 @@ fn any_record(script: &mut Script<'_>) -> WireRecord {
     record
 }
 
-/// A record that is left out, as it is said.
-fn any_withheld(script: &mut Script<'_>) -> Withheld {
-    let times = [Timestamp::ZERO, Timestamp::saturating(2), still(), Timestamp::MAX];
-    let (timestamp, due) = (script.pick(&times), script.pick(&times));
-    Withheld { key: key(script.below(KEYS_MAX)), timestamp, due }
-}
-
 fn change_request(script: &mut Script<'_>, request: &mut Request) {
     let wants = |script: &mut Script<'_>| {
         let wanted = |script: &mut Script<'_>| {
             let mode = script.pick(&[Mode::Only, Mode::AllBut]);
-            let withheld = (0..script.byte() % 3).map(|_| any_withheld(script)).collect();
-            Wanted { range: range(script), ids: ids(script), mode, withheld }
+            Wanted { range: range(script), ids: ids(script), mode }
         };
         (0..script.byte() % 6).map(|_| wanted(script)).collect()
     };
@@ -413,11 +422,10 @@ fn change_request(script: &mut Script<'_>, request: &mut Request) {
         8 => Request::WantSketched {
             ranges: (0..script.byte() % 4).map(|_| range(script)).collect(),
             sketch: any_sketch(script),
-            withheld: (0..script.byte() % 3).map(|_| any_withheld(script)).collect(),
         },
         9 => Request::WantKeys(keys(script)),
         3 => Request::Give((0..script.byte() % 6).map(|_| any_record(script)).collect()),
-        _ => Request::End { report: report(0), held: HeldBack::default() },
+        _ => Request::End { report: report(0) },
     };
 }
 
@@ -436,15 +444,17 @@ fn any_sketch(script: &mut Script<'_>) -> Bytes {
 }
 
 fn outlines(script: &mut Script<'_>) -> Vec<Outline> {
-    let outline = |record: WireRecord| (record.key, record.header);
-    (0..script.byte() % 6).map(|_| outline(any_record(script))).collect()
+    let outline = |script: &mut Script<'_>| {
+        let WireRecord { key, header, .. } = any_record(script);
+        (key, (script.byte() % 4 != 3).then_some(header))
+    };
+    (0..script.byte() % 6).map(|_| outline(script)).collect()
 }
 
 fn any_given(script: &mut Script<'_>) -> Given {
     Given {
         records: (0..script.byte() % 4).map(|_| any_record(script)).collect(),
         unknown: vec![script.byte().into()],
-        withheld: Vec::new(),
         resume: (script.byte() % 2 == 1).then(|| range(script).from),
     }
 }
@@ -483,8 +493,7 @@ fn change_cut(script: &mut Script<'_>, cut: &mut CutRange) {
 }
 
 fn change_given(script: &mut Script<'_>, given: &mut Given) {
-    match script.byte() % 9 {
-        8 => given.withheld.push(any_withheld(script)),
+    match script.byte() % 8 {
         0 => drop(given.records.pop()),
         1 => given.records.push(any_record(script)),
         2 => given.records.reverse(),
@@ -518,7 +527,7 @@ fn change_response(script: &mut Script<'_>, response: &mut Response) {
                 }
                 9 => {
                     let lacking = outlines(script).into_iter().map(|(key, _)| key).collect();
-                    Response::Accepted { held: HeldBack::default(), lacking }
+                    Response::Accepted { lacking }
                 }
                 10 => Response::Sketched(any_sketch(script)),
                 11 => Response::Undecoded(script.number(8)),
@@ -527,7 +536,7 @@ fn change_response(script: &mut Script<'_>, response: &mut Response) {
                     rest: keys(script),
                     lacking: ids(script),
                 },
-                3 => Response::Taken(HeldBack { records: 1, until: still() }),
+                3 => Response::Taken,
                 4 => Response::Ended(report(0)),
                 5 => Response::Failed(script.text()),
                 6 => Response::Paused(script.text()),
@@ -569,6 +578,18 @@ fn change_response(script: &mut Script<'_>, response: &mut Response) {
 
 // --- the target ----------------------------------------------------------------------------------
 
+/// What an honest session leaves of a key: the greatest record that neither side has let go.
+fn survivor(a: &Side, b: &Side, number: usize) -> Option<Header> {
+    let stays = |header: &Header| {
+        [a, b].iter().all(|side| {
+            !side.store.context().contains(header.dot)
+                || side.header(number).as_ref() == Some(header)
+        })
+    };
+    let held = a.header(number).into_iter().chain(b.header(number));
+    held.filter(stays).max_by_key(|header| (header.version, header.hash()))
+}
+
 pub fn run(data: &[u8]) {
     super::block_on(async {
         let mut script = Script::new(data);
@@ -577,18 +598,31 @@ pub fn run(data: &[u8]) {
         fill(&mut script, &a, &b).await;
         let session = Session { initiator: &a, responder: &b, initiator_limits, responder_limits };
         let untouched = script.is_over();
+        let survivors: Vec<_> = (0..KEYS_MAX).map(|n| survivor(&a, &b, n)).collect();
         let end = session.run(&mut script).await;
         a.check();
         b.check();
         if untouched {
             assert_eq!(end, End::Done, "nobody disturbed it");
             assert_eq!(a.store.fingerprint(), b.store.fingerprint(), "one session is enough");
+            for (n, survivor) in survivors.into_iter().enumerate() {
+                assert_eq!(a.header(n), survivor);
+            }
         }
         // The next honest session spreads or drops what one side made up, but settles.
         let session = Session { initiator: &b, responder: &a, initiator_limits, responder_limits };
-        assert_eq!(session.run(&mut Script::new(&[])).await, End::Done);
+        // Where each side has let go what the other holds, the guard keeps the initiator's value
+        // until the end, so the responder learns only in a second session that nothing is left.
+        let is_crossed =
+            |n| a.header(n).and(b.header(n)).is_some() && survivor(&a, &b, n).is_none();
+        for _ in 0..=u8::from((0..KEYS_MAX).any(is_crossed)) {
+            assert_eq!(session.run(&mut Script::new(&[])).await, End::Done);
+        }
         a.check();
         b.check();
+        for n in 0..KEYS_MAX {
+            assert_eq!(a.header(n), b.header(n), "{}", key(n));
+        }
         assert_eq!(a.store.fingerprint(), b.store.fingerprint(), "an honest session settles it");
     });
 }

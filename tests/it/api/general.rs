@@ -325,6 +325,15 @@ async fn a_single_node_is_a_cluster_of_one() {
     let members = cluster["members"].as_array().expect("members");
     assert_eq!(members.len(), 1);
     assert_eq!((&members[0]["id"], &members[0]["state"]), (&json!(node.id), &json!("alive")));
+    let fields = |object: &Value| {
+        let mut names: Vec<_> = object.as_object().expect("an object").keys().cloned().collect();
+        names.sort();
+        names.join(" ")
+    };
+    let of_cluster = "cluster_id converged fingerprint keys members node tombstones unreplicated";
+    let of_member = "clock_skew_ms fingerprint fingerprint_at gossip http id joined_at \
+                     last_sync_at name peer since software state unseen";
+    assert_eq!([fields(&cluster), fields(&members[0])], [of_cluster, of_member]);
     assert_eq!(members[0]["http"], json!(node.http.to_string()));
     assert_eq!(node.client.sync().await, json!({ "peers": [] }));
 }

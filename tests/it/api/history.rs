@@ -165,26 +165,26 @@ async fn history_survives_a_restart() {
 }
 
 #[tokio::test]
-async fn an_expired_revision_is_shown_as_expired_before_and_after_its_bytes_are_freed() {
+async fn an_expired_revision_is_shown_as_expired_and_keeps_its_bytes() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     let put = client.put("/kv/k?ttl=50ms", "mortal").await.expect(201);
     let path = format!("/history/k?uuid={}", put.uuid());
-    let problem = eventually(SOON, "its bytes are freed", async || {
-        let answer = client.get(&path).await;
-        ensure(answer.status == 404, || answer.text())?;
-        Ok(answer.refused(404, "revision_not_found").json())
+    eventually(SOON, "it is counted as dead", async || {
+        let cluster = client.cluster().await;
+        ensure(cluster["tombstones"] == 1, || cluster.to_string())
     })
     .await;
-    assert!(text(&problem["detail"]).contains("expired"), "{problem}");
+    assert_eq!(client.get(&path).await.expect(200).text(), "mortal");
     let shown = revisions(client, "/history/k").await;
     assert_eq!((shown.len(), &shown[0]["outcome"]), (1, &json!("expired")));
-    assert_eq!((&shown[0]["omitted"], &shown[0]["size"]), (&json!(true), &json!(6)));
+    assert_eq!((&shown[0]["data_base64"], &shown[0]["size"]), (&json!("bW9ydGFs"), &json!(6)));
     assert!(shown[0].get("by").is_none());
     let new = client.put("/kv/k", "new").await.expect(201);
     let shown = revisions(client, "/history/k").await;
     assert_eq!(field(&shown, "outcome"), ["current", "expired"]);
     assert_eq!((&shown[1]["by"], &shown[0]["parent"]), (&json!(new.uuid()), &json!(put.uuid())));
+    assert_eq!(client.get(&path).await.expect(200).text(), "mortal");
     // a value that was replaced before its end did not expire
     client.put("/kv/l?ttl=1h", "x").await.expect(201);
     client.put("/kv/l", "y").await.expect(200);

@@ -63,16 +63,14 @@ fn opening(
         // the body names the keys
         ("post", "/txn") | ("get", "/cluster" | "/cluster/mode") => same(&SCOPES),
         ("get", "/metrics") => same(&["metrics", "admin"]),
-        ("get", "/access/revocations" | "/admin/backup")
-        | ("put", "/cluster/mode")
-        | ("delete", "/cluster/members/{id}") => same(&["admin"]),
+        ("get", "/access/revocations" | "/admin/backup") | ("put", "/cluster/mode") => {
+            same(&["admin"])
+        }
         (
             "post",
             "/cluster/sync"
-            | "/cluster/join"
             | "/cluster/leave"
             | "/admin/import"
-            | "/admin/clock-repair"
             | "/admin/backup"
             | "/access/revocations",
         ) => same(&["admin"]),
@@ -142,7 +140,7 @@ async fn each_operation_opens_to_its_scopes_and_to_no_forged_token() {
     let routes = described["paths"].as_object().expect("paths");
     let mut count = 0;
     for (route, operations) in routes {
-        let path = route.replace("{key}", PLACE).replace("{prefix}", PLACE).replace("{id}", "x");
+        let path = route.replace("{key}", PLACE).replace("{prefix}", PLACE);
         let path = path + HARMLESS;
         let verbs = operations.as_object().expect("operations").keys();
         for verb in verbs.filter(|verb| *verb != "parameters") {

@@ -1,5 +1,5 @@
 //! Lifetimes from outside: how answers show them, that expired values count as absent, and that
-//! none comes back.
+//! a wrong clock loses none.
 
 use kvs::model::Timestamp;
 use reqwest::Method;
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::support::node::Surroundings;
 use crate::support::skew::Skew;
-use crate::support::{Answer, Client, SOON, Site, client::text, ensure, eventually};
+use crate::support::{Answer, Client, Events, SOON, Site, client::text, ensure, eventually};
 
 fn micros(rfc3339: &str) -> u64 {
     Timestamp::from_rfc3339(rfc3339).expect("a time").micros()
@@ -203,10 +203,8 @@ async fn lifetimes_and_expiries_survive_a_restart() {
     node.client.get("/kv/dead").await.refused(404, "key_not_found");
 }
 
-/// A node decides expiry by its own clock. A step back by at most `sync.clock_drift_max` revives
-/// nothing.
 #[tokio::test]
-async fn a_clock_that_steps_back_a_little_revives_nothing() {
+async fn a_clock_that_is_ahead_hides_values_and_loses_none() {
     const HOUR_MS: i64 = 3_600_000;
     let site = Site::alone();
     let mut place = site.place("n1", &[]);
@@ -223,11 +221,15 @@ async fn a_clock_that_steps_back_a_little_revives_nothing() {
     client.put("/kv/k?ttl=1h", "x").await.expect(201);
     client.put("/kv/later?ttl=3h", "x").await.expect(201);
     client.get("/kv/k").await.expect(200);
-    clock.set(HOUR_MS + 1_000);
-    client.get("/kv/k").await.refused(404, "key_not_found");
-    clock.set(HOUR_MS - 50_000);
+    let mut events = Events::open(node.http, "/watch", None).await;
+    clock.set(2 * HOUR_MS);
     client.get("/kv/k").await.refused(404, "key_not_found");
     client.get("/kv/later").await.expect(200);
-    let swap = json!({ "expected": { "exists": true }, "data": 1 });
+    assert_eq!(events.told().await, "expire k");
+    clock.set(0);
+    assert_eq!(client.get("/kv/k").await.expect(200).text(), "x");
+    let swap = json!({ "expected": { "absent": true }, "data": 1 });
     client.post_json("/cas/k", &swap).await.refused(412, "precondition_failed");
+    let back = events.next().await.expect("an event");
+    assert_eq!((back.name.as_str(), &back.data["data_base64"]), ("put", &json!("eA==")));
 }

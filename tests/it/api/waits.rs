@@ -1,4 +1,4 @@
-//! Answers that are held back until they can be another one (`?wait=`).
+//! Requests that wait for a change (`?wait=`).
 
 use std::time::Duration;
 

@@ -6,11 +6,12 @@
 //! the end each key holds the greatest acknowledged version or a greater one.
 //!
 //! It does not check that the origin reports an acknowledged write that lost a merge (promise 4,
-//! `/superseded`), nor that nodes hold back records of a clock far ahead (6: clocks stay within the
-//! bound here). The simulator does.
+//! `/superseded`), nor clocks that are far off (6), and no tombstone is dropped during a run. The
+//! simulator covers these.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::ops::Range;
 use std::time::Duration;
 
 use kvs::model::{Timestamp, Version};
@@ -27,9 +28,16 @@ const STORY_LINES_MAX: usize = 40;
 pub struct Origin {
     pub name: String,
     pub joined_at: Timestamp,
-    /// When it last shared everything before it lost its disk or was forgotten: a write that it
-    /// acknowledged later may be lost.
-    pub lost_from: Option<Duration>,
+    /// For each disk that it lost: the time from its last session to the loss. Writes that it
+    /// acknowledged then may be gone.
+    pub losses: Vec<Range<Duration>>,
+}
+
+impl Origin {
+    /// The number of the disk that served a request sent at `at`.
+    fn disk(&self, at: Duration) -> usize {
+        self.losses.iter().filter(|loss| loss.end <= at).count()
+    }
 }
 
 pub type Origins = BTreeMap<Uuid, Origin>;
@@ -56,8 +64,8 @@ pub struct Audit {
     writes: Vec<Write>,
     /// The index in `writes` of each version's write.
     by_uuid: BTreeMap<Uuid, usize>,
-    /// What happened to each key on each node.
-    histories: BTreeMap<(String, Uuid), Vec<Operation>>,
+    /// What happened to each key on each disk of each node; an older disk shows older versions.
+    histories: BTreeMap<(String, Uuid, usize), Vec<Operation>>,
 }
 
 impl Audit {
@@ -81,7 +89,8 @@ impl Audit {
             Some((node, Told::Wrote { uuid, timestamp, .. })) => {
                 let origin = self.origins.get(node).expect("only our nodes answer");
                 let origin_joined_at = origin.joined_at;
-                let lost = origin.lost_from.is_some_and(|at| event.to > at);
+                let lost =
+                    origin.losses.iter().any(|at| event.to > at.start && event.from < at.end);
                 (
                     Some(Version { timestamp: *timestamp, origin_joined_at, uuid: *uuid }),
                     Some(*node),
@@ -123,7 +132,8 @@ impl Audit {
         self.check_refusal(event, &did);
         let told = told_of(event);
         let operation = Operation { from: event.from, to: event.to, did, told };
-        self.histories.entry((event.key.clone(), *node)).or_default().push(operation);
+        let disk = self.origins[node].disk(event.from);
+        self.histories.entry((event.key.clone(), *node, disk)).or_default().push(operation);
     }
 
     /// Checks that a refused condition really did not hold.
@@ -171,8 +181,9 @@ impl Audit {
     /// Checks what clients saw, by key and node; returns the number of operations.
     pub fn check_histories(&self) -> usize {
         let mut count = 0;
-        for ((key, node), operations) in &self.histories {
-            let others = self.writes.iter().filter(|w| w.key == *key && w.node != Some(*node));
+        for ((key, node, disk), operations) in &self.histories {
+            let own = |w: &Write| w.node == Some(*node) && self.origins[node].disk(w.from) == *disk;
+            let others = self.writes.iter().filter(|w| w.key == *key && !own(w));
             let elsewhere: Vec<_> = others
                 .map(|w| Elsewhere { version: w.version, gone: w.made.is_none(), from: w.from })
                 .collect();
@@ -204,8 +215,8 @@ impl Audit {
         let mut meanwhile: Vec<_> = self
             .histories
             .iter()
-            .filter(|((other, _), _)| other == key)
-            .flat_map(|((_, node), operations)| operations.iter().map(|op| (*node, op)))
+            .filter(|((other, ..), _)| other == key)
+            .flat_map(|((_, node, _), operations)| operations.iter().map(|op| (*node, op)))
             .filter(|(_, op)| op.to >= from && op.from <= to)
             .collect();
         meanwhile.sort_by_key(|(_, op)| op.from);
@@ -249,16 +260,8 @@ impl Audit {
                     );
                 }
                 None => {
-                    // a delete goes for good once all members are known to hold it
-                    let is_over = |w: &&Write| {
-                        w.made.is_none()
-                            && w.version.is_none_or(|at| {
-                                greatest.is_none_or(|(greatest, ..)| Some(at) >= greatest)
-                            })
-                    };
-                    let deletes = self.writes.iter().filter(|w| w.key == key);
                     assert!(
-                        greatest.is_none() || deletes.filter(is_over).count() > 0,
+                        greatest.is_none(),
                         "seed {}: {key} holds nothing at the end, lost was {greatest:?}",
                         self.seed
                     );

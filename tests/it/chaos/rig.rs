@@ -9,7 +9,6 @@ use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 
 use kvs::model::{Content, Key, Timestamp};
@@ -22,7 +21,7 @@ use super::rotation;
 use crate::crash::kill_writes;
 use crate::support::client::text;
 use crate::support::netns::{self, Networks};
-use crate::support::node::Surroundings;
+use crate::support::node::{Surroundings, copy_directory};
 use crate::support::proxy::{Addresses, Link, Proxy};
 use crate::support::skew::{Skew, SkewedClock};
 use crate::support::{Client, Node, SOON, Site, cluster::converged, ensure, eventually, peer};
@@ -120,7 +119,6 @@ impl Rig {
         };
         rig.converged().await;
         for at in 0..NODES {
-            rig.nodes[at].learn_id().await;
             rig.enter_origin(at).await;
         }
         rig
@@ -152,7 +150,7 @@ impl Rig {
         let joined_at = Timestamp::from_rfc3339(&text(&own["joined_at"])).expect("a time");
         let name = node.place.name.clone();
         let id: Uuid = node.id.parse().expect("a uuid");
-        let origin = Origin { name, joined_at, lost_from: None };
+        let origin = Origin { name, joined_at, losses: Vec::new() };
         self.origins.entry(id).or_insert(origin);
     }
 
@@ -208,9 +206,9 @@ impl Rig {
         assert_eq!(self.nodes[at].id, id, "a node stays who it is");
     }
 
-    /// Notes that the node is about to lose its disk or its place. Writes that it acknowledged
+    /// Kills the node and removes its data directory. Writes that it acknowledged
     /// before it last shared everything must survive; later ones may be lost.
-    async fn excuse_the_latest(&mut self, at: usize, crowd: &Crowd) {
+    async fn lose_disk(&mut self, at: usize, crowd: &Crowd) {
         let client = self.nodes[at].client.clone();
         let shared_at = eventually(SOON, "a session with some peer ends well", async || {
             let began = crowd.now();
@@ -222,15 +220,15 @@ impl Rig {
         })
         .await;
         let id: Uuid = self.nodes[at].id.parse().expect("a uuid");
-        self.origins.get_mut(&id).expect("it was entered").lost_from = Some(shared_at);
+        self.nodes[at].kill();
+        self.origins.get_mut(&id).expect("it was entered").losses.push(shared_at..crowd.now());
+        fs::remove_dir_all(self.nodes[at].place.data_dir()).expect("the disk is emptied");
     }
 
     /// Kills the node and starts it on an empty disk.
     pub async fn empty(&mut self, at: usize, crowd: &Crowd) {
-        self.excuse_the_latest(at, crowd).await;
+        self.lose_disk(at, crowd).await;
         let id = self.nodes[at].id.clone();
-        self.nodes[at].kill();
-        fs::remove_dir_all(self.nodes[at].place.data_dir()).expect("the disk is emptied");
         self.replace(at, Node::restart).await;
         assert_ne!(self.nodes[at].id, id, "an empty disk makes a new node");
     }
@@ -249,35 +247,10 @@ impl Rig {
         copy_directory(&data, &copy);
         self.replace(at, Node::restart).await;
         crowd.goes_on(meanwhile).await;
-        self.excuse_the_latest(at, crowd).await;
-        self.nodes[at].kill();
-        fs::remove_dir_all(&data).expect("the disk is emptied");
+        self.lose_disk(at, crowd).await;
         copy_directory(&copy, &data);
         fs::remove_dir_all(&copy).expect("the copy is removed");
-        // no client sees it before it knows that it was set back
-        self.replace(at, async |node| begun_anew(node.restart().await).await).await;
-    }
-
-    /// Has another node forget this one while it is down, then lets it join again.
-    pub async fn forget(&mut self, at: usize, by: usize, crowd: &Crowd) {
-        self.excuse_the_latest(at, crowd).await;
-        self.nodes[at].kill();
-        let (id, by) = (self.nodes[at].id.clone(), &self.nodes[by]);
-        by.shows(&id, "down").await;
-        // it may have lost its disk a moment ago
-        eventually(SOON, "the one that forgets has its data", async || {
-            let ready = by.client.get("/health/ready").await;
-            ensure(ready.status == 200, || ready.text())
-        })
-        .await;
-        by.client.delete(&format!("/cluster/members/{id}")).await.expect(200);
-        crowd.goes_on(1).await;
-        self.replace(at, async |node| {
-            let node = node.restart().await;
-            node.client.post("/cluster/join", r#"{"own":"set_aside"}"#).await.expect(200);
-            begun_anew(node).await
-        })
-        .await;
+        self.replace(at, Node::restart).await;
     }
 
     /// Fills the small disk until its node refuses writes, then makes room and waits until the
@@ -348,24 +321,6 @@ impl Rig {
         });
         held.collect()
     }
-}
-
-/// Waits until the node serves under another id than it started with.
-async fn begun_anew(mut node: Node) -> Node {
-    let before = node.id.clone();
-    eventually(SOON, "the node begins anew", async || {
-        let view = node.client.cluster().await;
-        let own = &view["node"];
-        ensure(own["id"] != before.as_str() && own["syncing"] == false, || own.to_string())
-    })
-    .await;
-    node.learn_id().await;
-    node
-}
-
-fn copy_directory(from: &Path, to: &Path) {
-    let status = Command::new("cp").arg("-a").args([from, to]).status().expect("cp runs");
-    assert!(status.success(), "{} is copied", from.display());
 }
 
 /// All links, as (from, to).

@@ -43,8 +43,6 @@ pub enum Fault {
     Absence,
     /// A node's disk is set back to a copy.
     SetBack,
-    /// An operator forgets a node that is down, and lets it join again.
-    Forget,
     /// The disk is full until the node refuses writes.
     FullDisk,
     /// The wall clock steps.
@@ -53,7 +51,7 @@ pub enum Fault {
 
 pub const OF_LINKS: [Fault; 6] =
     [Fault::Halves, Fault::OneWay, Fault::Rolling, Fault::Isolation, Fault::Lossy, Fault::Slow];
-pub const OF_NODES: [Fault; 10] = [
+pub const OF_NODES: [Fault; 9] = [
     Fault::Kill,
     Fault::KillAlone,
     Fault::KillMost,
@@ -61,7 +59,6 @@ pub const OF_NODES: [Fault; 10] = [
     Fault::EmptyDisk,
     Fault::Absence,
     Fault::SetBack,
-    Fault::Forget,
     Fault::FullDisk,
     Fault::Clock,
 ];
@@ -160,13 +157,7 @@ impl Fault {
             }
             Self::EmptyDisk => rig.empty(at, crowd).await,
             Self::Absence => rig.keep_away(at, crowd, 4 * HOLD).await,
-            Self::SetBack => {
-                // a clock that goes back keeps a node from telling more than the copy knows: nobody
-                // can notice then, nor has to
-                let _ = rig.set_clock(at, CLOCK_OFF_MAX);
-                rig.set_back(at, crowd, HOLD).await;
-            }
-            Self::Forget => rig.forget(at, (at + 1) % NODES, crowd).await,
+            Self::SetBack => rig.set_back(at, crowd, HOLD).await,
             Self::FullDisk => {
                 if !rig.fill_disk().await {
                     skipped("a full disk", "there is no namespace to mount one in");

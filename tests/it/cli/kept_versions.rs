@@ -1,4 +1,4 @@
-//! `kvs import --keep-versions`: an export moves to another node with its versions.
+//! `kvs import --keep-versions`: an export is merged into another node by its versions.
 
 use serde_json::{Value, json};
 
@@ -20,13 +20,13 @@ pub fn exported(key: &str) -> Value {
         "origin_joined_at": "2020-09-01T00:00:00.000000Z", "data": {"a": 1}})
 }
 
-fn fates(counts: [u64; 4]) -> Value {
-    let [written, lost, restamped, expired] = counts;
-    json!({"written": written, "lost": lost, "restamped": restamped, "expired": expired})
+fn fates(counts: [u64; 3]) -> Value {
+    let [written, lost, expired] = counts;
+    json!({"written": written, "lost": lost, "expired": expired})
 }
 
 #[tokio::test]
-async fn an_export_that_is_imported_with_its_versions_is_the_same_on_the_new_node() {
+async fn an_import_keeps_values_uuids_and_expiries_and_loses_against_later_writes() {
     let site = Site::alone();
     let (from, to) = (site.node("n1", &[]).await, site.node("n2", &[]).await);
     for n in 0..1200 {
@@ -39,11 +39,13 @@ async fn an_export_that_is_imported_with_its_versions_is_the_same_on_the_new_nod
     let export = on(&from, &["export"]).expect(0).out;
     let import =
         |input: &[u8]| on_with(&to, &["-o", "json", "import", "--keep-versions", "-"], input);
-    assert_eq!(import(&export).expect(0).json(), fates([1202, 1, 0, 0]));
-    assert_eq!(import(&export).expect(0).json(), fates([0, 1203, 0, 0]), "again");
+    assert_eq!(import(&export).expect(0).json(), fates([1202, 1, 0]));
+    assert_eq!(import(&export).expect(0).json(), fates([0, 1203, 0]), "again");
     let same = |bytes: &[u8]| {
         let all = lines(std::str::from_utf8(bytes).expect("text"));
-        all.into_iter().filter(|line| line["key"] != "newer").collect::<Vec<_>>()
+        let kept = ["key", "uuid", "expires_at", "content_type", "size", "data", "data_base64"];
+        let all = all.into_iter().filter(|line| line["key"] != "newer");
+        all.map(|line| kept.map(|name| line[name].clone())).collect::<Vec<_>>()
     };
     assert_eq!(same(&on(&to, &["export"]).expect(0).out), same(&export));
     assert_eq!(to.client.get("/kv/newer").await.text(), "to");
@@ -52,7 +54,7 @@ async fn an_export_that_is_imported_with_its_versions_is_the_same_on_the_new_nod
 }
 
 #[tokio::test]
-async fn lines_without_a_version_and_lines_that_cannot_keep_theirs() {
+async fn lines_that_are_bad_expired_or_from_the_future() {
     let node = Site::alone().node("n1", &[]).await;
     let with = |key: &str, name: &str, value: Value| {
         let mut line = exported(key);
@@ -66,8 +68,8 @@ async fn lines_without_a_version_and_lines_that_cannot_keep_theirs() {
     let ahead = with("ahead", "timestamp", json!(9_000_000_000_000_000_u64));
     let ended = with("ended", "expires_at", json!("2021-09-01T00:00:00.000000Z"));
     let all = [exported("a"), ahead, ended];
-    assert_eq!(post(&all).await.expect(200).json(), fates([1, 0, 1, 1]));
-    assert_eq!(post(&all).await.expect(200).json(), fates([0, 2, 0, 1]));
+    assert_eq!(post(&all).await.expect(200).json(), fates([2, 0, 1]));
+    assert_eq!(post(&all).await.expect(200).json(), fates([0, 2, 1]));
     let envelope = node.client.get("/kv/ahead?format=envelope").await.expect(200).json();
     assert_eq!(envelope["uuid"], exported("a")["uuid"]);
     assert!(envelope["timestamp"].as_u64() < Some(9_000_000_000_000_000), "{envelope}");
@@ -104,14 +106,11 @@ async fn what_is_imported_into_one_node_of_a_cluster_is_the_same_on_all() {
     let all = [exported("a"), exported("b"), exported("newer")].map(|line| line.to_string());
     let all = all.join("\n");
     let answer = first.client.send(reqwest::Method::POST, "/admin/import", &[], all).await;
-    let answer = answer.expect(200).json();
-    assert_eq!((&answer["lost"], &answer["expired"]), (&json!(1), &json!(0)));
-    // below a point that it has told the node writes them as new
-    let taken = answer["written"].as_u64().zip(answer["restamped"].as_u64());
-    assert_eq!(taken.map(|(written, restamped)| written + restamped), Some(2), "{answer}");
+    assert_eq!(answer.expect(200).json(), fates([2, 1, 0]));
     converged(&[first, second], SOON).await;
     assert_eq!(on(first, &["export"]).expect(0).out, on(second, &["export"]).expect(0).out);
     let envelope = second.client.get("/kv/a?format=envelope").await.expect(200).json();
     assert_eq!(envelope["uuid"], exported("a")["uuid"]);
+    assert_eq!(envelope["origin"], json!(first.id), "it is a new write");
     assert_eq!(second.client.get("/kv/newer").await.text(), "own");
 }

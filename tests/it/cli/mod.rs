@@ -1,5 +1,6 @@
 //! The command line from outside: its output, its effects and its exit status.
 
+mod absence;
 mod audit;
 pub mod commands;
 mod editing;

@@ -22,7 +22,7 @@ async fn read(node: &Node, key: &str) -> u16 {
 #[tokio::test]
 async fn a_node_that_lost_its_disk_comes_back_from_a_backup_and_brings_nothing_dead() {
     let (site, dir) = site();
-    let mut cluster = site.cluster(3).await;
+    let mut cluster = site.set("storage.tombstones_kept", "1s").cluster(3).await;
     for key in ["a", "b"] {
         cluster.nodes[2].client.put(&format!("/kv/{key}"), key).await.expect(201);
     }
@@ -38,7 +38,12 @@ async fn a_node_that_lost_its_disk_comes_back_from_a_backup_and_brings_nothing_d
 
     let before = third.id.clone();
     cluster.nodes[0].client.delete("/kv/a").await.expect(200);
-    cluster.nodes[0].client.put("/kv/c", "c").await.expect(201);
+    third.client.put("/kv/c", "c").await.expect(201);
+    eventually(SOON, "the tombstone goes", async || {
+        let view = cluster.nodes[0].client.cluster().await;
+        ensure(view["tombstones"] == 0, || view.to_string())
+    })
+    .await;
     cluster.converged().await;
     cluster.nodes[2].kill();
     let data = cluster.nodes[2].place.data_dir();
@@ -47,27 +52,20 @@ async fn a_node_that_lost_its_disk_comes_back_from_a_backup_and_brings_nothing_d
     kvs(["restore", &backup, "--data-dir", &text]).failed(2, &["name an empty directory"]);
     fs::remove_dir_all(&data).expect("the disk is lost");
     let restored = kvs(["restore", &backup, "--data-dir", &text]).expect(0).text();
-    assert!(restored.contains("2 live records") && restored.contains("joins its cluster again"));
+    assert!(restored.contains("2 live records") && restored.contains("start the node"));
     kvs(["verify", "--data-dir", &text]).expect(0);
     cluster.replace(2, Node::restart).await;
     cluster.converged().await;
     let third = &cluster.nodes[2];
-    assert_ne!(third.id, before, "its former self may have written more");
+    assert_eq!(third.id, before);
     assert_eq!(
         (read(third, "a").await, read(third, "b").await, read(third, "c").await),
         (404, 200, 200)
     );
-    // nobody waits for the former id
-    cluster.nodes[0].client.delete("/kv/b").await.expect(200);
-    eventually(SOON, "the dead go", async || {
-        let cluster = cluster.nodes[0].client.cluster().await;
-        ensure(cluster["tombstones"] == 0, || cluster["floor_waits_for"].to_string())
-    })
-    .await;
 }
 
 #[tokio::test]
-async fn a_cluster_that_is_lost_begins_anew_from_one_backup() {
+async fn a_cluster_that_is_lost_starts_over_from_one_backup() {
     let (site, dir) = site();
     let old = site.node("n1", &[]).await;
     old.client.put("/kv/a", "x").await.expect(201);
@@ -86,6 +84,8 @@ async fn a_cluster_that_is_lost_begins_anew_from_one_backup() {
     let restored = kvs([&into[..], &[secret.as_str()]].concat()).expect(0).text();
     assert!(restored.contains("gossip.key_file = ") && restored.contains("new.secret"));
     let first = first.start().await;
+    assert_ne!(first.id, old.id);
+    assert_eq!(first.member(&old.id).await, None);
     let second = place("m2", &[&first]).start().await;
     converged(&[&first, &second], SOON).await;
     assert_eq!(second.client.get("/kv/a").await.expect(200).text(), "x");

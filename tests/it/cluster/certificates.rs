@@ -101,7 +101,7 @@ async fn new_certificates_leave_connections_open_and_bad_ones_change_nothing() {
     node.logs(&["INFO", "read the certificates again"]).await;
     node.client.put("/kv/a", "x").await.expect(201);
     cluster.converged().await;
-    assert_eq!(dialed().await, before, "no connection was made anew");
+    assert_eq!(dialed().await, before, "no new connection was made");
     // a node that comes back is shown the new one
     let mut cluster = cluster;
     cluster.replace(1, Node::kill_and_restart).await;
@@ -147,7 +147,7 @@ async fn a_new_authority_takes_over_while_a_client_writes() {
         fs::write(site.file("ca.pem"), &both).expect("written");
         have_read(nodes, 1).await;
         for name in ["n1", "n2", "n3"] {
-            site.certify_anew(name, "new");
+            site.recertify(name, "new");
             for file in [format!("{name}-key.pem"), format!("{name}.pem")] {
                 fs::write(site.file(&file), read(&format!("new/{file}"))).expect("written");
             }

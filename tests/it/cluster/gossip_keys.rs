@@ -37,10 +37,14 @@ async fn a_gossip_key_is_replaced_without_losing_a_member_or_a_write() {
     // the change waits for a member that is away, and both keys count meanwhile
     third.kill();
     kvs(["gossip-key", "rotate", "--file", &new]).expect(0);
-    first.logs(&["INFO", "another gossip key", "waits for n3"]).await;
+    first.logs(&["INFO", "rotating the gossip key; waiting for n3"]).await;
     let status = kvs(["--url", first.url(), "status"]).expect(0).text();
-    assert!(status.contains("waits for n3"), "{status}");
+    assert!(status.contains("waiting for n3"), "{status}");
     counts_keys(&second, 2).await;
+    // a node that has just started has heard of nobody, and still waits for its whole list
+    let first = first.kill_and_restart().await;
+    converged(&[&first, &second], SOON).await;
+    counts_keys(&first, 2).await;
     first.client.put("/kv/a", "x").await.expect(201);
     let third = third.restart().await;
     for node in [&first, &second, &third] {
@@ -61,4 +65,30 @@ async fn a_gossip_key_is_replaced_without_losing_a_member_or_a_write() {
     late.place.set("gossip.key_file", new.as_str());
     let late = late.restart().await;
     converged(&[&first, &second, &third, &late], SOON).await;
+}
+
+#[tokio::test]
+async fn a_rotation_does_not_wait_for_a_member_that_was_forgotten_or_replaced() {
+    for (forget_after, is_replaced) in [("1s", false), ("7d", true)] {
+        let site = Site::clustered().set("gossip.forget_after", forget_after);
+        let mut cluster = site.cluster(2).await;
+        cluster.nodes[1].stop().await;
+        if is_replaced {
+            fs::remove_dir_all(cluster.nodes[1].place.data_dir()).expect("its data goes");
+            cluster.replace(1, Node::restart).await;
+            cluster.converged().await;
+        }
+        let secret = cluster.site.file("secret");
+        let old = fs::read(&secret).expect("it is there");
+        let first = &cluster.nodes[0];
+        // the node logs the end of this problem, so the test knows that it has read the new file
+        fs::write(&secret, "no secret").expect("written");
+        first.logs(&["WARN", "not a cluster secret file"]).await;
+        let next = cluster.site.file("next.secret");
+        fs::write(&next, &old).expect("written");
+        kvs(["gossip-key", "rotate", "--file", &next]).expect(0);
+        fs::rename(&next, &secret).expect("renamed");
+        first.logs(&["INFO", "all members use one gossip key"]).await;
+        counts_keys(first, 1).await;
+    }
 }

@@ -7,6 +7,8 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
+use crate::support::node::Surroundings;
+use crate::support::skew::Skew;
 use crate::support::{Answer, Cluster, Node, SOON, Site, client::text, ensure, eventually};
 
 /// The version of an accepted write; the greater one wins. `joined` is when its origin joined.
@@ -17,7 +19,7 @@ fn version(answer: &Answer, joined: &str) -> (u64, std::cmp::Reverse<String>, Uu
 
 #[tokio::test]
 async fn through_one_seed_a_node_learns_of_all_and_lists_them() {
-    let site = Site::clustered();
+    let site = Site::clustered().set("storage.tombstones_kept", "1s");
     let first = site.node("n1", &[]).await;
     let second = site.node("n2", &[&first]).await;
     // the seed of this node is itself a node that joined
@@ -47,17 +49,17 @@ async fn through_one_seed_a_node_learns_of_all_and_lists_them() {
         let members = view["members"].as_array().expect("members").clone();
         assert_eq!(members.len(), 3);
         let ids: Vec<_> = members.iter().map(|m| text(&m["id"])).collect();
-        assert!(ids.is_sorted());
+        assert!(members.is_sorted_by_key(|m| text(&m["name"])));
         for other in &cluster.nodes {
             let member = members.iter().find(|m| m["id"] == other.id).expect("it is a member");
             assert_eq!(member["name"], other.place.name);
-            assert_eq!((&member["state"], &member["durable"]), (&json!("alive"), &json!(true)));
+            assert_eq!(member["state"], "alive");
             assert_eq!(member["http"], other.http.to_string());
             assert_eq!(member["gossip"], other.gossip.expect("clustered").to_string());
             assert_eq!(member["peer"], other.peer.expect("clustered").to_string());
             assert_eq!(member["fingerprint"], fingerprint);
             assert_eq!(member["software"], env!("KVS_VERSION"));
-            for at in ["joined_at", "fingerprint_at"] {
+            for at in ["since", "joined_at", "fingerprint_at"] {
                 let time = text(&member[at]);
                 assert!(time.len() == 27 && time.ends_with('Z'), "{at}: {time}");
             }
@@ -215,7 +217,7 @@ async fn a_node_with_an_empty_directory_is_a_new_one_and_gets_everything() {
 }
 
 #[tokio::test]
-async fn a_node_that_stops_in_order_is_shown_to_have_left_at_once() {
+async fn a_node_that_stops_in_order_is_shown_stopped_at_once() {
     // so rare that the others cannot have noticed by probing
     let site = Site::clustered().set("gossip.probe_period", "10s");
     let mut cluster = site.cluster(3).await;
@@ -225,7 +227,7 @@ async fn a_node_that_stops_in_order_is_shown_to_have_left_at_once() {
     }
     cluster.nodes[2].stop().await;
     for node in &cluster.nodes[..2] {
-        node.shows_within(Duration::from_secs(5), &id, "left").await;
+        node.shows_within(Duration::from_secs(5), &id, "stopped").await;
         node.logs(&["INFO", "member n3", "has stopped in order"]).await;
         assert!(!node.log().contains("is down"), "no death is told of: {}", node.log());
     }
@@ -234,6 +236,54 @@ async fn a_node_that_stops_in_order_is_shown_to_have_left_at_once() {
         node.logs(&["INFO", "member n3", "is back; it was away for"]).await;
     }
     cluster.converged().await;
+}
+
+#[tokio::test]
+async fn members_that_stay_away_leave_the_list_and_are_members_again_when_they_return() {
+    let mut cluster = Site::clustered().set("gossip.forget_after", "1s").cluster(3).await;
+    cluster.nodes[1].stop().await;
+    cluster.nodes[2].kill();
+    let listed = async |node: &Node| node.client.cluster().await["members"].clone();
+    eventually(SOON, "it lists only itself", async || {
+        let members = listed(&cluster.nodes[0]).await;
+        ensure(members[1].is_null(), || members.to_string())
+    })
+    .await;
+    cluster.nodes[0].client.put("/kv/meanwhile", "x").await.expect(201);
+    cluster.replace(1, Node::restart).await;
+    cluster.nodes[0].shows(&cluster.nodes[1].id, "alive").await;
+    cluster.nodes[1].reads("/kv/meanwhile", "x").await;
+    cluster.nodes[0].stop().await;
+    cluster.nodes[1].stop().await;
+    cluster.replace(0, Node::restart).await;
+    assert_eq!(cluster.nodes[0].member(&cluster.nodes[2].id).await, None, "also after a restart");
+}
+
+#[tokio::test]
+async fn an_absent_member_keeps_its_date_through_a_clock_jump_and_a_restart() {
+    let site = Site::clustered();
+    let Ok(skew) = Skew::build(site.file("").as_ref()) else {
+        return eprintln!("SKIPPED: wrong clocks need a C compiler");
+    };
+    let (clock, mut place) = (skew.clock(site.file("clock").as_ref()), site.place("n1", &[]));
+    let environment = clock.environment.clone();
+    place.surround(Surroundings { environment, ..Surroundings::default() });
+    let mut first = place.start().await;
+    let mut second = site.node("n2", &[&first]).await;
+    let id = second.id.clone();
+    let since = async |node: &Node, state| {
+        node.shows(&id, state).await;
+        text(&node.member(&id).await.expect("it is listed")["since"])
+    };
+    second.serves().await;
+    second.shows(&first.id, "alive").await;
+    let up = since(&first, "alive").await;
+    second.stop().await;
+    let away = since(&first, "stopped").await;
+    assert!(away > up, "{away} {up}");
+    clock.set(30 * 86_400_000);
+    first.stop().await;
+    assert_eq!(since(&first.restart().await, "stopped").await, away);
 }
 
 #[tokio::test]

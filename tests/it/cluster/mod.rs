@@ -5,8 +5,8 @@
 mod backups;
 pub mod certificates;
 mod clocks;
+mod contexts;
 mod copies;
-mod floor;
 mod gossip_keys;
 mod leave;
 mod life;

@@ -92,26 +92,40 @@ async fn on_one_clock_a_swap_on_another_node_sees_the_pushed_version() {
 async fn the_lag_of_a_member_is_the_age_of_what_it_has_not_confirmed() {
     let cluster = Site::clustered().cluster(2).await;
     let [first, second] = &cluster.nodes[..] else { panic!("two nodes") };
-    let lag = async || first.member(&second.id).await.map(|m| m["replication_lag_ms"].clone());
+    let lag = async || {
+        let metrics = first.client.get("/metrics").await.expect(200).text();
+        let line = metrics.lines().find(|line| line.starts_with("kvs_replication_lag_seconds{"))?;
+        Some(Duration::from_secs_f64(line.rsplit_once(' ')?.1.parse().ok()?))
+    };
     first.client.put("/kv/before", "x").await.expect(201);
     let confirmed = async || {
         eventually(SOON, "everything is confirmed", async || {
             let lag = lag().await;
-            ensure(lag == Some(0.into()), || format!("{lag:?}"))
+            ensure(lag == Some(Duration::ZERO), || format!("{lag:?}"))
         })
         .await;
     };
+    cluster.synced().await;
     confirmed().await;
-    assert!(first.member(&first.id).await.expect("itself")["replication_lag_ms"].is_null());
     second.pause();
     first.client.put("/kv/late", "x").await.expect(201);
     eventually(SOON, "the lag grows", async || {
         let lag = lag().await;
-        ensure(lag.as_ref().and_then(|ms| ms.as_u64()) >= Some(200), || format!("{lag:?}"))
+        ensure(lag >= Some(Duration::from_millis(200)), || format!("{lag:?}"))
     })
     .await;
+    let unseen = async || {
+        let view = first.client.cluster().await;
+        (view["members"][1]["unseen"].as_u64(), view["unreplicated"].as_u64())
+    };
+    assert_eq!(unseen().await, (Some(1), Some(1)));
     second.resume();
     confirmed().await;
+    eventually(SOON, "it has seen everything", async || {
+        let unseen = unseen().await;
+        ensure(unseen == (Some(0), Some(0)), || format!("{unseen:?}"))
+    })
+    .await;
     let storage = first.client.cluster().await["node"]["storage"].clone();
     let bytes = |name: &str| storage[name].as_u64().expect("a number");
     assert!(storage["writable"] == true && bytes("free_bytes") > 0 && bytes("used_bytes") > 0);

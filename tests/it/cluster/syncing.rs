@@ -1,16 +1,18 @@
 //! An empty node with seeds waits for its first data before it serves.
 
 use std::net::UdpSocket;
+use std::time::Duration;
 
+use futures_util::future::join_all;
 use kvs::clock::Clock;
-use kvs::store::engine::Family;
-use kvs::store::layout::STABILITY;
 use rand::Rng;
 use reqwest::Method;
 use serde_json::json;
+use tokio::time::Instant;
 
 use crate::cli::kept_versions::exported;
-use crate::cli::verify::plant;
+use crate::support::node::Place;
+use crate::support::relay::free_port;
 use crate::support::{Node, SOON, Site, cluster::converged, ensure, eventually};
 
 #[tokio::test]
@@ -122,27 +124,66 @@ async fn a_node_without_seeds_serves_at_once() {
     node.client.put("/kv/a", "x").await.expect(201);
 }
 
+/// Three places with one list of seeds that names them all by `host`. Their waits are so long that
+/// none ends during a test.
+fn three_seeds(host: &str) -> [Place; 3] {
+    let site = Site::clustered().set("sync.bootstrap_wait", "10m").set("sync.interval", "1h");
+    let site = site.set("gossip.probe_period", "1s");
+    let homes = [(); 3].map(|()| free_port());
+    [0, 1, 2].map(|at| {
+        let mut place = site.place(&format!("n{}", at + 1), &[]);
+        place.set("gossip.listen", homes[at].to_string());
+        place.set("gossip.seeds", homes.map(|home| format!("{host}:{}", home.port())).to_vec());
+        place
+    })
+}
+
 #[tokio::test]
-async fn nodes_with_the_data_of_a_release_without_durable_sets_bring_it_together() {
-    let mut cluster = Site::clustered().cluster(3).await;
-    cluster.nodes[0].client.put("/kv/all", "x").await.expect(201);
-    cluster.converged().await;
-    let seeds: Vec<_> = cluster.nodes.iter().map(|n| n.gossip.unwrap().to_string()).collect();
-    for (at, node) in cluster.nodes.iter_mut().enumerate() {
-        // the later ones write what the stopped ones do not get
-        node.client.put(&format!("/kv/last/{at}"), "x").await.expect(201);
+async fn three_empty_nodes_serve_within_a_second() {
+    // a busy machine may slow down one attempt; a wait in the product slows down all
+    eventually(SOON, "a new cluster serves within a second", async || {
+        let nodes = join_all(three_seeds("127.0.0.1").map(Place::start)).await;
+        let listening = Instant::now();
+        join_all(nodes.iter().map(Node::serves)).await;
+        let took = listening.elapsed();
+        println!("three empty nodes serve after {took:?}");
+        converged(&[&nodes[0], &nodes[1], &nodes[2]], SOON).await;
+        ensure(took < Duration::from_secs(1), || format!("{took:?}"))
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn empty_nodes_say_listening_at_once_and_ready_when_their_last_seed_has_answered() {
+    let [first, second, third] = three_seeds("localhost");
+    let (first, second) = (first.start().await, second.start().await);
+    let printed = || std::fs::read_to_string(first.place.dir.join("out")).expect("its output");
+    eventually(SOON, "the two have compared their records", async || {
+        let said = second.client.get("/health/ready").await.refused(503, "syncing").text();
+        ensure(said.contains("will be the first to serve"), || said)
+    })
+    .await;
+    first.logs(&["INFO", "member n2", "is up"]).await;
+    first.logs(&["INFO", &format!("listening http={}", first.http)]).await;
+    assert!(printed().is_empty() && !first.log().contains("ready http="), "{}", first.log());
+    let third = third.start().await;
+    converged(&[&first, &second, &third], SOON).await;
+    let ready = format!("ready http={}", first.http);
+    first.logs(&["INFO", &ready]).await;
+    eventually(SOON, "it prints", async || ensure(printed().starts_with(&ready), printed)).await;
+}
+
+#[tokio::test]
+async fn a_node_that_has_served_does_not_wait_for_seeds_that_it_gets_later() {
+    let site = Site::clustered().set("sync.bootstrap_wait", "10m");
+    for (name, is_clustered) in [("n1", true), ("n2", false)] {
+        let mut place = site.place(name, &[]);
+        place.set("clustering_enabled", is_clustered);
+        let mut node = place.start().await;
+        node.client.put("/kv/a", "x").await.expect(201);
         node.stop().await;
-        // such a release does not write it
-        plant(&node.place.data_dir(), Family::Meta, STABILITY.as_bytes(), None);
-        node.place.set("gossip.seeds", seeds.clone());
-    }
-    let ids: Vec<_> = cluster.nodes.iter().map(|node| node.id.clone()).collect();
-    let nodes = futures_util::future::join_all(cluster.nodes.into_iter().map(Node::restart)).await;
-    converged(&[&nodes[0], &nodes[1], &nodes[2]], SOON).await;
-    for (node, id) in nodes.iter().zip(ids) {
-        assert_eq!(node.id, id, "nothing was set aside");
-        for key in ["all", "last/0", "last/1", "last/2"] {
-            assert_eq!(node.client.get(&format!("/kv/{key}")).await.expect(200).text(), "x");
-        }
+        node.place.set("clustering_enabled", true);
+        node.place.set("gossip.seeds", vec![free_port().to_string()]);
+        node.restart().await.client.get("/kv/a").await.expect(200);
     }
 }

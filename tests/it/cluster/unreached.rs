@@ -19,14 +19,6 @@ async fn waits_for(node: &Node, words: &[&str]) {
     .await;
 }
 
-async fn is_ready(node: &Node) {
-    eventually(SOON, "it serves", async || {
-        let answer = node.client.get("/health/ready").await;
-        ensure(answer.status == 200, || answer.text())
-    })
-    .await;
-}
-
 fn status(node: &Node) -> String {
     kvs(["--url", node.url(), "status"]).expect(0).text()
 }
@@ -70,7 +62,7 @@ async fn an_empty_node_with_a_strange_certificate_waits_and_says_for_whom_until_
     node.kill();
     node.place.set("sync.serve_alone", true);
     let node = node.restart().await;
-    is_ready(&node).await;
+    node.serves().await;
     node.client.get("/kv/a").await.refused(404, "key_not_found");
     assert_eq!(node.client.metric("kvs_syncing", &[]).await, 0);
 }
@@ -100,26 +92,9 @@ async fn an_empty_node_waits_for_a_member_whose_peer_port_is_blocked_and_then_ta
     waits_for(&node, &["n1 at", &to_full.address.to_string(), "no answer"]).await;
     to_full.set_open(true);
     to_node.set_open(true);
-    is_ready(&node).await;
+    node.serves().await;
     assert_eq!(node.client.get("/kv/a").await.expect(200).text(), "x");
     converged(&[&full, &node], SOON).await;
-}
-
-#[tokio::test]
-async fn nodes_that_start_together_with_one_list_of_seeds_that_names_them_all_become_ready() {
-    let site = Site::clustered();
-    let homes: Vec<_> = (0..3).map(|_| free_port().to_string()).collect();
-    let places = (1..=3).map(|number| {
-        let mut place = site.place(&format!("n{number}"), &[]);
-        place.set("gossip.listen", homes[number - 1].as_str());
-        place.set("gossip.seeds", homes.clone());
-        place
-    });
-    let nodes = futures_util::future::join_all(places.map(|place| place.start())).await;
-    for node in &nodes {
-        is_ready(node).await;
-    }
-    converged(&[&nodes[0], &nodes[1], &nodes[2]], SOON).await;
 }
 
 #[tokio::test]
@@ -132,7 +107,7 @@ async fn a_node_whose_seeds_lead_nowhere_names_each_with_its_reason() {
     let words = ["WARN", "alone; none of 2 seeds answers", "no.such.host.invalid:7946 (its name"];
     node.logs(&words).await;
     node.logs(&["WARN", &format!("{dead} (no answer)")]).await;
-    is_ready(&node).await;
+    node.serves().await;
     let shown = status(&node);
     assert!(shown.contains("alone; none of 2 seeds answers"), "{shown}");
     let other = site.node("n2", &[&node]).await;
@@ -204,7 +179,7 @@ async fn a_node_under_the_name_of_another_joins_only_when_that_one_is_gone() {
     cluster.nodes[1].client.put("/kv/b", "x").await.expect(201);
     late.client.get("/health/ready").await.refused(503, "syncing");
     cluster.nodes[1].stop().await;
-    is_ready(&late).await;
+    late.serves().await;
     assert_eq!(late.client.get("/kv/a").await.expect(200).text(), "x");
     converged(&[&cluster.nodes[0], &late], Duration::from_secs(60)).await;
 }

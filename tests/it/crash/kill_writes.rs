@@ -36,8 +36,7 @@ pub fn recomputed(data_dir: &Path, digest_key: [u8; 32]) -> String {
     blake3::Hash::from_bytes(recomputed).to_hex().to_string()
 }
 
-/// Checks that stopped nodes hold the same records, but for what is dead: that goes at each node
-/// when its floor passes it. And that each digest is that of the records.
+/// Checks that stopped nodes hold the same live records, and that each digest matches its records.
 pub async fn hold_the_same(nodes: &[Node], digest_key: [u8; 32]) {
     let mut all = Vec::new();
     for node in nodes {

@@ -4,21 +4,21 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use kvs::clock::Clock;
 use kvs::model::member::Report;
-use kvs::model::{Content, ContentType, Header, HeldBack, Key, NodeId, Seen, Timestamp, Version};
+use kvs::model::{Content, Dot, Header, Timestamp};
+use kvs::proto::context::Run;
 use kvs::proto::digest::Sum;
-use kvs::proto::stability::{Ledger, Start};
 use kvs::proto::wire::{
-    self, Child, CutRange, Given, Mode, Push, Range, Request, Response, SessionAnswer, Wanted,
-    WireRecord,
+    self, Ask, Child, CutRange, Given, Mode, Push, PushAnswer, RUNS_MAX, Range, Request, Response,
+    SessionAnswer, Stop, Wanted, WireRecord,
 };
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket};
-use uuid::Uuid;
 
 use crate::api::values::noise;
 use crate::support::impostor::Impostor;
-use crate::support::peer::{Peer, framed, secret};
+use crate::support::peer::{Peer, framed, opening, push, record, secret};
 use crate::support::{Cluster, Node, SOON, Site, client::text, ensure, eventually, raw};
 
 /// Checks that the cluster still serves and converges, and that its data has not changed.
@@ -181,7 +181,7 @@ async fn a_node_with_a_certificate_of_another_authority_gets_and_gives_nothing()
     stranger.stop().await;
     for node in &cluster.nodes {
         node.client.get("/kv/strange").await.refused(404, "key_not_found");
-        node.shows(&stranger.id, "left").await;
+        node.shows(&stranger.id, "stopped").await;
         assert_eq!(node.client.get("/kv/before").await.expect(200).text(), "kept");
     }
     cluster.converged().await;
@@ -240,7 +240,7 @@ async fn a_stolen_certificate_alone_tells_and_changes_nothing() {
     let fingerprint = node.client.fingerprint().await;
     let refusals = async || refused(node, "secret").await;
     let wrong = Site::clustered();
-    let push = Push::Records { whole: vec![record("stolen", b"x")], touched: Vec::new() };
+    let push = push(vec![record("stolen", b"x")], Vec::new());
     let hello = Peer::dial(site, "n9", node).await.expect("the certificate is good");
     let hello = hello.proof(&secret(&wrong));
     let attempts = [
@@ -270,74 +270,50 @@ async fn a_stolen_certificate_alone_tells_and_changes_nothing() {
     unharmed(&cluster).await;
 }
 
-/// A holder of the secret whom no node has counted cannot speak for the others.
+fn has_failed(answers: &[SessionAnswer]) -> bool {
+    matches!(answers.last(), Some(SessionAnswer::Compared(Response::Failed(_))))
+}
+
 #[tokio::test]
-async fn a_newcomer_says_nothing_about_the_versions_of_others() {
+async fn a_context_that_never_ends_takes_a_bounded_share_of_memory() {
     let cluster = pair().await;
-    let (node, site) = (&cluster.nodes[0], &cluster.site);
-    let shown = node.client.cluster().await;
-    let id = NodeId::from_bytes(*Uuid::parse_str(&node.id).expect("an id").as_bytes());
-    let joined_at = Timestamp::from_rfc3339(&text(&shown["node"]["joined_at"])).expect("a time");
-    let peer = Peer::connect(site, "n9", node).await;
-    let mut ledger = Ledger::empty(NodeId::from_u128(99), Start::default());
-    let now = kvs::clock::Clock::system().now();
-    ledger.begin_repair([(id, joined_at)], Timestamp::ZERO, now);
-    assert!(matches!(peer.says(ledger.introduce(now)).await, SessionAnswer::Opened(_)));
-    node.client.put("/kv/meanwhile", "x").await.expect(201);
-    node.client.delete("/kv/meanwhile").await.expect(200);
+    let node = &cluster.nodes[0];
+    let peer = Peer::connect(&cluster.site, "n9", node).await;
+    let before = node.memory_peak();
+    let piece = |n: u64| (n << 32..).map(|actor| Run(Dot::new(actor, 1), 1)).take(RUNS_MAX);
+    let pieces = (0..1_000).map(|n| Ask::Runs(piece(n).collect()));
+    let answers = peer.says(opening(Timestamp::ZERO).into_iter().chain(pieces)).await;
+    assert!(answers.len() > 10 && has_failed(&answers), "{:?}", answers.last());
+    let grown = node.memory_peak_above(before);
+    // the budget for contexts is about 110 MiB; all of these runs would take 800
+    assert!(grown < 150 << 20, "{} MiB", grown >> 20);
     unharmed(&cluster).await;
 }
 
-/// What a peer says must not keep a node from starting again.
+/// What a peer says must not keep a node from starting again, or use up its timestamps.
 #[tokio::test]
-async fn a_node_starts_again_whatever_a_peer_has_told_it() {
+async fn a_node_starts_and_writes_again_whatever_a_peer_has_told_it() {
     let mut cluster = pair().await;
-    let last = Start { at: Timestamp::MAX, random: u64::MAX };
-    let many = (0..16_000_u128).map(|n| (NodeId::from_u128(n), Timestamp::MAX));
-    let tell = async |node: &Node, site: &Site| {
-        let peer = Peer::connect(site, "n9", node).await;
-        let now = kvs::clock::Clock::system().now();
-        let mut said = peer.counted().await.clone();
-        // a start of the node in the year 2255
-        let set = said.set.as_mut().expect("it is counted");
-        for entry in set.joined.values_mut() {
-            entry.start = last;
-        }
-        said.start = last;
-        peer.says(said.clone()).await;
-        // more than fits the disk
-        let mut ledger = Ledger::empty(said.id, last);
-        ledger.begin_repair(many.clone(), Timestamp::ZERO, now);
-        said.void = ledger.void;
-        peer.says(said).await;
+    let peer = Peer::connect(&cluster.site, "n9", &cluster.nodes[0]).await;
+    let session = |high| {
+        let (first, last) = (Dot::new(0, 1), Dot::new(u64::MAX, u64::MAX));
+        opening(high).into_iter().chain([
+            Ask::Runs(vec![Run(first, u64::MAX), Run(last, u64::MAX), Run(last, 0)]),
+            Ask::Compare(Request::Begin { report: report(), root: Sum::default() }),
+            Ask::Compare(Request::End { report: report() }),
+        ])
     };
-    tell(&cluster.nodes[0], &cluster.site).await;
-    for mut node in cluster.nodes.drain(..) {
-        for _ in 0..2 {
-            node.stop().await;
-            node = node.restart().await;
-            node.client.get("/health/live").await.expect(200);
-        }
+    assert!(has_failed(&peer.says(session(Timestamp::MAX)).await));
+    let answers = peer.says(session(Timestamp::ZERO)).await;
+    assert!(matches!(answers.last(), Some(SessionAnswer::Compared(Response::Ended(_)))));
+    let mut last = record("last", b"x");
+    last.header.version.timestamp = Timestamp::MAX;
+    assert_eq!(peer.send_push(&push(vec![last], Vec::new())).await, None);
+    cluster.synced().await;
+    for at in 0..2 {
+        cluster.replace(at, Node::kill_and_restart).await;
     }
-}
-
-/// A forged record, valid but for what the test changes.
-fn record(key: &str, value: &'static [u8]) -> WireRecord {
-    let origin = NodeId::from_u128(99);
-    let now = kvs::clock::Clock::system().now();
-    let header = Header {
-        version: Version {
-            timestamp: now,
-            origin_joined_at: Timestamp::saturating(1),
-            uuid: Uuid::from_u128(77),
-        },
-        origin,
-        parent: None,
-        seen: Seen::after_write(None, origin, now),
-        expires_at: None,
-        content: Content::value(ContentType::octet_stream(), value),
-    };
-    WireRecord { key: Key::parse(key).expect("a key"), header, body: value.into() }
+    unharmed(&cluster).await;
 }
 
 #[tokio::test]
@@ -345,10 +321,7 @@ async fn frames_that_are_cut_or_too_long_end_their_stream_and_nothing_else() {
     let cluster = pair().await;
     let (node, site) = (&cluster.nodes[0], &cluster.site);
     let peer = Peer::connect(site, "n9", node).await;
-    let whole = framed(&wire::encode(&Push::Records {
-        whole: vec![record("cut", b"x")],
-        touched: Vec::new(),
-    }));
+    let whole = framed(&wire::encode(&push(vec![record("cut", b"x")], Vec::new())));
     for kind in ["push", "session"] {
         let open = async || match kind {
             "push" => peer.open_push().await,
@@ -482,47 +455,32 @@ async fn the_node_refuses_a_record_whose_bytes_do_not_match_its_header() {
     unharmed(&cluster).await;
 }
 
-/// A member with a wrong clock, or one that lies, cannot keep others from writing a key.
 #[tokio::test]
-async fn a_record_from_the_future_is_held_back() {
+async fn a_peer_whose_clock_is_far_ahead_gets_no_record_in_and_drags_no_timestamp() {
     let cluster = pair().await;
-    let (node, site) = (&cluster.nodes[0], &cluster.site);
-    let peer = Peer::connect(site, "n9", node).await;
-    let minutes = |minutes: u64| Duration::from_secs(minutes * 60);
-    let mut far = record("far", b"x");
-    far.header.version.timestamp = far.header.version.timestamp.plus(minutes(10));
-    let mut near = record("near", b"x");
-    near.header.version.timestamp = near.header.version.timestamp.plus(minutes(1) / 2);
-    let ahead = near.header.version.timestamp.micros();
-    peer.push(vec![far.clone(), near]).await;
-    eventually(SOON, "the nearer record is there", async || {
-        let status = node.client.get("/kv/near").await.status;
-        ensure(status == 200, || status.to_string())
-    })
-    .await;
-    grows(node, "kvs_records_held_total", &[], 0).await;
-    let answers = peer.ask(&[Request::Give(vec![far])]).await;
-    assert!(matches!(answers[0], Response::Taken(HeldBack { records: 1, .. })), "{answers:?}");
-    node.client.get("/kv/far").await.refused(404, "key_not_found");
-    // a record less than the bound ahead is replaced just after its timestamp
-    let written = node.client.put("/kv/near", "y").await.expect(200);
-    assert_eq!(written.timestamp(), ahead + 1);
-    // writes of other keys use this machine's time
-    let now = kvs::clock::Clock::system().now().micros();
+    let node = &cluster.nodes[0];
+    let peer = Peer::connect(&cluster.site, "n9", node).await;
+    let push_at = async |key, now| {
+        let mut whole = vec![record(key, b"x")];
+        whole[0].header.version.timestamp = now;
+        let push = Push::Records { now, whole, touched: Vec::new(), replaced: Vec::new() };
+        peer.send_push(&push).await
+    };
+    let [near, far] = [50, 600].map(|s| Clock::system().now().plus(Duration::from_secs(s)));
+    assert_eq!(push_at("near", near).await, Some(PushAnswer::Durable));
+    assert_eq!(push_at("far", far).await, Some(PushAnswer::NotTaken));
+    assert_eq!(node.client.metric("kvs_pushes_untaken_total", &[]).await, 1);
+    let [_, sums] = opening(far);
+    let answers = peer.says([Ask::Open(far), sums]).await;
+    assert_eq!(answers.last(), Some(&SessionAnswer::Refused(Stop::Clocks)));
+    // a write is later than all that the node has taken, and no later than needed
     let written = node.client.put("/kv/far", "y").await.expect(201).timestamp();
-    assert!(written.abs_diff(now) < 30_000_000, "{written} {now}");
+    assert_eq!(written, near.micros() + 1);
     cluster.converged().await;
 }
 
 fn report() -> Report {
-    Report {
-        fingerprint: [7; 32],
-        records: 1,
-        syncing: false,
-        now: kvs::clock::Clock::system().now(),
-        holds_through: None,
-        horizon: Timestamp::MAX,
-    }
+    Report { fingerprint: [7; 32], records: 1, syncing: false, now: Clock::system().now() }
 }
 
 #[tokio::test]
@@ -552,7 +510,7 @@ async fn a_session_with_senseless_requests_is_answered_or_ended() {
         }
         for mode in [Mode::Only, Mode::AllBut] {
             let ids = vec![kvs::proto::digest::ShortId::default(); 1000];
-            let wanted = Wanted { range: range.clone(), ids, mode, withheld: Vec::new() };
+            let wanted = Wanted { range: range.clone(), ids, mode };
             let answers = peer.ask(&[Request::Want(vec![wanted.clone(), wanted])]).await;
             assert!(matches!(answers[0], Response::Given(_) | Response::Failed(_)), "{range:?}");
         }
@@ -561,10 +519,10 @@ async fn a_session_with_senseless_requests_is_answered_or_ended() {
     let many = Request::Cut(vec![(ranges[5].clone(), 1); 100_000]);
     assert!(matches!(peer.ask(&[many]).await[0], Response::Failed(_)));
     grows(node, "kvs_peer_refused_total", &[("reason", "malformed")], before).await;
-    // an end without a beginning, and an end sent twice
-    let end = Request::End { report: report(), held: HeldBack::default() };
-    let answers = peer.ask(&[end.clone(), end]).await;
-    assert!(answers.iter().all(|answer| matches!(answer, Response::Ended(_))));
+    // an end without a beginning, and a comparison without an opening
+    let end = Request::End { report: report() };
+    assert!(matches!(peer.ask(std::slice::from_ref(&end)).await[..], [Response::Failed(_)]));
+    assert!(has_failed(&peer.says([Ask::Compare(end)]).await));
     for n in 0..300 {
         node.client.delete(&format!("/kv/many/{n}")).await.expect(200);
     }
@@ -586,10 +544,7 @@ async fn a_session_ends_when_a_member_lies() {
         }
         let mut forged = record("forged/lie", b"good");
         forged.body = b"evil"[..].into();
-        let given = |records, unknown| {
-            let withheld = Vec::new();
-            Given { records, unknown, withheld, resume: None }
-        };
+        let given = |records, unknown| Given { records, unknown, resume: None };
         let child = Child { short: 1, count: u64::MAX, low: [7; 16] };
         let children =
             |level, count| CutRange::Children { level, children: vec![child.clone(); count] };
@@ -599,7 +554,7 @@ async fn a_session_ends_when_a_member_lies() {
             2 => Response::Pieces(vec![children(255, 5000)]),
             3 => Response::Given(vec![given(vec![forged], Vec::new())]),
             4 => Response::Given(vec![given(Vec::new(), vec![u32::MAX]); 3]),
-            5 => Response::Taken(HeldBack::default()),
+            5 => Response::Taken,
             6 => Response::Ended(report()),
             7 => Response::Failed("\u{1b}[31m\nno".repeat(1000)),
             _ => return Some(noise(3000, 1).to_vec()),
@@ -670,11 +625,11 @@ async fn a_repeated_or_altered_sealed_datagram_does_no_harm() {
     node.shows(&third.id, "alive").await;
     third.shows(&node.id, "alive").await;
     third.stop().await;
-    node.shows(&third.id, "left").await;
+    node.shows(&third.id, "stopped").await;
     for _ in 0..50 {
         middle.send_to(sealed, to).await.expect("sent");
     }
     cluster.converged().await;
-    node.shows(&third.id, "left").await;
+    node.shows(&third.id, "stopped").await;
     assert_eq!(node.client.get("/kv/before").await.expect(200).text(), "kept");
 }

@@ -1,12 +1,11 @@
 //! Checks what nodes answer to writes against the request and what is known of the moment.
 
-use kvs::model::{Condition, Content, Expected, Header, Key, Timestamp};
+use kvs::model::{Condition, Content, Expected, Header, Key};
 use kvs::store::{Change, Entry, Write, WriteError, Written};
-use uuid::Uuid;
 
 use super::asked::{Answer, Attempt, Held, Request, holds};
 use super::retries::says_nothing;
-use super::{Audit, described};
+use super::{Audit, described, id};
 use crate::client::READ_BYTES_MAX;
 
 /// Whether the write is refused where nothing is.
@@ -46,14 +45,9 @@ impl Audit {
     fn written(&mut self, number: u64, attempt: &Attempt, write: &Write, written: &Written) {
         let (key, header, slot) = (&write.key, &written.header, attempt.asked.slot);
         self.story.add(Some(key), format!("node {slot} acknowledged {}", described(header)));
-        let name = (key.clone(), header.version);
-        if let Some(first) = self.records.get(&name).filter(|known| known.acked) {
-            // a node that was set back, and whose clock is behind what it holds, may stamp the same
-            // request again as it did on the disk before
-            if first.disk.0 != slot || first.disk.1 == attempt.disk {
-                self.violated(Some(key), "one record was acknowledged as two writes");
-            }
-            self.take_back(first.owner, vec![name]);
+        self.check_durable(slot, key, header.version);
+        if self.records.get(&id(header)).is_some_and(|known| known.acked) {
+            self.violated(Some(key), "one record was acknowledged as two writes");
         }
         let is_named = write.uuid.is_none_or(|uuid| uuid == header.version.uuid);
         if !is_named || attempt.wish_for(key, header).is_none() {
@@ -66,47 +60,23 @@ impl Audit {
         self.settle(number, &[(key.clone(), header.clone())]);
         self.close(number);
         self.check_previous(attempt, write, written);
-        self.floor(slot, key, header.version);
-        self.rises(key, header);
-    }
-
-    /// The greatest acknowledged version of a key.
-    pub(super) fn rises(&mut self, key: &Key, header: &Header) {
-        let greatest = self.greatest.entry(key.clone()).or_insert(header.version);
-        *greatest = header.version.max(*greatest);
     }
 
     /// Checks what the write replaced by its own account: it was live, is the parent, and was
     /// expected.
     fn check_previous(&mut self, attempt: &Attempt, write: &Write, written: &Written) {
-        let (key, clock) = (Some(&write.key), &self.clocks[attempt.asked.slot]);
-        let header = &written.header;
-        let previous = written.previous.and_then(|at| self.known_at(&write.key, at));
-        if let Some((uuid, timestamp)) = written.previous {
-            if header.parent != Some(uuid) {
-                self.violated(key, "the answer and the record name different parents");
-            }
-            if !write.conditions.iter().all(|condition| names(condition, uuid, timestamp)) {
-                self.violated(key, "a swap replaced a version that it did not expect");
-            }
-            let began = attempt.began.earliest(clock);
-            let ended = |at: Timestamp| began.is_some_and(|began| at <= began);
-            if previous.is_some_and(|previous| {
-                previous.content == Content::Tombstone || previous.expires_at.is_some_and(ended)
-            }) {
-                self.violated(key, "a dead record was reported as replaced alive");
-            }
-        } else if needs_value(write) {
-            self.violated(key, "an accepted delete or touch found nothing");
-        } else if let Some(parent) = header.parent {
-            let lived = |parent: &&Header| self.surely_lives(attempt.asked.slot, parent);
-            let parents = self.parents(&write.key, parent);
-            if !parents.is_empty() && parents.iter().all(lived) {
-                self.violated(key, "a live value was treated as absent");
-            }
+        let (key, parent) = (Some(&write.key), self.replaced(&written.header));
+        let previous = parent.filter(|_| written.previous.is_some());
+        if written.previous != previous.map(|it| (it.version.uuid, it.version.timestamp)) {
+            self.violated(key, "the answer and the disk name different parents");
         }
-        let is_known = previous.is_some() || written.previous.is_none();
-        if is_known && !write.conditions.iter().all(|c| self.holds(c, previous)) {
+        if self.lived(attempt, parent) == Some(previous.is_none()) {
+            self.violated(key, "a write took a live value for dead, or a dead one for live");
+        }
+        if previous.is_none() && needs_value(write) {
+            self.violated(key, "an accepted delete or touch found nothing");
+        }
+        if !write.conditions.iter().all(|condition| self.holds(condition, previous)) {
             self.violated(key, "a swap took place although its expectation did not hold");
         }
         if !write.conditions.is_empty() {
@@ -118,16 +88,14 @@ impl Audit {
         holds(condition, live, |hash| self.json.get(hash))
     }
 
-    fn known_at(&self, key: &Key, (uuid, timestamp): (Uuid, Timestamp)) -> Option<&Header> {
-        let mut known = self.named(key, uuid);
-        known.retain(|header| header.version.timestamp == timestamp);
-        // a request that was repeated on another node in the same microsecond has two
-        known.pop().filter(|_| known.is_empty())
-    }
-
-    /// Whether a record that a node holds cannot have expired there yet.
-    pub(super) fn surely_lives(&self, slot: usize, header: &Header) -> bool {
-        header.content != Content::Tombstone && !self.may_be_swept(slot, header)
+    /// Whether a record was live when the attempt was decided, if that is certain.
+    pub(super) fn lived(&self, attempt: &Attempt, record: Option<&Header>) -> Option<bool> {
+        let Some(value) = record.filter(|it| it.content != Content::Tombstone) else {
+            return Some(false);
+        };
+        let (least, most) = self.clocks[attempt.asked.slot].range(attempt.began);
+        let lives = |now| value.expires_at.is_none_or(|end| end > now);
+        (lives(least) == lives(most)).then(|| lives(most))
     }
 
     /// What a key had when the attempt was decided, between the two moments at which the node held
@@ -137,38 +105,25 @@ impl Audit {
         if attempt.was_repeated {
             return None;
         }
-        let version = |held: &Option<Header>| held.as_ref().map(|header| header.version);
         let (before, after) = (attempt.before.get(key)?, after.get(key)?);
-        if version(before) == version(after) {
-            return Some(self.state_of(attempt, before.as_ref()));
-        }
-        // The write itself names what was there.
-        let own = after.as_ref()?;
-        if attempt.pieces.get(key) != Some(&own.version) {
-            return None;
-        }
-        match own.parent {
-            None => Some(self.state_of(attempt, None)),
-            Some(parent) => match self.parents(key, parent)[..] {
-                [parent] => Some(self.state_of(attempt, Some(parent))),
-                _ => None,
-            },
-        }
+        let record = if before == after && !self.fell(attempt.asked.slot, key, attempt.began) {
+            before.as_ref()
+        } else {
+            self.replaced(after.as_ref().filter(|own| attempt.pieces.get(key) == Some(own))?)
+        };
+        Some(State { record: record.cloned(), lived: self.lived(attempt, record) })
     }
 
-    fn state_of(&self, attempt: &Attempt, record: Option<&Header>) -> State {
-        let slot = attempt.asked.slot;
-        let began = attempt.began.earliest(&self.clocks[slot]);
-        let is_dead = |header: &Header| {
-            let ended = header.expires_at.zip(began).is_some_and(|(at, began)| at <= began);
-            header.content == Content::Tombstone || ended
-        };
-        let lived = match record {
-            None => Some(false),
-            Some(header) if is_dead(header) => Some(false),
-            Some(header) => self.surely_lives(slot, header).then_some(true),
-        };
-        State { record: record.cloned(), lived }
+    /// Checks that a client wrote what an attempt read, and that it had not been replaced before.
+    pub(super) fn check_fresh(&mut self, attempt: &Attempt, key: &Key, read: &Header) {
+        self.attribute(key, read);
+        let before = attempt.before.get(key).and_then(Option::as_ref);
+        if before.is_some_and(|before| before.version > read.version)
+            && !self.fell(attempt.asked.slot, key, attempt.began)
+        {
+            let what = format!("a request read {}, which was gone by then", described(read));
+            self.violated(Some(key), &what);
+        }
     }
 
     /// Checks a request that the node refused.
@@ -186,7 +141,6 @@ impl Audit {
             }
             (Request::Txn(txn), WriteError::ContentTooLarge)
                 if txn.content_bytes_max < READ_BYTES_MAX => {}
-            (_, WriteError::ClockSkewed { .. }) if self.may_be_ahead(&attempt, after) => {}
             (_, refusal) if says_nothing(refusal) => {}
             _ => self.violated(key.as_ref(), &format!("the request was refused with {refusal:?}")),
         }
@@ -228,24 +182,6 @@ impl Audit {
             && attempt.disk == self.disk(attempt.asked.slot)
     }
 
-    /// Whether a record that the node held can have been too far ahead of its clock. What a disk
-    /// that cannot be read held afterwards is unknown.
-    fn may_be_ahead(&self, attempt: &Attempt, after: &Held) -> bool {
-        if attempt.request.keys().iter().any(|key| !after.contains_key(key)) {
-            return true;
-        }
-        let Some(began) = attempt.began.earliest(&self.clocks[attempt.asked.slot]) else {
-            return true;
-        };
-        let latest = began.plus(self.rules.clock_drift_max);
-        // no write is stamped at or below a point, wherever the clock was set since it was taken
-        if self.points.get(&attempt.asked.slot).is_some_and(|point| point.next() > latest) {
-            return true;
-        }
-        let held = attempt.before.values().chain(after.values()).flatten();
-        held.map(|header| header.version.timestamp.next()).any(|next| next > latest)
-    }
-
     fn check_refusal(
         &mut self,
         attempt: &Attempt,
@@ -265,17 +201,11 @@ impl Audit {
             return;
         };
         let header = &entry.header;
-        self.attribute(key, header);
-        let before = attempt.before.get(key).and_then(Option::as_ref);
-        if before.is_some_and(|before| before.version > header.version) {
-            let what =
-                format!("a request was refused over {}, which was gone by then", described(header));
-            self.violated(Some(key), &what);
-        }
+        self.check_fresh(attempt, key, header);
         self.check_entry(attempt, key, entry);
         let may_be_twin = |condition: &Condition| {
             matches!(condition, Condition::Expect(Expected::Timestamp(_)))
-                && (!attempt.origins.contains(&header.origin) || attempt.disk > 0)
+                && (attempt.asked.origin != header.origin || attempt.disk > 0)
         };
         let fails = |c: &Condition| may_be_twin(c) || !self.holds(c, Some(header));
         if !write.conditions.iter().any(fails) {
@@ -286,9 +216,7 @@ impl Audit {
 
     /// Checks that this was alive at the moment of the decision, as the answer shows it.
     pub(super) fn check_entry(&self, attempt: &Attempt, key: &Key, entry: &Entry) {
-        let began = attempt.began.earliest(&self.clocks[attempt.asked.slot]);
-        let ended = entry.header.expires_at.zip(began).is_some_and(|(at, began)| at <= began);
-        if ended || entry.header.content == Content::Tombstone {
+        if self.lived(attempt, Some(&entry.header)) == Some(false) {
             self.violated(Some(key), &format!("{} was dead by then", described(&entry.header)));
         }
         if let (Content::Value { size, hash, .. }, Some(body)) =
@@ -305,18 +233,5 @@ impl Audit {
         if state.is_some_and(|state| state.lived == Some(true)) {
             self.violated(Some(&write.key), "a live value was treated as absent");
         }
-    }
-}
-
-/// Whether the condition names this version. Conditions that name no version do not.
-fn names(condition: &Condition, uuid: Uuid, timestamp: Timestamp) -> bool {
-    match condition {
-        Condition::Expect(Expected::Uuid(expected)) => *expected == uuid,
-        Condition::Expect(Expected::Timestamp(expected)) => *expected == timestamp,
-        Condition::Expect(Expected::Version { uuid: expected, timestamp: at }) => {
-            (*expected, *at) == (uuid, timestamp)
-        }
-        Condition::Expect(Expected::Absent) => false,
-        _ => true,
     }
 }

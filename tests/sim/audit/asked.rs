@@ -1,13 +1,11 @@
 //! The requests of clients, and what the auditor remembers of each until its outcome is known.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
-use kvs::model::{Condition, Content, Header, Key, NodeId, Timestamp, Version};
+use kvs::model::{Condition, Content, Header, Key, NodeId, Timestamp};
 use kvs::store::{Change, Lifetime, Operation, OperationResult, Txn, TxnDone, Write, Written};
+use tokio::time::Instant;
 use uuid::Uuid;
-
-use crate::clock::SimClock;
 
 /// A request of a client.
 #[derive(Clone, Debug)]
@@ -19,7 +17,7 @@ pub enum Request {
 /// The answer to an accepted request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    Write(Written),
+    Write(Box<Written>),
     Txn(TxnDone),
 }
 
@@ -33,26 +31,6 @@ pub struct Asked {
     pub slot: usize,
     pub origin: NodeId,
     pub joined_at: Timestamp,
-}
-
-/// A moment by the clock of one node.
-#[derive(Clone, Copy, Debug)]
-pub struct Moment {
-    pub now: Timestamp,
-    /// How far the clock had been set by then.
-    pub stepped: Duration,
-}
-
-impl Moment {
-    pub fn of(clock: &SimClock) -> Self {
-        use kvs::clock::Source;
-        Self { now: clock.now(), stepped: clock.stepped() }
-    }
-
-    /// Whether the clock has shown no less since then, as far as is known.
-    pub fn earliest(&self, clock: &SimClock) -> Option<Timestamp> {
-        (clock.stepped() == self.stepped).then_some(self.now)
-    }
 }
 
 /// A write that a request can lead to, and the branch of the transaction that it belongs to.
@@ -207,20 +185,18 @@ pub fn lifetime_of(change: &Change) -> Lifetime {
 #[derive(Clone)]
 pub struct Attempt {
     pub asked: Asked,
-    /// The ids under which the node was asked: it may begin anew between two tries.
-    pub origins: BTreeSet<NodeId>,
     /// How many disks the node had lost.
     pub disk: u32,
     pub request: Request,
     /// What the node held before the request.
     pub before: Held,
-    pub began: Moment,
+    pub began: Instant,
     /// The uuid of its writes: the client's, or that of the first record that it must have written.
     pub uuid: Option<Uuid>,
     /// Whether the uuid is certain: one delete looks like another.
     pub is_sure: bool,
     /// The records seen that it must have written.
-    pub pieces: BTreeMap<Key, Version>,
+    pub pieces: BTreeMap<Key, Header>,
     /// How many clients wait for its answer.
     pub waiting: u32,
     /// Whether a client asked it and got no answer.
@@ -229,7 +205,7 @@ pub struct Attempt {
     pub was_repeated: bool,
     /// What the node held and when, as the first of several attempts began whose outcomes are
     /// unknown.
-    pub first_began: Option<(Held, Moment)>,
+    pub first_began: Option<(Held, Instant)>,
     /// For an acknowledged transaction: the branch taken, when its values were put, and the keys of
     /// which it had nothing to delete.
     pub branch: Option<bool>,
@@ -238,10 +214,9 @@ pub struct Attempt {
 }
 
 impl Attempt {
-    pub fn new(asked: Asked, disk: u32, request: Request, before: Held, began: Moment) -> Self {
+    pub fn new(asked: Asked, disk: u32, request: Request, before: Held, began: Instant) -> Self {
         Self {
             asked,
-            origins: BTreeSet::from([asked.origin]),
             disk,
             before,
             began,
@@ -281,7 +256,7 @@ impl Attempt {
                 }
         };
         let at = self.put_at.get(key);
-        let possible = self.origins.contains(&header.origin)
+        let possible = self.asked.origin == header.origin
             && !self.nothing_at.contains(key)
             && at.is_none_or(|at| *at == header.version.timestamp);
         self.request.wishes().into_iter().find(|wish| possible && fits(wish))
@@ -295,13 +270,9 @@ impl Attempt {
         (is_free || (guessed && !self.is_sure)) && self.wish_for(key, header).is_some()
     }
 
-    /// The branch that was taken, as far as it is known. `header` returns the headers seen.
-    pub fn branch_by<'a>(
-        &self,
-        header: impl Fn(&Key, &Version) -> Option<&'a Header>,
-    ) -> Option<bool> {
-        let by = |(key, version): (&Key, &Version)| {
-            let header = header(key, version)?;
+    /// The branch that was taken, as far as it is known.
+    pub fn known_branch(&self) -> Option<bool> {
+        let by = |(key, header): (&Key, &Header)| {
             let is_value = header.content != Content::Tombstone;
             let wish = self.wish_for(key, header).filter(|_| is_value)?;
             Some(wish.branch)

@@ -2,25 +2,25 @@
 
 use std::collections::BTreeSet;
 
-use kvs::model::seen::Knew;
-use kvs::model::{Content, Header, Key, Version};
+use kvs::model::{Content, Header, Key};
 use kvs::store::Lifetime;
 use uuid::Uuid;
 
 use super::asked::{Attempt, lifetime_of};
-use super::{Audit, Known, described};
+use super::{Audit, Known, described, id};
+use crate::clock::is_plausible;
 
 impl Audit {
     /// Checks that a client asked for the shown record.
     pub(super) fn attribute(&mut self, key: &Key, header: &Header) {
-        if let Some(known) = self.records.get(&(key.clone(), header.version)) {
-            if known.header != *header {
-                let what = format!("{} was {} before", described(header), described(&known.header));
-                self.violated(Some(key), &what);
-            }
-            return;
+        let Some(made) = self.writes.get(&id(header)).filter(|made| made.header == *header) else {
+            self.violated(Some(key), &format!("{} was never on a disk", described(header)))
+        };
+        if let Some(first) = self.replaced(header).filter(|_| made.is_restamp).cloned() {
+            self.attribute(key, &first);
+        } else if !self.records.contains_key(&id(header)) {
+            self.find_maker(key, header, &mut BTreeSet::new());
         }
-        self.find_maker(key, header, &mut BTreeSet::new());
     }
 
     /// Finds the attempt that wrote a record that was not seen before. One delete looks like
@@ -39,8 +39,10 @@ impl Audit {
     }
 
     fn maker(&self, key: &Key, header: &Header, tried: &BTreeSet<u64>) -> Option<u64> {
+        let disk = self.writes[&id(header)].disk;
         let fits = |number: &&u64, guessed: bool| {
             let attempt = self.attempts.get(number);
+            let attempt = attempt.filter(|it| (it.asked.slot, it.disk) == disk);
             attempt.is_some_and(|attempt| attempt.can_have_made(key, header, guessed))
         };
         // of requests with one id, the one that is known to have written in this version, or whose
@@ -48,7 +50,7 @@ impl Audit {
         let wrote = |number: &&u64| {
             let attempt = self.attempts.get(number);
             attempt.is_some_and(|attempt| {
-                attempt.pieces.values().any(|at| *at == header.version)
+                attempt.pieces.values().any(|piece| piece.version == header.version)
                     || attempt.put_at.get(key) == Some(&header.version.timestamp)
             })
         };
@@ -73,7 +75,7 @@ impl Audit {
             .pieces
             .iter()
             .filter(|(at, _)| renamed || *at == key)
-            .map(|(key, version)| (key.clone(), *version))
+            .map(|(key, piece)| (key.clone(), piece.clone()))
             .collect();
         attempt.is_sure |= is_value;
         if renamed {
@@ -81,7 +83,8 @@ impl Audit {
             self.unname(number, before);
             self.by_uuid.entry(uuid).or_default().push(number);
         }
-        self.take_back(number, mistaken)
+        self.take_back(number, &mistaken);
+        mistaken
     }
 
     fn unname(&mut self, number: u64, uuid: Option<Uuid>) {
@@ -90,36 +93,22 @@ impl Audit {
         }
     }
 
-    /// Takes these records away from the attempt `number`; returns them.
-    pub(super) fn take_back(
-        &mut self,
-        number: u64,
-        names: Vec<(Key, Version)>,
-    ) -> Vec<(Key, Header)> {
-        let mut taken = Vec::new();
-        for (key, version) in names {
+    /// Takes these records away from the attempt `number`.
+    fn take_back(&mut self, number: u64, pieces: &[(Key, Header)]) {
+        for (key, header) in pieces {
             if let Some(attempt) = self.attempts.get_mut(&number) {
-                attempt.pieces.remove(&key);
+                attempt.pieces.remove(key);
             }
-            if let Some(same) = self.versions.get_mut(&(key.clone(), version.uuid)) {
-                same.retain(|of| *of != version);
-            }
-            if let Some(known) = self.records.remove(&(key.clone(), version)) {
-                taken.push((key, known.header));
-            }
+            self.records.remove(&id(header));
         }
-        taken
     }
 
     /// Attributes a record to `number`, and takes it away from the attempt that had it before.
     pub(super) fn give(&mut self, number: u64, key: &Key, header: &Header) {
-        let name = (key.clone(), header.version);
-        let before = self.records.get(&name).map(|known| known.owner);
-        if let Some(known) = self.records.get(&name)
-            && known.header != *header
-        {
+        if self.writes.get(&id(header)).is_none_or(|made| made.header != *header) {
             self.violated(Some(key), "a record differs from the one acknowledged");
         }
+        let before = self.records.get(&id(header)).map(|known| known.owner);
         if let Some(other) = before.filter(|other| *other != number)
             && let Some(attempt) = self.attempts.get_mut(&other)
         {
@@ -130,14 +119,9 @@ impl Audit {
             }
         }
         let Some(attempt) = self.attempts.get_mut(&number) else { return };
-        attempt.pieces.insert(key.clone(), header.version);
-        let (acked, disk) = (attempt.branch.is_some(), (attempt.asked.slot, attempt.disk));
-        self.records.insert(name, Known { header: header.clone(), owner: number, acked, disk });
+        attempt.pieces.insert(key.clone(), header.clone());
+        self.records.insert(id(header), Known { owner: number, acked: attempt.branch.is_some() });
         if before.is_none() {
-            self.versions
-                .entry((key.clone(), header.version.uuid))
-                .or_default()
-                .push(header.version);
             self.check_made(number, key, header);
         }
     }
@@ -146,12 +130,9 @@ impl Audit {
     /// belong to other attempts.
     pub(super) fn settle(&mut self, number: u64, made: &[(Key, Header)]) {
         let Some(attempt) = self.attempts.get(&number) else { return };
-        let is_made = |key: &Key, version: &Version| {
-            made.iter().any(|(at, header)| at == key && header.version == *version)
-        };
-        let others = attempt.pieces.iter().filter(|(key, version)| !is_made(key, version));
-        let others = others.map(|(key, version)| (key.clone(), *version)).collect();
-        let others = self.take_back(number, others);
+        let pieces = attempt.pieces.clone().into_iter();
+        let others: Vec<_> = pieces.filter(|piece| !made.contains(piece)).collect();
+        self.take_back(number, &others);
         self.open.remove(&number);
         for (key, header) in made {
             self.give(number, key, header);
@@ -169,98 +150,36 @@ impl Audit {
         self.open.remove(&number);
     }
 
-    pub(super) fn header(&self, key: &Key, version: &Version) -> Option<&Header> {
-        Some(&self.records.get(&(key.clone(), *version))?.header)
-    }
-
-    /// The versions known under this uuid: several when a request was repeated on another node.
-    pub(super) fn named(&self, key: &Key, uuid: Uuid) -> Vec<&Header> {
-        let versions = self.versions.get(&(key.clone(), uuid));
-        versions.into_iter().flatten().filter_map(|version| self.header(key, version)).collect()
-    }
-
-    /// The record of a parent; `None` when several writes can have its uuid, because the known one
-    /// can be the wrong one.
-    pub(super) fn parents(&self, key: &Key, uuid: Uuid) -> Vec<&Header> {
-        if self.retries.is_shared(uuid) { Vec::new() } else { self.named(key, uuid) }
-    }
-
     /// Checks a record that was not seen before, against the request and what it replaced.
-    fn check_made(&mut self, number: u64, key: &Key, header: &Header) {
+    fn check_made(&self, number: u64, key: &Key, header: &Header) {
         let Some(attempt) = self.attempts.get(&number) else { return };
         let at = Some(key);
-        if attempt.wish_for(key, header).is_none() {
-            self.violated(at, &format!("{} is not the record requested", described(header)));
-        }
-        if header.seen.knew(header.origin, header.version.timestamp) != Knew::Yes {
-            self.violated(at, "a write does not know itself");
-        }
-        let parents = header.parent.map(|parent| self.parents(key, parent)).unwrap_or_default();
-        let is_touch = attempt.wish_for(key, header).is_some_and(|wish| wish.is_touch());
-        let has_other = |parent: &&Header| parent.content != header.content;
-        if is_touch && !parents.is_empty() && parents.iter().all(has_other) {
+        let Some(wish) = attempt.wish_for(key, header) else {
+            self.violated(at, &format!("{} is not the record requested", described(header)))
+        };
+        if wish.is_touch() && self.replaced(header).is_none_or(|it| it.content != header.content) {
             self.violated(at, &format!("{} is a touch of another value", described(header)));
         }
-        if !parents.is_empty() && !parents.iter().any(|parent| follows(header, parent)) {
-            self.violated(at, &format!("{} does not follow its parent", described(header)));
-        }
-        // A request id used on several nodes or disks does not show which attempt it was,
-        if self.retries.is_shared(header.version.uuid) {
-            return;
-        }
-        self.check_lifetime(attempt, key, header, &parents);
-        // nor which record was replaced. (What replaces nothing may do so again once that is dead
-        // and gone; the replay of the disk checks it.)
-        if header.parent.is_none_or(|parent| self.retries.is_shared(parent)) {
-            return;
-        }
-        let slot = attempt.asked.slot;
-        let place = (key.clone(), header.parent, header.origin, attempt.disk);
-        let other = self.over.insert(place, header.version);
-        // a node that begins anew under its id may be given again what it had replaced
-        let other = other.filter(|other| self.left(slot, key) < Some(*other));
-        if other.is_some_and(|other| other != header.version) {
-            let what =
-                format!("{} and {other:?} replaced one record on one node", described(header));
-            self.violated(at, &what);
+        // A request id that was used several times does not show which attempt it was.
+        let is_sure = !self.retries.is_shared(header.version.uuid);
+        if is_sure && !self.ends_as_asked(attempt, lifetime_of(wish.change), header) {
+            self.violated(at, &format!("{} does not end at the requested time", described(header)));
         }
     }
 
-    fn check_lifetime(&self, attempt: &Attempt, key: &Key, header: &Header, parents: &[&Header]) {
-        let Some(wish) = attempt.wish_for(key, header) else { return };
-        let clock = &self.clocks[attempt.asked.slot];
-        let fits = match (lifetime_of(wish.change), header.expires_at) {
-            (Lifetime::For(span), Some(at)) => {
-                let began = attempt.began.earliest(clock);
-                at <= clock.latest().plus(span) && began.is_none_or(|began| at >= began.plus(span))
+    fn ends_as_asked(&self, attempt: &Attempt, lifetime: Lifetime, header: &Header) -> bool {
+        let parent = self.replaced(header).filter(|parent| parent.expires_at.is_some());
+        match (lifetime, header.expires_at) {
+            (Lifetime::For(span), Some(end)) => {
+                let (least, most) = self.clocks[attempt.asked.slot].range(attempt.began);
+                let by_timestamp = end <= header.version.timestamp.plus(span);
+                (least.plus(span)..=most.plus(span)).contains(&end)
+                    || (by_timestamp && !(is_plausible(least) && is_plausible(most)))
             }
-            (Lifetime::Keep, Some(at)) => {
-                parents.is_empty() || parents.iter().any(|parent| parent.expires_at == Some(at))
-            }
-            (Lifetime::Keep, None) => {
-                let slot = attempt.asked.slot;
-                let lives_on = |parent: &&Header| {
-                    parent.expires_at.is_some() && self.surely_lives(slot, parent)
-                };
-                parents.is_empty() || !parents.iter().all(lives_on)
-            }
+            (Lifetime::Keep, Some(end)) => parent.is_some_and(|it| it.expires_at == Some(end)),
+            (Lifetime::Keep, None) => self.lived(attempt, parent) != Some(true),
             // Records that fit in other ways were checked before.
             _ => true,
-        };
-        if !fits {
-            let what = format!("{} does not end at the requested time", described(header));
-            self.violated(Some(key), &what);
         }
     }
-}
-
-/// Whether a record can have replaced `parent`: it is greater, and knows all that `parent` knew.
-fn follows(header: &Header, parent: &Header) -> bool {
-    let knows_all = parent
-        .seen
-        .entries()
-        .iter()
-        .all(|(origin, timestamp)| header.seen.knew(*origin, *timestamp) != Knew::No);
-    let knows_parent = header.seen.knew(parent.origin, parent.version.timestamp);
-    parent.version < header.version && knows_all && knows_parent != Knew::No
 }

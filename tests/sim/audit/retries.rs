@@ -46,6 +46,8 @@ pub struct Retries {
     recent: BTreeMap<usize, VecDeque<Uuid>>,
     /// Requests whose outcome no client learned.
     unheard: BTreeMap<usize, VecDeque<Uuid>>,
+    /// The nodes that got a copy of another one's disk.
+    cloned: BTreeSet<usize>,
     used: BTreeSet<Uuid>,
     /// Request ids used for several attempts: on several nodes or disks, or after a refusal.
     shared: BTreeSet<Uuid>,
@@ -107,8 +109,21 @@ impl Audit {
         Some(self.retries.by_name.get(&(uuid, slot))?.request.clone())
     }
 
-    /// How many of them there are.
-    pub fn asked_before_count(&self, slot: usize) -> usize {
+    /// Notes that a node got a copy of another one's disk. It would repeat that one's answers, so
+    /// from now on its clients retry only what they ask it themselves.
+    pub fn cloned(&mut self, slot: usize) {
+        self.retries.recent.remove(&slot);
+        self.retries.unheard.remove(&slot);
+        self.retries.by_attempt.retain(|_, (_, at)| *at != slot);
+        self.retries.cloned.insert(slot);
+        self.txns.cloned(slot);
+    }
+
+    /// How many requests to the node at `slot` can be retried on the node at `on`.
+    pub fn asked_before_count(&self, slot: usize, on: usize) -> usize {
+        if slot != on && self.retries.cloned.contains(&on) {
+            return 0;
+        }
         self.retries.recent.get(&slot).map_or(0, VecDeque::len)
     }
 
@@ -136,7 +151,6 @@ impl Audit {
         let attempt = self.attempts.get_mut(&number)?;
         attempt.waiting += 1;
         attempt.was_repeated = true;
-        attempt.origins.insert(asked.origin);
         Some(Ticket::Attempt(number))
     }
 
@@ -159,9 +173,7 @@ impl Audit {
         let Some(earlier) = earlier.filter(|earlier| earlier.is_unknown) else { return };
         let began = (earlier.before.clone(), earlier.began);
         let began = earlier.first_began.clone().unwrap_or(began);
-        let origins = earlier.origins.clone();
         let Some(attempt) = self.attempts.get_mut(&number) else { return };
-        attempt.origins.extend(origins);
         attempt.first_began = Some(began);
         (attempt.was_repeated, attempt.is_unknown) = (true, true);
     }

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvs::model::{Condition, Content, Expected, Header, Key, Version};
-use kvs::store::{Change, Entry, Lifetime, Operation, OperationResult, Txn, TxnDone};
+use kvs::store::{Change, Entry, Operation, OperationResult, Txn, TxnDone};
 use uuid::Uuid;
 
 use super::answers::State;
 use super::asked::{Answer, Attempt, Held, brief, leaves};
-use super::{Audit, described};
+use super::{Audit, described, id};
 
 /// Transactions by the node that was asked.
 #[derive(Default)]
@@ -27,6 +27,11 @@ impl Txns {
     pub fn disk_lost(&mut self, slot: usize) {
         let asked = self.asked.remove(&slot).unwrap_or_default();
         self.torn.entry(slot).or_default().extend(asked);
+    }
+
+    /// The disk of another node can hold any part of this one's transactions.
+    pub fn cloned(&mut self, slot: usize) {
+        self.torn.remove(&slot);
     }
 }
 
@@ -111,16 +116,10 @@ impl Audit {
         attempt.nothing_at = nothing;
         self.settle_txn(number, uuid);
         self.note_held(number, after);
-        let Some(attempt) = self.attempts.get(&number).cloned() else { return };
         for (key, timestamp) in puts {
             let Some(uuid) = uuid else { continue };
             let version = Version { timestamp, origin_joined_at: asked.joined_at, uuid };
-            // where the node began anew between two tries, only the record shows its id then
-            let version = Some(version).filter(|_| attempt.origins.len() == 1);
-            let Some(version) = version.or(attempt.pieces.get(&key).copied()) else { continue };
-            self.floor(asked.slot, &key, version);
-            let greatest = self.greatest.entry(key).or_insert(version);
-            *greatest = version.max(*greatest);
+            self.check_durable(asked.slot, &key, version);
         }
     }
 
@@ -137,9 +136,8 @@ impl Audit {
         let Some(attempt) = self.attempts.get_mut(&number) else { return };
         attempt.is_sure |= uuid.is_some();
         let attempt = attempt.clone();
-        let is_own = |(key, version): (&Key, &Version)| {
-            let header = self.header(key, version)?;
-            let fits = uuid.is_none_or(|uuid| uuid == version.uuid);
+        let is_own = |(key, header): (&Key, &Header)| {
+            let fits = uuid.is_none_or(|uuid| uuid == header.version.uuid);
             let own = fits && attempt.wish_for(key, header).is_some();
             own.then(|| (key.clone(), header.clone()))
         };
@@ -153,6 +151,7 @@ impl Audit {
         for (key, held) in after {
             let Some(header) = held else { continue };
             let is_own = attempt.uuid == Some(header.version.uuid) && attempt.is_sure;
+            let is_own = is_own && !self.writes[&id(header)].is_restamp;
             if is_own && attempt.wish_for(key, header).is_some() {
                 self.give(number, key, header);
             }
@@ -179,9 +178,6 @@ impl Audit {
                 }
                 (_, OperationResult::Got(got)) => {
                     let got = got.as_deref();
-                    if let Some(entry) = got {
-                        self.check_entry(attempt, key, entry);
-                    }
                     if let Some(change) = course.written.get(key) {
                         self.check_own_read(attempt, key, change, got);
                     } else {
@@ -214,14 +210,12 @@ impl Audit {
     fn check_own_read(&self, attempt: &Attempt, key: &Key, change: &Change, got: Option<&Entry>) {
         let is_own = match (change, got) {
             (Change::Delete, None) => true,
-            // A value with an end can have expired by the greatest time that the node has seen.
-            (Change::Put { lifetime, .. }, None) => *lifetime != Lifetime::Unbounded,
             (Change::Put { content, body, .. }, Some(got)) => {
                 attempt.uuid == Some(got.header.version.uuid)
                     && got.header.content == *content
                     && got.body.as_ref().map_or(attempt.was_asked_before(), |got| got == body)
             }
-            (Change::Delete, Some(_)) | (Change::Patch(_) | Change::Touch(_), _) => false,
+            _ => false,
         };
         if !is_own {
             let what = format!("a transaction wrote {change:?} and then read {got:?}");
@@ -241,17 +235,10 @@ impl Audit {
     ) {
         let at = Some(key);
         if let Some(entry) = got {
-            self.attribute(key, &entry.header);
+            self.check_fresh(attempt, key, &entry.header);
+            self.check_entry(attempt, key, entry);
             if entry.body.is_none() && !attempt.was_asked_before() {
                 self.violated(at, "a transaction read a value without its bytes");
-            }
-            let before = attempt.before.get(key).and_then(Option::as_ref);
-            if before.is_some_and(|before| before.version > entry.header.version) {
-                let what = format!(
-                    "a transaction read {}, which was gone by then",
-                    described(&entry.header)
-                );
-                self.violated(at, &what);
             }
         }
         let version = |entry: Option<&Entry>| entry.map(|entry| entry.header.version);
@@ -292,7 +279,7 @@ impl Audit {
             let may_be_twin = holds
                 && matches!(condition, Condition::Expect(Expected::Timestamp(_)))
                 && (attempt.disk > 0
-                    || live.as_ref().is_some_and(|live| !attempt.origins.contains(&live.origin)));
+                    || live.as_ref().is_some_and(|live| attempt.asked.origin != live.origin));
             if holds == failed && !may_be_twin {
                 let live = live.as_ref().map(described);
                 let what = format!("{condition:?} was decided wrongly over {live:?}");
@@ -304,11 +291,11 @@ impl Audit {
     /// Checks that a read of another transaction of this node saw all of its keys.
     fn check_one_moment(&self, attempt: &Attempt, read: &BTreeMap<&Key, Option<&Entry>>) {
         let headers = || read.iter().filter_map(|(key, entry)| Some((*key, &(*entry)?.header)));
-        for (key, header) in headers() {
-            let owner = self.records.get(&(key.clone(), header.version)).map(|known| known.owner);
+        for (_, header) in headers() {
+            let owner = self.records.get(&id(header)).map(|known| known.owner);
             let Some(other) = owner.and_then(|owner| self.attempts.get(&owner)) else { continue };
             let here = other.asked.slot == attempt.asked.slot && other.disk == attempt.disk;
-            if other.is_txn() && here && other.origins.contains(&header.origin) {
+            if other.is_txn() && here && other.asked.origin == header.origin {
                 let held = |key: &Key| headers().find(|(at, _)| *at == key).map(|(_, h)| h.version);
                 self.check_whole(other, |key| held(key).map(Some));
             }
@@ -321,7 +308,7 @@ impl Audit {
         let torn = self.txns.torn.remove(&slot).unwrap_or_default();
         let asked = self.txns.asked.get(&slot).into_iter().flatten();
         for attempt in torn.iter().chain(asked).filter_map(|number| self.attempts.get(number)) {
-            self.check_seen_whole(slot, attempt, held);
+            self.check_seen_whole(attempt, held);
         }
     }
 
@@ -332,33 +319,28 @@ impl Audit {
         let here = |attempt: &&Attempt| {
             attempt.is_txn() && attempt.asked.slot == slot && attempt.disk == self.disk(slot)
         };
-        open.filter(here).for_each(|attempt| self.check_seen_whole(slot, attempt, held));
+        open.filter(here).for_each(|attempt| self.check_seen_whole(attempt, held));
     }
 
-    fn check_seen_whole(&self, slot: usize, attempt: &Attempt, held: &BTreeMap<Key, Header>) {
-        let version = |key: &Key| held.get(key).map(|header| header.version);
-        let is_there = |(key, piece): (&Key, &Version)| version(key) == Some(*piece);
-        if attempt.pieces.iter().any(is_there) {
-            // what it wrote, or what came on top, may have gone since, or was set aside
-            self.check_whole(attempt, |key| Some(version(key).max(self.left(slot, key))));
+    fn check_seen_whole(&self, attempt: &Attempt, held: &BTreeMap<Key, Header>) {
+        if attempt.pieces.iter().any(|(key, piece)| held.get(key) == Some(piece)) {
+            self.check_whole(attempt, |key| Some(held.get(key).map(|header| header.version)));
         }
     }
 
     /// Checks that all writes of a transaction are there, or later ones, because one of them is.
     /// `held` returns the version of a key, if it is known.
     fn check_whole(&self, attempt: &Attempt, held: impl Fn(&Key) -> Option<Option<Version>>) {
-        let Some(branch) = attempt.branch_by(|key, version| self.header(key, version)) else {
-            return;
-        };
+        let Some(branch) = attempt.known_branch() else { return };
         for wish in attempt.request.wishes().into_iter().filter(|wish| wish.branch == branch) {
             let key = wish.key;
             let Some(version) = held(key) else { continue };
             let is_there = match (attempt.pieces.get(key), attempt.put_at.get(key)) {
-                (Some(piece), _) => version >= Some(*piece),
+                (Some(piece), _) => version >= Some(piece.version),
                 (None, Some(at)) => version.is_some_and(|version| version.timestamp >= *at),
                 (None, None) => self.came_on_top(attempt, key, wish.change, version),
             };
-            if !is_there {
+            if !is_there && !self.fell(attempt.asked.slot, key, attempt.began) {
                 let all = &attempt.pieces;
                 let what = format!("a transaction is there in part: {all:?}, and {version:?} here");
                 self.violated(Some(key), &what);

@@ -1,16 +1,17 @@
-//! Import under kept versions: what is newer stays, all nodes agree on what comes back, and to
+//! Imports: what is newer stays, all nodes agree on what comes back, and to
 //! import it again changes nothing.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvs::model::{Content, Key, Record};
+use kvs::model::{Content, Header, Key, Record};
 use kvs::store::{Imported, ImportedRecord};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::{NODES, Written, keys, plan, shown, write};
+use crate::plan::Plan;
 use crate::world::{World, in_virtual_time};
 
 /// What a node holds of each key, dead or alive.
@@ -23,7 +24,11 @@ fn held(world: &World, slot: usize) -> BTreeMap<Key, Record> {
 /// What `kvs export` writes at a node: all that lives there.
 fn export(world: &World, slot: usize) -> Vec<ImportedRecord> {
     let held = held(world, slot).into_iter().filter(|(_, record)| lives(record));
-    held.map(|(key, record)| ImportedRecord { key, record }).collect()
+    let line = |(key, Record { header, body })| {
+        let Header { version, content, expires_at, .. } = header;
+        ImportedRecord { key, version, content, expires_at, body }
+    };
+    held.map(line).collect()
 }
 
 fn lives(record: &Record) -> bool {
@@ -31,7 +36,7 @@ fn lives(record: &Record) -> bool {
 }
 
 fn line_of<'a>(lines: &'a [ImportedRecord], key: &Key) -> Option<&'a Bytes> {
-    lines.iter().find(|line| line.key == *key).map(|line| &line.record.body)
+    lines.iter().find(|line| line.key == *key).map(|line| &line.body)
 }
 
 /// Checks what became of each key when nobody else wrote.
@@ -55,9 +60,10 @@ fn check(
 /// Plays one seed; gives how many records came back.
 async fn play(seed: u64) -> u64 {
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut world = World::new(plan(seed, &mut rng));
+    let tombstones_kept = Duration::from_secs(8);
+    let mut world = World::new(Plan { tombstones_kept, ..plan(seed, &mut rng) });
     (0..NODES).for_each(|slot| world.start(slot));
-    world.wait_until(World::all_agree).await;
+    world.agree().await;
     let mut written = Written::new();
     write(&world, &mut rng, &mut written).await;
     let lines = export(&world, rng.random_range(0..NODES));
@@ -68,7 +74,7 @@ async fn play(seed: u64) -> u64 {
     let is_quiet = rng.random_bool(0.5);
     let away = rng.random_range(0..NODES);
     if is_quiet {
-        world.wait_until(World::all_agree).await;
+        world.agree().await;
     } else if away != at {
         world.take_down(away);
         write(&world, &mut rng, &mut written).await;
@@ -95,8 +101,8 @@ async fn play(seed: u64) -> u64 {
             world.start(away);
         }
     }
-    world.wait_until(World::all_agree).await;
-    world.stay(World::all_agree).await;
+    world.agree().await;
+    world.stay().await;
     for node in &world.nodes {
         node.up.as_ref().expect("it is up").store.check_invariants(true);
     }
@@ -109,7 +115,7 @@ async fn play(seed: u64) -> u64 {
         let is_known = body.is_none() || last.any(|last| last == body);
         assert!(is_known || line_of(&lines, key) == body.as_ref(), "{key} has {body:?}");
     }
-    imported.written + imported.restamped
+    imported.written
 }
 
 #[test]

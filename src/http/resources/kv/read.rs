@@ -143,7 +143,7 @@ async fn read_value(app: &Arc<App>, asked: &ReadQuery, request: &Parts) -> Resul
             conditions.must_hold() && decided != header.map(|header| header.version.uuid)
         };
         if request.method == Method::HEAD && !envelope {
-            let header = app.state.store.head(key).await?;
+            let header = app.state.store.head(key)?;
             if is_other(header.as_ref()) {
                 continue;
             }
@@ -191,7 +191,7 @@ async fn fetch(
     factor: usize,
 ) -> Result<(Entry, Option<AnswerPermit>), Error> {
     loop {
-        let found = app.state.store.peek(key).await?.ok_or(Error::KeyNotFound)?;
+        let found = app.state.store.peek(key)?.ok_or(Error::KeyNotFound)?;
         let size = content_bytes(&found.header);
         let bytes = size.saturating_mul(factor);
         if found.body.is_some() && bytes < LARGE_BYTES_MIN {
@@ -215,7 +215,7 @@ async fn decide(
     conditions: &ReadConditions,
     form: ContentForm,
 ) -> Result<ReadDecision, Error> {
-    let header = app.state.store.head(key).await?;
+    let header = app.state.store.head(key)?;
     let current =
         header.as_ref().map(|header| Current { header, displaced_twin: false, body: None });
     let mut holds = conditions.matches.clone().is_none_or(|t| Condition::Match(t).holds(current));

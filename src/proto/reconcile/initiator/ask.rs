@@ -6,11 +6,11 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::{Fallible, Initiator};
-use crate::model::{Header, Key};
+use crate::model::Key;
 use crate::proto::digest::ShortId;
 use crate::proto::reconcile::replica::{Listed, Replica, SessionError};
-use crate::proto::reconcile::task::{Task, withhold};
-use crate::proto::wire::{Range, Request, WireRecord, Withheld};
+use crate::proto::reconcile::task::Task;
+use crate::proto::wire::{Range, Request, WireRecord};
 
 impl Initiator {
     /// The request of the tasks on top; `None` when none is left that needs one.
@@ -34,12 +34,6 @@ impl Initiator {
                     let request = Request::WantKeys(keys.clone());
                     self.asked.push(task);
                     return Ok(Some(request));
-                }
-                Task::Give { keys, theirs, .. } if !self.gives => {
-                    self.surplus = Self::held_alone(replica, keys, &theirs)?;
-                    if !self.surplus.is_empty() {
-                        return Ok(None);
-                    }
                 }
                 Task::Give { keys, theirs, whole } => {
                     if let Some(request) = self.give(replica, keys, theirs, whole)? {
@@ -110,7 +104,7 @@ impl Initiator {
             && let Some(task) = self.tasks.pop()
         {
             if let Task::Want { wanted, .. } = &task {
-                ids += wanted.ids.len() + wanted.withheld.len();
+                ids += wanted.ids.len();
                 all.push(wanted.clone());
             }
             self.asked.push(task);
@@ -129,21 +123,35 @@ impl Initiator {
     ) -> Fallible<Option<Request>, R> {
         let (mut records, mut outlines, mut bytes) = (Vec::new(), Vec::new(), 0);
         let outlined_min = if whole { u64::MAX } else { self.limits.outlined_bytes_min };
+        let mut seen = Vec::new();
         keys.reverse();
-        while let Some(key) = keys.pop() {
-            let outline = replica.outline(&key, outlined_min).map_err(SessionError::Store)?;
-            if let Some(header) = outline {
-                if self.is_to_give(replica, (&key, &theirs), &header, false) {
-                    outlines.push((key, header));
-                }
+        while outlines.len() + seen.len() < self.limits.ids_max
+            && let Some(key) = keys.pop()
+        {
+            let (header, body) = if let Some(header) =
+                replica.outline(&key, outlined_min).map_err(SessionError::Store)?
+            {
+                (header, None)
+            } else if let Some(record) = replica.record(&key).map_err(SessionError::Store)? {
+                (record.header, Some(record.body))
+            } else {
+                outlines.push((key, None));
+                continue;
+            };
+            if theirs.contains(&replica.id(&key, &header)) {
                 continue;
             }
-            let record = replica.record(&key).map_err(SessionError::Store)?;
-            let Some(record) = record else { continue };
-            if !self.is_to_give(replica, (&key, &theirs), &record.header, record.is_swept()) {
+            if self.seen.contains(header.dot) && !self.twins.contains(&header.dot) {
+                // The responder has probably let it go. But the key may have changed here since it
+                // was compared, so only the responder's word on this very key counts.
+                seen.push((key, header.dot));
                 continue;
             }
-            let record = WireRecord::new(key, record);
+            let Some(body) = body else {
+                outlines.push((key, Some(header)));
+                continue;
+            };
+            let record = WireRecord { key, header, body };
             bytes += record.size();
             if bytes > self.limits.records_bytes_max && !records.is_empty() {
                 // The frame is full. The first record always goes, so that there is progress.
@@ -156,48 +164,16 @@ impl Initiator {
         if !keys.is_empty() {
             self.tasks.push(Task::Give { keys, theirs, whole });
         }
+        if !seen.is_empty() {
+            let (keys, dots) = seen.into_iter().unzip();
+            self.doubted = dots;
+            self.tasks.push(Task::WantKeys { keys, mine: Vec::new() });
+        }
         if !outlines.is_empty() {
             self.tasks.push(Task::Offer(outlines));
         }
         self.tally.records_sent += records.len() as u64;
         Ok((!records.is_empty()).then_some(Request::Give(records)))
-    }
-
-    /// Whether the responder takes the record of a key: it has not sent that itself, leaves out
-    /// none that wins, and would not hold this one back, which is noted then.
-    fn is_to_give<R: Replica>(
-        &mut self,
-        replica: &R,
-        (key, theirs): (&Key, &BTreeSet<ShortId>),
-        header: &Header,
-        is_swept: bool,
-    ) -> bool {
-        if theirs.contains(&replica.id(key, header))
-            || self.ahead.from_peer.beats(key, header.version.timestamp)
-        {
-            return false;
-        }
-        let is_due = header.due(is_swept) <= self.ahead.their_horizon;
-        if !is_due {
-            self.ahead.leave_out(Withheld::new(key.clone(), header, is_swept));
-        }
-        is_due
-    }
-
-    /// Those of `keys` at which this side holds something that the responder did not send.
-    fn held_alone<R: Replica>(
-        replica: &R,
-        keys: Vec<Key>,
-        theirs: &BTreeSet<ShortId>,
-    ) -> Fallible<Vec<Key>, R> {
-        let mut alone = Vec::new();
-        for key in keys {
-            let record = replica.record(&key).map_err(SessionError::Store)?;
-            if record.is_some_and(|record| !theirs.contains(&replica.id(&key, &record.header))) {
-                alone.push(key);
-            }
-        }
-        Ok(alone)
     }
 
     /// Turns the first records of a range into a task to give them; the rest stays a task.
@@ -208,15 +184,11 @@ impl Initiator {
         ids: BTreeSet<ShortId>,
     ) -> Fallible<(), R> {
         let (mut keys, mut rest) = (Vec::new(), None);
-        let (most, horizon) = (self.limits.ids_max, self.ahead.their_horizon);
+        let most = self.limits.ids_max;
         // it has nothing there
         let whole = ids.is_empty();
         let walk = &mut |listed: Listed<'_>| {
             if ids.contains(&listed.id) {
-                return ControlFlow::Continue(());
-            }
-            if let Some(withheld) = withhold(&listed, horizon) {
-                self.ahead.leave_out(withheld);
                 return ControlFlow::Continue(());
             }
             if keys.len() >= most {

@@ -20,8 +20,6 @@ impl Initiator {
     pub fn check_invariants(&self) {
         let Self { limits, tasks, asked, phase, waiting, tally, peer, paused, .. } = self;
         let merges = !self.to_apply.is_empty() || !self.outlines.is_empty();
-        assert!(self.gives || tally.records_sent == 0, "a session that receives gave records");
-        assert!(self.surplus.is_empty(), "a surplus is handed out at once");
         limits.check_invariants();
         let begins = matches!(phase, Phase::Beginning);
         assert_eq!(peer.is_none(), begins, "the responder reports as the session begins");

@@ -4,22 +4,22 @@
 //! sends the tasks on top as one request, or returns records to merge.
 
 mod ask;
-mod held;
 mod invariants;
 mod receive;
 mod sketched;
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::ahead::{Ahead, HeldDifference};
 use super::align::{Differing, align};
 use super::replica::{Listed, Replica, SessionError, SessionLimits};
-use super::task::{Task, WITHHELD_MAX, withhold};
+use super::task::{self, Task};
 use crate::model::member::Report;
-use crate::model::{Key, Record, Timestamp};
+use crate::model::{Dot, Key, Record};
+use crate::proto::context::Context;
 use crate::proto::digest::{ShortId, Sum};
 use crate::proto::wire::{CutRange, Mode, Outline, Outlined, Range, Request, Response, Wanted};
 
@@ -28,14 +28,10 @@ use crate::proto::wire::{CutRange, Mode, Outline, Outlined, Range, Request, Resp
 pub enum Step {
     /// Send this, and pass the response to [`Initiator::handle`].
     Send(Request),
-    /// Merge these, then poll again.
+    /// Merge these, pass the keys that are left empty to [`Initiator::tell_absent`], and poll again.
     Apply(Vec<(Key, Record)>),
-    /// Merge these, pass the keys of those whose values are not here to [`Initiator::lack`], then
-    /// poll again.
+    /// The same; also pass the keys whose values are missing here to [`Initiator::lack`].
     ApplyOutlines(Vec<Outline>),
-    /// This side holds records at these keys that the responder does not hold, and gives none:
-    /// decide what becomes of them, then poll again. Only in a session that receives.
-    Surplus(Vec<Key>),
     /// The session is done. The report is what the responder has now.
     Done(Report),
 }
@@ -97,32 +93,23 @@ pub struct Initiator {
     peer: Option<Report>,
     /// Why the responder takes no records, once it said so. The session then only receives.
     paused: Option<String>,
-    /// Whether it gives records at all.
-    gives: bool,
-    /// What a session that only receives found to be held by this side alone.
-    surplus: Vec<Key>,
-    ahead: Ahead,
+    /// The copy of its context that the responder sent.
+    seen: Arc<Context>,
+    /// The last own writes that were not given because the responder has seen them.
+    doubted: BTreeSet<Dot>,
+    /// Such writes that it turned out to hold, perhaps in another version. They are given anyway.
+    twins: BTreeSet<Dot>,
 }
 
 type Fallible<T, R> = Result<T, SessionError<<R as Replica>::Error>>;
 
 impl Initiator {
-    /// A session that has not begun.
+    /// A session with a responder that has `seen` these writes.
     ///
     /// # Panics
     /// When a limit is out of range; see [`SessionLimits`].
     #[must_use]
-    pub fn new(limits: SessionLimits) -> Self {
-        Self::knowing(limits, None)
-    }
-
-    /// A session that has not begun, with the peer between which and this node an earlier session
-    /// found nothing but `known`. It ends early where that still is all.
-    ///
-    /// # Panics
-    /// When a limit is out of range; see [`SessionLimits`].
-    #[must_use]
-    pub fn knowing(limits: SessionLimits, known: Option<HeldDifference>) -> Self {
+    pub fn new(limits: SessionLimits, seen: Arc<Context>) -> Self {
         limits.check_invariants();
         Self {
             limits,
@@ -136,19 +123,10 @@ impl Initiator {
             tally: Tally::default(),
             peer: None,
             paused: None,
-            gives: true,
-            surplus: Vec::new(),
-            ahead: Ahead::knowing(known),
+            doubted: BTreeSet::new(),
+            twins: BTreeSet::new(),
+            seen,
         }
-    }
-
-    /// A session that receives and gives nothing, as that of a node which is not counted yet.
-    ///
-    /// # Panics
-    /// As [`Self::new`].
-    #[must_use]
-    pub fn receiving(limits: SessionLimits) -> Self {
-        Self { gives: false, ..Self::new(limits) }
     }
 
     /// What the session has done so far; after an error too.
@@ -187,16 +165,10 @@ impl Initiator {
         }
         let request = match &self.phase {
             Phase::Done(report) => return Ok(Step::Done(*report)),
-            Phase::Beginning => {
-                self.ahead.begin(report.horizon);
-                Request::Begin { report, root: replica.root() }
-            }
-            Phase::Ending => Request::End { report, held: self.held() },
+            Phase::Beginning => Request::Begin { report, root: replica.root() },
+            Phase::Ending => Request::End { report },
             Phase::Working => {
                 let request = self.next_request(replica)?;
-                if !self.surplus.is_empty() {
-                    return Ok(Step::Surplus(std::mem::take(&mut self.surplus)));
-                }
                 if let Some(request) = request {
                     request
                 } else if let Some(why) = &self.paused {
@@ -204,7 +176,7 @@ impl Initiator {
                     return Err(SessionError::Paused(why.clone()));
                 } else {
                     self.phase = Phase::Ending;
-                    Request::End { report, held: self.held() }
+                    Request::End { report }
                 }
             }
         };
@@ -228,21 +200,16 @@ impl Initiator {
             (Response::Begun { report, root }, Phase::Beginning) => {
                 self.peer = Some(report);
                 self.phase = Phase::Working;
-                self.compare_roots(replica, root, report)?;
+                self.compare_roots(replica, root)?;
             }
             (Response::Ended(report), Phase::Ending) => self.phase = Phase::Done(report),
             (Response::Paused(why), Phase::Working) => {
                 self.paused.get_or_insert(why);
             }
-            (Response::Taken(held), Phase::Working) => {
-                let all = &mut self.ahead.to_peer.all;
-                *all = all.and(held);
-            }
-            (Response::Accepted { held, lacking }, Phase::Working)
+            (Response::Taken, Phase::Working) if asked.is_empty() && offered.is_empty() => {}
+            (Response::Accepted { lacking }, Phase::Working)
                 if !offered.is_empty() && lacking.iter().all(|key| offered.contains(key)) =>
             {
-                let all = &mut self.ahead.to_peer.all;
-                *all = all.and(held);
                 self.tally.records_sent += offered.len().saturating_sub(lacking.len()) as u64;
                 let theirs = BTreeSet::new();
                 self.tasks.push(Task::Give { keys: lacking, theirs, whole: true });
@@ -269,16 +236,9 @@ impl Initiator {
         Ok(())
     }
 
-    fn compare_roots<R: Replica>(
-        &mut self,
-        replica: &R,
-        theirs: Sum,
-        report: Report,
-    ) -> Fallible<(), R> {
+    fn compare_roots<R: Replica>(&mut self, replica: &R, theirs: Sum) -> Fallible<(), R> {
         let mine = replica.root();
-        // A session that only receives leaves out nothing of this side: its surplus is complete.
-        let horizon = if self.gives { report.horizon } else { Timestamp::MAX };
-        if mine == theirs || self.ahead.begun(mine, theirs, horizon) {
+        if mine == theirs {
             return Ok(());
         }
         if self.may_sketch(mine.count, theirs.count) {
@@ -316,6 +276,12 @@ impl Initiator {
             // A responder with few records there answers with their ids, at any level.
             self.tasks.push(Task::Cut(range, level.saturating_sub(1)));
         }
+        Ok(())
+    }
+
+    /// Wants all records of a range except those that this side holds.
+    fn want_others<R: Replica>(&mut self, replica: &R, range: Range) -> Fallible<(), R> {
+        self.tasks.extend(task::want_others(replica, range, &self.limits)?);
         Ok(())
     }
 
@@ -358,12 +324,8 @@ impl Initiator {
         ids: Vec<ShortId>,
     ) -> Fallible<(), R> {
         let mut missing: BTreeSet<ShortId> = ids.iter().copied().collect();
-        let (mut withheld, horizon) = (Vec::new(), self.ahead.their_horizon);
         let walk = &mut |listed: Listed<'_>| {
             missing.remove(&listed.id);
-            if withheld.len() < WITHHELD_MAX {
-                withheld.extend(withhold(&listed, horizon));
-            }
             ControlFlow::Continue(())
         };
         replica.list(&range.from, range.to.as_deref(), walk).map_err(SessionError::Store)?;
@@ -372,7 +334,7 @@ impl Initiator {
         self.tasks.push(Task::GiveAllBut(range.clone(), ids.into_iter().collect()));
         if !missing.is_empty() {
             let ids = missing.into_iter().collect();
-            let wanted = Wanted { range, ids, mode: Mode::Only, withheld };
+            let wanted = Wanted { range, ids, mode: Mode::Only };
             self.tasks.push(Task::Want { wanted, mine: Vec::new() });
         }
         Ok(())

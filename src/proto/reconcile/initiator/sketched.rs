@@ -7,9 +7,9 @@ use super::{Fallible, Initiator, all_keys, lowest_level};
 use crate::model::Key;
 use crate::proto::digest::{Piece, ShortId};
 use crate::proto::list::LIST_ITEMS_MAX;
-use crate::proto::reconcile::replica::{Listed, Replica, SessionError};
+use crate::proto::reconcile::replica::{Replica, SessionError};
 use crate::proto::reconcile::sketching::{ListedRecords, block_ids, sketch_of};
-use crate::proto::reconcile::task::{Sketched, Task, WITHHELD_MAX, withhold};
+use crate::proto::reconcile::task::{Sketched, Task};
 use crate::proto::sketch::{SYMBOL_BYTES, Sketch};
 use crate::proto::wire::{Outlined, Range, Request, Response};
 
@@ -213,18 +213,11 @@ impl Initiator {
         replica: &R,
         mut sketched: Sketched,
     ) -> Fallible<Request, R> {
-        let (ranges, horizon) = (sketched.ranges.clone(), self.ahead.their_horizon);
-        let mut withheld = Vec::new();
-        let visit = &mut |listed: &Listed<'_>| {
-            if withheld.len() < WITHHELD_MAX {
-                withheld.extend(withhold(listed, horizon));
-            }
-        };
-        sketched.listing =
-            ListedRecords::read(replica, &ranges, visit).map_err(SessionError::Store)?;
+        let ranges = sketched.ranges.clone();
+        sketched.listing = ListedRecords::read(replica, &ranges).map_err(SessionError::Store)?;
         let sketch = sketched.listing.sketch(sketched.symbols).encode();
         self.asked.push(Task::WantSketched(sketched));
-        Ok(Request::WantSketched { ranges, sketch, withheld })
+        Ok(Request::WantSketched { ranges, sketch })
     }
 
     /// Takes records that only the responder has. It has others at the keys `rest`, and lacks those

@@ -1,7 +1,6 @@
 //! Sessions between two maps in memory, compared with their union. A tiny fan-out and tiny limits
 //! make every kind of task happen.
 
-mod held;
 mod sketched;
 
 use std::collections::BTreeMap;
@@ -13,12 +12,11 @@ use proptest::prelude::*;
 use uuid::Uuid;
 
 use super::{
-    HeldDifference, Initiator, Listed, Replica, Reply, Responder, SessionError, SessionLimits,
-    Step, Tally,
+    Initiator, Listed, Replica, Reply, Responder, SessionError, SessionLimits, Step, Tally,
 };
 use crate::model::member::Report;
 use crate::model::{
-    Content, ContentType, Header, HeldBack, Key, Merged, NodeId, Record, Seen, Timestamp, Version,
+    Ancestry, Content, ContentType, Dot, Header, Key, Merged, NodeId, Record, Timestamp, Version,
     merge,
 };
 use crate::proto::digest::{Digest, Element, ElementKey, Piece, Place, ShortId, Sum};
@@ -44,7 +42,6 @@ struct Map {
     digest: Digest,
     /// Keys, elements and sizes in key order, for ranges by bytes.
     sorted: Vec<(Key, Element, u64)>,
-    horizon: Timestamp,
 }
 
 fn header(timestamp: u64, node: u8, body: &[u8]) -> Header {
@@ -56,7 +53,9 @@ fn header(timestamp: u64, node: u8, body: &[u8]) -> Header {
         },
         origin: NodeId::from_u128(u128::from(node)),
         parent: None,
-        seen: Seen::default(),
+        dot: Dot::new(node.into(), timestamp),
+        revision: 0,
+        ancestry: Ancestry::default(),
         expires_at: None,
         content: Content::value(ContentType::octet_stream(), body),
     }
@@ -70,7 +69,7 @@ impl Map {
     fn of_secret(records: BTreeMap<Key, Record>, secret: u8, level_bits: u32) -> Self {
         let key = ElementKey::with_level_bits(&[secret; 32], level_bits);
         let digest = Digest::new(key.clone());
-        let mut map = Self { records, digest, key, sorted: Vec::new(), horizon: Timestamp::MAX };
+        let mut map = Self { records, digest, key, sorted: Vec::new() };
         map.rebuild();
         map
     }
@@ -85,25 +84,22 @@ impl Map {
         }
     }
 
-    fn apply(&mut self, records: Vec<(Key, Record)>) -> HeldBack {
-        let mut back = HeldBack::default();
+    fn apply(&mut self, records: Vec<(Key, Record)>) {
         for (key, record) in records {
             let held = self.records.get(&key).map(|held| &held.header);
-            let due = record.header.due(record.is_swept());
             match merge(held, &record.header) {
-                Merged::Replaced if due > self.horizon => back.add(due),
                 Merged::Replaced => drop(self.records.insert(key, record)),
                 Merged::Same | Merged::Kept => {}
             }
         }
         self.rebuild();
-        back
     }
 
     /// Merges outlines; gives the keys of those whose values are not here.
-    fn apply_outlines(&mut self, outlines: Vec<Outline>) -> (HeldBack, Vec<Key>) {
+    fn apply_outlines(&mut self, outlines: Vec<Outline>) -> Vec<Key> {
         let (mut records, mut lacking) = (Vec::new(), Vec::new());
         for (key, header) in outlines {
+            let header = header.expect("nothing is let go here");
             let held = self.records.get(&key);
             match held.filter(|held| header.parent == Some(held.header.version.uuid)) {
                 Some(Record { body, .. }) => {
@@ -115,7 +111,8 @@ impl Map {
                 None => lacking.push(key),
             }
         }
-        (self.apply(records), lacking)
+        self.apply(records);
+        lacking
     }
 
     fn report(&self) -> Report {
@@ -125,8 +122,6 @@ impl Map {
             records: root.count,
             syncing: false,
             now: Timestamp::ZERO,
-            holds_through: None,
-            horizon: self.horizon,
         }
     }
 
@@ -170,10 +165,8 @@ impl Replica for Map {
         visit: &mut dyn FnMut(Listed<'_>) -> ControlFlow<()>,
     ) -> Result<(), Infallible> {
         for (key, element, bytes) in self.inside(from, to) {
-            let record = &self.records[key];
-            let (header, id) = (&record.header, element.short());
-            let (timestamp, due) = (header.version.timestamp, header.due(record.is_swept()));
-            let listed = Listed { key: key.as_bytes(), id, bytes: *bytes, timestamp, due };
+            let id = element.short();
+            let listed = Listed { key: key.as_bytes(), id, bytes: *bytes };
             if visit(listed) == ControlFlow::Break(()) {
                 break;
             }
@@ -197,18 +190,15 @@ struct Traffic {
     bytes: usize,
     rounds: u64,
     tally: Tally,
-    held: HeldBack,
-    /// What the responder was told of that.
-    told: HeldBack,
-    difference: Option<HeldDifference>,
-    /// The least timestamp that a record which the driver holds back may have.
-    held_from: Option<u64>,
-    /// What an initiator that gives nothing found to be on its side alone.
-    surplus: Vec<Key>,
+}
+
+/// For a responder that has let nothing go; `store::tests::rules` plays those that have.
+fn initiator_with(limits: SessionLimits) -> Initiator {
+    Initiator::new(limits, std::sync::Arc::default())
 }
 
 fn responder(map: &Map, busy: bool) -> Responder {
-    Responder { report: map.report(), busy, peer_horizon: Timestamp::MAX, limits: TINY }
+    Responder { report: map.report(), busy, limits: TINY }
 }
 
 /// Runs a whole session over encoded frames.
@@ -234,20 +224,7 @@ fn session_among(
     theirs: SessionLimits,
     meanwhile: &mut dyn FnMut(&mut Map, &mut Map),
 ) -> Traffic {
-    let traffic = drive(driver, other, Initiator::new(limits), (limits, theirs), meanwhile);
-    assert!(traffic.surplus.is_empty(), "this side gives");
-    traffic
-}
-
-fn drive(
-    driver: &mut Map,
-    other: &mut Map,
-    mut initiator: Initiator,
-    (limits, theirs): (SessionLimits, SessionLimits),
-    meanwhile: &mut dyn FnMut(&mut Map, &mut Map),
-) -> Traffic {
-    let (mut bytes, mut peer_horizon, mut told) = (0, Timestamp::MAX, HeldBack::default());
-    let mut surplus = Vec::new();
+    let (mut initiator, mut bytes) = (initiator_with(limits), 0);
     loop {
         meanwhile(driver, other);
         let step = initiator.poll(driver, driver.report()).unwrap();
@@ -258,36 +235,18 @@ fn drive(
                     merging = Some(records);
                     request
                 } else {
-                    initiator.hold(driver.apply(records));
+                    driver.apply(records);
                     continue;
                 }
             }
             Step::ApplyOutlines(outlines) => {
-                let (held, lacking) = driver.apply_outlines(outlines);
-                initiator.hold(held);
+                let lacking = driver.apply_outlines(outlines);
                 initiator.lack(lacking);
                 continue;
             }
             Step::Done(_) => {
                 let tally = initiator.tally();
-                let (held, difference) = (initiator.held(), initiator.held_difference());
-                let rounds = tally.rounds;
-                let may_hold = |at: &u64| initiator.holds_back_through(Timestamp::saturating(*at));
-                let held_from = (0..20).find(may_hold);
-                return Traffic {
-                    bytes,
-                    rounds,
-                    tally,
-                    held,
-                    told,
-                    difference,
-                    held_from,
-                    surplus,
-                };
-            }
-            Step::Surplus(keys) => {
-                surplus.extend(keys);
-                continue;
+                return Traffic { bytes, rounds: tally.rounds, tally };
             }
             Step::Send(request) => request,
         };
@@ -297,13 +256,8 @@ fn drive(
         }
         let frame = wire::encode(&request);
         bytes += wire::pack(&frame).map_or(frame.len(), |packed| packed.len());
-        match &request {
-            Request::Begin { report, .. } => peer_horizon = report.horizon,
-            Request::End { held, .. } => told = *held,
-            _ => {}
-        }
         let report = other.report();
-        let responder = Responder { report, busy: false, peer_horizon, limits: theirs };
+        let responder = Responder { report, busy: false, limits: theirs };
         responder.check_invariants();
         let request = wire::decode(&frame).unwrap();
         let response = carry_out(other, responder.respond(request, other).unwrap());
@@ -312,7 +266,7 @@ fn drive(
         bytes += wire::pack(&frame).map_or(frame.len(), |packed| packed.len());
         meanwhile(driver, other);
         if let Some(records) = merging {
-            initiator.hold(driver.apply(records));
+            driver.apply(records);
         }
         initiator.handle(driver, wire::decode(&frame).unwrap()).unwrap();
     }
@@ -322,10 +276,13 @@ fn drive(
 fn carry_out(side: &mut Map, reply: Reply) -> Response {
     match reply {
         Reply::Answer(response) => response,
-        Reply::Apply(records) => Response::Taken(side.apply(records)),
+        Reply::Apply(records) => {
+            side.apply(records);
+            Response::Taken
+        }
         Reply::ApplyOutlines(outlines) => {
-            let (held, lacking) = side.apply_outlines(outlines);
-            Response::Accepted { held, lacking }
+            let lacking = side.apply_outlines(outlines);
+            Response::Accepted { lacking }
         }
     }
 }
@@ -475,7 +432,7 @@ proptest! {
             let _ = responder(&map, false).respond(request, &map);
         }
         if let Ok(response) = wire::decode(&bytes) {
-            let mut initiator = Initiator::new(TINY);
+            let mut initiator = initiator_with(TINY);
             let _ = initiator.poll(&map, map.report());
             let _ = initiator.handle(&map, response);
         }
@@ -602,7 +559,7 @@ fn a_busy_side_is_left_alone_unless_nothing_differs() {
     };
     assert!(matches!(begin(&none), Reply::Answer(Response::Begun { .. })));
     assert!(matches!(begin(&some), Reply::Answer(Response::Busy)));
-    let mut initiator = Initiator::new(TINY);
+    let mut initiator = initiator_with(TINY);
     initiator.poll(&some, some.report()).unwrap();
     assert!(matches!(initiator.handle(&some, Response::Busy), Err(SessionError::Busy)));
 }
@@ -612,7 +569,7 @@ fn a_busy_side_is_left_alone_unless_nothing_differs() {
 fn a_side_that_takes_no_records_gives_all_of_its_own_and_the_session_does_not_end() {
     let one = |range: std::ops::Range<u32>| range.map(|n| (key(n), record(n, 1, 1))).collect();
     let (mut some, paused) = (Map::new(one(0..40), 4), Map::new(one(30..80), 4));
-    let mut initiator = Initiator::new(TINY);
+    let mut initiator = initiator_with(TINY);
     let mut gave = 0;
     let error = loop {
         let request = match initiator.poll(&some, some.report()) {
@@ -621,7 +578,7 @@ fn a_side_that_takes_no_records_gives_all_of_its_own_and_the_session_does_not_en
                 some.apply(records);
                 continue;
             }
-            Ok(Step::Surplus(_) | Step::ApplyOutlines(_)) => panic!("this side gives all"),
+            Ok(Step::ApplyOutlines(_)) => panic!("this side gives all"),
             Ok(Step::Done(_)) => panic!("the responder lacks records"),
             Err(error) => break error,
         };
@@ -642,8 +599,8 @@ fn a_side_that_takes_no_records_gives_all_of_its_own_and_the_session_does_not_en
 #[test]
 fn a_response_without_a_request_is_malformed() {
     let map = Map::new(BTreeMap::new(), 4);
-    let mut initiator = Initiator::new(TINY);
-    let result = initiator.handle(&map, Response::Taken(HeldBack::default()));
+    let mut initiator = initiator_with(TINY);
+    let result = initiator.handle(&map, Response::Taken);
     assert!(matches!(result, Err(SessionError::Malformed(_))));
 }
 
@@ -651,7 +608,7 @@ fn a_response_without_a_request_is_malformed() {
 #[should_panic(expected = "comes first")]
 fn polling_while_a_request_is_under_way_is_a_bug() {
     let map = Map::new(BTreeMap::new(), 4);
-    let mut initiator = Initiator::new(TINY);
+    let mut initiator = initiator_with(TINY);
     initiator.poll(&map, map.report()).unwrap();
     let _ = initiator.poll(&map, map.report());
 }

@@ -62,7 +62,7 @@ proptest! {
     ) {
         let (mut a, mut b) = sides(same, &differing);
         let limits = SessionLimits { blocks_max, ..SKETCHED };
-        let mut initiator = Initiator::new(limits);
+        let mut initiator = initiator_with(limits);
         let mut changes = changes.into_iter();
         let mut changed = |mut frame: Vec<u8>| {
             if let Some((at, with)) = changes.next().flatten() {
@@ -80,10 +80,10 @@ proptest! {
                     continue;
                 }
                 Ok(Step::ApplyOutlines(outlines)) => {
-                    initiator.lack(a.apply_outlines(outlines).1);
+                    initiator.lack(a.apply_outlines(outlines));
                     continue;
                 }
-                Ok(Step::Surplus(_) | Step::Done(_)) | Err(_) => break,
+                Ok(Step::Done(_)) | Err(_) => break,
             };
             let responder = Responder { limits, ..responder(&b, false) };
             let Ok(request) = wire::decode(&changed(wire::encode(&request))) else { break };
@@ -114,8 +114,8 @@ fn until(initiator: &mut Initiator, (a, b): (&Map, &Map), is_it: fn(&Request) ->
 #[test]
 fn after_a_sketch_that_told_what_is_not_so_all_is_compared_by_cutting() {
     let nothing = || {
-        let (records, unknown, withheld) = (Vec::new(), Vec::new(), Vec::new());
-        let given = Given { records, unknown, withheld, resume: None };
+        let (records, unknown) = (Vec::new(), Vec::new());
+        let given = Given { records, unknown, resume: None };
         Outlined { given, outlines: Vec::new() }
     };
     let (a, b) = sides(500, &[(3, Some(2), None), (77, None, Some(2)), (400, Some(3), Some(2))]);
@@ -125,7 +125,7 @@ fn after_a_sketch_that_told_what_is_not_so_all_is_compared_by_cutting() {
         Response::Undecoded(u64::MAX),
     ];
     for response in wrong {
-        let mut initiator = Initiator::new(SKETCHED);
+        let mut initiator = initiator_with(SKETCHED);
         until(&mut initiator, (&a, &b), is_sketch);
         initiator.handle(&a, response).unwrap();
         until(&mut initiator, (&a, &b), |request| matches!(request, Request::Cut(_)));
@@ -135,20 +135,15 @@ fn after_a_sketch_that_told_what_is_not_so_all_is_compared_by_cutting() {
 #[test]
 fn a_responder_tells_nothing_by_a_sketch_of_other_records() {
     let (a, b) = sides(500, &[(77, None, Some(2))]);
-    let mut initiator = Initiator::new(SKETCHED);
+    let mut initiator = initiator_with(SKETCHED);
     let is_sketch = |request: &Request| matches!(request, Request::WantSketched { .. });
-    let Request::WantSketched { sketch, withheld, .. } = until(&mut initiator, (&a, &b), is_sketch)
-    else {
+    let Request::WantSketched { sketch, .. } = until(&mut initiator, (&a, &b), is_sketch) else {
         panic!("no sketch")
     };
     let ranges = vec![wire::Range { from: Bytes::new(), to: None }];
-    let request = Request::WantSketched { ranges, sketch, withheld };
+    let request = Request::WantSketched { ranges, sketch };
     let response = responder(&b, false).respond(request, &b);
     assert!(matches!(response, Ok(Reply::Answer(Response::Undecoded(100..)))), "{response:?}");
-    let request = Request::WantSketched {
-        ranges: Vec::new(),
-        sketch: Bytes::from_static(&[0]),
-        withheld: Vec::new(),
-    };
+    let request = Request::WantSketched { ranges: Vec::new(), sketch: Bytes::from_static(&[0]) };
     assert!(matches!(responder(&b, false).respond(request, &b), Err(SessionError::Malformed(_))));
 }

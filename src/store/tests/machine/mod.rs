@@ -17,19 +17,19 @@ use futures_util::future::join_all;
 use uuid::Uuid;
 
 use crate::clock::{Clock, Fixed};
-use crate::model::{Key, Prefix, Record, Timestamp};
-use crate::proto::stability::Floor;
+use crate::model::{Dot, Key, NodeId, Prefix, Record, Timestamp};
+use crate::proto::context::{Context, Run};
 use crate::store::disk::engine::{Engine, Family};
 use crate::store::disk::memory::Memory;
 use crate::store::disk::rocks::Rocks;
 use crate::store::feed::{FeedEntry, FeedPosition, FeedReader};
 use crate::store::verify::tests::verified;
 use crate::store::{
-    Applied, Operation, OperationResult, Settings, Store, Superseded, WriteError, layout,
+    Applied, Operation, OperationResult, Settings, Store, Superseded, Swept, WriteError, layout,
 };
 use crate::telemetry::Metrics;
-use model::{Answer, Model, Request, Rules, Told, goes_at};
-use steps::{KEYS, Met, Step, aimed, among_others, draw, key_at, moved};
+use model::{Answer, Model, Request, Rules, Told, dies_at};
+use steps::{KEYS, Met, Step, among_others, draw, key_at, moved, shifted};
 
 mod model;
 mod steps;
@@ -38,6 +38,8 @@ const START: u64 = 1_800_000_000_000_000;
 /// How long histories are played, unless the environment says otherwise.
 const SECONDS: u64 = 15;
 const DRIFT_MAX: Duration = Duration::from_secs(60);
+const TOMBSTONES_KEPT: Duration = Duration::from_secs(120);
+const WAIT: Duration = Duration::from_secs(300);
 const HISTORY_DEPTH: u32 = 3;
 const BLOB_THRESHOLD_BYTES: usize = 64;
 /// What remembering requests may take: usually enough, in some histories too little; but always more
@@ -113,6 +115,7 @@ impl Node {
         let settings = Settings {
             blob_threshold_bytes: rules.map_or(BLOB_THRESHOLD_BYTES, |r| r.blob_threshold_bytes),
             clock_drift_max: DRIFT_MAX,
+            tombstones_kept: TOMBSTONES_KEPT,
             feed_entries_max: 8,
             feed_bytes_max: 64 << 20,
             superseded_bytes_max: bounds.reports,
@@ -125,6 +128,7 @@ impl Node {
             idempotency_bytes_max: bounds.requests,
             audit_bytes_max: Some(bounds.audit),
             compared_bytes_max: 1 << 20,
+            ..Settings::default()
         };
         let clock = Clock::from_source(self.clock.clone());
         let opened = Store::open((self.engine)(), clock, Metrics::new(), &settings);
@@ -151,21 +155,18 @@ impl Node {
 enum Asked {
     Request(Request),
     Apply(Vec<(Key, Record)>),
-    Adopt(Floor),
 }
 
 #[derive(Debug, PartialEq)]
 enum Reply {
     Answer(Answer),
     Applied(Applied),
-    Floor(Floor),
 }
 
 impl Asked {
     async fn ask(&self, store: &Store) -> Result<Reply, String> {
         match self {
             Self::Request(request) => ask(store, request).await.map(Reply::Answer),
-            Self::Adopt(floor) => store.adopt_floor(*floor).await.map(Reply::Floor).map_err(text),
             Self::Apply(records) => {
                 store.apply(records.clone()).await.map(Reply::Applied).map_err(text)
             }
@@ -189,7 +190,6 @@ async fn ask(store: &Store, request: &Request) -> Result<Answer, String> {
         WriteError::NotFound => Ok(Answer::NotFound),
         WriteError::OtherRequest => Ok(Answer::OtherRequest),
         WriteError::ContentTooLarge => Ok(Answer::ContentTooLarge),
-        WriteError::ClockSkewed { ahead_ms, origin } => Ok(Answer::ClockSkewed(ahead_ms, origin)),
         error => Err(text(error)),
     })
 }
@@ -235,6 +235,7 @@ impl Machine {
             node: identity.node,
             joined_at: identity.joined_at,
             clock_drift_max: DRIFT_MAX,
+            tombstones_kept: TOMBSTONES_KEPT,
             idempotency_bytes_max: bounds.requests,
             history_depth: HISTORY_DEPTH as usize,
             blob_threshold_bytes: BLOB_THRESHOLD_BYTES,
@@ -261,7 +262,6 @@ impl Machine {
                 let records = remote.iter().filter_map(|r| self.met.remote(&self.model, r));
                 return Some(Asked::Apply(records.collect()));
             }
-            Step::Adopt(aim) => return Some(Asked::Adopt(aimed(&self.model, *aim))),
             _ => return None,
         };
         Some(Asked::Request(request))
@@ -279,74 +279,88 @@ impl Machine {
                 let now = moved(&self.model, *movement);
                 self.count(if now > self.model.now { "clock on" } else { "clock back" });
                 self.nodes.iter().for_each(|node| node.clock.set(now.micros()));
-                self.model.set_now(now);
+                self.model.now = now;
             }
             Step::Others(others) => {
                 self.model.rules.others = *others;
                 self.nodes.iter().for_each(|node| node.store().set_others(*others));
             }
             Step::Sweep => self.sweep().await?,
-            Step::Alone => self.alone().await?,
+            Step::Session { skew, gone } => self.session(*skew, gone.map(key_at)).await?,
+            Step::Wait => {
+                self.sweep().await?;
+                self.nodes.iter().for_each(|node| node.clock.pass(WAIT));
+                self.model.wait(WAIT);
+                self.sweep().await?;
+            }
             Step::Reopen { history_depth, blob_threshold_bytes } => {
                 self.model.reopen(*history_depth as usize, *blob_threshold_bytes);
                 for node in &mut self.nodes {
                     node.close()?;
                     node.open(self.bounds, Some(&self.model.rules))?;
                 }
+                // what only clocks had raised may be forgotten
+                self.model.high =
+                    self.nodes[0].store().high().clamp(self.model.shared_to, self.model.high);
                 self.count("reopened");
             }
-            Step::Write { .. }
-            | Step::Txn(_)
-            | Step::Retry { .. }
-            | Step::Remote(_)
-            | Step::Adopt(_) => {}
+            Step::Write { .. } | Step::Txn(_) | Step::Retry { .. } | Step::Remote(_) => {}
         }
         Ok(())
     }
 
     async fn sweep(&mut self) -> Result<(), String> {
-        let expected = self.model.sweep();
+        let [expired, revived, dropped] = self.model.sweep();
         for node in &self.nodes {
-            let mut records = 0;
-            loop {
-                let swept = node.store().sweep().await.map_err(text)?;
-                records += swept.records;
-                if !swept.more {
-                    break;
-                }
-            }
-            same(&format!("{}: records swept", node.name), records, expected)?;
+            // what one sweep marks, only the next one drops
+            let first = node.store().sweep().await.map_err(text)?;
+            let second = node.store().sweep().await.map_err(text)?;
+            let both = Swept { dropped: first.dropped + second.dropped, ..first };
+            same(&format!("{}: swept", node.name), both, Swept { expired, dropped, more: false })?;
         }
-        if expected > 0 {
-            self.count("swept");
+        let how = if self.model.rules.others { "dropped" } else { "dropped alone" };
+        for (what, count) in [("expired", expired), ("revived", revived), (how, dropped)] {
+            if count > 0 {
+                self.count(what);
+            }
         }
         Ok(())
     }
 
-    async fn alone(&mut self) -> Result<(), String> {
-        let expected = self.model.alone();
+    async fn session(&mut self, skew: i64, gone: Option<Key>) -> Result<(), String> {
+        let (clock, mut openings) = (shifted(self.model.now, skew), Vec::new());
         for node in &self.nodes {
-            let store = node.store();
-            let moved = store
-                .change_ledger(|ledger, now| {
-                    let _ = ledger.alone(now);
-                })
-                .await;
-            moved.map_err(text)?;
-            let mut records = 0;
-            loop {
-                let collected = store.collect().await.map_err(text)?;
-                records += collected.records;
-                if !collected.more {
-                    break;
-                }
-            }
-            same(&format!("{}: records collected", node.name), records, expected as u64)?;
+            openings.extend(node.store().open_session(clock).await.map_err(text)?);
         }
-        if expected > 0 {
-            self.count("collected alone");
+        self.learn_actor();
+        let restamped = self.model.open(clock);
+        same("sessions opened", openings.len(), restamped.map_or(0, |_| 2))?;
+        self.count(match restamped {
+            None => "clocks disagree",
+            Some(0) => "opened",
+            Some(_) => "restamped",
+        });
+        let Some(key) = restamped.and(gone) else { return Ok(()) };
+        if self.model.live(&key).is_some() {
+            self.count("let go");
         }
+        let theirs = context(self.model.let_go(&key));
+        for (node, own) in self.nodes.iter().zip(openings) {
+            let exchange =
+                node.store().exchange(NodeId::from_u128(1), &own, theirs.clone(), own.high);
+            let mut exchange = exchange.await.map_err(text)?;
+            // the peer holds nothing, so only what it has seen may go
+            let nothing = (0..KEYS.len()).map(|index| (key_at(index), None)).collect();
+            exchange.apply(Vec::new(), nothing).await.map_err(text)?;
+            exchange.finish().await.map_err(text)?;
+        }
+        self.met.note(&self.model, &[]);
         Ok(())
+    }
+
+    fn learn_actor(&mut self) {
+        let last = self.nodes[0].store().shared.knowledge().stamps.last;
+        self.model.actor = last.map_or(0, |dot| dot.actor);
     }
 
     /// Sends what several steps ask at once, so that the writer finds it together. It must come to
@@ -388,25 +402,17 @@ impl Machine {
                 self.met.note(&self.model, records);
                 self.count(match expected {
                     Applied { replaced: 1.., .. } => "merged",
-                    Applied { held, .. } if held.is_any() => "held",
+                    Applied { absent, .. } if !absent.is_empty() => "stayed away",
                     _ => "kept",
                 });
-                if expected.below_floor > 0 {
-                    self.count("refused below the floor");
-                }
                 Ok(())
-            }
-            (Asked::Adopt(to), Reply::Floor(floor)) => {
-                if self.model.collect(*to) > 0 {
-                    self.count("collected");
-                }
-                same("the floor", *floor, self.model.floor)
             }
             _ => Err("an answer of another kind".to_owned()),
         }
     }
 
     fn judge_request(&mut self, request: &Request, first: &Answer) -> Result<(), String> {
+        self.learn_actor();
         let remembered = self.model.is_remembered(request);
         let mut uuid = Uuid::default();
         if request.uuid().is_none() {
@@ -433,7 +439,6 @@ impl Machine {
             (Answer::NotFound, _) => "not found",
             (Answer::OtherRequest, _) => "other request",
             (Answer::ContentTooLarge, _) => "content too large",
-            (Answer::ClockSkewed(..), _) => "clock skewed",
         });
         Ok(())
     }
@@ -456,31 +461,7 @@ impl Machine {
             same(&format!("{}: fingerprint", node.name), fingerprint, recomputed)?;
             fingerprints.insert(fingerprint);
         }
-        self.model.read_all();
-        self.compare_watermark().await?;
         same("fingerprints", fingerprints.len(), 1)
-    }
-
-    /// The watermark on the disk covers all that the model says. It may be further on where jobs
-    /// that were sent together saw a value expire for a moment; then all continue from there alike.
-    async fn compare_watermark(&mut self) -> Result<(), String> {
-        let mut more = false;
-        for node in &self.nodes {
-            let kept = crate::store::meta(node.store().shared.engine.as_ref(), layout::WATERMARK);
-            let kept: Timestamp = kept.map_err(text)?.unwrap_or_default();
-            if kept != self.model.disk_watermark() {
-                same(&format!("{}: the watermark", node.name), kept, self.model.expiry_now())?;
-                more = true;
-            }
-        }
-        if more {
-            for node in &self.nodes {
-                let keep = |reply| crate::store::write::job::Job::AdvanceWatermark { reply };
-                node.store().submit(keep).await.map_err(text)?;
-            }
-            self.model.advance_watermark();
-        }
-        Ok(())
     }
 
     /// What costs more: revisions, and every entry of every family.
@@ -504,6 +485,10 @@ impl Machine {
         }
         Ok(())
     }
+}
+
+fn context(dots: impl IntoIterator<Item = Dot>) -> Arc<Context> {
+    Arc::new(dots.into_iter().map(|dot| Run(dot, dot.counter.get())).collect())
 }
 
 fn verify(store: &Store) -> Result<(), String> {
@@ -588,8 +573,10 @@ async fn compare_reads(store: &Store, model: &Model) -> Result<(), String> {
         let expected = model.get(&key);
         let header = expected.as_ref().map(|entry| entry.header.clone());
         same(&format!("get {key}"), store.get(&key).await.map_err(text)?, expected)?;
-        same(&format!("head {key}"), store.head(&key).await.map_err(text)?, header)?;
+        same(&format!("head {key}"), store.head(&key).map_err(text)?, header)?;
     }
+    same("high", store.high(), model.high)?;
+    same("context", store.context(), context(model.context.iter().copied()))?;
     same("counts", store.counts(), model.counts())?;
     let page = store.scan(&Prefix::all(), None, 100, Some(1 << 30)).await.map_err(text)?;
     same("scan", page.items, model.scan())?;
@@ -641,30 +628,33 @@ fn entries(store: &Store, family: Family) -> Result<(BTreeSet<Vec<u8>>, u64), St
 
 /// Each family holds exactly the entries that the model needs.
 fn compare_families(store: &Store, model: &Model) -> Result<(), String> {
-    let (mut values, mut expiry) = (BTreeSet::new(), BTreeSet::new());
-    let (mut dead, mut revisions) = (BTreeSet::new(), 0);
+    let [mut values, mut expiry, mut expired, mut tombstones] = [const { BTreeSet::new() }; 4];
+    let mut revisions = 0;
     for (key, held) in &model.records {
         let old = model.history.get(key).into_iter().flatten().map(|old| &old.held);
         revisions += old.clone().count();
         for name in old.chain([held]).filter_map(|held| held.apart) {
             values.insert(layout::blob_key(key, &name));
         }
-        if let Some(at) = held.record.header.expires_at.filter(|_| !held.swept) {
-            expiry.insert(layout::expiry_key(at, key));
-        }
-        if let Some(at) = goes_at(&held.record.header) {
-            dead.insert(layout::expiry_key(at, key));
-        }
+        let index = match held.record.header.expires_at {
+            Some(_) if held.marked => &mut expired,
+            Some(_) => &mut expiry,
+            None => &mut tombstones,
+        };
+        index.extend(dies_at(&held.record.header).map(|at| layout::expiry_key(at, key)));
     }
     let shown = |keys: &BTreeSet<Vec<u8>>| -> Vec<_> {
         keys.iter().map(|key| String::from_utf8_lossy(key).escape_debug().to_string()).collect()
     };
-    let (found, _) = entries(store, Family::Values)?;
-    same("entries of values", shown(&found), shown(&values))?;
-    let (found, _) = entries(store, Family::Expiry)?;
-    same("entries of expiry", shown(&found), shown(&expiry))?;
-    let (found, _) = entries(store, Family::Dead)?;
-    same("entries of dead", shown(&found), shown(&dead))?;
+    for (family, expected) in [
+        (Family::Values, values),
+        (Family::Expiry, expiry),
+        (Family::Expired, expired),
+        (Family::Tombstones, tombstones),
+    ] {
+        let (found, _) = entries(store, family)?;
+        same(&format!("entries of {}", family.name()), shown(&found), shown(&expected))?;
+    }
     let (found, _) = entries(store, Family::History)?;
     same("entries of history", found.len(), revisions)
 }
@@ -693,11 +683,6 @@ fn compare_requests(store: &Store, model: &Model, bytes_max: u64) -> Result<(), 
 async fn play(steps: &[Step], bounds: Bounds) -> Result<Tally, String> {
     let dir = tempfile::tempdir().map_err(text)?;
     let mut machine = Machine::new(dir.path(), bounds)?;
-    for node in &machine.nodes {
-        node.store().found(false).await.map_err(text)?;
-    }
-    // reading looks at the clock for the first time
-    machine.compare().await?;
     for (n, step) in steps.iter().enumerate() {
         let told = |error| format!("step {n}, {step:?}: {error}");
         machine.take(step).await.map_err(told)?;
@@ -790,7 +775,7 @@ const HISTORIES_MIN: u64 = 24;
 const HISTORIES_MAX: u64 = 200;
 
 /// Kinds of what can happen.
-const KINDS: usize = 23;
+const KINDS: usize = 26;
 
 #[test]
 fn one_history() {

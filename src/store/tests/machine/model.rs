@@ -2,10 +2,10 @@
 //! engine, no encoding, and rules of its own for conditions, merging, retries, expiry and history.
 //!
 //! What the contract leaves to the store is taken from its answers: the uuid of a write that the
-//! client gave none.
+//! client gave none, and the actor of a process.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,9 +13,9 @@ use uuid::Uuid;
 
 use crate::model::record::RecordHash;
 use crate::model::{
-    Condition, Content, Expected, Header, Key, NodeId, Record, Seen, Tags, Timestamp, Version,
+    Ancestry, Condition, Content, Dot, Expected, Header, Key, NodeId, Record, Tags, Timestamp,
+    Version,
 };
-use crate::proto::stability::Floor;
 use crate::store::feed::Cause;
 use crate::store::{
     Applied, CURRENT_BYTES_MAX, Causal, Change, Counts, Entry, Lifetime, Operation,
@@ -38,7 +38,6 @@ pub(super) enum Answer {
     NotFound,
     OtherRequest,
     ContentTooLarge,
-    ClockSkewed(u64, Option<NodeId>),
 }
 
 impl Request {
@@ -65,8 +64,8 @@ impl Request {
 pub(super) struct Held {
     pub record: Record,
     pub displaced_twin: bool,
-    /// Its bytes were freed because it had expired.
-    pub swept: bool,
+    /// The feed has announced that it expired.
+    pub marked: bool,
     /// Its bytes are kept apart, under this name.
     pub apart: Option<RecordHash>,
     /// How often its value was touched.
@@ -103,6 +102,7 @@ pub(super) struct Rules {
     pub node: NodeId,
     pub joined_at: Timestamp,
     pub clock_drift_max: Duration,
+    pub tombstones_kept: Duration,
     pub idempotency_bytes_max: u64,
     pub history_depth: usize,
     pub blob_threshold_bytes: usize,
@@ -117,7 +117,7 @@ pub(super) struct Lost {
     causal: Causal,
     in_txn: bool,
     record: Record,
-    winner: Header,
+    winner: Option<Header>,
 }
 
 /// A change in the feed.
@@ -128,13 +128,18 @@ pub(super) struct Model {
     pub rules: Rules,
     /// The wall clock.
     pub now: Timestamp,
-    /// The latest time that was seen, what of it would be known after a restart, and what of that
-    /// still counts.
-    pub latest: Timestamp,
-    watermark_on_disk: Timestamp,
-    watermark: Timestamp,
-    /// Whether the clock was set right, and the next group keeps the time.
-    is_void: bool,
+    pub high: Timestamp,
+    /// The part of `high` that comes from records, and must survive a restart.
+    pub shared_to: Timestamp,
+    /// No write of this node has a greater timestamp.
+    latest: Timestamp,
+    /// What the clock of the last peer shows now.
+    peer_clock: Option<Timestamp>,
+    /// The sweep's last reading of the clock, and the earlier of its last two.
+    readings: (Option<Timestamp>, Timestamp),
+    pub actor: u64,
+    counter: u64,
+    pub context: BTreeSet<Dot>,
     pub records: BTreeMap<Key, Held>,
     /// Newest first.
     pub history: BTreeMap<Key, Vec<Old>>,
@@ -146,10 +151,6 @@ pub(super) struct Model {
     pub feed: Vec<Told>,
     /// All that was ever reported as lost.
     pub lost: Vec<Lost>,
-    /// Nothing changes any more up to this time.
-    pub floor: Floor,
-    /// No write of this node's clients is stamped up to this time.
-    point: Timestamp,
 }
 
 impl Model {
@@ -157,78 +158,56 @@ impl Model {
         Self {
             rules,
             now,
-            latest: now,
-            watermark_on_disk: Timestamp::ZERO,
-            watermark: Timestamp::ZERO,
-            is_void: false,
+            high: Timestamp::ZERO,
+            shared_to: Timestamp::ZERO,
+            latest: Timestamp::ZERO,
+            peer_clock: None,
+            readings: (None, Timestamp::ZERO),
+            actor: 0,
+            counter: 0,
+            context: BTreeSet::new(),
             records: BTreeMap::new(),
             history: BTreeMap::new(),
             remembered: Vec::new(),
             forgotten: 0,
             feed: Vec::new(),
             lost: Vec::new(),
-            floor: Floor::default(),
-            point: Timestamp::ZERO,
         }
     }
 
     // --- time ------------------------------------------------------------------------------------
 
-    /// Puts the wall clock to `now`, and looks at it. One that steps back by at most the bound is
-    /// not believed; one that steps back further was wrong before.
-    pub(super) fn set_now(&mut self, now: Timestamp) {
-        self.now = now;
-        let back = self.latest.since(now);
-        let borne = back <= self.rules.clock_drift_max;
-        self.latest = if borne { self.latest.max(now) } else { now };
-        if !borne {
-            self.watermark = Timestamp::ZERO;
-            self.is_void = true;
-        }
+    /// So much time passes that the next sweep reads the clock again.
+    pub(super) fn wait(&mut self, span: Duration) {
+        self.now = self.now.plus(span);
+        self.peer_clock = self.peer_clock.map(|clock| clock.plus(span));
+        self.readings = (Some(self.now), self.readings.0.unwrap_or_default().min(self.now));
     }
 
-    /// A group begins, whether or not it changes anything.
-    pub(super) fn group(&mut self) {
-        if self.is_void {
-            self.advance_watermark();
-        }
+    fn agrees(&self, peer_clock: Timestamp) -> bool {
+        self.now.distance(peer_clock) <= self.rules.clock_drift_max
     }
 
-    /// Everything is read, so every expiry must be covered.
-    pub(super) fn read_all(&mut self) {
-        if self.records.values().any(|held| self.is_uncovered(held)) {
-            self.advance_watermark();
-        }
+    /// Notes a timestamp that a peer has, or may get.
+    fn share(&mut self, at: Timestamp) {
+        self.shared_to = self.shared_to.max(at);
+        self.high = self.high.max(at);
     }
 
-    /// Whether it has expired, and a restart could revive it.
-    fn is_uncovered(&self, held: &Held) -> bool {
-        let at = held.record.header.expires_at.filter(|_| !held.swept);
-        at.is_some_and(|at| at <= self.expiry_now() && at > self.watermark)
-    }
-
-    /// The watermark that a restart would find.
-    pub(super) fn disk_watermark(&self) -> Timestamp {
-        self.watermark_on_disk
-    }
-
-    pub(super) fn advance_watermark(&mut self) {
-        (self.watermark_on_disk, self.watermark) = (self.expiry_now(), self.expiry_now());
-        self.is_void = false;
-    }
-
-    /// The time that expiry is judged by.
-    pub(super) fn expiry_now(&self) -> Timestamp {
-        self.latest
+    fn new_dot(&mut self) -> Dot {
+        self.counter += 1;
+        let dot = Dot::new(self.actor, self.counter);
+        assert!(self.context.insert(dot), "{dot:?} names two writes");
+        dot
     }
 
     fn expired(&self, header: &Header) -> bool {
-        header.expires_at.is_some_and(|at| at <= self.expiry_now())
+        header.expires_at.is_some_and(|at| at <= self.now)
     }
 
     fn is_live(&self, held: &Held) -> bool {
         let value = held.record.header.content != Content::Tombstone;
-        value && !held.swept && !self.expired(&held.record.header)
+        value && !self.expired(&held.record.header)
     }
 
     /// The record that a client sees.
@@ -247,7 +226,7 @@ impl Model {
     }
 
     pub(super) fn counts(&self) -> Counts {
-        let keys = self.records.values().filter(|held| self.is_live(held)).count();
+        let keys = self.records.values().filter(|held| self.is_live(held) && !held.marked).count();
         Counts { keys: keys as u64, tombstones: (self.records.len() - keys) as u64 }
     }
 
@@ -280,7 +259,6 @@ impl Model {
         fresh: Uuid,
         cost: impl Fn(Uuid, Option<&Key>) -> u64,
     ) -> Answer {
-        self.group();
         let before = self.clone();
         let uuid = request.uuid().unwrap_or(fresh);
         let given = request.uuid().is_some();
@@ -288,6 +266,8 @@ impl Model {
             Request::Write(write) => self.write(write, uuid, given),
             Request::Txn(txn) => self.txn(txn, uuid, given),
         };
+        // only now, as the writes of a transaction do not push each other on
+        self.high = self.high.max(self.shared_to);
         match outcome {
             Ok((answer, None)) => answer,
             Ok((answer, Some(places))) => {
@@ -352,7 +332,7 @@ impl Model {
     fn kept(&self, key: &Key, header: &Header) -> Option<Bytes> {
         let olds = self.history.get(key).into_iter().flatten().map(|old| &old.held);
         let mut all = self.records.get(key).into_iter().chain(olds);
-        let is_it = |held: &&Held| held.record.header.content == header.content && !held.swept;
+        let is_it = |held: &&Held| held.record.header.content == header.content;
         all.find(is_it).map(|held| held.record.body.clone())
     }
 
@@ -393,7 +373,7 @@ impl Model {
         if matches!(write.change, Change::Delete | Change::Touch(_)) && previous.is_none() {
             return Err(Answer::NotFound);
         }
-        let header = self.put(key, &write.change, uuid, false)?;
+        let header = self.put(key, &write.change, uuid, false);
         let previous = previous.map(|version| (version.uuid, version.timestamp));
         let written = Answer::Written(Box::new(Written { header, previous, patched: None }));
         Ok((written, Some(vec![Some(key.clone())])))
@@ -436,7 +416,7 @@ impl Model {
                     return Err(Answer::NotFound);
                 }
                 Operation::Write(key, change) => {
-                    let header = self.put(key, change, uuid, true)?;
+                    let header = self.put(key, change, uuid, true);
                     places.push(Some(key.clone()));
                     match change {
                         Change::Delete => OperationResult::Deleted(true),
@@ -452,28 +432,20 @@ impl Model {
     }
 
     /// A client's value or tombstone replaces the record.
-    fn put(
-        &mut self,
-        key: &Key,
-        change: &Change,
-        uuid: Uuid,
-        in_txn: bool,
-    ) -> Result<Header, Answer> {
+    fn put(&mut self, key: &Key, change: &Change, uuid: Uuid, in_txn: bool) -> Header {
         let held = self.records.get(key).map(|held| held.record.header.clone());
-        let after = held.as_ref().map_or(0, |held| held.version.timestamp.micros() + 1);
-        let told = self.point.max(self.floor.0).micros() + 1;
-        let timestamp = Timestamp::saturating(self.now.micros().max(after).max(told));
-        let ahead = timestamp.since(self.now);
-        if self.rules.others && ahead > self.rules.clock_drift_max {
-            let in_the_way = held.filter(|_| Timestamp::saturating(after) >= timestamp);
-            let origin = in_the_way.map(|held| held.origin);
-            let ahead_ms = u64::try_from(ahead.as_millis()).unwrap();
-            return Err(Answer::ClockSkewed(ahead_ms, origin));
+        let replaced = held.as_ref().map(|held| held.version.timestamp);
+        let replaced = replaced.filter(|at| *at <= self.now.plus(self.rules.clock_drift_max));
+        let timestamp = self.now.max(self.high.next()).max(replaced.unwrap_or_default().next());
+        self.latest = self.latest.max(timestamp);
+        if self.peer_clock.is_some_and(|clock| self.agrees(clock)) || timestamp == self.high.next()
+        {
+            self.shared_to = self.shared_to.max(timestamp);
         }
         let end = |lifetime: &Lifetime| match lifetime {
             Lifetime::Unbounded => None,
             Lifetime::Keep => self.live(key).and_then(|held| held.record.header.expires_at),
-            Lifetime::For(span) => Some(self.expiry_now().plus(*span)),
+            Lifetime::For(span) => Some(self.now.plus(*span)),
         };
         let (content, body, expires_at) = match change {
             Change::Delete => (Content::Tombstone, Bytes::new(), None),
@@ -489,9 +461,15 @@ impl Model {
         let origin = self.rules.node;
         let header = Header {
             version: Version { timestamp, origin_joined_at: self.rules.joined_at, uuid },
+            dot: self.new_dot(),
+            revision: 0,
             origin,
             parent: held.as_ref().map(|held| held.version.uuid),
-            seen: Seen::after_write(held.as_ref().map(|held| &held.seen), origin, timestamp),
+            ancestry: Ancestry::after_write(
+                held.as_ref().map(|held| &held.ancestry),
+                origin,
+                timestamp,
+            ),
             expires_at,
             content,
         };
@@ -501,28 +479,27 @@ impl Model {
             held.touched = before.touched + 1;
         }
         self.replace(key, held, Cause::Client);
-        Ok(header)
+        header
+    }
+
+    /// The feed learns that a value expired before it learns what followed.
+    fn announce_expiry(&mut self, key: &Key) {
+        if let Some(held) = self.records.get(key)
+            && self.expired(&held.record.header)
+            && !held.marked
+        {
+            self.feed.push((key.clone(), held.record.header.clone(), Cause::Expiry));
+        }
     }
 
     /// The current record goes to the history, if there is one.
     fn replace(&mut self, key: &Key, mut held: Held, cause: Cause) {
-        let (header, swept) = (held.record.header.clone(), held.swept);
-        if let Some(held) = self.records.get(key)
-            && self.expired(&held.record.header)
-            && !held.swept
-        {
-            self.feed.push((key.clone(), held.record.header.clone(), Cause::Expiry));
-        }
+        let header = held.record.header.clone();
+        self.announce_expiry(key);
         self.feed.push((key.clone(), header.clone(), cause));
-        if swept {
-            self.feed.push((key.clone(), header.clone(), Cause::Expiry));
-        }
         let by = header.version;
-        let is_large = held.record.body.len() >= self.rules.blob_threshold_bytes && !swept;
+        let is_large = held.record.body.len() >= self.rules.blob_threshold_bytes;
         held.apart = is_large.then(|| header.hash());
-        if self.is_uncovered(&held) {
-            self.advance_watermark();
-        }
         let touched = held.touched;
         let Some(old) = self.records.insert(key.clone(), held) else { return };
         let history = self.history.entry(key.clone()).or_default();
@@ -542,31 +519,23 @@ impl Model {
 
     /// Merges records from a peer, each on its own.
     pub(super) fn apply(&mut self, records: &[(Key, Record)]) -> Applied {
-        self.group();
         let mut applied = Applied::default();
         for (key, record) in records {
-            let swept = is_swept(record);
+            self.share(record.header.version.timestamp);
             let held = self.records.get(key).map(|held| &held.record.header);
-            let wins = held.is_none_or(|held| rank(held) < rank(&record.header));
-            // expired here too, as far as the two clocks may differ
-            let latest = self.expiry_now().plus(self.rules.clock_drift_max);
-            let gone = record.header.expires_at.is_some_and(|at| at <= latest);
-            let horizon = self.now.plus(self.rules.clock_drift_max);
-            let timely = record.header.version.timestamp <= horizon && (!swept || gone);
-            if wins && record.header.version.timestamp <= self.floor.0 {
-                applied.below_floor += 1;
-            } else if wins && !timely {
-                let end = record.header.expires_at.filter(|_| swept).unwrap_or_default();
-                applied.held.add(record.header.version.timestamp.max(end));
-            } else if wins {
+            let is_new = self.context.insert(record.header.dot);
+            let counts = is_new || held.is_some_and(|held| held.dot == record.header.dot);
+            if !counts && held.is_none() {
+                applied.absent.push(key.clone());
+            } else if counts && held.is_none_or(|held| rank(held) < rank(&record.header)) {
                 let timestamp = record.header.version.timestamp;
                 let twin = held.is_some_and(|held| held.version.timestamp == timestamp);
                 self.report(key, &record.header);
                 let mut held = held_as(record.clone(), false);
                 held.touched = self.records.get(key).map_or(0, |before| {
-                    if !swept && touches(&record.header, before) { before.touched + 1 } else { 0 }
+                    if touches(&record.header, before) { before.touched + 1 } else { 0 }
                 });
-                self.replace(key, Held { displaced_twin: twin, swept, ..held }, Cause::Peer);
+                self.replace(key, Held { displaced_twin: twin, ..held }, Cause::Peer);
                 applied.replaced += 1;
             } else {
                 applied.kept += 1;
@@ -580,18 +549,27 @@ impl Model {
     fn report(&mut self, key: &Key, winner: &Header) {
         let Some(held) = self.records.get(key) else { return };
         let header = &held.record.header;
-        let is_over = held.swept || self.expired(header);
+        let is_over = self.expired(header);
         let is_same = header.version.uuid == winner.version.uuid;
         let is_same = is_same && header.content == winner.content;
-        let entry = winner.seen.entries().iter().find(|(origin, _)| *origin == header.origin);
+        let entry = winner.ancestry.entries().iter().find(|(origin, _)| *origin == header.origin);
+        let is_fresh = self.counter > 0 && header.dot.actor == self.actor;
         let causal = match entry {
+            // a later write of this node can only be from before its disk was set back
+            Some((_, at)) if is_fresh && *at > header.version.timestamp => Causal::Concurrent,
             Some((_, timestamp)) if *timestamp >= header.version.timestamp => return,
-            None if header.version.timestamp <= winner.seen.cut_through() => Causal::Unknown,
+            None if header.version.timestamp <= winner.ancestry.cut_through() => Causal::Unknown,
             _ => Causal::Concurrent,
         };
         if header.origin != self.rules.node || is_over || is_same {
             return;
         }
+        self.lose(key, causal, Some(winner.clone()));
+    }
+
+    fn lose(&mut self, key: &Key, causal: Causal, winner: Option<Header>) {
+        let held = &self.records[key];
+        let header = &held.record.header;
         let report = self.lost.len() as u64 + 1;
         self.feed.push((key.clone(), header.clone(), Cause::Superseded { report }));
         self.lost.push(Lost {
@@ -600,7 +578,7 @@ impl Model {
             causal,
             in_txn: held.in_txn,
             record: held.record.clone(),
-            winner: winner.clone(),
+            winner,
         });
         if let Some(held) = self.records.get_mut(key) {
             held.superseded = true;
@@ -611,127 +589,137 @@ impl Model {
     pub(super) fn superseded(&self) -> Vec<Superseded> {
         let shown = |lost: &Lost| {
             let Lost { key, at, causal, in_txn, record, winner } = lost;
-            let small = winner.content.size() <= CURRENT_BYTES_MAX;
-            let body = self.kept(key, winner).filter(|_| small);
-            let is_delete = winner.content == Content::Tombstone;
-            let body = if is_delete { Some(Bytes::new()) } else { body };
+            let winner = winner.as_ref().map(|winner| {
+                let small = winner.content.size() <= CURRENT_BYTES_MAX;
+                let body = self.kept(key, winner).filter(|_| small);
+                let is_delete = winner.content == Content::Tombstone;
+                let body = if is_delete { Some(Bytes::new()) } else { body };
+                Entry { header: winner.clone(), body }
+            });
             Superseded {
                 key: key.clone(),
                 at: *at,
                 causal: *causal,
                 txn: in_txn.then_some(record.header.version.uuid),
                 lost: Entry { header: record.header.clone(), body: Some(record.body.clone()) },
-                winner: Some(Entry { header: winner.clone(), body }),
+                winner,
             }
         };
         self.lost.iter().map(shown).collect()
     }
 
-    /// Frees the bytes of expired records and of their expired revisions; gives how many records it
-    /// freed.
-    pub(super) fn sweep(&mut self) -> u64 {
-        self.group();
-        let (expiry_now, mut swept) = (self.expiry_now(), 0);
-        let due = |held: &Held| {
-            let value = held.record.header.content != Content::Tombstone;
-            value && held.record.header.expires_at.is_some_and(|at| at <= expiry_now)
-        };
-        let mut told = Vec::new();
+    /// Makes the marks agree with the clock and drops old dead records. Returns how many records
+    /// expired, came back and were dropped.
+    pub(super) fn sweep(&mut self) -> [u64; 3] {
+        let (now, mut told) = (self.now, Vec::new());
         for (key, held) in &mut self.records {
-            if due(held) && !held.swept {
-                free(held);
-                told.push((key.clone(), held.record.header.clone(), Cause::Expiry));
-                swept += 1;
-                let olds = self.history.get_mut(key).into_iter().flatten();
-                olds.map(|old| &mut old.held).filter(|held| due(held)).for_each(free);
+            let header = &held.record.header;
+            if held.marked != header.expires_at.is_some_and(|at| at <= now) {
+                held.marked = !held.marked;
+                let cause = if held.marked { Cause::Expiry } else { Cause::Revival };
+                told.push((key.clone(), header.clone(), cause));
             }
         }
-        // in the order in which they expired
         told.sort_by_key(|(key, header, _)| (header.expires_at, key.clone()));
+        let expired = told.iter().filter(|(.., cause)| *cause == Cause::Expiry).count();
+        let revived = told.len() - expired;
         self.feed.append(&mut told);
-        if swept > 0 {
-            self.advance_watermark();
-        }
-        swept
+
+        self.readings.0.get_or_insert(now);
+        let age = now.min(if self.rules.others { self.high } else { self.readings.1 });
+        let old = age.minus(self.rules.tombstones_kept).micros() / 60_000_000 * 60_000_000;
+        let is_old =
+            |held: &Held| dies_at(&held.record.header).is_some_and(|at| at.micros() <= old);
+        let dropped = self.records.extract_if(.., |_, held| is_old(held)).count();
+        self.history.retain(|key, _| self.records.contains_key(key));
+        [expired, revived, dropped].map(|count| count as u64)
     }
 
-    /// The floor rises; what it passes is as if it had never been, but readers of the feed learn of
-    /// each expiry first. Gives how many records that is.
-    pub(super) fn collect(&mut self, to: Floor) -> usize {
-        self.group();
-        if to <= self.floor {
-            return 0;
+    /// Opens a session, if the clocks agree. Returns how many records were restamped.
+    pub(super) fn open(&mut self, peer_clock: Timestamp) -> Option<usize> {
+        if !self.agrees(peer_clock) {
+            return None;
         }
-        self.floor = to;
-        let passed = |held: &Held| goes_at(&held.record.header).is_some_and(|at| at <= to.0);
-        let mut gone: Vec<_> = self.records.extract_if(.., |_, held| passed(held)).collect();
-        gone.sort_by_key(|(key, held)| (goes_at(&held.record.header), key.clone()));
-        for (key, held) in &gone {
-            self.history.remove(key);
-            if self.is_uncovered(held) {
-                self.advance_watermark();
-            }
-            let header = held.record.header.clone();
-            if header.expires_at.is_some() && !held.swept {
-                self.feed.push((key.clone(), header, Cause::Expiry));
-            }
+        self.peer_clock = Some(peer_clock);
+        let limit = self.high.max(self.now.plus(self.rules.clock_drift_max));
+        let written = |held: &Held| held.record.header.version.timestamp;
+        let mut future = self.records.clone();
+        future.retain(|_, held| written(held) > limit);
+        for key in future.keys() {
+            self.restamp(key);
         }
-        gone.len()
+        if self.latest > limit {
+            self.latest = self.records.values().map(written).max().unwrap_or_default();
+        }
+        self.share(self.latest);
+        self.high = self.high.max(self.now.min(peer_clock));
+        Some(future.len())
     }
 
-    /// A node that is alone holds all that there is up to now.
-    pub(super) fn alone(&mut self) -> usize {
-        self.point = self.point.max(self.now);
-        self.collect(Floor(self.point))
+    fn restamp(&mut self, key: &Key) {
+        self.announce_expiry(key);
+        let at = self.now.max(self.high.next());
+        self.share(at);
+        let held = self.records.get_mut(key).unwrap();
+        let header = &mut held.record.header;
+        let ahead = header.version.timestamp.since(at);
+        header.expires_at = header.expires_at.map(|end| end.minus(ahead));
+        header.ancestry = Ancestry::after_write(Some(&header.ancestry), header.origin, at);
+        (header.version.timestamp, held.marked) = (at, false);
+        self.feed.push((key.clone(), header.clone(), Cause::Client));
+        if held.touched == 0
+            && let Some(old) = self.history.get_mut(key).and_then(|all| all.first_mut())
+        {
+            old.at = at;
+        }
     }
 
-    /// The node was stopped and started again, with another configuration. The time that requests
-    /// are remembered by is the node's.
+    /// A peer has seen the record of `key` and holds nothing there. Returns the record's dot.
+    pub(super) fn let_go(&mut self, key: &Key) -> Option<Dot> {
+        let header = self.records.get(key)?.record.header.clone();
+        self.announce_expiry(key);
+        if self.live(key).is_some() {
+            let is_own = header.origin == self.rules.node;
+            self.lose(key, if is_own { Causal::Unknown } else { Causal::LetGo }, None);
+            self.feed.push((key.clone(), header.clone(), Cause::LetGo));
+        }
+        self.records.remove(key);
+        self.history.remove(key);
+        Some(header.dot)
+    }
+
+    /// The node was stopped and started again, with another configuration.
     pub(super) fn reopen(&mut self, history_depth: usize, blob_threshold_bytes: usize) {
         self.rules.history_depth = history_depth;
         self.rules.blob_threshold_bytes = blob_threshold_bytes;
         self.rules.others = false;
-        (self.latest, self.watermark) = (self.watermark_on_disk, self.watermark_on_disk);
-        // what the disk has may be believed again by now
-        self.is_void = false;
-        self.set_now(self.now);
+        (self.peer_clock, self.readings, self.counter) = (None, (None, Timestamp::ZERO), 0);
     }
 }
 
 /// The answer, with the keys to remember it under if it is new; or the refusal.
 type Decided = Result<(Answer, Option<Vec<Option<Key>>>), Answer>;
 
-/// Whether a record came without the bytes that it had.
-pub(super) fn is_swept(record: &Record) -> bool {
-    record.header.content.size() > 0 && record.body.is_empty()
-}
-
-/// From which floor on a record may go, if it ever dies.
-pub(super) fn goes_at(header: &Header) -> Option<Timestamp> {
-    let written = header.version.timestamp;
+/// When a record dies, if ever.
+pub(super) fn dies_at(header: &Header) -> Option<Timestamp> {
     if header.content == Content::Tombstone {
-        return Some(written);
+        Some(header.version.timestamp)
+    } else {
+        header.expires_at
     }
-    header.expires_at.map(|end| end.max(written))
 }
 
 fn held_as(record: Record, in_txn: bool) -> Held {
-    let (displaced_twin, swept, superseded) = (false, false, false);
+    let (displaced_twin, marked, superseded) = (false, false, false);
     let (apart, touched) = (None, 0);
-    Held { record, displaced_twin, swept, apart, touched, in_txn, superseded }
+    Held { record, displaced_twin, marked, apart, touched, in_txn, superseded }
 }
 
 /// Whether a peer has written the same value again, over a record that was still alive.
 fn touches(header: &Header, before: &Held) -> bool {
     let old = &before.record.header;
     let follows = header.parent == Some(old.version.uuid) && header.content == old.content;
-    follows && old.is_live(header.version.timestamp) && !before.swept
-}
-
-fn free(held: &mut Held) {
-    held.swept = true;
-    held.apart = None;
-    held.record.body = Bytes::new();
+    follows && old.is_live(header.version.timestamp)
 }
 
 /// The contract's order of versions.
@@ -747,7 +735,7 @@ fn entry(held: &Held, content_bytes_max: u64) -> Entry {
 }
 
 fn revision(held: &Held, outcome: Outcome, by: Option<Uuid>) -> Revision {
-    let body = (!held.swept).then(|| held.record.body.clone());
+    let body = Some(held.record.body.clone());
     Revision { header: held.record.header.clone(), body, touched: held.touched, outcome, by }
 }
 

@@ -4,6 +4,7 @@
 //! that was sent", and becomes a request when it is taken. So any part of a history is a history,
 //! and one that fails can be made shorter.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -12,12 +13,11 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use uuid::Uuid;
 
-use super::model::{Held, Model, Request, goes_at};
+use super::model::{Held, Model, Request};
 use crate::model::{
-    Condition, Content, ContentType, Expected, Header, Key, NodeId, Record, Seen, Tags, Timestamp,
-    Version, json,
+    Ancestry, Condition, Content, ContentType, Dot, Expected, Header, Key, NodeId, Record, Tags,
+    Timestamp, Version, json,
 };
-use crate::proto::stability::Floor;
 use crate::store::{Change, Lifetime, Operation, Txn, Write};
 
 /// Some of them begin with others.
@@ -38,10 +38,13 @@ pub(super) enum Step {
         altered: Option<Alteration>,
     },
     Remote(Vec<Remote>),
-    /// The floor rises, as another node's is higher.
-    Adopt(Aim),
-    /// The floor rises to the time of a node that is alone.
-    Alone,
+    /// A session with a peer whose clock is `skew` ahead, and that has let go the record of a key.
+    Session {
+        skew: i64,
+        gone: Option<usize>,
+    },
+    /// Five minutes pass, between two sweeps.
+    Wait,
     /// Requests and records that are sent at once, for the writer to take as one group.
     Together(Vec<Step>),
     Clock(Move),
@@ -133,7 +136,6 @@ pub(super) enum Remote {
         node: u128,
         name: Name,
         shape: Shape,
-        swept: bool,
         knows: Knows,
     },
     /// The same version as the current one, with another content.
@@ -141,11 +143,10 @@ pub(super) enum Remote {
         key: usize,
         text: u8,
     },
-    /// One that was met before, perhaps without its bytes.
+    /// One that was met before.
     Again {
         key: usize,
         nth: usize,
-        swept: bool,
     },
 }
 
@@ -164,21 +165,13 @@ pub(super) enum When {
     FromCurrent(i64),
 }
 
-/// A floor, in microseconds after what it is aimed at.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Aim {
-    Now(i64),
-    /// Where the record of a key goes.
-    Passing(usize, i64),
-}
-
 /// A move of the wall clock, in microseconds.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Move {
     By(i64),
     /// To when the record of a key expires.
     ToExpiry(usize, i64),
-    /// Back from the latest time that was seen by the bound on drift.
+    /// Back by the bound on drift.
     BackByBound(i64),
 }
 
@@ -191,7 +184,13 @@ const S: i64 = 1_000_000;
 pub(super) fn draw(seed: u64) -> Vec<Step> {
     let mut rng = StdRng::seed_from_u64(seed);
     let steps = rng.random_range(20..300);
-    (0..steps).map(|_| step(&mut rng)).collect()
+    let mut steps: Vec<_> = (0..steps).map(|_| step(&mut rng)).collect();
+    // chance alone seldom puts the clock far ahead and right again before a session
+    let at = rng.random_range(0..steps.len() - 8);
+    steps[at] = Step::Clock(Move::By(7200 * S));
+    steps[at + 6] = Step::Clock(Move::By(-7200 * S));
+    steps[at + 8] = Step::Session { skew: 0, gone: None };
+    steps
 }
 
 fn one<T: Clone>(rng: &mut StdRng, of: &[T]) -> T {
@@ -204,13 +203,17 @@ fn key(rng: &mut StdRng) -> usize {
 }
 
 fn step(rng: &mut StdRng) -> Step {
-    match rng.random_range(0..100) {
+    match rng.random_range(0..108) {
         0..6 => Step::Together((0..rng.random_range(2..6)).map(|_| request(rng)).collect()),
         6..77 => request(rng),
         77..91 => Step::Clock(movement(rng)),
-        91..92 => Step::Others(rng.random_range(0..3) == 0),
-        92..96 => Step::Sweep,
-        96..98 => Step::Alone,
+        91..92 => Step::Others(rng.random_range(0..3) > 0),
+        92..100 => Step::Sweep,
+        100..102 => Step::Wait,
+        102..106 => Step::Session {
+            skew: one(rng, &[0, 0, S, -60 * S, 60 * S, 60 * S + 1, -60 * S - 1]),
+            gone: rng.random::<bool>().then(|| key(rng)),
+        },
         _ => Step::Reopen {
             history_depth: one(rng, &[3, 3, 3, 1, 0, 8]),
             blob_threshold_bytes: one(rng, &[64, 64, 0, 1000]),
@@ -219,11 +222,7 @@ fn step(rng: &mut StdRng) -> Step {
 }
 
 fn request(rng: &mut StdRng) -> Step {
-    match rng.random_range(0..79) {
-        77.. => Step::Adopt(match rng.random_range(0..3) {
-            0 => Aim::Now(one(rng, &[-300 * S, -S, 0, S])),
-            _ => Aim::Passing(key(rng), one(rng, &[-1, 0, 0, 0, 1])),
-        }),
+    match rng.random_range(0..77) {
         0..38 => Step::Write {
             key: key(rng),
             shape: shape(rng),
@@ -353,15 +352,10 @@ fn remote(rng: &mut StdRng) -> Remote {
                 _ => Name::Shared(rng.random_range(0..4)),
             },
             shape: shape(rng),
-            swept: rng.random_range(0..4) == 0,
             knows: one(rng, &[Knows::All, Knows::Nothing, Knows::Nothing, Knows::Many]),
         },
         6 => Remote::Clone { key, text: rng.random_range(0..3) },
-        _ => Remote::Again {
-            key,
-            nth: rng.random_range(0..1000),
-            swept: rng.random_range(0..3) == 0,
-        },
+        _ => Remote::Again { key, nth: rng.random_range(0..1000) },
     }
 }
 
@@ -369,7 +363,7 @@ fn movement(rng: &mut StdRng) -> Move {
     let near = one(rng, &[-1, 0, 0, 1]);
     match rng.random_range(0..20) {
         0..8 => Move::By(one(rng, &[1, MS, S, 30 * S, 61 * S, 660 * S])),
-        8..11 => Move::By(-one(rng, &[1, MS, S, 30 * S])),
+        8..11 => Move::By(-one(rng, &[1, MS, S, 30 * S, 660 * S])),
         11..17 => Move::ToExpiry(key(rng), near),
         _ => Move::BackByBound(near),
     }
@@ -386,11 +380,13 @@ pub(super) fn key_at(index: usize) -> Key {
 pub(super) struct Met {
     records: Vec<Vec<Record>>,
     pub requests: Vec<Request>,
+    /// How many writes the peers have made.
+    writes: Cell<u64>,
 }
 
 impl Met {
     pub(super) fn new() -> Self {
-        Self { records: vec![Vec::new(); KEYS.len()], requests: Vec::new() }
+        Self { records: vec![Vec::new(); KEYS.len()], ..Self::default() }
     }
 
     /// Notes what `model` holds and what came from a peer.
@@ -499,22 +495,26 @@ impl Met {
 
     /// A record as a peer would send it.
     pub(super) fn remote(&self, model: &Model, remote: &Remote) -> Option<(Key, Record)> {
+        let was_sent = |record: &&Record| record.header.version.timestamp <= model.shared_to;
         match remote {
-            Remote::New { key, when, node, name, shape, swept, knows } => {
+            Remote::New { key, when, node, name, shape, knows } => {
                 let mut record = foreign(model, *key, *when, *node, *name, shape);
-                record.header.seen = seen(&record.header, *knows);
-                Some((key_at(*key), if *swept { stripped(record) } else { record }))
+                // out of order, so that the context has gaps that close
+                let counter = self.writes.replace(self.writes.get() + 1) ^ 5;
+                record.header.dot = Dot::new(1, 1 + counter);
+                record.header.ancestry = ancestry(&record.header, *knows);
+                Some((key_at(*key), record))
             }
             Remote::Clone { key, text } => {
-                let held = self.record(model, *key, Which::Current)?;
+                let held = self.record(model, *key, Which::Current).filter(was_sent)?;
                 let body = Bytes::from(vec![b'c'; usize::from(*text) * 40]);
                 let content = Content::value(ContentType::octet_stream(), &body);
                 let header = Header { content, ..held.header.clone() };
                 Some((key_at(*key), Record { header, body }))
             }
-            Remote::Again { key, nth, swept } => {
-                let record = self.earlier(*key, *nth)?.clone();
-                Some((key_at(*key), if *swept { stripped(record) } else { record }))
+            Remote::Again { key, nth } => {
+                let record = self.earlier(*key, *nth).filter(was_sent)?.clone();
+                Some((key_at(*key), record))
             }
         }
     }
@@ -684,9 +684,11 @@ fn foreign(model: &Model, key: usize, when: When, node: u128, name: Name, shape:
     let uuid = given(name).unwrap_or_default();
     let header = Header {
         version: Version { timestamp, origin_joined_at, uuid },
+        dot: Dot::new(1, 1),
+        revision: 0,
         origin,
         parent,
-        seen: Seen::after_write(held.map(|held| &held.seen), origin, timestamp),
+        ancestry: Ancestry::after_write(held.map(|held| &held.ancestry), origin, timestamp),
         expires_at,
         content,
     };
@@ -695,46 +697,26 @@ fn foreign(model: &Model, key: usize, when: When, node: u128, name: Name, shape:
 
 /// Whether there is something to touch.
 fn is_value(held: &Held) -> bool {
-    held.record.header.content != Content::Tombstone && !held.swept
+    held.record.header.content != Content::Tombstone
 }
 
 /// The list of a write that knows more or less than all of its line.
-fn seen(header: &Header, knows: Knows) -> Seen {
-    let own =
-        |seen: Option<&Seen>| Seen::after_write(seen, header.origin, header.version.timestamp);
+fn ancestry(header: &Header, knows: Knows) -> Ancestry {
+    let own = |ancestry: Option<&Ancestry>| {
+        Ancestry::after_write(ancestry, header.origin, header.version.timestamp)
+    };
     match knows {
-        Knows::All => header.seen.clone(),
+        Knows::All => header.ancestry.clone(),
         Knows::Nothing => own(None),
         Knows::Many => {
-            let mut many: Option<Seen> = None;
+            let mut many: Option<Ancestry> = None;
             for node in 100..117 {
                 let at = shifted(header.version.timestamp, -100 * S);
-                many = Some(Seen::after_write(many.as_ref(), NodeId::from_u128(node), at));
+                many = Some(Ancestry::after_write(many.as_ref(), NodeId::from_u128(node), at));
             }
             own(many.as_ref())
         }
     }
-}
-
-/// The record without its bytes, if a node could have swept it.
-fn stripped(record: Record) -> Record {
-    if record.header.expires_at.is_none() {
-        return record;
-    }
-    Record { body: Bytes::new(), ..record }
-}
-
-/// The floor to rise to; never far ahead, or it would end all merges.
-pub(super) fn aimed(model: &Model, aim: Aim) -> Floor {
-    let at = match aim {
-        Aim::Now(by) => shifted(model.now, by),
-        Aim::Passing(key, by) => {
-            let held = model.records.get(&key_at(key));
-            let at = held.and_then(|held| goes_at(&held.record.header));
-            shifted(at.unwrap_or(model.now), by)
-        }
-    };
-    Floor(at.min(shifted(model.now, 90 * S)))
 }
 
 /// Where the wall clock goes.
@@ -750,7 +732,7 @@ pub(super) fn moved(model: &Model, movement: Move) -> Timestamp {
         }
         Move::BackByBound(by) => {
             let bound = i64::try_from(model.rules.clock_drift_max.as_micros()).unwrap();
-            shifted(model.latest, by - bound)
+            shifted(model.now, by - bound)
         }
     }
 }

@@ -1,0 +1,609 @@
+//! The rules of contexts, played on real stores with the real session machines, message by message.
+//!
+//! After a schedule all clocks are set right and all nodes meet. Then they must be equal; nothing
+//! may be back that somebody replaced after seeing it; the greatest write that nobody replaced must
+//! be left; and every other lost write must have been reported by its node.
+//!
+//! `KVS_RULES_RUNS` sets the number of random schedules, `KVS_RULES_DEPTH` the length up to which
+//! all schedules of two nodes are played.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::*;
+use crate::model::member::Report;
+use crate::model::{Dot, Prefix};
+use crate::proto::reconcile::{Initiator, Replica, Reply, Responder, SessionLimits, Step};
+use crate::proto::wire::{Request, Response};
+
+const DRIFT: u64 = 6;
+const KEPT: u64 = 20;
+const KEYS: [&str; 2] = ["a", "b"];
+const REPORT: Report =
+    Report { fingerprint: [0; 32], records: 0, syncing: false, now: Timestamp::ZERO };
+
+struct Node {
+    engine: Arc<Memory>,
+    clock: Arc<Fixed>,
+    store: Store,
+    /// How many seconds its clock is ahead.
+    skew: i64,
+    /// Every write that it ever held, so that the judge does not rely on its context alone.
+    held: BTreeSet<Dot>,
+}
+
+impl Node {
+    fn new(seed: u64, settings: &Settings) -> Self {
+        let (engine, clock) = (Arc::new(Memory::default()), Fixed::still(START, seed));
+        let store = start(&engine, &clock, settings);
+        Self { engine, clock, store, skew: 0, held: BTreeSet::new() }
+    }
+
+    fn header(&self, at: &str) -> Option<Header> {
+        self.store.record_now(&key(at)).unwrap().map(|record| record.header)
+    }
+
+    fn now(&self) -> Timestamp {
+        self.store.shared.now()
+    }
+
+    fn is_far_off(&self) -> bool {
+        self.skew.unsigned_abs() > DRIFT / 2
+    }
+
+    fn reports(&self) -> Vec<Superseded> {
+        self.store
+            .superseded_now(&Prefix::parse("").unwrap(), None, usize::MAX, usize::MAX)
+            .unwrap()
+            .items
+    }
+}
+
+fn start(engine: &Arc<Memory>, clock: &Arc<Fixed>, settings: &Settings) -> Store {
+    static METRICS: std::sync::LazyLock<Arc<Metrics>> = std::sync::LazyLock::new(Metrics::new);
+    let clock = Clock::from_source(clock.clone());
+    let (store, writer) = Store::open(engine.clone(), clock, METRICS.clone(), settings).unwrap();
+    tokio::spawn(writer.run(async |_| {}));
+    store.set_others(true);
+    store
+}
+
+type Fallible<T> = Result<T, Box<dyn std::error::Error>>;
+
+enum Message {
+    Request(Request),
+    Response(Response),
+}
+
+/// The initiator comes first in each pair.
+struct Session {
+    ends: [usize; 2],
+    sides: [Option<Exchange>; 2],
+    initiator: Initiator,
+    under_way: Option<Message>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Event {
+    /// Node, key, and a lifetime in seconds.
+    Put(usize, usize, Option<u64>),
+    Delete(usize, usize),
+    Sweep(usize),
+    /// Delivers this push, which may come again.
+    Push(usize),
+    Open(usize, usize),
+    /// Delivers the next message of this session.
+    Step(usize),
+    /// A whole session at once.
+    Sync(usize, usize),
+    Cut(usize),
+    Restart(usize),
+    Skew(usize, i64),
+    Pass(u64),
+}
+
+struct Made {
+    key: &'static str,
+    node: usize,
+    header: Header,
+    saw: BTreeSet<Dot>,
+}
+
+/// Receiver, the sender's clock, the write, and what it replaced.
+type Pushed = (usize, Timestamp, (Key, Record), Option<Dot>);
+
+struct World {
+    nodes: Vec<Node>,
+    settings: Settings,
+    limits: SessionLimits,
+    writes: BTreeMap<Dot, Made>,
+    pushes: Vec<Pushed>,
+    sessions: Vec<Session>,
+    /// A wrong clock has met one that agreed, so values with a lifetime may have ended early.
+    shared_wrong_clock: bool,
+}
+
+impl World {
+    /// The bits of `variant` choose whether tombstones go at once, and how sessions compare.
+    fn new(nodes: u64, variant: u64) -> Self {
+        let choose = |bit: u64, usual| if variant >> bit & 1 == 0 { usual } else { 0 };
+        let settings = Settings {
+            clock_drift_max: Duration::from_secs(DRIFT),
+            tombstones_kept: Duration::from_secs(KEPT),
+            dead_bytes_max: choose(0, u64::MAX),
+            feed_entries_max: 1,
+            recent_bytes_max: 4096,
+            ..Settings::default()
+        };
+        let limits = SessionLimits {
+            outlined_bytes_min: 1 + choose(1, 100),
+            listed_max: 1 + choose(2, 20),
+            sketched_min: 1 + choose(3, 1000),
+            ..SessionLimits::STANDARD
+        };
+        let nodes = (0..nodes).map(|n| Node::new(variant << 8 | n, &settings)).collect();
+        Self {
+            nodes,
+            settings,
+            limits,
+            writes: BTreeMap::new(),
+            pushes: Vec::new(),
+            sessions: Vec::new(),
+            shared_wrong_clock: false,
+        }
+    }
+
+    /// Returns whether the event did anything.
+    async fn play(&mut self, event: Event) -> bool {
+        let did = match event {
+            Event::Put(n, k, life) => {
+                let life =
+                    life.map_or(Lifetime::Unbounded, |s| Lifetime::For(Duration::from_secs(s)));
+                let body = Bytes::from(self.writes.len().to_string());
+                self.write(n, plain(KEYS[k], Change::put(ContentType::json(), body, life))).await
+            }
+            Event::Delete(n, k) => self.write(n, delete(KEYS[k])).await,
+            Event::Sweep(n) => self.nodes[n].store.sweep().await.unwrap().dropped > 0,
+            Event::Push(at) => {
+                let Some((to, now, record, replaced)) = self.pushes.get(at).cloned() else {
+                    return false;
+                };
+                let node = &self.nodes[to];
+                let before = node.store.context();
+                if node.store.agrees_with(now) {
+                    self.shared_wrong_clock |= node.is_far_off();
+                    node.store
+                        .apply_pushed(vec![record], Vec::new(), Vec::from_iter(replaced))
+                        .await
+                        .unwrap();
+                }
+                before != node.store.context()
+            }
+            Event::Open(a, b) => {
+                if a == b || self.sessions.len() >= self.nodes.len() {
+                    return false;
+                }
+                let Ok(session) = self.open(a, b).await else { return false };
+                self.sessions.push(session);
+                true
+            }
+            Event::Step(at) | Event::Cut(at) if at >= self.sessions.len() => false,
+            Event::Step(at) => {
+                let mut session = self.sessions.remove(at);
+                if let Ok(false) = self.step(&mut session).await {
+                    self.sessions.insert(at, session);
+                }
+                true
+            }
+            Event::Cut(at) => {
+                self.sessions.remove(at);
+                true
+            }
+            Event::Sync(a, b) => {
+                let before = self.state();
+                a != b && self.sync(a, b).await.is_ok() && before != self.state()
+            }
+            Event::Restart(n) => {
+                self.sessions.retain(|session| !session.ends.contains(&n));
+                let node = &mut self.nodes[n];
+                node.store = start(&node.engine, &node.clock, &self.settings);
+                // the old writer leaves its digest now, while that is still true
+                tokio::task::yield_now().await;
+                true
+            }
+            Event::Skew(n, skew) => {
+                self.sessions.retain(|session| !session.ends.contains(&n));
+                let node = &mut self.nodes[n];
+                node.clock
+                    .set(node.now().micros().saturating_add_signed((skew - node.skew) * 1_000_000));
+                node.skew = skew;
+                true
+            }
+            Event::Pass(seconds) => {
+                self.nodes.iter().for_each(|node| node.clock.pass(Duration::from_secs(seconds)));
+                true
+            }
+        };
+        self.observe();
+        did
+    }
+
+    fn state(&self) -> impl PartialEq + use<> {
+        self.nodes.iter().map(|n| (n.store.root(), n.store.context())).collect::<Vec<_>>()
+    }
+
+    /// Notes new writes, restamped ones included, and what their nodes had seen of the key.
+    fn observe(&mut self) {
+        for (n, node) in self.nodes.iter_mut().enumerate() {
+            for key in KEYS {
+                let Some(header) = node.header(key) else { continue };
+                node.held.insert(header.dot);
+                if self.writes.get(&header.dot).is_some_and(|made| made.header == header) {
+                    continue;
+                }
+                let (context, mut saw) = (node.store.context(), BTreeSet::new());
+                for (dot, write) in self.writes.iter().filter(|(_, write)| write.key == key) {
+                    if context.contains(*dot) || node.held.contains(dot) {
+                        saw.extend(write.saw.iter().chain([dot]));
+                    }
+                }
+                saw.remove(&header.dot);
+                self.writes.insert(header.dot, Made { key, node: n, header, saw });
+            }
+        }
+    }
+
+    async fn write(&mut self, n: usize, write: Write) -> bool {
+        let (node, key) = (&self.nodes[n], write.key.clone());
+        let replaced = node.header(key.as_str()).map(|header| header.dot);
+        if node.store.write(write).await.is_err() {
+            return false;
+        }
+        if let Ok(Some(record)) = Replica::record(&node.store, &key) {
+            for to in (0..self.nodes.len()).filter(|to| *to != n) {
+                self.pushes.insert(0, (to, node.now(), (key.clone(), record.clone()), replaced));
+            }
+        }
+        true
+    }
+
+    /// Opens a session and compares the roots.
+    async fn open(&mut self, a: usize, b: usize) -> Fallible<Session> {
+        let [x, y] = [&self.nodes[a], &self.nodes[b]];
+        let of_y = y.store.open_session(x.now()).await?.ok_or("clocks")?;
+        let of_x = x.store.open_session(y.now()).await?.ok_or("clocks")?;
+        self.shared_wrong_clock |= x.is_far_off() || y.is_far_off();
+        let at_x = x
+            .store
+            .exchange(y.store.identity().node, &of_x, of_y.context.clone(), of_y.high)
+            .await?;
+        let at_y =
+            y.store.exchange(x.store.identity().node, &of_y, of_x.context, of_x.high).await?;
+        let initiator = Initiator::new(self.limits, at_x.theirs());
+        let mut session =
+            Session { ends: [a, b], sides: [Some(at_x), Some(at_y)], initiator, under_way: None };
+        self.observe();
+        for _ in 0..2 {
+            self.step(&mut session).await?;
+        }
+        Ok(session)
+    }
+
+    /// Returns whether the session has ended.
+    async fn step(&self, session: &mut Session) -> Fallible<bool> {
+        let [a, b] = session.ends.map(|n| &self.nodes[n].store);
+        let Session { sides: [at_a, at_b], initiator, under_way, .. } = session;
+        match under_way.take() {
+            Some(Message::Request(request)) => {
+                let responder = Responder { report: REPORT, busy: false, limits: self.limits };
+                let side = at_b.as_mut().unwrap();
+                let response = match responder.respond(request, b)? {
+                    Reply::Answer(response) => response,
+                    Reply::Apply(records) => {
+                        side.apply(records, Vec::new()).await.map(|_| Response::Taken)?
+                    }
+                    Reply::ApplyOutlines(outlines) => Response::Accepted {
+                        lacking: side.apply(Vec::new(), outlines).await?.lacking,
+                    },
+                };
+                if matches!(response, Response::Ended(_)) {
+                    at_b.take().unwrap().finish().await?;
+                }
+                *under_way = Some(Message::Response(response));
+                return Ok(false);
+            }
+            Some(Message::Response(response)) => initiator.handle(a, response)?,
+            None => {}
+        }
+        loop {
+            let (records, outlines) = match initiator.poll(a, REPORT)? {
+                Step::Apply(records) => (records, Vec::new()),
+                Step::ApplyOutlines(outlines) => (Vec::new(), outlines),
+                Step::Send(request) => {
+                    *under_way = Some(Message::Request(request));
+                    return Ok(false);
+                }
+                Step::Done(_) => {
+                    at_a.take().unwrap().finish().await?;
+                    return Ok(true);
+                }
+            };
+            let applied = at_a.as_mut().unwrap().apply(records, outlines).await?;
+            initiator.tell_absent(&applied.absent);
+            initiator.lack(applied.lacking);
+        }
+    }
+
+    /// Undisturbed sessions leave both sides equal. It takes two if each side holds a record that
+    /// the other has let go, because the initiator spares its own until the end.
+    async fn sync(&mut self, a: usize, b: usize) -> Fallible<()> {
+        let has_seen = |x: usize, y: usize, key| {
+            self.nodes[y].header(key).is_some_and(|header| {
+                self.nodes[x].store.context().contains(header.dot)
+                    && self.nodes[x].header(key) != Some(header)
+            })
+        };
+        let is_mutual = KEYS.iter().any(|key| has_seen(a, b, key) && has_seen(b, a, key));
+        for _ in 0..=u8::from(is_mutual) {
+            let mut session = self.open(a, b).await?;
+            while !self.step(&mut session).await? {}
+        }
+        assert_eq!(self.nodes[a].store.root(), self.nodes[b].store.root(), "after a whole session");
+        Ok(())
+    }
+
+    async fn judge(mut self) -> Result<(), String> {
+        while self.play(Event::Step(0)).await {}
+        for n in 0..self.nodes.len() {
+            self.play(Event::Skew(n, 0)).await;
+        }
+        // the first node learns everything, and then tells everybody
+        for _ in 0..2 {
+            for n in 1..self.nodes.len() {
+                self.sync(0, n).await.map_err(|e| e.to_string())?;
+            }
+        }
+        let soon = if self.shared_wrong_clock {
+            Timestamp::MAX
+        } else {
+            self.nodes[0].now().plus(Duration::from_secs(DRIFT))
+        };
+        for key in KEYS {
+            let left = self.nodes[0].header(key);
+            if self.nodes.iter().any(|node| node.header(key) != left) {
+                return Err(format!("{key} differs"));
+            }
+            let writes = || self.writes.values().filter(|write| write.key == key);
+            let is_replaced =
+                |header: &Header| writes().any(|write| write.saw.contains(&header.dot));
+            if left
+                .as_ref()
+                .is_some_and(|left| left.content != Content::Tombstone && is_replaced(left))
+            {
+                return Err(format!("{key} is back: {left:?}"));
+            }
+            let last = || writes().filter(|write| !is_replaced(&write.header));
+            let greatest = last().map(|write| write.header.version).max();
+            for Made { node, header, .. } in last().filter(|write| write.header.is_live(soon)) {
+                if left.as_ref() == Some(header) {
+                    continue;
+                }
+                if greatest == Some(header.version) {
+                    return Err(format!("the greatest write of {key} is lost: {header:?}"));
+                }
+                if !self.nodes[*node].reports().iter().any(|report| report.lost.header == *header) {
+                    return Err(format!("a write of {key} is lost in silence: {header:?}"));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn number(name: &str, usual: u64) -> u64 {
+    std::env::var(name).map_or(usual, |text| text.parse().unwrap())
+}
+
+fn draw(rng: &mut StdRng, world: &World) -> Event {
+    let nodes = &world.nodes;
+    let [n, other, k, session] =
+        [nodes.len(), nodes.len(), KEYS.len(), world.sessions.len().max(1)]
+            .map(|end| rng.random_range(0..end));
+    match rng.random_range(0..36) {
+        0..3 => Event::Put(n, k, None),
+        3 | 4 => Event::Put(n, k, Some(rng.random_range(5..300))),
+        5..8 => Event::Delete(n, k),
+        8..11 => Event::Sweep(n),
+        11..14 => Event::Push(rng.random_range(0..6)),
+        14..16 => Event::Open(n, other),
+        16 => Event::Sync(n, other),
+        17 => Event::Cut(session),
+        18 => {
+            if k == 0 {
+                Event::Restart(n)
+            } else {
+                Event::Pass(KEPT + DRIFT)
+            }
+        }
+        19 if nodes.iter().filter(|node| node.is_far_off()).count() < 2 => {
+            Event::Skew(n, [30, 60, 400, -30, -300][rng.random_range(0..5)])
+        }
+        19..22 => Event::Skew(n, rng.random_range(-3..=3)),
+        22..24 => Event::Pass(1),
+        _ => Event::Step(session),
+    }
+}
+
+#[tokio::test]
+async fn random_schedules_lose_nothing_and_bring_nothing_back() {
+    for seed in 0..number("KVS_RULES_RUNS", 1500) {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let (mut world, mut story) = (World::new(rng.random_range(2..=4), seed), Vec::new());
+        for _ in 0..rng.random_range(20..160) {
+            let event = draw(&mut rng, &world);
+            if world.play(event).await {
+                story.push(event);
+            }
+        }
+        assert_eq!(world.judge().await, Ok(()), "seed {seed}: {story:?}");
+    }
+}
+
+#[tokio::test]
+async fn all_short_schedules_of_two_nodes_do_the_same() {
+    use Event::{Cut, Delete, Open, Push, Put, Skew, Step, Sweep, Sync};
+    let start = [Skew(0, 2), Put(0, 0, None), Sync(0, 1)];
+    let events =
+        |n| [Put(n, 0, None), Delete(n, 0), Sweep(n), Push(n), Open(n, 1 - n), Step(n), Cut(n)];
+    let (depth, mut played) = (number("KVS_RULES_DEPTH", 4), 0);
+    let mut open = vec![start.to_vec()];
+    while let Some(story) = open.pop() {
+        let (mut world, mut did) = (World::new(2, 1), false);
+        for event in &story {
+            did = world.play(*event).await;
+        }
+        if !did {
+            continue;
+        }
+        assert_eq!(world.judge().await, Ok(()), "{story:?}");
+        played += 1;
+        if ((story.len() - start.len()) as u64) < depth {
+            open.extend((0..2).flat_map(events).map(|event| [&story[..], &[event]].concat()));
+        }
+    }
+    println!("{played} schedules of up to {depth} events");
+}
+
+/// Two nodes that share `count` values, of which node 0 then deletes every second without a trace.
+async fn half_gone(count: u64) -> World {
+    let mut world = World::new(2, 1);
+    let store = world.nodes[0].store.clone();
+    for n in 0..count {
+        store.write(put(&format!("k/{n}"), b"v")).await.unwrap();
+    }
+    world.sync(0, 1).await.unwrap();
+    for n in (0..count).step_by(2) {
+        store.write(delete(&format!("k/{n}"))).await.unwrap();
+    }
+    while store.sweep().await.unwrap().more {}
+    world
+}
+
+#[tokio::test]
+async fn a_recent_peer_takes_many_values_away_only_when_an_operator_agrees() {
+    for is_away in [false, true] {
+        let mut world = half_gone(2100).await;
+        world.play(Event::Restart(1)).await;
+        if is_away {
+            world.play(Event::Pass(KEPT)).await;
+        } else {
+            for (a, b) in [(0, 1), (1, 0)] {
+                let error = world.sync(a, b).await.unwrap_err();
+                assert!(error.to_string().contains("--let-go"), "{error}");
+                assert_eq!(world.nodes[1].store.counts().keys, 2100);
+                // waiting does not lift the stop
+                world.play(Event::Pass(KEPT)).await;
+            }
+            world.nodes[1].store.allow_letting_go().await.unwrap();
+        }
+        world.sync(usize::from(is_away), usize::from(!is_away)).await.unwrap();
+        assert_eq!(world.nodes[1].store.counts().keys, 1050);
+        let reports = world.nodes[1].reports();
+        assert_eq!(reports.iter().filter(|report| report.causal == Causal::LetGo).count(), 1050);
+    }
+}
+
+#[tokio::test]
+async fn a_machine_that_gave_a_dot_twice_loses_neither_write() {
+    // equal seeds and equal steps: the second world is a snapshot of the first
+    let [mut world, mut snapshot] = [half_gone(2).await, half_gone(2).await];
+    for world in [&mut world, &mut snapshot] {
+        world.play(Event::Put(0, 0, None)).await;
+        world.play(Event::Pass(2 * KEPT)).await;
+    }
+    world.play(Event::Delete(0, 0)).await;
+    world.play(Event::Sweep(0)).await;
+    snapshot.play(Event::Put(0, 1, None)).await;
+    for at in ["before/1", "before/2"] {
+        world.nodes[0].store.write(put(at, b"v")).await.unwrap();
+    }
+    world.sync(0, 1).await.unwrap();
+    world.nodes[0] = snapshot.nodes.remove(0);
+    let written = world.nodes[0].store.write(put("after", b"v")).await.unwrap();
+    assert_eq!(written.header.dot, world.nodes[1].header("before/1").unwrap().dot);
+    assert!(world.sync(0, 1).await.unwrap_err().to_string().contains("new actor"));
+    world.sync(0, 1).await.unwrap();
+    assert_eq!(world.nodes[1].store.counts().keys, 5);
+    assert_eq!(world.nodes[1].header("a"), None, "deleted since the snapshot");
+    world.nodes[0].store.check_invariants(true);
+}
+
+#[tokio::test]
+async fn a_push_tells_what_its_write_replaced() {
+    let mut world = World::new(2, 1);
+    for event in [
+        Event::Sync(0, 1),
+        Event::Put(0, 0, None),
+        Event::Delete(0, 0),
+        Event::Push(0),
+        Event::Sweep(1),
+        Event::Push(1),
+    ] {
+        world.play(event).await;
+    }
+    assert_eq!((world.pushes.len(), world.nodes[1].header("a")), (2, None));
+}
+
+#[tokio::test]
+async fn a_record_that_cannot_be_read_ends_the_session() {
+    let mut world = World::new(2, 0);
+    world.play(Event::Put(0, 0, None)).await;
+    let node = &world.nodes[0];
+    node.store.write(put("large", &[7; 5000])).await.unwrap();
+    let at = layout::blob_key(&key("large"), &node.header("large").unwrap().hash());
+    node.store.chore(move |group| group.delete(Family::Values, &at)).await.unwrap();
+    for (a, b) in [(0, 1), (1, 0)] {
+        assert!(world.sync(a, b).await.unwrap_err().to_string().contains("damaged"));
+    }
+    assert_eq!(world.nodes[1].store.context().count(), 0);
+}
+
+#[tokio::test]
+async fn large_values_that_go_do_not_push_out_the_report_of_a_lost_write() {
+    let mut world = World::new(2, 1);
+    world.settings.superseded_bytes_max = 6 << 20;
+    world.play(Event::Restart(1)).await;
+    let (store, keys) = (world.nodes[0].store.clone(), ["k/1", "k/2", "k/3", "k/4"]);
+    for at in keys {
+        store.write(put(at, &vec![7; 4 << 20])).await.unwrap();
+    }
+    for event in [Event::Put(1, 0, None), Event::Pass(1), Event::Put(0, 0, None), Event::Sync(0, 1)]
+    {
+        world.play(event).await;
+    }
+    for at in keys {
+        store.write(delete(at)).await.unwrap();
+    }
+    store.sweep().await.unwrap();
+    world.sync(0, 1).await.unwrap();
+    let reports: Vec<_> = world.nodes[1].reports().iter().map(|report| report.causal).collect();
+    assert_eq!(reports, [Causal::Concurrent, Causal::LetGo]);
+}
+
+#[tokio::test]
+async fn a_touch_without_its_value_is_not_seen() {
+    let mut world = World::new(2, 0);
+    world.play(Event::Put(0, 0, None)).await;
+    let put = world.nodes[0].header("a").unwrap();
+    let touch =
+        world.nodes[0].store.write(plain("a", Change::Touch(Lifetime::Unbounded))).await.unwrap();
+    world.nodes[1]
+        .store
+        .apply_pushed(Vec::new(), vec![(key("a"), touch.header.clone())], vec![put.dot])
+        .await
+        .unwrap();
+    world.sync(0, 1).await.unwrap();
+    assert_eq!(world.nodes[1].header("a"), Some(touch.header));
+}

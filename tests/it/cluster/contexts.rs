@@ -1,0 +1,294 @@
+//! Deleted stays deleted without tombstones: for nodes that were away, and for old, copied and
+//! emptied data directories. Also very large contexts, and a peer that has lost records.
+
+use std::fs;
+
+use kvs::clock::Clock;
+use kvs::model::Dot;
+use kvs::store::engine::{Engine, Family};
+use kvs::store::rocks::{DATABASE_DIR, Rocks};
+use rand::RngExt;
+use serde_json::{Value, json};
+
+use crate::support::client::text;
+use crate::support::command::kvs;
+use crate::support::node::copy_directory;
+use crate::support::peer::{Peer, push, record};
+use crate::support::{Cluster, Node, SOON, Site, ensure, eventually};
+
+const DELETED: usize = 1_000;
+
+/// Writes `count` values below `prefix`.
+async fn fill(node: &Node, prefix: &str, count: usize) {
+    let put = |n| json!({"put": {"key": format!("{prefix}/{n}"), "data": n}});
+    for puts in (0..count).map(put).collect::<Vec<_>>().chunks(1_000) {
+        let txn = json!({"compare": [], "success": puts, "failure": []});
+        node.client.post_json("/txn", &txn).await.expect(200);
+    }
+}
+
+async fn items(node: &Node, route: &str) -> Vec<Value> {
+    let page = node.client.get(&format!("{route}?limit=1000")).await.expect(200).json();
+    page["items"].as_array().expect("items").clone()
+}
+
+/// Waits until each of `nodes` has `keys` live values and no dead record.
+async fn drop_the_dead(nodes: &[Node], keys: usize) {
+    eventually(SOON, "the dead records are dropped", async || {
+        for node in nodes {
+            let view = node.client.cluster().await;
+            ensure(view["keys"] == keys && view["tombstones"] == 0, || view.to_string())?;
+        }
+        Ok(())
+    })
+    .await;
+}
+
+/// Three nodes with the key `kept` and many keys below `gone`, half of which n3 wrote.
+async fn three() -> Cluster {
+    let cluster = Site::clustered().set("storage.tombstones_kept", "1s").cluster(3).await;
+    cluster.nodes[0].client.put("/kv/kept", "x").await.expect(201);
+    fill(&cluster.nodes[0], "gone/n1", DELETED / 2).await;
+    fill(&cluster.nodes[2], "gone/n3", DELETED / 2).await;
+    cluster.converged().await;
+    cluster
+}
+
+/// Has the last of `nodes` delete all below `gone` and write `later`; waits until no tombstone is
+/// left.
+async fn delete_for_good(nodes: &[Node]) {
+    let client = &nodes.last().expect("a node").client;
+    assert_eq!(client.delete("/scan/gone").await.expect(200).json()["deleted"], DELETED);
+    client.put("/kv/later", "x").await.expect(201);
+    drop_the_dead(nodes, 2).await;
+}
+
+/// Starts a node on stale data and writes `own` to it before it can reach any of the others.
+async fn returns_with_a_write(cluster: &mut Cluster, start: impl Future<Output = Node>) {
+    cluster.nodes.iter().for_each(Node::pause);
+    let node = start.await;
+    assert_eq!(items(&node, "/scan/gone").await.len(), DELETED, "its data is stale");
+    node.client.put("/kv/own", "x").await.expect(201);
+    cluster.nodes.iter().for_each(Node::resume);
+    cluster.nodes.push(node);
+}
+
+/// Checks that all nodes end up with exactly `keys`.
+async fn all_have(cluster: &Cluster, keys: &[&str]) {
+    cluster.converged().await;
+    for node in &cluster.nodes {
+        let found: Vec<_> = items(node, "/scan/").await.iter().map(|i| text(&i["key"])).collect();
+        assert_eq!(found, keys, "on {}", node.place.name);
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_was_away_brings_its_new_writes_and_no_deleted_value() {
+    let mut cluster = three().await;
+    let mut away = cluster.nodes.remove(2);
+    away.kill();
+    delete_for_good(&cluster.nodes).await;
+    let let_go = async |node: &Node| node.client.metric("kvs_let_go_total", &[]).await;
+    let before = let_go(&cluster.nodes[0]).await;
+    returns_with_a_write(&mut cluster, away.restart()).await;
+    all_have(&cluster, &["kept", "later", "own"]).await;
+    assert_eq!(let_go(&cluster.nodes[0]).await, before, "none returned even for a moment");
+
+    let back = &cluster.nodes[2];
+    assert_eq!(let_go(back).await, DELETED as u64);
+    for (writer, causal) in [("n1", "let_go"), ("n3", "unknown")] {
+        let reports = items(back, &format!("/superseded/gone/{writer}")).await;
+        assert_eq!(reports.len(), DELETED / 2);
+        for report in reports {
+            assert!(report["causal"] == causal && report["winner"].is_null(), "{report}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_older_copy_of_a_directory_brings_no_deleted_value_and_gets_its_later_writes_back() {
+    let mut cluster = three().await;
+    let place = &cluster.nodes[2].place;
+    let (data, copy) = (place.data_dir(), place.dir.join("copy"));
+    cluster.nodes[2].kill();
+    copy_directory(&data, &copy);
+    cluster.replace(2, Node::restart).await;
+    cluster.converged().await;
+    delete_for_good(&cluster.nodes).await;
+    let mut node = cluster.nodes.remove(2);
+    node.kill();
+    fs::remove_dir_all(&data).expect("the directory is removed");
+    fs::rename(&copy, &data).expect("the copy takes its place");
+    returns_with_a_write(&mut cluster, node.restart()).await;
+    all_have(&cluster, &["kept", "later", "own"]).await;
+}
+
+#[tokio::test]
+async fn a_copy_under_another_name_runs_beside_the_original_and_brings_no_deleted_value() {
+    let mut cluster = three().await;
+    let copy = cluster.site.place("n4", &[&cluster.nodes[0]]);
+    cluster.nodes[2].stop().await;
+    copy_directory(&cluster.nodes[2].place.data_dir(), &copy.data_dir());
+    cluster.replace(2, Node::restart).await;
+    cluster.converged().await;
+    delete_for_good(&cluster.nodes).await;
+    returns_with_a_write(&mut cluster, copy.start()).await;
+    assert_ne!(cluster.nodes[3].id, cluster.nodes[2].id);
+    cluster.nodes[2].client.put("/kv/original", "x").await.expect(201);
+    all_have(&cluster, &["kept", "later", "original", "own"]).await;
+}
+
+#[tokio::test]
+async fn an_emptied_node_is_filled_and_passes_on_deletes_that_it_never_saw() {
+    let mut cluster = three().await;
+    let mut away = cluster.nodes.remove(0);
+    away.kill();
+    delete_for_good(&cluster.nodes).await;
+    let mut emptied = cluster.nodes.remove(1);
+    emptied.kill();
+    fs::remove_dir_all(emptied.place.data_dir()).expect("the directory is removed");
+    let seed = cluster.nodes[0].gossip.expect("an address").to_string();
+    emptied.place.set("gossip.seeds", vec![seed]);
+    cluster.nodes.push(emptied.restart().await);
+    cluster.nodes[1].serves().await;
+    cluster.nodes[1].client.put("/kv/new", "x").await.expect(201);
+    all_have(&cluster, &["kept", "later", "new"]).await;
+
+    // the last node that ever had the tombstones goes
+    cluster.synced().await;
+    cluster.nodes.remove(0).stop().await;
+    returns_with_a_write(&mut cluster, away.restart()).await;
+    all_have(&cluster, &["kept", "later", "new", "own"]).await;
+}
+
+#[tokio::test]
+async fn expired_values_and_tombstones_leave_every_node_with_their_history() {
+    let site = Site::clustered().set("storage.tombstones_kept", "1s");
+    let cluster = site.set("sync.clock_drift_max", "3s").cluster(2).await;
+    let client = &cluster.nodes[0].client;
+    for path in ["/kv/kept?ttl=1h", "/kv/expired?ttl=100ms", "/kv/deleted"] {
+        client.put(path, "x").await.expect(201);
+    }
+    client.delete("/kv/deleted").await.expect(200);
+    cluster.converged().await;
+    drop_the_dead(&cluster.nodes, 1).await;
+    let mut dropped = 0;
+    for node in &cluster.nodes {
+        node.client.get("/history/deleted").await.expect(404);
+        node.client.get("/history/expired").await.expect(404);
+        dropped += node.client.metric("kvs_store_collected_total", &[]).await;
+    }
+    assert!(dropped >= 2, "{dropped}");
+    all_have(&cluster, &["kept"]).await;
+}
+
+#[tokio::test]
+async fn with_50_000_actors_an_opening_between_two_busy_nodes_stays_below_20_kb() {
+    // without pushes, the contexts differ at every opening
+    let site = Site::clustered().set("sync.push", false).set("sync.interval", "1h");
+    let mut cluster = site.cluster(2).await;
+    let mut rng = Clock::system().rng();
+    let dots: Vec<_> = (0..50_000).map(|_| Dot::new(rng.random(), 1)).collect();
+    let peer = Peer::connect(&cluster.site, "n9", &cluster.nodes[0]).await;
+    for (n, replaced) in dots.chunks(1_000).enumerate() {
+        peer.send_push(&push(vec![record(&format!("old/{n}"), b"x")], replaced.to_vec())).await;
+        cluster.nodes[0].reads(&format!("/kv/old/{n}"), "x").await;
+    }
+    cluster.synced().await;
+    cluster.replace(1, Node::kill_and_restart).await;
+    cluster.converged().await;
+    let [first, second] = &cluster.nodes[..] else { unreachable!("two nodes") };
+
+    // the second node has learned the dots: it ignores their records
+    let late = dots.iter().step_by(499).map(|dot| {
+        let mut late = record(&format!("late/{}", dot.actor), b"x");
+        late.header.dot = *dot;
+        late
+    });
+    let peer = Peer::connect(&cluster.site, "n9", second).await;
+    peer.push(late.chain([record("late/unseen", b"x")]).collect()).await;
+    second.reads("/kv/late/unseen", "x").await;
+    assert_eq!(items(second, "/scan/late").await.len(), 1);
+    cluster.synced().await;
+
+    let spent = async || first.client.metric("kvs_sync_context_bytes_total", &[]).await;
+    for round in 0..5 {
+        fill(first, &format!("first/{round}"), 100).await;
+        fill(second, &format!("second/{round}"), 100).await;
+        let before = spent().await;
+        first.client.sync().await;
+        let bytes = spent().await - before;
+        println!("an opening took {bytes} bytes");
+        assert!((1..20_000).contains(&bytes), "{bytes} bytes");
+        first.client.get(&format!("/kv/second/{round}/99")).await.expect(200);
+        second.client.get(&format!("/kv/first/{round}/99")).await.expect(200);
+    }
+}
+
+const VALUES: usize = 3_000;
+
+/// A cluster whose last node has lost every second record, but not its context.
+async fn damaged(count: usize) -> Cluster {
+    let mut cluster = Site::clustered().cluster(count).await;
+    fill(&cluster.nodes[0], "v", VALUES).await;
+    cluster.converged().await;
+    cluster.synced().await;
+    let mut node = cluster.nodes.pop().expect("a node");
+    node.kill();
+    {
+        let engine = Rocks::open(&node.place.data_dir().join(DATABASE_DIR), 8 << 20, true);
+        let engine = engine.expect("the database opens");
+        let opened = engine.opened().expect("it is open");
+        let mut fault = opened.begin();
+        for n in (0..VALUES).step_by(2) {
+            fault.delete(Family::Records, format!("v/{n}").as_bytes()).expect("it is deleted");
+        }
+        fault.commit().expect("it is committed");
+    }
+    let node = node.restart().await;
+    assert_eq!(node.client.cluster().await["keys"], VALUES / 2);
+    cluster.nodes.push(node);
+    cluster
+}
+
+/// Checks that sessions with the last node stop, whoever begins them, and cost no value.
+async fn sessions_stop(cluster: &Cluster) {
+    let (damaged, healthy) = cluster.nodes.split_last().expect("nodes");
+    for node in healthy {
+        damaged.shows(&node.id, "alive").await;
+        damaged.client.post("/cluster/sync", "").await.expect(200);
+        node.cannot_sync_with(damaged, "kvs sync --let-go").await;
+        assert_eq!(node.client.cluster().await["keys"], VALUES);
+        eventually(SOON, "the metric of the alert shows it", async || {
+            let stopped = node.client.metric("kvs_peer_unreached", &[("reason", "let_go")]).await;
+            ensure(stopped == 1, || stopped.to_string())
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn a_peer_that_lost_half_of_its_records_is_stopped_before_it_empties_the_others() {
+    let mut cluster = damaged(3).await;
+    sessions_stop(&cluster).await;
+    cluster.replace(1, Node::kill_and_restart).await;
+    sessions_stop(&cluster).await;
+    // the runbook's remedy
+    cluster.nodes[2].stop().await;
+    fs::remove_dir_all(cluster.nodes[2].place.data_dir()).expect("the directory is removed");
+    cluster.replace(2, Node::restart).await;
+    cluster.converged().await;
+    assert_eq!(cluster.nodes[2].client.cluster().await["keys"], VALUES);
+}
+
+#[tokio::test]
+async fn an_operator_can_let_a_stopped_session_delete_the_values() {
+    let cluster = damaged(2).await;
+    sessions_stop(&cluster).await;
+    let node = &cluster.nodes[0];
+    kvs(["--url", node.url(), "sync"]).expect(1);
+    kvs(["--url", node.url(), "sync", "--let-go"]).expect(0);
+    cluster.converged().await;
+    assert_eq!(node.client.cluster().await["keys"], VALUES / 2);
+    assert_eq!(items(node, "/superseded/v").await.len(), 1_000, "a full page of reports");
+}

@@ -1,0 +1,295 @@
+//! Follows the commits of all disks in the order in which they were made, and demands a reason for
+//! every record that comes or goes. It never reads a node's context.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvs::model::ancestry::Knew;
+use kvs::model::{Content, Dot, Header, Key, NodeId, Timestamp, Version};
+use tokio::time::Instant;
+
+use super::superseded::Loss;
+use super::{Audit, RecordId, described, id};
+use crate::disk::Commit;
+
+/// A write, as the disk of its origin first showed it.
+pub(super) struct Made {
+    pub header: Header,
+    /// What its key held before.
+    pub replaced: Option<RecordId>,
+    /// Whether it only gives `replaced` the present time.
+    pub is_restamp: bool,
+    /// The node that wrote it, and on which of its disks.
+    pub disk: (usize, u32),
+    /// See [`Commit::opened`].
+    pub opened: u32,
+    /// Whether another node took it.
+    is_shared: bool,
+}
+
+/// A change of one key on one disk.
+#[derive(Clone, Copy)]
+pub(super) struct Step {
+    commit: usize,
+    at: Instant,
+    /// What the key holds from now on.
+    pub holds: Option<RecordId>,
+    /// Whether a record went with nothing greater in its place.
+    falls: bool,
+}
+
+/// All that happened on one disk.
+#[derive(Clone, Default)]
+pub struct Replay {
+    commits: usize,
+    /// The ids that it was served under; the last is the present one.
+    pub(super) ids: Vec<NodeId>,
+    steps: BTreeMap<Key, Vec<Step>>,
+    /// The writes that it must never hold again, and since which commit.
+    gone: BTreeMap<Dot, usize>,
+    /// The greatest timestamp that it took from a peer, by the commits that raised it.
+    taken: BTreeMap<usize, Timestamp>,
+    pub(super) losses: Vec<Loss>,
+}
+
+/// The writes that were gone from a disk at one moment.
+pub struct Gone {
+    disk: (usize, u32),
+    dots: BTreeSet<Dot>,
+}
+
+impl Audit {
+    /// Checks the commits that were made since the last call.
+    pub fn follow_commits(&mut self) {
+        for commit in self.journal.take() {
+            let (slot, before) = (commit.slot, self.replays[commit.slot].losses.len());
+            self.replays[slot].commits = commit.number;
+            for (key, header) in &commit.records {
+                self.follow_change(&commit, key, header.as_ref());
+            }
+            self.check_report_count(&commit, before);
+        }
+    }
+
+    fn follow_change(&mut self, commit: &Commit, key: &Key, new: Option<&Header>) {
+        let (slot, old) = (commit.slot, self.current(commit.slot, key).cloned());
+        if old.as_ref() == new {
+            // Only its marks changed.
+            return;
+        }
+        let text = format!("node {slot} stores {}", new.map_or("nothing".to_owned(), described));
+        self.story.add_at(commit.at, Some(key), text);
+        let falls = old.as_ref().map(|old| old.version) > new.map(|new| new.version);
+        if let Some(new) = new.filter(|new| !self.writes.contains_key(&id(new))) {
+            self.check_write(commit, key, old.as_ref(), new);
+        } else {
+            if let Some(new) = new {
+                self.check_taken(commit, key, new);
+            }
+            if let Some(old) = &old {
+                if falls {
+                    self.check_let_go(commit, key, old);
+                }
+                self.note_loss(commit, key, old, new);
+            }
+        }
+        let (replay, holds) = (&mut self.replays[slot], new.map(id));
+        let old = old.filter(|old| new.is_none_or(|new| new.dot != old.dot));
+        replay.gone.extend(old.map(|old| (old.dot, commit.number)));
+        let step = Step { commit: commit.number, at: commit.at, holds, falls };
+        replay.steps.entry(key.clone()).or_default().push(step);
+    }
+
+    /// Checks a record that no disk had before.
+    fn check_write(&mut self, commit: &Commit, key: &Key, old: Option<&Header>, new: &Header) {
+        let (slot, at) = (commit.slot, new.version.timestamp);
+        let replay = &self.replays[slot];
+        let require = |holds: bool, what: &str| {
+            if !holds {
+                self.violated(Some(key), &format!("on node {slot}, {} {what}", described(new)));
+            }
+        };
+        require(replay.ids.last() == Some(&new.origin), "came before its origin had stored it");
+        require(new.ancestry.knew(new.origin, at) == Knew::Yes, "does not know itself");
+        let taken = replay.taken.values().next_back();
+        require(taken < Some(&at), "is not later than all that the node took from others");
+        let is_restamp = old.is_some_and(|old| {
+            (old.version.uuid, old.parent) == (new.version.uuid, new.parent)
+                && old.version > new.version
+        });
+        let parent = old.map(|old| old.version.uuid);
+        require(is_restamp || new.parent == parent, "does not name what it replaced");
+        if let Some(old) = old {
+            let falls = old.version >= new.version;
+            let is_ahead = old.version.timestamp > commit.now.plus(self.rules.clock_drift_max);
+            let may_fall =
+                is_ahead && (!self.writes[&id(old)].is_shared || self.restored.contains(&id(old)));
+            require(!falls || may_fall, "is not later than what it replaced");
+            let knows = |(origin, time): &(NodeId, Timestamp)| {
+                *time > at || new.ancestry.knew(*origin, *time) != Knew::No
+            };
+            require(old.ancestry.entries().iter().all(knows), "forgets what its parent knew");
+            let lifetime = |header: &Header| {
+                let written = header.version.timestamp.micros();
+                header.expires_at.map(|end| i128::from(end.micros()) - i128::from(written))
+            };
+            let is_same = old.content == new.content && lifetime(old) == lifetime(new);
+            require(!is_restamp || is_same, "changed its value or lifetime with its timestamp");
+        }
+        if let Some(old) = old.filter(|old| old.version > new.version) {
+            self.lowered.entry(key.clone()).or_default().insert(id(old));
+        }
+        self.tally.restamped += u64::from(is_restamp);
+        let (replaced, disk) = (old.map(id), (slot, self.disk(slot)));
+        let made = Made {
+            header: new.clone(),
+            replaced,
+            is_restamp,
+            disk,
+            opened: commit.opened,
+            is_shared: false,
+        };
+        self.writes.insert(id(new), made);
+    }
+
+    /// Checks a record that came from a peer.
+    fn check_taken(&mut self, commit: &Commit, key: &Key, new: &Header) {
+        let (slot, at) = (commit.slot, new.version.timestamp);
+        let require = |holds: bool, what: &str| {
+            if !holds {
+                self.violated(Some(key), &format!("node {slot} took {}, {what}", described(new)));
+            }
+        };
+        require(self.writes[&id(new)].header == *new, "whose dot names another write");
+        require(!self.replays[slot].gone.contains_key(&new.dot), "which was deleted or replaced");
+        require(at <= self.shared_time(commit.at), "which is ahead of all clocks but one");
+        require(self.agreed_lately(slot, commit.at), "although no other clock agrees with its own");
+        self.writes.entry(id(new)).and_modify(|made| made.is_shared = true);
+        let taken = &mut self.replays[slot].taken;
+        if taken.values().next_back() < Some(&at) {
+            taken.insert(commit.number, at);
+        }
+    }
+
+    /// Checks a record that went with nothing greater in its place. Either it had been dead for
+    /// long enough, or some node has dropped it or a dead record that beats it.
+    fn check_let_go(&mut self, commit: &Commit, key: &Key, old: &Header) {
+        if !self.is_dropped(key, old.version) {
+            if self.is_droppable(commit, old) {
+                self.dropped.insert(key.clone(), old.version);
+            } else if !self.is_forked(key) {
+                let (slot, now, old) = (commit.slot, commit.now.micros(), described(old));
+                let what = format!("node {slot} let {old} go without a reason at {now}");
+                self.violated(Some(key), &what);
+            }
+        }
+        self.tally.let_go += u64::from(old.is_live(commit.now));
+        self.tally.dropped += u64::from(!old.is_live(commit.now));
+    }
+
+    /// Whether two disks can have given different times to one write of a clock that was ahead.
+    /// Versions no longer explain what goes then; it must still stay gone, and be reported.
+    pub(super) fn is_forked(&self, key: &Key) -> bool {
+        self.lowered.get(key).is_some_and(|lowered| !lowered.is_disjoint(&self.restored))
+    }
+
+    /// Whether a sweep may drop this record. One clock alone makes nothing old.
+    fn is_droppable(&self, commit: &Commit, header: &Header) -> bool {
+        let (now, kept) = (commit.now.min(self.shared_time(commit.at)), self.rules.dead_kept);
+        if header.content == Content::Tombstone {
+            return kept.is_none_or(|kept| header.version.timestamp.plus(kept) <= now);
+        }
+        let kept = kept.unwrap_or_default().max(self.rules.clock_drift_max);
+        header.expires_at.is_some_and(|end| end.plus(kept) <= now)
+    }
+
+    /// The changes of a key on the present disk of a node, oldest first.
+    pub(super) fn steps(&self, slot: usize, key: &Key) -> &[Step] {
+        self.replays[slot].steps.get(key).map_or(&[], Vec::as_slice)
+    }
+
+    /// What the disk of a node holds for a key.
+    pub(super) fn current(&self, slot: usize, key: &Key) -> Option<&Header> {
+        Some(&self.writes[&self.steps(slot, key).last()?.holds?].header)
+    }
+
+    /// What a write replaced on its origin.
+    pub(super) fn replaced(&self, header: &Header) -> Option<&Header> {
+        Some(&self.writes[&self.writes.get(&id(header))?.replaced?].header)
+    }
+
+    /// Whether a key lost a record on this node `since` then, with nothing greater in its place.
+    pub(super) fn fell(&self, slot: usize, key: &Key, since: Instant) -> bool {
+        let steps = self.steps(slot, key).iter().rev();
+        steps.take_while(|step| step.at >= since).any(|step| step.falls)
+    }
+
+    /// Checks that the node stored a write before it acknowledged it.
+    pub(super) fn check_durable(&self, slot: usize, key: &Key, version: Version) {
+        let mut held = self.steps(slot, key).iter().rev().filter_map(|step| step.holds);
+        if !held.any(|(_, held)| held == version) {
+            let what = format!("node {slot} acknowledged {version:?}, which is not on its disk");
+            self.violated(Some(key), &what);
+        }
+    }
+
+    /// Whether some node has dropped this version of a key, or a greater one.
+    pub fn is_dropped(&self, key: &Key, version: Version) -> bool {
+        self.dropped.get(key) >= Some(&version)
+    }
+
+    /// What is gone from the disk of a node now.
+    pub fn gone(&mut self, slot: usize) -> Gone {
+        self.follow_commits();
+        let dots = self.replays[slot].gone.keys().copied().collect();
+        Gone { disk: (slot, self.disk(slot)), dots }
+    }
+
+    /// Notes that a node had a whole session with a peer. What was `gone` there before must now
+    /// stay gone here, even if the peer loses its disk.
+    pub fn exchanged(&mut self, slot: usize, gone: Gone) {
+        self.follow_commits();
+        let (peer, disk) = gone.disk;
+        if disk != self.disk(peer) {
+            return;
+        }
+        self.story.add(None, format!("node {slot} had a whole session with node {peer}"));
+        for key in self.replays[slot].steps.keys() {
+            if let Some(held) = self.current(slot, key).filter(|it| gone.dots.contains(&it.dot)) {
+                let what = format!("node {slot} keeps {}, gone on node {peer}", described(held));
+                self.violated(Some(key), &what);
+            }
+        }
+        let replay = &mut self.replays[slot];
+        for dot in gone.dots {
+            replay.gone.entry(dot).or_insert(replay.commits);
+        }
+    }
+
+    /// Notes that a process starts under this id.
+    pub fn starts(&mut self, slot: usize, id: NodeId) {
+        self.follow_commits();
+        self.replays[slot].ids.push(id);
+    }
+
+    /// What happened in the first `commits` on the disk of a node.
+    pub fn replay(&mut self, slot: usize, commits: usize) -> Replay {
+        self.follow_commits();
+        let mut replay = Replay { commits, ..self.replays[slot].clone() };
+        for steps in replay.steps.values_mut() {
+            steps.retain(|step| step.commit <= commits);
+        }
+        replay.gone.retain(|_, commit| *commit <= commits);
+        replay.taken.retain(|commit, _| *commit <= commits);
+        replay.losses.retain(|loss| loss.commit <= commits);
+        replay
+    }
+
+    /// Notes that a node lost its disk, or the end of it, and goes on with `replay`.
+    pub fn disk_lost(&mut self, slot: usize, replay: Replay) {
+        self.follow_commits();
+        *self.disks_lost.entry(slot).or_default() += 1;
+        self.txns.disk_lost(slot);
+        self.restored.extend(replay.steps.values().filter_map(|steps| steps.last()?.holds));
+        self.replays[slot] = replay;
+    }
+}
