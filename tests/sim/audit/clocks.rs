@@ -26,6 +26,12 @@ impl Audit {
         let skews = |slot: usize| self.clocks[slot].skews_within(UNDER_WAY_MAX, at);
         let (own, most) = (skews(slot), self.rules.clock_drift_max + BLUR);
         let mut others = (0..self.clocks.len()).filter(|other| *other != slot).flat_map(skews);
-        others.any(|other| own.iter().any(|own| Duration::from_micros(own.abs_diff(other)) <= most))
+        // A push tells the clock at which it was sent, so after a delay a clock that is ahead looks
+        // closer than it is. One that is behind never does.
+        let agrees = |own: i64, other: i64| {
+            let delay = if other > own { UNDER_WAY_MAX } else { Duration::ZERO };
+            Duration::from_micros(own.abs_diff(other)) <= most + delay
+        };
+        others.any(|other| own.iter().any(|own| agrees(*own, other)))
     }
 }
