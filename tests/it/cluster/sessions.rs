@@ -154,3 +154,17 @@ async fn large_values_go_over_sessions_too() {
     }
     cluster.converged().await;
 }
+
+/// The last report of a peer is older than its context, so equal fingerprints prove nothing.
+#[tokio::test]
+async fn a_session_brings_what_was_written_since_the_last_report() {
+    let site = Site::clustered().set("sync.push", false).set("sync.interval", "1h");
+    let cluster = site.cluster(2).await;
+    cluster.synced().await;
+    let (a, b) = (&cluster.nodes[0].client, &cluster.nodes[1].client);
+    for n in 0..10 {
+        a.put(&format!("/kv/{n}"), "new").await.expect(201);
+        b.sync().await;
+        b.get(&format!("/kv/{n}")).await.expect(200);
+    }
+}
