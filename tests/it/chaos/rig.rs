@@ -258,6 +258,8 @@ impl Rig {
     pub async fn fill_disk(&mut self) -> bool {
         let Some(disk) = self.small_disk.clone() else { return false };
         let node = &mut self.nodes[SMALL_DISK];
+        // an emptied node that cannot get its first data answers `syncing`, not `storage_full`
+        node.serves().await;
         node.place.bear("No space left on device");
         node.place.bear("the database is being opened again");
         node.place.bear("the disk is full but for a reserve");
