@@ -52,13 +52,14 @@ impl Audit {
         let mut line = std::iter::successors(Some(winner), |write| self.replaced(write));
         let knew = line.any(|write| write == lost);
         // A disk that was set back can give timestamps below those that it has forgotten, so its
-        // writes look known. Only the process that made them can tell.
+        // writes look known. So can a clock that went back after its disk was copied. Only the
+        // process that made them can tell.
         let (slot, made, at) = (commit.slot, &self.writes[&id(lost)], lost.version.timestamp);
         let can_tell = (made.disk, made.opened) == ((slot, self.disk(slot)), commit.opened)
             && !winner.ancestry.entries().contains(&(lost.origin, at));
         let wrong = match winner.ancestry.knew(lost.origin, at) {
-            Knew::Yes if !knew && self.disk(slot) == 0 => "is lost in silence to",
             Knew::Yes if !knew && can_tell => return Some(Causal::Concurrent),
+            Knew::Yes if !knew && self.disk(slot) == 0 => "is lost in silence to",
             Knew::No if knew && !self.is_forked(key) => "counts as concurrent with its successor",
             Knew::Yes => return None,
             Knew::No => return Some(Causal::Concurrent),
