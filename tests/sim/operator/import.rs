@@ -121,9 +121,12 @@ async fn play(seed: u64) -> u64 {
 #[test]
 fn what_is_imported_takes_the_place_of_nothing_newer_and_all_agree_on_it() {
     let first = crate::number("KVS_SIM_FIRST").unwrap_or_else(|| rand::random_range(0..1 << 40));
-    let back = (first..first + 40).map(|seed| {
+    let mut back = 0;
+    // few seeds bring anything back, so 40 of them are not always enough
+    let is_proven = (first..first + 400).any(|seed| {
         println!("imports: KVS_SIM_FIRST={seed}");
-        in_virtual_time(seed, play(seed))
+        back += in_virtual_time(seed, play(seed));
+        seed >= first + 39 && back > 20
     });
-    assert!(back.sum::<u64>() > 20, "too little came back to prove anything");
+    assert!(is_proven, "too little came back to prove anything");
 }
