@@ -50,8 +50,9 @@ fn check(world: &World, written: &Written) {
         assert!(last.is_empty() || last.contains(body), "{key} has {body:?}, not one of {last:?}");
     }
     for node in &world.nodes {
-        let store = &node.up.as_ref().expect("it is up").store;
-        store.check_invariants(true);
+        let up = node.up.as_ref().expect("it is up");
+        let store = &up.store;
+        store.check_invariants(up.is_settled());
         let latest = node.clock.now().plus(world.plan.clock_drift_max);
         for key in shown.keys() {
             let record = store.record_now(key).expect("the disk can be read");

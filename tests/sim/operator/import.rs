@@ -104,7 +104,9 @@ async fn play(seed: u64) -> u64 {
     world.agree().await;
     world.stay().await;
     for node in &world.nodes {
-        node.up.as_ref().expect("it is up").store.check_invariants(true);
+        let up = node.up.as_ref().expect("it is up");
+        // a sweep may be between its commit and the digest
+        up.store.check_invariants(up.is_settled());
     }
     let shown = shown(&world);
     if is_quiet {
