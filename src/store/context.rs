@@ -23,6 +23,9 @@ pub(super) struct Totals {
     pub high: Timestamp,
     /// No record has a greater timestamp.
     pub latest: Timestamp,
+    /// The greatest timestamp that a local write has replaced with a lower one, after the clock
+    /// went back. A copy of this disk may still have such a write.
+    pub retracted: Timestamp,
     pub dead_bytes: u64,
 }
 

@@ -176,6 +176,14 @@ fn nodes_that_swept_and_nodes_that_did_not_hold_the_same() {
     assert!(outcome.audited.dropped > 50);
 }
 
+/// A disk is copied, its clock goes back an hour, and the copy is started beside it.
+#[test]
+fn a_write_with_a_lower_timestamp_is_not_lost_to_a_copy_of_its_disk() {
+    for seed in [915_616_756_916, 470_159_757_907] {
+        assert!(count(&run(Plan::draw(seed)), "cloned") > 0);
+    }
+}
+
 /// Storage fails before or after it has done its work, and the client asks again.
 #[test]
 fn a_retry_tells_what_became_of_a_request() {

@@ -35,7 +35,7 @@ impl Check<'_> {
     /// Compares the `stored` totals with those of all records.
     pub(super) fn totals(&mut self, stored: Option<Totals>) {
         let Some(stored) = stored else { return };
-        let Totals { high, latest, dead_bytes } = self.totals;
+        let Totals { high, latest, dead_bytes, .. } = self.totals;
         for (name, bound, at) in [("high", stored.high, high), ("latest", stored.latest, latest)] {
             if bound < at {
                 let problem = format!("`{name}` is earlier than a record of {}", at.rfc3339());

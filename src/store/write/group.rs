@@ -199,7 +199,12 @@ impl<'a> Group<'a> {
             if new.as_ref().is_none_or(|new| new.stored.header.dot != stored.header.dot) {
                 self.see(stored.header.dot);
             }
-            self.stamps().totals.remove(key, &stored);
+            let (node, totals) = (self.shared.identity.node, &mut self.stamps().totals);
+            let (old, new) = (stored.header.version, new.as_ref().map(|new| &new.stored.header));
+            if new.is_some_and(|new| new.origin == node && new.version < old) {
+                totals.retracted = totals.retracted.max(old.timestamp);
+            }
+            totals.remove(key, &stored);
             if let Some((family, at)) = stored.index() {
                 self.delete(family, &layout::expiry_key(at, key))?;
             }

@@ -99,10 +99,12 @@ fn causal(view: &View<'_>, stored: &Stored, winner: &Header) -> Option<Causal> {
         return None;
     }
     let knew = |timestamp| winner.ancestry.knew(lost.origin, timestamp);
-    // This process wrote nothing later to the key. If the winner knows a later write of this node,
-    // that was made before the disk was set back, and cannot have known this one.
+    // The winner may know a write of this node with a later timestamp. That usually followed the
+    // lost one, on a disk that has since been restored from a backup. But it came first if this
+    // process made the lost one, and it may have come first if the clock has gone back past it.
     let is_of_this_process = view.stamps.last.is_some_and(|last| last.actor == lost.dot.actor);
-    if is_of_this_process && knew(lost.version.timestamp.next()) == Knew::Yes {
+    let is_retracted = knew(view.stamps.totals.retracted.next()) != Knew::Yes;
+    if (is_of_this_process || is_retracted) && knew(lost.version.timestamp.next()) == Knew::Yes {
         return Some(Causal::Concurrent);
     }
     match knew(lost.version.timestamp) {

@@ -48,6 +48,8 @@ pub struct Replay {
     gone: BTreeMap<Dot, usize>,
     /// The greatest timestamp that it took from a peer, by the commits that raised it.
     taken: BTreeMap<usize, Timestamp>,
+    /// The timestamps that its node replaced with lower ones, and in which commit.
+    pub(super) retracted: Vec<(usize, Timestamp)>,
     pub(super) losses: Vec<Loss>,
 }
 
@@ -93,6 +95,9 @@ impl Audit {
             }
         }
         let (replay, holds) = (&mut self.replays[slot], new.map(id));
+        if falls && new.is_some_and(|new| replay.ids.last() == Some(&new.origin)) {
+            replay.retracted.extend(old.iter().map(|old| (commit.number, old.version.timestamp)));
+        }
         let old = old.filter(|old| new.is_none_or(|new| new.dot != old.dot));
         replay.gone.extend(old.map(|old| (old.dot, commit.number)));
         let step = Step { commit: commit.number, at: commit.at, holds, falls };
@@ -135,9 +140,9 @@ impl Audit {
             let is_same = old.content == new.content && lifetime(old) == lifetime(new);
             require(!is_restamp || is_same, "changed its value or lifetime with its timestamp");
         }
-        if let Some(old) = old.filter(|old| old.version > new.version) {
-            self.lowered.entry(key.clone()).or_default().insert(id(old));
-        }
+        let line = std::iter::successors(old, |write| self.replaced(write));
+        let lowered: Vec<_> = line.take_while(|old| old.version > new.version).map(id).collect();
+        self.lowered.entry(key.clone()).or_default().extend(lowered);
         self.tally.restamped += u64::from(is_restamp);
         let (replaced, disk) = (old.map(id), (slot, self.disk(slot)));
         let made = Made {
@@ -280,6 +285,7 @@ impl Audit {
         }
         replay.gone.retain(|_, commit| *commit <= commits);
         replay.taken.retain(|commit, _| *commit <= commits);
+        replay.retracted.retain(|(commit, _)| *commit <= commits);
         replay.losses.retain(|loss| loss.commit <= commits);
         replay
     }

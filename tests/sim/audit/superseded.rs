@@ -52,11 +52,16 @@ impl Audit {
         let mut line = std::iter::successors(Some(winner), |write| self.replaced(write));
         let knew = line.any(|write| write == lost);
         // A disk that was set back can give timestamps below those that it has forgotten, so its
-        // writes look known. So can a clock that went back after its disk was copied. Only the
-        // process that made them can tell.
+        // writes look known. Only the process that made them can tell.
         let (slot, made, at) = (commit.slot, &self.writes[&id(lost)], lost.version.timestamp);
         let can_tell = (made.disk, made.opened) == ((slot, self.disk(slot)), commit.opened)
             && !winner.ancestry.entries().contains(&(lost.origin, at));
+        // After its clock went back, a node cannot tell which of two writes came first.
+        let retracted = self.replays[slot].retracted.iter().map(|(_, at)| *at).max();
+        let known = winner.ancestry.entries().iter().find(|(origin, _)| *origin == lost.origin);
+        if known.is_some_and(|(_, known)| at < *known && Some(*known) <= retracted) {
+            return Some(Causal::Concurrent);
+        }
         let wrong = match winner.ancestry.knew(lost.origin, at) {
             Knew::Yes if !knew && can_tell => return Some(Causal::Concurrent),
             Knew::Yes if !knew && self.disk(slot) == 0 => "is lost in silence to",
