@@ -30,7 +30,7 @@
 //! - Decisions read a view and return effects; one place applies them.
 //! - `model` and `proto` never see a clock, entropy, a socket or tokio. `clock` is the only reader
 //!   of time and entropy.
-//! - axum stays in `http`, rocksdb in `store/disk/rocks`, quinn in `peer`, foca in
+//! - axum stays in `http`, rocksdb in `store/engine/rocks`, quinn in `peer`, foca in
 //!   `proto/membership`, rustls in `certificate`, `peer`, `http/server` and `cli/trust`.
 //! - There is no leader, no quorum and no lock between nodes. A feature that needs one is not here.
 //! - Bytes from outside give an error, never a panic; a panic is a bug.

@@ -116,7 +116,7 @@ fn crates_time_entropy_and_tasks_stay_behind_their_fences() {
     ];
     let good = [
         ("src/http/mod.rs", "use axum::Router;"),
-        ("src/store/disk/rocks/mod.rs", "use rocksdb::DB; // not axum::Router"),
+        ("src/store/engine/rocks/mod.rs", "use rocksdb::DB; // not axum::Router"),
         ("src/proto/membership.rs", "use foca::Foca;"),
         ("src/proto/schedule.rs", "use rand::Rng; fn f(rng: &mut rand::rngs::StdRng) {}"),
         ("src/node/mod.rs", "tokio::spawn(async {});"),

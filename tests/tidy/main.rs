@@ -78,7 +78,7 @@ const FENCES: [(&[&str], &[&str], &str); 8] = [
         &["src/http/", "src/http.rs"],
         "the HTTP library stays in src/http",
     ),
-    (&["rocksdb::"], &["src/store/disk/rocks/"], "rocksdb stays in store/disk/rocks"),
+    (&["rocksdb::"], &["src/store/engine/rocks/"], "rocksdb stays in store/engine/rocks"),
     (&["quinn::"], &["src/peer/"], "quinn stays in src/peer"),
     (
         &["rustls::", "tokio_rustls::"],

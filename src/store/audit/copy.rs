@@ -234,7 +234,7 @@ mod tests {
     use crate::clock::Fixed;
     use crate::store::audit::RefusedAccess;
     use crate::store::audit::verify::{AuditChain, verify};
-    use crate::store::disk::memory::Memory;
+    use crate::store::engine::memory::Memory;
     use crate::store::tests::{Opened, START, put};
 
     fn found(dir: &Path, head: Option<AuditHead>) -> (u64, u64) {

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::AuditLog;
 use super::chain::AuditHead;
-use crate::store::disk::engine::{Engine, Family};
 use crate::store::disk::layout;
+use crate::store::engine::{Engine, Family};
 use crate::store::{ReadError, Shared};
 
 /// Which lines the store holds: in blocks, each under the number of its first line.

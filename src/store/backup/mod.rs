@@ -22,8 +22,8 @@ use uuid::Uuid;
 pub use restore::{RestoreError, Restored, restore};
 
 use super::Store;
-use super::disk::engine::EngineError;
 use super::disk::identity::OpenError;
+use super::engine::EngineError;
 use super::rocks::{DATABASE_DIR, Rocks, RocksSettings};
 use super::verify::{VerifyNews, verify};
 use crate::clock::Clock;

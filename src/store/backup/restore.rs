@@ -12,9 +12,9 @@ use uuid::Uuid;
 use super::{Backup, COPY, FileError, FileSum, MANIFEST, PARTIAL, sync_dir};
 use crate::clock::Clock;
 use crate::proto::system::{GossipKeys, SystemSet};
-use crate::store::disk::engine::{Engine, EngineError};
 use crate::store::disk::identity::{Identity, OpenError, change_meta};
 use crate::store::disk::layout::{self, encode_meta};
+use crate::store::engine::{Engine, EngineError};
 use crate::store::rocks::{DATABASE_DIR, Rocks, database_dir};
 use crate::store::{ReadError, meta};
 

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::engine::{Engine, EngineError, Family};
 use super::layout::{FEED_EPOCH, FORMER_IDS, IDENTITY, NAME, encode_meta};
 use crate::clock::Clock;
 use crate::model::{NodeId, Timestamp};
+use crate::store::engine::{Engine, EngineError, Family};
 use crate::store::{ReadError, meta};
 
 /// The persistent identity of a node.

@@ -7,12 +7,9 @@
 //! family. Nothing here decides on writes.
 
 mod codec;
-pub mod engine;
 mod front;
 pub mod identity;
 pub mod layout;
-pub mod memory;
 pub mod meta_entries;
 mod record_entry;
-pub mod rocks;
 pub mod split;

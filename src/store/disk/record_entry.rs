@@ -4,12 +4,12 @@
 use bytes::Bytes;
 
 use super::codec::{DECODE_BYTES_MAX, encode_plain_into};
-use super::engine::Family;
 use super::front::{Addition, BodyPlace, RecordFront, StoredFront, Touched, ValueName};
 use crate::model::record::RecordHash;
 use crate::model::{Content, Header, Timestamp};
 use crate::proto::wire::record_bytes;
 use crate::store::ReadError;
+use crate::store::engine::Family;
 
 /// The format byte of an entry of `records` and `history`.
 const RECORD_V1: u8 = 1;

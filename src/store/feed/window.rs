@@ -9,8 +9,8 @@ use std::ops::ControlFlow;
 use super::{Announcement, Cause, FeedEntry, FeedPosition};
 use crate::clock::Clock;
 use crate::model::Key;
-use crate::store::disk::engine::{Engine, Family};
 use crate::store::disk::layout::{self, FeedItem};
+use crate::store::engine::{Engine, Family};
 use crate::store::{ReadError, Shared, Store};
 
 /// A block holds at most this many changes, so that decoding one is bounded.

@@ -5,8 +5,8 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use crate::model::{Key, Prefix, Version};
-use crate::store::disk::engine::Family;
 use crate::store::disk::layout::Stored;
+use crate::store::engine::Family;
 use crate::store::{ReadError, Store, checked_key};
 
 /// The place of a child in the order of `name` for keys and `name/` for directories. One name can

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::proto::digest::{Delta, Digest, Element, ElementKey, Piece, Sum, Total};
-use crate::store::disk::engine::{Engine, Family};
 use crate::store::disk::layout::{self, Summary};
+use crate::store::engine::{Engine, Family};
 use crate::store::{Counts, ReadError};
 
 /// The sums of the records of a range.

@@ -60,8 +60,8 @@ mod tests {
 
     use super::*;
     use crate::clock::Fixed;
-    use crate::store::disk::engine::Engine;
-    use crate::store::disk::memory::Memory;
+    use crate::store::engine::Engine;
+    use crate::store::engine::memory::Memory;
     use crate::store::tests::{Opened, START, delete, put, rocks};
 
     #[tokio::test]

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use crate::model::{Key, Timestamp};
-use crate::store::disk::engine::Family;
 use crate::store::disk::layout::{self, Body, Stored};
+use crate::store::engine::Family;
 use crate::store::{Outcome, ReadError, Revision, Shared, Store};
 
 /// How often a history is read again because the key was written meanwhile.

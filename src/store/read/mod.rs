@@ -15,8 +15,8 @@ mod superseded;
 
 use bytes::Bytes;
 
-use super::disk::engine::Family;
 use super::disk::layout::{self, Body, Stored, ValueName};
+use super::engine::Family;
 use super::{Entry, ReadError, Shared, Store, missing_value};
 use crate::model::{Header, Key, Record};
 

@@ -16,7 +16,7 @@ use quick_cache::sync::{Cache, DefaultLifecycle, GuardResult};
 use crate::clock::Clock;
 use crate::model::Key;
 use crate::store::ReadError;
-use crate::store::disk::engine::{Engine, Family};
+use crate::store::engine::{Engine, Family};
 
 /// What a record takes besides its bytes: those of its key, and the cache's own.
 const ENTRY_BYTES: usize = 160;

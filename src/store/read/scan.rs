@@ -9,8 +9,8 @@ use super::digest;
 use crate::model::{Header, Key, Prefix, Record, Timestamp};
 use crate::proto::digest::{Piece, Place, ShortId, Sum};
 use crate::proto::reconcile::{Listed, Replica};
-use crate::store::disk::engine::Family;
 use crate::store::disk::layout::{Body, Stored};
+use crate::store::engine::Family;
 use crate::store::{Entry, Page, ReadError, Store, WriteError, checked_key};
 
 impl Store {

@@ -5,8 +5,8 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use crate::model::{Content, Header, Key, Prefix};
-use crate::store::disk::engine::Family;
 use crate::store::disk::layout::{self, Stored};
+use crate::store::engine::Family;
 use crate::store::feed::FeedPosition;
 use crate::store::write::reports::StoredReport;
 use crate::store::{

@@ -22,10 +22,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::disk::engine::EngineError;
 use super::disk::layout::{Marks, Stored, Touched};
-use super::disk::memory::Memory;
-use super::disk::rocks::Rocks;
+use super::engine::EngineError;
+use super::engine::memory::Memory;
+use super::engine::rocks::Rocks;
 use super::*;
 use crate::clock::Fixed;
 use crate::model::Record;

@@ -6,8 +6,8 @@ use std::sync::Mutex;
 
 use bytes::Bytes;
 
-use crate::store::disk::engine::{Engine, EngineError, Family, Opened, Visit};
-use crate::store::disk::memory::Memory;
+use crate::store::engine::memory::Memory;
+use crate::store::engine::{Engine, EngineError, Family, Opened, Visit};
 
 /// The engine in memory, and the records that die after scans to come.
 #[derive(Debug, Default)]

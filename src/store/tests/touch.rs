@@ -1,7 +1,7 @@
 //! New lifetimes for values, which are stored once and make no revision.
 
 use super::*;
-use crate::store::disk::engine::Family;
+use crate::store::engine::Family;
 use crate::store::tests::lives::entries;
 
 const SECOND: u64 = 1_000_000;

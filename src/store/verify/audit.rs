@@ -2,7 +2,7 @@
 
 use super::{Check, problem_of};
 use crate::store::audit::queue::AuditQueue;
-use crate::store::disk::engine::Family;
+use crate::store::engine::Family;
 
 const LOGGED: &str = "the log in `audit` may lack lines, which `kvs audit verify` then names; the \
                       records are not concerned";

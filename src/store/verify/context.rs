@@ -2,8 +2,8 @@
 
 use super::{Check, RESTORE, problem_of, shown};
 use crate::store::context::{Knowledge, Totals};
-use crate::store::disk::engine::Family;
 use crate::store::disk::layout::{self, Stored};
+use crate::store::engine::Family;
 use crate::store::meta;
 
 const COUNTED: &str = "dead records may be dropped too early or too late; live values are safe";

@@ -7,8 +7,8 @@ use super::meta::MetaEntries;
 use super::{Check, problem_of};
 use crate::model::{Content, Key};
 use crate::store::ReadError;
-use crate::store::disk::engine::{EngineError, Family};
 use crate::store::disk::layout::{self, Stored};
+use crate::store::engine::{EngineError, Family};
 use crate::store::feed::{Cause, FeedEntry, block_entries};
 
 const FOLLOWERS: &str = "whoever follows the changes of this node must read the keys anew; the \

@@ -9,9 +9,9 @@ use crate::model::member::KnownMember;
 use crate::model::{NodeId, Timestamp};
 use crate::proto::system::SystemSet;
 use crate::store::audit::queue::AuditQueue;
-use crate::store::disk::engine::Family;
 use crate::store::disk::identity::Identity;
 use crate::store::disk::layout::{self, Extent};
+use crate::store::engine::Family;
 use crate::store::mode::{self, NodeMode};
 use crate::store::{ReadError, meta};
 

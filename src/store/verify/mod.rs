@@ -21,8 +21,8 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::context::Totals;
-use super::disk::engine::{Engine, Family};
 use super::disk::identity::{Identity, OpenError};
+use super::engine::{Engine, Family};
 use super::{Counts, ReadError};
 use crate::proto::context::Context;
 use crate::proto::digest::ElementKey;

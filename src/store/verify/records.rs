@@ -12,9 +12,9 @@ use super::{Check, RESTORE, problem_of, shown};
 use crate::model::Content;
 use crate::proto::digest::{Digest, ElementKey, Sum};
 use crate::store::checked_key;
-use crate::store::disk::engine::{EngineError, Family};
 use crate::store::disk::layout::{self, Body, Stored};
 use crate::store::disk::split;
+use crate::store::engine::{EngineError, Family};
 
 /// How many records a chunk has at most, and about how many revisions.
 const CHUNK_RECORDS_MAX: usize = 1024;

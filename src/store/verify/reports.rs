@@ -4,9 +4,9 @@ use std::ops::ControlFlow;
 
 use super::records::names;
 use super::{Check, problem_of, shown};
-use crate::store::disk::engine::{EngineError, Family};
 use crate::store::disk::layout::{self, Extent};
 use crate::store::disk::split;
+use crate::store::engine::{EngineError, Family};
 use crate::store::write::reports::StoredReport;
 use crate::store::{ReadError, checked_key};
 

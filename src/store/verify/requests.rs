@@ -3,9 +3,9 @@
 use std::ops::ControlFlow;
 
 use super::{Check, problem_of, shown};
-use crate::store::disk::engine::{EngineError, Family};
 use crate::store::disk::layout::Extent;
 use crate::store::disk::split::{self, RequestEntry};
+use crate::store::engine::{EngineError, Family};
 use crate::store::write::requests;
 
 const RETRIED: &str = "a retry of this request may be refused, or carried out once more";

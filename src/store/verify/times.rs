@@ -4,8 +4,8 @@ use std::ops::ControlFlow;
 
 use super::{Check, shown};
 use crate::model::Key;
-use crate::store::disk::engine::{EngineError, Family};
 use crate::store::disk::layout::{self, Stored};
+use crate::store::engine::{EngineError, Family};
 
 const DROPPED: &str = "nothing: the node drops the entry when its time has come";
 const NEVER_SWEPT: &str = "reads are correct, but the sweep misses the record until the key is \

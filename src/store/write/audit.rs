@@ -10,8 +10,8 @@ use super::view::View;
 use crate::model::{Condition, Header, Key, Version};
 use crate::store::audit::queue::{AuditQueue, visit_blocks};
 use crate::store::audit::{AuditLog, Author};
-use crate::store::disk::engine::Family;
 use crate::store::disk::layout;
+use crate::store::engine::Family;
 use crate::store::feed::Cause;
 use crate::store::{Change, Write, WriteError};
 

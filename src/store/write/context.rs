@@ -4,8 +4,8 @@ use super::group::Group;
 use crate::model::Dot;
 use crate::proto::context::Run;
 use crate::store::WriteError;
-use crate::store::disk::engine::Family;
 use crate::store::disk::layout;
+use crate::store::engine::Family;
 
 impl Group<'_> {
     /// Writes the runs that the group has changed, and the totals.

@@ -13,8 +13,8 @@ use crate::model::{Dot, Key, Timestamp};
 use crate::proto::context::Context;
 use crate::store::audit::lines::AuditLines;
 use crate::store::context::{Learnt, Stamps};
-use crate::store::disk::engine::{EngineError, Family, Opened, Transaction};
 use crate::store::disk::layout::{self, Extent, Stored, ValueName};
+use crate::store::engine::{EngineError, Family, Opened, Transaction};
 use crate::store::feed::Announcement;
 use crate::store::{ReadError, Shared, WriteError, mode};
 

@@ -1,8 +1,8 @@
 //! How a group changes the remembered requests and the reports.
 
 use super::group::Group;
-use crate::store::disk::engine::Family;
 use crate::store::disk::layout;
+use crate::store::engine::Family;
 use crate::store::{Causal, WriteError};
 
 impl Group<'_> {

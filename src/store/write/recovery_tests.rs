@@ -7,8 +7,8 @@ use tokio::task::JoinHandle;
 
 use crate::clock::{Clock, Fixed};
 use crate::model::{ContentType, Key};
-use crate::store::disk::engine::{Engine, EngineError, Family, Opened, Transaction, Visit};
-use crate::store::disk::memory::Memory;
+use crate::store::engine::memory::Memory;
+use crate::store::engine::{Engine, EngineError, Family, Opened, Transaction, Visit};
 use crate::store::{Change, Lifetime, ReadError, Store, Write, WriteError};
 use crate::telemetry::Metrics;
 

@@ -13,8 +13,8 @@ use super::reports::StoredReport;
 use crate::model::record::RecordHash;
 use crate::model::{Ancestry, Content, Dot, Header, Key, NodeId, Timestamp, Version};
 use crate::store::context::Stamps;
-use crate::store::disk::engine::{Family, Transaction};
 use crate::store::disk::layout::{self, Body, Extent, Stored, ValueName};
+use crate::store::engine::{Family, Transaction};
 use crate::store::{CURRENT_BYTES_MAX, Entry, ReadError, Shared, WriteError, missing_value};
 
 /// The entry that a key has now, decoded and as it is stored.

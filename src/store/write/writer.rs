@@ -21,7 +21,7 @@ use super::job::{Decided, Job};
 use super::parked::Parked;
 use super::view::Leaf;
 use crate::proto::digest::Delta;
-use crate::store::disk::engine::Engine;
+use crate::store::engine::Engine;
 use crate::store::read::digest::{Summand, Tree};
 use crate::store::state::{LOOK_AFTER_BYTES, LOOK_EVERY};
 use crate::store::{ReadError, Shared, WriteError};

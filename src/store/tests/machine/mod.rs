@@ -19,9 +19,9 @@ use uuid::Uuid;
 use crate::clock::{Clock, Fixed};
 use crate::model::{Dot, Key, NodeId, Prefix, Record, Timestamp};
 use crate::proto::context::{Context, Run};
-use crate::store::disk::engine::{Engine, Family};
-use crate::store::disk::memory::Memory;
-use crate::store::disk::rocks::Rocks;
+use crate::store::engine::memory::Memory;
+use crate::store::engine::rocks::Rocks;
+use crate::store::engine::{Engine, Family};
 use crate::store::feed::{FeedEntry, FeedPosition, FeedReader};
 use crate::store::verify::tests::verified;
 use crate::store::{

@@ -22,8 +22,8 @@ use rocksdb::{
     ReadOptions, SingleThreaded, WriteOptions,
 };
 
-use crate::store::disk::engine::{Engine, EngineError, Family, Opened, Transaction, Visit};
 use crate::store::disk::identity::OpenError;
+use crate::store::engine::{Engine, EngineError, Family, Opened, Transaction, Visit};
 use crate::telemetry::EngineFigures;
 use open::Opening;
 pub use open::RocksSettings;

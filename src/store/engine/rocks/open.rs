@@ -10,7 +10,7 @@ use rocksdb::{
 };
 
 use super::{Database, failed};
-use crate::store::disk::engine::{EngineError, Family};
+use crate::store::engine::{EngineError, Family};
 use crate::telemetry::EngineFigures;
 
 /// The memory of each family for writes that are not in a table file yet.

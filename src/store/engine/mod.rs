@@ -3,6 +3,9 @@
 //! There are two: RocksDB, and one in memory for the simulator and for tests of everything above.
 //! All writes come from the one writer, one transaction at a time.
 
+pub mod memory;
+pub mod rocks;
+
 use std::ops::ControlFlow;
 use std::path::Path;
 

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use bytes::Bytes;
 
-use super::engine::{Engine, EngineError, Family, Opened, Transaction, Visit};
+use super::{Engine, EngineError, Family, Opened, Transaction, Visit};
 
 type Entries = BTreeMap<(Family, Vec<u8>), Bytes>;
 
