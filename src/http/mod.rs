@@ -18,6 +18,7 @@
 
 mod access;
 mod answer;
+pub(crate) mod bodies;
 mod request;
 mod resources;
 mod server;

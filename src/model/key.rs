@@ -14,7 +14,7 @@ pub const KEY_BYTES_MAX: usize = 1024;
 /// A valid key: 1 to 1,024 bytes of UTF-8, segments separated by `/`, none of them empty, `.` or
 /// `..`, and no NUL.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[serde(try_from = "String")]
 pub struct Key(Arc<str>);
 
 /// The rule of keys that a text breaks. The messages are for API clients.

@@ -1,0 +1,563 @@
+//! The JSON response bodies of the API. The server writes them, the command line reads them, and
+//! the API description takes its schemas and field descriptions from them.
+//!
+//! Fields are serialized in declaration order. Types with a lifetime borrow values from the store
+//! when serializing, and own everything when deserialized.
+
+#![allow(dead_code, reason = "not all users have moved here yet")]
+#![allow(clippy::option_option, reason = "an absent field differs from a `null` one")]
+
+use std::borrow::Cow;
+use std::ops::Not;
+
+use base64::Engine as _;
+use base64::display::Base64Display;
+use base64::engine::general_purpose::STANDARD;
+use schemars::JsonSchema;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::value::RawValue;
+use uuid::Uuid;
+
+use super::answer::schema::{AnySchema, Base64Schema, FingerprintSchema, MomentSchema};
+use crate::model::{Key, MemberState, Timestamp};
+use crate::store::NodeMode;
+
+/// Bytes that appear in JSON as a base64 string.
+#[derive(Debug)]
+pub struct Base64<'a>(pub Cow<'a, [u8]>);
+
+impl Serialize for Base64<'_> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_str(&Base64Display::new(&self.0, &STANDARD))
+    }
+}
+
+impl<'de> Deserialize<'de> for Base64<'_> {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let bytes = STANDARD.decode(String::deserialize(from)?);
+        Ok(Self(bytes.map_err(serde::de::Error::custom)?.into()))
+    }
+}
+
+/// Deserializes a field as `Some` even if it is `null`.
+pub fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    from: D,
+) -> Result<Option<T>, D::Error> {
+    T::deserialize(from).map(Some)
+}
+
+/// A value with its version and metadata. In `/superseded` and `/watch` it can also be a delete.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("oneOf" = [
+    { "required": ["expires_at", "content_type", "size"] },
+    { "required": ["deleted"] }
+]))]
+pub struct Envelope<'a> {
+    pub key: Key,
+    pub uuid: Uuid,
+    pub timestamp: Timestamp,
+    /// The node that accepted the write.
+    pub origin: Uuid,
+    #[schemars(with = "MomentSchema")]
+    pub origin_joined_at: String,
+    /// The version this write replaced on its origin.
+    pub parent: Option<Uuid>,
+    /// `null` if the value never expires.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<MomentSchema>")]
+    pub expires_at: Option<Option<String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub content_type: Option<Cow<'a, str>>,
+    /// The size of the value in bytes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
+    pub size: Option<u64>,
+    /// The value, if it is JSON.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "AnySchema")]
+    pub data: Option<Cow<'a, RawValue>>,
+    /// The value, if it is not returned as JSON.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Base64Schema")]
+    pub data_base64: Option<Base64<'a>>,
+    /// `true` if the value is too large to include, no longer stored, or hidden from this token.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub omitted: bool,
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub deleted: bool,
+}
+
+/// An accepted write to a single key.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Written<'a> {
+    /// `true` for a swap.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub swapped: bool,
+    pub key: Key,
+    pub uuid: Uuid,
+    pub timestamp: Timestamp,
+    /// The node that accepted the write.
+    pub origin: Uuid,
+    /// `local` means that this node decided without asking other nodes. Another node may accept a
+    /// write with the same condition at the same time, so send all clients of a key to one node.
+    pub scope: Cow<'a, str>,
+    /// `true` for a delete.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub deleted: bool,
+    /// For a swap, the version it replaced, or `null` if the key did not exist.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<Previous>")]
+    pub previous: Option<Option<Previous>>,
+    /// For a patch, the new value.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "AnySchema")]
+    pub data: Option<Cow<'a, RawValue>>,
+    /// `true` if `data` exceeds 64 KiB, is no longer stored, or is hidden from this token.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub omitted: bool,
+    /// Absent if the value never expires.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "MomentSchema")]
+    pub expires_at: Option<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Previous {
+    pub uuid: Uuid,
+    pub timestamp: Timestamp,
+}
+
+/// An error (RFC 9457).
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Problem<'a> {
+    /// `urn:kvs:` followed by the code.
+    pub r#type: String,
+    pub title: Cow<'a, str>,
+    pub status: u16,
+    /// What went wrong and how to fix it.
+    pub detail: Cow<'a, str>,
+    /// A stable, machine-readable name for the error.
+    pub code: Cow<'a, str>,
+    /// `false` if a swap was rejected because its expectation was not met.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "bool")]
+    pub swapped: Option<bool>,
+    /// After a failed condition, the current value, or `null` if the key does not exist.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<Envelope<'_>>")]
+    pub current: Option<Option<Envelope<'a>>>,
+    /// The index, in `success` or `failure`, of the operation that aborted a transaction.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "usize")]
+    pub operation: Option<usize>,
+    /// The index of the patch operation that failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "usize")]
+    pub failed: Option<usize>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct TxnOutcome<'a> {
+    /// `true` if all compares passed and `success` ran; `false` if `failure` ran.
+    pub succeeded: bool,
+    /// The indexes of the compares that failed, in ascending order.
+    pub failed: Vec<u32>,
+    /// One result per operation, in order.
+    pub results: Vec<TxnResult<'a>>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum TxnResult<'a> {
+    Put {
+        key: Key,
+        uuid: Uuid,
+        timestamp: Timestamp,
+    },
+    Patch {
+        key: Key,
+        uuid: Uuid,
+        timestamp: Timestamp,
+        /// The new value.
+        #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+        #[schemars(with = "AnySchema")]
+        data: Option<Cow<'a, RawValue>>,
+        /// `true` if `data` exceeds 64 KiB, is no longer stored, or is hidden from this token.
+        #[serde(default, skip_serializing_if = "Not::not")]
+        omitted: bool,
+    },
+    Delete {
+        key: Key,
+        /// Whether the key existed.
+        deleted: bool,
+    },
+    /// `null` if the key does not exist.
+    Get(Option<Box<Envelope<'a>>>),
+}
+
+/// A page of `/ls`.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Children {
+    pub prefix: String,
+    /// Sorted by `name` for keys and by `name/` for directories.
+    pub children: Vec<Child>,
+    /// Pass this as `after` to get the next page. Absent on the last page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub next: Option<String>,
+}
+
+/// A key or a directory. A name that is both is listed twice.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Child {
+    /// The last path segment.
+    pub name: String,
+    #[schemars(extend("enum" = ["key", "dir"]))]
+    pub kind: Cow<'static, str>,
+    /// Absent for a directory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Uuid")]
+    pub uuid: Option<Uuid>,
+    /// Absent for a directory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Timestamp")]
+    pub timestamp: Option<Timestamp>,
+}
+
+/// A page of `/scan`.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Page<'a> {
+    pub prefix: String,
+    pub items: Vec<Envelope<'a>>,
+    /// Pass this as `after` to get the next page. Absent on the last page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub next: Option<String>,
+}
+
+/// The last line of an NDJSON scan with `end=true`.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EndLine {
+    /// Always `true`.
+    pub end: bool,
+    /// The number of lines before this one.
+    pub items: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Erased {
+    /// The number of keys deleted.
+    pub deleted: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct History<'a> {
+    pub key: Key,
+    /// Newest first.
+    pub revisions: Vec<Revision<'a>>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Revision<'a> {
+    pub uuid: Uuid,
+    pub timestamp: Timestamp,
+    /// The node that accepted the write.
+    pub origin: Uuid,
+    /// The version this write replaced on its origin.
+    pub parent: Option<Uuid>,
+    pub deleted: bool,
+    #[schemars(with = "Option<MomentSchema>")]
+    pub expires_at: Option<String>,
+    #[schemars(extend("enum" = ["current", "replaced", "superseded", "expired"]))]
+    pub outcome: Cow<'a, str>,
+    /// How many times the value was touched, if ever. `uuid` and `timestamp` then refer to the most
+    /// recent touch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
+    pub touched: Option<u64>,
+    /// The version that replaced this one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Uuid")]
+    pub by: Option<Uuid>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub content_type: Option<Cow<'a, str>>,
+    /// The size of the value in bytes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
+    pub size: Option<u64>,
+    /// The value, if it is JSON.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "AnySchema")]
+    pub data: Option<Cow<'a, RawValue>>,
+    /// The value, if it is not returned as JSON.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Base64Schema")]
+    pub data_base64: Option<Base64<'a>>,
+    /// `true` if the value is too large to include or is no longer stored.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub omitted: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct SupersededPage<'a> {
+    pub items: Vec<SupersededItem<'a>>,
+    /// Pass this as `since` in the next request. Present even on the last page.
+    pub next: String,
+    /// Whether reports between `since` and `next` may be missing. The oldest reports are dropped
+    /// once `storage.superseded_bytes_max` is exceeded.
+    pub truncated: bool,
+}
+
+/// A report of a write that lost a merge.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct SupersededItem<'a> {
+    pub key: Key,
+    pub lost: Envelope<'a>,
+    /// The write that replaced it, or `null` if the peer no longer had a record of the key.
+    pub winner: Option<Envelope<'a>>,
+    #[schemars(extend("enum" = ["concurrent", "unknown", "let_go"]))]
+    pub causal: Cow<'a, str>,
+    /// The transaction the lost write belonged to. All its writes share this uuid.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Uuid")]
+    pub txn: Option<Uuid>,
+    /// When this node merged the two writes.
+    #[schemars(with = "MomentSchema")]
+    pub at: String,
+}
+
+/// One node's view of the cluster.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Cluster {
+    /// `null` if clustering is disabled.
+    pub cluster_id: Option<Uuid>,
+    pub node: Node,
+    /// All members, including this node, sorted by name.
+    pub members: Vec<Member>,
+    /// The fingerprint of this node's store.
+    #[schemars(with = "FingerprintSchema")]
+    pub fingerprint: String,
+    /// The number of live values.
+    pub keys: u64,
+    /// The number of deleted or expired records.
+    pub tombstones: u64,
+    /// Whether all other alive members last reported the same fingerprint as this node. `null` if
+    /// none differs but a report is missing or older than three times `sync.interval`.
+    pub converged: Option<bool>,
+    /// The number of writes this node has acknowledged that no other member has seen, or `null` if
+    /// unknown.
+    pub unreplicated: Option<u64>,
+}
+
+/// The node that served the request.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Node {
+    #[serde(flatten)]
+    pub member: Member,
+    /// Whether the node is still waiting for its initial sync and cannot serve data.
+    pub syncing: bool,
+    /// Which members the initial sync is waiting for, and why.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub waits_for: String,
+    /// Present if the node is not ready because its clock disagrees with most alive peers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub clock_error: Option<String>,
+    /// The configured seeds, excluding this node.
+    pub seeds: Vec<Seed>,
+    /// The progress of a gossip key rotation, or a problem with the secret file.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub gossip_key: String,
+    pub certificates: Vec<Certificate>,
+    pub mode: NodeMode,
+    pub storage: Storage,
+    /// Present if the audit log is enabled and the token has the `admin` scope.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "AuditHead")]
+    pub audit: Option<AuditHead>,
+}
+
+/// The last line of the audit log. Save it elsewhere so you can detect truncation later.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct AuditHead {
+    /// The line number.
+    pub n: u64,
+    #[schemars(with = "FingerprintSchema")]
+    pub hash: String,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Storage {
+    /// Whether storage accepts all writes. If not, `/health/readable` explains why.
+    pub writable: bool,
+    /// Free disk space, or `null` if unknown.
+    pub free_bytes: Option<u64>,
+    /// The total size of the data files, or `null` if unknown.
+    pub used_bytes: Option<u64>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Seed {
+    /// The address as configured.
+    pub seed: String,
+    /// Why the seed has not responded recently.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub error: Option<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Certificate {
+    /// `http` for `http.tls.cert`, or `peer` for `peer.cert`.
+    pub door: String,
+    #[schemars(with = "MomentSchema")]
+    pub expires_at: String,
+    /// The subjects of the CAs in `peer.ca`. A peer's certificate must be signed by one of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub authorities: Vec<String>,
+    /// Why the files could not be reloaded. The previous certificate stays in use.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub error: Option<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Member {
+    pub id: Uuid,
+    pub name: String,
+    pub state: MemberState,
+    /// When the member entered this state, as far as this node knows.
+    #[schemars(with = "MomentSchema")]
+    pub since: String,
+    #[schemars(with = "MomentSchema")]
+    pub joined_at: String,
+    pub gossip: String,
+    pub peer: String,
+    pub http: String,
+    pub software: String,
+    /// The fingerprint the member last reported, or `null` if it has not reported yet.
+    #[schemars(with = "Option<FingerprintSchema>")]
+    pub fingerprint: Option<String>,
+    #[schemars(with = "Option<MomentSchema>")]
+    pub fingerprint_at: Option<String>,
+    /// The number of writes this node has acknowledged that the member has not seen, or `null` if
+    /// unknown.
+    pub unseen: Option<u64>,
+    #[schemars(with = "Option<MomentSchema>")]
+    pub last_sync_at: Option<String>,
+    /// How far the member's clock is ahead of this node's, or `null` if it is unreachable.
+    pub clock_skew_ms: Option<i64>,
+    /// Why this node cannot exchange data with the member.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub error: Option<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Sessions {
+    pub peers: Vec<Session>,
+}
+
+/// The result of syncing with one peer.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Session {
+    pub id: Uuid,
+    pub rounds: u64,
+    pub bytes_sent: u64,
+    pub bytes_received: u64,
+    pub records_sent: u64,
+    pub records_received: u64,
+    pub duration_ms: u64,
+    /// Why the session ended early.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub error: Option<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Mode {
+    pub mode: NodeMode,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Left {
+    /// The number of reports of superseded writes on this node. They are not replicated, so they
+    /// are unavailable once it stops.
+    pub superseded: u64,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct Imported {
+    /// Lines stored as new writes with their original uuids.
+    pub written: u64,
+    /// Lines skipped because the key already has the same or a newer version.
+    pub lost: u64,
+    /// Lines skipped because they have expired.
+    pub expired: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Backups {
+    pub backups: Vec<Backup>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Backup {
+    /// The backup's directory, relative to `backup.dir`.
+    pub path: String,
+    /// The backup contains every write acknowledged before this time.
+    #[schemars(with = "MomentSchema")]
+    pub at: String,
+    /// The number of live values.
+    pub keys: u64,
+    /// The total size of its files. Files shared with the database use no extra disk space.
+    pub bytes: u64,
+    /// Whether `backup.every` triggered the backup. Old scheduled backups are deleted
+    /// automatically.
+    pub scheduled: bool,
+    /// How long the backup took. Only returned when creating a backup.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
+    pub duration_ms: Option<u64>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Revocations {
+    /// Sorted by `jti`.
+    pub revocations: Vec<Revocation>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Revocation {
+    /// The token's id.
+    pub jti: String,
+    #[schemars(with = "MomentSchema")]
+    pub revoked_at: String,
+    /// The entry is kept for `auth.token_lifetime_max` plus twice `sync.clock_drift_max`.
+    #[schemars(with = "MomentSchema")]
+    pub kept_until: String,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Health {
+    #[schemars(extend("enum" = ["live", "ready", "readable"]))]
+    pub status: String,
+    /// Present if the node serves reads but is not ready.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Unready")]
+    pub unready: Option<Unready>,
+    /// Present if the node is in `read_only` mode.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "NodeMode")]
+    pub mode: Option<NodeMode>,
+}
+
+/// The error that `/health/ready` returns.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Unready {
+    pub code: String,
+    pub detail: String,
+}
