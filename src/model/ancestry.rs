@@ -5,9 +5,9 @@
 //! only the greatest timestamp, so the answer to "did this write know that one?" is *yes*, *no* or,
 //! only after a cut, *unknown*. Must not know which nodes are members.
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{NodeId, Timestamp};
+use super::{Invalid, NodeId, Timestamp};
 
 /// The most entries that a record carries.
 pub const ANCESTRY_ENTRIES_MAX: usize = 16;
@@ -15,17 +15,12 @@ pub const ANCESTRY_ENTRIES_MAX: usize = 16;
 /// For each origin the last timestamp in a record's line of writes.
 ///
 /// Invariants: at most [`ANCESTRY_ENTRIES_MAX`] entries, strictly ascending by origin.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(try_from = "Parts", into = "Parts")]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize)]
 pub struct Ancestry {
     entries: Vec<(NodeId, Timestamp)>,
     /// The greatest timestamp among the entries cut off; zero when none was.
     cut_through: Timestamp,
 }
-
-/// The serialized form, which decoding checks.
-#[derive(Serialize, Deserialize)]
-struct Parts(Vec<(NodeId, Timestamp)>, Timestamp);
 
 /// Whether a write knew another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,16 +79,7 @@ impl Ancestry {
     pub fn cut_through(&self) -> Timestamp {
         self.cut_through
     }
-}
 
-/// A decoded list is too long or out of order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "`ancestry` must hold at most {ANCESTRY_ENTRIES_MAX} entries in ascending order of their origin"
-)]
-pub struct AncestryError;
-
-impl Ancestry {
     /// The list with these entries, which were decoded.
     ///
     /// # Errors
@@ -101,25 +87,19 @@ impl Ancestry {
     pub fn from_parts(
         entries: Vec<(NodeId, Timestamp)>,
         cut_through: Timestamp,
-    ) -> Result<Self, AncestryError> {
+    ) -> Result<Self, Invalid> {
         let ascending = entries.is_sorted_by(|a, b| a.0 < b.0);
         if entries.len() > ANCESTRY_ENTRIES_MAX || !ascending {
-            return Err(AncestryError);
+            return Err(Invalid("`ancestry` must have at most 16 entries, sorted by origin"));
         }
         Ok(Self { entries, cut_through })
     }
 }
 
-impl TryFrom<Parts> for Ancestry {
-    type Error = AncestryError;
-    fn try_from(Parts(entries, cut_through): Parts) -> Result<Self, AncestryError> {
-        Self::from_parts(entries, cut_through)
-    }
-}
-
-impl From<Ancestry> for Parts {
-    fn from(ancestry: Ancestry) -> Self {
-        Self(ancestry.entries, ancestry.cut_through)
+impl<'de> Deserialize<'de> for Ancestry {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let (entries, cut_through) = Deserialize::deserialize(from)?;
+        Self::from_parts(entries, cut_through).map_err(serde::de::Error::custom)
     }
 }
 
@@ -175,10 +155,10 @@ mod tests {
     #[test]
     fn a_list_from_outside_is_checked() {
         let entry = |n| (node(n), Timestamp::ZERO);
-        assert!(Ancestry::try_from(Parts(vec![entry(1), entry(2)], Timestamp::ZERO)).is_ok());
-        assert!(Ancestry::try_from(Parts(vec![entry(2), entry(1)], Timestamp::ZERO)).is_err());
-        assert!(Ancestry::try_from(Parts(vec![entry(1), entry(1)], Timestamp::ZERO)).is_err());
+        assert!(Ancestry::from_parts(vec![entry(1), entry(2)], Timestamp::ZERO).is_ok());
+        assert!(Ancestry::from_parts(vec![entry(2), entry(1)], Timestamp::ZERO).is_err());
+        assert!(Ancestry::from_parts(vec![entry(1), entry(1)], Timestamp::ZERO).is_err());
         let long = (0..17).map(entry).collect();
-        assert!(Ancestry::try_from(Parts(long, Timestamp::ZERO)).is_err());
+        assert!(Ancestry::from_parts(long, Timestamp::ZERO).is_err());
     }
 }

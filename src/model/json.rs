@@ -8,13 +8,12 @@
 //! sorts the members. Must not know what the texts are for.
 
 use std::borrow::Cow;
+use std::ops::Range;
 
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::Error as _;
 use serde_json::value::RawValue;
-
-use super::decimal::Decimal;
 
 /// Arrays and objects of at least this size are skipped by their position, not walked through.
 const LONG_BYTES_MIN: usize = 256;
@@ -149,14 +148,14 @@ impl<'a> Cursor<'a> {
     }
 
     /// Steps over a value. Jumps over the containers in `long`, which is sorted.
-    pub(super) fn skip(&mut self, long: &[Position]) {
+    pub(super) fn skip(&mut self, long: &[Range<u32>]) {
         let mut depth = 0_usize;
         loop {
             let next = self.peek();
             let known = matches!(next, b'[' | b'{')
-                .then(|| long.binary_search_by_key(&offset(self.at), |known| known.from).ok());
+                .then(|| long.binary_search_by_key(&offset(self.at), |known| known.start).ok());
             if let Some(known) = known.flatten().and_then(|at| long.get(at)) {
-                self.at = known.to as usize;
+                self.at = known.end as usize;
                 if depth == 0 {
                     return;
                 }
@@ -201,7 +200,7 @@ impl<'a> Cursor<'a> {
                 let mut members = Vec::new();
                 while self.more(b'}') {
                     let name = self.name_position();
-                    check_string(self.slice(name))?;
+                    check_string(self.slice(&name))?;
                     members.push(name);
                     self.check(depth_left)?;
                 }
@@ -214,31 +213,31 @@ impl<'a> Cursor<'a> {
     }
 
     /// Steps over the name of a member and its colon, and returns where the name is.
-    fn name_position(&mut self) -> Position {
+    fn name_position(&mut self) -> Range<u32> {
         let from = self.at;
         let length = self.name().len();
-        Position { from: offset(from), to: offset(from + length) }
+        offset(from)..offset(from + length)
     }
 
-    fn slice(&self, position: Position) -> &'a str {
-        self.text.get(position.from as usize..position.to as usize).unwrap_or_default()
+    fn slice(&self, position: &Range<u32>) -> &'a str {
+        self.text.get(position.start as usize..position.end as usize).unwrap_or_default()
     }
 
-    fn name_in(&self, name: Position) -> Cow<'a, str> {
+    fn name_in(&self, name: &Range<u32>) -> Cow<'a, str> {
         decoded(self.slice(name))
     }
 
-    fn sort(&self, names: &mut [Position]) {
-        names.sort_unstable_by(|a, b| self.name_in(*a).cmp(&self.name_in(*b)));
+    fn sort(&self, names: &mut [Range<u32>]) {
+        names.sort_unstable_by(|a, b| self.name_in(a).cmp(&self.name_in(b)));
     }
 
     /// Refuses two members with one name.
-    fn check_names(&self, mut names: Vec<Position>) -> Result<(), serde_json::Error> {
+    fn check_names(&self, mut names: Vec<Range<u32>>) -> Result<(), serde_json::Error> {
         self.sort(&mut names);
         let mut pairs = names.iter().zip(names.iter().skip(1));
-        match pairs.find(|(a, b)| self.name_in(**a) == self.name_in(**b)) {
+        match pairs.find(|(a, b)| self.name_in(a) == self.name_in(b)) {
             Some((twice, _)) => {
-                let name = super::shown(&self.name_in(*twice));
+                let name = super::shown(&self.name_in(twice));
                 Err(serde_json::Error::custom(format_args!("duplicate member `{name}`")))
             }
             None => Ok(()),
@@ -247,7 +246,7 @@ impl<'a> Cursor<'a> {
 
     /// Steps from the first member of an object over its end; returns the names of its members,
     /// sorted.
-    fn members(&mut self, ends: &[Position]) -> Vec<Position> {
+    fn members(&mut self, ends: &[Range<u32>]) -> Vec<Range<u32>> {
         let mut names = Vec::new();
         while self.more(b'}') {
             names.push(self.name_position());
@@ -258,13 +257,6 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// The range of a part of a text, in bytes.
-#[derive(Clone, Copy)]
-pub(super) struct Position {
-    from: u32,
-    to: u32,
-}
-
 /// An offset in a text, which fits because [`check`] refuses longer texts.
 fn offset(at: usize) -> u32 {
     u32::try_from(at).unwrap_or(u32::MAX)
@@ -272,7 +264,7 @@ fn offset(at: usize) -> u32 {
 
 /// The positions of the long arrays and objects of a text, in the order of their starts. With them
 /// no container is walked to its end again at each level around it.
-fn long_containers(text: &str) -> Vec<Position> {
+fn long_containers(text: &str) -> Vec<Range<u32>> {
     let mut cursor = Cursor::new(text);
     let (mut open, mut found) = (Vec::new(), Vec::new());
     loop {
@@ -286,14 +278,14 @@ fn long_containers(text: &str) -> Vec<Position> {
                 cursor.at += 1;
                 let from = open.pop().unwrap_or_default();
                 if cursor.at - from >= LONG_BYTES_MIN {
-                    found.push(Position { from: offset(from), to: offset(cursor.at) });
+                    found.push(offset(from)..offset(cursor.at));
                 }
             }
             b',' | b':' => cursor.at += 1,
             _ => drop(cursor.scalar()),
         }
     }
-    found.sort_unstable_by_key(|container| container.from);
+    found.sort_unstable_by_key(|container| container.start);
     found
 }
 
@@ -312,7 +304,7 @@ pub(super) fn decoded(quoted: &str) -> Cow<'_, str> {
 }
 
 /// The long containers of the two texts under comparison.
-type Long<'a> = (&'a [Position], &'a [Position]);
+type Long<'a> = (&'a [Range<u32>], &'a [Range<u32>]);
 
 /// Compares two values. Steps over both if they are equal; else leaves the cursors anywhere.
 fn equal(a: &mut Cursor<'_>, b: &mut Cursor<'_>, long: Long<'_>) -> bool {
@@ -336,7 +328,7 @@ fn equal(a: &mut Cursor<'_>, b: &mut Cursor<'_>, long: Long<'_>) -> bool {
         (b'"', b'"') => decoded(a.scalar()) == decoded(b.scalar()),
         _ if number(kind_a) && number(kind_b) => {
             let (a, b) = (a.scalar(), b.scalar());
-            a == b || Decimal::parse(a) == Decimal::parse(b)
+            a == b || normalize(a) == normalize(b)
         }
         _ => kind_a == kind_b && a.scalar() == b.scalar(),
     }
@@ -363,12 +355,221 @@ fn equal_objects(a: &mut Cursor<'_>, b: &mut Cursor<'_>, long: Long<'_>) -> bool
     let mut pairs = members_a.iter().zip(&members_b);
     members_a.len() == members_b.len()
         && pairs.all(|(at_a, at_b)| {
-            let at = |name: &Position| name.from as usize;
+            let at = |name: &Range<u32>| name.start as usize;
             let (mut a, mut b) = (Cursor { at: at(at_a), ..*a }, Cursor { at: at(at_b), ..*b });
             decoded(a.name()) == decoded(b.name()) && equal(&mut a, &mut b, long)
         })
 }
 
+/// Rewrites a JSON number as digits without leading or trailing zeros and an exponent, so that
+/// equal numbers have equal text: `-1.50` becomes `-15e-1`.
+fn normalize(number: &str) -> String {
+    let (sign, number) = number.split_at(usize::from(number.starts_with('-')));
+    let (mantissa, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
+    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let all = format!("{whole}{fraction}");
+    let digits = all.trim_matches('0');
+    if digits.is_empty() {
+        return "0".to_owned();
+    }
+    // JSON allows exponents of any length. Clamping them keeps the arithmetic from overflowing.
+    let limit = 1_i128 << 96;
+    let overflow = if exponent.starts_with('-') { -limit } else { limit };
+    let exponent = exponent.parse().unwrap_or(overflow).clamp(-limit, limit);
+    let zeros = all.len() - all.trim_end_matches('0').len();
+    format!("{sign}{digits}e{}", exponent + zeros as i128 - fraction.len() as i128)
+}
+
 #[cfg(test)]
-#[path = "json_tests.rs"]
-mod tests;
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn text(text: &str) -> Text {
+        Text::new(Bytes::copy_from_slice(text.as_bytes())).expect(text)
+    }
+
+    fn equal_texts(a: &str, b: &str) -> bool {
+        let there = text(a).equals(b.as_bytes());
+        assert_eq!(there, text(b).equals(a.as_bytes()), "{a} {b}");
+        there
+    }
+
+    #[test]
+    fn numbers_are_compared_exactly() {
+        for (a, b) in [
+            ("1", "1.0"),
+            ("1e2", "100"),
+            ("-0", "0"),
+            ("0.10", "1E-1"),
+            ("12e-1", "1.2"),
+            ("1E400", "10e399"),
+        ] {
+            assert!(equal_texts(a, b), "{a} {b}");
+        }
+        for (a, b) in [
+            ("9007199254740993", "9007199254740992"),
+            ("18446744073709551617", "18446744073709551616"),
+            ("0.1", "0.10000000000000001"),
+            ("1", "-1"),
+            ("1", "\"1\""),
+            ("1E400", "1E401"),
+        ] {
+            assert!(!equal_texts(a, b), "{a} {b}");
+        }
+    }
+
+    #[test]
+    fn objects_are_compared_without_order_and_arrays_with_it() {
+        for (a, b) in [
+            (r#"{"a":1,"b":[2]}"#, r#"{"b":[2.0],"a":1}"#),
+            (
+                r#"{"x":0,"a":1,"b":{"c":[],"d":{}}}"#,
+                r#" { "x" : 0 , "b":{"d":{ },"c":[ ]},"a":1}"#,
+            ),
+            (r#"[{"a":1,"b":2},3]"#, r#"[{"b":2,"a":1},3]"#),
+            (r#"{"\u0061":"\u00fc"}"#, r#"{"a":"ü"}"#),
+            (r#""\"\\/""#, r#""\u0022\u005c\/""#),
+            ("[true,false,null]", "[ true , false,null ]"),
+        ] {
+            assert!(equal_texts(a, b), "{a} {b}");
+        }
+        for (a, b) in [
+            (r#"{"a":1}"#, r#"{"a":1,"b":null}"#),
+            (r#"{"a":1,"b":2}"#, r#"{"b":1,"a":2}"#),
+            (r#"{"a":1,"b":2}"#, r#"{"b":2,"c":1}"#),
+            (r#"[{"a":1,"b":2},3]"#, r#"[{"b":2,"a":1},4]"#),
+            ("[1,2]", "[2,1]"),
+            ("[1]", "[1,1]"),
+            ("[]", "{}"),
+            ("[[]]", "[]"),
+            ("null", "false"),
+            (r#""a,b""#, r#""a""#),
+            (r#""null""#, "null"),
+        ] {
+            assert!(!equal_texts(a, b), "{a} {b}");
+        }
+    }
+
+    #[test]
+    fn no_object_is_taken_for_a_number() {
+        let object = r#"{"$serde_json::private::Number":"1"}"#;
+        assert!(equal_texts(object, object));
+        assert!(!equal_texts(object, "1") && !equal_texts(object, "\"1\""));
+        let raw = r#"{"$serde_json::private::RawValue":"1"}"#;
+        assert!(!equal_texts(raw, "1") && !equal_texts(raw, object));
+    }
+
+    #[test]
+    fn long_containers_in_another_order_are_compared_in_little_time() {
+        let long = format!("[{}1]", "1,".repeat(100_000));
+        let other = format!("[{}2]", "1,".repeat(100_000));
+        let first =
+            |inner: &str| format!("{}{inner}{}", r#"{"a":[0],"b":"#.repeat(120), "}".repeat(120));
+        let last = |inner: &str| {
+            format!("{}{inner}{}", r#"{"b":"#.repeat(120), r#","a":[0]}"#.repeat(120))
+        };
+        assert!(equal_texts(&first(&long), &last(&long)));
+        assert!(!equal_texts(&first(&long), &last(&other)));
+        // If each of the 120 levels were walked again at each level around it, that would be 7,000
+        // walks.
+        let text = last(&long);
+        let positions = long_containers(&text);
+        assert_eq!(positions.len(), 121);
+        let mut cursor = Cursor::new(&text);
+        cursor.skip(&positions);
+        assert_eq!(cursor.at, text.len());
+    }
+
+    #[test]
+    fn unacceptable_json_equals_nothing() {
+        for bad in [&b""[..], b"{", b"1 1", b"\xff", br#"{"a":1,"a":1}"#] {
+            assert!(!text("1").equals(bad) && !text(r#"{"a":1}"#).equals(bad));
+        }
+    }
+
+    #[test]
+    fn duplicates_depth_and_rubbish_are_refused() {
+        assert!(check(br#"{"a":{"b":1},"c":{"b":2}}"#).is_ok());
+        for number in ["18446744073709551617", "1E400", "-0.0e-0"] {
+            assert!(check(number.as_bytes()).is_ok());
+        }
+        for twice in [r#"{"x":[{"b":1,"b":2}]}"#, r#"{"b":1,"a":{},"\u0062":2}"#] {
+            let duplicate = check(twice.as_bytes()).expect_err("a duplicate");
+            assert!(duplicate.to_string().contains("duplicate member `b`"), "{duplicate}");
+        }
+        let nested = |n: usize| format!("{}1{}", "[".repeat(n), "]".repeat(n));
+        assert!(check(nested(128).as_bytes()).is_ok());
+        for n in [129, 1_000_000] {
+            let deep = check(nested(n).as_bytes()).expect_err("too deep").to_string();
+            assert!(deep.contains("128 deep"), "{deep}");
+        }
+        for bad in ["", "{", "1 2", "nan", "{\"a\":1,}", "\"\\ud800\"", "{\"\\ud800\":1}", "01"] {
+            assert!(check(bad.as_bytes()).is_err(), "{bad}");
+        }
+        assert!(check(b"\"\xff\"").is_err());
+    }
+
+    /// A value as a tree, for comparison.
+    #[derive(Clone, Debug, PartialEq)]
+    enum Tree {
+        Word(&'static str),
+        Number(i16),
+        String(String),
+        Array(Vec<Tree>),
+        Object(BTreeMap<String, Tree>),
+    }
+
+    fn trees() -> impl Strategy<Value = Tree> {
+        let leaf = prop_oneof![
+            prop_oneof![Just("true"), Just("false"), Just("null")].prop_map(Tree::Word),
+            any::<i16>().prop_map(Tree::Number),
+            "[a\"\\\\\n,:{}\\[\\]ü]{0,3}".prop_map(Tree::String),
+        ];
+        leaf.prop_recursive(4, 24, 4, |inner| {
+            prop_oneof![
+                proptest::collection::vec(inner.clone(), 0..4).prop_map(Tree::Array),
+                proptest::collection::btree_map("[ab\"\\\\]{0,2}", inner, 0..4)
+                    .prop_map(Tree::Object),
+            ]
+        })
+    }
+
+    /// Writes a tree; with `other`, in another order of members and with other numbers and white space.
+    fn write(tree: &Tree, other: bool) -> String {
+        let space = if other { " \n" } else { "" };
+        let string = |text: &String| serde_json::to_string(text).unwrap();
+        let join = |items: Vec<String>| items.join(&format!("{space},{space}"));
+        match tree {
+            Tree::Word(word) => (*word).to_owned(),
+            Tree::Number(number) if other => format!("{number}.0"),
+            Tree::Number(number) => number.to_string(),
+            Tree::String(text) => string(text),
+            Tree::Array(items) => {
+                let items = items.iter().map(|item| write(item, other)).collect();
+                format!("[{space}{}{space}]", join(items))
+            }
+            Tree::Object(members) => {
+                let member = |(name, value): (&String, &Tree)| {
+                    format!("{}{space}:{space}{}", string(name), write(value, other))
+                };
+                let mut members: Vec<_> = members.iter().map(member).collect();
+                if other {
+                    members.reverse();
+                }
+                format!("{{{space}{}{space}}}", join(members))
+            }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn texts_are_equal_exactly_when_their_trees_are(a in trees(), b in trees()) {
+            prop_assert!(equal_texts(&write(&a, false), &write(&a, true)));
+            prop_assert_eq!(equal_texts(&write(&a, false), &write(&b, true)), a == b);
+        }
+    }
+}

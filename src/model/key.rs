@@ -136,7 +136,7 @@ impl Prefix {
     pub fn parse(text: &str) -> Result<Self, KeyError> {
         let bare = text.strip_suffix('/').unwrap_or(text);
         if text.is_empty() {
-            return Ok(Self(Arc::from("")));
+            return Ok(Self::all());
         }
         check(bare).map_err(|e| if e == KeyError::Empty { KeyError::EmptySegment } else { e })?;
         Ok(Self(Arc::from(bare)))
@@ -157,8 +157,8 @@ impl Prefix {
     /// Whether this prefix covers `key`.
     #[must_use]
     pub fn covers(&self, key: &Key) -> bool {
-        let bytes = key.as_bytes();
-        bytes >= self.first().as_slice() && self.end().is_none_or(|end| bytes < end.as_slice())
+        let rest = key.as_str().strip_prefix(self.as_str());
+        self.0.is_empty() || rest.is_some_and(|rest| rest.starts_with('/'))
     }
 
     /// The direct child of this prefix that `key` lies below; `None` where `key` itself is one.
@@ -173,23 +173,13 @@ impl Prefix {
     /// The start of the range of covered keys, inclusive.
     #[must_use]
     pub fn first(&self) -> Vec<u8> {
-        if self.0.is_empty() {
-            return Vec::new();
-        }
-        let mut bytes = self.0.as_bytes().to_vec();
-        bytes.push(b'/');
-        bytes
+        if self.0.is_empty() { Vec::new() } else { [self.0.as_bytes(), b"/"].concat() }
     }
 
     /// The end of the range of covered keys, exclusive; `None` for the end of all keys.
     #[must_use]
     pub fn end(&self) -> Option<Vec<u8>> {
-        if self.0.is_empty() {
-            return None;
-        }
-        let mut bytes = self.0.as_bytes().to_vec();
-        bytes.push(b'/' + 1);
-        Some(bytes)
+        (!self.0.is_empty()).then(|| [self.0.as_bytes(), &[b'/' + 1]].concat())
     }
 }
 
@@ -254,6 +244,8 @@ mod tests {
         ) {
             if let (Ok(prefix), Ok(key)) = (Prefix::parse(&p), Key::parse(&k)) {
                 prop_assert_eq!(prefix.covers(&key), k.starts_with(&format!("{p}/")));
+                let range = prefix.first()..prefix.end().unwrap();
+                prop_assert_eq!(prefix.covers(&key), range.contains(&k.into_bytes()));
             }
         }
     }

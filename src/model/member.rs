@@ -11,7 +11,13 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::Timestamp;
+use super::{Invalid, Timestamp};
+
+const BAD_NAME: Invalid = Invalid(
+    "a node's name must be 1 to 63 letters, digits, `-` or `.`, and must not start with `-` or `.`",
+);
+const BAD_SOFTWARE: Invalid =
+    Invalid("a node's software version must have at most 32 visible ASCII characters");
 
 /// The longest name of a member, in bytes: DNS allows no longer label.
 pub const NAME_BYTES_MAX: usize = 63;
@@ -125,22 +131,6 @@ pub struct Absence {
     pub lasted: Duration,
 }
 
-/// The rule that a member breaks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum MemberError {
-    /// See [`Member::check_name`].
-    #[error(
-        "a node's name must be 1 to {NAME_BYTES_MAX} letters, digits, `-` or `.`, and must not \
-         start with `-` or `.`"
-    )]
-    Name,
-    /// The software version is longer than [`SOFTWARE_BYTES_MAX`] or not of visible ASCII.
-    #[error(
-        "a node's software version must have at most {SOFTWARE_BYTES_MAX} visible ASCII characters"
-    )]
-    Software,
-}
-
 impl Member {
     /// Checks the name and the software version, the texts that a node chooses itself.
     ///
@@ -149,13 +139,13 @@ impl Member {
     ///
     /// # Errors
     /// The first rule that the member breaks.
-    pub fn check(&self) -> Result<(), MemberError> {
+    pub fn check(&self) -> Result<(), Invalid> {
         Self::check_name(&self.name)?;
         let visible = self.software.chars().all(|c| c.is_ascii_graphic());
         if visible && self.software.len() <= SOFTWARE_BYTES_MAX {
             Ok(())
         } else {
-            Err(MemberError::Software)
+            Err(BAD_SOFTWARE)
         }
     }
 
@@ -180,11 +170,11 @@ impl Member {
     /// `-` or `.`.
     ///
     /// # Errors
-    /// [`MemberError::Name`].
-    pub fn check_name(name: &str) -> Result<(), MemberError> {
+    /// [`BAD_NAME`].
+    pub fn check_name(name: &str) -> Result<(), Invalid> {
         let plain = name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '.');
         let fits = (1..=NAME_BYTES_MAX).contains(&name.len());
-        if plain && fits && !name.starts_with(['-', '.']) { Ok(()) } else { Err(MemberError::Name) }
+        if plain && fits && !name.starts_with(['-', '.']) { Ok(()) } else { Err(BAD_NAME) }
     }
 }
 
@@ -399,7 +389,7 @@ mod tests {
             assert_eq!(member(name, "0.1.0").check(), Ok(()), "{name}");
         }
         for name in ["", "-n", ".n", "a b", "a_b", "n\n", "ü", &"n".repeat(64)] {
-            assert_eq!(member(name, "0.1.0").check(), Err(MemberError::Name), "{name:?}");
+            assert_eq!(member(name, "0.1.0").check(), Err(BAD_NAME), "{name:?}");
         }
     }
 
@@ -409,7 +399,7 @@ mod tests {
             assert_eq!(member("n", software).check(), Ok(()), "{software}");
         }
         for software in ["0 1", "1\n", "ü", &"1".repeat(33)] {
-            assert_eq!(member("n", software).check(), Err(MemberError::Software), "{software:?}");
+            assert_eq!(member("n", software).check(), Err(BAD_SOFTWARE), "{software:?}");
         }
     }
 }

@@ -6,13 +6,11 @@
 
 pub mod ancestry;
 pub mod condition;
-mod decimal;
 pub mod duration;
 pub mod json;
 pub mod key;
 pub mod member;
-pub mod merge;
-pub mod network;
+mod network;
 pub mod patch;
 pub mod record;
 pub mod timestamp;
@@ -21,12 +19,16 @@ pub mod version;
 pub use ancestry::Ancestry;
 pub use condition::{Condition, Expected, Tags};
 pub use key::{Key, KeyError, Prefix};
-pub use member::{Member, MemberError, MemberState, NodeId};
-pub use merge::{Merged, merge};
+pub use member::{Member, MemberState, NodeId};
 pub use network::client_network;
 pub use record::{Content, ContentType, Header, Record};
 pub use timestamp::Timestamp;
 pub use version::{Dot, Version};
+
+/// A value failed validation. The message states the rule it broke.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Invalid(&'static str);
 
 /// The first 64 characters of a text from outside, for an error message.
 #[must_use]

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{Ancestry, Dot, NodeId, Timestamp, Version};
+use super::{Ancestry, Dot, Invalid, NodeId, Timestamp, Version};
 
 /// The longest content type, in bytes.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
@@ -29,24 +29,19 @@ pub type RecordHash = [u8; 32];
 #[serde(try_from = "String", into = "String")]
 pub struct ContentType(Arc<str>);
 
-/// A text that cannot be a content type.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a content type has 1 to {CONTENT_TYPE_BYTES_MAX} bytes of visible ASCII and spaces")]
-pub struct ContentTypeError;
-
 impl ContentType {
     /// The content type that `text` names. The text needs no structure beyond its characters.
     ///
     /// # Errors
     /// When it is empty, too long, starts or ends with a space, or holds a byte that is not visible
     /// ASCII.
-    pub fn parse(text: &str) -> Result<Self, ContentTypeError> {
+    pub fn parse(text: &str) -> Result<Self, Invalid> {
         let fits = (1..=CONTENT_TYPE_BYTES_MAX).contains(&text.len());
         let visible = text.bytes().all(|b| (b' '..=b'~').contains(&b));
         if fits && visible && text.trim() == text {
             Ok(Self(Arc::from(text)))
         } else {
-            Err(ContentTypeError)
+            Err(Invalid("a content type must be 1 to 256 bytes of visible ASCII and spaces"))
         }
     }
 
@@ -77,8 +72,8 @@ impl ContentType {
 }
 
 impl TryFrom<String> for ContentType {
-    type Error = ContentTypeError;
-    fn try_from(text: String) -> Result<Self, ContentTypeError> {
+    type Error = Invalid;
+    fn try_from(text: String) -> Result<Self, Invalid> {
         Self::parse(&text)
     }
 }
@@ -112,6 +107,12 @@ pub enum Content {
 }
 
 impl Content {
+    /// Whether this is a value with the size and hash of `bytes`.
+    pub(super) fn describes(&self, bytes: &[u8]) -> bool {
+        matches!(self, Self::Value { size, hash, .. }
+            if *size == bytes.len() as u64 && blake3::hash(bytes) == *hash)
+    }
+
     /// The content that names the value `bytes`.
     #[must_use]
     pub fn value(content_type: ContentType, bytes: &[u8]) -> Self {
@@ -166,6 +167,19 @@ mod optional_uuid {
 }
 
 impl Header {
+    /// The conflict rule: whether this record replaces `current`, the key's existing record.
+    ///
+    /// The greater version wins, and the record hash breaks ties. This is a total order, so merging
+    /// is commutative, associative and idempotent: nodes converge no matter how often or in which
+    /// order records arrive (Shapiro et al., "Conflict-free Replicated Data Types", 2011). Expiry
+    /// plays no part, because it depends on the local clock.
+    #[must_use]
+    pub fn beats(&self, current: Option<&Self>) -> bool {
+        current.is_none_or(|other| {
+            self.version.cmp(&other.version).then_with(|| self.hash().cmp(&other.hash())).is_gt()
+        })
+    }
+
     /// Whether the record has a value to read at `now`: it is no tombstone and has not expired.
     #[must_use]
     pub fn is_live(&self, now: Timestamp) -> bool {
@@ -225,9 +239,7 @@ impl Record {
     pub fn is_whole(&self) -> bool {
         match &self.header.content {
             Content::Tombstone => self.body.is_empty(),
-            Content::Value { size, hash, .. } => {
-                *size == self.body.len() as u64 && blake3::hash(&self.body) == *hash
-            }
+            value @ Content::Value { .. } => value.describes(&self.body),
         }
     }
 }
@@ -255,6 +267,40 @@ pub(crate) mod tests {
                 expires_at: expires.map(Timestamp::saturating),
                 content,
             })
+    }
+
+    fn join(a: &Header, b: &Header) -> Header {
+        if b.beats(Some(a)) { b.clone() } else { a.clone() }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(2_000))]
+
+        #[test]
+        fn merging_is_commutative(a in any_header(), b in any_header()) {
+            prop_assert_eq!(join(&a, &b), join(&b, &a));
+        }
+
+        #[test]
+        fn merging_is_associative(a in any_header(), b in any_header(), c in any_header()) {
+            prop_assert_eq!(join(&join(&a, &b), &c), join(&a, &join(&b, &c)));
+        }
+
+        #[test]
+        fn merging_is_idempotent(a in any_header()) {
+            prop_assert!(!a.beats(Some(&a)));
+            prop_assert_eq!(join(&a, &a), a);
+        }
+
+        #[test]
+        fn the_greater_version_always_stays(a in any_header(), b in any_header()) {
+            prop_assert_eq!(join(&a, &b).version, a.version.max(b.version));
+        }
+
+        #[test]
+        fn only_equal_records_count_as_the_same(a in any_header(), b in any_header()) {
+            prop_assert_eq!(!a.beats(Some(&b)) && !b.beats(Some(&a)), a == b);
+        }
     }
 
     fn sample() -> Header {

@@ -8,15 +8,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::Invalid;
+
 /// Microseconds since the Unix epoch, from [`Timestamp::ZERO`] to [`Timestamp::MAX`].
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "u64", into = "u64")]
+#[serde(try_from = "u64")]
 pub struct Timestamp(u64);
-
-/// A number of microseconds beyond [`Timestamp::MAX`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a timestamp is a whole number of microseconds below 2^53, not {0}")]
-pub struct TimestampError(pub u64);
 
 impl Timestamp {
     /// The greatest timestamp: 2^53 - 1, in the year 2255.
@@ -30,8 +27,9 @@ impl Timestamp {
     ///
     /// # Errors
     /// When `micros` is 2^53 or more.
-    pub fn new(micros: u64) -> Result<Self, TimestampError> {
-        if micros <= Self::MAX.0 { Ok(Self(micros)) } else { Err(TimestampError(micros)) }
+    pub fn new(micros: u64) -> Result<Self, Invalid> {
+        let rule = Invalid("a timestamp must be a whole number of microseconds below 2^53");
+        (micros <= Self::MAX.0).then_some(Self(micros)).ok_or(rule)
     }
 
     /// The timestamp `micros` microseconds after the epoch, at most [`Self::MAX`].
@@ -96,15 +94,9 @@ impl Timestamp {
 }
 
 impl TryFrom<u64> for Timestamp {
-    type Error = TimestampError;
-    fn try_from(micros: u64) -> Result<Self, TimestampError> {
+    type Error = Invalid;
+    fn try_from(micros: u64) -> Result<Self, Invalid> {
         Self::new(micros)
-    }
-}
-
-impl From<Timestamp> for u64 {
-    fn from(t: Timestamp) -> Self {
-        t.0
     }
 }
 

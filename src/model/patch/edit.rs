@@ -1,161 +1,152 @@
-//! Finding and changing one part of a JSON text that passed [`json::check`]. Everything else keeps
-//! its bytes, white space included.
-//!
-//! [`json::check`]: crate::model::json::check
+//! In-place edits of valid, trimmed JSON text. Bytes outside the edit are preserved, including
+//! whitespace.
 
+use std::borrow::Cow;
+use std::collections::HashMap;
 use std::ops::Range;
 
+use serde_json::Value;
+
+use super::{Allowance, PatchError, Pointer};
 use crate::model::json::{Cursor, decoded};
 
-/// A member of an object, or an item of a list.
-pub(super) struct Part {
-    /// Where its name begins, or its value if it has none.
-    pub from: usize,
-    pub value: Range<usize>,
+/// An object member or an array element.
+struct Part<'a> {
+    /// The unescaped member name. Empty for an array element.
+    name: Cow<'a, str>,
+    /// The offset of the name or, in an array, of the value.
+    start: usize,
+    value: Range<usize>,
 }
 
-/// The place of a part in its container, whether it is there or not.
-pub(super) struct Spot {
-    /// Where the value is, if it is there.
-    pub value: Option<Range<usize>>,
-    /// Whether the container is an object.
-    is_object: bool,
-    /// What to cut out to remove the part.
-    cut: Range<usize>,
-    /// Where to insert a new part, and whether it has others before or behind it there.
-    insert: (usize, Side),
+pub(super) fn slice(text: &str, range: Range<usize>) -> &str {
+    text.get(range).unwrap_or_default()
 }
 
-/// Where a comma goes beside a part that is inserted.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Side {
-    Alone,
-    Before,
-    Behind,
-}
-
-/// What came of looking for a part.
-pub(super) enum Search {
-    At(Spot),
-    /// The value is neither an object nor a list.
-    NoContainer,
-    /// The list has no such item, nor can it get one there.
-    BadIndex,
-}
-
-/// The parts of the container at `at`; none for other values.
-pub(super) fn parts(text: &str, at: usize) -> impl Iterator<Item = (Option<&str>, Part)> {
+/// Iterates over the object or array that starts at offset `at`.
+fn parts(text: &str, at: usize) -> impl Iterator<Item = Part<'_>> {
     let mut cursor = Cursor::new(text);
     cursor.at = at;
-    let end = match cursor.peek() {
-        b'{' => b'}',
-        b'[' => b']',
-        _ => 0,
-    };
+    let end = if cursor.peek() == b'{' { b'}' } else { b']' };
     cursor.at += 1;
     std::iter::from_fn(move || {
-        if end == 0 || !cursor.more(end) {
-            return None;
-        }
-        let from = cursor.at;
-        let name = (end == b'}').then(|| cursor.name());
-        cursor.peek();
-        let begin = cursor.at;
-        cursor.skip(&[]);
-        Some((name, Part { from, value: begin..cursor.at }))
+        cursor.more(end).then(|| {
+            let start = cursor.at;
+            let name = decoded(if end == b'}' { cursor.name() } else { "" });
+            cursor.peek();
+            let value_start = cursor.at;
+            cursor.skip(&[]);
+            Part { name, start, value: value_start..cursor.at }
+        })
     })
 }
 
-/// The members of an object: their names without escapes, and the texts of their values.
-pub(super) fn members(text: &str) -> impl Iterator<Item = (String, &str)> {
-    let start = text.len() - text.trim_start().len();
-    parts(text, start).filter_map(|(name, part)| {
-        Some((decoded(name?).into_owned(), text.get(part.value).unwrap_or_default()))
-    })
+/// Looks up one pointer segment in the value that starts at offset `at`.
+fn child<'a>(text: &'a str, at: usize, segment: &str) -> Option<Part<'a>> {
+    match text.as_bytes().get(at)? {
+        b'{' => parts(text, at).find(|part| part.name == segment),
+        b'[' => parts(text, at).nth(index(segment)?),
+        _ => None,
+    }
 }
 
-/// Where the value at the end of `path` is.
-pub(super) fn find(text: &str, path: &[String]) -> Option<Range<usize>> {
-    let mut found = 0..text.len();
-    for segment in path {
-        found = match spot(text, found.start, segment) {
-            Search::At(spot) => spot.value?,
-            Search::NoContainer | Search::BadIndex => return None,
-        };
-    }
-    Some(found)
-}
-
-/// The place of the part that `segment` names in the container at `at`.
-pub(super) fn spot(text: &str, at: usize, segment: &str) -> Search {
-    let is_object = match text.as_bytes().get(at) {
-        Some(b'{') => true,
-        Some(b'[') => false,
-        _ => return Search::NoContainer,
-    };
-    let wanted = if is_object { None } else { index(segment) };
-    if !is_object && wanted.is_none() && segment != "-" {
-        return Search::BadIndex;
-    }
-    let (mut before, mut number): (Option<Part>, usize) = (None, 0);
-    let mut all = parts(text, at);
-    while let Some((name, part)) = all.next() {
-        let is_it = match name {
-            Some(name) => decoded(name) == segment,
-            None => wanted == Some(number),
-        };
-        if is_it {
-            let cut = match (all.next(), before) {
-                (Some((_, next)), _) => part.from..next.from,
-                (None, Some(before)) => before.value.end..part.value.end,
-                (None, None) => part.from..part.value.end,
-            };
-            let insert = (part.from, Side::Behind);
-            return Search::At(Spot { value: Some(part.value), is_object, cut, insert });
-        }
-        (before, number) = (Some(part), number + 1);
-    }
-    if wanted.is_some_and(|wanted| wanted != number) {
-        return Search::BadIndex;
-    }
-    let insert = match before {
-        Some(last) => (last.value.end, Side::Before),
-        None => (at + 1, Side::Alone),
-    };
-    Search::At(Spot { value: None, is_object, cut: 0..0, insert })
-}
-
-/// The number of an item, without leading zeros.
+/// Parses an array index. RFC 6901 forbids signs and leading zeros.
 fn index(segment: &str) -> Option<usize> {
-    let digits = !segment.is_empty() && segment.bytes().all(|b| b.is_ascii_digit());
-    let is_plain = digits && (segment == "0" || !segment.starts_with('0'));
-    if is_plain { segment.parse().ok() } else { None }
+    segment.parse().ok().filter(|index: &usize| index.to_string() == segment)
 }
 
-/// Puts `value` at `spot`: in the place of a member of that name, or before the item that is there.
-pub(super) fn add(text: &mut String, spot: &Spot, name: Option<&String>, value: &str) {
-    if let Some(range) = spot.value.clone().filter(|_| spot.is_object) {
-        text.replace_range(range, value);
-        return;
-    }
-    let (at, side) = spot.insert;
-    let name = name.filter(|_| spot.is_object).map(|name| serde_json::Value::from(name.as_str()));
-    let part = match name {
-        Some(name) => format!("{name}:{value}"),
-        None => value.to_owned(),
-    };
-    let part = match side {
-        Side::Alone => part,
-        Side::Before => format!(",{part}"),
-        Side::Behind => format!("{part},"),
-    };
-    text.insert_str(at, &part);
+fn descend<'a>(text: &'a str, path: &[String]) -> Option<Part<'a>> {
+    let root = Part { name: Cow::default(), start: 0, value: 0..text.len() };
+    path.iter().try_fold(root, |parent, segment| child(text, parent.value.start, segment))
 }
 
-/// Removes what is at `spot`; `false` if nothing is.
-pub(super) fn remove(text: &mut String, spot: &Spot) -> bool {
-    if spot.value.is_some() {
-        text.replace_range(spot.cut.clone(), "");
+fn existing<'a>(text: &'a str, at: &Pointer) -> Result<Part<'a>, String> {
+    descend(text, at.segments()).ok_or_else(|| format!("there is nothing at `{at}`"))
+}
+
+/// Returns the byte range of the value that `at` points to.
+pub(super) fn find(text: &str, at: &Pointer) -> Result<Range<usize>, String> {
+    Ok(existing(text, at)?.value)
+}
+
+/// Sets an object member, or inserts an array element.
+pub(super) fn add(text: &mut String, to: &Pointer, value: &str) -> Result<(), String> {
+    let Some((segment, path)) = to.segments().split_last() else {
+        value.clone_into(text);
+        return Ok(());
+    };
+    let parent =
+        descend(text, path).ok_or_else(|| format!("the parent of `{to}` does not exist"))?.value;
+    let end = slice(text, 0..parent.end - 1).trim_end().len();
+    let comma = if end == parent.start + 1 { "" } else { "," };
+    let appends = || segment == "-" || index(segment) == Some(parts(text, parent.start).count());
+    let (range, new) = match (text.as_bytes().get(parent.start), child(text, parent.start, segment))
+    {
+        (Some(b'{'), Some(member)) => (member.value, value.to_owned()),
+        (Some(b'{'), None) => (end..end, format!("{comma}{}:{value}", Value::from(&**segment))),
+        (Some(b'['), Some(next)) => (next.start..next.start, format!("{value},")),
+        (Some(b'['), None) if appends() => (end..end, format!("{comma}{value}")),
+        (Some(b'['), None) => return Err(format!("`{to}` is not a valid index for this array")),
+        _ => return Err(format!("the parent of `{to}` is not an object or an array")),
+    };
+    text.replace_range(range, &new);
+    Ok(())
+}
+
+/// Removes a member or element together with one adjacent comma.
+pub(super) fn remove(text: &mut String, at: &Pointer) -> Result<(), String> {
+    if at.segments().is_empty() {
+        return Err("a patch cannot remove the whole value; use DELETE instead".to_owned());
     }
-    spot.value.is_some()
+    let part = existing(text, at)?;
+    let mut range = part.start..part.value.end;
+    if let Some(after) = slice(text, range.end..text.len()).trim_start().strip_prefix(',') {
+        range.end = text.len() - after.trim_start().len();
+    } else if let Some(before) = slice(text, 0..range.start).trim_end().strip_suffix(',') {
+        range.start = before.trim_end().len();
+    }
+    text.replace_range(range, "");
+    Ok(())
+}
+
+/// Applies a merge patch (RFC 7396, section 2) in a single pass over `text`.
+pub(super) fn merge(
+    text: &str,
+    patch: &str,
+    allowance: &mut Allowance,
+) -> Result<String, PatchError> {
+    allowance.charge(0, text.len().saturating_add(patch.len()))?;
+    if !patch.starts_with('{') {
+        return Ok(patch.to_owned());
+    }
+    let text = if text.starts_with('{') { text } else { "{}" };
+    let mut changes: HashMap<_, _> =
+        parts(patch, 0).map(|part| (part.name, slice(patch, part.value))).collect();
+    let mut out = String::with_capacity(text.len());
+    out.push('{');
+    // The separator is held back until another member follows, to avoid a trailing comma.
+    let (mut separator, mut end, mut is_empty) = (None, 1, true);
+    for part in parts(text, 0) {
+        separator.get_or_insert(slice(text, end..part.start));
+        end = part.value.end;
+        let old = slice(text, part.value.clone());
+        let value = match changes.remove(&part.name) {
+            Some("null") => continue,
+            Some(change) => Cow::Owned(merge(old, change, allowance)?),
+            None => Cow::Borrowed(old),
+        };
+        out.extend(separator.take());
+        out.extend([slice(text, part.start..part.value.start), &value]);
+        is_empty = false;
+    }
+    out.extend(separator.filter(|_| is_empty));
+    // The remaining changes are new members. Append them in patch order.
+    for Part { name, .. } in parts(patch, 0) {
+        if let Some(value) = changes.remove(&name).filter(|value| *value != "null") {
+            let comma = if std::mem::take(&mut is_empty) { "" } else { "," };
+            let name = Value::from(name).to_string();
+            out.extend([comma, &name, ":", &merge("null", value, allowance)?]);
+        }
+    }
+    Ok(out + slice(text, end..text.len()))
 }

@@ -6,20 +6,16 @@
 //! Must not know where values come from.
 
 mod edit;
-mod merge;
 mod pointer;
 #[cfg(test)]
 mod tests;
-
-use std::ops::Range;
 
 use num_bigint::BigInt;
 use serde::Serialize;
 
 use super::json::{self, Text};
-use edit::{Search, Spot};
-use merge::merge;
-pub use pointer::{Pointer, PointerError};
+use edit::{add, find, merge, remove, slice};
+pub use pointer::Pointer;
 
 /// The longest integer, in digits, that [`PatchOperation::Increment`] reads or writes.
 const DIGITS_MAX: usize = 1000;
@@ -85,7 +81,7 @@ pub enum PatchError {
 
 impl Allowance {
     /// Takes one step through `bytes` of text from what is left.
-    fn walk(&mut self, at: usize, bytes: usize) -> Result<(), PatchError> {
+    fn charge(&mut self, at: usize, bytes: usize) -> Result<(), PatchError> {
         if bytes > self.value_bytes_max {
             return Err(PatchError::TooLarge);
         }
@@ -134,12 +130,12 @@ impl Patch {
                         Ok(false) => return Err(PatchError::Test(at)),
                         Err(misfit) => return Err(PatchError::Misfit(at, misfit)),
                     }
-                    allowance.walk(at, text.len())?;
+                    allowance.charge(at, text.len())?;
                 }
                 operations.len().saturating_sub(1)
             }
         };
-        allowance.walk(last, text.len())?;
+        allowance.charge(last, text.len())?;
         json::check(text.as_bytes()).map_err(|problem| {
             let problem = format!("the patched value would be no valid JSON: {problem}");
             PatchError::Misfit(last, problem)
@@ -155,29 +151,24 @@ impl PatchOperation {
         match self {
             Self::Add(to, value) => add(text, to, value.as_str())?,
             Self::Remove(at) => remove(text, at)?,
-            Self::Replace(at, value) => {
-                let range = find(text, at)?;
-                text.replace_range(range, value.as_str());
-            }
+            Self::Replace(at, value) => text.replace_range(find(text, at)?, value.as_str()),
             Self::Move(from, to) => {
                 if to.is_below(from) {
                     return Err(format!("`{from}` cannot move into itself"));
                 }
-                let range = find(text, from)?;
+                let value = slice(text, find(text, from)?).to_owned();
                 if from != to {
-                    let value = text.get(range).unwrap_or_default().to_owned();
                     remove(text, from)?;
                     add(text, to, &value)?;
                 }
             }
             Self::Copy(from, to) => {
-                let range = find(text, from)?;
-                let value = text.get(range).unwrap_or_default().to_owned();
+                let value = slice(text, find(text, from)?).to_owned();
                 add(text, to, &value)?;
             }
             Self::Test(at, value) => {
-                let there = edit::find(text, at.segments()).and_then(|range| text.get(range));
-                return Ok(there.is_some_and(|there| value.equals(there.as_bytes())));
+                let there = find(text, at).map(|range| slice(text, range));
+                return Ok(there.is_ok_and(|there| value.equals(there.as_bytes())));
             }
             Self::Increment(at, by) => increment(text, at, by.as_str(), absent)?,
         }
@@ -185,54 +176,13 @@ impl PatchOperation {
     }
 }
 
-/// Where the value at `pointer` is.
-fn find(text: &str, pointer: &Pointer) -> Result<Range<usize>, String> {
-    edit::find(text, pointer.segments()).ok_or_else(|| format!("there is nothing at `{pointer}`"))
-}
-
-/// The container of the last segment of `to`, and where that segment is or would be in it.
-fn spot(text: &str, to: &Pointer) -> Result<Option<Spot>, String> {
-    let Some((last, parents)) = to.segments().split_last() else { return Ok(None) };
-    let container = edit::find(text, parents);
-    let container = container.ok_or_else(|| format!("nothing holds `{to}`"))?;
-    match edit::spot(text, container.start, last) {
-        Search::At(spot) => Ok(Some(spot)),
-        Search::NoContainer => Err(format!("`{to}` is inside of a value that holds nothing")),
-        Search::BadIndex => Err(format!("`{to}` names no item of the list")),
-    }
-}
-
-fn add(text: &mut String, to: &Pointer, value: &str) -> Result<(), String> {
-    match spot(text, to)? {
-        Some(spot) => edit::add(text, &spot, to.segments().last(), value),
-        None => value.clone_into(text),
-    }
-    Ok(())
-}
-
-fn remove(text: &mut String, at: &Pointer) -> Result<(), String> {
-    match spot(text, at)? {
-        Some(spot) if edit::remove(text, &spot) => Ok(()),
-        Some(_) => Err(format!("there is nothing at `{at}`")),
-        None => Err("the whole value cannot be removed by a patch; DELETE it".to_owned()),
-    }
-}
-
 fn increment(text: &mut String, at: &Pointer, by: &str, absent: bool) -> Result<(), String> {
-    let added = integer(by).ok_or_else(|| {
-        format!("`by` is no integer of at most {DIGITS_MAX} digits without fraction and exponent")
-    })?;
-    let there = match edit::find(text, at.segments()) {
-        Some(_) if absent && at.segments().is_empty() && text == "{}" => None,
-        there => there,
-    };
-    let Some(range) = there else { return add(text, at, by) };
+    let added = integer(by, "`by`")?;
+    let is_new_counter = absent && at.segments().is_empty() && text == "{}";
+    let existing = find(text, at).ok().filter(|_| !is_new_counter);
+    let Some(range) = existing else { return add(text, at, by) };
     let place = if at.segments().is_empty() { "the value".to_owned() } else { format!("`{at}`") };
-    let old = integer(text.get(range.clone()).unwrap_or_default()).ok_or_else(|| {
-        format!(
-            "{place} is no integer of at most {DIGITS_MAX} digits without fraction and exponent"
-        )
-    })?;
+    let old = integer(slice(text, range.clone()), &place)?;
     let sum = (old + added).to_string();
     if sum.len() > DIGITS_MAX {
         return Err(format!("{place} would have more than {DIGITS_MAX} digits"));
@@ -242,8 +192,11 @@ fn increment(text: &mut String, at: &Pointer, by: &str, absent: bool) -> Result<
 }
 
 /// An integer without fraction and exponent.
-fn integer(text: &str) -> Option<BigInt> {
+fn integer(text: &str, name: &str) -> Result<BigInt, String> {
     let digits = text.strip_prefix('-').unwrap_or(text);
     let is_plain = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
-    if is_plain && digits.len() <= DIGITS_MAX { text.parse().ok() } else { None }
+    let parsed = if is_plain && digits.len() <= DIGITS_MAX { text.parse().ok() } else { None };
+    parsed.ok_or_else(|| {
+        format!("{name} is not an integer (up to {DIGITS_MAX} digits, no fraction or exponent)")
+    })
 }

@@ -4,26 +4,26 @@ use std::fmt;
 
 use serde::Serialize;
 
+use crate::model::Invalid;
+
 /// The path to a part of a value: names of members and numbers of items. Empty: the whole value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Pointer(Vec<String>);
-
-/// A text that is no pointer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a pointer is empty or begins with `/`, and writes `~` as `~0` and `/` in a name as `~1`")]
-pub struct PointerError;
 
 impl Pointer {
     /// Reads a pointer.
     ///
     /// # Errors
     /// When it has not the form of one.
-    pub fn parse(text: &str) -> Result<Self, PointerError> {
+    pub fn parse(text: &str) -> Result<Self, Invalid> {
         if text.is_empty() {
             return Ok(Self(Vec::new()));
         }
-        let segments = text.strip_prefix('/').ok_or(PointerError)?.split('/');
-        segments.map(unescape).collect::<Option<_>>().map(Self).ok_or(PointerError)
+        let rule = Invalid(
+            "a pointer must be empty or start with `/`; in a name, escape `~` as `~0` and `/` as `~1`",
+        );
+        let segments = text.strip_prefix('/').ok_or(rule)?.split('/');
+        segments.map(unescape).collect::<Option<_>>().map(Self).ok_or(rule)
     }
 
     /// Its parts, without escapes.

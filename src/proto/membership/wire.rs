@@ -10,7 +10,7 @@ use bytes::{Buf, BufMut};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::model::{Member, MemberError, MemberState, NodeId, Timestamp};
+use crate::model::{Invalid, Member, MemberState, NodeId, Timestamp};
 
 /// The largest datagram before it is sealed. With the 45 bytes of the seal it has 1,232 bytes,
 /// which is the least MTU of IPv6 (RFC 8200, section 5) without the IPv6 and UDP headers.
@@ -115,7 +115,7 @@ pub enum DatagramError {
     Trailing,
     /// The name or the software version of a member breaks a rule.
     #[error(transparent)]
-    Member(#[from] MemberError),
+    Member(#[from] Invalid),
     /// A member has the nil id, which stands for an unknown node.
     #[error("the datagram names a member without an id")]
     NoId,

@@ -12,7 +12,7 @@ use super::job::{Batch, Job, Via};
 use super::replace::{self, NewValue, Replacement};
 use super::superseded;
 use super::view::{CurrentEntry, View};
-use crate::model::{Dot, Header, Key, Merged, Record, merge};
+use crate::model::{Dot, Header, Key, Record};
 use crate::store::disk::layout::Marks;
 use crate::store::feed::Cause;
 use crate::store::{Applied, ReadError, Store, WriteError};
@@ -127,7 +127,7 @@ fn decide(
         |own: &Header| matches!(via, Via::Session { seen, .. } if seen.contains(own.dot));
     let own = own.filter(|own| is_twin || !is_let_go(own));
     let sent = sent.filter(|_| is_twin || !is_seen);
-    if let Some(sent) = sent.filter(|(header, _)| merge(own, header) == Merged::Replaced) {
+    if let Some(sent) = sent.filter(|(header, _)| header.beats(own)) {
         return take(view, key, current, sent, effects);
     }
     if own.is_some() {

@@ -3,8 +3,7 @@
 use bytes::Bytes;
 use kvs::model::member::KnownMember;
 use kvs::model::{
-    Ancestry, Content, ContentType, Dot, Header, Key, Merged, NodeId, Record, Timestamp, Version,
-    merge,
+    Ancestry, Content, ContentType, Dot, Header, Key, NodeId, Record, Timestamp, Version,
 };
 use kvs::proto::wire::{self, WireRecord};
 use kvs::store::layout::{self, Body, Marks, Stored, Touched};
@@ -82,8 +81,8 @@ fn disk(bytes: &[u8]) {
 pub fn laws(key: &Key, record: &Record) {
     assert!(record.is_whole());
     let hash = record.header.hash();
-    assert_eq!(merge(Some(&record.header), &record.header), Merged::Same);
-    assert_eq!(merge(None, &record.header), Merged::Replaced);
+    assert!(!record.header.beats(Some(&record.header)));
+    assert!(record.header.beats(None));
     let bodies = [Body::Inline(record.body.clone()), Body::Apart(hash), Body::Apart([7; 32])];
     let marks = [(true, false), (false, true), (true, true)];
     for ((displaced_twin, named), body) in marks.into_iter().zip(bodies) {
@@ -115,12 +114,8 @@ pub fn laws(key: &Key, record: &Record) {
 }
 
 fn pair(a: &Header, b: &Header) {
-    let (ab, ba) = (merge(Some(a), b), merge(Some(b), a));
-    match ab {
-        Merged::Same => assert!(a == b && ba == Merged::Same, "one hash, one header"),
-        Merged::Kept => assert_eq!(ba, Merged::Replaced, "both sides keep one and the same"),
-        Merged::Replaced => assert_eq!(ba, Merged::Kept, "both sides keep one and the same"),
-    }
+    let winners = u8::from(a.beats(Some(b))) + u8::from(b.beats(Some(a)));
+    assert_eq!(winners, u8::from(a != b), "distinct records must have exactly one winner");
     assert_eq!(a == b, a.hash() == b.hash());
     // The order of the contract, as bytes and as a tuple.
     let sortable = |header: &Header| {

@@ -16,8 +16,7 @@ use super::{
 };
 use crate::model::member::Report;
 use crate::model::{
-    Ancestry, Content, ContentType, Dot, Header, Key, Merged, NodeId, Record, Timestamp, Version,
-    merge,
+    Ancestry, Content, ContentType, Dot, Header, Key, NodeId, Record, Timestamp, Version,
 };
 use crate::proto::digest::{Digest, Element, ElementKey, Piece, Place, ShortId, Sum};
 use crate::proto::wire::{self, Given, Outline, Request, Response, WireRecord};
@@ -87,9 +86,8 @@ impl Map {
     fn apply(&mut self, records: Vec<(Key, Record)>) {
         for (key, record) in records {
             let held = self.records.get(&key).map(|held| &held.header);
-            match merge(held, &record.header) {
-                Merged::Replaced => drop(self.records.insert(key, record)),
-                Merged::Same | Merged::Kept => {}
+            if record.header.beats(held) {
+                self.records.insert(key, record);
             }
         }
         self.rebuild();
