@@ -10,7 +10,7 @@ use super::error::CliError;
 use super::output::{Output, printable};
 use super::progress::Counter;
 use crate::store::audit::chain::AuditHead;
-use crate::store::audit::verify::{AuditChain, LogFault, VerifiedChain, verify};
+use crate::store::audit::verify::{AuditChain, VerifiedChain, verify};
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -91,9 +91,6 @@ pub fn audit(Audit::Verify(command): &Audit, out: &mut Output<'_>) -> Result<(),
 /// Prints what a chain holds, and what is wrong with it.
 fn show(chain: AuditChain, found: &VerifiedChain, out: &mut Output<'_>) -> Result<(), CliError> {
     let (name, VerifiedChain { first, last, fault }) = (chain.name(), found);
-    let fault = fault.as_ref().map(|LogFault { file, problem, advice }| {
-        format!("{}: {problem}; {advice}", file.display())
-    });
     if out.is_json() {
         let last = (last.n > 0).then(|| json!({ "n": last.n, "hash": last.hex() }));
         let line = json!({ "chain": name, "first": first, "last": last, "problem": fault });
@@ -108,5 +105,5 @@ fn show(chain: AuditChain, found: &VerifiedChain, out: &mut Output<'_>) -> Resul
     } else if fault.is_none() {
         out.line(&format!("{name}: no lines"))?;
     }
-    fault.map_or(Ok(()), |fault| out.line(&printable(&fault)))
+    fault.as_ref().map_or(Ok(()), |fault| out.line(&printable(fault)))
 }

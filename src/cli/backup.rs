@@ -18,7 +18,7 @@ use super::progress::Counter;
 use super::words::count;
 use crate::clock::Clock;
 use crate::proto::secret::Secret;
-use crate::store::backup::{Restored, restore as restore_all};
+use crate::store::backup::restore as restore_all;
 
 const RESTORE_HELP: &str = "\
 Examples:
@@ -119,7 +119,7 @@ pub fn restore(command: &Restore, out: &mut Output<'_>) -> Result<(), CliError> 
         counter.set(bytes / 1_000_000);
     });
     counter.end();
-    let Restored { backup } = restored.map_err(|e| CliError::Usage(e.to_string()))?;
+    let backup = restored.map_err(|e| CliError::Usage(e.to_string()))?;
     let dir = data_dir.display().to_string();
     if out.is_json() {
         let (keys, at) = (backup.keys, backup.made_at.rfc3339());

@@ -62,7 +62,7 @@ impl Mirror {
                     continue;
                 }
                 Ok(Err(_)) => None,
-                Err(_) => watcher.position().ok(),
+                Err(_) => Some(watcher.position()),
             };
             self.copy().position = position;
         }
@@ -70,7 +70,7 @@ impl Mirror {
 
     /// Reads all values; what changes meanwhile comes behind the position that was taken before.
     async fn read_anew(&self, store: &Store, watcher: &mut Watcher) -> bool {
-        let Ok(position) = watcher.position() else { return false };
+        let position = watcher.position();
         let Ok(page) = store.scan(&Prefix::all(), None, usize::MAX, None).await else {
             return false;
         };

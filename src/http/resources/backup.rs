@@ -22,7 +22,7 @@ use crate::http::request::query::Query;
 use crate::http::request::{body, headers};
 use crate::http::server::detached;
 use crate::http::state::{Ctx, State};
-use crate::store::backup::{self, Backup, BackupError, FileError};
+use crate::store::backup::{self, Backup, BackupError};
 use crate::store::engine::EngineError;
 
 const BASE: &str = "/admin/backup";
@@ -175,9 +175,7 @@ fn refusal(error: BackupError) -> Error {
             Error::bad("a backup has this `path` already; choose another one")
         }
         BackupError::Engine(EngineError::Full(_)) => Unavailable::StorageFull.into(),
-        BackupError::File(FileError { error, .. })
-            if error.kind() == std::io::ErrorKind::StorageFull =>
-        {
+        BackupError::File(error) if error.kind() == std::io::ErrorKind::StorageFull => {
             Unavailable::StorageFull.into()
         }
         other => Error::internal(format!("no backup was made: {other}")),

@@ -170,10 +170,7 @@ impl EventStream {
                 Ok(change) => return Some(self.text(&change).await),
                 Err(missed) => missed,
             },
-            () = tokio::time::sleep(HEARTBEAT) => match self.watcher.position() {
-                Ok(position) => return Some(alone(position).into()),
-                Err(missed) => missed,
-            },
+            () = tokio::time::sleep(HEARTBEAT) => return Some(alone(self.watcher.position()).into()),
         };
         Some(self.reset(missed))
     }
@@ -181,7 +178,7 @@ impl EventStream {
     fn reset(&mut self, Missed { entries }: Missed) -> Bytes {
         self.app.state.metrics.watch_resets.inc();
         tracing::debug!(entries, "a watcher missed changes and is told to read again");
-        let position = self.watcher.position().unwrap_or(FeedPosition { epoch: 0, position: 0 });
+        let position = self.watcher.position();
         event("reset", position, &ResetData { position: position.to_string() })
     }
 

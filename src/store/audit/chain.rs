@@ -20,13 +20,13 @@ pub struct AuditHead {
     pub hash: [u8; 32],
 }
 
-/// A line, around what it says.
+/// A line, around what it event.
 #[derive(Serialize)]
 struct WrittenLine<'a, T> {
     n: u64,
     at: String,
     #[serde(flatten)]
-    says: &'a T,
+    event: &'a T,
     prev: &'a str,
 }
 
@@ -50,12 +50,12 @@ impl AuditHead {
     pub(in crate::store) fn append(
         &mut self,
         at: Timestamp,
-        says: &impl Serialize,
+        event: &impl Serialize,
         lines: &mut Vec<u8>,
     ) {
         let (n, begin) = (self.n + 1, lines.len());
         let prev = blake3::Hash::from_bytes(self.hash).to_hex();
-        let line = WrittenLine { n, at: at.rfc3339(), says, prev: prev.as_str() };
+        let line = WrittenLine { n, at: at.rfc3339(), event, prev: prev.as_str() };
         serde_json::to_writer(&mut *lines, &line).expect("plain data");
         *self = Self::of(n, lines.get(begin..).unwrap_or_default());
         lines.push(b'\n');
@@ -69,7 +69,7 @@ impl AuditHead {
     ///
     /// # Errors
     /// What disagrees; this stays as it is.
-    pub fn follow(&mut self, line: &[u8]) -> Result<(), ChainFault> {
+    pub(in crate::store) fn follow(&mut self, line: &[u8]) -> Result<(), ChainFault> {
         let (after, expected) = (self.n, self.n + 1);
         let Ok(ReadLine { n, prev }) = serde_json::from_slice(line) else {
             return Err(ChainFault::Unreadable { after });
@@ -92,7 +92,7 @@ impl AuditHead {
     ///
     /// # Errors
     /// When it is no line.
-    pub fn begin(line: &[u8]) -> Result<Self, ChainFault> {
+    pub(in crate::store) fn begin(line: &[u8]) -> Result<Self, ChainFault> {
         match serde_json::from_slice(line) {
             Ok(ReadLine { n: 1, .. }) => {
                 let mut head = Self::default();
@@ -115,10 +115,8 @@ impl FromStr for AuditHead {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let parts = text.split_once(':');
-        let parts = parts.and_then(|(n, hash)| Some((n.parse().ok()?, hash)));
-        let head = parts.and_then(|(n, hash)| Some((n, blake3::Hash::from_hex(hash).ok()?)));
-        match head {
+        let parse = |(n, hash): (&str, &str)| n.parse().ok().zip(blake3::Hash::from_hex(hash).ok());
+        match text.split_once(':').and_then(parse) {
             Some((n, hash)) if n > 0 => Ok(Self { n, hash: hash.into() }),
             _ => Err("a head is N:HASH, the number of a line and its hash of 64 digits, as `GET \
                       /cluster` and the log of the node show them"
@@ -134,44 +132,20 @@ pub(super) fn lines_are(first: u64, last: u64) -> String {
 
 /// Where a chain breaks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ChainFault {
-    /// No line of a log.
+pub(in crate::store) enum ChainFault {
     #[error("what follows line {after} is no line of an audit log: it was changed or cut")]
-    Unreadable {
-        /// The last good line.
-        after: u64,
-    },
-    /// A line whose hash is not the one that the next line names.
+    Unreadable { after: u64 },
     #[error("line {n} was changed: its hash is not the one that the log has of it")]
-    Changed {
-        /// Its number.
-        n: u64,
-    },
-    /// A gap.
+    Changed { n: u64 },
     #[error("{} left out", lines_are(*first, *last))]
-    LeftOut {
-        /// The first missing line.
-        first: u64,
-        /// The last one.
-        last: u64,
-    },
-    /// A line at a place that is not its own.
+    LeftOut { first: u64, last: u64 },
     #[error("after line {after} comes a line {n}, which was put in")]
-    PutIn {
-        /// The last good line.
-        after: u64,
-        /// The number that the line has.
-        n: u64,
-    },
-    /// Another line than the one of a noted head.
+    PutIn { after: u64, n: u64 },
     #[error(
         "line {n} is not the one that was noted: it or a line before it was changed, and the log \
          made anew from there on"
     )]
-    NotAsNoted {
-        /// Its number.
-        n: u64,
-    },
+    NotAsNoted { n: u64 },
 }
 
 #[cfg(test)]
@@ -182,8 +156,8 @@ mod tests {
     fn whatever_is_done_to_a_line_is_found_there() {
         let (mut head, mut text) = (AuditHead::default(), Vec::new());
         for key in ["a", "b\n", "c", "d"] {
-            let says = std::collections::BTreeMap::from([("key", key)]);
-            head.append(Timestamp::ZERO, &says, &mut text);
+            let event = std::collections::BTreeMap::from([("key", key)]);
+            head.append(Timestamp::ZERO, &event, &mut text);
         }
         let text = String::from_utf8(text).unwrap();
         let lines: Vec<&str> = text.lines().collect();

@@ -19,12 +19,12 @@ use super::chain::{AuditHead, lines_are};
 use super::files::{ChainFiles, REFUSALS, WRITES, last_line};
 use super::queue::{lines_in, visit_blocks};
 use crate::model::Timestamp;
-use crate::store::{ReadError, Shared, Store};
+use crate::store::{Shared, Store};
 
 /// How often lines are copied. Each time costs a sync, which the writer does not wait for.
 const COPY_EVERY: Duration = Duration::from_secs(1);
 /// How often the log of the node names the last line.
-const TELL_EVERY: Duration = Duration::from_secs(3600);
+const LOG_HEADS_EVERY: Duration = Duration::from_secs(3600);
 /// How much is read from the store at once, about.
 const PART_BYTES: usize = 1 << 20;
 /// Refused accesses take at most this part of what writes may.
@@ -32,15 +32,6 @@ const REFUSALS_PART: u64 = 8;
 /// How the directories begin into which a log is put aside, and how many of them stay.
 const ASIDE: &str = "audit-until-";
 const ASIDE_MAX: usize = 3;
-
-/// Why lines were not copied.
-#[derive(Debug, thiserror::Error)]
-enum CopyError {
-    #[error(transparent)]
-    File(#[from] io::Error),
-    #[error(transparent)]
-    Read(#[from] ReadError),
-}
 
 /// The part that writes the files. After a failure it opens them anew.
 #[derive(Default)]
@@ -52,7 +43,7 @@ struct Copier {
     refusals_head: Option<AuditHead>,
     /// Why the last attempt failed, as the log has it.
     failure: Option<String>,
-    told_at: Option<Instant>,
+    logged_at: Option<Instant>,
 }
 
 impl Store {
@@ -79,12 +70,12 @@ impl Copier {
     fn copy(&mut self, shared: &Shared) {
         let Some(log) = &shared.audit else { return };
         let copied = self.copy_writes(shared, log);
-        match copied.and_then(|begins| self.write_refusals(shared, log).map(|()| begins)) {
-            Ok(begins) => {
+        match copied.and_then(|rotated| self.write_refusals(shared, log).map(|()| rotated)) {
+            Ok(rotated) => {
                 if self.failure.take().is_some() {
                     tracing::info!("the files of the audit log are written again");
                 }
-                self.tell(log, begins, shared.clock.instant());
+                self.log_heads(log, rotated, shared.clock.instant());
             }
             Err(error) => {
                 (self.writes, self.refusals, self.refusals_head) = (None, None, None);
@@ -102,20 +93,21 @@ impl Copier {
     }
 
     /// Appends what the store holds and the files lack. Answers whether a new file began.
-    fn copy_writes(&mut self, shared: &Shared, log: &AuditLog) -> Result<bool, CopyError> {
+    fn copy_writes(&mut self, shared: &Shared, log: &AuditLog) -> io::Result<bool> {
         let last = log.queue().head.n;
-        let mut files = match self.writes.take().filter(|files| are_untouched(files, &self.dir)) {
+        let mut files = match self.writes.take().filter(|files| check_intact(files, &self.dir)) {
             Some(open) => open,
             None => self.open_writes(log, last, shared.clock.now())?,
         };
-        let (mut next, mut begins) = (log.copied() + 1, false);
+        let (mut next, mut rotated) = (log.copied() + 1, false);
         while next <= last {
             let (mut part, mut bytes) = (Vec::new(), 0);
             visit_blocks(shared.engine.as_ref(), next, &mut |first, lines, _| {
                 bytes += lines.len();
                 part.push((first, lines.to_vec()));
                 if bytes < PART_BYTES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-            })?;
+            })
+            .map_err(io::Error::other)?;
             if part.is_empty() {
                 break;
             }
@@ -127,19 +119,19 @@ impl Copier {
                          written for too long, and the database no longer has them"
                     );
                 }
-                begins |= files.append(first, &lines)?;
+                rotated |= files.append(first, &lines)?;
                 next = first + lines_in(&lines).count() as u64;
             }
         }
         if next > log.copied() + 1 {
             files.sync()?;
             // else the next copy finds that, and repeats these lines
-            if files.are_there() {
+            if files.is_intact() {
                 log.copied.store(next - 1, Ordering::Relaxed);
             }
         }
         self.writes = Some(files);
-        Ok(begins)
+        Ok(rotated)
     }
 
     /// Opens the files to go on where they end. What they have lost is copied again, as far as the
@@ -154,13 +146,13 @@ impl Copier {
         ChainFiles::open(&self.dir, WRITES, log.bytes_max, log.copied() + 1)
     }
 
-    fn write_refusals(&mut self, shared: &Shared, log: &AuditLog) -> Result<(), CopyError> {
+    fn write_refusals(&mut self, shared: &Shared, log: &AuditLog) -> io::Result<()> {
         let mut head = match self.refusals_head {
             Some(head) => head,
             None => last_line(&self.dir, REFUSALS)?.unwrap_or_default(),
         };
         self.refusals_head = Some(head);
-        self.refusals = self.refusals.take().filter(|files| are_untouched(files, &self.dir));
+        self.refusals = self.refusals.take().filter(|files| check_intact(files, &self.dir));
         let window = take(&mut *log.refusals.lock().unwrap_or_else(PoisonError::into_inner));
         if window.is_empty() {
             return Ok(());
@@ -179,28 +171,28 @@ impl Copier {
 
     /// Names the last lines in the log of the node, each hour and when a file is full: a log whose
     /// end is cut looks whole.
-    fn tell(&mut self, log: &AuditLog, begins: bool, now: Instant) {
+    fn log_heads(&mut self, log: &AuditLog, rotated: bool, now: Instant) {
         let heads = [Some(log.queue().head), self.refusals_head];
         let [head, refusals_head] = heads.map(|head| head.filter(|head| head.n > 0).map(display));
-        let is_due = self.told_at.is_none_or(|told_at| now - told_at >= TELL_EVERY);
-        if begins || is_due && (head.is_some() || refusals_head.is_some()) {
-            self.told_at = Some(now);
+        let is_due = self.logged_at.is_none_or(|logged_at| now - logged_at >= LOG_HEADS_EVERY);
+        if rotated || is_due && (head.is_some() || refusals_head.is_some()) {
+            self.logged_at = Some(now);
             tracing::info!(head, refusals_head, "the last lines of the audit log");
         }
     }
 }
 
 /// Whether the open files are as this node left them; warns if not.
-fn are_untouched(files: &ChainFiles, dir: &Path) -> bool {
-    let are_there = files.are_there();
-    if !are_there {
+fn check_intact(files: &ChainFiles, dir: &Path) -> bool {
+    let is_intact = files.is_intact();
+    if !is_intact {
         let dir = dir.display();
         tracing::warn!(
             "somebody replaced, cut or removed a file of the audit log in {dir} while this node \
              wrote it; the log goes on, and `kvs audit verify {dir}` says whether lines are missing"
         );
     }
-    are_there
+    is_intact
 }
 
 /// Puts the files aside whole, as they have lines that the database does not know: it was set back
@@ -244,7 +236,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_database_that_was_set_back_begins_other_files_and_keeps_the_latest_of_before() {
+    async fn a_database_that_was_set_back_starts_new_files_and_archives_the_old_ones() {
         let (home, clock) = (tempfile::tempdir().unwrap(), Fixed::new(START, 1));
         let dir = home.path().join("audit");
         let stopped = CancellationToken::new();

@@ -82,22 +82,15 @@ pub(super) fn last_line(dir: &Path, name: &str) -> io::Result<Option<AuditHead>>
     Ok(None)
 }
 
-/// The file that grows.
-struct GrowingFile {
-    file: File,
-    path: PathBuf,
-    /// Where the next line goes.
-    end: u64,
-}
-
 /// The files of one chain, to be written.
 pub(super) struct ChainFiles {
     dir: PathBuf,
     name: &'static str,
     bytes_max: u64,
-    /// Those that are full, each with its size.
-    full: VecDeque<(PathBuf, u64)>,
-    growing: Option<GrowingFile>,
+    /// Oldest first.
+    files: VecDeque<ChainFile>,
+    /// A handle to the last file, if lines can be appended to it.
+    active: Option<File>,
 }
 
 impl ChainFiles {
@@ -108,8 +101,8 @@ impl ChainFiles {
         while let Some(file) = files.pop_if(|file| file.first > next) {
             fs::remove_file(file.path)?;
         }
-        let mut growing = None;
-        if let Some(last) = files.last() {
+        let mut active = None;
+        if let Some(last) = files.last_mut() {
             let mut end = (last.first == next).then_some(0);
             if end.is_none() {
                 visit_lines(&last.path, |line, place| {
@@ -119,22 +112,22 @@ impl ChainFiles {
             }
             // where the line before is missing, the file stays as it is, and a new one begins
             if let Some(end) = end {
-                let file = OpenOptions::new().write(true).open(&last.path)?;
-                growing = Some(GrowingFile { file, path: last.path.clone(), end });
-                files.pop();
+                active = Some(OpenOptions::new().write(true).open(&last.path)?);
+                last.bytes = end;
             }
         }
-        let full = files.into_iter().map(|file| (file.path, file.bytes)).collect();
-        Ok(Self { dir: dir.to_owned(), name, bytes_max, full, growing })
+        Ok(Self { dir: dir.to_owned(), name, bytes_max, files: files.into(), active })
     }
 
     /// Whether the file that grows is still at its path, with all its lines. An editor puts another
     /// one there, even if it changes nothing.
-    pub fn are_there(&self) -> bool {
-        let Some(GrowingFile { file, path, end }) = &self.growing else { return self.dir.exists() };
-        let found = file.metadata().and_then(|open| Ok((open, fs::metadata(path)?)));
+    pub fn is_intact(&self) -> bool {
+        let (Some(file), Some(last)) = (&self.active, self.files.back()) else {
+            return self.dir.exists();
+        };
+        let found = file.metadata().and_then(|open| Ok((open, fs::metadata(&last.path)?)));
         found.is_ok_and(|(open, there)| {
-            (open.dev(), open.ino()) == (there.dev(), there.ino()) && there.len() >= *end
+            (open.dev(), open.ino()) == (there.dev(), there.ino()) && there.len() >= last.bytes
         })
     }
 
@@ -142,46 +135,43 @@ impl ChainFiles {
     pub fn append(&mut self, first: u64, lines: &[u8]) -> io::Result<bool> {
         assert!(lines.ends_with(b"\n"), "the files get whole lines");
         let (bytes, file_bytes_max) = (lines.len() as u64, self.bytes_max / FILES);
-        let has_room = |growing: &GrowingFile| {
-            growing.end == 0 || growing.end.saturating_add(bytes) <= file_bytes_max
-        };
-        let begins = !self.growing.as_ref().is_some_and(has_room);
-        if begins {
-            self.begin_file(first, bytes.max(file_bytes_max))?;
+        let is_full = |last: &ChainFile| last.bytes > 0 && last.bytes + bytes > file_bytes_max;
+        let rotates = self.active.is_none() || self.files.back().is_some_and(is_full);
+        if rotates {
+            self.rotate(first, bytes.max(file_bytes_max))?;
         }
-        if let Some(growing) = &mut self.growing {
-            growing.file.write_all_at(lines, growing.end)?;
-            growing.end += bytes;
+        if let (Some(file), Some(last)) = (&self.active, self.files.back_mut()) {
+            file.write_all_at(lines, last.bytes)?;
+            last.bytes += bytes;
         }
-        Ok(begins)
+        Ok(rotates)
     }
 
-    fn begin_file(&mut self, first: u64, bytes: u64) -> io::Result<()> {
+    fn rotate(&mut self, first: u64, bytes: u64) -> io::Result<()> {
         self.sync()?;
-        self.full.extend(self.growing.take().map(|growing| (growing.path, growing.end)));
-        let mut taken: u64 = self.full.iter().map(|(_, bytes)| bytes).sum();
+        self.active = None;
+        let mut taken: u64 = self.files.iter().map(|file| file.bytes).sum();
         while taken + bytes > self.bytes_max
-            && let Some((oldest, bytes)) = self.full.pop_front()
+            && let Some(oldest) = self.files.pop_front()
         {
-            match fs::remove_file(oldest) {
+            match fs::remove_file(oldest.path) {
                 // somebody was faster
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 removed => removed?,
             }
-            taken -= bytes;
+            taken -= oldest.bytes;
         }
         let path = self.dir.join(format!("{}-{first:012}.ndjson", self.name));
-        let file = File::create(&path)?;
-        File::open(&self.dir)?.sync_all()?;
-        self.growing = Some(GrowingFile { file, path, end: 0 });
-        Ok(())
+        self.active = Some(File::create(&path)?);
+        self.files.push_back(ChainFile { first, path, bytes: 0 });
+        File::open(&self.dir)?.sync_all()
     }
 
     /// Makes all lines durable, and cuts off what was left behind them.
     pub fn sync(&mut self) -> io::Result<()> {
-        let Some(GrowingFile { file, end, .. }) = &self.growing else { return Ok(()) };
-        if file.metadata()?.len() > *end {
-            file.set_len(*end)?;
+        let (Some(file), Some(last)) = (&self.active, self.files.back()) else { return Ok(()) };
+        if file.metadata()?.len() > last.bytes {
+            file.set_len(last.bytes)?;
         }
         file.sync_data()
     }

@@ -1,7 +1,7 @@
 //! Verifies the files of an audit log: finds the first line that was changed, cut or left out.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use super::chain::{AuditHead, ChainFault, lines_are};
 use super::files::{self, REFUSALS, WRITES, visit_lines};
@@ -44,18 +44,7 @@ pub struct VerifiedChain {
     /// The last good line.
     pub last: AuditHead,
     /// The first thing that is wrong.
-    pub fault: Option<LogFault>,
-}
-
-/// What is wrong with a chain.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LogFault {
-    /// The file in which it shows.
-    pub file: PathBuf,
-    /// What it is.
-    pub problem: String,
-    /// What to do about it.
-    pub advice: &'static str,
+    pub fault: Option<String>,
 }
 
 /// Verifies the files of `chain` in `dir`, against a head that was `noted` before. Tells how many
@@ -67,7 +56,7 @@ pub fn verify(
     dir: &Path,
     chain: AuditChain,
     noted: Option<AuditHead>,
-    tell: &mut dyn FnMut(u64),
+    progress: &mut dyn FnMut(u64),
 ) -> io::Result<VerifiedChain> {
     let (mut done, mut read, mut latest) = (VerifiedChain::default(), 0_u64, dir.to_owned());
     let files = files::list(dir, chain.name())?;
@@ -78,7 +67,7 @@ pub fn verify(
         let rest = visit_lines(&latest, |line, _| {
             read += 1;
             if read.is_multiple_of(PROGRESS_LINES) {
-                tell(read);
+                progress(read);
             }
             let last = done.last;
             changed = done.take(line, begin, noted).err();
@@ -92,29 +81,29 @@ pub fn verify(
             changed.is_none()
         })?;
         if let Some(problem) = changed {
-            return Ok(done.with(latest, problem.to_string(), CHANGED));
+            return Ok(done.with(&latest, &problem.to_string(), CHANGED));
         }
         if !rest.is_empty() {
             let problem = format!("line {} is cut in the middle", done.last.n + 1);
-            return Ok(done.with(latest, problem, CUT));
+            return Ok(done.with(&latest, &problem, CUT));
         }
     }
     Ok(match noted {
         Some(noted) if noted.n > done.last.n => {
             let missing = lines_are(done.last.n + 1, noted.n);
-            done.with(latest, format!("{missing} missing at the end"), CUT)
+            done.with(&latest, &format!("{missing} missing at the end"), CUT)
         }
         Some(noted) if noted.n < done.first => {
             let problem = format!("line {}, which was noted, is no longer there", noted.n);
-            done.with(latest, problem, GONE)
+            done.with(&latest, &problem, GONE)
         }
         _ => done,
     })
 }
 
 impl VerifiedChain {
-    fn with(self, file: PathBuf, problem: String, advice: &'static str) -> Self {
-        Self { fault: Some(LogFault { file, problem, advice }), ..self }
+    fn with(self, file: &Path, problem: &str, advice: &str) -> Self {
+        Self { fault: Some(format!("{}: {problem}; {advice}", file.display())), ..self }
     }
 
     /// Takes the next line. The first one is `begin`, as the name of its file says.
@@ -168,7 +157,8 @@ mod tests {
 
     fn found(dir: &Path, noted: Option<AuditHead>) -> (u64, u64, String) {
         let found = verify(dir, AuditChain::Writes, noted, &mut |_| {}).unwrap();
-        let fault = found.fault.map_or(String::new(), |fault| fault.problem);
+        let problem = |fault: String| Some(fault.split_once(": ")?.1.split_once(';')?.0.to_owned());
+        let fault = found.fault.map_or(String::new(), |fault| problem(fault).unwrap());
         (found.first, found.last.n, fault)
     }
 

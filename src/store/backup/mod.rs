@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-pub use restore::{RestoreError, Restored, restore};
+pub use restore::restore;
 
 use super::Store;
 use super::disk::identity::OpenError;
@@ -43,7 +43,7 @@ const COPY: RocksSettings = RocksSettings { cache_bytes: 8 << 20, data_files_max
 pub struct Backup {
     format: u32,
     /// When it was made, by the clock of its node.
-    #[serde(with = "moment")]
+    #[serde(with = "rfc3339")]
     pub made_at: Timestamp,
     /// The id of its node.
     pub node: Uuid,
@@ -65,7 +65,7 @@ struct FileSum {
 }
 
 /// Times as people write them.
-mod moment {
+mod rfc3339 {
     use serde::de::Error as _;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -82,22 +82,9 @@ mod moment {
     }
 }
 
-/// A file or directory that cannot be read or written.
-#[derive(Debug, thiserror::Error)]
-#[error("{path}: {error}")]
-pub struct FileError {
-    /// Which one.
-    pub path: PathBuf,
-    /// The system's answer.
-    pub error: io::Error,
-}
-
-impl FileError {
-    /// Makes errors of `path`, for `map_err`.
-    fn at(path: &Path) -> impl FnOnce(io::Error) -> Self {
-        let path = path.to_owned();
-        move |error| Self { path, error }
-    }
+/// Returns a `map_err` adapter that adds `path` to an I/O error and preserves its kind.
+fn at(path: &Path) -> impl FnOnce(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
 /// Why there is no backup. Nothing is left of it but, at most, a directory that ends with
@@ -112,10 +99,28 @@ pub enum BackupError {
     Engine(#[from] EngineError),
     /// A file or directory cannot be written.
     #[error(transparent)]
-    File(#[from] FileError),
+    File(#[from] io::Error),
     /// The copy cannot be verified.
     #[error(transparent)]
     Open(#[from] OpenError),
+    /// The directory is no backup.
+    #[error(
+        "{0} is no backup: `backup.json` is missing, damaged, or of a newer kvs; name a directory \
+         that `kvs backup` made"
+    )]
+    NoBackup(PathBuf),
+    /// A file of it does not hold what it held when the backup was made.
+    #[error("{0} is {1}; use another backup")]
+    Damaged(PathBuf, &'static str),
+    /// There are data already.
+    #[error("{0} holds the data of a node; name an empty directory")]
+    NotEmpty(PathBuf),
+    /// The new cluster is the one of the backup.
+    #[error(
+        "the secret file is that of the cluster that the backup belongs to; make another one with \
+         `kvs gossip-key new`, or its old members could meet the new ones"
+    )]
+    SameCluster,
     /// The data of the node disagree, and so does the copy.
     #[error("{found} entries of the data disagree, the first: {first}; see `kvs verify`")]
     Disagrees {
@@ -150,7 +155,6 @@ pub fn list(dir: &Path) -> Vec<(String, Backup)> {
         found.extend(Backup::of(&entry.path()).map(|backup| (name, backup)));
     }
     found.sort_by(|(a, left), (b, right)| (right.made_at, b).cmp(&(left.made_at, a)));
-    assert!(found.is_sorted_by_key(|(_, one)| std::cmp::Reverse(one.made_at)), "latest first");
     found
 }
 
@@ -173,12 +177,10 @@ pub fn delete_old(dir: &Path, keep: usize) -> Result<(), BackupError> {
     Ok(())
 }
 
-fn remove(path: &Path, how: impl Fn(&Path) -> io::Result<()>) -> Result<(), BackupError> {
+fn remove(path: &Path, how: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
     match how(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(FileError::at(path)(error).into())
-        }
-        _ => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result.map_err(at(path)),
     }
 }
 
@@ -189,16 +191,11 @@ impl Store {
     /// # Errors
     /// See [`BackupError`].
     pub async fn back_up(&self, dir: PathBuf, scheduled: bool) -> Result<Backup, BackupError> {
-        self.blocking(move |store| {
-            let one = store.shared.backups.lock();
-            let made = store.make_backup(&dir, scheduled);
-            drop(one);
-            made
-        })
-        .await
+        self.blocking(move |store| store.make_backup(&dir, scheduled)).await
     }
 
     fn make_backup(&self, dir: &Path, scheduled: bool) -> Result<Backup, BackupError> {
+        let _one_at_a_time = self.shared.backups.lock();
         if fs::symlink_metadata(dir).is_ok() {
             return Err(BackupError::Exists(dir.to_owned()));
         }
@@ -208,7 +205,7 @@ impl Store {
         remove(&partial, |path| fs::remove_dir_all(path))?;
         let made = self.fill(&partial, scheduled).and_then(|backup| {
             let named = fs::rename(&partial, dir).and_then(|()| sync_dir(&partial));
-            named.map_err(FileError::at(dir))?;
+            named.map_err(at(dir))?;
             Ok(backup)
         });
         if made.is_err() {
@@ -220,7 +217,7 @@ impl Store {
 
     /// Copies the database into the new directory `dir`, verifies the copy and describes it.
     fn fill(&self, dir: &Path, scheduled: bool) -> Result<Backup, BackupError> {
-        fs::create_dir_all(dir).map_err(FileError::at(dir))?;
+        fs::create_dir_all(dir).map_err(at(dir))?;
         let (database, made_at) = (dir.join(DATABASE_DIR), self.shared.clock.now());
         self.shared.engine.copy_to(&database)?;
         let keys = verified(&database)?;
@@ -232,7 +229,7 @@ impl Store {
             cluster: identity.cluster,
             scheduled,
             keys,
-            files: sums(&database).map_err(FileError::at(&database))?,
+            files: sums(&database).map_err(at(&database))?,
         };
         let manifest = dir.join(MANIFEST);
         let text = serde_json::to_vec_pretty(&backup).unwrap_or_default();
@@ -241,7 +238,7 @@ impl Store {
             file.sync_all()?;
             sync_dir(&manifest)
         });
-        written.map_err(FileError::at(&manifest))?;
+        written.map_err(at(&manifest))?;
         Ok(backup)
     }
 }
@@ -252,12 +249,8 @@ fn verified(database: &Path) -> Result<u64, BackupError> {
     let mut first = None;
     let done = verify(&engine, None, &mut |news| {
         if let VerifyNews::Found(found) = news {
-            first.get_or_insert(format!(
-                "{} {}: {}",
-                found.family.name(),
-                found.key,
-                found.problem
-            ));
+            let family = found.family.name();
+            first.get_or_insert(format!("{family} {}: {}", found.key, found.problem));
         }
     })?;
     match first {
@@ -276,14 +269,17 @@ fn sums(database: &Path) -> io::Result<BTreeMap<String, FileSum>> {
         if name == "LOCK" || name.starts_with("LOG") {
             continue;
         }
-        let mut file = File::open(entry.path())?;
-        let mut hasher = blake3::Hasher::new();
-        let bytes = io::copy(&mut file, &mut hasher)?;
-        file.sync_all()?;
-        sums.insert(name, FileSum { bytes, blake3: hasher.finalize().to_string() });
+        sums.insert(name, sync_and_hash(&entry.path())?);
     }
     sync_dir(&database.join("CURRENT"))?;
     Ok(sums)
+}
+
+fn sync_and_hash(path: &Path) -> io::Result<FileSum> {
+    let (mut file, mut hasher) = (File::open(path)?, blake3::Hasher::new());
+    let bytes = io::copy(&mut file, &mut hasher)?;
+    file.sync_all()?;
+    Ok(FileSum { bytes, blake3: hasher.finalize().to_string() })
 }
 
 /// Makes the name of `path` durable.

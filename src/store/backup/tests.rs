@@ -42,10 +42,10 @@ async fn a_backup_holds_what_was_there_and_becomes_the_same_node() {
     let data = home.path().join("restored");
     let mut copied = 0;
     let restored = restore(&dir, &data, None, &clock, &mut |bytes| copied = bytes).unwrap();
-    assert_eq!(restored, Restored { backup: backup.clone() });
+    assert_eq!(restored, backup);
     assert_eq!(copied, backup.bytes());
     let second = restore(&dir, &data, None, &clock, &mut |_| ()).unwrap_err();
-    assert!(matches!(second, RestoreError::NotEmpty(_)), "{second}");
+    assert!(matches!(second, BackupError::NotEmpty(_)), "{second}");
     assert_eq!(verified(&data.join(DATABASE_DIR)).unwrap(), 1);
     let reopened = Opened::new(rocks(&data.join(DATABASE_DIR)), &source);
     let other = &reopened.store;
@@ -76,7 +76,7 @@ async fn a_backup_that_is_damaged_cut_or_none_is_refused_by_name() {
     let file = |dir: &Path| dir.join(DATABASE_DIR).join(table);
     refused(&|dir| fs::remove_file(dir.join(MANIFEST)).unwrap(), "is no backup");
     refused(&|dir| fs::remove_file(file(dir)).unwrap(), &format!("{table} is missing"));
-    refused(&|dir| fs::write(file(dir), "x").unwrap(), "is cut short");
+    refused(&|dir| fs::write(file(dir), "x").unwrap(), "is truncated");
     let change = |dir: &Path| {
         let mut bytes = fs::read(file(dir)).unwrap();
         let last = bytes.len() / 2;
@@ -90,7 +90,7 @@ async fn a_backup_that_is_damaged_cut_or_none_is_refused_by_name() {
         let text = fs::read_to_string(dir.join(MANIFEST)).unwrap();
         fs::write(dir.join(MANIFEST), text.replace(table, "../../there")).unwrap();
     };
-    refused(&elsewhere, "not the list of a backup");
+    refused(&elsewhere, "not a valid manifest");
     let other = |dir: &Path| fs::rename(dir.join(DATABASE_DIR), dir.join("db")).unwrap();
     refused(&other, "run `kvs export > data.ndjson`");
 }

@@ -80,7 +80,7 @@ impl Family {
 }
 
 /// Why an engine failed.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum EngineError {
     /// Another process uses the directory. Nothing was changed.
     #[error("{path} is in use by another process; stop it, or give another node.data_dir")]

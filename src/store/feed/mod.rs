@@ -6,7 +6,6 @@
 //! go through a bounded ring in memory; a [`FeedReader`] that falls behind it reads the window, or
 //! learns that the window has passed it. A slow reader never holds up the writer.
 
-mod changes;
 mod reader;
 mod watchers;
 mod window;
@@ -18,10 +17,9 @@ use bytes::Bytes;
 use tokio::sync::broadcast;
 
 use crate::model::{Dot, Header, Key};
-pub use changes::Changes;
 pub use reader::{FeedReader, Missed};
 pub(super) use watchers::Watchers;
-pub use watchers::{Scope, WatchedChange, Watcher};
+pub use watchers::{Changes, Scope, WatchedChange, Watcher};
 pub(super) use window::{Window, WindowChange, block_entries};
 
 /// Why a record changed.

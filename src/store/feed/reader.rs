@@ -47,6 +47,23 @@ impl Store {
         let (store, backlog) = (self.clone(), VecDeque::new());
         FeedReader { store, ring, position, backlog, is_behind: false }
     }
+
+    /// Reads up to `limit` changes after `position` from disk. If they are unavailable, moves
+    /// `position` to the end of the feed and returns [`Missed`].
+    pub(super) async fn read_or_skip(
+        &self,
+        position: &mut FeedPosition,
+        limit: usize,
+    ) -> Result<Vec<FeedEntry>, Missed> {
+        let after = *position;
+        match self.blocking(move |store| store.read_feed(after, limit)).await {
+            Ok(Some(entries)) => return Ok(entries),
+            Ok(None) => {}
+            Err(error) => tracing::warn!(%error, "cannot read the feed; resetting the reader"),
+        }
+        *position = self.feed_position();
+        Err(Missed { entries: position.position.saturating_sub(after.position) })
+    }
 }
 
 impl FeedReader {
@@ -71,15 +88,13 @@ impl FeedReader {
                 return Ok(entry);
             }
             if self.is_behind {
-                self.catch_up().await?;
+                let entries = self.store.read_or_skip(&mut self.position, READ_ENTRIES).await;
+                self.is_behind = false;
+                self.backlog.extend(entries?.into_iter().map(Arc::new));
                 continue;
             }
             match self.ring.recv().await {
-                Ok(entry) => {
-                    if let Some(entry) = self.take(entry) {
-                        return Ok(entry);
-                    }
-                }
+                Ok(entry) => self.receive(entry),
                 Err(RecvError::Lagged(_)) => self.is_behind = true,
                 // the reader's store holds the sending side
                 Err(RecvError::Closed) => std::future::pending().await,
@@ -89,62 +104,23 @@ impl FeedReader {
 
     /// The next change, if it is in memory.
     pub fn try_next(&mut self) -> Option<Arc<FeedEntry>> {
-        if let Some(entry) = self.backlog.pop_front() {
-            return Some(self.give(entry));
-        }
-        while !self.is_behind {
+        while self.backlog.is_empty() && !self.is_behind {
             match self.ring.try_recv() {
-                Ok(entry) => {
-                    if let Some(entry) = self.take(entry) {
-                        return Some(entry);
-                    }
-                }
+                Ok(entry) => self.receive(entry),
                 Err(TryRecvError::Lagged(_)) => self.is_behind = true,
                 Err(TryRecvError::Empty | TryRecvError::Closed) => break,
             }
         }
-        None
+        self.backlog.pop_front().inspect(|entry| self.position.position = entry.position)
     }
 
-    /// Gives an entry of the ring if it is the next one. One that was read from the disk already is
-    /// passed over; one after a gap says that the disk must be read.
-    fn take(&mut self, entry: Arc<FeedEntry>) -> Option<Arc<FeedEntry>> {
+    /// Queues an entry from the ring. The backlog must be empty.
+    fn receive(&mut self, entry: Arc<FeedEntry>) {
         match entry.position.cmp(&(self.position.position + 1)) {
-            Ordering::Less => None,
-            Ordering::Equal => Some(self.give(entry)),
-            Ordering::Greater => {
-                self.is_behind = true;
-                None
-            }
+            // Already read from disk.
+            Ordering::Less => {}
+            Ordering::Equal => self.backlog.push_back(entry),
+            Ordering::Greater => self.is_behind = true,
         }
-    }
-
-    fn give(&mut self, entry: Arc<FeedEntry>) -> Arc<FeedEntry> {
-        self.position.position = entry.position;
-        entry
-    }
-
-    /// Reads changes from the disk, after a gap in the ring.
-    async fn catch_up(&mut self) -> Result<(), Missed> {
-        let after = self.position;
-        let read = self.store.blocking(move |store| store.read_feed(after, READ_ENTRIES)).await;
-        let entries = match read {
-            Ok(Some(entries)) => entries,
-            Ok(None) => return Err(self.miss()),
-            Err(error) => {
-                tracing::warn!(%error, "cannot read the feed; its readers will read the records");
-                return Err(self.miss());
-            }
-        };
-        self.backlog = entries.into_iter().map(Arc::new).collect();
-        self.is_behind = false;
-        Ok(())
-    }
-
-    fn miss(&mut self) -> Missed {
-        let latest = self.store.feed_position();
-        let entries = latest.position.saturating_sub(self.position.position);
-        (self.position, self.is_behind) = (latest, false);
-        Missed { entries }
     }
 }

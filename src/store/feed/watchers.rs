@@ -44,9 +44,11 @@ impl WatchedChange {
     }
 }
 
-/// Who is handed changes.
+type Queue = mpsc::Sender<Arc<WatchedChange>>;
+
+/// Who is dispatched changes.
 #[derive(Debug)]
-pub(in crate::store) struct Watchers(Mutex<Places>);
+pub(in crate::store) struct Watchers(Mutex<Registry>);
 
 /// What somebody wants to learn the changes of.
 #[derive(Clone, Debug)]
@@ -58,24 +60,17 @@ pub enum Scope {
 }
 
 #[derive(Debug)]
-struct Places {
-    of_key: HashMap<Arc<str>, Vec<HeldPlace>>,
+struct Registry {
+    of_key: HashMap<Arc<str>, Vec<Queue>>,
     /// By the text of the prefix.
-    below: HashMap<Arc<str>, Vec<HeldPlace>>,
-    /// All changes up to here were handed on.
-    handed: FeedPosition,
-    next_number: u64,
+    below: HashMap<Arc<str>, Vec<Queue>>,
+    /// All changes up to here were dispatched.
+    dispatched: FeedPosition,
 }
 
-#[derive(Debug)]
-struct HeldPlace {
-    number: u64,
-    queue: mpsc::Sender<Arc<WatchedChange>>,
-}
-
-impl Places {
-    /// Where the places of `scope` are, and their name there.
-    fn at<'a>(&mut self, scope: &'a Scope) -> (&mut HashMap<Arc<str>, Vec<HeldPlace>>, &'a str) {
+impl Registry {
+    /// Where the registry of `scope` are, and their name there.
+    fn at<'a>(&mut self, scope: &'a Scope) -> (&mut HashMap<Arc<str>, Vec<Queue>>, &'a str) {
         match scope {
             Scope::Key(key) => (&mut self.of_key, key.as_str()),
             Scope::Below(prefix) => (&mut self.below, prefix.as_str()),
@@ -83,77 +78,59 @@ impl Places {
     }
 }
 
-/// Keeps the places at `name` that `stay`, and the name while it has some.
+/// Keeps the registry at `name` that `keep`, and the name while it has some.
 fn retain(
-    places: &mut HashMap<Arc<str>, Vec<HeldPlace>>,
+    queues: &mut HashMap<Arc<str>, Vec<Queue>>,
     name: &str,
-    stay: impl FnMut(&HeldPlace) -> bool,
+    keep: impl FnMut(&Queue) -> bool,
 ) {
-    if let Some(at) = places.get_mut(name) {
-        at.retain(stay);
+    if let Some(at) = queues.get_mut(name) {
+        at.retain(keep);
         if at.is_empty() {
-            places.remove(name);
+            queues.remove(name);
         }
     }
 }
 
 impl Watchers {
-    /// Nobody watches; changes are handed on from the one after `latest`.
+    /// Nobody watches; changes are dispatched from the one after `latest`.
     pub fn new(latest: FeedPosition) -> Self {
         let (of_key, below) = (HashMap::new(), HashMap::new());
-        Self(Mutex::new(Places { of_key, below, handed: latest, next_number: 0 }))
+        Self(Mutex::new(Registry { of_key, below, dispatched: latest }))
     }
 
-    fn places(&self) -> MutexGuard<'_, Places> {
+    fn registry(&self) -> MutexGuard<'_, Registry> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// All changes up to here were handed on.
-    fn handed(&self) -> FeedPosition {
-        self.places().handed
-    }
-
-    /// Takes a place for `most` changes: all of `scope` behind the returned position come through
-    /// it.
-    pub(super) fn enter(&self, scope: &Scope, most: usize) -> (TakenPlace, FeedPosition) {
-        let (sender, queue) = mpsc::channel(most);
-        let mut places = self.places();
-        let (number, handed) = (places.next_number, places.handed);
-        places.next_number += 1;
-        let (at, name) = places.at(scope);
-        at.entry(Arc::from(name)).or_default().push(HeldPlace { number, queue: sender });
-        (TakenPlace { number, queue }, handed)
-    }
-
-    pub(super) fn leave(&self, scope: &Scope, number: u64) {
-        let mut places = self.places();
-        let (at, name) = places.at(scope);
-        retain(at, name, |place| place.number != number);
+    /// All changes up to here were dispatched.
+    fn dispatched(&self) -> FeedPosition {
+        self.registry().dispatched
     }
 
     /// Hands a change to all whose scope it is in. Who has no room for it loses its place.
-    fn hand_on(&self, entry: Arc<FeedEntry>) {
-        let mut places = self.places();
-        assert!(entry.position > places.handed.position, "changes are handed on in order");
-        places.handed.position = entry.position;
-        if places.below.is_empty() && places.of_key.is_empty() {
+    fn dispatch(&self, entry: Arc<FeedEntry>) {
+        let mut registry = self.registry();
+        assert!(entry.position > registry.dispatched.position, "changes are dispatched in order");
+        registry.dispatched.position = entry.position;
+        if registry.below.is_empty() && registry.of_key.is_empty() {
             return;
         }
         let key = entry.key.clone();
-        let change = WatchedChange::new(entry, places.handed.epoch);
-        let has_room = |place: &HeldPlace| place.queue.try_send(Arc::clone(&change)).is_ok();
-        retain(&mut places.of_key, key.as_str(), has_room);
+        let change = WatchedChange::new(entry, registry.dispatched.epoch);
+        let has_room = |queue: &Queue| queue.try_send(Arc::clone(&change)).is_ok();
+        retain(&mut registry.of_key, key.as_str(), has_room);
         for prefix in prefixes(&key) {
-            retain(&mut places.below, prefix, has_room);
+            retain(&mut registry.below, prefix, has_room);
         }
     }
 
-    /// Takes all places away: changes were missed, so everybody reads the disk from where it is.
+    /// Takes all registry away: changes were missed, so everybody reads the disk from where it is.
     fn clear(&self, latest: FeedPosition) {
-        let mut places = self.places();
-        places.below.clear();
-        places.of_key.clear();
-        places.handed = latest;
+        let mut registry = self.registry();
+        registry.below.clear();
+        registry.of_key.clear();
+        registry.dispatched = latest;
     }
 }
 
@@ -164,25 +141,57 @@ fn prefixes(key: &Key) -> impl Iterator<Item = &str> {
     std::iter::once("").chain(cuts)
 }
 
-/// Where changes come to somebody.
-pub(super) struct TakenPlace {
-    pub(super) number: u64,
-    pub(super) queue: mpsc::Receiver<Arc<WatchedChange>>,
+/// A subscription to the changes in a [`Scope`]. Unsubscribes when dropped.
+pub struct Changes {
+    store: Store,
+    scope: Scope,
+    /// Closed by the dispatcher if it overflows.
+    queue: mpsc::Receiver<Arc<WatchedChange>>,
+    /// The queue receives the changes after this position.
+    after: u64,
+}
+
+impl Changes {
+    fn subscribe(store: &Store, scope: Scope, capacity: usize) -> Self {
+        let (sender, queue) = mpsc::channel(capacity);
+        let mut registry = store.shared.watchers.registry();
+        let (queues, name) = registry.at(&scope);
+        queues.entry(Arc::from(name)).or_default().push(sender);
+        Self { store: store.clone(), scope, queue, after: registry.dispatched.position }
+    }
+
+    /// Waits until something may have changed since the previous call. Cancel safe.
+    pub async fn next(&mut self) {
+        // An overflow also means that something changed.
+        if self.queue.recv().await.is_none() {
+            *self = self.store.changes(self.scope.clone());
+        }
+    }
+}
+
+impl Drop for Changes {
+    fn drop(&mut self) {
+        // The dispatcher has already removed a queue that overflowed.
+        if self.queue.is_closed() {
+            return;
+        }
+        self.queue.close();
+        let mut registry = self.store.shared.watchers.registry();
+        let (queues, name) = registry.at(&self.scope);
+        retain(queues, name, |queue| !queue.is_closed());
+    }
 }
 
 /// Reads all changes below a prefix, in order.
 pub struct Watcher {
     store: Store,
-    scope: Scope,
     prefix: Prefix,
     /// All changes below the prefix up to here were given out or wait in `backlog`.
     read: FeedPosition,
     /// Changes that were read from the disk and not given out yet.
     backlog: VecDeque<Arc<WatchedChange>>,
-    /// Where it is handed what comes after `through`; `None` once it has lost that.
-    place: Option<TakenPlace>,
-    /// What lies between `read` and here must be read from the disk.
-    through: u64,
+    /// Changes between `read` and the start of this subscription have to come from disk.
+    live: Option<Changes>,
 }
 
 impl Store {
@@ -190,22 +199,26 @@ impl Store {
     #[must_use]
     pub fn watch(&self, prefix: Prefix, since: Option<FeedPosition>) -> Watcher {
         let read = since.unwrap_or_else(|| self.feed_position());
-        let (store, backlog) = (self.clone(), VecDeque::new());
-        let scope = Scope::Below(prefix.clone());
-        Watcher { store, scope, prefix, read, backlog, place: None, through: 0 }
+        Watcher { store: self.clone(), prefix, read, backlog: VecDeque::new(), live: None }
+    }
+
+    /// Subscribes to changes in `scope`. Subscribe before reading, so that no change is missed.
+    #[must_use]
+    pub fn changes(&self, scope: Scope) -> Changes {
+        Changes::subscribe(self, scope, 1)
     }
 
     /// Hands changes to watchers, until `stop`.
     pub async fn keep_watched(self, stop: CancellationToken) {
         let watchers = &self.shared.watchers;
-        let mut reader = FeedReader::after(&self, watchers.handed());
+        let mut reader = FeedReader::after(&self, watchers.dispatched());
         while let Some(next) = stop.run_until_cancelled(reader.next()).await {
             match next {
-                Ok(entry) => watchers.hand_on(entry),
+                Ok(entry) => watchers.dispatch(entry),
                 Err(Missed { .. }) => watchers.clear(reader.position()),
             }
             while let Some(entry) = reader.try_next() {
-                watchers.hand_on(entry);
+                watchers.dispatch(entry);
             }
         }
     }
@@ -221,19 +234,19 @@ impl Watcher {
             if let Some(change) = self.backlog.pop_front() {
                 return Ok(change);
             }
-            if self.place.is_none() || self.read.position < self.through {
+            let Some(live) = self.live.as_mut().filter(|live| live.after <= self.read.position)
+            else {
                 self.catch_up().await?;
                 continue;
-            }
-            let Some(place) = &mut self.place else { continue };
-            match place.queue.recv().await {
+            };
+            match live.queue.recv().await {
                 Some(change) if change.entry.position > self.read.position => {
                     self.read.position = change.entry.position;
                     return Ok(change);
                 }
                 // it was read from the disk already
                 Some(_) => {}
-                None => self.place = None,
+                None => self.live = None,
             }
         }
     }
@@ -243,43 +256,31 @@ impl Watcher {
     ///
     /// # Errors
     /// As [`Self::next`]: records may have left without a change.
-    pub fn position(&mut self) -> Result<FeedPosition, Missed> {
-        let latest = self.store.feed_position();
-        if latest.epoch != self.read.epoch {
-            return Err(self.miss(latest));
-        }
-        let handed = self.store.shared.watchers.handed();
-        // one that has lost its place may have missed what was handed on since
-        let has_all = |place: &TakenPlace| place.queue.is_empty() && !place.queue.is_closed();
-        let is_idle = self.place.as_ref().is_some_and(has_all)
-            && self.backlog.is_empty()
-            && self.read.position >= self.through;
-        if is_idle {
-            self.read.position = self.read.position.max(handed.position);
+    pub fn position(&mut self) -> FeedPosition {
+        let dispatched = self.store.shared.watchers.dispatched();
+        // one that has lost its place may have missed what was dispatched since
+        let is_drained = |live: &Changes| {
+            live.after <= self.read.position && live.queue.is_empty() && !live.queue.is_closed()
+        };
+        if self.backlog.is_empty() && self.live.as_ref().is_some_and(is_drained) {
+            self.read.position = self.read.position.max(dispatched.position);
         }
         let given = self.backlog.front().map(|change| change.entry.position - 1);
-        Ok(FeedPosition { position: given.unwrap_or(self.read.position), ..self.read })
+        FeedPosition { position: given.unwrap_or(self.read.position), ..self.read }
     }
 
     /// Reads changes from the disk. Takes a place first, so that nothing lies between the two.
     async fn catch_up(&mut self) -> Result<(), Missed> {
-        if self.place.is_none() {
-            let (place, handed) = self.store.shared.watchers.enter(&self.scope, QUEUE_CHANGES_MAX);
-            (self.place, self.through) = (Some(place), handed.position);
-        }
-        let after = self.read;
-        let read = self.store.blocking(move |store| store.read_feed(after, READ_ENTRIES)).await;
-        let entries = match read {
-            Ok(Some(entries)) => entries,
-            Ok(None) => return Err(self.miss(self.store.feed_position())),
-            Err(error) => {
-                tracing::warn!(%error, "cannot read the feed; a watcher is told to read anew");
-                return Err(self.miss(self.store.feed_position()));
-            }
-        };
+        // The subscription is only kept once the read succeeds. If this future is cancelled, the
+        // next call therefore validates the position again.
+        let live = self.live.take().unwrap_or_else(|| {
+            Changes::subscribe(&self.store, Scope::Below(self.prefix.clone()), QUEUE_CHANGES_MAX)
+        });
+        let entries = self.store.read_or_skip(&mut self.read, READ_ENTRIES).await?;
         if entries.is_empty() {
-            self.read.position = self.read.position.max(self.through);
+            self.read.position = self.read.position.max(live.after);
         }
+        self.live = Some(live);
         for entry in entries {
             if self.backlog.len() == BACKLOG_CHANGES_MAX {
                 // the rest is read again
@@ -288,30 +289,10 @@ impl Watcher {
             assert!(entry.position > self.read.position, "the window is read in order");
             self.read.position = entry.position;
             if self.prefix.covers(&entry.key) {
-                self.backlog.push_back(WatchedChange::new(Arc::new(entry), after.epoch));
+                self.backlog.push_back(WatchedChange::new(Arc::new(entry), self.read.epoch));
             }
         }
         Ok(())
-    }
-
-    fn miss(&mut self, latest: FeedPosition) -> Missed {
-        let entries = latest.position.saturating_sub(self.read.position);
-        self.leave();
-        (self.read, self.through) = (latest, 0);
-        self.backlog.clear();
-        Missed { entries }
-    }
-
-    fn leave(&mut self) {
-        if let Some(place) = self.place.take() {
-            self.store.shared.watchers.leave(&self.scope, place.number);
-        }
-    }
-}
-
-impl Drop for Watcher {
-    fn drop(&mut self) {
-        self.leave();
     }
 }
 

@@ -2,12 +2,8 @@
 
 use std::ops::ControlFlow;
 
-use bytes::Bytes;
-
 use crate::model::{Key, Prefix, Version};
-use crate::store::disk::layout::Stored;
-use crate::store::engine::Family;
-use crate::store::{ReadError, Store, checked_key};
+use crate::store::{ReadError, Store};
 
 /// The place of a child in the order of `name` for keys and `name/` for directories. One name can
 /// be both.
@@ -79,44 +75,26 @@ impl Store {
         from: Vec<u8>,
         limit: usize,
     ) -> Result<Children, ReadError> {
-        let (now, end) = (self.shared.now(), prefix.end());
         let (mut items, mut more) = (Vec::new(), false);
-        let (mut next, mut damaged) = (Some(from), Ok(()));
+        let mut next = Some(from);
         while let Some(from) = next.take() {
-            self.shared.engine.scan(
-                Family::Records,
-                &from,
-                end.as_deref(),
-                &mut |key, bytes| {
-                    let stored = Stored::decode_for(key, &Bytes::copy_from_slice(bytes));
-                    let (key, stored) = match stored.and_then(|s| Ok((checked_key(key)?, s))) {
-                        Ok((_, stored)) if !stored.is_live(now) => {
-                            return ControlFlow::Continue(());
-                        }
-                        Ok(found) => found,
-                        Err(error) => {
-                            damaged = Err(error);
-                            return ControlFlow::Break(());
-                        }
-                    };
-                    more = items.len() >= limit;
-                    if more {
-                        return ControlFlow::Break(());
-                    }
-                    let Some(dir) = prefix.directory(&key) else {
-                        let version = Some(stored.header.version);
-                        items.push(ChildEntry { place: ChildPlace::Key(key), version });
-                        return ControlFlow::Continue(());
-                    };
-                    let place = ChildPlace::Dir(dir);
-                    next = Some(place.end());
-                    items.push(ChildEntry { place, version: None });
-                    ControlFlow::Break(())
-                },
-            )?;
-            damaged.clone()?;
+            self.visit_live(prefix, &from, |key, stored| {
+                more = items.len() >= limit;
+                if more {
+                    return ControlFlow::Break(());
+                }
+                let Some(dir) = prefix.directory(&key) else {
+                    let version = Some(stored.header.version);
+                    items.push(ChildEntry { place: ChildPlace::Key(key), version });
+                    return ControlFlow::Continue(());
+                };
+                // Seek past the rest of the directory instead of reading it.
+                let place = ChildPlace::Dir(dir);
+                next = Some(place.end());
+                items.push(ChildEntry { place, version: None });
+                ControlFlow::Break(())
+            })?;
         }
-        assert!(items.len() <= limit, "a page has no more children than were asked for");
         Ok(Children { items, more })
     }
 }

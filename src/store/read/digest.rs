@@ -7,10 +7,13 @@ use std::thread;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::proto::digest::{Delta, Digest, Element, ElementKey, Piece, Sum, Total};
+use crate::proto::digest::{Delta, Digest, Element, ElementKey, Piece, ShortId, Sum, Total};
 use crate::store::disk::layout::{self, Summary};
 use crate::store::engine::{Engine, Family};
 use crate::store::{Counts, ReadError};
+
+/// The digest of more records is not left: a note of so many takes some 130 MB of memory.
+const NOTE_RECORDS_MAX: u64 = 1 << 24;
 
 /// The sums of the records of a range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,17 +85,22 @@ pub fn visit_headers(
     to: Option<&[u8]>,
     mut visit: impl FnMut(&[u8], &Summary) -> ControlFlow<()>,
 ) -> Result<(), ReadError> {
-    let mut damaged = Ok(());
-    engine.scan(Family::Records, from, to, &mut |key, bytes| match layout::decode_summary(
-        key, bytes,
-    ) {
-        Ok(summary) => visit(key, &summary),
-        Err(error) => {
-            damaged = Err(error);
-            ControlFlow::Break(())
-        }
+    try_scan(engine, from, to, |key, bytes| Ok(visit(key, &layout::decode_summary(key, bytes)?)))
+}
+
+/// Scans the encoded records in `[from, to)` until `visit` breaks or fails.
+pub(super) fn try_scan(
+    engine: &dyn Engine,
+    from: &[u8],
+    to: Option<&[u8]>,
+    mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, ReadError>,
+) -> Result<(), ReadError> {
+    let mut last = Ok(ControlFlow::Continue(()));
+    engine.scan(Family::Records, from, to, &mut |key, bytes| {
+        last = visit(key, bytes);
+        *last.as_ref().unwrap_or(&ControlFlow::Break(()))
     })?;
-    damaged
+    last.map(drop)
 }
 
 impl Tree {
@@ -142,9 +150,54 @@ impl Tree {
         engine: &dyn Engine,
         deltas: &[Delta<Summand>],
     ) -> Result<(), ReadError> {
-        let key = self.key.clone();
-        self.digest.apply(deltas, &mut |from, to| leaf_sums(engine, &key, from, to))
+        self.digest.apply(deltas, &mut |from, to| leaf_sums(engine, &self.key, from, to))
     }
+
+    /// Writes it down; `None` where that would take too much memory.
+    #[expect(clippy::expect_used, reason = "encoding plain data into memory cannot fail")]
+    pub fn to_note(&self) -> Option<Vec<u8>> {
+        if self.digest.root().count() > NOTE_RECORDS_MAX {
+            return None;
+        }
+        let config = bincode::config::standard();
+        let mut body = Vec::new();
+        let counts = (self.counts.keys, self.counts.tombstones);
+        bincode::serde::encode_into_std_write(counts, &mut body, config).expect("plain data");
+        for block in self.digest.blocks() {
+            bincode::serde::encode_into_std_write(block, &mut body, config).expect("plain data");
+        }
+        // behind the rest, which may be large and need not be copied
+        let seal = seal(&self.key, &body);
+        body.extend_from_slice(&seal);
+        Some(body)
+    }
+
+    /// Reads what [`Self::to_note`] has written; `None` if it was damaged since, or written with
+    /// another key.
+    pub fn of_note(note: &[u8], key: &ElementKey) -> Option<Self> {
+        let (mut body, sealed) = note.split_last_chunk()?;
+        if *sealed != seal(key, body) {
+            return None;
+        }
+        let config = bincode::config::standard();
+        let mut tree = Self::empty(key.clone());
+        let (counts, used) = bincode::serde::borrow_decode_from_slice(body, config).ok()?;
+        (tree.counts.keys, tree.counts.tombstones) = counts;
+        body = body.get(used..)?;
+        while !body.is_empty() {
+            let ((start, sums), used): ((&[u8], RangeSums), _) =
+                bincode::serde::borrow_decode_from_slice(body, config).ok()?;
+            tree.digest.append_block(start, &sums);
+            body = body.get(used..)?;
+        }
+        Some(tree)
+    }
+}
+
+/// Tells whether the bytes are whole, and of this key. It is an element that no record has, as none
+/// has an empty key.
+fn seal(key: &ElementKey, body: &[u8]) -> ShortId {
+    key.element(&[], blake3::hash(body).as_bytes()).short()
 }
 
 /// The sums of the records in `[from, to)`, cut where [`Digest::append_block`] needs it, and how
@@ -215,5 +268,50 @@ impl Counts {
 
     fn of(&mut self, is_dead: bool) -> &mut u64 {
         if is_dead { &mut self.tombstones } else { &mut self.keys }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::clock::Fixed;
+    use crate::store::engine::Engine;
+    use crate::store::engine::memory::Memory;
+    use crate::store::tests::{Opened, START, delete, put, rocks};
+
+    #[tokio::test]
+    async fn an_orderly_stop_leaves_the_digest_that_a_scan_gives() {
+        let dir = tempfile::tempdir().unwrap();
+        let clock = Fixed::new(START, 1);
+        for engine in [Arc::new(Memory::default()) as Arc<dyn Engine>, rocks(dir.path())] {
+            // first without a single block, then with some
+            for count in [0, 200] {
+                let opened = Opened::new(engine.clone(), &clock);
+                for n in 0..count {
+                    opened.store.write(put(&format!("key/{n}"), b"value")).await.unwrap();
+                }
+                if count > 0 {
+                    opened.store.write(delete("key/7")).await.unwrap();
+                }
+                opened.close();
+                let note = engine.take_note().unwrap();
+                let key = ElementKey::new(&[5; 32]);
+                let built = Tree::build(engine.as_ref(), &key).unwrap();
+                let left = Tree::of_note(&note, &key).unwrap();
+                left.digest.check_against(&built.digest);
+                assert_eq!((left.counts, built.counts.keys), (built.counts, count.max(1) - 1));
+
+                assert!(Tree::of_note(&note, &ElementKey::new(&[6; 32])).is_none());
+                assert!(Tree::of_note(&note[..note.len() - 1], &key).is_none());
+                for at in 0..note.len() {
+                    let mut damaged = note.clone();
+                    damaged[at] ^= 1;
+                    assert!(Tree::of_note(&damaged, &key).is_none(), "byte {at}");
+                }
+                engine.leave_note(&note).unwrap();
+            }
+        }
     }
 }

@@ -3,7 +3,8 @@
 //! While it reads a value, the engine holds it as it lies on the disk and as it is, both outside of
 //! every budget of the callers. So few are read at once, and the others wait on their thread.
 
-use std::sync::{Condvar, Mutex, PoisonError};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// From this size on, in bytes, a value is large.
 const LARGE_BYTES_MIN: u64 = 1 << 20;
@@ -13,8 +14,8 @@ const READS_MAX: usize = 2;
 /// The reads of large values in progress.
 #[derive(Debug, Default)]
 pub(in crate::store) struct LargeReads {
-    count: Mutex<usize>,
-    ended: Condvar,
+    slots: [Mutex<()>; READS_MAX],
+    turn: AtomicUsize,
 }
 
 impl LargeReads {
@@ -23,29 +24,17 @@ impl LargeReads {
         if bytes < LARGE_BYTES_MIN {
             return read();
         }
-        let count = self.count.lock().unwrap_or_else(PoisonError::into_inner);
-        let full = |count: &mut usize| *count >= READS_MAX;
-        let waited = self.ended.wait_while(count, full);
-        *waited.unwrap_or_else(PoisonError::into_inner) += 1;
-        let _reading = Reading(self);
+        // Take a free slot, or else queue round-robin. A poisoned lock still works as a slot.
+        let free = self.slots.iter().find_map(|slot| slot.try_lock().ok());
+        let next = || self.slots.get(self.turn.fetch_add(1, Ordering::Relaxed) % READS_MAX);
+        let _slot = free.map(Ok).or_else(|| next().map(Mutex::lock));
         read()
-    }
-}
-
-/// A read in progress. Ended by drop, also after a panic.
-struct Reading<'a>(&'a LargeReads);
-
-impl Drop for Reading<'_> {
-    fn drop(&mut self) {
-        *self.0.count.lock().unwrap_or_else(PoisonError::into_inner) -= 1;
-        self.0.ended.notify_one();
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::atomic::{AtomicUsize, Ordering};
 
     #[test]
     fn few_large_values_are_read_at_once_and_small_ones_pass() {
@@ -69,6 +58,9 @@ mod tests {
         let most = most.load(Ordering::SeqCst);
         assert!((1..=READS_MAX).contains(&most), "{most}");
         let panicked = std::panic::catch_unwind(|| reads.run(LARGE_BYTES_MIN, || panic!("a test")));
-        assert!(panicked.is_err() && *reads.count.lock().unwrap() == 0);
+        assert!(panicked.is_err());
+        for _ in 0..READS_MAX {
+            reads.run(LARGE_BYTES_MIN, || ());
+        }
     }
 }

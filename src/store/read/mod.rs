@@ -6,7 +6,6 @@
 
 pub(super) mod children;
 pub(super) mod digest;
-mod handover;
 mod history;
 pub(super) mod large;
 pub(super) mod recent;

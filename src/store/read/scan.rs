@@ -5,12 +5,11 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::digest;
+use super::digest::{self, RangeSums};
 use crate::model::{Header, Key, Prefix, Record, Timestamp};
 use crate::proto::digest::{Piece, Place, ShortId, Sum};
 use crate::proto::reconcile::{Listed, Replica};
 use crate::store::disk::layout::{Body, Stored};
-use crate::store::engine::Family;
 use crate::store::{Entry, Page, ReadError, Store, WriteError, checked_key};
 
 impl Store {
@@ -45,8 +44,9 @@ impl Store {
         if self.settle().await.is_err() {
             return Ok(None);
         }
-        let prefix = prefix.clone();
-        self.blocking(move |store| store.range_tag_now(&prefix)).await.map(Some)
+        let (from, to) = (prefix.first(), prefix.end());
+        let sums = self.blocking(move |store| store.sums(&from, to.as_deref())).await?;
+        Ok(Some(digest::tag_of(&sums.live)))
     }
 
     /// Returns once the digest holds all that can be read by now, and nothing that has expired.
@@ -61,13 +61,24 @@ impl Store {
         Ok(())
     }
 
-    fn range_tag_now(&self, prefix: &Prefix) -> Result<Uuid, ReadError> {
-        let tree = self.shared.tree();
-        let key = tree.element_key();
-        let sums = tree.digest.sum(&prefix.first(), prefix.end().as_deref(), &mut |from, to| {
-            digest::leaf_sums(self.shared.engine.as_ref(), &key, from, to)
-        })?;
-        Ok(digest::tag_of(&sums.live))
+    fn sums(&self, from: &[u8], to: Option<&[u8]>) -> Result<RangeSums, ReadError> {
+        let (tree, engine) = (self.shared.tree(), self.shared.engine.as_ref());
+        tree.digest.sum(from, to, &mut |from, to| digest::leaf_sums(engine, &tree.key, from, to))
+    }
+
+    /// Visits the live records under `prefix` in key order, starting at `from`.
+    pub(super) fn visit_live(
+        &self,
+        prefix: &Prefix,
+        from: &[u8],
+        mut visit: impl FnMut(Key, Stored) -> ControlFlow<()>,
+    ) -> Result<(), ReadError> {
+        let (now, end) = (self.shared.now(), prefix.end());
+        digest::try_scan(self.shared.engine.as_ref(), from, end.as_deref(), |key, bytes| {
+            let stored = Stored::decode_for(key, &Bytes::copy_from_slice(bytes))?;
+            let key = checked_key(key)?;
+            Ok(if stored.is_live(now) { visit(key, stored) } else { ControlFlow::Continue(()) })
+        })
     }
 
     fn scan_now(
@@ -77,82 +88,38 @@ impl Store {
         limit: usize,
         content_bytes_max: Option<usize>,
     ) -> Result<Page, ReadError> {
-        let mut from = prefix.first();
-        if let Some(after) = after {
-            let mut successor = after.as_bytes().to_vec();
-            successor.push(0);
-            from = from.max(successor);
-        }
-        let now = self.shared.now();
-        let (mut found, mut content_bytes) = (Vec::new(), 0_u64);
-        let (mut more, mut damaged) = (false, Ok(()));
-        let bytes_max = content_bytes_max.map_or(u64::MAX, |max| max as u64);
-        let end = prefix.end();
-        self.shared.engine.scan(Family::Records, &from, end.as_deref(), &mut |key, bytes| {
-            let stored = Stored::decode_for(key, &Bytes::copy_from_slice(bytes));
-            let stored = match stored.and_then(|s| Ok((checked_key(key)?, s))) {
-                Ok((_, stored)) if !stored.is_live(now) => {
-                    return ControlFlow::Continue(());
-                }
-                Ok(stored) => stored,
-                Err(error) => {
-                    damaged = Err(error);
-                    return ControlFlow::Break(());
-                }
-            };
-            if content_bytes_max.is_some() {
-                content_bytes += stored.1.header.content.size();
-            }
-            if found.len() >= limit || (!found.is_empty() && content_bytes > bytes_max) {
-                more = true;
+        let successor = after.map(|key| [key.as_bytes(), &[0]].concat());
+        let from = successor.unwrap_or_default().max(prefix.first());
+        let (mut found, mut size, mut more) = (Vec::new(), 0, false);
+        self.visit_live(prefix, &from, |key, stored| {
+            size += stored.header.content.size();
+            let is_full = content_bytes_max.is_some_and(|max| size > max as u64);
+            more = found.len() >= limit || (is_full && !found.is_empty());
+            if more {
                 return ControlFlow::Break(());
             }
-            found.push(stored);
+            found.push((key, stored));
             ControlFlow::Continue(())
         })?;
-        damaged?;
-        self.page(found, more, content_bytes_max)
-    }
 
-    /// Reads the bytes of the found values. One that grew since ends the page early. Those that
-    /// expired since are left out.
-    fn page(
-        &self,
-        found: Vec<(Key, Stored)>,
-        more: bool,
-        content_bytes_max: Option<usize>,
-    ) -> Result<Page, ReadError> {
-        let last = found.len().saturating_sub(1);
-        let mut items = Vec::with_capacity(found.len());
-        let (mut next, mut content_bytes) = (None, 0);
-        for (at, (key, stored)) in found.into_iter().enumerate() {
-            let entry = self.entry(&key, stored, content_bytes_max.is_some())?;
-            let bytes = entry.as_ref().map_or(0, Entry::content_bytes);
-            content_bytes += bytes;
-            let full = content_bytes_max.is_some_and(|max| content_bytes >= max);
-            next = (more || at < last).then(|| key.clone());
-            items.extend(entry.map(|entry| (key, entry)));
-            if full {
+        // Large values need a second read and may have grown or expired since the scan, so the
+        // size limit is applied again.
+        let (count, mut size) = (found.len(), 0);
+        let mut page = Page { items: Vec::with_capacity(count), next: None };
+        for (at, (key, Stored { header, body, .. })) in found.into_iter().enumerate() {
+            let entry = match body {
+                _ if content_bytes_max.is_none() => Some(Entry { header, body: None }),
+                Body::Inline(body) => Some(Entry { header, body: Some(body) }),
+                Body::Apart(_) => self.get_now(&key)?,
+            };
+            size += entry.as_ref().map_or(0, Entry::content_bytes);
+            page.next = (more || at + 1 < count).then(|| key.clone());
+            page.items.extend(entry.map(|entry| (key, entry)));
+            if content_bytes_max.is_some_and(|max| size >= max) {
                 break;
             }
         }
-        Ok(Page { items, next })
-    }
-
-    /// The entry, with its bytes if `with_body`; `None` when a large value expired meanwhile.
-    fn entry(
-        &self,
-        key: &Key,
-        stored: Stored,
-        with_body: bool,
-    ) -> Result<Option<Entry>, ReadError> {
-        if !with_body {
-            return Ok(Some(Entry { header: stored.header, body: None }));
-        }
-        if let Body::Inline(body) = stored.body {
-            return Ok(Some(Entry { header: stored.header, body: Some(body) }));
-        }
-        self.get_now(key)
+        Ok(page)
     }
 }
 
@@ -185,19 +152,13 @@ impl Replica for Store {
     }
 
     fn sum(&self, from: &[u8], to: Option<&[u8]>) -> Result<Sum, ReadError> {
-        let tree = self.shared.tree();
-        let key = tree.element_key();
-        let sums = tree.digest.sum(from, to, &mut |from, to| {
-            digest::leaf_sums(self.shared.engine.as_ref(), &key, from, to)
-        })?;
-        Ok(sums.all)
+        Ok(self.sums(from, to)?.all)
     }
 
     fn pieces(&self, level: u8, from: &[u8], to: Option<&[u8]>) -> Result<Vec<Piece>, ReadError> {
         let tree = self.shared.tree();
-        let key = tree.element_key();
         let pieces = tree.digest.pieces(level, from, to, &mut |from, to| {
-            digest::leaf_sums(self.shared.engine.as_ref(), &key, from, to)
+            digest::leaf_sums(self.shared.engine.as_ref(), &tree.key, from, to)
         })?;
         Ok(pieces.into_iter().map(|(start, sums)| (start, sums.all)).collect())
     }

@@ -49,7 +49,7 @@ async fn a_watcher_gets_what_its_prefix_covers_and_goes_on_after_a_restart() {
             assert_eq!(next(watcher).await, **at);
         }
     }
-    let position = watchers[2].position().unwrap();
+    let position = watchers[2].position();
     assert_eq!(position, node.0.store.feed_position());
     drop(watchers);
     node.0.store.write(put("a/b/6", b"x")).await.unwrap();
@@ -83,7 +83,7 @@ async fn the_position_of_a_quiet_watcher_moves_on_with_the_feed() {
     drop(loud);
     // the window has passed all that it began with
     waits(&mut watcher).await;
-    assert_eq!(watcher.position().unwrap(), node.0.store.feed_position());
+    assert_eq!(watcher.position(), node.0.store.feed_position());
     node.0.store.write(put("quiet/1", b"x")).await.unwrap();
     assert_eq!(next(&mut watcher).await, "quiet/1");
     drop(watcher);
@@ -102,7 +102,7 @@ async fn a_watcher_that_asks_where_it_is_misses_nothing_of_what_had_no_room() {
     }
     for n in 0..600 {
         assert_eq!(next(&mut watcher).await, format!("{n:03}"));
-        watcher.position().unwrap();
+        watcher.position();
     }
     drop(watcher);
     close(node).await;
@@ -155,7 +155,7 @@ async fn watchers_lose_nothing_while_clients_write_and_others_come_and_go() {
                 assert_eq!(next(&mut watcher).await, format!("{}/{n}", number % 3));
                 if n % 500 < 3 {
                     // comes back where it was
-                    let since = watcher.position().unwrap();
+                    let since = watcher.position();
                     let prefix = Prefix::parse(&format!("{}", number % 3)).unwrap();
                     watcher = store.watch(prefix, Some(since));
                 }

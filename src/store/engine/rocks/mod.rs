@@ -3,11 +3,8 @@
 //! Small records lie in `records`, compressed on the lower levels. Large values lie in the blob
 //! files of `values`, so that compaction does not move them.
 
-mod lock;
-mod note;
+mod dir;
 mod open;
-mod room;
-mod scan;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -18,16 +15,15 @@ use bytes::Bytes;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::properties::PropName;
 use rocksdb::{
-    ColumnFamily, DB, ErrorKind, OptimisticTransactionDB, OptimisticTransactionOptions,
-    ReadOptions, SingleThreaded, WriteOptions,
+    Cache, ColumnFamily, DB, DBAccess, DBRawIteratorWithThreadMode, ErrorKind,
+    OptimisticTransactionDB, OptimisticTransactionOptions, Options, Range, ReadOptions,
+    SingleThreaded, WriteBufferManager, WriteOptions,
 };
 
 use crate::store::disk::identity::OpenError;
 use crate::store::engine::{Engine, EngineError, Family, Opened, Transaction, Visit};
 use crate::telemetry::EngineFigures;
-use open::Opening;
 pub use open::RocksSettings;
-use scan::visit_all;
 
 /// Where a node keeps its database, below its data directory and in a backup. The number is the
 /// version of the disk format: no kvs opens a database that it does not know.
@@ -41,31 +37,26 @@ const CLOSE_AGAIN: Duration = Duration::from_millis(10);
 
 /// A database, as it was opened.
 enum Database {
-    /// For reads and writes.
-    Open(OptimisticTransactionDB<SingleThreaded>),
-    /// For reads, as the disk has no room to open it for writes.
+    Writable(OptimisticTransactionDB<SingleThreaded>, WriteOptions),
+    /// Used for offline checks, and when the disk is too full to open the database for writing.
     ReadOnly(DB),
 }
 
 /// A RocksDB database that can be closed and opened again.
 pub struct Rocks {
-    access: RwLock<Access>,
+    /// The open database, or the error to return while it is closed. Readers clone the `Arc`, so
+    /// the lock is only held briefly.
+    database: RwLock<Result<Arc<Database>, EngineError>>,
     dir: PathBuf,
-    opening: Opening,
-    sync: bool,
+    settings: RocksSettings,
+    /// Base options. Clones share their statistics, so the counters survive a reopen.
+    statistics: Options,
+    cache: Cache,
+    buffers: WriteBufferManager,
     /// Held locked, as a database that is open for reads alone does not lock itself.
     _lock: File,
     /// Which directory it is: device and number.
-    found: Mutex<(u64, u64)>,
-}
-
-/// Its lock is held for moments only: each read takes a share of the database along.
-enum Access {
-    Open(Arc<Database>),
-    /// It is being opened, or that failed; `full`: since the disk is full.
-    Closed {
-        full: bool,
-    },
+    inode: Mutex<(u64, u64)>,
 }
 
 impl std::fmt::Debug for Rocks {
@@ -74,16 +65,18 @@ impl std::fmt::Debug for Rocks {
     }
 }
 
-fn failed(error: &rocksdb::Error) -> EngineError {
-    let text = error.to_string();
-    // RocksDB's kind of error does not tell; the first two are the system's words
-    let full = ["No space left on device", "Disk quota exceeded", "Space limit reached"];
-    if full.iter().any(|words| text.contains(words)) {
-        EngineError::Full(text)
-    } else if text.contains("Too many open files") {
-        EngineError::NoDescriptor(text)
-    } else {
-        EngineError::Failed(text)
+impl From<rocksdb::Error> for EngineError {
+    fn from(error: rocksdb::Error) -> Self {
+        let text = error.to_string();
+        // RocksDB's kind of error does not tell; the first two are the system's words
+        let full = ["No space left on device", "Disk quota exceeded", "Space limit reached"];
+        if full.iter().any(|words| text.contains(words)) {
+            Self::Full(text)
+        } else if text.contains("Too many open files") {
+            Self::NoDescriptor(text)
+        } else {
+            Self::Failed(text)
+        }
     }
 }
 
@@ -121,24 +114,20 @@ impl Rocks {
     /// # Errors
     /// When another process has it open, or RocksDB cannot open it.
     pub fn open_with(dir: &Path, settings: RocksSettings) -> Result<Self, EngineError> {
-        let lock = lock::take(dir)?;
-        let found = room::number(dir)?;
-        let opening = Opening::new(settings);
-        room::clean(dir);
-        let database = match room::is_enough(dir).and_then(|()| opening.open(dir, true)) {
-            Err(EngineError::Full(why)) if room::holds_database(dir) => {
+        let rocks = Self::closed(dir, settings)?;
+        dir::remove_probe(dir);
+        let database = match dir::check_space(dir).and_then(|()| rocks.open_writable(true)) {
+            Err(EngineError::Full(why)) if dir::has_database(dir) => {
                 tracing::error!(
                     why,
                     "the disk is full: free space; until then this node serves reads alone"
                 );
-                opening.open_reads(dir)?
+                rocks.open_read_only()?
             }
             opened => opened?,
         };
-        let access = RwLock::new(Access::Open(Arc::new(database)));
-        let found = Mutex::new(found);
-        let sync = settings.sync;
-        Ok(Self { access, dir: dir.to_owned(), opening, sync, _lock: lock, found })
+        rocks.set_database(Ok(Arc::new(database)));
+        Ok(rocks)
     }
 
     /// Opens the database in `dir` for reads alone, and keeps other processes from it meanwhile.
@@ -147,69 +136,55 @@ impl Rocks {
     /// # Errors
     /// When there is no database, another process has it open, or RocksDB cannot open it.
     pub fn open_unchanged(dir: &Path, settings: RocksSettings) -> Result<Self, EngineError> {
-        if !room::holds_database(dir) {
+        if !dir::has_database(dir) {
             let text = format!("{} holds no data of a node", dir.display());
             return Err(EngineError::Failed(text));
         }
-        let (lock, found) = (lock::take(dir)?, room::number(dir)?);
-        let opening = Opening::new(settings);
-        let access = RwLock::new(Access::Open(Arc::new(opening.open_reads(dir)?)));
-        let (dir, sync, found) = (dir.to_owned(), settings.sync, Mutex::new(found));
-        Ok(Self { access, dir, opening, sync, _lock: lock, found })
+        let rocks = Self::closed(dir, settings)?;
+        rocks.set_database(Ok(Arc::new(rocks.open_read_only()?)));
+        Ok(rocks)
     }
 
     fn database(&self) -> Result<Arc<Database>, EngineError> {
-        match &*self.access.read().unwrap_or_else(PoisonError::into_inner) {
-            Access::Open(database) => Ok(Arc::clone(database)),
-            Access::Closed { full: true } => {
-                Err(EngineError::Full("the database is being opened again".to_owned()))
-            }
-            Access::Closed { full: false } => Err(EngineError::Reopening),
-        }
+        self.database.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn set_access(&self, access: Access) -> Access {
-        let mut held = self.access.write().unwrap_or_else(PoisonError::into_inner);
-        std::mem::replace(&mut held, access)
+    fn set_database(&self, database: Result<Arc<Database>, EngineError>) {
+        *self.database.write().unwrap_or_else(PoisonError::into_inner) = database;
     }
 
     /// Closes the database once the reads in progress have ended. If they do not end, it stays
     /// open.
     fn close(&self) -> Result<(), EngineError> {
-        let Access::Open(mut database) = self.set_access(Access::Closed { full: false }) else {
-            return Ok(());
-        };
+        let database = self.database();
+        self.set_database(Err(EngineError::Reopening));
+        let Ok(mut database) = database else { return Ok(()) };
         for _ in 0..CLOSE_TRIES {
             match Arc::try_unwrap(database) {
-                Ok(last) => {
-                    drop(last);
-                    return Ok(());
-                }
+                Ok(_last_reference) => return Ok(()),
                 Err(shared) => database = shared,
             }
             std::thread::sleep(CLOSE_AGAIN);
         }
-        self.set_access(Access::Open(database));
-        Err(EngineError::Failed(
-            "reads that take longer than 5 s keep the database open".to_owned(),
-        ))
+        self.set_database(Ok(database));
+        Err(EngineError::Failed("timed out after 5 s waiting for reads to finish".to_owned()))
     }
 }
 
 impl Database {
     fn family(&self, family: Family) -> &ColumnFamily {
         let handle = match self {
-            Self::Open(database) => database.cf_handle(family.name()),
+            Self::Writable(database, _) => database.cf_handle(family.name()),
             Self::ReadOnly(database) => database.cf_handle(family.name()),
         };
         handle.unwrap_or_else(|| unreachable!("a database is opened with all families"))
     }
 
     /// A number that RocksDB knows of a family; zero where it does not.
-    fn number(&self, family: Family, name: &PropName) -> u64 {
+    fn property(&self, family: Family, name: &PropName) -> u64 {
         let family = self.family(family);
         let number = match self {
-            Self::Open(database) => database.property_int_value_cf(family, name),
+            Self::Writable(database, _) => database.property_int_value_cf(family, name),
             Self::ReadOnly(database) => database.property_int_value_cf(family, name),
         };
         number.ok().flatten().unwrap_or_default()
@@ -218,24 +193,32 @@ impl Database {
     /// The number of the latest write of all.
     fn latest_write(&self) -> u64 {
         match self {
-            Self::Open(database) => database.latest_sequence_number(),
+            Self::Writable(database, _) => database.latest_sequence_number(),
             Self::ReadOnly(database) => database.latest_sequence_number(),
         }
     }
 
-    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
+    /// What the entries of a family before `to` take on the disk, about.
+    fn bytes_before(&self, family: Family, to: &[u8]) -> u64 {
         let family = self.family(family);
-        let value = match self {
-            Self::Open(database) => database.get_cf(family, key),
-            Self::ReadOnly(database) => database.get_cf(family, key),
+        let range = [Range::new(&[], to)];
+        let sizes = match self {
+            Self::Writable(database, _) => database.get_approximate_sizes_cf(family, &range),
+            Self::ReadOnly(database) => database.get_approximate_sizes_cf(family, &range),
         };
-        value.map_err(|error| failed(&error))
+        sizes.iter().sum()
     }
 }
 
 impl Engine for Rocks {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        Ok(self.database()?.get(family, key)?.map(Bytes::from))
+        let database = self.database()?;
+        let family = database.family(family);
+        let value = match &*database {
+            Database::Writable(db, _) => db.get_cf(family, key),
+            Database::ReadOnly(db) => db.get_cf(family, key),
+        };
+        Ok(value?.map(Bytes::from))
     }
 
     fn scan(
@@ -252,7 +235,9 @@ impl Engine for Rocks {
         let database = self.database()?;
         let family = database.family(family);
         match &*database {
-            Database::Open(db) => visit_all(db.raw_iterator_cf_opt(family, options), from, visit),
+            Database::Writable(db, _) => {
+                visit_all(db.raw_iterator_cf_opt(family, options), from, visit)
+            }
             Database::ReadOnly(db) => {
                 visit_all(db.raw_iterator_cf_opt(family, options), from, visit)
             }
@@ -261,103 +246,88 @@ impl Engine for Rocks {
 
     fn cuts(&self, family: Family, parts: usize) -> Vec<Vec<u8>> {
         let Ok(database) = self.database() else { return Vec::new() };
-        scan::cuts(parts, |to| database.bytes_before(family, to))
+        cuts(parts, |to| database.bytes_before(family, to))
     }
 
     fn opened(&self) -> Result<Box<dyn Opened + '_>, EngineError> {
         let database = self.database()?;
         if matches!(*database, Database::ReadOnly(_)) {
-            return Err(EngineError::Full("the database is open for reads alone".to_owned()));
+            return Err(EngineError::Full("the database is read-only".to_owned()));
         }
-        Ok(Box::new(OpenedDatabase { database, sync: self.sync }))
+        Ok(Box::new(database))
     }
 
     /// After a failed write or flush RocksDB refuses writes until it is opened again, even when the
     /// cause is gone. Opening takes room on the disk, since the logs are written to tables. Without
     /// that room the database stays open, or is opened, for reads.
     fn reopen(&self) -> Result<(), EngineError> {
-        room::find(&self.dir)?;
-        if !room::holds_database(&self.dir) {
+        dir::probe_space(&self.dir)?;
+        if !dir::has_database(&self.dir) {
             // a directory that is empty now has lost its disk: do not make a new database in it
             let text = format!("{} holds no database any more", self.dir.display());
             return Err(EngineError::Failed(text));
         }
         self.close()?;
-        let failure = match self.opening.open(&self.dir, false) {
-            Ok(database) => {
-                *self.found.lock().unwrap_or_else(PoisonError::into_inner) =
-                    room::number(&self.dir)?;
-                self.set_access(Access::Open(Arc::new(database)));
-                return Ok(());
+        let opened = self.open_writable(false).map(Arc::new);
+        match &opened {
+            Ok(_) => {
+                *self.inode.lock().unwrap_or_else(PoisonError::into_inner) = dir::inode(&self.dir)?;
+                self.set_database(opened.clone());
             }
-            Err(error) => error,
-        };
-        let full = matches!(failure, EngineError::Full(_));
-        let reads = if full { self.opening.open_reads(&self.dir).ok() } else { None };
-        self.set_access(match reads {
-            Some(database) => Access::Open(Arc::new(database)),
-            None => Access::Closed { full },
-        });
-        Err(failure)
+            Err(full @ EngineError::Full(_)) => {
+                self.set_database(self.open_read_only().map(Arc::new).map_err(|_| full.clone()));
+            }
+            Err(_) => {}
+        }
+        opened.map(drop)
     }
 
     fn copy_to(&self, dir: &Path) -> Result<(), EngineError> {
         match &*self.database()? {
-            Database::Open(open) => {
-                let checkpoint = Checkpoint::new(open).map_err(|error| failed(&error))?;
-                checkpoint.create_checkpoint(dir).map_err(|error| failed(&error))
-            }
+            Database::Writable(db, _) => Ok(Checkpoint::new(db)?.create_checkpoint(dir)?),
             // it could be copied only after its logs were written to tables
-            Database::ReadOnly(_) => {
-                Err(EngineError::Full("the database is open for reads alone".to_owned()))
-            }
+            Database::ReadOnly(_) => Err(EngineError::Full("the database is read-only".to_owned())),
         }
     }
 
     fn leave_note(&self, note: &[u8]) -> Result<(), EngineError> {
         let latest = self.database()?.latest_write();
-        note::leave(&self.dir, latest, note).map_err(|error| EngineError::Failed(error.to_string()))
+        dir::leave_note(&self.dir, latest, note)
+            .map_err(|error| EngineError::Failed(error.to_string()))
     }
 
     fn take_note(&self) -> Option<Vec<u8>> {
-        note::take(&self.dir, self.database().ok()?.latest_write())
+        dir::take_note(&self.dir, self.database().ok()?.latest_write())
     }
 
     fn free_bytes(&self) -> Result<Option<u64>, EngineError> {
-        let found = room::number(&self.dir)?;
-        if found != *self.found.lock().unwrap_or_else(PoisonError::into_inner)
-            || !room::holds_database(&self.dir)
+        let found = dir::inode(&self.dir)?;
+        if found != *self.inode.lock().unwrap_or_else(PoisonError::into_inner)
+            || !dir::has_database(&self.dir)
         {
             let text = format!("{} is not the directory that was opened", self.dir.display());
             return Err(EngineError::Failed(text));
         }
-        Ok(room::free_bytes(&self.dir))
+        Ok(dir::free_bytes(&self.dir))
     }
 
     fn used_bytes(&self) -> Result<Option<u64>, EngineError> {
-        room::used_bytes(&self.dir).map(Some)
+        dir::used_bytes(&self.dir).map(Some)
     }
 
     fn figures(&self) -> Option<EngineFigures> {
-        self.database().ok().map(|database| self.opening.figures(&database))
+        self.database().ok().map(|database| self.figures_of(&database))
     }
 }
 
-struct OpenedDatabase {
-    database: Arc<Database>,
-    sync: bool,
-}
-
-impl Opened for OpenedDatabase {
+impl Opened for Arc<Database> {
     fn begin(&self) -> Box<dyn Transaction + '_> {
-        let mut write = WriteOptions::default();
-        write.set_sync(self.sync);
         let options = OptimisticTransactionOptions::default();
-        let Database::Open(open) = &*self.database else {
+        let Database::Writable(open, write) = &**self else {
             unreachable!("only a database that is open for writes is kept open for them")
         };
-        let transaction = open.transaction_opt(&write, &options);
-        Box::new(RocksTransaction { database: &self.database, transaction })
+        let transaction = open.transaction_opt(write, &options);
+        Box::new(RocksTransaction { database: self, transaction })
     }
 }
 
@@ -369,30 +339,69 @@ struct RocksTransaction<'a> {
 impl Transaction for RocksTransaction<'_> {
     fn get_for_update(&mut self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let family = self.database.family(family);
-        let value =
-            self.transaction.get_for_update_cf(family, key, true).map_err(|e| failed(&e))?;
-        Ok(value.map(Bytes::from))
+        Ok(self.transaction.get_for_update_cf(family, key, true)?.map(Bytes::from))
     }
 
     fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
-        let family = self.database.family(family);
-        self.transaction.put_cf(family, key, value).map_err(|e| failed(&e))
+        Ok(self.transaction.put_cf(self.database.family(family), key, value)?)
     }
 
     fn delete(&mut self, family: Family, key: &[u8]) -> Result<(), EngineError> {
-        let family = self.database.family(family);
-        self.transaction.delete_cf(family, key).map_err(|e| failed(&e))
+        Ok(self.transaction.delete_cf(self.database.family(family), key)?)
     }
 
     fn commit(self: Box<Self>) -> Result<(), EngineError> {
         self.transaction.commit().map_err(|error| {
-            assert!(
-                error.kind() != ErrorKind::Busy,
-                "a conflict, though there is one writer only: {error}"
-            );
-            failed(&error)
+            assert!(error.kind() != ErrorKind::Busy, "conflict despite a single writer: {error}");
+            error.into()
         })
     }
+}
+
+/// Visits the entries from `from` on.
+fn visit_all<D: DBAccess>(
+    mut entries: DBRawIteratorWithThreadMode<'_, D>,
+    from: &[u8],
+    visit: &mut Visit<'_>,
+) -> Result<(), EngineError> {
+    entries.seek(from);
+    while let Some((key, value)) = entries.item() {
+        if visit(key, value).is_break() {
+            return Ok(());
+        }
+        entries.next();
+    }
+    Ok(entries.status()?)
+}
+
+/// What is smaller is not worth cutting.
+const PART_BYTES_MIN: u64 = 1 << 20;
+/// A cut may be off by this part of all.
+const MISS: u64 = 64;
+/// No cut is longer: deeper in, the keys of a part are alike.
+const CUT_BYTES_MAX: usize = 64;
+
+/// See [`super::Engine::cuts`]; `bytes_before` tells what lies before a key.
+fn cuts(parts: usize, bytes_before: impl Fn(&[u8]) -> u64) -> Vec<Vec<u8>> {
+    let all = bytes_before(&[u8::MAX]);
+    let parts = u64::try_from(parts).unwrap_or(u64::MAX).min(all / PART_BYTES_MIN);
+    let mut cuts: Vec<_> = (1..parts).map(|n| cut(all, all / parts * n, &bytes_before)).collect();
+    // sizes are estimates, and need not grow from key to key
+    cuts.sort_unstable();
+    cuts.dedup();
+    cuts
+}
+
+/// A key with about `wanted` bytes before it, found byte by byte.
+fn cut(all: u64, wanted: u64, bytes_before: &impl Fn(&[u8]) -> u64) -> Vec<u8> {
+    let mut cut = Vec::new();
+    let bytes: Vec<u8> = (1..=u8::MAX).collect();
+    while cut.len() < CUT_BYTES_MAX && wanted.saturating_sub(bytes_before(&cut)) > all / MISS {
+        let fits = |next: &u8| bytes_before(&[&cut[..], &[*next]].concat()) <= wanted;
+        let next = bytes.partition_point(fits);
+        cut.push(u8::try_from(next).unwrap_or(u8::MAX));
+    }
+    cut
 }
 
 #[cfg(test)]

@@ -6,10 +6,10 @@ use rocksdb::properties::{self, PropName};
 use rocksdb::statistics::{StatsLevel, Ticker};
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DB, DBCompressionType,
-    DBRecoveryMode, ErrorKind, OptimisticTransactionDB, Options, WriteBufferManager,
+    DBRecoveryMode, ErrorKind, OptimisticTransactionDB, Options, WriteBufferManager, WriteOptions,
 };
 
-use super::{Database, failed};
+use super::{Database, Rocks, dir};
 use crate::store::engine::{EngineError, Family};
 use crate::telemetry::EngineFigures;
 
@@ -54,56 +54,52 @@ pub struct RocksSettings {
     pub sync: bool,
 }
 
-/// What all openings of one database share.
-pub(super) struct Opening {
-    settings: RocksSettings,
-    /// Options that count what RocksDB does. All that are made of them count together.
-    counting: Options,
-    cache: Cache,
-    buffers: WriteBufferManager,
-}
-
-impl Opening {
-    pub(super) fn new(settings: RocksSettings) -> Self {
+impl Rocks {
+    /// Locks `dir` and sets up the caches, without opening the database yet.
+    pub(super) fn closed(dir: &Path, settings: RocksSettings) -> Result<Self, EngineError> {
+        let (lock, inode) = (dir::lock(dir)?, dir::inode(dir)?.into());
         // an LRU cache has many small parts; a filter or index that is larger than one is read and
         // decompressed for each lookup
         let cache = Cache::new_hyper_clock_cache(settings.cache_bytes, ANY_BLOCK_BYTES);
         // writes wait for full buffers of their family; waiting for the sum, RocksDB would wait for
         // buffers that it frees with a later write only
         let buffers = WriteBufferManager::new_write_buffer_manager(WRITE_BUFFERS_BYTES, false);
-        let mut counting = Options::default();
-        counting.enable_statistics();
+        let mut statistics = Options::default();
+        statistics.enable_statistics();
         // times would cost each read two looks at the clock
-        counting.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
-        Self { settings, counting, cache, buffers }
+        statistics.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
+        let (database, dir) = (Err(EngineError::Reopening).into(), dir.to_owned());
+        Ok(Self { database, dir, settings, statistics, cache, buffers, _lock: lock, inode })
     }
 
     /// A failed write may leave a part of itself at the end of a log. If opening then fails, too,
     /// after that log was written to tables, RocksDB reports a loss at the next attempt although
     /// nothing is lost. It must be told that a log may end like that.
-    pub(super) fn open(&self, dir: &Path, make: bool) -> Result<Database, EngineError> {
-        tolerating_ends(|mode| {
-            let options = self.options(make, mode);
-            OptimisticTransactionDB::open_cf_descriptors(&options, dir, self.families())
-                .map(Database::Open)
-                .map_err(|error| locked_or_failed(dir, &error))
+    pub(super) fn open_writable(&self, create: bool) -> Result<Database, EngineError> {
+        tolerating_torn_log(|mode| {
+            let options = self.options(create, mode);
+            let mut write = WriteOptions::default();
+            write.set_sync(self.settings.sync);
+            OptimisticTransactionDB::open_cf_descriptors(&options, &self.dir, self.families())
+                .map(|db| Database::Writable(db, write))
+                .map_err(|error| locked_or_failed(&self.dir, error))
         })
     }
 
     /// Opens the database for reads: nothing is written, so that it works on a full disk. The logs
     /// are read into memory.
-    pub(super) fn open_reads(&self, dir: &Path) -> Result<Database, EngineError> {
-        tolerating_ends(|mode| {
+    pub(super) fn open_read_only(&self) -> Result<Database, EngineError> {
+        tolerating_torn_log(|mode| {
             let options = self.options(false, mode);
-            DB::open_cf_descriptors_read_only(&options, dir, self.families(), false)
+            DB::open_cf_descriptors_read_only(&options, &self.dir, self.families(), false)
                 .map(Database::ReadOnly)
-                .map_err(|error| locked_or_failed(dir, &error))
+                .map_err(|error| locked_or_failed(&self.dir, error))
         })
     }
 
-    fn options(&self, make: bool, mode: DBRecoveryMode) -> Options {
-        let mut options = self.counting.clone();
-        options.create_if_missing(make);
+    fn options(&self, create: bool, mode: DBRecoveryMode) -> Options {
+        let mut options = self.statistics.clone();
+        options.create_if_missing(create);
         options.create_missing_column_families(true);
         options.set_keep_log_file_num(INFO_LOGS_MAX);
         options.set_max_log_file_size(INFO_LOG_BYTES_MAX);
@@ -121,12 +117,12 @@ impl Opening {
     }
 
     /// What the database tells of itself.
-    pub(super) fn figures(&self, database: &Database) -> EngineFigures {
+    pub(super) fn figures_of(&self, database: &Database) -> EngineFigures {
         let sum = |name: &PropName| {
-            let of = |family: &Family| database.number(*family, name);
+            let of = |family: &Family| database.property(*family, name);
             Family::ALL.iter().map(of).sum()
         };
-        let counted = |ticker| self.counting.get_ticker_count(ticker);
+        let counted = |ticker| self.statistics.get_ticker_count(ticker);
         EngineFigures {
             cache_hits: counted(Ticker::BlockCacheHit),
             cache_misses: counted(Ticker::BlockCacheMiss),
@@ -135,7 +131,7 @@ impl Opening {
             level0_files: sum(&properties::num_files_at_level(0)),
             pending_compaction_bytes: sum(properties::ESTIMATE_PENDING_COMPACTION_BYTES),
             stalled_micros: counted(Ticker::StallMicros),
-            is_stopped: database.number(Family::Records, properties::IS_WRITE_STOPPED) > 0,
+            is_stopped: database.property(Family::Records, properties::IS_WRITE_STOPPED) > 0,
         }
     }
 
@@ -147,7 +143,7 @@ impl Opening {
     }
 }
 
-fn tolerating_ends(
+fn tolerating_torn_log(
     open: impl Fn(DBRecoveryMode) -> Result<Database, EngineError>,
 ) -> Result<Database, EngineError> {
     match open(DBRecoveryMode::PointInTime) {
@@ -189,9 +185,9 @@ fn family_options(family: Family, cache: &Cache) -> Options {
     options
 }
 
-fn locked_or_failed(dir: &Path, error: &rocksdb::Error) -> EngineError {
+fn locked_or_failed(dir: &Path, error: rocksdb::Error) -> EngineError {
     let text = error.to_string();
     let locked = error.kind() == ErrorKind::IOError
         && (text.contains("lock hold by current process") || text.contains("While lock file"));
-    if locked { EngineError::Locked { path: dir.display().to_string() } } else { failed(error) }
+    if locked { EngineError::Locked { path: dir.display().to_string() } } else { error.into() }
 }
