@@ -76,8 +76,7 @@ pub fn serve(args: Serve, out: &mut Output<'_>) -> Result<(), CliError> {
     let file = args.config.as_deref();
     let (config, warnings) = configure(file, args.set, temporary.as_ref(), &environment())?;
     let level = std::env::var_os("KVS_LOG").map(|level| level.to_string_lossy().into_owned());
-    telemetry::start_logging(args.log, level.as_deref())
-        .map_err(|error| CliError::Usage(error.to_string()))?;
+    telemetry::start_logging(args.log, level.as_deref()).map_err(CliError::Usage)?;
     for warning in warnings {
         tracing::warn!("{warning}");
     }

@@ -3,15 +3,10 @@
 
 use std::sync::atomic::AtomicU64;
 
-use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
-
-/// A gauge that holds fractions.
-type Fraction = Gauge<f64, AtomicU64>;
-/// The labels of a peer: its id and its name.
-type OnePeer = [(&'static str, String); 2];
 
 /// What a node shows of one moment.
 #[derive(Clone, Debug, Default)]
@@ -75,32 +70,8 @@ pub struct EngineFigures {
     pub is_stopped: bool,
 }
 
-/// Registers what was made for one answer.
-struct Shown(Registry);
-
-impl Shown {
-    fn gauge(&mut self, name: &str, help: &str, value: f64) {
-        let gauge = Fraction::default();
-        gauge.set(value);
-        self.0.register(name, help, gauge);
-    }
-
-    /// A gauge of each peer that has a value.
-    fn of_peers(
-        &mut self,
-        (name, help): (&str, &str),
-        peers: &[PeerFigures],
-        value: impl Fn(&PeerFigures) -> Option<f64>,
-    ) {
-        let family: Family<OnePeer, Fraction> = Family::default();
-        for peer in peers {
-            if let Some(value) = value(peer) {
-                let labels = [("member", peer.id.clone()), ("name", peer.name.clone())];
-                family.get_or_create(&labels).set(value);
-            }
-        }
-        self.0.register(name, help, family);
-    }
+fn gauge(registry: &mut Registry, name: &str, help: &str, value: f64) {
+    registry.register(name, help, ConstGauge::new(value));
 }
 
 #[expect(clippy::cast_precision_loss, reason = "metrics are floating-point numbers")]
@@ -109,108 +80,121 @@ fn number(value: u64) -> f64 {
 }
 
 impl NodeFigures {
-    pub(super) fn registries(&self) -> [Registry; 2] {
-        let mut shown = Shown(Registry::with_prefix("kvs"));
-        self.node(&mut shown);
-        if let Some(figures) = &self.engine {
-            figures.show(&mut shown);
+    pub(super) fn registry(&self) -> Registry {
+        let mut registry = Registry::default();
+        process(&mut registry);
+        let prefixed = registry.sub_registry_with_prefix("kvs");
+        self.register(prefixed);
+        if let Some(engine) = &self.engine {
+            engine.register(prefixed);
         }
-        [shown.0, process()]
+        registry
     }
 
-    fn node(&self, shown: &mut Shown) {
+    fn register(&self, registry: &mut Registry) {
         let build: Family<[(&'static str, &'static str); 1], Gauge> = Family::default();
         build.get_or_create(&[("version", env!("KVS_VERSION"))]).set(1);
-        shown.0.register("build_info", "1, with the version of this node", build);
-        let ready = f64::from(u8::from(self.is_ready));
-        shown.gauge("ready", "1 while this node serves reads and writes", ready);
+        registry.register("build_info", "1, with the version of this node", build);
+        let ready = f64::from(self.is_ready);
+        gauge(registry, "ready", "1 while this node serves reads and writes", ready);
         if let Some(converged) = self.has_converged {
             let help = "1 while all alive members hold the same; missing while that is unknown";
-            shown.gauge("converged", help, f64::from(u8::from(converged)));
+            gauge(registry, "converged", help, f64::from(converged));
         }
         if let Some(writes) = self.unreplicated {
             let help = "Acknowledged writes of this node that no other member has seen; missing \
                         while that is unknown";
-            shown.gauge("unreplicated_writes", help, number(writes));
+            gauge(registry, "unreplicated_writes", help, number(writes));
         }
         if let Some(bytes) = self.used_bytes {
-            shown.gauge("storage_used_bytes", "What the files of the data take", number(bytes));
+            gauge(registry, "storage_used_bytes", "What the files of the data take", number(bytes));
         }
         let (changes, bytes) = self.feed;
-        shown.gauge("feed_changes", "Changes that the feed keeps for watches", number(changes));
-        shown.gauge("feed_bytes", "What the feed takes on the disk", number(bytes));
+        gauge(registry, "feed_changes", "Changes that the feed keeps for watches", number(changes));
+        gauge(registry, "feed_bytes", "What the feed takes on the disk", number(bytes));
         if let Some(lines) = self.uncopied_lines {
             let help = "Lines of the audit log that are not in its files yet; they grow while the \
                         files cannot be written";
-            shown.gauge("audit_uncopied_lines", help, number(lines));
+            gauge(registry, "audit_uncopied_lines", help, number(lines));
         }
         if let Some(at) = self.backup_at {
             let help = "When the latest backup was made, since the Unix epoch; 0 without one";
-            shown.gauge("backup_timestamp_seconds", help, at);
+            gauge(registry, "backup_timestamp_seconds", help, at);
         }
-        let peers = &self.peers;
-        let up = ("peer_up", "1 for each member that is alive and reached, 0 for the others");
-        shown.of_peers(up, peers, |peer| Some(f64::from(u8::from(peer.is_up))));
-        let help = "Age of the oldest write that was pushed to a member and that it has not \
-                    confirmed; missing while it is not reached";
-        shown.of_peers(("replication_lag_seconds", help), peers, |peer| peer.lag);
-        let help = "When the latest session with a member ended, since the Unix epoch";
-        shown.of_peers(("peer_synced_timestamp_seconds", help), peers, |peer| peer.synced_at);
-        let help = "How far the clock of a member is ahead of this node's";
-        shown.of_peers(("peer_clock_skew_seconds", help), peers, |peer| peer.clock_skew);
+        let mut per_peer = |name: &str, help: &str, value: fn(&PeerFigures) -> Option<f64>| {
+            let family: Family<[(&str, String); 2], Gauge<f64, AtomicU64>> = Family::default();
+            for peer in &self.peers {
+                if let Some(value) = value(peer) {
+                    let labels = [("member", peer.id.clone()), ("name", peer.name.clone())];
+                    family.get_or_create(&labels).set(value);
+                }
+            }
+            registry.register(name, help, family);
+        };
+        per_peer("peer_up", "1 if the member is alive and reachable", |peer| {
+            Some(peer.is_up.into())
+        });
+        let help =
+            "Age of the oldest unconfirmed write pushed to the member; absent if unreachable";
+        per_peer("replication_lag_seconds", help, |peer| peer.lag);
+        let help = "Unix time of the last completed session with the member";
+        per_peer("peer_synced_timestamp_seconds", help, |peer| peer.synced_at);
+        let help = "How far the member's clock is ahead of this node's";
+        per_peer("peer_clock_skew_seconds", help, |peer| peer.clock_skew);
     }
 }
 
 impl EngineFigures {
-    fn show(&self, shown: &mut Shown) {
+    fn register(&self, registry: &mut Registry) {
         let reads = "Blocks that reads looked for in the cache, by whether it had them";
         let cache: Family<[(&'static str, &'static str); 1], Counter> = Family::default();
         cache.get_or_create(&[("found", "yes")]).inc_by(self.cache_hits);
         cache.get_or_create(&[("found", "no")]).inc_by(self.cache_misses);
-        shown.0.register("engine_cache_reads", reads, cache);
-        shown.gauge("engine_cache_bytes", "Data in the cache", number(self.cache_bytes));
+        registry.register("engine_cache_reads", reads, cache);
+        gauge(registry, "engine_cache_bytes", "Data in the cache", number(self.cache_bytes));
         let help = "Writes that are in no table file yet";
-        shown.gauge("engine_buffer_bytes", help, number(self.buffer_bytes));
+        gauge(registry, "engine_buffer_bytes", help, number(self.buffer_bytes));
         let help = "Table files that no compaction has merged yet; many of them stall writes";
-        shown.gauge("engine_level0_files", help, number(self.level0_files));
+        gauge(registry, "engine_level0_files", help, number(self.level0_files));
         let help = "Data that compactions still have to rewrite, about";
-        shown.gauge("engine_pending_compaction_bytes", help, number(self.pending_compaction_bytes));
+        gauge(
+            registry,
+            "engine_pending_compaction_bytes",
+            help,
+            number(self.pending_compaction_bytes),
+        );
         let help = "1 while compactions are so far behind that writes are stopped";
-        shown.gauge("engine_writes_stopped", help, f64::from(u8::from(self.is_stopped)));
-        let stalled: Counter<f64, AtomicU64> = Counter::default();
-        stalled.inc_by(number(self.stalled_micros) / 1e6);
+        gauge(registry, "engine_writes_stopped", help, f64::from(self.is_stopped));
+        let stalled = ConstCounter::new(number(self.stalled_micros) / 1e6);
         let help = "Time for which compactions that were behind held up writes";
-        shown.0.register("engine_stalled_seconds", help, stalled);
+        registry.register("engine_stalled_seconds", help, stalled);
     }
 }
 
 /// What the system tells of this process, under the names that Prometheus gives these.
-fn process() -> Registry {
-    let mut shown = Shown(Registry::default());
-    let Ok(me) = procfs::process::Process::myself() else { return shown.0 };
+fn process(registry: &mut Registry) {
+    let Ok(me) = procfs::process::Process::myself() else { return };
     if let Ok(stat) = me.stat() {
         let ticks = number(procfs::ticks_per_second());
-        let spent: Counter<f64, AtomicU64> = Counter::default();
-        spent.inc_by(number(stat.utime + stat.stime) / ticks);
+        let spent = ConstCounter::new(number(stat.utime + stat.stime) / ticks);
         let help = "Processor time of this process, in user and system mode";
-        shown.0.register("process_cpu_seconds", help, spent);
+        registry.register("process_cpu_seconds", help, spent);
         let resident = number(stat.rss) * number(procfs::page_size());
-        shown.gauge("process_resident_memory_bytes", "Memory in use", resident);
+        gauge(registry, "process_resident_memory_bytes", "Memory in use", resident);
         let reserved = "Memory that this process has reserved";
-        shown.gauge("process_virtual_memory_bytes", reserved, number(stat.vsize));
+        gauge(registry, "process_virtual_memory_bytes", reserved, number(stat.vsize));
         if let Ok(boot) = procfs::boot_time_secs() {
             let started = number(boot) + number(stat.starttime) / ticks;
             let help = "When this process started, since the Unix epoch";
-            shown.gauge("process_start_time_seconds", help, started);
+            gauge(registry, "process_start_time_seconds", help, started);
         }
     }
     if let Ok(count) = me.fd_count() {
-        shown.gauge("process_open_fds", "Open file descriptors", number(count as u64));
+        gauge(registry, "process_open_fds", "Open file descriptors", number(count as u64));
     }
     if let Ok(limits) = me.limits()
         && let procfs::process::LimitValue::Value(most) = limits.max_open_files.soft_limit
     {
-        shown.gauge("process_max_fds", "The most file descriptors", number(most));
+        gauge(registry, "process_max_fds", "The most file descriptors", number(most));
     }
-    shown.0
 }

@@ -12,10 +12,10 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
-use tracing::Level;
+use tracing::Dispatch;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::EnvFilter;
-use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::util::SubscriberInitExt;
 
 /// The lines that wait for the thread take at most this many bytes together.
 const QUEUE_BYTES_MAX: usize = 4 << 20;
@@ -42,14 +42,6 @@ pub enum LogFormat {
     Json,
 }
 
-/// `KVS_LOG` holds something that is no level.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "KVS_LOG: `{0}` is no level; use trace, debug, info, warn, error or off, or give one part of \
-     the node another level, as in KVS_LOG=info,kvs::gossip=debug"
-)]
-pub struct LevelError(String);
-
 /// The counter of lost lines, the same for all nodes in this process, which share its stderr.
 pub(super) fn lost_lines() -> Counter {
     LOST.get_or_init(Counter::default).clone()
@@ -60,7 +52,7 @@ pub(super) fn lost_lines() -> Counter {
 ///
 /// # Errors
 /// When `level` holds something that is no level.
-pub fn start(format: LogFormat, level: Option<&str>) -> Result<(), LevelError> {
+pub fn start(format: LogFormat, level: Option<&str>) -> Result<(), String> {
     let filter = EnvFilter::new(directives(level.unwrap_or_default())?);
     let queue = Arc::new(Queue::new(lost_lines()));
     if QUEUE.set(Arc::clone(&queue)).is_err() {
@@ -70,18 +62,23 @@ pub fn start(format: LogFormat, level: Option<&str>) -> Result<(), LevelError> {
     let notice = move |lost| notice(format, coloured, lost);
     let writing = Arc::clone(&queue);
     // without the thread all lines are lost and counted, and the node serves
-    let _ = std::thread::Builder::new()
-        .name("kvs-log".to_owned())
-        .spawn(move || writing.write_all(&mut io::stderr(), &notice));
-    let base = tracing_subscriber::fmt().with_env_filter(filter).with_writer(LogWriter(queue));
-    let started = match format {
-        LogFormat::Text => base.with_ansi(coloured).with_target(false).try_init(),
-        LogFormat::Json => base.json().try_init(),
-    };
+    let _ = std::thread::Builder::new().name("kvs-log".to_owned()).spawn(move || {
+        loop {
+            writing.write_next(&mut io::stderr(), &notice);
+        }
+    });
     // fails only where a test has installed another subscriber, which then gets the lines
-    let _ = started;
+    let _ = subscriber(format, coloured, filter, queue).try_init();
     std::panic::set_hook(Box::new(log_panic));
     Ok(())
+}
+
+fn subscriber(format: LogFormat, coloured: bool, filter: EnvFilter, queue: Arc<Queue>) -> Dispatch {
+    let base = tracing_subscriber::fmt().with_env_filter(filter).with_writer(queue);
+    match format {
+        LogFormat::Text => base.with_ansi(coloured).with_target(false).finish().into(),
+        LogFormat::Json => base.json().finish().into(),
+    }
 }
 
 /// Hands `line` to the log's thread as it is. Answers whether the log was started.
@@ -118,11 +115,16 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
 
 /// The directives of the filter for `level`, checked: the filter itself takes any word for the name
 /// of a part, and then logs nothing else.
-fn directives(level: &str) -> Result<String, LevelError> {
+fn directives(level: &str) -> Result<String, String> {
     let mut given = Vec::new();
     let mut is_whole = false;
     for directive in level.split(',').map(str::trim).filter(|directive| !directive.is_empty()) {
-        let refused = || LevelError(directive.to_owned());
+        let refused = || {
+            format!(
+                "KVS_LOG: `{directive}` is not a log level; use trace, debug, info, warn, error or \
+                 off, or set a level per module, as in KVS_LOG=info,kvs::gossip=debug"
+            )
+        };
         let (part, level) = match directive.split_once('=') {
             Some((part, level)) => (Some(part.trim()), level.trim()),
             None => (None, directive),
@@ -157,62 +159,19 @@ fn is_path(text: &str) -> bool {
 
 /// The line about lost lines, in the format of the log.
 fn notice(format: LogFormat, coloured: bool, lost: u64) -> Vec<u8> {
-    let line = Arc::new(Mutex::new(Vec::new()));
-    let base =
-        tracing_subscriber::fmt().with_max_level(Level::WARN).with_writer(Buffer(line.clone()));
-    let warn = || {
-        tracing::warn!(
-            lost,
-            "log lines were lost, because stderr was not read or could not be written; kvs serves \
-             on without them"
-        );
-    };
-    match format {
-        LogFormat::Text => tracing::subscriber::with_default(
-            base.with_ansi(coloured).with_target(false).finish(),
-            warn,
-        ),
-        LogFormat::Json => tracing::subscriber::with_default(base.json().finish(), warn),
-    }
-    std::mem::take(&mut *line.lock().unwrap_or_else(PoisonError::into_inner))
+    // The real queue may be full, so format the line into a temporary one.
+    let queue = Arc::new(Queue::new(Counter::default()));
+    let subscriber = subscriber(format, coloured, EnvFilter::new("warn"), Arc::clone(&queue));
+    tracing::dispatcher::with_default(&subscriber, || {
+        tracing::warn!(lost, "log lines were lost because stderr was blocked or closed");
+    });
+    queue.state().lines.pop_front().unwrap_or_default()
 }
 
-/// Collects what a subscriber writes.
-struct Buffer(Arc<Mutex<Vec<u8>>>);
-
-impl MakeWriter<'_> for Buffer {
-    type Writer = Self;
-    fn make_writer(&self) -> Self {
-        Self(Arc::clone(&self.0))
-    }
-}
-
-impl Write for Buffer {
+/// Each call queues one complete line and never fails.
+impl Write for &Queue {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(bytes);
-        Ok(bytes.len())
-    }
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-/// Hands each line that a subscriber writes to the queue.
-struct LogWriter(Arc<Queue>);
-
-impl<'a> MakeWriter<'a> for LogWriter {
-    type Writer = QueueWriter<'a>;
-    fn make_writer(&'a self) -> QueueWriter<'a> {
-        QueueWriter(&self.0)
-    }
-}
-
-/// Takes a whole line with each call, and never fails.
-struct QueueWriter<'a>(&'a Queue);
-
-impl Write for QueueWriter<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.push(bytes.to_vec());
+        self.push(bytes.to_vec());
         Ok(bytes.len())
     }
     fn flush(&mut self) -> io::Result<()> {
@@ -283,13 +242,6 @@ impl Queue {
         }
     }
 
-    /// Writes lines to `to` for ever. `notice` makes the line about lost ones.
-    fn write_all(&self, to: &mut impl Write, notice: &impl Fn(u64) -> Vec<u8>) {
-        loop {
-            self.write_next(to, notice);
-        }
-    }
-
     fn write_next(&self, to: &mut impl Write, notice: &impl Fn(u64) -> Vec<u8>) {
         let (line, lost) = self.next();
         if lost > 0 && to.write_all(&notice(lost)).is_err() {
@@ -312,5 +264,101 @@ impl Queue {
 }
 
 #[cfg(test)]
-#[path = "log_tests.rs"]
-mod tests;
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_level_is_taken_by_its_names_and_anything_else_is_refused_with_the_cure() {
+        let takes = |level: &str| directives(level).unwrap();
+        assert_eq!(takes("debug"), "debug");
+        assert_eq!(takes("WARNING"), "warn");
+        assert_eq!(takes(" Err "), "error");
+        assert_eq!(takes("none"), "off");
+        assert_eq!(takes(""), DEFAULT_FILTER);
+        assert_eq!(takes("warn,kvs::gossip=Warning"), "warn,kvs::gossip=warn");
+        assert_eq!(takes("kvs::gossip=debug"), format!("{DEFAULT_FILTER},kvs::gossip=debug"));
+        for bad in ["warnning", "verbose", "kvs::gossip", "kvs=loud", "=debug", "info,[span]=debug"]
+        {
+            let refused = directives(bad).expect_err(bad);
+            assert!(
+                refused.contains("KVS_LOG") && refused.contains("warn, error or off"),
+                "{refused}"
+            );
+        }
+    }
+
+    /// Fails, or takes bytes, as the test says.
+    #[derive(Default)]
+    struct Reader {
+        is_gone: bool,
+        read: Vec<u8>,
+    }
+
+    impl Write for Reader {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            if self.is_gone {
+                return Err(io::ErrorKind::BrokenPipe.into());
+            }
+            self.read.extend_from_slice(bytes);
+            Ok(bytes.len())
+        }
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    fn lost(lines: u64) -> Vec<u8> {
+        format!("{lines} lost\n").into_bytes()
+    }
+
+    #[test]
+    fn lines_that_cannot_be_written_are_counted_and_told_of_when_writing_works_again() {
+        let queue = Queue::new(Counter::default());
+        let mut reader = Reader::default();
+        queue.push(b"1\n".to_vec());
+        queue.write_next(&mut reader, &lost);
+        reader.is_gone = true;
+        for line in ["2\n", "3\n", "4\n"] {
+            queue.push(line.into());
+            queue.write_next(&mut reader, &lost);
+        }
+        assert_eq!(queue.lost_total.get(), 3);
+        reader.is_gone = false;
+        for line in ["5\n", "6\n"] {
+            queue.push(line.into());
+            queue.write_next(&mut reader, &lost);
+        }
+        assert_eq!(String::from_utf8(reader.read).unwrap(), "1\n3 lost\n5\n6\n");
+        assert_eq!(queue.lost_total.get(), 3);
+    }
+
+    #[test]
+    fn a_full_queue_loses_lines_and_never_waits() {
+        let queue = Queue::new(Counter::default());
+        let line = vec![b'x'; QUEUE_BYTES_MAX / 4];
+        for _ in 0..6 {
+            queue.push(line.clone());
+        }
+        assert_eq!(queue.lost_total.get(), 2);
+        // nobody writes: the wait is over by itself
+        queue.flush(Duration::from_millis(1));
+        let mut reader = Reader::default();
+        for _ in 0..4 {
+            queue.write_next(&mut reader, &lost);
+        }
+        assert_eq!(reader.read.len(), 4 * line.len() + lost(2).len());
+        assert!(reader.read.starts_with(b"2 lost\n"));
+    }
+
+    #[test]
+    fn the_line_about_lost_lines_has_the_format_of_the_log() {
+        let text = String::from_utf8(notice(LogFormat::Text, false, 7)).unwrap();
+        assert!(
+            text.contains(" WARN ") && text.contains("lost=7") && text.ends_with('\n'),
+            "{text}"
+        );
+        let json = notice(LogFormat::Json, true, 7);
+        let json: serde_json::Value = serde_json::from_slice(&json).unwrap();
+        assert_eq!((&json["level"], &json["fields"]["lost"]), (&"WARN".into(), &7.into()));
+    }
+}

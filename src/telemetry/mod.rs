@@ -6,11 +6,10 @@
 
 mod figures;
 pub(crate) mod log;
-mod plain;
 
 use std::sync::Arc;
 
-use prometheus_client::encoding::text::{encode, encode_eof, encode_registry};
+use prometheus_client::encoding::text::{encode, encode_registry};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -18,7 +17,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
 pub use figures::{EngineFigures, NodeFigures, PeerFigures};
-pub use log::{LevelError, LogFormat, start as start_logging};
+pub use log::{LogFormat, start as start_logging};
 
 /// A metric's one label and its value.
 pub type OneLabel = [(&'static str, &'static str); 1];
@@ -29,52 +28,130 @@ pub type PeerLabels = [(&'static str, String); 3];
 /// The labels of `http_requests`: method, route, status.
 pub type RequestLabels = [(&'static str, String); 3];
 
-/// Every metric of a node.
-#[derive(Debug)]
-#[expect(missing_docs, reason = "the help texts at their registration document them for users too")]
-pub struct Metrics {
-    registry: Registry,
-    pub http_requests: Family<RequestLabels, Counter>,
-    pub http_request_seconds: Family<OneLabel, Histogram, fn() -> Histogram>,
-    pub http_connections: Gauge,
-    pub http_bad_connections: Counter,
-    pub store_writes: Family<TwoLabels, Counter>,
-    pub store_commit_seconds: Histogram,
-    pub store_group_writes: Histogram,
-    pub store_records: Family<OneLabel, Gauge>,
-    pub store_parked: Gauge,
-    pub store_crowded: Counter,
-    pub http_waiting: Gauge,
-    pub watchers: Gauge,
-    pub watch_resets: Counter,
-    pub storage_free_bytes: Gauge,
-    pub storage_writable: Gauge,
-    pub read_only: Gauge,
-    pub store_collected: Counter,
-    pub let_go: Counter,
-    pub superseded: Family<OneLabel, Counter>,
-    pub gossip_datagrams: Family<OneLabel, Counter>,
-    pub gossip_bytes: Family<OneLabel, Counter>,
-    pub gossip_dropped: Family<OneLabel, Counter>,
-    pub gossip_keys: Gauge,
-    pub members: Family<OneLabel, Gauge>,
-    pub peer_bytes: Family<TwoLabels, Counter>,
-    pub peer_refused: Family<OneLabel, Counter>,
-    pub peer_connections: Family<OneLabel, Gauge>,
-    pub peer_dials: Family<OneLabel, Counter>,
-    pub peer_unreached: Family<PeerLabels, Gauge>,
-    pub certificate_expires_seconds: Family<OneLabel, Gauge>,
-    pub certificate_files_refused: Family<OneLabel, Gauge>,
-    pub syncing: Gauge,
-    pub sync_sessions: Family<TwoLabels, Counter>,
-    pub sync_records: Family<OneLabel, Counter>,
-    pub sync_rounds: Counter,
-    pub sync_context_bytes: Counter,
-    pub push_records: Family<OneLabel, Counter>,
-    pub push_dropped: Counter,
-    pub merges_paused: Counter,
-    pub pushes_untaken: Counter,
-    pub clock_skewed: Gauge,
+/// Defines [`Metrics`] from `name: Type [= initial value]` entries. The field name becomes the
+/// metric name, and the doc comment becomes its help text.
+macro_rules! metrics {
+    (@new) => { Default::default() };
+    (@new $new:expr) => { $new };
+    ($($(#[doc = $help:literal])+ $name:ident: $type:ty $(= $new:expr)?,)*) => {
+        /// The counters, gauges and histograms of one node.
+        #[derive(Debug)]
+        pub struct Metrics {
+            registry: Registry,
+            $($(#[doc = $help])+ pub $name: $type,)*
+        }
+
+        impl Metrics {
+            /// Creates all metrics and registers them under the prefix `kvs`.
+            #[must_use]
+            pub fn new() -> Arc<Self> {
+                let mut registry = Registry::with_prefix("kvs");
+                $(
+                    let $name: $type = metrics!(@new $($new)?);
+                    // The registry adds its own full stop.
+                    let help = concat!($($help),+).trim_matches([' ', '.']);
+                    registry.register(stringify!($name), help, $name.clone());
+                )*
+                Arc::new(Self { registry, $($name),* })
+            }
+        }
+    };
+}
+
+metrics! {
+    /// Requests by method, route and status.
+    http_requests: Family<RequestLabels, Counter>,
+    /// Time from receiving the request header to starting the response, by route.
+    http_request_seconds: Family<OneLabel, Histogram, fn() -> Histogram> =
+        Family::new_with_constructor(seconds),
+    /// Open HTTP connections.
+    http_connections: Gauge,
+    /// Connections closed for invalid HTTP, a timeout, or too many connections from one address.
+    http_bad_connections: Counter,
+    /// Requests waiting for a change (?wait=).
+    http_waiting: Gauge,
+    /// Open watch streams.
+    watchers: Gauge,
+    /// Watches that missed changes and were sent a reset event.
+    watch_resets: Counter,
+
+    /// Writes by kind (write, swap, txn, merge, sweep, collect) and outcome. Any conditional write
+    /// counts as a swap.
+    store_writes: Family<TwoLabels, Counter>,
+    /// Time to commit a group of writes, including the disk sync.
+    store_commit_seconds: Histogram = seconds(),
+    /// Writes per group commit.
+    store_group_writes: Histogram = Histogram::new(exponential_buckets(1.0, 2.0, 12)),
+    /// Records in the store, live and dead.
+    store_records: Family<OneLabel, Gauge>,
+    /// Writes waiting for their conditions to be met.
+    store_parked: Gauge,
+    /// Writes rejected because the node was overloaded.
+    store_crowded: Counter,
+    /// Free space on the data disk at the last check.
+    storage_free_bytes: Gauge,
+    /// 1 if storage accepts writes, 0 if the disk is full or failing.
+    storage_writable: Gauge,
+    /// 1 if the node is in read-only mode and rejects client writes.
+    read_only: Gauge,
+    /// Log lines dropped because stderr was blocked or closed.
+    log_lines_lost: Counter = log::lost_lines(),
+    /// Reports added to /superseded, by causal relation (`concurrent`, `unknown`, `let_go`).
+    superseded: Family<OneLabel, Counter>,
+    /// Dead records removed because of `storage.tombstones_kept` or `storage.dead_bytes_max`.
+    store_collected: Counter,
+    /// Live values removed because a peer had seen them and no longer had them.
+    let_go: Counter,
+
+    /// Gossip datagrams by direction.
+    gossip_datagrams: Family<OneLabel, Counter>,
+    /// Gossip bytes by direction.
+    gossip_bytes: Family<OneLabel, Counter>,
+    /// Gossip datagrams dropped, by reason: unsealed (wrong key or forged), malformed, oversized,
+    /// refused.
+    gossip_dropped: Family<OneLabel, Counter>,
+    /// Gossip keys currently accepted (2 during a rotation).
+    gossip_keys: Gauge,
+    /// Members by state, including this node.
+    members: Family<OneLabel, Gauge>,
+    /// Frame bytes by direction and stream (hello, push, session, system).
+    peer_bytes: Family<TwoLabels, Counter>,
+    /// Peers and streams rejected, by reason: tls, cluster, name, malformed, oversized, timeout.
+    peer_refused: Family<OneLabel, Counter>,
+    /// Open peer connections by side.
+    peer_connections: Family<OneLabel, Gauge>,
+    /// Attempts to connect to peers, by outcome: connected, unreachable, refused, malformed.
+    peer_dials: Family<OneLabel, Counter>,
+    /// Peers this node currently cannot sync with, by address and reason (`unreachable`, `refused`,
+    /// `malformed`, `session`, `storage_full`, `clock`, `let_go`).
+    peer_unreached: Family<PeerLabels, Gauge>,
+    /// Seconds until the HTTPS or peer certificate expires; negative once it has expired.
+    certificate_expires_seconds: Family<OneLabel, Gauge>,
+    /// 1 if the certificate files are invalid and the previous certificate is still in use.
+    certificate_files_refused: Family<OneLabel, Gauge>,
+
+    /// 1 while the node is waiting for its initial data and not yet serving.
+    syncing: Gauge,
+    /// Sessions by side (pull: started by this node, serve: started by a peer) and outcome.
+    sync_sessions: Family<TwoLabels, Counter>,
+    /// Records transferred in sessions, by direction.
+    sync_records: Family<OneLabel, Counter>,
+    /// Round trips in sessions started by this node.
+    sync_rounds: Counter,
+    /// Bytes exchanged to compare contexts in sessions started by this node.
+    sync_context_bytes: Counter,
+    /// Records pushed, by direction.
+    push_records: Family<OneLabel, Counter>,
+    /// Writes not pushed because a peer was too slow. A later session delivers them.
+    push_dropped: Counter,
+    /// Records from peers skipped because disk space was low. A later session delivers them.
+    merges_paused: Counter,
+    /// Pushed records rejected because of clock skew. A session delivers them once the clocks
+    /// agree.
+    pushes_untaken: Counter,
+    /// 1 if the node is not ready because its clock differs from most alive peers by more than
+    /// `sync.clock_drift_max`.
+    clock_skewed: Gauge,
 }
 
 fn seconds() -> Histogram {
@@ -82,270 +159,6 @@ fn seconds() -> Histogram {
 }
 
 impl Metrics {
-    /// Registers all metrics at zero, with the prefix `kvs`.
-    #[must_use]
-    pub fn new() -> Arc<Self> {
-        let mut m = Self {
-            registry: Registry::with_prefix("kvs"),
-            http_requests: Family::default(),
-            http_request_seconds: Family::new_with_constructor(seconds),
-            http_connections: Gauge::default(),
-            http_bad_connections: Counter::default(),
-            store_writes: Family::default(),
-            store_commit_seconds: seconds(),
-            store_group_writes: Histogram::new(exponential_buckets(1.0, 2.0, 12)),
-            store_records: Family::default(),
-            store_parked: Gauge::default(),
-            store_crowded: Counter::default(),
-            http_waiting: Gauge::default(),
-            watchers: Gauge::default(),
-            watch_resets: Counter::default(),
-            storage_free_bytes: Gauge::default(),
-            storage_writable: Gauge::default(),
-            read_only: Gauge::default(),
-            store_collected: Counter::default(),
-            let_go: Counter::default(),
-            superseded: Family::default(),
-            gossip_datagrams: Family::default(),
-            gossip_bytes: Family::default(),
-            gossip_dropped: Family::default(),
-            gossip_keys: Gauge::default(),
-            members: Family::default(),
-            peer_bytes: Family::default(),
-            peer_refused: Family::default(),
-            peer_connections: Family::default(),
-            peer_dials: Family::default(),
-            peer_unreached: Family::default(),
-            certificate_expires_seconds: Family::default(),
-            certificate_files_refused: Family::default(),
-            syncing: Gauge::default(),
-            sync_sessions: Family::default(),
-            sync_records: Family::default(),
-            sync_rounds: Counter::default(),
-            sync_context_bytes: Counter::default(),
-            push_records: Family::default(),
-            push_dropped: Counter::default(),
-            merges_paused: Counter::default(),
-            pushes_untaken: Counter::default(),
-            clock_skewed: Gauge::default(),
-        };
-        m.register_http();
-        m.register_store();
-        m.register_merges();
-        m.register_cluster();
-        Arc::new(m)
-    }
-
-    fn register_http(&mut self) {
-        let r = &mut self.registry;
-        r.register(
-            "http_requests",
-            "Requests by method, route and status",
-            self.http_requests.clone(),
-        );
-        r.register(
-            "http_request_seconds",
-            "Time from the end of a request's header to the start of its answer, by route",
-            self.http_request_seconds.clone(),
-        );
-        r.register("http_connections", "Open HTTP connections", self.http_connections.clone());
-        r.register(
-            "http_bad_connections",
-            "Connections closed because the client sent no HTTP, was too slow, or had too many",
-            self.http_bad_connections.clone(),
-        );
-        r.register(
-            "http_waiting",
-            "Requests that wait for a change (?wait=)",
-            self.http_waiting.clone(),
-        );
-        r.register("watchers", "Clients that watch a prefix", self.watchers.clone());
-        r.register(
-            "watch_resets",
-            "Watches that lost changes and were told to read again",
-            self.watch_resets.clone(),
-        );
-    }
-
-    fn register_store(&mut self) {
-        let r = &mut self.registry;
-        r.register(
-            "store_writes",
-            "Writes decided, by kind (write, swap: one with conditions, txn, merge, sweep, \
-             collect) and outcome",
-            self.store_writes.clone(),
-        );
-        r.register(
-            "store_commit_seconds",
-            "Time to commit a group of writes, including the sync",
-            self.store_commit_seconds.clone(),
-        );
-        r.register(
-            "store_group_writes",
-            "Writes in a group, which share one sync",
-            self.store_group_writes.clone(),
-        );
-        r.register(
-            "store_records",
-            "Records in the store, live and dead",
-            self.store_records.clone(),
-        );
-        r.register(
-            "store_parked",
-            "Writes that wait for their conditions",
-            self.store_parked.clone(),
-        );
-        r.register(
-            "store_crowded",
-            "Writes refused because more came than this node could do",
-            self.store_crowded.clone(),
-        );
-        r.register(
-            "storage_free_bytes",
-            "Free space on the disk of the data, by the latest look",
-            self.storage_free_bytes.clone(),
-        );
-        r.register(
-            "storage_writable",
-            "1 while storage takes all writes; 0 while the disk is full or failing",
-            self.storage_writable.clone(),
-        );
-        r.register(
-            "read_only",
-            "1 while the mode of this node is read_only and it refuses writes of clients",
-            self.read_only.clone(),
-        );
-        r.register(
-            "log_lines_lost",
-            "Log lines lost because nobody read stderr or writing to it failed",
-            log::lost_lines(),
-        );
-    }
-
-    fn register_merges(&mut self) {
-        let r = &mut self.registry;
-        r.register(
-            "superseded",
-            "Reports added to /superseded, by causal: concurrent, unknown, let_go",
-            self.superseded.clone(),
-        );
-        r.register(
-            "store_collected",
-            "Dead records dropped after storage.tombstones_kept, or beyond storage.dead_bytes_max",
-            self.store_collected.clone(),
-        );
-        r.register(
-            "let_go",
-            "Live values removed because a peer had seen them and no longer held them",
-            self.let_go.clone(),
-        );
-    }
-
-    fn register_cluster(&mut self) {
-        let r = &mut self.registry;
-        r.register(
-            "gossip_datagrams",
-            "Gossip datagrams by direction",
-            self.gossip_datagrams.clone(),
-        );
-        r.register("gossip_bytes", "Gossip bytes by direction", self.gossip_bytes.clone());
-        r.register(
-            "gossip_dropped",
-            "Gossip datagrams dropped, by reason: unsealed (wrong key or forged), malformed, \
-             oversized, refused",
-            self.gossip_dropped.clone(),
-        );
-        r.register(
-            "gossip_keys",
-            "Gossip keys that count: 2 while one replaces the other",
-            self.gossip_keys.clone(),
-        );
-        r.register("members", "Members by state, including this node", self.members.clone());
-        r.register(
-            "peer_bytes",
-            "Bytes of frames by direction and stream (hello, push, session, system)",
-            self.peer_bytes.clone(),
-        );
-        r.register(
-            "peer_refused",
-            "Peers and streams refused, by reason: \
-             tls, cluster, name, malformed, oversized, timeout",
-            self.peer_refused.clone(),
-        );
-        r.register("peer_connections", "Connections by side", self.peer_connections.clone());
-        r.register(
-            "peer_dials",
-            "Attempts to connect to peers, by outcome: connected, unreachable, refused, malformed",
-            self.peer_dials.clone(),
-        );
-        r.register(
-            "peer_unreached",
-            "Peers that this node cannot sync with now, with the address and the reason: \
-             unreachable, refused, malformed, session, storage_full, clock, let_go",
-            self.peer_unreached.clone(),
-        );
-        r.register(
-            "certificate_expires_seconds",
-            "Seconds until the certificate of a door expires; negative when it has",
-            self.certificate_expires_seconds.clone(),
-        );
-        r.register(
-            "certificate_files_refused",
-            "1 while the certificate files of a door cannot be used, and older ones stay in use",
-            self.certificate_files_refused.clone(),
-        );
-        r.register(
-            "syncing",
-            "1 while this node waits for its first data and serves nothing",
-            self.syncing.clone(),
-        );
-        self.register_replication();
-    }
-
-    fn register_replication(&mut self) {
-        let r = &mut self.registry;
-        r.register(
-            "sync_sessions",
-            "Sessions by side (pull: this node began it, serve: a peer did) and outcome",
-            self.sync_sessions.clone(),
-        );
-        r.register("sync_records", "Records in sessions, by direction", self.sync_records.clone());
-        r.register(
-            "sync_rounds",
-            "Requests in the sessions that this node began, each with its answer",
-            self.sync_rounds.clone(),
-        );
-        r.register(
-            "sync_context_bytes",
-            "Bytes sent and received to compare contexts, in the sessions that this node began",
-            self.sync_context_bytes.clone(),
-        );
-        r.register("push_records", "Records pushed, by direction", self.push_records.clone());
-        r.register(
-            "push_dropped",
-            "Writes not pushed because a peer was too slow; a session delivers them",
-            self.push_dropped.clone(),
-        );
-        r.register(
-            "merges_paused",
-            "Records of peers that were not taken, as the disk has too little room; sessions bring \
-             them when it has",
-            self.merges_paused.clone(),
-        );
-        r.register(
-            "pushes_untaken",
-            "Pushed records refused because the clocks of the two nodes disagree; sessions bring \
-             them once they agree",
-            self.pushes_untaken.clone(),
-        );
-        r.register(
-            "clock_skewed",
-            "1 while this node's clock is further than sync.clock_drift_max from those of most \
-             alive peers, which keeps it from being ready",
-            self.clock_skewed.clone(),
-        );
-    }
-
     /// All metrics in OpenMetrics 1.0 text, but for those of a [`NodeFigures`].
     #[must_use]
     pub fn text(&self) -> String {
@@ -358,22 +171,67 @@ impl Metrics {
     /// All metrics in the text format of Prometheus, version 0.0.4.
     #[must_use]
     pub fn plain_with(&self, figures: &NodeFigures) -> String {
-        plain::of_open_metrics(&self.text_with(figures))
+        of_open_metrics(&self.text_with(figures))
     }
 
     /// All metrics in OpenMetrics 1.0 text.
     #[must_use]
     pub fn text_with(&self, figures: &NodeFigures) -> String {
-        let (mut text, shown) = (String::new(), figures.registries());
+        let mut text = String::new();
         // a `String` accepts every write
-        let all = std::iter::once(&self.registry).chain(&shown);
-        for registry in all {
-            let _ = encode_registry(&mut text, registry);
-        }
-        let _ = encode_eof(&mut text);
+        let _ = encode_registry(&mut text, &self.registry);
+        let _ = encode(&mut text, &figures.registry());
         text
     }
 }
 
+/// Writes a text of OpenMetrics 1.0 in it: there, a counter is described under the name that its
+/// values have.
+fn of_open_metrics(text: &str) -> String {
+    let mut plain = String::with_capacity(text.len());
+    let mut help = None;
+    for line in text.lines() {
+        if let Some(rest) = line.strip_prefix("# HELP ") {
+            help = rest.split_once(' ');
+        } else if let Some((name, kind)) =
+            line.strip_prefix("# TYPE ").and_then(|l| l.split_once(' '))
+        {
+            let end = if kind == "counter" { "_total" } else { "" };
+            if let Some((_, said)) = help.take() {
+                plain += &["# HELP ", name, end, " ", said, "\n"].concat();
+            }
+            plain += &["# TYPE ", name, end, " ", kind, "\n"].concat();
+        } else if line != "# EOF" {
+            plain += line;
+            plain.push('\n');
+        }
+    }
+    plain
+}
+
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counters_are_described_under_the_name_of_their_values() {
+        let open = "# HELP a Some a.\n# TYPE a counter\na_total{b=\"c\"} 1\n# HELP d D.\n\
+                    # TYPE d gauge\nd 2\n# EOF\n";
+        let plain = "# HELP a_total Some a.\n# TYPE a_total counter\na_total{b=\"c\"} 1\n\
+                     # HELP d D.\n# TYPE d gauge\nd 2\n";
+        assert_eq!(of_open_metrics(open), plain);
+    }
+
+    #[test]
+    fn unreplicated_writes_are_shown_only_while_they_are_known() {
+        let metrics = Metrics::new();
+        let text =
+            metrics.text_with(&NodeFigures { unreplicated: Some(7), ..NodeFigures::default() });
+        assert!(text.contains("\nkvs_unreplicated_writes 7.0\n"), "{text}");
+        assert!(text.starts_with("# HELP kvs_http_connections "), "{text}");
+        assert_eq!(text.matches("# EOF\n").count(), 1);
+        assert!(text.ends_with("# EOF\n"));
+        let text = metrics.text_with(&NodeFigures::default());
+        assert!(!text.contains("kvs_unreplicated_writes"), "{text}");
+    }
+}

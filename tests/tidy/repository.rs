@@ -50,12 +50,6 @@ fn no_private_key_and_no_path_of_one_machine_is_tracked() {
     report(repository_files().iter().flat_map(|path| check_content(path, &text(path))).collect());
 }
 
-/// The names in quotes that follow `start` in `text`.
-fn quoted_after<'a>(text: &'a str, start: &'a str) -> Vec<&'a str> {
-    let name = |rest: &'a str| rest.trim_start().strip_prefix('"')?.split('"').next();
-    text.split(start).skip(1).filter_map(name).collect()
-}
-
 fn missing_from(page: &str, names: &[&str], what: &str) -> Vec<String> {
     let gone = names.iter().filter(|name| !page.contains(*name));
     gone.map(|name| format!("deploy/README.md:1: {what} `{name}` is not described")).collect()
@@ -68,7 +62,9 @@ fn read(path: &str) -> String {
 #[test]
 fn the_page_for_operators_describes_every_metric() {
     let telemetry = read("src/telemetry/mod.rs");
-    let names = quoted_after(&telemetry, "r.register(");
+    let table = telemetry.split("\nmetrics! {").nth(1).unwrap_or_default();
+    let rows = table.lines().take_while(|line| *line != "}").filter(|line| !line.contains("///"));
+    let names: Vec<_> = rows.filter_map(|line| Some(line.trim().split_once(": ")?.0)).collect();
     assert!(names.len() > 5 && names.contains(&"http_requests"), "{names:?}");
     assert_eq!(missing_from("kvs_members", &["members", "pushes"], "metric").len(), 1);
     report(missing_from(&read("deploy/README.md"), &names, "metric"));
