@@ -8,9 +8,32 @@ use std::path::Path;
 
 use toml::{Table, Value};
 
-use super::error::ConfigError;
-use super::layers::{self, DEFAULT_TOML, KeyType, OPTIONAL_KEYS};
-use super::{Config, KeyInForce};
+use super::{Config, ConfigError, KeyInForce};
+use crate::model::duration;
+
+/// The defaults with their documentation, as `kvs config default` prints them.
+pub const DEFAULT_TOML: &str = include_str!("default.toml");
+
+/// Keys without a default, all of them text. `default.toml` shows them in comments.
+pub(super) const OPTIONAL_KEYS: [&str; 11] = [
+    "auth.keys_dir",
+    "backup.dir",
+    "backup.every",
+    "gossip.advertise",
+    "gossip.key_file",
+    "http.tls.cert",
+    "http.tls.key",
+    "peer.advertise",
+    "peer.ca",
+    "peer.cert",
+    "peer.key",
+];
+
+/// Variables that are no keys of the configuration.
+const OTHER_VARIABLES: [&str; 5] = ["KVS_LOG", "KVS_URL", "KVS_TOKEN", "KVS_TOKEN_FILE", "KVS_CA"];
+
+/// How alike a variable must be to what it is taken for, in changes of a letter.
+const MISSPELT_CHANGES_MAX: usize = 2;
 
 /// A loaded configuration with all that is wrong with it.
 #[derive(Debug)]
@@ -31,19 +54,12 @@ impl Examined {
     /// # Errors
     /// All faults.
     pub fn valid(self) -> Result<Config, ConfigError> {
-        match ConfigError::of(self.faults) {
-            None => Ok(self.config),
-            Some(error) => Err(error),
+        if self.faults.is_empty() {
+            return Ok(self.config);
         }
+        let lines: Vec<_> = self.faults.iter().map(ToString::to_string).collect();
+        Err(ConfigError::Invalid(lines.join("\n")))
     }
-}
-
-struct Loader {
-    defaults: Table,
-    known: BTreeMap<String, KeyType>,
-    /// What the layers gave, each value with its place.
-    given: BTreeMap<String, (Value, String)>,
-    faults: Vec<ConfigError>,
 }
 
 /// Applies the layers; see [`Config::examine`].
@@ -53,100 +69,73 @@ pub(super) fn examine(
     sets: &[(String, String)],
 ) -> Result<Examined, ConfigError> {
     let defaults = parse(DEFAULT_TOML, "default.toml")?;
-    let known = layers::known_keys(&defaults);
-    let mut loader = Loader { defaults, known, given: BTreeMap::new(), faults: Vec::new() };
+    let known = known_keys(&defaults);
+    let (mut faults, mut warnings) = (Vec::new(), Vec::new());
+
+    // Key, source and parsed value (`None` for an unknown key), in order of rising precedence.
+    let mut given = Vec::new();
     if let Some((text, place)) = file {
-        loader.take_file(&parse(text, place)?, place);
+        for (key, value) in flatten(&parse(text, place)?) {
+            if value.as_table().is_some_and(Table::is_empty) {
+                faults.extend(unknown_table(&key, &known, place));
+            } else {
+                let value = known.get(&key).map(|default| from_file(default, value));
+                given.push((key, place.to_owned(), value));
+            }
+        }
     }
-    let mut warnings = Vec::new();
-    for (name, value) in env {
-        if let Some(key) = layers::env_key(name, &loader.known) {
-            loader.take_text(&key, value, &format!("the environment ({name})"));
-        } else if let Some(meant) = layers::meant_variable(name, &loader.known) {
+    let mut give_text = |key: String, place: String, text: &str| {
+        let value = known.get(&key).map(|default| from_text(default, text));
+        // An empty value counts as unset.
+        if !text.is_empty() || value.is_none() {
+            given.push((key, place, value));
+        }
+    };
+    for (name, text) in env {
+        if let Some(key) = env_key(name, &known) {
+            give_text(key, format!("the environment ({name})"), text);
+        } else if let Some(meant) = meant_variable(name, &known) {
             warnings.push(format!("the variable {name} sets nothing; did you mean {meant}?"));
         }
     }
-    for (key, value) in sets {
-        loader.take_text(key, value, "--set");
+    for (key, text) in sets {
+        give_text(key.clone(), "--set".to_owned(), text);
     }
-    loader.finish(warnings)
+
+    let (mut table, mut places) = (defaults.clone(), BTreeMap::new());
+    let mut invalid = Vec::new();
+    for (key, place, value) in given {
+        match value.map(|value| check_value(&defaults, &key, value?)) {
+            None => faults.push(unknown(&key, &known, &place)),
+            Some(Err(problem)) => invalid.push((format!("{key} in {place}: {problem}"), key)),
+            Some(Ok(value)) => {
+                // An invalid value is harmless once a later source overrides it.
+                invalid.retain(|(_, other)| *other != key);
+                set(&mut table, &key, value);
+                places.insert(key, place);
+            }
+        }
+    }
+    faults.extend(invalid.into_iter().map(|(message, _)| ConfigError::Invalid(message)));
+
+    let mut values: BTreeMap<_, _> = flatten(&table).into_iter().collect();
+    let in_force =
+        |key| KeyInForce { value: values.remove(&key).cloned(), place: places.remove(&key), key };
+    let keys = known.into_keys().map(in_force).collect();
+    let config = deserialize(table).map_err(ConfigError::Invalid)?;
+    faults.extend(config.faults());
+    Ok(Examined { config, faults, warnings, keys })
 }
 
-impl Loader {
-    fn take_file(&mut self, table: &Table, place: &str) {
-        for (key, value) in layers::flatten(table) {
-            let empty_table = value.as_table().is_some_and(Table::is_empty);
-            if empty_table {
-                self.faults.extend(layers::unknown_table(&key, &self.known, place));
-                continue;
-            }
-            self.take(&key, place, |key_type| layers::from_file(key_type, value.clone()));
-        }
-    }
+/// Tries `value` on top of the defaults, so that any error can be attributed to `key`.
+fn check_value(defaults: &Table, key: &str, value: Value) -> Result<Value, String> {
+    let mut table = defaults.clone();
+    set(&mut table, key, value.clone());
+    deserialize(table).map(|_| value)
+}
 
-    /// Takes a value from the environment or the command line. An empty one is not given.
-    fn take_text(&mut self, key: &str, text: &str, place: &str) {
-        if text.is_empty() && self.known.contains_key(key) {
-            return;
-        }
-        self.take(key, place, |key_type| layers::from_text(key_type, text));
-    }
-
-    fn take(
-        &mut self,
-        key: &str,
-        place: &str,
-        read: impl FnOnce(KeyType) -> Result<Value, String>,
-    ) {
-        let Some(key_type) = self.known.get(key) else {
-            self.faults.push(layers::unknown(key, &self.known, place));
-            return;
-        };
-        let (key, place) = (key.to_owned(), place.to_owned());
-        match read(*key_type).and_then(|value| self.check_form(&key, value)) {
-            Ok(value) => {
-                // a value that is overridden does no harm
-                let same = |fault: &ConfigError| match fault {
-                    ConfigError::Value { key: other, .. } => *other == key,
-                    _ => false,
-                };
-                self.faults.retain(|fault| !same(fault));
-                self.given.insert(key, (value, place));
-            }
-            Err(problem) => self.faults.push(ConfigError::Value { key, place, problem }),
-        }
-    }
-
-    /// Checks that the configuration takes the value, whatever the other keys are.
-    fn check_form(&self, key: &str, value: Value) -> Result<Value, String> {
-        let mut table = self.defaults.clone();
-        layers::set(&mut table, key, value.clone());
-        let parsed = table.try_into::<Config>();
-        parsed.map(|_| value).map_err(|e| e.message().to_owned())
-    }
-
-    fn finish(self, warnings: Vec<String>) -> Result<Examined, ConfigError> {
-        let Self { defaults, known, given, mut faults } = self;
-        let mut table = defaults.clone();
-        for (key, (value, _)) in &given {
-            layers::set(&mut table, key, value.clone());
-        }
-        let place = |key: &str| given.get(key).map(|(_, place)| place.clone());
-        let set = layers::flatten(&table);
-        let unset = OPTIONAL_KEYS.iter().filter(|key| !given.contains_key(**key));
-        let mut keys: Vec<_> = set
-            .into_iter()
-            .map(|(key, value)| (key, Some(value.clone())))
-            .chain(unset.map(|key| ((*key).to_owned(), None)))
-            .map(|(key, value)| KeyInForce { place: place(&key), key, value })
-            .collect();
-        keys.sort_by(|a, b| a.key.cmp(&b.key));
-        assert_eq!(keys.len(), known.len(), "every known key is there once");
-        let parsed = table.try_into::<Config>();
-        let config = parsed.map_err(|e| ConfigError::Invalid(e.message().to_owned()))?;
-        faults.extend(config.faults());
-        Ok(Examined { config, faults, warnings, keys })
-    }
+fn deserialize(table: Table) -> Result<Config, String> {
+    table.try_into::<Config>().map_err(|error| error.message().to_owned())
 }
 
 /// Parses TOML. The error is one line with the number of the line at fault.
@@ -161,6 +150,186 @@ fn parse(text: &str, place: &str) -> Result<Table, ConfigError> {
 
 /// Reads the configuration file.
 pub(super) fn read(path: &Path) -> Result<String, ConfigError> {
-    std::fs::read_to_string(path)
-        .map_err(|error| ConfigError::Unreadable { path: path.to_owned(), error })
+    std::fs::read_to_string(path).map_err(|error| {
+        let advice = "`kvs config default` prints a template";
+        ConfigError::Invalid(format!("cannot read {}: {error} ({advice})", path.display()))
+    })
+}
+
+/// Maps the dotted name of every key to its default, which also determines its type. Optional keys
+/// map to an empty string.
+fn known_keys(defaults: &Table) -> BTreeMap<String, Value> {
+    let found = flatten(defaults).into_iter().map(|(key, value)| (key, value.clone()));
+    found.chain(OPTIONAL_KEYS.map(|key| (key.to_owned(), "".into()))).collect()
+}
+
+/// The key that an environment variable sets: `KVS_HTTP__LISTEN` is `http.listen`, and
+/// `KVS_CAS_ENABLED` is `cas_enabled`, a key outside any table. `None` for other variables, which
+/// may belong to other programs or, like `KVS_URL`, to the client.
+fn env_key(name: &str, known: &BTreeMap<String, Value>) -> Option<String> {
+    let name = name.strip_prefix("KVS_")?.to_ascii_lowercase();
+    if name.contains("__") {
+        return Some(name.replace("__", "."));
+    }
+    known.contains_key(&name).then_some(name)
+}
+
+/// What the variable `name`, which sets nothing, looks like: the variable that was meant.
+fn meant_variable(name: &str, known: &BTreeMap<String, Value>) -> Option<String> {
+    if OTHER_VARIABLES.contains(&name) || env_key(name, known).is_some() {
+        return None;
+    }
+    let plain = |text: &str| text.to_ascii_lowercase().replace(['.', '_', '-'], "");
+    let given = plain(name.strip_prefix("KVS_")?);
+    let variable = |key: &String| format!("KVS_{}", key.to_ascii_uppercase().replace('.', "__"));
+    let last = |key: &str| plain(key.rsplit('.').next().unwrap_or_default());
+    let same = known.keys().filter(|key| last(key) == given);
+    if let Some(key) = same.min_by_key(|key| !key.starts_with("http.")) {
+        return Some(variable(key));
+    }
+    let keys = known.keys().map(|key| (plain(key), variable(key)));
+    let others = OTHER_VARIABLES.map(|other| (plain(other.trim_start_matches("KVS_")), other));
+    let others = others.map(|(text, other)| (text, other.to_owned()));
+    let changes = |text: &str| strsim::osa_distance(text, &given);
+    // a short word is like many others
+    let close = |text: &str| changes(text) <= MISSPELT_CHANGES_MAX.min(text.len() / 3);
+    let all = keys.chain(others).filter(|(text, _)| close(text));
+    all.min_by_key(|(text, _)| changes(text)).map(|(_, variable)| variable)
+}
+
+/// Reads a value from the environment or the command line, which write all types as text.
+///
+/// # Errors
+/// What is wrong with the text and how to write it.
+fn from_text(default: &Value, text: &str) -> Result<Value, String> {
+    match default {
+        Value::Boolean(_) => match text.to_ascii_lowercase().as_str() {
+            "true" => Ok(true.into()),
+            "false" => Ok(false.into()),
+            _ => Err(format!("`{text}` is no bool; write true or false")),
+        },
+        Value::Integer(_) => {
+            let number = text.replace('_', "").parse::<i64>().map(Value::from);
+            number.map_err(|_| format!("`{text}` is no whole number"))
+        }
+        Value::Array(_) if text.starts_with('[') => {
+            let parsed = format!("x = {text}").parse::<Table>().ok();
+            let list = parsed.and_then(|mut table| table.remove("x"));
+            let list = list.filter(is_list_of_texts);
+            list.ok_or_else(|| format!("`{text}` is no list; write it like a:1,b:1"))
+        }
+        Value::Array(_) => {
+            let items = text.split(',').map(|item| unquoted(item.trim()));
+            Ok(items.filter(|item| !item.is_empty()).map(Value::from).collect::<Vec<_>>().into())
+        }
+        _ => Ok(unquoted(text).into()),
+    }
+}
+
+/// Converts a TOML value to the type of `default`. A string is accepted for any type.
+fn from_file(default: &Value, value: &Value) -> Result<Value, String> {
+    let is_duration = default.as_str().is_some_and(|text| duration::parse(text).is_ok());
+    match (default, value) {
+        (Value::Array(_), _) if is_list_of_texts(value) => Ok(value.clone()),
+        _ if default.same_type(value) && !value.is_array() => Ok(value.clone()),
+        (_, Value::String(text)) => from_text(default, text),
+        (Value::Boolean(_), _) => Err(format!("`{value}` is no bool; write true or false")),
+        (Value::Integer(_), _) => Err(format!("`{value}` is no whole number")),
+        (Value::Array(_), _) => Err(format!("`{value}` is no list of texts, such as [\"a:1\"]")),
+        (_, Value::Integer(seconds)) if is_duration => Ok(seconds.to_string().into()),
+        _ if is_duration => Err(format!("`{value}` is no duration, such as \"10s\"")),
+        (_, Value::Integer(_)) => {
+            Err(format!("`{value}` is no text; write it in quotes: \"{value}\""))
+        }
+        // Don't echo the value: the parser may have changed its spelling (12e3 becomes 12000.0).
+        _ => Err("is no text; write it in quotes, as in \"n1\"".to_owned()),
+    }
+}
+
+fn is_list_of_texts(value: &Value) -> bool {
+    value.as_array().is_some_and(|items| items.iter().all(Value::is_str))
+}
+
+/// Text without the quotes that TOML needs and other places do not.
+fn unquoted(text: &str) -> String {
+    let quoted = text.len() > 1 && text.starts_with('"') && text.ends_with('"');
+    let parsed = quoted.then(|| format!("x = {text}").parse::<Table>().ok()).flatten();
+    let inner = parsed.and_then(|table| Some(table.get("x")?.as_str()?.to_owned()));
+    inner.unwrap_or_else(|| text.to_owned())
+}
+
+/// The dotted names of all values in a table, sorted. An empty table counts as a value.
+fn flatten(table: &Table) -> Vec<(String, &Value)> {
+    fn walk<'a>(table: &'a Table, path: &str, found: &mut Vec<(String, &'a Value)>) {
+        for (name, value) in table {
+            let path = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
+            match value {
+                Value::Table(inner) if !inner.is_empty() => walk(inner, &path, found),
+                _ => found.push((path, value)),
+            }
+        }
+    }
+    let mut found = Vec::new();
+    walk(table, "", &mut found);
+    found.sort_by(|(a, _), (b, _)| a.cmp(b));
+    found
+}
+
+/// Sets the value of a dotted key.
+fn set(table: &mut Table, key: &str, value: Value) {
+    let Some((outer, inner)) = key.split_once('.') else {
+        table.insert(key.to_owned(), value);
+        return;
+    };
+    let entry = table.entry(outer).or_insert_with(|| Table::new().into());
+    if let Value::Table(table) = entry {
+        set(table, inner, value);
+    }
+}
+
+/// Whether `name` is a table of known keys.
+fn is_table(name: &str, known: &BTreeMap<String, Value>) -> bool {
+    known.keys().any(|key| key.strip_prefix(name).is_some_and(|rest| rest.starts_with('.')))
+}
+
+/// The error for an empty table, unless its name is that of a table of known keys.
+fn unknown_table(name: &str, known: &BTreeMap<String, Value>, place: &str) -> Option<ConfigError> {
+    if is_table(name, known) {
+        return None;
+    }
+    let alike = |table: &str| strsim::jaro_winkler(table, &name.to_ascii_lowercase());
+    let tables = known.keys().filter_map(|key| Some(key.rsplit_once('.')?.0));
+    let nearest = tables.max_by(|a, b| alike(a).total_cmp(&alike(b))).unwrap_or_default();
+    Some(ConfigError::unknown(name, place, &format!("did you mean the table `[{nearest}]`?")))
+}
+
+/// The error for a key that is not in `known`: it names the nearest key that is.
+fn unknown(key: &str, known: &BTreeMap<String, Value>, place: &str) -> ConfigError {
+    let advice = if is_table(key, known) {
+        format!("`{key}` is a table; write its keys below `[{key}]`, or as `{key}.KEY`")
+    } else {
+        format!("did you mean {}?", nearest(key, known))
+    };
+    ConfigError::unknown(key, place, &advice)
+}
+
+/// The known keys nearest to `key`, in quotes: nearest as a whole path; and for a key without its
+/// table, all that end alike.
+fn nearest(key: &str, known: &BTreeMap<String, Value>) -> String {
+    let plain = |text: &str| text.to_ascii_lowercase().replace('-', "_");
+    let given = plain(key);
+    let last = |key: &str| key.rsplit('.').next().unwrap_or_default().to_owned();
+    let same: Vec<_> = known.keys().filter(|key| last(key) == given).collect();
+    if !same.is_empty() {
+        return same.iter().map(|key| format!("`{key}`")).collect::<Vec<_>>().join(" or ");
+    }
+    let alike = |known: &str| {
+        let whole = strsim::normalized_damerau_levenshtein(known, &given);
+        // the table may be the mistake, or be missing
+        let end = strsim::normalized_damerau_levenshtein(&last(known), &last(&given));
+        let end_weight = if given.contains('.') { 0.5 } else { 0.9 };
+        whole.max(end * end_weight)
+    };
+    let best = known.keys().max_by(|a, b| alike(a).total_cmp(&alike(b)));
+    format!("`{}`", best.map(String::as_str).unwrap_or_default())
 }

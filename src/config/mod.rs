@@ -5,12 +5,11 @@
 //! [`Config`] is in range and that keys which depend on each other agree. Nothing else reads files
 //! or the environment for settings; must not know the parts that use them.
 
+#![expect(missing_docs, reason = "default.toml documents every table and key")]
+
 mod address;
-mod error;
 mod faults;
-mod layers;
 mod load;
-mod proxies;
 pub mod web;
 
 use std::collections::BTreeMap;
@@ -21,16 +20,12 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer};
 
 use crate::model::duration;
-pub use address::listen_advice;
-pub use error::ConfigError;
-pub use layers::DEFAULT_TOML;
-pub use load::Examined;
-pub use proxies::TrustedProxies;
+pub use address::{TrustedProxies, listen_advice};
+pub use load::{DEFAULT_TOML, Examined};
 
 /// The whole configuration of a node. `default.toml` documents each field: effect, range, default
 /// and its reason.
 #[derive(Clone, Debug, Deserialize)]
-#[expect(missing_docs, reason = "documented in default.toml, which users read too")]
 #[expect(clippy::struct_excessive_bools, reason = "each is a key of the file")]
 pub struct Config {
     pub cas_enabled: bool,
@@ -50,17 +45,13 @@ pub struct Config {
     pub limits: LimitsConfig,
 }
 
-/// `[node]`
 #[derive(Clone, Debug, Deserialize)]
-#[expect(missing_docs, reason = "documented in default.toml, which users read too")]
 pub struct NodeConfig {
     pub name: String,
     pub data_dir: PathBuf,
 }
 
-/// `[http]`
 #[derive(Clone, Debug, Deserialize)]
-#[expect(missing_docs, reason = "documented in default.toml, which users read too")]
 pub struct HttpConfig {
     #[serde(deserialize_with = "address")]
     pub listen: SocketAddr,
@@ -72,17 +63,13 @@ pub struct HttpConfig {
     pub tls: HttpsConfig,
 }
 
-/// `[http.tls]`
 #[derive(Clone, Debug, Default, Deserialize)]
-#[expect(missing_docs, reason = "documented in default.toml, which users read too")]
 pub struct HttpsConfig {
     pub cert: Option<PathBuf>,
     pub key: Option<PathBuf>,
 }
 
-/// `[auth]`
 #[derive(Clone, Debug, Deserialize)]
-#[expect(missing_docs, reason = "documented in default.toml, which users read too")]
 pub struct AuthConfig {
     pub keys_dir: Option<PathBuf>,
     #[serde(deserialize_with = "span")]
@@ -92,17 +79,13 @@ pub struct AuthConfig {
     pub allow_anonymous_write: bool,
 }
 
-/// `[audit]`
 #[derive(Clone, Debug, Deserialize)]
-#[expect(missing_docs, reason = "documented in default.toml, which users read too")]
 pub struct AuditConfig {
     pub enabled: bool,
     pub bytes_max: u64,
 }
 
-/// `[backup]`
 #[derive(Clone, Debug, Deserialize)]
-#[expect(missing_docs, reason = "documented in default.toml, which users read too")]
 pub struct BackupConfig {
     pub dir: Option<PathBuf>,
     #[serde(default, deserialize_with = "some_span")]
@@ -110,9 +93,7 @@ pub struct BackupConfig {
     pub keep: usize,
 }
 
-/// `[gossip]`
 #[derive(Clone, Debug, Deserialize)]
-#[expect(missing_docs, reason = "documented in default.toml, which users read too")]
 pub struct GossipConfig {
     #[serde(deserialize_with = "address")]
     pub listen: SocketAddr,
@@ -126,9 +107,7 @@ pub struct GossipConfig {
     pub forget_after: Duration,
 }
 
-/// `[peer]`
 #[derive(Clone, Debug, Deserialize)]
-#[expect(missing_docs, reason = "documented in default.toml, which users read too")]
 pub struct PeerConfig {
     #[serde(deserialize_with = "address")]
     pub listen: SocketAddr,
@@ -160,9 +139,7 @@ impl TryFrom<String> for Durability {
     }
 }
 
-/// `[storage]`
 #[derive(Clone, Debug, Deserialize)]
-#[expect(missing_docs, reason = "documented in default.toml, which users read too")]
 pub struct StorageConfig {
     pub durability: Durability,
     pub cache_bytes: usize,
@@ -175,9 +152,7 @@ pub struct StorageConfig {
     pub dead_bytes_max: u64,
 }
 
-/// `[sync]`
 #[derive(Clone, Debug, Deserialize)]
-#[expect(missing_docs, reason = "documented in default.toml, which users read too")]
 pub struct SyncConfig {
     #[serde(deserialize_with = "span")]
     pub interval: Duration,
@@ -190,9 +165,7 @@ pub struct SyncConfig {
     pub push_queue_max: usize,
 }
 
-/// `[limits]`
 #[derive(Clone, Debug, Deserialize)]
-#[expect(missing_docs, reason = "documented in default.toml, which users read too")]
 pub struct LimitsConfig {
     pub value_bytes_max: usize,
     pub body_bytes_max: usize,
@@ -233,6 +206,24 @@ fn advertised<'de, D: Deserializer<'de>>(from: D) -> Result<Option<SocketAddr>, 
     let text = String::deserialize(from)?;
     address::check_remote(&text).map_err(serde::de::Error::custom)?;
     address::resolve(&text).map(Some).map_err(serde::de::Error::custom)
+}
+
+/// An invalid configuration. The message names the key or file and suggests a fix.
+#[derive(Debug, thiserror::Error)]
+pub enum ConfigError {
+    /// A file, key or value could not be parsed. Multiple problems appear one per line.
+    #[error("{0}")]
+    Invalid(String),
+    /// A value is out of range or conflicts with another setting.
+    #[error("{key}: {problem}")]
+    Range { key: &'static str, problem: String },
+}
+
+impl ConfigError {
+    fn unknown(key: &str, place: &str, advice: &str) -> Self {
+        let hint = "`kvs config default` lists all keys";
+        Self::Invalid(format!("unknown key `{key}` in {place}; {advice} ({hint})"))
+    }
 }
 
 /// A key with the value in force.

@@ -1,6 +1,6 @@
 //! Layers, unknown keys and ranges of the configuration.
 
-use super::layers::OPTIONAL_KEYS;
+use super::load::OPTIONAL_KEYS;
 use super::*;
 
 const ALONE: &str = "clustering_enabled = false\n";
