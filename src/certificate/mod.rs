@@ -6,11 +6,9 @@
 //! them. Private keys take their entropy from ring, not from [`Clock`].
 
 pub(crate) mod files;
-mod findings;
-mod pem;
 pub mod renewal;
 
-pub use findings::FileFindings;
+pub use files::FileFindings;
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -40,53 +38,24 @@ const HOST_BYTES_MAX: usize = 253;
 /// Hosts per certificate.
 const HOSTS_MAX: usize = 64;
 
-/// Why a certificate cannot be made, read or used. Nothing has been written.
+/// A certificate or key could not be created, read or used. The message suggests a fix.
 #[derive(Debug, thiserror::Error)]
-pub enum CertificateError {
-    /// A certificate cannot carry this name. Choose another one.
-    #[error("a certificate cannot carry `{name}`: {problem}")]
-    Name {
-        /// The name, as given.
-        name: String,
-        /// What is wrong and what to do.
-        problem: String,
-    },
-    /// A PEM text or a file has the wrong content. Give the right one or make a new one.
-    #[error("{what}: {problem}")]
-    Unusable {
-        /// The text or the file.
-        what: String,
-        /// What is wrong and what to do.
-        problem: String,
-    },
-    /// A file cannot be read. Make it, or correct its path or its mode.
-    #[error("cannot read {path}: {error}; {advice}")]
-    Unreadable {
-        /// The file's path, as configured.
-        path: String,
-        /// The system's answer.
-        error: std::io::Error,
-        /// What to do.
-        advice: String,
-    },
-    /// The cryptography failed, by a fault of the machine or a bug.
-    #[error("the certificate could not be made: {0}")]
-    Failed(String),
-}
+#[error("{0}")]
+pub struct CertificateError(pub(crate) String);
 
 impl CertificateError {
     pub(crate) fn unusable(what: impl Into<String>, problem: impl Into<String>) -> Self {
-        Self::Unusable { what: what.into(), problem: problem.into() }
+        Self(format!("{}: {}", what.into(), problem.into()))
     }
 
     fn name(name: &str, problem: &str) -> Self {
-        Self::Name { name: name.to_owned(), problem: problem.to_owned() }
+        Self(format!("cannot use `{name}` in a certificate: {problem}"))
     }
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "the form that map_err takes")]
 fn failed(error: rcgen::Error) -> CertificateError {
-    CertificateError::Failed(error.to_string())
+    CertificateError(format!("cannot create the certificate: {error}"))
 }
 
 /// Makes a cluster's certificate authority. Returns its certificate and private key, both PEM.
@@ -161,7 +130,7 @@ fn issuer(
 ) -> Result<(Issuer<'static, KeyPair>, Timestamp), CertificateError> {
     let what = "the CA's key";
     let key = KeyPair::from_pem(key_pem).map_err(|_| {
-        let instead = pem::instead_of_key(key_pem.as_bytes());
+        let instead = files::instead_of_key(key_pem.as_bytes());
         let problem = format!("is not a private key in PKCS #8 PEM: {instead} give `ca-key.pem`");
         CertificateError::unusable(what, problem)
     })?;
@@ -191,7 +160,7 @@ fn issuer(
 fn subject_names(name: &str, hosts: &[String]) -> Result<Vec<SanType>, CertificateError> {
     if hosts.len() > HOSTS_MAX {
         let problem = format!("{} hosts are given; use at most {HOSTS_MAX}", hosts.len());
-        return Err(CertificateError::Name { name: name.to_owned(), problem });
+        return Err(CertificateError::name(name, &problem));
     }
     let mut names = vec![dns_name(name)?];
     for host in hosts {

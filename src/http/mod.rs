@@ -28,12 +28,12 @@ mod tests;
 
 use std::sync::Arc;
 
-pub use access::scope::{ScopeError, TokenScope};
+pub use access::scope::TokenScope;
 pub use access::token::{Claims, TokenError, read as read_token, sign as sign_token};
-pub use access::{KeysError, PublicKeys, SigningKey};
+pub use access::{PublicKeys, SigningKey};
 pub use resources::reference::reference;
 pub(crate) use server::crowd::SURPLUS_MAX;
-pub use server::head_check::HeadCheck;
+pub use server::front::HeadCheck;
 pub use server::https::{Https, HttpsRenewal, check_https_files};
 pub use server::listener::serve;
 pub use state::{LeaveRequest, Outlook, State};

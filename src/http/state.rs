@@ -12,9 +12,9 @@ use uuid::Uuid;
 use super::access::{AccessControl, PublicKeys};
 use super::answer::error::{Error, Unavailable};
 use super::server::https::Https;
-use super::server::limits::{AnswerBudget, BodyBudget, Budget, LARGE_BYTES_MIN};
-use super::server::shares::PERMIT_WAIT;
-use super::server::waits::Waits;
+use super::server::limits::{
+    AnswerBudget, BodyBudget, Budget, LARGE_BYTES_MIN, PERMIT_WAIT, Waits,
+};
 use crate::clock::Clock;
 use crate::config::{Config, LimitsConfig};
 use crate::model::member::{CertificateLife, ClockOff, PeerStatus, SeedAnswer, SyncReport};

@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 
 use crate::certificate::CertificateError;
 use crate::config::listen_advice;
-use crate::http::KeysError;
 use crate::peer::StartError;
 use crate::proto::secret::SecretError;
 use crate::store::WriteError;
@@ -48,7 +47,7 @@ pub enum NodeError {
     },
     /// The public keys of tokens cannot be read.
     #[error("auth.keys_dir: {0}")]
-    Keys(#[from] KeysError),
+    Keys(#[from] CertificateError),
     /// The certificate for HTTPS cannot be used.
     #[error("http.tls: {0}")]
     Https(CertificateError),

@@ -97,7 +97,7 @@ fn load(
     let material = files.read()?;
     let validity = files.check(&material, clock)?;
     let authorities = material.authorities.iter().map(|der| certificate::subject(der)).collect();
-    let tls = configure(material, clock).map_err(|e| CertificateError::Failed(e.to_string()))?;
+    let tls = configure(material, clock).map_err(|e| CertificateError(e.to_string()))?;
     Ok(Loaded { tls, validity, authorities })
 }
 

@@ -6,13 +6,11 @@
 use std::future::pending;
 use std::sync::Arc;
 
-use axum::body::Body;
 use axum::http::Extensions;
 use axum::http::request::Parts;
 use tokio::sync::watch;
 
 use super::keys::PublicKeys;
-use super::rates::ByteCount;
 use super::scope::{TokenScope, covers, covers_all, escaped};
 use super::token::{Claims, Token, TokenError};
 use crate::clock::Clock;
@@ -23,7 +21,7 @@ use crate::http::answer::refused_token::RefusedToken;
 use crate::http::request::{etag, path};
 use crate::model::{Condition, Expected, Key, Prefix, Tags, Timestamp};
 use crate::proto::system::SystemSet;
-use crate::store::{Change, Operation, Txn};
+use crate::store::{Operation, Txn};
 
 /// What an operation asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,13 +76,13 @@ impl Right {
 pub(crate) struct Grant {
     /// Requests are not authenticated.
     everything: bool,
-    /// Everybody may read, or write.
-    anonymous: (bool, bool),
+    anonymous_read: bool,
+    anonymous_write: bool,
     pub(super) token: Option<Arc<Token>>,
     /// What ends the token.
     ends: Option<Arc<TokenEnds>>,
     /// Counts the bytes of its body, where there is a limit on them.
-    pub(super) counts: Option<ByteCount>,
+    pub(crate) rate_client: Option<u64>,
 }
 
 /// What ends tokens before or at their time.
@@ -102,27 +100,19 @@ impl Grant {
         Self { everything: true, ..Self::default() }
     }
 
-    /// Of a request that needs no right.
-    pub(crate) fn nothing() -> Self {
-        Self::default()
-    }
-
     pub(super) fn new(token: Option<Arc<Token>>, auth: &AuthConfig, ends: Arc<TokenEnds>) -> Self {
-        let anonymous = (auth.allow_anonymous_read, auth.allow_anonymous_write);
-        Self { anonymous, token, ends: Some(ends), ..Self::default() }
+        Self {
+            anonymous_read: auth.allow_anonymous_read,
+            anonymous_write: auth.allow_anonymous_write,
+            token,
+            ends: Some(ends),
+            ..Self::default()
+        }
     }
 
     /// That of a request.
     pub(crate) fn of(extensions: &Extensions) -> Self {
         extensions.get().cloned().unwrap_or_default()
-    }
-
-    /// The body of the request, counted where there is a limit on its bytes.
-    pub(crate) fn counted(&self, body: Body) -> Body {
-        match &self.counts {
-            Some(counts) => counts.clone().of(body),
-            None => body,
-        }
     }
 
     /// What the token of the request says, if it has one.
@@ -144,13 +134,13 @@ impl Grant {
     fn reads(&self, key: &Key) -> bool {
         let allows =
             |scope: &TokenScope| matches!(scope, TokenScope::Read(prefix) if covers(prefix, key));
-        self.anonymous.0 || self.has(allows)
+        self.anonymous_read || self.has(allows)
     }
 
     fn writes(&self, key: &Key) -> bool {
         let allows =
             |scope: &TokenScope| matches!(scope, TokenScope::Write(prefix) if covers(prefix, key));
-        self.anonymous.1 || self.has(allows)
+        self.anonymous_write || self.has(allows)
     }
 
     fn swaps(&self, key: &Key) -> bool {
@@ -174,7 +164,7 @@ impl Grant {
         match right {
             Right::Open => Ok(()),
             Right::Token | Right::Body => {
-                let may_be = right == Right::Body && (self.anonymous.0 || self.anonymous.1);
+                let may_be = right == Right::Body && (self.anonymous_read || self.anonymous_write);
                 self.require(self.token.is_some() || may_be, || "any scope".to_owned())
             }
             Right::Metrics => self
@@ -205,7 +195,7 @@ impl Grant {
             TokenScope::Write(prefix) if !is_read => covers_all(prefix, below),
             _ => false,
         };
-        let anonymous = if is_read { self.anonymous.0 } else { self.anonymous.1 };
+        let anonymous = if is_read { self.anonymous_read } else { self.anonymous_write };
         let kind = if is_read { "read" } else { "write" };
         self.require(anonymous || self.has(allows), || named(kind, below.as_str()))
     }
@@ -256,13 +246,13 @@ impl Grant {
                 self.check_read(key)?;
             }
         }
-        for (key, _) in txn.success.iter().filter_map(written) {
+        for key in txn.success.iter().filter_map(written) {
             if !(self.swaps(key) && is_named(key)) {
                 self.check_write(key)?;
             }
         }
         // a compare that fails names nothing
-        txn.failure.iter().filter_map(written).try_for_each(|(key, _)| self.check_write(key))
+        txn.failure.iter().filter_map(written).try_for_each(|key| self.check_write(key))
     }
 
     fn require(&self, allowed: bool, scope: impl FnOnce() -> String) -> Result<(), Error> {
@@ -307,9 +297,9 @@ async fn expired(token: &Token, clock: &Clock) {
 /// How often the clock is asked whether a token has expired.
 const LOOK_AGAIN: std::time::Duration = std::time::Duration::from_secs(60);
 
-fn written(operation: &Operation) -> Option<(&Key, &Change)> {
+fn written(operation: &Operation) -> Option<&Key> {
     match operation {
-        Operation::Write(key, change) => Some((key, change)),
+        Operation::Write(key, _) => Some(key),
         Operation::Get(_) => None,
     }
 }

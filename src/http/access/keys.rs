@@ -15,6 +15,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use x509_parser::pem::Pem;
 
+use crate::certificate::CertificateError;
+
 /// How often to look whether the directory has changed.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// What an Ed25519 key begins with in a `SubjectPublicKeyInfo` (RFC 8410, section 4).
@@ -26,35 +28,15 @@ const PKCS8: [u8; 16] = [
 ];
 const SEED_BYTES: usize = 32;
 
-/// Why keys cannot be read.
-#[derive(Debug, thiserror::Error)]
-pub enum KeysError {
-    /// A file or the directory cannot be read.
-    #[error("cannot read {}: {error}", path.display())]
-    Unreadable {
-        /// The file or directory.
-        path: PathBuf,
-        /// Why.
-        error: io::Error,
-    },
-    /// A file holds something else.
-    #[error("{} holds no Ed25519 {wanted} key in PEM; `kvs token key` makes one", path.display())]
-    NoKey {
-        /// The file.
-        path: PathBuf,
-        /// `public` or `private`.
-        wanted: &'static str,
-    },
-    /// A private key lies where every node looks.
-    #[error(
-        "{} holds a private key: whoever reads it makes tokens; put only public keys (.pub.pem) \
-         there",
-        .0.display()
-    )]
-    Private(PathBuf),
-    /// Nobody could send a request.
-    #[error("{} holds no public key (*.pem); `kvs token key` makes one", .0.display())]
-    Empty(PathBuf),
+fn unreadable(path: &Path, error: &io::Error) -> CertificateError {
+    CertificateError(format!("cannot read {}: {error}", path.display()))
+}
+
+fn no_key(path: &Path, wanted: &str) -> CertificateError {
+    CertificateError(format!(
+        "{} contains no {wanted}; create one with `kvs token key`",
+        path.display()
+    ))
 }
 
 /// The public keys whose tokens count, by their thumbprints, each with its file.
@@ -66,19 +48,19 @@ impl PublicKeys {
     ///
     /// # Errors
     /// When one of them is no public key, or there is none.
-    pub fn read(dir: &Path) -> Result<Self, KeysError> {
+    pub fn read(dir: &Path) -> Result<Self, CertificateError> {
         let (keys, fault) = Self::default().read_again(dir)?;
         match fault {
             Some(fault) => Err(fault),
-            None if keys.0.is_empty() => Err(KeysError::Empty(dir.to_owned())),
+            None if keys.0.is_empty() => Err(no_key(dir, "public key (*.pem)")),
             None => Ok(keys),
         }
     }
 
     /// The keys that the directory holds now, and the fault of a file. The key that such a file
     /// held before still counts; that of a file which is gone does not.
-    fn read_again(&self, dir: &Path) -> Result<(Self, Option<KeysError>), KeysError> {
-        let fail = |error| KeysError::Unreadable { path: dir.to_owned(), error };
+    fn read_again(&self, dir: &Path) -> Result<(Self, Option<CertificateError>), CertificateError> {
+        let fail = |error| unreadable(dir, &error);
         let (mut keys, mut fault) = (BTreeMap::new(), None);
         for entry in std::fs::read_dir(dir).map_err(fail)? {
             let path = entry.map_err(fail)?.path();
@@ -121,7 +103,7 @@ impl PublicKeys {
             let problem = match fault {
                 Some(fault) => format!("{fault}; what it held before stays in use"),
                 None if now.0.is_empty() => {
-                    format!("{}; no token counts any more", KeysError::Empty(dir.clone()))
+                    format!("{}; no token counts any more", no_key(&dir, "public key (*.pem)"))
                 }
                 None => String::new(),
             };
@@ -134,15 +116,18 @@ impl PublicKeys {
 }
 
 /// The public key in a file.
-fn read_public(path: &Path) -> Result<[u8; PUBLIC_BYTES], KeysError> {
-    let text = std::fs::read(path)
-        .map_err(|error| KeysError::Unreadable { path: path.to_owned(), error })?;
+fn read_public(path: &Path) -> Result<[u8; PUBLIC_BYTES], CertificateError> {
+    let text = std::fs::read(path).map_err(|error| unreadable(path, &error))?;
     if String::from_utf8_lossy(&text).contains("PRIVATE KEY-----") {
-        return Err(KeysError::Private(path.to_owned()));
+        return Err(CertificateError(format!(
+            "{} contains a private key, so anyone who can read it can issue tokens; keep only \
+             public keys (.pub.pem) in this directory",
+            path.display()
+        )));
     }
     pem(&text, "PUBLIC KEY")
         .and_then(|der| der.strip_prefix(&SPKI)?.try_into().ok())
-        .ok_or_else(|| KeysError::NoKey { path: path.to_owned(), wanted: "public" })
+        .ok_or_else(|| no_key(path, "Ed25519 public key in PEM format"))
 }
 
 /// A private key that signs tokens.
@@ -156,15 +141,14 @@ impl SigningKey {
     ///
     /// # Errors
     /// When the file cannot be read or holds something else.
-    pub fn read(path: &Path) -> Result<Self, KeysError> {
-        let text = std::fs::read(path)
-            .map_err(|error| KeysError::Unreadable { path: path.to_owned(), error })?;
+    pub fn read(path: &Path) -> Result<Self, CertificateError> {
+        let text = std::fs::read(path).map_err(|error| unreadable(path, &error))?;
         let key = pem(&text, "PRIVATE KEY").and_then(|der| {
             let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(&der).ok()?;
             let public = pair.public_key().as_ref().try_into().ok()?;
             Some(Self { der, public })
         });
-        key.ok_or_else(|| KeysError::NoKey { path: path.to_owned(), wanted: "private" })
+        key.ok_or_else(|| no_key(path, "Ed25519 private key in PEM format"))
     }
 
     /// Makes a pair of keys: the private one and the public one, both in PEM.
@@ -213,9 +197,7 @@ fn thumbprint(public: &[u8; PUBLIC_BYTES]) -> String {
     let x = BASE64_URL_SAFE_NO_PAD.encode(public);
     let jwk = format!(r#"{{"crv":"Ed25519","kty":"OKP","x":"{x}"}}"#);
     let hash = ring::digest::digest(&ring::digest::SHA256, jwk.as_bytes());
-    let name = BASE64_URL_SAFE_NO_PAD.encode(hash);
-    assert_eq!(name.len(), 43, "32 bytes take 43 letters");
-    name
+    BASE64_URL_SAFE_NO_PAD.encode(hash)
 }
 
 #[cfg(test)]
@@ -233,7 +215,7 @@ mod tests {
     #[test]
     fn a_directory_holds_public_keys_alone() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(matches!(PublicKeys::read(dir.path()), Err(KeysError::Empty(_))));
+        assert!(PublicKeys::read(dir.path()).unwrap_err().0.contains("no public key"));
         let (private, public) = SigningKey::make().unwrap();
         std::fs::write(dir.path().join("a.pem"), &public).unwrap();
         std::fs::write(dir.path().join("note.txt"), "no key").unwrap();
@@ -242,9 +224,9 @@ mod tests {
         let key = SigningKey::read(&dir.path().join("a.key")).unwrap();
         assert!(keys.holds(&key.thumbprint()) && keys.0.len() == 1);
         std::fs::write(dir.path().join("b.pem"), &private).unwrap();
-        assert!(matches!(PublicKeys::read(dir.path()), Err(KeysError::Private(_))));
+        assert!(PublicKeys::read(dir.path()).unwrap_err().0.contains("a private key"));
         std::fs::write(dir.path().join("b.pem"), "nothing").unwrap();
-        assert!(matches!(PublicKeys::read(dir.path()), Err(KeysError::NoKey { .. })));
+        assert!(PublicKeys::read(dir.path()).unwrap_err().0.contains("no Ed25519 public key"));
     }
 
     #[test]

@@ -12,7 +12,6 @@
 pub(crate) mod address;
 pub(crate) mod grant;
 pub(crate) mod keys;
-mod meter;
 mod rates;
 pub(crate) mod scope;
 pub(crate) mod token;
@@ -20,6 +19,7 @@ pub(crate) mod token;
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
 
 use axum::http::HeaderValue;
 use axum::http::header::AUTHORIZATION;
@@ -29,10 +29,10 @@ use tokio::sync::watch;
 use address::ClientAddress;
 use grant::TokenEnds;
 pub(crate) use grant::{Grant, Right};
-pub use keys::{KeysError, PublicKeys, SigningKey};
+pub use keys::{PublicKeys, SigningKey};
 use rates::ClientRates;
+use token::Token;
 pub(crate) use token::{Claims, TokenError};
-use token::{Token, TokenRules};
 
 use crate::clock::Clock;
 use crate::config::{AuthConfig, Config, TrustedProxies};
@@ -52,11 +52,11 @@ pub(crate) struct AccessControl {
     /// `None`: requests are not authenticated.
     ends: Option<Arc<TokenEnds>>,
     settings: AuthConfig,
-    rules: TokenRules,
+    clock_drift_max: Duration,
     clock: Clock,
     /// By the hash of its text.
     verified: RwLock<HashMap<[u8; 32], Arc<Token>>>,
-    rates: ClientRates,
+    pub(crate) rates: ClientRates,
     proxies: TrustedProxies,
 }
 
@@ -67,13 +67,11 @@ impl AccessControl {
         config: &Config,
         clock: &Clock,
     ) -> Self {
-        let (lifetime_max, clock_drift_max) =
-            (config.auth.token_lifetime_max, config.sync.clock_drift_max);
         let ends = |keys| Arc::new(TokenEnds { clock: clock.clone(), keys, system });
         Self {
             ends: keys.map(ends),
             settings: config.auth.clone(),
-            rules: TokenRules { lifetime_max, clock_drift_max },
+            clock_drift_max: config.sync.clock_drift_max,
             clock: clock.clone(),
             verified: RwLock::default(),
             rates: ClientRates::new(&config.limits, clock),
@@ -92,7 +90,7 @@ impl AccessControl {
         let address = address.and_then(|address| address.limited(&self.proxies));
         let mut grant = match &self.ends {
             None => Grant::everything(),
-            Some(_) if right == Right::Open => Grant::nothing(),
+            Some(_) if right == Right::Open => Grant::default(),
             Some(ends) => {
                 let keys = Arc::clone(&ends.keys.borrow());
                 let token =
@@ -104,7 +102,7 @@ impl AccessControl {
             }
         };
         if !path::is_health(parts.uri.path()) {
-            grant.counts = self.rates.count(grant.token.as_deref(), address)?;
+            grant.rate_client = self.rates.count(grant.token.as_deref(), address)?;
         }
         grant.check(right, base, parts)?;
         Ok(grant)
@@ -125,16 +123,18 @@ impl AccessControl {
     ) -> Result<Arc<Token>, Error> {
         let refuse = |why: TokenError| Error::from(RefusedToken::Bad(why.to_string()));
         let name = *blake3::hash(text.as_bytes()).as_bytes();
-        let now = self.clock.now();
+        let (now, lifetime_max) = (self.clock.now(), self.settings.token_lifetime_max);
+        let check =
+            |token: &Token| token.claims.check_times(now, lifetime_max, self.clock_drift_max);
         let known =
             self.verified.read().unwrap_or_else(PoisonError::into_inner).get(&name).cloned();
         if let Some(token) = known.filter(|token| keys.holds(&token.key)) {
-            self.rules.check(&token.claims, now).map_err(refuse)?;
+            check(&token).map_err(refuse)?;
             return Ok(token);
         }
         self.rates.check_new_token(address)?;
         let token = token::verify(text, keys)
-            .and_then(|token| self.rules.check(&token.claims, now).map(|()| Arc::new(token)))
+            .and_then(|token| check(&token).map(|()| Arc::new(token)))
             .inspect_err(|_| self.rates.note_wrong_token(address))
             .map_err(refuse)?;
         let mut verified = self.verified.write().unwrap_or_else(PoisonError::into_inner);
@@ -142,7 +142,6 @@ impl AccessControl {
             verified.clear();
         }
         verified.insert(name, Arc::clone(&token));
-        assert!(verified.len() <= VERIFIED_MAX, "what is remembered is bounded");
         Ok(token)
     }
 }

@@ -5,15 +5,12 @@
 //! which many clients may be.
 
 use std::net::IpAddr;
-use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
 
-use axum::body::Body as AxumBody;
-use bytes::Bytes;
-use hyper::body::{Body, Frame, SizeHint};
+use tokio::time::Instant;
 
-use super::meter::Meter;
 use super::token::Token;
 use crate::clock::Clock;
 use crate::config::LimitsConfig;
@@ -28,11 +25,11 @@ const WRONG_TOKENS_MAX: usize = 10;
 const CHECKED_ONE_OF: u8 = 8;
 
 /// The limits of all clients.
-pub(super) struct ClientRates {
+pub(crate) struct ClientRates {
     /// Keeps clients from choosing their places in the tables.
     secret: [u8; 32],
     requests: Option<Meter>,
-    bytes: Option<Arc<Meter>>,
+    bytes: Option<Meter>,
     wrong_tokens: Meter,
     clock: Clock,
 }
@@ -43,7 +40,7 @@ impl ClientRates {
         Self {
             secret: clock.random(),
             requests: meter(limits.requests_per_second),
-            bytes: meter(limits.bytes_per_second).map(Arc::new),
+            bytes: meter(limits.bytes_per_second),
             wrong_tokens: Meter::new(WRONG_TOKENS_MAX, clock),
             clock: clock.clone(),
         }
@@ -58,7 +55,7 @@ impl ClientRates {
         &self,
         token: Option<&Token>,
         address: Option<IpAddr>,
-    ) -> Result<Option<ByteCount>, Error> {
+    ) -> Result<Option<u64>, Error> {
         if self.requests.is_none() && self.bytes.is_none() {
             return Ok(None);
         }
@@ -74,7 +71,14 @@ impl ClientRates {
         if let Some(requests) = &self.requests {
             requests.take(client, 1).map_err(refuse(RateLimit::Requests))?;
         }
-        Ok(self.bytes.clone().map(|meter| ByteCount { client, meter }))
+        Ok(Some(client))
+    }
+
+    /// Charges body bytes to a client id returned by [`Self::count`].
+    pub(crate) fn charge_bytes(&self, client: u64, bytes: usize) {
+        if let Some(meter) = &self.bytes {
+            meter.charge(client, bytes);
+        }
     }
 
     /// Asks whether a new token from this address may be checked, which takes time.
@@ -108,51 +112,156 @@ impl ClientRates {
     }
 }
 
-/// Counts the bytes that a client sends.
-#[derive(Clone)]
-pub(super) struct ByteCount {
-    client: u64,
-    meter: Arc<Meter>,
+/// How many clients can be short of a whole second at once.
+const SLOTS: usize = 1 << 14;
+/// How many slots are looked at for one client.
+const SLOTS_PER_BUCKET: usize = 16;
+const SECOND: u64 = 1_000_000_000;
+
+/// A limit a second for each client.
+struct Meter {
+    per_second: u64,
+    clock: Clock,
+    began: Instant,
+    slots: Box<[Slot]>,
 }
 
-impl ByteCount {
-    pub(super) fn of(self, body: AxumBody) -> AxumBody {
-        AxumBody::new(CountedBody { body, count: self })
+#[derive(Default)]
+struct Slot {
+    client: AtomicU64,
+    /// When its client has its whole second again, in nanoseconds.
+    refilled_at: AtomicU64,
+}
+
+impl Meter {
+    fn new(per_second: usize, clock: &Clock) -> Self {
+        assert!(per_second > 0, "a limit of nothing serves nobody");
+        let slots = std::iter::repeat_with(Slot::default).take(SLOTS).collect();
+        let (clock, began) = (clock.clone(), clock.instant());
+        Self { per_second: per_second as u64, clock, began, slots }
     }
-}
 
-impl std::fmt::Debug for ByteCount {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("ByteCount")
+    /// Takes `units` from `client`, as long as it has one left. It may go into debt with the rest.
+    ///
+    /// # Errors
+    /// How long it must wait for the next one.
+    fn take(&self, client: u64, units: usize) -> Result<(), Duration> {
+        let (now, one, cost) = (self.now(), self.cost(1), self.cost(units));
+        let Some(slot) = self.slot(client, now) else { return Ok(()) };
+        let taken = slot.refilled_at.fetch_update(SeqCst, SeqCst, |refilled_at| {
+            let refilled_at = refilled_at.max(now);
+            (refilled_at.saturating_add(one) <= now + SECOND)
+                .then(|| refilled_at.saturating_add(cost))
+        });
+        let wait = |refilled_at: u64| refilled_at.saturating_add(one) - (now + SECOND);
+        taken.map(drop).map_err(|refilled_at| Duration::from_nanos(wait(refilled_at)))
     }
-}
 
-struct CountedBody {
-    body: AxumBody,
-    count: ByteCount,
-}
-
-impl Body for CountedBody {
-    type Data = Bytes;
-    type Error = axum::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        if let Some(Ok(frame)) = &frame {
-            let bytes = frame.data_ref().map_or(0, Bytes::len);
-            self.count.meter.charge(self.count.client, bytes);
+    /// Takes `units` from `client`, whether it has them or not.
+    fn charge(&self, client: u64, units: usize) {
+        let (now, cost) = (self.now(), self.cost(units));
+        if let Some(slot) = self.slot(client, now) {
+            // it always has a new value
+            let _ = slot.refilled_at.fetch_update(SeqCst, SeqCst, |refilled_at| {
+                Some(refilled_at.max(now).saturating_add(cost))
+            });
         }
-        Poll::Ready(frame)
     }
 
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+    fn now(&self) -> u64 {
+        let passed = self.clock.instant() - self.began;
+        u64::try_from(passed.as_nanos()).unwrap_or(u64::MAX / 2)
     }
 
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+    /// The share of a second that so many units are.
+    fn cost(&self, units: usize) -> u64 {
+        (units as u64).saturating_mul(SECOND) / self.per_second
+    }
+
+    /// The slot of `client`, or a free one, which it gets.
+    fn slot(&self, client: u64, now: u64) -> Option<&Slot> {
+        let bucket = usize::try_from(client % (SLOTS / SLOTS_PER_BUCKET) as u64).ok()?;
+        let bucket = self.slots.chunks_exact(SLOTS_PER_BUCKET).nth(bucket)?;
+        let is_owned = |slot: &&Slot| slot.client.load(SeqCst) == client;
+        let claim = |slot: &&Slot| {
+            let other = slot.client.load(SeqCst);
+            let is_free = slot.refilled_at.load(SeqCst) <= now;
+            let swap = || slot.client.compare_exchange(other, client, SeqCst, SeqCst).is_ok();
+            // another request of the client may just have got it
+            (is_free && swap()) || is_owned(slot)
+        };
+        bucket.iter().find(is_owned).or_else(|| bucket.iter().find(claim))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::clock::Fixed;
+
+    fn meter(per_second: usize) -> (Meter, Arc<Fixed>) {
+        let source = Fixed::still(0, 1);
+        (Meter::new(per_second, &Clock::from_source(source.clone())), source)
+    }
+
+    #[test]
+    fn a_client_gets_what_the_limit_says_and_no_more() {
+        for per_second in [1, 3, 10, 700] {
+            let (meter, time) = meter(per_second);
+            let count = |tries: usize| (0..tries).filter(|_| meter.take(7, 1).is_ok()).count();
+            assert_eq!(count(per_second + 50), per_second, "at once");
+            let wait = meter.take(7, 1).unwrap_err();
+            time.pass(wait.saturating_sub(Duration::from_micros(2)));
+            assert_eq!(count(1), 0, "before the time that was told");
+            time.pass(Duration::from_micros(3));
+            assert_eq!(count(2), 1, "after it");
+            let in_a_milli = |_| {
+                time.pass(Duration::from_millis(1));
+                count(2)
+            };
+            let passed: usize = (0..10_000).map(in_a_milli).sum();
+            assert!(passed.abs_diff(10 * per_second) <= 1, "{passed} in 10 s at {per_second}");
+            time.pass(Duration::from_secs(3600));
+            assert_eq!(count(per_second + 50), per_second, "a pause saves up one second");
+        }
+    }
+
+    #[test]
+    fn a_debt_is_paid_before_the_client_goes_on() {
+        let (meter, time) = meter(1000);
+        assert!(meter.take(7, 0).is_ok());
+        meter.charge(7, 5000);
+        let wait = meter.take(7, 0).unwrap_err();
+        assert_eq!(wait, Duration::from_millis(4001));
+        assert!(meter.take(8, 0).is_ok(), "another client");
+        time.pass(wait);
+        assert!(meter.take(7, 0).is_ok());
+        // beyond all time, and without a panic
+        (0..20).for_each(|_| meter.charge(7, usize::MAX));
+        assert!(meter.take(7, 0).is_err());
+    }
+
+    #[test]
+    fn requests_at_once_share_one_limit() {
+        let (meter, _time) = meter(1000);
+        let passed: usize = std::thread::scope(|scope| {
+            let one = || (0..1000).filter(|_| meter.take(7, 1).is_ok()).count();
+            let all: Vec<_> = (0..4).map(|_| scope.spawn(one)).collect();
+            all.into_iter().map(|thread| thread.join().unwrap()).sum()
+        });
+        assert_eq!(passed, 1000);
+    }
+
+    #[test]
+    fn a_flood_of_clients_shuts_nobody_out_and_leaves_no_trace() {
+        let (meter, time) = meter(1);
+        let flood = || (1..10 * SLOTS as u64).filter(|client| meter.take(*client, 1).is_err());
+        assert_eq!(flood().count(), 0, "each of them came once");
+        assert!(flood().count() >= SLOTS / 2, "those that have a slot are limited");
+        assert!(meter.take(u64::MAX, 1).is_ok(), "a client without a slot passes");
+        time.pass(Duration::from_secs(2));
+        assert!(meter.take(u64::MAX, 1).is_ok() && meter.take(u64::MAX, 1).is_err());
     }
 }

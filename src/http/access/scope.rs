@@ -24,40 +24,32 @@ pub enum TokenScope {
     Admin,
 }
 
-/// A word that is no scope.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "`{0}` is no scope; write `read:PREFIX`, `write:PREFIX`, `cas:PREFIX`, `metrics` or `admin`, \
-     such as `read:app`; an empty prefix means every key, `%20` a space in one"
-)]
-pub struct ScopeError(String);
-
 impl TokenScope {
     /// Reads one word.
     ///
     /// # Errors
     /// When it is no scope of this version.
-    pub fn parse(word: &str) -> Result<Self, ScopeError> {
-        let error = || ScopeError(crate::model::shown(word));
+    pub fn parse(word: &str) -> Result<Self, String> {
+        let error = || {
+            let word = crate::model::shown(word);
+            format!(
+                "`{word}` is not a scope; use `read:PREFIX`, `write:PREFIX`, `cas:PREFIX`, \
+                 `metrics` or `admin`. An empty prefix covers every key; write a space as `%20`"
+            )
+        };
         if word.contains(char::is_whitespace) {
             return Err(error());
         }
-        let (kind, prefix) = match word.split_once(':') {
-            Some((kind, prefix)) => (kind, Some(prefix)),
-            None => (word, None),
+        let prefix = |text| {
+            let text = percent_decode_str(text).decode_utf8().map_err(|_| error())?;
+            Prefix::parse(&text).map_err(|_| error())
         };
-        let prefix = prefix
-            .map(|text| {
-                let text = percent_decode_str(text).decode_utf8().map_err(|_| error())?;
-                Prefix::parse(&text).map_err(|_| error())
-            })
-            .transpose()?;
-        match (kind, prefix) {
-            ("read", Some(prefix)) => Ok(Self::Read(prefix)),
-            ("write", Some(prefix)) => Ok(Self::Write(prefix)),
-            ("cas", Some(prefix)) => Ok(Self::Cas(prefix)),
-            ("metrics", None) => Ok(Self::Metrics),
-            ("admin", None) => Ok(Self::Admin),
+        match word.split_once(':') {
+            Some(("read", text)) => prefix(text).map(Self::Read),
+            Some(("write", text)) => prefix(text).map(Self::Write),
+            Some(("cas", text)) => prefix(text).map(Self::Cas),
+            None if word == "metrics" => Ok(Self::Metrics),
+            None if word == "admin" => Ok(Self::Admin),
             _ => Err(error()),
         }
     }

@@ -19,7 +19,7 @@ use crate::store::memory::Memory;
 
 const NOW: u64 = 1_700_000_000;
 
-struct Door {
+struct Fixture {
     access: AccessControl,
     key: SigningKey,
     clock: Arc<Fixed>,
@@ -28,7 +28,7 @@ struct Door {
     keys: watch::Sender<Arc<PublicKeys>>,
 }
 
-impl Door {
+impl Fixture {
     fn new(change: impl FnOnce(&mut Config)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let (private, public) = SigningKey::make().unwrap();
@@ -108,7 +108,7 @@ fn operations() -> Vec<(Right, Method, String)> {
 
 #[test]
 fn each_operation_asks_for_its_scope_and_no_other_opens_it() {
-    let door = Door::new(|_| {});
+    let node = Fixture::new(|_| {});
     let scopes = [
         "read:app",
         "write:app/x",
@@ -121,9 +121,9 @@ fn each_operation_asks_for_its_scope_and_no_other_opens_it() {
         "",
     ];
     for (right, method, path) in operations() {
-        let status = |token: Option<&str>| door.status(token, &method, &path, &[]);
+        let status = |token: Option<&str>| node.status(token, &method, &path, &[]);
         let passing: Vec<_> =
-            scopes.into_iter().filter(|scope| status(Some(&door.token(scope))) == 200).collect();
+            scopes.into_iter().filter(|scope| status(Some(&node.token(scope))) == 200).collect();
         let expected: &[&str] = match right {
             Right::Open | Right::Token | Right::Body => &scopes,
             Right::ReadKey | Right::ReadPrefix => &["read:app", "admin"],
@@ -141,8 +141,8 @@ fn each_operation_asks_for_its_scope_and_no_other_opens_it() {
 
 #[test]
 fn a_cas_token_writes_only_over_a_version_that_it_names() {
-    let door = Door::new(|_| {});
-    let token = door.token("cas:app");
+    let node = Fixture::new(|_| {});
+    let token = node.token("cas:app");
     let tag = "\"67e55044-10b1-426f-9247-bb680e5fe0c8\"";
     let weak = format!("W/{tag}");
     for (headers, status) in [
@@ -154,101 +154,101 @@ fn a_cas_token_writes_only_over_a_version_that_it_names() {
         (&[], 403),
     ] {
         for method in [Method::PUT, Method::DELETE, Method::PATCH] {
-            let found = door.status(Some(&token), &method, "/kv/app/x", headers);
+            let found = node.status(Some(&token), &method, "/kv/app/x", headers);
             assert_eq!(found, status, "{method} {headers:?}");
         }
-        assert_eq!(door.status(Some(&token), &Method::PUT, "/kv/apple", headers), 403);
+        assert_eq!(node.status(Some(&token), &Method::PUT, "/kv/apple", headers), 403);
     }
 }
 
 #[test]
 fn only_a_token_of_a_known_key_and_of_this_time_counts() {
-    let door = Door::new(|_| {});
-    let good = door.token("admin");
-    assert_eq!((door.get(&good), door.get(&good)), (200, 200));
+    let node = Fixture::new(|_| {});
+    let good = node.token("admin");
+    assert_eq!((node.get(&good), node.get(&good)), (200, 200));
     for (what, change) in [
         ("expired", (|claims| claims.exp = NOW) as fn(&mut token::Claims)),
         ("made in the future", |claims| claims.iat = NOW + 61),
         ("too long", |claims| claims.exp = NOW + 31 * 86400),
         ("for ever", |claims| claims.exp = u64::MAX),
     ] {
-        assert_eq!(door.get(&door.signed(change)), 401, "{what}");
+        assert_eq!(node.get(&node.signed(change)), 401, "{what}");
     }
-    assert_eq!(door.get(&door.signed(|claims| claims.iat = NOW + 60)), 200);
+    assert_eq!(node.get(&node.signed(|claims| claims.iat = NOW + 60)), 200);
     // a clock that goes on ends what was verified before
-    door.clock.set((NOW + 3600) * 1_000_000);
-    assert_eq!(door.get(&good), 401);
-    door.clock.set(NOW * 1_000_000);
+    node.clock.set((NOW + 3600) * 1_000_000);
+    assert_eq!(node.get(&good), 401);
+    node.clock.set(NOW * 1_000_000);
 
-    let other = Door::new(|_| {});
-    assert_eq!(door.get(&other.token("admin")), 401, "another key");
+    let other = Fixture::new(|_| {});
+    assert_eq!(node.get(&other.token("admin")), 401, "another key");
     let mut cut = good.clone();
     cut.pop();
-    assert_eq!(door.get(&cut), 401, "another signature");
+    assert_eq!(node.get(&cut), 401, "another signature");
     let (head, rest) = good.split_once('.').unwrap();
     let header = String::from_utf8(BASE64_URL_SAFE_NO_PAD.decode(head).unwrap()).unwrap();
     for alg in ["none", "HS256", "RS256", "ES256"] {
         let header = header.replace("EdDSA", alg);
         let forged = format!("{}.{rest}", BASE64_URL_SAFE_NO_PAD.encode(header));
-        assert_eq!(door.get(&forged), 401, "{alg}");
+        assert_eq!(node.get(&forged), 401, "{alg}");
         let unsigned = forged.rsplit_once('.').unwrap().0;
-        assert_eq!(door.get(&format!("{unsigned}.")), 401, "{alg}");
+        assert_eq!(node.get(&format!("{unsigned}.")), 401, "{alg}");
     }
     let two = [("authorization", &*format!("Bearer {good}"))];
-    assert_eq!(door.status(Some(&good), &Method::GET, "/kv/a", &two), 401, "two tokens");
-    assert!(door.dir.path().exists());
+    assert_eq!(node.status(Some(&good), &Method::GET, "/kv/a", &two), 401, "two tokens");
+    assert!(node.dir.path().exists());
 }
 
 #[tokio::test]
 async fn a_revoked_token_ends_at_once_with_what_it_began() {
-    let door = Door::new(|_| {});
-    let token = |jti: &str| door.signed(|claims| claims.jti = jti.to_owned());
+    let node = Fixture::new(|_| {});
+    let token = |jti: &str| node.signed(|claims| claims.jti = jti.to_owned());
     let (revoked, other) = (token("a"), token("b"));
     let parts = parts(Some(&revoked), &Method::GET, "/watch/", &[]);
-    let grant = door.access.admit(Right::Admin, "/watch", &parts).unwrap();
+    let grant = node.access.admit(Right::Admin, "/watch", &parts).unwrap();
     let mut system = SystemSet::default();
     let id = "a".to_owned().try_into().unwrap();
-    system.revocations.add(id, door.access.clock.now(), 1).unwrap();
-    door.system.send_replace(Arc::new(system));
+    system.revocations.add(id, node.access.clock.now(), 1).unwrap();
+    node.system.send_replace(Arc::new(system));
     let ended = tokio::time::timeout(Duration::from_secs(20), grant.ended()).await;
     assert_eq!(ended, Ok(TokenError::Revoked));
-    assert_eq!((door.get(&revoked), door.get(&other)), (401, 200));
-    let refused = door.access.admit(Right::Admin, "/watch", &parts).unwrap_err();
+    assert_eq!((node.get(&revoked), node.get(&other)), (401, 200));
+    let refused = node.access.admit(Right::Admin, "/watch", &parts).unwrap_err();
     assert!(format!("{refused:?}").contains("was revoked"), "{refused:?}");
-    assert_eq!(door.get(&token(&"a".repeat(129))), 401, "nobody could revoke it");
+    assert_eq!(node.get(&token(&"a".repeat(129))), 401, "nobody could revoke it");
 }
 
 #[tokio::test]
 async fn what_a_token_began_ends_with_the_key_that_verifies_it() {
-    let door = Door::new(|_| {});
-    let parts = parts(Some(&door.token("admin")), &Method::GET, "/watch/", &[]);
-    let grant = door.access.admit(Right::Admin, "/watch", &parts).unwrap();
-    door.keys.send_replace(Arc::default());
+    let node = Fixture::new(|_| {});
+    let parts = parts(Some(&node.token("admin")), &Method::GET, "/watch/", &[]);
+    let grant = node.access.admit(Right::Admin, "/watch", &parts).unwrap();
+    node.keys.send_replace(Arc::default());
     let ended = tokio::time::timeout(Duration::from_secs(20), grant.ended()).await;
     assert_eq!(ended, Ok(TokenError::UnknownKey));
-    assert!(door.access.admit(Right::Admin, "/watch", &parts).is_err());
+    assert!(node.access.admit(Right::Admin, "/watch", &parts).is_err());
 }
 
 #[test]
 fn who_may_only_swap_is_told_how() {
-    let door = Door::new(|_| {});
-    let put = |headers| parts(Some(&door.token("cas:app")), &Method::PUT, "/kv/app/x", headers);
-    assert!(door.access.admit(Right::WriteKey, "/kv", &put(&[("if-none-match", "*")])).is_ok());
-    let refused = door.access.admit(Right::WriteKey, "/kv", &put(&[])).unwrap_err();
+    let node = Fixture::new(|_| {});
+    let put = |headers| parts(Some(&node.token("cas:app")), &Method::PUT, "/kv/app/x", headers);
+    assert!(node.access.admit(Right::WriteKey, "/kv", &put(&[("if-none-match", "*")])).is_ok());
+    let refused = node.access.admit(Right::WriteKey, "/kv", &put(&[])).unwrap_err();
     assert!(format!("{refused:?}").contains("OnlySwaps(\"write:app/x\")"), "{refused:?}");
 }
 
 #[test]
 fn everybody_may_do_what_the_settings_say() {
-    let door = Door::new(|config| config.auth.allow_anonymous_read = true);
-    assert_eq!(door.status(None, &Method::GET, "/kv/a", &[]), 200);
-    assert_eq!(door.status(None, &Method::GET, "/scan/", &[]), 200);
-    assert_eq!(door.status(None, &Method::PUT, "/kv/a", &[]), 401);
-    assert_eq!(door.status(None, &Method::GET, "/cluster", &[]), 401);
-    let door = Door::new(|config| config.auth.allow_anonymous_write = true);
-    assert_eq!(door.status(None, &Method::PUT, "/kv/a", &[]), 200);
-    assert_eq!(door.status(None, &Method::DELETE, "/scan/a", &[]), 200);
-    assert_eq!(door.status(None, &Method::GET, "/kv/a", &[]), 401);
+    let node = Fixture::new(|config| config.auth.allow_anonymous_read = true);
+    assert_eq!(node.status(None, &Method::GET, "/kv/a", &[]), 200);
+    assert_eq!(node.status(None, &Method::GET, "/scan/", &[]), 200);
+    assert_eq!(node.status(None, &Method::PUT, "/kv/a", &[]), 401);
+    assert_eq!(node.status(None, &Method::GET, "/cluster", &[]), 401);
+    let node = Fixture::new(|config| config.auth.allow_anonymous_write = true);
+    assert_eq!(node.status(None, &Method::PUT, "/kv/a", &[]), 200);
+    assert_eq!(node.status(None, &Method::DELETE, "/scan/a", &[]), 200);
+    assert_eq!(node.status(None, &Method::GET, "/kv/a", &[]), 401);
     let open = AccessControl::new(
         None,
         watch::Sender::default().subscribe(),
@@ -294,9 +294,9 @@ fn from(address: &str, token: &str) -> Parts {
 }
 
 /// How many of `tries` such requests are refused as `rate_limited`.
-fn limited(door: &Door, tries: usize, parts: &Parts) -> usize {
+fn limited(node: &Fixture, tries: usize, parts: &Parts) -> usize {
     let is_limited = |_: &usize| {
-        let refused = door.access.admit(Right::ReadKey, "/kv", parts).err();
+        let refused = node.access.admit(Right::ReadKey, "/kv", parts).err();
         refused.is_some_and(|error| error.code() == Code::RateLimited)
     };
     (0..tries).filter(is_limited).count()
@@ -304,41 +304,41 @@ fn limited(door: &Door, tries: usize, parts: &Parts) -> usize {
 
 #[test]
 fn each_token_has_its_limit_wherever_it_comes_from_and_each_address_without_one() {
-    let door = Door::new(|config| {
+    let node = Fixture::new(|config| {
         config.limits.requests_per_second = 5;
         config.auth.allow_anonymous_read = true;
         let proxies = vec!["10.0.0.0/8".to_owned()];
         config.http.trusted_proxies = TrustedProxies::try_from(proxies).unwrap();
     });
-    let one = door.token("read:app");
+    let one = node.token("read:app");
     let other =
-        door.signed(|claims| (claims.jti, claims.scope) = ("2".into(), "read:apple".into()));
-    assert_eq!(limited(&door, 4, &from("192.0.2.1", &one)), 0);
-    assert_eq!(limited(&door, 4, &from("192.0.2.2", &one)), 3);
-    assert_eq!(limited(&door, 2, &from("127.0.0.1", &one)), 2, "a token is limited anywhere");
-    assert_eq!(limited(&door, 7, &from("192.0.2.1", &other)), 2, "what is refused counts, too");
-    assert_eq!(limited(&door, 7, &from("192.0.2.1", "")), 2);
-    assert_eq!(limited(&door, 3, &from("2001:db8::1", "")), 0);
-    assert_eq!(limited(&door, 3, &from("2001:db8::2", "")), 1, "one network is one client");
+        node.signed(|claims| (claims.jti, claims.scope) = ("2".into(), "read:apple".into()));
+    assert_eq!(limited(&node, 4, &from("192.0.2.1", &one)), 0);
+    assert_eq!(limited(&node, 4, &from("192.0.2.2", &one)), 3);
+    assert_eq!(limited(&node, 2, &from("127.0.0.1", &one)), 2, "a token is limited anywhere");
+    assert_eq!(limited(&node, 7, &from("192.0.2.1", &other)), 2, "what is refused counts, too");
+    assert_eq!(limited(&node, 7, &from("192.0.2.1", "")), 2);
+    assert_eq!(limited(&node, 3, &from("2001:db8::1", "")), 0);
+    assert_eq!(limited(&node, 3, &from("2001:db8::2", "")), 1, "one network is one client");
     for spared in ["127.0.0.1", "::1", "10.1.2.3"] {
-        assert_eq!(limited(&door, 100, &from(spared, "")), 0, "{spared}");
+        assert_eq!(limited(&node, 100, &from(spared, "")), 0, "{spared}");
     }
     let mut health = from("192.0.2.1", "");
     health.uri = "/health/live".parse().unwrap();
-    assert!((0..100).all(|_| door.access.admit(Right::Open, "/health/live", &health).is_ok()));
+    assert!((0..100).all(|_| node.access.admit(Right::Open, "/health/live", &health).is_ok()));
 }
 
 #[test]
 fn wrong_tokens_are_held_up_by_address_and_right_ones_get_through() {
-    let door = Door::new(|_| {});
-    let (known, new) = (door.token("read:app"), door.token("read:app"));
-    let wrong = Door::new(|_| {}).token("admin");
-    assert_eq!(limited(&door, 1, &from("192.0.2.1", &known)), 0);
-    assert_eq!(limited(&door, 10, &from("192.0.2.1", &wrong)), 0);
-    let held_up = limited(&door, 800, &from("192.0.2.1", &wrong));
+    let node = Fixture::new(|_| {});
+    let (known, new) = (node.token("read:app"), node.signed(|claims| claims.jti = "2".into()));
+    let wrong = Fixture::new(|_| {}).token("admin");
+    assert_eq!(limited(&node, 1, &from("192.0.2.1", &known)), 0);
+    assert_eq!(limited(&node, 10, &from("192.0.2.1", &wrong)), 0);
+    let held_up = limited(&node, 800, &from("192.0.2.1", &wrong));
     assert!((600..800).contains(&held_up), "one of eight is checked: {held_up}");
-    assert_eq!(limited(&door, 100, &from("192.0.2.1", &known)), 0, "known before");
-    assert!(limited(&door, 800, &from("192.0.2.1", &new)) < 800, "new, beside a flood");
-    assert_eq!(limited(&door, 10, &from("192.0.2.2", &wrong)), 0, "another address");
-    assert_eq!(limited(&door, 100, &from("127.0.0.1", &wrong)), 0, "loopback");
+    assert_eq!(limited(&node, 100, &from("192.0.2.1", &known)), 0, "known before");
+    assert!(limited(&node, 800, &from("192.0.2.1", &new)) < 800, "new, beside a flood");
+    assert_eq!(limited(&node, 10, &from("192.0.2.2", &wrong)), 0, "another address");
+    assert_eq!(limited(&node, 100, &from("127.0.0.1", &wrong)), 0, "loopback");
 }

@@ -54,63 +54,51 @@ impl Token {
 
 /// Why a token does not count.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum TokenError {
-    /// It has another form.
     #[error("the token is no JSON Web Token with the claims sub, iat, exp, jti and scope")]
     Malformed,
-    /// Nobody could revoke it.
     #[error("the token has no id (jti) of 1 to 128 bytes, by which it could be revoked")]
     Unnamed,
-    /// An administrator has ended it.
     #[error("the token was revoked; ask whoever made it for another one")]
     Revoked,
-    /// It is signed in another way.
     #[error("the token is not signed with Ed25519 (alg EdDSA)")]
     Algorithm,
-    /// No such key is known.
     #[error(
         "this node has no public key for the token (auth.keys_dir); its `kid` must be the \
          thumbprint of one"
     )]
     UnknownKey,
-    /// The signature is not that of the key.
     #[error("the signature of the token is wrong")]
     Signature,
-    /// Its time is over.
     #[error("the token has expired; make a new one with `kvs token new`")]
     Expired,
-    /// It does not count yet.
     #[error("the token does not count yet (its claim nbf is in the future)")]
     Early,
-    /// It was made for somebody else.
     #[error("the token is for another audience (its claim aud); make one without")]
     Audience,
-    /// It was made in the future.
     #[error("the token was made in the future; one of the two clocks is wrong")]
     Future,
-    /// It lives for longer than this node allows.
     #[error("the token is valid for longer than auth.token_lifetime_max allows")]
     TooLong,
 }
 
-/// How the times of a token are judged.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct TokenRules {
-    pub lifetime_max: Duration,
-    pub clock_drift_max: Duration,
-}
-
-impl TokenRules {
+impl Claims {
     /// Whether the token counts now.
-    pub(crate) fn check(self, claims: &Claims, now: Timestamp) -> Result<(), TokenError> {
-        let (now, drift) = (now.micros() / 1_000_000, self.clock_drift_max.as_secs());
-        if claims.exp <= now {
+    pub(crate) fn check_times(
+        &self,
+        now: Timestamp,
+        lifetime_max: Duration,
+        drift_max: Duration,
+    ) -> Result<(), TokenError> {
+        let (now, drift) = (now.micros() / 1_000_000, drift_max.as_secs());
+        if self.exp <= now {
             return Err(TokenError::Expired);
         }
-        if claims.iat > now.saturating_add(drift) {
+        if self.iat > now.saturating_add(drift) {
             return Err(TokenError::Future);
         }
-        if claims.exp.saturating_sub(claims.iat) > self.lifetime_max.as_secs() {
+        if self.exp.saturating_sub(self.iat) > lifetime_max.as_secs() {
             return Err(TokenError::TooLong);
         }
         Ok(())
@@ -175,15 +163,11 @@ fn provide() {
     static PROVIDED: Once = Once::new();
     static PROVIDER: CryptoProvider = CryptoProvider {
         signer_factory: |algorithm, key| match algorithm {
-            Algorithm::EdDSA => {
-                let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(key.as_bytes());
-                let pair = pair.map_err(|_| new_error(ErrorKind::InvalidEddsaKey))?;
-                Ok(Box::new(Ed25519Signer(pair)))
-            }
+            Algorithm::EdDSA => Ok(Box::new(Ed25519Key(key.as_bytes().to_vec()))),
             _ => Err(new_error(ErrorKind::UnsupportedAlgorithm)),
         },
         verifier_factory: |algorithm, key| match algorithm {
-            Algorithm::EdDSA => Ok(Box::new(Ed25519Verifier(key.try_get_as_bytes()?.to_vec()))),
+            Algorithm::EdDSA => Ok(Box::new(Ed25519Key(key.try_get_as_bytes()?.to_vec()))),
             _ => Err(new_error(ErrorKind::UnsupportedAlgorithm)),
         },
         key_utils: KeyUtils::new_unimplemented(),
@@ -192,30 +176,30 @@ fn provide() {
     PROVIDED.call_once(|| _ = PROVIDER.install_default());
 }
 
-struct Ed25519Signer(Ed25519KeyPair);
+/// A PKCS#8 private key when signing, or a raw public key when verifying.
+struct Ed25519Key(Vec<u8>);
 
-impl Signer<Vec<u8>> for Ed25519Signer {
+impl Signer<Vec<u8>> for Ed25519Key {
     fn try_sign(&self, message: &[u8]) -> Result<Vec<u8>, signature::Error> {
-        Ok(self.0.sign(message).as_ref().to_vec())
+        let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(&self.0);
+        Ok(pair.map_err(|_| signature::Error::new())?.sign(message).as_ref().to_vec())
     }
 }
 
-impl JwtSigner for Ed25519Signer {
+impl JwtSigner for Ed25519Key {
     fn algorithm(&self) -> Algorithm {
         Algorithm::EdDSA
     }
 }
 
-struct Ed25519Verifier(Vec<u8>);
-
-impl Verifier<Vec<u8>> for Ed25519Verifier {
+impl Verifier<Vec<u8>> for Ed25519Key {
     fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), signature::Error> {
         let key = UnparsedPublicKey::new(&ED25519, &self.0);
         key.verify(message, signature).map_err(|_| signature::Error::new())
     }
 }
 
-impl JwtVerifier for Ed25519Verifier {
+impl JwtVerifier for Ed25519Key {
     fn algorithm(&self) -> Algorithm {
         Algorithm::EdDSA
     }

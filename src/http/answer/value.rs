@@ -2,6 +2,7 @@
 //!
 //! The bytes are never copied.
 
+use std::ops::Range;
 use std::time::{Duration, UNIX_EPOCH};
 
 use axum::body::Body;
@@ -16,7 +17,6 @@ use httpdate::HttpDate;
 
 use super::field;
 use crate::http::request::etag;
-use crate::http::request::range::ValuePart;
 use crate::model::{Content, Header, Timestamp};
 
 const KVS_TIMESTAMP: HeaderName = HeaderName::from_static("kvs-timestamp");
@@ -36,11 +36,11 @@ pub(crate) fn whole(headers: HeaderMap, body: Bytes) -> Response {
 }
 
 /// A value, or the requested part of it with status 206.
-pub(crate) fn part(headers: HeaderMap, body: Bytes, part: ValuePart) -> Response {
+pub(crate) fn part(headers: HeaderMap, body: Bytes, part: Option<Range<usize>>) -> Response {
     let size = body.len();
     let (body, range) = match part {
-        ValuePart::Whole => (body, None),
-        ValuePart::Bytes(range) => (body.slice(range.clone()), Some(range)),
+        None => (body, None),
+        Some(range) => (body.slice(range.clone()), Some(range)),
     };
     let mut response = whole(headers, body);
     accept_ranges(response.headers_mut());

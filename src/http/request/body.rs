@@ -10,9 +10,10 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use tokio::time::timeout_at;
 
+use crate::http::access::Grant;
 use crate::http::access::address::ClientAddress;
 use crate::http::answer::error::Error;
-use crate::http::server::limits::{BodyPermit, LARGE_BYTES_MIN, Pace};
+use crate::http::server::limits::{BYTE_TIME, BodyPermit, LARGE_BYTES_MIN};
 use crate::http::state::{App, PARSING_FACTOR, parsed_bytes};
 
 /// Reads a value, and takes the memory for it.
@@ -56,58 +57,52 @@ async fn read(
     max: usize,
     needs: impl Fn(usize) -> usize,
 ) -> Result<Option<(Bytes, BodyPermit)>, Error> {
-    let (client, body) = (ClientAddress::of(request.extensions()), request.into_body());
+    let rate_client = request.extensions().get::<Grant>().and_then(|grant| grant.rate_client);
+    let (client, mut body) = (ClientAddress::of(request.extensions()), request.into_body());
     let announced = body.size_hint().exact().map(|n| usize::try_from(n).unwrap_or(usize::MAX));
     if announced.is_some_and(|n| n > max) {
         return Ok(None);
     }
     let max = announced.unwrap_or(max);
     let mut permit = BodyPermit::new(client, needs(max));
-    let Some(bytes) = collect(app, body, max, &mut permit, &needs).await? else {
-        return Ok(None);
-    };
-    if announced.is_none() {
-        app.bodies.shrink(&mut permit, needs(bytes.len()));
-    }
-    Ok(Some((bytes, permit)))
-}
-
-/// Copies the body into one buffer, so that a small value does not keep the connection's large read
-/// buffer alive. `None` if the body is larger than `max`.
-async fn collect(
-    app: &App,
-    mut body: Body,
-    max: usize,
-    permit: &mut BodyPermit,
-    needs: impl Fn(usize) -> usize,
-) -> Result<Option<Bytes>, Error> {
     let clock = &app.state.clock;
-    let mut pace = Pace::new(clock.instant(), app.state.config.limits.request_timeout);
+    let silence_max = app.state.config.limits.request_timeout;
+    let mut deadline = clock.instant() + silence_max;
+    // Copy the frames, so that a small value does not pin the connection's large read buffer.
     let mut bytes = Vec::new();
     loop {
-        let frame = timeout_at(pace.deadline, body.frame()).await;
+        let frame = timeout_at(deadline, body.frame()).await;
         let Some(frame) = frame.map_err(|_| Error::RequestTimeout)? else { break };
         let frame =
             frame.map_err(|_| Error::bad("the body is cut or badly framed; send it again"))?;
         let Ok(data) = frame.into_data() else { continue };
+        if let Some(client) = rate_client {
+            app.access.rates.charge_bytes(client, data.len());
+        }
         if data.len() > max - bytes.len() {
             return Ok(None);
         }
-        let came = clock.instant();
-        pace.came(data.len(), came);
+        // Each byte extends the deadline, but a client cannot save up for a longer pause.
+        let received_at = clock.instant();
+        let earned = BYTE_TIME * u32::try_from(data.len()).unwrap_or(u32::MAX);
+        deadline = (deadline + earned).min(received_at + silence_max);
         let size = bytes.len() + data.len();
         if size > bytes.capacity() {
             // twice as much each time, so that bytes are copied about once
             let capacity = size.max(max.min(2 * bytes.capacity()));
-            app.bodies.grow(permit, needs(capacity)).await?;
-            pace.paused(clock.instant() - came);
+            app.bodies.grow(&mut permit, needs(capacity)).await?;
+            // Time spent waiting for memory does not count against the client.
+            deadline += clock.instant() - received_at;
             bytes.reserve_exact(capacity - bytes.len());
         }
         bytes.extend_from_slice(&data);
     }
     assert!(bytes.len() <= max, "a body went beyond its limit");
     bytes.shrink_to_fit();
-    Ok(Some(Bytes::from(bytes)))
+    if announced.is_none() {
+        app.bodies.shrink(&mut permit, needs(bytes.len()));
+    }
+    Ok(Some((Bytes::from(bytes), permit)))
 }
 
 #[cfg(test)]
@@ -148,13 +143,10 @@ mod tests {
             let chunk = || Ok::<_, std::io::Error>(Bytes::from_static(b"12345"));
             Body::from_stream(futures_util::stream::iter((0..n).map(move |_| chunk())))
         };
-        let read = async |body| {
-            let mut permit = BodyPermit::default();
-            collect(&app, body, 10, &mut permit, |size| size).await
-        };
-        assert_eq!(read(chunks(2)).await.unwrap().unwrap().len(), 10);
+        let read = async |body| read(&app, Request::new(body), 10, |size| size).await;
+        assert_eq!(read(chunks(2)).await.unwrap().unwrap().0.len(), 10);
         assert!(read(chunks(3)).await.unwrap().is_none());
-        assert!(read(chunks(0)).await.unwrap().unwrap().is_empty());
+        assert!(read(chunks(0)).await.unwrap().unwrap().0.is_empty());
         let cut = futures_util::stream::iter([Err::<Bytes, _>(std::io::Error::other("cut"))]);
         assert!(read(Body::from_stream(cut)).await.is_err());
     }
@@ -172,6 +164,9 @@ mod tests {
         assert!(timed_out(slow(25, 1, Duration::from_secs(1))).await < Duration::from_secs(31));
         // a byte each 10 seconds is no silence, but too slow
         assert!(timed_out(slow(1, 1000, Duration::from_secs(10))).await < Duration::from_secs(41));
+        // A large burst does not earn a longer pause.
+        assert_eq!(timed_out(slow(1 << 20, 1, Duration::ZERO)).await.as_secs(), 30);
+        assert_eq!(timed_out(slow(1000, 600, Duration::from_secs(1))).await.as_secs(), 630);
         // 1,500 bytes a second take as long as they take
         let steady = timed_out(slow(1500, 600, Duration::from_secs(1))).await;
         assert_eq!(steady.as_secs(), 630, "it ended only when the client fell silent");

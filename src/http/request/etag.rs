@@ -22,26 +22,21 @@ pub(crate) fn of(uuid: Uuid) -> HeaderValue {
 
 /// The tags of `If-Match` without weak ones, which never match (strong comparison).
 pub(crate) fn if_match(headers: &HeaderMap) -> Result<Option<Tags>, Error> {
-    list(headers, IF_MATCH, "If-Match", false)
+    list(headers, IF_MATCH, "If-Match", |weak| !weak)
 }
 
 /// The tags of `If-None-Match`; weak ones count (weak comparison).
 pub(crate) fn if_none_match(headers: &HeaderMap) -> Result<Option<Tags>, Error> {
-    list(headers, IF_NONE_MATCH, "If-None-Match", true)
+    list(headers, IF_NONE_MATCH, "If-None-Match", |_| true)
 }
 
 /// The versions that `If-Match` names by weak tags. A proxy that compresses answers makes tags
 /// weak, and a client that sends one back should learn why it never matches.
 pub(crate) fn weak_if_match(headers: &HeaderMap) -> Vec<Uuid> {
-    let mut weak = Vec::new();
-    for value in headers.get_all(IF_MATCH) {
-        let mut rest = value.as_bytes();
-        while let Ok(Some((tag, after))) = next_tag(rest) {
-            weak.extend(tag.uuid.filter(|_| tag.weak));
-            rest = after;
-        }
+    match list(headers, IF_MATCH, "If-Match", |weak| weak) {
+        Ok(Some(Tags::These(tags))) => tags,
+        _ => Vec::new(),
     }
-    weak
 }
 
 /// The conditions that the header fields of a write ask for.
@@ -51,11 +46,12 @@ pub(crate) fn conditions(headers: &HeaderMap) -> Result<Vec<Condition>, Error> {
     Ok(matches.into_iter().chain(differs).collect())
 }
 
+/// Parses a list of tags. `keep` is passed `true` for a weak tag and `false` for a strong one.
 fn list(
     headers: &HeaderMap,
     header: impl AsHeaderName,
     name: &'static str,
-    weak_counts: bool,
+    keep: fn(bool) -> bool,
 ) -> Result<Option<Tags>, Error> {
     let bad =
         || Error::bad(format!("{name} must be `*` or a list of quoted tags, as in `\"<uuid>\"`"));
@@ -68,11 +64,16 @@ fn list(
             continue;
         }
         let mut rest = value.as_bytes();
-        while let Some((tag, after)) = next_tag(rest).map_err(|()| bad())? {
-            count += 1;
-            if let Some(uuid) = tag.uuid.filter(|_| weak_counts || !tag.weak) {
-                tags.push(uuid);
+        while let Some((first, after)) = rest.split_first() {
+            // HTTP allows empty list elements.
+            if matches!(first, b' ' | b'\t' | b',') {
+                rest = after;
+                continue;
             }
+            let weak = rest.strip_prefix(b"W/");
+            let (opaque, after) = split_tag(weak.unwrap_or(rest)).ok_or_else(bad)?;
+            tags.extend(uuid_of(opaque).filter(|_| keep(weak.is_some())));
+            count += 1;
             rest = after;
         }
     }
@@ -84,35 +85,12 @@ fn list(
     }
 }
 
-struct Tag {
-    weak: bool,
-    uuid: Option<Uuid>,
-}
-
-/// The first tag of a list and the rest after it. Skips empty elements.
-fn next_tag(list: &[u8]) -> Result<Option<(Tag, &[u8])>, ()> {
-    let mut rest = list;
-    while let Some((b' ' | b'\t' | b',', after)) = rest.split_first() {
-        rest = after;
-    }
-    if rest.is_empty() {
-        return Ok(None);
-    }
-    let (weak, quoted) = match rest.strip_prefix(b"W/") {
-        Some(quoted) => (true, quoted),
-        None => (false, rest),
-    };
-    let opaque = quoted.strip_prefix(b"\"").ok_or(())?;
-    let end = opaque.iter().position(|b| *b == b'"').ok_or(())?;
-    let (opaque, after) = opaque.split_at(end);
-    if !opaque.iter().all(|b| matches!(b, 0x21 | 0x23..=0x7e | 0x80..)) {
-        return Err(());
-    }
-    let after = after.strip_prefix(b"\"").ok_or(())?.trim_ascii_start();
-    if !(after.is_empty() || after.starts_with(b",")) {
-        return Err(());
-    }
-    Ok(Some((Tag { weak, uuid: uuid_of(opaque) }, after)))
+/// Splits a leading quoted tag from the rest of the list. Returns `None` if it is malformed.
+fn split_tag(list: &[u8]) -> Option<(&[u8], &[u8])> {
+    let mut parts = list.strip_prefix(b"\"")?.splitn(2, |b| *b == b'"');
+    let (opaque, rest) = (parts.next()?, parts.next()?.trim_ascii_start());
+    let is_valid = opaque.iter().all(|b| matches!(b, 0x21 | 0x23..=0x7e | 0x80..));
+    (is_valid && (rest.is_empty() || rest.starts_with(b","))).then_some((opaque, rest))
 }
 
 /// The uuid of a tag that is written exactly as [`of`] writes it; tags are compared as bytes.

@@ -115,11 +115,15 @@ fn is_object(text: &[u8]) -> bool {
 /// Why the object `text` is not a `T`: it has a member that `T` lacks. Reads the text a second
 /// time, which only a refused request pays for.
 fn first_unknown<'a, T: Deserialize<'a>>(text: &[u8]) -> Error {
-    let known = members_of::<T>();
-    let mut from = serde_json::Deserializer::from_slice(text);
-    match from.deserialize_map(FirstUnknown(known)) {
-        Ok(Some(name)) => unknown_field(&name, known.iter().copied()),
-        Ok(None) | Err(_) => Error::bad("an object of the body cannot be read; correct it"),
+    let unknown = check_members(text, members_of::<T>()).err();
+    unknown.unwrap_or_else(|| Error::bad("the body contains a malformed object"))
+}
+
+/// Fails with `unknown_field` if the object `text` has a member that is not in `known`.
+pub(super) fn check_members(text: &[u8], known: &'static [&'static str]) -> Result<(), Error> {
+    match serde_json::Deserializer::from_slice(text).deserialize_map(FirstUnknown(known)) {
+        Ok(Some(name)) => Err(unknown_field(&name, known.iter().copied())),
+        Ok(None) | Err(_) => Ok(()),
     }
 }
 

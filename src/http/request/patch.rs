@@ -2,31 +2,25 @@
 //!
 //! What they hold of the body shares its memory, and was checked with it.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::json::{self, JsonMember};
-use super::unknown::unknown_field;
 use crate::http::answer::error::Error;
 use crate::http::answer::schema::AnySchema;
 use crate::model::json::Text;
 use crate::model::patch::{Patch, PatchOperation, Pointer};
 
 /// An operation of a JSON patch. RFC 6902, section 4, lets others have further members.
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
+#[serde(default)]
 struct PatchOperationBody<'a> {
-    #[serde(borrow = "'a", default)]
+    #[serde(borrow)]
     op: JsonMember<'a, String>,
-    #[serde(borrow = "'a", default)]
     path: JsonMember<'a, String>,
-    #[serde(borrow = "'a", default)]
     from: JsonMember<'a, String>,
-    #[serde(borrow = "'a", default)]
     value: JsonMember<'a, AnySchema>,
-    #[serde(borrow = "'a", default)]
     by: JsonMember<'a, AnySchema>,
 }
 
@@ -83,11 +77,7 @@ fn operation(raw: &RawValue, body: &Bytes) -> Result<PatchOperation, Error> {
         "test" => PatchOperation::Test(path()?, value()?),
         "increment" => {
             // no standard lets this operation have further members
-            let members: BTreeMap<String, &RawValue> =
-                serde_json::from_str(raw.get()).unwrap_or_default();
-            if let Some(name) = members.keys().find(|name| !INCREMENT.contains(&name.as_str())) {
-                return Err(unknown_field(name, INCREMENT));
-            }
+            json::check_members(raw.get().as_bytes(), &INCREMENT)?;
             let by = parts.by.text().map_or(Text::of_checked(Bytes::from_static(b"1")), exact);
             PatchOperation::Increment(path()?, by)
         }

@@ -12,12 +12,12 @@ pub(crate) fn is_health(path: &str) -> bool {
 
 /// The key that follows `base` in `path`.
 pub(crate) fn key(path: &str, base: &str) -> Result<Key, Error> {
-    Ok(Key::parse(&decode(rest(path, base))?)?)
+    Ok(Key::parse(&unescape(rest(path, base), false)?)?)
 }
 
 /// The prefix that follows `base` in `path`; `base` alone covers everything.
 pub(crate) fn prefix(path: &str, base: &str) -> Result<Prefix, Error> {
-    Ok(Prefix::parse(&decode(rest(path, base))?)?)
+    Ok(Prefix::parse(&unescape(rest(path, base), false)?)?)
 }
 
 fn rest<'a>(path: &'a str, base: &str) -> &'a str {
@@ -25,24 +25,8 @@ fn rest<'a>(path: &'a str, base: &str) -> &'a str {
     rest.strip_prefix('/').unwrap_or(rest)
 }
 
-fn decode(raw: &str) -> Result<Cow<'_, str>, KeyError> {
-    unescape(raw, false).map_err(|e| match e {
-        Unescape::Escape => KeyError::BadEscape,
-        Unescape::Utf8 => KeyError::NotUtf8,
-    })
-}
-
-/// Why a text cannot be decoded.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Unescape {
-    /// A `%` without two hex digits.
-    Escape,
-    /// The decoded bytes are not UTF-8.
-    Utf8,
-}
-
 /// Resolves percent escapes once. With `plus`, `+` becomes a space, as in queries.
-pub(crate) fn unescape(raw: &str, plus: bool) -> Result<Cow<'_, str>, Unescape> {
+pub(crate) fn unescape(raw: &str, plus: bool) -> Result<Cow<'_, str>, KeyError> {
     if !raw.bytes().any(|b| b == b'%' || (plus && b == b'+')) {
         return Ok(Cow::Borrowed(raw));
     }
@@ -52,13 +36,13 @@ pub(crate) fn unescape(raw: &str, plus: bool) -> Result<Cow<'_, str>, Unescape> 
         decoded.push(match byte {
             b'%' => {
                 let (high, low) = (bytes.next().and_then(hex), bytes.next().and_then(hex));
-                high.zip(low).map(|(high, low)| high << 4 | low).ok_or(Unescape::Escape)?
+                high.zip(low).map(|(high, low)| high << 4 | low).ok_or(KeyError::BadEscape)?
             }
             b'+' if plus => b' ',
             byte => byte,
         });
     }
-    String::from_utf8(decoded).map(Cow::Owned).map_err(|_| Unescape::Utf8)
+    String::from_utf8(decoded).map(Cow::Owned).map_err(|_| KeyError::NotUtf8)
 }
 
 fn hex(digit: u8) -> Option<u8> {

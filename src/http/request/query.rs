@@ -8,11 +8,12 @@ use std::borrow::Cow;
 
 use schemars::{Schema, SchemaGenerator, json_schema};
 
-use super::path::{Unescape, unescape};
+use super::path::unescape;
 use super::unknown::unknown_field;
 use crate::http::answer::envelope::ContentForm;
 use crate::http::answer::error::Error;
 use crate::http::answer::schema::SchemaOf;
+use crate::model::KeyError;
 
 /// The greatest `limit` of every operation that has one.
 pub(crate) const LIMIT_MAX: usize = 1000;
@@ -138,8 +139,10 @@ fn limit(text: &str) -> Result<usize, Error> {
 fn decode(raw: &str) -> Result<Cow<'_, str>, Error> {
     unescape(raw, true).map_err(|e| {
         Error::bad(match e {
-            Unescape::Escape => "the query has a bad percent escape; write a literal `%` as `%25`",
-            Unescape::Utf8 => "the query is not UTF-8; correct its percent escapes",
+            KeyError::BadEscape => {
+                "the query has a bad percent escape; write a literal `%` as `%25`"
+            }
+            _ => "the query is not UTF-8; correct its percent escapes",
         })
     })
 }

@@ -12,36 +12,20 @@ use axum::http::{HeaderMap, HeaderValue};
 
 use crate::http::answer::error::Error;
 
-/// The part of a value that a request asks for.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum ValuePart {
-    /// The whole value.
-    Whole,
-    /// At least one byte; the range lies inside the value.
-    Bytes(Range<usize>),
-}
-
 /// The part that `headers` ask for, of a value with `size` bytes and the tag `tag`.
 pub(crate) fn part(
     headers: &HeaderMap,
     size: usize,
     tag: &HeaderValue,
-) -> Result<ValuePart, Error> {
+) -> Result<Option<Range<usize>>, Error> {
     let mut given = headers.get_all(RANGE).iter();
-    let (Some(range), None) = (given.next(), given.next()) else { return Ok(ValuePart::Whole) };
-    let Some(spec) = range.to_str().ok().and_then(single) else { return Ok(ValuePart::Whole) };
+    let (Some(range), None) = (given.next(), given.next()) else { return Ok(None) };
     if size == 0 || !is_current(headers, tag) {
-        return Ok(ValuePart::Whole);
+        return Ok(None);
     }
-    let (first, end) = match spec {
-        Spec::From(first, last) => (first, last.saturating_add(1).min(size)),
-        Spec::Last(length) => (size.saturating_sub(length), size),
-    };
-    if first < end {
-        assert!(end <= size, "a range ends behind its value");
-        Ok(ValuePart::Bytes(first..end))
-    } else {
-        Err(Error::RangeNotSatisfiable(size))
+    match range.to_str().ok().and_then(|range| single(range, size)) {
+        Some(range) if range.is_empty() => Err(Error::RangeNotSatisfiable(size)),
+        range => Ok(range),
     }
 }
 
@@ -56,16 +40,8 @@ fn is_current(headers: &HeaderMap, tag: &HeaderValue) -> bool {
     }
 }
 
-/// One range as the header writes it.
-enum Spec {
-    /// First and last position.
-    From(usize, usize),
-    /// A number of bytes at the end.
-    Last(usize),
-}
-
 /// The range in `header`, if it is exactly one and in bytes.
-fn single(header: &str) -> Option<Spec> {
+fn single(header: &str, size: usize) -> Option<Range<usize>> {
     let (unit, set) = header.split_once('=')?;
     if !unit.eq_ignore_ascii_case("bytes") {
         return None;
@@ -74,11 +50,11 @@ fn single(header: &str) -> Option<Spec> {
     let mut specs = specs.filter(|spec| !spec.is_empty());
     let (Some(spec), None) = (specs.next(), specs.next()) else { return None };
     match spec.split_once('-')? {
-        ("", length) => Some(Spec::Last(position(length)?)),
-        (first, "") => Some(Spec::From(position(first)?, usize::MAX)),
+        ("", length) => Some(size.saturating_sub(position(length)?)..size),
+        (first, "") => Some(position(first)?..size),
         (first, last) => {
             let (first, last) = (position(first)?, position(last)?);
-            (first <= last).then_some(Spec::From(first, last))
+            (first <= last).then_some(first..last.saturating_add(1).min(size))
         }
     }
 }
@@ -90,5 +66,106 @@ fn position(digits: &str) -> Option<usize> {
 }
 
 #[cfg(test)]
-#[path = "range_tests.rs"]
-mod tests;
+mod tests {
+    use super::*;
+
+    const TAG: HeaderValue = HeaderValue::from_static("\"a\"");
+
+    fn of(range: &str, size: usize) -> Result<Option<Range<usize>>, Error> {
+        let mut headers = HeaderMap::new();
+        headers.insert(RANGE, range.parse().unwrap());
+        part(&headers, size, &TAG)
+    }
+
+    #[test]
+    fn a_single_range_of_bytes_gives_that_part() {
+        for (range, part) in [
+            ("bytes=0-0", 0..1),
+            ("bytes=0-9", 0..10),
+            ("bytes=0-", 0..10),
+            ("bytes=3-5", 3..6),
+            ("bytes=9-", 9..10),
+            ("bytes=3-99999999999999999999999", 3..10),
+            ("bytes=-1", 9..10),
+            ("bytes=-10", 0..10),
+            ("bytes=-11", 0..10),
+            ("bytes=-99999999999999999999999", 0..10),
+            ("bytes=007-008", 7..9),
+            ("BYTES=1-2", 1..3),
+            ("bytes= 1-2 ", 1..3),
+            ("bytes=,1-2, ,", 1..3),
+        ] {
+            assert_eq!(of(range, 10).unwrap(), Some(part), "{range}");
+        }
+    }
+
+    #[test]
+    fn anything_but_a_single_range_of_bytes_is_ignored() {
+        for range in [
+            "",
+            "bytes",
+            "bytes=",
+            "bytes=,",
+            "bytes=-",
+            "bytes=a-b",
+            "bytes=1",
+            "bytes=1-2-3",
+            "bytes=--1",
+            "bytes=+1-2",
+            "bytes=1 -2",
+            "bytes=1- 2",
+            "bytes=0x1-2",
+            "bytes=5-4",
+            "bytes=0-1,3-4",
+            "bytes=0-1,99-",
+            "bytes =0-1",
+            "lines=0-1",
+            "0-1",
+        ] {
+            assert_eq!(of(range, 10).unwrap(), None, "{range}");
+        }
+        let mut headers = HeaderMap::new();
+        assert_eq!(part(&headers, 10, &TAG).unwrap(), None);
+        headers.append(RANGE, "bytes=0-1".parse().unwrap());
+        headers.append(RANGE, "bytes=0-1".parse().unwrap());
+        assert_eq!(part(&headers, 10, &TAG).unwrap(), None, "two are not a single range");
+    }
+
+    #[test]
+    fn a_range_outside_of_the_value_is_refused() {
+        for (range, size) in [
+            ("bytes=10-", 10),
+            ("bytes=10-20", 10),
+            ("bytes=99999999999999999999999-", 10),
+            ("bytes=-0", 10),
+        ] {
+            let refused = of(range, size);
+            assert!(matches!(refused, Err(Error::RangeNotSatisfiable(n)) if n == size), "{range}");
+        }
+    }
+
+    #[test]
+    fn any_range_of_an_empty_value_is_all_of_it() {
+        for range in ["bytes=0-9", "bytes=0-", "bytes=0-0", "bytes=5-", "bytes=-5", "bytes=-0"] {
+            assert_eq!(of(range, 0).unwrap(), None, "{range}");
+        }
+    }
+
+    #[test]
+    fn if_range_holds_for_exactly_the_current_tag() {
+        let of = |values: &[&str], range: &str| {
+            let mut headers = HeaderMap::new();
+            headers.insert(RANGE, range.parse().unwrap());
+            for value in values {
+                headers.append(IF_RANGE, value.parse().unwrap());
+            }
+            part(&headers, 10, &TAG).unwrap()
+        };
+        assert_eq!(of(&["\"a\""], "bytes=0-1"), Some(0..2));
+        for other in ["\"b\"", "W/\"a\"", "a", "*", "", "Sun, 06 Nov 1994 08:49:37 GMT"] {
+            assert_eq!(of(&[other], "bytes=0-1"), None, "{other}");
+            assert_eq!(of(&[other], "bytes=99-"), None, "{other}");
+        }
+        assert_eq!(of(&["\"a\"", "\"a\""], "bytes=0-1"), None);
+    }
+}

@@ -29,7 +29,7 @@ use crate::http::answer::envelope::{AnyEnvelope, ContentForm, Envelope};
 use crate::http::answer::error::Error;
 use crate::http::request::path;
 use crate::http::request::query::{Param, Query};
-use crate::http::server::waits::Counted;
+use crate::http::server::limits::Counted;
 use crate::http::state::{App, Ctx};
 use crate::model::{Content, Header, Key, Prefix};
 use crate::store::feed::{Cause, FeedEntry, FeedPosition, Missed, WatchedChange, Watcher};

@@ -60,7 +60,7 @@ impl Activity {
 pub(crate) struct ConnectionState {
     /// The address of its other end.
     pub(crate) peer: IpAddr,
-    clock: Clock,
+    pub(crate) clock: Clock,
     opened: Instant,
     activity: AtomicU8,
     /// When the activity began, in milliseconds since `opened`. Kept for `Idle` and `Head` only.

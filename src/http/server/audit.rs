@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use axum::extract::Request;
-use axum::http::HeaderValue;
 use axum::http::header::AUTHORIZATION;
 use axum::response::Response;
 
@@ -19,13 +18,6 @@ use crate::store::audit::{Author, RefusedAccess};
 /// How much of a path the line of a refusal has.
 const PATH_CHARS_MAX: usize = 256;
 
-/// A request whose access may be refused.
-pub(crate) struct AccessAttempt {
-    author: Author,
-    authorization: Option<HeaderValue>,
-    path: String,
-}
-
 impl App {
     /// The store, for what `request` asks: the audit log names its author.
     pub(crate) fn store_for(&self, request: &Request) -> Store {
@@ -37,28 +29,27 @@ impl App {
         store.by(Arc::new(author.with(Grant::of(request.extensions()).claims())))
     }
 
-    /// What is noted if the access is refused; `None` without an audit log.
-    pub(crate) fn access_attempt<B>(
-        &self,
-        request: &axum::http::Request<B>,
-    ) -> Option<AccessAttempt> {
-        self.state.store.is_audited().then(|| AccessAttempt {
-            author: Author::of(request),
-            authorization: request.headers().get(AUTHORIZATION).cloned(),
-            path: request.uri().path().chars().take(PATH_CHARS_MAX).collect(),
+    /// Returns a callback that writes `request` to the audit log if the response denies access, or
+    /// `None` if auditing is off.
+    pub(crate) fn audit_denial<'a, B>(
+        &'a self,
+        request: &Request<B>,
+    ) -> Option<impl FnOnce(&Response) + use<'a, B>> {
+        if !self.state.store.is_audited() {
+            return None;
+        }
+        let author = Author::of(request);
+        let authorization = request.headers().get(AUTHORIZATION).cloned();
+        let path = request.uri().path().chars().take(PATH_CHARS_MAX).collect();
+        Some(move |response: &Response| {
+            let Some(reason) = response.extensions().get::<RefusalReason>() else { return };
+            self.state.store.note_refusal(author.address, || {
+                let claims = authorization.and_then(|value| self.access.claims(&value));
+                let RefusalReason { code, missing_scope } = reason.clone();
+                let (status, author) = (response.status().as_u16(), author.with(claims.as_ref()));
+                RefusedAccess { status, code, missing_scope, author, path }
+            });
         })
-    }
-
-    /// Notes the attempt if `response` refuses its access.
-    pub(crate) fn end_attempt(&self, attempt: AccessAttempt, response: &Response) {
-        let Some(reason) = response.extensions().get::<RefusalReason>() else { return };
-        let AccessAttempt { author, authorization, path } = attempt;
-        self.state.store.note_refusal(author.address, || {
-            let claims = authorization.and_then(|value| self.access.claims(&value));
-            let RefusalReason { code, missing_scope } = reason.clone();
-            let (status, author) = (response.status().as_u16(), author.with(claims.as_ref()));
-            RefusedAccess { status, code, missing_scope, author, path }
-        });
     }
 }
 
@@ -98,8 +89,8 @@ mod tests {
             Error::from(RefusedToken::OnlySwaps("write:b".to_owned())).at("success[0]"),
             Error::bad("no access was refused"),
         ] {
-            let attempt = app.access_attempt(&rig::request("GET", "/kv/a", "")).unwrap();
-            app.end_attempt(attempt, &error.into_response());
+            let audit = app.audit_denial(&rig::request("GET", "/kv/a", "")).unwrap();
+            audit(&error.into_response());
         }
         let (dir, stopped) = (tempfile::tempdir().unwrap(), CancellationToken::new());
         stopped.cancel();

@@ -15,10 +15,19 @@ use std::time::Duration;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
+use tokio_rustls::server::TlsStream;
+use tokio_util::either::Either;
 
 use super::activity::{Activity, ConnectionState};
-use super::https::{RECORD_HEAD_BYTES, Transport, is_farewell};
+use super::limits::BYTE_TIME;
+
+/// How much of an answer the system takes ahead of the network. More would hide for longer whether
+/// the client still reads; less would slow down a fast one.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 64 << 10;
+/// How much the system may take at once when it has room again, and must then see read.
+const STEP_BYTES_MAX: u32 = 128 << 10;
 
 /// The largest header of a request, and the read buffer of a connection. The longest key takes
 /// 3 KiB with every byte escaped.
@@ -33,22 +42,151 @@ const FAR: Duration = Duration::from_secs(24 * 3600);
 /// How long an unread body is read after the answer.
 pub(super) const DRAIN_WAIT: Duration = Duration::from_secs(30);
 
+/// During shutdown, how long to wait for handshakes and requests that are already in flight.
+pub(super) const STOP_GRACE: Duration = Duration::from_millis(300);
+
+/// Sets the options of a new connection. What the system refuses costs speed or patience only.
+pub(crate) fn prepare(stream: &TcpStream, silence_max: Duration) {
+    // answers are written whole, so that delaying helps nothing
+    let _ = stream.set_nodelay(true);
+    #[cfg(target_os = "linux")]
+    {
+        let socket = SockRef::from(stream);
+        let _ = socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+        // only the system sees whether what it sent is read: ends a connection whose client stopped
+        let _ = socket.set_tcp_user_timeout(Some(silence_max));
+    }
+    #[cfg(not(target_os = "linux"))]
+    let _ = silence_max;
+}
+
+/// A TCP stream that gives up on clients that do not read.
+pub(crate) struct Wire {
+    stream: Arc<TcpStream>,
+    seen: Arc<ConnectionState>,
+    /// How long the client may read nothing. Bytes that it reads add to what is left of it.
+    credit_max: Duration,
+    credit: Duration,
+    /// Since when the client reads nothing, and the end of its credit.
+    stall: Option<(Instant, Pin<Box<Sleep>>)>,
+}
+
+impl Wire {
+    /// Gives up when the client reads less than [`BYTE_TIME`] allows; a silence of `silence_max` is
+    /// allowed in any case, and must be bounded by [`prepare`].
+    pub(crate) fn new(
+        stream: Arc<TcpStream>,
+        seen: Arc<ConnectionState>,
+        silence_max: Duration,
+    ) -> Self {
+        let credit_max = silence_max + BYTE_TIME * STEP_BYTES_MAX;
+        Self { stream, seen, credit_max, credit: credit_max, stall: None }
+    }
+
+    /// Repeats `write` until it does not block; `TimedOut` when the client reads too little.
+    fn poll_with(
+        &mut self,
+        cx: &mut Context<'_>,
+        write: impl Fn(&TcpStream) -> io::Result<usize>,
+    ) -> Poll<io::Result<usize>> {
+        loop {
+            if self.stream.poll_write_ready(cx)?.is_pending() {
+                let (clock, credit) = (&self.seen.clock, self.credit);
+                let (_, stall) = self.stall.get_or_insert_with(|| {
+                    let now = clock.instant();
+                    (now, Box::pin(sleep_until(now + credit)))
+                });
+                ready!(stall.as_mut().poll(cx));
+                return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+            }
+            match write(&self.stream) {
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
+                done => {
+                    self.settle(done.as_ref().map_or(0, |written| *written));
+                    return Poll::Ready(done);
+                }
+            }
+        }
+    }
+
+    /// Takes the time of a stall from the client's credit, and adds that of the bytes.
+    fn settle(&mut self, written: usize) {
+        if let Some((since, _)) = self.stall.take() {
+            self.credit = self.credit.saturating_sub(self.seen.clock.instant() - since);
+        }
+        let written = u32::try_from(written).unwrap_or(u32::MAX);
+        self.credit = (self.credit + BYTE_TIME * written).min(self.credit_max);
+    }
+}
+
+impl Drop for Wire {
+    /// Resets the connection if a response is incomplete. An HTTP/1.0 client or proxy would mistake
+    /// a normal close for the end of the response.
+    fn drop(&mut self) {
+        if self.seen.is_answer_cut() {
+            // Fails only if the connection is already closed.
+            let _ = SockRef::from(&*self.stream).set_linger(Some(Duration::ZERO));
+        }
+    }
+}
+
+impl AsyncRead for Wire {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        loop {
+            ready!(self.stream.poll_read_ready(cx))?;
+            match self.stream.try_read_buf(buffer) {
+                Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
+                read => return Poll::Ready(read.map(drop)),
+            }
+        }
+    }
+}
+
+impl AsyncWrite for Wire {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_with(cx, |stream| stream.try_write(bytes))
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_with(cx, |stream| stream.try_write_vectored(parts))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    /// Does nothing: [`close`](super::connection::close) shuts down once nothing follows.
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// A plain or TLS connection.
+pub(crate) type Transport = Either<Wire, Box<TlsStream<Wire>>>;
+
 /// A connection as hyper sees it.
 pub(crate) struct Socket {
-    transport: Transport,
-    seen: Arc<ConnectionState>,
+    pub(crate) transport: Transport,
+    pub(crate) seen: Arc<ConnectionState>,
 }
 
 impl Socket {
-    pub(crate) fn new(transport: Transport, seen: Arc<ConnectionState>) -> Self {
-        Self { transport, seen }
-    }
-
-    /// What is left when hyper is done.
-    pub(crate) fn into_transport(self) -> Transport {
-        self.transport
-    }
-
     /// Whether hyper writes a refusal of its own, which lacks the headers of ours: the server
     /// writes one instead.
     fn is_foreign(&self) -> bool {
@@ -110,22 +248,6 @@ impl AsyncWrite for Socket {
     }
 }
 
-/// Resets the connection when it is dropped in the middle of an answer, whatever ended it. A plain
-/// close would look like the end of the answer to a client, or a proxy, that speaks HTTP/1.0.
-pub(crate) struct ResetOnCut {
-    pub(crate) stream: Arc<TcpStream>,
-    pub(crate) seen: Arc<ConnectionState>,
-}
-
-impl Drop for ResetOnCut {
-    fn drop(&mut self) {
-        if self.seen.is_answer_cut() {
-            // fails if the connection is gone
-            let _ = SockRef::from(&*self.stream).set_linger(Some(Duration::ZERO));
-        }
-    }
-}
-
 /// Ends when a connection is silent for too long: idle for `idle_max`, or in the head of a request
 /// for `head_max`. To be polled after the connection, by the same task.
 pub(crate) async fn silence(seen: &ConnectionState, idle_max: Duration, head_max: Duration) {
@@ -171,6 +293,18 @@ impl ClientEnd {
             std::future::pending::<()>().await;
         }
     }
+}
+
+/// Type, version and length of a TLS record (RFC 8446, section 5.1).
+const RECORD_HEAD_BYTES: usize = 5;
+
+/// Whether `bytes` start a TLS alert such as `close_notify`. No HTTP request starts this way.
+fn is_farewell(bytes: &[u8]) -> bool {
+    const ALERT: u8 = 21;
+    const ENCRYPTED: u8 = 23;
+    // TLS 1.3 hides the record type, so match on length: alert, inner type and cipher tag.
+    const ENCRYPTED_ALERT_BYTES: u8 = 2 + 1 + 16;
+    matches!(bytes, [ALERT, ..] | [ENCRYPTED, _, _, 0, ENCRYPTED_ALERT_BYTES])
 }
 
 /// Writes a last answer, as far as the client reads it within [`DRAIN_SILENCE`].

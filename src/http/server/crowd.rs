@@ -7,7 +7,8 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use super::activity::{Activity, ConnectionState};
 use crate::clock::Clock;
@@ -28,22 +29,14 @@ pub(crate) struct Crowd {
     proxies: TrustedProxies,
     clock: Clock,
     metrics: Arc<Metrics>,
-    open: Mutex<Open>,
+    next_id: AtomicU64,
+    open: Mutex<HashMap<u64, Arc<ConnectionState>>>,
 }
-
-#[derive(Default)]
-struct Open {
-    next: u64,
-    connections: HashMap<u64, Arc<ConnectionState>>,
-}
-
-/// Which connections share a limit.
-type LimitGroup<'a> = dyn Fn(&ConnectionState) -> bool + 'a;
 
 /// The place of one connection in the crowd; dropping it leaves.
 pub(crate) struct Seat {
     crowd: Arc<Crowd>,
-    number: u64,
+    id: u64,
     /// The connection.
     pub(crate) seen: Arc<ConnectionState>,
 }
@@ -55,7 +48,8 @@ impl Crowd {
         assert!(max > 0, "a crowd of nobody serves nobody");
         let per_address_max = config.limits.connections_per_address_max;
         let proxies = config.http.trusted_proxies.clone();
-        Arc::new(Self { max, per_address_max, proxies, clock, metrics, open: Mutex::default() })
+        let (next_id, open) = Default::default();
+        Arc::new(Self { max, per_address_max, proxies, clock, metrics, next_id, open })
     }
 
     /// The most connections at once, surplus ones included.
@@ -66,76 +60,67 @@ impl Crowd {
     /// Takes in a new connection from `peer`; at a limit another makes room, or this one is
     /// surplus. `None` if its address has too many of those, too.
     pub(crate) fn enter(self: &Arc<Self>, peer: IpAddr) -> Option<Seat> {
-        let mut open = match self.open.lock() {
-            Ok(open) => open,
-            Err(poisoned) => poisoned.into_inner(),
-        };
+        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let network = ClientAddress(peer.to_canonical()).limited(&self.proxies);
         let is_own = |seen: &ConnectionState| Some(client_network(seen.peer)) == network;
         // first its own limit, so that nobody makes room for an address that has too many
-        let fits = (network.is_none() || open.make_room(self.per_address_max, &is_own))
-            && open.make_room(self.max, &|_| true);
-        let surplus = open.connections.values().filter(|seen| seen.is_surplus() && is_own(seen));
+        let fits = (network.is_none() || make_room(&open, self.per_address_max, is_own))
+            && make_room(&open, self.max, |_| true);
+        let surplus = open.values().filter(|seen| seen.is_surplus() && is_own(seen));
         if !fits && surplus.count() >= SURPLUS_PER_ADDRESS_MAX {
             self.metrics.http_bad_connections.inc();
             return None;
         }
         let seen = Arc::new(ConnectionState::new(self.clock.clone(), peer, !fits));
-        let number = open.next;
-        open.next += 1;
-        open.connections.insert(number, Arc::clone(&seen));
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        open.insert(id, Arc::clone(&seen));
         self.metrics.http_connections.inc();
-        Some(Seat { crowd: Arc::clone(self), number, seen })
+        Some(Seat { crowd: Arc::clone(self), id, seen })
     }
 
     /// Ends one connection that may end, as when the process has no descriptor left.
     pub(crate) fn make_room(&self) {
         if let Ok(open) = self.open.lock() {
-            open.make_room(open.served(&|_| true).count(), &|_| true);
+            make_room(&open, open.values().filter(|seen| !seen.is_surplus()).count(), |_| true);
         }
     }
 }
 
-impl Open {
-    /// Those of `group` that are not surplus.
-    fn served<'a>(
-        &'a self,
-        group: &'a LimitGroup<'_>,
-    ) -> impl Iterator<Item = &'a Arc<ConnectionState>> {
-        self.connections.values().filter(|seen| !seen.is_surplus() && group(seen))
+/// Ends connections of `group` so that one more fits below `max`; `false` if all are busy. A
+/// surplus connection, which ends by itself after its answer, leaves no room to another.
+fn make_room(
+    open: &HashMap<u64, Arc<ConnectionState>>,
+    max: usize,
+    group: impl Fn(&ConnectionState) -> bool,
+) -> bool {
+    let served = || open.values().filter(|seen| !seen.is_surplus() && group(seen));
+    let leaving = served().filter(|seen| seen.activity() == Activity::Leaving);
+    // looking at all of them takes a while
+    if open.len() < max || leaving.count() + max > served().count() {
+        return true;
     }
-
-    /// Ends connections of `group` so that one more fits below `max`; `false` if all are busy. A
-    /// surplus connection, which ends by itself after its answer, leaves no room to another.
-    fn make_room(&self, max: usize, group: &LimitGroup<'_>) -> bool {
-        let leaving = self.served(group).filter(|seen| seen.activity() == Activity::Leaving);
-        // looking at all of them takes a while
-        if self.connections.len() < max || leaving.count() + max > self.served(group).count() {
-            return true;
+    // one that is found idle may just have got a request
+    for _ in 0..3 {
+        let idle = served().filter(|seen| seen.activity() == Activity::Idle);
+        match idle.min_by_key(|seen| seen.since()) {
+            Some(longest) if longest.tell() => return true,
+            Some(_) => {}
+            None => break,
         }
-        // one that is found idle may just have got a request
-        for _ in 0..3 {
-            let idle = self.served(group).filter(|seen| seen.activity() == Activity::Idle);
-            match idle.min_by_key(|seen| seen.since()) {
-                Some(longest) if longest.tell() => return true,
-                Some(_) => {}
-                None => break,
-            }
-        }
-        let all = self.connections.values().filter(|seen| group(seen));
-        let slow = all.filter(|seen| seen.has_slow_head()).min_by_key(|seen| seen.since());
-        if let Some(slowest) = slow {
-            // makes room for the next one
-            slowest.tell_in_head();
-        }
-        false
     }
+    let all = open.values().filter(|seen| group(seen));
+    let slow = all.filter(|seen| seen.has_slow_head()).min_by_key(|seen| seen.since());
+    if let Some(slowest) = slow {
+        // makes room for the next one
+        slowest.tell_in_head();
+    }
+    false
 }
 
 impl Drop for Seat {
     fn drop(&mut self) {
         if let Ok(mut open) = self.crowd.open.lock() {
-            open.connections.remove(&self.number);
+            open.remove(&self.id);
         }
         self.crowd.metrics.http_connections.dec();
     }

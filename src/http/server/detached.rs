@@ -8,24 +8,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use super::limits::BodyPermit;
 use crate::http::state::App;
-use crate::store::{Store, Write, WriteError, Written};
-
-/// Submits `write` to `store` and waits until it is durable or refused. `permit`, the memory of
-/// its body, is returned then.
-pub(crate) fn submit(
-    app: &Arc<App>,
-    store: Store,
-    write: Write,
-    permit: Option<BodyPermit>,
-) -> ToItsEnd<Result<Written, WriteError>> {
-    to_its_end(app, async move {
-        let answer = store.write(write).await;
-        drop(permit);
-        answer
-    })
-}
 
 /// Makes `work` independent of its caller: if the returned future is dropped, the work goes on in
 /// [`App::detached`].

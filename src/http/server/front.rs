@@ -13,19 +13,22 @@ use axum::http::header::{
     CACHE_CONTROL, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, EXPECT, HeaderMap, HeaderName,
     HeaderValue, RETRY_AFTER,
 };
+use axum::http::request::Parts;
 use axum::http::{Method, Request, StatusCode, Version};
 use axum::response::{IntoResponse, Response};
 use futures_util::FutureExt;
 use hyper::body::{Body as _, Incoming};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::activity::{ConnectionState, TrackedAnswer, TrackedBody};
-use super::browsers::{self, Admission, Wall};
+use super::browsers::Wall;
 use super::counts::{RequestCounts, template};
 use super::pressure::Pressure;
 use crate::clock::Clock;
-use crate::http::access::Right;
+use crate::config::Config;
 use crate::http::access::address::ClientAddress;
+use crate::http::access::{AccessControl, PublicKeys, Right};
 use crate::http::answer::error::{Error, Unavailable};
 use crate::http::answer::field;
 use crate::http::answer::problem::{Cause, PROBLEM_JSON};
@@ -50,7 +53,6 @@ pub(crate) struct Front {
     pressure: Pressure,
     /// How long an idle connection stays open, as clients are told.
     keep_alive: HeaderValue,
-    stop: CancellationToken,
 }
 
 impl Front {
@@ -62,10 +64,10 @@ impl Front {
         let seconds = state.config.limits.idle_timeout.as_secs();
         let keep_alive = HeaderValue::from_str(&format!("timeout={seconds}"))
             .unwrap_or(HeaderValue::from_static("timeout=1"));
-        let app = Arc::new(App::new(state, stop.clone()));
+        let app = Arc::new(App::new(state, stop));
         resources::describe();
         let pressure = Pressure::default();
-        Self { app, node, counts, wall, pressure, keep_alive, stop }
+        Self { app, node, counts, wall, pressure, keep_alive }
     }
 
     /// Answers one request.
@@ -84,23 +86,23 @@ impl Front {
         let proxies = &self.app.state.config.http.trusted_proxies;
         let client = ClientAddress::new(seen.peer, request.headers(), proxies);
         request.extensions_mut().insert(client);
-        let attempt = self.app.access_attempt(&request);
-        let admission = self.wall.admission(request.headers());
+        let audit = self.app.audit_denial(&request);
+        let cors = self.wall.cors_headers(request.headers());
         let expects_continue = request.headers().contains_key(EXPECT);
         let (version, goes_on) = (request.version(), goes_on(request.version(), request.headers()));
-        let mut response = self.dispatch(request, &admission, seen).await;
+        let mut response = self.dispatch(request, seen).await;
         let status = response.status();
         if status.is_server_error() {
             log_failure(&response, &id, &method, route);
         }
-        if let Some(attempt) = attempt {
-            self.app.end_attempt(attempt, &response);
+        if let Some(audit) = audit {
+            audit(&response);
         }
         let took = self.app.state.clock.instant() - began;
         tracing::debug!(?id, %method, path, status = status.as_u16(), ?took, "request");
         self.counts.count(&method, route, status, took.as_secs_f64());
         self.dress(response.headers_mut(), id);
-        admission.dress(response.headers_mut());
+        response.headers_mut().extend(cors);
         // HTTP/1.0 shows the end of a body of unknown length by the end of the connection
         let ends = version < Version::HTTP_11 && response.body().size_hint().exact().is_none();
         let goes_on = goes_on && !ends && seen.can_go_on(expects_continue).await;
@@ -110,24 +112,19 @@ impl Front {
         response.map(|body| seen.send(body))
     }
 
-    async fn dispatch(
-        &self,
-        request: Request<Incoming>,
-        admission: &Admission,
-        seen: &Arc<ConnectionState>,
-    ) -> Response {
+    async fn dispatch(&self, request: Request<Incoming>, seen: &Arc<ConnectionState>) -> Response {
         let request = request.map(|body| {
             if body.is_end_stream() {
                 return Body::empty();
             }
             Body::new(TrackedBody::new(body, Arc::clone(seen)))
         });
-        let (mut parts, mut body) = request.into_parts();
+        let (mut parts, body) = request.into_parts();
         let admitted = self.admit(parts.uri.path(), seen).await;
         if let Err(error) = admitted.and_then(|()| self.wall.check(&parts)) {
             return error.into_response();
         }
-        if let Some(answer) = browsers::preflight(&parts, admission) {
+        if let Some(answer) = self.wall.preflight(&parts) {
             return answer;
         }
         let (right, base) = resources::right(&parts).unwrap_or((Right::Open, ""));
@@ -138,12 +135,9 @@ impl Front {
             return error.into_response();
         }
         match self.app.access.admit(right, base, &parts) {
-            Ok(grant) => {
-                body = grant.counted(body);
-                parts.extensions.insert(grant);
-            }
+            Ok(grant) => parts.extensions.insert(grant),
             Err(error) => return error.into_response(),
-        }
+        };
         let request = Request::from_parts(parts, body);
         let answer = AssertUnwindSafe(resources::answer(&self.app, request)).catch_unwind().await;
         answer.unwrap_or_else(|panic| Error::internal(panic_text(&*panic)).into_response())
@@ -152,7 +146,7 @@ impl Front {
     /// Refuses what this node cannot serve now, whatever it is. Health is answered in any case.
     async fn admit(&self, path: &str, seen: &ConnectionState) -> Result<(), Error> {
         let is_health = path::is_health(path);
-        if self.stop.is_cancelled() && is_health && path != "/health/live" {
+        if self.app.stop.is_cancelled() && is_health && path != "/health/live" {
             return Err(Unavailable::ShuttingDown.into());
         }
         if seen.is_surplus() && !is_health {
@@ -168,7 +162,7 @@ impl Front {
 
     /// Says whether the connection goes on, and for how long it may be idle.
     fn tell_end(&self, headers: &mut HeaderMap, goes_on: bool) {
-        if goes_on && !self.stop.is_cancelled() {
+        if goes_on && !self.app.stop.is_cancelled() {
             headers.insert(CONNECTION, HeaderValue::from_static("keep-alive"));
             headers.insert(KEEP_ALIVE, self.keep_alive.clone());
         } else {
@@ -242,6 +236,33 @@ fn panic_text(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     let text = text.or_else(|| panic.downcast_ref::<String>().cloned());
     format!("a handler panicked: {}", text.unwrap_or_default())
+}
+
+/// The checks of a node that listens on a loopback address and asks for tokens.
+pub struct HeadCheck {
+    wall: Wall,
+    access: AccessControl,
+}
+
+impl HeadCheck {
+    /// That of a node with this configuration, which takes the tokens of `keys`.
+    #[must_use]
+    pub fn new(config: &Config, keys: PublicKeys, clock: &Clock) -> Self {
+        let keys = watch::channel(Arc::new(keys)).1;
+        let system = watch::Sender::default().subscribe();
+        let access = AccessControl::new(Some(keys), system, config, clock);
+        Self { wall: Wall::new(&config.http, true), access }
+    }
+
+    /// The code with which a request is refused; `None` if it passes.
+    #[must_use]
+    pub fn refusal(&self, head: &Parts) -> Option<&'static str> {
+        let admit = |()| match resources::right(head) {
+            Some((right, base)) => self.access.admit(right, base, head).map(drop),
+            None => Ok(()),
+        };
+        self.wall.check(head).and_then(admit).err().map(|error| error.code().info().name)
+    }
 }
 
 #[cfg(test)]

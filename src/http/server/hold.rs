@@ -1,4 +1,4 @@
-//! Requests that wait for a change (`?wait=`): until when, and for whom.
+//! Requests that wait for a change (`?wait=`): until when, and for asked.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use axum::http::Extensions;
 use schemars::json_schema;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::connection::ClientEnd;
 use super::detached;
-use super::limits::BodyPermit;
-use super::waits::{Counted, WaitPermit};
+use super::limits::{BodyPermit, Counted};
 use crate::http::access::{Grant, TokenError};
 use crate::http::answer::error::{Error, Unavailable};
 use crate::http::answer::refused_token::RefusedToken;
@@ -39,16 +39,10 @@ pub(crate) const WAIT: Param<Duration> = Param {
     },
 };
 
-/// How long a request may wait, and for whom.
+/// How long a request may wait, and for asked.
 #[derive(Clone)]
 pub(crate) struct AskedWait {
     wait: Duration,
-    whom: Waiter,
-}
-
-/// For whom a request waits.
-#[derive(Clone)]
-struct Waiter {
     /// `None` for requests that are made inside this process.
     client: Option<ClientEnd>,
     grant: Grant,
@@ -62,11 +56,9 @@ impl AskedWait {
     ) -> Result<Option<Self>, Error> {
         let Some(wait) = query.take(&WAIT)? else { return Ok(None) };
         let client = extensions.get::<ClientEnd>().cloned();
-        Ok(Some(Self { wait, whom: Waiter { client, grant: Grant::of(extensions) } }))
+        Ok(Some(Self { wait, client, grant: Grant::of(extensions) }))
     }
-}
 
-impl Waiter {
     /// Returns once the client has left, or may wait no longer: why the request is refused.
     async fn left(&self) -> Error {
         let left = async {
@@ -99,8 +91,9 @@ const LEFT: &str = "the connection was closed for sending while the request wait
 /// A request that may wait. Dropping it makes room for others.
 pub(crate) struct Waiting {
     wait: Wait,
-    whom: Waiter,
-    _place: (WaitPermit, Counted),
+    asked: AskedWait,
+    _permits: [OwnedSemaphorePermit; 3],
+    _counted: Counted,
 }
 
 impl App {
@@ -108,11 +101,16 @@ impl App {
     ///
     /// # Errors
     /// `overloaded` when too many wait, or hold too much.
-    async fn waiting(&self, whom: Waiter, until: Instant, bytes: usize) -> Result<Waiting, Error> {
-        let place = self.waits.place(REQUEST_BYTES + bytes).await?;
+    async fn waiting(
+        &self,
+        asked: AskedWait,
+        until: Instant,
+        bytes: usize,
+    ) -> Result<Waiting, Error> {
+        let permits = self.waits.place(REQUEST_BYTES + bytes).await?;
         let wait = Wait { until, stop: self.stop.clone() };
         let counted = Counted::new(&self.state.metrics.http_waiting);
-        Ok(Waiting { wait, whom, _place: (place, counted) })
+        Ok(Waiting { wait, asked, _permits: permits, _counted: counted })
     }
 
     /// Room for a write that may wait for its conditions; `None` for one that need not.
@@ -125,10 +123,11 @@ impl App {
         has_conditions: bool,
         bytes: usize,
     ) -> Result<Option<Waiting>, Error> {
-        let Some(AskedWait { wait, whom }) = asked.filter(|_| has_conditions) else {
+        let Some(asked) = asked.filter(|_| has_conditions) else {
             return Ok(None);
         };
-        self.waiting(whom, self.state.clock.instant() + wait, bytes).await.map(Some)
+        let until = self.state.clock.instant() + asked.wait;
+        self.waiting(asked, until, bytes).await.map(Some)
     }
 }
 
@@ -145,7 +144,7 @@ impl Waiting {
         tokio::select! {
             biased;
             decided = decided(self.wait.clone()) => Ok(decided),
-            why = self.whom.left() => Err(why),
+            why = self.asked.left() => Err(why),
         }
     }
 }
@@ -170,14 +169,21 @@ pub(crate) async fn submit(
             drop(permit);
             waiting.decide(|wait| store.write_within(write, Some(wait))).await
         }
-        None => Ok(detached::submit(app, store, write, permit).await),
+        None => {
+            let work = async move {
+                let written = store.write(write).await;
+                drop(permit);
+                written
+            };
+            Ok(detached::to_its_end(app, work).await)
+        }
     }
 }
 
 /// Holds the answer to a read back.
 pub(crate) struct Hold<'a> {
     app: &'a App,
-    held: Option<(Instant, Changes, Waiter)>,
+    held: Option<(Instant, Changes, AskedWait)>,
     waiting: Option<Waiting>,
 }
 
@@ -185,8 +191,7 @@ impl<'a> Hold<'a> {
     /// Begins before the read, so that no change lies between the two.
     pub(crate) fn new(app: &'a App, asked: Option<AskedWait>, scope: Scope) -> Self {
         let State { clock, store, .. } = &app.state;
-        let held = asked
-            .map(|AskedWait { wait, whom }| (clock.instant() + wait, store.changes(scope), whom));
+        let held = asked.map(|asked| (clock.instant() + asked.wait, store.changes(scope), asked));
         Self { app, held, waiting: None }
     }
 
@@ -195,15 +200,15 @@ impl<'a> Hold<'a> {
     /// # Errors
     /// `overloaded` when too many wait; `shutting_down` when the node stops.
     pub(crate) async fn may_change(&mut self) -> Result<bool, Error> {
-        let Some((until, changes, whom)) = &mut self.held else { return Ok(false) };
+        let Some((until, changes, asked)) = &mut self.held else { return Ok(false) };
         if self.waiting.is_none() {
-            self.waiting = Some(self.app.waiting(whom.clone(), *until, 0).await?);
+            self.waiting = Some(self.app.waiting(asked.clone(), *until, 0).await?);
         }
         tokio::select! {
             biased;
             () = self.app.stop.cancelled() => Err(Unavailable::ShuttingDown.into()),
             () = changes.next() => Ok(true),
-            why = whom.left() => Err(why),
+            why = asked.left() => Err(why),
             () = tokio::time::sleep_until(*until) => Ok(false),
         }
     }

@@ -4,14 +4,16 @@
 //! answer. So no two requests can wait for each other. The permit of a body grows with its bytes;
 //! [`BodyBudget`] says why that cannot lock either.
 
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, timeout};
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::sync::{OwnedSemaphorePermit as Permit, Semaphore, watch};
+use tokio::time::timeout;
 
-use super::shares::{Held, PERMIT_WAIT, Shares};
-use crate::config::TrustedProxies;
+use crate::config::{LimitsConfig, TrustedProxies};
 use crate::http::access::address::ClientAddress;
 use crate::http::answer::error::{Error, Unavailable};
 
@@ -31,10 +33,6 @@ pub(crate) struct Budget {
     units_max: u32,
     wait: Duration,
 }
-
-/// A part of a [`Budget`]; dropping it returns it.
-#[derive(Debug)]
-pub(crate) struct Permit(OwnedSemaphorePermit);
 
 /// Memory for answers until they are sent.
 pub(crate) struct AnswerBudget {
@@ -70,14 +68,14 @@ impl Budget {
         }
         let acquired = Arc::clone(&self.units).acquire_many_owned(self.units(bytes));
         match timeout(self.wait, acquired).await {
-            Ok(Ok(permit)) => Ok(Permit(permit)),
+            Ok(Ok(permit)) => Ok(permit),
             Ok(Err(_)) | Err(_) => Err(Unavailable::Overloaded.into()),
         }
     }
 
     /// A permit of `bytes`, `None` if it would have to be waited for.
     fn permit_now(&self, bytes: usize) -> Option<Permit> {
-        Arc::clone(&self.units).try_acquire_many_owned(self.units(bytes)).ok().map(Permit)
+        Arc::clone(&self.units).try_acquire_many_owned(self.units(bytes)).ok()
     }
 
     /// A permit of at most `bytes`, as far as there are some left; `None` if there are none.
@@ -85,13 +83,13 @@ impl Budget {
         let left = u32::try_from(self.units.available_permits()).unwrap_or(u32::MAX);
         let units = self.units(bytes).min(left);
         let taken = Arc::clone(&self.units).try_acquire_many_owned(units).ok()?;
-        (units > 0).then_some(Permit(taken))
+        (units > 0).then_some(taken)
     }
 
     /// Returns all of `permit` that `bytes` do not need.
     pub(crate) fn shrink(&self, permit: &mut Permit, bytes: usize) {
-        let excess = permit.0.num_permits().saturating_sub(self.units(bytes) as usize);
-        drop(permit.0.split(excess));
+        let excess = permit.num_permits().saturating_sub(self.units(bytes) as usize);
+        drop(permit.split(excess));
     }
 }
 
@@ -139,7 +137,7 @@ impl AnswerBudget {
 pub(crate) struct BodyBudget {
     small: Budget,
     large: Budget,
-    last: Budget,
+    reserve: Budget,
     turn: Arc<Semaphore>,
     shares: Shares,
 }
@@ -149,7 +147,8 @@ pub(crate) struct BodyBudget {
 pub(crate) struct BodyPermit {
     small: Option<Permit>,
     large: Option<Permit>,
-    last: Option<(OwnedSemaphorePermit, Option<Permit>)>,
+    turn: Option<Permit>,
+    reserve: Option<Permit>,
     held: Option<Held>,
     /// Who sends it.
     pub(crate) client: Option<ClientAddress>,
@@ -168,12 +167,12 @@ impl BodyBudget {
     /// has a share.
     pub(crate) fn new(bytes_max: usize, body_bytes_max: usize, proxies: &TrustedProxies) -> Self {
         let small = bytes_max / 8;
-        let last = body_bytes_max.min((bytes_max - small) / 2);
-        assert!(small + last < bytes_max, "no part is left for large bodies");
+        let reserve = body_bytes_max.min((bytes_max - small) / 2);
+        assert!(small + reserve < bytes_max, "no part is left for large bodies");
         Self {
             small: Budget::new(small, PERMIT_WAIT),
-            large: Budget::new(bytes_max - small - last, PERMIT_WAIT),
-            last: Budget::new(last, PERMIT_WAIT),
+            large: Budget::new(bytes_max - small - reserve, PERMIT_WAIT),
+            reserve: Budget::new(reserve, PERMIT_WAIT),
             turn: Arc::new(Semaphore::new(1)),
             shares: Shares::new(bytes_max, proxies),
         }
@@ -184,7 +183,7 @@ impl BodyBudget {
     /// # Errors
     /// `overloaded` after the budget's wait.
     pub(crate) async fn grow(&self, permit: &mut BodyPermit, bytes: usize) -> Result<(), Error> {
-        if bytes <= LARGE_BYTES_MIN && permit.large.is_none() && permit.last.is_none() {
+        if bytes <= LARGE_BYTES_MIN && permit.large.is_none() && permit.turn.is_none() {
             let more = missing(bytes, &[permit.small.as_ref()]);
             if more > 0 {
                 add(&mut permit.small, self.small.permit(more).await?);
@@ -194,12 +193,11 @@ impl BodyBudget {
         if permit.held.is_none() {
             permit.held = self.shares.hold(permit.client, permit.bytes_max).await?;
         }
-        let held = permit.last.as_ref().and_then(|(_, last)| last.as_ref());
-        let more = missing(bytes, &[permit.large.as_ref(), held]);
+        let more = missing(bytes, &[permit.large.as_ref(), permit.reserve.as_ref()]);
         if more == 0 {
             return Ok(());
         }
-        if permit.last.is_none() {
+        if permit.turn.is_none() {
             if let Some(more) = self.large.permit_now(more) {
                 add(&mut permit.large, more);
             } else {
@@ -207,16 +205,14 @@ impl BodyBudget {
                     biased;
                     more = self.large.permit(more) => add(&mut permit.large, more?),
                     // the semaphore is never closed
-                    Ok(turn) = Arc::clone(&self.turn).acquire_owned() => {
-                        permit.last = Some((turn, None));
-                    }
+                    Ok(turn) = Arc::clone(&self.turn).acquire_owned() => permit.turn = Some(turn),
                 }
             }
         }
-        if let Some((_, last)) = &mut permit.last
-            && let Some(more) = self.last.rest(more)
+        if permit.turn.is_some()
+            && let Some(more) = self.reserve.rest(more)
         {
-            add(last, more);
+            add(&mut permit.reserve, more);
         }
         permit.small = None;
         Ok(())
@@ -224,7 +220,7 @@ impl BodyBudget {
 
     /// Returns what `bytes` do not need.
     pub(crate) fn shrink(&self, permit: &mut BodyPermit, bytes: usize) {
-        if let (Some(large), None) = (&mut permit.large, &permit.last) {
+        if let (Some(large), None) = (&mut permit.large, &permit.turn) {
             self.large.shrink(large, bytes);
         }
         if let Some(small) = &mut permit.small {
@@ -238,39 +234,156 @@ impl BodyBudget {
 
 /// How many bytes the permits lack to cover `bytes`.
 fn missing(bytes: usize, permits: &[Option<&Permit>]) -> usize {
-    let held: usize = permits.iter().flatten().map(|permit| permit.0.num_permits()).sum();
+    let held: usize = permits.iter().flatten().map(|permit| permit.num_permits()).sum();
     bytes.saturating_sub(held * UNIT_BYTES)
 }
 
 fn add(permit: &mut Option<Permit>, more: Permit) {
     match permit {
-        Some(permit) => permit.0.merge(more.0),
+        Some(permit) => permit.merge(more),
         None => *permit = Some(more),
     }
 }
 
-/// The end of the patience with a client that sends a body: bytes extend it, at [`BYTE_TIME`] each,
-/// but never beyond the longest silence from now.
-pub(crate) struct Pace {
-    silence_max: Duration,
-    /// When the body ends as too slow.
-    pub(crate) deadline: Instant,
+/// How long a request waits for a permit before it is refused as `overloaded`.
+pub(crate) const PERMIT_WAIT: Duration = Duration::from_secs(5);
+
+/// An address waits once it holds this part of the budget.
+const ADDRESS_PART: usize = 4;
+
+/// The shares of all addresses in one budget.
+struct Shares {
+    bytes_max: usize,
+    proxies: TrustedProxies,
+    open: Mutex<HashMap<IpAddr, Weak<Share>>>,
 }
 
-impl Pace {
-    pub(crate) fn new(now: Instant, silence_max: Duration) -> Self {
-        Self { silence_max, deadline: now + silence_max }
+/// What one address holds.
+#[derive(Debug, Default)]
+struct Share {
+    /// Keeps requests in order, and lets only one at a time look for room.
+    turn: tokio::sync::Mutex<()>,
+    bytes: watch::Sender<usize>,
+}
+
+/// Bytes that count for an address until this is dropped.
+#[derive(Debug)]
+struct Held {
+    share: Arc<Share>,
+    bytes: usize,
+}
+
+impl Shares {
+    /// The shares in a budget of `budget_bytes`.
+    fn new(budget_bytes: usize, proxies: &TrustedProxies) -> Self {
+        let bytes_max = (budget_bytes / ADDRESS_PART).max(1);
+        Self { bytes_max, proxies: proxies.clone(), open: Mutex::default() }
     }
 
-    /// Notes that `bytes` came.
-    pub(crate) fn came(&mut self, bytes: usize, now: Instant) {
-        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        self.deadline = (self.deadline + BYTE_TIME * bytes).min(now + self.silence_max);
+    /// Waits until the address of `client` holds less than its share, and counts `bytes` for it.
+    /// That may exceed the share: otherwise a small budget would refuse large values for ever.
+    /// `None` for clients that have no limits by address.
+    ///
+    /// # Errors
+    /// `overloaded` after [`PERMIT_WAIT`].
+    async fn hold(
+        &self,
+        client: Option<ClientAddress>,
+        bytes: usize,
+    ) -> Result<Option<Held>, Error> {
+        let Some(address) = client.and_then(|client| client.limited(&self.proxies)) else {
+            return Ok(None);
+        };
+        let share = self.share(address);
+        let counted = async {
+            let _turn = share.turn.lock().await;
+            // fails only without a sender
+            let _ = share.bytes.subscribe().wait_for(|held| *held < self.bytes_max).await;
+            share.bytes.send_modify(|held| *held += bytes);
+        };
+        timeout(PERMIT_WAIT, counted).await.map_err(|_| Unavailable::Overloaded)?;
+        Ok(Some(Held { share, bytes }))
     }
 
-    /// Leaves out a time in which the client was not asked for bytes.
-    pub(crate) fn paused(&mut self, pause: Duration) {
-        self.deadline += pause;
+    fn share(&self, address: IpAddr) -> Arc<Share> {
+        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(share) = open.get(&address).and_then(Weak::upgrade) {
+            return share;
+        }
+        open.retain(|_, share| share.strong_count() > 0);
+        let share = Arc::default();
+        open.insert(address, Arc::downgrade(&share));
+        share
+    }
+}
+
+impl Held {
+    /// Returns all that `bytes` do not need.
+    fn shrink(&mut self, bytes: usize) {
+        let excess = self.bytes.saturating_sub(bytes);
+        self.bytes -= excess;
+        self.share.bytes.send_modify(|held| *held -= excess);
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        self.shrink(0);
+    }
+}
+
+/// The limits of all requests that wait.
+pub(crate) struct Waits {
+    count: Arc<Semaphore>,
+    bytes: Budget,
+    /// Connections that watches and waiting requests may hold: some stay free for others.
+    connections: Arc<Semaphore>,
+}
+
+impl Waits {
+    pub(crate) fn new(limits: &LimitsConfig) -> Self {
+        Self {
+            count: Arc::new(Semaphore::new(limits.waiting_max)),
+            bytes: Budget::new(limits.waiting_bytes_max, Duration::ZERO),
+            connections: Arc::new(Semaphore::new((limits.connections_max / 4 * 3).max(1))),
+        }
+    }
+
+    /// Takes a connection for as long as a client may wait or watch.
+    ///
+    /// # Errors
+    /// `overloaded` when these have their share of connections.
+    pub(crate) fn connection(&self) -> Result<Permit, Error> {
+        let taken = Arc::clone(&self.connections).try_acquire_owned();
+        taken.map_err(|_| Unavailable::Crowded.into())
+    }
+
+    /// Room for a request that waits and holds so many bytes.
+    ///
+    /// # Errors
+    /// `overloaded` when too many wait, or hold too much.
+    pub(crate) async fn place(&self, bytes: usize) -> Result<[Permit; 3], Error> {
+        let count = Arc::clone(&self.count).try_acquire_owned();
+        let count = count.map_err(|_| Unavailable::Waiting)?;
+        let connection = self.connection()?;
+        let bytes = self.bytes.permit(bytes).await.map_err(|_| Unavailable::Waiting)?;
+        Ok([count, connection, bytes])
+    }
+}
+
+/// Counts one in a gauge for as long as it lives.
+pub(crate) struct Counted(Gauge);
+
+impl Counted {
+    pub(crate) fn new(gauge: &Gauge) -> Self {
+        gauge.inc();
+        Self(gauge.clone())
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.0.dec();
     }
 }
 
@@ -286,11 +399,11 @@ mod tests {
         assert!(matches!(refused, Err(Error::Unavailable(Unavailable::Overloaded))));
         let one = budget.permit(0).await.unwrap();
         budget.shrink(&mut most, UNIT_BYTES + 1);
-        assert_eq!(most.0.num_permits(), 2);
+        assert_eq!(most.num_permits(), 2);
         drop(one);
         drop(most);
         let all = budget.permit(100 * UNIT_BYTES).await.unwrap();
-        assert_eq!(all.0.num_permits(), 10, "never more than the budget");
+        assert_eq!(all.num_permits(), 10, "never more than the budget");
         drop(all);
         assert_eq!(budget.units.available_permits(), 10);
     }
@@ -318,7 +431,7 @@ mod tests {
         while let Some(grown) = growing.join_next().await {
             grown.unwrap();
         }
-        for part in [&budget.small, &budget.large, &budget.last] {
+        for part in [&budget.small, &budget.large, &budget.reserve] {
             assert_eq!(part.units.available_permits(), part.units_max as usize);
         }
     }
@@ -340,19 +453,74 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_steady_client_has_all_the_time_that_its_bytes_need() {
-        let (seconds, start) = (Duration::from_secs, crate::clock::Clock::system().instant());
-        let mut pace = Pace::new(start, seconds(30));
-        for second in 1..100_000 {
-            assert!(start + seconds(second) < pace.deadline);
-            pace.came(1000, start + seconds(second));
+    fn client(address: &str) -> ClientAddress {
+        ClientAddress(address.parse().unwrap())
+    }
+
+    fn proxies() -> TrustedProxies {
+        TrustedProxies::try_from(vec!["198.51.100.1".to_owned()]).unwrap()
+    }
+
+    /// Paused time: waits that nothing ends time out at once.
+    #[tokio::test(start_paused = true)]
+    async fn slow_readers_of_one_address_leave_memory_for_the_answers_of_others() {
+        let budget = AnswerBudget::new(64 * MIB, &proxies());
+        let mut unread = Vec::new();
+        while let Ok(permit) = budget.permit(Some(client("192.0.2.1")), 5 * MIB).await {
+            unread.push(permit.unwrap());
         }
-        let mut slow = Pace::new(start, seconds(30));
-        slow.came(25, start + seconds(29));
-        assert_eq!(slow.deadline, start + seconds(30) + Duration::from_millis(25));
-        let mut silent = Pace::new(start, seconds(30));
-        silent.came(16 << 20, start);
-        assert_eq!(silent.deadline, start + seconds(30), "bytes buy no silence");
+        assert_eq!(unread.len(), 4, "a quarter, and what the last one takes beyond it");
+        for other in ["192.0.2.2", "127.0.0.1", "198.51.100.1"] {
+            drop(budget.permit(Some(client(other)), 40 * MIB).await.unwrap());
+        }
+        budget.shrink(&mut unread[0], 1000);
+        budget
+            .permit(Some(client("192.0.2.1")), 5 * MIB)
+            .await
+            .expect("less than its share is unread");
+        drop(unread);
+        let all = [(); 8].map(|()| budget.permit(Some(client("127.0.0.1")), 8 * MIB));
+        let all = futures_util::future::join_all(all).await;
+        assert!(all.iter().all(Result::is_ok), "loopback has no limit of its own");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_senders_of_one_address_leave_memory_for_the_bodies_of_others() {
+        let budget = BodyBudget::new(64 * MIB, 16 * MIB, &proxies());
+        let send = async |address: &str| {
+            let mut permit = BodyPermit::new(Some(client(address)), 8 * MIB);
+            budget.grow(&mut permit, MIB).await.map(|()| permit)
+        };
+        let mut unfinished = Vec::new();
+        while let Ok(permit) = send("192.0.2.1").await {
+            unfinished.push(permit);
+        }
+        assert_eq!(unfinished.len(), 2, "they count with all that they may become");
+        for permit in &mut unfinished {
+            budget.grow(permit, 8 * MIB).await.expect("who has begun may go on");
+        }
+        let mut small = BodyPermit::new(Some(client("192.0.2.1")), 1000);
+        budget.grow(&mut small, 1000).await.expect("small bodies are not counted");
+        let mut other = send("192.0.2.2").await.unwrap();
+        budget.grow(&mut other, 8 * MIB).await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_wait_for_the_share_of_their_address_in_order_and_it_is_forgotten() {
+        let shares = Shares::new(ADDRESS_PART, &proxies());
+        let first = shares.hold(Some(client("2001:db8::1")), 9).await.unwrap();
+        let (second, third) = (
+            shares.hold(Some(client("2001:db8::2")), 9),
+            shares.hold(Some(client("2001:db8::3")), 9),
+        );
+        let (mut second, mut third) = (std::pin::pin!(second), std::pin::pin!(third));
+        assert!(futures_util::poll!(&mut second).is_pending());
+        assert!(futures_util::poll!(&mut third).is_pending());
+        drop(first);
+        assert!(futures_util::poll!(&mut third).is_pending());
+        drop(second.await.unwrap());
+        drop(third.await.unwrap());
+        drop(shares.hold(Some(client("192.0.2.1")), 9).await.unwrap());
+        assert_eq!(shares.open.lock().unwrap().len(), 1);
     }
 }

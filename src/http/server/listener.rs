@@ -23,13 +23,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::activity::{Activity, ConnectionState};
 use super::connection::{
-    ClientEnd, DRAIN_WAIT, HEAD_BYTES_MAX, ResetOnCut, Socket, close, say_farewell, silence,
-    write_last,
+    ClientEnd, DRAIN_WAIT, HEAD_BYTES_MAX, STOP_GRACE, Socket, Transport, Wire, close, prepare,
+    say_farewell, silence, write_last,
 };
 use super::crowd::{Crowd, Seat};
 use super::front::Front;
-use super::https::{self, Beginning, Transport};
-use super::wire::{Wire, prepare};
+use super::https;
+use crate::clock::Clock;
 use crate::config::LimitsConfig;
 use crate::http::answer::error::{Error, Unavailable};
 use crate::http::state::State;
@@ -41,9 +41,6 @@ const ACCEPT_WARNING_EVERY: Duration = Duration::from_secs(10);
 /// How much longer than it says the server keeps an idle connection, so that a client that uses the
 /// time whole does not meet the end.
 const IDLE_GRACE: Duration = Duration::from_secs(1);
-/// How long a stopping node looks for requests that were sent before, on connections that seem
-/// idle.
-const STOP_GRACE: Duration = Duration::from_millis(300);
 /// How long a stopping node waits for a connection that may be in the system's queue.
 const STOP_ACCEPT_WAIT: Duration = Duration::from_millis(20);
 /// How long that of a surplus connection.
@@ -51,6 +48,7 @@ const SURPLUS_DRAIN: Duration = Duration::from_secs(1);
 /// How long a surplus connection may be silent.
 const SURPLUS_SILENCE: Duration = Duration::from_secs(5);
 
+const MALFORMED: &str = "this is not an HTTP/1.1 request, or its header is too large";
 /// What a client is told that speaks plain HTTP to a port with TLS.
 const SPEAKS_HTTPS: &str = "this port speaks HTTPS; use a URL that begins with https://";
 /// The reverse. Clients call it a wrong version of TLS.
@@ -63,34 +61,36 @@ const SPEAKS_HTTP: &str =
 pub async fn serve(listener: TcpListener, state: State, stop: CancellationToken) {
     let shutdown_wait = state.config.limits.shutdown_wait;
     let address = listener.local_addr().unwrap_or(state.config.http.listen);
-    let crowd = Crowd::new(&state.config, state.clock.clone(), Arc::clone(&state.metrics));
+    let clock = state.clock.clone();
+    let crowd = Crowd::new(&state.config, clock.clone(), Arc::clone(&state.metrics));
     let loopback = address.ip().to_canonical().is_loopback();
     let front = Arc::new(Front::new(state, loopback, stop.clone()));
     let mut connections = JoinSet::new();
-    let mut door = Door { listener, warned: None };
+    let mut warned_at = None;
     let open = |(stream, peer): (TcpStream, SocketAddr)| {
         connection(stream, crowd.enter(peer.ip()), Arc::clone(&front), stop.clone())
     };
     loop {
+        let has_room = connections.len() < crowd.capacity();
         tokio::select! {
             biased;
             () = stop.cancelled() => break,
             Some(_) = connections.join_next() => {}
-            accepted = door.accept(&crowd, &front), if connections.len() < crowd.capacity() => {
+            accepted = accept(&listener, &crowd, &clock, &mut warned_at), if has_room => {
                 connections.spawn(open(accepted));
             }
-            () = sleep(ACCEPT_PAUSE), if connections.len() >= crowd.capacity() => crowd.make_room(),
+            () = sleep(ACCEPT_PAUSE), if !has_room => crowd.make_room(),
         }
     }
     // what waits in the system's queue may have been sent before the stop: closing would reset it
     let queued = async {
-        while let Ok(Ok(accepted)) = timeout(STOP_ACCEPT_WAIT, door.listener.accept()).await {
+        while let Ok(Ok(accepted)) = timeout(STOP_ACCEPT_WAIT, listener.accept()).await {
             connections.spawn(open(accepted));
         }
     };
     // fails if connections keep coming
     let _ = timeout(STOP_GRACE, queued).await;
-    drop(door);
+    drop(listener);
     if timeout(shutdown_wait, join_all(&mut connections)).await.is_err() {
         tracing::warn!(
             open = connections.len(),
@@ -109,45 +109,27 @@ async fn join_all(tasks: &mut JoinSet<()>) {
     while tasks.join_next().await.is_some() {}
 }
 
-/// Where connections come in.
-struct Door {
-    listener: TcpListener,
-    /// When a failure was last warned of.
-    warned: Option<Instant>,
-}
-
-impl Door {
-    /// Waits for a connection; more connections wait in the system's queue.
-    async fn accept(&mut self, crowd: &Crowd, front: &Front) -> (TcpStream, SocketAddr) {
-        loop {
-            let error = match self.listener.accept().await {
-                Ok(accepted) => return accepted,
-                Err(error) => error,
-            };
-            let now = front.app.state.clock.instant();
-            if self.warned.is_none_or(|warned| now - warned >= ACCEPT_WARNING_EVERY) {
-                self.warned = Some(now);
-                tracing::warn!(%error, "cannot accept connections; ending idle ones, trying again");
-            }
-            // the system may have no descriptor left
-            crowd.make_room();
-            sleep(ACCEPT_PAUSE).await;
+/// Waits for a connection; more connections wait in the system's queue.
+async fn accept(
+    listener: &TcpListener,
+    crowd: &Crowd,
+    clock: &Clock,
+    warned_at: &mut Option<Instant>,
+) -> (TcpStream, SocketAddr) {
+    loop {
+        let error = match listener.accept().await {
+            Ok(accepted) => return accepted,
+            Err(error) => error,
+        };
+        let now = clock.instant();
+        if warned_at.is_none_or(|warned| now - warned >= ACCEPT_WARNING_EVERY) {
+            *warned_at = Some(now);
+            tracing::warn!(%error, "cannot accept connections; ending idle ones, trying again");
         }
+        // the system may have no descriptor left
+        crowd.make_room();
+        sleep(ACCEPT_PAUSE).await;
     }
-}
-
-/// Why a connection ends.
-enum Ending {
-    /// hyper is done with it.
-    Done(Result<(), hyper::Error>),
-    /// The client speaks TLS where this door does not, or the reverse; this tells it.
-    Foreign(&'static str),
-    /// The client was silent for too long.
-    Silent,
-    /// It makes room for another one.
-    Leaves,
-    /// The node stops.
-    Stopped,
 }
 
 async fn connection(
@@ -160,29 +142,19 @@ async fn connection(
     let state = &front.app.state;
     prepare(&stream, state.config.limits.request_timeout);
     let (stream, seen) = (Arc::new(stream), Arc::clone(&seat.seen));
-    let reset = ResetOnCut { stream: Arc::clone(&stream), seen: Arc::clone(&seen) };
-    let (idle_max, head_max) = silence_max(&state.config.limits, &seen);
-    let wire = Wire::new(Arc::clone(&stream), state.clock.clone(), head_max);
-    let beginning = match &state.https {
-        Some(https) => https.begin((&*stream, wire), &seen, head_max, &stop).await,
-        None => Beginning::Open(Either::Left(wire)),
+    let (_, head_max) = silence_max(&state.config.limits, &seen);
+    let wire = Wire::new(Arc::clone(&stream), Arc::clone(&seen), head_max);
+    let transport = match &state.https {
+        Some(https) => https.begin(&stream, wire, &seen, head_max, &stop).await,
+        None => Some(Either::Left(wire)),
     };
-    let (ending, mut transport) = match beginning {
-        Beginning::Open(transport) => {
-            converse(transport, &stream, &seen, &front, &stop, (idle_max, head_max)).await
+    let (refused, mut transport) = match transport {
+        Some(plain @ Either::Left(_)) if state.https.is_some() => {
+            (Some(Error::bad(SPEAKS_HTTPS)), plain)
         }
-        Beginning::Plain(transport) => (Ending::Foreign(SPEAKS_HTTPS), transport),
-        // the client may still read the alert that says why
-        Beginning::Failed => return close(&stream, Some(SURPLUS_DRAIN)).await,
-    };
-    let refused = match ending {
-        Ending::Done(Ok(())) => None,
-        Ending::Done(Err(error)) => refusal(&error),
-        Ending::Foreign(why) => Some(Error::bad(why)),
-        _ if seen.activity() != Activity::Head => None,
-        Ending::Silent => Some(Error::RequestTimeout),
-        Ending::Leaves => Some(Unavailable::Crowded.into()),
-        Ending::Stopped => Some(Unavailable::ShuttingDown.into()),
+        Some(transport) => converse(transport, &stream, &seen, &front, &stop).await,
+        // Give the client a chance to read the TLS alert.
+        None => return close(&stream, Some(SURPLUS_DRAIN)).await,
     };
     if let Some(refused) = &refused
         && !seen.is_busy()
@@ -198,14 +170,6 @@ async fn connection(
         let drain_wait = if seen.is_surplus() { SURPLUS_DRAIN } else { DRAIN_WAIT };
         close(&stream, drain.then_some(drain_wait)).await;
     }
-    drop((reset, seat));
-}
-
-/// The answer to a connection that ended because of its bytes; `None` if the client left.
-fn refusal(error: &hyper::Error) -> Option<Error> {
-    error.is_parse().then(|| {
-        Error::bad("this is not an HTTP/1.1 request, or its header is too large; correct it")
-    })
 }
 
 /// Serves the requests of a connection, one after the other. Returns what is left of it.
@@ -215,8 +179,8 @@ async fn converse(
     seen: &Arc<ConnectionState>,
     front: &Arc<Front>,
     stop: &CancellationToken,
-    (idle_max, head_max): (Duration, Duration),
-) -> (Ending, Transport) {
+) -> (Option<Error>, Transport) {
+    let (idle_max, head_max) = silence_max(&front.app.state.config.limits, seen);
     let service = service_fn(move |mut request: Request<Incoming>| async move {
         request.extensions_mut().insert(ClientEnd(Arc::clone(stream)));
         Ok::<_, Infallible>(front.answer(request, seen).await)
@@ -225,30 +189,36 @@ async fn converse(
         .max_buf_size(HEAD_BYTES_MAX)
         // a client may close its sending side and still wait for the answer
         .half_close(true)
-        .serve_connection(TokioIo::new(Socket::new(transport, Arc::clone(seen))), service);
+        .serve_connection(TokioIo::new(Socket { transport, seen: Arc::clone(seen) }), service);
+    // `Ok` if hyper finished with the connection, `Err` if we interrupted it.
     let ending = async {
         tokio::select! {
             biased;
-            ended = &mut serving => return Ending::Done(ended),
-            () = silence(seen, idle_max, head_max) => return Ending::Silent,
-            () = seen.makes_room(stream) => return Ending::Leaves,
+            ended = &mut serving => return Ok(ended),
+            () = silence(seen, idle_max, head_max) => return Err(Error::RequestTimeout),
+            () = seen.makes_room(stream) => return Err(Unavailable::Crowded.into()),
             () = stop.cancelled() => {}
         }
         tokio::select! {
             biased;
-            ended = &mut serving => return Ending::Done(ended),
+            ended = &mut serving => return Ok(ended),
             () = busy(seen) => {}
-            () = sleep(STOP_GRACE) => return Ending::Stopped,
+            () = sleep(STOP_GRACE) => return Err(Unavailable::ShuttingDown.into()),
         }
         Pin::new(&mut serving).graceful_shutdown();
-        Ending::Done((&mut serving).await)
+        Ok((&mut serving).await)
     }
     .await;
     let Parts { io, read_buf, .. } = serving.into_parts();
-    let is_unread = matches!(&ending, Ending::Done(Err(error)) if error.is_parse());
-    let is_tls = is_unread && https::is_begun_by(&read_buf);
-    let ending = if is_tls { Ending::Foreign(SPEAKS_HTTP) } else { ending };
-    (ending, io.into_inner().into_transport())
+    let refused = match ending {
+        Ok(Err(error)) if error.is_parse() => {
+            Some(Error::bad(if https::is_begun_by(&read_buf) { SPEAKS_HTTP } else { MALFORMED }))
+        }
+        Ok(_) => None,
+        // Only a client that has started a request expects a response.
+        Err(error) => (seen.activity() == Activity::Head).then_some(error),
+    };
+    (refused, io.into_inner().transport)
 }
 
 /// How long a connection may be idle, and how long the head of a request may take.

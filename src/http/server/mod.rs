@@ -11,20 +11,16 @@
 //!   address may take of them; [`detached`]: writes that outlive their client; [`waits`], [`hold`]:
 //!   requests that wait for a change.
 
-pub(crate) mod activity;
-pub(crate) mod audit;
-pub(crate) mod browsers;
-pub(crate) mod connection;
+mod activity;
+mod audit;
+mod browsers;
+mod connection;
 pub(crate) mod counts;
 pub(crate) mod crowd;
 pub(crate) mod detached;
 pub(crate) mod front;
-pub(crate) mod head_check;
 pub(crate) mod hold;
 pub(crate) mod https;
 pub(crate) mod limits;
 pub(crate) mod listener;
 mod pressure;
-pub(crate) mod shares;
-pub(crate) mod waits;
-mod wire;

@@ -9,7 +9,7 @@ use http_body_util::BodyExt;
 
 use super::rig;
 use crate::http::server::limits::LARGE_BYTES_MIN;
-use crate::http::server::shares::PERMIT_WAIT;
+use crate::http::server::limits::PERMIT_WAIT;
 use crate::http::state::App;
 use crate::store::memory::Memory;
 

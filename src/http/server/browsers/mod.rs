@@ -44,15 +44,6 @@ pub(crate) struct Wall {
     origins: Vec<WebOrigin>,
 }
 
-/// What an answer says to a browser.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Admission {
-    /// The named origin that the request comes from.
-    origin: Option<HeaderValue>,
-    /// Whether the answer depends on the origin.
-    varies: bool,
-}
-
 impl Wall {
     pub(crate) fn new(http: &HttpConfig, loopback: bool) -> Self {
         Self {
@@ -62,11 +53,17 @@ impl Wall {
         }
     }
 
-    /// What the answer to a request with these headers says to a browser, whether or not it passes.
-    pub(crate) fn admission(&self, headers: &HeaderMap) -> Admission {
-        let named = self.named_origin(headers);
-        let varies = !self.origins.is_empty() || headers.contains_key(ORIGIN);
-        Admission { origin: named.cloned(), varies }
+    /// Returns the CORS header fields to append to the response, even if the request is rejected.
+    pub(crate) fn cors_headers(&self, request: &HeaderMap) -> Vec<(HeaderName, HeaderValue)> {
+        let mut fields = Vec::new();
+        if !self.origins.is_empty() || request.contains_key(ORIGIN) {
+            fields.push((VARY, HeaderValue::from_static("origin")));
+        }
+        if let Some(origin) = self.named_origin(request) {
+            fields.push((ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone()));
+            fields.push((ACCESS_CONTROL_EXPOSE_HEADERS, EXPOSED));
+        }
+        fields
     }
 
     /// Refuses what no client of this node sends.
@@ -88,6 +85,31 @@ impl Wall {
             return Err(Error::Forbidden(FOREIGN_PAGE));
         }
         check_coding(&request.headers)
+    }
+
+    /// The answer to a preflight, `None` if the request is none. The browser asks before a page of a
+    /// named origin sends a request, and never sends a token with the question.
+    pub(crate) fn preflight(&self, request: &Parts) -> Option<Response> {
+        let asks = request.headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD);
+        if request.method != Method::OPTIONS || !asks {
+            return None;
+        }
+        self.named_origin(&request.headers)?;
+        let resource = resources::RESOURCES.get(resources::find(request.uri.path())?)?;
+        let methods: Vec<_> = resource.operations.iter().map(|op| op.verb.name()).collect();
+        let mut response = Response::new(axum::body::Body::empty());
+        *response.status_mut() = StatusCode::NO_CONTENT;
+        let headers = response.headers_mut();
+        headers
+            .insert(ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_str(&methods.join(", ")).ok()?);
+        if let Some(asked) = request.headers.get(ACCESS_CONTROL_REQUEST_HEADERS) {
+            headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, asked.clone());
+        }
+        if request.headers.contains_key(REQUEST_PRIVATE_NETWORK) {
+            headers.insert(ALLOW_PRIVATE_NETWORK, HeaderValue::from_static("true"));
+        }
+        headers.insert(ACCESS_CONTROL_MAX_AGE, PREFLIGHT_SECONDS);
+        Some(response)
     }
 
     fn is_own(&self, host: &WebHost) -> bool {
@@ -167,43 +189,6 @@ fn check_coding(headers: &HeaderMap) -> Result<(), Error> {
         Ok(None) => Ok(()),
         Ok(Some(value)) if chunked(value) => Ok(()),
         _ => Err(Error::TransferCoding),
-    }
-}
-
-/// The answer to a preflight, `None` if the request is none. The browser asks before a page of a
-/// named origin sends a request, and never sends a token with the question.
-pub(crate) fn preflight(request: &Parts, admission: &Admission) -> Option<Response> {
-    admission.origin.as_ref()?;
-    let asks = request.headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD);
-    if request.method != Method::OPTIONS || !asks {
-        return None;
-    }
-    let resource = resources::RESOURCES.get(resources::find(request.uri.path())?)?;
-    let methods: Vec<_> = resource.operations.iter().map(|op| op.verb.name()).collect();
-    let mut response = Response::new(axum::body::Body::empty());
-    *response.status_mut() = StatusCode::NO_CONTENT;
-    let headers = response.headers_mut();
-    headers.insert(ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_str(&methods.join(", ")).ok()?);
-    if let Some(asked) = request.headers.get(ACCESS_CONTROL_REQUEST_HEADERS) {
-        headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, asked.clone());
-    }
-    if request.headers.contains_key(REQUEST_PRIVATE_NETWORK) {
-        headers.insert(ALLOW_PRIVATE_NETWORK, HeaderValue::from_static("true"));
-    }
-    headers.insert(ACCESS_CONTROL_MAX_AGE, PREFLIGHT_SECONDS);
-    Some(response)
-}
-
-impl Admission {
-    /// Adds what a browser must know before it shows the answer to a page.
-    pub(crate) fn dress(self, headers: &mut HeaderMap) {
-        if self.varies {
-            headers.append(VARY, HeaderValue::from_static("origin"));
-        }
-        if let Some(origin) = self.origin {
-            headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-            headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, EXPOSED);
-        }
     }
 }
 

@@ -148,7 +148,7 @@ fn a_preflight_of_a_named_origin_is_answered_and_no_other() {
     let asked = ("access-control-request-method", "PUT");
     let answer = |path, headers: &[(&str, &str)]| {
         let parts = parts("OPTIONS", path, headers);
-        preflight(&parts, &wall.admission(&parts.headers))
+        wall.preflight(&parts)
     };
     let named = ("origin", "https://app.example");
     let fields = ("access-control-request-headers", "if-match, authorization");
@@ -168,7 +168,7 @@ fn an_answer_names_the_origin_that_may_read_it() {
     let dressed = |wall: &Wall, headers: &[(&str, &str)]| {
         let mut answer = HeaderMap::new();
         answer.insert(VARY, HeaderValue::from_static("accept"));
-        wall.admission(&parts("GET", "/", headers).headers).dress(&mut answer);
+        answer.extend(wall.cors_headers(&parts("GET", "/", headers).headers));
         answer
     };
     let named = dressed(&wall(true), &[("origin", "https://app.example")]);

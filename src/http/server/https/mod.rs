@@ -13,12 +13,11 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 
 use super::activity::ConnectionState;
-use super::wire::Wire;
+use super::connection::{STOP_GRACE, Transport, Wire};
 use crate::certificate::files::{CertifiedFiles, provider, unusable};
 use crate::certificate::renewal::{DoorFiles, DoorView, Loaded, Renewal};
 use crate::certificate::{CertificateError, FileFindings};
@@ -27,30 +26,13 @@ use crate::telemetry::Metrics;
 
 /// What is spoken over TLS, the best first.
 const PROTOCOLS: [&[u8]; 2] = [b"http/1.1", b"http/1.0"];
-/// The types of records (RFC 8446 section 5.1).
-const ALERT: u8 = 21;
+/// The TLS record type of a handshake (RFC 8446, section 5.1).
 const HANDSHAKE: u8 = 22;
-const ENCRYPTED: u8 = 23;
-/// The type, the version and the length of a record.
-pub(crate) const RECORD_HEAD_BYTES: usize = 5;
-/// The length of an alert in TLS 1.3: two bytes, its type and the tag of the cipher.
-const ENCRYPTED_ALERT_BYTES: u8 = 2 + 1 + 16;
-/// How long a stopping node lets handshakes go on.
-const STOP_GRACE: Duration = Duration::from_millis(300);
-
-/// The bytes of a connection, in the clear or through TLS.
-pub(crate) type Transport = Either<Wire, Box<TlsStream<Wire>>>;
 
 /// Whether a client that sent `bytes` has begun TLS.
 pub(crate) fn is_begun_by(bytes: &[u8]) -> bool {
     // the version that it says first is 3.x for all that are in use
     matches!(bytes, [HANDSHAKE] | [HANDSHAKE, 3, ..])
-}
-
-/// Whether a client that sends `bytes` between two requests says that it will send no more. No
-/// request begins like this.
-pub(crate) fn is_farewell(bytes: &[u8]) -> bool {
-    matches!(bytes, [ALERT, ..] | [ENCRYPTED, _, _, 0, ENCRYPTED_ALERT_BYTES])
 }
 
 /// The certificate that this door shows.
@@ -61,16 +43,6 @@ pub struct Https(watch::Receiver<Arc<ServerConfig>>);
 pub struct HttpsRenewal {
     renewal: Renewal<Arc<ServerConfig>>,
     shown: watch::Sender<Arc<ServerConfig>>,
-}
-
-/// How a connection began.
-pub(crate) enum Beginning {
-    /// Both sides can speak.
-    Open(Transport),
-    /// The client speaks HTTP without TLS.
-    Plain(Transport),
-    /// There is nobody to speak to.
-    Failed,
 }
 
 impl Https {
@@ -98,52 +70,51 @@ impl Https {
         Ok((Self(seen), HttpsRenewal { renewal, shown }))
     }
 
-    /// Begins a connection within `most`, unless it is told to end, or the node stops.
+    /// Begins a connection within `limit`, unless it is told to end, or the node stops.
     pub(crate) async fn begin(
         &self,
-        (stream, wire): (&TcpStream, Wire),
+        stream: &TcpStream,
+        wire: Wire,
         seen: &ConnectionState,
-        most: Duration,
+        limit: Duration,
         stop: &CancellationToken,
-    ) -> Beginning {
+    ) -> Option<Transport> {
         let stopped = async {
             stop.cancelled().await;
             sleep(STOP_GRACE).await;
         };
         tokio::select! {
             biased;
-            begun = timeout(most, self.shake_hands(stream, wire, seen)) => {
-                begun.unwrap_or(Beginning::Failed)
-            }
-            () = seen.makes_room(stream) => Beginning::Failed,
-            () = stopped => Beginning::Failed,
+            begun = timeout(limit, self.handshake(stream, wire, seen)) => begun.ok().flatten(),
+            () = seen.makes_room(stream) => None,
+            () = stopped => None,
         }
     }
 
-    async fn shake_hands(
+    async fn handshake(
         &self,
         stream: &TcpStream,
         wire: Wire,
         seen: &ConnectionState,
-    ) -> Beginning {
+    ) -> Option<Transport> {
         let mut first = [0];
         if !matches!(stream.peek(&mut first).await, Ok(1..)) {
-            return Beginning::Failed;
+            return None;
         }
         // from here on it is as slow as a client that sends a head
         seen.has_read();
         if !is_begun_by(&first) {
-            return Beginning::Plain(Either::Left(wire));
+            return Some(Either::Left(wire));
         }
         let config = Arc::clone(&self.0.borrow());
         match TlsAcceptor::from(config).accept(wire).await {
             Ok(stream) => {
                 seen.stay_idle();
-                Beginning::Open(Either::Right(Box::new(stream)))
+                Some(Either::Right(Box::new(stream)))
             }
             Err(error) => {
                 tracing::debug!(%error, "a handshake failed");
-                Beginning::Failed
+                None
             }
         }
     }
