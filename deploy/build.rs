@@ -1,8 +1,7 @@
-//! Before the crate is compiled: finds the commit that it is built from, so that `kvs --version`
-//! and the members of a cluster can name it, as in `0.1.0+a1b2c3d4e5f6`.
+//! Embeds the git commit in the version string, as in `0.1.0+a1b2c3d4e5f6`.
 //!
-//! Promises to rebuild nothing but optimised programs because of a new commit. Must not fail: the
-//! source may come without git.
+//! A new commit triggers a rebuild only in optimised profiles. The script must also succeed outside
+//! a git checkout.
 
 use std::process::Command;
 
@@ -11,7 +10,7 @@ fn main() {
     println!("cargo::rerun-if-env-changed=KVS_COMMIT");
     let variable = |name| std::env::var(name).unwrap_or_default();
     let is_optimised = variable("PROFILE") == "release";
-    // for builds without git, such as those in containers
+    // Builds without git, such as container builds, can pass the commit in.
     let given = Some(variable("KVS_COMMIT")).filter(|commit| !commit.is_empty());
     let commit = given.or_else(|| if is_optimised { checked_out() } else { None });
     let build = commit.map(|commit| format!("+{commit}")).unwrap_or_default();
@@ -23,7 +22,7 @@ fn checked_out() -> Option<String> {
     let commit = git(&["rev-parse", "--short=12", "HEAD"])?;
     let log = git(&["rev-parse", "--git-path", "logs/HEAD"])?;
     let watched = SOURCES.into_iter().chain([log.as_str()]);
-    // a path that does not exist would mean a new build each time
+    // Cargo would rebuild every time if a watched path were missing.
     for path in watched.filter(|path| std::path::Path::new(path).exists()) {
         println!("cargo::rerun-if-changed={path}");
     }

@@ -1,27 +1,27 @@
 #!/usr/bin/env bash
-# Runs a kvs cluster on hosts that you reach by ssh: installs it, upgrades it, and looks after it.
+# Installs, upgrades and manages a kvs cluster over SSH.
 #
-#   deploy/cluster.sh [--inventory FILE] [--dry-run] [--yes] VERB [ARGUMENTS]
+#   deploy/cluster.sh [--inventory FILE] [--dry-run] [--yes] COMMAND [ARGUMENTS]
 #
-#   up                   install and start what is missing or has changed, on every node; a node that is
-#                        new in the inventory, or whose host was replaced, is filled by the others
-#   status               one line for each node
-#   upgrade              install a new program, one node at a time; each must sync with every alive
-#                        member before the next; a node that does not gets the old program again
-#   remove NODE          let a node leave the cluster, and stop it; then delete its line
-#   rotate-certs         another authority and other certificates, without an interruption
-#   rotate-gossip-key    another key for gossip, without an interruption
-#   backup [DIR]         make a backup on the first node that is ready, and copy it to DIR (backups)
-#   restore BACKUP       all nodes lost their data: begin a new cluster with a backup
-#   logs [NODE]          the last lines of each node's log
-#   uninstall            stop all nodes and delete program, configuration and data; asks first
+#   up                   install, update and start all nodes; new or replaced nodes copy their data
+#                        from the others
+#   status               show one line per node
+#   upgrade              install a new binary one node at a time; a node that then fails to sync
+#                        with every live member is rolled back
+#   remove NODE          remove a node from the cluster and stop it
+#   rotate-certs         replace the CA and all certificates without downtime
+#   rotate-gossip-key    replace the gossip key without downtime
+#   backup [DIR]         back up the first ready node to DIR (default: backups)
+#   restore BACKUP       start a new cluster from a backup after all nodes have lost their data
+#   logs [NODE]          show recent log lines
+#   uninstall            delete the binary, configuration and data everywhere, after confirmation
 #
-#   --inventory FILE     the hosts and settings (cluster.conf); deploy/cluster.conf explains them
-#   --dry-run            change nothing: print what would be done, and on which host
-#   --yes                ask nothing
+#   --inventory FILE     hosts and settings (default: cluster.conf); see deploy/cluster.conf
+#   --dry-run            print the steps for each host without changing anything
+#   --yes                do not ask for confirmation
 #
-# Each verb can be repeated: what is done is left alone. The first failure ends it, and says where.
-# Exit status: 0 done, 1 failed, 2 usage.
+# A command stops at the first failure and is safe to run again.
+# Exit status: 0 success, 1 failure, 2 usage error.
 set -euo pipefail
 unset "${!KVS_@}"
 
@@ -42,17 +42,17 @@ usage() {
     printf 'cluster.sh: %s (deploy/cluster.sh --help)\n' "$*" >&2
     exit 2
 }
-# step NODE WORDS: tells what follows. Fails in a dry run, so that `step ... || return 0` ends there.
+# step NODE TEXT: announces a step. Fails in a dry run, so `step ... || return 0` skips the work.
 step() {
     printf '%-12s %s\n' "$1" "$2"
     [[ -z $dry_run ]]
 }
 
-# --- the inventory ------------------------------------------------------------------------------
+# --- the inventory --------------------------------------------------------------------------------
 
 read_inventory() {
     local word one two three number=0 base
-    [[ -r $inventory ]] || usage "there is no inventory $inventory; copy deploy/cluster.conf"
+    [[ -r $inventory ]] || usage "cannot read the inventory $inventory; see deploy/cluster.conf for a sample"
     base=$(cd "$(dirname "$inventory")" && pwd)
     while read -r word one two three; do
         number=$((number + 1))
@@ -64,29 +64,29 @@ read_inventory() {
             set) settings+=("$one=$two${three:+ $three}") ;;
             node)
                 [[ $one =~ ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$ && -n $two ]] ||
-                    usage "$inventory:$number: write: node NAME ADDRESS [HOST]"
-                [[ -z ${address[$one]:-} ]] || usage "$inventory:$number: $one is there twice"
+                    usage "$inventory:$number: expected: node NAME ADDRESS [HOST]"
+                [[ -z ${address[$one]:-} ]] || usage "$inventory:$number: $one is listed twice"
                 names+=("$one") address[$one]=$two host[$one]=${three:-$two}
                 ;;
-            *) usage "$inventory:$number: no such word: $word (keys, program, login, node, set)" ;;
+            *) usage "$inventory:$number: unknown directive: $word (keys, program, login, node, set)" ;;
         esac
     done <"$inventory"
-    ((${#names[@]} > 0)) || usage "$inventory names no node"
+    ((${#names[@]} > 0)) || usage "$inventory lists no nodes"
     [[ $keys == /* ]] || keys=$base/$keys
     [[ -z $program || $program == /* ]] || program=$base/$program
     [[ -n $program ]] || program=$(command -v kvs || true)
     if [[ $program == *.deb ]]; then
-        # hosts get the program alone, with the service and configuration of a cluster
+        # Use only the binary: the package's unit and configuration are for a standalone node.
         dpkg-deb --fsys-tarfile "$program" | tar -x -C "$ssh_dir" ./usr/bin/kvs ||
-            usage "$inventory: program: $program has no kvs"
+            usage "$inventory: program: $program does not contain kvs"
         program=$ssh_dir/usr/bin/kvs
     fi
-    [[ -x $program ]] || usage "$inventory: program: ${program:-kvs} is no program; build it first"
+    [[ -x $program ]] || usage "$inventory: program: ${program:-kvs} is not executable; build it first"
 }
 
 known() { [[ -n ${address[${1:-}]:-} ]] || usage "no node ${1:-} in $inventory; it has ${names[*]}"; }
 
-# --- hosts --------------------------------------------------------------------------------------
+# --- hosts ----------------------------------------------------------------------------------------
 
 ssh_dir=$(mktemp -d)
 at_exit() {
@@ -99,11 +99,11 @@ at_exit() {
 trap at_exit EXIT
 ssh_options=(-o BatchMode=yes -o ConnectTimeout=10 -o ControlMaster=auto -o ControlPersist=60
     -o "ControlPath=$ssh_dir/%C")
-# for tests, and for ports and keys that ~/.ssh/config does not name
+# Extra options for tests, or for ports and keys that are not in ~/.ssh/config.
 read -r -a more_options <<<"${CLUSTER_SSH_OPTIONS:-}"
 ssh_options+=("${more_options[@]}")
 
-# on NODE SCRIPT [ARGUMENT...]: runs a script there as root, with this input.
+# on NODE SCRIPT [ARGUMENT...]: runs a script as root on the node, forwarding stdin.
 on() {
     local name=$1 command=bash
     shift
@@ -113,7 +113,7 @@ on() {
         "$command -c $(printf '%q ' "set -euo pipefail; $1" kvs "${@:2}")"
 }
 
-# kvs_on NODE ARGUMENT...: runs the node's own command line there, with a token for everything.
+# kvs_on NODE ARGUMENT...: runs `kvs` on the node with an admin token.
 kvs_on() {
     local name=$1
     shift
@@ -122,23 +122,23 @@ kvs_on() {
             "https://${address[$name]}:$http_port" "$@"
 }
 
-# line_of NODE WORDS: what `kvs status` there says behind WORDS.
+# line_of NODE LABEL: prints one field of the node's `kvs status`.
 line_of() { kvs_on "$1" status 2>/dev/null | sed -n "s/^$2  *//p"; }
 
-# peers_of NODE: how many other members it sees alive; 0 if it does not answer.
+# peers_of NODE: prints the number of live peers, or 0 if the node does not respond.
 peers_of() {
     if [[ $(line_of "$1" members) =~ ([0-9]+)\ alive ]]; then say $((BASH_REMATCH[1] - 1)); else say 0; fi
 }
 
-# ready NODE PEERS: whether it serves and completes a session with every alive member, at least PEERS
-# of them. Fingerprints would not do: they are seldom equal while clients write.
+# ready NODE PEERS: succeeds if the node is ready, sees at least PEERS live peers and syncs with all
+# of them. We cannot compare fingerprints, because they rarely match while clients are writing.
 ready() {
     (($(peers_of "$1") >= $2)) && kvs_on "$1" status --health ready && kvs_on "$1" sync
 } >/dev/null 2>&1
 
 now() { date -u +%Y-%m-%dT%H:%M:%S; }
 
-# wait_ready NODE [PEERS]: fails when it takes too long.
+# wait_ready NODE [PEERS]: waits until `ready` succeeds, or times out.
 wait_ready() {
     local end=$((SECONDS + converge_s))
     until ready "$1" "${2:-0}"; do
@@ -150,62 +150,62 @@ wait_ready() {
 must_be_ready() {
     wait_ready "$@" && return
     kvs_on "$1" status >&2 || on "$1" 'journalctl -u kvs -n 20 --no-pager' >&2 || true
-    fail "$1 was not ready and in sync within $converge_s s; its state stands above"
+    fail "$1 was not ready and in sync within $converge_s s; see its status above"
 }
 
-# --- before anything is changed -----------------------------------------------------------------
+# --- preflight checks -----------------------------------------------------------------------------
 
-# What keeps a host from being a node, a line each.
+# Runs on a host and prints one line per unmet requirement.
 # shellcheck disable=SC2016 # expands on the host
 host_problems='
     here=$1 now=$2
-    command -v systemctl >/dev/null || echo "has no systemd"
+    command -v systemctl >/dev/null || echo "systemd is not installed"
     off=$(($(date +%s) - now)); off=${off#-}
-    ((off < 20)) || echo "its clock is $off s off; set it right (NTP)"
+    ((off < 20)) || echo "the clock is off by $off s; correct it (NTP)"
     free=$(df -Pk /var/lib | awk "NR == 2 { print int(\$4 / 1024) }")
     ((free > 1024)) || echo "/var/lib has only $free MiB free"
-    [[ $(ulimit -Hn) == unlimited ]] || (($(ulimit -Hn) >= 4096)) || echo "allows few open files"
+    [[ $(ulimit -Hn) == unlimited ]] || (($(ulimit -Hn) >= 4096)) || echo "the open file limit is below 4096"
     ip -o address 2>/dev/null | grep -F " $here/" >/dev/null || echo "does not have the address $here"
     systemctl is-active --quiet kvs || for port in "$3/t" "$4/u" "$5/u"; do
         hex=$(printf ":%04X" "${port%/*}")
         table=udp; [[ $port == */u ]] || table=tcp
-        # the state of a listening TCP socket
+        # 0A is the TCP LISTEN state.
         awk -v port="$hex" -v table="$table" "FNR > 1 && substr(\$2, length(\$2) - 4) == port \
             && (table == \"udp\" || \$4 == \"0A\") { found = 1 } END { exit !found }" \
             /proc/net/$table /proc/net/${table}6 2>/dev/null && echo "port ${port%/*} is in use" || true
     done'
 
-# check NODE...: names all that is wrong, and ends if something is.
+# check NODE...: reports all problems on these hosts and exits if there are any.
 check() {
     local name found problems=0
     for name in "$@"; do
         found=$(on "$name" "$host_problems" "${address[$name]}" "$(date +%s)" "$http_port" \
             "$gossip_port" "$peer_port" 2>&1) ||
-            found="cannot be used by ssh as $login@${host[$name]}, as root or with sudo: $found"
+            found="cannot run commands as root through $login@${host[$name]}: $found"
         [[ -z $found ]] || while read -r line; do
             problems=$((problems + 1))
             printf '%-12s %s\n' "$name" "$line" >&2
         done <<<"$found"
     done
-    ((problems == 0)) || fail "nothing was changed; $problems problems stand above"
+    ((problems == 0)) || fail "found $problems problem(s); nothing was changed"
 }
 
-# --- keys, on this machine ----------------------------------------------------------------------
+# --- local keys -----------------------------------------------------------------------------------
 
-# Makes the keys that are missing, and what each host needs.
+# Generates missing keys and the files for each host.
 make_keys() {
     local name nodes=()
-    [[ -d $keys ]] || step here "make the keys of the cluster in $keys" || return 0
+    [[ -d $keys ]] || step here "generate cluster keys in $keys" || return 0
     for name in "${names[@]}"; do nodes+=(--node "$name=${address[$name]}"); done
     "$program" cluster init --dir "$keys" "${nodes[@]}" >/dev/null
 }
 
-# certify NODE DIR: makes its certificate by the authority in DIR.
+# certify NODE DIR: issues the node's certificate using the CA in DIR.
 certify() { "$program" cert node "$1" --dir "$2" --host "${address[$1]}" --force >/dev/null; }
 
-# --- files of a node ----------------------------------------------------------------------------
+# --- node files -----------------------------------------------------------------------------------
 
-# KEY=VALUE of the inventory as variables: the node knows the type of each key.
+# Passes inventory settings as environment variables, so we need not know their TOML types.
 environment() {
     local setting key
     for setting in "${settings[@]}"; do
@@ -215,7 +215,7 @@ environment() {
     done
 }
 
-# files_of NODE DIR: collects what /etc/kvs holds there.
+# files_of NODE DIR: assembles the node's /etc/kvs in DIR.
 files_of() {
     make_keys
     cp -r "$keys/hosts/$1/." "$2"
@@ -223,7 +223,7 @@ files_of() {
     environment >"$2/environment"
 }
 
-# Takes a tar archive of /etc/kvs; prints `changed` if a file is another one than before.
+# Unpacks a tar archive from stdin into /etc/kvs. Prints `changed` if any file differs.
 # shellcheck disable=SC2016 # expands on the host
 take_files='
     id kvs >/dev/null 2>&1 || useradd --system --home-dir /var/lib/kvs --shell /usr/sbin/nologin kvs
@@ -232,7 +232,7 @@ take_files='
     chown -R kvs:kvs "$new"; chmod -R u=rwX,go= "$new"
     diff -r "$new" /etc/kvs >/dev/null 2>&1 && exit
     mkdir -p /etc/kvs
-    # each by a rename, so that the node never reads half a file
+    # Rename each file into place so that the node never reads a partial one.
     (cd "$new" && find . -type f) | while read -r file; do
         mkdir -p "/etc/kvs/$(dirname "$file")"
         cmp -s "$new/$file" "/etc/kvs/$file" || mv "$new/$file" "/etc/kvs/$file"
@@ -243,7 +243,7 @@ take_files='
     done
     echo changed'
 
-# put_files NODE: brings /etc/kvs up to date; prints `changed` if that was needed.
+# put_files NODE: updates /etc/kvs. Prints `changed` if anything differed.
 put_files() {
     local dir status=0
     dir=$(mktemp -d "$ssh_dir/files.XXXXXX")
@@ -255,7 +255,7 @@ put_files() {
 
 sum() { sha256sum "$program" | cut -c 1-64; }
 
-# put_program NODE: installs the program, and keeps the one before; prints `changed` if it is another.
+# put_program NODE: installs the binary and keeps the old one. Prints `changed` if they differ.
 put_program() {
     local sum
     sum=$(sum)
@@ -271,7 +271,7 @@ put_program() {
         mv /usr/local/bin/kvs.new /usr/local/bin/kvs; echo changed' "$sum" <"$program"
 }
 
-# put_unit NODE: installs the service; prints `changed` if it is another.
+# put_unit NODE: installs the systemd unit. Prints `changed` if it differed.
 put_unit() {
     # shellcheck disable=SC2016 # expands on the host
     on "$1" 'file=/etc/systemd/system/kvs.service; cat >"$file.new"
@@ -282,9 +282,9 @@ put_unit() {
 
 is_active() { on "$1" 'systemctl is-active --quiet kvs'; }
 
-# --- verbs --------------------------------------------------------------------------------------
+# --- commands -------------------------------------------------------------------------------------
 
-# install NODE: brings everything up to date; prints `changed` if the node must start again.
+# install_on NODE: updates all files. Prints `changed` if the node needs a restart.
 install_on() {
     local changed
     changed=$(put_program "$1" && put_files "$1" && put_unit "$1") || return 1
@@ -296,23 +296,23 @@ up() {
     check "${names[@]}"
     make_keys
     for name in "${names[@]}"; do
-        step "$name" "install program, configuration and service where they differ" || continue
+        step "$name" "install or update the binary, configuration and service" || continue
         changed=$(install_on "$name") || fail "$name: the installation failed"
         if ! is_active "$name"; then fresh+=("$name"); elif [[ $changed ]]; then stale+=("$name"); fi
     done
     [[ -z $dry_run ]] || {
-        step all "start what does not run, and wait until all have converged" || return 0
+        step all "start any stopped nodes and wait for convergence" || return 0
     }
-    # empty nodes find each other, so they start together
+    # Start empty nodes together, because they wait for each other.
     for name in "${fresh[@]}"; do
         step "$name" start
-        on "$name" 'systemctl start kvs' || fail "$name does not start"
+        on "$name" 'systemctl start kvs' || fail "$name failed to start"
     done
     for name in "${fresh[@]}"; do must_be_ready "$name"; done
     for name in "${stale[@]}"; do
-        step "$name" "start again, as something has changed"
+        step "$name" "restart to apply the changes"
         peers=$(peers_of "$name")
-        on "$name" 'systemctl restart kvs' || fail "$name does not start"
+        on "$name" 'systemctl restart kvs' || fail "$name failed to start"
         must_be_ready "$name" "$peers"
     done
     say "all ${#names[@]} nodes are ready and have converged"
@@ -338,36 +338,36 @@ upgrade() {
     local name changed peers
     check "${names[@]}"
     for name in "${names[@]}"; do
-        step "$name" "install the program, restart, sync with every alive member" || continue
-        # a node that has just started sees no peers yet, and would pass without a session
+        step "$name" "install the binary, restart and sync with every live member" || continue
+        # Count peers first: a freshly started node sees none and would pass without syncing.
         peers=$(peers_of "$name")
-        changed=$(put_program "$name") || fail "$name: the program cannot be installed"
+        changed=$(put_program "$name") || fail "$name: cannot install the binary"
         if [[ -z $changed ]]; then continue; fi
         on "$name" 'systemctl restart kvs' || true
         wait_ready "$name" "$peers" && continue
         on "$name" 'journalctl -u kvs -n 20 --no-pager' >&2 || true
-        step "$name" "does not come back: the old program returns"
+        step "$name" "did not recover; rolling back"
         on "$name" 'mv /usr/local/bin/kvs.before /usr/local/bin/kvs; systemctl restart kvs'
         must_be_ready "$name"
-        fail "$name runs the old program again, and the nodes after it were left alone"
+        fail "$name was rolled back; the remaining nodes were not upgraded"
     done
     [[ $dry_run ]] || say "all nodes run $("$program" --version)"
 }
 
 remove() {
     known "$1"
-    step "$1" "leave the cluster, stop for good" || return 0
-    if is_active "$1"; then kvs_on "$1" leave "$1" || fail "$1 does not leave, see above"; fi
+    step "$1" "leave the cluster and disable the service" || return 0
+    if is_active "$1"; then kvs_on "$1" leave "$1" || fail "$1 failed to leave; see above"; fi
     on "$1" 'systemctl disable --quiet --now kvs' || true
-    say "now delete the line of $1 in $inventory, and run: deploy/cluster.sh up"
+    say "now remove $1 from $inventory and run: deploy/cluster.sh up"
 }
 
-# push_files WORDS: new files for all nodes, which read them at once.
+# push_files TEXT: updates the files on all nodes and triggers a reload.
 push_files() {
     local name
     for name in "${names[@]}"; do
         step "$name" "$1"
-        put_files "$name" >/dev/null || fail "$name: cannot write its files; run it again"
+        put_files "$name" >/dev/null || fail "$name: cannot write its files; run this command again"
         on "$name" 'systemctl reload kvs'
     done
     for name in "${names[@]}"; do must_be_ready "$name"; done
@@ -375,21 +375,21 @@ push_files() {
 
 rotate_certs() {
     local name file new=$keys/new
-    step all "trust another authority, show its certificates, forget the one before" || return 0
+    step all "trust a new CA, switch certificates, then remove the old CA" || return 0
     for name in "${names[@]}"; do must_be_ready "$name"; done
     [[ -f $new/ca.pem ]] || "$program" cert ca --dir "$new" >/dev/null
     grep -Fqf <(sed -n 2p "$new/ca.pem") "$keys/ca.pem" || cat "$new/ca.pem" >>"$keys/ca.pem"
-    push_files "trust the new authority beside the old one"
+    push_files "trust both the old and the new CA"
     for name in "${names[@]}"; do
         certify "$name" "$new"
         for file in "$name-key.pem" "$name.pem"; do cp "$new/$file" "$keys/$file"; done
     done
-    push_files "show a certificate of the new authority"
+    push_files "switch to a certificate from the new CA"
     mv "$new/ca-key.pem" "$keys/ca-key.pem"
     cp "$new/ca.pem" "$keys/ca.pem"
-    push_files "trust the new authority alone"
+    push_files "trust only the new CA"
     rm -rf "$new"
-    say "all certificates are new; give clients $keys/ca.pem"
+    say "replaced all certificates; distribute $keys/ca.pem to your clients"
 }
 
 rotate_gossip_key() {
@@ -399,10 +399,10 @@ rotate_gossip_key() {
     "$program" gossip-key rotate --file "$keys/gossip.key" >/dev/null
     put_files "$first" >/dev/null
     end=$((SECONDS + converge_s))
-    # the node looks at the file every two seconds
+    # The node polls the file every two seconds.
     sleep 3
     while [[ -n $(line_of "$first" 'gossip key') ]]; do
-        ((SECONDS < end)) || fail "a member holds it up: $(line_of "$first" 'gossip key')"
+        ((SECONDS < end)) || fail "the rotation timed out: $(line_of "$first" 'gossip key')"
         sleep 1
     done
     for name in "${names[@]}"; do put_files "$name" >/dev/null; done
@@ -414,8 +414,8 @@ backup() {
     made=$(now | tr -d :)Z
     for name in "${names[@]}"; do
         kvs_on "$name" status >/dev/null 2>&1 || continue
-        step "$name" "make a backup, and copy it to $to/$made" || return 0
-        kvs_on "$name" backup "$made" || fail "$name made no backup"
+        step "$name" "take a backup and copy it to $to/$made" || return 0
+        kvs_on "$name" backup "$made" || fail "$name: backup failed"
         mkdir -p "$to" && chmod 700 "$to"
         # shellcheck disable=SC2016 # expands on the host
         on "$name" 'tar -c -C /var/lib/kvs/backups "$1"' "$made" | tar -x -C "$to"
@@ -426,14 +426,14 @@ backup() {
 
 restore() {
     local first=${names[0]} from=${1:-}
-    [[ -f $from/backup.json ]] || usage "restore needs the directory of a backup, not ${from:-nothing}"
+    [[ -f $from/backup.json ]] || usage "restore needs a backup directory, but got ${from:-nothing}"
     check "${names[@]}"
     for name in "${names[@]}"; do
-        # what a restore that failed has left, the next one removes
+        # Ignore leftovers from a failed restore; the next one cleans them up.
         ! on "$name" 'compgen -G "/var/lib/kvs/data/db*" | grep -qv "[.]partial$"' ||
             fail "$name still has data; run uninstall first, or move /var/lib/kvs away on all nodes"
     done
-    step here "make another secret file: the old members must not meet the new ones" || return 0
+    step here "create a new secret file to keep old members out" || return 0
     mv "$keys/gossip.key" "$keys/gossip.key.$(date +%s)"
     "$program" gossip-key new --file "$keys/gossip.key" >/dev/null
     step "$first" "restore $from"
@@ -460,12 +460,12 @@ logs() {
 uninstall() {
     local name answer
     if [[ -z $yes && -z $dry_run ]]; then
-        printf 'This deletes all data of %s. Type the word delete: ' "${names[*]}"
+        printf 'This deletes all data on %s. Type "delete" to confirm: ' "${names[*]}"
         read -r answer
         [[ $answer == delete ]] || fail "nothing was changed"
     fi
     for name in "${names[@]}"; do
-        step "$name" "stop, delete program, configuration, data and backups" || continue
+        step "$name" "stop the node and delete its binary, configuration, data and backups" || continue
         on "$name" 'systemctl disable --quiet --now kvs 2>/dev/null || true
             rm -rf /etc/systemd/system/kvs.service /etc/kvs /var/lib/kvs /usr/local/bin/kvs{,.before}
             systemctl daemon-reload; userdel kvs 2>/dev/null || true'
@@ -481,7 +481,7 @@ while (($# > 0)); do
             sed -n '2,/^set /p' "${BASH_SOURCE[0]}" | sed '$d; s/^# \{0,1\}//'
             exit 0
             ;;
-        -*) usage "no such option: $1" ;;
+        -*) usage "unknown option: $1" ;;
         *) break ;;
     esac
     shift
@@ -489,11 +489,11 @@ done
 verb=${1:-}
 (($# == 0)) || shift
 case $verb in
-    up | status | upgrade | rotate-certs | rotate-gossip-key | uninstall) (($# == 0)) || usage "$verb takes no $1" ;;
+    up | status | upgrade | rotate-certs | rotate-gossip-key | uninstall) (($# == 0)) || usage "$verb takes no arguments" ;;
     remove | restore) (($# == 1)) || usage "$verb takes one argument" ;;
-    backup | logs) (($# <= 1)) || usage "$verb takes one argument at most" ;;
-    '') usage "say what to do" ;;
-    *) usage "no such verb: $verb" ;;
+    backup | logs) (($# <= 1)) || usage "$verb takes at most one argument" ;;
+    '') usage "missing command" ;;
+    *) usage "unknown command: $verb" ;;
 esac
 read_inventory
 "${verb//-/_}" "$@"

@@ -1,18 +1,17 @@
 #!/usr/bin/env bash
-# Builds kvs, starts a cluster of three nodes on this machine, and shows what it does.
+# Builds kvs, starts a local three-node cluster and runs a demo.
 #
 #   deploy/demo.sh [--no-install] [--http-base 8081] [--dir DIR] [--bin PATH] [--down]
 #
-#   --no-install  install nothing: say what is missing and stop
+#   --no-install  list missing dependencies and exit instead of installing them
 #   --http-base   first of three HTTP ports; deploy/local.sh --help lists the other ports
-#   --dir         directory for keys, logs and data; default: that of deploy/local.sh, so that its
-#                 commands work on these nodes without options
-#   --bin         use this kvs instead of building one
+#   --dir         directory for keys, logs and data (default: the same as deploy/local.sh)
+#   --bin         use this binary instead of building one
 #   --down        stop the nodes at the end
 #
-# Writes keys below etc/ and demo/. The first build takes up to 20 minutes on two cores, most of it
-# RocksDB; later builds take seconds.
-# Exit status: 0 every step showed what it should, 1 a step failed, 2 usage or something is missing.
+# The demo writes keys under etc/ and demo/. The first build takes up to 25 minutes on two cores,
+# mostly for RocksDB.
+# Exit status: 0 success, 1 a step failed, 2 usage error or missing dependency.
 set -euo pipefail
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
@@ -52,7 +51,7 @@ done
     exit 2
 }
 if [[ -z $dir ]]; then default_dir=1; fi
-dir=$(realpath -m "${dir:-"${XDG_STATE_HOME:-${HOME:?must be set, or give --dir}/.local/state}/kvs-local"}")
+dir=$(realpath -m "${dir:-"${XDG_STATE_HOME:-${HOME:?must be set, or pass --dir}/.local/state}/kvs-local"}")
 
 started=0
 work=$(mktemp -d)
@@ -68,11 +67,11 @@ trap 'exit 143' TERM
 
 step() { printf '\n== %s\n' "$*"; }
 say() { printf '   %s\n' "$*"; }
-# Shows a command before what it does.
+# Echoes the command that is about to run.
 show() { printf '   $ %s\n' "$*"; }
 fail() {
     printf '\ndemo.sh: this step failed: %s\n' "$*" >&2
-    printf 'demo.sh: the nodes logged to %s/n*/log\n' "$dir" >&2
+    printf 'demo.sh: see the logs in %s/n*/log\n' "$dir" >&2
     exit 1
 }
 
@@ -93,7 +92,7 @@ wait_for() {
     done
 }
 
-# Prints the field $2 of node $1's report, not of one of its members.
+# Prints the top-level field $2 of node $1's cluster report.
 cluster_field() {
     curl -fs -m 5 "$(url "$1")/cluster" | tr -d '\n' |
         sed -E 's/"members" *: *\[[^]]*\]//; s/"node" *: *\{[^}]*\}//' |
@@ -126,14 +125,14 @@ show_fingerprints() {
     done
 }
 
-# Prints the seconds since $1 (in milliseconds), as in 1.2.
+# Prints the seconds elapsed since the millisecond timestamp $1, such as 1.2.
 since() { awk -v ms=$(($(now_ms) - $1)) 'BEGIN { printf "%.1f", ms / 1000 }'; }
 now_ms() { date +%s%3N; }
 
-# Prints a line now and then, so that nobody takes a silent compiler for a dead one.
+# Prints progress periodically so that a long build does not look stuck.
 heartbeat() {
     local begin=$SECONDS
-    # redirected, so that the last sleep does not hold a pipe open
+    # Redirect the output so that the last sleep does not keep a pipe open.
     while sleep 30 >/dev/null 2>&1; do
         printf '   ... still building, %d min %02d s so far\n' \
             $(((SECONDS - begin) / 60)) $(((SECONDS - begin) % 60))
@@ -143,7 +142,7 @@ heartbeat() {
 build() {
     local beat status=0
     step "Building kvs (release)"
-    say "The first build takes up to 20 minutes on two cores, most of it RocksDB."
+    say "The first build takes up to 25 minutes on two cores, mostly for RocksDB."
     heartbeat &
     beat=$!
     (cd "$root" && cargo build --release --locked --bin kvs) || status=$?
@@ -158,7 +157,7 @@ build() {
 
 start_cluster() {
     step "Starting three nodes on this machine"
-    if [[ -f $dir/cluster ]]; then say "$dir already holds a cluster: using it."; fi
+    if [[ -f $dir/cluster ]]; then say "Reusing the cluster in $dir."; fi
     show "deploy/local.sh up"
     if ! cluster up --nodes 3 --http-base "$http_base" --bin "$bin"; then
         printf '\ndemo.sh: the nodes did not start; see above. To use other ports and another\n' >&2
@@ -170,8 +169,8 @@ start_cluster() {
 
 import_step() {
     local begin before
-    step "1. A directory becomes keys, and every node gets them all"
-    show "kvs import /etc --prefix etc        (asking node 2)"
+    step "1. Import a directory on one node and watch it replicate"
+    show "kvs import /etc --prefix etc        (on node 2)"
     begin=$(now_ms)
     before=$(pushed_records 3)
     at 2 import /etc --prefix etc >"$work/import" 2>"$work/skipped" || {
@@ -180,35 +179,35 @@ import_step() {
     }
     wait_for fingerprints_agree || fail "the fingerprints differ after $deadline_s s"
     sed 's/^/   /' "$work/import"
-    say "(Skipped: links that lead out, devices, and files that not everybody may read, without --private.)"
+    say "(The import skips devices, links outside the directory and files that are not world-readable.)"
     (($(cluster_field 1 keys) > 0)) || fail "there are no keys"
-    say "$(since "$begin") s after the import began, all three nodes show one fingerprint:"
+    say "$(since "$begin") s after the import began, all three nodes have the same fingerprint:"
     show_fingerprints
-    say "The import went to node 2 only. A fingerprint is a digest of everything a node holds, so equal"
-    say "fingerprints mean equal content. Node 2 pushed each record as it stored it: node 3 received"
+    say "A fingerprint is a digest of all of a node's data, so matching fingerprints mean identical data."
+    say "Only node 2 ran the import, pushing records to its peers as it stored them. Node 3 received"
     say "$(($(pushed_records 3) - before)) of them."
 }
 
 swap_step() {
     local uuid won lost
-    step "2. $clients clients of one node swap one value at once: one wins"
+    step "2. $clients clients race to swap the same value, and exactly one wins"
     at 1 put demo/stage green >/dev/null || fail "the value could not be written"
     uuid=$(curl -fsI "$(url 1)/kv/demo/stage" | tr -d '\r' | sed -nE 's/^[Ee][Tt]ag: "(.*)"$/\1/p')
-    [[ -n $uuid ]] || fail "node 1 gave no ETag for demo/stage"
-    say "demo/stage is \"green\", in version $uuid."
+    [[ -n $uuid ]] || fail "node 1 returned no ETag for demo/stage"
+    say "demo/stage is \"green\" at version $uuid."
     show "POST /cas/demo/stage {\"expected\":{\"uuid\":\"...\"},\"data\":\"client N\"}"
     seq "$clients" | xargs -P "$clients" -I{} curl -s -m 30 -o "$work/swap-{}" -w '%{http_code}\n' \
         -X POST "$(url 1)/cas/demo/stage" \
         -d "{\"expected\":{\"uuid\":\"$uuid\"},\"data\":\"client {}\"}" >"$work/swaps" || true
     won=$(grep -c '^200$' "$work/swaps" || true)
     lost=$(grep -c '^412$' "$work/swaps" || true)
-    say "$won answered 200, $lost answered 412; demo/stage is now $(at 1 get demo/stage)."
+    say "$won got a 200 and $lost got a 412; demo/stage is now $(at 1 get demo/stage)."
     ((won == 1 && lost == clients - 1)) ||
-        fail "expected one 200 and $((clients - 1)) times 412, got (how often, which status): \
+        fail "expected one 200 and $((clients - 1)) 412s, got (count, status): \
 $(sort "$work/swaps" | uniq -c | tr -s ' \n' ' ')"
-    say "All asked node 1 and expected the same version, so only one may succeed. Another node decides"
-    say "by itself: send all clients of a key to one node. A refusal (412) carries the current"
-    say "value, so that a client can try again without another read:"
+    say "Every client expected the same version, so node 1 accepted only one. This guarantee is local"
+    say "to a node, so send all updates of a key to the same one. A 412 response includes the current"
+    say "value, which lets the client retry without another read:"
     grep -l '"swapped" *: *false' "$work"/swap-* | head -n 1 | xargs cat |
         sed -E 's/.*("swapped")/     {..., \1/; s/"origin":.*("data")/..., \1/'
     printf '\n'
@@ -216,36 +215,36 @@ $(sort "$work/swaps" | uniq -c | tr -s ' \n' ' ')"
 
 pause_step() {
     local run=$1 i begin before bytes
-    step "3. A node is cut off; the others go on; it catches up when it returns"
+    step "3. A node goes offline, the others keep serving, and it catches up later"
     before=$(session_bytes 3)
     show "deploy/local.sh pause 3"
     cluster pause 3 >/dev/null
     begin=$(now_ms)
-    show "kvs put demo/while-away $run        (asking node 1)"
-    at 1 put demo/while-away "$run" >/dev/null || fail "node 1 refuses writes while node 3 is away"
+    show "kvs put demo/while-away $run        (on node 1)"
+    at 1 put demo/while-away "$run" >/dev/null || fail "node 1 rejected a write while node 3 was offline"
     wait_for has_value 2 demo/while-away "$run" || fail "node 2 did not get the write"
-    say "Written on node 1, read on node 2; neither waited for node 3."
-    if has_value 3 demo/while-away "$run"; then fail "node 3 answers although it is paused"; fi
-    say "Node 3 does not answer. Waiting until gossip notices ..."
+    say "Node 1 accepted the write and node 2 already has it. Neither waited for node 3."
+    if has_value 3 demo/while-away "$run"; then fail "node 3 responded while paused"; fi
+    say "Node 3 is not responding. Waiting for gossip to detect that ..."
     for i in 1 2; do
         wait_for sees_one_down "$i" || fail "node $i does not report node 3 as down within $deadline_s s"
     done
-    say "After $(since "$begin") s nodes 1 and 2 report node 3 as down, and accept more writes:"
-    show "kvs import deploy --prefix demo/deploy; kvs del demo/stage        (asking node 2)"
-    at 2 import "$root/deploy" --prefix demo/deploy >/dev/null || fail "node 2 refuses writes"
-    at 2 del demo/stage >/dev/null || fail "node 2 refuses a delete"
-    at 2 put demo/still-away "$run" >/dev/null || fail "node 2 refuses writes"
+    say "After $(since "$begin") s nodes 1 and 2 report node 3 as down. They still accept writes:"
+    show "kvs import deploy --prefix demo/deploy; kvs del demo/stage        (on node 2)"
+    at 2 import "$root/deploy" --prefix demo/deploy >/dev/null || fail "node 2 rejected a write"
+    at 2 del demo/stage >/dev/null || fail "node 2 rejected a delete"
+    at 2 put demo/still-away "$run" >/dev/null || fail "node 2 rejected a write"
     show "deploy/local.sh resume 3"
     cluster resume 3 >/dev/null
     begin=$(now_ms)
     wait_for has_value 3 demo/still-away "$run" || fail "node 3 did not catch up within $deadline_s s"
     wait_for has_value 3 demo/while-away "$run" || fail "node 3 did not catch up within $deadline_s s"
     wait_for fingerprints_agree || fail "the fingerprints differ after $deadline_s s"
-    say "Node 3 caught up within $(since "$begin") s of its return, deletion included:"
+    say "Node 3 caught up within $(since "$begin") s of its return, including the delete:"
     show_fingerprints
     bytes=$(($(session_bytes 3) - before))
-    say "It compared digests with nodes 1 and 2 and fetched what it lacked: $bytes bytes, both"
-    say "directions together. All values in the store have $(values_bytes 1) bytes."
+    say "It compared digests with nodes 1 and 2 and fetched what it had missed, exchanging $bytes bytes"
+    say "in total. For comparison, the store contains $(values_bytes 1) bytes of values."
 }
 
 # Prints the total size of all values on node $1.
@@ -257,18 +256,18 @@ values_bytes() {
 kill_step() {
     local run=$1 i
     step "4. An acknowledged write survives kill -9"
-    show "kvs put demo/durable $run        (asking node 2), and at once:"
+    show "kvs put demo/durable $run        (on node 2), then immediately:"
     show "deploy/local.sh kill 2; deploy/local.sh kill 1; deploy/local.sh kill 3"
     at 2 put demo/durable "$run" >/dev/null || fail "the value could not be written"
     for i in 2 1 3; do cluster kill "$i" >/dev/null; done
-    show "deploy/local.sh start 2        (alone: no other node can give it the value)"
-    cluster start 2 >/dev/null || fail "node 2 did not start again"
+    show "deploy/local.sh start 2        (on its own, so it cannot get the value from a peer)"
+    cluster start 2 >/dev/null || fail "node 2 failed to restart"
     has_value 2 demo/durable "$run" || fail "the acknowledged write is gone"
     show "kvs get demo/durable"
     say "$(at 2 get demo/durable)"
-    say "It is there: a node acknowledges a write only when it is on the disk."
+    say "The value survived, because a node only acknowledges writes that are already on disk."
     show "deploy/local.sh start 1; deploy/local.sh start 3"
-    for i in 1 3; do cluster start "$i" >/dev/null || fail "node $i did not start again"; done
+    for i in 1 3; do cluster start "$i" >/dev/null || fail "node $i failed to restart"; done
     wait_for fingerprints_agree || fail "the fingerprints differ after $deadline_s s"
     say "All three agree again:"
     show_fingerprints
@@ -277,7 +276,7 @@ kill_step() {
 farewell() {
     local option=" --dir $dir"
     if ((default_dir)); then option=; fi
-    step "Every step showed what it should"
+    step "The demo completed successfully"
     if ((down)); then return; fi
     say "Three nodes are running: $(url 1) $(url 2) $(url 3)"
     say ""
@@ -285,7 +284,7 @@ farewell() {
     say "  curl $(url 3)/kv/etc/hostname"
     say "  curl -X PUT -d hello $(url 1)/kv/greeting && curl $(url 2)/kv/greeting"
     say "  KVS_URL=$(url 1) $bin status"
-    say "Go on with the tour in README.md."
+    say "Continue with the tour in README.md."
     say ""
     say "Stop:              deploy/local.sh down$option"
     say "Stop and delete:   deploy/local.sh wipe$option"
@@ -295,7 +294,7 @@ main() {
     local run
     if [[ -n $bin ]]; then
         [[ -x $bin ]] || {
-            printf 'demo.sh: %s is not executable; name the kvs binary with --bin PATH\n' "$bin" >&2
+            printf 'demo.sh: %s is not executable; specify the kvs binary with --bin PATH\n' "$bin" >&2
             exit 2
         }
         bin=$(realpath "$bin")
@@ -307,7 +306,7 @@ main() {
         build
     fi
     start_cluster
-    # unique to this run, so that values of an earlier run cannot make a step pass
+    # Use a unique value so that data from an earlier run cannot make a step pass.
     run="run-$(date +%s)-$$"
     import_step
     swap_step

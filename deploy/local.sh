@@ -1,28 +1,27 @@
 #!/usr/bin/env bash
-# Runs a kvs cluster on this machine, to try it, develop it and test it.
+# Runs a local kvs cluster for experiments, development and tests.
 #
 #   deploy/local.sh up [--nodes 3] [--dir DIR] [--http-base 8081] [--bin PATH]
 #   deploy/local.sh status | down | wipe | pause I | resume I | kill I | start I   [--dir DIR]
 #
-#   up        make missing keys and certificates, start the nodes that do not run, and wait until
-#             all are ready and see each other; with more nodes than before, the new ones join
-#   status    show each node, and what `kvs status` says
-#   down      stop all nodes in order; their data stays
+#   up        create missing keys and certificates, start the nodes, and wait until they are ready
+#             and see each other; raise --nodes to grow an existing cluster
+#   status    list the nodes and show `kvs status`
+#   down      stop all nodes gracefully and keep their data
 #   wipe      stop all nodes and delete their data, keys and logs
 #   pause I   freeze node I (SIGSTOP)
-#   resume I  let node I go on (SIGCONT)
-#   kill I    kill node I at once (SIGKILL)
+#   resume I  unfreeze node I (SIGCONT)
+#   kill I    kill node I immediately (SIGKILL)
 #   start I   start node I again
 #
-# Node I serves HTTP on port http-base + I - 1. Gossip and peers use two UDP ports per node, from
-# http-base + 1000 on. Everything listens on 127.0.0.1 only.
-# DIR defaults to $XDG_STATE_HOME/kvs-local (~/.local/state/kvs-local). --bin defaults to the release
-# build, else to the kvs on PATH.
-# The nodes take nothing from the caller's environment: KVS_* variables are for the caller's own kvs.
-# Exit status: 0 done, 1 failed, 2 usage.
+# Node I serves HTTP on port http-base + I - 1. Each node also uses two UDP ports, starting at
+# http-base + 1000. All ports are bound to 127.0.0.1.
+# DIR defaults to $XDG_STATE_HOME/kvs-local (~/.local/state/kvs-local). --bin defaults to the
+# release build or, failing that, the kvs on PATH. The nodes ignore your KVS_* variables.
+# Exit status: 0 success, 1 failure, 2 usage error.
 set -euo pipefail
 
-# settings of the caller, such as KVS_HTTP__LISTEN, would reach every node
+# Variables such as KVS_HTTP__LISTEN would otherwise apply to every node.
 unset "${!KVS_@}"
 
 ready_deadline_s=60
@@ -46,9 +45,9 @@ node_url() { printf 'http://127.0.0.1:%d' "$((http_base + $1 - 1))"; }
 gossip_port() { printf '%d' "$((http_base + 1000 + 2 * ($1 - 1)))"; }
 peer_port() { printf '%d' "$((http_base + 1000 + 2 * ($1 - 1) + 1))"; }
 
-# --- the cluster in DIR -----------------------------------------------------------------------
+# --- the cluster in DIR ---------------------------------------------------------------------------
 
-# Prints what `up` was given as $1; nothing where there is no cluster yet.
+# Prints the saved `up` option $1, or nothing if there is no cluster yet.
 remembered() { sed -n "s/^$1=//p" "$dir/cluster" 2>/dev/null | head -n 1 || true; }
 
 remember() {
@@ -58,7 +57,7 @@ remember() {
 
 load_cluster() {
     [[ -f $dir/cluster ]] ||
-        fail "$dir holds no cluster; start one with deploy/local.sh up, or name another with --dir"
+        fail "no cluster in $dir; start one with deploy/local.sh up, or pass a different --dir"
     nodes=$(remembered nodes)
     http_base=$(remembered http_base)
     [[ -n $bin ]] || bin=$(remembered bin)
@@ -69,15 +68,15 @@ find_bin() {
     if [[ -z $bin ]]; then bin=$(remembered bin); fi
     if [[ -z $bin && -x $built ]]; then bin=$built; fi
     if [[ -z $bin ]]; then bin=$(command -v kvs || true); fi
-    [[ -n $bin ]] || fail "found no kvs binary; build it (deploy/demo.sh does) or name one with --bin PATH"
-    [[ -f $bin && -x $bin ]] || fail "$bin is not executable; name the kvs binary with --bin PATH"
+    [[ -n $bin ]] || fail "kvs binary not found; build it with deploy/demo.sh or pass --bin PATH"
+    [[ -f $bin && -x $bin ]] || fail "$bin is not executable; specify the kvs binary with --bin PATH"
     bin=$(realpath "$bin")
 }
 
-# --- processes ----------------------------------------------------------------------------------
+# --- processes ------------------------------------------------------------------------------------
 
-# Prints the pid of node $1 if it runs. Checks the command line, because the system may have given the
-# pid to another process, which must not be signalled.
+# Prints the pid of node $1 if it is running. Checks the command line in case the pid has been
+# reused by an unrelated process.
 node_pid() {
     local pid
     pid=$(cat "$(node_dir "$1")/pid" 2>/dev/null) || return 1
@@ -116,7 +115,7 @@ port_taken() {
     local hex tables=("/proc/net/$1")
     hex=$(printf ':%04X' "$2")
     if [[ -r /proc/net/${1}6 ]]; then tables+=("/proc/net/${1}6"); fi
-    # 0A is the state of a listening TCP socket
+    # 0A is the TCP LISTEN state.
     awk -v port="$hex" -v proto="$1" '
         FNR > 1 && substr($2, length($2) - 4) == port && (proto == "udp" || $4 == "0A") { found = 1 }
         END { exit !found }' "${tables[@]}"
@@ -139,9 +138,9 @@ show_log() {
     printf -- '---\n' >&2
 }
 
-# --- files of a node ----------------------------------------------------------------------------
+# --- node files -----------------------------------------------------------------------------------
 
-# make_file FILE COMMAND...: runs kvs COMMAND to make FILE, unless it exists.
+# make_file FILE COMMAND...: runs kvs COMMAND to create FILE, unless it exists.
 make_file() {
     local file=$1
     shift
@@ -177,7 +176,7 @@ listen = "127.0.0.1:$((http_base + i - 1))"
 
 [gossip]
 listen = "127.0.0.1:$(gossip_port "$i")"
-# All nodes, so that any of them finds back after a restart. The list may name the node itself.
+# List every node, including this one, so that any of them can rejoin after a restart.
 seeds = [$seeds]
 key_file = '$dir/secrets/gossip.key'
 
@@ -188,23 +187,23 @@ cert = '$dir/secrets/n$i.pem'
 key = '$dir/secrets/n$i-key.pem'
 
 [sync]
-# How long an empty node waits for a peer with data before it serves. In a fresh cluster all nodes are
-# empty, and on one machine they answer at once, so less than the usual 10 s is enough.
+# How long an empty node looks for a peer with data. Local peers respond immediately, so this can be
+# shorter than the default of 10 s.
 bootstrap_wait = "2s"
 TOML
 }
 
-# --- commands -----------------------------------------------------------------------------------
+# --- commands -------------------------------------------------------------------------------------
 
 spawn_node() {
     local home pid tries
     home=$(node_dir "$1")
     rm -f "$home/ready"
-    # setsid: a Ctrl-C in this terminal must not reach the node; fd 9 is this script's lock
+    # setsid shields the node from Ctrl-C in this terminal. It must not inherit our lock, fd 9.
     setsid "$bin" serve --config "$home/kvs.toml" </dev/null >"$home/ready" 2>>"$home/log" 9>&- &
     pid=$!
     printf '%s\n' "$pid" >"$home/pid"
-    # until exec, the new process shows this script's command line, so node_pid does not find it
+    # node_pid cannot recognise the new process until it has called exec.
     for ((tries = 0; tries < 100; tries++)); do
         if node_pid "$1" >/dev/null || ! kill -0 "$pid" 2>/dev/null; then break; fi
         sleep 0.02
@@ -212,7 +211,7 @@ spawn_node() {
 }
 
 is_ready() {
-    # a node that died will never be ready: stop waiting
+    # Stop waiting if the node has died.
     node_pid "$1" >/dev/null || return 0
     grep -q '^ready ' "$(node_dir "$1")/ready" 2>/dev/null &&
         curl -fs -m 2 -o /dev/null "$(node_url "$1")/health/ready"
@@ -221,15 +220,15 @@ is_ready() {
 wait_ready() {
     if ! wait_for "$ready_deadline_s" is_ready "$1"; then
         show_log "$1"
-        fail "node $1 did not get ready within $ready_deadline_s s; see its log above"
+        fail "node $1 was not ready within $ready_deadline_s s; see its log above"
     fi
     if ! node_pid "$1" >/dev/null; then
         show_log "$1"
-        fail "node $1 exited while it started; see its log above"
+        fail "node $1 exited during startup; see its log above"
     fi
 }
 
-# Prints how many members node $1 sees as alive, itself included.
+# Prints the number of live members that node $1 sees, including itself.
 members_alive() {
     KVS_URL=$(node_url "$1") timeout 5 "$bin" members -o json 2>/dev/null |
         grep -oE '"state" *: *"alive"' | wc -l
@@ -260,20 +259,20 @@ wait_members() {
     fail "the running nodes do not all see each other after $ready_deadline_s s; see their logs above"
 }
 
-# Continues with the cluster in DIR, if there is one. It keeps its nodes, and gets those that are new; its
-# ports may change while all nodes are down.
+# Reuses the cluster in DIR, if any. Nodes can be added but not removed, and the ports can only
+# change while all nodes are down.
 settle_cluster() {
     if [[ -f $dir/cluster ]]; then
         local given=$http_base i
         http_base=$(remembered http_base)
         nodes=${nodes:-$(remembered nodes)}
         ((nodes >= $(remembered nodes))) ||
-            fail "$dir holds a cluster of $(remembered nodes) nodes, which can only grow here; wipe it, or \
+            fail "$dir has a cluster of $(remembered nodes) nodes, which this script cannot shrink; wipe it, or \
 choose another --dir"
         if [[ -n $given && $given != "$http_base" ]]; then
             for ((i = 1; i <= nodes; i++)); do
                 [[ $(node_state "$i") == stopped ]] ||
-                    fail "the cluster in $dir runs on ports from $http_base; stop it first \
+                    fail "the cluster in $dir is running with base port $http_base; stop it first \
 (deploy/local.sh down), or choose another --dir"
             done
             http_base=$given
@@ -315,7 +314,7 @@ cmd_status() {
     done
     if [[ -z $asked ]]; then return; fi
     printf '\nkvs status of n%d:\n' "$asked"
-    KVS_URL=$(node_url "$asked") timeout 15 "$bin" status || say "n$asked did not answer"
+    KVS_URL=$(node_url "$asked") timeout 15 "$bin" status || say "n$asked did not respond"
 }
 
 is_stopped() { ! node_pid "$1" >/dev/null; }
@@ -330,7 +329,7 @@ cmd_down() {
     local i
     for ((i = 1; i <= nodes; i++)); do
         signal_node TERM "$i"
-        # a paused process receives the signal only when it goes on
+        # A paused process cannot handle the signal until it is resumed.
         signal_node CONT "$i"
     done
     for ((i = 1; i <= nodes; i++)); do
@@ -338,11 +337,11 @@ cmd_down() {
             printf 'local.sh: node %d did not stop within %d s; killing it\n' "$i" "$stop_deadline_s" >&2
             show_log "$i"
             signal_node KILL "$i"
-            wait_for 5 is_stopped "$i" || fail "node $i does not die"
+            wait_for 5 is_stopped "$i" || fail "node $i did not exit"
         fi
         rm -f "$(node_dir "$i")/pid"
     done
-    say "stopped all $nodes nodes; their data stays in $dir"
+    say "stopped all $nodes nodes; their data is still in $dir"
 }
 
 cmd_wipe() {
@@ -352,11 +351,11 @@ cmd_wipe() {
     rm -rf "$dir/secrets"
     rm -f "$dir/cluster"
     leave_nothing
-    [[ ! -d $dir ]] || say "$dir holds other files, which stay"
+    [[ ! -d $dir ]] || say "kept $dir because it contains other files"
     say "wiped the cluster in $dir"
 }
 
-# Removes DIR if it holds no cluster and no other files.
+# Removes DIR if nothing else is left in it.
 leave_nothing() {
     if [[ -f $dir/cluster ]]; then return; fi
     rm -f "$dir/lock"
@@ -367,25 +366,25 @@ is_paused() { [[ $(node_state "$1") == paused ]]; }
 
 cmd_pause() {
     local pid
-    pid=$(node_pid "$1") || fail "node $1 does not run; start it: deploy/local.sh start $1"
+    pid=$(node_pid "$1") || fail "node $1 is not running; run: deploy/local.sh start $1"
     kill -STOP "$pid"
-    wait_for 5 is_paused "$1" || fail "node $1 does not pause"
-    say "node $1 is paused; the others notice within seconds"
+    wait_for 5 is_paused "$1" || fail "node $1 did not pause"
+    say "node $1 is paused; the others will notice within seconds"
 }
 
 cmd_resume() {
     local pid
-    pid=$(node_pid "$1") || fail "node $1 does not run; start it: deploy/local.sh start $1"
+    pid=$(node_pid "$1") || fail "node $1 is not running; run: deploy/local.sh start $1"
     kill -CONT "$pid"
-    say "node $1 goes on"
+    say "node $1 resumed"
 }
 
 cmd_kill() {
     local pid
-    pid=$(node_pid "$1") || fail "node $1 does not run; start it: deploy/local.sh start $1"
+    pid=$(node_pid "$1") || fail "node $1 is not running; run: deploy/local.sh start $1"
     kill -KILL "$pid"
-    wait_for 5 is_stopped "$1" || fail "node $1 does not die"
-    say "node $1 is killed; the others notice within seconds"
+    wait_for 5 is_stopped "$1" || fail "node $1 did not exit"
+    say "node $1 was killed; the others will notice within seconds"
 }
 
 cmd_start() {
@@ -404,7 +403,7 @@ cmd_start() {
     say "node $1 is ready: $(node_url "$1")"
 }
 
-# --- arguments ----------------------------------------------------------------------------------
+# --- arguments ------------------------------------------------------------------------------------
 
 whole_number() { [[ $2 =~ ^[1-9][0-9]{0,4}$ ]] || usage "$1 takes a whole number, not \`$2\`"; }
 
@@ -416,7 +415,7 @@ main() {
             exit 0
             ;;
         up | status | down | wipe | pause | resume | kill | start) shift ;;
-        '') usage "which command? up, status, down, wipe, pause, resume, kill or start" ;;
+        '') usage "missing command: up, status, down, wipe, pause, resume, kill or start" ;;
         *) usage "unknown command \`$command\`" ;;
     esac
     while (($# > 0)); do
@@ -433,7 +432,7 @@ main() {
                 ;;
             -*) usage "unknown option \`$1\`" ;;
             *)
-                [[ -z $index ]] || usage "$command takes one node; leave out \`$1\`"
+                [[ -z $index ]] || usage "$command takes one node; unexpected argument \`$1\`"
                 index=$1
                 shift
                 ;;
@@ -442,22 +441,22 @@ main() {
     if [[ $command != up && -n $nodes$http_base ]]; then usage "only up takes --nodes and --http-base"; fi
     if [[ -n $nodes ]]; then
         whole_number --nodes "$nodes"
-        ((nodes <= nodes_max)) || usage "--nodes takes at most $nodes_max"
+        ((nodes <= nodes_max)) || usage "--nodes must be at most $nodes_max"
     fi
     if [[ -n $http_base ]]; then
         whole_number --http-base "$http_base"
-        ((http_base >= 1024 && http_base <= 64000)) || usage "--http-base takes 1024 to 64000"
+        ((http_base >= 1024 && http_base <= 64000)) || usage "--http-base must be between 1024 and 64000"
     fi
     if [[ -z $dir ]]; then
-        dir="${XDG_STATE_HOME:-${HOME:?must be set, or give --dir}/.local/state}/kvs-local"
+        dir="${XDG_STATE_HOME:-${HOME:?must be set, or pass --dir}/.local/state}/kvs-local"
     fi
-    case $dir in *[\'$'\n']*) usage "--dir must not hold a quote or a line break" ;; esac
+    case $dir in *[\'$'\n']*) usage "--dir must not contain a quote or a line break" ;; esac
     dir=$(realpath -m "$dir")
     command -v curl >/dev/null || fail "curl is missing; install it: apt-get install curl"
 
     umask 077
     if [[ $command == up ]]; then
-        [[ -z $index ]] || usage "up takes no \`$index\`"
+        [[ -z $index ]] || usage "up: unexpected argument \`$index\`"
         mkdir -p "$dir"
         trap leave_nothing EXIT
     else
@@ -465,17 +464,17 @@ main() {
     fi
     case $command in
         pause | resume | kill | start)
-            [[ -n $index ]] || usage "$command which node? 1 to $nodes"
+            [[ -n $index ]] || usage "$command needs a node number from 1 to $nodes"
             whole_number "$command" "$index"
             ((index <= nodes)) || usage "there is no node $index; the cluster has $nodes"
             ;;
-        *) [[ -z $index ]] || usage "$command takes no \`$index\`" ;;
+        *) [[ -z $index ]] || usage "$command: unexpected argument \`$index\`" ;;
     esac
-    # one command at a time starts or stops nodes; the others need not wait
+    # Serialise the commands that start or stop nodes.
     case $command in
         up | start | down | wipe)
             exec 9>"$dir/lock"
-            flock -w $((2 * ready_deadline_s)) 9 || fail "another local.sh works on $dir; wait until it ends"
+            flock -w $((2 * ready_deadline_s)) 9 || fail "another local.sh is using $dir; wait for it to finish"
             ;;
     esac
     "cmd_$command" ${index:+"$index"}

@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Makes what a release consists of: a Debian package, an archive, and their checksums.
+# Builds the release artifacts: a Debian package, an archive and their checksums.
 #
 #   deploy/package.sh [--out DIR] [--bin PATH] [--no-install]
 #
-#   --out DIR     where to put them; default: dist
-#   --bin PATH    pack this program instead of building a release
-#   --no-install  install nothing: say what is missing and stop
+#   --out DIR     output directory (default: dist)
+#   --bin PATH    package this binary instead of building one
+#   --no-install  list missing dependencies and exit instead of installing them
 #
-# The package installs a service of systemd with its own user, a configuration for one node, manual
-# pages and completions. The archive has the same, the scripts for a cluster and the samples. The same
-# commit, compiler and home directory give the same bytes.
-# Exit status: 0 made, 1 failed, 2 usage or something is missing.
+# The package installs a systemd service with a dedicated user, a single-node configuration, man
+# pages and shell completions. The archive also includes the deployment scripts and samples. Builds
+# are reproducible given the same commit, compiler and home directory.
+# Exit status: 0 success, 1 failure, 2 usage error or missing dependency.
 set -euo pipefail
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
@@ -54,7 +54,7 @@ PATH=$PATH:$HOME/.cache/kvs/tools/bin
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 umask 022
-# cargo-deb takes built files from here
+# cargo-deb looks for build output here.
 export CARGO_TARGET_DIR=$work
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || echo 0)}
 export SOURCE_DATE_EPOCH

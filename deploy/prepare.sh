@@ -1,49 +1,49 @@
 #!/usr/bin/env bash
-# Prepares a Debian or Ubuntu machine to build kvs, and sets the environment of every build.
+# Installs the build dependencies on Debian or Ubuntu and sets up the build environment.
 #
 #   deploy/prepare.sh [--no-install] [--gate]
 #
-# Installs only what is missing; leaves what is installed as it is.
-#   --no-install   install nothing: say what is missing and stop
+# Packages that are already installed are left alone.
+#   --no-install   list missing dependencies and exit instead of installing them
 #   --gate         also prepare for tests/gate.sh (rustfmt, clippy, shellcheck, nftables, iproute2,
-#                  and Chromium where apt has it)
+#                  and Chromium if apt has it)
 # Other scripts source this file and call `prepare` with the same options.
 #
-# Exit status: 0 ready, 2 something is missing and was not installed; says what to run.
+# Exit status: 0 ready, 2 a dependency is missing (the output shows how to install it).
 set -euo pipefail
 
 kvs_root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 prepare_install=1
 prepare_gate=0
 prepare_updated=0
-# With --no-install: what is missing, and the commands that install it, printed together at the end.
+# With --no-install, collect the missing items and their install commands to print at the end.
 prepare_missing=()
 prepare_commands=()
 
 prepare_say() { printf 'prepare: %s\n' "$*"; }
 
-# prepare_stop PROBLEM COMMAND...: prints both and ends the calling script.
+# prepare_stop PROBLEM COMMAND...: prints a problem and the commands that fix it, then exits.
 prepare_stop() {
     printf 'prepare: %s\n' "$1" >&2
     shift
     if (($# > 0)); then
-        printf 'prepare: run this, then start again:\n' >&2
+        printf 'prepare: run this, then try again:\n' >&2
         printf '    %s\n' "$@" >&2
     fi
     exit 2
 }
 
-# prepare_note MISSING COMMAND...: keeps both for the end.
+# prepare_note MISSING COMMAND...: records a missing item for the final report.
 prepare_note() {
     prepare_missing+=("$1")
     shift
     prepare_commands+=("$@")
 }
 
-# Sets the environment of every build. CC and CXX use ccache, so that RocksDB is compiled only once.
-# C flags stay unset, because each set of flags would compile it again.
+# Sets up the build environment. ccache ensures that RocksDB is compiled only once. Avoid setting C
+# flags, because changing them invalidates the cache.
 build_environment() {
-    : "${HOME:?must be set: caches live below it}"
+    : "${HOME:?must be set: the build caches are stored there}"
     export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$HOME/.cache/kvs/target}"
     export CC="ccache cc" CXX="ccache c++"
     mark_other_clone
@@ -53,8 +53,8 @@ build_environment() {
     fi
 }
 
-# Clones share one target directory, and cargo compares only the times of sources: it would take what
-# another clone built later for a build of these. So after another clone's build, rebuild this crate.
+# Clones share a target directory and cargo only compares mtimes, so it could mistake another
+# clone's output for ours. Force a rebuild of this crate if another clone built last.
 mark_other_clone() {
     local mark="$CARGO_TARGET_DIR/.built-from"
     if [[ -f $mark && $(<"$mark") != "$kvs_root" ]]; then
@@ -101,7 +101,7 @@ has_libclang() {
         compgen -G '/usr/local/lib/clang/*/include/stddef.h' >/dev/null
 }
 
-# Prints the libclang packages that apt offers: the release's default version, else the newest.
+# Prints the libclang packages to install: the distribution's default version, or the newest.
 libclang_packages() {
     local version lib
     version=$(apt-cache depends libclang-dev 2>/dev/null |
@@ -120,7 +120,7 @@ has_ca_certificates() {
     [[ -s ${SSL_CERT_FILE:-/etc/ssl/certs/ca-certificates.crt} ]] || [[ -s /etc/pki/tls/cert.pem ]]
 }
 
-# Prints the missing packages; `libclang` stands for its two.
+# Prints the missing packages. `libclang` is a placeholder for the library and its headers.
 missing_packages() {
     { can_compile && command -v make >/dev/null; } || echo build-essential
     has_libclang || echo libclang
@@ -131,7 +131,7 @@ missing_packages() {
     if ((prepare_gate)); then missing_conveniences; fi
 }
 
-# Prints the missing packages without which the gate still runs, but skips checks and says so.
+# Prints the missing optional packages. The gate skips the checks that need them.
 missing_conveniences() {
     local path="$PATH:/usr/sbin:/sbin"
     PATH=$path command -v shellcheck >/dev/null || echo shellcheck
@@ -143,7 +143,7 @@ apt_get() {
     DEBIAN_FRONTEND=noninteractive as_root env DEBIAN_FRONTEND=noninteractive apt-get "$@" </dev/null
 }
 
-# Replaces `libclang` by the names that this release gives its packages.
+# Expands `libclang` to this distribution's package names.
 named_packages() {
     local name
     for name in "$@"; do
@@ -169,7 +169,7 @@ prepare_packages() {
         return
     fi
     if ! command -v apt-get >/dev/null; then
-        prepare_stop "missing: ${missing[*]}; and this system has no apt-get. Install a C and C++ \
+        prepare_stop "missing: ${missing[*]}, and this system has no apt-get. Install a C and C++ \
 compiler, libclang with its headers, ccache, git and curl with your system's package manager"
     fi
     mapfile -t names < <(named_packages "${missing[@]}")
@@ -185,7 +185,7 @@ compiler, libclang with its headers, ccache, git and curl with your system's pac
     if ((!prepare_updated)); then
         prepare_say "updating apt's package lists (apt-get update)"
         apt_get update -q >/dev/null ||
-            prepare_say "apt-get update failed; continuing with the present lists"
+            prepare_say "apt-get update failed; continuing with the existing lists"
         prepare_updated=1
         mapfile -t names < <(named_packages "${missing[@]}")
         command_line="apt-get install --no-install-recommends ${names[*]}"
@@ -204,10 +204,9 @@ has_browser() {
         command -v google-chrome >/dev/null
 }
 
-# Installs Chromium for the tests that show web pages in it. They are skipped without it, and say so;
-# so whatever fails here, the gate goes on.
+# Installs Chromium for the browser tests. A failure is not fatal; those tests are just skipped.
 prepare_browser() {
-    local without='continuing without Chromium: the tests with a real browser are skipped'
+    local without='continuing without Chromium: the browser tests will be skipped'
     if has_browser || ((!prepare_install)) || ! command -v apt-get >/dev/null || ! as_root true; then
         has_browser || prepare_say "$without"
         return 0
@@ -217,7 +216,7 @@ prepare_browser() {
         prepare_updated=1
     fi
     prepare_say "installing chromium"
-    # only the download may take long, and only that may be cut
+    # Only the download has a timeout, because interrupting the installation is unsafe.
     if as_root timeout 300 apt-get install -q -y --download-only --no-install-recommends chromium \
         >/dev/null 2>&1 </dev/null; then
         apt_get install -q -y --no-install-recommends chromium >/dev/null 2>&1 || true
@@ -225,23 +224,22 @@ prepare_browser() {
     has_browser || prepare_say "$without"
 }
 
-# Installs sshd as root, for the hosts on which the gate plays deploy/cluster.sh; starts none.
+# Installs sshd for the deploy/cluster.sh tests, without starting it. Requires root.
 prepare_sshd() {
     if [[ -x /usr/sbin/sshd || $(id -u) != 0 ]] || ((!prepare_install)); then return 0; fi
     command -v apt-get >/dev/null || return 0
     prepare_say "installing openssh-server"
     apt_get install -q -y --no-install-recommends openssh-server >/dev/null 2>&1 ||
-        prepare_say "openssh-server cannot be installed; the hosts are skipped"
+        prepare_say "cannot install openssh-server; the deployment tests will be skipped"
 }
 
-# Puts promtool, which checks metrics and alert rules, beside the other tools of the gate. The
-# package would also start a Prometheus, so only this program is taken from it. Without it a part of a
-# test is skipped, which says so.
+# Installs promtool, an optional checker for metrics and alert rules. Extracts just that binary,
+# because installing the package would also start Prometheus.
 prepare_promtool() {
     local bin="$HOME/.cache/kvs/tools/bin" work
     if command -v promtool >/dev/null || [[ -x $bin/promtool ]]; then return 0; fi
     if ((!prepare_install)) || ! command -v apt-get >/dev/null; then return 0; fi
-    prepare_say "taking promtool from Debian's prometheus"
+    prepare_say "extracting promtool from Debian's prometheus package"
     work=$(mktemp -d)
     (
         cd "$work" && timeout 120 apt-get download prometheus && dpkg -x prometheus_*.deb . &&
@@ -250,8 +248,8 @@ prepare_promtool() {
     rm -rf "$work"
 }
 
-# Puts schemathesis, which tries the API against its own description, beside the other tools of the
-# gate. Without it that phase is skipped, which the gate says.
+# Installs schemathesis, which tests the API against its OpenAPI document. The gate skips that phase
+# if it is missing.
 prepare_schemathesis() {
     local dir="$HOME/.cache/kvs/tools/schemathesis"
     if [[ -x $dir/bin/schemathesis ]]; then return 0; fi
@@ -266,12 +264,12 @@ prepare_schemathesis() {
     }
 }
 
-# install_tool NAME VERSION: installs a command of cargo below the cache. The build has its own target
-# directory, removed afterwards because no later build can use it.
+# install_tool NAME VERSION: installs a cargo tool into the cache, using a throwaway target
+# directory.
 install_tool() {
     local tools="$HOME/.cache/kvs/tools" build="$HOME/.cache/kvs/tools-build" status=0
-    prepare_say "installing $1 into $tools; that takes some minutes"
-    # it runs for seconds, and is built for minutes
+    prepare_say "installing $1 into $tools; this takes a few minutes"
+    # These tools run for seconds but take minutes to build, so favour build time.
     CARGO_PROFILE_RELEASE_OPT_LEVEL=1 CARGO_PROFILE_RELEASE_LTO=off \
         CARGO_PROFILE_RELEASE_CODEGEN_UNITS=16 CARGO_TARGET_DIR="$build" \
         cargo install "$1" --version "$2" --locked --quiet --root "$tools" || status=$?
@@ -279,7 +277,7 @@ install_tool() {
     return "$status"
 }
 
-# Puts cargo-deb, which makes the Debian package, beside the other tools.
+# Installs cargo-deb, which builds the Debian package.
 prepare_cargo_deb() {
     local version=3.8.0 tools="$HOME/.cache/kvs/tools"
     local install="cargo install cargo-deb --version $version --locked --root $tools"
@@ -288,7 +286,7 @@ prepare_cargo_deb() {
     install_tool cargo-deb "$version" || prepare_stop "cargo-deb cannot be installed" "$install"
 }
 
-# Succeeds if the Rust in use is at least version $1.
+# Succeeds if the active toolchain is at least version $1.
 rust_is_new_enough() {
     local have
     have=$(cd "$kvs_root" && rustc --version 2>/dev/null | sed -n 's/^rustc \([0-9.]*\).*/\1/p')
@@ -314,9 +312,9 @@ prepare_rust() {
             prepare_stop "installing Rust failed; see above (no network?). Install Rust $wanted or newer, \
 with rustup (https://rustup.rs) or otherwise, so that \`cargo\` is on the PATH" "$install"
         build_environment
-        # an override or the user's default may still select an older one
+        # A rustup override or default may still select an older toolchain.
         if ! rust_is_new_enough "$wanted"; then export RUSTUP_TOOLCHAIN=stable; fi
-        rust_is_new_enough "$wanted" || prepare_stop "the Rust in use is still older than $wanted" "$install"
+        rust_is_new_enough "$wanted" || prepare_stop "the active toolchain is still older than $wanted" "$install"
     fi
     prepare_say "found $(cd "$kvs_root" && rustc --version)"
     if ((prepare_gate)); then prepare_rust_components; fi
@@ -328,8 +326,8 @@ prepare_rust_components() {
     (cd "$kvs_root" && cargo clippy --version) >/dev/null 2>&1 || missing+=(clippy)
     ((${#missing[@]} > 0)) || return 0
     if ! command -v rustup >/dev/null; then
-        prepare_stop "missing: ${missing[*]}; this Rust does not come from rustup: install them with \
-its package manager, or use the Rust from https://rustup.rs"
+        prepare_stop "missing: ${missing[*]}; this toolchain is not managed by rustup, so install them with \
+its package manager, or install Rust from https://rustup.rs"
     fi
     if ((!prepare_install)); then
         prepare_note "${missing[*]}" "rustup component add ${missing[*]}"
@@ -340,7 +338,7 @@ its package manager, or use the Rust from https://rustup.rs"
         prepare_stop "rustup component add failed; see above" "rustup component add ${missing[*]}"
 }
 
-# Prepares the machine and sets the environment, or ends the script with status 2.
+# Installs dependencies and sets up the environment, or exits with status 2.
 prepare() {
     while (($# > 0)); do
         case $1 in

@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Plays deploy/cluster.sh on three hosts, each with its own network, its own /etc, /usr/local and
-# /var/lib, and a real sshd: installs a cluster, upgrades it while clients write, loses a host, replaces
-# keys, makes a backup, deletes everything and restores it.
+# Tests deploy/cluster.sh on three simulated hosts, each with its own network namespace, /etc,
+# /usr/local, /var/lib and sshd. Installs a cluster, upgrades it under load, replaces a host,
+# rotates the keys, then backs it up, wipes it and restores it.
 #
 #   tests/hosts.sh --bin PATH [--short]
 #
-#   --bin PATH   the kvs program to install
-#   --short      install, status, upgrade and backup alone
+#   --bin PATH   the kvs binary to install
+#   --short      test only install, status, upgrade and backup
 #
-# Needs root, sshd and iproute2. There is no systemd as process 1: a stand-in runs the command of the
-# unit as its user, and starts it again when it fails; the unit's sandbox is not tried.
-# Exit status: 0 passed, 1 something failed, 2 usage, 3 this machine cannot do it; says why.
+# Requires root, sshd and iproute2. A fake systemctl runs the unit's command as its user and
+# restarts it on failure, so the unit's sandboxing is not tested here.
+# Exit status: 0 passed, 1 failed, 2 usage error, 3 missing prerequisite.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -34,7 +34,7 @@ cannot() {
     exit 3
 }
 if [[ -z ${HOSTS_INSIDE:-} ]]; then
-    (($(id -u) == 0)) || cannot "it needs root"
+    (($(id -u) == 0)) || cannot "root is required"
     for tool in /usr/sbin/sshd ip setpriv unshare; do
         command -v "$tool" >/dev/null || cannot "$tool is missing"
     done
@@ -53,7 +53,7 @@ fail() {
 begin=$SECONDS
 did() { printf 'hosts: %4d s  %s\n' "$((SECONDS - begin))" "$*"; }
 
-# --- the hosts ----------------------------------------------------------------------------------
+# --- the hosts ------------------------------------------------------------------------------------
 
 mkdir -p /run/sshd
 ssh-keygen -q -t ed25519 -N '' -f "$work/key"
@@ -61,14 +61,14 @@ ssh-keygen -q -t ed25519 -N '' -f "$work/host_key"
 mkdir "$work/bin"
 cat >"$work/bin/systemctl" <<'STAND_IN'
 #!/usr/bin/env bash
-# Does for one unit what tests need of systemctl.
+# A minimal systemctl for a single unit.
 set -euo pipefail
 state=/var/lib/stand-in unit=/etc/systemd/system/kvs.service
 mkdir -p "$state"
 of() { sed -n "s/^$1=-\{0,1\}//p" "$unit"; }
 runs() { [[ -s $state/pid ]] && kill -0 "$(<"$state/pid")" 2>/dev/null; }
 stop() {
-    # first, as it may be about to start the node again
+    # Stop the supervisor first, or it might restart the node.
     [[ ! -s $state/supervisor ]] || kill "$(<"$state/supervisor")" 2>/dev/null || true
     rm -f "$state/supervisor"
     runs || return 0
@@ -81,7 +81,7 @@ supervise() {
     while ((status != 0)); do
         env=()
         if [[ -r $(of EnvironmentFile) ]]; then mapfile -t env <"$(of EnvironmentFile)"; fi
-        # shellcheck disable=SC2046 # the words of a command
+        # shellcheck disable=SC2046 # word splitting is intended
         setpriv --reuid "$(of User)" --regid "$(of Group)" --init-groups \
             env -i PATH=/usr/local/bin:/usr/bin:/bin "${env[@]}" $(of ExecStart) &
         echo $! >"$state/pid"
@@ -108,7 +108,7 @@ case "$*" in
     'reload kvs') kill -HUP "$(<"$state/pid")" ;;
     'is-active --quiet kvs') runs ;;
     'is-active kvs') if runs; then echo active; else echo inactive && exit 3; fi ;;
-    *) echo "systemctl: no stand-in for $*" >&2 && exit 1 ;;
+    *) echo "systemctl: unsupported command: $*" >&2 && exit 1 ;;
 esac
 STAND_IN
 cat >"$work/bin/journalctl" <<'STAND_IN'
@@ -137,7 +137,7 @@ exec /usr/sbin/sshd -D -e -f /dev/null -h "$home/../host_key" -o "ListenAddress=
 HOST
 
 ip link set lo up
-ip link add hosts type bridge || cannot "there are no bridges"
+ip link add hosts type bridge || cannot "cannot create a network bridge"
 ip address add 10.79.0.254/24 dev hosts
 ip link set hosts up
 for number in 1 2 3; do
@@ -145,7 +145,7 @@ for number in 1 2 3; do
     mkdir "$home"
     unshare --net --mount bash "$work/host.sh" "$home" "10.79.0.$number" &
     pid=$!
-    # until it has its own network
+    # Wait until the process has entered its network namespace.
     until [[ $(readlink "/proc/$pid/ns/net") != $(readlink /proc/self/ns/net) ]]; do sleep 0.05; done
     ip link add "edge$number" type veth peer name eth0 netns "$pid"
     ip link set "edge$number" master hosts up
@@ -158,13 +158,13 @@ on() { ssh "${ssh_options[@]}" "root@10.79.0.$1" "${@:2}"; }
 for number in 1 2 3; do
     for ((tries = 0; ; tries++)); do
         on "$number" true 2>/dev/null && break
-        ((tries < 100)) || cannot "no host comes up: $(cat "$work/edge-$number/sshd" 2>/dev/null)"
+        ((tries < 100)) || cannot "a host failed to start: $(cat "$work/edge-$number/sshd" 2>/dev/null)"
         sleep 0.1
     done
 done
 did "three hosts are up"
 
-# --- the cluster --------------------------------------------------------------------------------
+# --- the cluster ----------------------------------------------------------------------------------
 
 cp "$bin" "$work/kvs"
 cat >"$work/cluster.conf" <<CONF
@@ -184,31 +184,31 @@ cluster() {
         fail "deploy/cluster.sh $*"
     }
 }
-said() { grep -q -- "$1" "$work/said" || fail "$1 is missing in: $(cat "$work/said")"; }
-# client NODE ARGUMENT...: a client with a token for everything.
+said() { grep -q -- "$1" "$work/said" || fail "$1 not found in: $(cat "$work/said")"; }
+# client NODE ARGUMENT...: runs `kvs` with an admin token.
 client() {
     KVS_TOKEN=$("$bin" token new --key "$work/keys/ops.key" --scope admin --expires 1h) \
         "$bin" --url "https://10.79.0.$1:8080" --ca "$work/keys/ca.pem" "${@:2}"
 }
-# all_ready N: N nodes run, and have no trouble; while clients write they need not have converged.
+# all_ready N: checks that N nodes are running and ready. They need not have converged.
 all_ready() {
     cluster status
     if grep -q 'syncing\|not ready' "$work/said" || (($(grep -c ' active ' "$work/said") != $1)); then
-        fail "not $1 nodes: $(cat "$work/said")"
+        fail "expected $1 ready nodes: $(cat "$work/said")"
     fi
 }
 
 cluster --dry-run up
-said 'edge-3 .*install program'
-! on 1 'test -e /etc/kvs' || fail "a dry run changes something"
+said 'edge-3 .*install or update'
+! on 1 'test -e /etc/kvs' || fail "the dry run made changes"
 cluster up
 did "installed and converged"
 all_ready 3
 client 1 put a one >/dev/null
 cluster up
-! grep -q 'start' "$work/said" || fail "a second run starts something: $(cat "$work/said")"
+! grep -q 'start' "$work/said" || fail "the second run restarted a node: $(cat "$work/said")"
 
-# while clients write to each node, and write down what was acknowledged: writes NODE CLIENT
+# writes NODE CLIENT: writes continuously and records the acknowledged keys.
 writes() {
     local number=$1 client=$2 at token now last=${EPOCHREALTIME/./} longest=0
     token=$("$bin" token new --key "$work/keys/ops.key" --scope write: --expires 1h)
@@ -234,22 +234,22 @@ done
 printf '\n' >>"$work/kvs"
 cluster upgrade
 said 'all nodes run'
-did "upgraded one by one; a client of one node waited at most $(sort -n "$work"/longest-* | tail -n 1) us"
+did "upgraded one by one; the longest client wait was $(sort -n "$work"/longest-* | tail -n 1) us"
 if [[ -z $short ]]; then
     cp "$work/kvs" "$work/good"
     # shellcheck disable=SC2016 # a script
     printf '#!/bin/sh\n[ "$1" = --version ] && echo kvs 9\n' >"$work/kvs"
-    # the keys are made by the good one
+    # The working binary is still needed to generate keys.
     if CLUSTER_CONVERGE_S=10 deploy/cluster.sh --inventory "$work/cluster.conf" upgrade >"$work/said" 2>&1; then
-        fail "a program that does not serve was installed"
+        fail "the upgrade accepted a broken binary"
     fi
     mv "$work/good" "$work/kvs"
     all_ready 3
-    did "a bad program was taken back"
+    did "rolled back a broken binary"
 fi
 touch "$work/enough"
 wait "${writers[@]}"
-# what is acknowledged on one node reaches the others
+# Every acknowledged write must reach the other nodes.
 for ((tries = 0; ; tries++)); do
     client 2 export w | sed 's/^{"key":"\([^"]*\)".*/\1/' | sort >"$work/held"
     lost=$(sort "$work/acknowledged" | comm -23 - "$work/held" | wc -l)
@@ -257,7 +257,7 @@ for ((tries = 0; ; tries++)); do
     ((tries < 60)) || fail "$lost of $(wc -l <"$work/acknowledged") acknowledged writes are lost"
     sleep 1
 done
-did "$(wc -l <"$work/acknowledged") acknowledged writes are there"
+did "$(wc -l <"$work/acknowledged") acknowledged writes survived"
 
 cluster backup "$work/backups"
 backup=$(find "$work/backups" -name backup.json -printf '%h\n')
@@ -271,19 +271,19 @@ if [[ -z $short ]]; then
     on 2 'systemctl stop kvs; rm -rf /etc/kvs /var/lib/kvs /usr/local/bin/kvs'
     cluster up
     all_ready 3
-    [[ $(client 2 get a) == one ]] || fail "the new edge-2 lacks a value"
+    [[ $(client 2 get a) == one ]] || fail "the new edge-2 is missing a value"
     [[ $(client 1 members | grep -c '^edge-2  *alive') == 1 ]] || fail "the new edge-2 is not a member"
     did "replaced a lost host"
     cluster remove edge-3
     sed -i '/edge-3/d' "$work/cluster.conf"
     cluster up
     all_ready 2
-    did "a node has left"
+    did "removed a node"
     cluster --yes uninstall
-    ! on 1 'test -e /var/lib/kvs' || fail "something is left of an uninstalled node"
+    ! on 1 'test -e /var/lib/kvs' || fail "uninstall left data behind"
     cluster restore "$backup"
     all_ready 2
-    [[ $(client 2 get a) == one ]] || fail "the restored cluster lacks a value"
+    [[ $(client 2 get a) == one ]] || fail "the restored cluster is missing a value"
     did "deleted everything, and restored it"
 fi
 cluster --yes uninstall

@@ -1,54 +1,43 @@
 #!/usr/bin/env bash
-# Runs what takes too long for the gate.
+# Runs the tests that are too slow for the gate. Defaults are in parentheses.
 #
-#   tests/long.sh sim     simulated clusters on all cores: KVS_SIM_SEEDS seeds (5000), or as many as
-#                         KVS_SIM_MINUTES allow, starting at KVS_SIM_FIRST (random); a failing seed
-#                         is printed with the story of the key
-#   tests/long.sh machine random histories of the store on both engines and a plain model, for
-#                         KVS_MACHINE_SECONDS (1800), starting at seed KVS_MACHINE_FIRST (random); a
-#                         failing seed is printed with the shortest history that still fails
-#   tests/long.sh kill    `kill -9` under load (tests/it/crash/kill_*.rs), each test KVS_TEST_SCALE
-#                         (5) times as long as in the gate
-#   tests/long.sh faults  the disk fails or is full at each call of a history in turn
-#                         (tests/it/crash/disk_faults.rs)
-#   tests/long.sh limits  few file descriptors and little memory (tests/it/hostile): a million records
-#                         and 300 of the largest values under `ulimit -n 256`, 1,100 idle connections
-#                         under 1024; KVS_TEST_SCALE (5) times as many large values in 512 MiB
-#   tests/long.sh chaos   faults of links and nodes on real processes (tests/it/chaos), each test
-#                         KVS_TEST_SCALE (5) times as long as in the gate, KVS_CHAOS_ROUNDS (10)
-#                         times; nodes have their own networks as root or with `unshare -Urn`
-#   tests/long.sh members the simulated membership with KVS_SIM_MEMBERS nodes (200) and
-#                         KVS_SIM_MEMBERS_SEEDS seeds (1), starting at KVS_SIM_MEMBERS_FIRST (0)
-#   tests/long.sh outside
-#                         a node behind nginx, in a container and short of descriptors, the clients
-#                         that strangers use, and the proxies of deploy/proxy (tests/outside); builds a
-#                         release
-#   tests/long.sh containers
-#                         the image, the Compose file and the pods of deploy/ in a Docker engine: lose a
-#                         node, cut one off, upgrade; the Debian package below a real systemd: install,
-#                         upgrade, purge; needs root, docker.io and docker-compose; builds a release
-#   tests/long.sh hosts   deploy/cluster.sh on three hosts with their own networks and a real sshd: install,
-#                         upgrade under writes, lose a host, replace all keys, back up, restore; needs
-#                         root; builds a release
-#   tests/long.sh bench [NAME ...]
-#                         all benchmarks of tests/bench (or the named ones), one after the other, as
-#                         ratios against something plain in the same run, and a table of the figures that
-#                         have an aim (tests/bench/aims.tsv); fails where one is far worse than it
-#                         was; the machine should do nothing else; takes half an hour
-#   tests/long.sh api     schemathesis sends KVS_API_SECONDS (300) of requests that it makes from
-#                         /openapi.json, right and wrong ones, and holds the answers against it;
-#                         needs python3 with venv, and PyPI
-#   tests/long.sh model   the rules of replication over the real merge and session code: KVS_RULES_RUNS
-#                         (50000) random schedules, and every schedule of two nodes up to
-#                         KVS_RULES_DEPTH (6) actions
-#   tests/long.sh mutants [OPTION | NAME ...]
-#                         plants each bug of tests/mutants and checks that the tests notice it;
-#                         tests/mutants/run.sh --help describes the options
-#   tests/long.sh fuzz [TARGET ...]
-#                         libFuzzer on each target of tests/fuzz (or the named ones), one after the
-#                         other, KVS_FUZZ_SECONDS (600) each; needs a nightly Rust and cargo-fuzz
+#   tests/long.sh SUITE [ARGUMENT ...]
 #
-# Nothing is retried. Exit status: 0 passed, 1 failed or skipped, 2 wrong usage or a missing tool.
+#   sim         Simulates clusters on all cores for KVS_SIM_SEEDS (5000) seeds or KVS_SIM_MINUTES,
+#               starting at KVS_SIM_FIRST (random). A failure prints its seed and the key's
+#               timeline.
+#   machine     Compares both storage engines with a model for KVS_MACHINE_SECONDS (1800), starting
+#               at seed KVS_MACHINE_FIRST (random). A failure prints its seed and a minimal history.
+#   kill        Runs the `kill -9` tests KVS_TEST_SCALE (5) times as long as the gate does.
+#   faults      Injects an I/O error or a full disk at each system call in turn.
+#   limits      Stores a million records and 300 maximum-size values under `ulimit -n 256`, opens
+#               1,100 idle connections under `ulimit -n 1024`, and scales the 512 MiB memory test by
+#               KVS_TEST_SCALE (5).
+#   chaos       Runs KVS_CHAOS_ROUNDS (10) rounds of link and node failures on real processes,
+#               scaled by KVS_TEST_SCALE (5). Uses network namespaces as root or with `unshare
+#               -Urn`.
+#   members     Simulates membership with KVS_SIM_MEMBERS (200) nodes for KVS_SIM_MEMBERS_SEEDS (1)
+#               seeds, starting at KVS_SIM_MEMBERS_FIRST (0).
+#   outside     Tests a release build with third-party clients, behind the sample proxies, in a
+#               container and with few file descriptors.
+#   containers  Tests a release build's image, Compose file and pods in Docker, and its Debian
+#               package under systemd. Requires root, docker.io and docker-compose.
+#   hosts       Tests deploy/cluster.sh with a release build on three simulated hosts. Requires
+#               root.
+#   bench [NAME ...]
+#               Runs all or the named benchmarks and compares them with tests/bench/aims.tsv. Fails
+#               on a large regression. Takes half an hour and needs an idle machine.
+#   api         Runs schemathesis against /openapi.json for KVS_API_SECONDS (300). Requires python3
+#               with venv, and access to PyPI.
+#   model       Checks the replication rules on KVS_RULES_RUNS (50000) random schedules and on every
+#               two-node schedule of up to KVS_RULES_DEPTH (6) actions.
+#   mutants [OPTION | NAME ...]
+#               Checks that the tests catch each planted bug. See tests/mutants/run.sh --help.
+#   fuzz [TARGET ...]
+#               Runs libFuzzer on all or the named targets for KVS_FUZZ_SECONDS (600) each. Requires
+#               nightly Rust and cargo-fuzz.
+#
+# Nothing is retried. Exit status: 0 passed, 1 failed or skipped, 2 usage error or missing tool.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -64,7 +53,7 @@ stop() {
 # Builds the test binary $1 and prints its path.
 test_binary() {
     local lines
-    # the first call shows the build's output, the second prints the path as JSON
+    # The first call shows the build output, and the second reports the path as JSON.
     cargo test --locked --no-run --test "$1" >&2 || return 1
     lines=$(cargo test --locked --no-run --test "$1" --message-format=json 2>/dev/null) || return 1
     sed -nE "s|.*\"name\":\"$1\".*\"executable\":\"([^\"]+)\".*|\1|p" <<<"$lines" | tail -n 1
@@ -77,28 +66,28 @@ trap 'rm -rf "$work"' EXIT
 run_sim() {
     local test=fresh_seeds_violate_no_promise binary
     binary=$(test_binary sim)
-    [[ -x $binary ]] || stop "the simulation could not be built, see above"
+    [[ -x $binary ]] || stop "the simulation could not be built; see above"
     KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-5000} "$binary" --exact "$test" --nocapture | tee "$work/sim"
-    # fail when no test ran, for example after the test was renamed
+    # Fail if no test ran, for example after a rename.
     grep -q '^test result: ok. 1 passed' "$work/sim"
 }
 
 run_machine() {
     KVS_MACHINE_SECONDS=${KVS_MACHINE_SECONDS:-1800} cargo test --locked --lib -- \
         --nocapture plain_maps_agree_on_long_histories | tee "$work/machine"
-    # fail when no test ran, for example after the test was renamed
+    # Fail if no test ran, for example after a rename.
     grep -q '^test result: ok. 1 passed' "$work/machine"
 }
 
-# Builds tests/it and prints how many tests start with the path $1. Stops when there is none, or
-# when the filter would also select tests elsewhere whose path contains it.
+# Builds tests/it and counts the tests whose path starts with $1. Exits if there are none, or if the
+# filter also matches in the middle of another test's path.
 count_tests() {
     local binary names
-    [[ -f tests/it/main.rs ]] || stop "tests/it/main.rs is not there"
+    [[ -f tests/it/main.rs ]] || stop "tests/it/main.rs is missing"
     binary=$(test_binary it)
-    [[ -x $binary ]] || stop "the tests could not be built, see above"
+    [[ -x $binary ]] || stop "the tests could not be built; see above"
     names=$("$binary" "$1" --list 2>/dev/null | sed -n 's/: test$//p')
-    [[ -n $names ]] || stop "no test of tests/it starts with $1"
+    [[ -n $names ]] || stop "no test in tests/it starts with $1"
     if grep -qv "^$1" <<<"$names"; then stop "$1 also selects: $(grep -v "^$1" <<<"$names")"; fi
     printf '%d tests\n' "$(wc -l <<<"$names")"
 }
@@ -124,21 +113,21 @@ run_limits() {
     done
 }
 
-# Watches have no end, a node that leaves answers nothing more, one in the mode read_only refuses
-# writes, and no tool makes lines of an export: all have tests of their own.
+# Excludes watches (they never end), leave and mode (they disable the node) and import (schemathesis
+# cannot generate its input). Other tests cover these routes.
 run_api() {
     local seconds=${KVS_API_SECONDS:-300} port=8199 node status=0
-    # with the tests, as the gate has built it
+    # Build the tests too, so that cargo can reuse the gate's artifacts.
     cargo test --locked --no-run --test it
     prepare_schemathesis
     [[ -x $tools/schemathesis/bin/schemathesis ]] ||
-        stop "schemathesis cannot be installed: that needs python3 with venv, and PyPI"
+        stop "cannot install schemathesis; it needs python3 with venv, and PyPI"
     "$CARGO_TARGET_DIR/debug/kvs" serve --dev --set "http.listen=127.0.0.1:$port" \
         --set "backup.dir=$work/backups" >"$work/ready" &
     node=$!
     until grep -q ready "$work/ready"; do sleep 0.1; done
     local config=$PWD/tests/outside/schemathesis.toml
-    # it keeps what it finds where it runs
+    # schemathesis writes its findings to the working directory.
     (cd "$work" && "$tools/schemathesis/bin/schemathesis" --config-file "$config" run \
         "http://127.0.0.1:$port/openapi.json" --exclude-path-regex 'watch|leave|import|mode' \
         --seed 1 --max-examples 100000 --max-time "$seconds") || status=$?
@@ -160,13 +149,13 @@ run_chaos() {
 run_members() {
     local binary found
     binary=$(test_binary sim)
-    [[ -x $binary ]] || stop "the simulation could not be built, see above"
+    [[ -x $binary ]] || stop "the simulation could not be built; see above"
     found=$("$binary" membership:: --list 2>/dev/null | grep -c ': test$' || true)
-    ((found > 0)) || stop "no test of tests/sim starts with membership::"
+    ((found > 0)) || stop "no test in tests/sim starts with membership::"
     KVS_SIM_MEMBERS=${KVS_SIM_MEMBERS:-200} "$binary" membership:: --nocapture
 }
 
-# fuzz_line NAME LOG FINDINGS: the table line of a run: executions, executions a second, features.
+# fuzz_line NAME LOG FINDINGS: prints a target's row of the summary table.
 fuzz_line() {
     awk -v target="$1" -v findings="$3" '
         /^stat::number_of_executed_units:/ { runs = $2 }
@@ -181,7 +170,7 @@ fuzz_target() {
     mkdir -p "$dir/corpus" "$dir/seeds" "$dir/found" "tests/fuzz/kept/$name"
     KVS_FUZZ_SEEDS="$dir/seeds" "$binary" >/dev/null 2>&1 || return 1
     printf '%s: %d seconds, log %s\n' "$name" "$seconds" "$dir/log"
-    # findings of earlier runs are older than this file
+    # This marker separates new findings from those of earlier runs.
     touch "$work/$name.begun"
     "$binary" -max_total_time="$seconds" -timeout=20 -rss_limit_mb=2048 -max_len=4096 \
         -print_final_stats=1 -artifact_prefix="$dir/found/" \
@@ -201,17 +190,17 @@ run_fuzz() {
     local name status=0 names=("$@") triple
     export PATH="$HOME/.cache/kvs/tools/bin:$PATH"
     cargo +nightly --version >/dev/null 2>&1 ||
-        stop "there is no nightly Rust: rustup toolchain install nightly --component rust-src"
+        stop "nightly Rust is missing; run: rustup toolchain install nightly --component rust-src"
     cargo fuzz --version >/dev/null 2>&1 ||
-        stop "there is no cargo-fuzz: cargo install cargo-fuzz --locked --root ~/.cache/kvs/tools"
+        stop "cargo-fuzz is missing; run: cargo install cargo-fuzz --locked --root ~/.cache/kvs/tools"
     [[ ${KVS_FUZZ_SECONDS:-600} =~ ^[1-9][0-9]*$ ]] || stop "KVS_FUZZ_SECONDS must be a whole number"
     fuzz_dir=$CARGO_TARGET_DIR/fuzz
-    # without AddressSanitizer, whose flag would reach RocksDB's compiler, which is not clang
+    # Disable AddressSanitizer: its clang-only flag would be passed to RocksDB's compiler.
     cargo +nightly fuzz build -s none --fuzz-dir tests/fuzz --target-dir "$fuzz_dir" >&2 || return 1
     triple=$(rustc +nightly -vV | sed -n 's/^host: //p')
     ((${#names[@]} > 0)) || mapfile -t names < <(cargo fuzz list --fuzz-dir tests/fuzz)
     for name in "${names[@]}"; do
-        [[ -x $fuzz_dir/$triple/release/$name ]] || stop "there is no fuzz target $name"
+        [[ -x $fuzz_dir/$triple/release/$name ]] || stop "unknown fuzz target $name"
         fuzz_target "$name" "$fuzz_dir/$triple/release/$name" || status=1
     done
     printf '%-10s %12s %8s %9s %9s\n' target executions exec/s features findings
@@ -239,7 +228,7 @@ run_hosts() {
 run_model() {
     KVS_RULES_RUNS=${KVS_RULES_RUNS:-50000} KVS_RULES_DEPTH=${KVS_RULES_DEPTH:-6} \
         cargo test --locked --lib -- --nocapture store::tests::rules | tee "$work/model"
-    # fail when no test ran, for example after the module was renamed
+    # Fail if no test ran, for example after a rename.
     grep -q '^test result: ok. [1-9]' "$work/model"
 }
 
@@ -250,7 +239,7 @@ run_bench() {
     bench_table "$work/bench"
 }
 
-# Shows the figures in the output $1 beside their aims. Fails when one is worse than its guard.
+# Compares the results in file $1 with their targets. Fails if any is worse than its guard.
 bench_table() {
     awk -F '\t' '
         function holds(value, bound) {
@@ -262,11 +251,11 @@ bench_table() {
         NR == FNR { names[++count] = $1; aims[$1] = $2; guards[$1] = $3; next }
         $1 == "figure" { median[$2] = $3; runs[$2] = shown($4) " to " shown($5) ", " $6 }
         END {
-            print "\n| what | aim | median | least to greatest, runs | |\n|---|---|---|---|---|"
+            print "\n| measurement | target | median | range, runs | |\n|---|---|---|---|---|"
             for (at = 1; at <= count; at++) {
                 name = names[at]
                 if (!(name in median)) continue
-                word = holds(median[name], aims[name]) ? "reached" : "falls short"
+                word = holds(median[name], aims[name]) ? "met" : "missed"
                 if (!holds(median[name], guards[name])) { word = "WORSE THAN BEFORE"; worse = 1 }
                 printf "| %s | %s | %s | %s | %s |\n", name, aims[name], shown(median[name]), runs[name], word
             }
@@ -282,13 +271,13 @@ case ${1:-} in
         if "run_$1" "${@:2}"; then
             printf 'long.sh %s: passed in %d s\n' "$1" $((SECONDS - begin))
         else
-            printf 'long.sh %s: FAILED after %d s, see above\n' "$1" $((SECONDS - begin)) >&2
+            printf 'long.sh %s: FAILED after %d s; see above\n' "$1" $((SECONDS - begin)) >&2
             exit 1
         fi
         ;;
     -h | --help) sed -n '2,/^set /p' tests/long.sh | sed '$d; s/^# \{0,1\}//' ;;
     *)
-        stop "say what to run: tests/long.sh sim, machine, kill, faults, limits, chaos, members," \
+        stop "choose a suite: tests/long.sh sim, machine, kill, faults, limits, chaos, members," \
             "outside, containers, hosts, bench, api, model, mutants or fuzz"
         ;;
 esac

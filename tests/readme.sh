@@ -1,20 +1,20 @@
 #!/usr/bin/env bash
-# Runs every command of one README, as a newcomer on a fresh machine would, and checks what it prints.
+# Runs every command in a README in a clean environment and checks the output.
 #
 #   tests/readme.sh --bin PATH [--http-base 18081] README
 #
-# README is README.md, or that of a directory: deploy/README.md. Its blocks are fenced with:
-#   ```sh         commands, run from top to bottom in one shell, one a line. What ends in `# => TEXT`
-#                 must print TEXT, and every command must succeed. `kvs serve` stays in the
-#                 background and must stop in order at the end.
-#   ```sh gate    the gate, or a part of it: not run here, but it must exist
-#   ```sh long    runs longer than the gate: not run here, but it must exist
-#   ```toml FILE  is written to FILE first, for the commands to use
+# A code block's info string determines how it is handled:
+#   ```sh         One command per line, run in order in a single shell. Each must succeed, and one
+#                 that ends in `# => TEXT` must print TEXT. `kvs serve` runs in the background and
+#                 must shut down cleanly.
+#   ```sh gate    Part of the gate. Not run here, but the script must exist.
+#   ```sh long    A long run. Not run here, but the script must exist.
+#   ```toml FILE  Written to FILE before any command runs.
 #
-# Works in a copy of the scripts, with an empty home directory. Replaces the ports of the README,
-# /etc/kvs and /var/lib/kvs by its own. Uses the TCP ports from http-base to http-base + 3 and the UDP
-# ports from http-base + 1000 to http-base + 1007.
-# Exit status: 0 all as the README says, 1 something differs, 2 usage.
+# Commands run in a copy of deploy/ with an empty home directory. /etc/kvs and /var/lib/kvs are
+# mapped to temporary directories, TCP ports to http-base + 0..3, and UDP ports to http-base +
+# 1000..1007.
+# Exit status: 0 passed, 1 failed, 2 usage error.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -58,7 +58,7 @@ fail() {
     exit 1
 }
 
-# The lines of all blocks whose info string is $1, with this run's ports and directories.
+# Prints the blocks with info string $1, substituting this run's ports and directories.
 blocks() {
     awk -v wanted="\`\`\`$1" '
         /^```/ { inside = !inside; mine = inside && $0 == wanted; next }
@@ -73,7 +73,7 @@ blocks() {
             -e "s|/etc/kvs|$work/etc/kvs|g; s|/var/lib/kvs|$work/var/lib/kvs|g"
 }
 
-# Adds options that only this run needs: its ports and its binary.
+# Adds the options that select this run's ports and binary.
 with_options() {
     case $1 in
         deploy/demo.sh*) printf '%s --no-install --bin %q --http-base %d' "$1" "$bin" "$http_base" ;;
@@ -91,19 +91,19 @@ serve() {
     eval "exec $command" </dev/null >"$work/ready" 2>"$work/serve.log" &
     serving=$!
     until grep -q '^ready ' "$work/ready"; do
-        kill -0 "$serving" 2>/dev/null || fail "this command ended: $1"
-        ((SECONDS < end)) || fail "this command did not get ready: $1"
+        kill -0 "$serving" 2>/dev/null || fail "the node exited: $1"
+        ((SECONDS < end)) || fail "the node did not become ready: $1"
         sleep 0.1
     done
 }
 
 stop_serving() {
     kill -TERM "$serving"
-    wait "$serving" || fail "the node ended with status $?"
+    wait "$serving" || fail "the node exited with status $?"
     serving=''
 }
 
-# run COMMAND [TEXT]: runs it in this shell and looks for TEXT in what it prints.
+# run COMMAND [TEXT]: runs a command in this shell and checks that it prints TEXT.
 run() {
     printf '$ %s\n' "$1"
     eval "$(with_options "$1")" >"$work/printed" </dev/null || {
@@ -115,7 +115,7 @@ run() {
     [[ -z ${2:-} ]] || grep -Fq -- "$2" "$work/printed" || fail "this command should print \"$2\": $1"
 }
 
-# Checks that the blocks that are not run call something that exists.
+# Checks that the scripts in `sh gate` and `sh long` blocks exist.
 check_called() {
     local line word
     while IFS= read -r line; do
@@ -126,12 +126,12 @@ check_called() {
         done
         case $word in
             '' | '#'* | cargo) ;;
-            */*) [[ -x $word ]] || fail "there is no $word to run: $line" ;;
-            *) fail "only cargo and scripts of this repository stand in a block that is not run: $line" ;;
+            */*) [[ -x $word ]] || fail "$word is not executable: $line" ;;
+            *) fail "gate and long blocks may only call cargo or scripts in this repository: $line" ;;
         esac
         if [[ $word == tests/long.sh ]]; then
             word=${line#*tests/long.sh } && word=${word%% *}
-            grep -q "^run_$word()" tests/long.sh || fail "tests/long.sh does not know $word: $line"
+            grep -q "^run_$word()" tests/long.sh || fail "tests/long.sh has no suite $word: $line"
         fi
     done < <(blocks 'sh gate' && blocks 'sh long')
 }

@@ -1,4 +1,4 @@
-// Changes a JSON value of kvs, however many others change it at the same time.
+// Safely updates a JSON value in kvs while other clients are updating it too.
 package main
 
 import (
@@ -16,7 +16,7 @@ func update(url string, change func(value any) any) error {
 		if err != nil {
 			return err
 		}
-		var value any // stays nil where the key has none
+		var value any // nil if the key does not exist
 		name, tag := "If-None-Match", "*"
 		if old.StatusCode == 200 {
 			name, tag = "If-Match", old.Header.Get("ETag")
@@ -39,7 +39,7 @@ func update(url string, change func(value any) any) error {
 		done.Body.Close()
 		if done.StatusCode < 300 {
 			return nil
-		} else if done.StatusCode != 412 { // another client was faster
+		} else if done.StatusCode != 412 { // 412: another client wrote first
 			return fmt.Errorf("%s: %s", url, done.Status)
 		}
 	}

@@ -1,4 +1,4 @@
-// Changes a JSON value of kvs, however many others change it at the same time.
+// Safely updates a JSON value in kvs while other clients are updating it too.
 const url = process.env.KVS_URL ?? "http://127.0.0.1:8080";
 
 export async function update(key, change) {
@@ -10,7 +10,7 @@ export async function update(key, change) {
     const headers = { "Content-Type": "application/json", ...known };
     const put = await fetch(`${url}/kv/${key}`, { method: "PUT", headers, body });
     if (put.ok) return;
-    if (put.status !== 412) throw new Error(await put.text()); // 412: another client was faster
+    if (put.status !== 412) throw new Error(await put.text()); // 412: another client wrote first
   }
 }
 

@@ -1,4 +1,4 @@
-"""Changes a JSON value of kvs, however many others change it at the same time."""
+"""Safely updates a JSON value in kvs while other clients are updating it too."""
 import json, os, sys
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
@@ -9,8 +9,8 @@ URL = os.environ.get("KVS_URL", "http://127.0.0.1:8080")
 def update(key, change):
     while True:
         try:
-            with urlopen(f"{URL}/kv/{key}") as answer:
-                value, known = json.load(answer), {"If-Match": answer.headers["ETag"]}
+            with urlopen(f"{URL}/kv/{key}") as response:
+                value, known = json.load(response), {"If-Match": response.headers["ETag"]}
         except HTTPError as error:
             if error.code != 404: raise
             value, known = None, {"If-None-Match": "*"}
@@ -18,7 +18,7 @@ def update(key, change):
         body = json.dumps(change(value)).encode()
         try:
             return urlopen(Request(f"{URL}/kv/{key}", body, headers, method="PUT")).close()
-        except HTTPError as error:  # 412: another client was faster
+        except HTTPError as error:  # 412: another client wrote first
             if error.code != 412: raise
 
 

@@ -1,14 +1,13 @@
-# An image of kvs. From the top of the repository:
+# To build the image from source, run this in the repository root:
 #
 #   docker build -f deploy/docker/Dockerfile -t kvs .
 #
-# compiles it, which takes up to 20 minutes, mostly for RocksDB. With a program that was built
-# elsewhere, for Debian 12 or newer, the context is the directory that holds it:
+# That takes up to 25 minutes, mostly for RocksDB. To use a binary prebuilt for Debian 12 instead,
+# pass its directory as the build context:
 #
 #   docker build -f deploy/docker/Dockerfile -t kvs --build-arg PROGRAM=built DIRECTORY
 #
-# Needs BuildKit, which builds only the stages that it uses. compose.yaml beside this file runs three
-# nodes.
+# Requires BuildKit, which skips unused stages. See compose.yaml for a three-node cluster.
 ARG PROGRAM=compiled
 
 FROM rust:1-bookworm AS compiled
@@ -30,14 +29,14 @@ RUN useradd --uid 65532 --home-dir /var/lib/kvs --no-create-home --shell /usr/sb
     && install -d -o kvs -g kvs -m 700 /etc/kvs /var/lib/kvs
 COPY --from=program /program /usr/local/bin/kvs
 
-# writes to /var/lib/kvs alone: everything else may be read-only
+# The node only writes to /var/lib/kvs, so everything else can be read-only.
 USER 65532:65532
 VOLUME /var/lib/kvs
 EXPOSE 8080/tcp 7946/udp 7947/udp
 
-# KVS_URL and KVS_CA tell it where the node listens
+# The health check connects using KVS_URL and KVS_CA.
 HEALTHCHECK --interval=10s --start-period=10s CMD ["kvs", "status", "--health", "live"]
 
-# SIGTERM ends a node in order, also as process 1
+# kvs handles SIGTERM gracefully even as PID 1, so it needs no init process.
 ENTRYPOINT ["kvs"]
 CMD ["serve", "--config", "/etc/kvs/kvs.toml"]

@@ -1,13 +1,13 @@
-# Three nodes of kvs on one machine, each in a container:
+# Runs a three-node kvs cluster on one machine:
 #
 #   docker build -f deploy/docker/Dockerfile -t kvs .
 #   docker compose -f deploy/docker/compose.yaml up --detach
 #   docker compose -f deploy/docker/compose.yaml run --rm kvs put greeting hello
 #
-# The service `keys` makes certificates, secrets and the configuration of each node once, by
-# `kvs cluster init`, and keeps them in a volume. Programs on this machine reach the nodes at
-# https://127.0.0.1:8081 to 8083, with a token and the authority in that volume.
-# To run nodes on several hosts, use deploy/cluster.sh, or deploy/kubernetes.
+# On first start, the `keys` service runs `kvs cluster init` and saves the certificates, secrets and
+# configuration in a volume. From the host, connect to https://127.0.0.1:8081 (or 8082 or 8083) with
+# a token and the CA from that volume.
+# For multiple hosts, use deploy/cluster.sh or deploy/kubernetes.
 
 x-node: &node
   image: ${KVS_IMAGE:-kvs}
@@ -15,7 +15,7 @@ x-node: &node
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  # requests in progress get 5 s, then the database closes
+  # Allow 5 s for in-flight requests, plus time to close the database.
   stop_grace_period: 60s
   depends_on:
     keys:
@@ -24,7 +24,7 @@ x-node: &node
 services:
   keys:
     image: ${KVS_IMAGE:-kvs}
-    # volumes belong to root at first
+    # New volumes are owned by root.
     user: root
     entrypoint:
       - sh
@@ -60,7 +60,7 @@ services:
     ports: ["127.0.0.1:8083:8080"]
     volumes: ["kvs-3-etc:/etc/kvs:ro", "kvs-3-data:/var/lib/kvs"]
 
-  # the command line, with a token for everything: `docker compose run --rm kvs status`
+  # A client with an admin token: `docker compose run --rm kvs status`
   kvs:
     image: ${KVS_IMAGE:-kvs}
     profiles: [client]

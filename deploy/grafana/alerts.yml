@@ -1,5 +1,4 @@
-# Alert rules for Prometheus, one for each question that should wake somebody. Load them with
-# `rule_files`; they expect the job of the nodes to be called `kvs`.
+# Prometheus alert rules. Load them with `rule_files`. The scrape job must be named `kvs`.
 groups:
   - name: kvs
     rules:
@@ -8,49 +7,49 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          description: "Look at the log of the node. The others serve on; clients of this node do not."
+          summary: "{{ $labels.instance }} is not responding"
+          description: "Check the node's log. Only clients of this node are affected."
 
       - alert: KvsNotReady
         expr: kvs_ready == 0
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} takes no writes"
-          description: "GET /health/ready says why: a full disk, a wrong clock, or no first data yet."
+          summary: "{{ $labels.instance }} is not ready"
+          description: "See GET /health/ready for the cause, such as a full disk, clock skew or an unfinished initial sync."
 
       - alert: KvsPeerDown
         expr: kvs_peer_up == 0
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} does not reach {{ $labels.name }}"
-          description: "`kvs status` names the reason. A member catches up when it returns, and leaves the lists after gossip.forget_after."
+          summary: "{{ $labels.instance }} cannot reach {{ $labels.name }}"
+          description: "Run `kvs status` for the cause. The member will catch up when it returns, or be dropped from the list after gossip.forget_after."
 
       - alert: KvsNotConverged
         expr: kvs_converged == 0
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} and another member hold different records"
-          description: "Under steady writes that is normal for moments, and not for long: run `kvs sync`."
+          summary: "{{ $labels.instance }} and another member have different records"
+          description: "Brief differences are normal under load, but this one has persisted. Run `kvs sync`."
 
       - alert: KvsReplicationLags
         expr: kvs_replication_lag_seconds > 60
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.name }} confirms writes of {{ $labels.instance }} late"
-          description: "Its disk or the link is too slow, or its clock is wrong."
+          summary: "Replication from {{ $labels.instance }} to {{ $labels.name }} is lagging"
+          description: "Check the peer for a slow disk, a slow link or clock skew."
 
       - alert: KvsWritesUnreplicated
-        # a busy node always has a few on their way
+        # A busy node always has a few writes in flight.
         expr: kvs_unreplicated_writes > 0 and on (instance) max by (instance) (kvs_peer_up) == 0
         for: 10m
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} has writes that no other member has seen"
-          description: "Its disk has the only copy. `kvs status` says why it reaches no peer."
+          description: "These writes exist only on this node's disk. Run `kvs status` to see why it cannot reach its peers."
 
       - alert: KvsSyncWouldDelete
         expr: kvs_peer_unreached{reason="let_go"} > 0
@@ -64,8 +63,8 @@ groups:
         expr: increase(kvs_superseded_total[15m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "Writes of {{ $labels.instance }} lost against other nodes' writes"
-          description: "`kvs superseded` lists them, and --resolve brings one back. Send all clients of a key to one node."
+          summary: "Writes accepted by {{ $labels.instance }} lost to conflicting writes"
+          description: "List them with `kvs superseded` and restore one with --resolve. To avoid conflicts, send all updates of a key to the same node."
 
       - alert: KvsClockWrong
         expr: kvs_clock_skewed == 1 or abs(kvs_peer_clock_skew_seconds) > 30
@@ -73,22 +72,22 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The clocks of {{ $labels.instance }} and another member disagree"
-          description: "Correct the wrong one (NTP). Beyond sync.clock_drift_max the two exchange no data."
+          description: "Fix the wrong clock (NTP). The nodes stop exchanging data if the skew exceeds sync.clock_drift_max."
 
       - alert: KvsDiskFills
         expr: kvs_storage_free_bytes < 2e9 or predict_linear(kvs_storage_free_bytes[6h], 86400) < 0
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "The disk of {{ $labels.instance }} is full soon"
-          description: "Below storage.free_bytes_min the node takes deletes alone."
+          summary: "{{ $labels.instance }} is running out of disk space"
+          description: "Below storage.free_bytes_min, the node rejects all writes except deletes."
 
       - alert: KvsCertificateExpires
         expr: kvs_certificate_expires_seconds < 14 * 86400
         labels: { severity: warning }
         annotations:
           summary: "The {{ $labels.door }} certificate of {{ $labels.instance }} expires soon"
-          description: "Make a new one with `kvs cert`; without it the node loses its peers, or its clients."
+          description: "Renew it with `kvs cert`. Once it expires, peers or clients will refuse to connect."
 
       - alert: KvsCertificateRefused
         expr: kvs_certificate_files_refused > 0
@@ -96,12 +95,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} cannot use the new {{ $labels.door }} certificate files"
-          description: "It goes on with the old ones until they expire; `kvs status` says why."
+          description: "The node is still using the old files. Run `kvs status` for the cause."
 
       - alert: KvsFewDescriptors
         expr: process_open_fds{job="kvs"} / process_max_fds > 0.9
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has few file descriptors left"
+          summary: "{{ $labels.instance }} is running out of file descriptors"
           description: "Raise LimitNOFILE, or lower limits.connections_max."

@@ -1,9 +1,9 @@
-# What Prometheus needs to watch a cluster. Its token reads nothing but metrics; make a new one before
-# the old one expires, Prometheus takes it from the file by itself:
+# Sample Prometheus configuration. Create a metrics-only token as shown below, and renew it before
+# it expires. Prometheus rereads the file automatically.
 #
 #   kvs token new --key ops.key --scope metrics --expires 30d >/etc/prometheus/kvs-token
 #
-# Without http.tls and auth on the nodes, leave out scheme, tls_config and authorization.
+# If the nodes do not use TLS or tokens, omit scheme, tls_config and authorization.
 rule_files:
   - alerts.yml
 

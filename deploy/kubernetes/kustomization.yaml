@@ -1,16 +1,15 @@
-# Three nodes of kvs in Kubernetes. Build the image (deploy/docker/Dockerfile) and push it to where
-# your cluster finds it, and name it below. Then, in this directory:
+# Runs a three-node kvs cluster on Kubernetes. Build deploy/docker/Dockerfile, push the image to
+# your registry and set its name below. Then generate the keys and deploy from this directory:
 #
 #   kvs cluster init --dir keys --host kvs --node kvs-0=kvs-0.kvs-nodes \
 #       --node kvs-1=kvs-1.kvs-nodes --node kvs-2=kvs-2.kvs-nodes
 #   kubectl apply --kustomize .
 #
-# makes the keys once and starts the nodes. Clients in the same namespace use https://kvs:8080, with
-# the authority in keys/ca.pem and tokens that `kvs token new --key keys/ops.key` makes. Keep `keys`:
-# whoever has it owns the cluster.
+# Clients in the same namespace connect to https://kvs:8080 using the CA in keys/ca.pem and a token
+# from `kvs token new --key keys/ops.key`. Keep `keys` safe: it gives full control of the cluster.
 #
-# More nodes: run both again with a --node for each, their certificates below, and `replicas` raised.
-# Fewer: first let a node leave (`kvs leave NAME` there), then lower `replicas`.
+# To scale up, list the new certificates below, raise `replicas`, and rerun both commands with a
+# --node for every node. To scale down, run `kvs leave NAME` on the node, then lower `replicas`.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 
@@ -27,7 +26,7 @@ configMapGenerator:
     files:
       - kvs.toml
 
-# nodes read changed keys again by themselves, so these names stay
+# Keep the names stable, because nodes reload changed keys without a restart.
 secretGenerator:
   - name: kvs-keys
     files:

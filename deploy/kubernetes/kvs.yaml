@@ -1,6 +1,6 @@
-# The nodes, their names, and the address for clients. kustomization.yaml explains how to use this.
+# The StatefulSet and its Services. See kustomization.yaml for instructions.
 
-# For clients: nodes that serve reads and writes.
+# Routes clients to ready nodes.
 apiVersion: v1
 kind: Service
 metadata:
@@ -13,7 +13,7 @@ spec:
     - name: https
       port: 8080
 ---
-# For the nodes: all of them, also while they wait for each other.
+# Lets nodes discover each other, even before they are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -54,7 +54,7 @@ metadata:
 spec:
   serviceName: kvs-nodes
   replicas: 3
-  # nodes need each other to start, in no order
+  # Nodes wait for each other at startup, so start them all at once.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -64,7 +64,7 @@ spec:
       labels:
         app.kubernetes.io/name: kvs
     spec:
-      # requests in progress get 5 s, then the database closes
+      # Allow 5 s for in-flight requests, plus time to close the database.
       terminationGracePeriodSeconds: 60
       automountServiceAccountToken: false
       securityContext:
@@ -113,7 +113,7 @@ spec:
               value: /etc/kvs/keys/$(POD_NAME).pem
             - name: KVS_PEER__KEY
               value: /etc/kvs/keys/$(POD_NAME)-key.pem
-            # for `kubectl exec kvs-0 -- kvs status`, with KVS_TOKEN
+            # For `kubectl exec kvs-0 -- kvs status`, which also needs KVS_TOKEN.
             - name: KVS_URL
               value: https://$(POD_NAME).kvs-nodes:8080
             - name: KVS_CA
@@ -127,7 +127,7 @@ spec:
             - name: peer
               containerPort: 7947
               protocol: UDP
-          # an hour to open the data, or to bring it to a new format
+          # Allow up to an hour to open a large database.
           startupProbe:
             httpGet:
               path: /health/live
@@ -135,7 +135,7 @@ spec:
               scheme: HTTPS
             periodSeconds: 5
             failureThreshold: 720
-          # a node that waits for others is alive: ending it would not help
+          # A node that is waiting for peers counts as live, since restarting would not help.
           livenessProbe:
             httpGet:
               path: /health/live

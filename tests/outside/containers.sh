@@ -1,14 +1,13 @@
 #!/usr/bin/env bash
-# Runs the image, the Compose file and the pods of deploy/ in a real Docker engine, under writes.
+# Tests the image, Compose file and Kubernetes pods from deploy/ in Docker.
 #
 #   tests/outside/containers.sh --bin PATH
 #
-#   --bin PATH  the program for the image, built for Debian 12
+#   --bin PATH  the binary to put in the image, built for Debian 12
 #
-# Needs root, docker.io and docker-compose; starts the engine where none runs. The
-# pods are those that `kubectl kustomize` makes of deploy/kubernetes: their containers get just what
-# the manifest says; the cluster of Kubernetes around them is missing.
-# Exit status: 0 passed, 1 failed, 2 wrong usage, 3 this machine cannot do it.
+# Requires root, docker.io and docker-compose, and starts Docker if necessary. The pods rendered by
+# `kubectl kustomize` run as plain containers, without a Kubernetes cluster.
+# Exit status: 0 passed, 1 failed, 2 usage error, 3 missing prerequisite.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
@@ -27,12 +26,12 @@ cannot() {
     printf 'SKIPPED: containers.sh: %s\n' "$*"
     exit 3
 }
-# eventually SECONDS COMMAND...: until it succeeds
+# eventually SECONDS COMMAND...: retries a command until it succeeds or times out.
 eventually() {
     local end=$((SECONDS + $1))
     shift
     until "$@" >"$work/said" 2>&1; do
-        ((SECONDS < end)) || fail "$* does not succeed: $(tail -n 5 "$work/said")"
+        ((SECONDS < end)) || fail "$* timed out: $(tail -n 5 "$work/said")"
         sleep 0.5
     done
 }
@@ -58,11 +57,11 @@ at_exit() {
 }
 trap at_exit EXIT
 
-command -v docker-compose >/dev/null || cannot "there is no docker-compose (apt-get install docker-compose)"
+command -v docker-compose >/dev/null || cannot "docker-compose is missing (apt-get install docker-compose)"
 start_engine
 need_debian
 
-say "the image"
+say "building the image"
 mkdir "$work/context"
 strip -o "$work/context/kvs" "$bin"
 build() {
@@ -70,11 +69,11 @@ build() {
 }
 build --tag kvs-test
 $docker run --rm kvs-test --version
-[[ $($docker run --rm --entrypoint id kvs-test -u) == 65532 ]] || fail "it runs as root"
-$docker image ls kvs-test --format 'all of it {{.Size}}, of which the program takes'
+[[ $($docker run --rm --entrypoint id kvs-test -u) == 65532 ]] || fail "the image runs as root"
+$docker image ls kvs-test --format 'image size: {{.Size}}; binary size:'
 stat --printf '%s bytes\n' "$work/context/kvs"
 
-say "three nodes by Compose"
+say "starting three nodes with Compose"
 node() { compose run --rm -T -e "KVS_URL=https://kvs-$1:8080" kvs "${@:2}" 2>/dev/null; }
 holds() { [[ $(node "$1" get "$2") == "$3" ]]; }
 alive() { [[ $(node "$1" status) == *": $2 alive"* ]]; }
@@ -85,30 +84,30 @@ for i in 1 2 3; do eventually 60 healthy "$i"; done
 eventually 60 node 1 put greeting hello
 eventually 20 holds 3 greeting hello
 curl --silent --fail --cacert <(compose run --rm -T --entrypoint cat kvs /cluster/ca.pem 2>/dev/null) \
-    https://localhost:8082/health/ready || fail "the published port does not answer"
+    https://localhost:8082/health/ready || fail "the published port is not responding"
 
-say "one is killed, and comes back"
+say "killing and restarting a node"
 $docker kill "$(compose ps -q kvs-2)" >/dev/null
 node 1 put written while-2-was-gone >/dev/null
 compose start kvs-2 2>/dev/null
 eventually 60 holds 2 written while-2-was-gone
 
-say "one is cut off, takes writes, and merges"
+say "isolating a node, writing to it and merging"
 token=$(compose run --rm -T --entrypoint kvs kvs token new --key /cluster/ops.key --scope admin \
     --expires 1h 2>/dev/null)
 one=$(compose ps -q kvs-3)
 network() { nsenter --net="/proc/$($docker inspect --format '{{.State.Pid}}' "$one")/ns/net" "$@"; }
 network iptables -A INPUT ! -i lo -j DROP
 network iptables -A OUTPUT ! -o lo -j DROP
-# from inside the container, over its loopback interface
+# Write from inside the container, over loopback.
 $docker exec -e "KVS_TOKEN=$token" "$one" kvs put written/there alone >/dev/null
 node 1 put written/here alone >/dev/null
-if holds 1 written/there alone; then fail "it was not cut off"; fi
+if holds 1 written/there alone; then fail "the node was not isolated"; fi
 network iptables -F
 eventually 90 holds 3 written/here alone
 eventually 90 holds 1 written/there alone
 
-say "another image, one node after the other"
+say "upgrading one node at a time"
 node 1 put before the-upgrade >/dev/null
 build --tag kvs-test --label release=next >/dev/null
 for i in 1 2 3; do
@@ -121,22 +120,22 @@ for i in 1 2 3; do
     for key in 1 2 3; do eventually 60 holds "$i" "during/$key" "$key"; done
 done
 
-say "all stop in order within their time, and start again at once"
+say "stopping all nodes gracefully and restarting them"
 began=$SECONDS
 compose stop 2>/dev/null
 for i in 1 2 3; do
     code=$($docker inspect --format '{{.State.ExitCode}}' "$(compose ps -q "kvs-$i")")
-    ((code == 0)) || fail "kvs-$i ended with status $code"
+    ((code == 0)) || fail "kvs-$i exited with status $code"
 done
 printf 'stopped in %d s\n' "$((SECONDS - began))"
 compose start 2>/dev/null
 for i in 1 2 3; do eventually 90 holds "$i" before the-upgrade; done
 compose down --volumes 2>/dev/null
 
-say "the pods of deploy/kubernetes"
+say "testing the Kubernetes pods"
 if ! command -v kubectl >/dev/null || ! python3 -m venv "$work/python" ||
     ! "$work/python/bin/pip" install --quiet kubernetes-validate==1.37.0 2>/dev/null; then
-    printf 'SKIPPED: that needs kubectl, python3 with venv, and PyPI\n'
+    printf 'SKIPPED: requires kubectl, python3 with venv, and PyPI\n'
     exit 0
 fi
 cp -r deploy/kubernetes "$work/kubernetes"
@@ -145,12 +144,12 @@ cp -r deploy/kubernetes "$work/kubernetes"
 kubectl kustomize "$work/kubernetes" >"$work/manifest"
 for version in 1.28 1.37; do
     "$work/python/bin/kubernetes-validate" --strict --quiet -k "$version" "$work/manifest" ||
-        fail "the manifests do not hold against the schemas of Kubernetes $version"
+        fail "the manifests are invalid for Kubernetes $version"
 done
 $docker network create --subnet 10.213.0.0/24 kvs-pods >/dev/null
 "$work/python/bin/python" tests/outside/pods.py "$work/manifest" "$work/pods" kvs-test >"$work/commands"
 pods() { while read -r -a words; do "$docker" "${words[@]}" >/dev/null; done <"$work/commands"; }
-# all at once, as podManagementPolicy: Parallel has it
+# Start them together, like podManagementPolicy: Parallel.
 pods
 token=$("$bin" token new --key "$work/kubernetes/keys/ops.key" --scope admin --expires 1h)
 pod() { $docker exec -e "KVS_TOKEN=$token" "kvs-$1" kvs "${@:2}"; }
@@ -159,16 +158,16 @@ pod_holds() { [[ $(pod "$1" get "$2") == "$3" ]]; }
 for i in 0 1 2; do eventually 60 pod_alive "$i"; done
 eventually 60 pod 0 put greeting hello
 eventually 20 pod_holds 2 greeting hello
-printf 'three empty ones found each other behind one name\n'
+printf 'three empty pods found each other through one DNS name\n'
 $docker kill kvs-0 kvs-1 kvs-2 >/dev/null
 $docker rm kvs-0 kvs-1 kvs-2 >/dev/null
-# other addresses, the same volumes
+# Restart with the same volumes but different addresses.
 sed -i 's/10\.213\.0\.1\([0-9]\)/10.213.0.2\1/g' "$work/commands"
 pods
 for i in 0 1 2; do
     eventually 90 pod_alive "$i"
     eventually 60 pod_holds "$i" greeting hello
 done
-printf 'three full ones did, at other addresses\n'
+printf 'they rejoined with their data at new addresses\n'
 
 say "passed in $SECONDS s"

@@ -1,18 +1,18 @@
 # shellcheck shell=bash
-# A Docker engine for the scripts that source this: the one that runs, or one that it starts.
+# Helpers that connect to a running Docker daemon or start one.
 #
-# Sets `docker`, a client that has BuildKit; the caller defines `cannot`, which says why nothing can be
-# tried here, and calls stop_engine at its end.
+# Sets `docker` to a client that supports BuildKit. The sourcing script must define `cannot` to
+# report a missing prerequisite, and call stop_engine on exit.
 
 docker=docker engine='' engine_log=''
-# Debian's client has BuildKit built in, others need a plugin
+# Debian's client includes BuildKit; others need a plugin.
 if [[ -x /usr/bin/docker ]]; then docker=/usr/bin/docker; fi
 export DOCKER_BUILDKIT=1
 
 start_engine() {
-    [[ $(id -u) == 0 ]] || cannot "that needs root"
+    [[ $(id -u) == 0 ]] || cannot "root is required"
     if $docker info >/dev/null 2>&1; then return; fi
-    command -v dockerd >/dev/null || cannot "there is no dockerd (apt-get install docker.io)"
+    command -v dockerd >/dev/null || cannot "dockerd is missing (apt-get install docker.io)"
     engine_log=$(mktemp)
     dockerd >"$engine_log" 2>&1 &
     engine=$!
@@ -20,18 +20,18 @@ start_engine() {
         if $docker info >/dev/null 2>&1; then return; fi
         sleep 0.5
     done
-    cannot "no Docker engine starts here: $(tail -n 1 "$engine_log")"
+    cannot "Docker failed to start: $(tail -n 1 "$engine_log")"
 }
 
-# Has Debian's image: from its registry, or where that cannot be reached of debootstrap, by its name.
+# Pulls the Debian base image, or builds it with debootstrap if the registry is unreachable.
 need_debian() {
     local base root
     base=$(sed -n 's/^FROM \(debian:.*\)/\1/p' deploy/docker/Dockerfile)
     if $docker image inspect "$base" >/dev/null 2>&1; then return; fi
     if timeout 60 $docker pull --quiet "$base" >/dev/null 2>&1; then return; fi
-    command -v debootstrap >/dev/null || cannot "neither a registry nor debootstrap gives $base"
+    command -v debootstrap >/dev/null || cannot "cannot pull $base, and debootstrap is missing"
     root=$(mktemp -d)
-    debootstrap --variant=minbase bookworm "$root" >/dev/null || cannot "debootstrap fails"
+    debootstrap --variant=minbase bookworm "$root" >/dev/null || cannot "debootstrap failed"
     tar -C "$root" -c . | $docker import - "$base" >/dev/null
     rm -rf "$root"
 }

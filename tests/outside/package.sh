@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Installs the Debian package on a machine with a real systemd: a container whose process 1 it is.
+# Tests the Debian package in a container that runs systemd as PID 1.
 #
 #   tests/outside/package.sh --bin PATH
 #
-# Makes the package twice, which must give the same bytes; installs it, writes, upgrades it with the data
-# in place, kills the node, and purges it. Needs root and docker.io.
-# Exit status: 0 passed, 1 failed, 2 wrong usage, 3 this machine cannot do it.
+# Builds the package twice to check that it is reproducible. Then installs it, writes data, kills
+# the node, upgrades the package and purges it. Requires root and docker.io.
+# Exit status: 0 passed, 1 failed, 2 usage error, 3 missing prerequisite.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 [[ ${1:-} == --bin && -x ${2:-} ]] || {
@@ -34,7 +34,7 @@ trap at_exit EXIT
 
 start_engine
 need_debian
-$docker build --quiet --tag kvs-systemd - >/dev/null <<'IMAGE' || cannot "no image can be built"
+$docker build --quiet --tag kvs-systemd - >/dev/null <<'IMAGE' || cannot "cannot build the image"
 FROM debian:bookworm-slim
 RUN apt-get update && apt-get install --yes --no-install-recommends systemd dbus
 CMD ["/lib/systemd/systemd"]
@@ -42,40 +42,40 @@ IMAGE
 $docker run --detach --name "$machine" --cap-add SYS_ADMIN --cap-add SYS_PTRACE \
     --security-opt seccomp=unconfined \
     --security-opt apparmor=unconfined --cgroupns host --volume /sys/fs/cgroup:/sys/fs/cgroup \
-    --tmpfs /run:exec --tmpfs /tmp kvs-systemd >/dev/null || cannot "systemd gets no container"
+    --tmpfs /run:exec --tmpfs /tmp kvs-systemd >/dev/null || cannot "cannot start the container"
 for _ in {1..60}; do ! on 'systemctl is-system-running' >/dev/null 2>&1 || break; sleep 0.5; done
 on 'systemctl is-system-running' >/dev/null || cannot "systemd does not start in a container"
 
 deploy/package.sh --out "$work/one" --bin "$bin" >/dev/null
 deploy/package.sh --out "$work/two" --bin "$bin" >/dev/null
-cmp "$work/one/SHA256SUMS" "$work/two/SHA256SUMS" || fail "the same source gives other bytes"
-# the next release: the same program under a later version
+cmp "$work/one/SHA256SUMS" "$work/two/SHA256SUMS" || fail "the build is not reproducible"
+# Fake the next release by repackaging the same binary with a higher version.
 dpkg-deb --raw-extract "$work"/one/*.deb "$work/later"
 sed -i 's/^Version: .*/Version: 9.0.0-1/' "$work/later/DEBIAN/control"
 dpkg-deb --build --root-owner-group "$work/later" "$work/later.deb" >/dev/null
 $docker cp "$(echo "$work"/one/*.deb)" "$machine:/srv/kvs.deb"
 $docker cp "$work/later.deb" "$machine:/srv/later.deb"
 
-on 'dpkg --install /srv/kvs.deb' >/dev/null 2>&1 || fail "it cannot be installed"
-# Type=notify: this returns when the node serves
-on 'systemctl start kvs && kvs put greeting hello && kvs status' >/dev/null || fail "it does not serve"
+on 'dpkg --install /srv/kvs.deb' >/dev/null 2>&1 || fail "installation failed"
+# With Type=notify, `systemctl start` waits for the node.
+on 'systemctl start kvs && kvs put greeting hello && kvs status' >/dev/null || fail "the node is not serving"
 # shellcheck disable=SC2016 # expands in the container
 on 'systemctl show --property StatusText kvs; stat -c "as %U" "/proc/$(systemctl show --value --property MainPID kvs)"'
-on 'systemctl reload kvs && systemctl kill --signal KILL kvs' || fail "it does not reload"
+on 'systemctl reload kvs && systemctl kill --signal KILL kvs' || fail "reload failed"
 for _ in {1..60}; do ! on 'kvs status --health ready' >/dev/null 2>&1 || break; sleep 0.5; done
-[[ $(on 'kvs get greeting') == hello ]] || fail "it does not come back after a kill"
-printf 'installed as a service, and back after a kill\n'
+[[ $(on 'kvs get greeting') == hello ]] || fail "the node did not restart after being killed"
+printf 'installed as a service and restarted after a kill\n'
 
 on 'echo "# mine" >>/etc/kvs/kvs.toml; dpkg --install /srv/later.deb' >/dev/null 2>&1 ||
-    fail "it cannot be upgraded"
-on 'systemctl is-active kvs' >/dev/null || fail "it does not run after the upgrade"
+    fail "upgrade failed"
+on 'systemctl is-active kvs' >/dev/null || fail "the node is not running after the upgrade"
 [[ $(on 'kvs get greeting; tail -n 1 /etc/kvs/kvs.toml') == 'hello# mine' ]] ||
     fail "the upgrade lost data or configuration"
 printf 'upgraded with data and configuration in place\n'
 
 on 'dpkg --purge kvs' 2>/dev/null
 on 'test -d /var/lib/kvs/data && ! test -e /etc/kvs/kvs.toml && ! test -e /usr/bin/kvs' ||
-    fail "purge leaves or takes the wrong things"
+    fail "purge kept or removed the wrong files"
 on 'dpkg --install /srv/kvs.deb' >/dev/null 2>&1
-[[ $(on 'systemctl start kvs; kvs get greeting') == hello ]] || fail "the data did not stay"
-printf 'purged, and installed again with the data that stayed\n'
+[[ $(on 'systemctl start kvs; kvs get greeting') == hello ]] || fail "purge deleted the data"
+printf 'purged and reinstalled with the data intact\n'

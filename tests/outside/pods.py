@@ -3,8 +3,8 @@
 
     pods.py MANIFEST DIR IMAGE
 
-Arguments, environment, mounts, user and root file system are those of the manifest. Secrets and
-configuration maps are written below DIR, with their modes.
+The arguments, environment, mounts, user and root file system come from the manifest. Secrets and
+ConfigMaps are written under DIR with their declared permissions.
 """
 
 import base64
@@ -17,7 +17,7 @@ USER = 65532
 
 
 def written(directory, files, mode):
-    """Writes files that belong to root and to the group of the pod."""
+    """Writes files owned by root and the pod's group."""
     os.makedirs(directory, exist_ok=True)
     for name, content in files.items():
         path = os.path.join(directory, name)

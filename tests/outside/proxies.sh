@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Runs a cluster behind nginx and behind Caddy, each with the configuration of deploy/proxy.
+# Tests the sample nginx and Caddy configurations in deploy/proxy against a cluster.
 #
-#   tests/outside/proxies.sh BIN     BIN is the binary `kvs`
+#   tests/outside/proxies.sh BIN     BIN is the kvs binary
 #
-# Clients write, write conditionally, watch, and go on while a node is down. A proxy that this machine
-# lacks is skipped, which is printed. Exit status: 0 passed, 1 failed, 2 wrong usage.
+# Covers writes, conditional writes, watches and failover. Proxies that are not installed are
+# reported as skipped. Exit status: 0 passed, 1 failed, 2 usage error.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 [[ $# == 1 && -x $1 ]] || { printf 'usage: tests/outside/proxies.sh BIN\n' >&2; exit 2; }
@@ -24,7 +24,7 @@ at_exit() {
 }
 trap at_exit EXIT
 
-# sample FILE: with the addresses of this cluster
+# sample FILE: prints a sample configuration with this cluster's addresses.
 sample() {
     sed -e "s/10\.0\.0\.1:8080/127.0.0.1:$base/" -e "s/10\.0\.0\.2:8080/127.0.0.1:$((base + 1))/" \
         -e "s/10\.0\.0\.3:8080/127.0.0.1:$((base + 2))/" "$1"
@@ -35,7 +35,7 @@ ask() { curl --silent --fail-with-body --max-time 20 "$@"; }
 until_answers() {
     local end=$((SECONDS + 20))
     until ask "$at/health/ready" >/dev/null 2>&1; do
-        ((SECONDS < end)) || fail "$1 does not answer"
+        ((SECONDS < end)) || fail "$1 is not responding"
         sleep 0.2
     done
 }
@@ -56,27 +56,27 @@ scenario() {
         sleep 0.1
     done
     kill "$watch"
-    ((i < 100)) || fail "$1 holds back the events of a watch"
+    ((i < 100)) || fail "$1 buffers watch events"
 
     cluster kill 2
     cluster kill 1
     for ((i = 0; i < 50; i++)); do
-        [[ $(ask "$at/kv/doc") == second ]] || fail "$1 does not read from another node"
+        [[ $(ask "$at/kv/doc") == second ]] || fail "$1 did not fail over"
         if ask -X PUT -H 'Content-Type: text/plain' -d "$i" "$at/kv/after" >/dev/null; then
             served=$((served + 1))
         fi
     done
-    # nginx learns by a failed write that a node is down
-    ((served >= 45)) || fail "only $served of 50 writes through $1 while two nodes are down"
+    # nginx only notices that a node is down when a write fails.
+    ((served >= 45)) || fail "only $served of 50 writes through $1 succeeded with two nodes down"
     cluster start 1
     cluster start 2
-    printf '%s: passed, %d of 50 writes while two of three nodes were down\n' "$1" "$served"
+    printf '%s: passed, %d of 50 writes succeeded while two of three nodes were down\n' "$1" "$served"
 }
 
 cluster up --http-base "$base" --bin "$(realpath "$1")"
 if command -v nginx >/dev/null; then
     {
-        # as root, nginx would give its work to a user who cannot read this directory
+        # When started as root, nginx would switch to a user that cannot read this directory.
         [[ $(id -u) != 0 ]] || echo 'user root;'
         printf 'daemon off; pid %s/pid; error_log %s/log; events {}\nhttp { access_log off;\n' "$work" "$work"
         for kind in client_body proxy fastcgi uwsgi scgi; do
@@ -92,7 +92,7 @@ if command -v nginx >/dev/null; then
     wait "$proxy" || true
     proxy=''
 else
-    printf 'SKIPPED: there is no nginx\n'
+    printf 'SKIPPED: nginx is missing\n'
 fi
 if command -v caddy >/dev/null; then
     {
@@ -103,5 +103,5 @@ if command -v caddy >/dev/null; then
     proxy=$!
     scenario Caddy
 else
-    printf 'SKIPPED: there is no caddy\n'
+    printf 'SKIPPED: caddy is missing\n'
 fi

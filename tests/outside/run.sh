@@ -1,14 +1,13 @@
 #!/usr/bin/env bash
-# Runs a node the way strangers run it, and talks to it with the programs that they use.
+# Tests a node with third-party clients in common deployment setups.
 #
-#   tests/outside/run.sh BIN     BIN is the binary `kvs`
+#   tests/outside/run.sh BIN     BIN is the kvs binary
 #
-# Clients (curl, Python's requests, Node's fetch, Java, Go) play one scenario each, through each
-# door: the node itself; nginx with its defaults; nginx that compresses everything. Then the node
-# runs with 1,024 descriptors below 1,100 idle connections, and in a container with a read-only
-# root and 512 MiB. What this machine lacks is skipped, which is printed.
+# Runs the same scenario with curl, Python, Node, Java and Go: directly, through a default nginx and
+# through a compressing nginx. Then tests a node with 1,024 descriptors and 1,100 idle connections,
+# and one in a read-only container with 512 MiB. Missing tools are reported as skipped.
 #
-# Exit status: 0 all that ran passed, 1 something failed, 2 wrong usage.
+# Exit status: 0 passed, 1 failed, 2 usage error.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 
@@ -33,14 +32,14 @@ fail() {
 }
 has() { command -v "$1" >/dev/null; }
 
-# until_ready URL: waits for a node that is ready, at most 60 s.
+# until_ready URL: waits up to 60 s for the node to be ready.
 until_ready() {
     local try
     for ((try = 0; try < 600; try++)); do
         if curl -fsS -o /dev/null "$1/health/ready" 2>/dev/null; then return; fi
         sleep 0.1
     done
-    fail "$1 does not become ready; $(tail -n 5 "$work"/*.log)"
+    fail "$1 did not become ready; $(tail -n 5 "$work"/*.log)"
 }
 
 free_port() {
@@ -53,7 +52,7 @@ with socket.socket() as probe:
 PY
 }
 
-# start_node NAME [COMMAND...]: a node of development, started through COMMAND; sets `url`.
+# start_node NAME [COMMAND...]: starts a dev node, wrapped in COMMAND if given. Sets `url`.
 start_node() {
     local name=$1 port
     shift
@@ -65,12 +64,12 @@ start_node() {
     until_ready "$url"
 }
 
-# start_nginx NAME LINES: an nginx before `url`; sets `door`.
+# start_nginx NAME LINES: starts nginx in front of `url`. Sets `proxy` to the proxy's URL.
 start_nginx() {
     local port dir=$work/nginx-$1
     port=$(free_port)
     mkdir -p "$dir"
-    # as root, nginx would give its work to a user who cannot read this directory
+    # When started as root, nginx would switch to a user that cannot read this directory.
     [[ $(id -u) != 0 ]] || printf 'user root;\n' >"$dir/nginx.conf"
     cat >>"$dir/nginx.conf" <<CONF
 daemon off;
@@ -93,11 +92,11 @@ http {
 CONF
     nginx -c "$dir/nginx.conf" -p "$dir" 2>"$dir/start.log" &
     pids+=($!)
-    door=http://127.0.0.1:$port
-    until_ready "$door"
+    proxy=http://127.0.0.1:$port
+    until_ready "$proxy"
 }
 
-# clients URL DOOR: each client that this machine has plays its scenario.
+# clients URL FRONTEND: runs the scenario with every installed client.
 clients() {
     "$here/clients/curl.sh" "$1" "$2" || fail "curl through $2"
     say "curl through $2: passed"
@@ -105,45 +104,45 @@ clients() {
         python3 "$here/clients/python.py" "$1" "$2" || fail "Python through $2"
         say "Python through $2: passed"
     else
-        skip "there is no Python with requests"
+        skip "not available: Python with requests"
     fi
     if has node; then
         node "$here/clients/node.mjs" "$1" "$2" || fail "Node through $2"
         say "Node through $2: passed"
     else
-        skip "there is no node"
+        skip "not available: node"
     fi
     if has java; then
         java "$here/clients/Java.java" "$1" "$2" || fail "Java through $2"
         say "Java through $2: passed"
     else
-        skip "there is no java"
+        skip "not available: java"
     fi
     if has go; then
         GOFLAGS=-mod=mod go run "$here/clients/go.go" "$1" "$2" || fail "Go through $2"
         say "Go through $2: passed"
     else
-        skip "there is no go"
+        skip "not available: go"
     fi
 }
 
-doors() {
+frontends() {
     start_node plain
     clients "$url" direct
     if has nginx; then
         start_nginx defaults ""
-        clients "$door" nginx
+        clients "$proxy" nginx
         start_nginx gzip "gzip on; gzip_types *; gzip_min_length 1;"
-        clients "$door" nginx-gzip
+        clients "$proxy" nginx-gzip
     else
-        skip "there is no nginx"
+        skip "not available: nginx"
     fi
 }
 
-# A service that its manager gives 1,024 descriptors, below a crowd of idle connections.
+# Writes must succeed even when idle connections exceed the limit of 1,024 descriptors.
 descriptors() {
     if ! has prlimit; then
-        skip "there is no prlimit"
+        skip "not available: prlimit"
         return
     fi
     start_node descriptors prlimit --nofile=1024:1024
@@ -166,21 +165,21 @@ PY
         [[ -s $work/crowd ]] && break
         sleep 0.1
     done
-    [[ -s $work/crowd ]] || fail "the crowd does not form"
+    [[ -s $work/crowd ]] || fail "could not open the idle connections"
     head -c 262144 /dev/urandom >"$work/value"
     for ((try = 0; try < 50; try++)); do
         curl -fsS -o /dev/null -X PUT --data-binary @"$work/value" "$url/kv/crowd/$try" ||
-            fail "put $try below $(<"$work/crowd") idle connections; $(tail -n 3 "$work/descriptors.log")"
+            fail "put $try with $(<"$work/crowd") idle connections; $(tail -n 3 "$work/descriptors.log")"
     done
-    say "50 puts of 256 KiB below $(<"$work/crowd") idle connections and nofile=1024: passed"
+    say "50 puts of 256 KiB with $(<"$work/crowd") idle connections and nofile=1024: passed"
 }
 
-# An image that holds the binary and the libraries that it needs, and nothing else.
+# Builds an image with just the binary and its shared libraries.
 make_image() {
     local root=$work/root library
     mkdir -p "$root/data" "$root/tmp"
     install -D "$bin" "$root/kvs"
-    # the binary of the tests carries debug symbols
+    # Test builds include debug symbols.
     strip "$root/kvs" 2>/dev/null || true
     while IFS= read -r library; do
         install -D "$library" "$root$library"
@@ -190,7 +189,7 @@ make_image() {
 
 container() {
     if ! docker info >/dev/null 2>&1; then
-        skip "there is no docker daemon"
+        skip "not available: docker daemon"
         return
     fi
     local port
@@ -210,7 +209,7 @@ container() {
     say "40 puts of 16 MiB in a container with a read-only root and 512 MiB: passed"
 }
 
-# 40 puts of 16 MiB, 16 at a time: each is stored or refused with 503, and what was stored is there.
+# Sends 40 puts of 16 MiB, 16 at a time. Each must either be stored intact or fail with 503.
 large_values() {
     head -c 16777216 /dev/urandom >"$work/large"
     seq 40 | xargs -P 16 -I{} curl -sS -o /dev/null -w '{} %{http_code}\n' \
@@ -220,9 +219,9 @@ large_values() {
     stored=$(grep -c ' 201$' "$work/puts")
     ((stored > 0)) || fail "no large put was stored"
     while read -r key _; do
-        curl -fsS "$url/kv/large/$key" | cmp - "$work/large" || fail "large/$key is not what was put"
+        curl -fsS "$url/kv/large/$key" | cmp - "$work/large" || fail "large/$key is corrupt"
     done < <(grep ' 201$' "$work/puts")
-    say "$stored of 40 large puts were stored, the others refused with 503"
+    say "$stored of 40 large puts were stored; the rest got 503"
 }
 
 mkdir -p "$work/data"
@@ -241,6 +240,6 @@ body_memory_bytes_max = 50331648
 answer_memory_bytes_max = 50331648
 connections_max = 512
 TOML
-doors
+frontends
 descriptors
 container

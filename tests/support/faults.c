@@ -1,6 +1,5 @@
-/* Makes calls fail by which the process that it is loaded into (LD_PRELOAD) changes files below the
-   directory KVS_FAULTS_DIR, as the file KVS_FAULTS_CONTROL says, which the test changes meanwhile.
-   It counts those calls there. A write that fails may leave half of its bytes. */
+/* An LD_PRELOAD library that injects errors into calls that modify files in one directory. The
+   test controls it through a shared, memory-mapped file. See faults.rs for the setup. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
@@ -15,16 +14,16 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-/* tests/support/faults.rs knows this layout. */
+/* Keep this layout in sync with tests/support/faults.rs. */
 struct control {
-    _Atomic uint64_t calls;   /* so far */
-    _Atomic uint64_t first;   /* this call fails, */
-    _Atomic uint64_t failing; /* and so many from there on, */
-    _Atomic uint64_t again;   /* and this one, if it is not zero, */
-    _Atomic uint64_t error;   /* with this errno */
-    _Atomic uint64_t half;    /* writes leave half of their bytes */
-    _Atomic uint64_t failed;  /* so far */
-    _Atomic uint64_t last;    /* what the call that failed last was, a letter */
+    _Atomic uint64_t calls;   /* calls so far */
+    _Atomic uint64_t first;   /* first call to fail */
+    _Atomic uint64_t failing; /* number of consecutive failures */
+    _Atomic uint64_t again;   /* one more call to fail, or 0 */
+    _Atomic uint64_t error;   /* errno to return */
+    _Atomic uint64_t half;    /* failed writes store half their bytes */
+    _Atomic uint64_t failed;  /* failures so far */
+    _Atomic uint64_t last;    /* letter identifying the last failed call */
 };
 
 static struct control *control;
@@ -43,7 +42,7 @@ __attribute__((constructor)) static void open_control(void) {
     control = at;
 }
 
-/* The log for people is not data. */
+/* RocksDB's info log is not data, so ignore it. */
 static int counts(const char *path) {
     const char *name = strrchr(path, '/');
     return strncmp(path, dir, dir_length) == 0 && path[dir_length] == '/' &&
@@ -60,7 +59,7 @@ static int counts_file(int file) {
     return counts(path);
 }
 
-/* Counts a call; nonzero: it is to fail, and errno is set. */
+/* Counts a call. If it should fail, sets errno and returns nonzero. */
 static int fails(char what) {
     uint64_t number = atomic_fetch_add(&control->calls, 1) + 1;
     if (number < atomic_load(&control->first)) return 0;
@@ -113,7 +112,7 @@ ssize_t writev(int file, const struct iovec *parts, int count) {
     return syscall(SYS_writev, file, parts, count);
 }
 
-/* A call that takes a file and has no bytes. */
+/* Wraps a call that takes a file descriptor but no data. */
 #define PLAIN(what, file, call) \
     int kept = errno;           \
     if (counts_file(file) && fails(what)) return -1; \
@@ -149,7 +148,7 @@ int rename(const char *from, const char *to) {
     return (int)syscall(SYS_renameat, AT_FDCWD, from, AT_FDCWD, to);
 }
 
-/* Only paths that begin with the directory count, which is how the database names its files. */
+/* A prefix match is enough, because the database always uses full paths. */
 static int open_at(int at, const char *path, int flags, mode_t mode) {
     int kept = errno;
     int writes = (flags & O_ACCMODE) != O_RDONLY || (flags & O_CREAT);

@@ -1,6 +1,6 @@
-/* Notes which bytes of its files the process that it is loaded into (LD_PRELOAD) has made safe from
-   a loss of power, in the file that KVS_POWER_LOG names: a line "S size path" after each sync that
-   went well, with the size from before it, and a line "R from, tab, to" after each rename. */
+/* An LD_PRELOAD library that records which bytes would survive a power loss. It appends to the
+   file KVS_POWER_LOG: "S size path" after each successful sync (with the size before the sync),
+   and "R from<TAB>to" after each rename. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
@@ -18,7 +18,7 @@ __attribute__((constructor)) static void open_log(void) {
     if (name) log_file = open(name, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
 }
 
-/* One write, so that lines of threads do not mix. */
+/* Uses a single write so that lines from different threads do not interleave. */
 static void note(const char *format, ...) {
     char line[8300];
     int kept = errno;
@@ -27,7 +27,7 @@ static void note(const char *format, ...) {
     int length = vsnprintf(line, sizeof line, format, arguments);
     va_end(arguments);
     if (log_file >= 0 && (length >= (int)sizeof line || write(log_file, line, length) != length))
-        abort(); /* a sync that is not noted would pass for data that is not safe */
+        abort(); /* an unrecorded sync would make durable data look unsynced */
     errno = kept;
 }
 

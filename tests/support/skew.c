@@ -1,6 +1,6 @@
-/* Shifts the wall clock of the process that it is loaded into (LD_PRELOAD) by the milliseconds that
-   stand, as an integer of 8 bytes, in the file that KVS_SKEW_FILE names. The file is mapped, so
-   that a step takes effect at once. Monotonic time is left alone, as by a step of a real clock. */
+/* An LD_PRELOAD library that shifts the wall clock. The file KVS_SKEW_FILE contains the offset in
+   milliseconds as a 64-bit integer, and is memory-mapped so that changes apply immediately. As
+   with a real clock jump, monotonic time is unaffected. */
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <stdint.h>
@@ -24,7 +24,7 @@ __attribute__((constructor)) static void map_skew(void) {
 int clock_gettime(clockid_t clock, struct timespec *out) {
     int status = (int)syscall(SYS_clock_gettime, clock, out);
     if (status != 0 || clock != CLOCK_REALTIME || skew == NULL) return status;
-    /* in milliseconds, because 64 bits of nanoseconds end in 2262 */
+    /* Use milliseconds, because 64-bit nanoseconds overflow in 2262. */
     int64_t millis = out->tv_sec * 1000LL + out->tv_nsec / 1000000 + *skew;
     out->tv_sec = millis / 1000;
     out->tv_nsec = millis % 1000 * 1000000 + out->tv_nsec % 1000000;

@@ -1,4 +1,4 @@
-// The scenario of tests/outside with java.net.http. Usage: java Java.java URL DOOR
+// Runs the client scenario with java.net.http. Usage: java Java.java URL FRONTEND
 import java.net.URI;
 import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
@@ -34,29 +34,29 @@ public class Java {
     public static void main(String[] arguments) throws Exception {
         var key = arguments[0] + "/kv/outside/java-" + arguments[1];
         send("DELETE", key, null);
-        // the client asks for HTTP/2 by `Upgrade: h2c` on its first request
+        // This client sends `Upgrade: h2c` with its first request.
         var answer = send("PUT", key, "{\"a\": 1}\n", "Content-Type", "application/json");
-        check(answer.statusCode() == 201, "a put creates", answer);
+        check(answer.statusCode() == 201, "a put creates the key", answer);
         var first = uuid(answer);
         answer = send("GET", key, null);
-        check(answer.body().equals("{\"a\": 1}\n"), "a value comes back as it was put", answer);
+        check(answer.body().equals("{\"a\": 1}\n"), "the value round-trips", answer);
         answer = send("PUT", key, "two", "Content-Type", "text/plain", "If-Match",
                 '"' + first + '"');
         check(answer.statusCode() == 200, "a swap on the current version succeeds", answer);
         answer = send("PUT", key, "three", "Content-Type", "text/plain", "If-Match",
                 '"' + first + '"');
-        check(answer.statusCode() == 412, "a swap on an old version is refused", answer);
+        check(answer.statusCode() == 412, "a swap on an old version is rejected", answer);
         answer = send("PUT", key + "?ttl=3s", null);
-        check(answer.statusCode() == 400, "an empty put without a type is refused", answer);
+        check(answer.statusCode() == 400, "an empty put without a type is rejected", answer);
         answer = send("GET", key, null);
-        check(answer.body().equals("two"), "and destroys nothing", answer);
+        check(answer.body().equals("two"), "the value is unchanged", answer);
         answer = send("PUT", key, "", "Content-Type", "text/plain");
         check(answer.statusCode() == 200, "an empty value with a type is stored", answer);
         answer = send("PUT", key + "?ttl=soon", "x".repeat(300_000));
-        check(answer.statusCode() == 400, "a bad duration is refused", answer);
+        check(answer.statusCode() == 400, "a bad duration is rejected", answer);
         answer = send("DELETE", key, null);
         check(answer.statusCode() == 200, "a delete succeeds", answer);
         answer = send("GET", key, null);
-        check(answer.statusCode() == 404, "what is deleted is absent", answer);
+        check(answer.statusCode() == 404, "the deleted key is gone", answer);
     }
 }

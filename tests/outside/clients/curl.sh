@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# The scenario of tests/outside with curl. Usage: curl.sh URL DOOR
+# Runs the client scenario with curl. Usage: curl.sh URL FRONTEND
 set -euo pipefail
 url=$1 key=$1/kv/outside/curl-$2
 
-# send EXPECTED ARGUMENT...: one request; prints the body, fails on another status
+# send STATUS ARGUMENT...: sends a request and prints the body. Fails on any other status.
 send() {
     local expected=$1 status body
     shift
@@ -19,9 +19,9 @@ send() {
 curl -sS -o /dev/null -X DELETE "$key"
 send 201 -X PUT -H 'Content-Type: application/json' -d '{"a":1}' "$key" >/dev/null
 [[ $(send 200 "$key") == '{"a":1}' ]]
-# curl sends neither a length nor a type here
+# curl sends neither Content-Length nor Content-Type here.
 send 400 -X PUT "$key?ttl=3s" >/dev/null
-# and here a length of 0
+# Here it sends `Content-Length: 0`.
 send 400 -X PUT -H 'Content-Length: 0' "$key?ttl=3s" >/dev/null
 [[ $(send 200 "$key") == '{"a":1}' ]]
 send 200 -X PUT -H 'Content-Type: text/plain' -H 'Content-Length: 0' "$key" >/dev/null

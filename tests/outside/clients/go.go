@@ -1,4 +1,4 @@
-// The scenario of tests/outside with Go's net/http. Usage: go run go.go URL DOOR
+// Runs the client scenario with net/http. Usage: go run go.go URL FRONTEND
 package main
 
 import (
@@ -40,15 +40,15 @@ func main() {
 	key := os.Args[1] + "/kv/outside/go-" + os.Args[2]
 	send("DELETE", key, nil, "")
 	status, text := send("PUT", key, strings.NewReader("one"), "text/plain")
-	check(status == 201, "a put creates", status, text)
+	check(status == 201, "a put creates the key", status, text)
 	status, text = send("PUT", key+"?ttl=3s", nil, "")
-	check(status == 400, "an empty put without a type is refused", status, text)
+	check(status == 400, "an empty put without a type is rejected", status, text)
 	status, text = send("GET", key, nil, "")
-	check(text == "one", "and destroys nothing", status, text)
+	check(text == "one", "the value is unchanged", status, text)
 	status, text = send("PUT", key+"?ttl=soon", strings.NewReader(strings.Repeat("x", 300000)), "")
-	check(status == 400, "a bad duration is refused", status, text)
+	check(status == 400, "a bad duration is rejected", status, text)
 	status, text = send("DELETE", key, nil, "")
 	check(status == 200, "a delete succeeds", status, text)
 	status, text = send("GET", key, nil, "")
-	check(status == 404, "what is deleted is absent", status, text)
+	check(status == 404, "the deleted key is gone", status, text)
 }

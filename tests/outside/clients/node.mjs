@@ -1,4 +1,4 @@
-// The scenario of tests/outside with fetch, as Node and browsers have it. Usage: node.mjs URL DOOR
+// Runs the client scenario with fetch. Usage: node.mjs URL FRONTEND
 const [url, door] = process.argv.slice(2);
 const key = `${url}/kv/outside/node-${door}`;
 
@@ -16,42 +16,42 @@ function check(holds, what, answer) {
 const json = { "content-type": "application/json" };
 await send("DELETE", key);
 let answer = await send("PUT", key, '{"a": 1}\n', json);
-check(answer.status === 201, "a put creates", answer);
+check(answer.status === 201, "a put creates the key", answer);
 const first = JSON.parse(answer.text).uuid;
 
 answer = await send("GET", key);
-check(answer.text === '{"a": 1}\n', "a value comes back as it was put", answer);
+check(answer.text === '{"a": 1}\n', "the value round-trips", answer);
 const tag = answer.headers.get("etag");
 answer = await send("GET", `${key}?format=envelope`);
 check(JSON.parse(answer.text).data?.a === 1, "a JSON value is shown as JSON", answer);
 
 answer = await send("PUT", key, '{"a": 2}', { ...json, "if-match": tag });
 if (tag.startsWith("W/")) {
-  // a compressing proxy has made the tag weak, which If-Match never takes (RFC 9110, 13.1.1)
-  check(answer.status === 412, "a weak tag is refused", answer);
-  check(answer.text.includes("compress"), "the refusal names the proxy that compresses", answer);
+  // The proxy weakened the ETag, and weak tags never satisfy If-Match (RFC 9110, 13.1.1).
+  check(answer.status === 412, "a weak tag is rejected", answer);
+  check(answer.text.includes("compress"), "the error mentions compression", answer);
   answer = await send("PUT", key, '{"a": 2}', { ...json, "if-match": `"${first}"` });
 }
 check(answer.status === 200, "a swap on the current version succeeds", answer);
 const second = JSON.parse(answer.text).uuid;
 answer = await send("PUT", key, '{"a": 3}', { ...json, "if-match": `"${first}"` });
-check(answer.status === 412, "a swap on an old version is refused", answer);
-check(JSON.parse(answer.text).current.uuid === second, "the refusal shows what is there", answer);
+check(answer.status === 412, "a swap on an old version is rejected", answer);
+check(JSON.parse(answer.text).current.uuid === second, "the error includes the current version", answer);
 
 answer = await send("PUT", `${key}?ttl=3s`);
-check(answer.status === 400, "an empty put without a type is refused", answer);
+check(answer.status === 400, "an empty put without a type is rejected", answer);
 answer = await send("GET", key);
-check(answer.text === '{"a": 2}', "and destroys nothing", answer);
+check(answer.text === '{"a": 2}', "the value is unchanged", answer);
 answer = await send("PUT", key, "", { "content-type": "text/plain" });
 check(answer.status === 200, "an empty value with a type is stored", answer);
 
-// `fetch` says so in `Sec-Fetch-*` or `Origin` only where it runs in a page
+// Outside a browser, `fetch` does not mark its requests as cross-origin.
 answer = await send("PUT", `${key}?ttl=soon`, "x".repeat(300_000), { "content-type": "text/plain" });
-check(answer.status === 400, "a bad duration is refused after the body was sent", answer);
+check(answer.status === 400, "a bad duration is rejected after the body was sent", answer);
 answer = await send("GET", key);
-check(answer.status === 200, "the client goes on after an early refusal", answer);
+check(answer.status === 200, "the client still works after an early error", answer);
 
 answer = await send("DELETE", key);
 check(answer.status === 200, "a delete succeeds", answer);
 answer = await send("GET", key);
-check(answer.status === 404, "what is deleted is absent", answer);
+check(answer.status === 404, "the deleted key is gone", answer);
