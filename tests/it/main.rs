@@ -1,11 +1,11 @@
-//! The product from outside: real processes of `kvs`, real sockets, real disks.
+//! Black-box tests that use real `kvs` processes, sockets and disks.
 //!
-//! Each test starts its own nodes on free ports, in a temporary directory, with certificates and
-//! secrets that the command line made. It waits for conditions, never for a fixed time. A panic or
-//! an unexpected error in a node's log fails every test; a failing test prints the log ends.
+//! Each test starts its own nodes on free ports in a temporary directory, and waits for conditions
+//! instead of sleeping. A panic or unexpected error in a node's log fails the test, and a failing
+//! test prints the end of each log.
 //!
-//! `KVS_TEST_SCALE=N` makes the long tests N times longer; `KVS_TEST_BIN=FILE` tests that binary
-//! instead of this build's.
+//! Set `KVS_TEST_SCALE=N` to make the long tests N times longer, or `KVS_TEST_BIN=FILE` to test a
+//! different binary.
 
 #![allow(clippy::disallowed_methods, reason = "time is real here")]
 

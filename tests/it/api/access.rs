@@ -1,4 +1,4 @@
-//! Nodes that ask for tokens, and what each token opens.
+//! Token authentication and scopes.
 
 use bytes::Bytes;
 use reqwest::Method;
@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use crate::support::command::kvs;
 use crate::support::{Answer, Node, SOON, Site, ensure, eventually};
 
-/// A node that takes the tokens of one signing key.
+/// A node that accepts tokens from one signing key.
 pub struct Guarded {
     pub node: Node,
     pub dir: TempDir,
@@ -72,7 +72,7 @@ async fn a_developer_with_a_cas_token_swaps_locks_and_reads_nothing() {
     let taken = door.ask(&developer, post.clone(), "/cas/locks/a", &free).await.expect(200);
     let tag = format!("\"{}\"", taken.uuid());
 
-    // a refusal says which version is there, and nothing of its content
+    // The error reveals the current version but not its value.
     let held = door.ask(&developer, post.clone(), "/cas/locks/secret", &free).await;
     let held = held.refused(412, "precondition_failed").json();
     assert_eq!(held["current"]["omitted"], true);

@@ -1,4 +1,4 @@
-//! The audit log: who wrote what, and whom a node refused.
+//! Audit logging of writes and denied requests.
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +11,7 @@ use crate::support::Site;
 use crate::support::client::text;
 use crate::support::command::{kvs, mode};
 
-/// The lines of the chain `name` in the audit log of a stopped node.
+/// Reads the audit chain `name` of a stopped node.
 pub fn audited(data_dir: &Path, name: &str) -> Vec<Value> {
     let files = fs::read_dir(data_dir.join("audit")).expect("there is a log");
     let mut files: Vec<_> = files.map(|file| file.expect("an entry").path()).collect();
@@ -40,7 +40,7 @@ async fn the_log_says_who_wrote_what_and_whom_the_node_refused() {
         { "delete": { "key": "app/a" } }, { "put": { "key": "app/c", "data": 1 } }] });
     ask(&writer, Method::POST, "/txn", &txn).await.expect(200);
     ask(&writer, Method::DELETE, "/scan/app", &json!(null)).await.expect(200);
-    // neither changes anything
+    // Neither request changes anything.
     ask(&writer, Method::DELETE, "/kv/app/a", &json!(null)).await.expect(404);
     ask(&writer, Method::GET, "/kv/app/a", &json!(null)).await.expect(403);
     door.node.client.get("/kv/app/a").await.expect(401);

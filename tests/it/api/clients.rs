@@ -1,4 +1,4 @@
-//! The update loops of `deploy/clients`: programs that change one value together lose nothing.
+//! Runs the examples in `deploy/clients` concurrently and checks that no update is lost.
 
 use std::process::{Command, Stdio};
 
@@ -7,7 +7,7 @@ use crate::support::{Node, Site};
 
 const TIMES: usize = 25;
 
-/// The programs of this machine that can run one of the loops, and what runs it.
+/// Each example's runtime, the argument that detects it, and the command to run.
 const LOOPS: [(&str, &str, &[&str]); 3] = [
     ("python3", "--version", &["python3", "deploy/clients/update.py"]),
     ("node", "--version", &["node", "deploy/clients/update.mjs"]),

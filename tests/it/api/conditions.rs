@@ -1,4 +1,4 @@
-//! Conditional requests by header, and every form of expectation in `POST /cas`.
+//! Precondition headers, and every kind of expectation in `POST /cas`.
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -63,7 +63,7 @@ async fn writes_are_conditional() {
     let put = async |header: &str, value: &str| with(client, Method::PUT, header, value).await;
     let delete =
         async |header: &str, value: &str| with(client, Method::DELETE, header, value).await;
-    // on an absent key If-Match is 412, never 404
+    // If-Match on a missing key returns 412, not 404.
     for answer in [put("if-match", "*").await, put("if-match", &quoted("x")).await] {
         let problem = answer.refused(412, "precondition_failed").json();
         assert!(problem["current"].is_null() && problem.get("swapped").is_none(), "{problem}");
@@ -108,7 +108,7 @@ async fn every_form_of_expectation_decides_as_it_says() {
         let body = format!(r#"{{"expected":{expected},"data":{data}}}"#);
         client.post("/cas/k", body).await
     };
-    // on an absent key only `absent` holds
+    // Only `absent` matches a missing key.
     for expected in [
         json!({ "uuid": never }),
         json!({ "timestamp": 1 }),
@@ -133,14 +133,14 @@ async fn every_form_of_expectation_decides_as_it_says() {
         json!({ "uuid": never, "timestamp": timestamp }),
         json!({ "data": { "n": 2 } }),
         json!({ "data": null }),
-        // {"n":1.0} without the space differs in its bytes
+        // This is {"n":1.0} without the space, so the bytes differ.
         json!({ "data_base64": "eyJuIjoxLjB9" }),
     ] {
         let problem = cas(&expected, "2").await.refused(412, "precondition_failed").json();
         assert_eq!(&problem["current"]["uuid"], uuid, "{expected}");
         assert_eq!(problem["current"]["data"], json!({ "n": 1.0 }));
     }
-    // each of these holds and writes the same text again
+    // Each of these matches and rewrites the same value.
     let mut last = first.clone();
     for form in ["uuid", "timestamp", "both", "data", "base64", "exists"] {
         let expected = match form {

@@ -1,4 +1,4 @@
-//! Connections as clients see them: how long they stay open, and that their end is announced.
+//! Keep-alive, and how the node signals that it is closing a connection.
 
 use reqwest::Method;
 use tokio::io::AsyncWriteExt;
@@ -27,7 +27,7 @@ async fn answers_say_whether_and_how_long_a_connection_stays_open() {
     let answer = raw::ask_on(&mut stream, &raw::head("GET", "/kv/none", &[])).await;
     assert!(says_close(&answer), "{answer:?}");
     assert_eq!(raw::read_to_end(&mut stream).await, (Vec::new(), false));
-    // HTTP/1.0 keeps a connection only if it is asked to, and if the answer has a length
+    // HTTP/1.0 keep-alive must be requested, and needs a response of known length.
     let mut stream = connect(&node).await;
     let kept = "GET /kv/none HTTP/1.0\r\nConnection: keep-alive\r\n\r\n";
     for _ in 0..2 {
@@ -64,19 +64,19 @@ async fn an_early_refusal_of_a_large_body_is_read_and_ends_the_connection() {
         [("PUT", "/kv/a?ttl=x", 400), ("POST", "/nothing", 404), ("POST", "/kv/a", 405)]
     {
         let mut stream = connect(&node).await;
-        // the whole body is sent before the answer is read, as many clients do
+        // Like many clients, send the whole body before reading the response.
         let request = raw::kept(method, path, &[], &large);
         stream.write_all(request.as_bytes()).await.expect("it takes all of it");
         let answer = raw::parse(&raw::read_all(&mut stream).await).expect(status);
         assert!(says_close(&answer), "{path}: {:?}", answer.headers);
     }
-    // a short body is passed, and the connection goes on
+    // The node drains a short body and keeps the connection open.
     let mut stream = connect(&node).await;
     for _ in 0..3 {
         let answer = raw::ask_on(&mut stream, &raw::kept("PUT", "/kv/a?ttl=x", &[], "x")).await;
         assert_eq!(answer.expect(400).header("connection"), Some("keep-alive"));
     }
-    // the client waits before it sends the body, and may now send something else
+    // The client has not sent its body yet, so the node cannot tell what will come next.
     let expects = "PUT /kv/a?ttl=x HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\n\
                    Expect: 100-continue\r\n\r\n";
     let answer = raw::ask_on(&mut stream, expects).await.expect(400);
@@ -93,7 +93,7 @@ async fn what_is_no_request_is_refused_in_our_form_also_after_a_request() {
         let answer = raw::ask_on(&mut stream, bad).await.refused(400, "bad_request");
         assert!(says_close(&answer) && answer.header("kvs-node").is_some(), "{:?}", answer.headers);
     }
-    // a body that is badly framed ends the connection, too
+    // A framing error also closes the connection.
     let mut stream = connect(&node).await;
     let chunks =
         "PUT /kv/a HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n";
@@ -103,7 +103,7 @@ async fn what_is_no_request_is_refused_in_our_form_also_after_a_request() {
 #[tokio::test]
 async fn clients_that_ask_for_http_2_are_refused_or_answered_in_http_1_1() {
     let node = Site::alone().node("n1", &[]).await;
-    // the preface, and an empty frame of settings
+    // The HTTP/2 preface and an empty SETTINGS frame.
     let preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
     let answer = raw::exchange(node.http, preface.as_bytes()).await.refused(400, "bad_request");
     assert!(says_close(&answer), "{:?}", answer.headers);

@@ -1,5 +1,4 @@
-//! Rules of the whole API: strict JSON, routes and methods, headers, and the refusal of features
-//! that this version lacks.
+//! API-wide behaviour: strict JSON, routing, headers and unsupported features.
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -171,7 +170,7 @@ async fn health_and_metrics_ignore_parameters() {
     }
 }
 
-/// The node must not treat such a request as a plain write: the client asked for more.
+/// Treating these as plain writes would silently ignore part of the request.
 #[tokio::test]
 async fn features_of_other_versions_are_refused_and_change_nothing() {
     let node = Site::alone().node("n1", &[]).await;
@@ -186,7 +185,7 @@ async fn features_of_other_versions_are_refused_and_change_nothing() {
     ];
     for (header, value, names) in [
         ("if-unmodified-since", "Sun, 06 Nov 1994 08:49:37 GMT", "If-Unmodified-Since"),
-        // a partial body taken for a whole value would destroy the rest
+        // Storing a partial body as the whole value would lose data.
         ("content-range", "bytes 0-0/5", "Content-Range"),
     ] {
         for (method, path, body) in &writes {
@@ -257,7 +256,7 @@ async fn every_answer_names_the_node_and_the_request() {
     ids.sort();
     ids.dedup();
     assert_eq!(ids.len(), all, "each request has an id of its own");
-    // the node returns a valid request id of the client and replaces an invalid one
+    // The node echoes a valid request id and replaces an invalid one.
     let given = client.send(Method::GET, "/kv/a", &[("x-request-id", "mine-1")], "").await;
     assert_eq!(given.header("x-request-id"), Some("mine-1"));
     let given = client.send(Method::GET, "/kv/a", &[("x-request-id", "a b")], "").await;
@@ -295,7 +294,7 @@ async fn health_and_metrics_are_served() {
     assert_eq!(client.metric("kvs_http_requests_total", &puts).await, 0);
     client.put("/kv/a", "x").await.expect(201);
     assert_eq!(client.metric("kvs_http_requests_total", &puts).await, 1);
-    // clients have their answers before the records are counted
+    // The record counts are updated after the responses are sent.
     let counted = async |state, expected| {
         eventually(SOON, "the records are counted", async || {
             let found = client.metric("kvs_store_records", &[("state", state)]).await;

@@ -1,4 +1,4 @@
-//! History from outside: the earlier revisions of a key and how to restore one.
+//! Listing and restoring earlier revisions of a key.
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -64,7 +64,7 @@ async fn a_limit_takes_the_newest() {
         let shown = revisions(client, &format!("/history/k{query}")).await;
         shown.into_iter().map(|revision| revision["data"].clone()).collect::<Vec<_>>()
     };
-    // revision_history_depth is 8: the current one, and eight before it
+    // With the default depth of 8, we get the current revision plus eight.
     for query in ["", "?limit=1000", "?limit=9"] {
         assert_eq!(shown(query).await, newest(9), "{query}");
     }
@@ -185,7 +185,7 @@ async fn an_expired_revision_is_shown_as_expired_and_keeps_its_bytes() {
     assert_eq!(field(&shown, "outcome"), ["current", "expired"]);
     assert_eq!((&shown[1]["by"], &shown[0]["parent"]), (&json!(new.uuid()), &json!(put.uuid())));
     assert_eq!(client.get(&path).await.expect(200).text(), "mortal");
-    // a value that was replaced before its end did not expire
+    // A value that was replaced before its deadline is not listed as expired.
     client.put("/kv/l?ttl=1h", "x").await.expect(201);
     client.put("/kv/l", "y").await.expect(200);
     assert_eq!(field(&revisions(client, "/history/l").await, "outcome"), ["current", "replaced"]);
@@ -205,7 +205,7 @@ async fn a_node_without_history_says_so_and_stores_none() {
     assert_eq!(client.get("/kv/k").await.text(), "two");
 }
 
-/// Each node has its own history, which does not count when nodes compare their data.
+/// History is local to each node and is not compared during sync.
 #[tokio::test]
 async fn the_fingerprint_does_not_depend_on_history() {
     let site = Site::clustered().set("sync.push", true);

@@ -1,4 +1,4 @@
-//! HTTPS from outside: versions of TLS and HTTP, how connections end, and who speaks otherwise.
+//! HTTPS: protocol negotiation, connection shutdown and non-TLS clients.
 
 use std::fs;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::support::{Node, SOON, Site, ensure, eventually, raw};
 
 const VERSIONS: [&SupportedProtocolVersion; 2] = [&TLS12, &TLS13];
 
-/// Connects as a client that offers these versions of HTTP.
+/// Connects, offering the given ALPN protocols.
 async fn connect(
     site: &Site,
     node: &Node,
@@ -95,7 +95,7 @@ async fn who_speaks_otherwise_than_the_port_is_told() {
     let refused = raw::ask(node.http, "GET", "/kv/a").await;
     refused.refused(400, "bad_request");
     get(&format!("http://127.0.0.1:{port}"), &[]).failed(1, &["this port speaks HTTPS"]);
-    // a machine may trust nobody at all
+    // The system trust store may be empty.
     let unknown = get(node.url(), &[]);
     assert!(unknown.code >= 2 && unknown.err.contains("--ca"), "{unknown:?}");
     get(node.url(), &["--ca", &other_ca]).failed(3, &["no authority in", &other_ca, "--ca"]);

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::support::client::escaped;
 use crate::support::{Client, Site};
 
-/// The children of an answer: keys as they are, directories with a `/`.
+/// Returns the listed names, with a trailing `/` on directories.
 fn names(page: &Value) -> Vec<String> {
     let children = page["children"].as_array().expect("children");
     let name = |child: &Value| {
@@ -54,7 +54,7 @@ async fn pages_of_a_listing_skip_and_repeat_nothing() {
         loop {
             let page = client.get(&format!("/ls?limit={limit}{after}")).await.expect(200).json();
             found.extend(names(&page));
-            // what changes behind a page does not disturb the next one
+            // Changes before the cursor do not affect the next page.
             client.put("/kv/0", "x").await;
             client.delete("/kv/0").await.expect(200);
             let Some(next) = page["next"].as_str() else { break };

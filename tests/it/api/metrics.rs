@@ -1,4 +1,4 @@
-//! The metrics, and what `deploy/grafana` makes of them.
+//! Checks the metrics against the dashboard and alerts in `deploy/grafana`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::support::Site;
 use crate::support::command::finish;
 
-/// `promtool`, if this machine has it; the gate installs it below its tools.
+/// Finds `promtool`, which the gate installs in its tools directory.
 fn promtool() -> Option<PathBuf> {
     let own = std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache/kvs/tools/bin"));
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -29,7 +29,7 @@ fn check(tool: &Path, what: &[&str], input: &[u8]) {
     assert!(ended.code == 0 && ended.err.is_empty(), "{what:?}: {}{}", ended.text(), ended.err);
 }
 
-/// The metrics that an expression names.
+/// Extracts the metric names from `text`.
 fn named(text: &str) -> BTreeSet<String> {
     let words = text.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_'));
     let is_ours = |word: &&str| word.starts_with("kvs_") || word.starts_with("process_");
@@ -51,7 +51,7 @@ async fn prometheus_and_the_dashboard_find_the_metrics_that_they_expect() {
     let described = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
     let mut known: BTreeSet<String> = described.map(str::to_owned).collect();
     known.extend(text.lines().filter_map(|line| line.split(['{', ' ']).next().map(str::to_owned)));
-    // those of which a node has nothing to tell are missing, and described all the same
+    // Metrics without samples are not exported, so also accept the documented ones.
     known.extend(named(&fs::read_to_string("deploy/README.md").unwrap()));
 
     let alerts = fs::read_to_string("deploy/grafana/alerts.yml").unwrap();
@@ -68,9 +68,9 @@ async fn prometheus_and_the_dashboard_find_the_metrics_that_they_expect() {
     let Some(tool) = promtool() else { return };
     check(&tool, &["metrics"], text.as_bytes());
     check(&tool, &["rules", "deploy/grafana/alerts.yml"], b"");
-    // the files that it names lie elsewhere
+    // Only check the syntax, since the referenced files do not exist here.
     check(&tool, &["config", "--syntax-only", "deploy/grafana/prometheus.yml"], b"");
-    // as rules, so that each expression is parsed
+    // Wrap the queries in recording rules so that promtool parses them.
     let rule = |(at, expr): (usize, &&str)| {
         let expr = expr.replace("$__rate_interval", "5m").replace("$instance", ".*");
         format!("  - {{ record: \"panel:{at}\", expr: {} }}\n", Value::from(expr))

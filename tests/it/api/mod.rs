@@ -1,4 +1,4 @@
-//! The HTTP API from outside: one file for each part of the API, mostly on one node.
+//! Black-box tests of the HTTP API, with one file per feature.
 
 pub mod access;
 pub mod audit;

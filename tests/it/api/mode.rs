@@ -1,4 +1,4 @@
-//! The mode of a node: what a node in `read_only` refuses, and what it goes on with.
+//! Which requests a node accepts in `read_only` mode.
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ async fn set(node: &Node, mode: &str) {
     assert_eq!(answer, body);
 }
 
-/// The mode by each of the ways that show it.
+/// Reads the mode from every place that reports it.
 async fn shown(node: &Node) -> Vec<Value> {
     let read_only = node.client.metric("kvs_read_only", &[]).await == 1;
     vec![

@@ -1,4 +1,4 @@
-//! Patches of JSON values, on one node.
+//! JSON patches on a single node.
 
 use futures_util::future::join_all;
 use reqwest::Method;
@@ -101,7 +101,7 @@ async fn a_patch_that_would_grow_for_ever_is_refused_and_holds_nobody_up() {
     let txn = format!(r#"{{"success":[{{"patch":{{"key":"k","patch":{list}}}}}]}}"#);
     client.post("/txn", txn).await.refused(413, "value_too_large");
     patch(client, "/kv/k?wait=1s", LIST, &list).await.refused(413, "value_too_large");
-    // the writer leaves long patches of missing values to other threads, too
+    // Large patches run off the writer thread even if the key does not exist.
     let members: Vec<_> = (0..9000).map(|n| format!(r#""{n}":{n}"#)).collect();
     let large = format!("{{{}}}", members.join(","));
     patch(client, "/kv/new", MERGE, &large).await.expect(201);

@@ -1,19 +1,19 @@
-//! Clients that ask too much of a running node.
+//! Rate limits.
 
 use reqwest::Method;
 
 use super::access::Guarded;
 use crate::support::{Answer, Node, SOON, Site, ensure, eventually};
 
-/// More requests than any machine answers in a second one after the other, if each takes a while.
+/// More sequential requests than any machine can serve in a second.
 const MANY: usize = 10_000;
 
-/// A site whose nodes take this machine for a proxy.
+/// Creates a site whose nodes trust this machine as a proxy.
 fn site() -> Site {
     Site::alone().set("http.trusted_proxies", vec!["127.0.0.1"])
 }
 
-/// Reads as a client at `address`, behind the proxy.
+/// Sends a GET as if the proxy had forwarded it from `address`.
 async fn from(node: &Node, address: &str, path: &str, headers: &[(&str, &str)]) -> Answer {
     let headers = [headers, &[("x-forwarded-for", address)]].concat();
     node.client.send(Method::GET, path, &headers, "").await
@@ -36,7 +36,7 @@ async fn each_address_has_a_limit_and_health_has_none() {
     from(&node, "192.0.2.2", "/cluster", &[]).await.expect(200);
     for _ in 0..20 {
         from(&node, "192.0.2.1", "/health/ready", &[]).await.expect(200);
-        // the proxy itself
+        // The proxy itself is exempt.
         node.client.get("/cluster").await.expect(200);
     }
     eventually(SOON, "the client may go on", async || {

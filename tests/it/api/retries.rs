@@ -1,4 +1,4 @@
-//! Requests that are sent again get the first answer again and change nothing.
+//! Idempotency: a retry gets the original response and changes nothing.
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -36,7 +36,6 @@ fn name(number: u128) -> String {
     Uuid::from_u128(0x0123_4567_89ab_4def_8000_0000_0000_0000 + number).to_string()
 }
 
-/// Checks that two answers are identical.
 #[track_caller]
 fn same(first: &Answer, again: &Answer) {
     assert_eq!((first.status, first.text()), (again.status, again.text()));
@@ -94,7 +93,7 @@ async fn a_retry_gets_the_first_answer_and_changes_nothing() {
     }
     let told = firsts[7].json();
     assert_eq!(told["results"][0]["put"]["uuid"], json!(name(8)), "its name is the version's");
-    // later writes to the keys do not matter
+    // Later writes to the same keys make no difference.
     for key in ["k", "n", "s", "t", "f"] {
         client.put(&format!("/kv/{key}"), "other").await;
     }
@@ -104,7 +103,7 @@ async fn a_retry_gets_the_first_answer_and_changes_nothing() {
         same(first, &request.send(client).await);
     }
     assert_eq!(client.fingerprint().await, before);
-    // and after a restart
+    // Nor does a restart.
     let node = node.kill_and_restart().await;
     for ((request, _), first) in requests.iter().zip(&firsts) {
         same(first, &request.send(&node.client).await);
@@ -192,7 +191,7 @@ async fn an_invalid_request_id_is_refused() {
         let answer = client.send(method.clone(), path, &twice, body.to_string()).await;
         answer.refused(400, "bad_request");
     }
-    // two different ids for one request
+    // One request cannot have two different ids.
     let other = name(2);
     for (method, path, body) in &writes[2..] {
         let headers = [("idempotency-key", other.as_str())];
@@ -223,9 +222,9 @@ async fn another_request_under_a_used_id_is_a_mismatch() {
     }
     same(&first, &put("/kv/k", "one").send(client).await);
     assert_eq!(client.get("/kv/k").await.text(), "one");
-    // ids belong to a key: the same id for another key is another request
+    // Ids are scoped to a key, so they can be reused for a different one.
     put("/kv/other", "two").send(client).await.expect(201);
-    // a transaction's id is taken for transactions and for every key that it wrote
+    // A transaction reserves its id both among transactions and for every key it wrote.
     let txn = |data: u8| {
         let put = json!({ "put": { "key": "t", "data": data } });
         json!({ "success": [put, { "get": { "key": "k" } }] })
@@ -256,7 +255,7 @@ async fn a_refusal_is_not_remembered() {
     create.send(client).await.refused(412, "precondition_failed");
     delete.send(client).await.refused(404, "key_not_found");
     swap.send(client).await.refused(412, "precondition_failed");
-    // after a refusal even another request may use the id
+    // A rejected request does not use up its id.
     client.delete("/kv/k").await.expect(200);
     client.put("/kv/d", "x").await.expect(201);
     client.put_json("/kv/s", "2").await.expect(201);
@@ -270,7 +269,7 @@ async fn a_refusal_is_not_remembered() {
     Named::new(4, Method::PUT, "/kv/x?ttl=1h", "x").send(client).await.expect(201);
 }
 
-/// What transactions read fills no memory: seventeen answers of 15 MiB were once too much.
+/// Regression test: seventeen 15 MiB responses used to exhaust the idempotency budget.
 #[tokio::test]
 async fn transactions_that_read_a_lot_are_remembered_without_it() {
     let node = Site::alone().set("limits.idempotency_bytes_max", 1 << 20).node("n1", &[]).await;
@@ -282,7 +281,7 @@ async fn transactions_that_read_a_lot_are_remembered_without_it() {
     for number in 2..18 {
         txn(number).send(client).await.expect(200);
     }
-    // the node still keeps that version in its history, and reads it again
+    // The retry reads the original version from the history.
     client.put("/kv/large", "small").await.expect(200);
     same(&first, &txn(1).send(client).await);
     for n in 0..8 {
@@ -312,7 +311,7 @@ async fn new_requests_are_always_taken_and_replace_the_oldest_in_memory() {
         let answer = txn(number).send(client).await.expect(200);
         same(&answer, &txn(number).send(client).await);
         assert!(number < 100, "nothing is forgotten");
-        // another request under the first uuid
+        // Reuse the first uuid for a different request.
         let other = put("y").send(client).await;
         if other.status != 409 {
             assert!(other.expect(200).timestamp() > first.timestamp());

@@ -1,7 +1,7 @@
-//! Every operation of a running node with every kind of token: who gets in, and who does not.
+//! Checks authorization for every combination of operation and token.
 //!
-//! The operations come from the node's own description, so none is left out. What each asks for is
-//! written down here a second time, from the contract.
+//! The operations come from the OpenAPI document, so none can be missed. The required scopes are
+//! deliberately repeated here as an independent check.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -12,12 +12,12 @@ use serde_json::{Value, json};
 
 use super::access::{Guarded, make_key};
 
-/// The key, prefix or member that each request names.
+/// The key, prefix or member used in every request.
 const PLACE: &str = "apple/x";
-/// A parameter that no operation has: whoever gets in is told so, and nothing is done.
+/// An unknown parameter, so that authorized requests fail validation and have no effect.
 const HARMLESS: &str = "?no_such_parameter=1";
 
-/// Words of scopes, some of which cover [`PLACE`]. `app` lies next door.
+/// Scopes to try. `app` is a string prefix of [`PLACE`] but must not cover it.
 const SCOPES: [&str; 17] = [
     "read:",
     "read:apple",
@@ -41,8 +41,8 @@ const READ: [&str; 4] = ["read:", "read:apple", "read:apple/x", "admin"];
 const WRITE: [&str; 4] = ["write:", "write:apple", "write:apple/x", "admin"];
 const SWAP: [&str; 6] = ["write:", "write:apple", "write:apple/x", "cas:", "cas:apple/x", "admin"];
 
-/// The scopes that open an operation, without and with a condition that names a version. `None`
-/// where no token is needed.
+/// Returns the scopes that allow an operation, without and with a version precondition, or `None`
+/// if it needs no token.
 fn opening(
     method: &str,
     route: &str,
@@ -57,10 +57,10 @@ fn opening(
         ("put" | "patch" | "delete", "/kv/{key}") | ("post", "/touch/{key}") => {
             Some((&WRITE, &SWAP))
         }
-        // the body names the version
+        // The expected version is in the body.
         ("post", "/cas/{key}") => same(&SWAP),
         ("delete", "/scan/{prefix}") => same(&WRITE),
-        // the body names the keys
+        // A transaction's keys are in the body.
         ("post", "/txn") | ("get", "/cluster" | "/cluster/mode") => same(&SCOPES),
         ("get", "/metrics") => same(&["metrics", "admin"]),
         ("get", "/access/revocations" | "/admin/backup") | ("put", "/cluster/mode") => {
@@ -78,7 +78,7 @@ fn opening(
     }
 }
 
-/// Texts that look like tokens for everything, and are none.
+/// Returns forged admin tokens.
 fn forged(door: &Guarded) -> Vec<(&'static str, String)> {
     let read = |name: &str| SigningKey::read(&door.dir.path().join(name)).expect("a key");
     let seconds = std::time::SystemTime::UNIX_EPOCH.elapsed().expect("after 1970").as_secs();
@@ -92,7 +92,7 @@ fn forged(door: &Guarded) -> Vec<(&'static str, String)> {
     let sign = |claims: &Claims, key: &SigningKey| sign_token(claims, key).expect("a token");
     let own = read("ops.key");
     let good = sign(&claims(seconds, seconds + 3600), &own);
-    // the private key alone: the node does not know its public one
+    // The node does not have the matching public key.
     make_key(&door.dir, "other");
     std::fs::remove_file(door.dir.path().join("other.pub.pem")).expect("it was made");
     let other = sign(&claims(seconds, seconds + 3600), &read("other.key"));
@@ -131,7 +131,7 @@ fn forged(door: &Guarded) -> Vec<(&'static str, String)> {
 async fn each_operation_opens_to_its_scopes_and_to_no_forged_token() {
     let door = Guarded::new().await;
     let tokens = SCOPES.map(|scope| {
-        // a word of a later version makes no token useless
+        // An unknown scope, perhaps from a later release, does not invalidate the token.
         let known = if scope.starts_with("unknown") { "read:elsewhere" } else { scope };
         (scope, door.token(&[known], "1h"))
     });
@@ -174,7 +174,7 @@ async fn each_operation_opens_to_its_scopes_and_to_no_forged_token() {
     assert!(!forged.iter().any(|(_, token)| token.len() > 9 && door.node.log().contains(token)));
 }
 
-/// Sends a request to which the answer must not show any value, and returns it.
+/// Sends a request and asserts that the response leaks no value.
 async fn blind(
     door: &Guarded,
     token: &str,
@@ -200,7 +200,7 @@ async fn whoever_may_write_and_not_read_sees_no_value_in_any_answer() {
     let json = [("content-type", "application/json")];
     door.ask_with(&admin, Method::PUT, "/kv/app/a", &json, secret.to_string()).await.expect(201);
 
-    // a refusal names the version that is there, and hides its value
+    // The error reveals the current version but not its value.
     let absent = ("if-none-match", "*");
     let test = json!([{ "op": "test", "path": "/word", "value": "x" }]);
     let swap = json!({ "expected": { "absent": true }, "data": 1 });
@@ -222,7 +222,7 @@ async fn whoever_may_write_and_not_read_sees_no_value_in_any_answer() {
         assert_eq!((status, &told["current"]["omitted"]), (412, &json!(true)), "{path}: {told}");
     }
 
-    // who repeats the request of a reader gets its answer, and not its content
+    // Replaying another client's request must not reveal the values it read.
     let uuid = "67e55044-10b1-426f-9247-bb680e5fe0c8";
     let again = [("idempotency-key", uuid), merge];
     let change = json!({ "n": 1 });

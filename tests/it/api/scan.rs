@@ -171,7 +171,7 @@ async fn lines_hold_one_envelope_each_and_exact_ones_lose_no_byte() {
         assert_eq!(exact.get("data"), data.as_ref(), "{value:?}");
         assert_eq!(exact.get("data_base64"), encoded.map(Value::String).as_ref());
     }
-    // without `Accept` for lines the answer is a page
+    // Unless the client accepts NDJSON, the response is a page.
     for accept in ["*/*", "application/json", "application/x-ndjson;q=0"] {
         let answer = client.send(Method::GET, "/scan", &[("accept", accept)], "").await.expect(200);
         assert_eq!(answer.header("content-type"), Some("application/json"));
@@ -196,7 +196,7 @@ async fn the_tag_of_a_range_stays_while_the_range_shows_the_same() {
         assert_eq!(ask(path, &first).await.expect(304).body.len(), 0, "{path}");
         ask(path, "*").await.expect(304);
     }
-    // what is written, expires and goes elsewhere is no matter
+    // Changes outside the prefix have no effect.
     client.put("/kv/app", "y").await.expect(200);
     client.put("/kv/apple/d?ttl=1ms", "x").await.expect(201);
     client.delete("/kv/apple/c").await.expect(200);
@@ -221,7 +221,7 @@ async fn the_tag_of_a_range_stays_while_the_range_shows_the_same() {
     .await;
     let page = client.get("/scan/app").await;
     assert_eq!(keys(&page.json()), ["app/a", "app/d/e"]);
-    // a next page shows the same state, or nothing
+    // The next page either comes from the same state or fails.
     for (now, status) in [(tag(&page), 200), (seen.join(","), 412)] {
         for path in ["/scan/app?limit=1", "/ls/app"] {
             client.send(Method::GET, path, &[("if-match", &now)], "").await.expect(status);

@@ -1,4 +1,4 @@
-//! Compare-and-swap under contention: one winner, no lost increment.
+//! Compare-and-swap under contention.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,7 +13,7 @@ const SWAPPERS: usize = 64;
 const COUNTERS: usize = 8;
 const INCREMENTS: usize = 50;
 
-/// The answers to swaps that are all sent at once; `body` makes the body of the n-th.
+/// Sends swaps concurrently and returns the responses. `body` builds the nth request.
 async fn race(
     client: &Client,
     path: &'static str,
@@ -31,7 +31,7 @@ async fn race(
     racing.join_all().await
 }
 
-/// Checks that exactly one swap won and that each loser's answer shows the winner's value.
+/// Checks that exactly one swap won and that every loser was shown the winning value.
 async fn one_winner(client: &Client, key: &str, answers: Vec<(usize, crate::support::Answer)>) {
     let (won, lost): (Vec<_>, Vec<_>) = answers.into_iter().partition(|(_, a)| a.status == 200);
     assert_eq!((won.len(), lost.len()), (1, SWAPPERS - 1));
@@ -61,7 +61,7 @@ async fn of_64_swaps_that_expect_one_version_exactly_one_wins() {
         |n| json!({ "expected": { "uuid": uuid }, "data": { "by": n } }),
     );
     one_winner(client, "race/uuid", answers.await).await;
-    // each round starts from the version that the last one left
+    // Each round starts from the previous round's version.
     let now = client.get("/kv/race/uuid?format=envelope").await.json();
     assert!(now["timestamp"].as_u64() > Some(timestamp) && now["parent"] == json!(uuid));
     let answers = race(client, "/cas/race/uuid", |n| {
@@ -104,7 +104,7 @@ async fn of_64_conditional_puts_exactly_one_wins() {
     }
 }
 
-/// Adds one, retrying until it succeeds; returns the number of refusals.
+/// Increments the counter, retrying on conflict. Returns the number of conflicts.
 async fn increment(client: &Client) -> usize {
     let mut current = client.get("/kv/counter?format=envelope").await.expect(200).json();
     for refused in 0.. {
@@ -114,13 +114,13 @@ async fn increment(client: &Client) -> usize {
         if answer.status == 200 {
             return refused;
         }
-        // the refusal shows the current value, so no further read is needed
+        // The error includes the current value, so we need not read it again.
         current = answer.refused(412, "precondition_failed").json()["current"].clone();
     }
     unreachable!("somebody wins each round")
 }
 
-/// Clients that increment the counter `times` times each and return their number of refusals.
+/// Spawns clients that each increment the counter `times` times and count their conflicts.
 fn count(client: &Client, times: usize) -> JoinSet<usize> {
     let counting = (0..COUNTERS).map(|_| {
         let client = client.clone();
@@ -146,7 +146,6 @@ async fn eight_clients_that_increment_one_counter_lose_no_increment() {
     assert!(refused > 0, "nobody ever met anybody: this run proves nothing");
 }
 
-/// While others swap, the values that one client reads never decrease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reader_never_sees_a_counter_go_back() {
     let node = Site::alone().node("n1", &[]).await;
@@ -168,8 +167,7 @@ async fn a_reader_never_sees_a_counter_go_back() {
 const TURNS: usize = 60 * SWAPPERS;
 const WAIT_MAX: f64 = 50.0;
 
-/// No client starves when many swap one key. Compares waits within one run, so that the result does
-/// not depend on the speed of the machine.
+/// Compares wait times within one run, so the result does not depend on the machine's speed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn of_64_clients_in_a_loop_on_one_key_none_starves() {
     let node = Site::alone().node("n1", &[]).await;
@@ -191,7 +189,7 @@ async fn of_64_clients_in_a_loop_on_one_key_none_starves() {
     }
     let mut owns = looping.join_all().await;
     let lasted = began.elapsed();
-    // a client without a success has waited for the whole run
+    // A client that never succeeded has waited for the whole run.
     let mut waits: Vec<Duration> = owns.drain(..).map(|own| lasted / own.max(1)).collect();
     waits.sort_unstable();
     let (median, slowest) = (waits[SWAPPERS / 2], waits[SWAPPERS - 1]);

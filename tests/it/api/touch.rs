@@ -1,4 +1,4 @@
-//! New lifetimes for values that are there.
+//! Changing the TTL of existing values.
 
 use reqwest::Method;
 use serde_json::json;

@@ -1,5 +1,4 @@
-//! Lifetimes from outside: how answers show them, that expired values count as absent, and that
-//! a wrong clock loses none.
+//! Expiry: how it appears in responses, and how it behaves with a wrong clock.
 
 use kvs::model::Timestamp;
 use reqwest::Method;
@@ -50,7 +49,7 @@ async fn every_answer_shows_when_a_value_expires() {
     let headers = [("if-none-match", tag.as_str())];
     let same = client.send(Method::GET, "/kv/a", &headers, "").await.expect(304);
     assert_eq!(same.header("kvs-expires-at"), Some(expires.as_str()));
-    // by swap too
+    // A swap can set a TTL too.
     let swap = json!({ "expected": { "exists": true }, "data": 1, "ttl": 5400 });
     let swapped = client.post_json("/cas/a", &swap).await.expect(200);
     let lives = micros(&text(&swapped.json()["expires_at"])) - swapped.timestamp();
@@ -108,7 +107,7 @@ async fn keep_keeps_the_lifetime_and_a_write_without_one_clears_it() {
     }
     assert!(swap(None).await.get("expires_at").is_none());
     assert!(client.get("/kv/k").await.header("kvs-expires-at").is_none());
-    // without a lifetime there is none to keep
+    // `keep` has no effect on a value without a TTL.
     for kept in
         [client.put("/kv/k?ttl=keep", "y").await.expect(200).json(), swap(Some("keep")).await]
     {

@@ -1,4 +1,4 @@
-//! Transactions from outside: their compares, operations and answers, and that they are atomic.
+//! Transactions: comparisons, operations, responses and atomicity.
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -190,7 +190,7 @@ async fn values_come_in_every_form_with_type_and_lifetime() {
     assert_eq!(told["results"][4]["get"]["data_base64"], "aGk=");
     let expires = told["results"][4]["get"]["expires_at"].clone();
     assert!(expires.is_string());
-    // `keep` keeps the lifetime, a put without one clears it
+    // `keep` preserves the TTL, and a plain put clears it.
     let body = json!({ "success": [
         { "put": { "key": "typed", "data": 1, "ttl": "keep" } },
         { "put": { "key": "seconds", "data": 2 } },
@@ -208,7 +208,7 @@ async fn an_invalid_transaction_is_refused_with_the_place_and_changes_nothing() 
     let client = &node.client;
     let large = format!(r#"{{"put":{{"key":"a","data":"{}"}}}}"#, "x".repeat(100));
     let long = format!(r#"{{"put":{{"key":"{}","data":1}}}}"#, "x".repeat(1025));
-    // the table of all that is refused stands beside the parser
+    // The parser's unit tests cover the remaining errors.
     for (operation, code, names) in [
         (r#"{"put":{"key":"a","data":2}}"#, "bad_request", "success[1]"),
         (r#"{"put":{"key":"b","data":1,"size":1}}"#, "unknown_field", "success[1].put"),
@@ -292,7 +292,7 @@ async fn balances(client: &Client) -> Vec<Value> {
     results.iter().map(|result| result["get"].clone()).collect()
 }
 
-/// Moves one from an account to the next until it succeeds.
+/// Transfers one unit to the next account, retrying on conflict.
 async fn transfer(client: &Client, number: usize) {
     loop {
         let [from, to] = [number, number + 1].map(account);
@@ -330,7 +330,7 @@ async fn concurrent_transfers_neither_create_nor_lose_money() {
     }
     let mut seen = 0;
     while !moving.is_empty() {
-        // a reading transaction sees each other transaction whole or not at all
+        // A read-only transaction never sees half of a transfer.
         let sum: i64 = balances(client).await.iter().filter_map(|e| e["data"].as_i64()).sum();
         assert_eq!(sum, START * ACCOUNTS as i64);
         seen += 1;
@@ -345,7 +345,7 @@ async fn concurrent_transfers_neither_create_nor_lose_money() {
     assert_eq!(sum, START * ACCOUNTS as i64, "also across kill -9");
 }
 
-/// Some clients disconnect within the request, most right after it; none waits for the answer.
+/// Clients disconnect during or right after the request, without waiting for the response.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transaction_whose_client_leaves_is_done_whole_or_not_at_all() {
     let node = Site::alone().node("n1", &[]).await;

@@ -13,14 +13,14 @@ use crate::support::{Node, SOON, Site, client::text, ensure, eventually, raw};
 const VALUE_BYTES_MAX: usize = 16 << 20;
 const ASK: &str = "Expect: 100-continue";
 
-/// Incompressible bytes, the same for each `seed`.
+/// Generates incompressible bytes from `seed`.
 pub fn noise(bytes: usize, seed: u64) -> Bytes {
     let mut noise = vec![0; bytes];
     blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof().fill(&mut noise);
     noise.into()
 }
 
-/// Sends a chunked body of `bytes` bytes and returns the answer; stops sending when refused.
+/// Sends a chunked body of `bytes` bytes, stopping early if the node rejects it.
 async fn put_chunked(node: &Node, path: &str, bytes: usize) -> crate::support::Answer {
     let mut stream = TcpStream::connect(node.http).await.expect("a connection");
     let head = raw::head("PUT", path, &["Transfer-Encoding: chunked"]);
@@ -35,7 +35,7 @@ async fn put_chunked(node: &Node, path: &str, bytes: usize) -> crate::support::A
         }
         left -= size;
     }
-    // a node that refused the body does not read its end
+    // This fails if the node has already rejected the body.
     let _ = stream.write_all(b"0\r\n\r\n").await;
     raw::parse(&raw::read_all(&mut stream).await)
 }
@@ -43,7 +43,7 @@ async fn put_chunked(node: &Node, path: &str, bytes: usize) -> crate::support::A
 #[tokio::test]
 async fn values_from_empty_to_16_mib_come_back_byte_for_byte() {
     let node = Site::alone().node("n1", &[]).await;
-    // around the size from which the store uses blob files
+    // Include sizes on both sides of the blob threshold.
     for (number, size) in [0, 1, 4095, 4096, 4097, 65_536, VALUE_BYTES_MAX].into_iter().enumerate()
     {
         let (path, value) = (format!("/kv/v/{number}"), noise(size, 1));
@@ -53,7 +53,7 @@ async fn values_from_empty_to_16_mib_come_back_byte_for_byte() {
         let read = node.client.get(&path).await.expect(200);
         assert!(read.body == value, "{size} bytes");
         assert_eq!(read.header("content-length"), Some(size.to_string().as_str()));
-        // replaced by another value of this size, then by a small one
+        // Overwrite it with a value of the same size, then with a small one.
         let other = noise(size, 2);
         node.client.send(Method::PUT, &path, &typed, other.clone()).await.expect(200);
         assert!(node.client.get(&path).await.body == other);
@@ -69,17 +69,17 @@ async fn values_from_empty_to_16_mib_come_back_byte_for_byte() {
 async fn a_too_large_value_is_refused_however_the_client_sends_it() {
     let node = Site::alone().node("n1", &[]).await;
     let too_large = vec![b'x'; VALUE_BYTES_MAX + 1];
-    // a client that sends everything before it reads still gets the answer
+    // A client that sends everything before reading still gets the response.
     let answer = node.client.put("/kv/k", too_large).await.refused(413, "value_too_large");
     assert!(text(&answer.json()["detail"]).contains(&VALUE_BYTES_MAX.to_string()));
     put_chunked(&node, "/kv/k", VALUE_BYTES_MAX + 1).await.refused(413, "value_too_large");
-    // an announced body that is never sent; `Expect` gets no `100 Continue`
+    // The declared length alone triggers the error, without a `100 Continue`.
     for headers in [&["Content-Length: 99999999999"][..], &["Content-Length: 16777217", ASK]] {
         let head = raw::head("PUT", "/kv/k", headers);
         raw::exchange(node.http, head.as_bytes()).await.refused(413, "value_too_large");
     }
     node.client.get("/kv/k").await.refused(404, "key_not_found");
-    // the limit counts a JSON text with its quotes, and decoded base64
+    // The limit includes a JSON string's quotes, and applies to base64 after decoding.
     let swap = |data: Value| json!({ "expected": { "absent": true }, "data": data });
     let text = swap("x".repeat(VALUE_BYTES_MAX - 1).into());
     node.client.post_json("/cas/k", &text).await.refused(413, "value_too_large");
@@ -103,7 +103,7 @@ async fn refused_bodies_do_not_grow_the_memory() {
     node.client.put("/kv/k", noise(1 << 20, 1)).await.expect(201);
     let before = node.memory_peak();
     for _ in 0..5 {
-        // with an announced length the node reads none of it
+        // With a Content-Length, the node buffers none of the body.
         node.client.put("/kv/k", vec![b'x'; 24 << 20]).await.refused(413, "value_too_large");
     }
     let grown = node.memory_peak_above(before);
@@ -112,7 +112,7 @@ async fn refused_bodies_do_not_grow_the_memory() {
     node.client.put("/kv/k", noise(1 << 20, 1)).await.expect(201);
     let before = node.memory_peak();
     for _ in 0..5 {
-        // without one it holds no more than the limit
+        // Without one, it buffers no more than the limit.
         put_chunked(&node, "/kv/k", 30 << 20).await.refused(413, "value_too_large");
     }
     let grown = node.memory_peak_above(before);
@@ -134,8 +134,7 @@ async fn many_large_bodies_at_once_stay_within_their_budget() {
     assert!(statuses.iter().all(|status| [201, 503].contains(status)), "{statuses:?}");
     assert!(statuses.contains(&201));
     let grown = node.memory_peak_above(before);
-    // the bodies, and the buffers of the database as the configuration documents them, whenever its
-    // flushes happen to run
+    // Allow for the body budget plus the documented database buffers, since flush timing varies.
     assert!(grown < (48 + 240) << 20, "{} MiB more for 640 MiB", grown >> 20);
     for (number, status) in statuses.iter().enumerate() {
         let read = node.client.get(&format!("/kv/{number}")).await;
@@ -144,7 +143,7 @@ async fn many_large_bodies_at_once_stay_within_their_budget() {
     }
 }
 
-/// Clients that read no answers use up the memory for answers, and nothing else.
+/// Unread responses can exhaust the response budget, but no other memory.
 #[tokio::test]
 async fn many_large_unread_answers_stay_within_their_budget() {
     const BUDGET: u32 = 72 << 20;
@@ -162,7 +161,7 @@ async fn many_large_unread_answers_stay_within_their_budget() {
         stream.write_all(request.as_bytes()).await.expect("the node takes it");
         readers.push(stream);
     }
-    // clients within the budget have an answer waiting, which they do not read
+    // The clients that fit in the budget now have an unread response.
     eventually(SOON, "there is no more room", async || {
         let answer = node.client.get("/kv/large").await;
         ensure(answer.status == 503, || answer.status.to_string())
@@ -273,7 +272,7 @@ async fn an_envelope_shows_every_field_and_loses_no_byte() {
         joined = joined,
     );
     assert_eq!(shown, expected);
-    // a value that is no JSON comes in base64
+    // Non-JSON values are returned as base64.
     for (content_type, value, data) in [
         ("application/json", " 1", Some("1")),
         ("application/json", "1\n", Some("1")),
@@ -301,7 +300,7 @@ async fn an_envelope_shows_every_field_and_loses_no_byte() {
             (envelope.get("data").is_some(), envelope.get("data_base64").is_some())
         };
         assert_eq!(both(&envelope), (data.is_some(), data.is_none()));
-        // exact content gives every byte back, here and wherever else the value is shown
+        // With `exact`, every route preserves the original bytes.
         let is_exact = data == Some(value);
         let same = client.get("/kv/e?format=envelope&exact=true").await.expect(200).json();
         let page = client.get("/scan/?values=true&exact=true").await.expect(200).json();
@@ -329,7 +328,7 @@ async fn an_envelope_shows_every_field_and_loses_no_byte() {
     client.get("/kv/none?format=envelope").await.refused(404, "key_not_found");
 }
 
-/// RFC 9110, section 14, on a value of ten bytes: each `Range` and its answer.
+/// Checks RFC 9110, section 14, against a ten-byte value.
 #[tokio::test]
 async fn ranges_are_served_as_the_standard_says() {
     let node = Site::alone().node("n1", &[]).await;
@@ -346,7 +345,7 @@ async fn ranges_are_served_as_the_standard_says() {
         ("bytes=-3", Some((7, 9))),
         ("bytes=-100", Some((0, 9))),
         ("Bytes=1-2", Some((1, 2))),
-        // several ranges, other units or invalid ones: the whole value
+        // Multiple ranges, unknown units and invalid ranges return the whole value.
         ("bytes=0-1,4-5", None),
         ("bytes=0-1, -1", None),
         ("lines=0-1", None),
@@ -383,7 +382,7 @@ async fn ranges_are_served_as_the_standard_says() {
         assert_eq!((read.status, read.body.len()), (200, 0), "{range}");
         assert!(read.header("content-range").is_none());
     }
-    // no ranges for HEAD, an envelope or an absent key
+    // `Range` is ignored for HEAD, envelopes and missing keys.
     for range in ["bytes=0-0", "bytes=99-"] {
         let head = client.send(Method::HEAD, "/kv/k", &[("range", range)], "").await.expect(200);
         assert_eq!(head.header("content-length"), Some("10"));
@@ -428,19 +427,19 @@ async fn ranges_and_conditions_go_together() {
     assert_eq!(ask("bytes=2-3", "if-none-match", &old).await.expect(206).text(), "23");
 }
 
-/// A renewal that was sent without its value must not empty it. Clients send no body in different
-/// ways.
+/// A TTL renewal that omits the body must not erase the value. Clients encode an empty body in
+/// several ways.
 #[tokio::test]
 async fn a_put_without_a_body_needs_a_content_type_however_the_client_sends_it() {
     let node = Site::alone().node("n1", &[]).await;
     node.client.put_json("/kv/k", "1").await.expect(201);
     let chunked = "Transfer-Encoding: chunked";
     for (headers, body) in [
-        // curl -X PUT
+        // Like `curl -X PUT`.
         (&[][..], ""),
-        // requests, Go, fetch
+        // Like Python's requests, Go and fetch.
         (&["Content-Length: 0"], ""),
-        // a stream that ends at once
+        // An empty chunked body.
         (&[chunked], "0\r\n\r\n"),
     ] {
         for path in ["/kv/k", "/kv/k?ttl=3s", "/kv/k?ttl=keep", "/kv/none"] {

@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 
 use crate::support::{Answer, Client, SOON, Site, ensure, eventually, raw};
 
-/// Sends a request, and returns once so many more wait at the node.
+/// Sends a request and returns once the node reports it as waiting.
 async fn waiting(
     client: &Client,
     method: Method,
@@ -41,7 +41,7 @@ async fn a_read_waits_for_a_value_or_for_another_one() {
     let put = client.put("/kv/k", "one").await.expect(201);
     let found = missing.await.unwrap().expect(200);
     assert_eq!(found.text(), "one");
-    // a value that is there is given at once
+    // An existing value is returned immediately.
     client.get("/kv/k?wait=5m").await.expect(200);
 
     let tag = format!("\"{}\"", put.uuid());
@@ -55,7 +55,7 @@ async fn a_read_waits_for_a_value_or_for_another_one() {
     client.put("/kv/k", "two").await.expect(200);
     let answer = changed.await.unwrap().expect(200);
     assert_eq!(answer.text(), "two");
-    // a watch from its position misses nothing, and repeats nothing
+    // A watch from this position neither misses nor repeats a change.
     assert_eq!(answer.header("kvs-position"), client.get("/kv/k").await.header("kvs-position"));
 
     let gone = waiting(client, Method::GET, "/kv/k?wait=1m", &[("if-none-match", "*")], "").await;
@@ -81,7 +81,7 @@ async fn a_listing_waits_until_its_range_changes() {
         });
         waits(client, 1).await;
         client.put("/kv/apple", "x").await;
-        // it changes by its expiry, too
+        // An expiry also counts as a change.
         client.put("/kv/app/b?ttl=1h", "x").await.expect(201);
         let answer = changed.await.unwrap().expect(200);
         assert!(answer.text().contains("\"b\"") || answer.text().contains("app/b"));
@@ -111,7 +111,7 @@ async fn who_waits_for_a_lock_gets_it_in_turn_when_it_is_free_or_expires() {
     second.await.unwrap().expect(201);
     client.delete("/kv/lock").await.expect(200);
     assert_eq!(third.await.unwrap().expect(200).json()["succeeded"], true);
-    // when the time is over, the ordinary answer comes
+    // On timeout, the request gets its normal response.
     let refused = client.post("/cas/lock?wait=20ms", take).await;
     assert_eq!(refused.refused(412, "precondition_failed").json()["current"]["data"], "third");
     let failed = client.post("/txn?wait=20ms", txn).await.expect(200).json();

@@ -1,4 +1,4 @@
-//! Watches: what they tell, and where they go on.
+//! Watch events and resumption.
 
 use serde_json::{Value, json};
 
@@ -6,7 +6,7 @@ use crate::support::{Client, Events, Node, SOON, Site, ensure, eventually};
 
 const INVENTED: &str = "00000000000000ff-3";
 
-/// Writes `count` keys below `prefix` by transactions.
+/// Writes `count` keys under `prefix` using transactions.
 async fn write_many(client: &Client, prefix: &str, count: usize) {
     let keys: Vec<_> = (0..count).map(|n| format!("{prefix}/{n:05}")).collect();
     for keys in keys.chunks(1000) {
@@ -61,7 +61,7 @@ async fn a_watcher_that_comes_back_gets_all_that_it_missed_also_after_a_kill() {
     drop(events);
     write_many(&node.client, "app", 10_000).await;
     node = node.kill_and_restart().await;
-    // `since` counts only without `Last-Event-ID`
+    // `Last-Event-ID` takes precedence over `since`.
     let path = format!("/watch/app?since={INVENTED}");
     let mut events = Events::open(node.http, &path, Some(&last_id)).await;
     for n in 0..10_000 {
@@ -70,7 +70,7 @@ async fn a_watcher_that_comes_back_gets_all_that_it_missed_also_after_a_kill() {
     node.client.delete("/kv/app/first").await.expect(200);
     assert_eq!(events.told().await, "delete app/first");
 
-    // what a read shows and what a watch tells from there on is everything
+    // A read followed by a watch from its position misses nothing.
     let read = node.client.get("/kv/app/first").await.refused(404, "key_not_found");
     node.client.put("/kv/app/first", "y").await.expect(201);
     let since = format!("/watch/app?since={}", read.header("kvs-position").unwrap());
@@ -100,7 +100,7 @@ async fn a_position_that_is_gone_or_foreign_gives_a_reset_and_then_goes_on() {
     node.client.get("/watch?values=true").await.refused(400, "bad_request");
 }
 
-/// Copies what lies below `app`, as its scan and the events after it show it.
+/// Mirrors the `app` prefix using a scan followed by a watch.
 struct Mirror {
     copy: std::collections::BTreeMap<String, Value>,
     events: Events,
@@ -117,7 +117,7 @@ impl Mirror {
         Self { copy, events: Events::open(node.http, "/watch/app", Some(&since)).await }
     }
 
-    /// Follows until `last` is put; `false` when the node ends before.
+    /// Applies events until `last` is written. Returns `false` if the node stops first.
     async fn follow(&mut self, last: &str) -> bool {
         while let Some(event) = self.events.next().await {
             let key = event.data["key"].as_str().unwrap_or_default().to_owned();
@@ -133,7 +133,7 @@ impl Mirror {
     }
 }
 
-/// One client's writes of 20 keys: values, lifetimes and deletes.
+/// Sends random puts, TTLs and deletes to 20 keys.
 async fn write_randomly(client: Client, seed: u64) {
     use rand::{RngExt, SeedableRng};
     let mut rng = rand::rngs::StdRng::seed_from_u64(seed);
@@ -151,7 +151,7 @@ async fn write_randomly(client: Client, seed: u64) {
             }
         };
         if done.is_err() {
-            // its node is being killed
+            // The node is being killed.
             return;
         }
     }
@@ -168,7 +168,7 @@ async fn a_mirror_by_scan_and_watch_ends_equal_whatever_happens_to_its_node() {
         });
         let clients: Vec<_> = clients.collect();
         if round == 1 {
-            // the two write apart, and merge later
+            // The nodes write independently and merge later.
             cluster.nodes[1].pause();
             tokio::time::sleep(std::time::Duration::from_millis(300)).await;
             cluster.nodes[1].resume();
@@ -197,7 +197,7 @@ async fn a_mirror_by_scan_and_watch_ends_equal_whatever_happens_to_its_node() {
         }
         client.delete(&format!("/kv/{last}")).await.expect(200);
     }
-    // a value that expired while the last scan was read is told a moment later
+    // If a value expired during the last scan, its event arrives slightly later.
     let client = &cluster.nodes[0].client;
     eventually(SOON, "the mirror is equal", async || {
         client.put_json("/kv/app/end", "0").await;

@@ -1,13 +1,10 @@
-//! The auditor of a chaos run: knows every acknowledged write, every write of unknown outcome, and
-//! everything that clients saw.
+//! Checks the requests and responses recorded during a chaos run:
 //!
-//! It checks that one order explains what clients saw of each key on each node (linearizability,
-//! merges included); that a client wrote each value seen or stored, with these bytes; and that at
-//! the end each key holds the greatest acknowledged version or a greater one.
+//! - Each key's history on each node is linearizable, counting merges as writes.
+//! - Every value that was read or stored matches one that a client wrote.
+//! - Each key ends up at its newest acknowledged version or a later one.
 //!
-//! It does not check that the origin reports an acknowledged write that lost a merge (promise 4,
-//! `/superseded`), nor clocks that are far off (6), and no tombstone is dropped during a run. The
-//! simulator covers these.
+//! Superseded-write reports, large clock errors and dropped tombstones are left to the simulator.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -20,21 +17,20 @@ use uuid::Uuid;
 use super::clients::{Asked, Event, Told};
 use crate::support::linear::{self, Did, Elsewhere, Operation, Over};
 
-/// The most lines of a story.
+/// Maximum length of the timeline printed on failure.
 const STORY_LINES_MAX: usize = 40;
 
-/// A node as the auditor knows it.
 #[derive(Clone, Debug)]
 pub struct Origin {
     pub name: String,
     pub joined_at: Timestamp,
-    /// For each disk that it lost: the time from its last session to the loss. Writes that it
-    /// acknowledged then may be gone.
+    /// For each lost disk, the time between its last session and the loss. Writes acknowledged in
+    /// that window may be gone.
     pub losses: Vec<Range<Duration>>,
 }
 
 impl Origin {
-    /// The number of the disk that served a request sent at `at`.
+    /// Returns the index of the disk that was in use at time `at`.
     fn disk(&self, at: Duration) -> usize {
         self.losses.iter().filter(|loss| loss.end <= at).count()
     }
@@ -55,7 +51,7 @@ struct Write {
     may_be_lost: bool,
 }
 
-/// What a key holds at the end: a value or a delete.
+/// A key's final version and value (`None` if deleted).
 pub type Held = (Version, Option<String>);
 
 pub struct Audit {
@@ -64,12 +60,12 @@ pub struct Audit {
     writes: Vec<Write>,
     /// The index in `writes` of each version's write.
     by_uuid: BTreeMap<Uuid, usize>,
-    /// What happened to each key on each disk of each node; an older disk shows older versions.
+    /// Operations by key, node and disk. Disks are separate because a rollback reverts versions.
     histories: BTreeMap<(String, Uuid, usize), Vec<Operation>>,
 }
 
 impl Audit {
-    /// Reads the events of all clients and checks that a client wrote each value that they saw.
+    /// Indexes the events and checks that every observed value was written by a client.
     pub fn new(seed: u64, origins: Origins, events: &[Event]) -> Self {
         let mut audit = Self {
             seed,
@@ -136,7 +132,7 @@ impl Audit {
         self.histories.entry((event.key.clone(), *node, disk)).or_default().push(operation);
     }
 
-    /// Checks that a refused condition really did not hold.
+    /// Checks that a failed precondition really was false.
     fn check_refusal(&self, event: &Event, did: &Did) {
         let Asked::Write { over, .. } = event.asked else { return };
         let holds = match (did, over) {
@@ -153,8 +149,8 @@ impl Audit {
         format!("{} ({node})", origin.map_or("nobody's node", |origin| origin.name.as_str()))
     }
 
-    /// Checks that a client wrote this version with these bytes. An unanswered write whose value is
-    /// seen has happened, as this version.
+    /// Checks that a client wrote this version and value. Seeing the value of an unanswered write
+    /// confirms that write and reveals its version.
     fn check_written(&mut self, key: &str, version: Version, made: Option<&String>, who: &str) {
         let seed = self.seed;
         let at = self.by_uuid.get(&version.uuid).copied().or_else(|| {
@@ -178,7 +174,7 @@ impl Audit {
         );
     }
 
-    /// Checks what clients saw, by key and node; returns the number of operations.
+    /// Checks linearizability per key and node. Returns the number of operations checked.
     pub fn check_histories(&self) -> usize {
         let mut count = 0;
         for ((key, node, disk), operations) in &self.histories {
@@ -195,7 +191,7 @@ impl Audit {
         count
     }
 
-    /// The events on the key around the violation.
+    /// Formats the key's events around the violation.
     fn story(&self, key: &str, node: Uuid, violation: &linear::Violation) -> String {
         let mut story = format!(
             "seed {}: {key} on {}: {}\nshown by\n",
@@ -244,7 +240,7 @@ impl Audit {
         (acknowledged, self.writes.len() - acknowledged)
     }
 
-    /// Checks what all nodes hold at the end.
+    /// Checks the final, converged state.
     pub fn check_end(&mut self, held: &BTreeMap<String, Held>) {
         for key in self.keys() {
             let acknowledged = self.writes.iter().filter(|w| w.key == key && w.node.is_some());

@@ -1,5 +1,5 @@
-//! The clients of a chaos run: they put, delete, swap and read the same keys on all nodes, and
-//! record each request with the instants of its call and its answer.
+//! Chaos clients. They put, delete, swap and read shared keys on all nodes, and record when each
+//! request starts and finishes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,14 +22,14 @@ use crate::support::linear::Over;
 use crate::support::{Answer, Client, SOON, ensure, eventually};
 
 const CLIENTS: usize = 16;
-/// Keys that all clients write often, and keys that they write seldom.
+/// The numbers of frequently and rarely written keys.
 const HOT_KEYS: usize = 5;
 const WIDE_KEYS: usize = 60;
-/// How long a client waits for an answer: a paused node gives none.
+/// Request timeout, needed because a paused node never responds.
 const ANSWER_WAIT: Duration = Duration::from_millis(1500);
-/// The longest pause between two requests of a client; it leaves time for tests that run beside.
+/// Maximum pause between requests. Pausing leaves CPU time for other tests.
 const REST_MAX: Duration = Duration::from_millis(40);
-/// One of this many values is so large that the store puts it into a blob file.
+/// Every nth value is large enough to go in a blob file.
 const LARGE_EVERY: usize = 16;
 
 /// One request and its result.
@@ -39,14 +39,14 @@ pub struct Event {
     pub from: Duration,
     pub to: Duration,
     pub asked: Asked,
-    /// The node and its answer; `None` without an answer or when the outcome is unknown.
+    /// The node and its response, or `None` if the outcome is unknown.
     pub answer: Option<(Uuid, Told)>,
 }
 
 #[derive(Clone, Debug)]
 pub enum Asked {
     Read,
-    /// Writes a value or a delete, if the key is as `over` expects.
+    /// A put or delete, conditional on `over`.
     Write {
         made: Option<String>,
         over: Over,
@@ -54,10 +54,10 @@ pub enum Asked {
     },
 }
 
-/// What an answer says about a key.
+/// The information that a response reveals about a key.
 #[derive(Clone, Debug)]
 pub enum Told {
-    /// The write succeeded; whether it created the key, where the answer says so.
+    /// The write succeeded. `created` is `None` if the response does not say.
     Wrote { uuid: Uuid, timestamp: Timestamp, created: Option<bool> },
     /// This is the current value.
     Saw { version: Version, value: String },
@@ -65,7 +65,6 @@ pub enum Told {
     SawNothing,
 }
 
-/// The running clients.
 pub struct Crowd {
     tasks: JoinSet<Vec<Event>>,
     answered: Arc<AtomicUsize>,
@@ -74,9 +73,9 @@ pub struct Crowd {
 }
 
 impl Crowd {
-    /// Starts clients on the nodes. A restarted node publishes its new client in `nodes`.
+    /// Starts the clients. Each entry in `nodes` is updated when that node restarts.
     ///
-    /// With `always_up` each request must reach its node.
+    /// If `always_up` is set, a connection failure fails the test.
     pub fn start(nodes: &[watch::Receiver<Client>], seed: u64, always_up: bool) -> Self {
         let (answered, stop) = (Arc::<AtomicUsize>::default(), Arc::<AtomicBool>::default());
         let began = Instant::now();
@@ -96,7 +95,7 @@ impl Crowd {
         Self { tasks, answered, stop, began }
     }
 
-    /// The current time on the scale of [`Event`]s.
+    /// Returns the current time on the clock used for [`Event`]s.
     pub fn now(&self) -> Duration {
         self.began.elapsed()
     }
@@ -132,7 +131,7 @@ struct One {
 impl One {
     async fn run(mut self, answered: Arc<AtomicUsize>, stop: Arc<AtomicBool>) -> Vec<Event> {
         while !stop.load(SeqCst) {
-            // mostly its own node, so that every part of a cut cluster gets requests
+            // Prefer one node per client so that every side of a partition gets requests.
             let own = self.number % self.nodes.len();
             let any = self.rng.random_range(0..self.nodes.len());
             let node = if self.rng.random_bool(0.8) { own } else { any };
@@ -169,7 +168,7 @@ impl One {
         Asked::Write { made, over, by_swap }
     }
 
-    /// Sends a request and records it; returns whether an answer came.
+    /// Sends and records a request. Returns whether it got a response.
     async fn ask(&mut self, at: usize, key: String, asked: Asked) -> bool {
         let node = self.nodes[at].borrow().clone();
         let from = self.began.elapsed();

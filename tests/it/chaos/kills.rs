@@ -1,6 +1,6 @@
-//! Kills, stops and pauses nodes at random while clients write the same keys on every node.
-//! Afterwards all nodes agree, and each key holds the greatest acknowledged version, or a greater
-//! one whose answer was lost.
+//! Randomly kills, stops and pauses nodes while clients write the same keys everywhere. The nodes
+//! must then converge on each key's newest acknowledged version, or on a later one whose response
+//! was lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,15 +22,14 @@ const NODES: usize = 3;
 const WRITERS: usize = 6;
 const KEYS: usize = 12;
 const EVENTS: usize = 14;
-/// The most writes between two events.
+/// Maximum number of writes between faults.
 const WRITES_MAX: usize = 150;
-/// How long a writer waits for an answer: a paused node gives none.
+/// Request timeout, needed because a paused node never responds.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
 
-/// What a write leaves in its key: a value, or nothing.
+/// The value written, or `None` for a delete.
 type Made = Option<String>;
 
-/// Everything that the writers know about a key.
 #[derive(Default)]
 struct History {
     /// The timestamp and the content of each acknowledged write.
@@ -78,7 +77,7 @@ impl Writer {
     }
 }
 
-/// Disturbs one node; returns what happened to it.
+/// Injects a fault into one node and returns its description.
 async fn disturb(cluster: &mut Cluster, at: usize, kind: usize) -> &'static str {
     match kind {
         0 => {
@@ -98,7 +97,7 @@ async fn disturb(cluster: &mut Cluster, at: usize, kind: usize) -> &'static str 
             "paused until it was down"
         }
         _ => {
-            // too short for the others to suspect it
+            // The pause is too short to trigger suspicion.
             cluster.nodes[at].pause();
             cluster.nodes[(at + 1) % NODES].client.sync_or_not().await;
             cluster.nodes[at].resume();
@@ -108,7 +107,7 @@ async fn disturb(cluster: &mut Cluster, at: usize, kind: usize) -> &'static str 
 }
 
 impl Client {
-    /// Runs a session with each peer that answers in time.
+    /// Syncs with the peers that respond in time.
     async fn sync_or_not(&self) {
         let _ = timeout(Duration::from_millis(500), self.post("/cluster/sync", "")).await;
     }
@@ -160,7 +159,7 @@ async fn audit(cluster: &Cluster, books: Vec<Book>, events: &[(usize, &str)]) {
         let found: Vec<Made> =
             reads.iter().map(|read| (read.status == 200).then(|| read.text())).collect();
         assert!(found.windows(2).all(|pair| pair[0] == pair[1]), "{key}: {found:?}");
-        // on one clock two origins seldom give the same timestamp; if they do, either may win
+        // Two nodes occasionally pick the same timestamp, in which case either may win.
         let greatest = history.acknowledged.iter().map(|(at, _)| *at).max();
         let winners = history.acknowledged.iter().filter(|(at, _)| Some(*at) == greatest);
         let won = winners.map(|(_, made)| made).any(|made| *made == found[0]);

@@ -1,11 +1,9 @@
-//! Chaos on real processes: links break, lose and delay packets, nodes die, pause and lose their
-//! disks, disks fill up and clocks step, while 16 clients work on all nodes. After the faults end,
-//! all nodes must hold the same records, and the auditor checks everything that clients saw.
+//! Injects network, process, disk and clock faults into a real cluster while 16 clients use it.
+//! Afterwards the nodes must converge, and the auditor checks everything the clients saw.
 //!
-//! A seed draws each run; a failing run prints it. `KVS_CHAOS_SEED=N` draws the same faults and
-//! requests again, which repeats the run as far as real time allows. A run uses network namespaces
-//! where the machine allows them (see `support/netns.rs`); elsewhere it prints `SKIPPED` and uses
-//! the proxy alone.
+//! A failing run prints its seed. Set `KVS_CHAOS_SEED=N` to repeat the same faults and requests,
+//! although the timing will differ. If network namespaces are unavailable (see `support/netns.rs`),
+//! the run prints `SKIPPED` and relies on the proxy for network faults.
 
 mod audit;
 mod clients;
@@ -29,8 +27,7 @@ fn seed() -> u64 {
     given.map_or_else(drawn, |text| text.parse().expect("KVS_CHAOS_SEED is a whole number"))
 }
 
-/// Runs `test` with a seed: in namespaces where the machine allows them, by starting the test
-/// `name` of this module again; elsewhere in this process.
+/// Runs `test` with a seed. If namespaces are available, re-executes the test `name` inside them.
 fn run(name: &str, test: impl AsyncFnOnce(u64)) {
     if netns::is_inside() {
         netns::end_with_the_outside();
@@ -55,7 +52,7 @@ fn run_here(test: impl AsyncFnOnce(u64)) {
     runtime.block_on(test(seed));
 }
 
-/// Runs `faults` while clients work, then has the auditor check the run.
+/// Runs `faults` under client load, then audits the result.
 async fn judged(seed: u64, faults: impl AsyncFnOnce(&mut Rig, &clients::Crowd, &mut StdRng)) {
     judged_on(Rig::new(seed, false).await, seed, faults).await;
 }
@@ -107,7 +104,6 @@ fn chaos_on_the_nodes_loses_nothing_and_every_node_is_linearizable() {
     });
 }
 
-/// Nodes fail while links are bad.
 #[test]
 fn chaos_on_nodes_and_links_at_once_loses_nothing() {
     run("chaos_on_nodes_and_links_at_once_loses_nothing", async |seed| {
@@ -124,7 +120,7 @@ fn chaos_on_nodes_and_links_at_once_loses_nothing() {
     });
 }
 
-/// Clients speak HTTPS and have tokens here, and each of their requests must be answered.
+/// The clients use HTTPS and tokens, and every request must get a response.
 #[test]
 fn every_key_and_certificate_is_replaced_under_load_and_no_request_fails() {
     run("every_key_and_certificate_is_replaced_under_load_and_no_request_fails", async |seed| {
@@ -139,7 +135,7 @@ fn every_key_and_certificate_is_replaced_under_load_and_no_request_fails() {
     });
 }
 
-/// Runs everywhere, so that the fallback without namespaces works too.
+/// Covers the fallback even on machines that have namespaces.
 #[test]
 fn chaos_by_the_proxy_alone_loses_nothing() {
     run_here(async |seed| one_by_one(seed, &[Fault::Halves, Fault::OneWay, Fault::Lossy]).await);

@@ -1,8 +1,8 @@
-//! A cluster whose links and nodes can be made to fail.
+//! A cluster with fault injection for links and nodes.
 //!
-//! All traffic between nodes goes through the proxy, which delays, repeats, reorders and throttles.
-//! With namespaces, each node has its own network, and the kernel cuts links and loses packets.
-//! Without them, each node has its own loopback address, and the proxy does that too.
+//! All peer traffic passes through a proxy that can delay, duplicate, reorder and throttle it. With
+//! namespaces, each node has its own network and the kernel drops packets. Otherwise each node has
+//! its own loopback address and the proxy drops them.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -31,7 +31,7 @@ const GOSSIP: u16 = 7946;
 const PEER: u16 = 7947;
 /// The node that has its own small disk.
 pub const SMALL_DISK: usize = NODES - 1;
-/// Enough for a node with little data to open, and small enough to fill quickly.
+/// Large enough to start a node, but quick to fill.
 const SMALL_DISK_MIB: usize = 160;
 
 pub struct Rig {
@@ -49,14 +49,14 @@ pub struct Rig {
     pub site: Site,
 }
 
-/// Prints that the test left something out, even when the test passes.
+/// Reports a skipped check, even if the test passes.
 pub fn skipped(what: &str, why: &str) {
     // `eprintln!` would be captured by the test harness
     let _ = writeln!(std::io::stderr(), "chaos: SKIPPED {what}: {why}");
 }
 
 impl Rig {
-    /// With `is_guarded` clients need HTTPS and a token.
+    /// If `is_guarded` is set, clients need HTTPS and a token.
     pub async fn new(seed: u64, is_guarded: bool) -> Self {
         let (proxy, networks, addresses) = network(seed).await;
         let site = Site::clustered();
@@ -129,12 +129,12 @@ impl Rig {
         Crowd::start(&nodes, seed, self.is_guarded)
     }
 
-    /// The address at which clients reach the node, as its certificate names it.
+    /// Returns the node's client address, which is also in its certificate.
     pub fn home(&self, at: usize) -> Ipv4Addr {
         self.addresses.homes[at]
     }
 
-    /// Gives clients the authorities, and the token if there is one, of now.
+    /// Recreates the clients with the current CA bundle and token.
     pub fn renew_clients(&mut self, token: Option<&str>) {
         for (node, target) in self.nodes.iter_mut().zip(&self.targets) {
             token.into_iter().for_each(|token| node.place.guard(token));
@@ -161,18 +161,17 @@ impl Rig {
         change(&mut self.links[from][to]);
     }
 
-    /// Changes every link.
     pub fn every_link(&mut self, change: impl Fn(&mut Link)) {
         for (from, to) in pairs() {
             self.link(from, to, &change);
         }
     }
 
-    /// Makes the changes of links take effect.
+    /// Applies pending link changes.
     pub fn rewire(&self) {
         for (from, to) in pairs() {
             let link = self.links[from][to];
-            // the kernel already loses these packets
+            // With namespaces, the kernel drops the packets instead.
             let loss = if self.networks.is_some() { 0.0 } else { link.loss };
             self.proxy.set(from, to, Link { loss, ..link });
         }
@@ -185,7 +184,7 @@ impl Rig {
         }
     }
 
-    /// Removes the faults of all links.
+    /// Clears all link faults.
     pub fn heal(&mut self) {
         self.every_link(|link| *link = Link::default());
         self.rewire();
@@ -206,8 +205,8 @@ impl Rig {
         assert_eq!(self.nodes[at].id, id, "a node stays who it is");
     }
 
-    /// Kills the node and removes its data directory. Writes that it acknowledged
-    /// before it last shared everything must survive; later ones may be lost.
+    /// Kills the node and deletes its data directory. Only writes acknowledged since its last full
+    /// sync may be lost.
     async fn lose_disk(&mut self, at: usize, crowd: &Crowd) {
         let client = self.nodes[at].client.clone();
         let shared_at = eventually(SOON, "a session with some peer ends well", async || {
@@ -233,14 +232,14 @@ impl Rig {
         assert_ne!(self.nodes[at].id, id, "an empty disk makes a new node");
     }
 
-    /// Kills the node, keeps it away for `meanwhile` answers of the others, and starts it again.
+    /// Kills the node and restarts it after the others have served `meanwhile` requests.
     pub async fn keep_away(&mut self, at: usize, crowd: &Crowd, meanwhile: usize) {
         self.nodes[at].kill();
         crowd.goes_on(meanwhile).await;
         self.replace(at, Node::restart).await;
     }
 
-    /// Copies the disk of the node, and sets it back to the copy after `meanwhile` answers.
+    /// Snapshots the node's disk and rolls it back after `meanwhile` requests.
     pub async fn set_back(&mut self, at: usize, crowd: &Crowd, meanwhile: usize) {
         let (data, copy) = (self.nodes[at].place.data_dir(), PathBuf::from(self.site.file("copy")));
         self.nodes[at].kill();
@@ -253,18 +252,18 @@ impl Rig {
         self.replace(at, Node::restart).await;
     }
 
-    /// Fills the small disk until its node refuses writes, then makes room and waits until the
-    /// node accepts writes again. Returns whether there is a small disk.
+    /// Fills the small disk until writes fail, then frees it and waits for recovery. Returns
+    /// `false` if there is no small disk.
     pub async fn fill_disk(&mut self) -> bool {
         let Some(disk) = self.small_disk.clone() else { return false };
         let node = &mut self.nodes[SMALL_DISK];
-        // an emptied node that cannot get its first data answers `syncing`, not `storage_full`
+        // A wiped node returns `syncing` instead of `storage_full` until it has its initial data.
         node.serves().await;
         node.place.bear("No space left on device");
         node.place.bear("the database is being opened again");
         node.place.bear("the disk is full but for a reserve");
         let filler = disk.join("filler");
-        // the node notices a full disk when it needs room; large values make it need room soon
+        // Large values make the node hit the full disk sooner.
         let large = vec![7; 1 << 20];
         eventually(SOON, "a full disk is told", async || {
             fill(&filler);
@@ -281,7 +280,7 @@ impl Rig {
         true
     }
 
-    /// Shifts the node's wall clock by `millis`; returns whether this machine can do that.
+    /// Shifts the node's wall clock by `millis`. Returns `false` if that is unsupported.
     pub fn set_clock(&self, at: usize, millis: i64) -> bool {
         let clock = self.clocks.get(at);
         clock.iter().for_each(|clock| clock.set(millis));
@@ -294,8 +293,8 @@ impl Rig {
         converged(&self.nodes.iter().collect::<Vec<_>>(), SOON).await;
     }
 
-    /// Waits until all nodes agree, stops them in order, and returns the records on their disks,
-    /// deletes included.
+    /// Waits for convergence, stops the nodes and returns their stored records, including
+    /// tombstones.
     pub async fn end(mut self, keys: &[String]) -> BTreeMap<String, Held> {
         self.converged().await;
         let mut exports = Vec::new();
@@ -331,8 +330,7 @@ fn pairs() -> impl Iterator<Item = (usize, usize)> {
     all.filter(|(from, to)| from != to)
 }
 
-/// The proxy: between namespaces when this process runs inside of them, else on loopback addresses
-/// that no other test uses.
+/// Creates the proxy, using namespaces if available and private loopback addresses otherwise.
 async fn network(seed: u64) -> (Proxy, Option<Networks>, Addresses) {
     static NETWORKS: AtomicU32 = AtomicU32::new(0);
     let count = u8::try_from(NODES).expect("a few");
@@ -353,7 +351,7 @@ async fn network(seed: u64) -> (Proxy, Option<Networks>, Addresses) {
     .await
 }
 
-/// A clock for each node; empty where the C library cannot be built.
+/// Returns one clock per node, or none if the C library cannot be built.
 fn clocks(site: &Site) -> Vec<SkewedClock> {
     match Skew::build(site.file("").as_ref()) {
         Ok(skew) => {

@@ -1,4 +1,4 @@
-//! Keys and certificates that an operator replaces while everybody works.
+//! Key and certificate rotation under load.
 
 use std::fs;
 
@@ -8,19 +8,18 @@ use crate::cluster::certificates::have_read;
 use crate::support::command::kvs;
 use crate::support::{SOON, Site, ensure, eventually};
 
-/// What can be replaced.
 #[derive(Clone, Copy, Debug)]
 pub enum Rotation {
-    /// The authority of all certificates, with these.
+    /// The CA and all certificates.
     Authority,
     GossipKey,
-    /// The key that signs tokens, with the tokens.
+    /// The token signing key and all tokens.
     SigningKey,
 }
 
 pub const ALL: [Rotation; 3] = [Rotation::Authority, Rotation::GossipKey, Rotation::SigningKey];
 
-/// Makes the clients of a site need HTTPS and a token, which it returns.
+/// Enables HTTPS and authentication on a site, and returns a token for it.
 pub fn guarded(site: Site) -> (Site, String) {
     let keys = site.file("keys");
     let site = site.secure().set("auth.keys_dir", keys);
@@ -28,7 +27,7 @@ pub fn guarded(site: Site) -> (Site, String) {
     (site, token)
 }
 
-/// Makes a pair of keys, and a token by it.
+/// Creates a key pair and returns a token signed with it.
 fn sign(site: &Site, key: &str) -> String {
     let file = site.file(&format!("keys/{key}"));
     kvs(["token", "key", "--file", &file]).expect(0);
@@ -71,7 +70,7 @@ async fn replace_authority(rig: &mut Rig, crowd: &Crowd) {
         }
     }
     rig.renew_clients(None);
-    // at both doors
+    // Both the HTTP and peer listeners reload.
     have_read(&rig.nodes, 3).await;
     fs::write(rig.site.file("ca.pem"), new).expect("written");
     have_read(&rig.nodes, 4).await;
@@ -91,7 +90,7 @@ async fn replace_signing_key(rig: &mut Rig, crowd: &Crowd) {
         .await;
     }
     rig.renew_clients(Some(&token));
-    // requests under the token of before end
+    // Let requests that use the old token finish.
     crowd.goes_on(100).await;
     fs::remove_file(rig.site.file("keys/first.pub.pem")).expect("it is there");
     eventually(SOON, "the token of before opens nothing", async || {

@@ -1,4 +1,4 @@
-//! The faults of a chaos run, drawn from its seed.
+//! Generates the faults for a chaos run from its seed.
 
 use std::time::Duration;
 
@@ -9,43 +9,43 @@ use rand::seq::SliceRandom;
 use super::clients::Crowd;
 use super::rig::{NODES, Rig, skipped};
 
-/// A fault lasts until clients have received this many answers.
+/// The duration of a fault, measured in responses.
 const HOLD: usize = 250;
-/// The largest shift of a clock in milliseconds, either way. Two nodes so stay within
-/// `sync.clock_drift_max` of each other.
+/// Maximum clock offset in milliseconds, chosen so that any two nodes stay within
+/// `sync.clock_drift_max`.
 const CLOCK_OFF_MAX: i64 = 20_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Two halves without any link between them.
+    /// The cluster is split in half.
     Halves,
     /// One direction of one link is cut.
     OneWay,
     /// Each node in turn is cut off from all others.
     Rolling,
-    /// One node is cut off until the others see it down, then returns.
+    /// One node is isolated until the others declare it down.
     Isolation,
     /// Every link loses packets.
     Lossy,
-    /// Every link delays, repeats, reorders and throttles.
+    /// Every link delays, duplicates, reorders and throttles packets.
     Slow,
     /// `kill -9`, then an immediate restart.
     Kill,
-    /// `kill -9` of a node that is cut off, so that no peer restores what it lost.
+    /// An isolated node is killed, so its peers cannot mask any data loss.
     KillAlone,
     /// All nodes but one are killed and restarted.
     KillMost,
-    /// A node is paused until the others see it down, then resumed.
+    /// A node is paused until the others declare it down.
     Pause,
     /// A node is killed and restarted with an empty disk.
     EmptyDisk,
-    /// A node is down while the others delete much and go on.
+    /// A node is down while the others delete many keys.
     Absence,
-    /// A node's disk is set back to a copy.
+    /// A node's disk is rolled back to a snapshot.
     SetBack,
-    /// The disk is full until the node refuses writes.
+    /// The disk fills up until the node rejects writes.
     FullDisk,
-    /// The wall clock steps.
+    /// The wall clock jumps.
     Clock,
 }
 
@@ -63,7 +63,7 @@ pub const OF_NODES: [Fault; 9] = [
     Fault::Clock,
 ];
 
-/// Each of `faults`, `times` times, shuffled.
+/// Returns `times` copies of each fault in random order.
 pub fn plan<T: Copy>(faults: &[T], times: usize, rng: &mut StdRng) -> Vec<T> {
     let mut plan = faults.repeat(times);
     plan.shuffle(rng);
@@ -76,7 +76,7 @@ fn cut(link: &mut crate::support::proxy::Link) {
 }
 
 impl Fault {
-    /// Starts the fault, waits while the clients work, and ends it.
+    /// Injects the fault, lets the clients run, then clears it.
     pub async fn happen(self, rig: &mut Rig, crowd: &Crowd, rng: &mut StdRng) {
         let at = rng.random_range(0..NODES);
         let other = (at + rng.random_range(1..NODES)) % NODES;

@@ -6,7 +6,8 @@ use super::commands::on;
 use crate::support::cluster::converged;
 use crate::support::{Events, Node, SOON, Site, ensure, eventually};
 
-/// Waits until `node`, the last by name, shows that its only peer lacks `count` of its writes.
+/// Waits until `node` reports that its only peer is missing `count` writes. `node` must sort last
+/// by name.
 async fn is_ahead_by(node: &Node, count: u64) {
     eventually(SOON, "the writes are counted", async || {
         let shown = node.client.cluster().await;
@@ -60,7 +61,7 @@ async fn a_value_that_is_let_go_is_a_delete_for_watchers_and_can_be_restored() {
     away.stop().await;
     stays.client.delete("/kv/app/k").await.expect(200);
     eventually(SOON, "the tombstone is dropped", async || {
-        // without a peer, only writes make a tombstone older
+        // Without a peer, tombstones only age when there are writes.
         stays.client.put("/kv/other", "x").await;
         let shown = stays.client.cluster().await;
         ensure(shown["tombstones"] == 0, || shown.to_string())

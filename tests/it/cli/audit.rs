@@ -1,4 +1,4 @@
-//! `kvs audit verify` on what somebody did to the files.
+//! `kvs audit verify` detects tampering.
 
 use std::fs;
 

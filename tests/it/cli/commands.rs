@@ -38,7 +38,7 @@ async fn put_get_and_delete_handle_one_key() {
     assert_eq!(on(&node, &["get", "a/b c"]).expect(0).out, b"hello");
     let envelope = on(&node, &["get", "a/b c", "-o", "json"]).expect(0).json();
     assert_eq!((&envelope["uuid"], &envelope["data_base64"]), (&put["uuid"], &json!("aGVsbG8=")));
-    // from standard input, byte for byte
+    // Values from stdin are stored byte for byte.
     let value = noise(100_000, 1);
     for from in [&["put", "bytes"][..], &["put", "bytes", "-"]] {
         on_with(&node, from, &value).expect(0);
@@ -65,7 +65,7 @@ async fn put_get_and_delete_handle_one_key() {
     on(&node, &["del", "a/b c"]).failed(1, &["key_not_found"]);
     on(&node, &["get", "a/b c"]).failed(1, &["key_not_found"]);
     on(&node, &["put", "a/b c", "x", "--if-absent"]).expect(0);
-    // refused before the client sends a request
+    // The client rejects these without sending a request.
     for bad in [&["get", "/a"][..], &["get", ""], &["put", "a//b", "x"], &["nonsense"], &["get"]] {
         let said = on(&node, bad).expect(2);
         assert!(!said.err.is_empty() && said.out.is_empty(), "{bad:?}");
@@ -142,11 +142,11 @@ async fn a_directory_becomes_keys_and_an_export_is_the_same_from_every_node() {
     assert_eq!(exported.iter().filter(|b| **b == b'\n').count(), 8, "and its end");
     let part = on(b, &["export", "site/1/app"]).expect(0).text();
     assert_eq!(part.lines().count(), 4);
-    // once more, now with the private files
+    // Import again, including private files.
     let said = on(a, &["-o", "json", "import", dir, "--prefix", "site/1", "--private"]).expect(0);
     assert_eq!(said.json(), json!({ "imported": 8, "skipped": 1 }));
     assert_eq!(a.client.get("/kv/site/1/private").await.expect(200).text(), "secret");
-    // the error names the file or line, and records stored before it stay
+    // The error names the file or line, and earlier records are kept.
     on(a, &["import", "/nonexistent"]).failed(2, &["/nonexistent"]);
     let lines = b"{\"key\":\"n/1\",\"data\":1}\n{\"key\":\"/bad\",\"data\":1}\n";
     on_with(a, &["import", "-"], lines).failed(2, &["line 2", "1 record stored"]);
@@ -287,7 +287,7 @@ fn certificates_and_secrets_are_private_and_not_overwritten() {
     kvs(["cert", "ca", "--dir", &at]).failed(2, &["ca", "exists", "--force"]);
     kvs(["cert", "node", "n1", "--dir", &at]).failed(2, &["n1", "exists", "--force"]);
     kvs(["gossip-key", "new", "--file", &secret]).failed(2, &["secret", "exists", "--force"]);
-    // a key whose certificate is missing is not overwritten
+    // An existing key is not overwritten, even if its certificate is missing.
     fs::remove_file(path("n1.pem")).expect("removed");
     kvs(["cert", "node", "n1", "--dir", &at]).failed(2, &["n1-key.pem", "exists"]);
     assert!(!path("n1.pem").exists());
@@ -310,7 +310,7 @@ fn configurations_are_printed_and_checked() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("kvs.toml");
     let check = || kvs(["config", "check", file.to_str().expect("text")]);
-    // the default is complete except for the files of a cluster
+    // The default configuration lacks only the cluster's key files.
     fs::write(&file, &printed).expect("written");
     let said = check().expect(2).err;
     assert_eq!(said.lines().count(), 4, "all that is missing: {said}");
@@ -324,7 +324,7 @@ fn configurations_are_printed_and_checked() {
     assert!(check().expect(0).text().contains("ok"));
     fs::write(&file, "clustering_enabled = false\nhttp.lissten = \"x\"\n").expect("written");
     check().failed(2, &["http.lissten", "`http.listen`"]);
-    // the environment overrides as it does for a node
+    // Environment overrides apply, as they do for `serve`.
     fs::write(&file, "clustering_enabled = false\n").expect("written");
     let mut command = clean(binary());
     command.env("KVS_HTTP__LISTEN", "nowhere").arg("config").arg("check").arg(&file);
@@ -361,7 +361,7 @@ async fn a_benchmark_measures_each_kind_of_work_and_leaves_nothing() {
         assert!(figures["microseconds"]["p50"].as_u64() > Some(0), "{work}: {figures}");
         let refused = figures["refused"].as_object().expect("an object").keys().cloned();
         let lost = refused.filter(|status| work != "hot" || status != "412");
-        // two nodes may have the same counter, or a key that is not there yet
+        // Two nodes may share a counter, and a key may not exist yet.
         assert!(lost.count() == 0, "{work}: {figures}");
     }
     cluster.converged().await;

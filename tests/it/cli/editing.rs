@@ -1,4 +1,4 @@
-//! Commands that change a value in place, and those by which kvs explains itself.
+//! Commands that edit a value in place, and the built-in documentation.
 
 use std::fs;
 use std::path::Path;
@@ -24,7 +24,7 @@ async fn touch_gives_a_value_a_new_lifetime() {
     assert!(on(&node, &["touch", "k", "--ttl", "soon"]).expect(2).err.contains("`none`"));
 }
 
-/// Runs `kvs edit` with a shell script as the editor; `$1` is the file, which lies below `dir`.
+/// Runs `kvs edit` with `script` as the editor. `$1` is a temporary file under `dir`.
 fn edit((node, dir): (&Node, &Path), key: &str, script: &str) -> Ended {
     let mut command = clean(binary());
     command.args(["--url", node.url(), "edit", key]);
@@ -40,7 +40,7 @@ async fn an_edit_is_written_unless_the_value_has_changed_and_is_never_lost() {
     let at = (&node, dir.path());
     let same = edit(at, "app/limits", "test $(basename \"$1\") = limits.json").expect(0);
     assert_eq!(same.out, b"app/limits is as it was\n");
-    // editors end the last line
+    // Editors add a trailing newline.
     edit(at, "app/limits", "sed -i s/1/2/ \"$1\"; echo >> \"$1\"").expect(0);
     let read = on(&node, &["-o", "json", "get", "app/limits"]).expect(0).json();
     assert_eq!((&read["data"], &read["size"]), (&json!({ "n": 2 }), &json!(8)));

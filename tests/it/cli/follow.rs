@@ -1,4 +1,4 @@
-//! Commands that list, follow and wait: `ls`, `watch`, `wait`, `lock`, and deletes of a prefix.
+//! The `ls`, `watch`, `wait`, `lock` and `del --prefix` commands.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -11,7 +11,7 @@ use crate::support::command::{binary, clean};
 use crate::support::relay::free_port;
 use crate::support::{Node, SOON, Site, ensure, eventually};
 
-/// Starts a command on `node`, with its output in a pipe.
+/// Spawns a command against `node` with piped output.
 fn start(node: &Node, arguments: &[&str]) -> Child {
     let mut command: Command = clean(binary());
     command.args(["--url", node.url()]).args(arguments);
@@ -46,7 +46,7 @@ async fn ls_shows_names_and_del_takes_a_prefix() {
 
 #[tokio::test]
 async fn watch_goes_on_over_a_restart_of_the_node() {
-    // a client's connection may occupy the port of a node that has ended
+    // Use a reserved port, since a client could take an ephemeral one while the node is down.
     let site = Site::alone().set("http.listen", free_port().to_string());
     let node = site.node("n1", &[]).await;
     let mut watch = start(&node, &["-o", "json", "watch", "app"]);
@@ -99,7 +99,7 @@ async fn lock_runs_one_command_at_a_time_and_ends_it_with_the_lease() {
     assert_eq!(shown.expect(7).out, b"l\n");
     node.client.get("/kv/l").await.refused(404, "key_not_found");
 
-    // longer than its lease
+    // The command outlives its initial lease.
     let mut first = start(&node, &["lock", "l", "--ttl", "1s", "--", "sleep", "3"]);
     eventually(SOON, "it is taken", async || {
         ensure(node.client.get("/kv/l").await.status == 200, || "not yet".to_owned())
@@ -111,7 +111,7 @@ async fn lock_runs_one_command_at_a_time_and_ends_it_with_the_lease() {
     on(&node, &["lock", "l", "--", "true"]).expect(0);
     assert_eq!(first.wait().unwrap().code(), Some(0));
 
-    // somebody takes it away
+    // Another client steals the lock.
     let mut robbed = start(&node, &["lock", "l", "--ttl", "1s", "--", "sleep", "600"]);
     eventually(SOON, "it is taken", async || {
         ensure(node.client.get("/kv/l").await.status == 200, || "not yet".to_owned())

@@ -1,4 +1,4 @@
-//! `kvs import --keep-versions`: an export is merged into another node by its versions.
+//! `kvs import --keep-versions` merges an export by comparing versions.
 
 use serde_json::{Value, json};
 
@@ -7,12 +7,11 @@ use crate::api::values::noise;
 use crate::support::cluster::converged;
 use crate::support::{SOON, Site};
 
-/// Lines of JSON.
 fn lines(text: &str) -> Vec<Value> {
     text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
 }
 
-/// A line of an export, of a write that was made long ago.
+/// Builds an export line with an old timestamp.
 pub fn exported(key: &str) -> Value {
     json!({"key": key, "uuid": "018c9a52-7c3c-7b6f-9d11-0f5f0c2b9a10",
         "timestamp": 1_600_000_000_000_000_u64,

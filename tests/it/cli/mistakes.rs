@@ -1,7 +1,6 @@
-//! Mistakes at the command line and in configurations: each text names value, place, cause and
-//! cure.
+//! Usage and configuration errors must say what is wrong, where, and how to fix it.
 //!
-//! `cargo test --test it cli::mistakes -- --nocapture` shows all texts.
+//! To see the messages, run `cargo test --test it cli::mistakes -- --nocapture`.
 
 use std::fs;
 use std::path::Path;
@@ -14,7 +13,7 @@ use kvs::model::Timestamp;
 use crate::support::Site;
 use crate::support::command::{binary, clean, finish, kvs, kvs_with};
 
-/// A mistake: the command line in words, its standard input, and what the text must contain.
+/// The arguments, stdin and expected fragments of the error message.
 type CommandMistake = (&'static [&'static str], &'static str, &'static [&'static str]);
 
 #[test]
@@ -82,7 +81,7 @@ fn mistakes_at_the_command_line_are_named_with_their_cure() {
         for word in *words {
             assert!(said.err.contains(word), "{line:?}: {word:?} is missing: {}", said.err);
         }
-        // and as JSON for programs
+        // The same error is available as JSON.
         let json = kvs_with(["-o", "json"].iter().chain(line.iter()), input.as_bytes());
         assert_eq!((json.code, json.out.len()), (said.code, 0), "{line:?}: {json:?}");
         let error: serde_json::Value = serde_json::from_str(&json.err).expect(&json.err);
@@ -185,7 +184,7 @@ fn a_variable_with_one_underscore_is_named_and_sets_nothing() {
     assert!(text.contains("# the environment (KVS_NODE__NAME)"), "{text}");
 }
 
-/// A clock that stands still.
+/// A frozen clock.
 struct Then(u64);
 
 impl Source for Then {
@@ -200,7 +199,7 @@ impl Source for Then {
     }
 }
 
-/// A certificate authority and a node's certificate, made `at` this time.
+/// Creates a CA and a node certificate as if the time were `at`.
 fn certificates_made_at(at: u64, dir: &Path) {
     let clock = Clock::from_source(Arc::new(Then(at)));
     let (ca, ca_key) = certificate::make_ca(&clock).expect("an authority");
@@ -216,7 +215,7 @@ async fn a_check_opens_the_files_and_lists_all_that_is_wrong() {
     let site = Site::clustered();
     site.certify("n2");
     let shared = site.file("");
-    // in 2020, so that they ended in 2022
+    // Issued in 2020 and expired in 2022.
     certificates_made_at(1_577_836_800_000_000, Path::new(&shared));
     let encrypted =
         "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n";
@@ -264,7 +263,7 @@ async fn a_check_opens_the_files_and_lists_all_that_is_wrong() {
             assert!(said.err.contains(word), "{word}: {}", said.err);
         }
     }
-    // all at once, of the values and of the files
+    // Invalid values and invalid files are reported together.
     let many = [
         ("peer.cert", none()),
         ("peer.key", site.file("n1.pem")),
@@ -276,7 +275,7 @@ async fn a_check_opens_the_files_and_lists_all_that_is_wrong() {
     println!("{}", said.err);
     let faults = said.err.lines().filter(|line| !line.starts_with("kvs: warning: "));
     assert_eq!(faults.count(), 6, "{}", said.err);
-    // what a stranger can read is warned of
+    // A world-readable secret triggers a warning.
     let secret = site.file("secret");
     fs::set_permissions(&secret, fs::Permissions::from_mode(0o644)).expect("set");
     let said = check(&[]).expect(0);

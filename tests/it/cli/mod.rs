@@ -1,4 +1,4 @@
-//! The command line from outside: its output, its effects and its exit status.
+//! Black-box tests of the command line.
 
 mod absence;
 mod audit;

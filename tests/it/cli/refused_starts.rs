@@ -1,5 +1,4 @@
-//! Refused starts: the node says in one line what is wrong and what to do, exits with 2, and
-//! changes nothing.
+//! A node that cannot start prints a one-line explanation, changes nothing and exits with 2.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -15,7 +14,7 @@ use crate::support::command::{Ended, kvs};
 use crate::support::node::Place;
 use crate::support::{Node, SOON, Site};
 
-/// A stopped node that holds one value.
+/// Returns a stopped node with one value.
 async fn filled(site: &Site) -> Node {
     let mut node = site.node("n1", &[]).await;
     node.client.put("/kv/kept", "value").await.expect(201);
@@ -112,7 +111,7 @@ async fn unusable_cluster_files() {
         place.start_in_vain().failed(2, &words);
         assert!(!place.data_dir().exists(), "{key}: nothing was made");
     }
-    // a certificate of another name
+    // The certificate is for a different name.
     let mut place = site.place("n1", &[]);
     place.set("peer.cert", site.file("n2.pem"));
     place.set("peer.key", site.file("n2-key.pem"));
@@ -132,7 +131,7 @@ async fn a_directory_in_use_by_another_process() {
     node.client.put("/kv/kept", "value").await.expect(200);
 }
 
-/// The files of a directory, with their times and sizes.
+/// Lists a directory's files with their mtimes and sizes.
 fn listed(dir: &Path) -> BTreeMap<OsString, (SystemTime, u64)> {
     let entries = fs::read_dir(dir).expect("listed").map(|entry| entry.expect("an entry"));
     let found = entries.map(|entry| {
@@ -147,7 +146,7 @@ async fn a_directory_or_a_backup_of_another_format() {
     let node = filled(&Site::alone()).await;
     let data = node.place.data_dir();
     let words = ["another version of kvs", "kvs export > data.ndjson", "kvs import data.ndjson"];
-    // as the first versions named it, and as a later one may
+    // Try an older and a newer format.
     for name in ["db", "db-99"] {
         let (ours, other) = (data.join(DATABASE_DIR), data.join(name));
         fs::rename(&ours, &other).expect("renamed");
@@ -198,7 +197,6 @@ async fn a_path_that_is_no_directory_or_a_damaged_directory() {
     still_holds_its_value(node).await;
 }
 
-/// A single node may join a cluster later and brings its data with it.
 #[tokio::test]
 async fn a_node_that_was_alone_brings_its_data_into_a_cluster() {
     let alone = filled(&Site::alone()).await;

@@ -1,4 +1,4 @@
-//! What stands between a client and a node, or in its place: success is told by the node alone.
+//! The client must not mistake a truncated or foreign response for success.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -9,14 +9,14 @@ use super::commands::{on, on_with, write};
 use crate::support::command::{Ended, binary, clean, finish, kvs, kvs_with};
 use crate::support::{Node, Site};
 
-/// A proxy that speaks HTTP/1.0 to the node, as many do: the end of the node's connection is the
-/// end of the answer, and it passes on at most `bytes_max` of it. Then it closes in order.
+/// Starts a proxy that speaks HTTP/1.0 to the node, forwards at most `bytes_max` bytes of the
+/// response and then closes the connection cleanly.
 fn old_proxy(node: SocketAddr, bytes_max: u64) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("http://{}", listener.local_addr().expect("an address"));
     std::thread::spawn(move || {
         for client in listener.incoming() {
-            // fails when the test has ended
+            // Accepting fails once the test is over.
             let Ok(client) = client else { return };
             std::thread::spawn(move || drop(pass_on(client, node, bytes_max)));
         }
@@ -62,7 +62,7 @@ async fn an_export_through_a_proxy_that_hides_a_cut_is_an_error() {
     cut.expect(3);
 }
 
-/// A server that answers every request with 200 and a page.
+/// Starts a server that returns 200 and a login page for every request.
 fn login_page() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("http://{}", listener.local_addr().expect("an address"));
@@ -72,7 +72,7 @@ fn login_page() -> String {
         for client in listener.incoming() {
             let Ok(mut client) = client else { return };
             let mut some = [0; 4096];
-            // the answer does not depend on the request
+            // Discard the request.
             let _ = client.read(&mut some);
             let head = "HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nConnection: close";
             let _ = write!(client, "{head}\r\nContent-Length: {length}\r\n\r\n{page}");
@@ -150,13 +150,13 @@ async fn files_keep_their_types_and_a_volume_of_kubernetes_is_imported() {
         (read.text().as_str(), read.header("content-type")),
         ("a: 1\n", Some("application/yaml"))
     );
-    // once more, only what is missing
+    // Import again, adding only missing keys.
     fs::write(hidden.join("app.yaml"), "a: 2\n").expect("written");
     on(&node, &["del", "limits.json"]).expect(0);
     let said = on(&node, &["import", dir, "--if-absent"]).expect(0).text();
     assert_eq!(said, "imported 1 record, 2 skipped, 1 left as they were\n");
     assert_eq!(node.client.get("/kv/app.yaml").await.expect(200).text(), "a: 1\n");
-    // a file as a value; what is exported and imported again has the same bytes
+    // A file's bytes survive a put, an export and an import.
     let file = format!("@{dir}/limits.json");
     on(&node, &["put", "copy", &file]).expect(0);
     let exported = on(&node, &["export"]).expect(0).out;
@@ -182,7 +182,7 @@ async fn the_ready_line_shows_where_it_listens_and_an_open_node_warns() {
 fn a_local_cluster_takes_nothing_from_its_callers_environment() {
     let dir = tempfile::tempdir().expect("a directory");
     let at = dir.path().to_str().expect("text");
-    // ports below those that the system hands out by itself
+    // Stay below the ephemeral port range.
     let base = (12_000..19_000).step_by(8).find(|base| {
         TcpListener::bind(("127.0.0.1", *base)).is_ok()
             && (base + 1000..base + 1002)

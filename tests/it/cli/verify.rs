@@ -10,7 +10,7 @@ use crate::api::values::noise;
 use crate::support::command::kvs;
 use crate::support::{Node, Site};
 
-/// Copies a directory of files and of directories of files.
+/// Copies a directory tree.
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("made");
     for entry in fs::read_dir(from).expect("listed") {

@@ -26,7 +26,7 @@ async fn lifetimes() {
     let said = on(&node, &["put", "k", "one", "--ttl", "1h"]).expect(0).text();
     let expires_at = text(&envelope(&node, "k")["expires_at"]);
     assert!(said.contains(&format!("  expires={expires_at}\n")), "{said}");
-    // `keep` in a put and in a swap keeps the lifetime; a write without one clears it
+    // `keep` preserves the TTL in puts and swaps, and a plain write clears it.
     let kept = told(&node, &["put", "k", "two", "--ttl", "keep"]);
     assert_eq!(kept["expires_at"], json!(expires_at));
     let kept = told(&node, &["cas", "k", "three", "--expect-value", "two", "--ttl", "keep"]);
@@ -37,7 +37,7 @@ async fn lifetimes() {
     assert!(!said.contains("expires"), "{said}");
     assert_eq!(envelope(&node, "k")["expires_at"], Value::Null);
     assert!(!on(&node, &["scan"]).expect(0).text().contains("EXPIRES"));
-    // a short lifetime ends by itself
+    // A short TTL expires.
     on(&node, &["cas", "k", "five", "--expect-exists", "--ttl", "20ms"]).expect(0);
     eventually(SOON, "the value expires", async || {
         let read = on(&node, &["get", "k"]);
@@ -76,7 +76,7 @@ async fn the_same_command_with_the_same_uuid_is_done_once() {
     on(&node, &["del", "k"]).failed(1, &["key_not_found"]);
 }
 
-/// The rows of a table below its header, by the words of a row's first cell.
+/// Indexes a table's rows by their first cell, skipping the header.
 fn rows(table: &str) -> BTreeMap<String, String> {
     let row = |line: &str| (line.split(' ').next().unwrap_or_default().to_owned(), line.to_owned());
     table.lines().skip(1).map(row).collect()
@@ -111,7 +111,7 @@ async fn histories_and_restores() {
     // the bytes of one revision
     assert_eq!(on(&node, &["history", "a b", "--get", &one]).expect(0).text(), json_text);
     on(&node, &["history", "a b", "--get", UUID]).failed(1, &["revision_not_found"]);
-    // restores over a value and over an absent key
+    // Restore over both an existing and a missing key.
     let restore = |uuid: &str| on(&node, &["history", "a b", "--restore", uuid]);
     let said = restore(&one).expect(0).text();
     assert!(said.starts_with("restored a b  uuid=") && !said.contains("expires"), "{said}");
@@ -185,7 +185,7 @@ async fn transactions() {
     }
     assert_eq!(on(&node, &["get", "lock"]).expect(0).text(), r#"{"by":"me"}"#);
     assert_ne!(envelope(&node, "lock")["expires_at"], Value::Null);
-    // taking the other branch is no failure
+    // Taking the failure branch is not an error.
     let said = on_with(&node, &["txn", "-"], txn.to_string().as_bytes()).expect(0).text();
     let verdict = "of 2 compares these do not hold: 0 (lock), 1 (count); ran `failure`";
     assert_eq!(said.lines().next(), Some(verdict));
@@ -193,7 +193,7 @@ async fn transactions() {
     assert!(said.contains("(no live value)"), "{said}");
     let answer = told(&node, &["txn", &file]);
     assert_eq!((&answer["succeeded"], &answer["failed"]), (&json!(false), &json!([0, 1])));
-    // refused transactions
+    // Invalid transactions.
     let twice = r#"{"success":[{"delete":{"key":"a"}},{"delete":{"key":"a"}}]}"#;
     on_with(&node, &["txn", "-"], twice.as_bytes()).failed(1, &["bad_request"]);
     on_with(&node, &["txn", "-"], b"{\"a\":1}").failed(1, &["unknown_field"]);
@@ -218,7 +218,7 @@ async fn an_import_keeps_the_rest_of_a_lifetime() {
     assert!(said.err.contains(words), "{}", said.err);
     on(&to, &["get", "p"]).failed(1, &["key_not_found"]);
     assert_eq!(envelope(&to, "ever")["expires_at"], Value::Null);
-    // later by at most the duration of the import, or sooner by less than a millisecond
+    // The expiry may move later by the import's duration, or earlier by under a millisecond.
     let micros = |node: &Node| {
         let text = text(&envelope(node, "day")["expires_at"]);
         text.parse::<jiff::Timestamp>().expect("a time").as_microsecond()

@@ -1,4 +1,4 @@
-//! Backups of a node that runs, and nodes that are made of them.
+//! Online backup and restore.
 
 use std::fs;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Certificates that expire, and new ones that a running node takes.
+//! Certificate expiry and reloading.
 
 use std::fs;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::support::{Client, Node, SOON, Site, cluster::converged, ensure, event
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// A clock that shows the time of so long ago.
+/// A clock that runs behind by the given duration.
 struct Ago(Duration);
 
 impl Source for Ago {
@@ -30,8 +30,7 @@ impl Source for Ago {
     }
 }
 
-/// Replaces the authority and the certificate of `n1` by some made so long ago, when they were
-/// valid for two years.
+/// Reissues the CA and the two-year certificate of `n1`, backdated by `ago`.
 fn made_ago(site: &Site, ago: Duration) {
     let clock = Clock::from_source(Arc::new(Ago(ago)));
     let (ca, ca_key) = certificate::make_ca(&clock).expect("an authority");
@@ -66,7 +65,7 @@ async fn a_node_whose_certificate_expired_serves_its_data_and_takes_a_new_certif
     let metrics = node.client.get("/metrics").await.text();
     let line = "kvs_certificate_expires_seconds{door=\"peer\"} -";
     assert!(metrics.contains(line), "{metrics}");
-    // the remedy needs no restart
+    // Renewal needs no restart.
     fs::remove_file(site.file("n1.pem")).expect("it goes");
     let dir = site.file("");
     kvs(["cert", "node", "n1", "--dir", &dir, "--force"]).expect(0);
@@ -102,7 +101,7 @@ async fn new_certificates_leave_connections_open_and_bad_ones_change_nothing() {
     node.client.put("/kv/a", "x").await.expect(201);
     cluster.converged().await;
     assert_eq!(dialed().await, before, "no new connection was made");
-    // a node that comes back is shown the new one
+    // A restarted peer sees the new certificate.
     let mut cluster = cluster;
     cluster.replace(1, Node::kill_and_restart).await;
     cluster.converged().await;
@@ -113,7 +112,7 @@ async fn new_certificates_leave_connections_open_and_bad_ones_change_nothing() {
     .await;
 }
 
-/// Waits until each node has read certificates so often.
+/// Waits until each node has logged `times` certificate reloads.
 pub async fn have_read(nodes: &[Node], times: usize) {
     eventually(SOON, "the nodes read their certificates", async || {
         let found = nodes.iter().map(|node| node.log().matches("read the certificates").count());
@@ -136,7 +135,7 @@ async fn a_new_authority_takes_over_while_a_client_writes() {
         while !done.load(SeqCst) {
             let number = written.fetch_add(1, SeqCst);
             for node in nodes {
-                // each has a connection of its own, and so a handshake
+                // A new client forces a new handshake.
                 let client = Client::secure(node.http, &both);
                 let answer = client.put(&format!("/kv/a/{number}"), "x").await;
                 assert!(matches!(answer.status, 200 | 201), "{answer:?}");
@@ -152,7 +151,7 @@ async fn a_new_authority_takes_over_while_a_client_writes() {
                 fs::write(site.file(&file), read(&format!("new/{file}"))).expect("written");
             }
         }
-        // at both doors
+        // Both the HTTP and peer listeners reload.
         have_read(nodes, 3).await;
         fs::write(site.file("ca.pem"), &new).expect("written");
         have_read(nodes, 4).await;
@@ -166,7 +165,7 @@ async fn a_new_authority_takes_over_while_a_client_writes() {
         let refused = before.try_send(Method::GET, "/kv/a/0", &[], "").await;
         assert!(refused.is_err(), "its certificate is of the new authority");
     }
-    // new connections between the nodes, too
+    // Force new peer connections too.
     let mut cluster = cluster;
     cluster.replace(2, Node::kill_and_restart).await;
     cluster.converged().await;

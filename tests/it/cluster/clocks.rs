@@ -1,5 +1,4 @@
-//! Wrong clocks: nodes that disagree exchange nothing and report it, and nothing is lost once the
-//! clock is right.
+//! Nodes with skewed clocks stop syncing, report the problem, and lose nothing once it is fixed.
 
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ const DAY_MS: i64 = 24 * HOUR_MS;
 /// How long a clock stays wrong: enough for several sweeps and sessions.
 const WRONG_FOR: Duration = Duration::from_secs(5);
 
-/// A clock for each of so many nodes; `None` where the C library cannot be built.
+/// Creates `count` clocks. Returns `None` if the C library cannot be built.
 fn clocks_of(site: &Site, count: usize) -> Option<Vec<SkewedClock>> {
     let skew = Skew::build(site.file("").as_ref());
     let skew =
@@ -28,7 +27,7 @@ fn clocks_of(site: &Site, count: usize) -> Option<Vec<SkewedClock>> {
     Some((1..=count).map(|n| skew.clock(site.file(&format!("clock{n}")).as_ref())).collect())
 }
 
-/// The place of node `n`, under its clock.
+/// Configures node `n` to use its own clock.
 fn place(site: &Site, clocks: &[SkewedClock], n: usize, seeds: &[&Node]) -> Place {
     let mut place = site.place(&format!("n{n}"), seeds);
     let environment = clocks[n - 1].environment.clone();
@@ -36,9 +35,9 @@ fn place(site: &Site, clocks: &[SkewedClock], n: usize, seeds: &[&Node]) -> Plac
     place
 }
 
-/// A cluster with a clock for each node; `None` where the C library cannot be built.
+/// Starts a cluster with one clock per node. Returns `None` if the C library cannot be built.
 async fn cluster(count: usize) -> Option<(Cluster, Vec<SkewedClock>)> {
-    // so short that a node which trusted its clock would drop what seems expired
+    // Short enough that a node trusting its wrong clock would drop live values.
     let site = Site::clustered().set("storage.tombstones_kept", "1s");
     let clocks = clocks_of(&site, count)?;
     let place = |n: usize, seeds: &[&Node]| place(&site, &clocks, n, seeds);
@@ -82,7 +81,7 @@ async fn a_node_whose_clock_disagrees_with_most_is_not_ready_and_says_why() {
             ensure(skewed == 1, || skewed.to_string())
         })
         .await;
-        // the others see that it is not they who are wrong
+        // The other nodes can tell that their own clocks are right.
         for node in &cluster.nodes[..2] {
             node.cannot_sync_with(off, "clock").await;
             let member = node.member(&off.id).await.expect("a member");
@@ -104,7 +103,7 @@ async fn lock(node: &Node, key: &str, holder: &'static str) -> Answer {
     node.client.send(Method::PUT, &path, &[("if-none-match", "*")], holder).await
 }
 
-/// Checks that `key` has the write `written`, dated in the present and with its hour to live.
+/// Checks that `written` was restamped with the current time and kept its one-hour TTL.
 async fn has_present_time(node: &Node, key: &str, written: &Answer) {
     let found = node.client.get(&format!("/kv/{key}?format=envelope")).await.expect(200);
     assert_eq!(found.uuid(), written.uuid());
@@ -116,7 +115,7 @@ async fn has_present_time(node: &Node, key: &str, written: &Answer) {
     }
 }
 
-/// The clock of one of three nodes is ahead by `skew_ms` for five seconds.
+/// Runs one of three nodes with its clock `skew_ms` ahead for five seconds.
 async fn runs_ahead(skew_ms: i64) {
     let Some((mut cluster, clocks)) = cluster(3).await else { return };
     let (right, off) = (&cluster.nodes[0], &cluster.nodes[2]);

@@ -1,5 +1,5 @@
-//! Deleted stays deleted without tombstones: for nodes that were away, and for old, copied and
-//! emptied data directories. Also very large contexts, and a peer that has lost records.
+//! Deleted values must stay deleted after their tombstones are dropped, even if an offline node or
+//! an old data directory returns. Also covers very large contexts and peers that have lost records.
 
 use std::fs;
 
@@ -18,7 +18,7 @@ use crate::support::{Cluster, Node, SOON, Site, ensure, eventually};
 
 const DELETED: usize = 1_000;
 
-/// Writes `count` values below `prefix`.
+/// Writes `count` values under `prefix`.
 async fn fill(node: &Node, prefix: &str, count: usize) {
     let put = |n| json!({"put": {"key": format!("{prefix}/{n}"), "data": n}});
     for puts in (0..count).map(put).collect::<Vec<_>>().chunks(1_000) {
@@ -44,7 +44,7 @@ async fn drop_the_dead(nodes: &[Node], keys: usize) {
     .await;
 }
 
-/// Three nodes with the key `kept` and many keys below `gone`, half of which n3 wrote.
+/// Starts three nodes with the key `kept` and many keys under `gone`, half of them written by n3.
 async fn three() -> Cluster {
     let cluster = Site::clustered().set("storage.tombstones_kept", "1s").cluster(3).await;
     cluster.nodes[0].client.put("/kv/kept", "x").await.expect(201);
@@ -54,8 +54,8 @@ async fn three() -> Cluster {
     cluster
 }
 
-/// Has the last of `nodes` delete all below `gone` and write `later`; waits until no tombstone is
-/// left.
+/// Deletes the `gone` prefix and writes `later` on the last node, then waits for the tombstones to
+/// be dropped.
 async fn delete_for_good(nodes: &[Node]) {
     let client = &nodes.last().expect("a node").client;
     assert_eq!(client.delete("/scan/gone").await.expect(200).json()["deleted"], DELETED);
@@ -154,7 +154,7 @@ async fn an_emptied_node_is_filled_and_passes_on_deletes_that_it_never_saw() {
     cluster.nodes[1].client.put("/kv/new", "x").await.expect(201);
     all_have(&cluster, &["kept", "later", "new"]).await;
 
-    // the last node that ever had the tombstones goes
+    // Remove the last node that ever had the tombstones.
     cluster.synced().await;
     cluster.nodes.remove(0).stop().await;
     returns_with_a_write(&mut cluster, away.restart()).await;
@@ -184,7 +184,7 @@ async fn expired_values_and_tombstones_leave_every_node_with_their_history() {
 
 #[tokio::test]
 async fn with_50_000_actors_an_opening_between_two_busy_nodes_stays_below_20_kb() {
-    // without pushes, the contexts differ at every opening
+    // Disable pushes so that every session starts with different contexts.
     let site = Site::clustered().set("sync.push", false).set("sync.interval", "1h");
     let mut cluster = site.cluster(2).await;
     let mut rng = Clock::system().rng();
@@ -199,7 +199,7 @@ async fn with_50_000_actors_an_opening_between_two_busy_nodes_stays_below_20_kb(
     cluster.converged().await;
     let [first, second] = &cluster.nodes[..] else { unreachable!("two nodes") };
 
-    // the second node has learned the dots: it ignores their records
+    // The second node now knows these dots, so it ignores their records.
     let late = dots.iter().step_by(499).map(|dot| {
         let mut late = record(&format!("late/{}", dot.actor), b"x");
         late.header.dot = *dot;
@@ -251,7 +251,7 @@ async fn damaged(count: usize) -> Cluster {
     cluster
 }
 
-/// Checks that sessions with the last node stop, whoever begins them, and cost no value.
+/// Checks that sessions with the last node abort in both directions without deleting anything.
 async fn sessions_stop(cluster: &Cluster) {
     let (damaged, healthy) = cluster.nodes.split_last().expect("nodes");
     for node in healthy {
@@ -273,7 +273,7 @@ async fn a_peer_that_lost_half_of_its_records_is_stopped_before_it_empties_the_o
     sessions_stop(&cluster).await;
     cluster.replace(1, Node::kill_and_restart).await;
     sessions_stop(&cluster).await;
-    // the runbook's remedy
+    // Follow the runbook.
     cluster.nodes[2].stop().await;
     fs::remove_dir_all(cluster.nodes[2].place.data_dir()).expect("the directory is removed");
     cluster.replace(2, Node::restart).await;

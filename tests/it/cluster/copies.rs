@@ -1,4 +1,4 @@
-//! A copy of a data directory runs beside its original, and neither loses a write.
+//! A copied data directory can run alongside the original without losing writes.
 
 use crate::support::cluster::converged;
 use crate::support::node::copy_directory;

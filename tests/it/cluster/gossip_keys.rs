@@ -1,11 +1,11 @@
-//! A new gossip key replaces the one of before while the cluster runs.
+//! Gossip key rotation in a running cluster.
 
 use std::fs;
 
 use crate::support::command::kvs;
 use crate::support::{Node, SOON, Site, cluster::converged, ensure, eventually};
 
-/// Waits until as many gossip keys count at `node`.
+/// Waits until `node` has `expected` active gossip keys.
 async fn counts_keys(node: &Node, expected: u64) {
     eventually(SOON, &format!("{expected} keys count at {}", node.place.name), async || {
         let found = node.client.metric("kvs_gossip_keys", &[]).await;
@@ -26,7 +26,7 @@ async fn a_gossip_key_is_replaced_without_losing_a_member_or_a_write() {
     let mut third = site.node("n3", &[&first]).await;
     converged(&[&first, &second, &third], SOON).await;
 
-    // a file that is no secret, and one of another cluster, change nothing
+    // A corrupt file and another cluster's file are both ignored.
     let good = fs::read(&new).expect("it is there");
     fs::write(&new, "no secret").expect("written");
     first.logs(&["WARN", "not a cluster secret file", "stay in use"]).await;
@@ -34,14 +34,14 @@ async fn a_gossip_key_is_replaced_without_losing_a_member_or_a_write() {
     first.logs(&["WARN", "that of another cluster", "stay in use"]).await;
     fs::write(&new, good).expect("written");
 
-    // the change waits for a member that is away, and both keys count meanwhile
+    // The rotation waits for an offline member, and both keys stay valid until then.
     third.kill();
     kvs(["gossip-key", "rotate", "--file", &new]).expect(0);
     first.logs(&["INFO", "rotating the gossip key; waiting for n3"]).await;
     let status = kvs(["--url", first.url(), "status"]).expect(0).text();
     assert!(status.contains("waiting for n3"), "{status}");
     counts_keys(&second, 2).await;
-    // a node that has just started has heard of nobody, and still waits for its whole list
+    // A restarted node still waits for all saved members, even before it has heard from any.
     let first = first.kill_and_restart().await;
     converged(&[&first, &second], SOON).await;
     counts_keys(&first, 2).await;
@@ -54,11 +54,11 @@ async fn a_gossip_key_is_replaced_without_losing_a_member_or_a_write() {
     converged(&[&first, &second, &third], SOON).await;
     assert_eq!(third.client.get("/kv/a").await.expect(200).text(), "x");
 
-    // the old file opens nothing any more, but a member has the new key in its data
+    // The key in the old file is retired, but the member has stored the new one.
     let second = second.kill_and_restart().await;
     converged(&[&first, &second, &third], SOON).await;
     let mut late = site.node("n4", &[&first]).await;
-    // a node that is new would take itself for the first one, if nobody told it
+    // Without this warning, a new node would assume that it is the first in the cluster.
     late.logs(&["WARN", "uses another gossip key", "copy the file gossip.key_file"]).await;
     late.client.get("/kv/a").await.refused(503, "syncing");
     late.kill();
@@ -81,7 +81,7 @@ async fn a_rotation_does_not_wait_for_a_member_that_was_forgotten_or_replaced() 
         let secret = cluster.site.file("secret");
         let old = fs::read(&secret).expect("it is there");
         let first = &cluster.nodes[0];
-        // the node logs the end of this problem, so the test knows that it has read the new file
+        // Corrupt the file first, so that the recovery message tells us when the new one is loaded.
         fs::write(&secret, "no secret").expect("written");
         first.logs(&["WARN", "not a cluster secret file"]).await;
         let next = cluster.site.file("next.secret");

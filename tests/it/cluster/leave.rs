@@ -1,4 +1,4 @@
-//! Leaving in order: no write goes with the node, and it may come back.
+//! A node can leave without losing writes, and rejoin later.
 
 use serde_json::json;
 
@@ -26,7 +26,7 @@ async fn a_node_leaves_with_nothing_that_others_lack_and_comes_back_as_itself() 
     }
     first.client.delete("/kv/0").await.expect(200);
     first.client.sync().await;
-    // the directory still has what was deleted
+    // Its directory still contains the deleted value.
     let id = last.id.clone();
     let last = last.restart().await;
     assert_eq!(last.id, id);
@@ -47,7 +47,7 @@ async fn a_node_does_not_leave_with_writes_that_nobody_else_holds_but_by_force()
     for wrong in [json!({"name": "n2", "force": 1}), json!({"name": "n1", "force": true})] {
         node.client.post_json("/cluster/leave", &wrong).await.refused(400, "bad_request");
     }
-    // it goes on
+    // The node keeps serving.
     node.client.put("/kv/b", "x").await.expect(201);
     let said = kvs(["leave", "n2", "--force", "-o", "json", "--url", node.client.url()]).expect(0);
     assert_eq!(said.json(), json!({"superseded": 0}));

@@ -11,7 +11,7 @@ use crate::support::node::Surroundings;
 use crate::support::skew::Skew;
 use crate::support::{Answer, Cluster, Node, SOON, Site, client::text, ensure, eventually};
 
-/// The version of an accepted write; the greater one wins. `joined` is when its origin joined.
+/// Returns a sort key for an accepted write. `joined` is the join time of the node that made it.
 fn version(answer: &Answer, joined: &str) -> (u64, std::cmp::Reverse<String>, Uuid) {
     let uuid = Uuid::parse_str(&answer.uuid()).expect("a uuid");
     (answer.timestamp(), std::cmp::Reverse(joined.to_owned()), uuid)
@@ -22,7 +22,7 @@ async fn through_one_seed_a_node_learns_of_all_and_lists_them() {
     let site = Site::clustered().set("storage.tombstones_kept", "1s");
     let first = site.node("n1", &[]).await;
     let second = site.node("n2", &[&first]).await;
-    // the seed of this node is itself a node that joined
+    // Join through a node other than the original seed.
     let third = site.node("n3", &[&second]).await;
     let cluster = Cluster { nodes: vec![first, second, third], site };
     cluster.converged().await;
@@ -78,7 +78,7 @@ async fn through_one_seed_a_node_learns_of_all_and_lists_them() {
 }
 
 trait OrLater {
-    /// Deletes a record whose push may still be under way: retries until it is there.
+    /// Retries a delete until the record has been replicated to this node.
     async fn ok_or_later(self, node: &Node);
 }
 
@@ -210,7 +210,7 @@ async fn a_node_with_an_empty_directory_is_a_new_one_and_gets_everything() {
         let members = node.client.cluster().await["members"].as_array().map(Vec::len);
         assert_eq!(members, Some(4), "the old one stays listed");
     }
-    // same name, new id: the new node's writes carry the new id
+    // The node keeps its name but writes under a new id.
     let written = cluster.nodes[1].client.put("/kv/new", "x").await.expect(201).json();
     assert_eq!(written["origin"], cluster.nodes[1].id);
     cluster.converged().await;
@@ -218,7 +218,7 @@ async fn a_node_with_an_empty_directory_is_a_new_one_and_gets_everything() {
 
 #[tokio::test]
 async fn a_node_that_stops_in_order_is_shown_stopped_at_once() {
-    // so rare that the others cannot have noticed by probing
+    // Probe so rarely that the others cannot detect the stop that way.
     let site = Site::clustered().set("gossip.probe_period", "10s");
     let mut cluster = site.cluster(3).await;
     let id = cluster.nodes[2].id.clone();
@@ -301,7 +301,7 @@ async fn concurrent_writes_to_one_key_end_equal_everywhere_and_the_greatest_wins
         let writes = cluster.nodes.iter().enumerate().flat_map(|(at, node)| {
             let (path, joined) = (&path, &joined[at]);
             (0..30).map(move |n| async move {
-                // a delete needs a live value, which another node may have deleted meanwhile
+                // A delete can fail if another node has already deleted the key.
                 let answer = match n % 10 {
                     9 => node.client.delete(path).await,
                     _ => node.client.put(path, format!("{at}-{n}")).await,

@@ -1,6 +1,4 @@
-//! Several nodes, with no fault beyond the one under test: joining, leaving, returning, pushes,
-//! sessions, the first data, members that cannot be reached, certificates, backups, an orderly
-//! stop, another release.
+//! Multi-node tests, each covering a single feature or fault.
 
 mod backups;
 pub mod certificates;

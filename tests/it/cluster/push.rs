@@ -1,4 +1,4 @@
-//! Pushes: a write reaches the other nodes at once, without any session.
+//! Pushes replicate writes immediately, without a session.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use bytes::Bytes;
 use crate::api::values::noise;
 use crate::support::{Cluster, SOON, Site, ensure, eventually};
 
-/// Far less than the hour between two sessions, which would bring it, too.
+/// Much shorter than the one-hour sync interval, so only a push can deliver the write.
 const AT_ONCE: Duration = Duration::from_secs(30);
 
-/// Waits until all nodes but the one at `from` answer `path` with `value`, or with 404.
+/// Waits until every node except `from` returns `value` for `path`, or 404 if it is `None`.
 async fn everywhere(cluster: &Cluster, from: usize, path: &str, value: Option<&Bytes>) {
     for node in cluster.nodes.iter().enumerate().filter(|(at, _)| *at != from).map(|(_, n)| n) {
         let what = format!("{path} of node {from} shows on {}", node.place.name);
@@ -44,7 +44,7 @@ async fn writes_show_on_the_other_nodes_at_once() {
         node.client.put(&format!("/kv/push/{at}"), value.clone()).await.expect(201);
         everywhere(&cluster, at, &format!("/kv/push/{at}"), Some(&value)).await;
     }
-    // another node, which has received the first write, replaces it
+    // Overwrite it from another node that has received the first write.
     for (at, node) in cluster.nodes.iter().enumerate() {
         let path = format!("/kv/push/{}", (at + 1) % 3);
         let value = Bytes::from(format!("over it by {at}"));

@@ -1,4 +1,4 @@
-//! A token that is revoked at one node is revoked at all.
+//! Token revocations propagate to every node.
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -32,7 +32,7 @@ async fn a_revocation_reaches_every_member_without_a_session_and_lasts() {
     revoke(&cluster.nodes[1], "second").await;
     lists(&cluster.nodes[0], &["first", "second"]).await;
     lists(&cluster.nodes[1], &["first", "second"]).await;
-    // one that was away learns it, and one that was killed has not forgotten
+    // Revocations reach a node that was offline, and survive a crash.
     cluster.replace(2, Node::restart).await;
     lists(&cluster.nodes[2], &["first", "second"]).await;
     cluster.replace(0, Node::kill_and_restart).await;

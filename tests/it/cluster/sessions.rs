@@ -14,19 +14,19 @@ fn sum(answer: &Value, field: &str) -> u64 {
     peers.iter().map(|peer| peer[field].as_u64().expect("a number")).sum()
 }
 
-/// The bytes of a node's sessions, in both directions.
+/// Returns the node's total session traffic in both directions.
 async fn session_bytes(node: &Node) -> u64 {
     node.client.metric("kvs_peer_bytes_total", &[("stream", "session")]).await
 }
 
-/// Two nodes with the same 60,000 records, which exchange differences by sessions alone.
+/// Starts two nodes with the same 60,000 records and pushes disabled.
 async fn filled() -> Cluster {
     let site = Site::clustered().set("sync.push", false).set("sync.interval", "1h");
     let cluster = site.set("storage.durability", "os").cluster(2).await;
     cluster.synced().await;
     let mut lines = String::new();
     for n in 0..RECORDS {
-        // spread over the key order, as names are
+        // Spread the keys evenly over the key space.
         let name = blake3::hash(&n.to_le_bytes()).to_hex();
         let _ = writeln!(lines, r#"{{"key":"data/{}/{}","data":{n}}}"#, &name[..2], &name[2..18]);
     }
@@ -48,12 +48,12 @@ async fn one_difference_among_60_000_records_costs_less_than_20_000_bytes() {
     let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
     let page = a.client.get("/scan/data/7f?limit=4").await.json();
     let path = |at: usize| format!("/kv/{}", page["items"][at]["key"].as_str().expect("a key"));
-    // without a difference they exchange only greetings
+    // Identical nodes exchange only the opening messages.
     let idle = b.client.sync().await;
     assert_eq!((sum(&idle, "records_received"), sum(&idle, "records_sent")), (0, 0));
     assert!(sum(&idle, "bytes_sent") + sum(&idle, "bytes_received") < 1_200, "{idle}");
-    // first the node without the record starts the session, then the node with it; the delete comes
-    // last, as one node may drop the dead record before the other
+    // Start sessions from both sides. Test the delete last, because one node may drop the tombstone
+    // before the other.
     let steps = [
         (b, "replaced", path(0)),
         (b, "added", "/kv/data/new-0".to_owned()),
@@ -73,7 +73,7 @@ async fn one_difference_among_60_000_records_costs_less_than_20_000_bytes() {
         let moved = if driver.id == b.id { "records_received" } else { "records_sent" };
         assert_eq!(sum(&answer, moved), 1, "{kind}: {answer}");
         let records = sum(&answer, "records_sent") + sum(&answer, "records_received");
-        // the nodes learn which version is newer only after one has crossed
+        // The nodes cannot tell which version is newer until one has been sent.
         assert!(records <= if *kind == "added" { 1 } else { 2 }, "{kind}: {answer}");
         let told = sum(&answer, "bytes_sent") + sum(&answer, "bytes_received");
         for (node, before) in [(a, before.0), (b, before.1)] {
@@ -88,7 +88,7 @@ async fn one_difference_among_60_000_records_costs_less_than_20_000_bytes() {
     assert_eq!(a.client.fingerprint().await, b.client.fingerprint().await);
 }
 
-/// Each node has records that the other lacks, spread over the key order.
+/// Each node has records that the other lacks, scattered across the key space.
 #[tokio::test]
 async fn one_session_exchanges_records_both_ways() {
     let site = Site::clustered().set("sync.push", false).set("sync.interval", "1h");
@@ -114,7 +114,7 @@ async fn one_session_exchanges_records_both_ways() {
     cluster.converged().await;
 }
 
-/// The push of the touch is lost; whichever node drives the session, no value travels again.
+/// After a missed touch, a session from either side must not resend the value.
 #[tokio::test]
 async fn a_touch_of_a_large_value_that_a_node_missed_costs_headers() {
     let site = Site::clustered().set("sync.push", false).set("sync.interval", "1h");
@@ -155,7 +155,7 @@ async fn large_values_go_over_sessions_too() {
     cluster.converged().await;
 }
 
-/// The last report of a peer is older than its context, so equal fingerprints prove nothing.
+/// A peer's last report can be stale, so matching fingerprints do not prove that it is in sync.
 #[tokio::test]
 async fn a_session_brings_what_was_written_since_the_last_report() {
     let site = Site::clustered().set("sync.push", false).set("sync.interval", "1h");

@@ -1,5 +1,4 @@
-//! A stopping node answers the requests under way and loses nothing; a second signal stops it at
-//! once.
+//! Graceful shutdown finishes in-flight requests, and a second signal forces an immediate exit.
 
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use crate::support::{SOON, Site, ensure, eventually, raw};
 #[tokio::test]
 async fn requests_under_way_are_answered_and_new_ones_refused() {
     let mut node = Site::alone().node("n1", &[]).await;
-    // a request whose body has yet to come, an idle connection, and a complete request
+    // Set up a request with a pending body, an idle connection and a complete request.
     let mut slow = TcpStream::connect(node.http).await.expect("a connection");
     let head = raw::head("PUT", "/kv/slow", &["Content-Length: 10"]);
     slow.write_all(format!("{head}12345").as_bytes()).await.expect("it takes it");
@@ -28,7 +27,7 @@ async fn requests_under_way_are_answered_and_new_ones_refused() {
         ensure(open >= 3, || open.to_string())
     })
     .await;
-    // the node must have read the request head, or it refuses the request as new
+    // Wait until the node has read the headers, or it would reject the request as new.
     eventually(SOON, "the first half of the body is there", async || {
         let puts = node.client.get("/kv/slow").await.status;
         ensure(puts == 404, || puts.to_string())
@@ -74,7 +73,7 @@ async fn a_stop_cuts_an_endless_request_after_a_while_and_at_once_on_a_second_si
     let mut endless = TcpStream::connect(node.http).await.expect("a connection");
     let head = raw::head("PUT", "/kv/endless", &["Content-Length: 10", "Expect: 100-continue"]);
     endless.write_all(head.as_bytes()).await.expect("it takes it");
-    // `100 Continue` shows that the request is under way
+    // `100 Continue` confirms that the request is in flight.
     endless.readable().await.expect("it answers");
     node.signal("TERM");
     node.logs(&["stopping", "second signal"]).await;
@@ -93,7 +92,7 @@ async fn a_stop_cuts_an_endless_request_after_a_while_and_at_once_on_a_second_si
     node.logs(&["WARN", "connections are cut"]).await;
 }
 
-/// Its goodbye goes first: the others learn of the stop while it still answers requests.
+/// The node notifies its peers before it drains its requests.
 #[tokio::test]
 async fn the_others_learn_of_a_stop_before_the_last_request_has_ended() {
     let site = Site::clustered().set("limits.shutdown_wait", "1h");
@@ -102,7 +101,7 @@ async fn the_others_learn_of_a_stop_before_the_last_request_has_ended() {
     let mut slow = TcpStream::connect(first.http).await.expect("a connection");
     let head = raw::head("PUT", "/kv/slow", &["Content-Length: 10", "Expect: 100-continue"]);
     slow.write_all(head.as_bytes()).await.expect("it takes it");
-    // `100 Continue` shows that the request is under way
+    // `100 Continue` confirms that the request is in flight.
     slow.readable().await.expect("it answers");
     first.signal("TERM");
     second.shows(&first.id, "stopped").await;
@@ -113,8 +112,8 @@ async fn the_others_learn_of_a_stop_before_the_last_request_has_ended() {
     assert_eq!(first.ended(SOON).await, 0);
 }
 
-/// The node is paused, so that all requests are sent before it can see the signal, those included
-/// whose connections wait in the system's queue.
+/// Pausing the node ensures that every request is sent before it sees the signal, including those
+/// still in the accept queue.
 #[tokio::test]
 async fn every_request_that_was_sent_before_the_stop_is_answered() {
     let mut node = Site::alone().node("n1", &[]).await;
@@ -148,7 +147,7 @@ async fn every_request_that_was_sent_before_the_stop_is_answered() {
     assert_eq!(keys, Some(written), "what was acknowledged is there");
 }
 
-/// HTTP/1.0 has no other sign of the end of such an answer than the end of the connection.
+/// In HTTP/1.0, a clean close would make the truncated response look complete.
 #[tokio::test]
 async fn a_scan_that_a_stop_cuts_ends_in_a_reset() {
     let site = Site::alone().set("limits.shutdown_wait", "300ms");
@@ -191,7 +190,7 @@ async fn a_slow_client_gets_an_error_and_loses_its_connection() {
         let answer = raw::parse(&raw::read_all(&mut slow).await);
         answer.refused(408, "request_timeout");
     }
-    // an idle connection is not slow
+    // An idle connection does not count as a slow request.
     let mut idle = TcpStream::connect(node.http).await.expect("a connection");
     assert!(raw::read_all(&mut idle).await.is_empty());
     node.client.get("/kv/a").await.refused(404, "key_not_found");

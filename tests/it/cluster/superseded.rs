@@ -1,4 +1,4 @@
-//! Nodes that were cut off from each other wrote the same keys: each tells what it lost.
+//! After a partition, each node reports its writes that lost a conflict.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::support::cluster::converged;
 use crate::support::relay::Relay;
 use crate::support::{Node, SOON, Site, client::text, ensure, eventually};
 
-/// Two nodes of one cluster whose peer ports can be cut.
+/// Starts two nodes whose peer ports can be blocked.
 async fn two() -> (Node, Node, [Relay; 2]) {
     let site = Site::clustered();
     let (a, to_a) = behind_a_relay(&site, "n1", &[], true).await;
@@ -20,7 +20,7 @@ async fn two() -> (Node, Node, [Relay; 2]) {
     (a, b, [to_a, to_b])
 }
 
-/// Cuts the nodes off, and waits until both have noticed: nothing is under way any more.
+/// Partitions the nodes and waits until both notice, so that nothing is still in flight.
 async fn cut(a: &Node, b: &Node, relays: &[Relay]) {
     relays.iter().for_each(|relay| relay.set_open(false));
     for (node, other) in [(a, b), (b, a)] {
@@ -33,7 +33,7 @@ async fn cut(a: &Node, b: &Node, relays: &[Relay]) {
     }
 }
 
-/// What a node reports, by key.
+/// Returns the node's superseded writes by key.
 async fn reports(node: &Node) -> BTreeMap<String, Value> {
     let answer = node.client.get("/superseded/").await.expect(200).json();
     assert_eq!(answer["truncated"], false);
@@ -59,7 +59,7 @@ async fn nodes_that_were_cut_off_meet_and_each_tells_what_it_lost() {
     let txn = json!({ "success": [put("t/a"), put("t/b")] });
     let txn = a.client.post_json("/txn", &txn).await.expect(200).json();
     let other = b.client.put("/kv/other", "n2").await.expect(201).uuid();
-    // each later than the other node's write of the key, or with no other
+    // These writes either win or have no conflict.
     a.client.put("/kv/other", "n1").await.expect(201);
     let won = b.client.put_json("/kv/small", r#"{"by": "n2"}"#).await.expect(201).uuid();
     for key in ["large", "gone", "t/a", "known"] {
@@ -91,7 +91,7 @@ async fn nodes_that_were_cut_off_meet_and_each_tells_what_it_lost() {
     assert_eq!(a.client.metric("kvs_superseded_total", &metric).await, 4);
     assert_eq!(b.client.metric("kvs_superseded_total", &metric).await, 1);
 
-    // once, whatever comes again, and durable
+    // Reports are durable, and further syncs do not duplicate them.
     a.client.sync().await;
     b.client.sync().await;
     let a = a.kill_and_restart().await;
@@ -129,7 +129,7 @@ async fn what_was_lost_is_listed_and_resolved_on_the_command_line() {
     for (key, value) in [("app/one", "mine"), ("app/two", "merged")] {
         assert_eq!(on(&b, &["get", key]).expect(0).out, value.as_bytes());
     }
-    // the key has moved on: not by chance over what was not looked at
+    // The key has changed since, so resolving must not overwrite a value the user has not seen.
     let again = ["superseded", "--resolve", "app/one", "--keep", "winner"];
     on(&a, &again).failed(1, &["precondition_failed", "--expect-uuid"]);
     let now = on(&a, &["-o", "json", "get", "app/one"]).expect(0).json();

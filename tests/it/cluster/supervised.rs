@@ -1,4 +1,4 @@
-//! What a node tells the service manager that started it.
+//! Notifications to the service manager.
 
 use std::os::unix::net::UnixDatagram;
 

@@ -1,4 +1,4 @@
-//! An empty node with seeds waits for its first data before it serves.
+//! An empty node with seeds waits for its initial data before serving.
 
 use std::net::UdpSocket;
 use std::time::Duration;
@@ -39,7 +39,7 @@ async fn a_node_whose_seeds_are_dead_refuses_for_a_while_and_then_serves() {
         let answer = client.send(method, path, &[], body.to_owned()).await;
         answer.refused(503, "syncing");
     }
-    // invalid requests get their own errors first, and these routes work meanwhile
+    // Validation errors take precedence, and some routes work while syncing.
     client.get("/kv//").await.refused(400, "bad_key");
     client.get("/health/live").await.expect(200);
     client.get("/metrics").await.expect(200);
@@ -77,8 +77,7 @@ async fn a_node_that_joins_shows_nothing_before_it_has_the_data() {
     converged(&[&first, &second], SOON).await;
 }
 
-/// A kill in the middle of the first session leaves a part of the data. The restarted node must not
-/// serve it as if it were all.
+/// An interrupted initial sync leaves partial data, which the restarted node must not serve.
 #[tokio::test]
 async fn a_node_killed_during_its_first_session_does_not_serve_a_part() {
     const VALUES: u64 = 400;
@@ -96,7 +95,7 @@ async fn a_node_killed_during_its_first_session_does_not_serve_a_part() {
         ensure(keys != 0, || "it has nothing".to_owned())
     })
     .await;
-    // no other node runs, so the rest does not come
+    // Pause the only peer so that the rest cannot arrive.
     first.pause();
     let second = second.kill_and_restart().await;
     let cluster = second.client.cluster().await;
@@ -124,8 +123,8 @@ async fn a_node_without_seeds_serves_at_once() {
     node.client.put("/kv/a", "x").await.expect(201);
 }
 
-/// Three places with one list of seeds that names them all by `host`. Their waits are so long that
-/// none ends during a test.
+/// Configures three nodes that list each other as seeds via `host`, with timeouts too long to fire
+/// during a test.
 fn three_seeds(host: &str) -> [Place; 3] {
     let site = Site::clustered().set("sync.bootstrap_wait", "10m").set("sync.interval", "1h");
     let site = site.set("gossip.probe_period", "1s");
@@ -140,7 +139,7 @@ fn three_seeds(host: &str) -> [Place; 3] {
 
 #[tokio::test]
 async fn three_empty_nodes_serve_within_a_second() {
-    // a busy machine may slow down one attempt; a wait in the product slows down all
+    // A busy machine may slow down one attempt, but a built-in delay would affect them all.
     eventually(SOON, "a new cluster serves within a second", async || {
         let nodes = join_all(three_seeds("127.0.0.1").map(Place::start)).await;
         let listening = Instant::now();

@@ -1,4 +1,4 @@
-//! Members that this node hears of by gossip, but cannot sync with: what it says, shows, and does.
+//! How a node handles and reports members that it can gossip with but cannot sync with.
 
 use std::time::Duration;
 
@@ -53,11 +53,11 @@ async fn an_empty_node_with_a_strange_certificate_waits_and_says_for_whom_until_
     let shown = status(&node);
     assert!(shown.contains("syncing") && shown.contains("n1 at"), "{shown}");
     node.logs(&["WARN", "waits for its first data", "n1 at", "does not answer"]).await;
-    // a repeated failure is no news
+    // A repeated failure is logged only once.
     node.logs(&["cannot sync with n1"]).await;
     let warned = |log: &str| log.matches("cannot sync with n1").count();
     assert_eq!(warned(&node.log()), 1, "{}", node.log());
-    // far longer than sync.bootstrap_wait, it is not ready
+    // The node is still not ready long after sync.bootstrap_wait.
     node.client.get("/health/ready").await.refused(503, "syncing");
     node.kill();
     node.place.set("sync.serve_alone", true);
@@ -67,7 +67,7 @@ async fn an_empty_node_with_a_strange_certificate_waits_and_says_for_whom_until_
     assert_eq!(node.client.metric("kvs_syncing", &[]).await, 0);
 }
 
-/// A node that others reach on its peer port only through the relay.
+/// Starts a node whose peer port is reachable only through the relay.
 pub(super) async fn behind_a_relay(
     site: &Site,
     name: &str,
@@ -116,8 +116,7 @@ async fn a_node_whose_seeds_lead_nowhere_names_each_with_its_reason() {
     assert!(!status(&node).contains("alone"));
 }
 
-/// Two nodes that gossip reaches and QUIC does not. What they knew of each other is shown as old,
-/// and each says why.
+/// When gossip works but QUIC does not, each node marks its peer's state as stale and explains why.
 #[tokio::test]
 async fn a_state_that_is_no_longer_known_is_not_shown_as_if_it_were() {
     let site = Site::clustered();
@@ -157,7 +156,7 @@ async fn a_state_that_is_no_longer_known_is_not_shown_as_if_it_were() {
     }
 }
 
-/// Of two nodes with one name, the cluster takes only the one that came first.
+/// If two nodes share a name, the cluster accepts only the older one.
 #[tokio::test]
 async fn a_node_under_the_name_of_another_joins_only_when_that_one_is_gone() {
     let mut cluster = Site::clustered().cluster(2).await;
@@ -174,7 +173,7 @@ async fn a_node_under_the_name_of_another_joins_only_when_that_one_is_gone() {
         let shown = text(&error_about(node, &late.id).await);
         assert!(shown.contains("another member named n2"), "{shown}");
     }
-    // the one that came first is not disturbed, and a restart does not make it the later one
+    // The older node is unaffected and keeps its seniority across a restart.
     cluster.replace(1, Node::kill_and_restart).await;
     cluster.nodes[1].client.put("/kv/b", "x").await.expect(201);
     late.client.get("/health/ready").await.refused(503, "syncing");

@@ -1,7 +1,7 @@
-//! The disk fails or is full at each system call of a history of writes.
+//! Injects an I/O error or a full disk at each system call in a sequence of writes.
 //!
-//! Every answer is true: an acknowledged write is there, a refused one is not, and the node says so
-//! when the outcome is unknown. It recovers by itself as soon as the disk works again.
+//! Acknowledged writes must be stored, rejected ones must not be, and an unknown outcome must be
+//! reported as such. The node must recover automatically once the disk works again.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -21,28 +21,28 @@ use crate::support::faults::{Errno, Failure, Faults};
 use crate::support::node::Surroundings;
 use crate::support::{Answer, Client, Node, SOON, Site, cluster, ensure, eventually, peer, scale};
 
-/// How long the gate tries a sample of the calls; `long.sh faults` tries them all.
+/// How long the gate samples calls for. `long.sh faults` tries them all.
 const SAMPLE_LASTS: Duration = Duration::from_secs(50);
-/// Sizes of values: stored with their header, and stored in a blob file.
+/// Value sizes for inline and blob storage.
 const SMALL: usize = 100;
 const APART: usize = 20_000;
-/// The size of the two large values of a history. Two of the larger size fill RocksDB's buffer, so
-/// that it also writes in the background.
+/// Sizes for the script's two large values. The bigger one fills RocksDB's write buffer and
+/// triggers a background flush.
 const LARGE: [usize; 2] = [100_000, 9 << 20];
 
-/// The values that a key may hold, oldest first; `None` stands for no value.
+/// A key's possible values, oldest first. `None` means absent.
 type Possible = Vec<Option<Bytes>>;
 
-/// A write under an idempotency key, to be sent again later.
+/// A write with an idempotency key, saved for a later retry.
 struct Named {
     key: &'static str,
     uuid: String,
     value: Bytes,
-    /// Its first answer, if the node accepted it.
+    /// The original response, if the write was accepted.
     answer: Option<Bytes>,
 }
 
-/// The outcome of a write, as its answer states it.
+/// The outcome of a write according to its response.
 #[derive(Debug, PartialEq)]
 enum Said {
     Done,
@@ -52,7 +52,7 @@ enum Said {
     Unknown,
 }
 
-/// Reads the outcome from an answer; panics when the answer does not state one.
+/// Classifies a response. Panics if it does not state the outcome.
 fn said(answer: &Answer, context: &str) -> Said {
     let text = answer.text();
     match (answer.status, answer.code().as_str()) {
@@ -68,7 +68,7 @@ fn said(answer: &Answer, context: &str) -> Said {
     }
 }
 
-/// A client that plays one history again and again, and what each key may hold by its answers.
+/// Repeats a fixed sequence of writes and tracks each key's possible values.
 struct Script {
     client: Client,
     book: BTreeMap<&'static str, Possible>,
@@ -96,7 +96,7 @@ impl Script {
         }
     }
 
-    /// Plays the history with large values of `large` bytes.
+    /// Runs the sequence once, with large values of `large` bytes.
     async fn play(&mut self, large: usize) {
         for (at, key) in ["a", "b", "c"].into_iter().enumerate() {
             self.put(key, SMALL + at).await;
@@ -122,7 +122,7 @@ impl Script {
         self.swap("a", SMALL).await;
     }
 
-    /// A value that no key has held before.
+    /// Generates a unique value.
     fn value(&mut self, length: usize) -> Bytes {
         let mut bytes = vec![0; length];
         self.rng.fill_bytes(&mut bytes);
@@ -133,7 +133,7 @@ impl Script {
         self.book.entry(key).or_insert_with(|| vec![None])
     }
 
-    /// Records the answer to a write that leaves `new` in `key`.
+    /// Records the outcome of setting `key` to `new`.
     fn enter(&mut self, key: &'static str, new: Option<Bytes>, answer: &Answer) -> Said {
         let said = said(answer, &self.context);
         match said {
@@ -169,7 +169,7 @@ impl Script {
         said(&answer, &self.context);
     }
 
-    /// Puts under an idempotency key.
+    /// Writes with an idempotency key.
     async fn named(&mut self, key: &'static str, length: usize) {
         let uuid = uuid::Builder::from_random_bytes(self.rng.random()).into_uuid().to_string();
         let named = Named { key, uuid, value: self.value(length), answer: None };
@@ -197,7 +197,7 @@ impl Script {
         said
     }
 
-    /// Sends each named write again: by now it has happened once, and the first answer comes again.
+    /// Retries every idempotent write and checks that it took effect exactly once.
     async fn retry(&mut self) {
         for at in 0..self.named.len() {
             assert_eq!(self.ask(at).await, Said::Done, "{}", self.context);
@@ -228,7 +228,7 @@ impl Script {
         let path = format!("/kv/{key}");
         let answer = self.client.send(Method::PUT, &path, &[condition], value.clone()).await;
         if answer.status == 412 {
-            // an earlier write of unknown outcome has happened meanwhile
+            // An earlier write with an unknown outcome must have taken effect.
             let possible = self.possible(key);
             possible.retain(|possible| *possible != held);
             let context = &self.context;
@@ -240,7 +240,7 @@ impl Script {
         self.enter(key, Some(value), &answer);
     }
 
-    /// The key's ETag and value; `None` when the node refuses the read with a reason.
+    /// Returns the key's `ETag` and value, or `None` if the node rejects the read.
     async fn read(&mut self, key: &'static str) -> Option<(Option<String>, Option<Bytes>)> {
         let answer = self.client.get(&format!("/kv/{key}")).await;
         let shown = match (answer.status, answer.code().as_str()) {
@@ -255,7 +255,7 @@ impl Script {
         Some(shown)
     }
 
-    /// Records that a read showed `shown`; older values must not appear again.
+    /// Records a read result and rules out older values.
     fn shows(&mut self, key: &'static str, shown: Option<Bytes>) {
         let context = self.context.clone();
         let possible = self.possible(key);
@@ -267,7 +267,7 @@ impl Script {
         possible.drain(..at);
     }
 
-    /// Reads every key; from now on each must hold the value just read.
+    /// Reads every key to narrow its possible values down to one.
     async fn settle(&mut self) {
         self.reads_always = true;
         for key in self.book.keys().copied().collect::<Vec<_>>() {
@@ -278,7 +278,7 @@ impl Script {
         assert!(self.book.get("txn/1") == self.book.get("txn/2"), "{context}: a part of a txn");
     }
 
-    /// Waits until the node accepts writes again by itself.
+    /// Waits until the node accepts writes again.
     async fn recovers(&mut self) {
         let (client, context) = (self.client.clone(), self.context.clone());
         eventually(SOON, &format!("{context}: the node takes writes"), async || {
@@ -290,7 +290,7 @@ impl Script {
     }
 }
 
-/// A node whose system calls can be made to fail; `None` without a C compiler.
+/// Starts a node with fault injection. Returns `None` without a C compiler.
 async fn faulty(site: &Site, name: &str, seeds: &[&Node]) -> Option<(Node, Faults)> {
     let mut place = site.place(name, seeds);
     let faults = Faults::new(&place.dir, &place.data_dir())
@@ -304,7 +304,7 @@ async fn faulty(site: &Site, name: &str, seeds: &[&Node]) -> Option<(Node, Fault
     Some((place.start().await, faults))
 }
 
-/// How the disk fails in a round: a name, the error, and the number of failing calls.
+/// A fault's name, errno and number of failing calls.
 type Kind = (&'static str, Errno, u64);
 const FULL_ONCE: Kind = ("ENOSPC once", Errno::Full, 1);
 const KINDS: [Kind; 4] = [
@@ -313,12 +313,12 @@ const KINDS: [Kind; 4] = [
     ("EIO until healed", Errno::Io, u64::MAX),
     ("ENOSPC until healed", Errno::Full, u64::MAX),
 ];
-/// Rounds in which the sync of a commit fails, and then RocksDB's recovery from that.
+/// Number of rounds in which both a commit's sync and RocksDB's recovery fail.
 const CUT_SHORT_ROUNDS: usize = 20;
-/// A second failure, during the recovery, comes at most this many calls after a single one.
+/// Maximum number of calls between a one-off failure and a second one during recovery.
 const AGAIN_MAX: u64 = 100;
 
-/// A node and the script that knows what it must hold.
+/// A node and the script that tracks its expected contents.
 struct Rounds {
     node: Node,
     faults: Faults,
@@ -327,7 +327,7 @@ struct Rounds {
 }
 
 impl Rounds {
-    /// A node that has played one history without a failure; `None` without a C compiler.
+    /// Starts a node and runs the script once without faults. Returns `None` without a C compiler.
     async fn begin() -> Option<Self> {
         let (node, faults) = faulty(&Site::alone(), "n1", &[]).await?;
         let mut script = Script::new(node.client.clone());
@@ -342,8 +342,8 @@ impl Rounds {
         if twice { self.script.rng.random_range(1..AGAIN_MAX) } else { 0 }
     }
 
-    /// Plays the history with a failure after `after` calls and another one `again` calls later,
-    /// then checks the node's answers and its recovery.
+    /// Runs the script with a failure after `after` calls and another `again` calls later, then
+    /// checks the responses and the recovery.
     async fn round(mut self, large: usize, after: u64, kind: Kind, again: u64) -> Self {
         let failed = self.faults.failed();
         let half = self.script.rng.random();
@@ -356,33 +356,34 @@ impl Rounds {
         self.check().await
     }
 
-    /// Makes the log sync of one named commit fail.
+    /// Fails the WAL sync of an idempotent write.
     async fn unsynced_round(mut self, again: u64) -> Self {
         for key in ["a", "b", "c"] {
             self.script.put(key, SMALL).await;
         }
         let unknown = self.script.unknown;
-        // the first call writes the log
+        // Skip the first call, which writes the WAL.
         self.arm("unsynced", 1, FULL_ONCE, (again, true));
         self.script.named("named", APART).await;
         assert!(self.script.unknown > unknown, "the log was synced");
-        // returns only when the store is open again
+        // This blocks until the store has reopened.
         self.script.put("a", SMALL).await;
         self.faults.heal();
         self.check().await
     }
 
-    /// Makes calls fail from now on; failed assertions will describe the fault.
+    /// Arms the fault and adds its description to assertion messages.
     fn arm(&mut self, what: &str, after: u64, kind: Kind, (again, half): (u64, bool)) {
         let (name, error, count) = kind;
         let context = format!("{name} after {after} calls, again: {again}, half: {half}, {what}");
         self.script.context = context;
-        // with a full disk the database does not close
+        // The database stays open when the disk is full.
         self.script.reads_always = count == u64::MAX;
         self.faults.fail(Failure { after, count, again, error, half });
     }
 
-    /// Checks that the node recovers, and that reads and retries are right before and after a kill.
+    /// Checks that the node recovers and that reads and retries are correct, before and after a
+    /// kill.
     async fn check(mut self) -> Self {
         self.script.recovers().await;
         self.script.settle().await;
@@ -440,11 +441,11 @@ async fn the_node_reports_and_survives_disk_faults() {
         "{played} rounds of {calls:?} calls: {unknown} unknown, {refused} refused, {fired:?}"
     );
     assert!(unknown > 0 && refused > 0, "no fault was noticed");
-    // the calls that open, write, sync and allocate
+    // Expect failures in open, write, sync and allocate.
     assert!(scale() == 1 || fired.len() > 3, "little has failed: {fired:?}");
 }
 
-/// RocksDB recovers by itself from a full disk; here it fails again during that recovery.
+/// Injects a second failure during RocksDB's automatic recovery from a full disk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_commit_whose_log_was_not_synced_is_there_whole_or_not_at_all() {
     let Some(mut rounds) = Rounds::begin().await else { return };
@@ -505,7 +506,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // a failed unmount leaves a mount that a reboot removes
+        // If this fails, the mount lingers until the next reboot.
         let _ = Command::new("umount").arg("-l").arg(&self.0).status();
     }
 }
@@ -522,7 +523,7 @@ async fn a_node_waits_for_room_on_a_full_disk() {
     let filler = disk.0.join("filler");
     std::fs::write(&filler, vec![1; 160 << 20]).expect("there is room");
     place.set("node.data_dir", disk.0.join("data").to_str().expect("text"));
-    // it meets the end of the disk itself
+    // Disable the reserve so that the node really runs out of space.
     place.set("storage.free_bytes_min", 0);
     for words in ["storage failed", "the disk is full", "request failed"] {
         place.bear(words);
@@ -537,7 +538,7 @@ async fn a_node_waits_for_room_on_a_full_disk() {
             script.put(key, 1 << 20).await;
         }
     }
-    // now it refuses writes at once, with the reason, and serves reads
+    // The node now rejects writes immediately but still serves reads.
     eventually(SOON, "the disk is full", async || {
         let answer = node.client.put("/kv/more", vec![2; 1 << 20]).await;
         ensure(answer.code() == "storage_full", || answer.text())

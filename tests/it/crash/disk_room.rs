@@ -1,5 +1,5 @@
-//! A disk with little room or none, and a directory that goes: the node says so before anybody
-//! writes, serves what it can, and goes on by itself.
+//! A node must detect low disk space or a missing data directory without waiting for a write, keep
+//! serving what it can, and recover automatically.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -12,7 +12,7 @@ use super::disk_faults::SmallDisk;
 use crate::cli::kept_versions::exported;
 use crate::support::{Node, SOON, Site, ensure, eventually};
 
-/// The answers to the two questions for health: status and body.
+/// Returns the status and body of both health checks.
 async fn health(node: &Node) -> [(u16, Value); 2] {
     let (ready, readable) =
         (node.client.get("/health/ready").await, node.client.get("/health/readable").await);
@@ -59,7 +59,7 @@ async fn below_the_reserve_deletes_are_the_only_writes() {
     assert_eq!(node.client.metric("kvs_storage_writable", &[]).await, 1);
     assert!(node.client.metric("kvs_storage_free_bytes", &[]).await > 0);
     node.stop().await;
-    // more than any disk has
+    // Reserve more space than any disk has.
     node.place.set("storage.free_bytes_min", 1_i64 << 50);
     node.place.bear("the disk is full but for a reserve");
     let mut node = node.restart().await;
@@ -89,8 +89,7 @@ async fn below_the_reserve_deletes_are_the_only_writes() {
     node.client.put("/kv/a", "x").await.expect(201);
 }
 
-/// What peers give is not taken and not lost, the node's own deletes leave it, and all of that ends
-/// by itself.
+/// The node defers incoming records but still replicates its own deletes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_below_its_reserve_pauses_merges_and_catches_up() {
     let site = Site::clustered();
@@ -171,7 +170,7 @@ async fn a_directory_that_is_deleted_under_a_node_takes_no_writes() {
     node.stop().await;
 }
 
-/// Fills what is left of the disk of `file`.
+/// Grows `file` until the disk is full.
 fn fill(file: &Path) {
     use std::io::Write;
     let mut filler = fs::File::create(file).expect("a file");
@@ -198,7 +197,7 @@ async fn a_start_on_a_full_disk_serves_reads() {
     for number in 0..12 {
         node.client.put(&format!("/kv/{number}"), value(number)).await.expect(201);
     }
-    // its logs are not written to files yet
+    // Kill the node before it flushes its WAL.
     node.kill();
     let filler = disk.0.join("filler");
     fill(&filler);
@@ -223,7 +222,7 @@ async fn a_start_on_a_full_disk_serves_reads() {
     assert_eq!(node.client.get("/kv/0").await.expect(200).text(), "x");
 }
 
-/// An empty directory on a full disk holds nothing to read.
+/// With no data to serve, there is no point in starting read-only.
 #[tokio::test]
 async fn a_first_start_on_a_full_disk_is_refused() {
     let mut place = Site::alone().place("n1", &[]);

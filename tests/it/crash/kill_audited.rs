@@ -1,5 +1,4 @@
-//! `kill -9` in the middle of writes: afterwards the audit log has one line for each acknowledged
-//! write, and for each write that is there.
+//! After `kill -9`, the audit log has exactly one line for every acknowledged or stored write.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +25,7 @@ fn named(write: &Value) -> Named {
     (text(&write["key"]), text(&write["uuid"]))
 }
 
-/// Writes until the node ends, and tells each acknowledged write.
+/// Writes until the node dies, sending each acknowledged write to `acked`.
 async fn write(client: Client, number: usize, acked: UnboundedSender<Named>) {
     let own = format!("own/{number}");
     for sent in 0..REQUESTS {
@@ -58,7 +57,7 @@ async fn after_a_kill_each_acknowledged_write_has_one_line_in_the_audit_log() {
             tokio::spawn(write(node.client.clone(), number, acked.clone()));
         }
         drop(acked);
-        // in the middle of writes, or right behind the last one
+        // Kill the node either during the writes or just after the last one.
         let most =
             if round % 2 == 0 { rng.random_range(1..CLIENTS * REQUESTS) } else { usize::MAX };
         for _ in 0..most {

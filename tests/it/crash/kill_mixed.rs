@@ -1,5 +1,5 @@
-//! `kill -9` under every kind of request: each acknowledged write is there or was replaced by the
-//! current one, transactions are whole, and retries get their first answers.
+//! `kill -9` under a mixed workload. Acknowledged writes must survive, transactions must be atomic,
+//! and retries must get their original responses.
 
 use std::collections::BTreeMap;
 
@@ -16,22 +16,22 @@ use super::mixed_load::{
 use crate::support::{Client, Site, scale};
 
 const ROUNDS: usize = 10;
-/// The most answers before a round's kill.
+/// Maximum number of responses before the node is killed.
 const ANSWERS_MAX: usize = 400;
-/// How many requests of earlier rounds are sent again after a kill.
+/// Number of requests from earlier rounds to retry after a kill.
 const OLD_RETRIES: usize = 100;
 
-/// What the clients of all rounds have learned.
+/// The expected state, accumulated over all rounds.
 #[derive(Default)]
 struct Book {
     fates: BTreeMap<String, Fate>,
-    /// Named requests with an answer.
+    /// Named requests that got a response.
     answered: Vec<Named>,
-    /// Named requests of the last round without an answer.
+    /// Named requests from the last round that got no response.
     open: Vec<Named>,
     writes: usize,
     retries: usize,
-    /// How many unanswered requests were accepted when sent again.
+    /// Number of unanswered requests that succeeded on retry.
     resolved: usize,
 }
 
@@ -85,8 +85,8 @@ impl Book {
         }
     }
 
-    /// Checks that each spot holds its last acknowledged write or an unanswered one, or is empty
-    /// because that has expired. Later checks start from what this one finds.
+    /// Checks that each spot contains its last acknowledged write or an unanswered one, unless it
+    /// has expired. The result becomes the baseline for later checks.
     async fn verify(&mut self, client: &Client) {
         for (spot, fate) in &mut self.fates {
             let mut founds = Vec::new();
@@ -104,7 +104,7 @@ impl Book {
         }
     }
 
-    /// Sends requests of unknown outcome again: each gets an answer, and a retry gets it again.
+    /// Resends the unanswered requests and checks that a further retry gets the same response.
     async fn resolve(&mut self, client: &Client) {
         for mut named in std::mem::take(&mut self.open) {
             let answer = named.request.send(client).await.expect("an answer");
@@ -114,7 +114,7 @@ impl Book {
                 assert!(matches!(answer.status, 404 | 412), "{named:?}: {}", answer.text());
             }
             if refused || answer.json()["succeeded"] == false {
-                // a request that was accepted before the kill would get that answer again
+                // If the request had been accepted before the kill, the retry would have succeeded.
                 for key in keys(&named.spot) {
                     let found = revisions(client, &key, &named_uuid).await;
                     assert!(found.is_empty(), "{named:?} took place: {found:?}");
@@ -128,7 +128,7 @@ impl Book {
             answered_alike(client, &named).await.expect("an answer");
             let fate = self.fates.entry(named.spot.clone()).or_default();
             match accepted(&answer, &named.made) {
-                // no other client writes here; a transaction's answer has no version for a delete
+                // No other client writes here. Transaction responses omit the version of a delete.
                 Some(acked) if named.spot.starts_with("own/") => fate.acked = Some(acked),
                 acked => fate.newest(acked),
             }
@@ -140,7 +140,7 @@ impl Book {
         self.verify(client).await;
     }
 
-    /// Sends answered requests again: each gets its first answer.
+    /// Retries answered requests and checks that they get their original responses.
     async fn retry(&mut self, client: &Client, last_round: usize) {
         let (old, new) = self.answered.split_at(last_round);
         let mut rng = Clock::system().rng();
@@ -151,7 +151,7 @@ impl Book {
             join_all(sent).await.into_iter().for_each(|sent| sent.expect("an answer"));
         }
         self.retries += all.len();
-        // and the retries changed nothing
+        // The retries must not have changed anything.
         self.verify(client).await;
     }
 }
@@ -167,7 +167,7 @@ async fn revisions(client: &Client, key: &str, uuid: &str) -> Vec<Value> {
     all
 }
 
-/// Checks that the key has at most one revision `uuid`, with the content that its request made.
+/// Checks that the key has at most one revision with this uuid, and that its value is correct.
 async fn once(client: &Client, key: &str, uuid: &str, made: &Made) {
     let those = revisions(client, key, uuid).await;
     assert!(those.len() < 2, "{key}: {uuid} took place more than once: {those:?}");
@@ -191,11 +191,11 @@ impl Fate {
         }
     }
 
-    /// Takes what the spot was found to hold, which [`Fate::allows`], for its last write.
+    /// Records `found`, which must pass [`Fate::allows`], as the spot's latest state.
     ///
-    /// An absence counts from the moment it was found, even when the last acknowledged write was
-    /// a delete: a put and a second delete may have followed without an answer, and the put's
-    /// answer, got by a retry, is older than the absence.
+    /// An absence is dated to when it was observed, even if the last acknowledged write was a
+    /// delete. An unanswered put and a second delete may have followed, and retrying that put
+    /// returns a version older than the absence.
     fn settle(&mut self, spot: &str, found: Found) {
         match self.acked.as_ref().filter(|acked| acked.token == found.token) {
             Some(acked) if found.token.is_some() => {
@@ -207,7 +207,7 @@ impl Fate {
         self.under_way.clear();
     }
 
-    /// Whether the spot may hold `found`.
+    /// Returns whether `found` is a possible state of the spot.
     fn allows(&self, found: &Found) -> bool {
         let unexpired = |at: Option<u64>| at.is_none_or(|at| found.asked_at < at);
         let over = |at: Option<u64>| at.is_some_and(|at| at <= found.answered_at);
@@ -236,7 +236,7 @@ fn an_absence_is_later_than_the_answer_to_an_earlier_put() {
     let mut fate = Fate { acked: Some(acked(None, 1)), under_way: Vec::new() };
     assert!(fate.allows(&absent(4)));
     fate.settle("shared/one/0", absent(4));
-    // a put at 2 and a delete at 3 were committed without an answer; the put is sent again
+    // A put at 2 and a delete at 3 were committed but not answered. Now the put is retried.
     fate.newest(Some(acked(Some("0-0-0-10"), 2)));
     assert!(fate.allows(&absent(5)), "{fate:?}");
 }

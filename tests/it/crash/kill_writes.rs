@@ -1,6 +1,5 @@
-//! `kill -9` at any moment: no acknowledged write is lost, and the digest matches the data.
-//! [`kill_mixed`](super::kill_mixed) kills a single node with `durability = "sync"` under all
-//! kinds of requests.
+//! After `kill -9`, no acknowledged write is lost and the digest matches the data. See
+//! [`kill_mixed`](super::kill_mixed) for a mixed workload on a single node.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,10 +16,10 @@ use crate::support::{Client, Node, SOON, Site, cluster::converged, peer, scale};
 
 const ROUNDS: usize = 5;
 const CLUSTER_ROUNDS: usize = 6;
-/// The most acknowledgements before a round's kill.
+/// Maximum number of responses before the node is killed.
 const ACKS_MAX: usize = 400;
 
-/// The store in a stopped node's directory.
+/// Opens a stopped node's store.
 pub fn opened(data_dir: &Path, digest_key: [u8; 32]) -> Store {
     let engine =
         Rocks::open(&data_dir.join(DATABASE_DIR), 8 << 20, true).expect("the database opens");
@@ -29,14 +28,14 @@ pub fn opened(data_dir: &Path, digest_key: [u8; 32]) -> Store {
     opened.expect("the store opens").0
 }
 
-/// The fingerprint of the data in a stopped node's directory, computed from every record.
+/// Recomputes a stopped node's fingerprint from its records.
 pub fn recomputed(data_dir: &Path, digest_key: [u8; 32]) -> String {
     let recomputed =
         opened(data_dir, digest_key).recomputed_fingerprint().expect("every record is whole");
     blake3::Hash::from_bytes(recomputed).to_hex().to_string()
 }
 
-/// Checks that stopped nodes hold the same live records, and that each digest matches its records.
+/// Checks that stopped nodes have the same live records and correct digests.
 pub async fn hold_the_same(nodes: &[Node], digest_key: [u8; 32]) {
     let mut all = Vec::new();
     for node in nodes {
@@ -60,9 +59,9 @@ pub(super) async fn reopened(node: Node, fingerprint: &str, context: &str) -> No
     node
 }
 
-/// Ends a round of kills by a check that the digest matches the data. Even rounds check a digest
-/// that a scan has built (the node is killed right after its start), odd rounds one that followed
-/// `more` writes (the node is stopped in order).
+/// Checks that the digest matches the data. Even rounds kill the node right after startup to check
+/// a rebuilt digest. Odd rounds stop it gracefully after `more` writes to check an incrementally
+/// updated one.
 pub(super) async fn reopened_by_turns(
     mut node: Node,
     round: usize,
@@ -81,7 +80,7 @@ pub(super) async fn reopened_by_turns(
     reopened(node, &fingerprint, &format!("round {round}")).await
 }
 
-/// Without a sync the kernel holds the write, which survives the end of the process.
+/// Unsynced writes are in the page cache, which outlives the process.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_syncs_a_kill_loses_no_acknowledged_write() {
     let site = Site::alone().set("storage.durability", "os");
@@ -118,14 +117,14 @@ async fn a_member_killed_under_load_comes_back_with_every_acknowledged_write() {
     let mut rng = Clock::system().rng();
     let mut cluster = site.cluster(2).await;
     for round in 0..CLUSTER_ROUNDS * scale() {
-        // kills the node that takes the writes, or the one that receives the pushes
+        // Alternate between killing the writing node and its peer.
         let killed = round % 2;
         let running = load.start(&cluster.nodes[0].client);
         running.reaches(rng.random_range(1..ACKS_MAX)).await;
         cluster.nodes[killed].kill();
         load.take(if killed == 0 { running.end().await } else { running.stop().await });
         cluster.replace(killed, Node::restart).await;
-        // at once on the node that acknowledged them, and soon on both
+        // The writes must be on the acknowledging node immediately, and on both eventually.
         load.verify(&cluster.nodes[0].client).await;
         cluster.converged().await;
         load.verify(&cluster.nodes[1].client).await;

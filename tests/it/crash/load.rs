@@ -1,8 +1,8 @@
-//! Several clients that load one node, and the book of their writes: those acknowledged, and those
-//! without an answer when the node ended.
+//! Generates write load and tracks which writes were acknowledged and which were still in flight
+//! when the node died.
 //!
-//! Each client has its own keys, which must hold its last acknowledged write exactly. All clients
-//! write to a few shared keys, which must hold the last write of all.
+//! Each client has private keys, which must contain its last write. A few keys are shared, and must
+//! contain the last write by any client.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,17 +22,16 @@ use crate::support::{Answer, Client, SOON, ensure, eventually};
 const CLIENTS: usize = 8;
 const OWN_KEYS: usize = 6;
 const SHARED_KEYS: usize = 4;
-/// Sizes of values, below and above the size from which the store uses blob files.
+/// Value sizes on both sides of the blob threshold.
 const SIZES: [usize; 6] = [0, 10, 100, 1000, 5000, 50_000];
 
-/// What a write leaves in a key.
+/// A key's state after a write.
 #[derive(Clone, Debug, PartialEq)]
 enum State {
     Value(String),
     Gone,
 }
 
-/// An acknowledged write.
 #[derive(Clone, Debug)]
 struct Acked {
     state: State,
@@ -40,15 +39,15 @@ struct Acked {
     timestamp: u64,
 }
 
-/// What the book knows about a key.
+/// The expected state of a key.
 #[derive(Clone, Debug, Default)]
 struct Fate {
     acked: Option<Acked>,
-    /// Writes without an answer: each may have happened.
+    /// Unanswered writes, which may or may not have taken effect.
     under_way: Vec<State>,
 }
 
-/// The book over all rounds.
+/// The expected state, accumulated over all rounds.
 #[derive(Default)]
 pub struct Load {
     book: BTreeMap<String, Fate>,
@@ -57,14 +56,13 @@ pub struct Load {
     rounds: usize,
 }
 
-/// The running clients.
 pub struct Running {
     clients: JoinSet<(usize, BTreeMap<String, Fate>)>,
     acked: Arc<AtomicUsize>,
     stop: Arc<AtomicBool>,
 }
 
-/// What the clients of a round wrote.
+/// The writes made in one round.
 pub struct Written {
     books: Vec<BTreeMap<String, Fate>>,
     writes: usize,
@@ -84,7 +82,7 @@ impl Load {
         self.begin(target, false)
     }
 
-    /// Like [`start`](Self::start), but the clients also end when a stopping node refuses them.
+    /// Like [`start`](Self::start), but the clients also stop when the node begins shutting down.
     pub fn start_until_refused(&mut self, target: &Client) -> Running {
         self.begin(target, true)
     }
@@ -109,7 +107,7 @@ impl Load {
         Running { clients, acked, stop }
     }
 
-    /// Adds the writes of a round to the book.
+    /// Adds a round's writes to the expected state.
     pub fn take(&mut self, written: Written) {
         self.writes += written.writes;
         for book in written.books {
@@ -125,8 +123,8 @@ impl Load {
         }
     }
 
-    /// Checks that every key on `node` holds its last acknowledged write or an unanswered one.
-    /// Later checks start from what this one finds.
+    /// Checks that every key contains its last acknowledged write or an unanswered one. The result
+    /// becomes the baseline for later checks.
     pub async fn verify(&mut self, node: &Client) {
         for (key, fate) in &mut self.book {
             let answer = node.get(&format!("/kv/{key}?format=envelope")).await;
@@ -177,14 +175,15 @@ impl Running {
         .await;
     }
 
-    /// Waits until every client has noticed that its node ended.
+    /// Waits until every client has noticed that the node is gone.
     pub async fn end(self) -> Written {
         let ended = self.clients.join_all().await;
         let writes = ended.iter().map(|(writes, _)| writes).sum();
         Written { books: ended.into_iter().map(|(_, book)| book).collect(), writes }
     }
 
-    /// Like [`end`](Self::end) after an orderly stop: a write without an answer has not happened.
+    /// Like [`end`](Self::end), but for a graceful shutdown, where unanswered writes must have no
+    /// effect.
     pub async fn end_in_order(self) -> Written {
         let mut written = self.end().await;
         for fate in written.books.iter_mut().flat_map(BTreeMap::values_mut) {
@@ -211,18 +210,18 @@ struct Worker {
     rng: StdRng,
     sent: usize,
     writes: usize,
-    /// Whether the node may answer that it is stopping.
+    /// Whether `shutting_down` is an acceptable response.
     stopping: bool,
 }
 
 impl Worker {
-    /// Writes until `stop` is set or no answer comes; returns what this run learned.
+    /// Writes until `stop` is set or the node stops responding, and returns the outcomes.
     async fn run(
         mut self,
         acked: Arc<AtomicUsize>,
         stop: Arc<AtomicBool>,
     ) -> (usize, BTreeMap<String, Fate>) {
-        // the book already has what earlier rounds learned
+        // Earlier rounds are already accounted for.
         self.book.values_mut().for_each(|fate| fate.under_way.clear());
         while !stop.load(SeqCst) {
             let shared = self.rng.random_range(0..4) == 0;
@@ -239,7 +238,7 @@ impl Worker {
         (self.writes, self.book)
     }
 
-    /// One write; false when no answer came.
+    /// Sends one write. Returns `false` if there was no response.
     async fn write(&mut self, key: &str, shared: bool) -> bool {
         self.sent += 1;
         let fate = self.book.entry(key.to_owned()).or_default().clone();
@@ -275,7 +274,7 @@ impl Worker {
         }
     }
 
-    /// Checks a refusal. On shared keys any may be right; on own keys only one is.
+    /// Checks that a rejection was justified. This is only predictable for private keys.
     fn refused(&self, answer: &Answer, status: u16, key: &str, shared: bool, live: bool) -> bool {
         match status {
             404 => assert!(shared || !live, "{key}: {}", answer.text()),

@@ -1,9 +1,8 @@
-//! Clients that send every kind of request, retries included, and the book of their writes.
+//! Generates a mixed workload, including retries, and tracks the expected state.
 //!
-//! A *spot* is written as a whole: one key, or three keys that only transactions write, all three
-//! with one token. Each client has its own spots, whose content it knows, and all clients write to
-//! a few shared ones. A *named* request (`Idempotency-Key` or `uuid`) is recorded with its
-//! answer, to be sent again.
+//! A *spot* is either a single key or three keys that a transaction always sets to the same token.
+//! Each client has private spots, and a few are shared. A *named* request has an `Idempotency-Key`
+//! or `uuid`, and is saved with its response so that it can be retried.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,13 +22,12 @@ use tokio::task::JoinSet;
 use crate::support::{Answer, Client, SOON, ensure, eventually};
 
 const CLIENTS: usize = 16;
-/// The spots of a client and the shared ones, with one key and with three.
+/// The numbers of (one-key, three-key) spots, private and shared.
 const OWN: (usize, usize) = (4, 2);
 const SHARED: (usize, usize) = (3, 2);
-/// Sizes of values, below and above the size from which the store uses blob files.
+/// Value sizes on both sides of the blob threshold.
 const SIZES: [usize; 6] = [0, 10, 100, 1000, 5000, 50_000];
 
-/// A request as it was sent.
 #[derive(Clone, Debug)]
 pub struct Request {
     method: Method,
@@ -40,14 +38,13 @@ pub struct Request {
     pub uuid: Option<String>,
 }
 
-/// What a write leaves in a spot: a token until it expires, or nothing.
+/// A spot's content after a write.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Made {
     pub token: Option<String>,
     pub ttl_ms: Option<u64>,
 }
 
-/// An accepted write.
 #[derive(Clone, Debug)]
 pub struct Acked {
     pub token: Option<String>,
@@ -57,7 +54,7 @@ pub struct Acked {
     pub expires_at: Option<u64>,
 }
 
-/// A write without an answer.
+/// An unanswered write.
 #[derive(Clone, Debug)]
 pub struct UnderWay {
     pub made: Made,
@@ -65,14 +62,14 @@ pub struct UnderWay {
     pub sent_at: u64,
 }
 
-/// What the book knows about a spot.
+/// The expected state of a spot.
 #[derive(Clone, Debug, Default)]
 pub struct Fate {
     pub acked: Option<Acked>,
     pub under_way: Vec<UnderWay>,
 }
 
-/// A named request, its answer if one came, and what it leaves in its spot.
+/// A named request with its effect and its response, if any.
 #[derive(Clone, Debug)]
 pub struct Named {
     pub request: Request,
@@ -81,9 +78,8 @@ pub struct Named {
     pub made: Made,
 }
 
-/// What one client learned.
+/// One client's results.
 pub struct Learned {
-    /// The number of the client.
     pub number: usize,
     pub book: BTreeMap<String, Fate>,
     pub named: Vec<Named>,
@@ -91,24 +87,22 @@ pub struct Learned {
     pub retries: usize,
 }
 
-/// The running clients.
 pub struct Running {
     clients: JoinSet<Learned>,
     acked: Arc<AtomicUsize>,
     stop: Arc<AtomicBool>,
 }
 
-/// Microseconds since the epoch by this machine's clock, which the node uses too.
+/// Returns microseconds since the epoch, from the same clock that the node uses.
 pub fn now() -> u64 {
     Clock::system().now().micros()
 }
 
-/// Converts a timestamp of the API into microseconds since the epoch.
+/// Parses an RFC 3339 timestamp into microseconds since the epoch.
 pub fn micros(rfc3339: &str) -> u64 {
     Timestamp::from_rfc3339(rfc3339).expect("a time").micros()
 }
 
-/// The keys of a spot.
 pub fn keys(spot: &str) -> Vec<String> {
     if spot.contains("/three/") {
         ["a", "b", "c"].map(|end| format!("{spot}/{end}")).to_vec()
@@ -117,13 +111,13 @@ pub fn keys(spot: &str) -> Vec<String> {
     }
 }
 
-/// The value of a token. The token determines its length.
+/// Expands a token into a value. The token determines the length.
 fn value(token: &str) -> String {
     let size = token.rsplit('-').next().and_then(|size| size.parse().ok()).expect("a size");
     format!("{token}|{}", "x".repeat(size))
 }
 
-/// The token of a value; panics when the value is not whole.
+/// Extracts a value's token. Panics if the value is corrupt.
 pub fn token_of(found: &str) -> String {
     let token = found.split('|').next().unwrap_or_default().to_owned();
     assert_eq!(value(&token), found, "a value that nobody wrote");
@@ -137,7 +131,7 @@ impl Request {
     }
 }
 
-/// Sends a named request again and checks that its first answer comes again.
+/// Retries a named request and checks that it gets the original response.
 pub async fn answered_alike(client: &Client, named: &Named) -> Result<(), reqwest::Error> {
     let Some((status, body)) = &named.answer else { return Ok(()) };
     let again = named.request.send(client).await?;
@@ -153,14 +147,14 @@ pub async fn answered_alike(client: &Client, named: &Named) -> Result<(), reqwes
     Ok(())
 }
 
-/// The write that an accepting answer describes; `None` for a transaction that wrote nothing.
+/// Extracts the write from a successful response, or `None` if a transaction wrote nothing.
 pub fn accepted(answer: &Answer, made: &Made) -> Option<Acked> {
     let json = answer.json();
     let written = match json.get("succeeded") {
         None => json,
         Some(Value::Bool(true)) => {
             let first = &json["results"][0];
-            // the answer to a transaction has no version for a delete
+            // Transaction responses omit the version of a delete.
             first.get("put").unwrap_or(&Value::Null).clone()
         }
         Some(_) => return None,
@@ -199,7 +193,7 @@ pub fn start(client: &Client, round: usize, book: &BTreeMap<String, Fate>) -> Ru
 }
 
 impl Running {
-    /// Waits for `acks` answers.
+    /// Waits for `acks` responses.
     pub async fn reaches(&self, acks: usize) {
         eventually(SOON, "enough is answered", async || {
             let acked = self.acked.load(SeqCst);
@@ -208,7 +202,7 @@ impl Running {
         .await;
     }
 
-    /// Waits until every client has noticed that its node ended.
+    /// Waits until every client has noticed that the node is gone.
     pub async fn end(self) -> Vec<Learned> {
         self.clients.join_all().await
     }
@@ -238,7 +232,7 @@ fn expired(acked: &Acked, now: u64) -> bool {
 }
 
 impl Worker {
-    /// Sends requests until `stop` is set or no answer comes.
+    /// Sends requests until `stop` is set or the node stops responding.
     async fn run(mut self, acked: Arc<AtomicUsize>, stop: Arc<AtomicBool>) -> Learned {
         while !stop.load(SeqCst) {
             let spot = self.spot();
@@ -274,7 +268,7 @@ impl Worker {
         answered_alike(&self.client, &self.learned.named[at]).await.is_ok()
     }
 
-    /// Reads three keys in one transaction: all hold the token of one write.
+    /// Reads three keys in a transaction and checks that they have the same token.
     async fn read(&mut self, spot: &str) -> bool {
         let gets: Vec<_> = keys(spot).iter().map(|key| json!({"get": {"key": key}})).collect();
         let body = json!({"compare": [], "success": gets, "failure": []}).to_string();
@@ -297,7 +291,7 @@ impl Worker {
         true
     }
 
-    /// Sends one write; returns false when no answer came.
+    /// Sends one write. Returns `false` if there was no response.
     async fn write(&mut self, spot: &str) -> bool {
         self.sent += 1;
         let fate = self.learned.book.entry(spot.to_owned()).or_default().clone();
@@ -351,7 +345,7 @@ impl Worker {
         true
     }
 
-    /// Names the request, by header or in the body.
+    /// Adds a uuid to the request's headers or body.
     fn name(&mut self, request: &mut Request) {
         let uuid = Clock::system().uuid().to_string();
         if request.method == Method::POST && self.rng.random_range(0..2) == 0 {
@@ -368,7 +362,8 @@ impl Worker {
         format!("{}-{}-{}-{size}", self.round, self.learned.number, self.sent)
     }
 
-    /// Draws a write of one key: the request, what it leaves, and whether it needs a live value.
+    /// Generates a single-key write. Returns the request, its effect and whether the key must
+    /// exist.
     fn single(&mut self, key: &str, fate: &Fate) -> (Request, Made, bool) {
         let token = self.token();
         let ttl_ms = match self.rng.random_range(0..8) {
@@ -421,7 +416,7 @@ impl Worker {
         }
     }
 
-    /// Draws a transaction that writes or deletes three keys.
+    /// Generates a transaction that writes or deletes three keys.
     fn three(&mut self, three: &[String], fate: &Fate, own: bool) -> (Request, Made, bool) {
         let token = self.token();
         let encoded = BASE64_STANDARD.encode(value(&token));
@@ -447,7 +442,7 @@ impl Worker {
         (Request { method, path, headers: Vec::new(), body, uuid: None }, made, false)
     }
 
-    /// Checks a refusal. On shared spots any may be right; on own ones only for an absent value.
+    /// Checks that a rejection was justified. For a private spot, the value must be absent.
     fn refused(&self, answer: &Answer, spot: &str, fate: &Fate, request: &Request) {
         let alone = spot.starts_with("own/");
         let dead = live(fate).is_none_or(|acked| expired(acked, now()));

@@ -1,5 +1,5 @@
-//! A node that loses its process, its power or its disk keeps every acknowledged write. The clients
-//! in `load` and `mixed_load` record what each answer promised.
+//! Acknowledged writes must survive crashes, power loss and disk errors. `load` and `mixed_load`
+//! generate the writes and track the expected state.
 
 pub mod disk_faults;
 mod disk_room;

@@ -1,5 +1,4 @@
-//! Loss of power: with `durability = "sync"` every acknowledged write survives, even when the
-//! kernel loses all data that it had not yet written to the disk.
+//! With `durability = "sync"`, acknowledged writes survive the loss of all unsynced data.
 
 use kvs::clock::Clock;
 use kvs::store::rocks::DATABASE_DIR;
@@ -11,10 +10,10 @@ use crate::support::power::Power;
 use crate::support::{Node, Site, scale};
 
 const ROUNDS: usize = 6;
-/// The most acknowledgements before a loss of power.
+/// Maximum number of acknowledgements before the power fails.
 const ACKS_MAX: usize = 300;
 
-/// A node whose syncs are recorded; `None` without a C compiler.
+/// Starts a node whose syncs are recorded. Returns `None` without a C compiler.
 async fn noted(site: &Site) -> Option<(Node, Power)> {
     let mut place = site.place("n1", &[]);
     let power = Power::new(&place.dir)
@@ -25,7 +24,7 @@ async fn noted(site: &Site) -> Option<(Node, Power)> {
     Some((place.start().await, power))
 }
 
-/// Kills the node under load and removes unsynced bytes; returns how many.
+/// Kills the node under load and discards unsynced data. Returns the number of bytes lost.
 async fn lose_power(node: &mut Node, power: &Power, load: &mut Load) -> u64 {
     let acks = Clock::system().rng().random_range(1..ACKS_MAX);
     let running = load.start(&node.client);
@@ -46,8 +45,8 @@ async fn a_loss_of_power_loses_no_acknowledged_write() {
     }
 }
 
-/// With `durability = "os"` only the latest writes may be lost: the node opens and is consistent.
-/// That some are lost shows that the other test can fail.
+/// With `durability = "os"`, recent writes may be lost but the store stays consistent. This also
+/// proves that the simulated power loss really discards data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_syncs_a_loss_of_power_loses_only_the_latest_writes() {
     let site = Site::alone().set("storage.durability", "os");

@@ -1,4 +1,4 @@
-//! Web pages of strangers in a browser on the node's own machine: they read and change nothing.
+//! A malicious web page must not be able to read or modify a node on localhost.
 
 use std::net::SocketAddr;
 
@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::support::{Answer, Client, Node, Site, raw};
 
-/// A transaction as a page sends it, without asking first, in a form of type text/plain.
+/// A transaction that a page could submit as a text/plain form, without a preflight.
 fn txn() -> String {
     json!({ "success": [{ "delete": { "key": "a" } }] }).to_string()
 }
@@ -47,7 +47,7 @@ async fn a_page_of_another_origin_changes_and_reads_nothing() {
     let asks = [("origin", "https://evil.example"), ("access-control-request-method", "PUT")];
     client.send(Method::OPTIONS, "/kv/a", &asks, "").await.refused(403, "forbidden");
     assert_eq!(client.get("/kv/a").await.expect(200).text(), "kept");
-    // its own pages, the address bar, and a link from elsewhere
+    // Same-origin requests, typed URLs and followed links are allowed.
     let own = [("sec-fetch-site", "same-origin"), ("origin", client.url())];
     client.send(Method::PUT, "/kv/own", &own, "x").await.expect(201);
     client.send(Method::PUT, "/kv/own", &[("origin", client.url())], "x").await.expect(200);

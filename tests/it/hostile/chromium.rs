@@ -1,8 +1,7 @@
-//! The same web pages in a real browser: headless Chromium shows them, and tells what it saw.
+//! Cross-origin tests in headless Chromium, skipped if it is not installed.
 //!
-//! A small web server here serves a page under a name of its own. The page tries to read and to
-//! write at a node, then reports to its server what came of it. Without Chromium the test is
-//! skipped, and says so.
+//! The test serves a page from a separate origin. The page tries to read from and write to a node,
+//! then posts its results back to the test.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -21,11 +20,11 @@ use crate::support::{Site, command, ensure, eventually};
 /// Starting a browser on a busy machine takes a while.
 const BROWSER_WAIT: Duration = Duration::from_secs(120);
 
-/// How many requests of the page reach the node: a read, the question before a write, two forms, a
-/// beacon, and one of a frame without an origin.
+/// Requests that reach the node: a read, a preflight, two forms, a beacon and one from a sandboxed
+/// frame.
 const TRIES: u64 = 6;
 
-/// What every page does: tries, and reports each result under its name.
+/// A page that tries each kind of request and reports the results by name.
 const PAGE: &str = r#"<!doctype html><meta charset="utf-8"><title>page</title><body><script>
 const node = "NODE", seen = {};
 async function attempt(name, work) {
@@ -71,7 +70,7 @@ function frame(attributes) {
 })();
 </script>"#;
 
-/// The Chromium of this machine.
+/// Finds the Chromium executable.
 fn chromium() -> Option<&'static str> {
     let names = ["chromium", "chromium-browser", "google-chrome"];
     let runs = |name: &&str| {
@@ -87,7 +86,7 @@ struct Browser {
     _profile: TempDir,
 }
 
-/// A command that starts the browser: every name below `example` is this machine.
+/// Builds a browser command that resolves `*.example` to this machine.
 fn browser(program: &str, profile: &TempDir) -> Command {
     let mut command = command::clean(program);
     let dir = PathBuf::from(profile.path());
@@ -117,13 +116,13 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // its other processes end with this one
+        // Its child processes exit with it.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Answers one request of the browser; the body of a report, if it was one.
+/// Serves one request, and returns the body if it was a report.
 async fn serve_one(mut stream: TcpStream, page: &str) -> Option<Value> {
     let mut bytes = Vec::new();
     let (head, length) = loop {
@@ -159,7 +158,7 @@ async fn report(listener: &TcpListener, page: &str) -> Value {
     let serving = async {
         loop {
             let (stream, _) = listener.accept().await.expect("a connection");
-            // a browser also opens connections on which it sends nothing
+            // Browsers open speculative connections that they never use.
             let served = timeout(Duration::from_secs(2), serve_one(stream, page)).await;
             if let Ok(Some(report)) = served {
                 return report;
@@ -183,11 +182,11 @@ async fn a_page_in_a_browser_does_nothing_unless_its_origin_is_named() {
     node.client.put("/kv/kept", "secret").await.expect(201);
     let page = |key: &str| PAGE.replace("NODE", node.url()).replace("WRITTEN", key);
 
-    // a stranger, by its name and by that of this machine
+    // Attack from both a foreign domain and another port on this machine.
     for (number, stranger) in [(1, "evil.example"), (2, "127.0.0.1")] {
         let shown = Browser::show(program, &format!("http://{stranger}:{port}/"));
         let seen = report(&listener, &page("evil")).await;
-        // some of what it tried may still be on its way
+        // Some requests may still be in flight.
         eventually(BROWSER_WAIT, "all that the page tries is refused", async || {
             let refused = node.client.metric("kvs_http_requests_total", &[("status", "403")]).await;
             ensure(refused >= number * TRIES, || refused.to_string())
@@ -199,7 +198,7 @@ async fn a_page_in_a_browser_does_nothing_unless_its_origin_is_named() {
         }
         assert!(!seen.to_string().contains("secret"), "{seen}");
     }
-    // a name of the stranger's that was turned towards this node while its page was open
+    // DNS rebinding: the attacker's domain now resolves to the node.
     let profile = TempDir::new().expect("a directory");
     let url = format!("http://rebound.evil.example:{}/scan/?values=true", node.http.port());
     let dumped = dump(browser(program, &profile).args(["--dump-dom", &url])).await;
@@ -209,7 +208,7 @@ async fn a_page_in_a_browser_does_nothing_unless_its_origin_is_named() {
     let keys = node.client.cluster().await["keys"].clone();
     assert_eq!(keys, json!(1), "nothing was written, by no form and no beacon");
 
-    // the same page of a named origin is at home
+    // The same page works from an allowed origin.
     let shown = Browser::show(program, &format!("{friend}/"));
     let seen = report(&listener, &page("friendly")).await;
     drop(shown);
@@ -220,7 +219,7 @@ async fn a_page_in_a_browser_does_nothing_unless_its_origin_is_named() {
     assert_eq!(node.client.get("/kv/friendly").await.expect(200).text(), "from a page");
 }
 
-/// What the browser shows of a page, as text.
+/// Returns the page as rendered by the browser.
 async fn dump(command: &mut Command) -> String {
     command.stdout(Stdio::piped());
     let child = command.spawn().expect("the browser starts");
@@ -229,7 +228,7 @@ async fn dump(command: &mut Command) -> String {
     String::from_utf8_lossy(&output.expect("its output").stdout).into_owned()
 }
 
-/// Follows a watch, and reports all keys that it was told of once the last one has come.
+/// A page that watches a prefix and reports the keys it saw once the last one arrives.
 const WATCHER: &str = r#"<!doctype html><meta charset="utf-8"><title>page</title><script>
 const seen = [], source = new EventSource("NODE/watch/app");
 source.addEventListener("put", (event) => {
@@ -242,7 +241,7 @@ source.addEventListener("put", (event) => {
 });
 </script>"#;
 
-/// A connection of the browser, on its way to a node.
+/// A proxied connection from the browser to a node.
 struct Passage {
     browser: TcpStream,
     node: TcpStream,
@@ -252,7 +251,7 @@ impl Passage {
     async fn to(node: SocketAddr, between: &TcpListener) -> Self {
         loop {
             let (browser, _) = between.accept().await.expect("the browser comes");
-            // a browser also opens connections on which it sends nothing
+            // Browsers open speculative connections that they never use.
             if let Ok(Ok(1..)) = timeout(Duration::from_secs(2), browser.peek(&mut [0])).await {
                 let node = TcpStream::connect(node).await.expect("the node listens");
                 return Self { browser, node };
@@ -260,7 +259,7 @@ impl Passage {
         }
     }
 
-    /// Passes everything on until the node has said `last`.
+    /// Forwards traffic until the node sends `last`.
     async fn until(&mut self, last: &str) {
         let (mut asking, mut asked) = self.browser.split();
         let (mut telling, mut told) = self.node.split();
@@ -291,7 +290,7 @@ async fn an_event_source_whose_connection_is_cut_goes_on_where_it_was() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a socket");
     let page = format!("http://127.0.0.1:{}", listener.local_addr().expect("an address").port());
     let node = Site::alone().set("http.origins", vec![page.clone()]).node("n1", &[]).await;
-    // the browser reaches the node through here
+    // The browser connects to the node through this listener.
     let between = TcpListener::bind("127.0.0.1:0").await.expect("a socket");
     let url = format!("http://{}", between.local_addr().expect("an address"));
     let shown = Browser::show(program, &page);
@@ -304,7 +303,7 @@ async fn an_event_source_whose_connection_is_cut_goes_on_where_it_was() {
             }
         }
         let mut pass = Passage::to(node.http, &between).await;
-        // until the page closes it, and reports
+        // Forward until the page closes the connection and reports.
         let _ = tokio::io::copy_bidirectional(&mut pass.browser, &mut pass.node).await;
         std::future::pending::<()>().await;
     };
@@ -318,7 +317,7 @@ async fn an_event_source_whose_connection_is_cut_goes_on_where_it_was() {
     assert_eq!(seen, json!(["app/1", "app/2", "app/3", "app/4", "app/5", "app/last"]));
 }
 
-/// Sends a token along, and reports what came back.
+/// A page that sends a bearer token and reports the response.
 const BEARER: &str = r#"<!doctype html><meta charset="utf-8"><title>page</title><script>
 (async () => {
   const ask = (method, body) => fetch("NODE/kv/app/a", {

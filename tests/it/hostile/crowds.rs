@@ -1,5 +1,4 @@
-//! Clients that take what all share: connections, memory for bodies and answers, time. Others are
-//! served all the same.
+//! Clients that hog connections, memory or time must not starve the others.
 
 use std::time::Duration;
 
@@ -35,21 +34,21 @@ async fn idle_clients_shut_nobody_out_and_the_longest_idle_makes_room() {
         idle.push(stream);
     }
     raw::ask(node.http, "GET", "/kv/none").await.refused(404, "key_not_found");
-    // on a busy machine the node may note the end of the first answers in another order
+    // On a busy machine, the first connections may become idle in a different order.
     let earlier = idle.iter_mut().take(7).map(|stream| Box::pin(raw::read_to_end(stream)));
     let ((bytes, _), ..) = futures_util::future::select_all(earlier).await;
     assert!(bytes.is_empty(), "it was idle, so nothing is answered");
     for _ in 0..5 {
         raw::ask(node.http, "GET", "/health/live").await.expect(200);
     }
-    // the latest one is still there
+    // The newest connection is still open.
     let last = idle.last_mut().expect("one");
     raw::ask_on(last, &raw::kept("GET", "/health/live", &[], "")).await.expect(200);
 }
 
 #[tokio::test]
 async fn a_node_whose_connections_are_all_busy_says_so_and_answers_for_its_health() {
-    // a busy machine must not end the requests that keep the connections
+    // Use a long timeout so that the blocking requests survive on a busy machine.
     let site = Site::alone().set("limits.connections_max", 2).set("limits.request_timeout", "5m");
     let node = site.node("n1", &[]).await;
     let mut busy = Vec::new();
@@ -58,7 +57,7 @@ async fn a_node_whose_connections_are_all_busy_says_so_and_answers_for_its_healt
         let half = raw::kept("PUT", "/kv/a", &["Expect: 100-continue"], "xxxxx");
         let (head, _) = half.split_at(half.len() - 5);
         stream.write_all(head.as_bytes()).await.expect("it takes it");
-        // `100 Continue` shows that the request is under way
+        // `100 Continue` confirms that the request is in flight.
         let mut interim = [0; 25];
         stream.read_exact(&mut interim).await.expect("it answers");
         busy.push(stream);
@@ -89,7 +88,7 @@ async fn halves_of_heads_shut_nobody_out() {
     }
 }
 
-/// A client that announces much, and sends almost nothing, holds as much memory as it sent.
+/// Memory is charged for the bytes received, not for the declared length.
 #[tokio::test]
 async fn announced_bodies_take_no_room_from_small_ones() {
     let site = Site::alone()
@@ -124,7 +123,7 @@ async fn announced_bodies_take_no_room_from_small_ones() {
 async fn a_body_may_take_its_time_and_may_not_dribble() {
     let site = Site::alone().set("limits.request_timeout", "2s");
     let node = site.node("n1", &[]).await;
-    // 8,000 bytes a second, for longer than a client may be silent
+    // Send 8,000 bytes per second for longer than the request timeout.
     let mut steady = connect(&node).await;
     steady.set_nodelay(true).expect("an option");
     let head = raw::head("PUT", "/kv/steady", &["Content-Length: 24000"]);
@@ -139,7 +138,7 @@ async fn a_body_may_take_its_time_and_may_not_dribble() {
     let head = raw::head("PUT", "/kv/dribble", &["Content-Length: 6000"]);
     dribble.write_all(head.as_bytes()).await.expect("it takes it");
     let began = Instant::now();
-    // fails once the node has closed
+    // The write fails once the node closes the connection.
     while dribble.write_all(b"x").await.is_ok() && began.elapsed() < SOON {
         sleep(Duration::from_millis(25)).await;
         if dribble.try_read(&mut [0; 9]).is_ok() {
@@ -150,7 +149,7 @@ async fn a_body_may_take_its_time_and_may_not_dribble() {
     node.client.get("/kv/dribble").await.refused(404, "key_not_found");
 }
 
-/// A connection whose receive buffer is small, so that the node sees whether it reads.
+/// Connects with a small receive buffer so that the node feels backpressure quickly.
 async fn small_reader(node: &Node) -> TcpStream {
     let socket = TcpSocket::new_v4().expect("a socket");
     socket.set_recv_buffer_size(16 << 10).expect("an option");
@@ -166,7 +165,7 @@ async fn an_answer_may_be_read_slowly_and_must_be_read() {
     let request = raw::head("GET", "/kv/large", &[]);
     let mut slow = small_reader(&node).await;
     slow.write_all(request.as_bytes()).await.expect("it takes it");
-    // far slower than the link, for longer than a client may be silent
+    // Read slowly for longer than the request timeout.
     let mut read = 0;
     let mut buffer = vec![0; 4096];
     for _ in 0..60 {
@@ -183,7 +182,7 @@ async fn an_answer_may_be_read_slowly_and_must_be_read() {
     assert!(reset && bytes.len() < SIZE, "{} bytes, reset: {reset}", bytes.len());
 }
 
-/// A node with memory for 12 answers of this size, behind a proxy on this machine.
+/// Starts a node behind a local proxy, with a budget of 12 large responses.
 async fn node_with_a_large_value() -> Node {
     const SIZE: u32 = 4 << 20;
     let site = Site::alone()
@@ -206,7 +205,7 @@ async fn slow_readers_of_one_address_leave_room_for_the_answers_of_others() {
         stream.write_all(request.as_bytes()).await.expect("it takes it");
         slow.push(stream);
     }
-    // those that find no room are refused
+    // Requests that exceed the budget are rejected.
     for stream in &slow {
         stream.readable().await.expect("an answer begins");
     }

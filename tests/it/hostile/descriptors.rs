@@ -1,4 +1,4 @@
-//! Few file descriptors: strangers use up theirs, and data and writes keep those that they need.
+//! Client connections must not use up the file descriptors that storage needs.
 
 use std::fs;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ async fn a_crowd_of_idle_connections_takes_no_descriptor_from_writes() {
             std::future::pending::<()>().await;
         });
     }
-    // Nobody comes later, whose connection would take the place of the one that puts.
+    // Wait for all connections, so that a late one cannot evict the writer's.
     let all = connected.acquire_many(crowd);
     tokio::time::timeout(SOON, all).await.expect("all connect").expect("open").forget();
     eventually(SOON, "the crowd has all that is left", async || {
@@ -41,10 +41,10 @@ async fn a_crowd_of_idle_connections_takes_no_descriptor_from_writes() {
         ensure(sockets >= limit / 8, || format!("{sockets} sockets"))
     })
     .await;
-    // That of the node's own client may have made room for the crowd; and the first request of this
-    // one waits until all that came before are accepted.
+    // The existing client may have been evicted. A new one also queues behind all the pending
+    // connections.
     let client = Client::new(node.http);
-    // enough for several files
+    // Write enough to create several files.
     for number in 0..200 {
         let answer = client.put(&format!("/kv/{number}"), value.clone()).await;
         assert_eq!(answer.status, 201, "{number}: {}", answer.text());

@@ -1,4 +1,5 @@
-//! Random bytes and strangers on every port: the node counts and logs them, and nothing changes.
+//! Sends garbage and unauthorized traffic to every port. The node must count it, log it and carry
+//! on.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -64,11 +65,11 @@ async fn random_bytes_on_the_udp_ports_are_dropped() {
         for round in 0..40_u64 {
             for size in sizes {
                 let mut bytes = noise(size, round).to_vec();
-                // some start like a sealed datagram or a QUIC header of either form
+                // Make some look like a sealed datagram, or a long or short QUIC header.
                 if let Some(first) = bytes.first_mut().filter(|_| round % 4 != 0) {
                     *first = [1, 0xc3, 0x40][round as usize % 3];
                 }
-                // a full socket buffer may drop it, as a network may
+                // It does not matter if a full socket buffer drops the packet.
                 let _ = socket.send_to(&bytes, to).await;
             }
         }
@@ -117,7 +118,7 @@ async fn random_bytes_on_the_http_port_are_answered_or_dropped() {
         assert!((400..500).contains(&answer.status), "{bad:.60}: {}", answer.status);
         answer.refused(400, &code);
     }
-    // two lengths: the chunks count, and what may hide behind them is not taken for a request
+    // Request smuggling: chunked encoding wins, and trailing bytes must not become a request.
     let smuggled = "PUT /kv/half HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\n\
                     Transfer-Encoding: chunked\r\n\r\n0\r\n\r\nGET /kv/before HTTP/1.1\r\n\
                     Host: localhost\r\n\r\n";
@@ -125,7 +126,7 @@ async fn random_bytes_on_the_http_port_are_answered_or_dropped() {
     assert!(!answer.text().contains("HTTP/1.1") && !answer.text().contains("kept"), "{answer:?}");
     assert!(answer.header("connection").is_some_and(|value| value.ends_with("close")));
     node.client.delete("/kv/half").await;
-    // half a request, then the client disconnects
+    // The client disconnects halfway through a request.
     let body = raw::head("PUT", "/kv/half", &["Content-Length: 10"]) + "12345";
     for half in [body.as_str(), "PUT /kv/half HTT"] {
         let mut stream = TcpStream::connect(node.http).await.expect("a connection");
@@ -156,12 +157,12 @@ async fn nodes_drop_gossip_under_another_key_and_its_sender_does_not_join() {
 #[tokio::test]
 async fn a_node_with_a_certificate_of_another_authority_gets_and_gives_nothing() {
     let cluster = pair().await;
-    // an empty node that must not wait for members which refuse it
+    // The empty node must not wait for members that reject it.
     let others = Site::clustered().set("sync.serve_alone", true);
     std::fs::copy(cluster.site.file("secret"), others.file("secret")).expect("a copied secret");
     let node = &cluster.nodes[0];
     let mut stranger = others.node("n3", &[node]).await;
-    // with the cluster's gossip key, so that the nodes see each other
+    // It has the cluster's gossip key, so the nodes can see each other.
     stranger.shows(&node.id, "alive").await;
     for node in &cluster.nodes {
         grows(node, "kvs_peer_refused_total", &[("reason", "tls")], 0).await;
@@ -191,7 +192,7 @@ async fn a_node_with_a_certificate_of_another_authority_gets_and_gives_nothing()
 async fn a_peer_without_a_good_certificate_or_hello_is_refused_by_name() {
     let cluster = pair().await;
     let (node, site) = (&cluster.nodes[0], &cluster.site);
-    // a certificate of another authority: the handshake fails
+    // A certificate from another CA fails the handshake.
     let others = Site::clustered();
     let before = refused(node, "tls").await;
     // with TLS 1.3 the dialer may finish before the other side has verified its certificate
@@ -207,7 +208,7 @@ async fn a_peer_without_a_good_certificate_or_hello_is_refused_by_name() {
         peer.closed().await;
     }
     grows(node, "kvs_peer_refused_total", &[("reason", "tls")], before).await;
-    // certificate and secret are good, but no hello follows
+    // The certificate and secret are valid, but the hello is not.
     for (bytes, reason) in [
         (framed(b""), "malformed"),
         (framed(b"\x01nonsense"), "malformed"),
@@ -223,7 +224,7 @@ async fn a_peer_without_a_good_certificate_or_hello_is_refused_by_name() {
         assert!(peer.closed().await.contains("hello"), "the reason is told");
         grows(node, "kvs_peer_refused_total", &[("reason", reason)], before).await;
     }
-    // a name that its certificate lacks
+    // The peer claims a name that is not in its certificate.
     let before = refused(node, "name").await;
     let peer = Peer::dial(site, "n9", node).await.expect("the certificate is good");
     assert!(peer.says_hello(&secret(site), "n2").await.is_none());
@@ -232,7 +233,7 @@ async fn a_peer_without_a_good_certificate_or_hello_is_refused_by_name() {
     unharmed(&cluster).await;
 }
 
-/// Somebody took a node's certificate and key, and has nothing else.
+/// The attacker has a node's certificate and key, but not the secret file.
 #[tokio::test]
 async fn a_stolen_certificate_alone_tells_and_changes_nothing() {
     let cluster = pair().await;
@@ -263,7 +264,7 @@ async fn a_stolen_certificate_alone_tells_and_changes_nothing() {
     assert_eq!(refusals().await, 1000);
     node.logs(&["WARN", "refused", "n9", "gossip.key_file"]).await;
     let lines = node.log().lines().filter(|line| line.contains("refused")).count();
-    // ten each ten seconds, and a sum
+    // The limit is ten lines per ten seconds, plus a summary.
     assert!(lines < 200, "{lines} lines of the log");
     assert_eq!(node.client.fingerprint().await, fingerprint);
     node.client.get("/kv/stolen").await.refused(404, "key_not_found");
@@ -285,12 +286,12 @@ async fn a_context_that_never_ends_takes_a_bounded_share_of_memory() {
     let answers = peer.says(opening(Timestamp::ZERO).into_iter().chain(pieces)).await;
     assert!(answers.len() > 10 && has_failed(&answers), "{:?}", answers.last());
     let grown = node.memory_peak_above(before);
-    // the budget for contexts is about 110 MiB; all of these runs would take 800
+    // The context budget is about 110 MiB. Keeping all these runs would take 800 MiB.
     assert!(grown < 150 << 20, "{} MiB", grown >> 20);
     unharmed(&cluster).await;
 }
 
-/// What a peer says must not keep a node from starting again, or use up its timestamps.
+/// No peer message may prevent a node from restarting or exhaust its timestamps.
 #[tokio::test]
 async fn a_node_starts_and_writes_again_whatever_a_peer_has_told_it() {
     let mut cluster = pair().await;
@@ -327,7 +328,7 @@ async fn frames_that_are_cut_or_too_long_end_their_stream_and_nothing_else() {
             "push" => peer.open_push().await,
             _ => peer.open_session().await,
         };
-        // cut within the length, within the frame, and by a reset
+        // Truncate inside the length prefix and inside the frame, then try a reset.
         for cut in [1, 7, 8, 9, whole.len() - 1] {
             let before = refused(node, "malformed").await;
             let (mut to, _from) = open().await;
@@ -344,7 +345,7 @@ async fn frames_that_are_cut_or_too_long_end_their_stream_and_nothing_else() {
         to.write_all(&[1, 0, 0, 0]).await.expect("it takes it");
         to.write_all(&too_long.to_le_bytes()).await.expect("it takes it");
         grows(node, "kvs_peer_refused_total", &[("reason", "oversized")], before + 1).await;
-        // frames of no message
+        // Frames that do not decode to a message.
         for bytes in [&b""[..], b"\x09", &[1; 300]] {
             let before = refused(node, "malformed").await;
             let (mut to, _from) = open().await;
@@ -402,7 +403,7 @@ async fn frames_that_never_end_take_a_bounded_share_of_memory() {
     for at in 0..8 {
         let ((mut to, from), half) = (peers[at % 2].open_push().await, half.clone());
         streams.spawn(async move {
-            // it blocks once the node takes no more
+            // This blocks once the node stops reading.
             let _ = tokio::time::timeout(SOON / 4, to.write_all(&half)).await;
             (to, from)
         });
@@ -410,7 +411,7 @@ async fn frames_that_never_end_take_a_bounded_share_of_memory() {
     let held = streams.join_all().await;
     let grown = node.memory_peak_above(before);
     assert!(grown < 100 << 20, "{} MiB", grown >> 20);
-    // the others are served meanwhile
+    // Other peers are still served.
     cluster.nodes[1].client.put("/kv/large", noise(8 << 20, 2)).await.expect(201);
     eventually(SOON, "a large value gets through", async || {
         let status = node.client.get("/kv/large").await.status;
@@ -473,7 +474,7 @@ async fn a_peer_whose_clock_is_far_ahead_gets_no_record_in_and_drags_no_timestam
     let [_, sums] = opening(far);
     let answers = peer.says([Ask::Open(far), sums]).await;
     assert_eq!(answers.last(), Some(&SessionAnswer::Refused(Stop::Clocks)));
-    // a write is later than all that the node has taken, and no later than needed
+    // The new timestamp is just above the latest one that the node accepted.
     let written = node.client.put("/kv/far", "y").await.expect(201).timestamp();
     assert_eq!(written, near.micros() + 1);
     cluster.converged().await;
@@ -519,7 +520,7 @@ async fn a_session_with_senseless_requests_is_answered_or_ended() {
     let many = Request::Cut(vec![(ranges[5].clone(), 1); 100_000]);
     assert!(matches!(peer.ask(&[many]).await[0], Response::Failed(_)));
     grows(node, "kvs_peer_refused_total", &[("reason", "malformed")], before).await;
-    // an end without a beginning, and a comparison without an opening
+    // End a session and send a comparison without opening one first.
     let end = Request::End { report: report() };
     assert!(matches!(peer.ask(std::slice::from_ref(&end)).await[..], [Response::Failed(_)]));
     assert!(has_failed(&peer.says([Ask::Compare(end)]).await));
@@ -529,7 +530,7 @@ async fn a_session_with_senseless_requests_is_answered_or_ended() {
     unharmed(&cluster).await;
 }
 
-/// A member that lies in its answers loses the session at each lie; the others are not affected.
+/// Each invalid response aborts that session without affecting other members.
 #[tokio::test]
 async fn a_session_ends_when_a_member_lies() {
     let cluster = pair().await;
@@ -566,7 +567,7 @@ async fn a_session_ends_when_a_member_lies() {
     node.shows(&liar.id, "alive").await;
     grows(node, "kvs_peer_refused_total", &[("reason", "malformed")], before + 6).await;
     assert_eq!(node.client.cluster().await["converged"], false, "its fingerprint differs");
-    // none of its records got in, and sessions with other members go on
+    // None of its records were accepted, and other sessions still work.
     node.client.put("/kv/meanwhile", "x").await.expect(201);
     let other = &cluster.nodes[1];
     eventually(SOON, "the honest two go on", async || {
@@ -618,7 +619,7 @@ async fn a_repeated_or_altered_sealed_datagram_does_no_harm() {
     let drops = before + length as u64 / 2;
     grows(node, "kvs_gossip_dropped_total", &[("reason", "unsealed")], drops).await;
     assert!(node.member(&third.id).await.is_none(), "no changed one was heard");
-    // the unchanged datagram makes the new node join, however often it comes
+    // The unmodified datagram lets the node join, even if it is replayed.
     for _ in 0..50 {
         middle.send_to(sealed, to).await.expect("sent");
     }

@@ -1,5 +1,4 @@
-//! Large values from many clients at once, and floods of strangers: the node stays within the
-//! memory that its configuration documents, whatever they do.
+//! A node must stay within its documented memory limit under large values and connection floods.
 
 use std::fs;
 
@@ -13,7 +12,7 @@ use crate::api::values::noise;
 use crate::support::peer::Peer;
 use crate::support::{Node, Site, raw, scale};
 
-/// The sample configuration for 512 MiB, as the operators' page shows it.
+/// Reads the 512 MiB sample configuration from `deploy/README.md`.
 fn sample() -> toml::Table {
     let page = include_str!("../../../deploy/README.md");
     let section = page.split("### A machine with 512 MiB").nth(1).expect("a section");
@@ -30,7 +29,7 @@ fn leaves(table: &toml::Table) -> impl Iterator<Item = (String, toml::Value)> {
 
 const LARGEST: usize = 16 << 20;
 
-/// Writes the largest values over and over, reads them, scans them, and leaves answers unread.
+/// Repeatedly writes, reads and scans maximum-size values, leaving some responses unread.
 async fn crowd(node: &Node, rounds: usize) {
     let value = noise(LARGEST, 6);
     let numbers = futures_util::stream::iter(0..rounds);
@@ -73,7 +72,7 @@ async fn a_node_configured_for_512_mib_stays_within_them() {
     node.client.put("/kv/small", "x").await.expect(201);
 }
 
-/// Shows a wrong token of nearly the longest form, from an address of its own behind a proxy.
+/// Sends a very long invalid token from a unique forwarded address.
 async fn guess(node: &Node, number: usize) {
     let token = format!("Bearer e30.{number:08000}");
     let [.., high, middle, low] = number.to_be_bytes();
@@ -83,7 +82,7 @@ async fn guess(node: &Node, number: usize) {
     answer.refused(401, "unauthenticated");
 }
 
-/// Dials with a certificate of another authority.
+/// Connects with a certificate from another CA.
 async fn knock(node: &Node, strangers: &Site) {
     // with TLS 1.3 the dialer may finish before the other side has verified its certificate
     if let Ok(peer) = Peer::dial_certified_by(strangers, "n9", node).await {

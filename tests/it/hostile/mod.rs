@@ -1,6 +1,5 @@
-//! Bytes that no client or peer would send, and clients that take what all share: counted, logged,
-//! and without any effect. And a process whose surroundings are bad: outputs that nobody reads, few
-//! file descriptors, other users.
+//! Malicious input, greedy clients and hostile environments, such as blocked output, few file
+//! descriptors and other local users.
 
 mod browsers;
 mod chromium;

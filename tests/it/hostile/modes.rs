@@ -1,5 +1,4 @@
-//! Other users of the machine: what a node writes is its owner's alone, and what is wider is warned
-//! of.
+//! A node creates files that only its owner can access, and warns about looser permissions.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -9,7 +8,7 @@ use crate::support::Site;
 use crate::support::command::{binary, clean, finish, kvs};
 use crate::support::node::Surroundings;
 
-/// `path` and everything below it, with modes.
+/// Lists `path` recursively with file modes.
 fn modes(path: &Path) -> Vec<(PathBuf, u32)> {
     let found = fs::symlink_metadata(path).expect("it is there");
     let mut all = vec![(path.to_owned(), found.permissions().mode() & 0o777)];
@@ -21,7 +20,7 @@ fn modes(path: &Path) -> Vec<(PathBuf, u32)> {
     all
 }
 
-/// Checks that no other user can get at `path` or anything below it.
+/// Checks that no other user can access anything under `path`.
 fn are_private(path: &Path) {
     for (path, mode) in modes(path) {
         let expected = if path.is_dir() { 0o700 } else { 0o600 };
@@ -29,7 +28,7 @@ fn are_private(path: &Path) {
     }
 }
 
-/// Runs `kvs` where the user lets others read new files.
+/// Runs `kvs` with a permissive umask.
 fn openly(arguments: &[&str], editor: &str) -> String {
     let mut command = clean("sh");
     command.args(["-c", "umask 022; exec \"$@\"", "sh"]).arg(binary()).args(arguments);
@@ -64,7 +63,7 @@ async fn a_node_keeps_what_it_writes_from_other_users() {
     for number in 0..3 {
         node.client.put(&format!("/kv/{number}"), vec![number; 9 << 20]).await.expect(201);
     }
-    // the database writes its files anew
+    // A restart makes the database create new files.
     let mut node = node.kill_and_restart().await;
     let dir = node.place.data_dir();
     assert!(modes(&dir).iter().any(|(path, _)| path.extension().is_some_and(|end| end == "blob")));

@@ -1,5 +1,5 @@
-//! Outputs for people that nobody reads: stderr and stdout are full, or their reader is gone. The
-//! node serves, obeys signals, and counts the lines that are lost.
+//! If stdout or stderr is blocked or closed, the node must keep serving, handle signals and count
+//! the dropped log lines.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Write};
@@ -12,10 +12,9 @@ use futures_util::StreamExt;
 use crate::support::node::{Place, Surroundings};
 use crate::support::{SOON, Site, ensure, eventually};
 
-/// `open(2)`: do not wait.
 const O_NONBLOCK: i32 = 0o4000;
 
-/// A named pipe in `place`, and its reading end, through which nothing is read yet.
+/// Creates a named pipe in `place` and opens its read end without reading from it.
 fn pipe(place: &Place) -> (PathBuf, File) {
     let path = place.dir.join("pipe");
     let made = Command::new("mkfifo").arg(&path).status().expect("mkfifo runs");
@@ -46,7 +45,7 @@ async fn a_node_outlives_the_reader_of_its_log() {
     .await;
     node.client.put("/kv/a", "x").await.expect(201);
     assert!(node.runs());
-    // somebody reads again, and is told
+    // Once a reader returns, the node logs how many lines were lost.
     let mut reader = read_end(&path);
     let mut log = String::new();
     eventually(SOON, "the log says what was lost", async || {
@@ -69,7 +68,7 @@ async fn requests_and_signals_pass_a_log_that_nobody_reads() {
     surroundings.environment.push(("KVS_LOG".to_owned(), "debug".to_owned()));
     place.surround(surroundings);
     let mut node = place.start().await;
-    // a line of the log has the path
+    // The path is logged, so a long one fills the buffer sooner.
     let path = format!("/kv/{}", "a/".repeat(500) + "b");
     let gets = futures_util::stream::iter(0..6000).map(|_| node.client.get(&path));
     let refused = gets.buffer_unordered(16).filter(|answer| {
@@ -116,7 +115,7 @@ async fn the_log_takes_the_usual_names_of_levels_and_refuses_others() {
         if shown {
             node.logs(&["ready http="]).await;
         } else {
-            // the end of the process waits for the last lines
+            // The node flushes its log before exiting.
             node.stop().await;
             assert!(!node.log().contains("ready http="), "{level}: {}", node.log());
         }
