@@ -1,45 +1,43 @@
-//! Which earlier writes a write knew: for each origin, the last timestamp in the line of writes
-//! that ends with it.
+//! Tracks which earlier writes a write descends from.
 //!
-//! A key with one writer has one entry. The list is bounded. Of the entries cut off it remembers
-//! only the greatest timestamp, so the answer to "did this write know that one?" is *yes*, *no* or,
-//! only after a cut, *unknown*. Must not know which nodes are members.
+//! An ancestry is a bounded version vector with the latest timestamp from each origin that has
+//! written the key. When it overflows, the oldest entry is evicted and only its timestamp is
+//! remembered. After that, some causality queries return [`Knew::Unknown`].
 
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{Invalid, NodeId, Timestamp};
 
-/// The most entries that a record carries.
+/// The maximum number of ancestry entries in a record.
 pub const ANCESTRY_ENTRIES_MAX: usize = 16;
 
-/// For each origin the last timestamp in a record's line of writes.
+/// The latest timestamp from each origin in a record's lineage.
 ///
-/// Invariants: at most [`ANCESTRY_ENTRIES_MAX`] entries, strictly ascending by origin.
+/// Contains at most [`ANCESTRY_ENTRIES_MAX`] entries, sorted by origin, without duplicates.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize)]
 pub struct Ancestry {
     entries: Vec<(NodeId, Timestamp)>,
-    /// The greatest timestamp among the entries cut off; zero when none was.
     cut_through: Timestamp,
 }
 
-/// Whether a write knew another one.
+/// Whether one write had seen another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Knew {
-    /// It did: it follows the other in one line of writes.
+    /// It descends from the other write.
     Yes,
-    /// It did not: the two are concurrent, or the other came later.
+    /// The writes are concurrent, or the other one is later.
     No,
-    /// The list cannot say: the entry could be one of those cut off.
+    /// The relevant entry may have been evicted.
     Unknown,
 }
 
 impl Ancestry {
-    /// The list of a new write by `origin` at `timestamp` that replaces a record with the list
-    /// `replaced`; dead records count as replaced too.
+    /// Returns the ancestry of a new write. `replaced` comes from the record being overwritten,
+    /// even if that record is deleted or expired.
     #[must_use]
     pub fn after_write(replaced: Option<&Self>, origin: NodeId, timestamp: Timestamp) -> Self {
         let mut ancestry = replaced.cloned().unwrap_or_default();
-        // later times came from a clock that was ahead, and would claim writes not yet made
+        // Later timestamps came from a fast clock and would cover writes that don't exist yet.
         ancestry.entries.retain(|(o, at)| *o != origin && *at <= timestamp);
         let at = ancestry.entries.partition_point(|(o, _)| *o < origin);
         ancestry.entries.insert(at, (origin, timestamp));
@@ -49,7 +47,7 @@ impl Ancestry {
         ancestry
     }
 
-    /// Cuts off the entry with the least timestamp, except that of `keep`.
+    /// Evicts the oldest entry, other than the one for `keep`.
     fn cut_oldest(&mut self, keep: NodeId) {
         let oldest = self.entries.iter().filter(|(o, _)| *o != keep).map(|(o, t)| (*t, *o)).min();
         if let Some((timestamp, origin)) = oldest {
@@ -58,7 +56,7 @@ impl Ancestry {
         }
     }
 
-    /// Whether the write with this list knew the write of `origin` at `timestamp`.
+    /// Whether this write had seen the write that `origin` made at `timestamp`.
     #[must_use]
     pub fn knew(&self, origin: NodeId, timestamp: Timestamp) -> Knew {
         match self.entries.binary_search_by_key(&origin, |(o, _)| *o) {
@@ -68,22 +66,22 @@ impl Ancestry {
         }
     }
 
-    /// The entries, ascending by origin.
+    /// The entries, sorted by origin.
     #[must_use]
     pub fn entries(&self) -> &[(NodeId, Timestamp)] {
         &self.entries
     }
 
-    /// The greatest timestamp among the entries cut off; zero when none was.
+    /// The latest timestamp of any evicted entry, or zero if nothing was evicted.
     #[must_use]
     pub fn cut_through(&self) -> Timestamp {
         self.cut_through
     }
 
-    /// The list with these entries, which were decoded.
+    /// Builds an ancestry from decoded entries.
     ///
     /// # Errors
-    /// When they are too many or out of order.
+    /// Fails if there are too many entries or they are not sorted.
     pub fn from_parts(
         entries: Vec<(NodeId, Timestamp)>,
         cut_through: Timestamp,

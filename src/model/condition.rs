@@ -1,9 +1,9 @@
-//! Compare-and-swap conditions, and the one function that decides them.
+//! Compare-and-swap conditions.
 //!
-//! Each form of conditional write comes down to a [`Condition`]: the writer loads the live current
-//! record of the key and asks [`Condition::holds`], with no other write in between. A condition
-//! that needs the value may be decided earlier; the result then counts only while that record is
-//! current. A dead record counts as absent. Must not know HTTP nor how records are stored.
+//! Every conditional write reduces to a [`Condition`]. The writer loads the key's current record
+//! and calls [`Condition::holds`] with no other write in between. A condition that inspects the
+//! value may be evaluated earlier, but the result is only valid while that record is current.
+//! Deleted and expired records count as absent.
 
 use std::sync::Arc;
 
@@ -14,13 +14,13 @@ use uuid::Uuid;
 use super::patch::{Allowance, Patch, PatchError};
 use super::{Header, Timestamp, json};
 
-/// What a client expects of the current record.
+/// The state a client expects the key to be in.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub enum Expected {
     /// The version with this uuid.
     Uuid(Uuid),
-    /// The version with this timestamp, as this node showed it. Does not hold when two records with
-    /// one timestamp met on this node: see [`Current::displaced_twin`].
+    /// The version with this timestamp. Never matches if the timestamp is ambiguous on this node
+    /// (see [`Current::displaced_twin`]).
     Timestamp(Timestamp),
     /// The version with this uuid and this timestamp.
     Version {
@@ -29,7 +29,7 @@ pub enum Expected {
         /// The timestamp of the write.
         timestamp: Timestamp,
     },
-    /// A value that is acceptable JSON and equal to this text; see [`json::Text::equals`].
+    /// An equivalent JSON value, as defined by [`json::Text::equals`].
     Json(json::Text),
     /// A value of exactly these bytes.
     Bytes(Bytes),
@@ -39,38 +39,38 @@ pub enum Expected {
     Exists,
 }
 
-/// The entity tags of a conditional header. For `If-Match` the weak ones are already removed.
+/// The entity tags in a conditional header field. For `If-Match`, weak tags are excluded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub enum Tags {
     /// `*`
     Any,
-    /// The uuids of a list, without the tags that are no uuid: those name no version.
+    /// The listed uuids. Other tags are dropped because they can never match.
     These(Vec<Uuid>),
 }
 
 /// One condition on the current record.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub enum Condition {
-    /// The `expected` of the compare-and-swap API.
+    /// The `expected` field of a compare-and-swap request.
     Expect(Expected),
-    /// `If-Match` (RFC 9110, section 13.1.1): there is a live value and a tag names it.
+    /// `If-Match` (RFC 9110, section 13.1.1): the key exists and one of the tags matches.
     Match(Tags),
-    /// `If-None-Match` (RFC 9110, section 13.1.2): no tag names the live value.
+    /// `If-None-Match` (RFC 9110, section 13.1.2): none of the tags matches a live value.
     NoneMatch(Tags),
-    /// Every `test` of a patch holds as far as the patch can be applied. For a patch that waits:
-    /// one that does not wait finds that out itself.
+    /// No `test` operation in the patch fails. Only waiting patches need this condition, since the
+    /// others run their tests as they are applied.
     Tests(Arc<Patch>, #[serde(skip)] Allowance),
 }
 
-/// The live current record, as the decision sees it.
+/// The live record that a condition is evaluated against.
 #[derive(Clone, Copy, Debug)]
 pub struct Current<'a> {
     /// The header of the record.
     pub header: &'a Header,
-    /// Whether on this node the record replaced another one with the same timestamp. A client that
-    /// read the other one must not match this one by its timestamp alone.
+    /// Whether this record replaced one with the same timestamp on this node. A client that read
+    /// the replaced record must not be able to match this one by timestamp.
     pub displaced_twin: bool,
-    /// The bytes of the value. `None` is enough unless [`Condition::needs_body`].
+    /// The value. Only required if [`Condition::needs_body`] returns true.
     pub body: Option<&'a [u8]>,
 }
 
@@ -81,7 +81,7 @@ impl Condition {
         matches!(self, Self::Expect(Expected::Json(_)) | Self::Tests(..))
     }
 
-    /// Whether the condition names the version with this uuid, alone or among others.
+    /// Whether `uuid` is one of the versions that the condition expects.
     #[must_use]
     pub fn expects(&self, uuid: Uuid) -> bool {
         match self {
@@ -95,8 +95,8 @@ impl Condition {
         }
     }
 
-    /// Whether the condition can never hold again, as the key has had a later record: `header` is
-    /// that of its current record, dead or alive.
+    /// Whether the key has moved past the expected timestamp, so the condition can never be met.
+    /// `header` belongs to the current record, which may be deleted or expired.
     #[must_use]
     pub fn is_past(&self, header: &Header) -> bool {
         match self {
@@ -107,7 +107,7 @@ impl Condition {
         }
     }
 
-    /// Whether the condition holds for the live current record; `None` when there is none.
+    /// Evaluates the condition. Pass `None` if the key has no live value.
     #[must_use]
     pub fn holds(&self, current: Option<Current<'_>>) -> bool {
         let named = |tags: &Tags| match tags {
@@ -176,7 +176,7 @@ mod tests {
         Condition::Expect(Expected::Json(text.unwrap()))
     }
 
-    /// Whether the condition holds for: no live value; the value; the value after it displaced a twin.
+    /// Evaluates the condition for an absent key, a live value and a value that displaced a twin.
     fn table(condition: &Condition, body: &[u8]) -> (bool, bool, bool) {
         let header = header(body);
         let current = |displaced_twin| {

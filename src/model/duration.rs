@@ -1,24 +1,24 @@
-//! Durations in the text form of the contract: `[1-9][0-9]*(ms|s|m|h|d)?`; without a unit, seconds.
+//! Durations in the API's format, `[1-9][0-9]*(ms|s|m|h|d)?`. The default unit is seconds.
 
 use std::time::Duration;
 
-/// The shortest duration that the text form has: one millisecond.
+/// The shortest duration that [`parse`] accepts.
 pub const DURATION_MIN: Duration = Duration::from_millis(1);
 /// The longest duration that [`parse`] accepts: 36,500 days, about a century.
 pub const DURATION_MAX: Duration = Duration::from_secs(36_500 * 24 * 60 * 60);
 
-/// A text that is not a duration, cut to 64 characters.
+/// An invalid duration. Contains the first 64 characters of the input.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "`{0}` is not a duration; write a whole number and ms, s, m, h or d (no unit: seconds), \
-     from 1ms to 36500d, as in `250ms` or `10s`"
+    "`{0}` is not a duration; use a whole number with the unit ms, s (the default), m, h or d, \
+     between 1ms and 36500d, such as `250ms` or `10s`"
 )]
 pub struct DurationError(pub String);
 
-/// Parses a duration from [`DURATION_MIN`] to [`DURATION_MAX`].
+/// Parses a duration between [`DURATION_MIN`] and [`DURATION_MAX`].
 ///
 /// # Errors
-/// When `text` has another form or is out of range.
+/// Fails if `text` is malformed or out of range.
 pub fn parse(text: &str) -> Result<Duration, DurationError> {
     let error = || DurationError(super::shown(text));
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
@@ -39,8 +39,8 @@ pub fn parse(text: &str) -> Result<Duration, DurationError> {
     if duration <= DURATION_MAX { Ok(duration) } else { Err(error()) }
 }
 
-/// Formats a duration of whole milliseconds in the largest unit that is exact; [`parse`] reads it
-/// back.
+/// Formats a duration in the largest unit that divides it evenly, ignoring fractions of a
+/// millisecond. The inverse of [`parse`].
 #[must_use]
 pub fn format(duration: Duration) -> String {
     let millis = duration.as_millis();

@@ -1,11 +1,12 @@
-//! JSON as the contract defines it: no duplicate members, bounded depth, exact equality.
+//! Strict JSON validation and exact comparison.
 //!
-//! `serde_json` checks the syntax. A cursor over the text, which relies on that check, adds the
-//! rest: duplicate members, depth, and an equality that compares numbers by their exact decimal
-//! values instead of rounded floats, because a compare-and-swap depends on it. It builds no tree:
-//! trees take many times the memory of the text, and the tree of `serde_json` reads some objects as
-//! numbers. Time is linear in the text, unless two objects order their members differently; then it
-//! sorts the members. Must not know what the texts are for.
+//! `serde_json` checks the syntax. A second pass rejects duplicate members and excessive nesting.
+//! Numbers are compared as exact decimals, because rounding could let a compare-and-swap succeed on
+//! the wrong value.
+//!
+//! Everything works directly on the text. A tree would need many times the memory, and
+//! `serde_json::Value` mistakes certain objects for numbers. Comparison takes linear time unless
+//! two objects list their members in different orders and have to be sorted.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -15,17 +16,17 @@ use serde::Serialize;
 use serde::de::Error as _;
 use serde_json::value::RawValue;
 
-/// Arrays and objects of at least this size are skipped by their position, not walked through.
+/// Arrays and objects of at least this size are indexed so they can be skipped without a scan.
 const LONG_BYTES_MIN: usize = 256;
 
-/// The deepest nesting of arrays and objects.
+/// The maximum nesting depth of arrays and objects.
 pub const DEPTH_MAX: usize = 128;
 
-/// Checks that `bytes` are one JSON text without duplicate members, nested at most [`DEPTH_MAX`]
-/// deep.
+/// Checks that `bytes` is a single JSON value with no duplicate members and at most [`DEPTH_MAX`]
+/// levels of nesting.
 ///
 /// # Errors
-/// The first rule that the text breaks, and where if that is a rule of syntax.
+/// Returns the first violation. Syntax errors include their position.
 pub fn check(bytes: &[u8]) -> Result<(), serde_json::Error> {
     if u32::try_from(bytes.len()).is_err() {
         return Err(serde_json::Error::custom("longer than 4 GiB"));
@@ -34,46 +35,45 @@ pub fn check(bytes: &[u8]) -> Result<(), serde_json::Error> {
     Cursor { text: raw.get(), at: 0 }.check(DEPTH_MAX)
 }
 
-/// Whether a text that passed [`check`] would pass it as a part of another one, so many levels
-/// deep.
+/// Whether valid JSON stays within [`DEPTH_MAX`] when embedded `levels` deep in another document.
 #[must_use]
 pub fn fits_into(text: &str, levels: usize) -> bool {
     Cursor { text, at: 0 }.check(DEPTH_MAX.saturating_sub(levels)).is_ok()
 }
 
-/// A JSON text that passed [`check`]. [`Text::equals`] compares its meaning, `==` its bytes.
+/// JSON that has passed [`check`]. `==` compares bytes; use [`Text::equals`] to compare values.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Text(Bytes);
 
 impl Text {
-    /// The text with these bytes.
+    /// Validates `bytes`.
     ///
     /// # Errors
-    /// As [`check`].
+    /// See [`check`].
     pub fn new(bytes: Bytes) -> Result<Self, serde_json::Error> {
         check(&bytes)?;
         Ok(Self(bytes))
     }
 
-    /// A value inside a text that passed [`check`] as a whole. The caller must not pass other
-    /// bytes: comparing them gives no sensible result.
+    /// Wraps a value taken from a document that has already passed [`check`]. Comparisons are
+    /// meaningless for any other input.
     #[must_use]
     pub fn of_checked(bytes: Bytes) -> Self {
         Self(bytes)
     }
 
-    /// The text, without white space around it.
+    /// The text without surrounding whitespace.
     #[must_use]
     pub fn as_str(&self) -> &str {
         std::str::from_utf8(&self.0).unwrap_or_default().trim()
     }
 
-    /// Whether `bytes` pass [`check`] too and have the same meaning. Objects are equal in any order
-    /// of their members, strings with any escapes, and numbers by their exact values: `1`, `1.0`
-    /// and `1e0` are equal, two integers that round to one float are not.
+    /// Whether `bytes` is valid JSON for the same value, ignoring member order and string escaping.
+    /// Numbers are compared exactly: `1`, `1.0` and `1e0` are equal, but two integers that round to
+    /// the same float are not.
     #[must_use]
     pub fn equals(&self, bytes: &[u8]) -> bool {
-        // Equal bytes are the common case and cheap to find.
+        // Fast path: the bytes are usually identical.
         self.0 == bytes
             || (check(bytes).is_ok()
                 && match (std::str::from_utf8(&self.0), std::str::from_utf8(bytes)) {
@@ -86,8 +86,8 @@ impl Text {
     }
 }
 
-/// A position in a text whose syntax was checked. On other texts the results make no sense, but all
-/// methods end and stay inside the text.
+/// A cursor over syntactically valid JSON. On invalid input the results are meaningless, but every
+/// method still terminates and stays in bounds.
 #[derive(Clone)]
 pub(super) struct Cursor<'a> {
     text: &'a str,
@@ -99,7 +99,7 @@ impl<'a> Cursor<'a> {
         Self { text, at: 0 }
     }
 
-    /// Skips white space; returns the next byte, or zero at the end.
+    /// Skips whitespace and returns the next byte, or zero at the end.
     pub(super) fn peek(&mut self) -> u8 {
         let rest = self.text.as_bytes().get(self.at..).unwrap_or_default();
         let space = rest.iter().position(|b| !matches!(b, b' ' | b'\t' | b'\r' | b'\n'));
@@ -107,14 +107,14 @@ impl<'a> Cursor<'a> {
         self.text.as_bytes().get(self.at).copied().unwrap_or_default()
     }
 
-    /// Steps over the next byte if it is `byte`; returns whether it was.
+    /// Consumes `byte` if it comes next.
     fn take(&mut self, byte: u8) -> bool {
         let there = self.peek() == byte;
         self.at += usize::from(there);
         there
     }
 
-    /// Steps over a string, a number or a word, and returns its text.
+    /// Consumes a string, number or literal and returns its text.
     fn scalar(&mut self) -> &'a str {
         let quoted = self.peek() == b'"';
         let from = self.at;
@@ -134,20 +134,20 @@ impl<'a> Cursor<'a> {
         self.text.get(from..self.at).unwrap_or_default()
     }
 
-    /// Steps over the name of a member and its colon, and returns the quoted name.
+    /// Consumes a member name and its colon. The returned name includes the quotes.
     pub(super) fn name(&mut self) -> &'a str {
         let name = self.scalar();
         self.take(b':');
         name
     }
 
-    /// Steps over a comma; returns whether another item follows, and steps over `end` if none does.
+    /// Consumes a comma or the closing `end`, and returns whether another item follows.
     pub(super) fn more(&mut self, end: u8) -> bool {
         self.take(b',');
         !self.take(end) && self.peek() != 0
     }
 
-    /// Steps over a value. Jumps over the containers in `long`, which is sorted.
+    /// Skips a value, using the sorted index `long` to jump over large containers.
     pub(super) fn skip(&mut self, long: &[Range<u32>]) {
         let mut depth = 0_usize;
         loop {
@@ -183,7 +183,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Steps over a value, and checks the rules beyond syntax.
+    /// Consumes a value, checking its depth, member names and escapes.
     fn check(&mut self, depth_left: usize) -> Result<(), serde_json::Error> {
         let too_deep = || serde_json::Error::custom(format!("nested more than {DEPTH_MAX} deep"));
         match self.peek() {
@@ -212,7 +212,7 @@ impl<'a> Cursor<'a> {
         Ok(())
     }
 
-    /// Steps over the name of a member and its colon, and returns where the name is.
+    /// Like [`Self::name`], but returns the byte range.
     fn name_position(&mut self) -> Range<u32> {
         let from = self.at;
         let length = self.name().len();
@@ -231,7 +231,7 @@ impl<'a> Cursor<'a> {
         names.sort_unstable_by(|a, b| self.name_in(a).cmp(&self.name_in(b)));
     }
 
-    /// Refuses two members with one name.
+    /// Rejects duplicate member names.
     fn check_names(&self, mut names: Vec<Range<u32>>) -> Result<(), serde_json::Error> {
         self.sort(&mut names);
         let mut pairs = names.iter().zip(names.iter().skip(1));
@@ -244,8 +244,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Steps from the first member of an object over its end; returns the names of its members,
-    /// sorted.
+    /// Consumes the rest of an object and returns its member names in sorted order.
     fn members(&mut self, ends: &[Range<u32>]) -> Vec<Range<u32>> {
         let mut names = Vec::new();
         while self.more(b'}') {
@@ -257,13 +256,13 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// An offset in a text, which fits because [`check`] refuses longer texts.
+/// Offsets are stored in 32 bits to save memory. [`check`] rejects larger documents.
 fn offset(at: usize) -> u32 {
     u32::try_from(at).unwrap_or(u32::MAX)
 }
 
-/// The positions of the long arrays and objects of a text, in the order of their starts. With them
-/// no container is walked to its end again at each level around it.
+/// Indexes the large arrays and objects by start offset. Without the index, a container would be
+/// rescanned once per enclosing level.
 fn long_containers(text: &str) -> Vec<Range<u32>> {
     let mut cursor = Cursor::new(text);
     let (mut open, mut found) = (Vec::new(), Vec::new());
@@ -289,12 +288,12 @@ fn long_containers(text: &str) -> Vec<Range<u32>> {
     found
 }
 
-/// Refuses a string with half of a surrogate pair (`\ud800`).
+/// Rejects unpaired surrogates such as `\ud800`.
 fn check_string(quoted: &str) -> Result<(), serde_json::Error> {
     if quoted.contains('\\') { serde_json::from_str::<String>(quoted).map(drop) } else { Ok(()) }
 }
 
-/// The string that a quoted text encodes.
+/// Strips the quotes and resolves escapes.
 pub(super) fn decoded(quoted: &str) -> Cow<'_, str> {
     if quoted.contains('\\') {
         return Cow::Owned(serde_json::from_str(quoted).unwrap_or_default());
@@ -303,10 +302,10 @@ pub(super) fn decoded(quoted: &str) -> Cow<'_, str> {
     Cow::Borrowed(inner.unwrap_or(quoted))
 }
 
-/// The long containers of the two texts under comparison.
+/// The [`long_containers`] of both sides of a comparison.
 type Long<'a> = (&'a [Range<u32>], &'a [Range<u32>]);
 
-/// Compares two values. Steps over both if they are equal; else leaves the cursors anywhere.
+/// Compares and consumes two values. If they differ, the cursor positions are unspecified.
 fn equal(a: &mut Cursor<'_>, b: &mut Cursor<'_>, long: Long<'_>) -> bool {
     let (kind_a, kind_b) = (a.peek(), b.peek());
     let number = |kind: u8| kind == b'-' || kind.is_ascii_digit();
@@ -334,8 +333,7 @@ fn equal(a: &mut Cursor<'_>, b: &mut Cursor<'_>, long: Long<'_>) -> bool {
     }
 }
 
-/// Compares two objects from their first members: side by side while both have their members in one
-/// order, then by sorting the rest.
+/// Compares two objects in lockstep while their member names match, then sorts the rest.
 fn equal_objects(a: &mut Cursor<'_>, b: &mut Cursor<'_>, long: Long<'_>) -> bool {
     loop {
         match (a.more(b'}'), b.more(b'}')) {
@@ -474,8 +472,7 @@ mod tests {
         };
         assert!(equal_texts(&first(&long), &last(&long)));
         assert!(!equal_texts(&first(&long), &last(&other)));
-        // If each of the 120 levels were walked again at each level around it, that would be 7,000
-        // walks.
+        // Without the index, these 120 levels would take 7,000 scans.
         let text = last(&long);
         let positions = long_containers(&text);
         assert_eq!(positions.len(), 121);
@@ -513,7 +510,7 @@ mod tests {
         assert!(check(b"\"\xff\"").is_err());
     }
 
-    /// A value as a tree, for comparison.
+    /// The reference representation of a JSON value.
     #[derive(Clone, Debug, PartialEq)]
     enum Tree {
         Word(&'static str),
@@ -538,7 +535,7 @@ mod tests {
         })
     }
 
-    /// Writes a tree; with `other`, in another order of members and with other numbers and white space.
+    /// Serializes a tree. `other` varies the member order, number format and whitespace.
     fn write(tree: &Tree, other: bool) -> String {
         let space = if other { " \n" } else { "" };
         let string = |text: &String| serde_json::to_string(text).unwrap();

@@ -1,42 +1,42 @@
-//! Keys and prefixes: UTF-8 paths of whole segments.
+//! Keys and prefixes, which are slash-separated UTF-8 paths.
 //!
-//! A [`Key`] in hand is a valid key: the constructor checks every rule of the contract. Keys order
-//! by their bytes, and a prefix is one contiguous range of that order.
+//! Both are validated on construction. Keys sort bytewise, so each prefix covers one contiguous
+//! range.
 
 use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// The longest key, in bytes of UTF-8.
+/// The maximum key length in bytes.
 pub const KEY_BYTES_MAX: usize = 1024;
 
-/// A valid key: 1 to 1,024 bytes of UTF-8, segments separated by `/`, none of them empty, `.` or
-/// `..`, and no NUL.
+/// A valid key: 1 to 1,024 bytes of UTF-8 without NUL. Segments are separated by `/` and cannot be
+/// empty, `.` or `..`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Key(Arc<str>);
 
-/// The rule of keys that a text breaks. The messages are for API clients.
+/// Why a key is invalid. The messages are shown to API clients.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// The text is empty.
-    #[error("the key is empty; give at least one segment, as in `app/name`")]
+    /// The key is empty.
+    #[error("the key is empty; use at least one segment, such as `app/name`")]
     Empty,
-    /// The text is longer than [`KEY_BYTES_MAX`].
-    #[error("the key has {bytes} bytes; at most {KEY_BYTES_MAX} are allowed")]
+    /// The key is longer than [`KEY_BYTES_MAX`].
+    #[error("the key is {bytes} bytes long; the limit is {KEY_BYTES_MAX}")]
     TooLong {
         /// Its length in bytes.
         bytes: usize,
     },
-    /// The text starts or ends with `/`, or holds `//`.
+    /// The key starts or ends with `/`, or contains `//`.
     #[error("the key has an empty segment; remove the leading, trailing or doubled `/`")]
     EmptySegment,
     /// A segment is `.` or `..`.
     #[error("the key has the segment `{0}`, which is not allowed; choose another name")]
     DotSegment(&'static str),
-    /// The text holds a NUL.
-    #[error("the key holds a NUL byte, which is not allowed")]
+    /// The key contains a NUL byte.
+    #[error("the key contains a NUL byte, which is not allowed")]
     Nul,
     /// The bytes, after percent-decoding, are not UTF-8.
     #[error("the key is not valid UTF-8")]
@@ -68,19 +68,19 @@ fn check(text: &str) -> Result<(), KeyError> {
 }
 
 impl Key {
-    /// The key that `text` names.
+    /// Parses a key.
     ///
     /// # Errors
-    /// The first rule that `text` breaks.
+    /// Returns the first rule that `text` violates.
     pub fn parse(text: &str) -> Result<Self, KeyError> {
         check(text)?;
         Ok(Self(Arc::from(text)))
     }
 
-    /// The key with these bytes, as a disk or a peer has them.
+    /// Parses a key read from disk or received from a peer.
     ///
     /// # Errors
-    /// [`KeyError::NotUtf8`], or the first rule that the bytes break.
+    /// Fails if `bytes` is not UTF-8 or not a valid key.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, KeyError> {
         Self::parse(std::str::from_utf8(bytes).map_err(|_| KeyError::NotUtf8)?)
     }
@@ -91,7 +91,7 @@ impl Key {
         &self.0
     }
 
-    /// The key as bytes; keys order by them.
+    /// The bytes that determine the sort order.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         self.0.as_bytes()
@@ -129,10 +129,10 @@ impl From<Key> for String {
 pub struct Prefix(Arc<str>);
 
 impl Prefix {
-    /// The prefix that `text` names. One trailing `/` is allowed and ignored.
+    /// Parses a prefix, ignoring one trailing `/`.
     ///
     /// # Errors
-    /// The first rule of a key that `text` breaks.
+    /// Fails unless the prefix is empty or a valid key.
     pub fn parse(text: &str) -> Result<Self, KeyError> {
         let bare = text.strip_suffix('/').unwrap_or(text);
         if text.is_empty() {
@@ -161,8 +161,8 @@ impl Prefix {
         self.0.is_empty() || rest.is_some_and(|rest| rest.starts_with('/'))
     }
 
-    /// The direct child of this prefix that `key` lies below; `None` where `key` itself is one.
-    /// This prefix must cover it.
+    /// Returns the immediate subdirectory that contains `key`, or `None` if `key` is a direct
+    /// child. The key must be under this prefix.
     #[must_use]
     pub fn directory(&self, key: &Key) -> Option<Key> {
         let begin = if self.0.is_empty() { 0 } else { self.0.len() + 1 };
@@ -170,13 +170,13 @@ impl Prefix {
         key.as_str().get(..end).map(|text| Key(Arc::from(text)))
     }
 
-    /// The start of the range of covered keys, inclusive.
+    /// The inclusive lower bound of the key range.
     #[must_use]
     pub fn first(&self) -> Vec<u8> {
         if self.0.is_empty() { Vec::new() } else { [self.0.as_bytes(), b"/"].concat() }
     }
 
-    /// The end of the range of covered keys, exclusive; `None` for the end of all keys.
+    /// The exclusive upper bound of the key range, or `None` if it is unbounded.
     #[must_use]
     pub fn end(&self) -> Option<Vec<u8>> {
         (!self.0.is_empty()).then(|| [self.0.as_bytes(), &[b'/' + 1]].concat())

@@ -1,8 +1,7 @@
-//! Who takes part: node ids, members and their states, and what nodes report about their stores.
+//! Node ids, cluster members and peer status.
 //!
-//! Holds the one rule for names of members and versions of their software; configuration,
-//! certificates and peers are all checked by it. Must not know how members find each other nor who
-//! decides which of them are alive: gossip and replication fill these types in.
+//! Gossip and replication populate these types. Node names are validated here, whether they come
+//! from the configuration, a certificate or a peer.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -19,29 +18,29 @@ const BAD_NAME: Invalid = Invalid(
 const BAD_SOFTWARE: Invalid =
     Invalid("a node's software version must have at most 32 visible ASCII characters");
 
-/// The longest name of a member, in bytes: DNS allows no longer label.
+/// The maximum length of a node name in bytes, the same as for a DNS label.
 pub const NAME_BYTES_MAX: usize = 63;
-/// The longest version of a member's software, in bytes. Gossip carries it in each datagram.
+/// The maximum length of a software version in bytes. Every gossip datagram includes one.
 pub const SOFTWARE_BYTES_MAX: usize = 32;
 
-/// The persistent id of a node, drawn when its data directory is made.
+/// A node's persistent id, generated at random when its data directory is created.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(#[serde(with = "uuid::serde::compact")] Uuid);
 
 impl NodeId {
-    /// The id with these 128 bits.
+    /// Creates an id from an integer.
     #[must_use]
     pub fn from_u128(bits: u128) -> Self {
         Self(Uuid::from_u128(bits))
     }
 
-    /// The id with these bytes, in the order of [`NodeId::as_bytes`].
+    /// The inverse of [`NodeId::as_bytes`].
     #[must_use]
     pub fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(Uuid::from_bytes(bytes))
     }
 
-    /// The 16 bytes of the UUID, in the order of RFC 9562.
+    /// The UUID in RFC 9562 byte order.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8; 16] {
         self.0.as_bytes()
@@ -66,40 +65,40 @@ impl fmt::Debug for NodeId {
     }
 }
 
-/// What gossip says about a member. The order and the lowercase names are those of the wire and
-/// the API.
+/// A member's state according to gossip. The variant order is part of the wire format, and the
+/// names are part of the API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MemberState {
-    /// The member answers.
+    /// The member is responding.
     Alive,
     /// The member has missed a probe and can still refute the suspicion.
     Suspect,
-    /// The member was declared down, or was not heard of since this node started.
+    /// The member was declared down or has not been seen since this node started.
     Down,
-    /// The member stopped in order and said so.
+    /// The member announced a clean shutdown.
     Stopped,
 }
 
 impl MemberState {
-    /// Whether the member runs, as far as gossip knows: it is alive or suspect.
+    /// Whether the member is alive or suspect.
     #[must_use]
     pub fn is_up(self) -> bool {
         matches!(self, Self::Alive | Self::Suspect)
     }
 }
 
-/// A node as the others know it. Decoding does not check it: call [`Member::check`] on a member
-/// from outside.
+/// A node's advertised identity. Decoding does not validate it, so call [`Member::check`] on
+/// untrusted input.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// The persistent id of the node.
     pub id: NodeId,
     /// The configured name, which the node's certificate must carry. See [`Member::check_name`].
     pub name: String,
-    /// When the node's data directory was made.
+    /// When the node's data directory was created.
     pub joined_at: Timestamp,
-    /// When the process started, which distinguishes a restarted node from one that stayed.
+    /// When the process started. Used to detect restarts.
     pub started_at: Timestamp,
     /// The advertised address for gossip (UDP).
     pub gossip: SocketAddr,
@@ -107,11 +106,11 @@ pub struct Member {
     pub peer: SocketAddr,
     /// The advertised address of the HTTP API.
     pub http: SocketAddr,
-    /// The version of the software, for people; empty when unknown.
+    /// The software version, for display only. Empty if unknown.
     pub software: String,
 }
 
-/// What a node remembers about a member across restarts.
+/// The information about a member that is persisted across restarts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownMember {
     /// The member as it was last seen.
@@ -125,20 +124,17 @@ pub struct KnownMember {
 pub struct Absence {
     /// Down or stopped.
     pub state: MemberState,
-    /// When this node noticed, by its wall clock. Only for display.
+    /// The wall-clock time when this node noticed. For display only.
     pub since: Timestamp,
     /// How long this node has run since then, in monotonic time.
     pub lasted: Duration,
 }
 
 impl Member {
-    /// Checks the name and the software version, the texts that a node chooses itself.
-    ///
-    /// Members are what nodes of all earlier versions send: the configuration allowed no other
-    /// names, and gossip no other software versions.
+    /// Validates the name and the software version.
     ///
     /// # Errors
-    /// The first rule that the member breaks.
+    /// Fails if either is invalid.
     pub fn check(&self) -> Result<(), Invalid> {
         Self::check_name(&self.name)?;
         let visible = self.software.chars().all(|c| c.is_ascii_graphic());
@@ -149,8 +145,8 @@ impl Member {
         }
     }
 
-    /// The member of `members` that keeps this one out: one that runs under the same name and came
-    /// first. The directory that was made first decides, because a restart does not change that.
+    /// Returns the running member, if any, with a prior claim to this member's name. The older data
+    /// directory wins, so a restart does not change the outcome.
     #[must_use]
     pub fn rival<'a>(&self, members: &'a [(Self, MemberState)]) -> Option<&'a Self> {
         let rank = |member: &Self| (member.joined_at, member.id);
@@ -160,17 +156,17 @@ impl Member {
             .min_by_key(|other| rank(other))
     }
 
-    /// Whether the two cannot run at once, because one has an address of the other.
+    /// Whether the two members have a gossip or peer address in common and so cannot both run.
     #[must_use]
     pub fn shares_address(&self, other: &Self) -> bool {
         self.gossip == other.gossip || self.peer == other.peer
     }
 
-    /// Checks a name: 1 to [`NAME_BYTES_MAX`] ASCII letters, digits, `-` or `.`, not starting with
-    /// `-` or `.`.
+    /// Validates a node name.
     ///
     /// # Errors
-    /// [`BAD_NAME`].
+    /// Fails unless the name consists of 1 to [`NAME_BYTES_MAX`] ASCII letters, digits, `-` or `.`
+    /// and starts with a letter or digit.
     pub fn check_name(name: &str) -> Result<(), Invalid> {
         let plain = name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '.');
         let fits = (1..=NAME_BYTES_MAX).contains(&name.len());
@@ -178,34 +174,34 @@ impl Member {
     }
 }
 
-/// What one node reports to another about its store.
+/// A summary of a node's store, sent to its peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// The fingerprint of all its records, dead ones included.
+    /// The fingerprint of all records, including deleted and expired ones.
     pub fingerprint: [u8; 32],
-    /// How many records it holds, dead ones included.
+    /// The number of records, including deleted and expired ones.
     pub records: u64,
-    /// Set while it waits for its first data: it holds only a part of the cluster's records.
+    /// Set during the initial sync, while the node's data is still incomplete.
     pub syncing: bool,
-    /// The clock of the reporting node when it made the report.
+    /// The sender's clock at the time of the report.
     pub now: Timestamp,
 }
 
-/// A report, and when it came.
+/// A report and its arrival time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeldReport {
     /// What the peer reported.
     pub report: Report,
-    /// When it came by this node's clock, to be shown.
+    /// The wall-clock arrival time, for display.
     pub at: Timestamp,
-    /// When it came by monotonic time, to tell how old it is.
+    /// The monotonic arrival time, used to compute the report's age.
     pub received: Instant,
 }
 
-/// Whether a peer answers on its peer port.
+/// Whether a peer is reachable on its peer port.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Reach {
-    /// No attempt to connect has ended yet.
+    /// No connection attempt has finished yet.
     #[default]
     Untried,
     /// The latest attempt succeeded.
@@ -214,63 +210,60 @@ pub enum Reach {
     Unreached,
 }
 
-/// What this node knows about a peer beyond gossip.
+/// The replication status of a peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerStatus {
     /// The latest report.
     pub report: Option<HeldReport>,
-    /// Whether the peer answers.
+    /// The result of the latest connection attempt.
     pub reach: Reach,
-    /// Why the latest attempt to connect, or the latest session, failed. `None` after a session
-    /// that came to its end, and before the first.
+    /// The latest connection or session error. Cleared when a session succeeds.
     pub error: Option<String>,
-    /// When the latest session with the peer ended, on either side's initiative.
+    /// When the latest session ended, regardless of which side started it.
     pub last_sync_at: Option<Timestamp>,
-    /// How far the peer's clock is ahead of this node's, in milliseconds; wrong by at most half a
-    /// round trip. `None` while the peer is not reached.
+    /// How far the peer's clock is ahead of ours, accurate to half a round trip. `None` while the
+    /// peer is unreachable.
     pub clock_skew_ms: Option<i64>,
-    /// When the oldest of the writes was sent that were pushed to the peer and that it has not
-    /// confirmed.
+    /// When the oldest unacknowledged write was pushed to the peer.
     pub unconfirmed_since: Option<Instant>,
 }
 
 impl PeerStatus {
-    /// How old the oldest write is that was pushed to the peer and that it has not confirmed; zero
-    /// with none, `None` while the peer is not reached.
+    /// The age of the oldest unacknowledged push, or zero if there is none. Returns `None` while
+    /// the peer is unreachable.
     #[must_use]
     pub fn lag(&self, now: Instant) -> Option<Duration> {
         let age = |since: Instant| now.saturating_duration_since(since);
         (self.reach == Reach::Reached).then(|| self.unconfirmed_since.map_or(Duration::ZERO, age))
     }
 
-    /// How far the peer's clock is ahead of this node's, in milliseconds, where the two are further
-    /// apart than `most`.
+    /// Returns the clock skew in milliseconds if it exceeds `limit` in either direction.
     #[must_use]
-    pub fn skew_beyond(&self, most: Duration) -> Option<i64> {
-        self.clock_skew_ms.filter(|ms| Duration::from_millis(ms.unsigned_abs()) > most)
+    pub fn skew_beyond(&self, limit: Duration) -> Option<i64> {
+        self.clock_skew_ms.filter(|ms| Duration::from_millis(ms.unsigned_abs()) > limit)
     }
 }
 
-/// A clock that disagrees with more than half of at least two alive peers.
+/// The local clock disagrees with a majority of the live peers. Requires at least two peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockOff {
-    /// With how many of the alive peers.
+    /// The number of peers that disagree.
     pub disagree: usize,
-    /// How many there are.
+    /// The number of live peers.
     pub alive: usize,
-    /// How far this node's clock is ahead of that of the nearest one of them, in milliseconds.
+    /// How far the local clock is ahead of the closest peer that disagrees.
     pub ahead_ms: i64,
 }
 
 impl ClockOff {
-    /// Judges the clock of this node by those of `alive`, its alive peers: more than `most` apart
-    /// is too far. `None` while it agrees with enough of them, or nobody can tell.
+    /// Compares the local clock with the live peers, tolerating a skew of up to `limit`. Returns
+    /// `None` if the clock looks right or there are too few peers to tell.
     #[must_use]
     pub fn judge<'a>(
         alive: impl IntoIterator<Item = Option<&'a PeerStatus>>,
-        most: Duration,
+        limit: Duration,
     ) -> Option<Self> {
-        let skews = alive.into_iter().map(|status| status.and_then(|s| s.skew_beyond(most)));
+        let skews = alive.into_iter().map(|status| status.and_then(|s| s.skew_beyond(limit)));
         let skews: Vec<_> = skews.collect();
         let beyond = skews.iter().flatten();
         let nearest = beyond.clone().min_by_key(|ms| ms.unsigned_abs())?;
@@ -287,51 +280,51 @@ impl fmt::Display for ClockOff {
         let Self { disagree, alive, .. } = self;
         write!(
             f,
-            "this node's clock is {seconds} s or more {way} those of {disagree} of {alive} alive \
-             peers; set it right (NTP)"
+            "this node's clock is {seconds} s or more {way} {disagree} of its {alive} live peers; \
+             check NTP"
         )
     }
 }
 
-/// A seed, and whether it answers.
+/// The status of a seed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SeedAnswer {
-    /// The seed as it is configured.
+    /// The seed as written in the configuration.
     pub seed: String,
-    /// The addresses of other nodes that it stands for; empty until its name is resolved.
+    /// The resolved addresses, excluding this node's. Empty until the name resolves.
     pub addresses: Vec<SocketAddr>,
-    /// Why it has not answered lately; `None` when it has.
+    /// Why the seed is not responding, or `None` if it responded recently.
     pub error: Option<String>,
-    /// Whether something there sends datagrams, and this node cannot open them.
+    /// Whether the seed sends datagrams that this node cannot decrypt.
     pub is_locked: bool,
 }
 
-/// A certificate that expires sooner than this should be renewed: 30 days.
+/// Certificates are due for renewal 30 days before they expire.
 pub const RENEW_BEFORE: Duration = Duration::from_secs(30 * 86_400);
 
-/// Until when a certificate of this node is valid.
+/// The status of one of this node's certificates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateLife {
-    /// The door that shows the certificate: `http` or `peer`.
+    /// The listener that presents the certificate: `http` or `peer`.
     pub door: &'static str,
-    /// When it expires, or has expired.
+    /// The end of the validity period.
     pub expires_at: Timestamp,
-    /// The subjects of the authorities whose certificates the door accepts; empty for `http`.
+    /// The subjects of the CAs that the listener trusts. Empty for `http`.
     pub authorities: Vec<String>,
-    /// Why newer files are not used; `None` when the files are those in use.
+    /// Why the latest reload failed, or `None` if the current files are in use.
     pub error: Option<String>,
 }
 
-/// How one session with a peer went, seen from the side that began it.
+/// The outcome of a sync session, as seen by the initiator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncReport {
     /// The id of the peer.
     pub id: NodeId,
-    /// Pairs of request and response.
+    /// The number of round trips.
     pub rounds: u64,
-    /// Bytes of the frames sent.
+    /// The total size of the frames sent.
     pub bytes_sent: u64,
-    /// Bytes of the frames received.
+    /// The total size of the frames received.
     pub bytes_received: u64,
     /// Records sent to the peer.
     pub records_sent: u64,
@@ -339,7 +332,7 @@ pub struct SyncReport {
     pub records_received: u64,
     /// How long the session took, in milliseconds.
     pub duration_ms: u64,
-    /// Why the session ended early; left out when it came to its end.
+    /// Why the session failed. Omitted on success.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub error: Option<String>,
 }
@@ -364,23 +357,23 @@ mod tests {
 
     #[test]
     fn a_clock_is_off_when_it_disagrees_with_more_than_half_of_at_least_two_peers() {
-        let most = Duration::from_secs(60);
+        let limit = Duration::from_secs(60);
         let off = |skews: &[Option<i64>]| {
             let peer =
                 |ms: &Option<i64>| PeerStatus { clock_skew_ms: *ms, ..PeerStatus::default() };
             let peers: Vec<_> = skews.iter().map(peer).collect();
-            ClockOff::judge(peers.iter().map(Some), most).map(|off| (off.disagree, off.ahead_ms))
+            ClockOff::judge(peers.iter().map(Some), limit).map(|off| (off.disagree, off.ahead_ms))
         };
         let (far, farther, near) = (Some(-61_000), Some(-90_000), Some(60_000));
-        assert_eq!(off(&[far]), None, "one of two is wrong, and nobody knows which");
+        assert_eq!(off(&[far]), None, "with two clocks, either could be wrong");
         assert_eq!(off(&[far, farther]), Some((2, 61_000)));
         assert_eq!(off(&[far, near]), None);
         assert_eq!(off(&[far, farther, near]), Some((2, 61_000)));
-        assert_eq!(off(&[far, None, None]), None, "those that are not reached do not disagree");
+        assert_eq!(off(&[far, None, None]), None, "unreachable peers do not disagree");
         assert_eq!(off(&[Some(61_000); 3]), Some((3, -61_000)));
-        assert!(ClockOff::judge([None, None], most).is_none());
+        assert!(ClockOff::judge([None, None], limit).is_none());
         let words = ClockOff { disagree: 2, alive: 3, ahead_ms: -61_000 }.to_string();
-        assert!(words.starts_with("this node's clock is 61 s or more behind those of 2 of 3"));
+        assert!(words.starts_with("this node's clock is 61 s or more behind 2 of its 3"));
     }
 
     #[test]

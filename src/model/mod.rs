@@ -1,8 +1,7 @@
-//! WHAT the data is: keys, versions, records and the rules that decide between them.
+//! The data model: keys, versions, records and conflict resolution.
 //!
-//! Pure: no input or output, no clock, no randomness, no async. A rule takes all that it depends on
-//! as arguments, so that every node, the simulator and the tests decide alike. Must not know how
-//! data is stored, sent or served.
+//! This module is pure, with no I/O, clocks, randomness or async code. Every input is passed as an
+//! argument, so all nodes, the simulator and the tests reach the same decisions.
 
 pub mod ancestry;
 pub mod condition;
@@ -30,7 +29,7 @@ pub use version::{Dot, Version};
 #[error("{0}")]
 pub struct Invalid(&'static str);
 
-/// The first 64 characters of a text from outside, for an error message.
+/// Truncates untrusted input to 64 characters for use in an error message.
 #[must_use]
 pub fn shown(text: &str) -> String {
     text.chars().take(64).collect()

@@ -1,9 +1,9 @@
-//! Networks, as limits by address see them.
+//! Groups client addresses for per-address limits.
 
 use std::net::{IpAddr, Ipv6Addr};
 
-/// The address that stands for all that one client may easily have: an IPv4 address for itself, and
-/// of IPv6 the network of 64 bits, as whoever has one address there has them all.
+/// Returns the address that limits are tracked under. IPv4 addresses are used as they are. IPv6
+/// addresses are reduced to their /64, since a client typically controls the whole network.
 #[must_use]
 pub fn client_network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {

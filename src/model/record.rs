@@ -1,9 +1,7 @@
-//! Records: what a store holds for a key.
+//! Records and the conflict rule.
 //!
-//! A [`Header`] is everything but the bytes of the value. It names those bytes by length and hash,
-//! so the record hash, the merge and the digest need the header alone. A [`Record`] is a header
-//! with its bytes. Whether a record has expired depends on the instant that the caller passes. Must
-//! not know the layout on disk.
+//! A [`Record`] consists of a [`Header`] and a value. The header includes the value's length and
+//! hash, so hashing, merging and updating the digest never have to load the value itself.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,14 +12,14 @@ use uuid::Uuid;
 
 use super::{Ancestry, Dot, Invalid, NodeId, Timestamp, Version};
 
-/// The longest content type, in bytes.
+/// The maximum length of a content type in bytes.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
 
-/// What the fields of a header take that are hashed, unless many nodes wrote its key.
+/// Enough for the hash input of a typical header. A long ancestry needs more.
 const HASHED_BYTES_USUAL: usize = 256;
 
-/// The hash of a whole record: the last step of the order of versions, and the part of an element
-/// of the digest that says which record a key has.
+/// The hash of a record. It breaks ties between equal versions and identifies the record in the
+/// digest.
 pub type RecordHash = [u8; 32];
 
 /// A media type as the client sent it: 1 to 256 bytes of visible ASCII and inner spaces.
@@ -30,11 +28,10 @@ pub type RecordHash = [u8; 32];
 pub struct ContentType(Arc<str>);
 
 impl ContentType {
-    /// The content type that `text` names. The text needs no structure beyond its characters.
+    /// Parses a content type, checking only its length and characters.
     ///
     /// # Errors
-    /// When it is empty, too long, starts or ends with a space, or holds a byte that is not visible
-    /// ASCII.
+    /// Fails if `text` is empty, too long, padded with spaces or not printable ASCII.
     pub fn parse(text: &str) -> Result<Self, Invalid> {
         let fits = (1..=CONTENT_TYPE_BYTES_MAX).contains(&text.len());
         let visible = text.bytes().all(|b| (b' '..=b'~').contains(&b));
@@ -45,7 +42,7 @@ impl ContentType {
         }
     }
 
-    /// `application/octet-stream`, the type of a value that a client sends without one.
+    /// `application/octet-stream`, the default when a client sends no content type.
     #[must_use]
     pub fn octet_stream() -> Self {
         Self(Arc::from("application/octet-stream"))
@@ -95,7 +92,7 @@ impl fmt::Display for ContentType {
 pub enum Content {
     /// The write deleted the key.
     Tombstone,
-    /// The write gave the key a value.
+    /// The write stored a value.
     Value {
         /// The media type of the value.
         content_type: ContentType,
@@ -113,7 +110,7 @@ impl Content {
             if *size == bytes.len() as u64 && blake3::hash(bytes) == *hash)
     }
 
-    /// The content that names the value `bytes`.
+    /// Describes the value `bytes` by its size and hash.
     #[must_use]
     pub fn value(content_type: ContentType, bytes: &[u8]) -> Self {
         Self::Value { content_type, size: bytes.len() as u64, hash: blake3::hash(bytes).into() }
@@ -129,34 +126,34 @@ impl Content {
     }
 }
 
-/// Everything about a record but the bytes of its value.
+/// A record's metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Header {
-    /// Orders the write among the writes of its key.
+    /// Orders this write relative to other writes to the same key.
     pub version: Version,
-    /// Names the write in the contexts of the nodes that have seen it.
+    /// Identifies the write in the context of every node that has seen it.
     pub dot: Dot,
     /// Reserved for strong prefixes; 0 everywhere else.
     pub revision: u64,
     /// The node that accepted the write from a client.
     pub origin: NodeId,
-    /// The uuid of the write that this one replaced on its origin; `None` when there was none.
+    /// The uuid of the write that this one replaced on its origin, if any.
     #[serde(with = "optional_uuid")]
     pub parent: Option<Uuid>,
-    /// The earlier writes that this one knew.
+    /// The earlier writes that this one descends from.
     pub ancestry: Ancestry,
-    /// The instant from which the record is dead; `None` when it does not expire.
+    /// When the value expires, if ever.
     pub expires_at: Option<Timestamp>,
     /// The value or the tombstone.
     pub content: Content,
 }
 
-/// Serializes an optional uuid as 16 bytes, without the length that serde would put before them.
+/// Serializes an optional uuid as 16 bytes without a length prefix.
 mod optional_uuid {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
     use uuid::Uuid;
 
-    #[expect(clippy::ref_option, reason = "the signature that serde's `with` demands")]
+    #[expect(clippy::ref_option, reason = "serde requires this signature")]
     pub fn serialize<S: Serializer>(uuid: &Option<Uuid>, to: S) -> Result<S::Ok, S::Error> {
         uuid.as_ref().map(Uuid::as_bytes).serialize(to)
     }
@@ -180,14 +177,14 @@ impl Header {
         })
     }
 
-    /// Whether the record has a value to read at `now`: it is no tombstone and has not expired.
+    /// Whether the record is neither a tombstone nor expired at `now`.
     #[must_use]
     pub fn is_live(&self, now: Timestamp) -> bool {
         matches!(self.content, Content::Value { .. }) && self.expires_at.is_none_or(|at| now < at)
     }
 
-    /// The record hash: BLAKE3 over all fields, each of fixed width or behind its length, so that
-    /// different headers never hash the same bytes.
+    /// Hashes all fields with BLAKE3. Each field has a fixed width or a length prefix, so different
+    /// headers never produce the same input.
     #[must_use]
     pub fn hash(&self) -> RecordHash {
         let mut fields = Vec::with_capacity(HASHED_BYTES_USUAL);
@@ -223,18 +220,18 @@ impl Header {
     }
 }
 
-/// A header with the bytes of its value.
+/// A header and its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Everything but the bytes.
+    /// The metadata.
     pub header: Header,
     /// The bytes of the value; empty for a tombstone.
     pub body: Bytes,
 }
 
 impl Record {
-    /// Whether the body has the bytes that the header names. Check it before merging a record from
-    /// a peer.
+    /// Whether the body matches the size and hash in the header. Check this before merging a record
+    /// from a peer.
     #[must_use]
     pub fn is_whole(&self) -> bool {
         match &self.header.content {
@@ -351,7 +348,7 @@ pub(crate) mod tests {
     #[test]
     fn the_hash_is_pinned() {
         let hex = blake3::Hash::from(sample().hash()).to_hex();
-        assert_eq!(hex.as_str(), GOLDEN, "a change of the hash splits every mixed cluster");
+        assert_eq!(hex.as_str(), GOLDEN, "changing the hash breaks mixed-version clusters");
     }
 
     const GOLDEN: &str = "4ac45e4cc2a53b91b52fb777813620d629ec6d3a0bacce3db1644bc79a46669b";

@@ -1,7 +1,7 @@
-//! Timestamps: integer microseconds since the Unix epoch, below 2^53.
+//! Timestamps in microseconds since the Unix epoch.
 //!
-//! The bound keeps timestamps exact in JSON numbers (RFC 8259, section 6); each constructor checks
-//! it. Must not read a clock.
+//! Every constructor keeps the value below 2^53, so that JSON numbers represent it exactly (RFC
+//! 8259, section 6).
 
 use std::fmt;
 use std::time::Duration;
@@ -18,21 +18,21 @@ pub struct Timestamp(u64);
 impl Timestamp {
     /// The greatest timestamp: 2^53 - 1, in the year 2255.
     pub const MAX: Self = Self((1 << 53) - 1);
-    /// The start of 2201. A clock that shows more is wrong.
+    /// The start of 2201. Any later clock reading is assumed to be wrong.
     pub const YEAR_2201: Self = Self(7_289_654_400_000_000);
     /// The Unix epoch.
     pub const ZERO: Self = Self(0);
 
-    /// The timestamp `micros` microseconds after the epoch.
+    /// Creates a timestamp from microseconds since the epoch.
     ///
     /// # Errors
-    /// When `micros` is 2^53 or more.
+    /// Fails if `micros` is 2^53 or more.
     pub fn new(micros: u64) -> Result<Self, Invalid> {
         let rule = Invalid("a timestamp must be a whole number of microseconds below 2^53");
         (micros <= Self::MAX.0).then_some(Self(micros)).ok_or(rule)
     }
 
-    /// The timestamp `micros` microseconds after the epoch, at most [`Self::MAX`].
+    /// Like [`Self::new`], but clamps to [`Self::MAX`].
     #[must_use]
     pub const fn saturating(micros: u64) -> Self {
         if micros < Self::MAX.0 { Self(micros) } else { Self::MAX }
@@ -44,39 +44,39 @@ impl Timestamp {
         self.0
     }
 
-    /// The timestamp one microsecond later, at most [`Self::MAX`].
+    /// Adds one microsecond, saturating at [`Self::MAX`].
     #[must_use]
     pub fn next(self) -> Self {
         Self::saturating(self.0 + 1)
     }
 
-    /// The timestamp `span` later, at most [`Self::MAX`].
+    /// Adds `span`, saturating at [`Self::MAX`].
     #[must_use]
     pub fn plus(self, span: Duration) -> Self {
         let micros = u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
         Self::saturating(self.0.saturating_add(micros))
     }
 
-    /// The timestamp `span` earlier, not before the epoch.
+    /// Subtracts `span`, saturating at the epoch.
     #[must_use]
     pub fn minus(self, span: Duration) -> Self {
         let micros = u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
         Self(self.0.saturating_sub(micros))
     }
 
-    /// The time from `earlier` to this timestamp; zero when it is not later.
+    /// The time elapsed since `earlier`, saturating at zero.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
 
-    /// The time between two timestamps, whichever is later.
+    /// The absolute difference between two timestamps.
     #[must_use]
     pub fn distance(self, other: Self) -> Duration {
         Duration::from_micros(self.0.abs_diff(other.0))
     }
 
-    /// RFC 3339 in UTC with six decimals, the form of `at` and `*_at` in the API.
+    /// Formats as RFC 3339 in UTC with six decimals, as used in the API's `at` and `*_at` fields.
     #[must_use]
     pub fn rfc3339(self) -> String {
         let micros = i64::try_from(self.0).unwrap_or(i64::MAX);
@@ -84,8 +84,8 @@ impl Timestamp {
             .map_or_else(|_| self.0.to_string(), |t| format!("{t:.6}"))
     }
 
-    /// Parses RFC 3339, as [`Self::rfc3339`] writes it or in any other offset; `None` for other
-    /// texts and for times out of range. Digits below a microsecond are dropped.
+    /// Parses RFC 3339 with any offset, truncating to microseconds. Returns `None` if the input is
+    /// malformed or out of range.
     #[must_use]
     pub fn from_rfc3339(text: &str) -> Option<Self> {
         let time: jiff::Timestamp = text.parse().ok()?;

@@ -1,8 +1,7 @@
-//! Versions: which of two writes of a key wins.
+//! Versions determine which of two writes to a key wins.
 //!
-//! The order depends on the two versions alone, so every node decides alike, whichever members it
-//! knows. The record hash, the last step of the contract's order, is compared in
-//! [`merge`](super::merge()), which has the records.
+//! The order depends only on the two versions, so nodes agree on it even if their member lists
+//! differ. [`Header::beats`](super::Header::beats) adds the record hash as the final tiebreaker.
 
 use std::cmp::Ordering;
 use std::num::NonZeroU64;
@@ -12,12 +11,12 @@ use uuid::Uuid;
 
 use super::Timestamp;
 
-/// Names one write: the `counter`th of `actor`.
+/// Identifies a write by its actor and sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Dot {
-    /// A random number, which a process draws before its first write.
+    /// A random id that a process generates before its first write.
     pub actor: u64,
-    /// Counts the writes of the actor from 1.
+    /// The actor's sequence number, starting at 1.
     pub counter: NonZeroU64,
 }
 
@@ -35,12 +34,12 @@ impl Dot {
     }
 }
 
-/// Orders a write among the writes of its key.
+/// Orders the writes to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Version {
     /// When the origin accepted the write, by the origin's clock.
     pub timestamp: Timestamp,
-    /// When the data directory of the origin was made, for the oldest-node rule.
+    /// When the origin's data directory was created. The older node wins a tie.
     pub origin_joined_at: Timestamp,
     /// Unique to the write.
     #[serde(with = "uuid::serde::compact")]
@@ -48,8 +47,7 @@ pub struct Version {
 }
 
 impl Ord for Version {
-    /// The greater timestamp; then the *smaller* `joined_at` (the oldest-node rule); then the
-    /// greater uuid.
+    /// The later timestamp wins. Ties go to the older node, then to the greater uuid.
     fn cmp(&self, other: &Self) -> Ordering {
         self.timestamp
             .cmp(&other.timestamp)
@@ -70,7 +68,7 @@ pub(crate) mod tests {
     use proptest::prelude::*;
 
     pub(crate) fn any_version() -> impl Strategy<Value = Version> {
-        // Few values, so that ties are common.
+        // Small ranges make ties common.
         (0..4_u64, 0..3_u64, 0..4_u128).prop_map(|(t, j, u)| Version {
             timestamp: Timestamp::saturating(t),
             origin_joined_at: Timestamp::saturating(j),
@@ -90,7 +88,7 @@ pub(crate) mod tests {
         assert!(version(1, 1, 2) > version(1, 1, 1));
     }
 
-    /// The order of the contract as an order of bytes.
+    /// Encodes a version so that byte order matches the specified order.
     fn sortable(version: &Version) -> [u8; 32] {
         let mut bytes = [0; 32];
         bytes[..8].copy_from_slice(&version.timestamp.micros().to_be_bytes());

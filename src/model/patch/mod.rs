@@ -1,9 +1,8 @@
-//! Changes of a JSON value: merge patches (RFC 7396), and JSON patches (RFC 6902) with one more
-//! operation, `increment`.
+//! JSON Merge Patch (RFC 7396) and JSON Patch (RFC 6902), extended with an `increment` operation.
 //!
-//! A patch edits the text of the value. What it does not touch stays byte for byte, numbers of any
-//! size included; no crate does that, since all read the text into a tree, and numbers into floats.
-//! Must not know where values come from.
+//! Patches edit the text directly, so untouched parts are preserved byte for byte, including
+//! numbers of any size. Existing crates can't offer that because they parse into a tree and convert
+//! numbers to floats.
 
 mod edit;
 mod pointer;
@@ -17,70 +16,70 @@ use super::json::{self, Text};
 use edit::{add, find, merge, remove, slice};
 pub use pointer::Pointer;
 
-/// The longest integer, in digits, that [`PatchOperation::Increment`] reads or writes.
+/// The maximum number of digits that [`PatchOperation::Increment`] accepts or produces.
 const DIGITS_MAX: usize = 1000;
 
-/// What patches may cost. A few lines can double a value again and again, and others walk through
+/// Resource limits for patches. Without them, a short patch could double a value repeatedly or scan
 /// it thousands of times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Allowance {
-    /// How long the value may become, in bytes, at any step.
+    /// The maximum size of the value after any operation.
     pub value_bytes_max: usize,
-    /// How many bytes of text all steps may walk through together: some hundred MiB take a second.
+    /// The remaining number of bytes that may be scanned. A few hundred MiB take about a second.
     pub work_bytes: usize,
 }
 
-/// A change of a JSON value.
+/// A change to a JSON value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub enum Patch {
-    /// A merge patch: an object whose members take the place of those of the value, `null` removes
-    /// one. Anything else takes the place of the whole value.
+    /// A merge patch. An object is merged member by member, and `null` removes a member. Anything
+    /// else replaces the whole value.
     Merge(Text),
-    /// The operations of a JSON patch, done in order.
+    /// JSON Patch operations, applied in order.
     Operations(Vec<PatchOperation>),
 }
 
-/// An operation of a JSON patch.
+/// A JSON Patch operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub enum PatchOperation {
-    /// Adds a member or an item, or replaces a member.
+    /// Sets an object member or inserts an array element.
     Add(Pointer, Text),
-    /// Removes what is there.
+    /// Removes an existing value.
     Remove(Pointer),
-    /// Replaces what is there.
+    /// Replaces an existing value.
     Replace(Pointer, Text),
-    /// Removes what is at the first place, and adds it at the second.
+    /// Moves a value from the first location to the second.
     Move(Pointer, Pointer),
-    /// Adds what is at the first place at the second.
+    /// Copies a value from the first location to the second.
     Copy(Pointer, Pointer),
-    /// Goes on only if an equal value is there.
+    /// Aborts the patch unless the target equals this value.
     Test(Pointer, Text),
-    /// Adds to an integer; one that is not there counts as zero.
+    /// Adds to an integer. A missing target counts as zero.
     Increment(Pointer, Text),
 }
 
-/// Why a patch was not applied. The number is that of the operation, or zero for a merge patch.
+/// Why a patch failed. The number is the index of the operation, or zero for a merge patch.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PatchError {
-    /// The value is no JSON.
-    #[error("the value is no JSON")]
+    /// The stored value is not JSON.
+    #[error("the value is not JSON")]
     NotJson,
-    /// The value that a `test` names is not there.
-    #[error("the test does not hold")]
+    /// A `test` operation failed.
+    #[error("the test failed")]
     Test(usize),
-    /// It does not fit the value.
+    /// An operation cannot be applied to this value.
     #[error("{1}")]
     Misfit(usize, String),
-    /// The value would become longer than [`Allowance::value_bytes_max`].
+    /// The result would exceed [`Allowance::value_bytes_max`].
     #[error("the value would become too large")]
     TooLarge,
-    /// It would take more than [`Allowance::work_bytes`].
-    #[error("the patch has too many steps for so large a value; split it")]
+    /// The patch would exceed [`Allowance::work_bytes`].
+    #[error("the patch has too many operations for a value this large; split it")]
     TooMuchWork(usize),
 }
 
 impl Allowance {
-    /// Takes one step through `bytes` of text from what is left.
+    /// Charges operation `at` for one pass over `bytes` bytes.
     fn charge(&mut self, at: usize, bytes: usize) -> Result<(), PatchError> {
         if bytes > self.value_bytes_max {
             return Err(PatchError::TooLarge);
@@ -92,7 +91,7 @@ impl Allowance {
 }
 
 impl Patch {
-    /// Whether it has a `test`, which is a condition.
+    /// Whether the patch contains a `test`, which makes the write conditional.
     #[must_use]
     pub fn has_test(&self) -> bool {
         match self {
@@ -101,18 +100,18 @@ impl Patch {
         }
     }
 
-    /// The patched text of `value`; where there is none, that of an empty object. Takes what it
-    /// costs from `allowance`.
+    /// Returns the patched value and deducts the cost from `allowance`. A missing value is treated
+    /// as `{}`.
     ///
     /// # Errors
-    /// Why it cannot be applied; nothing of it is then.
+    /// See [`PatchError`]. A patch is never partially applied.
     pub fn apply(
         &self,
         value: Option<&[u8]>,
         allowance: &mut Allowance,
     ) -> Result<String, PatchError> {
         let old = std::str::from_utf8(value.unwrap_or(b"{}")).map_err(|_| PatchError::NotJson)?;
-        // what is there already may be longer than the limit is now
+        // Skip the size check here: the value may have been stored under a higher limit.
         let work_bytes = allowance.work_bytes.checked_sub(old.len());
         allowance.work_bytes = work_bytes.ok_or(PatchError::TooMuchWork(0))?;
         json::check(old.as_bytes()).map_err(|_| PatchError::NotJson)?;
@@ -137,7 +136,7 @@ impl Patch {
         };
         allowance.charge(last, text.len())?;
         json::check(text.as_bytes()).map_err(|problem| {
-            let problem = format!("the patched value would be no valid JSON: {problem}");
+            let problem = format!("the patched value would not be valid JSON: {problem}");
             PatchError::Misfit(last, problem)
         })?;
         Ok(text)
@@ -145,8 +144,7 @@ impl Patch {
 }
 
 impl PatchOperation {
-    /// Applies it to `text`; `false` for a `test` that does not hold. `absent`: the value is there
-    /// for the sake of this patch alone.
+    /// Returns `false` if a `test` fails. `absent` means the key had no value before this patch.
     fn apply(&self, text: &mut String, absent: bool) -> Result<bool, String> {
         match self {
             Self::Add(to, value) => add(text, to, value.as_str())?,
@@ -154,7 +152,7 @@ impl PatchOperation {
             Self::Replace(at, value) => text.replace_range(find(text, at)?, value.as_str()),
             Self::Move(from, to) => {
                 if to.is_below(from) {
-                    return Err(format!("`{from}` cannot move into itself"));
+                    return Err(format!("`{from}` cannot be moved into itself"));
                 }
                 let value = slice(text, find(text, from)?).to_owned();
                 if from != to {
@@ -191,7 +189,7 @@ fn increment(text: &mut String, at: &Pointer, by: &str, absent: bool) -> Result<
     Ok(())
 }
 
-/// An integer without fraction and exponent.
+/// Parses a plain integer. `name` is used in the error message.
 fn integer(text: &str, name: &str) -> Result<BigInt, String> {
     let digits = text.strip_prefix('-').unwrap_or(text);
     let is_plain = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());

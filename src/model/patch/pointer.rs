@@ -1,4 +1,4 @@
-//! JSON pointers (RFC 6901): where in a value an operation applies.
+//! JSON Pointer (RFC 6901).
 
 use std::fmt;
 
@@ -6,33 +6,34 @@ use serde::Serialize;
 
 use crate::model::Invalid;
 
-/// The path to a part of a value: names of members and numbers of items. Empty: the whole value.
+/// A path of member names and array indexes. The empty path refers to the whole value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Pointer(Vec<String>);
 
 impl Pointer {
-    /// Reads a pointer.
+    /// Parses a pointer.
     ///
     /// # Errors
-    /// When it has not the form of one.
+    /// Fails if the leading `/` is missing or an escape is invalid.
     pub fn parse(text: &str) -> Result<Self, Invalid> {
         if text.is_empty() {
             return Ok(Self(Vec::new()));
         }
         let rule = Invalid(
-            "a pointer must be empty or start with `/`; in a name, escape `~` as `~0` and `/` as `~1`",
+            "a pointer must be empty or start with `/`; in a name, escape `~` as `~0` and `/` as \
+             `~1`",
         );
         let segments = text.strip_prefix('/').ok_or(rule)?.split('/');
         segments.map(unescape).collect::<Option<_>>().map(Self).ok_or(rule)
     }
 
-    /// Its parts, without escapes.
+    /// The unescaped segments.
     #[must_use]
     pub fn segments(&self) -> &[String] {
         &self.0
     }
 
-    /// Whether it leads to a part of what `other` leads to.
+    /// Whether this points to a descendant of `other`.
     pub(super) fn is_below(&self, other: &Self) -> bool {
         self.0.len() > other.0.len() && self.0.starts_with(&other.0)
     }

@@ -1,4 +1,4 @@
-//! Patches against the examples of their standards, and the text that they leave alone.
+//! Tests patches against the RFC examples and checks that untouched text is preserved.
 
 use bytes::Bytes;
 
@@ -12,7 +12,7 @@ fn plenty() -> Allowance {
     Allowance { value_bytes_max: usize::MAX, work_bytes: usize::MAX }
 }
 
-/// Reads the operations of a JSON patch, as the HTTP API does.
+/// Parses a JSON Patch document.
 fn operations(json: &str) -> Patch {
     let all: Vec<serde_json::Map<String, serde_json::Value>> = serde_json::from_str(json).unwrap();
     let operation = |one: &serde_json::Map<String, serde_json::Value>| {
@@ -200,7 +200,7 @@ fn what_a_patch_does_not_touch_keeps_its_text() {
 #[test]
 fn a_few_lines_cannot_make_a_value_of_any_size_nor_take_any_time() {
     let doubled = r#"{"op":"copy","from":"/a","path":"/a/-"}"#;
-    // small again at its end
+    // The final result is small. Only the intermediate values exceed the limit.
     let removed = r#"{"op":"remove","path":"/a"}"#;
     let copies = operations(&format!("[{},{removed}]", [doubled; 22].join(",")));
     let mut allowance = Allowance { value_bytes_max: 1 << 10, work_bytes: 1 << 30 };
@@ -236,5 +236,5 @@ fn a_merge_removes_replaces_and_adds_members_wherever_they_are() {
     let large = format!("{{{}}}", members.join(","));
     let mut allowance = Allowance { value_bytes_max: 1 << 20, work_bytes: 4 << 20 };
     let merged = Patch::Merge(text(&large)).apply(None, &mut allowance);
-    assert!(merged.is_ok_and(|merged| merged == large), "the work grows with the text alone");
+    assert!(merged.is_ok_and(|merged| merged == large), "the cost must be linear");
 }

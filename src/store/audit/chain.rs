@@ -1,8 +1,8 @@
-//! The chain: each line of an audit log has a number, and the hash of the line before.
+//! The audit log's hash chain.
 //!
-//! So a line cannot be changed, left out or put in without every later line, and the hash of the
-//! last one stands for all of them. Whoever can write the files can make the chain anew; only a
-//! [head](AuditHead) that was noted elsewhere shows that. Pure: no files, no clock.
+//! Each line has a sequence number and the hash of the previous line, so changing, removing or
+//! inserting a line breaks the chain. An attacker with write access could rebuild the whole chain.
+//! Detecting that requires a [head](AuditHead) that was saved elsewhere.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,16 +11,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::Timestamp;
 
-/// Number and hash of the last line; before the first one, zeros.
+/// The number and hash of the last line. All zeros for an empty log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditHead {
-    /// The number, from 1 on.
+    /// The line number, starting at 1.
     pub n: u64,
-    /// The BLAKE3 hash of the line, without its end.
+    /// The BLAKE3 hash of the line, excluding the newline.
     pub hash: [u8; 32],
 }
 
-/// A line, around what it event.
 #[derive(Serialize)]
 struct WrittenLine<'a, T> {
     n: u64,
@@ -30,7 +29,7 @@ struct WrittenLine<'a, T> {
     prev: &'a str,
 }
 
-/// What of a line the chain consists of.
+/// The fields needed to verify the chain.
 #[derive(Deserialize)]
 struct ReadLine<'a> {
     n: u64,
@@ -39,13 +38,13 @@ struct ReadLine<'a> {
 }
 
 impl AuditHead {
-    /// The hash in hexadecimal digits.
+    /// The hash as a hex string.
     #[must_use]
     pub fn hex(&self) -> String {
         blake3::Hash::from_bytes(self.hash).to_hex().to_string()
     }
 
-    /// Adds a line to `lines`, which becomes the last one.
+    /// Appends a line for `event` to `lines` and advances the head.
     #[expect(clippy::expect_used, reason = "encoding plain data into memory cannot fail")]
     pub(in crate::store) fn append(
         &mut self,
@@ -65,10 +64,7 @@ impl AuditHead {
         Self { n, hash: blake3::hash(line).into() }
     }
 
-    /// Follows the chain by one line, given without its end.
-    ///
-    /// # Errors
-    /// What disagrees; this stays as it is.
+    /// Verifies the next line, without its newline, and advances the head if it is valid.
     pub(in crate::store) fn follow(&mut self, line: &[u8]) -> Result<(), ChainFault> {
         let (after, expected) = (self.n, self.n + 1);
         let Ok(ReadLine { n, prev }) = serde_json::from_slice(line) else {
@@ -88,10 +84,7 @@ impl AuditHead {
         Ok(())
     }
 
-    /// Begins with the first line that is left: the lines before it are not known.
-    ///
-    /// # Errors
-    /// When it is no line.
+    /// Starts a chain at the oldest surviving line, whose predecessor cannot be checked.
     pub(in crate::store) fn begin(line: &[u8]) -> Result<Self, ChainFault> {
         match serde_json::from_slice(line) {
             Ok(ReadLine { n: 1, .. }) => {
@@ -118,33 +111,29 @@ impl FromStr for AuditHead {
         let parse = |(n, hash): (&str, &str)| n.parse().ok().zip(blake3::Hash::from_hex(hash).ok());
         match text.split_once(':').and_then(parse) {
             Some((n, hash)) if n > 0 => Ok(Self { n, hash: hash.into() }),
-            _ => Err("a head is N:HASH, the number of a line and its hash of 64 digits, as `GET \
-                      /cluster` and the log of the node show them"
+            _ => Err("expected N:HASH, a line number and its 64-digit hash, as shown by `GET \
+                      /cluster` and in the node's log"
                 .to_owned()),
         }
     }
 }
 
-/// Says which lines a fault is about, and "is" or "are".
+/// Formats "line 3 is" or "lines 3 to 5 are".
 pub(super) fn lines_are(first: u64, last: u64) -> String {
     if first == last { format!("line {first} is") } else { format!("lines {first} to {last} are") }
 }
 
-/// Where a chain breaks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(in crate::store) enum ChainFault {
-    #[error("what follows line {after} is no line of an audit log: it was changed or cut")]
+    #[error("the line after line {after} is not a valid audit line: it was changed or truncated")]
     Unreadable { after: u64 },
-    #[error("line {n} was changed: its hash is not the one that the log has of it")]
+    #[error("line {n} was changed: it does not match the hash chain")]
     Changed { n: u64 },
-    #[error("{} left out", lines_are(*first, *last))]
+    #[error("{} missing", lines_are(*first, *last))]
     LeftOut { first: u64, last: u64 },
-    #[error("after line {after} comes a line {n}, which was put in")]
+    #[error("a line numbered {n} was inserted after line {after}")]
     PutIn { after: u64, n: u64 },
-    #[error(
-        "line {n} is not the one that was noted: it or a line before it was changed, and the log \
-         made anew from there on"
-    )]
+    #[error("line {n} does not match the given head: the log was rewritten at or before this line")]
     NotAsNoted { n: u64 },
 }
 
@@ -161,14 +150,14 @@ mod tests {
         }
         let text = String::from_utf8(text).unwrap();
         let lines: Vec<&str> = text.lines().collect();
-        assert_eq!(lines.len(), 4, "a line is a line, whatever the key");
+        assert_eq!(lines.len(), 4, "newlines in keys must be escaped");
         let follow = |lines: &[&str]| {
             let mut at = AuditHead::begin(lines[0].as_bytes())?;
             lines[1..].iter().try_for_each(|line| at.follow(line.as_bytes()))?;
             Ok(at)
         };
         assert_eq!(follow(&lines), Ok(head));
-        assert_eq!(follow(&lines[1..]), Ok(head), "the beginning may be gone");
+        assert_eq!(follow(&lines[1..]), Ok(head), "a chain can start at any line");
         let changed = lines[1].replace("\"b", "\"x");
         let (again, unlike) = (lines[1], lines[2].replace("\"n\":3", "\"n\":7"));
         for (lines, fault) in [

@@ -1,5 +1,4 @@
-//! Keeps the files of the audit log as they should be: appends the lines that the store holds, and
-//! those of refused accesses.
+//! The background task that writes queued audit lines to the log files.
 
 use std::fs;
 use std::io;
@@ -21,33 +20,32 @@ use super::queue::{lines_in, visit_blocks};
 use crate::model::Timestamp;
 use crate::store::{Shared, Store};
 
-/// How often lines are copied. Each time costs a sync, which the writer does not wait for.
+/// Each flush costs an fsync, although the writer never waits for it.
 const COPY_EVERY: Duration = Duration::from_secs(1);
-/// How often the log of the node names the last line.
 const LOG_HEADS_EVERY: Duration = Duration::from_secs(3600);
-/// How much is read from the store at once, about.
+/// The approximate size of one read from the store.
 const PART_BYTES: usize = 1 << 20;
-/// Refused accesses take at most this part of what writes may.
+/// The refusal log's size limit is the write log's limit divided by this.
 const REFUSALS_PART: u64 = 8;
-/// How the directories begin into which a log is put aside, and how many of them stay.
+/// The directory name prefix of archived logs, and how many to keep.
 const ASIDE: &str = "audit-until-";
 const ASIDE_MAX: usize = 3;
 
-/// The part that writes the files. After a failure it opens them anew.
+/// The task's state. The files are reopened after any failure.
 #[derive(Default)]
 struct Copier {
     dir: PathBuf,
     writes: Option<ChainFiles>,
     refusals: Option<ChainFiles>,
-    /// The last line of refused accesses, once it was read.
+    /// Loaded from the files on first use.
     refusals_head: Option<AuditHead>,
-    /// Why the last attempt failed, as the log has it.
+    /// The last error logged, kept to avoid repeating it.
     failure: Option<String>,
     logged_at: Option<Instant>,
 }
 
 impl Store {
-    /// Keeps the files of the audit log in `dir`, until `stop`; without such a log, does nothing.
+    /// Flushes the audit log to `dir` until `stop` is cancelled. Idles if auditing is disabled.
     pub async fn keep_audited(self, dir: PathBuf, stop: CancellationToken) {
         let mut copier = Copier { dir, ..Copier::default() };
         while self.is_audited() {
@@ -73,7 +71,7 @@ impl Copier {
         match copied.and_then(|rotated| self.write_refusals(shared, log).map(|()| rotated)) {
             Ok(rotated) => {
                 if self.failure.take().is_some() {
-                    tracing::info!("the files of the audit log are written again");
+                    tracing::info!("the audit log is writable again");
                 }
                 self.log_heads(log, rotated, shared.clock.instant());
             }
@@ -83,8 +81,8 @@ impl Copier {
                 if self.failure.as_ref() != Some(&why) {
                     tracing::error!(
                         why,
-                        "cannot write the audit log in {dir}: free space, or make the directory \
-                         writable; the database keeps up to audit.bytes_max of lines until then"
+                        "cannot write the audit log in {dir}: free up space or make the directory \
+                         writable; until then, the database buffers up to audit.bytes_max of lines"
                     );
                     self.failure = Some(why);
                 }
@@ -92,7 +90,7 @@ impl Copier {
         }
     }
 
-    /// Appends what the store holds and the files lack. Answers whether a new file began.
+    /// Appends the lines that are not in the files yet. Returns whether a new file was started.
     fn copy_writes(&mut self, shared: &Shared, log: &AuditLog) -> io::Result<bool> {
         let last = log.queue().head.n;
         let mut files = match self.writes.take().filter(|files| check_intact(files, &self.dir)) {
@@ -115,8 +113,8 @@ impl Copier {
                 if first > next {
                     let which = lines_are(next, first - 1);
                     tracing::error!(
-                        "{which} missing in the audit log: its files were changed, or could not be \
-                         written for too long, and the database no longer has them"
+                        "{which} missing from the audit log: the files were modified or \
+                         unwritable for too long, and the database no longer has a copy"
                     );
                 }
                 rotated |= files.append(first, &lines)?;
@@ -125,7 +123,7 @@ impl Copier {
         }
         if next > log.copied() + 1 {
             files.sync()?;
-            // else the next copy finds that, and repeats these lines
+            // If the file was replaced meanwhile, the next flush has to write these lines again.
             if files.is_intact() {
                 log.copied.store(next - 1, Ordering::Relaxed);
             }
@@ -134,8 +132,7 @@ impl Copier {
         Ok(rotated)
     }
 
-    /// Opens the files to go on where they end. What they have lost is copied again, as far as the
-    /// store still holds it.
+    /// Opens the files for appending. Any lines they have lost are rewritten if still in the store.
     fn open_writes(&self, log: &AuditLog, last: u64, now: Timestamp) -> io::Result<ChainFiles> {
         let mut found = last_line(&self.dir, WRITES)?.unwrap_or_default().n;
         if found > last {
@@ -169,34 +166,33 @@ impl Copier {
         Ok(())
     }
 
-    /// Names the last lines in the log of the node, each hour and when a file is full: a log whose
-    /// end is cut looks whole.
+    /// Logs the heads hourly and on rotation. Truncation can't be detected from the files alone.
     fn log_heads(&mut self, log: &AuditLog, rotated: bool, now: Instant) {
         let heads = [Some(log.queue().head), self.refusals_head];
         let [head, refusals_head] = heads.map(|head| head.filter(|head| head.n > 0).map(display));
         let is_due = self.logged_at.is_none_or(|logged_at| now - logged_at >= LOG_HEADS_EVERY);
         if rotated || is_due && (head.is_some() || refusals_head.is_some()) {
             self.logged_at = Some(now);
-            tracing::info!(head, refusals_head, "the last lines of the audit log");
+            tracing::info!(head, refusals_head, "audit log heads");
         }
     }
 }
 
-/// Whether the open files are as this node left them; warns if not.
+/// Logs a warning and returns `false` if the active file was modified externally.
 fn check_intact(files: &ChainFiles, dir: &Path) -> bool {
     let is_intact = files.is_intact();
     if !is_intact {
         let dir = dir.display();
         tracing::warn!(
-            "somebody replaced, cut or removed a file of the audit log in {dir} while this node \
-             wrote it; the log goes on, and `kvs audit verify {dir}` says whether lines are missing"
+            "an audit log file in {dir} was replaced, truncated or removed while in use; logging \
+             continues, but run `kvs audit verify {dir}` to check for missing lines"
         );
     }
     is_intact
 }
 
-/// Puts the files aside whole, as they have lines that the database does not know: it was set back
-/// to an earlier state, and gives these numbers again. Of the logs put aside the latest stay.
+/// Archives a log that is ahead of the database and prunes older archives. This happens after a
+/// rollback, when the database is about to reuse line numbers.
 fn set_aside(dir: &Path, last: u64, now: Timestamp) -> io::Result<()> {
     let aside = dir.with_file_name(format!("{ASIDE}{}", now.rfc3339().replace(':', "")));
     let mut before = Vec::new();
@@ -212,8 +208,8 @@ fn set_aside(dir: &Path, last: u64, now: Timestamp) -> io::Result<()> {
     fs::rename(dir, &aside)?;
     let aside = aside.display();
     tracing::warn!(
-        "the audit log goes on behind line {last}, which is the last that the database knows: it \
-         was set back; the files are kept in {aside}"
+        "the database was rolled back, so the audit log resumes after line {last}; the old files \
+         were moved to {aside}"
     );
     Ok(())
 }
@@ -250,7 +246,7 @@ mod tests {
             }
             assert_eq!(found(&dir, opened.store.audit_head()), (1, writes));
             let queue = opened.store.shared.audit.as_ref().unwrap().queue();
-            assert_eq!(queue.first, writes, "the store frees what the files have");
+            assert_eq!(queue.first, writes, "flushed lines are freed");
             opened.close();
         }
         let dirs = fs::read_dir(home.path()).unwrap().map(|entry| entry.unwrap().path());
@@ -273,7 +269,7 @@ mod tests {
             write().await;
             copier.copy(&store.shared);
         }
-        // as `sed -i` does, before and after the last line was copied
+        // Replace the file the way `sed -i` does, both before and after the last line is flushed.
         let replace = |text: &str| {
             fs::write(home.path().join("edited"), text).unwrap();
             fs::rename(home.path().join("edited"), &file).unwrap();
@@ -291,7 +287,7 @@ mod tests {
         assert_eq!(found(&dir, store.audit_head()), (1, 4));
         fs::remove_file(&file).unwrap();
         copier.copy(&store.shared);
-        assert_eq!(found(&dir, store.audit_head()), (4, 4), "the store holds the last one alone");
+        assert_eq!(found(&dir, store.audit_head()), (4, 4), "the store only has the last line");
         opened.close();
     }
 

@@ -1,7 +1,7 @@
-//! The files of one chain: `NAME-N.ndjson`, where N is the number of the first line.
+//! Audit log files, named `NAME-N.ndjson` after the chain and the number of their first line.
 //!
-//! Lines are written at their place. After a crash those that were not synced are written once more
-//! over what is left of them, so that a program which follows the files sees each line once.
+//! After a crash, unsynced lines are rewritten at their original offsets, so a program that tails
+//! the files sees each line exactly once.
 
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
@@ -13,13 +13,12 @@ use super::chain::AuditHead;
 
 /// The chain of accepted writes.
 pub(super) const WRITES: &str = "writes";
-/// The chain of refused accesses.
+/// The chain of denied requests.
 pub(super) const REFUSALS: &str = "refusals";
 
-/// A full log consists of about this many files; the oldest goes as a whole.
+/// A full log has about this many files. Space is reclaimed by deleting the oldest one.
 const FILES: u64 = 8;
 
-/// A file of a chain.
 pub(super) struct ChainFile {
     /// The number of its first line.
     pub first: u64,
@@ -27,7 +26,7 @@ pub(super) struct ChainFile {
     pub bytes: u64,
 }
 
-/// The files of a chain in `dir`, in order; none without the directory.
+/// Lists a chain's files, oldest first. A missing directory counts as empty.
 pub(super) fn list(dir: &Path, name: &str) -> io::Result<Vec<ChainFile>> {
     let mut files = Vec::new();
     let entries = match fs::read_dir(dir) {
@@ -44,13 +43,13 @@ pub(super) fn list(dir: &Path, name: &str) -> io::Result<Vec<ChainFile>> {
     Ok(files)
 }
 
-/// The number in the name of a file of the chain `name`.
+/// Extracts the first line number from a file name.
 fn first_of(file: &str, name: &str) -> Option<u64> {
     file.strip_prefix(name)?.strip_prefix('-')?.strip_suffix(".ndjson")?.parse().ok()
 }
 
-/// Visits the whole lines of a file, each with the place where it ends, until `visit` gives
-/// `false`. Gives what is left behind them.
+/// Calls `visit` with each complete line and its end offset until it returns `false`. Returns the
+/// incomplete last line, if one was reached.
 pub(super) fn visit_lines(
     path: &Path,
     mut visit: impl FnMut(&[u8], u64) -> bool,
@@ -67,7 +66,7 @@ pub(super) fn visit_lines(
     }
 }
 
-/// The last whole line in the files of a chain.
+/// Returns the head for the last complete line in a chain's files.
 pub(super) fn last_line(dir: &Path, name: &str) -> io::Result<Option<AuditHead>> {
     for file in list(dir, name)?.iter().rev() {
         let mut last = None;
@@ -82,7 +81,7 @@ pub(super) fn last_line(dir: &Path, name: &str) -> io::Result<Option<AuditHead>>
     Ok(None)
 }
 
-/// The files of one chain, to be written.
+/// Appends to a chain's files and rotates them.
 pub(super) struct ChainFiles {
     dir: PathBuf,
     name: &'static str,
@@ -94,7 +93,7 @@ pub(super) struct ChainFiles {
 }
 
 impl ChainFiles {
-    /// Opens the files to go on with line `next`. What they have from there on is written again.
+    /// Opens the files to continue at line `next`, overwriting anything from that line onward.
     pub fn open(dir: &Path, name: &'static str, bytes_max: u64, next: u64) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         let mut files = list(dir, name)?;
@@ -110,7 +109,7 @@ impl ChainFiles {
                     end.is_none()
                 })?;
             }
-            // where the line before is missing, the file stays as it is, and a new one begins
+            // If the preceding line is missing, leave this file alone and start a new one.
             if let Some(end) = end {
                 active = Some(OpenOptions::new().write(true).open(&last.path)?);
                 last.bytes = end;
@@ -119,8 +118,8 @@ impl ChainFiles {
         Ok(Self { dir: dir.to_owned(), name, bytes_max, files: files.into(), active })
     }
 
-    /// Whether the file that grows is still at its path, with all its lines. An editor puts another
-    /// one there, even if it changes nothing.
+    /// Whether the active file is still in place and has not been truncated. Editors replace a file
+    /// on save even if nothing changed.
     pub fn is_intact(&self) -> bool {
         let (Some(file), Some(last)) = (&self.active, self.files.back()) else {
             return self.dir.exists();
@@ -131,9 +130,9 @@ impl ChainFiles {
         })
     }
 
-    /// Adds lines, of which the first has the number `first`. Answers whether a new file began.
+    /// Appends lines numbered from `first`. Returns whether a new file was started.
     pub fn append(&mut self, first: u64, lines: &[u8]) -> io::Result<bool> {
-        assert!(lines.ends_with(b"\n"), "the files get whole lines");
+        assert!(lines.ends_with(b"\n"), "only complete lines can be appended");
         let (bytes, file_bytes_max) = (lines.len() as u64, self.bytes_max / FILES);
         let is_full = |last: &ChainFile| last.bytes > 0 && last.bytes + bytes > file_bytes_max;
         let rotates = self.active.is_none() || self.files.back().is_some_and(is_full);
@@ -155,7 +154,7 @@ impl ChainFiles {
             && let Some(oldest) = self.files.pop_front()
         {
             match fs::remove_file(oldest.path) {
-                // somebody was faster
+                // An operator may have deleted it already.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 removed => removed?,
             }
@@ -167,7 +166,7 @@ impl ChainFiles {
         File::open(&self.dir)?.sync_all()
     }
 
-    /// Makes all lines durable, and cuts off what was left behind them.
+    /// Truncates any leftovers after the last line and syncs the file.
     pub fn sync(&mut self) -> io::Result<()> {
         let (Some(file), Some(last)) = (&self.active, self.files.back()) else { return Ok(()) };
         if file.metadata()?.len() > last.bytes {

@@ -1,7 +1,7 @@
-//! Refused accesses between two looks of the part that writes them, which come about each second.
+//! Buffers denied requests between flushes, which happen about once a second.
 //!
-//! However many there are, what is kept of them is bounded: the first of each address get a line
-//! each, the others are counted.
+//! The buffer is bounded. The first few requests from each address are logged individually, and the
+//! rest are only counted.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -12,42 +12,42 @@ use super::Author;
 use super::chain::AuditHead;
 use crate::model::Timestamp;
 
-/// How many refusals of one address get a line.
+/// The maximum number of individual lines per address and flush.
 const ADDRESS_LINES_MAX: u64 = 10;
-/// How many of all addresses do.
+/// The maximum number of individual lines per flush.
 const LINES_MAX: usize = 100;
-/// How many addresses are counted apart; the rest is counted together.
+/// Addresses beyond this limit share a single counter.
 const ADDRESSES_MAX: usize = 100;
 
-/// A refused access.
+/// A denied request.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct RefusedAccess {
-    /// The status of the answer.
+    /// The HTTP status of the response.
     pub status: u16,
-    /// Why: the code of the answer.
+    /// The error code in the response.
     pub code: &'static str,
-    /// The scope that the token lacks, if that is why.
+    /// The required scope, if the token lacked it.
     pub missing_scope: Option<String>,
-    /// Whose it was, as far as the token is genuine.
+    /// The client. Token claims are only included if the signature is valid.
     #[serde(flatten)]
     pub author: Author,
-    /// The path that was asked for, as it came.
+    /// The raw request path.
     pub path: String,
 }
 
-/// Refusals that got no line of their own.
+/// A summary line for requests that were only counted.
 #[derive(Serialize)]
 struct FurtherRefusals {
     further: u64,
-    /// `null` for those of many addresses.
+    /// `null` for the shared counter.
     address: Option<IpAddr>,
 }
 
-/// The refusals since the last look.
+/// The requests denied since the last flush.
 #[derive(Default)]
 pub(super) struct RefusalWindow {
     lines: Vec<(Timestamp, RefusedAccess)>,
-    /// How many came from each address, and how many of them have no line.
+    /// For each address, the total number of requests and the number not logged individually.
     counts: HashMap<Option<IpAddr>, (u64, u64)>,
 }
 
@@ -72,7 +72,7 @@ impl RefusalWindow {
         self.counts.is_empty()
     }
 
-    /// The lines of all, behind `head`.
+    /// Serializes the buffer as log lines and advances `head`.
     pub fn write(self, now: Timestamp, head: &mut AuditHead) -> Vec<u8> {
         let mut text = Vec::new();
         for (at, refusal) in &self.lines {
@@ -109,7 +109,7 @@ mod tests {
         let further = text.lines().filter_map(|line| {
             serde_json::from_str::<serde_json::Value>(line).unwrap()["further"].as_u64()
         });
-        assert_eq!(lines + further.sum::<u64>(), 101_000, "each is told or counted");
+        assert_eq!(lines + further.sum::<u64>(), 101_000, "each is logged or counted");
         assert_eq!(text.lines().count() as u64, head.n);
     }
 }

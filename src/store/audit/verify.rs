@@ -1,4 +1,4 @@
-//! Verifies the files of an audit log: finds the first line that was changed, cut or left out.
+//! Finds the first modified, truncated or missing line in an audit log.
 
 use std::io;
 use std::path::Path;
@@ -6,27 +6,25 @@ use std::path::Path;
 use super::chain::{AuditHead, ChainFault, lines_are};
 use super::files::{self, REFUSALS, WRITES, visit_lines};
 
-/// After how many lines the progress is told again.
+/// The number of lines between progress reports.
 const PROGRESS_LINES: u64 = 10_000;
 
-/// What to do where a line is not as it was written.
-const CHANGED: &str = "somebody changed the files, or the disk is damaged; compare with a copy";
-/// What to do where the end is missing.
-const CUT: &str = "a node adds them within a second, or when it starts; else somebody cut the file";
-/// What to do where the line of a head is missing.
-const GONE: &str = "the oldest lines make room; name a later head";
+const CHANGED: &str = "the files were modified or the disk is damaged; compare with a copy";
+const CUT: &str =
+    "the file was truncated, unless the node has yet to flush (every second and at startup)";
+const GONE: &str = "old lines are rotated out; use a more recent head";
 
 /// One of the chains of an audit log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AuditChain {
     /// Accepted writes.
     Writes,
-    /// Refused accesses.
+    /// Denied requests.
     Refusals,
 }
 
 impl AuditChain {
-    /// Its name, with which its files begin.
+    /// The chain's file name prefix.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -36,22 +34,22 @@ impl AuditChain {
     }
 }
 
-/// What the files of a chain hold.
+/// The result of verifying a chain.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VerifiedChain {
-    /// The first line that is left; 0 without any.
+    /// The number of the oldest surviving line, or 0 if there are none.
     pub first: u64,
     /// The last good line.
     pub last: AuditHead,
-    /// The first thing that is wrong.
+    /// The first problem found, including the file name and a suggested fix.
     pub fault: Option<String>,
 }
 
-/// Verifies the files of `chain` in `dir`, against a head that was `noted` before. Tells how many
-/// lines were read.
+/// Verifies the files of `chain` in `dir`, optionally against a previously `noted` head. `progress`
+/// receives the number of lines read so far.
 ///
 /// # Errors
-/// When a file cannot be read.
+/// Fails if a file cannot be read.
 pub fn verify(
     dir: &Path,
     chain: AuditChain,
@@ -72,7 +70,7 @@ pub fn verify(
             let last = done.last;
             changed = done.take(line, begin, noted).err();
             match changed {
-                // what the line after it has proved
+                // A modified line is only exposed by its successor, so back up one line.
                 Some(ChainFault::Changed { n }) if n == last.n => {
                     (done.first, done.last) = (done.first.min(before.n), before);
                 }
@@ -84,7 +82,7 @@ pub fn verify(
             return Ok(done.with(&latest, &problem.to_string(), CHANGED));
         }
         if !rest.is_empty() {
-            let problem = format!("line {} is cut in the middle", done.last.n + 1);
+            let problem = format!("line {} is incomplete", done.last.n + 1);
             return Ok(done.with(&latest, &problem, CUT));
         }
     }
@@ -94,7 +92,7 @@ pub fn verify(
             done.with(&latest, &format!("{missing} missing at the end"), CUT)
         }
         Some(noted) if noted.n < done.first => {
-            let problem = format!("line {}, which was noted, is no longer there", noted.n);
+            let problem = format!("line {}, the given head, is no longer in the log", noted.n);
             done.with(&latest, &problem, GONE)
         }
         _ => done,
@@ -106,7 +104,7 @@ impl VerifiedChain {
         Self { fault: Some(format!("{}: {problem}; {advice}", file.display())), ..self }
     }
 
-    /// Takes the next line. The first one is `begin`, as the name of its file says.
+    /// Verifies the next line. `begin` is the first line number according to the file name.
     fn take(
         &mut self,
         line: &[u8],
@@ -141,7 +139,7 @@ mod tests {
     use crate::model::Timestamp;
     use crate::store::audit::files::ChainFiles;
 
-    /// Writes lines to `dir`, each as a group has them; gives their heads.
+    /// Appends lines one at a time and returns the head after each.
     fn write(dir: &Path, bytes_max: u64, lines: u64) -> Vec<AuditHead> {
         let mut files = ChainFiles::open(dir, WRITES, bytes_max, 1).unwrap();
         let (mut head, mut heads) = (AuditHead::default(), Vec::new());
@@ -179,13 +177,13 @@ mod tests {
         for (text, noted, good, problem) in [
             (whole.replacen("\"n\":5,", "\"n\":5, ", 1), None, 4, "line 5 was changed"),
             (whole.replacen("\"k\"", "\"x\"", 1), None, 0, "line 1 was changed"),
-            (without(0..5), None, 0, "lines 1 to 5 are left out"),
-            (without(6..8), None, 6, "lines 7 to 8 are left out"),
-            (whole[..whole.len() - 9].to_owned(), None, 19, "line 20 is cut in the middle"),
-            // only a head can tell
+            (without(0..5), None, 0, "lines 1 to 5 are missing"),
+            (without(6..8), None, 6, "lines 7 to 8 are missing"),
+            (whole[..whole.len() - 9].to_owned(), None, 19, "line 20 is incomplete"),
+            // Only a saved head can reveal this.
             (without(15..20), None, 15, ""),
             (without(15..20), Some(heads[19]), 15, "lines 16 to 20 are missing at the end"),
-            (whole.clone(), Some(AuditHead { n: 7, hash: [7; 32] }), 6, "line 7 is not the one"),
+            (whole.clone(), Some(AuditHead { n: 7, hash: [7; 32] }), 6, "line 7 does not match"),
         ] {
             fs::write(&file, text).unwrap();
             let (first, last, fault) = found(dir, noted);
@@ -204,12 +202,12 @@ mod tests {
         assert!((4 << 10..=8 << 10).contains(&bytes), "{bytes} bytes");
         let (first, last, fault) = found(dir, heads.last().copied());
         assert!(first > 300 && last == 400 && fault.is_empty(), "{first} to {last}: {fault}");
-        let gone = format!("line {}, which was noted, is no longer there", first - 1);
+        let gone = format!("line {}, the given head, is no longer in the log", first - 1);
         assert_eq!(found(dir, Some(heads[usize::try_from(first).unwrap() - 2])).2, gone);
-        // a file in the middle
+        // Remove a file from the middle.
         let files = files::list(dir, WRITES).unwrap();
         fs::remove_file(&files[2].path).unwrap();
-        let gone = format!("lines {} to {} are left out", files[2].first, files[3].first - 1);
+        let gone = format!("lines {} to {} are missing", files[2].first, files[3].first - 1);
         assert_eq!(found(dir, None).2, gone);
     }
 
@@ -219,7 +217,7 @@ mod tests {
         let heads = write(dir.path(), 1 << 20, 20);
         let file = dir.path().join("writes-000000000001.ndjson");
         let whole = fs::read(&file).unwrap();
-        // the power went: the end is a hole
+        // Simulate a power failure that leaves zeros at the end.
         let mut torn = whole.clone();
         let last = whole.len() - 100;
         torn[last..].fill(0);

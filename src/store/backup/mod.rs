@@ -1,13 +1,13 @@
-//! Backups: copies of a node's data, made while it works.
+//! Online backups.
 //!
 //! ```text
-//!     NAME/backup.json    what the backup is, and the size and hash of each file
-//!     NAME/db-1/          the database as it stood at one moment
+//! NAME/backup.json    the manifest, with the size and hash of each file
+//! NAME/db-1/          a point-in-time copy of the database
 //! ```
-//! Promises that a directory with `backup.json` is a whole backup, in which everything agreed when
-//! it was made: that file comes last, and the directory gets its name only then. Files are links to
-//! those of the database where both lie on one file system, so a backup there takes little room at
-//! first.
+//!
+//! The manifest is written last, after the copy has been verified, and only then is the directory
+//! renamed into place. A directory with a manifest is therefore always a complete backup. Files are
+//! hard-linked where possible, so a backup on the same file system initially uses little space.
 
 mod restore;
 
@@ -29,34 +29,32 @@ use super::verify::{VerifyNews, verify};
 use crate::clock::Clock;
 use crate::model::Timestamp;
 
-/// The file that describes a backup.
 const MANIFEST: &str = "backup.json";
-/// The format of `backup.json`.
+/// The manifest's format version.
 const FORMAT: u32 = 1;
-/// What the names of unfinished backups and restored databases end with.
+/// The suffix of a directory that is still being backed up or restored.
 const PARTIAL: &str = ".partial";
-/// How a copy is opened: it is read once, beside a node that needs its memory.
+/// A copy is only read once, so a small cache will do and leaves memory for the running node.
 const COPY: RocksSettings = RocksSettings { cache_bytes: 8 << 20, data_files_max: 64, sync: true };
 
-/// What a backup is.
+/// A backup's manifest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backup {
     format: u32,
-    /// When it was made, by the clock of its node.
+    /// When the backup was taken, according to the node's clock.
     #[serde(with = "rfc3339")]
     pub made_at: Timestamp,
-    /// The id of its node.
+    /// The node that was backed up.
     pub node: Uuid,
-    /// The cluster of the data; `None` for those of a node that was never part of one.
+    /// The node's cluster, or `None` if it never joined one.
     pub cluster: Option<Uuid>,
-    /// Whether the node made it by itself (`backup.every`), and deletes it when its time is over.
+    /// Whether `backup.every` triggered this backup. Only scheduled backups are pruned.
     pub scheduled: bool,
-    /// Live records.
+    /// The number of live records.
     pub keys: u64,
     files: BTreeMap<String, FileSum>,
 }
 
-/// What a file must hold.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct FileSum {
     bytes: u64,
@@ -64,21 +62,20 @@ struct FileSum {
     blake3: String,
 }
 
-/// Times as people write them.
 mod rfc3339 {
     use serde::de::Error as _;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
     use crate::model::Timestamp;
 
-    #[expect(clippy::trivially_copy_pass_by_ref, reason = "the signature that serde demands")]
+    #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
     pub fn serialize<S: Serializer>(at: &Timestamp, to: S) -> Result<S::Ok, S::Error> {
         at.rfc3339().serialize(to)
     }
 
     pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Timestamp, D::Error> {
         let text = String::deserialize(from)?;
-        Timestamp::from_rfc3339(&text).ok_or_else(|| D::Error::custom("not a time"))
+        Timestamp::from_rfc3339(&text).ok_or_else(|| D::Error::custom("invalid time"))
     }
 }
 
@@ -87,65 +84,65 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-/// Why there is no backup. Nothing is left of it but, at most, a directory that ends with
-/// `.partial`, which the next attempt under that name removes.
+/// Why a backup or restore failed. It may leave a `.partial` directory behind, which the next
+/// attempt removes.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// One has that name already.
-    #[error("{0} is there already; choose another name")]
+    /// A backup with this name already exists.
+    #[error("{0} already exists; choose another name")]
     Exists(PathBuf),
     /// The database cannot be copied, or its copy cannot be read.
     #[error("the database cannot be copied: {0}")]
     Engine(#[from] EngineError),
-    /// A file or directory cannot be written.
+    /// A file or directory cannot be read or written.
     #[error(transparent)]
     File(#[from] io::Error),
-    /// The copy cannot be verified.
+    /// The copy cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The directory is no backup.
+    /// The directory has no usable manifest.
     #[error(
-        "{0} is no backup: `backup.json` is missing, damaged, or of a newer kvs; name a directory \
-         that `kvs backup` made"
+        "{0} is not a backup: `backup.json` is missing, damaged or from a newer version of kvs; \
+         use a directory created by `kvs backup`"
     )]
     NoBackup(PathBuf),
-    /// A file of it does not hold what it held when the backup was made.
+    /// A file in the backup does not match the manifest.
     #[error("{0} is {1}; use another backup")]
     Damaged(PathBuf, &'static str),
-    /// There are data already.
-    #[error("{0} holds the data of a node; name an empty directory")]
+    /// The restore target already contains a database.
+    #[error("{0} already contains a node's data; use an empty directory")]
     NotEmpty(PathBuf),
-    /// The new cluster is the one of the backup.
+    /// The new cluster would have the same id as the old one.
     #[error(
-        "the secret file is that of the cluster that the backup belongs to; make another one with \
-         `kvs gossip-key new`, or its old members could meet the new ones"
+        "this secret file belongs to the cluster that was backed up; create a new one with `kvs \
+         gossip-key new` so that old members cannot join the new cluster"
     )]
     SameCluster,
-    /// The data of the node disagree, and so does the copy.
-    #[error("{found} entries of the data disagree, the first: {first}; see `kvs verify`")]
+    /// The node's data failed verification.
+    #[error("found {found} inconsistent entries (first: {first}); see `kvs verify`")]
     Disagrees {
-        /// How many.
+        /// The number of inconsistent entries.
         found: u64,
-        /// What disagrees.
+        /// The first inconsistency.
         first: String,
     },
 }
 
 impl Backup {
-    /// The bytes of all its files.
+    /// The total size of the backup's files.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.files.values().map(|file| file.bytes).sum()
     }
 
-    /// Reads what `dir` says of itself; `None` where that is no whole backup that this kvs knows.
+    /// Reads the manifest in `dir`. Returns `None` if it is missing, corrupt or unsupported.
     fn of(dir: &Path) -> Option<Self> {
         let text = fs::read(dir.join(MANIFEST)).ok()?;
         serde_json::from_slice(&text).ok().filter(|found: &Self| found.format == FORMAT)
     }
 }
 
-/// The backups below `dir` by their names, the latest first.
+/// Lists the backups in `dir` with their names, newest first.
 #[must_use]
 pub fn list(dir: &Path) -> Vec<(String, Backup)> {
     let mut found = Vec::new();
@@ -158,19 +155,19 @@ pub fn list(dir: &Path) -> Vec<(String, Backup)> {
     found
 }
 
-/// How many entries of a directory are looked at for backups.
+/// The maximum number of directory entries that [`list`] examines.
 const LISTED_MAX: usize = 10_000;
 
-/// Deletes the backups below `dir` that were made by schedule, but for the latest `keep`.
+/// Deletes all but the newest `keep` scheduled backups in `dir`.
 ///
 /// # Errors
-/// When one cannot be deleted.
+/// Fails if a backup cannot be deleted.
 pub fn delete_old(dir: &Path, keep: usize) -> Result<(), BackupError> {
-    assert!(keep > 0, "the latest backup stays");
+    assert!(keep > 0, "the latest backup must be kept");
     let scheduled = list(dir).into_iter().filter(|(_, backup)| backup.scheduled);
     for (name, _) in scheduled.skip(keep) {
         let path = dir.join(name);
-        // without it the rest is no backup, whatever happens meanwhile
+        // Remove the manifest first, so a half-deleted backup never looks complete.
         remove(&path.join(MANIFEST), |path| fs::remove_file(path))?;
         remove(&path, |path| fs::remove_dir_all(path))?;
     }
@@ -185,8 +182,8 @@ fn remove(path: &Path, how: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> 
 }
 
 impl Store {
-    /// Makes a backup in the new directory `dir`, and verifies it. Takes as long as reading all
-    /// data; reads and writes go on. One at a time: a second one waits.
+    /// Creates and verifies a backup in the new directory `dir`. This reads all the data but does
+    /// not block reads or writes. Concurrent backups run one after another.
     ///
     /// # Errors
     /// See [`BackupError`].
@@ -209,13 +206,13 @@ impl Store {
             Ok(backup)
         });
         if made.is_err() {
-            // the next attempt would do it, but the disk may be full
+            // Don't leave this to the next attempt, because the disk may be full.
             let _ = fs::remove_dir_all(&partial);
         }
         made
     }
 
-    /// Copies the database into the new directory `dir`, verifies the copy and describes it.
+    /// Copies the database into `dir`, verifies the copy and writes the manifest.
     fn fill(&self, dir: &Path, scheduled: bool) -> Result<Backup, BackupError> {
         fs::create_dir_all(dir).map_err(at(dir))?;
         let (database, made_at) = (dir.join(DATABASE_DIR), self.shared.clock.now());
@@ -243,7 +240,7 @@ impl Store {
     }
 }
 
-/// Verifies a copy; returns how many live records it has.
+/// Verifies a copy and returns the number of live records.
 fn verified(database: &Path) -> Result<u64, BackupError> {
     let engine = Rocks::open_unchanged(database, COPY)?;
     let mut first = None;
@@ -259,13 +256,13 @@ fn verified(database: &Path) -> Result<u64, BackupError> {
     }
 }
 
-/// The files of a database that count, with what they hold, after syncing each.
+/// Syncs and hashes the database's files.
 fn sums(database: &Path) -> io::Result<BTreeMap<String, FileSum>> {
     let mut sums = BTreeMap::new();
     for entry in fs::read_dir(database)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        // RocksDB's log for people, and its lock
+        // RocksDB's lock file and info logs contain no data.
         if name == "LOCK" || name.starts_with("LOG") {
             continue;
         }
@@ -282,13 +279,13 @@ fn sync_and_hash(path: &Path) -> io::Result<FileSum> {
     Ok(FileSum { bytes, blake3: hasher.finalize().to_string() })
 }
 
-/// Makes the name of `path` durable.
+/// Syncs the directory that contains `path`.
 fn sync_dir(path: &Path) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
     File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
 }
 
-/// A name for a backup that is made at this moment, as in `2026-12-20T223000Z`.
+/// Returns a backup name based on the current time, such as `2026-12-20T223000Z`.
 #[must_use]
 pub fn name_at(clock: &Clock) -> String {
     let text = clock.now().rfc3339().replace(':', "");

@@ -1,7 +1,8 @@
-//! Restoring: a backup becomes the data directory of a node that does not run yet.
+//! Restores a backup into a new data directory.
 //!
-//! The result is an old data directory like any other: its first session brings what it missed and
-//! removes what was deleted since. The first node of a new cluster also takes a new id.
+//! The restored node behaves like one that has been offline. Its first session fetches the writes
+//! it missed and removes the keys that were deleted in the meantime. A node that starts a new
+//! cluster also gets a new id.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,9 +19,8 @@ use crate::store::engine::Engine;
 use crate::store::meta;
 use crate::store::rocks::{DATABASE_DIR, Rocks, database_dir};
 
-/// Makes the backup in `from` the data of a node, in `data_dir`. `new_cluster` is the id of a new
-/// cluster that begins with it; without one the node goes back to its own. `progress` gets the bytes
-/// copied so far.
+/// Restores the backup in `from` into `data_dir`. The node rejoins its old cluster unless
+/// `new_cluster` is set. `progress` receives the number of bytes copied so far.
 ///
 /// # Errors
 /// See [`BackupError`].
@@ -43,7 +43,7 @@ pub fn restore(
     fs::create_dir_all(&partial).map_err(at(&partial))?;
     let mut copied = 0;
     for (name, sum) in &backup.files {
-        // whoever changed the list must not write elsewhere
+        // A tampered manifest must not be able to write outside the directory.
         let is_plain =
             matches!(Path::new(name).components().collect::<Vec<_>>()[..], [Component::Normal(_)]);
         if !is_plain {
@@ -77,9 +77,9 @@ fn copy(from: &Path, to: &Path, sum: &FileSum) -> Result<(), BackupError> {
     }
 }
 
-/// Removes from the copy what no longer applies.
+/// Resets the metadata that is no longer valid after a restore.
 fn prepare(engine: &dyn Engine, new_cluster: Option<Uuid>, clock: &Clock) -> Result<(), OpenError> {
-    // watchers may hold positions that the feed reached after the backup
+    // Start a new feed epoch, since watchers may have seen positions newer than the backup.
     let mut entries = vec![(layout::FEED_EPOCH, None)];
     if new_cluster.is_some() {
         entries.extend(Identity::draw(clock, new_cluster).entries(engine)?);

@@ -1,4 +1,4 @@
-//! Backups of a store on a disk, and what becomes of them.
+//! Backup and restore tests on RocksDB.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::store::tests::{Opened, put, rocks};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// A store on a disk below `home`, with one record.
+/// Opens a store in `home` and writes one record.
 async fn filled(home: &TempDir, source: &Arc<Fixed>) -> Opened {
     let opened = Opened::new(rocks(&home.path().join("data").join(DATABASE_DIR)), source);
     opened.store.write(put("a", b"one")).await.unwrap();
@@ -74,14 +74,14 @@ async fn a_backup_that_is_damaged_cut_or_none_is_refused_by_name() {
         fs::remove_dir_all(&bad).unwrap();
     };
     let file = |dir: &Path| dir.join(DATABASE_DIR).join(table);
-    refused(&|dir| fs::remove_file(dir.join(MANIFEST)).unwrap(), "is no backup");
+    refused(&|dir| fs::remove_file(dir.join(MANIFEST)).unwrap(), "is not a backup");
     refused(&|dir| fs::remove_file(file(dir)).unwrap(), &format!("{table} is missing"));
     refused(&|dir| fs::write(file(dir), "x").unwrap(), "is truncated");
     let change = |dir: &Path| {
         let mut bytes = fs::read(file(dir)).unwrap();
         let last = bytes.len() / 2;
         bytes[last] ^= 1;
-        // not through the link, which is the store's own file
+        // Unlink first, in case this is a hard link to the store's file.
         fs::remove_file(file(dir)).unwrap();
         fs::write(file(dir), bytes).unwrap();
     };

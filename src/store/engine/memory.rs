@@ -1,7 +1,7 @@
-//! An engine in memory, for the simulator and for tests of everything above an engine.
+//! An in-memory engine for tests and the simulator.
 //!
-//! Keeps the promises of [`Engine`]: transactions are atomic, and a scan sees one moment. Commits
-//! last as long as the value, so a "restart" is a new store over the same one.
+//! Transactions are atomic and scans see a snapshot, as with RocksDB. To simulate a restart, open a
+//! new store on the same engine.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
@@ -13,7 +13,7 @@ use super::{Engine, EngineError, Family, Opened, Transaction, Visit};
 
 type Entries = BTreeMap<(Family, Vec<u8>), Bytes>;
 
-/// All families, in one ordered map.
+/// Stores all families in one ordered map.
 #[derive(Debug, Default)]
 pub struct Memory {
     entries: RwLock<Arc<Entries>>,
@@ -99,7 +99,7 @@ impl Transaction for MemoryTransaction<'_> {
     fn commit(self: Box<Self>) -> Result<(), EngineError> {
         let mut entries = self.engine.entries.write().unwrap_or_else(PoisonError::into_inner);
         self.engine.take_note();
-        // scans in progress keep the map that they began with
+        // Copy on write, so that running scans keep their snapshot.
         let entries = Arc::make_mut(&mut entries);
         for (at, change) in self.changes {
             match change {

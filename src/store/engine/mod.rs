@@ -1,7 +1,7 @@
-//! The interface to a storage engine: all that the store needs of one.
+//! The storage engine interface.
 //!
-//! There are two: RocksDB, and one in memory for the simulator and for tests of everything above.
-//! All writes come from the one writer, one transaction at a time.
+//! Nodes use [`rocks`], while the simulator and many tests use [`memory`]. All writes come from a
+//! single writer, one transaction at a time.
 
 pub mod memory;
 pub mod rocks;
@@ -13,32 +13,32 @@ use bytes::Bytes;
 
 use crate::telemetry::EngineFigures;
 
-/// A key space.
+/// A separate key space, stored as a column family in RocksDB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Family {
-    /// key -> header, with the value where it is small.
+    /// The current record for each key. Small values are stored inline.
     Records,
-    /// key, NUL, record hash -> a large value.
+    /// Large values.
     Values,
-    /// key, NUL, number -> an earlier record of the key, as it stood in `records`.
+    /// Earlier revisions of each key.
     History,
-    /// `expires_at`, key -> nothing: the values that are not marked as expired yet.
+    /// An index of values that are not yet marked as expired, by expiry time.
     Expiry,
-    /// `expires_at`, key -> nothing: the values that are.
+    /// An index of values that are marked as expired, by expiry time.
     Expired,
-    /// timestamp, key -> nothing: the tombstones.
+    /// An index of tombstones, by timestamp.
     Tombstones,
-    /// actor, first counter -> last counter: the context. actor -> nothing: this node's actors.
+    /// The writes this node has seen, and its local actors.
     Context,
-    /// Remembered requests, and their index by time of acceptance.
+    /// Recent requests, kept to recognize retries.
     Requests,
-    /// position -> changes of records: the window of the feed.
+    /// Recent changes, by feed position.
     Feed,
-    /// Reports of superseded writes, and the values that these had.
+    /// Reports of superseded writes, and their values.
     Superseded,
-    /// number -> lines of the audit log that may not be in its files yet.
+    /// Audit lines that may not have reached the log files yet.
     Audit,
-    /// The format, the node's identity, its members, and other single values.
+    /// The node's identity, member list and other metadata.
     Meta,
 }
 
@@ -59,7 +59,7 @@ impl Family {
         Self::Meta,
     ];
 
-    /// The name on the disk.
+    /// The family's name on disk.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -82,29 +82,28 @@ impl Family {
 /// Why an engine failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum EngineError {
-    /// Another process uses the directory. Nothing was changed.
-    #[error("{path} is in use by another process; stop it, or give another node.data_dir")]
+    /// Another process is using the directory. Nothing was changed.
+    #[error("{path} is in use by another process; stop it, or use a different node.data_dir")]
     Locked {
         /// The directory.
         path: String,
     },
-    /// The disk is full. After a commit its outcome is unknown until the engine is opened again.
-    #[error("there is no room on the disk: {0}")]
+    /// The disk is full. If a commit fails this way, its outcome is unknown until a reopen.
+    #[error("the disk is full: {0}")]
     Full(String),
-    /// The process has no file descriptor left for a file of the data. Nothing was changed, unless
-    /// a commit fails so.
-    #[error("no file descriptor is left: {0}")]
+    /// The process is out of file descriptors. Nothing was changed unless this was a commit.
+    #[error("out of file descriptors: {0}")]
     NoDescriptor(String),
-    /// The engine is being opened again. Nothing was read or changed.
-    #[error("storage is being opened again")]
+    /// The engine is reopening. Nothing was read or changed.
+    #[error("storage is reopening")]
     Reopening,
-    /// Reading or writing failed. After a commit its outcome is unknown until the engine is opened
-    /// again ([`Engine::reopen`]).
+    /// Any other error. If a commit fails this way, its outcome is unknown until [`Engine::reopen`]
+    /// succeeds.
     #[error("storage failed: {0}")]
     Failed(String),
 }
 
-/// Visits the key and value of one entry of a scan.
+/// A scan callback, which receives each key and value.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
 /// A transactional, ordered key-value engine.
@@ -112,14 +111,13 @@ pub trait Engine: Send + Sync + 'static {
     /// Reads one entry.
     ///
     /// # Errors
-    /// When the engine fails.
+    /// Fails on a storage error.
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
-    /// Visits the entries of `[from, to)` in key order, as they stood when the scan began; `to` =
-    /// `None` means the end.
+    /// Visits a snapshot of `[from, to)` in key order. If `to` is `None`, the range is unbounded.
     ///
     /// # Errors
-    /// When the engine fails.
+    /// Fails on a storage error.
     fn scan(
         &self,
         family: Family,
@@ -128,102 +126,100 @@ pub trait Engine: Send + Sync + 'static {
         visit: &mut Visit<'_>,
     ) -> Result<(), EngineError>;
 
-    /// Keys that cut a family into as many parts of about equal size, for readers side by side.
-    /// None where the engine does not know, or there is too little to cut.
+    /// Returns keys that split a family into roughly equal parts for a parallel scan. The list is
+    /// empty if the family is small or the engine cannot estimate sizes.
     fn cuts(&self, _family: Family, _parts: usize) -> Vec<Vec<u8>> {
         Vec::new()
     }
 
-    /// Keeps the engine open for a transaction: it is not reopened before this is dropped.
+    /// Returns a guard for starting transactions. The engine cannot reopen while the guard exists.
     ///
     /// # Errors
-    /// When it is not open.
+    /// Fails if the engine is not open for writing.
     fn opened(&self) -> Result<Box<dyn Opened + '_>, EngineError>;
 
-    /// Closes the engine and opens it again, which settles what the disk holds after a failed
-    /// commit. Reads meanwhile fail at once with [`EngineError::Reopening`], or with
-    /// [`EngineError::Full`] when the disk is full. After an error reads may still work, and show
-    /// the state from before; writes fail until this succeeds.
+    /// Closes and reopens the engine, which resolves the outcome of a failed commit. Concurrent
+    /// reads fail immediately with [`EngineError::Reopening`] or [`EngineError::Full`].
     ///
     /// # Errors
-    /// When the disk is full or the engine fails.
+    /// Fails on a full disk or a storage error. Reads may then still return the previous state, but
+    /// writes fail until a reopen succeeds.
     fn reopen(&self) -> Result<(), EngineError>;
 
-    /// Copies everything, as it stands at one moment, into the new directory `dir`: a database of
-    /// its own, of links to the present files where the file system allows. Writes go on meanwhile.
+    /// Creates a point-in-time copy of the database in the new directory `dir`, using hard links
+    /// where possible. Does not block writes.
     ///
     /// # Errors
-    /// When the engine fails, the disk is full, or there are no files to copy.
+    /// Fails on a full disk or a storage error, or if the engine is not backed by files.
     fn copy_to(&self, dir: &Path) -> Result<(), EngineError> {
         Err(EngineError::Failed(format!("there are no files to copy to {}", dir.display())))
     }
 
-    /// Leaves a note for [`Self::take_note`]. An engine may forget it.
+    /// Saves a note for the next startup. The engine is allowed to discard it.
     ///
     /// # Errors
-    /// When there is no room for it.
+    /// Fails if the note cannot be written.
     fn leave_note(&self, _note: &[u8]) -> Result<(), EngineError> {
         Ok(())
     }
 
-    /// The note of the last [`Self::leave_note`], once, and only if nothing was written since.
+    /// Removes and returns the saved note, provided nothing has been committed since it was saved.
     fn take_note(&self) -> Option<Vec<u8>> {
         None
     }
 
-    /// How many bytes are free on the disk; `None` where there is no disk, or it does not tell.
+    /// The free disk space, if known.
     ///
     /// # Errors
-    /// When the directory of the data is gone, or another one is in its place.
+    /// Fails if the data directory has been removed or replaced.
     fn free_bytes(&self) -> Result<Option<u64>, EngineError> {
         Ok(None)
     }
 
-    /// How many bytes the files of the data take; `None` where there are none.
+    /// The total size of the data files, or `None` if the engine is not backed by files.
     ///
     /// # Errors
-    /// When the directory of the data cannot be read.
+    /// Fails if the data directory cannot be read.
     fn used_bytes(&self) -> Result<Option<u64>, EngineError> {
         Ok(None)
     }
 
-    /// What it tells of its own state, where it does.
+    /// Engine statistics, if available.
     fn figures(&self) -> Option<EngineFigures> {
         None
     }
 }
 
-/// An engine that is kept open.
+/// A guard that keeps the engine open.
 pub trait Opened {
     /// Begins a transaction.
     fn begin(&self) -> Box<dyn Transaction + '_>;
 }
 
-/// Reads and writes that take effect together or not at all. Dropped before its commit, it changes
-/// nothing.
+/// An atomic set of reads and writes. Dropping it without committing rolls it back.
 pub trait Transaction {
-    /// Reads one entry, the transaction's own writes included, and claims it: the commit fails if
-    /// another transaction changes it before.
+    /// Reads one entry, taking this transaction's writes into account. The commit fails if another
+    /// transaction changes the entry first.
     ///
     /// # Errors
-    /// When the engine fails.
+    /// Fails on a storage error.
     fn get_for_update(&mut self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
     /// Writes one entry.
     ///
     /// # Errors
-    /// When the engine fails.
+    /// Fails on a storage error.
     fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), EngineError>;
 
     /// Removes one entry.
     ///
     /// # Errors
-    /// When the engine fails.
+    /// Fails on a storage error.
     fn delete(&mut self, family: Family, key: &[u8]) -> Result<(), EngineError>;
 
     /// Makes all changes durable and visible.
     ///
     /// # Errors
-    /// When the engine fails; whether the changes were made is then unknown.
+    /// Fails on a storage error, in which case the changes may or may not have been applied.
     fn commit(self: Box<Self>) -> Result<(), EngineError>;
 }

@@ -1,4 +1,4 @@
-//! A reader that goes on where the ring has passed it.
+//! Reads the feed from the in-memory ring, falling back to disk when the reader lags.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -10,38 +10,34 @@ use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use super::{FeedEntry, FeedPosition};
 use crate::store::Store;
 
-/// How many changes are read from the disk at a time.
+/// The number of changes per disk read.
 const READ_ENTRIES: usize = 1024;
 
-/// Changes that a reader can no longer get: the window has passed it, or cannot be read, or another
-/// epoch has begun. It must read the records themselves.
+/// The requested changes have been trimmed, cannot be read or belong to another epoch. The reader
+/// has to reload the records instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Missed {
-    /// How many changes, at least.
+    /// A lower bound on the number of missed changes.
     pub entries: u64,
 }
 
-/// Reads all changes in order, from the moment when it was made: those of the ring, and where it
-/// fell behind the ring, those of the window on the disk.
-///
-/// [`Self::next`] waits; [`Self::try_next`] gives what is in memory. After [`Missed`] the reader
-/// goes on with the changes from then on.
+/// An ordered stream of all changes on this node.
 pub struct FeedReader {
     store: Store,
     ring: broadcast::Receiver<Arc<FeedEntry>>,
-    /// How far changes were given out.
+    /// The position of the last change returned.
     position: FeedPosition,
-    /// Changes that were read from the disk and not given out yet.
+    /// Changes received but not yet returned.
     backlog: VecDeque<Arc<FeedEntry>>,
-    /// Whether the ring has passed `position`, so that the disk must be read.
+    /// Whether the next change has left the ring and must be read from disk.
     is_behind: bool,
 }
 
 impl Store {
-    /// A reader of all changes from now on.
+    /// Returns a reader that starts at the end of the feed.
     #[must_use]
     pub fn read_feed_from_now(&self) -> FeedReader {
-        // in this order, so that no change lies between the two
+        // Subscribe before taking the position, so that no change is missed.
         let ring = self.shared.feed.subscribe();
         let position = self.feed_position();
         let (store, backlog) = (self.clone(), VecDeque::new());
@@ -67,21 +63,20 @@ impl Store {
 }
 
 impl FeedReader {
-    /// A reader of all changes after `position`.
     pub(super) fn after(store: &Store, position: FeedPosition) -> Self {
         let ring = store.shared.feed.subscribe();
         Self { store: store.clone(), ring, position, backlog: VecDeque::new(), is_behind: true }
     }
 
-    /// How far changes were given out.
     pub(super) fn position(&self) -> FeedPosition {
         self.position
     }
 
-    /// The next change. Waits for ever once the store is closed.
+    /// Waits for the next change. Waits forever once the store is closed.
     ///
     /// # Errors
-    /// [`Missed`], when changes are lost to this reader.
+    /// Returns [`Missed`] if changes are no longer available. The reader then continues from the
+    /// end of the feed.
     pub async fn next(&mut self) -> Result<Arc<FeedEntry>, Missed> {
         loop {
             if let Some(entry) = self.try_next() {
@@ -96,7 +91,7 @@ impl FeedReader {
             match self.ring.recv().await {
                 Ok(entry) => self.receive(entry),
                 Err(RecvError::Lagged(_)) => self.is_behind = true,
-                // the reader's store holds the sending side
+                // This can't happen, because `self.store` keeps the sender alive.
                 Err(RecvError::Closed) => std::future::pending().await,
             }
         }

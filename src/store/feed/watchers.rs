@@ -1,9 +1,8 @@
-//! Watchers: they learn every change below a prefix, in order.
+//! Delivers changes to watchers, in order.
 //!
-//! One task reads the feed and hands each change to the watchers whose prefix covers its key, so
-//! that a change costs all others nothing. A watcher that does not keep up loses its place there.
-//! It reads the window on the disk until it has caught up, and takes a place again: a slow one
-//! holds up neither the writer nor the others.
+//! A single dispatcher task reads the feed and queues each change only for the subscribers that
+//! match its key. A watcher whose queue overflows is unsubscribed. It then resubscribes and catches
+//! up from disk, so a slow watcher never blocks the writer or other watchers.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,24 +15,24 @@ use super::{FeedEntry, FeedPosition, FeedReader, Missed};
 use crate::model::{Key, Prefix};
 use crate::store::Store;
 
-/// How many changes wait for a watcher before it loses its place.
+/// The capacity of a watcher's queue.
 const QUEUE_CHANGES_MAX: usize = 256;
-/// How many changes that were read from the disk wait for a watcher: few, as all watchers may read
-/// it at once, after a restart of the node.
+/// The capacity of a watcher's catch-up buffer. It is small because all watchers may be catching up
+/// at once after a restart.
 const BACKLOG_CHANGES_MAX: usize = 32;
-/// How many changes are read from the disk at a time.
+/// The number of changes per disk read.
 const READ_ENTRIES: usize = 256;
 
-/// A change, and the texts that its first watcher makes of it, for all.
+/// A change and its rendered events, which are built once and shared by all watchers.
 #[derive(Debug)]
 pub struct WatchedChange {
     /// The change.
     pub entry: Arc<FeedEntry>,
-    /// Where it stands in the feed.
+    /// Its position in the feed.
     pub at: FeedPosition,
-    /// As it is shown with the value.
+    /// The event including the value.
     pub whole: OnceCell<Bytes>,
-    /// As it is shown without the value.
+    /// The event without the value.
     pub bare: OnceCell<Bytes>,
 }
 
@@ -46,30 +45,30 @@ impl WatchedChange {
 
 type Queue = mpsc::Sender<Arc<WatchedChange>>;
 
-/// Who is dispatched changes.
+/// The current subscribers.
 #[derive(Debug)]
 pub(in crate::store) struct Watchers(Mutex<Registry>);
 
-/// What somebody wants to learn the changes of.
+/// The keys that a subscription covers.
 #[derive(Clone, Debug)]
 pub enum Scope {
     /// One key.
     Key(Key),
-    /// All that lies below a prefix.
+    /// Every key under a prefix.
     Below(Prefix),
 }
 
 #[derive(Debug)]
 struct Registry {
     of_key: HashMap<Arc<str>, Vec<Queue>>,
-    /// By the text of the prefix.
+    /// Indexed by prefix.
     below: HashMap<Arc<str>, Vec<Queue>>,
-    /// All changes up to here were dispatched.
+    /// The position of the last change dispatched.
     dispatched: FeedPosition,
 }
 
 impl Registry {
-    /// Where the registry of `scope` are, and their name there.
+    /// Returns the map for `scope` and the name to look up in it.
     fn at<'a>(&mut self, scope: &'a Scope) -> (&mut HashMap<Arc<str>, Vec<Queue>>, &'a str) {
         match scope {
             Scope::Key(key) => (&mut self.of_key, key.as_str()),
@@ -78,7 +77,7 @@ impl Registry {
     }
 }
 
-/// Keeps the registry at `name` that `keep`, and the name while it has some.
+/// Filters the queues for `name`, and removes the entry if none remain.
 fn retain(
     queues: &mut HashMap<Arc<str>, Vec<Queue>>,
     name: &str,
@@ -93,7 +92,7 @@ fn retain(
 }
 
 impl Watchers {
-    /// Nobody watches; changes are dispatched from the one after `latest`.
+    /// Dispatching starts after `latest`.
     pub fn new(latest: FeedPosition) -> Self {
         let (of_key, below) = (HashMap::new(), HashMap::new());
         Self(Mutex::new(Registry { of_key, below, dispatched: latest }))
@@ -103,12 +102,11 @@ impl Watchers {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// All changes up to here were dispatched.
     fn dispatched(&self) -> FeedPosition {
         self.registry().dispatched
     }
 
-    /// Hands a change to all whose scope it is in. Who has no room for it loses its place.
+    /// Queues a change for every matching subscriber, dropping those whose queue is full.
     fn dispatch(&self, entry: Arc<FeedEntry>) {
         let mut registry = self.registry();
         assert!(entry.position > registry.dispatched.position, "changes are dispatched in order");
@@ -125,7 +123,7 @@ impl Watchers {
         }
     }
 
-    /// Takes all registry away: changes were missed, so everybody reads the disk from where it is.
+    /// Drops all subscribers after the dispatcher has missed changes, so they catch up from disk.
     fn clear(&self, latest: FeedPosition) {
         let mut registry = self.registry();
         registry.below.clear();
@@ -182,20 +180,20 @@ impl Drop for Changes {
     }
 }
 
-/// Reads all changes below a prefix, in order.
+/// An ordered stream of the changes under a prefix.
 pub struct Watcher {
     store: Store,
     prefix: Prefix,
-    /// All changes below the prefix up to here were given out or wait in `backlog`.
+    /// Every matching change up to this position has been returned or is in `backlog`.
     read: FeedPosition,
-    /// Changes that were read from the disk and not given out yet.
+    /// Changes read from disk but not yet returned.
     backlog: VecDeque<Arc<WatchedChange>>,
     /// Changes between `read` and the start of this subscription have to come from disk.
     live: Option<Changes>,
 }
 
 impl Store {
-    /// A watcher of the changes below `prefix` after `since`; without it, of those from now on.
+    /// Watches `prefix` for changes after `since`, which defaults to the current position.
     #[must_use]
     pub fn watch(&self, prefix: Prefix, since: Option<FeedPosition>) -> Watcher {
         let read = since.unwrap_or_else(|| self.feed_position());
@@ -208,7 +206,7 @@ impl Store {
         Changes::subscribe(self, scope, 1)
     }
 
-    /// Hands changes to watchers, until `stop`.
+    /// Runs the dispatcher until `stop` is cancelled.
     pub async fn keep_watched(self, stop: CancellationToken) {
         let watchers = &self.shared.watchers;
         let mut reader = FeedReader::after(&self, watchers.dispatched());
@@ -225,10 +223,11 @@ impl Store {
 }
 
 impl Watcher {
-    /// The next change. Waits for ever once the store is closed. May be dropped while it waits.
+    /// Waits for the next change. Cancel safe. Waits forever once the store is closed.
     ///
     /// # Errors
-    /// [`Missed`], when changes are lost to this watcher; it then goes on with those from now on.
+    /// Returns [`Missed`] if changes are no longer available. The watcher then continues from the
+    /// end of the feed.
     pub async fn next(&mut self) -> Result<Arc<WatchedChange>, Missed> {
         loop {
             if let Some(change) = self.backlog.pop_front() {
@@ -244,21 +243,18 @@ impl Watcher {
                     self.read.position = change.entry.position;
                     return Ok(change);
                 }
-                // it was read from the disk already
+                // Already read from disk.
                 Some(_) => {}
                 None => self.live = None,
             }
         }
     }
 
-    /// Where to go on: all changes up to there were given out. Moves on with the feed although
-    /// nothing changes below the prefix.
-    ///
-    /// # Errors
-    /// As [`Self::next`]: records may have left without a change.
+    /// The position to resume from. It advances with the feed even if nothing changes under the
+    /// prefix.
     pub fn position(&mut self) -> FeedPosition {
         let dispatched = self.store.shared.watchers.dispatched();
-        // one that has lost its place may have missed what was dispatched since
+        // A closed queue may have missed changes, even if it is empty.
         let is_drained = |live: &Changes| {
             live.after <= self.read.position && live.queue.is_empty() && !live.queue.is_closed()
         };
@@ -269,7 +265,7 @@ impl Watcher {
         FeedPosition { position: given.unwrap_or(self.read.position), ..self.read }
     }
 
-    /// Reads changes from the disk. Takes a place first, so that nothing lies between the two.
+    /// Reads a batch of changes from disk. Subscribes first, so that there is no gap.
     async fn catch_up(&mut self) -> Result<(), Missed> {
         // The subscription is only kept once the read succeeds. If this future is cancelled, the
         // next call therefore validates the position again.
@@ -283,7 +279,7 @@ impl Watcher {
         self.live = Some(live);
         for entry in entries {
             if self.backlog.len() == BACKLOG_CHANGES_MAX {
-                // the rest is read again
+                // The remaining entries are picked up later.
                 break;
             }
             assert!(entry.position > self.read.position, "the window is read in order");

@@ -1,22 +1,22 @@
-//! The direct children of a prefix: its keys, and the directories that hold further ones.
+//! Lists the keys and directories directly under a prefix.
 
 use std::ops::ControlFlow;
 
 use crate::model::{Key, Prefix, Version};
 use crate::store::{ReadError, Store};
 
-/// The place of a child in the order of `name` for keys and `name/` for directories. One name can
-/// be both.
+/// A child's position in a listing. Keys sort as `name` and directories as `name/`. The same name
+/// can appear as both.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ChildPlace {
     /// A key.
     Key(Key),
-    /// What lies below this path.
+    /// A directory.
     Dir(Key),
 }
 
 impl ChildPlace {
-    /// The whole path, without a `/` behind it.
+    /// The full path, without a trailing `/`.
     #[must_use]
     pub fn path(&self) -> &Key {
         match self {
@@ -24,7 +24,7 @@ impl ChildPlace {
         }
     }
 
-    /// The first key that may lie behind it.
+    /// The smallest key that sorts after this child.
     fn end(&self) -> Vec<u8> {
         match self {
             Self::Key(path) => [path.as_bytes(), &[0]].concat(),
@@ -36,7 +36,7 @@ impl ChildPlace {
 /// A direct child of a prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChildEntry {
-    /// Where it is.
+    /// The child's path and kind.
     pub place: ChildPlace,
     /// The version of a key's live value; `None` for a directory.
     pub version: Option<Version>,
@@ -45,18 +45,18 @@ pub struct ChildEntry {
 /// A page of children.
 #[derive(Clone, Debug)]
 pub struct Children {
-    /// In their order.
+    /// The children, in listing order.
     pub items: Vec<ChildEntry>,
     /// Whether more follow.
     pub more: bool,
 }
 
 impl Store {
-    /// At most `limit` direct children of `prefix`, from the one behind `after` on. Directories
-    /// hold at least one live value; what else lies below them is stepped over.
+    /// Lists up to `limit` direct children of `prefix`, resuming from the cursor `after`. A
+    /// directory is only listed if it contains a live value.
     ///
     /// # Errors
-    /// When storage fails or a record is damaged.
+    /// Fails on a storage error or a corrupt record.
     pub async fn children(
         &self,
         prefix: &Prefix,

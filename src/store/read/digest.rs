@@ -1,5 +1,7 @@
-//! The digest of the store, in memory beside the data: built from all records at start, unless the
-//! last stop left it, changed by the writer after each commit, and never rebuilt in operation.
+//! The store's in-memory digest.
+//!
+//! The writer updates it after every commit. A clean shutdown saves it as the engine's note. If
+//! there is no valid note at startup, the digest is rebuilt by scanning all records.
 
 use std::ops::ControlFlow;
 use std::thread;
@@ -12,19 +14,19 @@ use crate::store::disk::layout::{self, Summary};
 use crate::store::engine::{Engine, Family};
 use crate::store::{Counts, ReadError};
 
-/// The digest of more records is not left: a note of so many takes some 130 MB of memory.
+/// Larger digests are not saved. At this size, serializing one takes about 130 MB of memory.
 const NOTE_RECORDS_MAX: u64 = 1 << 24;
 
-/// The sums of the records of a range.
+/// The digest sums for a key range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeSums {
-    /// Of all records, which peers compare.
+    /// Covers all records. Peers compare this sum.
     pub all: Sum,
-    /// Of the live values, for the tags of ranges: those that are neither deleted nor expired.
+    /// Excludes deleted and expired records. Range tags are derived from this sum.
     pub live: Sum,
 }
 
-/// What a record adds to them.
+/// One record's contribution to [`RangeSums`].
 #[derive(Clone, Copy, Debug)]
 pub struct Summand {
     pub element: Element,
@@ -32,7 +34,6 @@ pub struct Summand {
 }
 
 impl RangeSums {
-    /// Changes the sums that count the record.
     fn change(&mut self, item: &Summand, change: fn(&mut Sum, &Element)) {
         change(&mut self.all, &item.element);
         if !item.is_dead {
@@ -67,18 +68,14 @@ impl Total for RangeSums {
     }
 }
 
-/// The digest of the records, and how many there are.
+/// The digest and the record counts.
 pub struct Tree {
     pub digest: Digest<RangeSums>,
-    /// Live and dead records.
     pub counts: Counts,
     pub(super) key: ElementKey,
 }
 
-/// Visits the headers and record hashes of `[from, to)` in key order, until `visit` breaks off.
-///
-/// # Errors
-/// When storage fails or a record is damaged.
+/// Visits the records in `[from, to)` in key order without copying their values.
 pub fn visit_headers(
     engine: &dyn Engine,
     from: &[u8],
@@ -104,16 +101,11 @@ pub(super) fn try_scan(
 }
 
 impl Tree {
-    /// The digest of no records.
     pub(super) fn empty(key: ElementKey) -> Self {
         Self { digest: Digest::empty(key.clone()), counts: Counts::default(), key }
     }
 
-    /// Builds it from all records of `engine`, while nobody writes. Each processor reads a part of
-    /// them.
-    ///
-    /// # Errors
-    /// When storage fails or a record is damaged.
+    /// Builds the digest with a parallel scan of all records. No writes may be in progress.
     pub fn build(engine: &dyn Engine, key: &ElementKey) -> Result<Self, ReadError> {
         let readers = thread::available_parallelism().map_or(1, usize::from);
         let cuts = engine.cuts(Family::Records, readers);
@@ -136,15 +128,13 @@ impl Tree {
         })
     }
 
-    /// The secret keys of the digest's hashes.
+    /// The secret key used to hash the digest's elements.
     pub fn element_key(&self) -> ElementKey {
         self.key.clone()
     }
 
-    /// Follows a commit that `engine` already shows.
-    ///
-    /// # Errors
-    /// When a leaf cannot be read. The tree is wrong then, and must be built again.
+    /// Applies a commit that is already visible in `engine`. After an error, the tree is
+    /// inconsistent and must be rebuilt.
     pub fn follow(
         &mut self,
         engine: &dyn Engine,
@@ -153,7 +143,7 @@ impl Tree {
         self.digest.apply(deltas, &mut |from, to| leaf_sums(engine, &self.key, from, to))
     }
 
-    /// Writes it down; `None` where that would take too much memory.
+    /// Serializes the tree for the next startup, unless that would take too much memory.
     #[expect(clippy::expect_used, reason = "encoding plain data into memory cannot fail")]
     pub fn to_note(&self) -> Option<Vec<u8>> {
         if self.digest.root().count() > NOTE_RECORDS_MAX {
@@ -166,14 +156,13 @@ impl Tree {
         for block in self.digest.blocks() {
             bincode::serde::encode_into_std_write(block, &mut body, config).expect("plain data");
         }
-        // behind the rest, which may be large and need not be copied
+        // Appending the checksum avoids copying the body, which may be large.
         let seal = seal(&self.key, &body);
         body.extend_from_slice(&seal);
         Some(body)
     }
 
-    /// Reads what [`Self::to_note`] has written; `None` if it was damaged since, or written with
-    /// another key.
+    /// Loads a saved tree. Returns `None` if the note is corrupt or was written with another key.
     pub fn of_note(note: &[u8], key: &ElementKey) -> Option<Self> {
         let (mut body, sealed) = note.split_last_chunk()?;
         if *sealed != seal(key, body) {
@@ -194,14 +183,12 @@ impl Tree {
     }
 }
 
-/// Tells whether the bytes are whole, and of this key. It is an element that no record has, as none
-/// has an empty key.
+/// A keyed checksum. It cannot collide with a record's element, because no record has an empty key.
 fn seal(key: &ElementKey, body: &[u8]) -> ShortId {
     key.element(&[], blake3::hash(body).as_bytes()).short()
 }
 
-/// The sums of the records in `[from, to)`, cut where [`Digest::append_block`] needs it, and how
-/// many there are.
+/// Counts the records in `[from, to)` and sums them into blocks for [`Digest::append_block`].
 fn read_part(
     engine: &dyn Engine,
     key: &ElementKey,
@@ -226,10 +213,7 @@ fn summand(key: &ElementKey, at: &[u8], summary: &Summary) -> Summand {
     Summand { element: key.element(at, &summary.hash), is_dead: summary.is_dead }
 }
 
-/// The sums of the records in `[from, to)`, read from the engine.
-///
-/// # Errors
-/// When storage fails or a record is damaged.
+/// Computes the sums for `[from, to)` by scanning the engine.
 pub fn leaf_sums(
     engine: &dyn Engine,
     key: &ElementKey,
@@ -244,25 +228,20 @@ pub fn leaf_sums(
     Ok(sums)
 }
 
-/// The tag of a range whose live values have this sum.
+/// Derives a range's entity tag from the sum of its live values.
 pub fn tag_of(sum: &Sum) -> Uuid {
     let [bytes @ .., _, _, _, _, _, _, _, _, _, _, _, _, _, _, _, _] = sum.fingerprint();
     uuid::Builder::from_custom_bytes(bytes).into_uuid()
 }
 
 impl Counts {
-    /// Counts one record in.
     pub(in crate::store) fn add(&mut self, is_dead: bool) {
         *self.of(is_dead) += 1;
     }
 
-    /// Counts one record out that was counted in before.
-    ///
-    /// # Panics
-    /// When there is none: a bug.
     pub(in crate::store) fn remove(&mut self, is_dead: bool) {
         let count = self.of(is_dead);
-        assert!(*count > 0, "a record leaves the counts that never entered them");
+        assert!(*count > 0, "record count underflow");
         *count -= 1;
     }
 
@@ -286,7 +265,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let clock = Fixed::new(START, 1);
         for engine in [Arc::new(Memory::default()) as Arc<dyn Engine>, rocks(dir.path())] {
-            // first without a single block, then with some
+            // Start with an empty digest, then try one with several blocks.
             for count in [0, 200] {
                 let opened = Opened::new(engine.clone(), &clock);
                 for n in 0..count {

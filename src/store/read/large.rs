@@ -1,17 +1,15 @@
-//! Bounds how many large values are read from the engine at once.
+//! Limits concurrent reads of large values.
 //!
-//! While it reads a value, the engine holds it as it lies on the disk and as it is, both outside of
-//! every budget of the callers. So few are read at once, and the others wait on their thread.
+//! During a read, the engine keeps both the compressed and the uncompressed value in memory, and
+//! neither counts against the caller's memory budget.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// From this size on, in bytes, a value is large.
 const LARGE_BYTES_MIN: u64 = 1 << 20;
-/// How many large values are read at once: as many as keep a disk busy.
+/// Enough to keep a disk busy.
 const READS_MAX: usize = 2;
 
-/// The reads of large values in progress.
 #[derive(Debug, Default)]
 pub(in crate::store) struct LargeReads {
     slots: [Mutex<()>; READS_MAX],
@@ -19,7 +17,7 @@ pub(in crate::store) struct LargeReads {
 }
 
 impl LargeReads {
-    /// Runs `read`, which reads a value of `bytes`. May block; `read` must not come here again.
+    /// Runs `read` for a value of size `bytes`, blocking until a slot is free. Not reentrant.
     pub(super) fn run<T>(&self, bytes: u64, read: impl FnOnce() -> T) -> T {
         if bytes < LARGE_BYTES_MIN {
             return read();

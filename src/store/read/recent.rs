@@ -1,9 +1,8 @@
-//! The records that were read or written lately, as they are stored: finding one here takes no
-//! search in the engine.
+//! A cache of recently read and written records, in encoded form.
 //!
-//! Promises to hold nothing but what the engine shows, too. The writer takes the records of a group
-//! out before their change can become readable, and puts the new ones in once it is published.
-//! Meanwhile nothing that is read is kept: it could be the record from before.
+//! The cache is never stale. The writer evicts a group's keys before it commits and inserts the new
+//! records after it publishes. Reads in between are not cached, since they might return the old
+//! record.
 
 use std::hash::{BuildHasher, DefaultHasher, Hasher};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,15 +17,14 @@ use crate::model::Key;
 use crate::store::ReadError;
 use crate::store::engine::{Engine, Family};
 
-/// What a record takes besides its bytes: those of its key, and the cache's own.
+/// The bookkeeping overhead per entry.
 const ENTRY_BYTES: usize = 160;
-/// The usual size of an entry, from which the cache guesses how many there will be.
+/// The typical entry size, used to estimate the number of entries.
 const USUAL_BYTES: u64 = 512;
 
-/// The entries of recent records, by key.
 pub(in crate::store) struct Recent {
     records: Cache<Key, Bytes, Size, Seeded, DefaultLifecycle<Key, Bytes>>,
-    /// A group is being committed, and not published yet.
+    /// Set from the start of a commit until it is published.
     changes: AtomicBool,
 }
 
@@ -39,7 +37,7 @@ impl Weighter<Key, Bytes> for Size {
     }
 }
 
-/// Hashes that nobody can guess who does not know the seed. Equal seeds, equal hashes.
+/// A seeded hasher, which is unpredictable to clients but deterministic in the simulator.
 #[derive(Clone)]
 struct Seeded(u64);
 
@@ -54,7 +52,6 @@ impl BuildHasher for Seeded {
 }
 
 impl Recent {
-    /// Holds up to `bytes_max`.
     pub fn new(bytes_max: usize, clock: &Clock) -> Self {
         let seed = u64::from_le_bytes(clock.random());
         let (bytes_max, life) = (bytes_max as u64, DefaultLifecycle::default());
@@ -65,12 +62,12 @@ impl Recent {
         }
     }
 
-    /// The entry of `key`, if it is held. For the writer, between two groups.
+    /// Looks up `key` in the cache only. The writer uses this between commits.
     pub fn get(&self, key: &Key) -> Option<Bytes> {
         self.records.get(key)
     }
 
-    /// The entry of `key`, from here or as `read` finds it.
+    /// Looks up `key`, falling back to `read` on a miss.
     pub fn or_read<E>(
         &self,
         key: &Key,
@@ -81,11 +78,11 @@ impl Recent {
         }
         match self.records.get_value_or_guard(key, Some(Duration::ZERO)) {
             GuardResult::Value(held) => Ok(Some(held)),
-            // looked at again with the place in hand: a change that begins later takes that away
+            // Check again now that we have the guard. Any later commit will invalidate it.
             GuardResult::Guard(place) if !self.changes() => {
                 let found = read()?;
                 if let Some(found) = &found {
-                    // fails if the record is being changed
+                    // This fails harmlessly if the writer has evicted the key meanwhile.
                     let _ = place.insert(found.clone());
                 }
                 Ok(found)
@@ -98,7 +95,7 @@ impl Recent {
         self.changes.load(Ordering::SeqCst)
     }
 
-    /// The records of these keys are about to change.
+    /// Evicts `keys` and suspends caching ahead of a commit.
     pub fn begin_change<'a>(&self, keys: impl Iterator<Item = &'a Key>) {
         self.changes.store(true, Ordering::SeqCst);
         for key in keys {
@@ -106,7 +103,7 @@ impl Recent {
         }
     }
 
-    /// They have changed; `None` stands for a record that is gone.
+    /// Inserts the committed records and resumes caching. `None` marks a removed record.
     pub fn end_change(&self, records: impl Iterator<Item = (Key, Option<Bytes>)>) {
         for (key, entry) in records {
             if let Some(entry) = entry {
@@ -116,20 +113,17 @@ impl Recent {
         self.changes.store(false, Ordering::SeqCst);
     }
 
-    /// The engine was opened again, and may show something else than before.
+    /// Clears the cache after a reopen, which may have changed the engine's contents.
     pub fn forget(&self) {
         self.records.clear();
         self.changes.store(false, Ordering::SeqCst);
     }
 
-    /// Checks that `engine` shows all that is held.
-    ///
-    /// # Panics
-    /// When it does not: a bug.
+    /// Panics if a cached record differs from the one in `engine`.
     pub fn check_invariants(&self, engine: &dyn Engine) -> Result<(), ReadError> {
         for (key, entry) in self.records.iter() {
             let stored = engine.get(Family::Records, key.as_bytes())?;
-            assert_eq!(stored.as_ref(), Some(&entry), "{key} is held as it was before");
+            assert_eq!(stored.as_ref(), Some(&entry), "{key} is stale in the cache");
         }
         Ok(())
     }
@@ -148,7 +142,7 @@ mod tests {
         let read_old = || Ok::<_, Infallible>(old.clone());
         assert_eq!(recent.or_read(&key, read_old), Ok(old.clone()));
         assert_eq!(recent.get(&key), old);
-        // a reader has found the old record when the change begins
+        // The commit starts just as a reader fetches the old record.
         let other = Key::parse("b").unwrap();
         let found = recent.or_read(&other, || {
             recent.begin_change([&key, &other].into_iter());

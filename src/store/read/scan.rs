@@ -1,4 +1,4 @@
-//! Reading ranges: pages of live values for clients, pieces and listings for reconcile sessions.
+//! Range reads for clients and for sync sessions.
 
 use std::ops::ControlFlow;
 
@@ -13,13 +13,14 @@ use crate::store::disk::layout::{Body, Stored};
 use crate::store::{Entry, Page, ReadError, Store, WriteError, checked_key};
 
 impl Store {
-    /// Live values below `prefix` and after the key `after`, at most `limit` of them. With
-    /// `content_bytes_max` the items carry their bytes, and the page ends early once these add up
-    /// to that (but never before one item); without it they carry none. The scan continues after
-    /// [`Page::next`], and ends where that is `None`.
+    /// Returns up to `limit` live entries under `prefix`. To get the next page, pass [`Page::next`]
+    /// as `after`.
+    ///
+    /// Values are only included if `content_bytes_max` is set. The page then ends early when it
+    /// reaches that size, although the first value is always allowed.
     ///
     /// # Errors
-    /// When storage fails or a record is damaged.
+    /// Fails on a storage error or a corrupt record.
     pub async fn scan(
         &self,
         prefix: &Prefix,
@@ -33,13 +34,14 @@ impl Store {
         self.blocking(scan).await
     }
 
-    /// A tag of the live values below `prefix`: it is another one whenever these are others, and
-    /// what happens elsewhere does not move it. Take it before the values. Reads at most the two
-    /// leaves of the digest at the ends of the range. `None` while storage takes no writes: what
-    /// has expired cannot leave the digest then.
+    /// Returns a tag that changes exactly when the live values under `prefix` change. Get the tag
+    /// before reading the values. At most two digest leaves are read from disk.
+    ///
+    /// Returns `None` while storage is not writable, because expired values cannot be removed from
+    /// the digest then.
     ///
     /// # Errors
-    /// When storage fails or a record is damaged.
+    /// Fails on a storage error or a corrupt record.
     pub async fn range_tag(&self, prefix: &Prefix) -> Result<Option<Uuid>, ReadError> {
         if self.settle().await.is_err() {
             return Ok(None);
@@ -49,9 +51,9 @@ impl Store {
         Ok(Some(digest::tag_of(&sums.live)))
     }
 
-    /// Returns once the digest holds all that can be read by now, and nothing that has expired.
+    /// Waits until the digest reflects every visible write and every expiry so far.
     async fn settle(&self) -> Result<(), WriteError> {
-        // when the writer answers, all that was durable before is published, and known to be due
+        // The empty job is a barrier: once it completes, all earlier commits have been published.
         self.chore(|_| Ok(())).await?;
         while self.shared.is_due() {
             if !self.sweep().await?.more {
@@ -123,8 +125,8 @@ impl Store {
     }
 }
 
-/// Nothing above the stored `high` is sent: it may still get an earlier timestamp. That is an error
-/// and not an absence, which the peer would take for a delete.
+/// An unconfirmed record above the stored `high` may still be restamped, so it must not be sent.
+/// This has to be an error, because the peer would interpret a missing record as a delete.
 fn sendable(stored: Stored, high: Timestamp) -> Result<Header, ReadError> {
     if stored.marks.unconfirmed && stored.header.version.timestamp > high {
         return Err(ReadError::Unconfirmed);
@@ -184,7 +186,7 @@ impl Replica for Store {
 
     fn outline(&self, key: &Key, bytes_min: u64) -> Result<Option<Header>, ReadError> {
         if bytes_min == u64::MAX {
-            // no value is that large: spares the search
+            // No value is that large, so skip the lookup.
             return Ok(None);
         }
         let high = self.shared.knowledge().stored.high;

@@ -1,7 +1,4 @@
-//! Tells and tries out whether the disk has room, and whether the directory is still there.
-//!
-//! The free space that a file system reports may be reserved for others, or beyond a quota. Only
-//! writing a file tells for certain.
+//! File system helpers for the database directory: locking, free space and the shutdown note.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write as _};
@@ -11,29 +8,27 @@ use std::time::Duration;
 
 use super::EngineError;
 
-/// The file that is written and removed again.
 const PROBE_FILE: &str = "room";
 const NOTE_FILE: &str = "note";
-/// The file that every database has.
+/// Every RocksDB database has this file.
 const DATABASE_FILE: &str = "CURRENT";
-/// What opening takes beyond the size of the logs.
+/// The space needed to open a database, in addition to the size of its write-ahead logs.
 const OPENING_BYTES: u64 = 1 << 20;
-/// What must be free beyond the size of the logs: several times the largest write.
+/// The headroom needed to resume writes, which is several times the largest write.
 const SPARE_BYTES: u64 = 32 << 20;
 
-/// How often the lock is tried, and the pause between: one second together. A process that starts
-/// another program shares its locks with that until the program runs.
+/// Retry for one second, because a forked child shares its parent's locks until it calls `exec`.
 const LOCK_TRIES: usize = 100;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
-/// Locks `dir`, which is made if it is missing. The lock ends with the file, and with the process.
+/// Creates `dir` if necessary and locks it until the returned file is dropped.
 pub(super) fn lock(dir: &Path) -> Result<File, EngineError> {
     fs::create_dir_all(dir).map_err(failed(dir))?;
     let file = File::open(dir).map_err(failed(dir))?;
     for _ in 0..LOCK_TRIES {
         match file.try_lock() {
             Err(TryLockError::WouldBlock) => std::thread::sleep(LOCK_PAUSE),
-            // a file system without locks: the database has its own while it is open for writes
+            // If locks are unsupported, rely on the one RocksDB takes when opened for writing.
             Ok(()) | Err(TryLockError::Error(_)) => return Ok(file),
         }
     }
@@ -44,12 +39,13 @@ fn failed(dir: &Path) -> impl Fn(io::Error) -> EngineError {
     move |error| EngineError::Failed(format!("{}: {error}", dir.display()))
 }
 
-/// Checks that there is room to write the logs in `dir` to tables, with a reserve.
+/// Checks that there is space to flush the write-ahead logs by writing a temporary file. The
+/// reported free space isn't reliable, since it may be reserved or exceed a quota.
 pub(super) fn probe_space(dir: &Path) -> Result<(), EngineError> {
     let tried = file_bytes(dir, ".log").and_then(|logs| write_probe(dir, logs + SPARE_BYTES));
     remove_probe(dir);
     tried.map_err(|error| {
-        let text = format!("room in {}: {error}", dir.display());
+        let text = format!("checking free space in {}: {error}", dir.display());
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => EngineError::Full(text),
             _ => EngineError::Failed(text),
@@ -57,44 +53,41 @@ pub(super) fn probe_space(dir: &Path) -> Result<(), EngineError> {
     })
 }
 
-/// Whether there seems to be room to open the database in `dir`. Unlike [`find`] this writes
-/// nothing, so that it costs nothing at each start.
+/// A cheap estimate of whether there is space to open the database. Used at startup.
 pub(super) fn check_space(dir: &Path) -> Result<(), EngineError> {
     let needed = file_bytes(dir, ".log").unwrap_or_default() + OPENING_BYTES;
     match free_bytes(dir) {
         Some(free) if free < needed => Err(EngineError::Full(format!(
-            "{}: opening takes up to {needed} bytes, and {free} are free",
+            "{}: opening the database needs up to {needed} bytes, but only {free} are free",
             dir.display()
         ))),
         _ => Ok(()),
     }
 }
 
-/// Whether `dir` holds a database.
 pub(super) fn has_database(dir: &Path) -> bool {
     dir.join(DATABASE_FILE).exists()
 }
 
-/// What an unprivileged process may still write in `dir`; `None` where the system does not tell.
+/// The space available to an unprivileged process, if the file system reports it.
 pub(super) fn free_bytes(dir: &Path) -> Option<u64> {
     let found = rustix::fs::statvfs(dir).ok()?;
     Some(found.f_bavail.saturating_mul(found.f_frsize))
 }
 
-/// What the files in `dir` take.
 pub(super) fn used_bytes(dir: &Path) -> Result<u64, EngineError> {
     file_bytes(dir, "").map_err(failed(dir))
 }
 
-/// Device and number of `dir`, which tell it from another one of its name.
+/// Returns the device and inode numbers.
 pub(super) fn inode(dir: &Path) -> Result<(u64, u64), EngineError> {
     let found = fs::metadata(dir).map_err(failed(dir))?;
     Ok((found.dev(), found.ino()))
 }
 
-/// Removes the file, also one that a killed process has left.
+/// Removes the probe file, which a killed process may have left behind.
 pub(super) fn remove_probe(dir: &Path) {
-    // usually it is not there; otherwise the next try overwrites it
+    // The file is usually absent. If removal fails, the next probe overwrites it.
     let _ = fs::remove_file(dir.join(PROBE_FILE));
 }
 
@@ -114,7 +107,7 @@ fn file_bytes(dir: &Path, suffix: &str) -> io::Result<u64> {
     Ok(files.flat_map(|file| file.metadata()).map(|file| file.len()).sum())
 }
 
-/// Writes the note. `latest` is the number of the latest write.
+/// Writes the note, tagged with RocksDB's `latest` sequence number.
 pub(super) fn leave_note(dir: &Path, latest: u64, note: &[u8]) -> io::Result<()> {
     let path = dir.join(NOTE_FILE);
     let write = || {
@@ -123,12 +116,12 @@ pub(super) fn leave_note(dir: &Path, latest: u64, note: &[u8]) -> io::Result<()>
         file.write_all(note)
     };
     write().inspect_err(|_| {
-        // a part of it is of no use, and takes room on a disk that may be full
+        // A partial note only wastes space, and the disk may be full.
         let _ = fs::remove_file(&path);
     })
 }
 
-/// Removes the note, and gives it if `latest` is still the number of the latest write.
+/// Removes the note and returns it, unless its sequence number shows that it is stale.
 pub(super) fn take_note(dir: &Path, latest: u64) -> Option<Vec<u8>> {
     let path = dir.join(NOTE_FILE);
     let bytes = fs::read(&path).ok()?;

@@ -1,7 +1,7 @@
-//! The RocksDB engine, on `OptimisticTransactionDB`. No other file knows rocksdb.
+//! The RocksDB engine, built on `OptimisticTransactionDB`.
 //!
-//! Small records lie in `records`, compressed on the lower levels. Large values lie in the blob
-//! files of `values`, so that compaction does not move them.
+//! Small records are stored in compressed tables. Large values are stored in blob files, so that
+//! routine compactions don't have to rewrite them.
 
 mod dir;
 mod open;
@@ -25,24 +25,22 @@ use crate::store::engine::{Engine, EngineError, Family, Opened, Transaction, Vis
 use crate::telemetry::EngineFigures;
 pub use open::RocksSettings;
 
-/// Where a node keeps its database, below its data directory and in a backup. The number is the
-/// version of the disk format: no kvs opens a database that it does not know.
+/// The database's subdirectory in a data directory or backup. The number is the disk format
+/// version, which keeps kvs from opening a format it doesn't support.
 pub const DATABASE_DIR: &str = "db-1";
-/// How many data files are open at once, unless the settings say otherwise.
+/// The default limit on open data files.
 const DATA_FILES_MAX: u32 = 1024;
-/// How often closing is tried while reads in progress hold the database, and the pause between:
-/// five seconds together.
+/// Closing waits up to five seconds for running reads to finish.
 const CLOSE_TRIES: usize = 500;
 const CLOSE_AGAIN: Duration = Duration::from_millis(10);
 
-/// A database, as it was opened.
 enum Database {
     Writable(OptimisticTransactionDB<SingleThreaded>, WriteOptions),
     /// Used for offline checks, and when the disk is too full to open the database for writing.
     ReadOnly(DB),
 }
 
-/// A RocksDB database that can be closed and opened again.
+/// A RocksDB database that can be reopened after a failure.
 pub struct Rocks {
     /// The open database, or the error to return while it is closed. Readers clone the `Arc`, so
     /// the lock is only held briefly.
@@ -53,9 +51,9 @@ pub struct Rocks {
     statistics: Options,
     cache: Cache,
     buffers: WriteBufferManager,
-    /// Held locked, as a database that is open for reads alone does not lock itself.
+    /// RocksDB does not lock a read-only database, so we lock the directory ourselves.
     _lock: File,
-    /// Which directory it is: device and number.
+    /// The directory's device and inode numbers, used to detect that it has been replaced.
     inode: Mutex<(u64, u64)>,
 }
 
@@ -68,7 +66,7 @@ impl std::fmt::Debug for Rocks {
 impl From<rocksdb::Error> for EngineError {
     fn from(error: rocksdb::Error) -> Self {
         let text = error.to_string();
-        // RocksDB's kind of error does not tell; the first two are the system's words
+        // `ErrorKind` is too coarse, so match on the message. The first two come from the OS.
         let full = ["No space left on device", "Disk quota exceeded", "Space limit reached"];
         if full.iter().any(|words| text.contains(words)) {
             Self::Full(text)
@@ -80,16 +78,16 @@ impl From<rocksdb::Error> for EngineError {
     }
 }
 
-/// The directory of the database in `dir`, a data directory or a backup, whether or not it is there.
+/// Returns the database path in a data directory or backup. The path may not exist yet.
 ///
 /// # Errors
-/// When there is only one of another format.
+/// Fails if `dir` only contains a database in another format.
 pub fn database_dir(dir: &Path) -> Result<PathBuf, OpenError> {
     let ours = dir.join(DATABASE_DIR);
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let is_other = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        // the first versions had no number there
+        // Early builds used an unversioned name.
         name == "db" || name.strip_prefix("db-").is_some_and(|n| n.parse::<u32>().is_ok())
     };
     match entries.map(|entry| entry.path()).find(is_other) {
@@ -99,20 +97,19 @@ pub fn database_dir(dir: &Path) -> Result<PathBuf, OpenError> {
 }
 
 impl Rocks {
-    /// Opens the database in `dir`, or makes one, with `cache_bytes` of cache. With `sync`, commits
-    /// wait for the disk.
+    /// Like [`Self::open_with`], with the default limit on open files.
     ///
     /// # Errors
-    /// As for [`Self::open_with`].
+    /// See [`Self::open_with`].
     pub fn open(dir: &Path, cache_bytes: usize, sync: bool) -> Result<Self, EngineError> {
         Self::open_with(dir, RocksSettings { cache_bytes, data_files_max: DATA_FILES_MAX, sync })
     }
 
-    /// Opens the database in `dir`, or makes one. A database on a full disk is opened for reads;
-    /// then all writes fail with [`EngineError::Full`] until [`Engine::reopen`] succeeds.
+    /// Opens or creates the database in `dir`. If the disk is full, it is opened read-only and
+    /// writes fail with [`EngineError::Full`] until [`Engine::reopen`] succeeds.
     ///
     /// # Errors
-    /// When another process has it open, or RocksDB cannot open it.
+    /// Fails if another process is using the database or RocksDB cannot open it.
     pub fn open_with(dir: &Path, settings: RocksSettings) -> Result<Self, EngineError> {
         let rocks = Self::closed(dir, settings)?;
         dir::remove_probe(dir);
@@ -120,7 +117,7 @@ impl Rocks {
             Err(EngineError::Full(why)) if dir::has_database(dir) => {
                 tracing::error!(
                     why,
-                    "the disk is full: free space; until then this node serves reads alone"
+                    "the disk is full: this node is read-only until you free up space"
                 );
                 rocks.open_read_only()?
             }
@@ -130,14 +127,13 @@ impl Rocks {
         Ok(rocks)
     }
 
-    /// Opens the database in `dir` for reads alone, and keeps other processes from it meanwhile.
-    /// Changes nothing in the directory.
+    /// Locks the database in `dir` and opens it read-only, without modifying any files.
     ///
     /// # Errors
-    /// When there is no database, another process has it open, or RocksDB cannot open it.
+    /// Fails if the database is missing, in use or unreadable.
     pub fn open_unchanged(dir: &Path, settings: RocksSettings) -> Result<Self, EngineError> {
         if !dir::has_database(dir) {
-            let text = format!("{} holds no data of a node", dir.display());
+            let text = format!("{} contains no node data", dir.display());
             return Err(EngineError::Failed(text));
         }
         let rocks = Self::closed(dir, settings)?;
@@ -153,8 +149,7 @@ impl Rocks {
         *self.database.write().unwrap_or_else(PoisonError::into_inner) = database;
     }
 
-    /// Closes the database once the reads in progress have ended. If they do not end, it stays
-    /// open.
+    /// Closes the database once running reads have finished. On timeout, it stays open.
     fn close(&self) -> Result<(), EngineError> {
         let database = self.database();
         self.set_database(Err(EngineError::Reopening));
@@ -180,7 +175,7 @@ impl Database {
         handle.unwrap_or_else(|| unreachable!("a database is opened with all families"))
     }
 
-    /// A number that RocksDB knows of a family; zero where it does not.
+    /// Reads an integer property, defaulting to zero.
     fn property(&self, family: Family, name: &PropName) -> u64 {
         let family = self.family(family);
         let number = match self {
@@ -190,7 +185,7 @@ impl Database {
         number.ok().flatten().unwrap_or_default()
     }
 
-    /// The number of the latest write of all.
+    /// The sequence number of the latest write.
     fn latest_write(&self) -> u64 {
         match self {
             Self::Writable(database, _) => database.latest_sequence_number(),
@@ -198,7 +193,7 @@ impl Database {
         }
     }
 
-    /// What the entries of a family before `to` take on the disk, about.
+    /// Estimates the on-disk size of the entries before `to`.
     fn bytes_before(&self, family: Family, to: &[u8]) -> u64 {
         let family = self.family(family);
         let range = [Range::new(&[], to)];
@@ -257,14 +252,14 @@ impl Engine for Rocks {
         Ok(Box::new(database))
     }
 
-    /// After a failed write or flush RocksDB refuses writes until it is opened again, even when the
-    /// cause is gone. Opening takes room on the disk, since the logs are written to tables. Without
-    /// that room the database stays open, or is opened, for reads.
+    /// After a failed write or flush, RocksDB rejects writes until it is reopened, even if the
+    /// cause has been fixed. Reopening flushes the write-ahead logs, which needs disk space. If
+    /// there isn't enough, the database remains available for reads.
     fn reopen(&self) -> Result<(), EngineError> {
         dir::probe_space(&self.dir)?;
         if !dir::has_database(&self.dir) {
-            // a directory that is empty now has lost its disk: do not make a new database in it
-            let text = format!("{} holds no database any more", self.dir.display());
+            // The disk was probably unmounted. Don't create a new database in its place.
+            let text = format!("{} no longer contains a database", self.dir.display());
             return Err(EngineError::Failed(text));
         }
         self.close()?;
@@ -285,7 +280,7 @@ impl Engine for Rocks {
     fn copy_to(&self, dir: &Path) -> Result<(), EngineError> {
         match &*self.database()? {
             Database::Writable(db, _) => Ok(Checkpoint::new(db)?.create_checkpoint(dir)?),
-            // it could be copied only after its logs were written to tables
+            // A checkpoint has to flush the write-ahead logs first.
             Database::ReadOnly(_) => Err(EngineError::Full("the database is read-only".to_owned())),
         }
     }
@@ -324,7 +319,7 @@ impl Opened for Arc<Database> {
     fn begin(&self) -> Box<dyn Transaction + '_> {
         let options = OptimisticTransactionOptions::default();
         let Database::Writable(open, write) = &**self else {
-            unreachable!("only a database that is open for writes is kept open for them")
+            unreachable!("`opened` rejects read-only databases")
         };
         let transaction = open.transaction_opt(write, &options);
         Box::new(RocksTransaction { database: self, transaction })
@@ -358,7 +353,6 @@ impl Transaction for RocksTransaction<'_> {
     }
 }
 
-/// Visits the entries from `from` on.
 fn visit_all<D: DBAccess>(
     mut entries: DBRawIteratorWithThreadMode<'_, D>,
     from: &[u8],
@@ -374,25 +368,25 @@ fn visit_all<D: DBAccess>(
     Ok(entries.status()?)
 }
 
-/// What is smaller is not worth cutting.
+/// Smaller parts are not worth a thread.
 const PART_BYTES_MIN: u64 = 1 << 20;
-/// A cut may be off by this part of all.
+/// A split point may be off by 1/64 of the total size.
 const MISS: u64 = 64;
-/// No cut is longer: deeper in, the keys of a part are alike.
+/// The maximum length of a split key, which bounds the search.
 const CUT_BYTES_MAX: usize = 64;
 
-/// See [`super::Engine::cuts`]; `bytes_before` tells what lies before a key.
+/// Implements [`Engine::cuts`] on top of the size estimate `bytes_before`.
 fn cuts(parts: usize, bytes_before: impl Fn(&[u8]) -> u64) -> Vec<Vec<u8>> {
     let all = bytes_before(&[u8::MAX]);
     let parts = u64::try_from(parts).unwrap_or(u64::MAX).min(all / PART_BYTES_MIN);
     let mut cuts: Vec<_> = (1..parts).map(|n| cut(all, all / parts * n, &bytes_before)).collect();
-    // sizes are estimates, and need not grow from key to key
+    // Size estimates are not necessarily monotonic.
     cuts.sort_unstable();
     cuts.dedup();
     cuts
 }
 
-/// A key with about `wanted` bytes before it, found byte by byte.
+/// Finds a key with about `wanted` bytes of data before it, by binary search on each key byte.
 fn cut(all: u64, wanted: u64, bytes_before: &impl Fn(&[u8]) -> u64) -> Vec<u8> {
     let mut cut = Vec::new();
     let bytes: Vec<u8> = (1..=u8::MAX).collect();

@@ -1,4 +1,4 @@
-//! Opening the database: its options, and how its memory and its files are bounded.
+//! RocksDB options, including the limits on memory and open files.
 
 use std::path::Path;
 
@@ -13,44 +13,42 @@ use super::{Database, Rocks, dir};
 use crate::store::engine::{EngineError, Family};
 use crate::telemetry::EngineFigures;
 
-/// The memory of each family for writes that are not in a table file yet.
+/// The memtable size for each family.
 pub(super) const WRITE_BUFFER_BYTES: usize = 16 << 20;
-/// How much of that memory tells which keys it does not hold: most reads and writes are of such
-/// keys, and searching costs more than all else about them.
+/// The share of a memtable used for its Bloom filter. Most lookups miss the memtable, and searching
+/// it would dominate their cost.
 const BUFFER_FILTER_PART: f64 = 0.02;
-/// The memory of all families for such writes together. Beyond it they are written to files.
+/// The total memtable size that triggers a flush.
 pub(super) const WRITE_BUFFERS_BYTES: usize = 48 << 20;
-/// How many write buffers of a family wait to be written to files, the one in use included, before
-/// writes wait for them.
+/// The number of memtables per family, including the active one, before writes stall.
 const WRITE_BUFFERS_MAX: i32 = 2;
-/// A transaction compares with written buffers, which RocksDB otherwise keeps in memory for that.
-/// There is one writer, so that nothing can come in between, and the smallest number will do.
+/// RocksDB retains flushed memtables to detect transaction conflicts. A single writer has no
+/// conflicts, so retain as little as possible.
 const WRITTEN_BUFFER_BYTES: i64 = 1;
-/// How large the write-ahead logs grow together before their content is written to tables.
+/// The total write-ahead log size that triggers a flush.
 pub(super) const LOG_BYTES_MAX: u64 = 64 << 20;
-/// Compactions move the live values of this part of the blob files, the oldest ones, to new files;
-/// this part of garbage in them begins a compaction for that alone. So dropped values are freed,
-/// and values that are seldom written are seldom moved.
+/// Compactions relocate live values from the oldest half of the blob files, and one is forced when
+/// those files are half garbage. This reclaims space without often moving cold values.
 const BLOB_GC_AGE_CUTOFF: f64 = 0.5;
 const BLOB_GC_GARBAGE_MAX: f64 = 0.5;
-/// From this size on, a value that is kept with a report lies in a blob file.
+/// Superseded values of at least this size are stored in blob files.
 const REPORT_BLOB_BYTES_MIN: u64 = 4096;
-/// How many text logs RocksDB keeps about itself, and how large each grows.
+/// Limits on the number and size of RocksDB's info logs.
 const INFO_LOGS_MAX: usize = 3;
 const INFO_LOG_BYTES_MAX: usize = 4 << 20;
-/// Blocks in the cache have any size.
+/// Makes the cache adapt to the actual block sizes.
 const ANY_BLOCK_BYTES: usize = 0;
-/// The table of open files is split into 2 to the power of this, each with its part of the limit.
+/// The open-file limit is divided among the table cache's shards, so keep their number small.
 const OPEN_FILES_SHARD_BITS: i32 = 3;
 
-/// How a database is opened.
+/// Settings for opening a database.
 #[derive(Clone, Copy, Debug)]
 pub struct RocksSettings {
-    /// Memory that caches blocks read from the disk.
+    /// The size of the block cache.
     pub cache_bytes: usize,
     /// How many data files may be open at once.
     pub data_files_max: u32,
-    /// Whether commits wait for the disk.
+    /// Whether each commit is synced to disk.
     pub sync: bool,
 }
 
@@ -58,23 +56,20 @@ impl Rocks {
     /// Locks `dir` and sets up the caches, without opening the database yet.
     pub(super) fn closed(dir: &Path, settings: RocksSettings) -> Result<Self, EngineError> {
         let (lock, inode) = (dir::lock(dir)?, dir::inode(dir)?.into());
-        // an LRU cache has many small parts; a filter or index that is larger than one is read and
-        // decompressed for each lookup
+        // An LRU cache has many small shards. A filter or index that doesn't fit in one would be
+        // read and decompressed on every lookup.
         let cache = Cache::new_hyper_clock_cache(settings.cache_bytes, ANY_BLOCK_BYTES);
-        // writes wait for full buffers of their family; waiting for the sum, RocksDB would wait for
-        // buffers that it frees with a later write only
+        // Only stall on the per-family limit. Stalling on the total could deadlock, because RocksDB
+        // frees some buffers only during a later write.
         let buffers = WriteBufferManager::new_write_buffer_manager(WRITE_BUFFERS_BYTES, false);
         let mut statistics = Options::default();
         statistics.enable_statistics();
-        // times would cost each read two looks at the clock
+        // Timers would add two clock reads to every lookup.
         statistics.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
         let (database, dir) = (Err(EngineError::Reopening).into(), dir.to_owned());
         Ok(Self { database, dir, settings, statistics, cache, buffers, _lock: lock, inode })
     }
 
-    /// A failed write may leave a part of itself at the end of a log. If opening then fails, too,
-    /// after that log was written to tables, RocksDB reports a loss at the next attempt although
-    /// nothing is lost. It must be told that a log may end like that.
     pub(super) fn open_writable(&self, create: bool) -> Result<Database, EngineError> {
         tolerating_torn_log(|mode| {
             let options = self.options(create, mode);
@@ -86,8 +81,7 @@ impl Rocks {
         })
     }
 
-    /// Opens the database for reads: nothing is written, so that it works on a full disk. The logs
-    /// are read into memory.
+    /// This works on a full disk, because the write-ahead logs are only replayed into memory.
     pub(super) fn open_read_only(&self) -> Result<Database, EngineError> {
         tolerating_torn_log(|mode| {
             let options = self.options(false, mode);
@@ -109,14 +103,13 @@ impl Rocks {
         options.set_max_open_files(i32::try_from(self.settings.data_files_max).unwrap_or(i32::MAX));
         options.set_table_cache_num_shard_bits(OPEN_FILES_SHARD_BITS);
         options.set_write_buffer_manager(&self.buffers);
-        // a commit is in one log and in several families. When a log cannot be synced since the
-        // disk is full, RocksDB goes on by itself and writes its families to tables, one by one and
-        // without that commit; cut short, the remaining families would replay it from the log
+        // A commit spans several families. If a full disk makes the log sync fail, RocksDB recovers
+        // by flushing them one at a time, without that commit. After a crash partway through, only
+        // the remaining families would replay it. Atomic flushes prevent that.
         options.set_atomic_flush(true);
         options
     }
 
-    /// What the database tells of itself.
     pub(super) fn figures_of(&self, database: &Database) -> EngineFigures {
         let sum = |name: &PropName| {
             let of = |family: &Family| database.property(*family, name);
@@ -143,12 +136,14 @@ impl Rocks {
     }
 }
 
+/// A failed write can leave a torn record at the end of a log. If a later open flushes that log
+/// and then fails, the next attempt wrongly reports data loss. Retry in a more tolerant mode.
 fn tolerating_torn_log(
     open: impl Fn(DBRecoveryMode) -> Result<Database, EngineError>,
 ) -> Result<Database, EngineError> {
     match open(DBRecoveryMode::PointInTime) {
         Err(EngineError::Failed(error)) if error.contains("Column family inconsistency") => {
-            tracing::warn!(error, "a log ends in the middle of a write; opening once more");
+            tracing::warn!(error, "a write-ahead log ends with a partial write; retrying");
             open(DBRecoveryMode::TolerateCorruptedTailRecords)
         }
         opened => opened,
@@ -161,7 +156,7 @@ fn family_options(family: Family, cache: &Cache) -> Options {
     table.set_bloom_filter(10.0, false);
     table.set_cache_index_and_filter_blocks(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
-    // a lookup reads the part of them that it needs, also when all of them are beyond the cache
+    // With partitioning, a lookup only loads the parts of the index and filter that it needs.
     table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     table.set_partition_filters(true);
     table.set_pin_top_level_index_and_filter(true);

@@ -1,13 +1,13 @@
-//! What is particular to RocksDB: what is freed, where bytes lie, opening it again.
+//! RocksDB-specific tests for space reclamation, file layout and reopening.
 
 use super::open::{LOG_BYTES_MAX, WRITE_BUFFER_BYTES};
 use super::{Arc, Engine, EngineError, Family, Path, Rocks};
 
-/// What the write-ahead logs in `dir` take together.
+/// The total size of the write-ahead logs in `dir`.
 fn log_bytes(dir: &Path) -> u64 {
     let files = std::fs::read_dir(dir).unwrap().map(Result::unwrap);
     let logs = files.filter(|file| file.path().extension().is_some_and(|end| end == "log"));
-    // one that is dropped meanwhile counts no more
+    // RocksDB may delete a log at any time.
     logs.map(|file| file.metadata().map_or(0, |found| found.len())).sum()
 }
 
@@ -26,7 +26,7 @@ fn put(rocks: &Rocks, key: &[u8]) {
     transaction.commit().unwrap();
 }
 
-/// A value that is overwritten again and again, as histories drop their oldest revisions.
+/// Mimics a key that is overwritten repeatedly while its history is trimmed.
 #[test]
 fn dropped_values_are_freed() {
     let dir = tempfile::tempdir().unwrap();
@@ -41,14 +41,14 @@ fn dropped_values_are_freed() {
         }
         transaction.commit().unwrap();
     }
-    // 8 MiB are alive; what waits for a compaction is bounded
+    // Only 8 MiB is live, and the garbage awaiting compaction must stay bounded.
     let files = std::fs::read_dir(dir.path()).unwrap().map(Result::unwrap);
     let bytes: u64 = files.map(|file| file.metadata().map_or(0, |found| found.len())).sum();
     assert!(bytes < 256 << 20, "{bytes} bytes for 8 MiB, after 512 MiB were written");
 }
 
 #[test]
-fn large_values_lie_in_files_of_their_own_compressed_where_that_pays() {
+fn large_values_are_stored_in_compressed_blob_files() {
     let bytes_of = |body: &[u8]| {
         let dir = tempfile::tempdir().unwrap();
         let rocks = Rocks::open(dir.path(), 1 << 20, false).unwrap();
@@ -59,7 +59,7 @@ fn large_values_lie_in_files_of_their_own_compressed_where_that_pays() {
         }
         transaction.commit().unwrap();
         drop(opened);
-        // what is in the log goes to files
+        // Reopening flushes the write-ahead log.
         rocks.reopen().unwrap();
         let files = std::fs::read_dir(dir.path()).unwrap().map(Result::unwrap);
         let blobs = files.filter(|file| file.path().extension().is_some_and(|e| e == "blob"));
@@ -70,7 +70,7 @@ fn large_values_lie_in_files_of_their_own_compressed_where_that_pays() {
     assert!((16 << 20..17 << 20).contains(&noise), "{noise} bytes for 16 MiB of noise");
 }
 
-/// Each log holds a little of `meta`, which on its own is never written to a table.
+/// Every log contains a write to `meta`, which is too small to ever trigger a flush by itself.
 #[test]
 fn write_ahead_logs_stay_bounded_together() {
     let dir = tempfile::tempdir().unwrap();
@@ -87,12 +87,12 @@ fn write_ahead_logs_stay_bounded_together() {
         transaction.commit().unwrap();
         largest = largest.max(log_bytes(dir.path()));
     }
-    assert!(largest > 2 * WRITE_BUFFER_BYTES as u64, "{largest} bytes: the logs were seen");
+    assert!(largest > 2 * WRITE_BUFFER_BYTES as u64, "{largest} bytes: the logs never grew");
     assert!(largest < LOG_BYTES_MAX * 2, "{largest} bytes");
 }
 
 #[test]
-fn what_is_open_is_opened_again_when_nobody_reads_any_more() {
+fn reopening_waits_for_current_users() {
     let dir = tempfile::tempdir().unwrap();
     let rocks = Arc::new(Rocks::open(dir.path(), 1 << 20, true).unwrap());
     put(&rocks, b"before");
@@ -104,7 +104,7 @@ fn what_is_open_is_opened_again_when_nobody_reads_any_more() {
     while rocks.get(Family::Records, b"before").is_ok() {
         std::thread::yield_now();
     }
-    assert!(!reopening.is_finished(), "it is opened");
+    assert!(!reopening.is_finished(), "the guard must block the reopen");
     let refused = rocks.get(Family::Records, b"before");
     assert!(matches!(refused, Err(EngineError::Reopening)), "{refused:?}");
     drop(opened);
@@ -145,7 +145,7 @@ fn a_family_is_cut_into_about_equal_parts() {
         }
         transaction.commit().unwrap();
     }
-    // what lies in logs is written to tables, whose sizes are known
+    // Size estimates only cover tables, so reopen to flush the log.
     rocks.reopen().unwrap();
     let cuts = rocks.cuts(Family::Records, 4);
     let ends = cuts.iter().map(|cut| Some(&**cut)).chain([None]);
