@@ -1,4 +1,4 @@
-//! The timestamps of new writes: *high*, clocks that were ahead, and clocks that cannot be right.
+//! Tests how writes are timestamped when clocks are fast or implausible.
 
 use super::lives::{SECOND, YEAR, lasting, seconds, value};
 use super::*;
@@ -37,7 +37,7 @@ async fn after_a_restart_writes_still_beat_all_that_a_peer_may_have() {
         clock.set(START - YEAR);
         let opened = Opened::new(rocks(dir.path()), &clock);
         assert_eq!(stamp(&opened.store, put("b", b"1")).await, later + 1, "{way}");
-        assert_eq!(opened.store.context().runs().count(), 2, "each process is another actor");
+        assert_eq!(opened.store.context().runs().count(), 2, "each process is a new actor");
         opened.close();
     }
 }
@@ -83,7 +83,7 @@ async fn with_an_implausible_clock_writes_continue_from_the_records_and_no_sessi
         clock.set(wrong);
         let opened = Opened::with(engine, &clock, &settings);
         let store = &opened.store;
-        assert!(store.open_session(at(wrong)).await.unwrap().is_none(), "though the peer agrees");
+        assert!(store.open_session(at(wrong)).await.unwrap().is_none(), "even if the peer agrees");
         assert_eq!(stamp(store, put("a", b"2")).await, START + 1);
         assert_eq!(stamp(store, lasting("b", b"1", seconds(10))).await, START + 2);
         store.sweep().await.unwrap();

@@ -1,4 +1,4 @@
-//! When dead records are dropped: by age, by size, and on a node without other members.
+//! Tests that dead records are dropped by age and by size, including on a standalone node.
 
 use super::lives::{SECOND, YEAR, entries, lasting, seconds};
 use super::*;
@@ -39,8 +39,8 @@ async fn dead_records_go_after_a_day_that_a_peer_confirms_and_never_return() {
         store.write(delete("a")).await.unwrap();
         store.write(lasting("b", &[2; 100], seconds(90))).await.unwrap();
         clock.pass(Duration::from_micros(YEAR));
-        assert_eq!(dropped(store).await, 0, "one clock alone makes nothing old");
-        // START is a whole minute
+        assert_eq!(dropped(store).await, 0, "a peer must confirm the time");
+        // `START` is on a minute boundary.
         for (second, count) in [(59, 0), (60, 1), (119, 0), (120, 1)] {
             meet_at(store, &clock, START + DAY + second * SECOND).await;
             assert_eq!(dropped(store).await, count, "after a day and {second} s");
@@ -67,7 +67,7 @@ async fn too_many_tombstones_go_oldest_first_in_bounded_steps() {
     assert_eq!(store.sweep().await.unwrap(), Swept { expired: 0, dropped: step, more: true });
     assert_eq!(dropped(store).await, 600 - step);
     for n in 0..100 {
-        assert!(store.record_now(&tombstone(n).0).unwrap().is_some(), "{n} is among the youngest");
+        assert!(store.record_now(&tombstone(n).0).unwrap().is_some(), "{n} is among the newest");
     }
     opened.close();
 }

@@ -1,5 +1,4 @@
-//! The feed: what stays within the window, what a reader is told when it does not, and when an
-//! epoch ends.
+//! Tests for feed retention, lagging readers and epoch changes.
 
 use super::*;
 use crate::clock::Fixed;
@@ -7,9 +6,9 @@ use crate::store::engine::Engine;
 use crate::store::feed::{Cause, FeedEntry, FeedPosition, Missed};
 use crate::store::memory::Memory;
 
-/// A store over `engine` with a window of `feed_bytes_max`, in the boot `boot`.
+/// Opens a store with the given feed size and boot id.
 fn open(engine: &Arc<dyn Engine>, feed_bytes_max: u64, boot: Option<&str>) -> Opened {
-    // each start of a node draws other entropy
+    // Each start needs a different random seed.
     static STARTS: AtomicU64 = AtomicU64::new(7);
     let seed = STARTS.fetch_add(1, Ordering::Relaxed);
     let settings = Settings { feed_bytes_max, boot: boot.map(str::to_owned), ..settings() };
@@ -41,7 +40,7 @@ async fn a_reader_goes_on_where_it_was_after_a_restart() {
     assert!(entries.iter().all(|entry| entry.cause == Cause::Client));
     assert_eq!(entries.iter().map(|e| e.position).collect::<Vec<_>>(), [2, 3, 4, 5]);
     assert_eq!(node.store.read_feed(node.store.feed_position(), 100).unwrap(), Some(Vec::new()));
-    // positions of another node mean nothing here
+    // Positions from another node are invalid here.
     let begin = FeedPosition { position: 0, ..peer.store.feed_position() };
     assert_eq!(peer.store.read_feed(begin, 9).unwrap().unwrap()[0].cause, Cause::Peer);
     assert_eq!(node.store.read_feed(begin, 100).unwrap(), None);
@@ -73,7 +72,7 @@ async fn the_window_is_bounded_and_a_reader_that_it_has_passed_learns_so() {
         let late = FeedPosition { position: 195, ..begin };
         let kept = node.store.read_feed(late, 1000).unwrap().unwrap();
         assert_eq!(keys(&kept), ["key/195", "key/196", "key/197", "key/198", "key/199"]);
-        // the ring holds 16 changes, the window about 20
+        // The ring fits 16 changes and the window about 20.
         assert_eq!(reader.next().await, Err(Missed { entries: 200 }));
         node.store.write(put("after", b"1")).await.unwrap();
         assert_eq!(reader.next().await.unwrap().key, key("after"));
@@ -85,7 +84,7 @@ async fn the_window_is_bounded_and_a_reader_that_it_has_passed_learns_so() {
 
 #[tokio::test]
 async fn a_reader_that_fell_behind_the_ring_reads_the_disk() {
-    // more than it reads at a time
+    // More than one batch.
     const CHANGES: u32 = 1100;
     let node = open(&(Arc::new(Memory::default()) as Arc<dyn Engine>), 1 << 20, None);
     let mut reader = node.store.read_feed_from_now();
@@ -134,7 +133,7 @@ async fn another_boot_ends_the_epoch_where_commits_do_not_wait_for_the_disk() {
         node.store.write(put("key", b"value")).await.unwrap();
         positions.push(node.store.feed_position());
         for (before, now) in positions.iter().zip(positions.iter().skip(1)) {
-            assert!(before.position < now.position, "no position is given twice");
+            assert!(before.position < now.position, "positions are never reused");
         }
         let whole = node.store.read_feed(FeedPosition { position: 0, ..positions[0] }, 9).unwrap();
         let is_first_epoch = positions.last().unwrap().epoch == positions[0].epoch;
@@ -143,7 +142,7 @@ async fn another_boot_ends_the_epoch_where_commits_do_not_wait_for_the_disk() {
     }
     let epochs: Vec<_> = positions.iter().map(|position| position.epoch).collect();
     assert_eq!(epochs[0], epochs[1], "commits waited for the disk");
-    assert_ne!(epochs[1], epochs[2], "nobody knows whether the machine has booted since");
+    assert_ne!(epochs[1], epochs[2], "the machine may have rebooted");
     assert_eq!(epochs[2], epochs[3], "the same boot");
     assert_ne!(epochs[3], epochs[4], "another boot");
     assert_eq!(epochs[4], epochs[5]);

@@ -1,11 +1,11 @@
-//! Imports: the version of a line decides, and a winner is a new write.
+//! Tests that imported lines are compared by version and that winners become new writes.
 
 use super::*;
 use crate::store::{Imported, ImportedRecord, NodeMode};
 
 const SECOND: u64 = 1_000_000;
 
-/// A line of an export of node 9.
+/// A line exported from node 9.
 fn line(at: &str, timestamp: u64, body: &[u8]) -> ImportedRecord {
     let Record { header, body } = foreign(timestamp, 9, Some(body));
     let Header { version, content, expires_at, .. } = header;
@@ -51,7 +51,7 @@ async fn what_wins_is_a_new_write_and_what_loses_is_left_alone() {
         let print = store.fingerprint();
         assert_eq!(import(store, &lines).await, [0, 4, 1], "again");
         assert_eq!(store.fingerprint(), print);
-        // deleted here after the export was made: it stays deleted
+        // A key deleted after the export stays deleted.
         store.write(delete("a")).await.unwrap();
         assert_eq!(import(store, &lines[..1]).await, [0, 1, 0]);
         let many: Vec<_> = (0..1000).map(|n| line(&format!("m/{n}"), old + n, b"x")).collect();

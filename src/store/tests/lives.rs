@@ -1,4 +1,4 @@
-//! Values that expire, revisions, remembered requests and transactions, on both engines.
+//! Tests for expiry, history, retries and transactions, on both engines.
 
 use bytes::Bytes;
 
@@ -57,7 +57,7 @@ async fn a_value_is_dead_from_its_instant_on_swept_or_not() {
         let swept = Swept { expired: 1, dropped: 0, more: false };
         assert_eq!(store.sweep().await.unwrap(), swept);
         assert_eq!(store.counts(), Counts { keys: 0, tombstones: 1 });
-        assert_eq!(store.fingerprint(), fingerprint, "a sweep moves no digest");
+        assert_eq!(store.fingerprint(), fingerprint, "a sweep keeps the fingerprint");
         assert_eq!(store.recomputed_fingerprint().unwrap(), fingerprint);
         opened.close();
     })
@@ -80,7 +80,7 @@ async fn keep_keeps_the_expiry_and_a_plain_put_clears_it() {
         store.write(lasting("b", b"1", seconds(1))).await.unwrap();
         clock.set(START + 5 * SECOND);
         let over_the_dead = store.write(lasting("b", b"2", Lifetime::Keep)).await.unwrap();
-        assert_eq!(over_the_dead.header.expires_at, None, "a dead value has none to keep");
+        assert_eq!(over_the_dead.header.expires_at, None, "no TTL left to keep");
         assert_eq!(over_the_dead.previous, None);
         opened.close();
     })
@@ -99,7 +99,7 @@ async fn a_sweep_marks_a_bounded_number_and_goes_on_where_it_stopped() {
         clock.set(START + 5 * SECOND);
         let first = store.sweep().await.unwrap();
         assert_eq!((first.expired, first.more), (many - 10, true));
-        // expired before what was swept last, and come later
+        // This record arrives late, with an expiry time that the sweep has already passed.
         let mut late = foreign(START, 1, Some(b"late"));
         late.header.expires_at = Some(Timestamp::saturating(START + SECOND / 2));
         store.apply(vec![(key("late"), late)]).await.unwrap();
@@ -107,7 +107,7 @@ async fn a_sweep_marks_a_bounded_number_and_goes_on_where_it_stopped() {
         assert_eq!((second.expired, second.more), (11, false));
         assert_eq!(store.counts(), Counts { keys: 1, tombstones: many + 1 });
         clock.set(START);
-        assert!(store.sweep().await.unwrap().more, "taking the marks back is bounded, too");
+        assert!(store.sweep().await.unwrap().more, "unmarking is batched too");
         assert!(!store.sweep().await.unwrap().more);
         assert_eq!(store.counts(), Counts { keys: many + 2, tombstones: 0 });
         opened.close();
@@ -128,7 +128,7 @@ async fn revisions_are_kept_to_their_depth_with_what_became_of_them() {
         let last = store.write(put("a", b"now")).await.unwrap();
         let all = store.history(&key("a"), 100, 50).await.unwrap();
         let fates: Vec<_> = all.iter().map(|r| (r.outcome, r.header.content.size())).collect();
-        // the depth is 3, and the current one is no revision of the past
+        // The depth is 3, not counting the current version.
         let expected = [
             (Outcome::Current, 3),
             (Outcome::Expired, 5),
@@ -172,7 +172,7 @@ async fn a_named_request_is_done_once_and_answered_alike() {
             assert!(matches!(store.write(other).await, Err(WriteError::OtherRequest)));
         }
         store.write(named(put("b", b"1"), 5)).await.expect("another key, another request");
-        // a refusal is not remembered
+        // Rejected requests are not remembered.
         let ask = || named(expecting(put("c", b"1"), Expected::Exists), 6);
         assert!(matches!(store.write(ask()).await, Err(WriteError::PreconditionFailed { .. })));
         store.write(put("c", b"0")).await.unwrap();
@@ -198,20 +198,20 @@ async fn requests_in_one_group_that_are_the_same_are_done_once() {
             answers.push(one.await.unwrap());
         }
         answers.dedup();
-        assert_eq!(answers.len(), 1, "a swap that took place is no refusal to its own retry");
+        assert_eq!(answers.len(), 1, "retrying a successful swap must succeed");
         opened.close();
     })
     .await;
 }
 
-/// Whether the answer to this request is remembered: the retry writes nothing.
+/// Whether request `n` is remembered, so that retrying it writes nothing.
 async fn remembers(store: &Store, n: u64) -> bool {
     let before = store.feed_position();
     store.write(named(put("a", b"1"), n.into())).await.unwrap();
     store.feed_position() == before
 }
 
-/// The remembered requests fit, and index and sum agree with them.
+/// Checks that the remembered requests are within their limit and match their index and total.
 fn check_requests(store: &Store) {
     let (_, found) = verified(store.shared.engine.as_ref());
     assert_eq!(found, []);
@@ -225,7 +225,7 @@ async fn the_oldest_requests_are_forgotten_first_whatever_the_clock_shows() {
         let mut last = 0;
         while store.shared.requests().first < 300 {
             last += 1;
-            // years ahead and back
+            // Jump back and forth by years.
             clock.set(START + (last % 7) * YEAR);
             store.write(named(put("a", b"1"), last.into())).await.unwrap();
             assert!(last < 10_000, "no bound");
@@ -249,7 +249,7 @@ async fn the_oldest_requests_are_forgotten_first_whatever_the_clock_shows() {
 async fn requests_in_one_group_make_room_for_each_other() {
     let dir = tempfile::tempdir().unwrap();
     for engine in [Arc::new(Memory::default()) as Arc<dyn Engine>, rocks(dir.path())] {
-        // time stands still, so a busy machine does not refuse them as too many
+        // Freeze time so that a busy machine doesn't trigger load shedding.
         let opened = Opened::new(engine, &Fixed::still(START, 1));
         let store = &opened.store;
         let all = (1..6000).map(|n| {
@@ -282,7 +282,7 @@ async fn a_request_is_remembered_even_if_it_is_larger_than_the_limit() {
     .await;
 }
 
-/// What a transaction read is not remembered with its answer, and read again by its version.
+/// Large reads are not stored with the response. A retry looks them up by version.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_retried_transaction_shows_what_it_read_as_long_as_that_is_kept() {
     on_both(|opened, _| async move {
@@ -302,7 +302,7 @@ async fn a_retried_transaction_shows_what_it_read_as_long_as_that_is_kept() {
             store.txn(ask(all)).await.expect("large answers do not fill the memory");
         }
         assert_eq!(store.txn(ask(1)).await.unwrap(), first);
-        // three revisions are kept
+        // The history keeps three revisions.
         for n in 0..3 {
             store.write(put("large", &[n; 100])).await.unwrap();
             store.write(put("small", &[n])).await.unwrap();
@@ -318,7 +318,7 @@ async fn a_retried_transaction_shows_what_it_read_as_long_as_that_is_kept() {
         let OperationResult::Got(Some(gone)) = &again.results[0] else { panic!("{again:?}") };
         let OperationResult::Got(Some(was)) = &first.results[0] else { panic!("{first:?}") };
         assert_eq!((&gone.header, &gone.body), (&was.header, &None), "no longer kept");
-        assert_eq!(again.results[1..], first.results[1..], "little content is remembered");
+        assert_eq!(again.results[1..], first.results[1..], "small values are remembered");
         opened.close();
     })
     .await;
@@ -481,10 +481,10 @@ async fn what_is_remembered_swept_and_kept_outlives_the_process() {
     opened.close();
 }
 
-/// The ways in which somebody is told that a value is dead.
+/// The ways a client can learn that a value has expired.
 const WAYS: [&str; 6] = ["get", "head", "scan", "history", "refusal", "transaction"];
 
-/// Whether `a` has a live value, found out in one of the [`WAYS`].
+/// Checks whether `a` is live, using one of the [`WAYS`].
 async fn lives(store: &Store, way: &str) -> bool {
     let at = key("a");
     match way {
@@ -515,7 +515,7 @@ async fn a_clock_that_is_ahead_hides_a_value_and_loses_none() {
             for way in WAYS {
                 assert!(!lives(store, way).await, "{way}");
             }
-            // a write must not turn the wrong clock into high
+            // A write with a wrong clock must not raise `high`.
             store.write(put("b", b"1")).await.unwrap();
             for _ in 0..5 {
                 store.sweep().await.unwrap();
@@ -540,7 +540,7 @@ async fn a_clock_that_is_ahead_hides_a_value_and_loses_none() {
 async fn compares_look_into_a_bounded_amount_of_content() {
     on_both(|opened, _| async move {
         let store = &opened.store;
-        // the bound of these tests is 64 KiB
+        // The limit in these tests is 64 KiB.
         let text = format!("\"{}\"", "x".repeat(40 << 10));
         let large = format!("\"{}\"", "x".repeat(100 << 10));
         for (at, value) in [("a", &text), ("b", &text), ("large", &large)] {
@@ -584,7 +584,7 @@ async fn no_two_versions_of_a_key_get_one_uuid_that_the_node_gave() {
         let mut whole = txn(vec![], vec![puts("b", b"x"), puts("a", b"x")], vec![]);
         whole.uuid = Some(first);
         assert!(is_refused(&store.txn(whole.clone()).await) && value(store, "b").await.is_none());
-        // the history has room for three
+        // The history keeps three revisions.
         for n in 1..=3 {
             clock.set(START + n * SECOND);
             store.write(put("a", b"1")).await.unwrap();
@@ -592,7 +592,7 @@ async fn no_two_versions_of_a_key_get_one_uuid_that_the_node_gave() {
         }
         store.write(delete("a")).await.unwrap();
         assert_eq!(store.write(again(b"x", first)).await.unwrap().header.version.uuid, first);
-        // that of another node may be a retry of what was asked there
+        // Reusing a remote write's uuid is allowed, since the client may be retrying here.
         let other = foreign(START + 9 * SECOND, 5, Some(b"theirs"));
         store.apply(vec![(key("c"), other.clone())]).await.unwrap();
         let uuid = other.header.version.uuid;
@@ -620,7 +620,7 @@ async fn a_request_does_not_expect_its_own_uuid() {
         let mut matching = put("a", b"x");
         matching.conditions = vec![Condition::Match(Tags::These(vec![Uuid::nil(), uuid]))];
         assert!(is_refused(&store.write(named(matching.clone(), n)).await));
-        // unless it is there already
+        // Write only if this version doesn't exist yet.
         matching.conditions = vec![Condition::NoneMatch(Tags::These(vec![uuid]))];
         let kept = store.write(named(matching, n)).await;
         assert!(matches!(kept, Err(WriteError::PreconditionFailed { .. })), "{kept:?}");

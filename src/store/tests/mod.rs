@@ -1,5 +1,4 @@
-//! The store on both engines: decisions, what stays after reopening, the digest against a
-//! recomputed one.
+//! Shared helpers and basic store tests, run on both engines.
 
 mod clocks;
 mod dead;
@@ -55,7 +54,7 @@ pub(super) fn settings() -> Settings {
     }
 }
 
-/// A store whose writer runs on a thread of its own, as in a node.
+/// A store with a dedicated writer thread, as in a real node.
 pub(super) struct Opened {
     pub(super) store: Store,
     pub(super) metrics: Arc<Metrics>,
@@ -107,7 +106,7 @@ pub(super) fn expecting(mut write: Write, expected: Expected) -> Write {
     write
 }
 
-/// A record of another node, with a fresh dot.
+/// A remote record with a fresh dot.
 pub(super) fn foreign(timestamp: u64, node: u128, body: Option<&[u8]>) -> Record {
     static WRITES: AtomicU64 = AtomicU64::new(1);
     let origin = NodeId::from_u128(node);
@@ -130,9 +129,9 @@ pub(super) fn foreign(timestamp: u64, node: u128, body: Option<&[u8]>) -> Record
     Record { header, body: Bytes::copy_from_slice(body.unwrap_or_default()) }
 }
 
-/// Waits for what may take long on a busy machine, but not for ever.
+/// Awaits a future with a timeout that is generous enough for a busy machine.
 pub(super) async fn soon<T>(what: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(60), what).await.expect("it ends soon")
+    tokio::time::timeout(Duration::from_secs(60), what).await.expect("timed out")
 }
 
 /// Runs a test on both engines.
@@ -160,7 +159,7 @@ async fn a_write_takes_the_place_of_the_last_and_names_it() {
         assert!(store.get(&key("a")).await.unwrap().is_none());
         assert!(matches!(store.write(delete("a")).await, Err(WriteError::NotFound)));
         let third = store.write(put("a", b"3")).await.unwrap();
-        assert_eq!(third.previous, None, "a dead record is no value");
+        assert_eq!(third.previous, None, "the key is already deleted");
         assert_eq!(third.header.parent, Some(deleted.header.version.uuid));
         assert_eq!(store.counts(), Counts { keys: 1, tombstones: 0 });
         opened.close();
@@ -207,7 +206,7 @@ async fn of_many_swaps_of_one_json_counter_each_counts_once() {
                 let text = String::from_utf8(entry.body.unwrap().to_vec()).unwrap();
                 let next = text.parse::<u32>().unwrap() + 1;
                 let swap = put("a", next.to_string().as_bytes());
-                // another text of the same number
+                // The same number, formatted differently.
                 match store.write(expecting(swap, json(format!(" {text}.0 ")))).await {
                     Ok(_) => return,
                     Err(WriteError::PreconditionFailed { current }) => {
@@ -290,7 +289,7 @@ async fn a_page_ends_at_its_limits_and_goes_on_behind_the_last_key() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_page_says_where_to_go_on_though_its_values_died_while_it_was_read() {
     let engine = Arc::new(racing::Racing::default());
-    // the engine takes records away that the store could still hold
+    // Disable the cache, since the engine removes records behind the store's back.
     let forgetful = Settings { recent_bytes_max: 0, ..settings() };
     let opened = Opened::with(engine.clone(), &Fixed::new(START, 1), &forgetful);
     for n in 0..4 {

@@ -1,5 +1,5 @@
-//! An engine that does what a race would do: removes records right after a scan has seen them,
-//! before their large values are read. Otherwise it is the one in memory.
+//! An in-memory engine that simulates a race. It removes records after a scan has seen them but
+//! before their large values are read.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -9,7 +9,6 @@ use bytes::Bytes;
 use crate::store::engine::memory::Memory;
 use crate::store::engine::{Engine, EngineError, Family, Opened, Visit};
 
-/// The engine in memory, and the records that die after scans to come.
 #[derive(Debug, Default)]
 pub(crate) struct Racing {
     memory: Memory,
@@ -17,8 +16,8 @@ pub(crate) struct Racing {
 }
 
 impl Racing {
-    /// Lets the next scan that is not followed up already see `keys`, and then removes them. A read
-    /// of a range scans it twice: for its tag, and for its values.
+    /// Queues `keys` for removal after a scan. Each call applies to one scan, and a range read
+    /// makes two: one for the tag and one for the values.
     pub(crate) fn remove_after_scan(&self, keys: &[&str]) {
         let keys = keys.iter().map(|key| (*key).to_owned()).collect();
         self.dying.lock().unwrap().push_back(keys);

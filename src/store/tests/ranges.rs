@@ -1,4 +1,4 @@
-//! Tags of ranges and listings of children, against what a scan shows.
+//! Checks range tags and directory listings against plain scans.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::store::{ChildEntry, ChildPlace};
 
 const PREFIXES: [&str; 6] = ["", "a", "a/b", "a.b", "b", "none"];
 
-/// The uuids of the live values below `prefix`.
+/// The uuids of the live values under `prefix`.
 async fn shown(store: &Store, prefix: &Prefix) -> Vec<(Key, Uuid)> {
     let page = store.scan(prefix, None, usize::MAX, None).await.unwrap();
     page.items.into_iter().map(|(key, entry)| (key, entry.header.version.uuid)).collect()
@@ -50,7 +50,7 @@ async fn a_tag_stays_exactly_while_the_range_shows_the_same() {
                 assert_eq!(*known, tag, "the same values below {text:?} have two tags");
             }
         }
-        // and other values have other tags
+        // Different contents must have different tags.
         for text in PREFIXES {
             let of_prefix = || tags.iter().filter(|((prefix, _), _)| *prefix == text);
             let distinct: std::collections::BTreeSet<_> = of_prefix().map(|(_, tag)| tag).collect();
@@ -62,7 +62,7 @@ async fn a_tag_stays_exactly_while_the_range_shows_the_same() {
     .await;
 }
 
-/// The children of `prefix` among `keys`, from their definition.
+/// A reference implementation of the listing.
 fn expected(prefix: &Prefix, keys: &[(Key, Uuid)]) -> Vec<(String, Option<Uuid>)> {
     let mut children = BTreeMap::new();
     for (key, uuid) in keys {

@@ -1,11 +1,11 @@
-//! The rules of contexts, played on real stores with the real session machines, message by message.
+//! Tests the context rules by running real sessions between real stores, one message at a time.
 //!
-//! After a schedule all clocks are set right and all nodes meet. Then they must be equal; nothing
-//! may be back that somebody replaced after seeing it; the greatest write that nobody replaced must
-//! be left; and every other lost write must have been reported by its node.
+//! After each schedule, the clocks are corrected and all nodes sync. They must then be identical,
+//! and no overwritten value may have come back. The highest write that was never overwritten must
+//! survive, and every other lost write must have been reported by its origin.
 //!
-//! `KVS_RULES_RUNS` sets the number of random schedules, `KVS_RULES_DEPTH` the length up to which
-//! all schedules of two nodes are played.
+//! `KVS_RULES_RUNS` sets the number of random schedules. Two-node schedules are tested exhaustively
+//! up to the length `KVS_RULES_DEPTH`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +30,7 @@ struct Node {
     store: Store,
     /// How many seconds its clock is ahead.
     skew: i64,
-    /// Every write that it ever held, so that the judge does not rely on its context alone.
+    /// Every write the node has ever stored, so that the checks need not trust its context.
     held: BTreeSet<Dot>,
 }
 
@@ -91,12 +91,12 @@ enum Event {
     Put(usize, usize, Option<u64>),
     Delete(usize, usize),
     Sweep(usize),
-    /// Delivers this push, which may come again.
+    /// Delivers a push, possibly not for the first time.
     Push(usize),
     Open(usize, usize),
     /// Delivers the next message of this session.
     Step(usize),
-    /// A whole session at once.
+    /// Runs a session to completion.
     Sync(usize, usize),
     Cut(usize),
     Restart(usize),
@@ -121,12 +121,12 @@ struct World {
     writes: BTreeMap<Dot, Made>,
     pushes: Vec<Pushed>,
     sessions: Vec<Session>,
-    /// A wrong clock has met one that agreed, so values with a lifetime may have ended early.
+    /// Two nodes agreed on a wrong time, so values with a TTL may have expired early.
     shared_wrong_clock: bool,
 }
 
 impl World {
-    /// The bits of `variant` choose whether tombstones go at once, and how sessions compare.
+    /// The bits of `variant` select immediate tombstone removal and the comparison method.
     fn new(nodes: u64, variant: u64) -> Self {
         let choose = |bit: u64, usual| if variant >> bit & 1 == 0 { usual } else { 0 };
         let settings = Settings {
@@ -209,7 +209,7 @@ impl World {
                 self.sessions.retain(|session| !session.ends.contains(&n));
                 let node = &mut self.nodes[n];
                 node.store = start(&node.engine, &node.clock, &self.settings);
-                // the old writer leaves its digest now, while that is still true
+                // Let the old writer save its digest while it is still accurate.
                 tokio::task::yield_now().await;
                 true
             }
@@ -234,7 +234,7 @@ impl World {
         self.nodes.iter().map(|n| (n.store.root(), n.store.context())).collect::<Vec<_>>()
     }
 
-    /// Notes new writes, restamped ones included, and what their nodes had seen of the key.
+    /// Records new and restamped writes, along with the versions their origin had seen.
     fn observe(&mut self) {
         for (n, node) in self.nodes.iter_mut().enumerate() {
             for key in KEYS {
@@ -336,8 +336,8 @@ impl World {
         }
     }
 
-    /// Undisturbed sessions leave both sides equal. It takes two if each side holds a record that
-    /// the other has let go, because the initiator spares its own until the end.
+    /// Syncs two nodes until they are equal. This takes two sessions if each has a record that the
+    /// other has dropped, because the initiator keeps its own until the end.
     async fn sync(&mut self, a: usize, b: usize) -> Fallible<()> {
         let has_seen = |x: usize, y: usize, key| {
             self.nodes[y].header(key).is_some_and(|header| {
@@ -359,7 +359,7 @@ impl World {
         for n in 0..self.nodes.len() {
             self.play(Event::Skew(n, 0)).await;
         }
-        // the first node learns everything, and then tells everybody
+        // The first node collects everything in one round and distributes it in the next.
         for _ in 0..2 {
             for n in 1..self.nodes.len() {
                 self.sync(0, n).await.map_err(|e| e.to_string())?;
@@ -394,7 +394,7 @@ impl World {
                     return Err(format!("the greatest write of {key} is lost: {header:?}"));
                 }
                 if !self.nodes[*node].reports().iter().any(|report| report.lost.header == *header) {
-                    return Err(format!("a write of {key} is lost in silence: {header:?}"));
+                    return Err(format!("a write of {key} was silently lost: {header:?}"));
                 }
             }
         }
@@ -476,7 +476,7 @@ async fn all_short_schedules_of_two_nodes_do_the_same() {
     println!("{played} schedules of up to {depth} events");
 }
 
-/// Two nodes that share `count` values, of which node 0 then deletes every second without a trace.
+/// Two nodes share `count` values. Node 0 then deletes every other one and drops the tombstones.
 async fn half_gone(count: u64) -> World {
     let mut world = World::new(2, 1);
     let store = world.nodes[0].store.clone();
@@ -503,7 +503,7 @@ async fn a_recent_peer_takes_many_values_away_only_when_an_operator_agrees() {
                 let error = world.sync(a, b).await.unwrap_err();
                 assert!(error.to_string().contains("--let-go"), "{error}");
                 assert_eq!(world.nodes[1].store.counts().keys, 2100);
-                // waiting does not lift the stop
+                // Waiting does not clear the stop.
                 world.play(Event::Pass(KEPT)).await;
             }
             world.nodes[1].store.allow_letting_go().await.unwrap();
@@ -517,7 +517,7 @@ async fn a_recent_peer_takes_many_values_away_only_when_an_operator_agrees() {
 
 #[tokio::test]
 async fn a_machine_that_gave_a_dot_twice_loses_neither_write() {
-    // equal seeds and equal steps: the second world is a snapshot of the first
+    // With the same seed and steps, the second world acts as a snapshot of the first.
     let [mut world, mut snapshot] = [half_gone(2).await, half_gone(2).await];
     for world in [&mut world, &mut snapshot] {
         world.play(Event::Put(0, 0, None)).await;

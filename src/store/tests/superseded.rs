@@ -1,4 +1,4 @@
-//! Superseded writes: which are reported, with what, and how long.
+//! Tests which superseded writes are reported, and how long reports are kept.
 
 use super::*;
 use crate::clock::Fixed;
@@ -9,12 +9,11 @@ use crate::store::memory::Memory;
 
 const SECOND: u64 = 1_000_000;
 
-/// All reports that a store has.
 async fn reports(store: &Store) -> SupersededPage {
     store.superseded(&Prefix::all(), None, 1000, 1 << 30).await.unwrap()
 }
 
-/// A record of node 9 that is a second younger than `than` and knows nothing of it.
+/// A concurrent write from node 9, one second newer than `than`.
 fn winner(than: &Header, body: Option<&[u8]>) -> Record {
     foreign(than.version.timestamp.micros() + SECOND, 9, body)
 }
@@ -45,7 +44,7 @@ async fn a_write_that_loses_a_merge_is_reported_whole_and_once() {
             assert_eq!(shown.body.as_deref(), Some(&b"won"[..]));
             let number = page.items.len() as u64;
             assert_eq!((page.next.position, page.truncated), (number, false));
-            // the loss is told before what took its place
+            // The feed announces the lost write before the winner.
             let told = feed.next().await.unwrap();
             let cause = Cause::Superseded { report: number };
             assert_eq!((told.cause, &told.header), (cause, &lost));
@@ -57,7 +56,7 @@ async fn a_write_that_loses_a_merge_is_reported_whole_and_once() {
             let outcomes: Vec<_> = history.iter().map(|revision| revision.outcome).collect();
             assert_eq!(outcomes, [Outcome::Current, Outcome::Superseded, Outcome::Replaced]);
             assert_eq!(history[1].by, Some(record.header.version.uuid));
-            // again, and an older one: nothing is displaced
+            // Neither a duplicate nor an older record displaces anything.
             let old = foreign(lost.version.timestamp.micros() - 1, 8, Some(b"old"));
             let again = vec![(key(at), record), (key(at), old)];
             assert_eq!(store.apply(again).await.unwrap().kept, 2);
@@ -84,22 +83,22 @@ async fn no_report_is_made_of_what_the_winner_knew_repeats_or_outlived() {
         let mut record = winner(&lost, Some(b"won"));
         knows(&mut record, &lost);
         merge(store, "known", record).await;
-        // one that follows a write which knew it, although that one never came here
+        // The winner descends from our write through one that never arrived here.
         let lost = own("line").await;
         let mut between = winner(&lost, Some(b"between"));
         knows(&mut between, &lost);
         let mut record = foreign(lost.version.timestamp.micros() + 2 * SECOND, 8, Some(b"won"));
         knows(&mut record, &between.header);
         merge(store, "line", record).await;
-        // one request that was sent to two nodes
+        // The same request was sent to two nodes.
         let lost = own("same").await;
         let mut record = winner(&lost, Some(b"own"));
         record.header.version.uuid = lost.version.uuid;
         merge(store, "same", record).await;
-        // a write of another node: that one reports it
+        // A remote write is reported by its origin.
         merge(store, "theirs", foreign(START, 8, Some(b"theirs"))).await;
         merge(store, "theirs", foreign(START + 1, 9, Some(b"won"))).await;
-        // nothing, and one whose time was over
+        // Missing and expired values are not reported.
         merge(store, "none", foreign(START, 9, Some(b"won"))).await;
         let content_type = ContentType::octet_stream();
         let lifetime = Lifetime::For(Duration::from_secs(10));
@@ -174,7 +173,7 @@ async fn reports_outlive_the_process_and_are_read_on_from_where_one_was() {
         assert!(!page.truncated);
         let other = Prefix::parse("app/a").unwrap();
         let rest = node.store.superseded(&other, None, 9, 1 << 20).await.unwrap();
-        assert!(rest.items.is_empty() && rest.next == page.next, "the key is no prefix of itself");
+        assert!(rest.items.is_empty() && rest.next == page.next, "a key is not under itself");
         since = Some(page.next);
         node.store.check_invariants(true);
         node.close();
@@ -202,7 +201,7 @@ async fn when_there_is_no_room_the_oldest_reports_go_and_that_is_told() {
         let late = node.store.superseded(&Prefix::all(), Some(seen), 9, 99).await.unwrap();
         assert!(late.items.len() == 1 && !late.truncated, "nothing after it was dropped");
         node.store.check_invariants(true);
-        // one that is larger than all of the room
+        // This value alone exceeds the size limit.
         let lost = node.store.write(put("large", &[7; 10_000])).await.unwrap().header;
         merge(&node.store, "large", winner(&lost, Some(b"won"))).await;
         let page = reports(&node.store).await;

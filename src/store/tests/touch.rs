@@ -1,4 +1,4 @@
-//! New lifetimes for values, which are stored once and make no revision.
+//! Tests that a touch renews a value's TTL without copying it or adding a revision.
 
 use super::*;
 use crate::store::engine::Family;
@@ -32,7 +32,7 @@ async fn a_touch_leaves_the_value_where_it_is_and_makes_no_revision() {
         assert_eq!((entries(store, Family::Values), entries(store, Family::History)), (1, 1));
         assert_eq!(entries(store, Family::Expiry), 1);
 
-        // it was replaced when the value was written, not when that was touched
+        // A touch does not change when the previous revision was replaced.
         clock.set(START + 2 * SECOND);
         store.write(put("a", b"after")).await.unwrap();
         let all = store.history(&key("a"), 100, 2000).await.unwrap();
@@ -50,7 +50,7 @@ async fn a_touch_leaves_the_value_where_it_is_and_makes_no_revision() {
         for n in 0..3 {
             store.write(put("a", &[n])).await.unwrap();
         }
-        assert_eq!(entries(store, Family::Values), 0, "it goes with its revision");
+        assert_eq!(entries(store, Family::Values), 0, "dropped with its revision");
         store.check_invariants(true);
         opened.close();
     })
@@ -72,7 +72,7 @@ async fn a_touch_from_a_peer_comes_without_the_value_that_is_here() {
         };
         let lacks = || Applied { lacking: vec![key("a")], ..Applied::default() };
         assert_eq!(push(&header).await.unwrap(), lacks());
-        assert_eq!(store.context().count(), 0, "what is not stored is not seen");
+        assert_eq!(store.context().count(), 0, "must not count as seen");
         store.apply(vec![(key("a"), first)]).await.unwrap();
         for replaced in [1, 0] {
             let kept = 1 - replaced;
@@ -81,20 +81,20 @@ async fn a_touch_from_a_peer_comes_without_the_value_that_is_here() {
         }
         let entry = store.get(&key("a")).await.unwrap().unwrap();
         assert_eq!((entry.header, entry.body.unwrap()), (header.clone(), vec![7; 1000].into()));
-        // a session brings it whole, which is no other value either
+        // It is still a touch if a session delivers the full record.
         let mut again = foreign(START + 9, 1, Some(&[7; 1000]));
         again.header.parent = Some(header.version.uuid);
         store.apply(vec![(key("a"), again)]).await.unwrap();
         assert_eq!((entries(store, Family::Values), entries(store, Family::History)), (1, 0));
         assert_eq!(store.history(&key("a"), 9, 0).await.unwrap()[0].touched, 2);
-        // another value over the one that is here is no touch, whole or not
+        // A different value is never a touch, however it is delivered.
         let before = store.get(&key("a")).await.unwrap().unwrap().header.version.uuid;
         let mut other = foreign(START + 20, 1, Some(b"other"));
         other.header.parent = Some(before);
         assert_eq!(push(&other.header).await.unwrap(), lacks());
         store.apply(vec![(key("a"), other)]).await.unwrap();
         assert_eq!(store.get(&key("a")).await.unwrap().unwrap().body.unwrap(), "other");
-        // another value took its place here, and lost
+        // A local write replaces the value and then loses the merge.
         store.write(put("a", b"own")).await.unwrap();
         let mut late = foreign(START + 99, 1, Some(&[7; 1000])).header;
         late.parent = Some(header.version.uuid);

@@ -15,7 +15,7 @@ fn for_long() -> Wait {
 
 type Answer<T> = JoinHandle<Result<T, WriteError>>;
 
-/// Waits until one more request than before is parked, by `begin`.
+/// Calls `begin` and waits until its request is parked.
 async fn parked<T>(opened: &Opened, begin: impl FnOnce(Store) -> Answer<T>) -> Answer<T> {
     let before = opened.metrics.store_parked.get();
     let answer = begin(opened.store.clone());
@@ -69,7 +69,7 @@ async fn an_expiry_wakes_who_waits_before_anybody_else_finds_the_key_free() {
         store.write(plain("lock", lease)).await.unwrap();
         let first = waiting(&opened, absent("lock", b"first"), for_long()).await;
         clock.pass(LONG);
-        // no sweep has met the expiry yet
+        // The value has expired but has not been swept yet.
         let late = store.write(absent("lock", b"late")).await;
         assert!(matches!(late, Err(WriteError::PreconditionFailed { .. })), "{late:?}");
         first.await.unwrap().unwrap();
@@ -143,7 +143,7 @@ async fn a_wait_ends_with_its_time_its_client_or_its_node() {
         let body = store.get(&key("lock")).await.unwrap().unwrap().body;
         assert_eq!(body, Some("stays".into()));
 
-        // what has been replaced never comes back
+        // A replaced version can never become current again.
         let first = store.write(put("k", b"1")).await.unwrap();
         store.write(put("k", b"2")).await.unwrap();
         let past = Expected::Timestamp(first.header.version.timestamp);
@@ -170,7 +170,7 @@ async fn a_request_that_is_sent_again_while_it_waits_is_made_once() {
         let (first, again) = (first.await.unwrap().unwrap(), again.await.unwrap().unwrap());
         assert_eq!(first, again);
         assert!(!other.is_finished());
-        // and once it is remembered, nobody waits for it
+        // A retry of a remembered request does not wait.
         let remembered = store.write_within(named(7), Some(for_long())).await.unwrap();
         assert_eq!(remembered, first);
         other.abort();
@@ -190,7 +190,7 @@ async fn clients_that_pass_a_lock_on_never_hold_it_together() {
                 for _ in 0..10 {
                     let taken = store.write_within(absent("lock", b"x"), Some(for_long())).await;
                     let uuid = taken.unwrap().header.version.uuid;
-                    assert!(!held.swap(true, Ordering::SeqCst), "two hold the lock");
+                    assert!(!held.swap(true, Ordering::SeqCst), "the lock has two holders");
                     tokio::task::yield_now().await;
                     held.store(false, Ordering::SeqCst);
                     store.write(expecting(delete("lock"), Expected::Uuid(uuid))).await.unwrap();
@@ -206,7 +206,7 @@ async fn clients_that_pass_a_lock_on_never_hold_it_together() {
     .await;
 }
 
-/// The value changes after the patch's test was compared with it, and before the writer decides.
+/// The value changes after the patch's `test` is evaluated but before the writer decides.
 #[tokio::test(start_paused = true)]
 async fn a_transaction_waits_for_a_test_although_the_value_changed_on_its_way() {
     let clock = Clock::from_source(Fixed::new(START, 1));
@@ -236,7 +236,7 @@ async fn a_transaction_waits_for_a_test_although_the_value_changed_on_its_way() 
     let txn = Txn { compare, success, failure, uuid: None, content_bytes_max: 100 };
     let own = store.clone();
     let entered = tokio::spawn(async move { own.txn_within(txn, Some(for_long())).await });
-    // time passes once both have come to the writer
+    // Time only advances once both requests have reached the writer.
     tokio::time::sleep(Duration::from_millis(1)).await;
     groups.add_permits(100);
     closed.await.unwrap();

@@ -1,13 +1,13 @@
-//! Watchers: everything below their prefix, in order, also after a restart and behind the others.
+//! Tests that watchers receive every matching change in order, even after lagging or a restart.
 
 use super::*;
 use crate::model::Prefix;
 use crate::store::feed::{FeedPosition, Missed, Watcher};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// A store with a window of `feed_bytes_max` that serves watchers until the guard is dropped.
+/// Opens a store and runs its dispatcher until the guard is dropped.
 fn open(engine: &Arc<dyn Engine>, feed_bytes_max: u64) -> (Opened, DropGuard) {
-    // each start of a node draws other entropy
+    // Each start needs a different random seed.
     static STARTS: AtomicU64 = AtomicU64::new(900);
     let seed = STARTS.fetch_add(1, Ordering::Relaxed);
     let settings = Settings { feed_bytes_max, ..settings() };
@@ -25,7 +25,7 @@ async fn next(watcher: &mut Watcher) -> String {
     soon(watcher.next()).await.unwrap().entry.key.to_string()
 }
 
-/// Stops the store. Its writer ends once all handles of the store are gone.
+/// Stops the store. The writer exits once all handles are dropped.
 async fn close((opened, stop): (Opened, DropGuard)) {
     drop(stop);
     tokio::task::spawn_blocking(move || opened.close()).await.unwrap();
@@ -74,14 +74,14 @@ async fn the_position_of_a_quiet_watcher_moves_on_with_the_feed() {
         assert!(tokio::time::timeout(pause, watcher.next()).await.is_err(), "nothing changed");
     };
     waits(&mut watcher).await;
-    // whoever gets each change knows that the task that hands them on keeps up with the window
+    // Receiving every change here ensures that the dispatcher keeps up with the window.
     let mut loud = watch(&node.0, "loud", None);
     for n in 0..400 {
         node.0.store.write(put(&format!("loud/{n}"), b"x")).await.unwrap();
         next(&mut loud).await;
     }
     drop(loud);
-    // the window has passed all that it began with
+    // The watcher's starting position has left the window by now.
     waits(&mut watcher).await;
     assert_eq!(watcher.position(), node.0.store.feed_position());
     node.0.store.write(put("quiet/1", b"x")).await.unwrap();
@@ -122,7 +122,7 @@ async fn a_slow_watcher_reads_the_window_and_is_told_when_that_has_passed_it() {
     for n in 0..2000 {
         assert_eq!(next(&mut slow).await, format!("{n:04}"));
     }
-    // about 30,000 changes fit into the window
+    // The window fits about 30,000 changes.
     let value = vec![7; 10];
     for chunk in 0..700 {
         let puts = (0..64).map(|n| node.0.store.write(put(&format!("{chunk}/{n}"), &value)));
@@ -154,7 +154,7 @@ async fn watchers_lose_nothing_while_clients_write_and_others_come_and_go() {
             for n in (number % 3..3000).step_by(3) {
                 assert_eq!(next(&mut watcher).await, format!("{}/{n}", number % 3));
                 if n % 500 < 3 {
-                    // comes back where it was
+                    // Resume from the same position.
                     let since = watcher.position();
                     let prefix = Prefix::parse(&format!("{}", number % 3)).unwrap();
                     watcher = store.watch(prefix, Some(since));

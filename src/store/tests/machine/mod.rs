@@ -1,10 +1,10 @@
-//! The store as a state machine: `RocksDB`, the engine in memory and a few plain maps go through
-//! long random histories together, and must agree after each step.
+//! Model-based tests. `RocksDB`, the in-memory engine and a reference model run the same random
+//! histories and must agree after every step.
 //!
-//! A history is drawn from a seed. `KVS_MACHINE_SECONDS` (15) says for how long histories are
-//! played, `KVS_MACHINE_FIRST` (drawn anew each time) which seed is the first; a seed that fails is
-//! printed with the shortest part of its history that still does. `KVS_MACHINE_SEED=N cargo test
-//! --lib one_history` plays one again. `tests/long.sh machine` plays many.
+//! Each history is generated from a seed. `KVS_MACHINE_SECONDS` sets the run time (default 15) and
+//! `KVS_MACHINE_FIRST` the first seed (default random). A failure prints the seed and a minimized
+//! history. Replay it with `KVS_MACHINE_SEED=N cargo test --lib one_history`. For a longer run, use
+//! `tests/long.sh machine`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -35,27 +35,26 @@ mod model;
 mod steps;
 
 const START: u64 = 1_800_000_000_000_000;
-/// How long histories are played, unless the environment says otherwise.
+/// The default run time.
 const SECONDS: u64 = 15;
 const DRIFT_MAX: Duration = Duration::from_secs(60);
 const TOMBSTONES_KEPT: Duration = Duration::from_secs(120);
 const WAIT: Duration = Duration::from_secs(300);
 const HISTORY_DEPTH: u32 = 3;
 const BLOB_THRESHOLD_BYTES: usize = 64;
-/// What remembering requests may take: usually enough, in some histories too little; but always more
-/// than those take that are sent together.
+/// Size limits for remembered requests. The small ones force evictions but still fit one batch.
 const REQUESTS_BYTES: [u64; 4] = [1 << 24, 1 << 24, 12_000, 16_000];
 
-/// What reports of lost writes may take: usually enough, in some histories too little.
+/// Size limits for reports of superseded writes. The small one forces evictions.
 const REPORTS_BYTES: [u64; 3] = [1 << 24, 1 << 24, 2_000];
 
-/// What the store may hold of the audit log, which nobody copies.
+/// Size limits for the audit queue, which these tests never flush.
 const AUDIT_BYTES: [u64; 2] = [1 << 24, 3_000];
 
-/// How often what happened.
+/// Event counts by kind.
 type Tally = BTreeMap<&'static str, u64>;
 
-/// How many bytes things may take.
+/// The size limits for one history.
 #[derive(Clone, Copy)]
 struct Bounds {
     requests: u64,
@@ -70,7 +69,7 @@ impl Bounds {
     }
 }
 
-/// A store on one of the engines, whose writer has its own thread.
+/// A store with its own writer thread.
 struct Node {
     name: &'static str,
     engine: Box<dyn Fn() -> Arc<dyn Engine>>,
@@ -84,20 +83,20 @@ struct Running {
     writer: std::thread::JoinHandle<()>,
 }
 
-/// The two engines, the model and what they met.
+/// Both engines and the model.
 struct Machine {
     nodes: Vec<Node>,
     model: Model,
     met: Met,
     bounds: Bounds,
     tally: Tally,
-    /// Requests that were sent with others.
+    /// The number of requests sent in batches.
     sent: u128,
-    /// How many changes of the model's feed were compared.
+    /// The number of feed entries compared so far.
     feed_read: usize,
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "what is compared is often made for it")]
+#[expect(clippy::needless_pass_by_value, reason = "callers often pass temporaries")]
 fn same<T: PartialEq + Debug>(what: &str, found: T, expected: T) -> Result<(), String> {
     if found == expected {
         return Ok(());
@@ -150,7 +149,7 @@ impl Node {
     }
 }
 
-/// What a store is asked.
+/// An input to the store.
 #[derive(Debug)]
 enum Asked {
     Request(Request),
@@ -194,7 +193,7 @@ async fn ask(store: &Store, request: &Request) -> Result<Answer, String> {
     })
 }
 
-/// The uuid that the store gave to what a request wrote, if it wrote anything.
+/// The uuid that the store assigned to the request's writes, if there were any.
 fn given(store: &Store, request: &Request, answer: &Answer) -> Result<Option<Uuid>, String> {
     let (txn, done) = match (request, answer) {
         (Request::Write(_), Answer::Written(written)) => {
@@ -230,7 +229,7 @@ impl Machine {
             node.open(bounds, None)?;
         }
         let identity = nodes[0].store().identity();
-        same("both are one node", nodes[1].store().identity(), identity)?;
+        same("node ids must match", nodes[1].store().identity(), identity)?;
         let rules = Rules {
             node: identity.node,
             joined_at: identity.joined_at,
@@ -250,7 +249,7 @@ impl Machine {
         *self.tally.entry(what).or_default() += 1;
     }
 
-    /// What a step asks of the store, if it asks anything.
+    /// Converts a step to a store input, if it has one.
     fn asked(&self, step: &Step) -> Option<Asked> {
         let request = match step {
             Step::Write { key, shape, conditions, name } => {
@@ -299,7 +298,7 @@ impl Machine {
                     node.close()?;
                     node.open(self.bounds, Some(&self.model.rules))?;
                 }
-                // what only clocks had raised may be forgotten
+                // A restart may lose the part of `high` that came from clock readings alone.
                 self.model.high =
                     self.nodes[0].store().high().clamp(self.model.shared_to, self.model.high);
                 self.count("reopened");
@@ -312,7 +311,7 @@ impl Machine {
     async fn sweep(&mut self) -> Result<(), String> {
         let [expired, revived, dropped] = self.model.sweep();
         for node in &self.nodes {
-            // what one sweep marks, only the next one drops
+            // One sweep marks a record and the next one drops it.
             let first = node.store().sweep().await.map_err(text)?;
             let second = node.store().sweep().await.map_err(text)?;
             let both = Swept { dropped: first.dropped + second.dropped, ..first };
@@ -349,7 +348,7 @@ impl Machine {
             let exchange =
                 node.store().exchange(NodeId::from_u128(1), &own, theirs.clone(), own.high);
             let mut exchange = exchange.await.map_err(text)?;
-            // the peer holds nothing, so only what it has seen may go
+            // The peer is empty, so only the records it has seen may be removed.
             let nothing = (0..KEYS.len()).map(|index| (key_at(index), None)).collect();
             exchange.apply(Vec::new(), nothing).await.map_err(text)?;
             exchange.finish().await.map_err(text)?;
@@ -363,8 +362,8 @@ impl Machine {
         self.model.actor = last.map_or(0, |dot| dot.actor);
     }
 
-    /// Sends what several steps ask at once, so that the writer finds it together. It must come to
-    /// the same as one after the other.
+    /// Submits several steps at once so that the writer batches them. The result must be the same
+    /// as running them in sequence.
     async fn together(&mut self, steps: &[Step]) -> Result<(), String> {
         let mut asked: Vec<_> = steps.iter().filter_map(|step| self.asked(step)).collect();
         for one in &mut asked {
@@ -375,7 +374,7 @@ impl Machine {
         }
         let mut answers = Vec::new();
         for node in &self.nodes {
-            // the first look at each, in this order, hands it over
+            // Each request is queued on its first poll, and `join_all` polls in order.
             answers.push(join_all(asked.iter().map(|asked| asked.ask(node.store()))).await);
         }
         let (memory, rocks) = (answers.remove(0), answers.remove(0));
@@ -387,9 +386,9 @@ impl Machine {
         Ok(())
     }
 
-    /// Compares two answers with each other and with the model's.
+    /// Compares both engines' responses with each other and with the model.
     fn judge(&mut self, asked: &Asked, memory: &Reply, rocks: &Reply) -> Result<(), String> {
-        same("the answer of rocks, next to that of memory", rocks, memory)?;
+        same("rocks vs. memory response", rocks, memory)?;
         match (asked, memory) {
             (Asked::Request(request), Reply::Answer(answer)) => self.judge_request(request, answer),
             (Asked::Apply(records), Reply::Applied(applied)) => {
@@ -398,7 +397,7 @@ impl Machine {
                 if self.model.lost.len() > lost {
                     self.count("superseded");
                 }
-                same("what became of records", applied, &expected)?;
+                same("merge results", applied, &expected)?;
                 self.met.note(&self.model, records);
                 self.count(match expected {
                     Applied { replaced: 1.., .. } => "merged",
@@ -407,7 +406,7 @@ impl Machine {
                 });
                 Ok(())
             }
-            _ => Err("an answer of another kind".to_owned()),
+            _ => Err("unexpected response type".to_owned()),
         }
     }
 
@@ -418,7 +417,7 @@ impl Machine {
         if request.uuid().is_none() {
             uuid = given(self.nodes[0].store(), request, first)?.unwrap_or_default();
             if self.met.knows(uuid) {
-                return Err(format!("{uuid} was there before"));
+                return Err(format!("{uuid} was reused"));
             }
         }
         let (store, forgotten) = (self.nodes[0].store().clone(), self.model.forgotten);
@@ -445,7 +444,7 @@ impl Machine {
 
     // --- comparing -------------------------------------------------------------------------------
 
-    /// Everything that can be read cheaply.
+    /// Runs the cheap comparisons.
     async fn compare(&mut self) -> Result<(), String> {
         let fresh = self.model.feed.get(self.feed_read..).unwrap_or_default().to_vec();
         self.feed_read = self.model.feed.len();
@@ -464,7 +463,7 @@ impl Machine {
         same("fingerprints", fingerprints.len(), 1)
     }
 
-    /// What costs more: revisions, and every entry of every family.
+    /// Runs the expensive comparisons, which cover revisions and every entry in every family.
     async fn compare_all(&mut self) -> Result<(), String> {
         let mut truncated = false;
         for node in &self.nodes {
@@ -499,7 +498,7 @@ fn verify(store: &Store) -> Result<(), String> {
     Ok(())
 }
 
-/// The changes that the feed holds and this reader has not read.
+/// Drains the feed reader.
 fn unread(running: &mut Running) -> Result<Vec<Told>, String> {
     let mut found = Vec::new();
     while let Some(entry) = running.feed.next().now_or_never() {
@@ -513,18 +512,18 @@ fn told(entry: &FeedEntry) -> Told {
     (entry.key.clone(), entry.header.clone(), entry.cause)
 }
 
-/// The feed on the disk holds all changes, also those from before a restart.
+/// Checks that the on-disk feed is complete, even across restarts.
 fn compare_feed(store: &Store, model: &Model) -> Result<(), String> {
     let begin = FeedPosition { position: 0, ..store.feed_position() };
     let found = store.read_feed(begin, usize::MAX).map_err(text)?;
-    let found = found.ok_or_else(|| "the feed does not hold its first change".to_owned())?;
+    let found = found.ok_or_else(|| "the feed is missing its first change".to_owned())?;
     let ascend = (1..).zip(&found).all(|(position, entry)| entry.position == position);
     same("consecutive positions", ascend, true)?;
     same("the feed", found.iter().map(told).collect(), model.feed.clone())
 }
 
-/// The store reports all that was lost, or the latest of it as far as there is room; tells whether
-/// some are left out.
+/// Checks that the store keeps as many of the latest reports as fit. Returns whether any were
+/// dropped.
 fn compare_superseded(store: &Store, model: &Model, bytes_max: u64) -> Result<bool, String> {
     let read = |prefix: &Prefix, since, limit, bytes| {
         store.superseded_now(prefix, since, limit, bytes).map_err(text)
@@ -533,16 +532,16 @@ fn compare_superseded(store: &Store, model: &Model, bytes_max: u64) -> Result<bo
     let whole = read(&Prefix::all(), None, usize::MAX, usize::MAX)?;
     let missing = expected.len().saturating_sub(whole.items.len());
     let (dropped, kept) = expected.split_at(missing);
-    same("what was lost", &whole.items[..], kept)?;
+    same("reports", &whole.items[..], kept)?;
     same("truncated", whole.truncated, missing > 0)?;
     same("where the reports end", whole.next.position, expected.len() as u64)?;
     let (_, bytes) = entries(store, Family::Superseded)?;
     let fits = bytes <= bytes_max || kept.len() == 1;
     same(&format!("{bytes} bytes of reports fit"), fits, true)?;
-    // what was dropped last would not have fitted; it took no more than this
+    // The last dropped report must not have fit. This is an upper bound on its size.
     let room = dropped.last().map(|last| last.lost.header.content.size() + 2_000);
-    same("dropped for want of room", room.is_none_or(|room| bytes + room > bytes_max), true)?;
-    // page by page
+    same("dropped to save space", room.is_none_or(|room| bytes + room > bytes_max), true)?;
+    // Check pagination.
     let (below, mut since, mut paged) = (Prefix::parse("a").unwrap(), None, Vec::new());
     loop {
         let page = read(&below, since, 2, 100)?;
@@ -558,10 +557,10 @@ fn compare_superseded(store: &Store, model: &Model, bytes_max: u64) -> Result<bo
         paged.extend(page.items);
     }
     let matching = kept.iter().filter(|item| item.key.as_str().starts_with("a/")).cloned();
-    same("what was lost below a", paged, matching.collect())?;
+    same("reports under a", paged, matching.collect())?;
     let other = since.map(|at| FeedPosition { epoch: !at.epoch, ..at });
     let again = read(&Prefix::all(), other, usize::MAX, usize::MAX)?;
-    same("after a position of another epoch", (&again.items[..], again.truncated), (kept, true))?;
+    same("position from another epoch", (&again.items[..], again.truncated), (kept, true))?;
     Ok(missing > 0)
 }
 
@@ -590,7 +589,7 @@ async fn compare_reads(store: &Store, model: &Model) -> Result<(), String> {
 
 async fn compare_revisions(store: &Store, model: &Model, met: &Met) -> Result<(), String> {
     if model.rules.history_depth == 0 {
-        // history is off
+        // History is disabled.
         return Ok(());
     }
     for index in 0..KEYS.len() {
@@ -603,7 +602,7 @@ async fn compare_revisions(store: &Store, model: &Model, met: &Met) -> Result<()
             revision.body = revision.body.filter(|body| body.len() <= 64);
             revision
         });
-        same(&format!("a little history of {key}"), few, small.collect())?;
+        same(&format!("partial history of {key}"), few, small.collect())?;
         let some = met.uuids().into_iter().take(3);
         for uuid in expected.iter().map(|r| r.header.version.uuid).chain(some) {
             let found = store.revision(&key, uuid).await.map_err(text)?;
@@ -614,7 +613,7 @@ async fn compare_revisions(store: &Store, model: &Model, met: &Met) -> Result<()
     Ok(())
 }
 
-/// All entries of a family: their keys, and the bytes that keys and values take together.
+/// Returns a family's keys and the total size of its keys and values.
 fn entries(store: &Store, family: Family) -> Result<(BTreeSet<Vec<u8>>, u64), String> {
     let (mut keys, mut bytes) = (BTreeSet::new(), 0);
     let scanned = store.shared.engine.scan(family, &[], None, &mut |key, value| {
@@ -626,7 +625,7 @@ fn entries(store: &Store, family: Family) -> Result<(BTreeSet<Vec<u8>>, u64), St
     Ok((keys, bytes))
 }
 
-/// Each family holds exactly the entries that the model needs.
+/// Checks that each family contains exactly the entries that the model predicts.
 fn compare_families(store: &Store, model: &Model) -> Result<(), String> {
     let [mut values, mut expiry, mut expired, mut tombstones] = [const { BTreeSet::new() }; 4];
     let mut revisions = 0;
@@ -656,26 +655,26 @@ fn compare_families(store: &Store, model: &Model) -> Result<(), String> {
         same(&format!("entries of {}", family.name()), shown(&found), shown(&expected))?;
     }
     let (found, _) = entries(store, Family::History)?;
-    same("entries of history", found.len(), revisions)
+    same("history entries", found.len(), revisions)
 }
 
-/// What remembering a request takes on the disk.
+/// The on-disk size of a remembered request.
 fn cost(store: &Store, uuid: Uuid, key: Option<&Key>) -> u64 {
     let at = layout::request_key(uuid, key.map(Key::as_bytes).unwrap_or_default());
     let value = store.shared.engine.get(Family::Requests, &at).unwrap();
-    let value = value.expect("what is remembered is on the disk");
+    let value = value.expect("remembered requests are on disk");
     (2 * at.len() + 9 + value.len()) as u64
 }
 
-/// As many requests are remembered as the model says, and they stay in their bound.
+/// Checks the number and total size of the remembered requests.
 fn compare_requests(store: &Store, model: &Model, bytes_max: u64) -> Result<(), String> {
     let (found, bytes) = entries(store, Family::Requests)?;
     if bytes > bytes_max {
         return Err(format!("{bytes} bytes of requests, {bytes_max} at most"));
     }
-    same("the sum of their bytes", store.shared.requests().bytes, bytes)?;
-    // an answer, and its number
-    same("entries of requests", found.len(), 2 * model.remembered_count())
+    same("total size", store.shared.requests().bytes, bytes)?;
+    // Each request has a response and an index entry.
+    same("request entries", found.len(), 2 * model.remembered_count())
 }
 
 // --- playing -------------------------------------------------------------------------------------
@@ -691,7 +690,7 @@ async fn play(steps: &[Step], bounds: Bounds) -> Result<Tally, String> {
             machine.compare_all().await.map_err(told)?;
         }
     }
-    // sweep first, so that nothing due is left
+    // Sweep first so that no expiry is pending.
     machine.take(&Step::Sweep).await?;
     machine.compare().await?;
     machine.compare_all().await.map_err(|error| format!("at the end: {error}"))?;
@@ -701,7 +700,7 @@ async fn play(steps: &[Step], bounds: Bounds) -> Result<Tally, String> {
     Ok(machine.tally)
 }
 
-/// Plays on a new runtime. A panic counts as a failure.
+/// Runs a history on a new runtime. A panic counts as a failure.
 fn played(steps: &[Step], bounds: Bounds) -> Result<Tally, String> {
     let play = || {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
@@ -711,7 +710,7 @@ fn played(steps: &[Step], bounds: Bounds) -> Result<Tally, String> {
         .unwrap_or_else(|_| Err("a panic, see above".to_owned()))
 }
 
-/// Leaves out what can be left out, as long as something still fails.
+/// Minimizes a failing history by removing steps.
 fn shortened(mut steps: Vec<Step>, mut why: String, bounds: Bounds) -> (Vec<Step>, String) {
     let mut size = steps.len().div_ceil(2);
     while size > 0 {
@@ -742,10 +741,10 @@ fn play_seed(seed: u64) -> Tally {
     }
 }
 
-/// A number from the environment.
+/// Reads a numeric environment variable.
 fn number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is no whole number")))
+    Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not an integer")))
 }
 
 #[test]
@@ -756,7 +755,7 @@ fn both_engines_and_plain_maps_agree_on_long_histories() {
         .unwrap_or_else(|| u64::from(u32::from_le_bytes(clock.random())));
     let time = Duration::from_secs(number("KVS_MACHINE_SECONDS").unwrap_or(SECONDS));
     let (mut seed, mut total) = (first, Tally::new());
-    // what is rare may need more histories than a slow machine plays in that time
+    // A slow machine may need extra time to hit the rare cases.
     let lacks = |total: &Tally, played| total.len() < KINDS && played < HISTORIES_MAX;
     while began.elapsed() < time || seed - first < HISTORIES_MIN || lacks(&total, seed - first) {
         for (what, count) in play_seed(seed) {
@@ -765,16 +764,16 @@ fn both_engines_and_plain_maps_agree_on_long_histories() {
         seed += 1;
     }
     println!("{} histories from seed {first}: {total:?}", seed - first);
-    // one in which nothing happens proves nothing
-    assert_eq!(total.len(), KINDS, "too little happened: {total:?}");
+    // Make sure that the run covered every kind of event.
+    assert_eq!(total.len(), KINDS, "incomplete coverage: {total:?}");
 }
 
-/// So many histories are played in any case.
+/// The minimum number of histories, regardless of the time limit.
 const HISTORIES_MIN: u64 = 24;
-/// In so many histories all happens that can.
+/// Every kind of event should occur within this many histories.
 const HISTORIES_MAX: u64 = 200;
 
-/// Kinds of what can happen.
+/// The number of event kinds.
 const KINDS: usize = 26;
 
 #[test]

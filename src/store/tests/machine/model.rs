@@ -1,8 +1,7 @@
-//! The store as a few plain maps, as naive as can be and written from the contract: no groups, no
-//! engine, no encoding, and rules of its own for conditions, merging, retries, expiry and history.
+//! A deliberately naive reference model of the store, built on plain maps. It follows the
+//! specification and implements conditions, merging, retries, expiry and history independently.
 //!
-//! What the contract leaves to the store is taken from its answers: the uuid of a write that the
-//! client gave none, and the actor of a process.
+//! Generated uuids and actor ids are unspecified, so the model copies them from the real store.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,14 +21,12 @@ use crate::store::{
     OperationResult, Outcome, Revision, Superseded, Txn, TxnDone, Write, Written,
 };
 
-/// What a client asks.
 #[derive(Clone, Debug)]
 pub(super) enum Request {
     Write(Write),
     Txn(Txn),
 }
 
-/// The answer that it gets.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Answer {
     Written(Box<Written>),
@@ -48,17 +45,17 @@ impl Request {
         }
     }
 
-    /// What makes it the same request: all that it asks for.
+    /// A canonical form for recognizing retries.
     fn text(&self) -> String {
         match self {
             Self::Write(write) => format!("{write:?}"),
-            // how much may be read is the server's limit
+            // The read limit is set by the server, so it isn't part of the request.
             Self::Txn(txn) => format!("{:?}", Txn { content_bytes_max: 0, ..txn.clone() }),
         }
     }
 }
 
-/// A record as it is held now or was.
+/// A current or past record.
 #[derive(Clone, Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent, as on the disk")]
 pub(super) struct Held {
@@ -66,37 +63,37 @@ pub(super) struct Held {
     pub displaced_twin: bool,
     /// The feed has announced that it expired.
     pub marked: bool,
-    /// Its bytes are kept apart, under this name.
+    /// The value's name, if it is stored separately.
     pub apart: Option<RecordHash>,
-    /// How often its value was touched.
+    /// The number of times the value was touched.
     touched: u64,
-    /// A transaction of this node wrote it.
+    /// Written by a local transaction.
     in_txn: bool,
-    /// It lost against a write that did not know it.
+    /// Lost to a concurrent write.
     superseded: bool,
 }
 
-/// A record that another one took the place of.
+/// A replaced record.
 #[derive(Clone, Debug)]
 pub(super) struct Old {
     pub held: Held,
-    /// When.
+    /// When it was replaced.
     pub at: Timestamp,
-    /// The uuid of the other one, as it is now.
+    /// The current uuid of its replacement.
     pub by: Uuid,
 }
 
-/// An accepted request that is remembered under its uuid and a key; a transaction also without one.
+/// An accepted request, indexed by uuid and key. A transaction also has an entry without a key.
 #[derive(Clone, Debug)]
 struct Remembered {
     place: (Uuid, Option<Key>),
     text: String,
     answer: Answer,
-    /// What it takes on the disk.
+    /// The size on disk.
     bytes: u64,
 }
 
-/// The facts about the node that the model stands for.
+/// The modeled node's identity and settings.
 #[derive(Clone, Debug)]
 pub(super) struct Rules {
     pub node: NodeId,
@@ -131,11 +128,11 @@ pub(super) struct Model {
     pub high: Timestamp,
     /// The part of `high` that comes from records, and must survive a restart.
     pub shared_to: Timestamp,
-    /// No write of this node has a greater timestamp.
+    /// An upper bound on the timestamps of local writes.
     latest: Timestamp,
-    /// What the clock of the last peer shows now.
+    /// The current time according to the most recent peer.
     peer_clock: Option<Timestamp>,
-    /// The sweep's last reading of the clock, and the earlier of its last two.
+    /// The sweep's latest clock reading, and the earlier of its last two readings.
     readings: (Option<Timestamp>, Timestamp),
     pub actor: u64,
     counter: u64,
@@ -145,11 +142,11 @@ pub(super) struct Model {
     pub history: BTreeMap<Key, Vec<Old>>,
     /// In order of acceptance.
     remembered: Vec<Remembered>,
-    /// How many were forgotten.
+    /// The number of evicted requests.
     pub forgotten: usize,
-    /// All that the feed must hold.
+    /// The expected contents of the feed.
     pub feed: Vec<Told>,
-    /// All that was ever reported as lost.
+    /// Every write ever reported as superseded.
     pub lost: Vec<Lost>,
 }
 
@@ -177,7 +174,7 @@ impl Model {
 
     // --- time ------------------------------------------------------------------------------------
 
-    /// So much time passes that the next sweep reads the clock again.
+    /// Advances time far enough for the next sweep to take a new clock reading.
     pub(super) fn wait(&mut self, span: Duration) {
         self.now = self.now.plus(span);
         self.peer_clock = self.peer_clock.map(|clock| clock.plus(span));
@@ -188,7 +185,7 @@ impl Model {
         self.now.distance(peer_clock) <= self.rules.clock_drift_max
     }
 
-    /// Notes a timestamp that a peer has, or may get.
+    /// Records a timestamp that a peer may have seen.
     fn share(&mut self, at: Timestamp) {
         self.shared_to = self.shared_to.max(at);
         self.high = self.high.max(at);
@@ -251,8 +248,8 @@ impl Model {
 
     // --- clients ---------------------------------------------------------------------------------
 
-    /// Decides a request; `fresh` is the uuid of its versions where the client gave none, and
-    /// `cost` gives what remembering it under a uuid and a key takes on the disk.
+    /// Executes a request. `fresh` is the uuid to use if the client sent none, and `cost` returns
+    /// the on-disk size of a remembered request.
     pub(super) fn ask(
         &mut self,
         request: &Request,
@@ -266,7 +263,7 @@ impl Model {
             Request::Write(write) => self.write(write, uuid, given),
             Request::Txn(txn) => self.txn(txn, uuid, given),
         };
-        // only now, as the writes of a transaction do not push each other on
+        // Raise `high` last, so that a transaction's writes don't bump each other's timestamps.
         self.high = self.high.max(self.shared_to);
         match outcome {
             Ok((answer, None)) => answer,
@@ -283,7 +280,7 @@ impl Model {
         }
     }
 
-    /// Remembers an accepted request. While that is too much together, the oldest go.
+    /// Remembers an accepted request, evicting the oldest ones to stay within the limit.
     fn remember(
         &mut self,
         request: &Request,
@@ -305,8 +302,7 @@ impl Model {
         }
     }
 
-    /// The answer to a transaction that is asked again: what it read is shown as far as it is
-    /// little, or kept.
+    /// Replays a transaction's response. Values it read are included if small or still stored.
     fn replayed(&self, txn: &Txn, answer: &Answer) -> Result<Answer, Answer> {
         let Answer::Done(done) = answer else { return Ok(answer.clone()) };
         let mut done = done.clone();
@@ -328,7 +324,7 @@ impl Model {
         Ok(Answer::Done(done))
     }
 
-    /// The value of the record with this header, if it is still there.
+    /// The value for this header, if it is still stored.
     fn kept(&self, key: &Key, header: &Header) -> Option<Bytes> {
         let olds = self.history.get(key).into_iter().flatten().map(|old| &old.held);
         let mut all = self.records.get(key).into_iter().chain(olds);
@@ -336,12 +332,11 @@ impl Model {
         all.find(is_it).map(|held| held.record.body.clone())
     }
 
-    /// The request that is remembered under `uuid` and `key`.
     fn recall(&self, uuid: Uuid, key: Option<&Key>) -> Option<&Remembered> {
         self.remembered.iter().find(|found| found.place == (uuid, key.cloned()))
     }
 
-    /// Whether a request with this uuid would be answered from memory.
+    /// Whether a request with this uuid would be treated as a retry.
     pub(super) fn is_remembered(&self, request: &Request) -> bool {
         let key = match request {
             Request::Write(write) => Some(&write.key),
@@ -350,7 +345,6 @@ impl Model {
         request.uuid().is_some_and(|uuid| self.recall(uuid, key).is_some())
     }
 
-    /// How many entries are remembered.
     pub(super) fn remembered_count(&self) -> usize {
         self.remembered.len()
     }
@@ -431,7 +425,7 @@ impl Model {
         Ok((Answer::Done(TxnDone { failed, results }), Some(places)))
     }
 
-    /// A client's value or tombstone replaces the record.
+    /// Applies a client's put or delete.
     fn put(&mut self, key: &Key, change: &Change, uuid: Uuid, in_txn: bool) -> Header {
         let held = self.records.get(key).map(|held| held.record.header.clone());
         let replaced = held.as_ref().map(|held| held.version.timestamp);
@@ -449,7 +443,7 @@ impl Model {
         };
         let (content, body, expires_at) = match change {
             Change::Delete => (Content::Tombstone, Bytes::new(), None),
-            Change::Patch(_) => unreachable!("the machine makes no patches"),
+            Change::Patch(_) => unreachable!("patches are never generated"),
             Change::Put { content, body, lifetime } => {
                 (content.clone(), body.clone(), end(lifetime))
             }
@@ -482,7 +476,7 @@ impl Model {
         header
     }
 
-    /// The feed learns that a value expired before it learns what followed.
+    /// An expiry must appear in the feed before the key's next change.
     fn announce_expiry(&mut self, key: &Key) {
         if let Some(held) = self.records.get(key)
             && self.expired(&held.record.header)
@@ -492,7 +486,7 @@ impl Model {
         }
     }
 
-    /// The current record goes to the history, if there is one.
+    /// Replaces the current record and moves it to the history.
     fn replace(&mut self, key: &Key, mut held: Held, cause: Cause) {
         let header = held.record.header.clone();
         self.announce_expiry(key);
@@ -504,8 +498,8 @@ impl Model {
         let Some(old) = self.records.insert(key.clone(), held) else { return };
         let history = self.history.entry(key.clone()).or_default();
         if touched > 0 {
-            // the value stays where it is
-            self.records.get_mut(key).expect("it was put").apart = old.apart;
+            // The stored value is reused.
+            self.records.get_mut(key).expect("just inserted").apart = old.apart;
             if let Some(last) = history.first_mut() {
                 last.by = by.uuid;
             }
@@ -515,9 +509,9 @@ impl Model {
         }
     }
 
-    // --- peers, and time that passes -------------------------------------------------------------
+    // --- peers and sweeps ------------------------------------------------------------------------
 
-    /// Merges records from a peer, each on its own.
+    /// Merges records from a peer one at a time.
     pub(super) fn apply(&mut self, records: &[(Key, Record)]) -> Applied {
         let mut applied = Applied::default();
         for (key, record) in records {
@@ -544,8 +538,8 @@ impl Model {
         applied
     }
 
-    /// Reports the current record as lost, if it is this node's own, had not expired, and `winner`
-    /// is another write that did not know it.
+    /// Reports the current record as superseded if it is an unexpired local write that `winner` had
+    /// not seen.
     fn report(&mut self, key: &Key, winner: &Header) {
         let Some(held) = self.records.get(key) else { return };
         let header = &held.record.header;
@@ -555,7 +549,7 @@ impl Model {
         let entry = winner.ancestry.entries().iter().find(|(origin, _)| *origin == header.origin);
         let is_fresh = self.counter > 0 && header.dot.actor == self.actor;
         let causal = match entry {
-            // a later write of this node can only be from before its disk was set back
+            // A later local timestamp can only date from before the disk was rolled back.
             Some((_, at)) if is_fresh && *at > header.version.timestamp => Causal::Concurrent,
             Some((_, timestamp)) if *timestamp >= header.version.timestamp => return,
             None if header.version.timestamp <= winner.ancestry.cut_through() => Causal::Unknown,
@@ -585,7 +579,7 @@ impl Model {
         }
     }
 
-    /// All that was ever reported, as it is shown now.
+    /// All reports, as a client would see them now.
     pub(super) fn superseded(&self) -> Vec<Superseded> {
         let shown = |lost: &Lost| {
             let Lost { key, at, causal, in_txn, record, winner } = lost;
@@ -608,8 +602,8 @@ impl Model {
         self.lost.iter().map(shown).collect()
     }
 
-    /// Makes the marks agree with the clock and drops old dead records. Returns how many records
-    /// expired, came back and were dropped.
+    /// Updates the expiry marks and drops old dead records. Returns the number of records expired,
+    /// revived and dropped.
     pub(super) fn sweep(&mut self) -> [u64; 3] {
         let (now, mut told) = (self.now, Vec::new());
         for (key, held) in &mut self.records {
@@ -674,7 +668,7 @@ impl Model {
         }
     }
 
-    /// A peer has seen the record of `key` and holds nothing there. Returns the record's dot.
+    /// Removes a record that a peer has seen but no longer has. Returns its dot.
     pub(super) fn let_go(&mut self, key: &Key) -> Option<Dot> {
         let header = self.records.get(key)?.record.header.clone();
         self.announce_expiry(key);
@@ -688,7 +682,7 @@ impl Model {
         Some(header.dot)
     }
 
-    /// The node was stopped and started again, with another configuration.
+    /// Restarts the node with new settings.
     pub(super) fn reopen(&mut self, history_depth: usize, blob_threshold_bytes: usize) {
         self.rules.history_depth = history_depth;
         self.rules.blob_threshold_bytes = blob_threshold_bytes;
@@ -697,7 +691,7 @@ impl Model {
     }
 }
 
-/// The answer, with the keys to remember it under if it is new; or the refusal.
+/// The response and, for a new request, the keys to remember it under. `Err` is a rejection.
 type Decided = Result<(Answer, Option<Vec<Option<Key>>>), Answer>;
 
 /// When a record dies, if ever.
@@ -715,14 +709,14 @@ fn held_as(record: Record, in_txn: bool) -> Held {
     Held { record, displaced_twin, marked, apart, touched, in_txn, superseded }
 }
 
-/// Whether a peer has written the same value again, over a record that was still alive.
+/// Whether a peer rewrote a live record with the same value.
 fn touches(header: &Header, before: &Held) -> bool {
     let old = &before.record.header;
     let follows = header.parent == Some(old.version.uuid) && header.content == old.content;
     follows && old.is_live(header.version.timestamp)
 }
 
-/// The contract's order of versions.
+/// The sort key for the specified version order.
 fn rank(header: &Header) -> (Timestamp, Reverse<Timestamp>, Uuid, RecordHash) {
     let version = header.version;
     (version.timestamp, Reverse(version.origin_joined_at), version.uuid, header.hash())
@@ -739,7 +733,7 @@ fn revision(held: &Held, outcome: Outcome, by: Option<Uuid>) -> Revision {
     Revision { header: held.record.header.clone(), body, touched: held.touched, outcome, by }
 }
 
-/// Whether a condition can hold for the version of this uuid because it names it.
+/// Whether the condition explicitly expects this uuid.
 fn expects(condition: &Condition, uuid: Uuid) -> bool {
     match condition {
         Condition::Match(Tags::These(list)) => list.contains(&uuid),
@@ -750,7 +744,7 @@ fn expects(condition: &Condition, uuid: Uuid) -> bool {
     }
 }
 
-/// A condition on the live value, if there is one.
+/// Evaluates a condition against the live value, if any.
 fn holds(condition: &Condition, live: Option<&Held>) -> bool {
     let uuid = live.map(|held| held.record.header.version.uuid);
     let timestamp = live.map(|held| held.record.header.version.timestamp);
@@ -761,7 +755,7 @@ fn holds(condition: &Condition, live: Option<&Held>) -> bool {
     match condition {
         Condition::Match(tags) => named(tags),
         Condition::NoneMatch(tags) => !named(tags),
-        Condition::Tests(..) => unreachable!("the machine makes no patches"),
+        Condition::Tests(..) => unreachable!("patches are never generated"),
         Condition::Expect(expected) => match expected {
             Expected::Uuid(expected) => uuid == Some(*expected),
             Expected::Timestamp(expected) => {

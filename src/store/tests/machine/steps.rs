@@ -1,8 +1,8 @@
-//! The steps of a random history, and what they mean in the state that they meet.
+//! Generates random histories.
 //!
-//! A step is drawn without knowing the state: it says "the current version" or "the third request
-//! that was sent", and becomes a request when it is taken. So any part of a history is a history,
-//! and one that fails can be made shorter.
+//! Steps are symbolic. They refer to "the current version" or "the third request" and are only
+//! resolved when they run. Any subset of a history is therefore valid, which allows failing
+//! histories to be minimized.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -20,7 +20,7 @@ use crate::model::{
 };
 use crate::store::{Change, Lifetime, Operation, Txn, Write};
 
-/// Some of them begin with others.
+/// Some keys are deliberately prefixes of others.
 pub(super) const KEYS: [&str; 6] = ["a", "a/b", "a/b/c", "a/bc", "ab", "z"];
 
 #[derive(Clone, Debug)]
@@ -32,20 +32,20 @@ pub(super) enum Step {
         name: Name,
     },
     Txn(Box<Plan>),
-    /// A request that was sent before, as it was or altered.
+    /// Resends an earlier request, possibly altered.
     Retry {
         nth: usize,
         altered: Option<Alteration>,
     },
     Remote(Vec<Remote>),
-    /// A session with a peer whose clock is `skew` ahead, and that has let go the record of a key.
+    /// A session with a peer whose clock is `skew` ahead and that has dropped one key's record.
     Session {
         skew: i64,
         gone: Option<usize>,
     },
-    /// Five minutes pass, between two sweeps.
+    /// Five minutes pass between two sweeps.
     Wait,
-    /// Requests and records that are sent at once, for the writer to take as one group.
+    /// Requests and records submitted at once, so that the writer batches them.
     Together(Vec<Step>),
     Clock(Move),
     /// Whether there are other members.
@@ -72,7 +72,7 @@ pub(super) enum Act {
     Get(usize),
 }
 
-/// What is written.
+/// The kind of write.
 #[derive(Clone, Debug)]
 pub(super) enum Shape {
     Put { text: u8, size: usize, json: bool, lifetime: Lifetime },
@@ -85,11 +85,11 @@ pub(super) enum Shape {
 pub(super) enum Name {
     None,
     New(u128),
-    /// One of few, which others use too.
+    /// Taken from a small pool, to cause collisions.
     Shared(u128),
 }
 
-/// A condition, by what it names.
+/// A symbolic condition.
 #[derive(Clone, Debug)]
 pub(super) enum Guess {
     Uuid(Which),
@@ -105,18 +105,18 @@ pub(super) enum Guess {
     NoneMatch(Vec<Which>),
 }
 
-/// A record of the key.
+/// Selects one of a key's records.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Which {
-    /// The one that is held, dead or alive.
+    /// The current record, even if deleted or expired.
     Current,
-    /// One that was met before.
+    /// A record seen earlier.
     Earlier(usize),
-    /// None that there ever was.
+    /// A record that never existed.
     Never,
 }
 
-/// What is different about a request under the same uuid.
+/// How a retry differs from the original request.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Alteration {
     Bytes,
@@ -138,24 +138,24 @@ pub(super) enum Remote {
         shape: Shape,
         knows: Knows,
     },
-    /// The same version as the current one, with another content.
+    /// The current version with different content.
     Clone {
         key: usize,
         text: u8,
     },
-    /// One that was met before.
+    /// A record seen earlier.
     Again {
         key: usize,
         nth: usize,
     },
 }
 
-/// What a write of another node knows of the one that is held.
+/// How much of the local record's lineage a remote write has seen.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Knows {
     All,
     Nothing,
-    /// Many others, so that its list was cut.
+    /// Enough other origins to overflow the ancestry.
     Many,
 }
 
@@ -165,13 +165,13 @@ pub(super) enum When {
     FromCurrent(i64),
 }
 
-/// A move of the wall clock, in microseconds.
+/// A wall-clock jump in microseconds.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Move {
     By(i64),
-    /// To when the record of a key expires.
+    /// To a key's expiry time.
     ToExpiry(usize, i64),
-    /// Back by the bound on drift.
+    /// Back by the maximum drift.
     BackByBound(i64),
 }
 
@@ -180,12 +180,12 @@ const S: i64 = 1_000_000;
 
 // --- drawing -------------------------------------------------------------------------------------
 
-/// A history drawn from a seed.
+/// Generates a history from a seed.
 pub(super) fn draw(seed: u64) -> Vec<Step> {
     let mut rng = StdRng::seed_from_u64(seed);
     let steps = rng.random_range(20..300);
     let mut steps: Vec<_> = (0..steps).map(|_| step(&mut rng)).collect();
-    // chance alone seldom puts the clock far ahead and right again before a session
+    // Random steps rarely set the clock far ahead and correct it before the next session.
     let at = rng.random_range(0..steps.len() - 8);
     steps[at] = Step::Clock(Move::By(7200 * S));
     steps[at + 6] = Step::Clock(Move::By(-7200 * S));
@@ -198,7 +198,7 @@ fn one<T: Clone>(rng: &mut StdRng, of: &[T]) -> T {
 }
 
 fn key(rng: &mut StdRng) -> usize {
-    // one key is busier than the others
+    // Make one key hotter than the rest.
     if rng.random_range(0..3) == 0 { 0 } else { rng.random_range(0..KEYS.len()) }
 }
 
@@ -246,7 +246,7 @@ fn shape(rng: &mut StdRng) -> Shape {
         return Shape::Touch { lifetime: lifetime(rng) };
     }
     let size = match rng.random_range(0..40) {
-        // too large to be shown with a refusal
+        // Too large to be included in a rejection.
         0 => 70_000,
         n => one(rng, &[0, 7, 63, 64, 65, 300][..=n % 6]),
     };
@@ -316,7 +316,7 @@ fn plan(rng: &mut StdRng) -> Plan {
     }
 }
 
-/// Operations that write each key at most once and read any as often as they like.
+/// Generates operations that write each key at most once. Reads may repeat.
 fn acts(rng: &mut StdRng) -> Vec<Act> {
     let mut written = Vec::new();
     let mut acts = Vec::new();
@@ -375,7 +375,7 @@ pub(super) fn key_at(index: usize) -> Key {
     Key::parse(KEYS[index]).unwrap()
 }
 
-/// What was met so far: the records of each key, whether they won or not, and what was sent.
+/// Every request and record seen so far, including records that lost.
 #[derive(Default)]
 pub(super) struct Met {
     records: Vec<Vec<Record>>,
@@ -389,7 +389,7 @@ impl Met {
         Self { records: vec![Vec::new(); KEYS.len()], ..Self::default() }
     }
 
-    /// Notes what `model` holds and what came from a peer.
+    /// Remembers the model's current records and those received from a peer.
     pub(super) fn note(&mut self, model: &Model, remote: &[(Key, Record)]) {
         for (index, met) in self.records.iter_mut().enumerate() {
             let key = key_at(index);
@@ -407,7 +407,7 @@ impl Met {
         self.uuids().contains(&uuid)
     }
 
-    /// The uuids of all versions that were met.
+    /// The uuids of all versions seen so far.
     pub(super) fn uuids(&self) -> BTreeSet<Uuid> {
         self.records.iter().flatten().map(|record| record.header.version.uuid).collect()
     }
@@ -425,7 +425,7 @@ impl Met {
         }
     }
 
-    /// The condition that a guess comes to.
+    /// Resolves a symbolic condition.
     fn condition(&self, model: &Model, key: usize, guess: &Guess) -> Condition {
         let record = |which: Which| self.record(model, key, which);
         let uuid = |which| record(which).map_or(Uuid::nil(), |r| r.header.version.uuid);
@@ -484,7 +484,7 @@ impl Met {
         })
     }
 
-    /// A request that was sent before, or one that differs from it in one thing.
+    /// Repeats an earlier request with at most one alteration.
     pub(super) fn retry(&self, nth: usize, altered: Option<Alteration>) -> Option<Request> {
         let request = self.requests.get(nth.checked_rem(self.requests.len())?)?.clone();
         Some(match altered {
@@ -499,7 +499,7 @@ impl Met {
         match remote {
             Remote::New { key, when, node, name, shape, knows } => {
                 let mut record = foreign(model, *key, *when, *node, *name, shape);
-                // out of order, so that the context has gaps that close
+                // Shuffle the counters so that the context has temporary gaps.
                 let counter = self.writes.replace(self.writes.get() + 1) ^ 5;
                 record.header.dot = Dot::new(1, 1 + counter);
                 record.header.ancestry = ancestry(&record.header, *knows);
@@ -520,8 +520,8 @@ impl Met {
     }
 }
 
-/// The same request where it is sent with others: it has a name, so that it is known what of all
-/// came of it; and it looks into no value, which is done beforehand and again if that has changed.
+/// Adapts a request for a batch. It gets a uuid so that its writes can be identified. It also
+/// avoids value comparisons, which run ahead of the writer and may be retried.
 pub(super) fn among_others(request: Request, number: u128) -> Request {
     let name = || Uuid::from_u128(0xdef_0000 + number);
     match request {
@@ -538,7 +538,7 @@ pub(super) fn among_others(request: Request, number: u128) -> Request {
     }
 }
 
-/// Another text of the same JSON; of no JSON, one that nothing equals.
+/// Returns equivalent JSON with different text. If `body` is not JSON, the result matches nothing.
 fn other_text(body: &[u8]) -> json::Text {
     let value = serde_json::from_slice::<serde_json::Value>(body);
     let text = value.map_or("\"never\"".to_owned(), |value| format!(" {value:#} "));
@@ -583,7 +583,7 @@ fn alter(request: Request, alteration: Alteration) -> Request {
                 Alteration::Conditions => drop(write.conditions.pop()),
                 Alteration::Key => write.key = key_at(KEYS.len() - 1),
                 Alteration::Kind => {
-                    // a transaction that does the same
+                    // The equivalent transaction.
                     return Request::Txn(Txn {
                         compare: Vec::new(),
                         success: vec![Operation::Write(write.key, write.change)],
@@ -643,12 +643,12 @@ fn altered(change: Change, alteration: Alteration) -> Change {
     }
 }
 
-/// `at` and `by` microseconds more.
+/// Adds `by` microseconds to `at`.
 pub(super) fn shifted(at: Timestamp, by: i64) -> Timestamp {
     Timestamp::saturating(at.micros().saturating_add_signed(by))
 }
 
-/// A write that another node accepted; node 0 is this one, as it was before its disk was lost.
+/// A remote write. Node 0 stands for the local node before it lost its disk.
 fn foreign(model: &Model, key: usize, when: When, node: u128, name: Name, shape: &Shape) -> Record {
     let current = model.records.get(&key_at(key));
     let held = current.map(|held: &Held| &held.record.header);
@@ -658,7 +658,7 @@ fn foreign(model: &Model, key: usize, when: When, node: u128, name: Name, shape:
     };
     let (origin, origin_joined_at) = match node {
         0 => (model.rules.node, model.rules.joined_at),
-        // older ones and younger ones
+        // Mix nodes that are older and newer than the local one.
         node => {
             let by = [-S, S, 0][usize::try_from(node).unwrap() % 3];
             (NodeId::from_u128(node), shifted(model.rules.joined_at, by))
@@ -671,7 +671,7 @@ fn foreign(model: &Model, key: usize, when: When, node: u128, name: Name, shape:
     };
     let (content, body, expires_at, parent) = match change(shape) {
         Change::Delete => (Content::Tombstone, Bytes::new(), None, None),
-        Change::Patch(_) => unreachable!("the machine makes no patches"),
+        Change::Patch(_) => unreachable!("patches are never generated"),
         Change::Put { content, body, lifetime } => (content, body, end(lifetime), None),
         Change::Touch(lifetime) => match current.filter(|held| is_value(held)) {
             Some(held) => {
@@ -695,12 +695,11 @@ fn foreign(model: &Model, key: usize, when: When, node: u128, name: Name, shape:
     Record { header, body }
 }
 
-/// Whether there is something to touch.
 fn is_value(held: &Held) -> bool {
     held.record.header.content != Content::Tombstone
 }
 
-/// The list of a write that knows more or less than all of its line.
+/// Builds the ancestry that `knows` describes.
 fn ancestry(header: &Header, knows: Knows) -> Ancestry {
     let own = |ancestry: Option<&Ancestry>| {
         Ancestry::after_write(ancestry, header.origin, header.version.timestamp)
@@ -719,14 +718,14 @@ fn ancestry(header: &Header, knows: Knows) -> Ancestry {
     }
 }
 
-/// Where the wall clock goes.
+/// Returns the wall-clock time after the jump.
 pub(super) fn moved(model: &Model, movement: Move) -> Timestamp {
     match movement {
         Move::By(by) => shifted(model.now, by),
         Move::ToExpiry(key, by) => {
             let held = model.records.get(&key_at(key));
             let at = held.and_then(|held| held.record.header.expires_at);
-            // not to the end of the longest lives
+            // Ignore expiry times in the distant future.
             let at = at.filter(|at| at.since(model.now) < Duration::from_secs(86_400));
             shifted(at.unwrap_or(model.now), by)
         }
