@@ -10,8 +10,8 @@ pub const DURATION_MAX: Duration = Duration::from_secs(36_500 * 24 * 60 * 60);
 /// An invalid duration. Contains the first 64 characters of the input.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "`{0}` is not a duration; use a whole number with the unit ms, s (the default), m, h or d, \
-     between 1ms and 36500d, such as `250ms` or `10s`"
+    "`{0}` is not a duration; write a whole number and ms, s, m, h or d (no unit: seconds), from \
+     1ms to 36500d, as in `250ms` or `10s`"
 )]
 pub struct DurationError(pub String);
 

@@ -260,7 +260,6 @@ impl Rig {
         // A wiped node returns `syncing` instead of `storage_full` until it has its initial data.
         node.serves().await;
         node.place.bear("No space left on device");
-        node.place.bear("the database is being opened again");
         node.place.bear("the disk is full but for a reserve");
         let filler = disk.join("filler");
         // Large values make the node hit the full disk sooner.

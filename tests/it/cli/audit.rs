@@ -27,8 +27,8 @@ async fn a_log_that_was_edited_or_cut_is_found() {
     let cut: String = text.split_inclusive('\n').take(3).collect();
     for (text, arguments, code, words) in [
         (&edited, &[][..], 1, "line 2 was changed"),
-        (&without, &[], 1, "line 2 is left out"),
-        (&text[..text.len() - 5].to_owned(), &[], 1, "line 4 is cut in the middle"),
+        (&without, &[], 1, "line 2 is missing"),
+        (&text[..text.len() - 5].to_owned(), &[], 1, "line 4 is incomplete"),
         (&cut, &[], 0, "whether its end was changed or cut only --head can tell"),
         (&cut, &["--head", &head], 1, "line 4 is missing at the end"),
     ] {

@@ -49,7 +49,7 @@ async fn a_node_that_lost_its_disk_comes_back_from_a_backup_and_brings_nothing_d
     let data = cluster.nodes[2].place.data_dir();
     let text = data.to_str().expect("text").to_owned();
     let backup = format!("{dir}/monday");
-    kvs(["restore", &backup, "--data-dir", &text]).failed(2, &["name an empty directory"]);
+    kvs(["restore", &backup, "--data-dir", &text]).failed(2, &["use an empty directory"]);
     fs::remove_dir_all(&data).expect("the disk is lost");
     let restored = kvs(["restore", &backup, "--data-dir", &text]).expect(0).text();
     assert!(restored.contains("2 live records") && restored.contains("start the node"));
@@ -80,7 +80,7 @@ async fn a_cluster_that_is_lost_starts_over_from_one_backup() {
     let data = first.data_dir().to_str().expect("text").to_owned();
     let same = site.file("secret");
     let into = ["restore", &backup, "--data-dir", &data, "--new-cluster", "--key-file"];
-    kvs([&into[..], &[same.as_str()]].concat()).failed(2, &["make another one"]);
+    kvs([&into[..], &[same.as_str()]].concat()).failed(2, &["create a new one"]);
     let restored = kvs([&into[..], &[secret.as_str()]].concat()).expect(0).text();
     assert!(restored.contains("gossip.key_file = ") && restored.contains("new.secret"));
     let first = first.start().await;

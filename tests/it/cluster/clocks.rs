@@ -69,7 +69,7 @@ async fn a_node_whose_clock_disagrees_with_most_is_not_ready_and_says_why() {
         .await;
         let refused = off.client.get("/health/ready").await.refused(503, "syncing");
         let detail = text(&refused.json()["detail"]);
-        assert!(detail.contains(way) && detail.contains("2 of 2 alive peers"), "{detail}");
+        assert!(detail.contains(way) && detail.contains("2 of its 2 live peers"), "{detail}");
         let readable = off.client.get("/health/readable").await.expect(200).json();
         assert_eq!(readable["unready"]["code"], "syncing");
         let shown = off.client.cluster().await;

@@ -235,5 +235,5 @@ async fn a_first_start_on_a_full_disk_is_refused() {
     fs::set_permissions(&data, fs::Permissions::from_mode(0o700)).expect("it is ours");
     fill(&disk.0.join("filler"));
     place.set("node.data_dir", data.to_str().expect("text"));
-    place.start_in_vain().failed(2, &["node.data_dir", "no room on the disk"]);
+    place.start_in_vain().failed(2, &["node.data_dir", "the disk is full"]);
 }
