@@ -1,8 +1,7 @@
-//! The READMEs are true: every command in them runs, against the binary of this tree.
+//! Runs the commands in every README against the current binary.
 //!
-//! `tests/readme.sh` runs one README and carries the deadlines; this file gives each its ports, and
-//! makes sure that no README and no command block escapes. Nothing is skipped: without bash, curl
-//! or free ports it fails.
+//! `tests/readme.sh` does the work. This file assigns ports and checks that no README or command is
+//! missed. These tests need bash and curl, and are never skipped.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -10,7 +9,7 @@ use std::net::{TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// Every README. One that is added must be added here, and given a test below.
+/// When you add a README, list it here and add a test below.
 const READMES: [&str; 4] = ["README.md", "deploy/README.md", "certs/README.md", "tests/README.md"];
 
 /// Info strings of fenced blocks. `tests/readme.sh --help` says what it does with each.
@@ -18,15 +17,14 @@ const RUN: &str = "sh";
 const NOT_RUN_HERE: [&str; 2] = ["sh gate", "sh long"];
 const NO_COMMANDS: [&str; 3] = ["text", "json", "toml"];
 
-/// Below the ports that the system hands out by itself.
+/// Below the ephemeral port range.
 const FIRST_PORT: u16 = 20_000;
 const GROUPS: u16 = 187;
-/// What one README takes: 4 TCP ports and, 1,000 above them, 8 UDP ports.
+/// Each README needs 4 TCP ports and, 1,000 higher, 8 UDP ports.
 const TCP_PORTS: u16 = 4;
 const UDP_PORTS: u16 = 8;
 
-/// Finds free ports for `tests/readme.sh`. Runs side by side start looking at different places;
-/// `lane` keeps the READMEs of one run apart.
+/// Finds free ports. The pid separates concurrent runs, and `lane` separates the READMEs in a run.
 fn free_base(lane: u16) -> u16 {
     let lanes = u16::try_from(READMES.len()).unwrap();
     let start = u16::try_from(std::process::id() % u32::from(GROUPS)).unwrap();
@@ -43,7 +41,7 @@ fn free_base(lane: u16) -> u16 {
 fn run(lane: u16) {
     let readme = READMES[usize::from(lane)];
     let base = free_base(lane).to_string();
-    // cargo runs tests in the root of the package, wherever that was when this was compiled
+    // Use relative paths, since the package may have moved after it was compiled.
     let output = Command::new("bash")
         .args(["tests/readme.sh", "--bin", env!("CARGO_BIN_EXE_kvs"), "--http-base", &base, readme])
         .stdin(Stdio::null())
@@ -83,7 +81,7 @@ struct Block {
     lines: Vec<String>,
 }
 
-/// A README, taken apart.
+/// A README split into code blocks and prose.
 struct Text {
     blocks: Vec<Block>,
     prose: Vec<String>,
@@ -119,7 +117,7 @@ fn is_command(line: &str) -> bool {
     WORDS.iter().any(|word| line.trim_start().starts_with(word))
 }
 
-/// What `tests/readme.sh` would pass over.
+/// Reports commands that `tests/readme.sh` would miss.
 fn unrun(readme: &str) -> Result<(), String> {
     let text = take_apart(readme)?;
     let mut found = String::new();
@@ -194,7 +192,7 @@ fn every_readme_has_a_test() {
     }
 }
 
-/// The anchor that a heading gets.
+/// Returns a heading's link anchor.
 fn anchor(heading: &str) -> String {
     let kept = heading.trim_start_matches('#').trim().to_lowercase();
     let kept = kept.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));

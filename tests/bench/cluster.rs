@@ -1,7 +1,7 @@
-//! The cost of a node, as ratios against a baseline of the same run.
+//! Measures throughput, replication delay and session cost against baselines from the same run.
 //!
-//! `cargo bench --bench cluster` starts real nodes of the release build on this machine and prints
-//! a table. Nothing is asserted: machines are shared and noisy.
+//! `cargo bench --bench cluster` starts release nodes and prints a table. It makes no assertions,
+//! because timings are noisy.
 
 #![allow(clippy::disallowed_methods, reason = "time is real here")]
 
@@ -17,13 +17,13 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use support::{Client, Cluster, Node, SOON, Site, ensure, eventually};
 
-/// Records of the large store.
+/// Number of records in the large store.
 const RECORDS: usize = 60_000;
 /// How long each rate is measured.
 const SPAN: Duration = Duration::from_secs(3);
-/// Connections that load one node.
+/// Concurrent connections per node.
 const CLIENTS: usize = 64;
-/// Writes whose delay to another node is measured.
+/// Number of samples of the replication delay.
 const VISIBLE_WRITES: usize = 500;
 
 fn main() {
@@ -39,7 +39,7 @@ fn row(what: &str, value: impl std::fmt::Display) {
     println!("{what:<58} {value}");
 }
 
-/// Operations a second of `CLIENTS` clients that repeat `act`.
+/// Returns the operations per second of `CLIENTS` clients that repeat `act`.
 async fn rate(client: &Client, act: impl AsyncFn(&Client, usize) + Copy) -> f64 {
     let began = Instant::now();
     let clients = (0..CLIENTS).map(|number| async move {
@@ -54,7 +54,7 @@ async fn rate(client: &Client, act: impl AsyncFn(&Client, usize) + Copy) -> f64 
     f64::from(u32::try_from(done).expect("few")) / began.elapsed().as_secs_f64()
 }
 
-/// Writes and reads of one node, compared to RocksDB alone on the same disk.
+/// Compares a node's throughput with raw RocksDB on the same disk.
 async fn rates() {
     let site = Site::alone();
     let node = site.node("n1", &[]).await;
@@ -112,7 +112,7 @@ fn memory(node: &Node) -> String {
     format!("{} MB", node.memory_now() / 1_000_000)
 }
 
-/// The cost of sessions, without push.
+/// Measures sessions with pushes disabled.
 async fn sessions() {
     let site = Site::clustered().set("sync.push", false).set("sync.interval", "1h");
     let mut cluster = site.cluster(3).await;
@@ -136,7 +136,7 @@ async fn sessions() {
     empty_third(&mut cluster).await;
 }
 
-/// One session over `differing` differences, spread over the key order.
+/// Measures one session with `differing` differences scattered across the key space.
 async fn session(cluster: &Cluster, differing: usize) {
     for n in 0..differing {
         let n = n * (RECORDS / differing.max(1)) + 7;

@@ -1,9 +1,9 @@
-//! How long it takes to collect many dead records, what puts feel of it meanwhile, and what scans
-//! feel of it afterwards.
+//! Measures tombstone collection and its effect on concurrent puts and later scans.
 //!
-//! `cargo bench --bench collect` measures one store over RocksDB in this process, with syncs.
-//! `KVS_BENCH_DEAD` (1000000) sets how many records die, `KVS_BENCH_CLIENTS` (16) how many clients
-//! put meanwhile. It asserts nothing: machines are shared and noisy.
+//! `cargo bench --bench collect` uses an in-process RocksDB store with syncing enabled.
+//!
+//! - `KVS_BENCH_DEAD` (1000000): number of tombstones
+//! - `KVS_BENCH_CLIENTS` (16): concurrent writers
 
 #![allow(clippy::disallowed_methods, reason = "time is real here")]
 
@@ -47,7 +47,7 @@ fn main() {
     runtime.block_on(collection(dead));
 }
 
-/// What a record pays for knowing who knew what, in bytes before compression.
+/// Prints the uncompressed size of a record's causal metadata.
 fn costs() {
     let now = Clock::system().now();
     let seen_by = |origins: u128| {
@@ -76,7 +76,7 @@ fn key(n: u64) -> Key {
     Key::parse(&format!("sessions/{n:012}")).expect("a key")
 }
 
-/// A record of another node, written at `at`; `None` is a tombstone.
+/// Builds a remote record written at `at`. Without a body, it is a tombstone.
 fn record(at: Timestamp, body: Option<&[u8]>) -> Record {
     let origin = NodeId::from_u128(7);
     let uuid = Uuid::from_u128(u128::from(at.micros()) << 1 | u128::from(body.is_some()));
@@ -86,7 +86,7 @@ fn record(at: Timestamp, body: Option<&[u8]>) -> Record {
         None => Content::Tombstone,
     };
     let ancestry = Ancestry::after_write(None, origin, at);
-    // `fill` writes every ten microseconds
+    // `fill` spaces its timestamps ten microseconds apart.
     let dot = Dot::new(u64::MAX - u64::from(body.is_some()), (at.micros() / 10) % (1 << 32));
     let header = Header {
         version,
@@ -101,8 +101,7 @@ fn record(at: Timestamp, body: Option<&[u8]>) -> Record {
     Record { header, body: Bytes::copy_from_slice(body.unwrap_or_default()) }
 }
 
-/// Fills a store with values of 100 B that were deleted, before `now`, and as many live ones behind
-/// them as make a page.
+/// Fills a store with 100-byte values deleted before `now`, followed by one page of live values.
 async fn fill(store: &Store, dead: u64, now: Timestamp) {
     for begin in (0..dead).step_by(usize::try_from(BATCH).expect("it fits")) {
         let numbers = begin..dead.min(begin + BATCH);
@@ -171,7 +170,7 @@ async fn collection(dead: u64) {
     writer.join().expect("no panic");
 }
 
-/// Puts with some clients until `stop`; gives how long each took, in order of that.
+/// Runs puts until `stop` is set and returns their sorted latencies.
 async fn putting(store: Store, stop: Arc<AtomicBool>) -> Vec<Duration> {
     let clients: Vec<_> = (0..number("KVS_BENCH_CLIENTS", 16_u64))
         .map(|client| {
@@ -196,7 +195,7 @@ async fn putting(store: Store, stop: Arc<AtomicBool>) -> Vec<Duration> {
     took
 }
 
-/// The time within which so many of 1000 ended.
+/// Returns the quantile at `part` per mille.
 fn part(sorted: &[Duration], part: usize) -> Duration {
     sorted.get(sorted.len() * part / 1000).copied().unwrap_or_default()
 }
@@ -207,7 +206,7 @@ fn described(took: &[Duration]) -> String {
     format!("p50 {p50:.2} ms, p99 {p99:.2} ms, p999 {p999:.2} ms, of {}", took.len())
 }
 
-/// How long a page of 100 takes whose range begins with the dead.
+/// Times a 100-item scan that starts in the deleted range.
 async fn page(store: &Store) -> String {
     let began = Instant::now();
     let prefix = Prefix::parse("sessions").expect("a prefix");
@@ -216,7 +215,7 @@ async fn page(store: &Store) -> String {
     format!("{:.1}", began.elapsed().as_secs_f64() * 1000.0)
 }
 
-/// What an entry of the index of the dead takes on the disk, after compression.
+/// Measures the compressed size of an entry in the dead-record index.
 fn index_bytes(dead: u64) -> u64 {
     let dir = tempfile::tempdir().expect("a directory");
     let fill = |engine: &Rocks, family| {
@@ -232,7 +231,7 @@ fn index_bytes(dead: u64) -> u64 {
     };
     let engine = Rocks::open(dir.path(), CACHE_BYTES, false).expect("a database");
     fill(&engine, Family::Tombstones);
-    // opening writes all logs to tables
+    // Reopening flushes the WAL to tables.
     engine.reopen().expect("open again");
     drop(engine);
     bytes(dir.path()) / dead.max(1)

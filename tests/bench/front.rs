@@ -1,9 +1,10 @@
-//! What lists, counters, watches, HTTPS, tokens and the audit log cost, each beside something plain
-//! in one run.
+//! Measures the overhead of scans, counters, watches, HTTPS, tokens and the audit log.
 //!
-//! `cargo bench --bench front` starts nodes of the release build. `KVS_BENCH_SECONDS` (3) sets the
-//! time for each rate, `KVS_BENCH_KEYS` (1000000) the most keys of a prefix, `KVS_BENCH_WATCHERS`
-//! (5000) how many watch. It asserts nothing: machines are shared and noisy.
+//! Run with `cargo bench --bench front`.
+//!
+//! - `KVS_BENCH_SECONDS` (3): duration of each measurement
+//! - `KVS_BENCH_KEYS` (1000000): size of the largest prefix
+//! - `KVS_BENCH_WATCHERS` (5000): number of watchers
 
 #![allow(clippy::disallowed_methods, reason = "time is real here")]
 
@@ -48,7 +49,7 @@ fn main() {
     });
 }
 
-/// Answers a second to 64 clients that send the request which `make` gives, each time again.
+/// Returns the throughput of 64 clients that repeat the request built by `make`.
 async fn rate(node: SocketAddr, span: Duration, make: impl Fn(usize) -> Vec<u8>) -> f64 {
     rate_of(open(node).await, span, make).await
 }
@@ -75,7 +76,7 @@ async fn rate_of(lines: Vec<Line>, span: Duration, make: impl Fn(usize) -> Vec<u
     f64::from(done) / span.as_secs_f64()
 }
 
-/// A conditional scan of a prefix that has not changed, beside a read of one key and a whole scan.
+/// Compares a conditional scan of an unchanged prefix with a single read and a full scan.
 async fn ranges(most: usize, span: Duration) {
     let node = Site::alone().node("n1", &[]).await;
     let (mut line, mut filled) = (Line::open(node.http).await, 0);
@@ -111,7 +112,7 @@ async fn ranges(most: usize, span: Duration) {
     }
 }
 
-/// Increments of one number, beside puts of one key.
+/// Compares increments with puts on a single key.
 async fn counters(span: Duration) {
     let node = Site::alone().node("n1", &[]).await;
     let puts = rate(node.http, span, |_| request("PUT", "/kv/one", "", "7")).await;
@@ -126,7 +127,7 @@ async fn counters(span: Duration) {
     println!("  the number is {read}, after {:.0} increments", added * span.as_secs_f64());
 }
 
-/// Reads and writes over HTTPS, beside the same without.
+/// Compares HTTPS with plain HTTP.
 async fn secure(span: Duration) {
     let plain = Site::alone().node("n1", &[]).await;
     let site = Site::alone().secure();
@@ -151,7 +152,7 @@ async fn secure(span: Duration) {
     );
 }
 
-/// Reads and writes with a token, beside the same at a node that asks for none.
+/// Compares throughput with and without tokens.
 async fn guarded(span: Duration) {
     let (plain, site) = (Site::alone().node("n1", &[]).await, Site::alone());
     let key = site.file("keys/ops");
@@ -171,7 +172,7 @@ async fn guarded(span: Duration) {
     }
 }
 
-/// Puts on a node that keeps an audit log, beside those on one that keeps none.
+/// Compares puts with and without the audit log.
 async fn audited(span: Duration) {
     let put = |at| request("PUT", &format!("/kv/quiet/{at}"), "", "7");
     let (plain, keeping) = (Site::alone(), Site::alone().set("audit.enabled", true));
@@ -181,7 +182,7 @@ async fn audited(span: Duration) {
     println!("puts: {without:.0}/s; with an audit log: {with:.0}/s ({:.2})", with / without);
 }
 
-/// Puts while many clients watch the key, and how long one change takes to reach them all.
+/// Measures put throughput and fan-out latency for a key with many watchers.
 async fn watchers(count: u32, span: Duration) {
     let node = Site::alone().node("n1", &[]).await;
     let put = |at| request("PUT", &format!("/kv/quiet/{at}"), "", "7");

@@ -1,10 +1,11 @@
-//! What it costs a node to hold many records: reads among all of them, memory, restarts, filling an
-//! empty node; and what a cluster does while it is idle or half busy.
+//! Measures reads, memory, restarts and initial sync with a large data set, and latency in an idle
+//! or half-loaded cluster.
 //!
-//! `cargo bench --bench large` starts nodes of the release build with their default settings.
-//! `KVS_BENCH_RECORDS` (1000000) sets how many records there are, `KVS_BENCH_SECONDS` (5) the time
-//! for each rate, `KVS_BENCH_ROUNDS` (5) how often what is short is measured. It asserts nothing:
-//! machines are shared and noisy.
+//! `cargo bench --bench large` uses release nodes with default settings.
+//!
+//! - `KVS_BENCH_RECORDS` (1000000): number of records
+//! - `KVS_BENCH_SECONDS` (5): duration of each measurement
+//! - `KVS_BENCH_ROUNDS` (5): repetitions of the short measurements
 
 #![allow(clippy::disallowed_methods, reason = "time is real here")]
 
@@ -24,22 +25,21 @@ use support::cluster::converged;
 use support::command::kvs;
 use support::{Node, Site};
 
-/// Bytes of a value.
 const VALUE_BYTES: usize = 100;
 /// How many records raw RocksDB commits at once.
 const GROUP: u32 = 1000;
-/// How many single commits tell how long the disk takes for one.
+/// Number of samples of the disk's commit latency.
 const COMMITS: usize = 1000;
-/// How many rounds of puts wait for compactions.
+/// Rounds of puts to run while waiting for compactions.
 const COMPACTION_ROUNDS: u32 = 12;
-/// The longest that an empty node may take.
+/// Timeout for the initial sync.
 const FILLED_WITHIN: Duration = Duration::from_secs(1800);
 
 fn main() {
     let records = number("KVS_BENCH_RECORDS", 1_000_000_u32);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
-        // the defaults, which tests shorten
+        // Restore the defaults, which the test helpers shorten.
         let site = Site::clustered().set("gossip.probe_period", "1s").set("sync.interval", "10s");
         let node = site.node("n1", &[]).await;
         reads(&node, records);
@@ -58,7 +58,7 @@ fn row(what: &str, value: impl std::fmt::Display) {
     println!("{what:<58} {value}");
 }
 
-/// What `kvs bench` tells of the node at `url`.
+/// Runs `kvs bench` against `url` and parses its report.
 fn bench(url: &str, arguments: &[&str]) -> Value {
     let span = format!("{}s", number("KVS_BENCH_SECONDS", 5));
     let common = ["--url", url, "-o", "json", "bench", "--for", &span];
@@ -82,8 +82,8 @@ fn reads(node: &Node, records: u32) {
     figure("memory with many records, MB", [node.memory_now() as f64 / 1e6]);
 }
 
-/// Half of the puts that the node answers in a second for a while: the least of three rounds, as
-/// flushes, compactions and the collection of the dead come in some of them.
+/// Returns half of the sustained put rate. Uses the slowest of three rounds, because background
+/// work only affects some of them.
 fn half_of_the_peak(node: &Node) -> String {
     let rounds = (0..3).map(|_| rate(&bench(node.url(), &["put"])));
     let peak = rounds.fold(f64::INFINITY, f64::min);
@@ -91,7 +91,7 @@ fn half_of_the_peak(node: &Node) -> String {
     format!("{:.0}", peak / 2.0)
 }
 
-/// How long a write takes at half of the peak, beside a commit of the disk alone.
+/// Compares write latency at half load with the disk's commit latency.
 fn busy(node: &Node) {
     let half = half_of_the_peak(node);
     let ratios = rounds().map(|_| {
@@ -106,12 +106,12 @@ fn rounds() -> std::ops::Range<u32> {
     0..number("KVS_BENCH_ROUNDS", 5)
 }
 
-/// A key as long as those of `kvs bench`.
+/// Builds a key of the same length as `kvs bench` uses.
 fn key(n: usize) -> String {
     format!("bench/{n:032}")
 }
 
-/// Within which time RocksDB ends 99 % of single commits that wait for the disk.
+/// Returns the p99 latency of a synced RocksDB commit.
 fn slow_commit() -> Duration {
     let (_dir, engine) = raw::open();
     let commit = |n: usize| {
@@ -127,7 +127,7 @@ fn slow_commit() -> Duration {
 async fn restarts(mut node: Node) -> Node {
     let (mut killed, mut stopped) = (Vec::new(), Vec::new());
     for _ in rounds() {
-        // so that the node finds a log to read again
+        // Give the node a WAL to replay.
         node.client.put("/kv/restart", "x").await;
         node.kill();
         let began = Instant::now();
@@ -143,7 +143,7 @@ async fn restarts(mut node: Node) -> Node {
     node
 }
 
-/// Lets an empty node join, and waits until it holds everything and serves.
+/// Adds an empty node and waits for its initial sync.
 async fn fill(site: &Site, full: &Node, records: u32) -> Node {
     let (_dir, engine) = raw::open();
     let began = Instant::now();
@@ -163,12 +163,12 @@ async fn fill(site: &Site, full: &Node, records: u32) -> Node {
     empty
 }
 
-/// Within which time 99.9 % of puts end at the rate `half`, in seconds.
+/// Returns the p99.9 put latency in seconds at the rate `half`.
 fn slow_put(url: &str, half: &str) -> f64 {
     percentile(&bench(url, &["put", "--rate", half]), "p99.9").as_secs_f64()
 }
 
-/// Takes puts at half of the peak until compactions came several times.
+/// Runs puts at half load through several compactions.
 async fn compactions(node: &Node) {
     let unmerged = async || {
         let text = node.client.get("/metrics").await.expect(200).text();
@@ -180,7 +180,7 @@ async fn compactions(node: &Node) {
     for _ in 0..COMPACTION_ROUNDS {
         let before = unmerged().await;
         let took = slow_put(node.url(), &half);
-        // a compaction merges several files, and puts add at most two in so short a time
+        // Puts add at most two files per round, so the count falls if a compaction ran.
         if unmerged().await < before { with.push(took) } else { without.push(took) }
     }
     row(
@@ -194,7 +194,7 @@ async fn compactions(node: &Node) {
     }
 }
 
-/// Measures puts at half of the peak of `full`, first while it is quiet, then beside `other`.
+/// Compares put latency at half load before and during `other`.
 async fn beside<T>(full: &Node, what: &str, other: impl AsyncFnOnce() -> T) -> T {
     let (url, half) = (full.url().to_owned(), half_of_the_peak(full));
     let quiet = slow_put(&url, &half);
@@ -205,7 +205,7 @@ async fn beside<T>(full: &Node, what: &str, other: impl AsyncFnOnce() -> T) -> T
     done
 }
 
-/// Lets a node miss many writes, and come back for them while the full one takes puts.
+/// Measures puts on `full` while another node catches up.
 async fn catch_up(full: &Node, mut other: Node) -> Node {
     other.stop().await;
     bench(full.url(), &["put", "--keep"]);
@@ -215,7 +215,7 @@ async fn catch_up(full: &Node, mut other: Node) -> Node {
     other
 }
 
-/// Lets another empty node join while the full one takes puts.
+/// Measures puts on `full` during another node's initial sync.
 async fn serve_bootstrap(site: &Site, full: &Node) -> Node {
     let join = async || site.node("n3", &[full]).await;
     let empty = beside(full, "a newcomer is filled", join).await;
@@ -223,7 +223,7 @@ async fn serve_bootstrap(site: &Site, full: &Node) -> Node {
     empty
 }
 
-/// How soon a write shows on the other node, while nothing else happens and at half of the peak.
+/// Measures the replication delay when idle and at half load.
 fn lag(node: &Node, other: &Node) {
     let lag = || {
         let told = percentile(&bench(node.url(), &["lag", "--also", other.url()]), "p99");

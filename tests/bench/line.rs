@@ -1,4 +1,4 @@
-//! A light client of HTTP/1.1 for the benchmarks: it shares the machine with the node.
+//! A minimal HTTP/1.1 client, kept lightweight because it shares the CPU with the node.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
-/// A connection, and the answer to its last request.
+/// A connection and its latest response.
 pub struct Line {
     stream: Either<TcpStream, Box<TlsStream<TcpStream>>>,
     answer: Vec<u8>,
@@ -24,7 +24,7 @@ impl Line {
         Self { stream: Either::Left(stream), answer: Vec::with_capacity(1024) }
     }
 
-    /// The same connection over TLS, to a node whose certificate is for 127.0.0.1.
+    /// Upgrades to TLS. The node's certificate must cover 127.0.0.1.
     #[allow(dead_code, reason = "one benchmark compares both")]
     pub async fn secure(self, tls: &Arc<ClientConfig>) -> Self {
         let Either::Left(stream) = self.stream else { panic!("it is secure") };
@@ -33,7 +33,7 @@ impl Line {
         Self { stream: Either::Right(Box::new(stream.expect("a handshake"))), ..self }
     }
 
-    /// Sends a request and reads its answer; returns its status.
+    /// Sends a request, reads the response and returns its status.
     pub async fn ask(&mut self, request: &[u8]) -> u16 {
         self.stream.write_all(request).await.expect("the node reads");
         self.answer.clear();
@@ -51,19 +51,19 @@ impl Line {
         }
     }
 
-    /// The last answer, or what has come of it.
+    /// Returns the response bytes received so far.
     pub fn answer(&self) -> &[u8] {
         &self.answer
     }
 
-    /// Begins a request whose answer has no end; returns once its head has come.
+    /// Sends a streaming request and waits for the response headers.
     pub async fn begin(&mut self, request: &[u8]) {
         self.stream.write_all(request).await.expect("the node reads");
         self.answer.clear();
         self.until("\r\n\r\n").await;
     }
 
-    /// Reads on until `text` comes, and forgets what came.
+    /// Reads and discards data until `text` appears.
     pub async fn until(&mut self, text: &str) {
         while !self.answer.windows(text.len()).any(|part| part == text.as_bytes()) {
             let read = self.stream.read_buf(&mut self.answer).await.expect("an answer");

@@ -1,15 +1,12 @@
-//! What a node does when more writes come than it can do: how long the writes take that it accepts,
-//! and how many it refuses, at the rate that it sustains and at a multiple of that.
+//! Measures latency and rejections at a sustainable write rate and under overload.
 //!
-//! `cargo bench --bench overload` starts a node of the release build. The clients send by a clock,
-//! whether or not the answers have come, and a write's time counts from when it was due. So a
-//! slow answer does not hide the writes behind it. `KVS_BENCH_SECONDS` (5) sets the time for each
-//! rate, `KVS_BENCH_CONNECTIONS` (2000) the connections, `KVS_BENCH_FACTOR` (3) the multiple. It
-//! asserts nothing: machines are shared and noisy.
+//! `cargo bench --bench overload` sends requests on a fixed schedule and measures latency from the
+//! scheduled time, which avoids coordinated omission.
 //!
-//! The clients run on the same machine. With values of `KVS_BENCH_BYTES` (8192) the node has more
-//! to do than they; with small ones they are the first that cannot keep up, and what they measure
-//! is their own queue.
+//! - `KVS_BENCH_SECONDS` (5): duration of each measurement
+//! - `KVS_BENCH_CONNECTIONS` (2000): number of connections
+//! - `KVS_BENCH_FACTOR` (3): overload as a multiple of the sustainable rate
+//! - `KVS_BENCH_BYTES` (8192): value size. With small values, the clients become the bottleneck.
 
 #![allow(clippy::disallowed_methods, reason = "time is real here")]
 
@@ -31,22 +28,22 @@ use settings::number;
 use support::Site;
 use tokio::time::{Instant, sleep_until};
 
-/// How long each rate goes on before it counts: a burst may wait.
+/// Warm-up time for each rate, since the node queues short bursts.
 const SETTLES: Duration = Duration::from_secs(1);
 
-/// What became of the requests.
+/// The results of one measurement.
 #[derive(Default)]
 struct Seen {
     accepted: Vec<Duration>,
     refused: usize,
-    /// How long it took until the last one was answered.
+    /// Time until the last response.
     took: Duration,
 }
 
-/// How many keys are written, in turn.
+/// Number of keys to cycle through.
 const KEYS: usize = 2000;
 
-/// The puts of all keys, made before the clock runs: the clients share the machine with the node.
+/// Requests are built in advance to leave more CPU for the node.
 static PUTS: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
     let width = number("KVS_BENCH_BYTES", 8192);
     let put = |at: usize| {
@@ -57,7 +54,7 @@ static PUTS: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
     (0..KEYS).map(put).collect()
 });
 
-/// Writes as fast as the answers come; gives the rate.
+/// Writes in a closed loop and returns the rate.
 async fn closed(node: SocketAddr, span: Duration) -> f64 {
     let end = Instant::now() + span;
     let clients = (0..64).map(|at| {
@@ -74,7 +71,7 @@ async fn closed(node: SocketAddr, span: Duration) -> f64 {
     f64::from(done) / span.as_secs_f64()
 }
 
-/// Writes at a rate, each time on a connection that no other write uses then.
+/// Writes at a fixed rate, with one request per connection at a time.
 async fn open(node: SocketAddr, rate: f64, connections: u32, span: Duration) -> Seen {
     let lines = join_all((0..connections).map(|_| Line::open(node))).await;
     let (next, begin) = (Arc::new(AtomicU32::new(0)), Instant::now());
@@ -83,7 +80,7 @@ async fn open(node: SocketAddr, rate: f64, connections: u32, span: Duration) -> 
         tokio::spawn(async move {
             let mut seen = Seen::default();
             loop {
-                // whoever is free takes the next one
+                // The next idle connection takes the next request.
                 let at = next.fetch_add(1, Ordering::Relaxed);
                 let due = begin + Duration::from_secs_f64(f64::from(at) / rate);
                 if due >= begin + SETTLES + span {
@@ -115,7 +112,7 @@ fn part(sorted: &[Duration], percent: usize) -> f64 {
     sorted.get(at).map_or(0.0, |time| time.as_secs_f64() * 1000.0)
 }
 
-/// How long `/health/ready` takes meanwhile.
+/// Samples the latency of `/health/ready`.
 async fn health(node: SocketAddr, span: Duration) -> Vec<Duration> {
     let (mut line, mut times) = (Line::open(node).await, Vec::new());
     tokio::time::sleep(SETTLES).await;
@@ -141,7 +138,7 @@ fn main() {
         let node = Site::alone().node("n1", &[]).await;
         let most = closed(node.http, span).await;
         println!("puts of 64 clients that wait for their answers: {most:.0}/s");
-        // beyond two thirds of the most, any clock is overtaken now and then
+        // Above two thirds of the peak, the node occasionally falls behind the schedule.
         let sustained = most * 2.0 / 3.0;
         for rate in [sustained, sustained * factor] {
             let (seen, health) =

@@ -1,4 +1,4 @@
-//! RocksDB alone, through the engine of the store: what benchmarks compare with.
+//! Raw RocksDB through the store's engine, used as a baseline.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +6,7 @@ use kvs::store::engine::{Engine, Family};
 use kvs::store::rocks::Rocks;
 use tempfile::TempDir;
 
-/// An empty database, which commits to the disk, and its directory.
+/// Opens an empty, syncing database in a temporary directory.
 pub fn open() -> (TempDir, Rocks) {
     let dir = tempfile::tempdir().expect("a directory");
     let engine = Rocks::open(dir.path(), 64 << 20, true).expect("it opens");
@@ -23,7 +23,7 @@ pub fn put_all(engine: &Rocks, keys: impl Iterator<Item = String>, value: &[u8])
     transaction.commit().expect("it is durable");
 }
 
-/// Puts a second in groups of 64.
+/// Returns puts per second, in batches of 64.
 #[allow(dead_code, reason = "one benchmark needs the rest alone")]
 pub fn rate(span: Duration, value: &[u8]) -> f64 {
     let (_dir, engine) = open();

@@ -1,12 +1,14 @@
-//! What a session costs that finds few differences among many records: bytes, rounds, CPU time.
+//! Measures the bytes, round trips and CPU time needed to find a few differences in a large data
+//! set.
 //!
-//! `cargo bench --bench reconcile` runs sessions between two sides in memory, over encoded frames,
-//! by sketches and by cutting ranges alone. The bytes leave out the records themselves. Rounds to
-//! find leave out those that only move records of known keys, or end the session. The time is the
-//! CPU's, without a storage engine and without merging. `KVS_BENCH_RECORDS` (1000000) sets how many
-//! records each side holds, `KVS_BENCH_DIFFERENCES` (10000) how many of them differ at most. It
-//! asserts nothing but that the sides end up equal. The bytes of the contexts stand apart:
-//! `KVS_BENCH_ACTORS` (100) sets how many processes have ever written.
+//! `cargo bench --bench reconcile` runs in-memory sessions over encoded frames, with and without
+//! sketches, and asserts only that the sides converge. Byte counts exclude the records and list
+//! contexts separately. "Rounds to find" excludes rounds that only transfer records or end the
+//! session. CPU time excludes storage and merging.
+//!
+//! - `KVS_BENCH_RECORDS` (1000000): records per side
+//! - `KVS_BENCH_DIFFERENCES` (10000): maximum number of differences
+//! - `KVS_BENCH_ACTORS` (100): number of processes that have ever written
 
 mod figure;
 mod settings;
@@ -105,11 +107,11 @@ fn cpu_ms() -> f64 {
     nanos.expect("a number") / 1e6
 }
 
-/// Runs a session to its end, and adds what it costs.
+/// Runs a session to completion and adds to `cost`.
 fn session(ours: &mut Side, theirs: &mut Side, limits: SessionLimits, cost: &mut Cost) {
     for (from, to) in [(&ours.context, &theirs.context), (&theirs.context, &ours.context)] {
         let (now, runs) = (Timestamp::MAX, from.difference(&to.sums()).collect());
-        // the answers have the form of the questions
+        // The responses have the same shape as the requests.
         for message in [Ask::Open(now), Ask::Sums(now, from.sums()), Ask::Runs(runs)] {
             cost.context_bytes += travelling(&wire::encode(&message));
         }
@@ -158,7 +160,7 @@ fn session(ours: &mut Side, theirs: &mut Side, limits: SessionLimits, cost: &mut
     cost.rounds += initiator.tally().rounds;
 }
 
-/// How many bytes a message takes on its way.
+/// Returns a message's size on the wire.
 fn travelling(message: &[u8]) -> usize {
     wire::pack(message).map_or(message.len(), |packed| packed.len())
 }
@@ -182,7 +184,7 @@ fn bare_response(mut response: Response) -> usize {
     travelling(&wire::encode(&response))
 }
 
-// --- a side in memory ----------------------------------------------------------------------------
+// --- an in-memory replica ------------------------------------------------------------------------
 
 struct Side {
     records: BTreeMap<Box<[u8]>, (Timestamp, RecordHash)>,
@@ -191,7 +193,7 @@ struct Side {
     context: Context,
 }
 
-/// The key of record `n`, or a new one beside it.
+/// Returns the key of record `n`, or a new key next to it.
 fn key(n: u64, beside: u64) -> Key {
     let text = match beside {
         0 => format!("sessions/{n:012}"),
@@ -240,7 +242,7 @@ impl Side {
         side
     }
 
-    /// Takes records that are newer than those here.
+    /// Merges the records, keeping the newer version of each.
     fn apply(&mut self, records: Vec<(Key, Header)>) {
         let mut deltas = Vec::new();
         for (key, header) in records {

@@ -1,4 +1,4 @@
-//! How benchmarks are sized from outside.
+//! Benchmark settings from the environment.
 
 use std::fmt::Debug;
 use std::str::FromStr;

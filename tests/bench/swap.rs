@@ -1,11 +1,13 @@
-//! The cost of conditional writes, transactions, retries, expiry and history in time, disk and
-//! memory, compared to plain puts of the same run.
+//! Compares the time, disk and memory cost of conditional writes, transactions, retries, expiry and
+//! history with plain puts.
 //!
-//! `cargo bench --bench swap` measures real nodes of the release build over HTTP, the store alone
-//! in this process, and RocksDB alone. `KVS_BENCH_SECONDS` (2) sets the time for each rate,
-//! `KVS_BENCH_ROUNDS` (5) how often the store and RocksDB take turns, `KVS_BENCH_CLIENTS` (64) the
-//! clients, `KVS_BENCH_RECORDS` (50000) the records for the sizes. It asserts nothing: machines are
-//! shared and noisy.
+//! `cargo bench --bench swap` measures release nodes over HTTP, an in-process store and raw
+//! RocksDB.
+//!
+//! - `KVS_BENCH_SECONDS` (2): duration of each measurement
+//! - `KVS_BENCH_ROUNDS` (5): rounds of the store and RocksDB comparison
+//! - `KVS_BENCH_CLIENTS` (64): number of clients
+//! - `KVS_BENCH_RECORDS` (50000): records for the size measurements
 
 #![allow(clippy::disallowed_methods, reason = "time is real here")]
 
@@ -61,7 +63,7 @@ fn row(what: &str, value: impl std::fmt::Display) {
     println!("{what:<66} {value}");
 }
 
-/// A rate, compared to that of plain puts.
+/// Prints a rate relative to plain puts.
 fn ratio_row(what: &str, rate: f64, puts: f64) {
     row(what, format!("{rate:.0} ({:.2} of puts)", rate / puts));
 }
@@ -74,8 +76,7 @@ fn noise(n: usize) -> Bytes {
     bytes.into()
 }
 
-/// Operations a second of clients that repeat `act`, which gets the number of the client and of its
-/// earlier operations.
+/// Returns the operations per second of clients that repeat `act(client, iteration)`.
 async fn rate(span: Duration, act: impl AsyncFn(usize, usize)) -> f64 {
     let act = &act;
     let began = Instant::now();
@@ -91,7 +92,7 @@ async fn rate(span: Duration, act: impl AsyncFn(usize, usize)) -> f64 {
     f64::from(u32::try_from(done).expect("few")) / began.elapsed().as_secs_f64()
 }
 
-// --- the store alone -----------------------------------------------------------------------------
+// --- the in-process store ------------------------------------------------------------------------
 
 struct Opened {
     store: Store,
@@ -102,7 +103,7 @@ impl Opened {
     fn new(dir: &Path, sync: bool, history_depth: u32) -> Self {
         let settings = Settings {
             feed_entries_max: 16,
-            // of one size, however many records there are: it is none of their cost
+            // Keep the feed small so that it does not count towards the per-record cost.
             feed_bytes_max: 1 << 20,
             superseded_bytes_max: 64 << 20,
             free_bytes_min: 0,
@@ -140,7 +141,7 @@ async fn store_rates(span: Duration, depth: u32) {
     let hour = Lifetime::For(Duration::from_secs(3600));
     let puts = async |lifetime, named| {
         rate(span, async |client, n| {
-            // each client writes the same thousand keys, so that it replaces records
+            // Each client cycles through a thousand keys so that it overwrites records.
             let write = put(&format!("k/{client}/{}", n % 1000), n, lifetime, named);
             store.write(write).await.expect("it is written");
         })
@@ -162,8 +163,7 @@ async fn store_rates(span: Duration, depth: u32) {
 
 // --- a node over HTTP ----------------------------------------------------------------------------
 
-/// Gives the rate of swaps of one key that expect any value, beside that of puts, and how much
-/// longer the slowest client waits for a swap than the median one in [`hot`].
+/// Returns the throughput of `exists` swaps relative to puts, and the fairness ratio from [`hot`].
 async fn node_rates(span: Duration, history: bool) -> (f64, f64) {
     let site = Site::alone().set("revision_history_enabled", history);
     let node = site.node("n1", &[]).await;
@@ -208,15 +208,15 @@ async fn node_rates(span: Duration, history: bool) -> (f64, f64) {
     (one / plain, hot(client, span, plain).await)
 }
 
-/// The result of one client of the hot key: its swaps, its refusals, and its waits.
+/// One client's successes, failures and wait times on the hot key.
 struct Contender {
     tries: usize,
     waits: Vec<Duration>,
     total: Duration,
 }
 
-/// All clients swap one key. Each expects the uuid from its last answer; a wait is the time
-/// from its first attempt to its success. Gives the slowest client's mean wait, of the median's.
+/// Has all clients swap one key, timing each from its first attempt to its success. Returns the
+/// slowest client's mean wait divided by the median client's.
 async fn hot(client: &Client, span: Duration, puts: f64) -> f64 {
     let first = client.put("/kv/hot", "0").await;
     assert!(first.status < 300, "{}", first.text());
@@ -242,7 +242,7 @@ async fn hot(client: &Client, span: Duration, puts: f64) -> f64 {
                 wanted = Instant::now();
             }
         }
-        // a client that still waits has waited this long
+        // Include the unfinished wait.
         contender.total = wanted.elapsed();
         contender
     };
@@ -256,7 +256,7 @@ async fn hot(client: &Client, span: Duration, puts: f64) -> f64 {
     row("    answers/s on it, refusals included", format!("{tried:.0}"));
     let mean = |c: &Contender| {
         let (waits, count) = (&c.waits, u32::try_from(c.waits.len()).expect("few"));
-        // a client without a success has waited for the whole run
+        // A client that never succeeded has waited for the whole run.
         if count == 0 { c.total } else { waits.iter().sum::<Duration>() / count }
     };
     let slowest =
@@ -266,7 +266,7 @@ async fn hot(client: &Client, span: Duration, puts: f64) -> f64 {
     slowest
 }
 
-/// The median client, the slowest, and their ratio.
+/// Prints the median and slowest times, and returns their ratio.
 fn shown(what: &str, mut times: Vec<Duration>) -> f64 {
     times.sort();
     let (median, slowest) = (times[times.len() / 2], times[times.len() - 1]);
@@ -277,7 +277,7 @@ fn shown(what: &str, mut times: Vec<Duration>) -> f64 {
 
 // --- sizes ---------------------------------------------------------------------------------------
 
-/// Bytes on the disk and in memory for records of 100 B.
+/// Measures disk and memory use for 100-byte records.
 async fn sizes() {
     let records = number("KVS_BENCH_RECORDS", 50_000);
     let empty = Site::alone().node("n1", &[]).await.memory_now();
@@ -297,7 +297,7 @@ async fn sizes() {
     sized("overwritten 9 times, no history", records, (forever, false), (times, 0), empty).await;
     let kept = (times, DEPTH);
     let disk = sized("overwritten 9 times, history of 8", records, (forever, false), kept, empty);
-    // a key of 14 bytes, a value and eight earlier ones of 100
+    // The payload is a 14-byte key plus nine 100-byte revisions.
     figure("disk with a history of 8, of keys and values", [disk.await as f64 / 914.0]);
     sized("  with a lifetime", records, (hour, false), kept, empty).await;
 }
@@ -320,7 +320,7 @@ async fn sized(
         fill(&opened.store, records, time, lifetime, named).await;
     }
     opened.close();
-    // restarts turn the log into tables; two of them, because the first leaves its own log
+    // Restarting flushes the WAL. Do it twice, because the first restart leaves a log of its own.
     for _ in 0..2 {
         Opened::new(&dir, false, depth).close();
     }
@@ -342,7 +342,7 @@ async fn fill(store: &Store, records: usize, time: usize, lifetime: Lifetime, na
     join_all(fillers).await;
 }
 
-/// Bytes of the database's tables and blobs, and of its logs.
+/// Returns the size of the tables and blobs, and the size of the WAL.
 fn disk(dir: &Path) -> (u64, u64) {
     let (mut tables, mut logs) = (0, 0);
     for file in std::fs::read_dir(dir).expect("a directory").map(|file| file.expect("a file")) {

@@ -1,8 +1,8 @@
-//! The fuzz targets without a fuzzer: kept inputs, seeds, and thousands of changes of both.
+//! Runs the fuzz targets without libFuzzer on saved inputs, seeds and deterministic mutations of
+//! both. This takes seconds and works on stable Rust.
 //!
-//! Runs on any compiler, in seconds. The changes are drawn from a seed, so that a failure repeats.
-//! `KVS_FUZZ_TARGET=NAME KVS_FUZZ_INPUT=FILE cargo test --test fuzz one_input` runs one input;
-//! `tests/long.sh fuzz` prints that command when it finds something.
+//! To run one input, use `KVS_FUZZ_TARGET=NAME KVS_FUZZ_INPUT=FILE cargo test --test fuzz
+//! one_input`. `tests/long.sh fuzz` prints this command for each finding.
 
 mod targets;
 
@@ -15,13 +15,12 @@ use rand::{Rng, RngExt, SeedableRng};
 
 use targets::{TARGETS, Target, target};
 
-/// The longest input.
 const INPUT_BYTES_MAX: usize = 4096;
-/// Bytes at which much changes: ends of ranges, marks of the encodings.
+/// Boundary values and encoding markers that are likely to reach new code paths.
 const TELLING: [u8; 16] =
     [0, 1, 2, 0x7f, 0x80, 0xff, 251, 252, 253, b'"', b'{', b'[', b'/', b'%', b'\n', b'\\'];
 
-/// The kept inputs of a target, by name.
+/// Loads a target's saved inputs with their file names.
 fn kept(target: &Target) -> Vec<(String, Vec<u8>)> {
     let root = std::env::var("CARGO_MANIFEST_DIR").expect("cargo runs this");
     let dir = PathBuf::from(root).join("tests/fuzz/kept").join(target.name);
@@ -32,7 +31,7 @@ fn kept(target: &Target) -> Vec<(String, Vec<u8>)> {
     files.iter().map(read).collect()
 }
 
-/// Prints the input when it panics.
+/// Prints the input if the target panics.
 struct Named<'a>(&'a Target, &'a str, &'a [u8]);
 
 impl Drop for Named<'_> {
@@ -50,7 +49,7 @@ fn run(target: &Target, name: &str, input: &[u8]) {
     drop(named);
 }
 
-/// `input` with some bytes changed, inserted, removed, moved, or taken from `other`.
+/// Mutates `input` by changing, inserting, removing or moving bytes, or splicing in `other`.
 fn changed(rng: &mut StdRng, input: &[u8], other: &[u8]) -> Vec<u8> {
     let mut bytes = input.to_vec();
     for _ in 0..1 << rng.random_range(0..4) {
@@ -78,7 +77,7 @@ fn changed(rng: &mut StdRng, input: &[u8], other: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Kept inputs and seeds as they are, then changes of them.
+/// Runs the saved inputs and seeds, then mutations of them.
 fn replay(name: &str) {
     let target = target(name);
     let mut inputs = kept(target);
@@ -126,7 +125,7 @@ macro_rules! replays {
 
 replays!(seal, gossip, frame, session, record, import, http, head, json);
 
-/// The name and version of every package of a lock file.
+/// Returns the name and version of every package in a lock file.
 fn packages(lock: &str) -> BTreeSet<(String, String)> {
     let field = |package: &str, name: &str| {
         let line = package.lines().find_map(|line| line.strip_prefix(name));

@@ -1,28 +1,27 @@
-//! The auditor: stands outside of the nodes, knows every request, and checks what nodes show and
-//! answer against the promises.
+//! The auditor records every request and checks the nodes' responses and contents from outside.
 //!
-//! - A node shows only what a client asked some node to write, with the bytes of that request, and
-//!   made as often as it was asked.
-//! - A node shows exactly what its disk holds, and a value exactly until its clock reaches the end.
-//!   It stores a write before it acknowledges it, and before any peer has it.
-//! - Disks (`disks`): a record leaves only for a greater one, because it has long been dead, or
-//!   because a dead record that beats it was dropped. What left a disk never returns to it, nor to
-//!   a node that had a whole session with it. All nodes hold the same in the end, so no write is
-//!   lost and no delete undone, unless all disks that knew of it were lost.
-//! - A write knows what it replaced, and is later than all that its node took from others. A swap
-//!   replaced what it expected, and was not refused when that was there.
-//! - Transactions (`txns`): all or nothing on their node at any time, also after a crash; compares
-//!   and reads are of one moment; reads see what the transaction wrote before them.
-//! - Retries (`retries`): the same request gets the same answer and writes nothing more; another
-//!   request with its request id is refused; the outcome of a request is decided once.
-//! - History (`history`): newest first, without holes, of bounded depth, with the outcome of each
-//!   revision.
-//! - Superseded writes (`superseded`): a node reports its writes that lost against a write that did
-//!   not know them, and the live values that it let go: only these, whole, once, in that commit.
-//! - Clocks (`clocks`): a node whose clock agrees with no other takes nothing. One clock alone gets
-//!   no timestamp to another node, and makes no record old enough to be dropped.
+//! - Every record matches a client's request, and no request is applied more often than it was
+//!   sent.
+//! - A node serves exactly the unexpired values on its disk. It stores a write before acknowledging
+//!   or replicating it.
+//! - Disks (`disks`): a record is removed only if a newer one replaces it, it has been dead long
+//!   enough, or a tombstone that beats it was dropped. It never returns to that disk, or to a node
+//!   that has completed a session with it. Since all nodes converge, a write or delete can be lost
+//!   only if every disk that saw it is lost.
+//! - A write records what it replaced and is newer than everything its node has received. A swap
+//!   succeeds if and only if its expectation is met.
+//! - Transactions (`txns`) are atomic on their node, even across a crash. They read from a single
+//!   snapshot and see their own writes.
+//! - Retries (`retries`) get the original response and write nothing. A different request with the
+//!   same id is rejected.
+//! - History (`history`) is ordered newest first, has no gaps, respects the depth limit and gives
+//!   each revision's outcome.
+//! - Superseded writes (`superseded`): a node reports exactly the local writes that lost to a
+//!   concurrent one and the live values it let go, once each and in the same commit.
+//! - Clocks (`clocks`): a node whose clock agrees with no other accepts nothing. A single wrong
+//!   clock can neither spread its timestamps nor cause a record to be dropped.
 //!
-//! Not checked at all: that a request is forgotten after its window.
+//! The auditor does not check that old request ids are eventually forgotten.
 
 mod answers;
 pub mod asked;
@@ -52,48 +51,47 @@ use asked::{Answer, Asked, Attempt, Held, Request};
 pub use disks::Replay;
 pub use retries::Ticket;
 
-/// The settings of the nodes that the promises depend on.
+/// The node settings that affect the checks.
 #[derive(Clone, Copy, Debug)]
 pub struct Rules {
     pub clock_drift_max: Duration,
-    /// Whether the nodes have room to remember all requests with a request id.
+    /// Whether the idempotency budget is large enough for every request.
     pub remembers: bool,
-    /// How long dead records must stay; `None` where there is no room for them.
+    /// Minimum retention of dead records, or `None` if the size limit can evict them sooner.
     pub dead_kept: Option<Duration>,
     pub history_depth: u32,
 }
 
-/// Counts what happened, which proves that something did.
+/// Coverage counters, used to confirm that a run exercised something.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     /// Requests that were acknowledged.
     pub acked: u64,
-    /// Transactions among them.
+    /// Acknowledged transactions.
     pub txns: u64,
     /// Swaps that succeeded.
     pub swapped: u64,
-    /// Retries that got the answer of the first attempt.
+    /// Retries that got the original response.
     pub repeated: u64,
-    /// Requests whose outcome was unknown until a retry showed it.
+    /// Requests whose outcome was unknown until they were retried.
     pub resolved: u64,
-    /// Requests refused because another one had their request id.
+    /// Requests rejected for reusing an id.
     pub mismatched: u64,
-    /// Compares and reads of transactions whose result was known before the answer came.
+    /// Transaction comparisons and reads whose result the auditor could predict.
     pub foreseen: u64,
-    /// How often a node hid a value because its time had ended.
+    /// Times that a node hid an expired value.
     pub expired: u64,
     /// Dead records that were dropped.
     pub dropped: u64,
-    /// Live values that went because a peer had let them go.
+    /// Live values removed because a peer no longer had them.
     pub let_go: u64,
-    /// Writes of a clock that was ahead which got the present time.
+    /// Future-dated writes that were restamped.
     pub restamped: u64,
     /// Earlier revisions that were checked.
     pub revisions: u64,
 }
 
 impl Tally {
-    /// The sum of both tallies.
     pub fn and(&self, other: &Self) -> Self {
         Self {
             acked: self.acked + other.acked,
@@ -112,7 +110,7 @@ impl Tally {
     }
 }
 
-/// Names one record. A write that gets the present time keeps its dot.
+/// Identifies a record. The dot alone is not enough, because restamping preserves it.
 type RecordId = (Dot, Version);
 
 fn id(header: &Header) -> RecordId {
@@ -126,8 +124,7 @@ struct Known {
     acked: bool,
 }
 
-/// All that is known about the requests of clients. A node is named by its `slot`, its place in the
-/// plan.
+/// The auditor's state. Nodes are identified by `slot`, their index in the plan.
 pub struct Audit {
     pub story: Story,
     pub tally: Tally,
@@ -135,27 +132,28 @@ pub struct Audit {
     /// The clocks of the nodes, by slot.
     clocks: Vec<Arc<SimClock>>,
     keys: BTreeSet<Key>,
-    /// Attempts that can still have written something unseen. Transactions stay, to be found whole.
+    /// Attempts that may have writes we have not seen yet. Transactions are kept for atomicity
+    /// checks.
     attempts: BTreeMap<u64, Attempt>,
     /// Attempts whose outcome no client learned.
     open: BTreeSet<u64>,
     by_uuid: BTreeMap<Uuid, Vec<u64>>,
     next_attempt: u64,
     records: BTreeMap<RecordId, Known>,
-    /// The values that are JSON, by their hashes.
+    /// JSON values by hash.
     json: BTreeMap<[u8; 32], Bytes>,
     retries: retries::Retries,
     txns: txns::Txns,
     journal: Journal,
-    /// Every write that a disk ever held.
+    /// Every write that ever reached a disk.
     writes: BTreeMap<RecordId, disks::Made>,
-    /// What happened on the present disk of each node.
+    /// The history of each node's current disk.
     replays: Vec<Replay>,
     /// The greatest dead version of each key that some node has dropped.
     dropped: BTreeMap<Key, Version>,
-    /// The writes that gave way to a lesser version because their clock was ahead.
+    /// Future-dated writes that were replaced by a lower version.
     lowered: BTreeMap<Key, BTreeSet<RecordId>>,
-    /// The writes that a copied or set-back disk has brought back.
+    /// Writes that reappeared through a copied or rolled-back disk.
     restored: BTreeSet<RecordId>,
     /// How many disks each node has lost.
     disks_lost: BTreeMap<usize, u32>,
@@ -187,7 +185,7 @@ impl Audit {
         }
     }
 
-    /// Fails the simulation: a promise does not hold.
+    /// Reports a violation and fails the simulation.
     pub fn violated(&self, key: Option<&Key>, what: &str) -> ! {
         panic!("VIOLATION: {what}\n{}", self.story.about(key))
     }
@@ -196,7 +194,7 @@ impl Audit {
         self.disks_lost.get(&slot).copied().unwrap_or_default()
     }
 
-    /// Notes that a client asks a node, which holds `before`.
+    /// Records the start of a request. `before` is the node's current state.
     pub fn begins(&mut self, asked: Asked, request: &Request, before: Held) -> Ticket {
         if let Some(ticket) = self.retry(asked, request) {
             return ticket;
@@ -232,7 +230,7 @@ impl Audit {
         number
     }
 
-    /// Checks the answer of a node, which holds `after` now.
+    /// Checks a response. `after` is the node's current state.
     pub fn answered(&mut self, ticket: &Ticket, outcome: Result<Answer, WriteError>, after: &Held) {
         self.follow_commits();
         match (ticket, outcome) {
@@ -246,7 +244,7 @@ impl Audit {
         }
     }
 
-    /// Notes that no client will learn the outcome of an attempt.
+    /// Records that the client will never get a response to this attempt.
     pub fn outcome_unknown(&mut self, ticket: &Ticket) {
         let Ticket::Attempt(number) = ticket else { return };
         let Some(attempt) = self.attempts.get_mut(number) else { return };
@@ -258,7 +256,7 @@ impl Audit {
         self.story.add(key.as_ref(), text);
     }
 
-    /// Checks that the node at `slot` holds `record` for a key and shows `live` for it now.
+    /// Checks a key's stored `record` and the `live` value that the node serves for it.
     pub fn looked(
         &mut self,
         slot: usize,
@@ -283,13 +281,13 @@ impl Audit {
         }
     }
 
-    /// All keys that a client asked to write or to read.
+    /// Returns every key that a client has used.
     pub fn keys(&self) -> BTreeSet<Key> {
         self.keys.clone()
     }
 }
 
-/// A record in a few words.
+/// Summarises a record for error messages.
 fn described(header: &Header) -> String {
     let Version { timestamp, uuid, .. } = header.version;
     let what = match &header.content {

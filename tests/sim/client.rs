@@ -1,5 +1,4 @@
-//! A client of one node: writes, deletes, swaps, transactions, retries and reads as long as its
-//! node is up.
+//! A simulated client that sends random requests to one node for as long as it is up.
 
 mod draw;
 pub use draw::READ_BYTES_MAX;
@@ -33,13 +32,13 @@ pub struct Client {
     /// The number of nodes.
     pub nodes: usize,
     pub load: Load,
-    /// Ends the client between two requests.
+    /// Stops the client after its current request.
     pub no_more: CancellationToken,
-    /// Set while the node waits for its first data; the client then waits, as HTTP would make it.
+    /// Set during the initial sync. The client waits, since the HTTP layer would reject it.
     pub syncing: watch::Receiver<bool>,
 }
 
-/// A request under way. When the node is killed, its outcome stays unknown.
+/// An in-flight request. Its outcome is unknown if the node is killed.
 struct Pending<'a> {
     audit: &'a Mutex<Audit>,
     ticket: Ticket,
@@ -54,8 +53,7 @@ impl Drop for Pending<'_> {
     }
 }
 
-/// What a node holds for a key and what it shows for it at the same moment; `None` when its disk
-/// cannot be read.
+/// Reads a key's stored record and visible value together. Returns `None` on a disk error.
 pub fn look(store: &Store, key: &Key) -> Option<(Option<Record>, Option<Header>)> {
     let record = store.record_now(key).ok()?;
     let live = store.head(key);
@@ -82,7 +80,7 @@ impl Client {
     }
 
     fn read(&self, key: &Key) {
-        // A disk that cannot be read shows nothing.
+        // There is nothing to check if the disk is unreadable.
         let Some((record, live)) = look(&self.store, key) else { return };
         lock(&self.audit).looked(self.slot, key, record.as_ref(), live.as_ref());
     }
@@ -91,14 +89,13 @@ impl Client {
         let is_txn = self.rng.random_bool(self.load.txns);
         let request = if is_txn { self.draw_txn().await } else { self.draw_write().await };
         let was_accepted = self.ask(request.clone()).await;
-        // A client that did not hear the answer asks again.
+        // Simulate a lost response.
         if was_accepted && request.uuid().is_some() && self.rng.random_bool(0.1) {
             self.ask(request).await;
         }
     }
 
-    /// Repeats an earlier request of any client and node; or sends another request with its request
-    /// id.
+    /// Retries any client's earlier request, or reuses its id for a different one.
     async fn retry(&mut self) {
         if self.rng.random_bool(0.5) {
             let unheard = lock(&self.audit).unheard(self.slot);
@@ -123,7 +120,7 @@ impl Client {
         self.ask(request).await;
     }
 
-    /// The records that the node holds for these keys.
+    /// Snapshots the keys that the request uses.
     fn held(&self, request: &Request) -> Held {
         let held = |key: Key| {
             let record = self.store.record_now(&key).ok()?;

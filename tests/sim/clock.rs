@@ -1,4 +1,4 @@
-//! Virtual time with a wall clock that can be wrong and can be set, and entropy from the seed.
+//! Virtual time, an adjustable wall clock and seeded randomness.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -12,18 +12,17 @@ use tokio::time::Instant;
 /// The time at which each simulation begins: January 2027.
 pub const EPOCH_US: i64 = 1_800_000_000_000_000;
 
-/// The year 2200 begins.
+/// The start of the year 2200.
 const LATEST_US: u64 = 7_258_118_400_000_000;
 
-/// Whether a node believes a clock that shows this.
+/// Returns whether a node would trust this clock reading.
 pub fn is_plausible(now: Timestamp) -> bool {
     kvs::clock::EARLIEST <= now && now.micros() <= LATEST_US
 }
 
-/// The clock of one node.
 pub struct SimClock {
     start: Instant,
-    /// When it was set, and how far it was ahead from then on, in microseconds. Never empty.
+    /// Each adjustment's time and the resulting skew in microseconds. Never empty.
     skews: Mutex<Vec<(Instant, i64)>>,
     rng: Mutex<StdRng>,
 }
@@ -51,19 +50,19 @@ impl SimClock {
         self.skews().push((Instant::now(), skew_us));
     }
 
-    /// The skews that it had within `span` before `at`.
+    /// Returns the skews in effect during the `span` before `at`.
     pub fn skews_within(&self, span: Duration, at: Instant) -> Vec<i64> {
         let skews = self.skews();
         let first = skews.iter().rposition(|(set, _)| at - *set > span).unwrap_or_default();
         skews[first..].iter().filter(|(set, _)| *set <= at).map(|(_, skew)| *skew).collect()
     }
 
-    /// What it would show `at` that moment had it kept its greatest skew until then.
+    /// Returns the time at `at` plus the largest skew up to that point.
     pub fn furthest(&self, at: Instant) -> Timestamp {
         self.shows(at, self.skews_within(Duration::MAX, at).into_iter().max().expect("never empty"))
     }
 
-    /// A lower and an upper bound of all that it has shown `since` then.
+    /// Returns bounds on the clock's readings after `since`.
     pub fn range(&self, since: Instant) -> (Timestamp, Timestamp) {
         let mut skews = self.skews_within(since.elapsed(), Instant::now());
         skews.sort_unstable();

@@ -1,9 +1,8 @@
-//! The disk of a node: the memory engine with the faults of disks.
+//! A simulated disk: the in-memory engine plus fault injection.
 //!
-//! It outlives the node's process. Commits and reads can be made to fail, and a loss of power
-//! undoes the commits that were not synced. After a failed commit it refuses all others until it is
-//! opened again; only then it shows whether the failed one took place, as RocksDB does. Sometimes
-//! opening takes several attempts.
+//! The disk outlives the node's process. Reads and commits can fail, and a power loss undoes
+//! unsynced commits. Like RocksDB, it rejects all commits after a failed one until it is reopened,
+//! and only then reveals whether that commit was applied. Reopening can take several attempts.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -19,33 +18,33 @@ use tokio::time::Instant;
 
 use crate::clock::SimClock;
 
-/// The most unsynced commits at a time, when commits do not wait for the disk.
+/// Maximum number of unsynced commits when syncing is disabled.
 const UNSYNCED_MAX: usize = 32;
 
-/// A change of a transaction: where, and the bytes before it.
+/// The previous value of each entry that a transaction changed.
 type Undo = Vec<(Family, Vec<u8>, Option<Bytes>)>;
 
 /// The changes of a transaction, in order.
 type Changes = Vec<(Family, Vec<u8>, Option<Bytes>)>;
 
-/// What a commit wrote, as far as the auditor follows it.
+/// The parts of a commit that the auditor checks.
 #[derive(Clone, Debug)]
 pub struct Commit {
     pub slot: usize,
-    /// Its number on its disk, from 1.
+    /// Sequence number on this disk, starting at 1.
     pub number: usize,
-    /// How often its disk had been opened.
+    /// Number of times the disk had been opened.
     pub opened: u32,
-    /// Records, in order; `None` where one went.
+    /// The changed records in order. `None` is a removal.
     pub records: Vec<(Key, Option<Header>)>,
-    /// How many reports of lost writes.
+    /// Number of superseded-write reports.
     pub reports: usize,
-    /// When it was made, and what the clock of its node showed.
+    /// The commit time, in simulated time and on the node's clock.
     pub at: Instant,
     pub now: Timestamp,
 }
 
-/// The commits of all disks that the auditor has not followed yet, in order.
+/// Commits from all disks that the auditor has yet to check, in order.
 #[derive(Clone, Default)]
 pub struct Journal(Arc<Mutex<Vec<Commit>>>);
 
@@ -59,7 +58,7 @@ impl Journal {
 #[derive(Clone)]
 pub struct Host {
     pub slot: usize,
-    /// Whether commits wait until they are on the disk.
+    /// Whether commits are synced.
     pub synced: bool,
     pub clock: Arc<SimClock>,
     pub journal: Journal,
@@ -67,10 +66,9 @@ pub struct Host {
 
 #[derive(Default)]
 struct State {
-    /// How many commits it holds.
     commits: usize,
     opened: u32,
-    /// Whether the next commit fails, and whether it takes place all the same.
+    /// If set, the next commit fails. `true` means that it is applied anyway.
     commit_fails: Option<bool>,
     /// How many more changes within transactions succeed before one fails.
     change_fails: Option<u32>,
@@ -80,17 +78,16 @@ struct State {
     /// How many commits and changes have failed.
     failures: u32,
     failed_changes: u32,
-    /// How many more attempts to open it fail.
+    /// Number of reopen attempts that will still fail.
     reopen_fails: u32,
-    /// The changes of a failed commit that took place; invisible until the disk is opened again.
+    /// Changes from a commit that failed but was applied. They appear after reopening.
     hidden: Changes,
-    /// The same for the auditor.
+    /// The auditor's record of that commit.
     hidden_commit: Option<Commit>,
     /// How to undo the latest commits; empty when each commit is synced.
     unsynced: VecDeque<Undo>,
 }
 
-/// The disk of one node.
 pub struct Disk {
     memory: Memory,
     pub host: Host,
@@ -98,17 +95,15 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// An empty disk.
     pub fn new(host: Host) -> Self {
         Self { memory: Memory::default(), host, state: Mutex::default() }
     }
 
-    /// How many commits it holds.
     pub fn commits(&self) -> usize {
         self.state().commits
     }
 
-    /// What the auditor follows of the next commit.
+    /// Describes the next commit for the auditor.
     fn commit_of(&self, state: &State, changes: &Changes) -> Commit {
         let (mut records, mut reports) = (Vec::new(), 0);
         for (family, key, value) in changes {
@@ -140,7 +135,7 @@ impl Disk {
         self.state.lock().expect("one thread")
     }
 
-    /// Makes the next commit fail. With `applied`, only the answer is lost.
+    /// Makes the next commit return an error. If `applied` is set, it still takes effect.
     pub fn fail_commit(&self, applied: bool) {
         self.state().commit_fails = Some(applied);
     }
@@ -158,20 +153,20 @@ impl Disk {
         !self.state().unreadable
     }
 
-    /// How often writing has failed so far; `None` while nothing can be written.
+    /// Returns the number of write failures so far, or `None` if the disk is currently unwritable.
     pub fn failures(&self) -> Option<u32> {
         let state = self.state();
         (!state.broken).then_some(state.failures + state.failed_changes)
     }
 
-    /// Ends all faults.
+    /// Clears all faults.
     pub fn heal(&self) {
         let mut state = self.state();
         (state.commit_fails, state.change_fails, state.unreadable) = (None, None, false);
         state.reopen_fails = 0;
     }
 
-    /// What can be read from it, on a disk without faults.
+    /// Copies the visible contents to a healthy disk.
     pub fn copy(&self, host: Host) -> Self {
         let mut held = Changes::new();
         for family in Family::ALL {
@@ -187,11 +182,11 @@ impl Disk {
         copy
     }
 
-    /// Undoes the latest `count` commits that were not synced; returns how many there were.
+    /// Undoes up to `count` unsynced commits and returns the number undone.
     pub fn lose_power(&self, count: usize) -> usize {
         let mut lost = 0;
         if count > 0 && !self.host.synced && !std::mem::take(&mut self.state().hidden).is_empty() {
-            // the latest of all
+            // A hidden commit is the most recent, so it is lost first.
             self.state().hidden_commit = None;
             lost += 1;
         }
@@ -225,7 +220,6 @@ impl Disk {
         raw.is_some_and(|raw| Stored::decode_for(&[], &raw).expect("an entry").marks.expired)
     }
 
-    /// How many entries a family has.
     pub fn count(&self, family: Family) -> usize {
         let mut count = 0;
         let counted = self.memory.scan(family, &[], None, &mut |_, _| {
@@ -276,7 +270,7 @@ impl Engine for Disk {
                 let error = "the simulated disk is full".to_owned();
                 return Err(if full { EngineError::Full(error) } else { broken("open") });
             }
-            // An opened disk has synced everything.
+            // Reopening syncs everything.
             state.unsynced.clear();
             state.broken = false;
             state.opened += 1;
@@ -302,7 +296,7 @@ impl Opened for OpenedDisk<'_> {
     }
 }
 
-/// A transaction that remembers its changes, and the bytes that they replace.
+/// A transaction that records its changes and how to undo them.
 struct Recorded<'a> {
     disk: &'a Disk,
     inner: Box<dyn Transaction + 'a>,
@@ -311,7 +305,7 @@ struct Recorded<'a> {
 }
 
 impl Recorded<'_> {
-    /// Remembers the bytes at a place before it changes.
+    /// Saves an entry's value before it is changed.
     fn changes(
         &mut self,
         family: Family,
@@ -364,7 +358,7 @@ impl Transaction for Recorded<'_> {
             state.failures += 1;
             state.reopen_fails = state.failures % 4;
             if applied {
-                // decided now, not when it is found
+                // Date the commit now, not when it becomes visible.
                 state.hidden_commit = Some(commit);
                 state.hidden = self.changes;
             }

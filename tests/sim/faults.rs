@@ -1,4 +1,4 @@
-//! Makes the faults of a plan happen, and ends them.
+//! Injects and clears the faults in a plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::node::{Node, Up, address};
 use crate::plan::{Event, HOUR_US};
 use crate::world::World;
 
-/// A step on the agenda of a world.
+/// A scheduled step.
 #[derive(Clone, Copy, Debug)]
 pub enum Action {
     Begin(Event),
@@ -29,7 +29,7 @@ pub enum Action {
     Unblock(usize),
     Readable(usize),
     Quick(usize),
-    /// Cuts one node off from all others for a while, then the next one.
+    /// Isolates each node in turn.
     Roll {
         next: usize,
         each: Duration,
@@ -44,7 +44,7 @@ pub enum Action {
 }
 
 impl World {
-    /// Puts an action on the agenda.
+    /// Schedules an action.
     pub fn plan_at(&mut self, at: Instant, action: Action) {
         self.agenda.insert((at, self.decided), action);
         self.decided += 1;
@@ -146,7 +146,7 @@ impl World {
             Event::PowerLost { at, absent } => self.lose_power(at, absent),
             Event::Stopped { at, absent } => {
                 if let Some(up) = self.nodes[at].up.take() {
-                    // A process that hangs while it stops is killed, as a supervisor does.
+                    // Like a supervisor, kill the process if it hangs during shutdown.
                     let _ = tokio::time::timeout(Duration::from_secs(5), up.stop()).await;
                 }
                 self.take_down(at);
@@ -180,7 +180,7 @@ impl World {
         }
     }
 
-    /// The directions between nodes that `cut` describes.
+    /// Returns the directed links that match `cut`.
     fn ways(&self, cut: impl Fn(usize, usize) -> bool) -> BTreeSet<Way> {
         let nodes = 0..self.plan.nodes;
         let pairs = nodes.clone().flat_map(|a| nodes.clone().map(move |b| (a, b)));
@@ -214,7 +214,7 @@ impl World {
         }
     }
 
-    /// Kills the process, and undoes what its disk had not synced.
+    /// Kills the process and discards its unsynced commits.
     fn lose_power(&mut self, slot: usize, absent: Duration) {
         self.take_down(slot);
         self.nodes[slot].power_losses += 1;
@@ -235,13 +235,13 @@ impl World {
         self.copies.insert(slot, (disk.copy(disk.host.clone()), replay));
     }
 
-    /// Kills the process, and gives it the copy `of` its own disk or of another node's.
+    /// Kills the process and replaces its disk with the saved copy from node `of`.
     fn restore(&mut self, slot: usize, of: usize, absent: Duration) {
         self.take_down(slot);
         let ((disk, replay), node) = (&self.copies[&of], &mut self.nodes[slot]);
         node.disk = Arc::new(disk.copy(node.disk.host.clone()));
         node.was_started = true;
-        // nobody can tell a disk that was copied by hand from the one that a client had followed
+        // A watcher cannot detect that the disk was swapped for a copy, so reset it.
         node.mirror.iter().for_each(Mirror::forget);
         lock(&self.audit).disk_lost(slot, replay.clone());
         if of != slot {
@@ -255,7 +255,7 @@ impl World {
         self.nodes.iter().for_each(|node| node.clock.step(48 * HOUR_US));
     }
 
-    /// Asks a node for sessions with all peers, and tells the auditor which were whole.
+    /// Syncs a node with all peers and tells the auditor which sessions completed.
     fn sync(&mut self, slot: usize) {
         let gone = |node: &Node| {
             let up = node.up.as_ref().filter(|up| up.is_settled())?;
@@ -275,7 +275,7 @@ impl World {
         });
     }
 
-    /// Lets the node at `slot` leave, if it can.
+    /// Asks the node to leave the cluster.
     fn leave(&mut self, slot: usize, absent: Duration) {
         let clock = Clock::from_source(self.nodes[slot].clock.clone());
         let Some(up) = self.nodes[slot].up.as_mut() else { return };

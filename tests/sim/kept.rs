@@ -1,11 +1,11 @@
-//! What simulations have found: each finding as the plan that showed it.
+//! Regression tests: plans that reproduce bugs found by the simulator.
 
 use std::time::Duration;
 
 use crate::plan::{DAY, Event, HOUR_US, Load, Noise, Plan, YEAR_US};
 use crate::world::{Outcome, run};
 
-/// A little of everything.
+/// A light, mixed workload.
 const LOAD: Load = Load {
     clients: 3,
     keys: 10,
@@ -19,7 +19,7 @@ const LOAD: Load = Load {
     touching: 0.0,
 };
 
-/// A quiet cluster in which only `events` go wrong, for 20 seconds.
+/// Builds a 20-second plan with no faults other than `events`.
 fn plan(nodes: usize, events: impl IntoIterator<Item = (Duration, Event)>) -> Plan {
     Plan {
         seed: 1,
@@ -44,7 +44,7 @@ fn plan(nodes: usize, events: impl IntoIterator<Item = (Duration, Event)>) -> Pl
     }
 }
 
-/// The event ten times a second.
+/// Repeats an event ten times per second.
 fn often(event: impl Fn(u32) -> Event) -> impl Iterator<Item = (Duration, Event)> {
     (0..200).map(move |i| (Duration::from_millis(100) * i, event(i)))
 }
@@ -70,8 +70,8 @@ fn what_was_deleted_meanwhile_goes_from_any_disk_that_comes_back() {
     }
 }
 
-/// A disk is set back, and its clock, too. The node's new writes lost in silence to those that it
-/// had forgotten, because these seemed to know all earlier writes of their origin.
+/// A node's disk and clock are both rolled back. Its new writes used to lose silently to forgotten
+/// ones, which appeared to have seen all earlier writes from that node.
 #[test]
 fn a_write_that_loses_to_a_forgotten_one_of_its_own_node_is_reported() {
     let at = Duration::from_secs;
@@ -84,16 +84,15 @@ fn a_write_that_loses_to_a_forgotten_one_of_its_own_node_is_reported() {
     assert!(count(&outcome, "set back") == 1 && outcome.lost_merges > 0);
 }
 
-/// A write is several changes: a large value goes, another one comes, and the record names it. When
-/// one of them failed, the group was committed with the others, and the record named a missing
-/// value.
+/// Replacing a large value takes several changes. If one failed, the rest used to be committed
+/// anyway, leaving a record that pointed to a missing value.
 #[test]
 fn a_group_is_not_committed_without_one_of_its_changes() {
     let outcome = run(plan(2, often(|i| Event::ChangeFails { at: 0, after: i % 5 })));
     assert!(count(&outcome, "change fails") > 100);
 }
 
-/// A node whose commits fail finds out what took place and goes on by itself, even if that takes
+/// After a failed commit, a node determines the outcome and recovers, even if reopening takes
 /// several attempts.
 #[test]
 fn a_node_whose_commits_fail_goes_on_by_itself() {
@@ -102,8 +101,7 @@ fn a_node_whose_commits_fail_goes_on_by_itself() {
     assert!(count(&outcome, "commit fails") > 20);
 }
 
-/// A node whose commit fails, and which is killed before it finds out, has sent no peer what it
-/// does not have.
+/// A node is killed right after a failed commit. Its peers must not have received that write.
 #[test]
 fn nothing_is_pushed_before_it_is_durable() {
     let absent = Duration::from_millis(50);
@@ -116,8 +114,8 @@ fn nothing_is_pushed_before_it_is_durable() {
     assert!(faults["commit fails"] > 20 && faults["killed"] > 20, "{faults:?}");
 }
 
-/// Not found by chance, but chance should find it first: a node that comes back with an empty disk,
-/// again and again, takes nothing from the others and receives everything.
+/// A node that keeps returning with an empty disk must receive everything without causing deletes
+/// on its peers. This plan was written by hand.
 #[test]
 fn a_node_with_an_empty_disk_gets_everything() {
     let absent = Duration::from_millis(200);
@@ -126,8 +124,7 @@ fn a_node_with_an_empty_disk_gets_everything() {
     assert!(count(&outcome, "emptied") > 10);
 }
 
-/// Values expire before the sweep, because the disk is slow, and the clock goes back and forth a
-/// little.
+/// A slow disk delays the sweep of expired values while the clock jitters back and forth.
 #[test]
 fn expiry_follows_a_clock_that_goes_back_and_forth() {
     let by_us = |i: u32| if i.is_multiple_of(2) { 1_000_000 } else { -1_000_000 };
@@ -139,8 +136,8 @@ fn expiry_follows_a_clock_that_goes_back_and_forth() {
     assert!(audited.expired > 50 && count(&outcome, "clock step") > 100, "{audited:?}");
 }
 
-/// A clock runs ahead and is set right, and falls behind and is set right: by seconds, by hours and
-/// by a year. Whatever clients were told on the way stands in the end, or is reported.
+/// A clock is off by seconds, hours or a year in either direction, and is then corrected. Every
+/// acknowledged write must survive or be reported.
 #[test]
 fn a_node_whose_clock_ran_ahead_and_was_set_right_loses_nothing() {
     const STEPS_US: [i64; 8] = [
@@ -169,14 +166,14 @@ fn a_node_whose_clock_ran_ahead_and_was_set_right_loses_nothing() {
 #[test]
 fn nodes_that_swept_and_nodes_that_did_not_hold_the_same() {
     let mut plan = plan(3, []);
-    // The clocks as they are after the faults.
+    // The skews that remain once the faults end.
     plan.skews = vec![0, 400_000, -400_000];
     plan.load = Load { ending: 0.8, keys: 100, large: 0.1, ..plan.load };
     let outcome = run(plan);
     assert!(outcome.audited.dropped > 50);
 }
 
-/// A disk is copied, its clock goes back an hour, and the copy is started beside it.
+/// A disk is copied, the node's clock goes back an hour, and the copy is started alongside it.
 #[test]
 fn a_write_with_a_lower_timestamp_is_not_lost_to_a_copy_of_its_disk() {
     for seed in [915_616_756_916, 470_159_757_907] {
@@ -184,7 +181,7 @@ fn a_write_with_a_lower_timestamp_is_not_lost_to_a_copy_of_its_disk() {
     }
 }
 
-/// Storage fails before or after it has done its work, and the client asks again.
+/// A commit fails either before or after it is applied, and the client retries.
 #[test]
 fn a_retry_tells_what_became_of_a_request() {
     let fails = |i: u32| Event::CommitFails { at: i as usize % 2, applied: i % 4 < 2 };
@@ -195,7 +192,7 @@ fn a_retry_tells_what_became_of_a_request() {
     assert!(audited.resolved > 5 && audited.repeated > 100, "{audited:?}");
 }
 
-/// A loss of power undoes transactions whole.
+/// A power loss never undoes just part of a transaction.
 #[test]
 fn a_loss_of_power_leaves_no_transaction_in_part() {
     let absent = Duration::from_millis(100);
@@ -208,8 +205,7 @@ fn a_loss_of_power_leaves_no_transaction_in_part() {
     assert!(count(&outcome, "power lost") > 30 && outcome.audited.txns > 100);
 }
 
-/// A node loses its disk and hears of a node that serves, but cannot connect to it. It must wait,
-/// however long that takes.
+/// A wiped node that can see a serving node but cannot connect to it must wait indefinitely.
 #[test]
 fn an_empty_node_waits_for_a_member_that_it_only_hears_of() {
     let (begin, lasting) = (Duration::from_secs(2), Duration::from_secs(14));
@@ -217,14 +213,14 @@ fn an_empty_node_waits_for_a_member_that_it_only_hears_of() {
     let events =
         [(begin, Event::Blocked { at: 1, lasting }), (begin, Event::Emptied { at: 1, absent })];
     let mut plan = plan(2, events);
-    // so many that the node's own clients have not written them all by the next look
+    // Use enough keys that the node's own clients cannot rewrite them all before the next check.
     plan.load.keys = 300;
     let outcome = run(plan);
     assert!(count(&outcome, "blocked") == 1 && count(&outcome, "emptied") == 1);
     assert_eq!(outcome.waits_ended, 1, "the end of its wait was checked");
 }
 
-/// Nodes that are all empty and have the same seeds wait for each other no longer than they need.
+/// Empty nodes with the same seeds start serving without unnecessary delay.
 #[test]
 fn nodes_that_start_together_all_serve() {
     let outcome = run(plan(3, []));

@@ -1,14 +1,16 @@
-//! The deterministic cluster: one thread a simulation, one seed, virtual time.
+//! Deterministic cluster simulation. Each run uses one thread, one seed and virtual time.
 //!
-//! Writer, feed, push, pull, membership and their loops run here unchanged, over the memory engine;
-//! only sockets, disks, HTTP, time and entropy are replaced. A [`plan::Plan`], drawn from the seed,
-//! says what goes wrong. An [`audit::Audit`] outside of the nodes knows every write, and prints the
-//! story of a violation. `KVS_SIM_SEED=N cargo test --test sim one_seed` plays a seed again.
-//! Findings stay as tests in `kept`.
+//! The real writer, feed, replication and membership code runs on the in-memory engine. Only
+//! sockets, disks, HTTP, time and randomness are replaced. The seed generates a [`plan::Plan`] of
+//! faults, and an [`audit::Audit`] tracks every write and prints a timeline if it finds a
+//! violation. Replay a seed with `KVS_SIM_SEED=N cargo test --test sim one_seed`, and add
+//! regression tests to `kept`.
 //!
-//! `KVS_SIM_SEEDS` (60) is the number of fresh seeds, `KVS_SIM_FIRST` (drawn anew each time) the
-//! first one; `KVS_SIM_MINUTES` plays for that long instead. `KVS_SIM_THREADS` (all cores) take
-//! part, and stop after `KVS_SIM_FAILURES` (1) violations. `tests/long.sh sim` plays many.
+//! - `KVS_SIM_SEEDS` (60): number of seeds to run
+//! - `KVS_SIM_MINUTES`: run for this long instead
+//! - `KVS_SIM_FIRST` (random): first seed
+//! - `KVS_SIM_THREADS` (all cores): number of parallel runs
+//! - `KVS_SIM_FAILURES` (1): stop after this many violations
 
 #![allow(clippy::disallowed_methods, reason = "time is virtual here")]
 
@@ -36,10 +38,10 @@ use many::Until;
 use plan::Plan;
 use world::run;
 
-/// The number of seeds without `KVS_SIM_SEEDS`.
+/// The default for `KVS_SIM_SEEDS`.
 const SEEDS: u64 = 60;
 
-/// A number from the environment. Panics on text, which must not pass for the default.
+/// Reads a number from the environment. Panics on a typo instead of using the default.
 fn number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a whole number")))

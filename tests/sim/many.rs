@@ -1,4 +1,4 @@
-//! Plays many seeds on all cores, and reports what happened in them.
+//! Runs many seeds in parallel and summarises their coverage.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -9,7 +9,7 @@ use crate::audit::Tally;
 use crate::plan::Plan;
 use crate::world::{Outcome, run};
 
-/// With fewer seeds, chance decides whether enough happens in them.
+/// Coverage checks are unreliable with fewer seeds than this.
 const SEEDS_ENOUGH: usize = 50;
 
 /// How often a long run reports its progress.
@@ -24,10 +24,10 @@ pub enum Until {
     Passed(Duration),
 }
 
-/// Plays seeds from `first` on, in order, until one shows a violation.
+/// Runs consecutive seeds starting at `first`.
 ///
 /// # Panics
-/// After a violation.
+/// If a run finds a violation.
 pub fn run_many(first: u64, until: Until) {
     let (next, began) = (AtomicU64::new(first), Instant::now());
     let (outcomes, failed) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
@@ -103,8 +103,7 @@ fn summary(outcomes: &[Outcome]) -> String {
     )
 }
 
-/// Checks that each kind of fault took place, and much of the rest: a simulation in which nothing
-/// happens proves nothing.
+/// Checks that the runs exercised every kind of fault and enough requests to be meaningful.
 fn shows_enough(outcomes: &[Outcome]) -> bool {
     let seeds = outcomes.len() as u64;
     let network = sum(outcomes, |o| o.network.lost.min(1) + o.network.duplicated.min(1));

@@ -1,9 +1,9 @@
-//! Membership under stress: many nodes, much loss, and the known traps of such protocols.
+//! Stress tests for membership: large clusters, heavy packet loss and known SWIM pitfalls.
 //!
-//! `KVS_SIM_MEMBERS` is the number of nodes in tests without a number of their own; without it each
-//! test has its default, so that all take a few seconds. `KVS_SIM_MEMBERS_FIRST` (0) is the first
-//! seed, `KVS_SIM_MEMBERS_SEEDS` (1) the number of seeds of each test, and `KVS_SIM_MEMBERS_LOSS`
-//! (20) the loss in percent. `tests/long.sh members` plays 200 nodes.
+//! - `KVS_SIM_MEMBERS`: overrides the default cluster sizes (`tests/long.sh members` uses 200)
+//! - `KVS_SIM_MEMBERS_FIRST` (0): first seed
+//! - `KVS_SIM_MEMBERS_SEEDS` (1): seeds per test
+//! - `KVS_SIM_MEMBERS_LOSS` (20): packet loss in percent
 
 mod net;
 
@@ -12,7 +12,7 @@ use kvs::model::Member;
 use self::net::{EPOCH, Net, member};
 use crate::number;
 
-/// The number of nodes: `default` unless the environment has one.
+/// Returns `KVS_SIM_MEMBERS`, or `usual` if it is not set.
 fn nodes(usual: u16) -> u16 {
     u16::try_from(number("KVS_SIM_MEMBERS").unwrap_or(usual.into()))
         .expect("ports are numbered by nodes")
@@ -25,19 +25,19 @@ fn seeds() -> impl Iterator<Item = u64> {
     first..first + count
 }
 
-/// How many seconds a node that hears nobody needs to find out: it probes one member in a period.
+/// Returns the seconds it takes a node to find that it is isolated, probing one member per period.
 fn until_alone(nodes: u16) -> u64 {
     u64::from(nodes) + 100
 }
 
-/// The share of datagrams that get lost.
+/// The fraction of datagrams to drop.
 fn loss() -> f64 {
     let percent =
         u32::try_from(number("KVS_SIM_MEMBERS_LOSS").unwrap_or(20)).expect("a percentage");
     f64::from(percent) / 100.0
 }
 
-/// All members that ever were in `net`, as a node stores them for its next start.
+/// Returns every past and present member, like the list a node saves for its next start.
 fn all_of(net: &Net) -> Vec<Member> {
     net.machine(1).members().into_iter().map(|(member, _)| member).collect()
 }
@@ -120,7 +120,7 @@ fn total_isolation_and_return_of_all_nodes() {
     }
 }
 
-/// The other nodes reach each other around the cut, so none may be declared down.
+/// Indirect probes bypass the cut, so neither node may be declared down.
 #[test]
 fn a_one_way_cut_between_two_nodes_kills_neither() {
     for seed in seeds() {
@@ -141,8 +141,8 @@ fn a_node_that_hears_nobody_or_that_nobody_hears_comes_back() {
         }
         let before = net.incarnations();
         net.run(60);
-        // The deaf node holds the others for down and tells them, and each renews itself; then it
-        // is alone and does them no more harm.
+        // The deaf node declares the others down, and each refutes that with a new incarnation.
+        // After that it is alone and causes no more churn.
         let renewed = net.incarnations().iter().zip(&before).map(|(now, then)| now - then).max();
         assert!(renewed <= Some(1), "{renewed:?} renewals");
         let others = net.ports().into_iter().filter(|port| *port != 5);
@@ -171,7 +171,7 @@ fn rolling_partitions_heal_in_30_seconds() {
     }
 }
 
-/// memberlist's pull request 345: all nodes know each other from before, in earlier lives.
+/// See memberlist PR 345: every node remembers the others' earlier incarnations.
 #[test]
 fn a_mass_restart_of_all_nodes_at_once() {
     for (seed, back) in seeds().flat_map(|seed| [(seed, false), (seed, true)]) {
@@ -179,21 +179,21 @@ fn a_mass_restart_of_all_nodes_at_once() {
         let (ports, known) = (net.ports(), all_of(&net));
         ports.iter().for_each(|port| net.kill(*port));
         for port in ports {
-            // Half of the nodes can have had their clocks set back.
+            // Optionally set half of the clocks back.
             let wall = if back && port % 2 == 0 { EPOCH - 7 } else { net.wall() };
             net.start_at(port, port, &[1, 2, 3], &known, wall);
         }
         let took = net.run_until(15, "all are members to all", Net::is_full);
         println!("seed {seed}, clocks set back {back}: full after {took:?}");
-        // A node whose clock was set back renews itself when a late datagram names its earlier
-        // life.
+        // A node whose clock went back renews its identity when a late datagram mentions the old
+        // one.
         net.run(if back { 20 } else { 0 });
         net.all_must_stay();
         net.run(30);
     }
 }
 
-/// foca's issues 19, 31 and 32: the others hold the latest life of a node and nothing else.
+/// See foca issues 19, 31 and 32: only a node's latest incarnation may be retained.
 #[test]
 fn members_do_not_grow_and_no_stale_identity_stays() {
     for seed in seeds() {
@@ -203,8 +203,8 @@ fn members_do_not_grow_and_no_stale_identity_stays() {
             for port in 4..=count {
                 if (port + round) % 3 == 0 {
                     net.kill(port);
-                    // Every second node must renew itself, because the others know a later life of
-                    // it.
+                    // Every other node must renew its identity, because its peers know a later
+                    // incarnation.
                     let wall = if port % 2 == 0 { EPOCH - 7 } else { net.wall() };
                     net.start_at(port, port, &[1, 2, 3], &[], wall);
                 }
@@ -237,7 +237,7 @@ fn a_replaced_node_with_the_old_address() {
     }
 }
 
-/// All nodes get new addresses, each of which another node had.
+/// Every node moves to an address that another node used before.
 #[test]
 fn all_nodes_swap_their_addresses_and_know_the_old_ones() {
     for seed in seeds() {
@@ -255,8 +255,8 @@ fn all_nodes_swap_their_addresses_and_know_the_old_ones() {
     }
 }
 
-/// They know each other by one old address, which is tried now and then, and whose answers can get
-/// lost.
+/// The only link between the clusters is one old address, retried occasionally over a lossy
+/// network.
 #[test]
 fn two_clusters_with_old_peer_lists_become_one() {
     for seed in seeds() {
@@ -264,7 +264,7 @@ fn two_clusters_with_old_peer_lists_become_one() {
         let half: Vec<u16> = (1..=count / 2).collect();
         let mut net = Net::new(seed, loss());
         for port in 1..=count {
-            // One node of the second half once knew a node of the first half.
+            // One node in the second half remembers a node in the first.
             let known = if port == count { vec![member(2, 2, net.now)] } else { Vec::new() };
             let seed = if half.contains(&port) { 1 } else { count - 1 };
             net.start(port, port, &[seed], &known);
@@ -278,7 +278,7 @@ fn two_clusters_with_old_peer_lists_become_one() {
     }
 }
 
-/// Counts sealed bytes, without the headers of IP and UDP.
+/// Counts encrypted bytes, excluding IP and UDP headers.
 #[test]
 fn the_traffic_of_a_node_is_bounded() {
     for count in [3, nodes(50)] {

@@ -1,5 +1,5 @@
-//! A client that keeps a copy of all live values of its node: it reads them once, and then watches.
-//! It survives its node, and goes on at its position when that is back.
+//! A client that mirrors a node's live values with a scan and a watch. It resumes from its last
+//! position when the node restarts.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,20 +9,20 @@ use kvs::model::{Content, Key, Prefix, Version};
 use kvs::store::Store;
 use kvs::store::feed::{Cause, FeedPosition, WatchedChange, Watcher};
 
-/// How often it takes a fresh position while nothing changes.
+/// How often an idle mirror updates its position.
 const HEARTBEAT: Duration = Duration::from_secs(15);
-/// How long it waits after a read that failed.
+/// Delay before retrying a failed read.
 const PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 struct Copy {
     values: BTreeMap<Key, Version>,
-    /// All changes up to here are in `values`. `None` while these must be read anew.
+    /// The position that `values` reflects, or `None` if a rescan is needed.
     position: Option<FeedPosition>,
     changes: u64,
 }
 
-/// The copy, which a task of the node's process follows.
+/// The mirror, updated by a task in the node's process.
 #[derive(Clone, Default)]
 pub struct Mirror(Arc<Mutex<Copy>>);
 
@@ -31,7 +31,7 @@ impl Mirror {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How many changes it has learned by watching.
+    /// Returns the number of watch events applied.
     pub fn changes(&self) -> u64 {
         self.copy().changes
     }
@@ -42,12 +42,12 @@ impl Mirror {
         copy.position.is_some() && copy.values == *values
     }
 
-    /// Makes it read everything anew.
+    /// Forces a rescan.
     pub fn forget(&self) {
         self.copy().position = None;
     }
 
-    /// Follows the changes of a node for ever.
+    /// Follows the node's changes forever.
     pub async fn follow(self, store: Store) {
         let since = self.copy().position;
         let mut watcher = store.watch(Prefix::all(), since);
@@ -68,7 +68,7 @@ impl Mirror {
         }
     }
 
-    /// Reads all values; what changes meanwhile comes behind the position that was taken before.
+    /// Rescans all values. The position is taken first so that the watch covers concurrent changes.
     async fn read_anew(&self, store: &Store, watcher: &mut Watcher) -> bool {
         let position = watcher.position();
         let Ok(page) = store.scan(&Prefix::all(), None, usize::MAX, None).await else {

@@ -1,5 +1,5 @@
-//! The network between simulated nodes: datagrams with delay, loss, duplication and reordering;
-//! connections that break; cuts, and nodes that stand still.
+//! The simulated network. It can delay, drop, duplicate and reorder datagrams, break connections,
+//! partition the cluster and pause nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,16 +21,16 @@ use tokio_util::sync::CancellationToken;
 use crate::plan::Noise;
 use crate::streams::SimLink;
 
-/// A connection that is silent for this long is given up, as `peer/tls.rs` sets it.
+/// Matches the idle timeout in `peer`.
 const IDLE_MAX: Duration = Duration::from_secs(10);
-/// The longest that an attempt to connect takes, as `peer/dial.rs` sets it.
+/// Matches the connect timeout in `peer`.
 const DIAL_MAX: Duration = Duration::from_secs(5);
-/// How often a held-up transfer checks whether it can go on.
+/// Polling interval for a stalled transfer.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
-/// How long it takes until a lost chunk is sent again, besides the delay.
+/// Retransmission timeout for a lost chunk.
 const SENT_AGAIN: Duration = Duration::from_millis(50);
 
-/// A direction between two gossip addresses.
+/// A directed link between two gossip addresses.
 pub type Way = (SocketAddr, SocketAddr);
 
 struct Node {
@@ -42,12 +42,12 @@ struct Node {
 struct State {
     rng: StdRng,
     noise: Noise,
-    /// Nodes by gossip address; their peer addresses have the next port.
+    /// Nodes by gossip address. The peer port is one higher.
     nodes: BTreeMap<SocketAddr, Node>,
-    /// The cut directions, by the number of the cut. Cuts can overlap.
+    /// The severed links by cut id. Cuts can overlap.
     cuts: BTreeMap<u64, BTreeSet<Way>>,
     paused: BTreeSet<SocketAddr>,
-    /// Nodes that connections neither reach nor leave, while datagrams pass.
+    /// Nodes that can gossip but cannot open or accept connections.
     blocked: BTreeSet<SocketAddr>,
     /// Open connections: both ends, and the token that breaks them.
     open: Vec<(SocketAddr, SocketAddr, CancellationToken)>,
@@ -56,7 +56,7 @@ struct State {
     trace: blake3::Hasher,
 }
 
-/// Counts what happened on the network.
+/// Network statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     pub lost: u64,
@@ -107,7 +107,7 @@ impl Network {
         (Box::new(Socket { network: self.clone(), own, inbox }), incoming)
     }
 
-    /// Disconnects a node: its connections break.
+    /// Disconnects a node and breaks its connections.
     pub fn detach(&self, gossip: SocketAddr) {
         let mut state = self.state();
         state.nodes.remove(&gossip);
@@ -119,8 +119,8 @@ impl Network {
         Arc::new(SimDialer { network: self.clone(), me })
     }
 
-    /// Cuts these directions until [`Self::uncut`] gets the returned number. Connections break at
-    /// once or, without `at_once`, after the time that QUIC allows.
+    /// Cuts these links and returns an id for [`Self::uncut`]. Connections break immediately if
+    /// `at_once` is set, and otherwise after the idle timeout.
     pub fn cut(&self, ways: BTreeSet<Way>, at_once: bool) -> u64 {
         let mut state = self.state();
         let cut = state.next_cut;
@@ -147,7 +147,7 @@ impl Network {
         self.state().cuts.remove(&cut);
     }
 
-    /// Breaks all connections of a node, and lets no new one through until [`Self::unblock`].
+    /// Breaks a node's connections and blocks new ones until [`Self::unblock`].
     pub fn block(&self, gossip: SocketAddr) {
         let mut state = self.state();
         state.blocked.insert(gossip);
@@ -158,7 +158,8 @@ impl Network {
         self.state().blocked.remove(&gossip);
     }
 
-    /// Stops all traffic of a node until [`Self::resume`]. Nothing gets lost before QUIC gives up.
+    /// Stalls a node's traffic until [`Self::resume`]. Nothing is lost unless a connection times
+    /// out.
     pub fn pause(&self, gossip: SocketAddr) {
         self.state().paused.insert(gossip);
         let network = self.clone();
@@ -179,7 +180,7 @@ impl Network {
         self.state().paused.contains(&gossip)
     }
 
-    /// Ends all faults.
+    /// Clears all faults.
     pub fn heal(&self) {
         let mut state = self.state();
         state.cuts.clear();
@@ -192,7 +193,7 @@ impl Network {
         self.state().tally
     }
 
-    /// Adds a text to the trace, which must be equal in all runs of a seed.
+    /// Appends to the trace, which must be identical for every run of a seed.
     pub fn note(&self, what: &str) {
         self.state().trace.update(what.as_bytes());
     }
@@ -201,14 +202,14 @@ impl Network {
         self.state().trace.finalize().to_hex().to_string()
     }
 
-    /// Waits while a node stands still.
+    /// Waits until the node is not paused.
     async fn running(&self, gossip: SocketAddr) {
         while self.is_paused(gossip) {
             sleep(LOOK_AGAIN).await;
         }
     }
 
-    /// Sends one datagram: it arrives never, once or twice, after a delay.
+    /// Sends a datagram, which is delayed and may be dropped or duplicated.
     fn send(&self, (from, to): Way, bytes: &[u8]) {
         let delays = {
             let mut state = self.state();
@@ -228,8 +229,8 @@ impl Network {
         }
     }
 
-    /// Moves one chunk of a stream as QUIC does: a lost one is sent again until the connection is
-    /// given up. Returns whether it arrived.
+    /// Transfers a stream chunk, retransmitting until the connection times out. Returns whether it
+    /// arrived.
     pub async fn cross(&self, (from, to): Way, bytes: &[u8]) -> bool {
         let mut waited = Duration::ZERO;
         loop {
@@ -314,7 +315,7 @@ impl State {
         breaks
     }
 
-    /// How long a chunk waits, and whether it arrives then.
+    /// Picks a chunk's delay and whether it arrives.
     fn draw_chunk(&mut self, way: Way) -> (Duration, bool) {
         let delay = self.draw_delay();
         let blocked = [way.0, way.1].iter().any(|end| self.blocked.contains(end));
@@ -327,7 +328,7 @@ impl State {
 
     fn deliver(&mut self, way: Way, bytes: Vec<u8>) {
         let inbox = self.nodes.get(&way.1).map(|node| &node.datagrams);
-        // A full inbox drops datagrams, as the buffer of a socket does.
+        // A full inbox drops datagrams, like a socket buffer.
         let arrived =
             !self.is_cut(way) && inbox.is_some_and(|i| i.try_send((bytes, way.0)).is_ok());
         self.tally.lost += u64::from(!arrived);
@@ -382,7 +383,7 @@ impl Dialer for SimDialer {
                 }
             }
             let there = self.network.state().nodes.get(&target).map(|node| node.member.clone());
-            // The checks of the two hellos.
+            // Emulate the identity checks in the handshake.
             if !there.is_some_and(|there| there.id == to.id && there.name == to.name) {
                 return Err(PeerError::Refused("another node answers".to_owned()));
             }

@@ -1,4 +1,4 @@
-//! One simulated node: the parts that survive a crash, and those that run while it is up.
+//! A simulated node: its persistent state and its running process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -33,66 +33,63 @@ use crate::disk::Disk;
 use crate::mirror::Mirror;
 use crate::network::{Network, peer_of};
 
-/// Values of at least this size are stored apart.
+/// Values of at least this size are stored as blobs.
 pub const BLOB_THRESHOLD_BYTES: usize = 64;
 
-/// What the store may hold of the audit log. Nobody copies it, so the oldest lines go.
+/// Size limit of the audit queue. Nothing drains it here, so the oldest lines are dropped.
 const AUDIT_BYTES: u64 = 16 << 10;
 
 /// How long an empty node looks for others.
 pub const BOOTSTRAP_WAIT: Duration = Duration::from_secs(1);
 
-/// How often a held-up writer checks whether it can go on.
+/// Polling interval for a stalled writer.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
-/// The place of a node: its disk and its clock stay when the process ends.
+/// A machine, whose disk and clock outlive the process.
 pub struct Node {
     pub slot: usize,
     pub disk: Arc<Disk>,
     pub clock: Arc<SimClock>,
-    /// The longest that a group waits for the disk at present.
+    /// The current maximum commit latency.
     pub disk_ms_max: Arc<AtomicU64>,
     pub up: Option<Up>,
-    /// Whether a process ever ran over this disk.
+    /// Whether a process has ever used this disk.
     pub was_started: bool,
-    /// How often its machine lost its power.
     pub power_losses: u64,
-    /// A copy of its values, if the plan wants one.
+    /// The watching client, if the plan has one.
     pub mirror: Option<Mirror>,
 }
 
-/// A process.
+/// A running process.
 pub struct Up {
     pub store: Store,
     pub identity: Identity,
     pub metrics: Arc<Metrics>,
     pub syncing: watch::Receiver<bool>,
-    /// What it waits for, in words.
+    /// Describes what the node is waiting for.
     pub waits_for: watch::Receiver<String>,
     members: watch::Receiver<Vec<(Member, MemberState)>>,
-    /// The members that this node saw up and serving when it ended its wait for first data; the
-    /// auditor takes them.
+    /// The serving members that this node saw when its initial sync ended. Consumed by the auditor.
     pub full: Arc<Mutex<Option<BTreeSet<NodeId>>>>,
-    /// What it knows of each peer.
     pub peers: watch::Receiver<BTreeMap<NodeId, PeerStatus>>,
-    /// Asks for sessions with all peers.
+    /// Triggers a sync with all peers.
     pub sync: mpsc::Sender<SyncRequest>,
-    /// Set when the node has left, to how long it is absent.
+    /// Set to the planned downtime once the node has left.
     pub left: Arc<Mutex<Option<Duration>>>,
-    /// What the serving nodes held when this node began to wait.
+    /// Snapshots of the serving nodes from when this node began its initial sync.
     pub sources: Vec<Source>,
     pub clients: JoinSet<()>,
-    /// Ends the clients.
+    /// Stops the clients.
     pub no_more: CancellationToken,
-    /// Set while a group is durable that the digest does not show yet.
+    /// Set between a commit and the matching digest update.
     between: Arc<AtomicBool>,
     writer: JoinHandle<()>,
     tasks: JoinSet<()>,
-    /// Stops the process in order.
+    /// Triggers a graceful shutdown.
     stop: CancellationToken,
 }
 
-/// What a serving node held, and its process.
+/// A snapshot of a serving node and the identity of its process.
 pub struct Source {
     pub id: NodeId,
     pub process: Arc<Metrics>,
@@ -105,14 +102,14 @@ impl Drop for Up {
     }
 }
 
-/// What all nodes of a simulation share.
+/// State shared by all nodes in a simulation.
 #[derive(Clone)]
 pub struct Common {
     pub network: Network,
     pub config: Config,
     pub limits: SessionLimits,
     pub secret: Arc<Secret>,
-    /// The seeds of a node that starts.
+    /// The seed list for starting nodes.
     pub seeds: Vec<String>,
 }
 
@@ -121,12 +118,12 @@ pub fn address(slot: usize) -> SocketAddr {
 }
 
 impl Up {
-    /// Whether the writer has ended by itself, which it must not do.
+    /// Returns whether the writer has exited unexpectedly.
     pub fn has_ended(&self) -> bool {
         self.writer.is_finished()
     }
 
-    /// Whether it waits for no data.
+    /// Returns whether the initial sync is over.
     pub fn serves(&self) -> bool {
         !*self.syncing.borrow()
     }
@@ -136,7 +133,7 @@ impl Up {
         !self.between.load(Ordering::Relaxed)
     }
 
-    /// The state in which this node sees another one.
+    /// Returns this node's view of another member.
     pub fn sees(&self, id: NodeId) -> Option<MemberState> {
         let members = self.members.borrow();
         members.iter().find(|(member, _)| member.id == id).map(|(_, state)| *state)
@@ -153,8 +150,7 @@ impl Up {
         while self.clients.join_next().await.is_some() {}
     }
 
-    /// Stops in the order of a process that is asked to: first the clients, then gossip, which
-    /// announces it to the others, last the store.
+    /// Shuts down in the same order as a real node: clients, then gossip, then the store.
     pub async fn stop(mut self) {
         self.stop_clients().await;
         self.stop.cancel();
@@ -178,8 +174,7 @@ impl Node {
         }
     }
 
-    /// Starts the process. Returns false when the disk cannot be read or written, which keeps a
-    /// real node from starting too.
+    /// Starts the process. Returns `false` on a disk error, which would also stop a real node.
     pub fn start(&mut self, common: &Common, rng: &mut StdRng) -> bool {
         if self.disk.reopen().is_err() {
             return false;
@@ -256,7 +251,7 @@ impl Node {
         Store::open(self.disk.clone(), clock, metrics.clone(), &settings)
     }
 
-    /// Runs the writer over this disk, which is slow at times.
+    /// Runs the writer with simulated disk latency.
     fn spawn_writer(
         &self,
         writer: Writer,
@@ -282,7 +277,7 @@ impl Node {
     }
 }
 
-/// The member that the process describes itself as.
+/// Builds the member description that the process advertises.
 fn member(slot: usize, identity: Identity, clock: &Clock) -> Member {
     let gossip = address(slot);
     Member {
@@ -297,7 +292,7 @@ fn member(slot: usize, identity: Identity, clock: &Clock) -> Member {
     }
 }
 
-/// The parts that `node.rs` wires together, without sockets and HTTP.
+/// The components that `node` wires together, minus sockets and HTTP.
 struct Parts<'a> {
     store: &'a Store,
     me: Member,
@@ -305,23 +300,21 @@ struct Parts<'a> {
     metrics: Arc<Metrics>,
 }
 
-/// What the running parts show.
+/// Channels to the running components.
 struct Views {
-    /// Whether the node waits for data.
+    /// Whether the node is waiting for its initial data.
     syncing: watch::Receiver<bool>,
-    /// What it waits for, in words.
+    /// Describes what the node is waiting for.
     waits_for: watch::Receiver<String>,
-    /// The members that it sees.
     members: watch::Receiver<Vec<(Member, MemberState)>>,
     full: Arc<Mutex<Option<BTreeSet<NodeId>>>>,
-    /// What it knows of each peer.
     peers: watch::Receiver<BTreeMap<NodeId, PeerStatus>>,
-    /// Asks for sessions with all peers.
+    /// Triggers a sync with all peers.
     sync: mpsc::Sender<SyncRequest>,
 }
 
 impl Views {
-    /// Notes which members are up and serve, as this node sees them, when it ends its wait.
+    /// Records which members this node sees serving when its initial sync ends.
     async fn note_end(
         me: Member,
         mut waits: watch::Receiver<bool>,
@@ -336,7 +329,8 @@ impl Views {
             });
             others.map(|(member, _)| member.id).collect()
         };
-        // A node that sees nobody may decide to serve, and meet the others while it stores that.
+        // A node may decide to serve alone, then discover peers while it is persisting that
+        // decision.
         let alone = async {
             tokio::time::sleep(BOOTSTRAP_WAIT).await;
             while !serving().is_empty() {
@@ -359,7 +353,7 @@ impl Parts<'_> {
         let Self { store, me, clock, metrics } = self;
         let (socket, incoming) = common.network.attach(&me);
         let (peers, peers_seen) = watch::channel(BTreeMap::new());
-        // The list names this node itself, too.
+        // The list may include this node.
         let seeds = common.seeds.clone();
         let (syncing_sender, syncing) = watch::channel(!store.is_filled());
         let known = store.members().expect("the disk can be read");

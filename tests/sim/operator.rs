@@ -1,5 +1,5 @@
-//! What operators do with a cluster, whoever is killed or away meanwhile. The auditor follows the
-//! disks, but does not know these requests; each test has its own rules for them.
+//! Operator actions while nodes crash or go offline. The auditor still checks the disks, but each
+//! test checks its own requests.
 
 mod clocks;
 mod import;
@@ -55,10 +55,10 @@ fn plan(seed: u64, rng: &mut StdRng) -> Plan {
     }
 }
 
-/// What clients wrote last on each node; `None` for a delete.
+/// The last write to each key on each node, with `None` for a delete.
 type Written = BTreeMap<(Key, usize), Option<Bytes>>;
 
-/// Writes at random nodes for some seconds.
+/// Writes to random nodes for a few seconds.
 async fn write(world: &World, rng: &mut StdRng, written: &mut Written) {
     for n in 0..rng.random_range(20..100) {
         let slot = rng.random_range(0..NODES);
@@ -85,7 +85,7 @@ fn keys() -> impl Iterator<Item = Key> {
     (0..KEYS).map(|n| Key::parse(&format!("k/{n}")).expect("a key"))
 }
 
-/// What all nodes show.
+/// Returns the values that the nodes agree on.
 fn shown(world: &World) -> BTreeMap<Key, Option<Bytes>> {
     let store = &world.nodes[0].up.as_ref().expect("it is up").store;
     let live = |key: Key| {

@@ -1,15 +1,15 @@
-//! Notices panics in the tasks of nodes: their runtime swallows them, and a node that goes on
-//! without one of its tasks would pass for healthy.
+//! Detects panics in node tasks. The runtime swallows them, so the node would otherwise look
+//! healthy.
 
 use std::cell::Cell;
 use std::sync::Once;
 
 thread_local! {
-    // A simulation has one thread, on which all its tasks run.
+    // All of a simulation's tasks run on one thread.
     static SEEN: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Begins to watch this thread.
+/// Starts watching the current thread.
 pub fn watch() {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {

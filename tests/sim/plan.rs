@@ -1,7 +1,7 @@
-//! What one simulation does and what goes wrong in it: one struct, drawn from the seed.
+//! The settings, workload and faults of a simulation.
 //!
-//! A plan is plain data. It is drawn whole before the run, so that it can be printed and written
-//! down as a test. The run itself draws delays, losses and requests from the same seed.
+//! A plan is plain data generated up front, so it can be printed and saved as a test. The run
+//! derives its delays, losses and requests from the same seed.
 
 use std::time::Duration;
 
@@ -13,61 +13,58 @@ use crate::clock::EPOCH_US;
 /// How long tombstones are kept by default.
 pub const DAY: Duration = Duration::from_secs(24 * 3600);
 const SECOND: Duration = Duration::from_secs(1);
-/// A year in microseconds.
 pub const YEAR_US: i64 = 365 * 24 * HOUR_US;
-/// An hour in microseconds.
 pub const HOUR_US: i64 = 3600 * 1_000_000;
 
-/// Everything about one simulation.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The seed of all that the run draws.
+    /// Seeds all randomness during the run.
     pub seed: u64,
     /// The number of nodes; each joins through the first two.
     pub nodes: usize,
-    /// How many of them start at the beginning; the others come by [`Event::Join`].
+    /// Number of initial nodes. The rest are added by [`Event::Join`].
     pub founders: usize,
     pub noise: Noise,
     pub load: Load,
-    /// Whether fresh commits are pushed; without, sessions move all records.
+    /// Whether commits are pushed. If not, only sessions replicate records.
     pub push: bool,
     /// How many commits a slow peer can be behind before it misses pushes.
     pub push_queue_max: usize,
-    /// The longest that a group waits for a healthy disk.
+    /// Maximum commit latency of a healthy disk.
     pub disk_ms_max: u64,
-    /// How far the clocks of two nodes that exchange data can differ.
+    /// Maximum clock skew at which nodes still exchange data.
     pub clock_drift_max: Duration,
-    /// How long dead records stay, and how many bytes they can take.
+    /// The retention time and size limit for dead records.
     pub tombstones_kept: Duration,
     pub dead_bytes_max: u64,
-    /// How long a member that is down stays in the lists.
+    /// How long a down member is remembered.
     pub forget_after: Duration,
-    /// In how many bytes requests with a request id are remembered.
+    /// Size limit for remembered requests.
     pub idempotency_bytes_max: u64,
     /// How many earlier revisions of a key are stored.
     pub history_depth: u32,
-    /// Whether each node has a client that keeps a copy of its values by watching.
+    /// Whether each node has a client that mirrors it with a watch.
     pub mirrored: bool,
-    /// Whether commits reach the disk at once (`durability = "sync"`), or survive only a kill.
+    /// Whether commits survive a power loss (`durability = "sync"`) or only a crash.
     pub synced: bool,
-    /// How far the wall clock of each node is off at the beginning, in microseconds.
+    /// Each node's initial clock skew in microseconds.
     pub skews: Vec<i64>,
-    /// How long faults and clients go on.
+    /// How long the faults and clients run.
     pub lasting: Duration,
-    /// The faults and their times, ascending.
+    /// The faults in chronological order.
     pub events: Vec<(Duration, Event)>,
 }
 
-/// The faults of the network that go on all the time.
+/// Continuous background faults in the network.
 #[derive(Clone, Debug)]
 pub struct Noise {
-    /// The share of datagrams that get lost; lost chunks of streams are sent again.
+    /// Fraction of packets lost. Stream chunks are retransmitted.
     pub loss: f64,
-    /// The share of datagrams that arrive twice.
+    /// Fraction of datagrams that arrive twice.
     pub duplicated: f64,
-    /// The share of datagrams that take ten times as long, so that others overtake them.
+    /// Fraction of datagrams that are reordered by a tenfold delay.
     pub overtaken: f64,
-    /// The chance of each chunk that its connection breaks.
+    /// Probability per chunk that the connection breaks.
     pub broken: f64,
     /// The longest ordinary delay.
     pub delay_ms_max: u64,
@@ -80,33 +77,33 @@ impl Noise {
     }
 }
 
-/// What the clients of each node do.
+/// The client workload on each node.
 #[derive(Clone, Debug)]
 pub struct Load {
     pub clients: usize,
     pub keys: u32,
-    /// The longest that a client waits between two requests.
+    /// Maximum pause between a client's requests.
     pub pause_ms_max: u64,
-    /// The share of values that are large.
+    /// Fraction of values that are large.
     pub large: f64,
-    /// The share of values that expire, or keep the end of the value that they replace.
+    /// Fraction of writes that set or keep a TTL.
     pub ending: f64,
-    /// The share of requests that are transactions.
+    /// Fraction of requests that are transactions.
     pub txns: f64,
-    /// The share of requests with a request id, which can be retried.
+    /// Fraction of requests that have an id and can be retried.
     pub named: f64,
-    /// The share of a client's turns in which it retries an earlier request of any client.
+    /// Fraction of turns spent retrying an earlier request.
     pub retried: f64,
-    /// The share of conditional requests that wait for their conditions.
+    /// Fraction of conditional requests that wait.
     pub waiting: f64,
-    /// The share of writes over a live value that give it a new lifetime.
+    /// Fraction of writes to live values that are touches.
     pub touching: f64,
 }
 
-/// A fault at one moment, and how long it lasts. Nodes are named by their slots.
+/// A scheduled fault. Nodes are identified by slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// Nothing gets from one node to another, while the way back is open.
+    /// A link is cut in one direction.
     OneWay { from: usize, to: usize, lasting: Duration },
     /// The nodes whose bits are set are cut off from the others.
     Halves { mask: u32, lasting: Duration },
@@ -114,54 +111,53 @@ pub enum Event {
     Isolated { at: usize, lasting: Duration },
     /// Each node in turn is cut off from all others.
     Rolling { each: Duration },
-    /// A link comes and goes.
+    /// A link goes up and down repeatedly.
     Flapping { a: usize, b: usize, each: Duration, times: u32 },
-    /// No connection gets to or from a node, while gossip passes.
+    /// A node's peer connections are blocked, but gossip still works.
     Blocked { at: usize, lasting: Duration },
-    /// A node stands still: no traffic gets in or out, and its disk and its clients wait.
+    /// A node freezes, along with its traffic, disk and clients.
     Paused { at: usize, lasting: Duration },
     /// A process is killed, and started again later.
     Killed { at: usize, absent: Duration },
-    /// A process is killed, and its disk forgets what it had not synced.
+    /// A process is killed and its unsynced commits are lost.
     PowerLost { at: usize, absent: Duration },
-    /// A process stops in order, and is started again later.
+    /// A process shuts down gracefully and restarts later.
     Stopped { at: usize, absent: Duration },
     /// A process is killed, and comes back as a new node with an empty disk.
     Emptied { at: usize, absent: Duration },
-    /// Someone copies the disk of a node.
+    /// A copy of a node's disk is saved.
     Copied { at: usize },
-    /// A process is killed, and its disk is set back to the copy.
+    /// A process is killed and its disk is rolled back to the saved copy.
     SetBack { at: usize, absent: Duration },
-    /// A process is killed, and comes back over the copy of another node's disk.
+    /// A process is killed and restarts on a copy of another node's disk.
     Cloned { at: usize, of: usize, absent: Duration },
-    /// An operator asks a node for sessions with all peers.
+    /// An operator runs `kvs sync`.
     Synced { at: usize },
-    /// Two days pass at once on all clocks.
+    /// All clocks jump forward by two days.
     DaysPass,
-    /// A node leaves the cluster in order, if others hold its writes, and is started again later.
+    /// A node leaves the cluster if its writes are replicated, and restarts later.
     Left { at: usize, absent: Duration },
-    /// The next commit fails; with `applied` it takes place all the same.
+    /// The next commit fails, but still takes effect if `applied` is set.
     CommitFails { at: usize, applied: bool },
     /// One change within a transaction fails, after `after` others.
     ChangeFails { at: usize, after: u32 },
     /// The disk cannot be read.
     Unreadable { at: usize, lasting: Duration },
-    /// The disk takes up to `ms_max` for a group.
+    /// Commits take up to `ms_max`.
     Slow { at: usize, lasting: Duration, ms_max: u64 },
-    /// The wall clock is set.
+    /// The wall clock jumps.
     ClockStep { at: usize, by_us: i64 },
     /// A new node joins.
     Join { at: usize },
 }
 
 impl Plan {
-    /// The plan of a seed.
     pub fn draw(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let nodes = *pick(&mut rng, &[2, 3, 3, 3, 4, 5, 7]);
         let founders = rng.random_range(1.max(nodes / 2)..=nodes);
         let push = rng.random_bool(0.8);
-        // Sometimes a long run, in which nodes are absent for long.
+        // Occasional long runs allow for long outages.
         let lasting = Duration::from_secs(*pick(&mut rng, &[10, 20, 20, 30, 30, 120]));
         let mut plan = Self {
             seed,
@@ -192,7 +188,7 @@ impl Plan {
     fn draw_events(&self, rng: &mut StdRng) -> Vec<(Duration, Event)> {
         let seconds = self.lasting.as_secs();
         let count = rng.random_range(0..=seconds.min(30));
-        // Each seed has favourites, so that some seeds see much of one kind.
+        // Bias each seed towards a few kinds of fault, so that some runs stress them heavily.
         let favourites: [u32; 4] = std::array::from_fn(|_| rng.random_range(0..KINDS));
         let mut events: Vec<_> = (0..count)
             .map(|_| {
@@ -214,8 +210,8 @@ impl Plan {
         events
     }
 
-    /// Sometimes a node that loses its disk while nobody can connect to it. Drawn apart, so that it
-    /// changes nothing else in the plan of a seed.
+    /// May wipe a node while its connections are blocked. Uses a separate generator so that the
+    /// rest of the plan is unaffected.
     fn draw_block(&self) -> Vec<(Duration, Event)> {
         let mut rng = StdRng::seed_from_u64(self.seed.wrapping_mul(31).wrapping_add(7));
         if !rng.random_bool(0.3) {
@@ -233,7 +229,7 @@ impl Plan {
         Duration::from_millis(rng.random_range(0..self.lasting.as_secs() * 1000))
     }
 
-    /// Sometimes disks that are copied, and served later by their own node or by another one.
+    /// May copy disks and later restore them to the same node or another one.
     fn draw_copies(&self, rng: &mut StdRng) -> Vec<(Duration, Event)> {
         let mut events = Vec::new();
         for _ in 0..*pick(rng, &[0, 0, 1, 1, 3]) {
@@ -247,8 +243,8 @@ impl Plan {
         events
     }
 
-    /// Sometimes clocks that are far off for a while; now and then two of them by the same amount.
-    /// What they wrote may come back with a copy.
+    /// May set clocks far off for a while, sometimes two by the same amount. Their writes may
+    /// reappear through a disk copy.
     fn draw_wrong_clocks(&self, rng: &mut StdRng) -> Vec<(Duration, Event)> {
         const STEPS_US: [i64; 7] =
             [15_000_000, -15_000_000, 2 * HOUR_US, -HOUR_US, YEAR_US, 300 * YEAR_US, -EPOCH_US];
@@ -300,12 +296,12 @@ impl Plan {
     }
 }
 
-/// How many kinds of events are drawn; joins are added to them.
+/// Number of random event kinds, not counting joins.
 const KINDS: u32 = 18;
 
 impl Noise {
     fn draw(rng: &mut StdRng) -> Self {
-        // Most seeds have little of each kind, some have much.
+        // Keep the rate low for most seeds and high for a few.
         let mut part = |most: f64| {
             let scale = *pick(rng, &[0.0, 0.1, 0.3, 1.0]);
             rng.random_range(0.0..=1.0) * scale * most
@@ -317,7 +313,7 @@ impl Noise {
 
 impl Load {
     fn draw(rng: &mut StdRng, push: bool, lasting: Duration) -> Self {
-        // Without push, and in long runs, clients write less, so that sessions get their turn.
+        // Write less in long runs and without pushes, so that sessions can keep up.
         let calm = !push || lasting > Duration::from_secs(60);
         Self {
             clients: rng.random_range(1..4),

@@ -1,4 +1,4 @@
-//! What happened in a simulation, for the engineer who has to find out why it failed.
+//! The timeline that is printed when a simulation fails.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use kvs::model::Key;
 use tokio::time::Instant;
 
-/// The most lines that are printed: the last ones, which say most.
+/// Only this many of the most recent lines are printed.
 const LINES_MAX: usize = 120;
 
 struct Line {
@@ -16,7 +16,6 @@ struct Line {
     text: String,
 }
 
-/// All lines, in order.
 pub struct Story {
     start: Instant,
     lines: Vec<Line>,
@@ -35,7 +34,7 @@ impl Story {
         self.lines.push(Line { at: at - self.start, key: key.cloned(), text });
     }
 
-    /// The lines about a key, with those about nodes and the network.
+    /// Formats the events for one key, interleaved with node and network events.
     pub fn about(&self, key: Option<&Key>) -> String {
         let matters = |line: &&Line| line.key.is_none() || line.key.as_ref() == key;
         let mut lines: Vec<_> = self.lines.iter().filter(matters).collect();

@@ -1,4 +1,4 @@
-//! Connections and streams between simulated nodes, over the delays and cuts of the network.
+//! Connections and streams on top of the simulated network.
 
 use std::net::SocketAddr;
 
@@ -10,9 +10,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::network::{Network, Way};
 
-/// The most bytes of one direction of a stream that are on their way.
+/// Maximum bytes in flight per stream direction.
 const PIPE_BYTES: usize = 64 << 10;
-/// The bytes that travel together.
+/// Maximum bytes delivered at a time.
 const CHUNK_BYTES: usize = 16 << 10;
 
 /// A connection that a node dialed.
@@ -58,7 +58,7 @@ fn framed(pipe: DuplexStream) -> Stream {
     Stream::new(reader, writer, &Counters::default())
 }
 
-/// Moves one direction of a stream, chunk by chunk, until it ends or the connection breaks.
+/// Forwards one direction of a stream until it ends or the connection breaks.
 async fn carry(
     network: Network,
     broken: CancellationToken,

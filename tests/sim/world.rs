@@ -1,4 +1,4 @@
-//! Runs one plan: nodes, clients and faults, with the auditor at every step.
+//! Runs a plan and audits the nodes at every step.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,16 +31,14 @@ use crate::story::Story;
 
 /// How often the auditor checks all nodes.
 const STEP: Duration = Duration::from_millis(500);
-/// One of so many checks reads everything again, which takes as long as the rest.
+/// Only every nth check rereads everything, because that is expensive.
 const THOROUGH_EVERY: u64 = 4;
-/// How long the nodes can take to agree after the faults, in virtual time: a suspicion, the waits
-/// of dialers, and a few rounds of sessions.
+/// Virtual time allowed for convergence: a suspicion timeout, dial backoff and a few sessions.
 const AGREE: Duration = Duration::from_secs(90);
 /// How long they must then stay unchanged.
 const STAY: Duration = Duration::from_secs(10);
 
-/// Limits with which sessions of a few records do what they otherwise do with many: they compare
-/// by sketches, and leave values behind.
+/// Tiny limits that make small data sets exercise sketches and deferred values.
 const SMALL: SessionLimits = SessionLimits {
     listed_max: 4,
     sketched_min: 4,
@@ -55,20 +53,19 @@ const SMALL: SessionLimits = SessionLimits {
 pub struct Outcome {
     /// A hash of everything that happened.
     pub trace: String,
-    /// What the auditor counted.
+    /// The auditor's coverage counters.
     pub audited: Audited,
-    /// Acknowledged writes that lost a merge against a write that did not know them, as their nodes
-    /// report.
+    /// Acknowledged writes reported as having lost to a concurrent write.
     pub lost_merges: u64,
-    /// What the network counted.
+    /// Network statistics.
     pub network: Tally,
     /// How many times each kind of fault took place.
     pub faults: BTreeMap<&'static str, u64>,
     /// How long the nodes took to agree after the faults.
     pub agreed_after: Duration,
-    /// How many ends of a wait for first data were checked against a node that served.
+    /// Number of initial syncs that were verified.
     pub waits_ended: u64,
-    /// How many changes the watching clients learned.
+    /// Number of events that watchers received.
     pub watched: u64,
 }
 
@@ -76,33 +73,33 @@ pub struct World {
     pub plan: Plan,
     pub common: Common,
     pub nodes: Vec<Node>,
-    /// Copies of disks, and what had happened on them.
+    /// Saved disk copies and their histories.
     pub copies: BTreeMap<usize, (Disk, Replay)>,
-    /// How much time has passed at once on all clocks.
+    /// Total time skipped by advancing all clocks.
     pub skipped_us: i64,
     pub audit: Arc<Mutex<Audit>>,
     pub rng: StdRng,
     pub start: Instant,
     pub faults: BTreeMap<&'static str, u64>,
-    /// The actions to come, by their times and then in the order in which they were added.
+    /// Pending actions, ordered by time and then by insertion.
     pub agenda: BTreeMap<(Instant, u64), Action>,
     pub decided: u64,
-    /// Whether the faults ended long ago.
+    /// Whether the cluster has had time to settle since the last fault.
     has_rested: bool,
-    /// How many ends of a wait for first data were checked.
+    /// Number of initial syncs that were verified.
     waits_ended: RefCell<u64>,
 }
 
-/// Runs one plan to its end.
+/// Runs a plan to completion.
 ///
 /// # Panics
-/// When a promise does not hold; the message has the story.
+/// On a violation. The message includes the timeline.
 pub fn run(plan: Plan) -> Outcome {
-    // Made inside of the runtime, where time is virtual.
+    // Create the world inside the runtime so that it uses virtual time.
     in_virtual_time(plan.seed, async { World::new(plan).run().await })
 }
 
-/// Runs what `seed` leads to in one thread, over virtual time.
+/// Runs `work` on one thread in virtual time.
 pub fn in_virtual_time<T>(seed: u64, work: impl Future<Output = T>) -> T {
     panics::watch();
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -128,7 +125,7 @@ impl Drop for SeedOnPanic {
 
 impl World {
     pub fn new(plan: Plan) -> Self {
-        // Not the generator that drew the plan, so that a written-down plan plays the same.
+        // Use a separate generator so that a saved plan replays identically.
         let mut rng = StdRng::seed_from_u64(!plan.seed);
         let start = Instant::now();
         let mut entropy = [0; 64];
@@ -194,7 +191,7 @@ impl World {
         &self.common.network
     }
 
-    /// Adds a line about nodes and network to the trace and the story.
+    /// Adds a node or network event to the trace and the timeline.
     pub fn report(&self, text: String) {
         self.network().note(&text);
         lock(&self.audit).story.add(None, text);
@@ -228,7 +225,7 @@ impl World {
         Outcome { trace, audited, lost_merges, network, faults, agreed_after, waits_ended, watched }
     }
 
-    /// Runs faults and clients until their time is over.
+    /// Runs the faults and clients for the plan's duration.
     async fn trouble(&mut self) {
         let end = self.start + self.plan.lasting;
         let (mut look, mut looks) = (Instant::now(), 0_u64);
@@ -251,7 +248,7 @@ impl World {
         }
     }
 
-    /// Ends the processes of nodes that have left.
+    /// Stops the nodes that have left the cluster.
     fn end_leavers(&mut self) {
         for slot in 0..self.plan.nodes {
             let left = |up: &Up| up.left.lock().expect("one thread").take();
@@ -268,7 +265,7 @@ impl World {
         }
     }
 
-    /// Ends all faults. Nodes that are up stay up: they must recover by themselves.
+    /// Clears all faults. Running nodes are not restarted, since they must recover on their own.
     async fn end_faults(&mut self) {
         self.report("all faults end".to_owned());
         self.agenda.clear();
@@ -314,11 +311,11 @@ impl World {
         self.wait_until("the nodes agree", Self::all_agree).await
     }
 
-    /// Checks that nodes which agree keep their values, and move no more records.
+    /// Checks that converged nodes keep their values and stop transferring records.
     pub async fn stay(&mut self) {
         let dropped = self.dropped();
-        // Lets transfers end that were under way when the nodes came to agree. What a process sent
-        // before it lost its disk may reach some nodes, and a session brings it to the rest.
+        // Let in-flight transfers finish. Records sent by a node that then lost its disk may still
+        // reach some peers and need a session to reach the rest.
         tokio::time::sleep(STAY / 2).await;
         self.wait_until("all are reached", |it| it.all_agree() && it.all_are_reached()).await;
         let (moved, end) = (self.records_moved(), Instant::now() + STAY);
@@ -328,7 +325,7 @@ impl World {
             self.check_panics();
             let agree = self.all_hold_the_same() || !self.up().all(Up::is_settled);
             let moves = self.records_moved() - moved;
-            // Each node drops the dead in its own time.
+            // Nodes drop dead records at different times.
             let rests = (agree && moves == 0) || self.dropped() > dropped;
             let is_same = self.nodes.iter().all(|node| self.live_at(node, then) == before);
             if !rests || !is_same {
@@ -349,7 +346,7 @@ impl World {
         audit.tally.dropped
     }
 
-    /// Whether no attempt of a node to reach another one that runs has failed last.
+    /// Returns whether no node reports a running peer as unreachable.
     fn all_are_reached(&self) -> bool {
         self.up().all(|up| {
             let peers = up.peers.borrow();
@@ -358,7 +355,7 @@ impl World {
         })
     }
 
-    /// The values of a node that are still live `then`.
+    /// Returns the node's values that will still be live at time `then`.
     fn live_at(&self, node: &Node, then: Timestamp) -> BTreeMap<Key, Version> {
         let live = |key: Key| {
             let header = self.held_by(node, &key).filter(|header| header.is_live(then))?;
@@ -367,12 +364,12 @@ impl World {
         lock(&self.audit).keys().into_iter().filter_map(live).collect()
     }
 
-    /// Lets days pass, and waits until no node holds what was dead before.
+    /// Skips ahead by days and waits until every node has dropped its dead records.
     async fn wait_until_the_dead_are_gone(&mut self) {
         let (now, keys) = (self.nodes[0].clock.now(), lock(&self.audit).keys());
         self.report("days pass".to_owned());
         self.pass_days();
-        // What two wrong clocks agreed on goes when its time has come.
+        // Future-dated records that two wrong clocks agreed on are not due yet.
         let is_due = |header: Header| match header.content {
             Content::Tombstone => header.version.timestamp <= now,
             Content::Value { .. } => !header.is_live(now),
@@ -402,7 +399,7 @@ impl World {
     fn start_with(&mut self, slot: usize, clients: usize) {
         let node = &mut self.nodes[slot];
         if !node.start(&self.common, &mut self.rng) {
-            // Tries again later, as a supervisor does.
+            // Try again later, as a supervisor would.
             self.plan_at(Instant::now() + STEP, Action::Start(slot));
             return;
         }
@@ -433,7 +430,7 @@ impl World {
         self.report(format!("node {slot} starts as {}", id.unwrap_or_default()));
     }
 
-    /// What the other nodes hold, if the node waits for its first data and all others serve.
+    /// Snapshots the other nodes, if this one needs an initial sync and they are all serving.
     fn sources(&self, slot: usize) -> Vec<Source> {
         let waits = |up: &&Up| *up.syncing.borrow();
         if self.nodes[slot].up.as_ref().filter(waits).is_none() {
@@ -441,12 +438,12 @@ impl World {
         }
         let keys = lock(&self.audit).keys();
         let source = |node: &Node| {
-            // What was committed and is not published yet, sessions do not see.
+            // Sessions cannot see commits that have not been published yet.
             let up = node.up.as_ref().filter(|up| !waits(up) && up.is_settled())?;
             if !node.disk.is_readable() {
                 return None;
             }
-            // What lies ahead may get another timestamp.
+            // Future-dated records may be restamped.
             let lasts = |header: &Header| header.version.timestamp <= up.store.high();
             let version =
                 |key: &Key| Some((key.clone(), self.held_by(node, key).filter(lasts)?.version));
@@ -454,12 +451,12 @@ impl World {
             Some(Source { id: up.identity.node, process: up.metrics.clone(), held })
         };
         let others = self.nodes.iter().filter(|node| node.slot != slot && node.up.is_some());
-        // One that does not serve yet may do so soon, and be the one that it gets all from.
+        // A node that is not serving yet could still become the source of the initial sync.
         others.map(source).collect::<Option<_>>().unwrap_or_default()
     }
 
-    /// Checks that a node which has ended its wait for first data holds all that one of the others
-    /// held, where these are still the same and it saw each of them up and serving then.
+    /// Checks that the initial sync copied everything from at least one source. Applies only if the
+    /// sources have not restarted and the node saw them all serving.
     fn audit_wait(&self, node: &Node, up: &Up) {
         let full = up.full.lock().expect("one thread").take().unwrap_or_default();
         let runs = |source: &Source| {
@@ -503,7 +500,7 @@ impl World {
         if panics::seen() {
             lock(&self.audit).violated(None, "a task of a node has panicked, see above");
         }
-        // A node whose storage failed goes on by itself.
+        // A node must survive a storage failure.
         if self.up().any(Up::has_ended) {
             lock(&self.audit).violated(None, "the writer of a node has ended");
         }
@@ -513,7 +510,7 @@ impl World {
         self.nodes.iter().filter_map(|node| node.up.as_ref())
     }
 
-    /// Whether each node serves, sees all others alive, and holds the same records.
+    /// Returns whether all nodes are serving, see each other and have the same records.
     fn all_agree(&self) -> bool {
         let seen = |id| self.up().all(|up| up.sees(id) == Some(MemberState::Alive));
         self.up().all(|up| seen(up.identity.node) && up.serves() && up.is_settled())
@@ -526,7 +523,7 @@ impl World {
         prints.iter().all(|print| print.is_some() && *print == prints[0])
     }
 
-    /// Whether each copy that a client keeps has what its node shows.
+    /// Returns whether every mirror matches its node.
     fn mirrors_are_equal(&self) -> bool {
         let keys = lock(&self.audit).keys();
         self.nodes.iter().all(|node| {
@@ -565,12 +562,12 @@ impl World {
         lines.join("\n")
     }
 
-    /// Checks the invariants of each node, and what it shows for each key against all promises.
+    /// Checks the invariants and every key on every node.
     fn audit_all(&mut self) {
         self.audit_shown(true);
     }
 
-    /// The same; what a node keeps besides its records only where it `is_thorough`.
+    /// Checks all records and, if `is_thorough` is set, the other stored data too.
     fn audit_shown(&mut self, is_thorough: bool) {
         for node in self.nodes.iter().filter(|node| node.disk.is_readable()) {
             let Some(up) = &node.up else { continue };
@@ -597,7 +594,6 @@ impl World {
         }
     }
 
-    /// The fingerprint of these records.
     fn fingerprint(&self, held: &BTreeMap<Key, Header>) -> [u8; 32] {
         let key = ElementKey::new(&self.common.secret.digest_key());
         let mut digest = Digest::new(key.clone());
@@ -607,7 +603,7 @@ impl World {
         digest.root().fingerprint()
     }
 
-    /// Checks what one node shows for each key; returns its records.
+    /// Checks every key on one node and returns its records.
     fn audit_node(&self, slot: usize, up: &Up) -> BTreeMap<Key, Header> {
         let mut audit = lock(&self.audit);
         audit.follow_commits();
@@ -616,7 +612,7 @@ impl World {
             let (record, live) = look(&up.store, &key).expect("the disk can be read");
             audit.looked(slot, &key, record.as_ref(), live.as_ref());
             let Some(record) = record else { continue };
-            // After a clock went back, the counts follow with the next sweep.
+            // After a clock goes back, the counts lag until the next sweep.
             let may_lag = !self.has_rested && record.header.expires_at.is_some();
             dead += u64::from(live.is_none() || (may_lag && self.nodes[slot].disk.is_marked(&key)));
             held.insert(key, record.header);
@@ -634,7 +630,7 @@ impl World {
     fn audit_start(&self, slot: usize) {
         let Some(up) = &self.nodes[slot].up else { return };
         lock(&self.audit).starts(slot, up.identity.node);
-        // Without clients of the plan the auditor knows no request.
+        // The auditor only knows about requests from the plan's clients.
         if self.plan.load.clients > 0 {
             let held = self.audit_node(slot, up);
             lock(&self.audit).starts_whole(slot, &held);
@@ -649,7 +645,7 @@ impl World {
     async fn audit_the_end(&self) {
         let keys = lock(&self.audit).keys();
         for node in &self.nodes {
-            // a value may be dropped while the others are counted
+            // Retry if a blob is freed while we are counting.
             let mut attempts = 0;
             while !self.audit_what_is_kept(node, &keys).await {
                 attempts += 1;
@@ -658,8 +654,8 @@ impl World {
         }
     }
 
-    /// Compares revisions and large values of a node with what it was asked to keep; answers
-    /// whether no large value was freed meanwhile, so that they could be counted.
+    /// Checks that the node keeps the right revisions and blobs. Returns `false` if a blob was
+    /// freed during the count.
     async fn audit_what_is_kept(&self, node: &Node, keys: &BTreeSet<Key>) -> bool {
         let Some(up) = &node.up else { return true };
         let (kept, mut apart) = (node.disk.count(Family::Values), 0);

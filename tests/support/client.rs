@@ -1,4 +1,4 @@
-//! An HTTP client of one node, and its answers.
+//! An HTTP client for tests.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::Value;
 
-/// Longer than any answer should take.
+/// Longer than any request should take.
 const ANSWER_WAIT: Duration = Duration::from_secs(60);
 
 /// A client of one node. Cheap to clone; clones share their connections.
@@ -24,7 +24,7 @@ pub struct Client {
     authorization: Option<String>,
 }
 
-/// TLS that trusts the authorities in `ca` (PEM).
+/// Builds a TLS configuration that trusts the CAs in `ca` (PEM).
 pub fn trusting(
     ca: &str,
     versions: &[&'static rustls::SupportedProtocolVersion],
@@ -41,17 +41,16 @@ pub fn trusting(
 
 fn build(tls: rustls::ClientConfig) -> reqwest::Client {
     let builder = reqwest::Client::builder().no_proxy().tls_backend_preconfigured(tls);
-    // a node ends a connection that was idle for longer, maybe just as a request is on its way
+    // Drop idle connections before the node does, or it might close one as we send a request.
     let builder = builder.pool_idle_timeout(Duration::from_secs(30));
     builder.build().expect("a client")
 }
 
-/// A client that speaks HTTP without TLS.
 pub fn plain_client() -> reqwest::Client {
     build(trusting("", ALL_VERSIONS))
 }
 
-/// A complete answer.
+/// A fully read response.
 #[derive(Clone, Debug)]
 pub struct Answer {
     pub status: u16,
@@ -64,13 +63,12 @@ impl Client {
         Self { http: plain_client(), base: format!("http://{address}"), authorization: None }
     }
 
-    /// A client over HTTPS that trusts the authorities in `ca` (PEM).
+    /// Creates an HTTPS client that trusts the CAs in `ca` (PEM).
     pub fn secure(address: SocketAddr, ca: &str) -> Self {
         let http = build(trusting(ca, ALL_VERSIONS));
         Self { http, base: format!("https://{address}"), authorization: None }
     }
 
-    /// The same client with a token.
     #[must_use]
     pub fn with_token(self, token: &str) -> Self {
         Self { authorization: Some(format!("Bearer {token}")), ..self }
@@ -80,7 +78,7 @@ impl Client {
         &self.base
     }
 
-    /// Sends a request and reads the complete answer; an error means that no answer came.
+    /// Sends a request and reads the whole response. Fails only on transport errors.
     pub async fn try_send(
         &self,
         method: Method,
@@ -103,7 +101,7 @@ impl Client {
         Ok(Answer { status, headers, body: response.bytes().await? })
     }
 
-    /// Sends a request and panics if no answer comes.
+    /// Sends a request and panics on transport errors.
     pub async fn send(
         &self,
         method: Method,
@@ -183,7 +181,7 @@ impl Answer {
         self
     }
 
-    /// Asserts the refusal's status, code and form.
+    /// Asserts that this is a well-formed error with the given status and code.
     #[track_caller]
     pub fn refused(self, status: u16, code: &str) -> Self {
         assert_eq!((self.status, self.code().as_str()), (status, code), "{}", self.shown());
@@ -209,7 +207,7 @@ impl Answer {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// The `code` of a refusal; empty for other answers.
+    /// Returns the error `code`, or an empty string on success.
     pub fn code(&self) -> String {
         let body: Option<Value> = serde_json::from_slice(&self.body).ok();
         body.and_then(|body| body["code"].as_str().map(str::to_owned)).unwrap_or_default()
@@ -241,7 +239,7 @@ pub fn text(value: &Value) -> String {
     value.as_str().unwrap_or_else(|| panic!("{value} is no text")).to_owned()
 }
 
-/// `text` escaped for a path: all but unreserved characters and `/`.
+/// Percent-encodes everything except unreserved characters and `/`.
 pub fn escaped(text: &str) -> String {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"-._~/".contains(&b);
     let one = |b: u8| if plain(b) { char::from(b).to_string() } else { format!("%{b:02X}") };

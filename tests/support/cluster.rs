@@ -1,5 +1,5 @@
-//! A site: the certificates, the secret and the settings that nodes share. A cluster: nodes of one
-//! site that know each other.
+//! A *site* provides shared certificates, a secret and settings. A *cluster* is a set of connected
+//! nodes from one site.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ pub struct Site {
 }
 
 impl Site {
-    /// A site for nodes without a cluster.
+    /// Creates a site for standalone nodes.
     pub fn alone() -> Self {
         let mut settings = toml::Table::new();
         set(&mut settings, "http.listen", "127.0.0.1:0");
@@ -29,7 +29,7 @@ impl Site {
         Self { home, settings, clustered: false, secure: false }
     }
 
-    /// A site for nodes of one cluster, with a new authority and a new secret.
+    /// Creates a site with a new CA and secret.
     pub fn clustered() -> Self {
         let mut site = Self::alone();
         site.clustered = true;
@@ -45,7 +45,7 @@ impl Site {
             .set("sync.bootstrap_wait", "1s")
     }
 
-    /// Lets nodes made later speak HTTPS, at 127.0.0.1.
+    /// Enables HTTPS on 127.0.0.1 for subsequent nodes.
     #[must_use]
     pub fn secure(mut self) -> Self {
         self.secure = true;
@@ -55,12 +55,12 @@ impl Site {
         self
     }
 
-    /// Makes the authority.
+    /// Creates the CA.
     fn found(&self) {
         kvs(["cert", "ca", "--dir", &self.file("")]).expect(0);
     }
 
-    /// Sets one key in the configuration of all nodes made later.
+    /// Sets a configuration key for subsequent nodes.
     #[must_use]
     pub fn set(mut self, key: &str, value: impl Into<toml::Value>) -> Self {
         set(&mut self.settings, key, value);
@@ -76,7 +76,7 @@ impl Site {
         self.home.path().join("shared").join(name)
     }
 
-    /// A place for a node with these seeds.
+    /// Configures a node with these seeds, without starting it.
     pub fn place(&self, name: &str, seeds: &[&Node]) -> Place {
         let mut place = Place::new(self.home.clone(), name, self.settings.clone());
         if self.secure {
@@ -97,19 +97,19 @@ impl Site {
         place
     }
 
-    /// Makes certificate and key for `name` if they are missing.
+    /// Creates a certificate and key for `name` unless they exist.
     pub fn certify(&self, name: &str) {
         if !Path::new(&self.file(&format!("{name}.pem"))).exists() {
             self.recertify(name, "");
         }
     }
 
-    /// Makes certificate and key for `name`, in the directory `dir` of their authority.
+    /// Issues a new certificate and key for `name` from the CA in `dir`.
     pub fn recertify(&self, name: &str, dir: &str) {
         self.certify_at(name, dir, "127.0.0.1");
     }
 
-    /// The same, where clients reach the node at `host`.
+    /// Like `recertify`, for a node that clients reach at `host`.
     pub fn certify_at(&self, name: &str, dir: &str, host: &str) {
         kvs(["cert", "node", name, "--dir", &self.file(dir), "--host", host, "--force"]).expect(0);
     }
@@ -119,7 +119,7 @@ impl Site {
         self.place(name, seeds).start().await
     }
 
-    /// Starts `count` nodes, n1 to n*count*, with n1 as seed, and waits until they are one cluster.
+    /// Starts `count` nodes named n1, n2 and so on, seeded with n1, and waits for them to join.
     pub async fn cluster(self, count: usize) -> Cluster {
         let first = self.node("n1", &[]).await;
         let names: Vec<_> = (2..=count).map(|number| format!("n{number}")).collect();
@@ -141,7 +141,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Waits until every node serves, sees all others alive, and all have the same fingerprint.
+    /// Waits until the nodes are serving, see each other and have the same fingerprint.
     pub async fn converged(&self) {
         self.converged_within(SOON).await;
     }
@@ -151,7 +151,7 @@ impl Cluster {
         converged(&all, within).await;
     }
 
-    /// Lets the sessions of the start end, before a test counts sessions or what they move.
+    /// Waits for the startup sessions to finish so that they do not skew a test's counts.
     pub async fn synced(&self) {
         for node in &self.nodes {
             node.client.sync().await;
@@ -165,7 +165,7 @@ impl Cluster {
     }
 }
 
-/// Waits until each of `nodes` serves, sees all others alive, and all have the same fingerprint.
+/// Waits until the nodes are serving, see each other and have the same fingerprint.
 pub async fn converged(nodes: &[&Node], within: Duration) {
     eventually(within, "the nodes converge", async || {
         let mut fingerprints = Vec::new();

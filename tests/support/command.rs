@@ -1,4 +1,4 @@
-//! The command line: runs `kvs` as a user would and captures its output.
+//! Runs the `kvs` command line and captures its output.
 
 use std::ffi::{OsStr, OsString};
 use std::io::Write;
@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-/// The binary to test: that of this build, or the one in `KVS_TEST_BIN`.
+/// Returns `KVS_TEST_BIN` if it is set, and this build's binary otherwise.
 pub fn binary() -> OsString {
     std::env::var_os("KVS_TEST_BIN").unwrap_or_else(|| env!("CARGO_BIN_EXE_kvs").into())
 }
@@ -20,7 +20,7 @@ pub struct Ended {
     pub err: String,
 }
 
-/// A command whose environment holds only the paths of programs and of temporary files.
+/// Creates a command that inherits only the search path and temporary directory.
 pub fn clean(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.env_clear();
@@ -44,13 +44,13 @@ pub fn kvs_with<A: AsRef<OsStr>>(arguments: impl IntoIterator<Item = A>, input: 
     finish(command, input)
 }
 
-/// Runs `command` until it ends.
+/// Runs `command` to completion.
 pub fn finish(mut command: Command, input: &[u8]) -> Ended {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("the command starts");
     let mut stdin = child.stdin.take().expect("its standard input");
     let ended = std::thread::scope(|scope| {
-        // fails if the command needs no input and has closed it
+        // The command may close stdin without reading it.
         scope.spawn(move || drop(stdin.write_all(input)));
         child.wait_with_output().expect("the command ends")
     });

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use super::client::plain_client;
 use super::wait::SOON;
 
-/// A watch under way. Dropping it ends its connection.
+/// An open watch. Dropping it closes the connection.
 pub struct Events {
     response: Response,
     text: String,
@@ -17,7 +17,6 @@ pub struct Events {
     pub last_id: String,
 }
 
-/// An event.
 #[derive(Clone, Debug)]
 pub struct Event {
     pub name: String,
@@ -25,8 +24,8 @@ pub struct Event {
 }
 
 impl Events {
-    /// Begins at a path such as `/watch/app`, after `last_id` if there is one, and reads the first
-    /// block, which has no event.
+    /// Opens a path such as `/watch/app`, optionally resuming after `last_id`, and consumes the
+    /// initial empty block.
     pub async fn open(node: SocketAddr, path: &str, last_id: Option<&str>) -> Self {
         let mut request = plain_client().get(format!("http://{node}{path}"));
         if let Some(id) = last_id {
@@ -58,7 +57,8 @@ impl Events {
         format!("{} {}", event.name, event.data["key"].as_str().unwrap_or("-"))
     }
 
-    /// The next block: an event, if it has one. `None` when the stream has ended.
+    /// Reads a block, which may or may not contain an event. Returns `None` at the end of the
+    /// stream.
     async fn block(&mut self) -> Option<Option<Event>> {
         let end = loop {
             if let Some(end) = self.text.find("\n\n") {

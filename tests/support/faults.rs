@@ -1,5 +1,4 @@
-//! Failing and full disks: a preloaded library (`LD_PRELOAD`) makes the n-th call that changes a
-//! file fail, and as many after it as the test says.
+//! Simulates failing and full disks with an `LD_PRELOAD` library that fails selected system calls.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -21,16 +20,16 @@ pub enum Errno {
 pub struct Failure {
     /// The number of calls that succeed before the first failure.
     pub after: u64,
-    /// The number of calls that then fail; `u64::MAX`: until [`Faults::heal`].
+    /// The number of calls that then fail. `u64::MAX` fails all of them until [`Faults::heal`].
     pub count: u64,
-    /// The number of calls from one failure to the next; 0: no repetition.
+    /// The number of calls until a second failure, or 0 for none.
     pub again: u64,
     pub error: Errno,
-    /// Whether a failing write leaves half of its bytes.
+    /// Whether a failing write stores half of its bytes.
     pub half: bool,
 }
 
-/// The positions in the control file, as in `faults.c`.
+/// The fields of the control file. Keep in sync with `faults.c`.
 #[derive(Clone, Copy)]
 enum Field {
     Calls = 0,
@@ -43,21 +42,20 @@ enum Field {
     Last = 7,
 }
 
-/// The number of positions.
 const FIELDS: u64 = 8;
 
-/// Makes calls of one node fail, over all its starts.
+/// Injects faults into one node, across restarts.
 pub struct Faults {
     control: File,
     pub environment: Vec<(String, String)>,
 }
 
 impl Faults {
-    /// Faults for calls below `data_dir`, which is created; `dir` gets the library and the control
-    /// file.
+    /// Creates `data_dir` and intercepts calls on files under it. The library and control file go
+    /// in `dir`.
     ///
     /// # Errors
-    /// When the library cannot be built.
+    /// If the library cannot be built.
     pub fn new(dir: &Path, data_dir: &Path) -> Result<Self, String> {
         let library = preload::build(dir, "faults.c")?;
         fs::create_dir_all(data_dir).expect("a directory");
@@ -110,7 +108,7 @@ impl Faults {
         self.set(Field::Failing, failure.count);
     }
 
-    /// Ends all failures.
+    /// Clears all faults.
     pub fn heal(&self) {
         self.set(Field::Failing, 0);
         self.set(Field::Again, 0);

@@ -1,5 +1,4 @@
-//! A member that is honest except for its answers: it gossips and has a certificate of the cluster,
-//! but answers sessions as the test says, or not at all.
+//! A fake member with valid credentials and real gossip, whose session responses are scripted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,15 +20,15 @@ use super::cluster::Site;
 use super::node::Node;
 use super::peer::secret;
 
-/// The tasks of the member. Dropping it ends them.
+/// The running member. Dropping it stops its tasks.
 pub struct Impostor {
     pub id: String,
     _tasks: JoinSet<()>,
 }
 
 impl Impostor {
-    /// Joins the cluster of `seed` under `name`. `answer` makes the frame that answers a request,
-    /// or `None` to stay silent.
+    /// Joins the cluster through `seed`. `answer` returns the response frame for each request, or
+    /// `None` to stay silent.
     pub async fn join(
         site: &Site,
         name: &str,
@@ -94,7 +93,7 @@ async fn serve(incoming: Incoming, answer: Arc<impl Fn(Request) -> Option<Vec<u8
         }
         let answer = match wire::decode(&frame).expect("a node sends what a session has") {
             Ask::Open(now) => Some(wire::encode(&SessionAnswer::Opened(now))),
-            // it claims to have seen all that the node has, so a lie could cost the node its data
+            // Claim to have seen all of the node's writes, so that a lie could make it delete data.
             Ask::Sums(high, sums) => Some(wire::encode(&SessionAnswer::Sums(high, sums))),
             Ask::Runs(_) => panic!("runs follow equal sums"),
             Ask::Compare(request) => answer(request),

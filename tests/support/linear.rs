@@ -1,15 +1,12 @@
-//! Linearizability of one key on one node (Herlihy and Wing, 1990), decided exactly and in
-//! polynomial time.
+//! A polynomial-time linearizability checker for one key on one node (Herlihy and Wing, 1990).
 //!
-//! The key's state on a node is its current version, or nothing. A write replaces the state by a
-//! greater version; a read or a refused swap shows it; and between two operations a merge can raise
-//! it to a greater version from elsewhere. As the state only grows, the operations that name a
-//! version have one possible order, that of the versions. The checker looks for an instant for
-//! each, between its call and its answer. Only answers without a value name no version: they must
-//! fall where the state is a delete.
+//! The state is the key's current version, if any. Writes and merges raise it, and reads and failed
+//! swaps observe it. Since it only increases, operations that name a version have just one possible
+//! order. The checker tries to give each one an instant between its call and its response. "Not
+//! found" responses name no version, and must fit where the key is absent.
 //!
-//! One approximation: if a delete from elsewhere, or one with an unknown outcome, can explain an
-//! answer without a value, the checker accepts it. It never rejects a possible history.
+//! There is one approximation: a "not found" is accepted if any remote or unanswered delete could
+//! explain it. A valid history is never rejected.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,21 +14,21 @@ use std::time::Duration;
 use kvs::model::Version;
 use uuid::Uuid;
 
-/// An answered operation.
+/// A completed operation.
 #[derive(Clone, Debug)]
 pub struct Operation {
-    /// When the client called, and when the answer had arrived.
+    /// The times of the call and the response.
     pub from: Duration,
     pub to: Duration,
     pub did: Did,
-    /// A description for the reader of a failure.
+    /// A description for failure messages.
     pub told: String,
 }
 
-/// What the answer says about the state at the instant of the operation.
+/// The operation's effect or observation.
 #[derive(Clone, Debug)]
 pub enum Did {
-    /// It wrote this version, a delete if `gone`, over what it demanded.
+    /// It wrote this version (a delete if `gone`), replacing `over`.
     Wrote { version: Version, gone: bool, over: Over },
     /// It saw this value.
     Saw(Version),
@@ -48,7 +45,7 @@ pub enum Over {
     Exactly(Uuid),
 }
 
-/// A write that this node may receive in a merge, or that was called here without an answer.
+/// A write on another node, or a local one that got no response.
 #[derive(Clone, Debug)]
 pub struct Elsewhere {
     /// `None` if nobody saw the write.
@@ -78,9 +75,9 @@ struct Step<'a> {
     operation: &'a Operation,
     version: Version,
     gone: bool,
-    /// What a write must replace.
+    /// The precondition, if this is a write.
     over: Option<Over>,
-    /// The later call: of this operation, or of the write that it saw.
+    /// The later of this operation's call time and that of the write it saw.
     from: Duration,
 }
 
@@ -136,12 +133,12 @@ impl<'a> History<'a> {
             }
             steps.push(Step { operation, version, gone, over, from });
         }
-        // a write comes before the operations that saw it
+        // A write comes before the operations that saw it.
         steps.sort_by_key(|step| (step.version, step.over.is_none(), step.from));
         Ok(Self { steps, nothing, known, unknown })
     }
 
-    /// The writes elsewhere whose versions lie, or may lie, strictly between.
+    /// Returns the remote writes whose versions may fall strictly between the bounds.
     fn between(&self, after: Option<Version>, before: Option<Version>) -> Vec<&'a Elsewhere> {
         use std::ops::Bound::{Excluded, Unbounded};
         let (low, high) = (after.map_or(Unbounded, Excluded), before.map_or(Unbounded, Excluded));
@@ -149,8 +146,8 @@ impl<'a> History<'a> {
         known.chain(self.unknown.iter().copied()).collect()
     }
 
-    /// Each write replaced what it says: the state before it, or a version merged in between, which
-    /// must then have been called before it.
+    /// Checks that each write replaced either the previous state or a version that could have been
+    /// merged just before it.
     fn check_predecessors(&mut self) -> Result<(), Violation> {
         for at in 0..self.steps.len() {
             let (earlier, later) = self.steps.split_at(at);
@@ -189,7 +186,7 @@ impl<'a> History<'a> {
         Ok(())
     }
 
-    /// The earliest instant of each step; fails if that is after its answer.
+    /// Computes each step's earliest instant. Fails if that is after its response.
     fn earliest(&self) -> Result<Vec<Duration>, Violation> {
         let mut earliest = Vec::new();
         let mut latest_call: Option<&Step> = None;
@@ -218,7 +215,8 @@ impl<'a> History<'a> {
         latest
     }
 
-    /// From when on the state can be nothing after step `at`; `None` if it surely has a value.
+    /// Returns the earliest time the key could be absent after step `at`, or `None` if it cannot
+    /// be.
     fn nothing_after(
         &self,
         at: usize,
@@ -238,15 +236,16 @@ impl<'a> History<'a> {
         let deletes = self.between(Some(step.version), next.map(|next| next.version));
         let called = deletes.iter().filter(|e| e.gone).map(|e| e.from).min()?;
         let until = latest.get(at + 1).copied().unwrap_or(Duration::MAX);
-        // not after the next step's latest instant: the delete may have had no effect
+        // Cap this at the next step, since the delete may have had no effect.
         let next = earliest.get(at + 1).copied().unwrap_or(Duration::MAX);
         (called <= until).then(|| called.min(next).max(earliest[at]))
     }
 
-    /// Each answer without a value fits where the state is nothing. Between two such places is a
-    /// run of steps with a value. Let each run end as early as its last step allows, and then begin
-    /// as late as its first step allows without moving that end. Neither choice constrains another
-    /// run, so an answer that falls into the run now would fall into it always.
+    /// Checks that every "not found" overlaps a time when the key could be absent.
+    ///
+    /// Each run of steps with a value is made as short as possible: it ends as early as it can,
+    /// then starts as late as it can. This does not constrain other runs, so a "not found" that
+    /// still falls inside one is a violation.
     fn check_absences(&self, earliest: &[Duration], latest: &[Duration]) -> Result<(), Violation> {
         let mut first = 0;
         for at in 0..self.steps.len() {

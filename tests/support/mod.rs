@@ -1,7 +1,5 @@
-//! What tests over real processes share: nodes and clusters, an HTTP client, the command line, a
-//! peer that misbehaves, and waiting.
-//!
-//! All of it uses the product from outside. The tests state the promises.
+//! Helpers for black-box tests: nodes, clusters, HTTP and command-line clients, misbehaving peers
+//! and fault injection.
 
 pub mod client;
 pub mod cluster;

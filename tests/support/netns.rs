@@ -1,10 +1,8 @@
-//! Network namespaces: each node of a cluster gets its own network, joined by a bridge. The kernel
-//! cuts the links and loses packets on them (nftables).
+//! Gives each node its own network namespace on a shared bridge, with nftables for packet loss.
 //!
-//! The whole test runs as root of new namespaces for network, mounts and processes (`unshare`),
-//! started by any user. So no name clashes with another test's, nothing is visible outside, and
-//! everything ends with the test, however that ends: when its first process ends, the kernel ends
-//! the others.
+//! The test runs as root in new network, mount and PID namespaces, which `unshare` can create
+//! without privileges. That isolates it from other tests, and the kernel kills all of its processes
+//! when it exits.
 
 use std::io::{Read, Write};
 use std::net::Ipv4Addr;
@@ -12,9 +10,9 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 
 use super::wait::{SOON, ensure, eventually};
 
-/// Set in a test binary that runs inside.
+/// Set when the test binary is running inside the namespaces.
 const INSIDE: &str = "KVS_TEST_INSIDE";
-/// The commands that must work inside. The shell names the first that fails.
+/// Probes for the required features. The shell reports the first one that fails.
 const NEEDED: &str = "set -e; ip link add hub type bridge; unshare --net true; \
     nsenter -t $$ -n true; mount -t tmpfs none /mnt; \
     echo 'table inet t { chain c { numgen random mod 10 < 1 drop; }; }' | nft -f -";
@@ -24,7 +22,7 @@ pub fn is_inside() -> bool {
     std::env::var_os(INSIDE).is_some()
 }
 
-/// `program` in new namespaces that end with it.
+/// Builds a command that runs `program` in new namespaces.
 fn unshared(program: &str) -> Command {
     let mut command = Command::new("unshare");
     if run(Command::new("id").arg("-u"), "").is_ok_and(|id| id.trim() != "0") {
@@ -35,19 +33,19 @@ fn unshared(program: &str) -> Command {
     command
 }
 
-/// Why this machine cannot make the namespaces; `None` if it can.
+/// Returns the reason why namespaces are unavailable, if they are.
 pub fn missing() -> Option<String> {
     run(unshared("sh").args(["-c", NEEDED]), "").err()
 }
 
-/// Runs the test `name` of this binary again, inside; returns its exit status and its output.
+/// Reruns the test `name` inside namespaces and returns its exit status and output.
 pub fn rerun(name: &str) -> (ExitStatus, String) {
     let binary = std::env::current_exe().expect("the path of this binary");
     let mut command = unshared(binary.to_str().expect("a path of text"));
     command.args(["--exact", name, "--nocapture", "--test-threads=1"]).env(INSIDE, "1");
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("unshare starts");
-    // open until the test ends: the inner process watches it, see `end_with_the_outside`
+    // Keep stdin open, because the child exits when it closes. See `end_with_the_outside`.
     let _alive = child.stdin.take();
     let (out, err) = (child.stdout.take(), child.stderr.take());
     let told = std::thread::scope(|scope| {
@@ -60,12 +58,12 @@ pub fn rerun(name: &str) -> (ExitStatus, String) {
 
 fn read_all(from: Option<impl Read>) -> String {
     let mut bytes = Vec::new();
-    // even incomplete output helps
+    // Even incomplete output helps.
     let _ = from.map(|mut from| from.read_to_end(&mut bytes));
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// Ends this process, and so everything inside, when the outer process ends.
+/// Exits when the parent test process does, which tears down the namespaces.
 pub fn end_with_the_outside() {
     std::thread::spawn(|| {
         let _ = std::io::stdin().read_to_end(&mut Vec::new());
@@ -73,12 +71,12 @@ pub fn end_with_the_outside() {
     });
 }
 
-/// Runs a command with `input`; the error is its output.
+/// Runs a command with `input`. On failure, returns its output as the error.
 fn run(command: &mut Command, input: &str) -> Result<String, String> {
     let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = piped.spawn().map_err(|e| format!("{:?}: {e}", piped.get_program()))?;
     let mut stdin = child.stdin.take();
-    // fails if the command ended without reading it
+    // The command may exit without reading its input.
     let _ = stdin.as_mut().map(|stdin| stdin.write_all(input.as_bytes()));
     drop(stdin);
     let ended = child.wait_with_output().map_err(|e| e.to_string())?;
@@ -89,21 +87,21 @@ fn run(command: &mut Command, input: &str) -> Result<String, String> {
     Err(format!("{:?} ({}): {said}", command.get_program(), ended.status))
 }
 
-/// Runs a line of shell; panics if it fails.
+/// Runs a shell command and panics if it fails.
 #[track_caller]
 pub fn must(line: &str) {
     run(Command::new("sh").args(["-e", "-c", line]), "").unwrap_or_else(|e| panic!("{line}: {e}"));
 }
 
-/// The networks of some nodes, each with one address.
+/// One network namespace per node.
 pub struct Networks {
-    /// Each holds a network namespace open until killed.
+    /// Processes that keep the namespaces alive.
     keepers: Vec<Child>,
 }
 
 impl Networks {
-    /// One network per address in `addresses`, on a bridge that this process reaches from `own` and
-    /// `faces`. All belong to one network of 256 addresses.
+    /// Creates a namespace for each of `addresses`, and assigns `own` and `faces` to the bridge.
+    /// All addresses must be in the same /24.
     pub async fn new(own: Ipv4Addr, addresses: &[Ipv4Addr], faces: &[Ipv4Addr]) -> Self {
         must("ip link set lo up; ip link add hub type bridge; ip link set hub up");
         must(&format!("ip addr add {own}/24 dev hub"));
@@ -137,7 +135,7 @@ impl Networks {
         ["nsenter", "-t", &pid, "-n"].map(str::to_owned).to_vec()
     }
 
-    /// Loses packets that enter network `at`: for each address the given fraction of its packets.
+    /// Drops the given fraction of packets from each source address as they enter network `at`.
     pub fn lose(&self, at: usize, losses: &[(Ipv4Addr, f64)]) {
         let rule = |(from, part): &(Ipv4Addr, f64)| match part {
             0.0 => String::new(),
@@ -147,7 +145,7 @@ impl Networks {
             }
         };
         let rules: String = losses.iter().map(rule).collect();
-        // nft replaces the table in one step; it must exist to be deleted
+        // Replace the table atomically. Declare it first so that the delete cannot fail.
         let script = format!(
             "table inet links\ndelete table inet links\ntable inet links {{ chain arriving {{\n\
              type filter hook input priority 0; policy accept;\n{rules}}}\n}}\n"
@@ -162,7 +160,7 @@ impl Networks {
 impl Drop for Networks {
     fn drop(&mut self) {
         for keeper in &mut self.keepers {
-            // fails if it has ended already
+            // The process may have exited already.
             let _ = keeper.kill();
             let _ = keeper.wait();
         }

@@ -16,7 +16,7 @@ use super::wait::{SOON, ensure, eventually};
 
 /// How much of a log to print when a test fails.
 const TAIL_LINES: usize = 60;
-/// How long an orderly stop may take when no request delays it.
+/// Timeout for a graceful shutdown with no requests in flight.
 const STOP_WAIT: Duration = Duration::from_secs(30);
 
 /// The files and the configuration of a node, running or not.
@@ -25,32 +25,32 @@ pub struct Place {
     pub name: String,
     pub dir: PathBuf,
     settings: toml::Table,
-    /// The directory of a development node, if this is one.
+    /// The directory for `--dev` mode, if enabled.
     develops: Option<PathBuf>,
     /// How to start the process.
     surroundings: Surroundings,
-    /// Words that make an error in its log acceptable.
+    /// Logged errors that contain any of these strings are expected.
     bears: Vec<&'static str>,
-    /// The authorities that clients trust, where it speaks HTTPS.
+    /// The CAs that clients trust, if HTTPS is enabled.
     trusted: Option<String>,
-    /// The token of its clients.
+    /// The token that clients send.
     token: Option<String>,
     /// Keeps the files until the last node of the site is dropped.
     _home: Arc<TempDir>,
 }
 
-/// The command before the process, and variables added to its environment.
+/// A wrapper command and extra environment variables for the process.
 #[derive(Clone, Default)]
 pub struct Surroundings {
-    /// A command that executes the one after it.
+    /// The wrapper, which runs the rest of its command line.
     pub through: Vec<String>,
     pub environment: Vec<(String, String)>,
-    /// Nobody reads the ready line: the log says it, too.
+    /// Detect readiness from the log instead of stdout.
     pub ready_in_log: bool,
 }
 
 impl Surroundings {
-    /// A shell command that ends with `"$@"`, the node's own command.
+    /// Wraps the node in a shell command, which must run it as `"$@"`.
     pub fn shell(line: &str) -> Self {
         let through = ["sh", "-c", line, "sh"].map(str::to_owned).to_vec();
         Self { through, ..Self::default() }
@@ -69,7 +69,7 @@ pub struct Node {
 }
 
 impl Place {
-    /// A place named `name` below `home`.
+    /// Creates a place called `name` under `home`.
     pub fn new(home: Arc<TempDir>, name: &str, settings: toml::Table) -> Self {
         let dir = home.path().join(name);
         fs::create_dir_all(&dir).expect("a directory");
@@ -96,17 +96,17 @@ impl Place {
         set(&mut self.settings, key, value);
     }
 
-    /// Turns it into a development node, with its directory below `dir`.
+    /// Runs the node in `--dev` mode with its data under `dir`.
     pub fn develop(&mut self, dir: &Path) {
         self.develops = Some(dir.to_owned());
     }
 
-    /// Lets clients of the node speak HTTPS, and trust the authorities in the file `ca`.
+    /// Makes clients use HTTPS and trust the CAs in the file `ca`.
     pub fn secure(&mut self, ca: String) {
         self.trusted = Some(ca);
     }
 
-    /// Gives clients of the node this token.
+    /// Makes clients send this token.
     pub fn guard(&mut self, token: &str) {
         self.token = Some(token.to_owned());
     }
@@ -127,7 +127,7 @@ impl Place {
         }
     }
 
-    /// Whether other nodes reach it at another address than it listens on.
+    /// Returns whether the advertised address differs from the listen address.
     fn advertises(&self, part: &str) -> bool {
         self.settings.get(part).is_some_and(|table| table.get("advertise").is_some())
     }
@@ -170,8 +170,8 @@ impl Place {
         command
     }
 
-    /// Starts a node that must fail, and returns its output. One that runs instead ends with the
-    /// exit status of `timeout`, 124.
+    /// Starts a node that is expected to fail and returns its output. If it keeps running,
+    /// `timeout` stops it with status 124.
     pub fn start_in_vain(&self) -> Ended {
         let serve = self.command();
         let mut command = command::clean("timeout");
@@ -180,7 +180,7 @@ impl Place {
         command::finish(command, b"")
     }
 
-    /// Starts the node and waits until it serves; with seeds, only until it listens.
+    /// Starts the node and waits until it is ready or, if it has seeds, until it is listening.
     pub async fn start(self) -> Node {
         let logged = fs::read(self.log_file()).map_or(0, |log| log.len());
         let out = self.dir.join("out");
@@ -245,7 +245,7 @@ impl Node {
         .await;
     }
 
-    /// Tries sessions until the node shows an error with `words` for the member `other`.
+    /// Keeps syncing until the node reports an error containing `words` for `other`.
     pub async fn cannot_sync_with(&self, other: &Self, words: &str) {
         let what = format!("{} says {words:?} of {}", self.place.name, other.place.name);
         eventually(SOON, &what, async || {
@@ -257,8 +257,7 @@ impl Node {
         .await;
     }
 
-    /// The addresses and the id that the node announced in `out`, or in its log after the first
-    /// `logged` bytes.
+    /// Reads the node's addresses and id from `out`, or from its log after offset `logged`.
     fn addresses(&mut self, out: &Path, logged: usize) -> Result<String, String> {
         if let Some(status) = self.child.try_wait().expect("its status") {
             panic!("{} ended instead of serving: {status}", self.place.name);
@@ -288,7 +287,7 @@ impl Node {
         self.client = self.new_client();
     }
 
-    /// A client that trusts the authorities, and has the token, of now.
+    /// Creates a client with the current CA bundle and token.
     pub fn new_client(&self) -> Client {
         let client = match &self.place.trusted {
             Some(ca) => Client::secure(self.http, &fs::read_to_string(ca).expect("an authority")),
@@ -304,7 +303,7 @@ impl Node {
         self.client.url()
     }
 
-    /// Sends a signal, named as for `kill`.
+    /// Sends a signal by name, such as `TERM`.
     pub fn signal(&self, name: &str) {
         let line = format!("kill -{name} {}", self.child.id());
         let status = Command::new("sh").args(["-c", &line]).status().expect("a shell");
@@ -319,7 +318,7 @@ impl Node {
         self.signal("CONT");
     }
 
-    /// Kills the process (SIGKILL) and waits for its end. The place remains.
+    /// Sends SIGKILL and waits for the process to exit. Its files are kept.
     pub fn kill(&mut self) {
         self.child.kill().expect("it is killed");
         self.child.wait().expect("it ends");
@@ -329,7 +328,7 @@ impl Node {
         self.child.try_wait().expect("its status").is_none()
     }
 
-    /// Waits for the end of the process and returns the exit status.
+    /// Waits for the process to exit and returns its status.
     pub async fn ended(&mut self, within: Duration) -> i32 {
         let what = format!("{} ends", self.place.name);
         let status = eventually(within, &what, async || {
@@ -339,14 +338,14 @@ impl Node {
         status.code().unwrap_or_else(|| panic!("{}: {status}", self.place.name))
     }
 
-    /// Stops the node in order (SIGTERM) and asserts exit status 0.
+    /// Sends SIGTERM and asserts that the node exits with status 0.
     pub async fn stop(&mut self) {
         self.signal("TERM");
         assert_eq!(self.ended(STOP_WAIT).await, 0, "an orderly stop");
     }
 
-    /// Starts the node again after it ended, with the same gossip and peer addresses. The HTTP port
-    /// changes, because a client's connection may occupy the old one.
+    /// Restarts a stopped node with the same gossip and peer addresses. The HTTP port changes,
+    /// because a client may have taken the old one.
     pub async fn restart(mut self) -> Self {
         assert!(self.child.try_wait().expect("its status").is_some(), "it still runs");
         self.check_log();
@@ -366,7 +365,7 @@ impl Node {
         self.restart().await
     }
 
-    /// The log of all its starts.
+    /// Returns the log, including earlier runs.
     pub fn log(&self) -> String {
         fs::read_to_string(self.place.log_file()).unwrap_or_default()
     }
@@ -386,8 +385,8 @@ impl Node {
         self.memory("VmHWM:")
     }
 
-    /// How far the peak rose above an earlier one, in bytes. The kernel counts memory in parts, so
-    /// that a later peak may be a few pages below an earlier one.
+    /// Returns the growth in peak memory, in bytes. Kernel accounting is approximate, so a later
+    /// peak can be slightly lower.
     pub fn memory_peak_above(&self, earlier: u64) -> u64 {
         self.memory_peak().saturating_sub(earlier)
     }
@@ -406,7 +405,7 @@ impl Node {
         kib.parse::<u64>().expect("a number") * 1024
     }
 
-    /// How many of its open files have a path that `counts`.
+    /// Counts the open files whose path satisfies `counts`.
     pub fn open_files(&self, counts: impl Fn(&str) -> bool) -> usize {
         let files = fs::read_dir(format!("/proc/{}/fd", self.child.id())).expect("its files");
         let paths = files.filter_map(|file| fs::read_link(file.ok()?.path()).ok());
@@ -448,7 +447,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // fails if the process has ended already
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
         if std::thread::panicking() {

@@ -1,8 +1,7 @@
-//! A peer that holds a real certificate of the cluster, with or without its secret, and sends
-//! arbitrary bytes.
+//! A fake peer that has a valid certificate and sends arbitrary bytes.
 //!
-//! It implements QUIC, the proof and the hello itself, because the product's endpoint cannot send
-//! truncated or oversized frames.
+//! It performs its own handshake, because the real endpoint cannot send truncated or oversized
+//! frames.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -32,7 +31,7 @@ const PUSH: u8 = 1;
 const SESSION: u8 = 2;
 const FRAME_BYTES_MAX: usize = 17 << 20;
 
-/// A connection to one node, after the exchange of hellos.
+/// A connection to a node.
 pub struct Peer {
     connection: Connection,
     _endpoint: Endpoint,
@@ -75,21 +74,20 @@ impl Peer {
         secret.peer_key().proof(Side::Dialer, &exported).into()
     }
 
-    /// Proves that it knows `secret`, and sends a hello with that name; returns the answer.
+    /// Sends a proof of `secret` and a hello from `name`, and returns the response.
     pub async fn says_hello(&self, secret: &Secret, name: &str) -> Option<Vec<u8>> {
         let member = Member { name: name.to_owned(), ..self.me.clone() };
         let hello = encode_member(&member).expect("a valid member");
         self.first_stream(secret, &framed(&hello)).await
     }
 
-    /// Proves that it knows `secret`, and sends `bytes` as the rest of the first stream; returns the
-    /// frame that answers, if any.
+    /// Sends a proof of `secret` followed by `bytes`, and returns the response frame, if any.
     pub async fn first_stream(&self, secret: &Secret, bytes: &[u8]) -> Option<Vec<u8>> {
         let (mut to, mut from) = self.connection.open_bi().await.ok()?;
         to.write_all(&self.proof(secret)).await.ok()?;
         from.read_exact(&mut [0; 32]).await.ok()?;
         to.write_all(bytes).await.ok()?;
-        // fails if the node has refused the connection already
+        // The node may have rejected the connection already.
         let _ = to.finish();
         read_frame(&mut from).await
     }
@@ -110,24 +108,24 @@ impl Peer {
         self.open_with(&[SESSION]).await
     }
 
-    /// Pushes records, and waits for the node's answer or the end of the stream.
+    /// Pushes records and waits for a response or the end of the stream.
     pub async fn push(&self, records: Vec<WireRecord>) {
         self.send_push(&push(records, Vec::new())).await;
     }
 
-    /// Sends one push; returns the answer, unless the node ends the stream.
+    /// Sends a push and returns the response, unless the node closes the stream.
     pub async fn send_push(&self, push: &Push) -> Option<PushAnswer> {
         let (mut to, mut from) = self.open_push().await;
         to.write_all(&framed(&wire::encode(push))).await.expect("it takes it");
         Some(wire::decode(&read_frame(&mut from).await?).expect("an answer to a push"))
     }
 
-    /// Sends `asks` on a new session stream until the node ends it, and returns the answers.
+    /// Sends `asks` on a new session stream and collects responses until the node closes it.
     pub async fn says(&self, asks: impl IntoIterator<Item = Ask>) -> Vec<SessionAnswer> {
         let (mut to, mut from) = self.open_session().await;
         let mut answers = Vec::new();
         for ask in asks {
-            // fails if the node has ended the stream; its last answer may still be there
+            // Even if the node has closed the stream, its last response may still be readable.
             let _ = to.write_all(&framed(&wire::encode(&ask))).await;
             let Some(frame) = read_frame(&mut from).await else { break };
             answers.push(wire::decode(&frame).expect("an answer of a session"));
@@ -135,8 +133,8 @@ impl Peer {
         answers
     }
 
-    /// Opens a session as a node that has seen nothing, sends `requests`, and returns the answers.
-    /// The node must have seen a write.
+    /// Opens a session with an empty context, sends `requests` and returns the responses. The node
+    /// must have at least one write.
     pub async fn ask(&self, requests: &[Request]) -> Vec<Response> {
         let asks = opening(Timestamp::ZERO).into_iter().chain([Ask::Runs(Vec::new())]);
         let answers = self.says(asks.chain(requests.iter().cloned().map(Ask::Compare))).await;
@@ -153,12 +151,12 @@ impl Peer {
         timeout(WAIT, self.connection.closed()).await.expect("it is closed").to_string()
     }
 
-    /// Sends `bytes` on as many streams as the node allows, until it closes the connection; returns
-    /// all that came back: what the streams and the close carried.
+    /// Sends `bytes` on new streams until the node disconnects. Returns everything received,
+    /// including the close reason.
     pub async fn pesters(&self, bytes: &[u8]) -> Vec<u8> {
         let mut came = Vec::new();
         while let Ok((mut to, mut from)) = self.connection.open_bi().await {
-            // the node may close the connection at any time
+            // The node may close the connection at any time.
             let _ = to.write_all(bytes).await;
             let _ = to.finish();
             came.extend(from.read_to_end(FRAME_BYTES_MAX).await.unwrap_or_default());
@@ -169,7 +167,6 @@ impl Peer {
         came
     }
 
-    /// Whether the connection is still open.
     pub fn is_open(&self) -> bool {
         self.connection.close_reason().is_none()
     }
@@ -180,7 +177,7 @@ pub fn opening(high: Timestamp) -> [Ask; 2] {
     [Ask::Open(Clock::system().now()), Ask::Sums(high, Context::default().sums())]
 }
 
-/// A push of the records `whole`, which replaced the writes `replaced`.
+/// Builds a push of the records in `whole`, which supersede the dots in `replaced`.
 pub fn push(whole: Vec<WireRecord>, replaced: Vec<Dot>) -> Push {
     Push::Records { now: Clock::system().now(), whole, touched: Vec::new(), replaced }
 }
@@ -217,13 +214,13 @@ fn stranger(name: &str) -> Member {
     }
 }
 
-/// The secret of the nodes of `site`.
+/// Reads the site's cluster secret.
 pub fn secret(site: &Site) -> Secret {
     let text = fs::read_to_string(site.file("secret")).expect("the secret is there");
     Secret::parse(&text).expect("a secret")
 }
 
-/// `bytes` as a frame that is not packed.
+/// Wraps `bytes` in an uncompressed frame.
 pub fn framed(bytes: &[u8]) -> Vec<u8> {
     let length = u32::try_from(bytes.len()).expect("a short frame").to_le_bytes();
     [&length, &length, bytes].concat()

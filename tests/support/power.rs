@@ -1,7 +1,7 @@
-//! Losses of power: takes the unsynced writes of a killed process off its disk.
+//! Simulates power loss by truncating a killed process's files to their synced length.
 //!
-//! A preloaded library (`LD_PRELOAD`) records the syncs. The model is mild: directories are durable
-//! immediately, and synced bytes never change.
+//! An `LD_PRELOAD` library records the syncs. The model is optimistic: directory changes are
+//! durable immediately, and synced bytes are never corrupted.
 
 use std::collections::HashMap;
 use std::fs::{self, OpenOptions};
@@ -9,17 +9,17 @@ use std::path::{Path, PathBuf};
 
 use super::preload;
 
-/// The record of what one node has synced, over all its starts.
+/// Tracks one node's syncs across restarts.
 pub struct Power {
     log: PathBuf,
     pub environment: Vec<(String, String)>,
 }
 
 impl Power {
-    /// Keeps the record in `dir`.
+    /// Stores the sync log in `dir`.
     ///
     /// # Errors
-    /// When the library cannot be built.
+    /// If the library cannot be built.
     pub fn new(dir: &Path) -> Result<Self, String> {
         let library = preload::build(dir, "power.c")?;
         let log = dir.join("power.log");
@@ -31,8 +31,7 @@ impl Power {
         Ok(Self { log, environment })
     }
 
-    /// Cuts every file in `dir` to its synced length; returns the number of bytes lost. Kill the
-    /// node first.
+    /// Truncates the files in `dir` and returns the number of bytes lost. Kill the node first.
     pub fn cut(&self, dir: &Path) -> u64 {
         let synced = self.synced();
         let dir = dir.canonicalize().expect("the directory is there");
@@ -41,7 +40,7 @@ impl Power {
             let path = entry.expect("it can be read").path();
             let length = path.metadata().expect("it is there").len();
             let kept = synced.get(&path).copied().unwrap_or_default();
-            // the log for people is not data
+            // Skip RocksDB's info log.
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             if path.is_file() && length > kept && !name.starts_with("LOG") {
                 let file = OpenOptions::new().write(true).open(&path).expect("it is ours");

@@ -1,10 +1,8 @@
-//! A proxy for datagrams between nodes. On each directed link it can delay, repeat, reorder,
-//! throttle, lose and cut.
+//! A UDP proxy that can delay, duplicate, reorder, throttle and drop traffic on each directed link.
 //!
-//! A node has a *home*, the address that it listens on, and a *face*, the address that it
-//! advertises. The proxy listens on the faces. A datagram from the home of `i` to the face of `j`
-//! belongs to the link from `i` to `j`; the proxy sends it to the home of `j` from the face of `i`,
-//! so that `j` recognizes the sender and answers through the proxy.
+//! Each node listens on its *home* address and advertises its *face*, where the proxy listens. When
+//! `i` sends to the face of `j`, the proxy forwards the datagram from the face of `i` to the home
+//! of `j`. That way `j` recognises the sender and replies through the proxy.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,21 +15,21 @@ use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-/// Larger than every datagram of the product.
+/// Larger than any datagram that a node sends.
 const DATAGRAM_BYTES_MAX: usize = 65_536;
-/// How long a throttled link queues; it loses the excess, as a router does.
+/// A throttled link drops packets that would queue for longer than this.
 const QUEUE_MAX: Duration = Duration::from_millis(500);
 
-/// What happens to the datagrams from one node to another.
+/// The faults on one directed link.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Link {
-    /// The fraction to lose, 0 to 1.
+    /// The fraction to drop, from 0 to 1.
     pub loss: f64,
     /// The fraction to deliver twice.
     pub twice: f64,
-    /// The maximum of each datagram's random delay, which also reorders them.
+    /// Maximum random delay. Varying delays also reorder datagrams.
     pub delay_max: Duration,
-    /// The bytes per second that pass, if limited.
+    /// The bandwidth limit, if any.
     pub bytes_per_second: Option<u32>,
 }
 
@@ -43,7 +41,7 @@ pub struct Addresses {
 }
 
 impl Addresses {
-    /// Addresses for `count` nodes, with these first three bytes.
+    /// Allocates addresses for `count` nodes in the given /24.
     pub fn new([a, b, c]: [u8; 3], count: u8) -> Self {
         let address = |last| Ipv4Addr::new(a, b, c, last);
         Self {
@@ -53,7 +51,7 @@ impl Addresses {
     }
 }
 
-/// All links of a cluster. Dropping it ends the traffic.
+/// Forwards traffic until it is dropped.
 pub struct Proxy {
     board: Arc<Mutex<Board>>,
     _tasks: JoinSet<()>,
@@ -61,7 +59,7 @@ pub struct Proxy {
 
 struct Board {
     links: Vec<Vec<Link>>,
-    /// When each throttled link will have sent its queue.
+    /// When each throttled link's queue will be empty.
     free_at: Vec<Vec<Instant>>,
     rng: StdRng,
 }
@@ -96,7 +94,7 @@ impl Proxy {
 }
 
 impl Board {
-    /// When the copies of a datagram arrive at the other end.
+    /// Returns the arrival time of each copy of a datagram.
     fn fate(&mut self, from: usize, to: usize, bytes: usize) -> Vec<Instant> {
         let (link, now) = (self.links[from][to], Instant::now());
         if link.loss > 0.0 && self.rng.random_bool(link.loss) {
@@ -138,14 +136,14 @@ impl Gate {
         let mut answers = JoinSet::new();
         let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
         loop {
-            // an error here belongs to an earlier datagram
+            // Errors here refer to an earlier datagram, so ignore them.
             let Ok((length, source)) = self.face.recv_from(&mut buffer).await else { continue };
             let sender =
                 self.addresses.homes.iter().position(|home| IpAddr::V4(*home) == source.ip());
-            // the sender is no node: drop it
+            // Drop datagrams from unknown senders.
             let Some(from) = sender else { continue };
             if ways[from].is_none() {
-                // without a socket the datagram is lost
+                // Drop the datagram if we cannot open a socket.
                 let Ok(way) = self.way(from, source).await else { continue };
                 answers.spawn(self.answers(from, &way, board.clone()));
                 ways[from] = Some(way);
@@ -165,7 +163,7 @@ impl Gate {
         Ok(Way { on: Arc::new(on), back: Arc::new(Mutex::new(source)) })
     }
 
-    /// Forwards answers to the sender's latest port.
+    /// Forwards replies to the sender's latest port.
     fn answers(
         &self,
         from: usize,
@@ -177,7 +175,7 @@ impl Gate {
         async move {
             let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
             loop {
-                // an error here belongs to an earlier datagram
+                // Errors here refer to an earlier datagram, so ignore them.
                 let Ok(length) = on.recv(&mut buffer).await else { continue };
                 let target = *back.lock().unwrap_or_else(PoisonError::into_inner);
                 let face = face.clone();
@@ -188,7 +186,7 @@ impl Gate {
     }
 }
 
-/// Sends a datagram when and as often as the link says.
+/// Sends a datagram, applying the link's faults.
 fn carry(
     board: &Mutex<Board>,
     (from, to): (usize, usize),

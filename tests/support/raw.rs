@@ -1,4 +1,4 @@
-//! HTTP byte by byte, for requests that no client library sends.
+//! Raw HTTP, for requests that a client library would not send.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -25,13 +25,13 @@ pub async fn ask(to: SocketAddr, method: &str, path: &str) -> Answer {
     exchange(to, head(method, path, &[]).as_bytes()).await
 }
 
-/// The head of a request that asks to close the connection.
+/// Formats request headers with `Connection: close`.
 pub fn head(method: &str, path: &str, headers: &[&str]) -> String {
     let headers: String = headers.iter().map(|header| format!("{header}\r\n")).collect();
     format!("{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{headers}\r\n")
 }
 
-/// A request of HTTP/1.1 as a client sends it that keeps its connection.
+/// Formats a keep-alive HTTP/1.1 request.
 pub fn kept(method: &str, path: &str, headers: &[&str], body: &str) -> String {
     let headers: String = headers.iter().map(|header| format!("{header}\r\n")).collect();
     let length = body.len();
@@ -41,13 +41,13 @@ pub fn kept(method: &str, path: &str, headers: &[&str], body: &str) -> String {
     )
 }
 
-/// Sends `request` on an open connection and reads one answer, which must have a length.
+/// Sends `request` and reads one response, which must have a `Content-Length`.
 pub async fn ask_on(stream: &mut TcpStream, request: &str) -> Answer {
     stream.write_all(request.as_bytes()).await.expect("the node takes it");
     read_one(stream).await
 }
 
-/// Reads one answer, which must have a length.
+/// Reads one response, which must have a `Content-Length`.
 pub async fn read_one(stream: &mut TcpStream) -> Answer {
     let mut bytes = Vec::new();
     let reading = async {
@@ -67,7 +67,7 @@ pub async fn read_one(stream: &mut TcpStream) -> Answer {
     timeout(WAIT, reading).await.expect("an answer")
 }
 
-/// Reads until the connection ends; the bytes, and whether it ended by a reset.
+/// Reads until the connection closes. Also returns whether it was reset.
 pub async fn read_to_end(stream: &mut TcpStream) -> (Vec<u8>, bool) {
     let mut bytes = Vec::new();
     let reading = async {
@@ -91,7 +91,6 @@ pub async fn read_all(stream: &mut TcpStream) -> Vec<u8> {
     bytes
 }
 
-/// Parses one answer.
 #[track_caller]
 pub fn parse(bytes: &[u8]) -> Answer {
     let end = bytes.windows(4).position(|window| window == b"\r\n\r\n");

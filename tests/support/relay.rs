@@ -1,5 +1,5 @@
-//! A relay for datagrams to one address, which can be closed and opened. A node advertises it, so
-//! that others reach the node only through it.
+//! A UDP relay that can be switched off. A node advertises the relay's address so that tests can
+//! make it unreachable.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,12 +9,11 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 
-/// Larger than every datagram of the product.
+/// Larger than any datagram that a node sends.
 const DATAGRAM_BYTES_MAX: usize = 65_536;
 
-/// Dropping it ends the traffic.
+/// Forwards traffic until it is dropped.
 pub struct Relay {
-    /// Where it listens.
     pub address: SocketAddr,
     open: Arc<AtomicBool>,
     _tasks: JoinSet<()>,
@@ -31,19 +30,19 @@ impl Relay {
         Self { address, open, _tasks: tasks }
     }
 
-    /// Loses all datagrams from now on, or lets them pass.
+    /// Starts or stops forwarding.
     pub fn set_open(&self, open: bool) {
         self.open.store(open, SeqCst);
     }
 }
 
-/// Passes on what clients send, each through a socket of its own, and what comes back.
+/// Forwards datagrams in both directions, using one upstream socket per client.
 async fn carry(face: Arc<UdpSocket>, target: SocketAddr, open: Arc<AtomicBool>) {
     let mut clients: BTreeMap<SocketAddr, Arc<UdpSocket>> = BTreeMap::new();
     let mut answers = JoinSet::new();
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
     loop {
-        // an error here belongs to an earlier datagram
+        // Errors here refer to an earlier datagram, so ignore them.
         let Ok((length, client)) = face.recv_from(&mut buffer).await else { continue };
         let on = if let Some(on) = clients.get(&client) {
             on.clone()
@@ -77,7 +76,7 @@ async fn bring_back(
 
 /// A port of the loopback interface that was free a moment ago.
 pub fn free_port() -> SocketAddr {
-    // some serve TCP there, some UDP
+    // Callers may need the port for either TCP or UDP.
     let free = std::iter::repeat_with(|| {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         listener.local_addr().expect("an address")

@@ -1,5 +1,4 @@
-//! A skewed wall clock for one node: a library that the test builds and preloads (`LD_PRELOAD`),
-//! and a file with the skew.
+//! Skews a node's wall clock with an `LD_PRELOAD` library that reads the offset from a file.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -12,7 +11,6 @@ pub struct Skew {
     library: PathBuf,
 }
 
-/// The clock of one node.
 pub struct SkewedClock {
     file: fs::File,
     pub environment: Vec<(String, String)>,
@@ -27,7 +25,7 @@ impl Skew {
         Ok(Self { library: preload::build(dir, "skew.c")? })
     }
 
-    /// A clock without skew that reads its skew from the file `name`.
+    /// Creates a clock controlled by the file `name`, initially with no skew.
     pub fn clock(&self, name: &Path) -> SkewedClock {
         fs::write(name, [0; 8]).expect("a file for a clock");
         let file = fs::OpenOptions::new().write(true).open(name).expect("it is there");
@@ -43,7 +41,7 @@ impl Skew {
 impl SkewedClock {
     /// Sets the skew, effective immediately.
     pub fn set(&self, millis: i64) {
-        // one write of eight bytes, so that a reader never sees a mixture
+        // Use a single write so that the reader never sees a torn value.
         self.file.write_all_at(&millis.to_ne_bytes(), 0).expect("the clock is set");
     }
 }

@@ -1,16 +1,16 @@
-//! Waiting for conditions, never for a guessed time.
+//! Polling helpers, so that tests need no fixed sleeps.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-/// Long enough for everything that the product does unasked, on a busy machine.
+/// Long enough for any background task to run, even on a busy machine.
 pub const SOON: Duration = Duration::from_secs(60);
 /// How often to check a condition.
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
-/// Waits until `condition` holds and returns its value. Panics after `within` with `what` and the
-/// last reason why it did not hold.
+/// Polls `condition` until it succeeds and returns its value. After `within`, panics with `what`
+/// and the last error.
 pub async fn eventually<T>(
     within: Duration,
     what: &str,
@@ -29,12 +29,12 @@ pub async fn eventually<T>(
     }
 }
 
-/// A condition and the reason why it does not hold.
+/// Returns `reason` as an error unless the condition is true.
 pub fn ensure(holds: bool, reason: impl FnOnce() -> String) -> Result<(), String> {
     if holds { Ok(()) } else { Err(reason()) }
 }
 
-/// The factor by which tests run longer than usual, from `KVS_TEST_SCALE`; 1 without it.
+/// Returns the `KVS_TEST_SCALE` multiplier for test length (default 1).
 pub fn scale() -> usize {
     let given = std::env::var("KVS_TEST_SCALE").ok();
     given.map_or(1, |text| text.parse().expect("KVS_TEST_SCALE is a whole number"))

@@ -1,4 +1,4 @@
-//! Which module may import which, which crate stays where, and no cycles.
+//! Restrictions on imports between modules and on where external crates are used.
 
 use super::*;
 

@@ -1,9 +1,8 @@
-//! The rules of the house, as an ordinary test: imports between modules, fences around crates,
-//! sizes, and the content of the repository. A violation is reported with file, line and rule.
+//! Enforces the project's rules on imports, crate usage, sizes and repository contents. Violations
+//! are reported with their file and line.
 //!
-//! Each rule must first catch a bad sample, so that no rule silently stops working. The tests read
-//! files only and know nothing of what the code does. This file reads the sources; the rules are in
-//! the files beside it, by subject.
+//! Each rule is first run on a bad sample so that it cannot silently stop working. The checks are
+//! purely textual. This file loads the sources, and the sibling files contain the rules.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -17,13 +16,12 @@ mod repository;
 mod shape;
 mod sizes;
 
-/// Lines of a function. Arms of a `match` that take one line are not counted.
+/// Maximum function length, not counting one-line `match` arms.
 const FUNCTION_LINES_MAX: usize = 120;
-/// Lines of a file without its tests: from the first number on it is reported, beyond the second it
-/// fails.
+/// The file lengths, excluding tests, that trigger a warning and a failure.
 const FILE_LINES: (usize, usize) = (600, 1000);
 
-/// The modules, and the others that each may import. `model <- proto <- shells <- node <- cli`.
+/// The allowed imports of each module: `model <- proto <- shells <- node <- cli`.
 const DIRECTION: [(&str, &[&str]); 13] = [
     ("model", &[]),
     ("clock", &["model"]),
@@ -71,7 +69,7 @@ const DIRECTION: [(&str, &[&str]); 13] = [
     ),
 ];
 
-/// Code paths that only files with these path prefixes may use, and the reason for the message.
+/// Restricted paths, the files that may use them, and the reason to print.
 const FENCES: [(&[&str], &[&str], &str); 8] = [
     (
         &["axum::", "hyper::", "hyper_util::", "tower::", "tower_http::"],
@@ -121,7 +119,7 @@ const TOP_LEVEL: [&str; 10] = [
 
 // --- reading -------------------------------------------------------------------------------------
 
-/// A Rust file: its text, the same with comments and literals blanked, and which lines are tests.
+/// A Rust file, with a copy that has comments and literals blanked out, and its test spans.
 struct Source {
     path: String,
     text: String,
@@ -143,7 +141,7 @@ impl Source {
         Self { path: path.to_owned(), text: text.to_owned(), code, test_lines }
     }
 
-    /// The line, from zero, of a position in `code`.
+    /// Returns the zero-based line of an offset in `code`.
     fn line(&self, at: usize) -> usize {
         self.code[..at].matches('\n').count()
     }
@@ -152,7 +150,7 @@ impl Source {
         self.test_lines[self.line(at)]
     }
 
-    /// The module below `src/` that the file belongs to.
+    /// Returns the file's top-level module.
     fn module(&self) -> Option<&str> {
         let rest = self.path.strip_prefix("src/")?;
         rest.split('/').next().map(|name| name.trim_end_matches(".rs"))
@@ -167,7 +165,7 @@ impl Source {
     }
 }
 
-/// Replaces comments and the content of string and character literals by spaces; keeps lines.
+/// Replaces comments and the contents of literals with spaces, preserving line breaks.
 fn blank(text: &str) -> String {
     let bytes = text.as_bytes();
     let mut out = Vec::with_capacity(bytes.len());
@@ -207,7 +205,7 @@ fn skip_literal(bytes: &[u8], at: usize) -> usize {
     if rest[0] == b'"' {
         return skip_quoted(bytes, at, b'"');
     }
-    // a character, not a lifetime: closed after one character or an escape
+    // Unlike a lifetime, a character literal closes after one character or escape.
     if rest[0] == b'\'' && (rest.get(1) == Some(&b'\\') || closes_as_char(rest)) {
         return skip_quoted(bytes, at, b'\'');
     }
@@ -244,8 +242,8 @@ fn skip_block_comment(bytes: &[u8], at: usize) -> usize {
     end
 }
 
-/// The position after the brace that closes the first one at or after `at`; `None` when a `;` comes
-/// first, outside of parentheses and brackets.
+/// Returns the offset just past the first braced block at or after `at`, or `None` if a top-level
+/// `;` comes first.
 fn block_end(code: &str, at: usize) -> Option<usize> {
     let (mut braces, mut inner) = (0usize, 0usize);
     for (offset, c) in code[at..].char_indices() {
@@ -285,14 +283,13 @@ fn places<'a>(code: &'a str, path: &'a str) -> impl Iterator<Item = usize> + 'a 
     })
 }
 
-/// The directory in which cargo runs the tests. Not the one in which it compiled them: clones may
-/// share a target directory.
+/// Returns the package root at run time. The compile-time path may belong to another clone that
+/// shares the target directory.
 fn root() -> PathBuf {
     PathBuf::from(std::env::var("CARGO_MANIFEST_DIR").expect("cargo runs this"))
 }
 
-/// The files of the repository that git does not ignore, as paths from its root; without git, all
-/// files.
+/// Lists the repository's files relative to its root, excluding ignored ones if git is available.
 fn repository_files() -> Vec<String> {
     let listed = Command::new("git")
         .args(["-c", "safe.directory=*", "ls-files", "--cached", "--others", "--exclude-standard"])
@@ -329,7 +326,8 @@ fn sources() -> Vec<Source> {
     found
 }
 
-/// Checks every file, after showing that the rule catches `bad`, given as (path, text).
+/// Checks that the rule rejects the `bad` samples and accepts the `good` ones, then runs it on
+/// every file. Samples are (path, text) pairs.
 fn enforce(rule: impl Fn(&Source) -> Vec<String>, bad: &[(&str, &str)], good: &[(&str, &str)]) {
     for (path, text) in bad {
         assert!(!rule(&Source::new(path, text)).is_empty(), "the rule overlooks: {path}: {text}");

@@ -1,11 +1,11 @@
-//! A name that a top-level module exports has one meaning in the whole crate.
+//! Type names exported by top-level modules must be unique across the crate.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
 
-/// The types that the root of a top-level module exports: what it defines itself, and what it shows
-/// of its children. What it passes on from another module keeps the meaning that it has there.
+/// Returns the types that a top-level module defines or re-exports from its children. Re-exports
+/// from other modules do not count.
 fn exported_types(source: &Source) -> BTreeSet<String> {
     let is_root = source.path.starts_with("src/") && source.is_module_root();
     if !is_root || source.path.matches('/').count() > 2 || source.module() == Some("cli") {
@@ -31,7 +31,7 @@ fn exported_types(source: &Source) -> BTreeSet<String> {
     found
 }
 
-/// The names that more than one top-level module exports, each with these modules.
+/// Returns each name that several top-level modules export, along with those modules.
 fn repeated_names(sources: &[Source]) -> Vec<String> {
     let mut places: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for source in sources {

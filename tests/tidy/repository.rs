@@ -1,4 +1,4 @@
-//! The content of the repository, and documents that must keep up with the code.
+//! Checks the repository's contents and that the documentation keeps up with the code.
 
 use super::*;
 
@@ -19,7 +19,7 @@ fn the_top_level_holds_only_the_agreed_names() {
 /// Finds forbidden lines in a tracked file. The patterns are concatenated so that this file does
 /// not match them.
 fn check_content(path: &str, text: &str) -> Vec<String> {
-    // a whole line: a mention of the marker in code is no key
+    // Match whole lines only, since code may mention the marker.
     let key = |line: &str| {
         let line = line.trim();
         line.starts_with("-----BEGIN ") && line.ends_with(concat!("PRIVATE", " KEY-----"))

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
 
-/// How many modules may name their file by `#[path]`. May only fall.
+/// Maximum number of `#[path]` attributes. Never raise this.
 const PATH_ATTRIBUTES_MAX: usize = 25;
-/// How many import cycles there may be. May only fall.
+/// Maximum number of import cycles. Never raise this.
 const CIRCLES_MAX: usize = 0;
 
-/// Files `x.rs` beside a directory `x/`.
+/// Finds files `x.rs` that have a sibling directory `x/`.
 fn mixed_styles(paths: &[String]) -> Vec<String> {
     let beside = |path: &&String| {
         let dir = format!("{}/", path.trim_end_matches(".rs"));
@@ -46,9 +46,8 @@ fn module_path(path: &str) -> String {
     inner.replace('/', "::")
 }
 
-/// The modules that a file names with `crate::` or `super::`, cut to those that exist. A `mod.rs`
-/// names its children to declare and re-export them: that is no import. Nor is a name that a child
-/// takes from its own `mod.rs`.
+/// Returns the modules that a file imports through `crate::` or `super::`. References between a
+/// `mod.rs` and its own children do not count.
 fn imported(source: &Source, modules: &BTreeSet<String>) -> BTreeSet<String> {
     let own = module_path(&source.path);
     let parent = own.rsplit_once("::").map_or("", |(parent, _)| parent).to_owned();
@@ -113,7 +112,7 @@ fn paths_after(code: &str, start: &str) -> Vec<(usize, String)> {
     found
 }
 
-/// The cycles of a graph: its strongly connected components of more than one file, as text.
+/// Describes the graph's cycles: its strongly connected components with more than one file.
 fn circles(edges: &BTreeMap<String, BTreeSet<String>>) -> Vec<String> {
     let reaches = |from: &String| {
         let (mut seen, mut next) = (BTreeSet::new(), vec![from]);

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Whether a line is an arm of a `match`, whole.
+/// Returns whether the line is a complete `match` arm.
 fn is_short_arm(line: &str) -> bool {
     let line = line.trim();
     line.contains(" => ") && line.ends_with(',')

@@ -1,4 +1,4 @@
-//! The clients: each speaks one protocol, by hand, and no more of it than is measured.
+//! Minimal hand-written clients for each protocol.
 
 use std::fmt::Write as _;
 
@@ -12,18 +12,18 @@ use super::VALUE_BYTES;
 use super::line::Line;
 use super::servers::{Protocol, Server};
 
-/// The bucket of NATS. It keeps as many versions of a key as kvs does.
+/// A NATS bucket that keeps as many versions per key as kvs does.
 const BUCKET: &str = r#"{"name":"KV_b","subjects":["$KV.b.>"],"max_msgs_per_subject":9,
     "storage":"file","allow_direct":true,"allow_rollup_hdrs":true,"discard":"new"}"#;
-/// Replaces a value if it is the expected one. Returns what the key has then.
+/// A compare-and-swap script that returns the resulting value.
 const REDIS_SWAP: &str = "local now = redis.call('GET', KEYS[1]) \
     if now and now ~= ARGV[1] then return now end \
     redis.call('SET', KEYS[1], ARGV[2]) return ARGV[2]";
 
-/// The version that a client saw last, as its server names it; empty before the first one.
+/// The last version a client saw, in the server's format. Initially empty.
 pub type Seen = String;
 
-/// A connection, and what it speaks.
+/// A connection using one of the protocols.
 pub enum Speaker {
     Http(Line),
     Redis(Text),
@@ -31,12 +31,12 @@ pub enum Speaker {
     Etcd(SendRequest<Bytes>),
 }
 
-/// A connection of a protocol of lines.
+/// A connection using a line-based protocol.
 pub struct Text {
     stream: TcpStream,
     request: Vec<u8>,
     answer: Vec<u8>,
-    /// Tells the writes of this client from those of others.
+    /// Makes this client's values unique.
     client: u32,
     writes: u32,
 }
@@ -46,7 +46,7 @@ fn value() -> &'static str {
     std::str::from_utf8(&VALUE).expect("a text")
 }
 
-/// Makes the bucket of a NATS server.
+/// Creates the NATS bucket.
 pub async fn make_bucket(server: &Server) {
     let Speaker::Nats(mut text) = Speaker::open(server, 0).await else {
         unreachable!("the server speaks another protocol")
@@ -121,8 +121,7 @@ impl Speaker {
         true
     }
 
-    /// Puts a value if `seen` is still the version of the key, and learns the present one. Returns
-    /// whether it was put.
+    /// Swaps the value if its version is `seen`, then updates `seen`. Returns whether it succeeded.
     pub async fn swap(&mut self, key: &str, seen: &mut Seen) -> bool {
         match self {
             Self::Http(line) => {
@@ -166,8 +165,7 @@ impl Speaker {
         }
     }
 
-    /// Adds one to a number. Where that takes a read and a swap, this is the swap; returns whether
-    /// it was done.
+    /// Increments a counter, or swaps if the server has no increment. Returns whether it succeeded.
     pub async fn increment(&mut self, key: &str, seen: &mut Seen) -> bool {
         let Self::Http(line) = self else { return self.swap(key, seen).await };
         let add = r#"[{"op":"increment","path":""}]"#;
@@ -180,7 +178,7 @@ impl Speaker {
         true
     }
 
-    /// Waits for a lock, and gives it back. Where no request waits, this is a swap.
+    /// Acquires and releases a lock, or swaps if the server has no blocking requests.
     pub async fn lock(&mut self, key: &str, seen: &mut Seen) -> bool {
         let Self::Http(line) = self else { return self.swap(key, seen).await };
         let take = put(&format!("{key}?wait=30s"), "if-none-match: *\r\n", "held");
@@ -191,7 +189,7 @@ impl Speaker {
     }
 }
 
-/// Keys of NATS are divided by points.
+/// NATS separates key segments with dots.
 fn subject(key: &str) -> String {
     key.replace('/', ".")
 }
@@ -203,7 +201,7 @@ fn put(key: &str, headers: &str, value: &str) -> Vec<u8> {
 }
 
 impl Text {
-    /// Reads on until `parse` finds an answer.
+    /// Reads until `parse` finds a complete response.
     async fn until<T>(&mut self, parse: impl Fn(&[u8]) -> Option<T>) -> T {
         loop {
             if let Some(found) = parse(&self.answer) {
@@ -236,7 +234,7 @@ impl Text {
         .await
     }
 
-    /// Publishes `body`, and gives the answer with its headers.
+    /// Publishes `body` and returns the reply with its headers.
     async fn ask_nats(&mut self, subject: &str, headers: &str, body: &str) -> String {
         let (client, size, all) = (self.client, headers.len(), headers.len() + body.len());
         let head = match size {
@@ -250,7 +248,7 @@ impl Text {
         self.stream.write_all(&self.request).await.expect("the server reads");
         self.until(|answer| {
             let text = std::str::from_utf8(answer).expect("a text");
-            // the server asks now and then whether the client lives
+            // Skip the server's keep-alive pings.
             let text = text.strip_prefix("PING\r\n").unwrap_or(text);
             let (head, rest) = text.split_once("\r\n")?;
             let length = head.rsplit(' ').next()?.parse::<usize>();
@@ -261,13 +259,13 @@ impl Text {
     }
 }
 
-/// A field of bytes in a message of Protocol Buffers.
+/// Encodes a length-delimited protobuf field.
 fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
     let length = u8::try_from(bytes.len()).ok().filter(|length| *length < 128);
     [&[number << 3 | 2, length.expect("a length of one byte")], bytes].concat()
 }
 
-/// Calls a method of etcd's key-value service (gRPC); gives the length of the answer.
+/// Calls etcd's gRPC key-value service and returns the response length.
 async fn ask_etcd(send: &mut SendRequest<Bytes>, method: &str, message: &[u8]) -> usize {
     let request = Request::post(format!("http://127.0.0.1/etcdserverpb.KV/{method}"))
         .header("content-type", "application/grpc")
@@ -284,7 +282,7 @@ async fn ask_etcd(send: &mut SendRequest<Bytes>, method: &str, message: &[u8]) -
     while let Some(part) = body.data().await {
         let part = part.expect("an answer");
         read += part.len();
-        // fails if the stream has ended
+        // The stream may have ended already.
         let _ = body.flow_control().release_capacity(part.len());
     }
     let trailers = body.trailers().await.expect("trailers");

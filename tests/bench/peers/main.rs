@@ -1,16 +1,16 @@
-//! kvs beside the stores that one would take instead, and beside an HTTP server with nothing behind
-//! it: all in one run, in turns, on one machine.
+//! Compares kvs with Redis, NATS, etcd and a bare HTTP server, alternating between them.
 //!
-//! `cargo bench --bench peers` measures release builds. It takes Redis, NATS and etcd from the
-//! `PATH` (Debian's `redis-server`, `nats-server`, `etcd-server`) and says which are missing.
-//! `KVS_BENCH_SECONDS` (2) sets the time for each rate, `KVS_BENCH_ROUNDS` (5) how often each takes
-//! its turn: the table shows medians, and how far the rounds lay apart. `KVS_BENCH_CLIENTS` (64)
-//! sets the connections, `KVS_BENCH_KEYS` (100000) the keys, `KVS_BENCH_MANY` (1000000) the keys of
-//! a second reading. It asserts nothing: machines are shared and noisy.
+//! `cargo bench --bench peers` looks for the servers on the `PATH` (Debian packages `redis-server`,
+//! `nats-server` and `etcd-server`) and reports any that are missing.
 //!
-//! Redis syncs its log for every write (`appendfsync always`), as kvs and etcd do; NATS syncs every
-//! two minutes. Redis and NATS hold no cluster here. All clients are as light as their protocol
-//! allows, and share the processors with the servers.
+//! - `KVS_BENCH_SECONDS` (2): duration of each measurement
+//! - `KVS_BENCH_ROUNDS` (5): rounds from which the median and range are taken
+//! - `KVS_BENCH_CLIENTS` (64): number of connections
+//! - `KVS_BENCH_KEYS` (100000): number of keys
+//! - `KVS_BENCH_MANY` (1000000): number of keys for a second read test
+//!
+//! kvs, etcd and Redis (`appendfsync always`) sync every write, while NATS syncs every two minutes.
+//! Redis and NATS run only as single nodes. The clients share the CPU with the servers.
 
 #![allow(clippy::disallowed_methods, reason = "time is real here")]
 
@@ -36,21 +36,21 @@ use lines::{Seen, Speaker};
 use servers::{Protocol, Server};
 use settings::number;
 
-/// How large the values are. kvs's are no JSON.
+/// Value size. kvs stores the values as opaque bytes, not JSON.
 const VALUE_BYTES: usize = 100;
 
-/// What the clients of one measurement repeat.
+/// The workload to measure.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Work {
     Get,
     Put,
-    /// Each client replaces values of its own, on the condition that they are the last it wrote.
+    /// Each client swaps its own keys, without contention.
     Swap,
-    /// All clients replace one value, on the condition that it is the last one that they saw.
+    /// All clients swap the same key, so most attempts fail.
     Hot,
-    /// All clients add one to a number. Only kvs does that in one request.
+    /// All clients increment one counter. Only kvs does that in a single request here.
     Increment,
-    /// All clients wait for one lock, in turn. Only kvs lets a request wait.
+    /// All clients compete for one lock. Only kvs has blocking requests.
     Lock,
 }
 
@@ -74,7 +74,7 @@ fn main() {
         let keys = number("KVS_BENCH_KEYS", 100_000);
         let mut servers = servers::single().await;
         compare("", &servers, &Work::ALL, keys).await;
-        // in turns: what ran before, here and on the machine, changes both
+        // Alternate the two so that background noise affects both equally.
         let mut swaps = Vec::new();
         for _ in 0..rounds() {
             let put = measure(&servers[0], Work::Put, keys).await;
@@ -97,8 +97,8 @@ fn rounds() -> u32 {
     number("KVS_BENCH_ROUNDS", 5)
 }
 
-/// Measures all servers in turns, prints what each did beside the first one, and gives the figures
-/// of that, whose names begin with `scene`.
+/// Measures the servers in turn and prints their results relative to the first. Result names are
+/// prefixed with `scene`.
 async fn compare(scene: &str, servers: &[Server], works: &[(Work, &str)], keys: u32) {
     for server in servers.iter().filter(|server| server.protocol != Protocol::Bare) {
         fill(server, keys).await;
@@ -142,7 +142,7 @@ async fn fill(server: &Server, keys: u32) {
     join_all((0..clients).map(fill)).await;
 }
 
-/// Successes a second.
+/// Returns successful operations per second.
 async fn measure(server: &Server, work: Work, keys: u32) -> f64 {
     let span = Duration::from_secs(number("KVS_BENCH_SECONDS", 2));
     let clients = number("KVS_BENCH_CLIENTS", 64);
@@ -166,14 +166,14 @@ async fn repeat(
     let (mut done, mut at) = (0, client);
     let mut seen = vec![Seen::default(); 16];
     while Instant::now() < end {
-        // an ordinary generator modulo 2 to the power of 32 (Numerical Recipes)
+        // The linear congruential generator from Numerical Recipes.
         at = at.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
         let key = (u64::from(at) * u64::from(keys)) >> 32;
         let is_done = match work {
             Work::Get => speaker.get(&format!("k/{key}")).await,
             Work::Put => speaker.put(&format!("k/{key}")).await,
             Work::Swap => {
-                // keys of this client alone
+                // Use keys that belong to this client.
                 let own = key as usize % seen.len();
                 let key = format!("own/{}", client + clients * u32::try_from(own).expect("few"));
                 speaker.swap(&key, &mut seen[own]).await

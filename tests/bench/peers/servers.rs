@@ -1,4 +1,4 @@
-//! Starting the servers, each in a directory of its own, with the settings that make them alike.
+//! Starts each server in its own directory with comparable settings.
 
 use std::any::Any;
 use std::net::SocketAddr;
@@ -15,10 +15,9 @@ use super::{VALUE_BYTES, Work};
 
 /// The server that all others are compared with.
 pub const KVS: &str = "kvs";
-/// Makes this program the bare HTTP server, at the address that the variable names.
+/// If this variable is set, the program runs as the bare HTTP server on that address.
 pub const BARE: &str = "KVS_BENCH_BARE";
 
-/// Which protocol a server speaks.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Protocol {
     Bare,
@@ -28,7 +27,7 @@ pub enum Protocol {
     Etcd,
 }
 
-/// A running server, or a cluster of them; ends when it is dropped.
+/// A running server or cluster. Dropping it stops the processes.
 pub struct Server {
     pub name: &'static str,
     pub protocol: Protocol,
@@ -42,26 +41,26 @@ struct Killed(Child);
 
 impl Drop for Killed {
     fn drop(&mut self) {
-        // it may have ended by itself
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
 impl Server {
-    /// Whether it can do this in one request.
+    /// Returns whether this workload is measured on this server.
     pub fn does(&self, work: Work) -> bool {
         match self.protocol {
             Protocol::Kvs => self.addresses.len() == 1 || matches!(work, Work::Get | Work::Put),
             Protocol::Bare | Protocol::Etcd => matches!(work, Work::Get | Work::Put),
             Protocol::Redis => matches!(work, Work::Get | Work::Put | Work::Swap),
-            // its swaps of one key stand beside the increments and the locks
+            // NATS emulates increments and locks with swaps.
             Protocol::Nats => true,
         }
     }
 }
 
-/// One of each.
+/// Starts a single node of each server.
 pub async fn single() -> Vec<Server> {
     let mut all = vec![node(KVS, Site::alone()).await];
     let plain = Site::alone().set("revision_history_enabled", false);
@@ -88,7 +87,7 @@ pub async fn single() -> Vec<Server> {
     all
 }
 
-/// Clusters of three.
+/// Starts the three-node clusters.
 pub async fn clusters() -> Vec<Server> {
     let cluster = Site::clustered().cluster(3).await;
     let addresses = cluster.nodes.iter().map(|node| node.http).collect();
@@ -111,8 +110,8 @@ fn owned(words: &[&str]) -> Vec<String> {
 
 type Arguments = (Vec<String>, Vec<(&'static str, String)>);
 
-/// Starts `program` with what `arguments` gives for an address and a directory; `None`, with a word
-/// about it, where there is no such program.
+/// Starts `program`, using `arguments` to build its command line from an address and a directory.
+/// Prints a note and returns `None` if it is not installed.
 fn start(
     name: &'static str,
     protocol: Protocol,
@@ -143,7 +142,7 @@ fn spawn(
     }
 }
 
-/// A cluster of `count` members of etcd.
+/// Starts an etcd cluster with `count` members.
 fn etcd(name: &'static str, count: usize) -> Option<Server> {
     let at: Vec<_> = (0..count).map(|_| (free_port(), free_port())).collect();
     let members: Vec<_> =
@@ -169,7 +168,7 @@ fn etcd(name: &'static str, count: usize) -> Option<Server> {
     Some(Server { name, protocol: Protocol::Etcd, addresses, _runs: Box::new(runs) })
 }
 
-/// Waits until all take connections.
+/// Waits until all servers accept connections.
 async fn ready(servers: &[Server]) {
     for server in servers {
         for address in &server.addresses {
@@ -181,7 +180,7 @@ async fn ready(servers: &[Server]) {
     }
 }
 
-/// Answers reads with a value, and writes with a word, as soon as they have come.
+/// Serves fixed responses without storing anything.
 pub fn serve_bare(address: &str) {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {

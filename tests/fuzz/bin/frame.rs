@@ -1,4 +1,4 @@
-//! libFuzzer on the target `frame`.
+//! The libFuzzer entry point for the `frame` target.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(

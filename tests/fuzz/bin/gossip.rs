@@ -1,4 +1,4 @@
-//! libFuzzer on the target `gossip`.
+//! The libFuzzer entry point for the `gossip` target.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(

@@ -1,4 +1,4 @@
-//! libFuzzer on the target `head`.
+//! The libFuzzer entry point for the `head` target.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(

@@ -1,4 +1,4 @@
-//! libFuzzer on the target `http`.
+//! The libFuzzer entry point for the `http` target.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(

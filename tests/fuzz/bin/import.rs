@@ -1,4 +1,4 @@
-//! libFuzzer on the target `import`.
+//! The libFuzzer entry point for the `import` target.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(

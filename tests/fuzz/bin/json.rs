@@ -1,4 +1,4 @@
-//! libFuzzer on the target `json`.
+//! The libFuzzer entry point for the `json` target.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(

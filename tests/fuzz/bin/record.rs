@@ -1,4 +1,4 @@
-//! libFuzzer on the target `record`.
+//! The libFuzzer entry point for the `record` target.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(

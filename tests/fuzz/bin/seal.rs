@@ -1,4 +1,4 @@
-//! libFuzzer on the target `seal`.
+//! The libFuzzer entry point for the `seal` target.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(

@@ -1,4 +1,4 @@
-//! libFuzzer on the target `session`.
+//! The libFuzzer entry point for the `session` target.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(

@@ -1,5 +1,4 @@
-//! Frames and hellos: anything that a holder of a certificate of the cluster can send over a
-//! stream.
+//! Fuzzes the frames and hellos that an authenticated peer can send.
 
 use std::fmt::Debug;
 use std::io;
@@ -24,10 +23,10 @@ use super::memory::peak;
 use super::record;
 use super::script::{Pen, Script};
 
-/// The longest message in these tests; longer ones take too long for one input.
+/// Larger messages would make each input too slow.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// The memory that a message can take besides a few times its size: decoding allocates for the
-/// announced length of one string, up to the limit of a frame.
+/// Extra memory allowance, because the decoder allocates a string's declared length up front (up to
+/// the frame limit).
 const SLACK_BYTES: usize = 24 << 20;
 
 const STREAM: u8 = 0;
@@ -73,8 +72,7 @@ impl AsyncRead for Pieces {
     }
 }
 
-/// How a stream ends: after a frame, inside of one or at one that cannot be unpacked, or where one is
-/// too long.
+/// How a stream ends: cleanly, with a truncated or corrupt frame, or with an oversized one.
 #[derive(Debug, PartialEq, Eq)]
 enum End {
     Clean,
@@ -82,7 +80,7 @@ enum End {
     TooLong,
 }
 
-/// The frames in `bytes`, parsed in the simplest way, and how they end.
+/// A simple reference parser for frames.
 fn parse(mut bytes: &[u8]) -> (Vec<Vec<u8>>, End) {
     let mut frames = Vec::new();
     while let Some((head, rest)) = bytes.split_first_chunk::<8>() {
@@ -129,7 +127,7 @@ fn stream(script: &mut Script<'_>) {
     let (came, taken) = peak(|| super::block_on(receive));
     let (frames, end) = came;
     let (expected, expected_end) = parse(bytes);
-    // An announced length alone allocates one step, and one frame is unpacked at a time.
+    // A declared length allocates only one step, and frames are decompressed one at a time.
     let unpacked: usize = expected.iter().map(Vec::len).sum();
     let most = 4 * (bytes.len() + unpacked) + FRAME_BYTES_MAX + (128 << 10);
     assert!(taken <= most, "{taken} bytes taken for {}", bytes.len());
@@ -184,7 +182,7 @@ where
     Some(message)
 }
 
-/// A record that passes the check is authentic: its header names exactly these bytes.
+/// If a record passes validation, its header must match its body.
 fn check(record: WireRecord) {
     let (key, header): (_, Header) = (record.key.clone(), record.header.clone());
     if let Ok((checked, record)) = record.checked() {
@@ -332,13 +330,13 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let framed: Vec<u8> = some.flat_map(framed).collect();
     seeds.extend([2, 255].map(|piece| [&[STREAM, piece], &*framed].concat()));
     seeds.push(vec![STREAM, 0, 9, 0, 0, 0, 1, 0, 0x10, 1, 9, 9]);
-    // A short head, then the same items again and again: ids, records.
+    // A short prefix followed by many repeated ids or records.
     let repeated = |head: &[u8], unit: &[u8]| {
         Pen::default().byte(REPEATED).bytes(head).bytes(unit).number(3, 700).done()
     };
     seeds.push(repeated(&[0, 1, 1, 1, 0xfb, 0xbc, 2], &[9; 8]));
     seeds.push(repeated(&[0, 9, 0xfb, 0xbc, 2], &wire::encode(&record::sample(b"{}"))));
-    // Long lists of items of two or three bytes: ranges, cut ranges, wanted and given ones.
+    // Long lists of two- or three-byte items, such as ranges.
     let many = |variant: u8, unit: &[u8]| {
         let head = [0, variant, 0xfc, 0xff, 0xff, 0xff, 0];
         Pen::default().byte(REPEATED).bytes(&head).bytes(unit).number(3, 0xff_ffff).done()

@@ -1,7 +1,7 @@
-//! Membership: anything that a holder of the gossip key can send, in any order, while time passes.
+//! Fuzzes membership with anything an attacker who has the gossip key could send.
 //!
-//! Three machines form a cluster over a network in memory. One of them receives datagrams that no
-//! honest node sends: changed real ones, and well-formed lies about any member.
+//! Three state machines form an in-memory cluster. One of them also receives mutated datagrams and
+//! well-formed lies about other members.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -19,13 +19,13 @@ use super::script::{Pen, Script};
 
 const NODES: usize = 3;
 const STEPS_MAX: usize = 48;
-/// The most datagrams under way; further ones get lost.
+/// Maximum datagrams in flight. Any more are dropped.
 const QUEUE_MAX: usize = 64;
-/// The most bytes that one datagram can make a node send. (It can tell three members that they are
-/// down, answer, and announce itself.)
+/// Bounds the traffic that one datagram can trigger. A node may tell three members that they are
+/// down, reply and announce itself.
 const ANSWERS_MAX: usize = 16;
 
-// --- the bytes, as src/proto/membership/wire.rs knows them ---------------------------------------
+// --- a copy of the membership wire format --------------------------------------------------------
 
 #[derive(Clone, Serialize)]
 struct Identity {
@@ -126,7 +126,7 @@ impl World {
         world
     }
 
-    /// Takes the outputs of node `n`; returns their bytes.
+    /// Drains the output of node `n` and returns its size in bytes.
     fn drain(&mut self, n: usize) -> usize {
         let mut sent = 0;
         while let Some(Output::Send { to, bytes }) = self.nodes[n].poll_output() {
@@ -283,7 +283,7 @@ fn lie(script: &mut Script<'_>, world: &World) -> Vec<u8> {
     datagram(&Header { src, src_incarnation, dst, message }, &updates)
 }
 
-/// News of many strangers at once.
+/// Announces many unknown members at once.
 fn crowd(script: &mut Script<'_>, world: &mut World) {
     let (first, packets) = (16 + script.number(2) % 40_000, script.byte() % 64);
     for packet in 0..u64::from(packets) {
@@ -369,7 +369,7 @@ pub fn run(data: &[u8]) {
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
-    // Time passes and all datagrams arrive, so that the three know each other.
+    // Advance time and deliver everything so that the three nodes meet.
     let met = || (0..6).fold(Pen::default(), |pen, _| pen.byte(1).byte(0).byte(20));
     let from_1 = |pen: Pen| pen.byte(6).byte(1).byte(1).byte(0).byte(0).byte(0);
     let after = |pen: Pen| pen.byte(1).byte(0).byte(250).byte(1).done();
@@ -383,7 +383,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     seeds.extend([2, 3, 4, 5].map(about));
     seeds.extend([news(1, 1), news(1, 2), news(4, 2), news(5, 0)]);
     seeds.push(after(from_1(met()).byte(9).byte(0).number(8, 5000).byte(0)));
-    // More strangers than a node accepts.
+    // Exceed the member limit.
     let crowds = (0..4).map(|n| 500 * n);
     let crowds = crowds.fold(met(), |pen, first| pen.byte(5).byte(255).number(2, first).byte(60));
     seeds.push(after(crowds));

@@ -1,7 +1,7 @@
-//! The head of any request to a node on loopback that asks for tokens.
+//! Fuzzes the request headers of a loopback node that requires tokens.
 //!
-//! What passes is judged a second time, by simpler rules: a page of a stranger, a foreign name of
-//! this machine, a token that nobody signed, and a key next door to the allowed ones must not.
+//! Accepted requests are rechecked with simpler rules. Foreign origins, foreign host names, forged
+//! tokens and out-of-scope keys must all be rejected.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::OnceLock;
@@ -31,7 +31,7 @@ const FIELDS: [&str; 6] =
 const FIELDS_MAX: usize = 12;
 const ORIGIN: &str = "https://app.example";
 
-/// The checks, and the only token that counts: it reads `app`.
+/// Returns the checker and the only valid token, which has the scope `read:app`.
 fn node() -> &'static (HeadCheck, String) {
     static NODE: OnceLock<(HeadCheck, String)> = OnceLock::new();
     NODE.get_or_init(|| {
@@ -94,14 +94,14 @@ impl Fields<'_> {
         values.map(|value| value.to_str().unwrap_or("no text")).collect()
     }
 
-    /// The value of a field that is there at most once.
+    /// Returns a header's value, provided that it is not repeated.
     fn one(&self, name: &str) -> Option<&str> {
         let all = self.all(name);
         assert!(all.len() < 2, "{name} twice");
         all.first().copied()
     }
 
-    /// Whether no page of another origin sent it, but one that is named.
+    /// Returns whether the request is same-origin or from an allowed origin.
     fn is_no_stranger(&self, host: &str, reads: bool) -> bool {
         let is_friend = |origin: &str| {
             let parts = origin.split_once("://");
@@ -127,7 +127,7 @@ impl Fields<'_> {
     }
 }
 
-/// The host in `host:port`, in one form.
+/// Extracts and normalises the host from `host:port`.
 fn name_of(place: &str) -> String {
     let inner = place.strip_prefix('[').and_then(|rest| rest.split_once(']'));
     if let Some(address) = inner.and_then(|(inner, _)| inner.parse::<Ipv6Addr>().ok()) {

@@ -1,7 +1,7 @@
-//! HTTP: any request of a client, compared with a plain map.
+//! Fuzzes the real HTTP routes and store against a plain map.
 //!
-//! The real routes over a real store. For all requests: no 5xx, each refusal is a problem of the
-//! contract, a refusal changes nothing, and an accepted write reads back as the client meant it.
+//! No request may cause a 5xx. Rejected requests must return a documented error and change nothing,
+//! and accepted writes must read back correctly.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -34,7 +34,7 @@ const VALUE_BYTES_MAX: usize = 200;
 const BODY_BYTES_MAX: usize = 600;
 const OPERATIONS_MAX: usize = 4;
 
-/// The codes of the contract, with their statuses.
+/// The documented error codes and their statuses.
 const CODES: [(&str, u16); 29] = [
     ("bad_request", 400),
     ("bad_key", 400),
@@ -85,11 +85,11 @@ struct Node {
     map: BTreeMap<String, Held>,
     /// The last timestamp of every key that ever existed.
     last: BTreeMap<String, u64>,
-    /// The uuids of requests, by key; transactions have the empty key.
+    /// Request uuids by key. Transactions use the empty key.
     names: BTreeMap<(String, String), Remembered>,
 }
 
-/// What is known of an accepted request with a uuid.
+/// An accepted request with a uuid.
 struct Remembered {
     /// The request, if it can be retried.
     request: Option<String>,
@@ -157,7 +157,7 @@ impl Node {
         Self { router, store, side, map, last, names }
     }
 
-    /// Sends a request, and checks the answer against what all answers promise.
+    /// Sends a request and checks the invariants common to all responses.
     async fn send(&self, request: Request<Body>) -> Answer {
         let (method, path) = (request.method().clone(), request.uri().path().to_owned());
         let before = self.store.fingerprint();
@@ -168,7 +168,7 @@ impl Node {
         let answer = Answer { status: parts.status, headers: parts.headers, body, changed };
         let status = answer.status.as_u16();
         let shown = String::from_utf8_lossy(&answer.body);
-        // No replication runs that could hold a session.
+        // Replication is not running, so a sync cannot succeed.
         let alone = path == "/cluster/sync" && status == 503;
         assert!(status < 500 || alone, "{method} {path}: {status} {shown}");
         if status >= 400 && method != Method::HEAD {
@@ -192,8 +192,7 @@ impl Node {
         self.send(request.body(Body::empty()).expect("a sane request")).await
     }
 
-    /// Checks an accepted write: the key is that of the path, and it now has the value that was
-    /// meant.
+    /// Checks that an accepted write stored the intended value under the right key.
     async fn written(&mut self, key: &str, answer: &Answer, meant: Option<(Vec<u8>, String)>) {
         let told = answer.json();
         assert_eq!(told["key"], key, "the key is that of the path");
@@ -241,7 +240,7 @@ impl Node {
         self.map.insert(key.to_owned(), held);
     }
 
-    /// Notes an accepted write whose value is not known beforehand.
+    /// Records an accepted write whose value we cannot predict.
     async fn accept(&mut self, key: &str, uuid: Option<&str>, status: StatusCode) {
         self.look(key).await;
         let Some(uuid) = uuid else { return };
@@ -249,7 +248,7 @@ impl Node {
         self.names.entry((key.to_owned(), uuid.to_owned())).or_insert(part);
     }
 
-    /// Checks that the history of `key` begins with its record, and that each revision names the
+    /// Checks that the history starts with the current record and that each revision links to the
     /// next.
     async fn check_history(&self, key: &str) {
         let request = Request::get(format!("/history/{}", escaped(key))).body(Body::empty());
@@ -278,7 +277,7 @@ impl Node {
         }
     }
 
-    /// Checks that a scan lists exactly the entries of the map, in their order.
+    /// Checks that a scan returns exactly the map's entries, in order.
     async fn check(&self) {
         self.side.check();
         let request = Request::get("/scan/?limit=1000&values=true").body(Body::empty());
@@ -313,7 +312,7 @@ pub fn escaped(key: &str) -> String {
     })
 }
 
-/// The key that a raw path names, decoded in the simplest way; `None` when it names none.
+/// A simple reference decoder for paths. Returns `None` if the path is not a valid key.
 fn key_of(raw: &str) -> Option<String> {
     let mut bytes = Vec::new();
     let mut rest = raw.as_bytes();
@@ -335,7 +334,7 @@ fn key_of(raw: &str) -> Option<String> {
     (text.len() <= 1024 && text.split('/').all(sane)).then_some(text)
 }
 
-// --- any request ---------------------------------------------------------------------------------
+// --- arbitrary requests --------------------------------------------------------------------------
 
 const METHODS: [&str; 8] = ["GET", "HEAD", "PUT", "POST", "DELETE", "PATCH", "OPTIONS", "BREW"];
 const PATHS: [&str; 14] = [
@@ -369,8 +368,7 @@ const HEADERS: [&str; 12] = [
     "content-range",
 ];
 
-/// Characters that stand in a path unescaped. The rest is escaped, so that few inputs are not
-/// requests.
+/// Escapes the bytes that cannot appear in a path, so that most inputs form valid requests.
 fn pathlike(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
         match byte {
@@ -445,7 +443,7 @@ async fn any(script: &mut Script<'_>, node: &mut Node) {
     }
 }
 
-/// The write that the body of an accepted swap asks for.
+/// Extracts the value from an accepted swap's body.
 fn swap_of(body: &[u8]) -> Option<(Vec<u8>, String)> {
     assert!(Reader::read(body).is_some(), "an accepted body is JSON without duplicates");
     let told: BTreeMap<String, &serde_json::value::RawValue> =
@@ -461,12 +459,12 @@ fn swap_of(body: &[u8]) -> Option<(Vec<u8>, String)> {
     Some((bytes, content_type))
 }
 
-// --- requests whose outcome the map knows --------------------------------------------------------
+// --- requests with predictable outcomes ----------------------------------------------------------
 
 const KEYS: [&str; 6] = ["a", "a/b", "ü/%2F", "a+b c", "..a", "kv/kv"];
 const OTHER: &str = "00000000-0000-0000-0000-00000000000a";
 
-/// A list of tags, and those of them that count.
+/// Generates a list of entity tags and works out whether it matches.
 fn tags(script: &mut Script<'_>, held: Option<&Held>, weak_counts: bool) -> (String, bool) {
     if script.byte().is_multiple_of(5) {
         return ("*".to_owned(), held.is_some());
@@ -491,7 +489,7 @@ fn tags(script: &mut Script<'_>, held: Option<&Held>, weak_counts: bool) -> (Str
     (list.join([", ", ",", " , ,"][script.below(3)]), matches)
 }
 
-/// An expectation, and whether it holds.
+/// Generates an expectation and returns whether it is met.
 fn expectation(script: &mut Script<'_>, held: Option<&Held>) -> (Value, bool) {
     let (uuid, timestamp) =
         held.map_or((OTHER.to_owned(), 5), |held| (held.uuid.clone(), held.timestamp));
@@ -512,7 +510,7 @@ fn expectation(script: &mut Script<'_>, held: Option<&Held>) -> (Value, bool) {
             let tree = held.and_then(|held| Reader::read(&held.body));
             let text = held.map(|held| held.body.clone()).unwrap_or_default();
             match serde_json::from_slice(&text) {
-                // A large number is rounded, so that it can differ.
+                // Large numbers are rounded and may no longer match.
                 Ok(value) => {
                     let said = Reader::read(Value::to_string(&value).as_bytes());
                     let holds = tree.is_some() && said == tree;
@@ -579,7 +577,7 @@ const NAMES: [&str; 3] = [
     "00000000-0000-4000-8000-000000000003",
 ];
 
-/// A put with a request id that other requests can have too.
+/// Sends a put whose request id may collide with another.
 async fn named(script: &mut Script<'_>, node: &mut Node, key: &str, held: Option<&Held>) {
     let name = (key.to_owned(), script.pick(&NAMES).to_owned());
     let (body, ttl) = (script.pick(&["x", "y"]), script.pick(&["", "?ttl=1h", "?ttl=keep"]));
@@ -604,7 +602,7 @@ async fn named(script: &mut Script<'_>, node: &mut Node, key: &str, held: Option
     node.names.get_mut(&name).expect("it was accepted").request = Some(asked);
 }
 
-/// A range of a value.
+/// Sends a range request.
 async fn part(script: &mut Script<'_>, node: &Node, key: &str, held: Option<&Held>) {
     let (first, last) = (usize::from(script.byte()), usize::from(script.byte()));
     let size = held.map_or(0, |held| held.body.len());
@@ -632,7 +630,7 @@ async fn part(script: &mut Script<'_>, node: &Node, key: &str, held: Option<&Hel
     }
 }
 
-/// The expected result of an operation of a transaction.
+/// The expected result of a transaction operation.
 enum Meant {
     Put(String, Vec<u8>),
     Delete(String, bool),
@@ -640,7 +638,7 @@ enum Meant {
     Get(Option<(Option<String>, usize)>),
 }
 
-/// Operations on the keys of `map`, each writing a key at most once, and their expected results.
+/// Generates operations that write each key at most once, along with their expected results.
 fn operations(script: &mut Script<'_>, map: &BTreeMap<String, Held>) -> (Vec<Value>, Vec<Meant>) {
     let mut sizes: BTreeMap<&str, Option<(Option<String>, usize)>> = BTreeMap::new();
     let (mut written, mut list, mut meant) = (Vec::new(), Vec::new(), Vec::new());
@@ -674,8 +672,7 @@ fn operations(script: &mut Script<'_>, map: &BTreeMap<String, Held>) -> (Vec<Val
     (list, meant)
 }
 
-/// Whether the answer to a transaction is the first one again. Content that the node no longer
-/// keeps is left out.
+/// Returns whether a response repeats `first`, ignoring values that the node has since dropped.
 fn repeats(answer: &[u8], first: &[u8]) -> bool {
     let read = |text: &[u8]| serde_json::from_slice::<Value>(text).expect("JSON");
     let (answer, mut first) = (read(answer), read(first));
@@ -726,7 +723,7 @@ async fn transaction(script: &mut Script<'_>, node: &mut Node) {
             }
             return;
         }
-        // A write cannot expect the value that it makes.
+        // A write cannot expect its own uuid.
         if compare.iter().any(|entry| entry["expected"]["uuid"] == name) {
             assert!(!answer.changed && answer.code() == "idempotency_mismatch");
             return;
@@ -748,8 +745,7 @@ async fn transaction(script: &mut Script<'_>, node: &mut Node) {
     done(node, &answer, &failed, meant, name).await;
 }
 
-/// Checks a transaction that took place: its results are those expected, and the keys have the
-/// values written.
+/// Checks a committed transaction's results and the values it wrote.
 async fn done(
     node: &mut Node,
     answer: &Answer,

@@ -1,4 +1,4 @@
-//! The JSON comparison of compare-and-swap, checked against a second reader in the simplest form.
+//! Fuzzes the JSON comparison used by compare-and-swap against a simple reference parser.
 
 use std::collections::BTreeMap;
 
@@ -7,19 +7,19 @@ use kvs::model::json::{DEPTH_MAX, Text, check};
 
 use super::script::{Pen, Script};
 
-/// A value in a form in which equal values are equal.
+/// A JSON value in canonical form.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Tree {
     Word(&'static str),
-    /// Sign, digits without zeros at either end, power of ten.
+    /// The sign, significant digits and decimal exponent.
     Number(bool, String, i128),
     Text(String),
     List(Vec<Tree>),
     Object(BTreeMap<String, Tree>),
 }
 
-/// Reads a text by recursion. `None`: not JSON, a duplicate member, too deep, or half of a
-/// surrogate pair.
+/// A recursive parser. It rejects invalid JSON, duplicate members, excessive nesting and lone
+/// surrogates.
 pub struct Reader<'a> {
     text: &'a [u8],
     at: usize,
@@ -178,7 +178,7 @@ impl<'a> Reader<'a> {
                 self.take("+");
             }
             let digits = self.digits()?.trim_start_matches('0');
-            // Exponents too large for the reader count as equal, as in the product.
+            // Huge exponents saturate, as they do in the real parser.
             let bound = 1_i128 << 96;
             let size = match digits {
                 "" => 0,
@@ -195,7 +195,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Reads two texts with both readers, and compares them.
+/// Parses two documents with both parsers and compares the results.
 pub fn run(data: &[u8]) {
     let mut script = Script::new(data);
     let (a, b) = (script.bytes(), script.rest());
@@ -216,8 +216,7 @@ pub fn run(data: &[u8]) {
     }
 }
 
-/// Whether an exponent is so large that only its sign counts: written in another form, the number
-/// can compare differently.
+/// Returns whether an exponent has saturated, so an equivalent spelling may compare differently.
 fn is_huge(tree: &Tree) -> bool {
     match tree {
         Tree::Word(_) | Tree::Text(_) => false,
@@ -227,8 +226,7 @@ fn is_huge(tree: &Tree) -> bool {
     }
 }
 
-/// The same value as another text: another order of members, and other forms of numbers and
-/// strings.
+/// Serialises the value with a different member order and different number and string spellings.
 fn written(tree: &Tree) -> String {
     match tree {
         Tree::Word(word) => format!(" {word}\n"),

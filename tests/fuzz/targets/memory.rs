@@ -1,6 +1,7 @@
-//! Measures the memory of a piece of work, so that "bounded" can be asserted.
+//! A counting allocator that lets targets assert memory bounds.
 //!
-//! Counts what this thread asks of the allocator, but not the memory of C code (zstd, RocksDB).
+//! It counts the current thread's Rust allocations, but not those of C code such as zstd or
+//! RocksDB.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -11,15 +12,15 @@ struct Counting;
 static ALLOCATOR: Counting = Counting;
 
 thread_local! {
-    /// The bytes allocated now, and the most that were allocated at once.
+    /// Current and peak allocated bytes.
     static HELD: Cell<(usize, usize)> = const { Cell::new((0, 0)) };
 }
 
 fn count(taken: usize, given_back: usize) {
-    // A thread that ends can free memory after its counters are gone.
+    // An exiting thread can free memory after its counters are destroyed.
     let _ = HELD.try_with(|held| {
         let (now, most) = held.get();
-        // Memory can be freed on another thread than allocated it.
+        // Memory may be freed by a different thread from the one that allocated it.
         let now = now.wrapping_add(taken).saturating_sub(given_back);
         held.set((now, most.max(now)));
     });
@@ -46,8 +47,7 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
-/// The result of `work`, and the most bytes that it allocated at once beyond those allocated
-/// before.
+/// Runs `work` and returns its result and its peak additional memory.
 pub fn peak<T>(work: impl FnOnce() -> T) -> (T, usize) {
     let before = HELD.get().0;
     HELD.set((before, before));

@@ -1,9 +1,8 @@
-//! The fuzz targets: for each decoder of bytes from outside, a function that must not panic for any
-//! bytes.
+//! One fuzz target for each decoder of untrusted input.
 //!
-//! libFuzzer calls them (`tests/long.sh fuzz`), and so does the test `fuzz`, with the kept inputs
-//! and changes of them. Each target checks more than "no panic": decoded values encode back, take
-//! bounded memory, mean the same to a second reader, and leave the state behind them sane.
+//! They are run by libFuzzer (`tests/long.sh fuzz`) and by the `fuzz` test. Besides not panicking,
+//! decoders must round-trip, use bounded memory, agree with a reference parser and leave a valid
+//! state.
 
 mod frame;
 mod gossip;
@@ -19,13 +18,13 @@ mod session;
 
 /// A fuzz target.
 pub struct Target {
-    /// The name of the target and of its directory below `kept`.
+    /// Also the name of the target's directory under `kept`.
     pub name: &'static str,
     /// Runs the target on any bytes.
     pub run: fn(&[u8]),
     /// Meaningful inputs to start from.
     pub seeds: fn() -> Vec<Vec<u8>>,
-    /// How many changed inputs the test tries.
+    /// Number of mutations that the `fuzz` test tries.
     pub changed: usize,
 }
 
@@ -42,17 +41,17 @@ pub const TARGETS: [Target; 9] = [
     Target { name: "json", run: json::run, seeds: json::seeds, changed: 50_000 },
 ];
 
-/// The target with this name.
+/// Looks up a target by name.
 ///
 /// # Panics
-/// When there is none.
+/// If there is no such target.
 #[must_use]
 pub fn target(name: &str) -> &'static Target {
     let named = TARGETS.iter().find(|target| target.name == name);
     named.unwrap_or_else(|| panic!("there is no target {name}"))
 }
 
-/// Runs `future` on this thread in virtual time, which passes at once when all tasks wait for it.
+/// Runs `future` on this thread in virtual time, which skips ahead whenever all tasks are idle.
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     let builder = &mut tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_time().start_paused(true).build();

@@ -1,4 +1,4 @@
-//! Records: the bytes on the disk and on the wire, and the laws of the values that they decode to.
+//! Fuzzes the disk and wire encodings of records, and checks the properties of decoded values.
 
 use bytes::Bytes;
 use kvs::model::member::KnownMember;
@@ -16,11 +16,10 @@ const DISK: u8 = 0;
 const WIRE: u8 = 1;
 const META: u8 = 2;
 
-/// What serde allocates for the announced length of a list, before it has seen any item.
+/// The most that serde preallocates based on a list's declared length.
 const HINTED_BYTES: usize = 1100 << 10;
 
-/// Reads the bytes as an entry of the disk, as a record of the wire, or as an entry of the meta
-/// family; or makes a record of them.
+/// Decodes the input as a disk entry, wire record or metadata entry, or builds a record from it.
 pub fn run(data: &[u8]) {
     let mut script = Script::new(data);
     match script.byte() % 4 {
@@ -59,7 +58,7 @@ pub fn run(data: &[u8]) {
     }
 }
 
-/// Checks that a decoded entry encodes back, in no more bytes than it had.
+/// Checks that a decoded entry round-trips without growing.
 fn disk(bytes: &[u8]) {
     let (decoded, taken) = peak(|| Stored::decode_for(b"k", &Bytes::copy_from_slice(bytes)));
     assert!(taken <= 8 * bytes.len() + HINTED_BYTES, "{taken} bytes taken for {}", bytes.len());
@@ -77,7 +76,7 @@ fn disk(bytes: &[u8]) {
     assert_eq!(stored.encode(), again, "one entry, one form");
 }
 
-/// Checks what holds for every record.
+/// Checks the properties that every record must have.
 pub fn laws(key: &Key, record: &Record) {
     assert!(record.is_whole());
     let hash = record.header.hash();
@@ -117,7 +116,7 @@ fn pair(a: &Header, b: &Header) {
     let winners = u8::from(a.beats(Some(b))) + u8::from(b.beats(Some(a)));
     assert_eq!(winners, u8::from(a != b), "distinct records must have exactly one winner");
     assert_eq!(a == b, a.hash() == b.hash());
-    // The order of the contract, as bytes and as a tuple.
+    // The documented version order, as bytes and as a tuple.
     let sortable = |header: &Header| {
         let Version { timestamp, origin_joined_at, uuid } = &header.version;
         let (timestamp, joined) = (timestamp.micros(), !origin_joined_at.micros());
@@ -132,7 +131,7 @@ fn pair(a: &Header, b: &Header) {
     assert_eq!(order, tuple(a).cmp(&tuple(b)));
 }
 
-/// A record made from a script, with few values in each field, so that fields coincide.
+/// Builds a record from a script. Fields have few possible values so that ties are common.
 fn made(script: &mut Script<'_>) -> Record {
     let small = |script: &mut Script<'_>| Timestamp::saturating(script.number(1) % 4);
     let timestamp = match script.byte() % 4 {
@@ -210,7 +209,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         [&[WIRE], &*wire::encode(&sample(b"{}"))].concat(),
         [&[META], &*layout::encode_meta(&Vec::<KnownMember>::new())].concat(),
         [&[META], &*layout::encode_meta(&vec![member])].concat(),
-        // Two that differ only in their content types.
+        // Two records that differ only in content type.
         made(b"\0\x01\0\0\x03a/b\0\0\0\0\x01\x01v\0\0\x01\0\0\x03a/c\0\0\0\0\x01\x01v"),
         made(&[1, 2, 3, 1, 2, 3, b'a', b'/', b'b', 1, 2, 1, 9, 1, 3, 1, 2, b'h', b'i']),
         made(&[0, 1, 2, 20, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19]),

@@ -1,12 +1,12 @@
-//! Fuzzed bytes read as a script: numbers, choices and strings from front to back.
+//! Reads fuzz input as a sequence of numbers, choices and strings.
 //!
-//! A mutation changes the item at its position and little behind it, and [`Pen`] writes seeds by
-//! hand. At its end a script goes on with zeros.
+//! A mutation mostly affects a single item, and an exhausted script yields zeros. Use [`Pen`] to
+//! write seeds by hand.
 
-/// The length that announces a true length in the next two bytes.
+/// Signals that the real length is in the next two bytes.
 const LONG: u8 = 255;
 
-/// The rest of a script.
+/// The unread input.
 pub struct Script<'a>(&'a [u8]);
 
 impl<'a> Script<'a> {
@@ -29,7 +29,7 @@ impl<'a> Script<'a> {
         (0..bytes).fold(0, |number, at| number | u64::from(self.byte()) << (8 * at))
     }
 
-    /// A choice of `count`.
+    /// Picks a number below `count`.
     pub fn below(&mut self, count: usize) -> usize {
         let drawn = if count > 256 { self.number(2) } else { self.number(1) };
         usize::try_from(drawn).expect("two bytes") % count
@@ -39,7 +39,7 @@ impl<'a> Script<'a> {
         from[self.below(from.len())]
     }
 
-    /// A length, then that many bytes, or fewer at the end.
+    /// Reads a length-prefixed byte string, truncated at the end of the input.
     pub fn bytes(&mut self) -> &'a [u8] {
         let length = match self.byte() {
             LONG => usize::try_from(self.number(2)).expect("two bytes"),
@@ -50,7 +50,7 @@ impl<'a> Script<'a> {
         bytes
     }
 
-    /// Like [`Self::bytes`], as text without the bytes that are not UTF-8.
+    /// Like [`Self::bytes`], but returns text with invalid UTF-8 removed.
     pub fn text(&mut self) -> String {
         String::from_utf8_lossy(self.bytes()).replace('\u{fffd}', "")
     }

@@ -1,4 +1,4 @@
-//! Sealed datagrams: anything that a sender who can reach the port can send.
+//! Fuzzes gossip decryption with anything an unauthenticated sender could send.
 
 use kvs::gossip::seal::{NONCE_BYTES, SEAL_BYTES, Seal, SealError};
 use uuid::Uuid;
@@ -12,14 +12,14 @@ fn seal(key: u8, cluster: u128) -> Seal {
     Seal::new(&[key; 32], Uuid::from_u128(cluster))
 }
 
-/// Opens the bytes as they are, then makes a datagram of them and breaks it.
+/// Tries to decrypt the input, then encrypts it and tampers with the result.
 pub fn run(data: &[u8]) {
     let ours = seal(1, 2);
     let (opened, bytes) = peak(|| ours.open(data));
     assert!(bytes <= data.len() + 256, "{bytes} bytes taken for {}", data.len());
     assert_eq!(opened, ours.open(data), "one datagram, one answer");
     if let Ok(plain) = opened {
-        // Opens only what this key sealed.
+        // Anything that decrypts must have been sealed with this key.
         let nonce = data[NONCE_AT..NONCE_AT + NONCE_BYTES].try_into().expect("it was opened");
         assert_eq!(ours.seal(nonce, &plain), data);
     }

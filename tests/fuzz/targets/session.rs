@@ -1,8 +1,7 @@
-//! Reconcile sessions between an initiator and a responder over real stores, with frames changed,
-//! exchanged and made up.
+//! Fuzzes sessions between two real stores by mutating, swapping and forging frames.
 //!
-//! Afterwards both stores must hold only authentic records, under a digest that agrees with them,
-//! and one honest session must make them equal.
+//! Afterwards both stores must have valid records and correct digests, and an honest session must
+//! make them converge.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -33,16 +32,16 @@ use super::record;
 use super::script::{Pen, Script};
 
 const KEYS_MAX: usize = 120;
-/// A session of honest sides over so few records takes far fewer rounds.
+/// An honest session with so few records needs far fewer rounds.
 const HONEST_ROUNDS_MAX: u64 = 2_000;
-/// The most rounds that are changed; after them both sides are left alone.
+/// Tampering stops after this many rounds.
 const CHANGED_ROUNDS_MAX: u64 = 60;
-/// Values of at least this size are stored apart: small, as values are small here.
+/// A low blob threshold, because the values here are small.
 const BLOB_BYTES: usize = 24;
 
 // --- the two sides -------------------------------------------------------------------------------
 
-/// Time that stands still, and entropy from a seed.
+/// A frozen clock with seeded randomness.
 pub struct Still(Mutex<StdRng>);
 
 impl Still {
@@ -51,7 +50,7 @@ impl Still {
     }
 }
 
-/// The time that stands still.
+/// Returns the frozen time.
 fn still() -> Timestamp {
     Timestamp::saturating(1_800_000_000_000_000)
 }
@@ -114,7 +113,7 @@ impl Side {
         self.store.record_now(&key(number)).expect("readable").map(|record| record.header)
     }
 
-    /// Checks that each stored record matches its hash, and that the digest is that of the records.
+    /// Checks every record's hash and the store's digest.
     pub fn check(&self) {
         self.store.check_invariants(true);
         let recomputed = self.store.recomputed_fingerprint().expect("readable");
@@ -133,7 +132,7 @@ impl Side {
         let counts = self.store.counts();
         assert_eq!(counts.keys + counts.tombstones, count);
         assert_eq!(self.store.root().count, count);
-        // A value stored apart belongs to a record or to a revision of one.
+        // Every blob must belong to a record or a revision.
         let mut owned = BTreeSet::new();
         for (family, behind_key) in [(Family::Records, 0), (Family::History, 9)] {
             let visit = &mut |at: &[u8], bytes: &[u8]| {
@@ -192,7 +191,7 @@ fn record(number: usize, version: u64, node: u8, size: usize) -> Record {
     Record { header, body }
 }
 
-/// Fills both sides with equal records, and each with some in other versions or alone.
+/// Fills the sides with a mix of identical, conflicting and one-sided records.
 async fn fill(script: &mut Script<'_>, a: &Side, b: &Side) {
     let (same, size) = (script.below(KEYS_MAX), script.below(6));
     let both: Vec<_> = (0..same).map(|n| (key(n), record(n, 1, 1, size))).collect();
@@ -205,7 +204,7 @@ async fn fill(script: &mut Script<'_>, a: &Side, b: &Side) {
         let (n, version, size) = (script.below(KEYS_MAX), script.byte(), script.below(6));
         let record = |node| record(n, 1 + u64::from(version % 3), node, size);
         if version & 0x70 == 0x10 {
-            // one side has let it go
+            // One side has seen the record and dropped it.
             let side = if version & 1 == 0 { a } else { b };
             let seen = side.store.apply_pushed(Vec::new(), Vec::new(), vec![record(2).header.dot]);
             seen.await.expect("memory does not fail");
@@ -247,7 +246,7 @@ const SIZES: [SessionLimits; 3] = [
     SessionLimits::STANDARD,
 ];
 
-/// How a session ended: at its end, or because a side refused to go on.
+/// Whether a session completed or was aborted.
 #[derive(Debug, PartialEq, Eq)]
 enum End {
     Done,
@@ -262,7 +261,7 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    /// Runs to the end. As long as `script` lasts, it changes messages and frames.
+    /// Runs the session, tampering with it until `script` is exhausted.
     async fn run(&self, script: &mut Script<'_>) -> End {
         let (first, second) = (self.initiator.open().await, self.responder.open().await);
         let mut ours = self.initiator.exchange(&first, &second).await;
@@ -338,7 +337,7 @@ impl Session<'_> {
     }
 }
 
-/// Memory does not fail, so only messages of the other side end a session early.
+/// The in-memory engine cannot fail, so the error must be due to the other side's messages.
 fn refused<E: std::fmt::Debug + std::error::Error>(error: &SessionError<E>) -> End {
     assert!(!matches!(error, SessionError::Store(_)), "{error:?}");
     End::Refused
@@ -356,7 +355,7 @@ fn frame_of_response(response: &Response, changed: bool) -> Vec<u8> {
     frame
 }
 
-/// The message in the frame, of which one byte can be changed.
+/// Decodes a frame after optionally corrupting one byte.
 fn changed<T: serde::de::DeserializeOwned>(
     script: &mut Script<'_>,
     changing: bool,
@@ -388,7 +387,7 @@ fn ids(script: &mut Script<'_>) -> Vec<[u8; 8]> {
     (0..script.byte() % 8).map(|_| script.number(8).to_le_bytes()).collect()
 }
 
-/// A record, authentic or not: any node can write one, but none whose body does not match its hash.
+/// Generates a record, whose body may or may not match its hash.
 fn any_record(script: &mut Script<'_>) -> WireRecord {
     let (n, version) = (script.below(KEYS_MAX), 1 + u64::from(script.byte() % 5));
     let (node, size) = (script.byte() % 4, script.below(6));
@@ -433,7 +432,7 @@ fn keys(script: &mut Script<'_>) -> Vec<Key> {
     (0..script.byte() % 6).map(|_| key(script.below(KEYS_MAX))).collect()
 }
 
-/// A sketch of made-up records, or no sketch.
+/// Generates a sketch of fake records, or garbage.
 fn any_sketch(script: &mut Script<'_>) -> Bytes {
     if script.byte().is_multiple_of(4) {
         return Bytes::copy_from_slice(script.bytes());
@@ -544,7 +543,7 @@ fn change_response(script: &mut Script<'_>, response: &mut Response) {
             }
         }
         (4, Response::Begun { root, .. }) => {
-            // Any sum, also of more records than there can be.
+            // The sum is arbitrary and may claim an impossible number of records.
             let mut bytes = wire::encode(root);
             let at = script.below(bytes.len());
             bytes[at] ^= script.byte();
@@ -578,7 +577,7 @@ fn change_response(script: &mut Script<'_>, response: &mut Response) {
 
 // --- the target ----------------------------------------------------------------------------------
 
-/// What an honest session leaves of a key: the greatest record that neither side has let go.
+/// Returns the expected result for a key: the newest record that neither side has dropped.
 fn survivor(a: &Side, b: &Side, number: usize) -> Option<Header> {
     let stays = |header: &Header| {
         [a, b].iter().all(|side| {
@@ -609,10 +608,10 @@ pub fn run(data: &[u8]) {
                 assert_eq!(a.header(n), survivor);
             }
         }
-        // The next honest session spreads or drops what one side made up, but settles.
+        // An honest session may spread or drop forged records, but it must converge.
         let session = Session { initiator: &b, responder: &a, initiator_limits, responder_limits };
-        // Where each side has let go what the other holds, the guard keeps the initiator's value
-        // until the end, so the responder learns only in a second session that nothing is left.
+        // If each side has dropped the other's record, the guard keeps the initiator's value until
+        // the end. The responder then needs a second session to learn that it is gone.
         let is_crossed =
             |n| a.header(n).and(b.header(n)).is_some() && survivor(&a, &b, n).is_none();
         for _ in 0..=u8::from((0..KEYS_MAX).any(is_crossed)) {

@@ -83,11 +83,11 @@ async fn writes_are_conditional() {
     let third = put("if-none-match", &first).await.expect(200);
     delete("if-match", &first).await.refused(412, "precondition_failed");
     delete("if-match", &quoted(&third.uuid())).await.expect(200);
-    // a tombstone counts as absent
+    // A tombstone counts as absent.
     put("if-match", &quoted(&third.uuid())).await.refused(412, "precondition_failed");
     put("if-none-match", "*").await.expect(201);
     put("if-unmodified-since", "Sun, 06 Nov 1994 08:49:37 GMT").await.refused(400, "bad_request");
-    // two header lines form one list
+    // Two header lines form one list.
     let head = raw::head(
         "DELETE",
         "/kv/k",
@@ -162,7 +162,7 @@ async fn every_form_of_expectation_decides_as_it_says() {
     assert_eq!((&gone["swapped"], &gone["previous"]["uuid"]), (&json!(true), &last["uuid"]));
     client.get("/kv/k").await.refused(404, "key_not_found");
     client.post_json("/cas/k", &deletion).await.refused(412, "precondition_failed");
-    // a dead record counts as absent too
+    // A dead record counts as absent too.
     let absent = json!({ "expected": { "absent": true }, "data": null });
     let again = client.post_json("/cas/k", &absent).await.expect(200).json();
     assert_eq!(again["previous"], Value::Null);
@@ -250,7 +250,7 @@ async fn without_cas_plain_reads_and_writes_still_work() {
     with(client, Method::GET, "if-match", &tag).await.expect(200);
     let other = quoted(&Uuid::nil().to_string());
     with(client, Method::GET, "if-match", &other).await.refused(412, "precondition_failed");
-    // requests without a condition still work: lifetimes, retries, plain transactions
+    // Requests without a condition still work: lifetimes, retries, plain transactions.
     let named = [("idempotency-key", "00000000-0000-4000-8000-00000000000a")];
     client.send(Method::PUT, "/kv/named?ttl=1h", &named, "v").await.expect(201);
     client.send(Method::PUT, "/kv/named?ttl=1h", &named, "v").await.expect(201);

@@ -20,23 +20,23 @@ async fn json_bodies_are_parsed_strictly() {
         ("[]", "bad_request"),
         ("null", "bad_request"),
         ("{}", "bad_request"),
-        // duplicate members, at every level
+        // Duplicate members, at every level.
         (r#"{"expected":{"absent":true},"data":1,"data":1}"#, "bad_json"),
         (r#"{"expected":{"absent":true,"absent":true},"data":1}"#, "bad_json"),
         (r#"{"expected":{"absent":true},"data":{"a":[{"b":1,"b":2}]}}"#, "bad_json"),
         (r#"{"expected":{"absent":true},"data":1,"d\u0061ta":1}"#, "bad_json"),
-        // unknown members, at every level with a schema
+        // Unknown members, at every level with a schema.
         (r#"{"expected":{"absent":true},"data":1,"Data":1}"#, "unknown_field"),
         (r#"{"expected":{"absent":true,"size":1},"data":1}"#, "unknown_field"),
         (r#"{"expected":{"absent":true},"data":1,"if":5}"#, "unknown_field"),
-        // durations
+        // Durations.
         (r#"{"expected":{"absent":true},"data":1,"ttl":0}"#, "bad_duration"),
         (r#"{"expected":{"absent":true},"data":1,"ttl":1.5}"#, "bad_duration"),
         (r#"{"expected":{"absent":true},"data":1,"ttl":"5 s"}"#, "bad_duration"),
         (r#"{"expected":{"absent":true},"data":1,"ttl":"Keep"}"#, "bad_duration"),
         (r#"{"expected":{"absent":true},"data":1,"ttl":null}"#, "bad_duration"),
         (r#"{"expected":{"absent":true},"data":1,"ttl":"36501d"}"#, "bad_duration"),
-        // wrong types and combinations
+        // Wrong types and combinations.
         (r#"{"data":1}"#, "bad_request"),
         (r#"{"expected":{},"data":1}"#, "bad_request"),
         (r#"{"expected":{"absent":true}}"#, "bad_request"),
@@ -72,7 +72,7 @@ async fn json_bodies_are_parsed_strictly() {
     let bytes = b"{\"expected\":{\"absent\":true},\"data\":\"\xff\"}".to_vec();
     client.post("/cas/k", bytes).await.refused(400, "bad_json");
     client.get("/kv/k").await.refused(404, "key_not_found");
-    // the body is parsed as JSON under any Content-Type
+    // The body is parsed as JSON under any Content-Type.
     let good = format!(r#" {{"expected" : {{"absent":true}} ,"data":{}}} "#, nested(100));
     let headers = [("content-type", "text/plain")];
     client.send(Method::POST, "/cas/k", &headers, good).await.expect(200);
@@ -126,7 +126,7 @@ async fn unknown_paths_and_methods_are_told_apart() {
             assert_eq!(listed.join(","), allowed, "{method} {path}");
         }
     }
-    // a valid key that looks like a route
+    // A valid key that looks like a route.
     raw::ask(node.http, "GET", "/kv/kv%2Fa").await.refused(404, "key_not_found");
 }
 
@@ -195,7 +195,7 @@ async fn features_of_other_versions_are_refused_and_change_nothing() {
             assert!(text(&problem["detail"]).contains(names), "{problem}");
         }
     }
-    // conditions that this route would ignore
+    // Conditions that this route would ignore.
     for header in ["if-match", "if-none-match"] {
         for (method, path, body) in &writes[2..] {
             let headers = [(header, "*")];

@@ -141,7 +141,7 @@ async fn an_old_revision_is_restored_by_an_ordinary_swap() {
     assert_eq!(field(&shown, "outcome"), ["current", "replaced", "replaced"]);
     assert_eq!(shown[0]["data"], shown[2]["data"]);
     assert_eq!(shown[0]["uuid"], json!(restored.uuid()));
-    // a deleted key can be restored too
+    // A deleted key can be restored too.
     client.delete("/kv/k").await.expect(200);
     let absent = json!({ "expected": { "absent": true }, "data": old["data"] });
     client.post_json("/cas/k", &absent).await.expect(200);

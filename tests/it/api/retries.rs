@@ -130,7 +130,7 @@ async fn a_retry_after_the_value_expired_gets_the_first_answer() {
     for path in ["/kv/k", "/kv/s"] {
         client.get(path).await.refused(404, "key_not_found");
     }
-    // the metric counts the record as dead after the sweep
+    // The metric counts the record as dead after the sweep.
     eventually(SOON, "nothing came back", async || {
         let keys = client.cluster().await["keys"].clone();
         ensure(keys == 0, || format!("{keys} keys"))
@@ -146,7 +146,7 @@ async fn the_request_id_becomes_the_uuid_of_the_version() {
     let put = Named::new(1, Method::PUT, "/kv/k", "x").send(client).await.expect(201);
     assert_eq!((put.uuid(), put.header("etag")), (uuid.clone(), Some(&*format!("\"{uuid}\""))));
     assert_eq!(client.get("/kv/k").await.header("etag"), Some(&*format!("\"{uuid}\"")));
-    // the id may come in the body, the header (quoted or not, in either case), or both
+    // The id may come in the body, the header (quoted or not, in either case), or both.
     let uuid = name(2);
     let swap = json!({ "expected": { "absent": true }, "data": 1 });
     let mut named = swap.clone();

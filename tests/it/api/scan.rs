@@ -97,7 +97,7 @@ async fn a_cursor_works_only_with_the_prefix_that_it_came_from() {
     for bad in ["", "x", "!!!!", "a/1", "YS8v"] {
         client.get(&format!("/scan/a?after={bad}")).await.refused(400, "bad_cursor");
     }
-    // a cursor stays valid after its key is deleted
+    // A cursor stays valid after its key is deleted.
     client.delete("/kv/a/1").await.expect(200);
     client.put("/kv/a/11", "x").await.expect(201);
     assert_eq!(keys(&client.get(&format!("/scan/a?after={next}")).await.json()), ["a/11", "a/2"]);

@@ -61,7 +61,7 @@ async fn the_answer_has_the_shape_of_the_contract() {
         json!(format!("\"{}\"", text(&told["results"][0]["put"]["uuid"])))
     );
     client.get("/kv/b").await.refused(404, "key_not_found");
-    // a missing list counts as empty
+    // A missing list counts as empty.
     let nothing = json!({ "succeeded": true, "failed": [], "results": [] });
     assert_eq!(txn(client, &json!({})).await.expect(200).json(), nothing);
     let failed = json!({ "compare": [{ "key": "a", "expected": { "absent": true } }] });
@@ -135,7 +135,7 @@ async fn operations_see_earlier_operations_and_compares_see_none() {
     assert_eq!(client.get("/kv/a?format=envelope").await.json(), got(7));
     let again = txn(client, &body).await.expect(200).json();
     assert_eq!(again, json!({ "succeeded": false, "failed": [0], "results": [] }));
-    // later operations see a delete too
+    // Later operations see a delete too.
     let told = txn(client, &json!({ "success": [delete("a"), get("a")] })).await.expect(200).json();
     assert_eq!(
         told["results"],
@@ -372,7 +372,7 @@ async fn a_transaction_whose_client_leaves_is_done_whole_or_not_at_all() {
         assert!([0, 3].contains(&there), "{there} of 3 keys");
         assert!(there == 0 || sent == request.len(), "it was not sent whole");
         met += there / 3;
-        // after the retry the transaction has happened exactly once
+        // After the retry the transaction has happened exactly once.
         assert_eq!(txn(client, &body).await.expect(200).json()["succeeded"], true);
         for key in keys {
             let history = client.get(&format!("/history/{key}")).await.expect(200).json();

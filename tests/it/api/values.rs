@@ -47,7 +47,7 @@ async fn values_from_empty_to_16_mib_come_back_byte_for_byte() {
     for (number, size) in [0, 1, 4095, 4096, 4097, 65_536, VALUE_BYTES_MAX].into_iter().enumerate()
     {
         let (path, value) = (format!("/kv/v/{number}"), noise(size, 1));
-        // an empty value needs a type
+        // An empty value needs a type.
         let typed = [("content-type", "application/octet-stream")];
         node.client.send(Method::PUT, &path, &typed, value.clone()).await.expect(201);
         let read = node.client.get(&path).await.expect(200);
@@ -408,7 +408,7 @@ async fn ranges_and_conditions_go_together() {
         client.send(Method::GET, "/kv/k", &[("range", range), (header, value)], "").await
     };
     let modified = client.get("/kv/k").await.header("last-modified").expect("a date").to_owned();
-    // `If-Range` compares strongly; a mismatch gets the whole value
+    // `If-Range` compares strongly; a mismatch gets the whole value.
     assert_eq!(ask("bytes=2-3", "if-range", &tag).await.expect(206).text(), "23");
     let weak = format!("W/{tag}");
     for other in [old.as_str(), weak.as_str(), modified.as_str(), put.uuid().as_str(), "*", ""] {
@@ -418,7 +418,7 @@ async fn ranges_and_conditions_go_together() {
         }
     }
     ask("bytes=99-", "if-range", &tag).await.refused(416, "range_not_satisfiable");
-    // preconditions are checked before the range
+    // Preconditions are checked before the range.
     ask("bytes=2-3", "if-none-match", &tag).await.expect(304);
     ask("bytes=99-", "if-none-match", &tag).await.expect(304);
     ask("bytes=2-3", "if-match", &old).await.refused(412, "precondition_failed");

@@ -184,7 +184,7 @@ impl One {
                 Judged::Unknown => None,
             },
             Ok(Err(error)) if self.always_up => panic!("{asked:?} failed: {error:?}"),
-            // the request never reached the node
+            // The request never reached the node.
             Ok(Err(error)) if error.is_connect() => return false,
             Ok(Err(_)) | Err(_) => None,
         };

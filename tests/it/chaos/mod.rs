@@ -37,7 +37,7 @@ fn run(name: &str, test: impl AsyncFnOnce(u64)) {
         let (status, told) = netns::rerun(&format!("chaos::{name}"));
         eprint!("{told}");
         assert!(status.success(), "{name} failed inside: {status}");
-        // fail when `name` selects no test, for example after it was renamed
+        // Fail when `name` selects no test, for example after it was renamed.
         assert!(told.contains("test result: ok. 1 passed"), "{name} did not run inside");
         return;
     }

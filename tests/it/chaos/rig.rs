@@ -51,7 +51,7 @@ pub struct Rig {
 
 /// Reports a skipped check, even if the test passes.
 pub fn skipped(what: &str, why: &str) {
-    // `eprintln!` would be captured by the test harness
+    // `eprintln!` would be captured by the test harness.
     let _ = writeln!(std::io::stderr(), "chaos: SKIPPED {what}: {why}");
 }
 

@@ -49,7 +49,7 @@ async fn put_get_and_delete_handle_one_key() {
     on(&node, &["put", "typed", "x", "--content-type", "text/plain"]).expect(0);
     let read = node.client.get("/kv/typed").await;
     assert_eq!(read.header("content-type"), Some("text/plain"));
-    // conditions
+    // Conditions.
     let uuid = text(&put["uuid"]);
     on(&node, &["put", "a/b c", "x", "--if-absent"]).failed(1, &["precondition_failed", &uuid]);
     on(&node, &["put", "a/b c", "two", "--if-uuid", &uuid]).expect(0);
@@ -200,7 +200,7 @@ async fn an_export_that_is_imported_again_has_the_same_bytes_and_types() {
             assert_eq!(read.header("content-type"), Some(*content_type));
         }
     }
-    // after a second import only the versions differ
+    // After a second import only the versions differ.
     let content = |lines: &[u8]| -> Vec<Vec<Option<String>>> {
         let lines = String::from_utf8(lines.to_vec()).expect("text");
         let kept = ["key", "content_type", "size", "data", "data_base64"];
@@ -220,7 +220,7 @@ async fn listings_and_the_state_of_a_cluster() {
     let lines: String =
         (0..1200).map(|n| format!("{{\"key\":\"many/{n:04}\",\"data\":{n}}}\n")).collect();
     on_with(node, &["import", "-"], lines.as_bytes()).expect(0);
-    // a listing of more than one page
+    // A listing of more than one page.
     let listed = on(node, &["-o", "json", "scan", "many"]).expect(0).text();
     assert_eq!(listed.lines().count(), 1200);
     let keys: Vec<Value> =
@@ -253,7 +253,7 @@ async fn exit_codes_distinguish_refused_from_unreachable() {
     on(&node, &["put", "a", "x"]).expect(0);
     on(&node, &["get", "b"]).failed(1, &["key_not_found"]);
     kvs(["--url", "nonsense", "get", "a"]).expect(2);
-    // the environment names the node; the argument takes precedence
+    // The environment names the node; the argument takes precedence.
     let mut command = clean(binary());
     command.env("KVS_URL", node.url()).args(["get", "a"]);
     assert_eq!(finish(command, b"").expect(0).out, b"x");

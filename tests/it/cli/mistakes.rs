@@ -19,7 +19,7 @@ type CommandMistake = (&'static [&'static str], &'static str, &'static [&'static
 #[test]
 fn mistakes_at_the_command_line_are_named_with_their_cure() {
     let mistakes: &[CommandMistake] = &[
-        // commands and options
+        // Commands and options.
         (&["delete", "k"], "", &["'delete'", "'del'"]),
         (&["dir"], "", &["'dir'", "'ls'"]),
         (&["nodes"], "", &["'members'"]),
@@ -32,7 +32,7 @@ fn mistakes_at_the_command_line_are_named_with_their_cure() {
         (&["serve", "--dev", "--set", "http.listen"], "", &["KEY=VALUE"]),
         (&["serve", "--dev", "--set", "node.data_dir=/x"], "", &["node.data_dir", "--config"]),
         (&["serve", "--config", "/no/kvs.toml"], "", &["/no/kvs.toml", "cannot read"]),
-        // keys, values and durations
+        // Keys, values and durations.
         (&["get", "/a"], "", &["/a", "remove the leading"]),
         (&["get", "a//b"], "", &["a//b", "empty segment"]),
         (&["put", "k", "v", "--ttl", "1w"], "", &["`1w` is not a duration", "ms, s, m, h or d"]),
@@ -45,7 +45,7 @@ fn mistakes_at_the_command_line_are_named_with_their_cure() {
             &["'yesterday'", "--restore", "is no uuid"],
         ),
         (&["txn", "-"], "{\"compare\": [}", &["not acceptable JSON", "nothing was sent"]),
-        // addresses
+        // Addresses.
         (
             &["--url", "127.0.0.1:8080", "get", "k"],
             "",
@@ -58,7 +58,7 @@ fn mistakes_at_the_command_line_are_named_with_their_cure() {
         ),
         (&["--url", "https://h", "--ca", "/no/ca", "get", "k"], "", &["/no/ca", "--ca"]),
         (&["--url", "http://127.0.0.1:1", "get", "k"], "", &["cannot reach", "kvs serve", "--url"]),
-        // imports
+        // Imports.
         (&["import", "/no/dir"], "", &["/no/dir", "cannot read"]),
         (&["import", "-"], "{\"key\":\"a\"}", &["line 1", "neither data nor data_base64"]),
         (
@@ -69,7 +69,7 @@ fn mistakes_at_the_command_line_are_named_with_their_cure() {
         (&["import", "-"], "{\"Key\":\"a\",\"data\":1}", &["`Key`", "did you mean `key`?"]),
         (&["import", "-"], "{\"key\":\"a\",\"value\":1}", &["`value`", "did you mean `data`?"]),
         (&["import", "-"], "[1]", &["line 1", "one JSON object"]),
-        // certificates
+        // Certificates.
         (&["cert", "node", "n1", "--dir", "/no/dir"], "", &["/no/dir", "kvs cert ca --dir"]),
         (&["cert", "show", "/no/file"], "", &["/no/file", "cannot read"]),
         (&["config", "check", "/no/file"], "", &["/no/file", "cannot read"]),

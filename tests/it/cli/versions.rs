@@ -92,7 +92,7 @@ async fn histories_and_restores() {
     let three = told(&node, &["put", "a b", "three", "--content-type", "text/plain"]);
     let uuid = |written: &Value| text(&written["uuid"]);
     let (one, two, gone, three) = (uuid(&one), uuid(&two), uuid(&gone), uuid(&three));
-    // as a table
+    // As a table.
     let listed = on(&node, &["history", "a b", "--wide"]).expect(0).text();
     let order: Vec<_> = listed.lines().skip(1).map(|l| l.split(' ').next()).collect();
     assert_eq!(order, [&three, &gone, &two, &one].map(|uuid| Some(uuid.as_str())), "{listed}");
@@ -108,7 +108,7 @@ async fn histories_and_restores() {
     let two_of_them = told(&node, &["history", "a b", "--limit", "2"]);
     assert_eq!(two_of_them["revisions"].as_array().map(Vec::len), Some(2));
     assert_eq!(two_of_them["revisions"][1]["deleted"], json!(true));
-    // the bytes of one revision
+    // The bytes of one revision.
     assert_eq!(on(&node, &["history", "a b", "--get", &one]).expect(0).text(), json_text);
     on(&node, &["history", "a b", "--get", UUID]).failed(1, &["revision_not_found"]);
     // Restore over both an existing and a missing key.
@@ -142,7 +142,7 @@ async fn a_large_and_a_binary_revision_come_back_whole() {
         ensure(code == 1, || format!("exit status {code}"))
     })
     .await;
-    // a restore over an expired value works too
+    // A restore over an expired value works too.
     on(&node, &["history", "k", "--restore", &uuid]).expect(0);
     assert!(on(&node, &["get", "k"]).expect(0).out == large);
 }

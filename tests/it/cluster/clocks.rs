@@ -234,7 +234,7 @@ async fn a_machine_that_boots_in_1970_changes_nothing_before_its_clock_is_right(
     off.cannot_sync_with(right, "clock").await;
     wrong.await;
     assert_eq!(off.client.fingerprint().await, before);
-    // it still serves its own clients
+    // It still serves its own clients.
     lock(off, "held", "second").await.expect(412);
     let changed = off.client.put("/kv/changed?ttl=1h", "new").await.expect(200);
     off.cannot_sync_with(right, "clock").await;

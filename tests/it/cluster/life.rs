@@ -107,7 +107,7 @@ async fn a_node_that_is_killed_is_shown_down_and_comes_back_with_its_identity() 
         node.logs(&["WARN", "member n3", "is down: it does not answer"]).await;
         let view = node.client.cluster().await;
         assert_eq!(view["members"].as_array().map(Vec::len), Some(3), "it stays listed");
-        // the others do not wait for a node that is down
+        // The others do not wait for a node that is down.
         eventually(SOON, "the others converge without it", async || {
             let converged = node.client.cluster().await["converged"].clone();
             ensure(converged == true, || converged.to_string())
@@ -123,7 +123,7 @@ async fn a_node_that_is_killed_is_shown_down_and_comes_back_with_its_identity() 
     assert_eq!(back.get("/kv/meanwhile").await.expect(200).text(), "x");
     back.get("/kv/before").await.refused(404, "key_not_found");
     assert_eq!(back.cluster().await["members"].as_array().map(Vec::len), Some(3));
-    // and its pushes reach the others again
+    // And its pushes reach the others again.
     back.put("/kv/again", "x").await.expect(201);
     cluster.converged().await;
     cluster.nodes[0].client.get("/kv/again").await.expect(200);

@@ -99,7 +99,7 @@ async fn one_session_exchanges_records_both_ways() {
         let owner = if n % 3 == 0 { a } else { b };
         owner.client.put(&format!("/kv/{n}"), vec![b'x'; n * 10]).await.expect(201);
     }
-    // a key that both nodes wrote
+    // A key that both nodes wrote.
     a.client.put("/kv/both", "first").await.expect(201);
     b.client.put("/kv/both", "second").await.expect(201);
     assert_ne!(a.client.fingerprint().await, b.client.fingerprint().await);

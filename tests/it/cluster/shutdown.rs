@@ -35,7 +35,7 @@ async fn requests_under_way_are_answered_and_new_ones_refused() {
     .await;
     node.signal("TERM");
     node.logs(&["stopping"]).await;
-    // the node closes the idle connection
+    // The node closes the idle connection.
     let answer = raw::parse(&raw::read_all(&mut waiting).await);
     assert!(answer.status == 200 && answer.text().contains("live"));
     eventually(SOON, "new connections are refused", async || {

@@ -52,7 +52,7 @@ async fn a_node_whose_seeds_are_dead_refuses_for_a_while_and_then_serves() {
     assert_eq!(client.cluster().await["node"]["syncing"], false);
     client.get("/kv/a").await.refused(404, "key_not_found");
     client.put("/kv/a", "x").await.expect(201);
-    // a node with data does not wait again
+    // A node with data does not wait again.
     let node = node.kill_and_restart().await;
     assert_eq!(node.client.get("/kv/a").await.expect(200).text(), "x");
 }
@@ -85,7 +85,7 @@ async fn a_node_killed_during_its_first_session_does_not_serve_a_part() {
     let first = site.node("n1", &[]).await;
     let mut value = vec![0; 256 << 10];
     for n in 0..VALUES {
-        // incompressible values
+        // Incompressible values.
         Clock::system().rng().fill_bytes(&mut value);
         first.client.put(&format!("/kv/{n}"), value.clone()).await.expect(201);
     }

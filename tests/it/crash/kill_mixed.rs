@@ -47,7 +47,7 @@ struct Found {
 }
 
 async fn look(client: &Client, key: &str) -> Found {
-    // an absent value was deleted or expired before this read
+    // An absent value was deleted or expired before this read.
     let asked_at = now();
     let mut found = Found { asked_at, timestamp: asked_at, ..Found::default() };
     let value = client.get(&format!("/kv/{key}")).await;

@@ -333,7 +333,7 @@ impl Worker {
             return true;
         };
         if expects && spot.starts_with("own/") {
-            // the expected value cannot have expired yet
+            // The expected value cannot have expired yet.
             let was_live = live(&fate).is_some_and(|acked| !expired(acked, sent_at));
             assert!(was_live, "{request:?}: {fate:?}");
         }

@@ -83,7 +83,7 @@ async fn a_node_with_few_descriptors_serves_many_data_files() {
     }
     let files =
         fs::read_dir(node.place.data_dir().join(DATABASE_DIR)).expect("a directory").count();
-    // several values may share a file
+    // Several values may share a file.
     assert!(files > large.min(open_max), "{files} files");
     let node = node.kill_and_restart().await;
     for number in 0..large {

@@ -92,7 +92,7 @@ async fn random_bytes_on_the_http_port_are_answered_or_dropped() {
         if round % 3 == 0 {
             bytes.splice(0..0, b"GET /kv/a HTTP/1.1\r\nHost: localhost\r\n".iter().copied());
         }
-        // the node may close the connection before the client has sent everything
+        // The node may close the connection before the client has sent everything.
         let _ = stream.write_all(&bytes).await;
         let _ = stream.shutdown().await;
         let answer = raw::read_all(&mut stream).await;
@@ -195,7 +195,7 @@ async fn a_peer_without_a_good_certificate_or_hello_is_refused_by_name() {
     // A certificate from another CA fails the handshake.
     let others = Site::clustered();
     let before = refused(node, "tls").await;
-    // with TLS 1.3 the dialer may finish before the other side has verified its certificate
+    // With TLS 1.3 the dialer may finish before the other side has verified its certificate.
     match Peer::dial(&others, "n9", node).await {
         Err(reason) => assert!(!reason.is_empty()),
         Ok(_) => panic!("the certificate of n1 is not one of that authority"),
@@ -353,11 +353,11 @@ async fn frames_that_are_cut_or_too_long_end_their_stream_and_nothing_else() {
             grows(node, "kvs_peer_refused_total", &[("reason", "malformed")], before).await;
         }
     }
-    // a stream of an unknown kind
+    // A stream of an unknown kind.
     for bytes in [vec![9], vec![0], vec![]] {
         let before = refused(node, "malformed").await;
         let (mut to, _from) = peer.open_with(&bytes).await;
-        // the node may have stopped the stream already
+        // The node may have stopped the stream already.
         let _ = to.finish();
         grows(node, "kvs_peer_refused_total", &[("reason", "malformed")], before).await;
     }
@@ -598,7 +598,7 @@ async fn a_session_with_a_silent_member_times_out() {
 async fn a_repeated_or_altered_sealed_datagram_does_no_harm() {
     let cluster = pair().await;
     let node = &cluster.nodes[0];
-    // this socket poses as the seed of a new node and receives its announcement
+    // This socket poses as the seed of a new node and receives its announcement.
     let middle = UdpSocket::bind("127.0.0.1:0").await.expect("a socket");
     let mut place = cluster.site.place("n3", &[]);
     let here = middle.local_addr().expect("an address").to_string();

@@ -84,7 +84,7 @@ async fn guess(node: &Node, number: usize) {
 
 /// Connects with a certificate from another CA.
 async fn knock(node: &Node, strangers: &Site) {
-    // with TLS 1.3 the dialer may finish before the other side has verified its certificate
+    // With TLS 1.3 the dialer may finish before the other side has verified its certificate.
     if let Ok(peer) = Peer::dial_certified_by(strangers, "n9", node).await {
         peer.closed().await;
     }

@@ -1,4 +1,4 @@
-//! Checks what nodes answer to writes against the request and what is known of the moment.
+//! Checks write responses against the request and the node's known state.
 
 use kvs::model::{Condition, Content, Expected, Header, Key};
 use kvs::store::{Change, Entry, Write, WriteError, Written};
@@ -8,16 +8,16 @@ use super::retries::says_nothing;
 use super::{Audit, described, id};
 use crate::client::READ_BYTES_MAX;
 
-/// Whether the write is refused where nothing is.
+/// Returns whether the write requires the key to exist.
 fn needs_value(write: &Write) -> bool {
     matches!(write.change, Change::Delete | Change::Touch(_))
 }
 
-/// What a key had at the moment of a decision, as far as that is known.
+/// A key's state when a request was decided, if known.
 #[derive(Clone, Debug)]
 pub(super) struct State {
     pub record: Option<Header>,
-    /// Whether it was alive.
+    /// Whether the record was live.
     pub lived: Option<bool>,
 }
 
@@ -62,8 +62,7 @@ impl Audit {
         self.check_previous(attempt, write, written);
     }
 
-    /// Checks what the write replaced by its own account: it was live, is the parent, and was
-    /// expected.
+    /// Checks that the version a write claims to have replaced was live, expected and its parent.
     fn check_previous(&mut self, attempt: &Attempt, write: &Write, written: &Written) {
         let (key, parent) = (Some(&write.key), self.replaced(&written.header));
         let previous = parent.filter(|_| written.previous.is_some());
@@ -98,10 +97,9 @@ impl Audit {
         (lives(least) == lives(most)).then(|| lives(most))
     }
 
-    /// What a key had when the attempt was decided, between the two moments at which the node held
-    /// `before` and `after`.
+    /// Infers a key's state at decision time from the `before` and `after` snapshots.
     pub(super) fn state(&self, attempt: &Attempt, key: &Key, after: &Held) -> Option<State> {
-        // The answer to a retry can be as old as the first attempt.
+        // A retry's response may date from the first attempt.
         if attempt.was_repeated {
             return None;
         }
@@ -114,7 +112,7 @@ impl Audit {
         Some(State { record: record.cloned(), lived: self.lived(attempt, record) })
     }
 
-    /// Checks that a client wrote what an attempt read, and that it had not been replaced before.
+    /// Checks that a value that was read came from a client and was not stale.
     pub(super) fn check_fresh(&mut self, attempt: &Attempt, key: &Key, read: &Header) {
         self.attribute(key, read);
         let before = attempt.before.get(key).and_then(Option::as_ref);
@@ -126,10 +124,10 @@ impl Audit {
         }
     }
 
-    /// Checks a request that the node refused.
+    /// Checks a request that the node rejected.
     pub(super) fn refused(&mut self, number: u64, refusal: &WriteError, after: &Held) {
         let Some(mut attempt) = self.attempts.get(&number).cloned() else { return };
-        // a record that looked like its own is that of another client, as a refusal writes nothing
+        // A rejected request writes nothing, so any records attributed to it belong to another.
         attempt.pieces.clear();
         let key = attempt.request.keys().pop_first();
         match (&attempt.request, refusal) {
@@ -149,9 +147,8 @@ impl Audit {
         self.leave(number, !says_nothing(refusal));
     }
 
-    /// Notes that one of the waiting clients has an answer, and that the request was not accepted
-    /// this time. When no other client waits, it never was accepted, unless an earlier attempt has
-    /// an unknown outcome.
+    /// Records that one waiting client was rejected. If it was the last one, the request was never
+    /// accepted, unless an earlier attempt has an unknown outcome.
     fn leave(&mut self, number: u64, is_decided: bool) {
         let Some(attempt) = self.attempts.get_mut(&number) else { return };
         attempt.waiting = attempt.waiting.saturating_sub(1);
@@ -172,8 +169,8 @@ impl Audit {
         self.close(number);
     }
 
-    /// Whether a request with a request id was seen to have taken place on the disk on which it was
-    /// asked, which must then remember it.
+    /// Returns whether this request id is known to have been committed to this disk, in which case
+    /// the node must remember it.
     fn took_place_before(&self, attempt: &Attempt) -> bool {
         let is_its_own = |uuid| !self.retries.is_shared(uuid);
         attempt.request.uuid().is_some_and(is_its_own)
@@ -214,7 +211,7 @@ impl Audit {
         }
     }
 
-    /// Checks that this was alive at the moment of the decision, as the answer shows it.
+    /// Checks that a returned entry was live at decision time.
     pub(super) fn check_entry(&self, attempt: &Attempt, key: &Key, entry: &Entry) {
         if self.lived(attempt, Some(&entry.header)) == Some(false) {
             self.violated(Some(key), &format!("{} was dead by then", described(&entry.header)));
@@ -227,7 +224,7 @@ impl Audit {
         }
     }
 
-    /// Checks that there was no live value, as the node says.
+    /// Checks the node's claim that the key had no live value.
     fn check_nothing(&mut self, attempt: &Attempt, write: &Write, after: &Held) {
         let state = self.state(attempt, &write.key, after);
         if state.is_some_and(|state| state.lived == Some(true)) {

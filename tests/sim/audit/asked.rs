@@ -1,4 +1,4 @@
-//! The requests of clients, and what the auditor remembers of each until its outcome is known.
+//! Client requests, and the auditor's bookkeeping while their outcome is unknown.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,25 +7,23 @@ use kvs::store::{Change, Lifetime, Operation, OperationResult, Txn, TxnDone, Wri
 use tokio::time::Instant;
 use uuid::Uuid;
 
-/// A request of a client.
 #[derive(Clone, Debug)]
 pub enum Request {
     Write(Write),
     Txn(Txn),
 }
 
-/// The answer to an accepted request.
+/// The response to an accepted request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     Write(Box<Written>),
     Txn(TxnDone),
 }
 
-/// The records of some keys as a node held them at one moment. Keys without an entry could not be
-/// read.
+/// A snapshot of some keys on one node. Keys that could not be read are omitted.
 pub type Held = BTreeMap<Key, Option<Header>>;
 
-/// The node that is asked.
+/// The node that received a request.
 #[derive(Clone, Copy, Debug)]
 pub struct Asked {
     pub slot: usize,
@@ -33,7 +31,7 @@ pub struct Asked {
     pub joined_at: Timestamp,
 }
 
-/// A write that a request can lead to, and the branch of the transaction that it belongs to.
+/// A write that a request might make, and its transaction branch.
 pub struct Wish<'a> {
     pub key: &'a Key,
     pub change: &'a Change,
@@ -54,7 +52,7 @@ impl Request {
         }
     }
 
-    /// All writes that the request can lead to.
+    /// Returns every write that the request might make.
     pub fn wishes(&self) -> Vec<Wish<'_>> {
         match self {
             Self::Write(Write { key, change, .. }) => vec![Wish { key, change, branch: true }],
@@ -66,7 +64,6 @@ impl Request {
         }
     }
 
-    /// All keys that the request names.
     pub fn keys(&self) -> BTreeSet<Key> {
         match self {
             Self::Write(write) => [write.key.clone()].into(),
@@ -78,7 +75,7 @@ impl Request {
         }
     }
 
-    /// Whether the two requests are equal, word for word.
+    /// Returns whether the requests are identical.
     pub fn is(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Write(a), Self::Write(b)) => {
@@ -113,7 +110,7 @@ fn are_same(a: &[Operation], b: &[Operation]) -> bool {
     a.len() == b.len() && a.iter().zip(b).all(is_same)
 }
 
-/// A list of operations in a few words.
+/// Summarises a list of operations.
 pub fn brief(operations: &[Operation]) -> String {
     let brief = |operation: &Operation| match operation {
         Operation::Get(key) => format!("get {key}"),
@@ -128,8 +125,8 @@ pub fn brief(operations: &[Operation]) -> String {
 }
 
 impl Answer {
-    /// Whether this is the answer `first` again. Content that the node no longer keeps may be
-    /// missing in it.
+    /// Returns whether this repeats the response `first`, ignoring values the node has since
+    /// dropped.
     pub fn repeats(&self, first: &Self) -> bool {
         let (Self::Txn(again), Self::Txn(first)) = (self, first) else { return self == first };
         let is_again = |(again, first): (&OperationResult, &OperationResult)| match (again, first) {
@@ -144,7 +141,7 @@ impl Answer {
             && again.results.iter().zip(&first.results).all(is_again)
     }
 
-    /// The request in a few words; equal texts mean equal requests.
+    /// Summarises the request. Different requests have different summaries.
     pub fn brief(&self) -> String {
         let outcome = |outcome: &OperationResult| match outcome {
             OperationResult::Got(Some(entry)) => format!("got {:?}", entry.header.version),
@@ -160,10 +157,10 @@ impl Answer {
     }
 }
 
-/// The clients of the simulator make none yet.
+/// Simulated clients do not send patches yet.
 const NO_PATCH: &str = "no client sends patches";
 
-/// Whether a change can leave this behind. A touch leaves any value as it is.
+/// Returns whether `change` could result in `left`. A touch is compatible with any value.
 pub fn leaves(change: &Change, left: &Content) -> bool {
     match change {
         Change::Put { content, .. } => content == left,
@@ -185,29 +182,28 @@ pub fn lifetime_of(change: &Change) -> Lifetime {
 #[derive(Clone)]
 pub struct Attempt {
     pub asked: Asked,
-    /// How many disks the node had lost.
+    /// The number of disks the node had lost, which identifies the disk in use.
     pub disk: u32,
     pub request: Request,
-    /// What the node held before the request.
+    /// The node's state before the request.
     pub before: Held,
     pub began: Instant,
-    /// The uuid of its writes: the client's, or that of the first record that it must have written.
+    /// The client's uuid, or that of the first record attributed to this attempt.
     pub uuid: Option<Uuid>,
-    /// Whether the uuid is certain: one delete looks like another.
+    /// Whether the uuid is certain. It may be a guess, because deletes are indistinguishable.
     pub is_sure: bool,
-    /// The records seen that it must have written.
+    /// The records attributed to this attempt.
     pub pieces: BTreeMap<Key, Header>,
-    /// How many clients wait for its answer.
+    /// Number of clients waiting for the response.
     pub waiting: u32,
-    /// Whether a client asked it and got no answer.
+    /// Whether a client sent it and got no response.
     pub is_unknown: bool,
-    /// Whether it was asked more than once, so that its answer can be an old one.
+    /// Whether it was sent more than once, so the response may be a replay.
     pub was_repeated: bool,
-    /// What the node held and when, as the first of several attempts began whose outcomes are
-    /// unknown.
+    /// The node's state and the time at the first of several unanswered attempts.
     pub first_began: Option<(Held, Instant)>,
-    /// For an acknowledged transaction: the branch taken, when its values were put, and the keys of
-    /// which it had nothing to delete.
+    /// For an acknowledged transaction: the branch taken, the time of its puts, and the keys whose
+    /// deletes were no-ops.
     pub branch: Option<bool>,
     pub put_at: BTreeMap<Key, Timestamp>,
     pub nothing_at: BTreeSet<Key>,
@@ -234,7 +230,7 @@ impl Attempt {
         }
     }
 
-    /// Whether its answer can be that to a retry, in which content may be missing.
+    /// Returns whether the response may be a replay, which can omit values.
     pub fn was_asked_before(&self) -> bool {
         self.was_repeated || self.is_unknown
     }
@@ -243,7 +239,7 @@ impl Attempt {
         matches!(self.request, Request::Txn(_))
     }
 
-    /// The change of this attempt that leaves exactly this behind.
+    /// Finds the change in this attempt that would produce `header`.
     pub fn wish_for(&self, key: &Key, header: &Header) -> Option<Wish<'_>> {
         let fits = |wish: &Wish<'_>| {
             wish.key == key
@@ -262,15 +258,15 @@ impl Attempt {
         self.request.wishes().into_iter().find(|wish| possible && fits(wish))
     }
 
-    /// Whether it can have written this besides its other writes; with `guessed`, instead of one
-    /// that was attributed to it before.
+    /// Returns whether this attempt could also have written the record. If `guessed` is set, the
+    /// record may replace one attributed to it earlier.
     pub fn can_have_made(&self, key: &Key, header: &Header, guessed: bool) -> bool {
         let is_free = self.uuid.is_none_or(|uuid| uuid == header.version.uuid)
             && !self.pieces.contains_key(key);
         (is_free || (guessed && !self.is_sure)) && self.wish_for(key, header).is_some()
     }
 
-    /// The branch that was taken, as far as it is known.
+    /// Returns the branch taken, if known.
     pub fn known_branch(&self) -> Option<bool> {
         let by = |(key, header): (&Key, &Header)| {
             let is_value = header.content != Content::Tombstone;
@@ -281,8 +277,7 @@ impl Attempt {
     }
 }
 
-/// Whether an expectation holds for a live value, or for none. `json` returns the bytes of a value
-/// that is JSON by their hash.
+/// Evaluates an expectation against a live or absent value. `json` looks up a JSON value by hash.
 pub fn holds<'a>(
     condition: &Condition,
     live: Option<&Header>,

@@ -1,5 +1,5 @@
-//! Follows the commits of all disks in the order in which they were made, and demands a reason for
-//! every record that comes or goes. It never reads a node's context.
+//! Replays every disk's commits in order and checks that each added or removed record is justified.
+//! To stay independent of the implementation, it never reads a node's context.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,49 +11,49 @@ use super::superseded::Loss;
 use super::{Audit, RecordId, described, id};
 use crate::disk::Commit;
 
-/// A write, as the disk of its origin first showed it.
+/// A write as first committed on its origin.
 pub(super) struct Made {
     pub header: Header,
-    /// What its key held before.
+    /// The key's previous record.
     pub replaced: Option<RecordId>,
-    /// Whether it only gives `replaced` the present time.
+    /// Whether this only restamps `replaced`.
     pub is_restamp: bool,
-    /// The node that wrote it, and on which of its disks.
+    /// The origin's slot and disk number.
     pub disk: (usize, u32),
     /// See [`Commit::opened`].
     pub opened: u32,
-    /// Whether another node took it.
+    /// Whether it has reached another node.
     is_shared: bool,
 }
 
-/// A change of one key on one disk.
+/// A change to one key on one disk.
 #[derive(Clone, Copy)]
 pub(super) struct Step {
     commit: usize,
     at: Instant,
-    /// What the key holds from now on.
+    /// The key's new record.
     pub holds: Option<RecordId>,
-    /// Whether a record went with nothing greater in its place.
+    /// Whether a record was removed without a newer one replacing it.
     falls: bool,
 }
 
-/// All that happened on one disk.
+/// The history of one disk.
 #[derive(Clone, Default)]
 pub struct Replay {
     commits: usize,
-    /// The ids that it was served under; the last is the present one.
+    /// The node ids used with this disk, oldest first.
     pub(super) ids: Vec<NodeId>,
     steps: BTreeMap<Key, Vec<Step>>,
-    /// The writes that it must never hold again, and since which commit.
+    /// Writes that must never return, and the commit that removed each.
     gone: BTreeMap<Dot, usize>,
-    /// The greatest timestamp that it took from a peer, by the commits that raised it.
+    /// The highest timestamp received from a peer, by the commit that raised it.
     taken: BTreeMap<usize, Timestamp>,
-    /// The timestamps that its node replaced with lower ones, and in which commit.
+    /// Timestamps that the node lowered, with the commit that did so.
     pub(super) retracted: Vec<(usize, Timestamp)>,
     pub(super) losses: Vec<Loss>,
 }
 
-/// The writes that were gone from a disk at one moment.
+/// A snapshot of the writes that have been removed from a disk.
 pub struct Gone {
     disk: (usize, u32),
     dots: BTreeSet<Dot>,
@@ -175,8 +175,8 @@ impl Audit {
         }
     }
 
-    /// Checks a record that went with nothing greater in its place. Either it had been dead for
-    /// long enough, or some node has dropped it or a dead record that beats it.
+    /// Checks a record that was removed without a replacement. It must have been dead long enough,
+    /// or some node must have dropped it or a tombstone that beats it.
     fn check_let_go(&mut self, commit: &Commit, key: &Key, old: &Header) {
         if !self.is_dropped(key, old.version) {
             if self.is_droppable(commit, old) {
@@ -191,13 +191,13 @@ impl Audit {
         self.tally.dropped += u64::from(!old.is_live(commit.now));
     }
 
-    /// Whether two disks can have given different times to one write of a clock that was ahead.
-    /// Versions no longer explain what goes then; it must still stay gone, and be reported.
+    /// Returns whether two disks may have restamped the same write differently. If so, versions
+    /// cannot justify a removal, but the record must still be reported and stay gone.
     pub(super) fn is_forked(&self, key: &Key) -> bool {
         self.lowered.get(key).is_some_and(|lowered| !lowered.is_disjoint(&self.restored))
     }
 
-    /// Whether a sweep may drop this record. One clock alone makes nothing old.
+    /// Returns whether a sweep may drop this record. It takes two clocks to establish its age.
     fn is_droppable(&self, commit: &Commit, header: &Header) -> bool {
         let (now, kept) = (commit.now.min(self.shared_time(commit.at)), self.rules.dead_kept);
         if header.content == Content::Tombstone {
@@ -207,22 +207,22 @@ impl Audit {
         header.expires_at.is_some_and(|end| end.plus(kept) <= now)
     }
 
-    /// The changes of a key on the present disk of a node, oldest first.
+    /// Returns the changes to a key on the node's current disk, oldest first.
     pub(super) fn steps(&self, slot: usize, key: &Key) -> &[Step] {
         self.replays[slot].steps.get(key).map_or(&[], Vec::as_slice)
     }
 
-    /// What the disk of a node holds for a key.
+    /// Returns the record on the node's disk.
     pub(super) fn current(&self, slot: usize, key: &Key) -> Option<&Header> {
         Some(&self.writes[&self.steps(slot, key).last()?.holds?].header)
     }
 
-    /// What a write replaced on its origin.
+    /// Returns the record that a write replaced on its origin.
     pub(super) fn replaced(&self, header: &Header) -> Option<&Header> {
         Some(&self.writes[&self.writes.get(&id(header))?.replaced?].header)
     }
 
-    /// Whether a key lost a record on this node `since` then, with nothing greater in its place.
+    /// Returns whether the key's record was removed without a replacement after `since`.
     pub(super) fn fell(&self, slot: usize, key: &Key, since: Instant) -> bool {
         let steps = self.steps(slot, key).iter().rev();
         steps.take_while(|step| step.at >= since).any(|step| step.falls)
@@ -242,15 +242,15 @@ impl Audit {
         self.dropped.get(key) >= Some(&version)
     }
 
-    /// What is gone from the disk of a node now.
+    /// Returns the writes removed from the node's disk so far.
     pub fn gone(&mut self, slot: usize) -> Gone {
         self.follow_commits();
         let dots = self.replays[slot].gone.keys().copied().collect();
         Gone { disk: (slot, self.disk(slot)), dots }
     }
 
-    /// Notes that a node had a whole session with a peer. What was `gone` there before must now
-    /// stay gone here, even if the peer loses its disk.
+    /// Records a completed session. Writes that were `gone` on the peer must now stay gone here,
+    /// even if the peer loses its disk.
     pub fn exchanged(&mut self, slot: usize, gone: Gone) {
         self.follow_commits();
         let (peer, disk) = gone.disk;
@@ -270,13 +270,13 @@ impl Audit {
         }
     }
 
-    /// Notes that a process starts under this id.
+    /// Records that a process has started with this id.
     pub fn starts(&mut self, slot: usize, id: NodeId) {
         self.follow_commits();
         self.replays[slot].ids.push(id);
     }
 
-    /// What happened in the first `commits` on the disk of a node.
+    /// Returns the disk's history, truncated to `commits` commits.
     pub fn replay(&mut self, slot: usize, commits: usize) -> Replay {
         self.follow_commits();
         let mut replay = Replay { commits, ..self.replays[slot].clone() };
@@ -290,7 +290,7 @@ impl Audit {
         replay
     }
 
-    /// Notes that a node lost its disk, or the end of it, and goes on with `replay`.
+    /// Records that a disk was lost or rolled back, leaving the history `replay`.
     pub fn disk_lost(&mut self, slot: usize, replay: Replay) {
         self.follow_commits();
         *self.disks_lost.entry(slot).or_default() += 1;

@@ -1,4 +1,4 @@
-//! Checks what a node shows of the history of a key.
+//! Checks the revision history that a node returns.
 
 use kvs::clock::Source as _;
 use kvs::model::{Key, Record};
@@ -7,7 +7,7 @@ use kvs::store::{Outcome, Revision};
 use super::{Audit, described};
 
 impl Audit {
-    /// Checks that the node at `slot` holds `current` for a key and shows these revisions.
+    /// Checks a key's revisions against its `current` record and the disk's history.
     pub fn recalled(
         &mut self,
         slot: usize,
@@ -52,7 +52,7 @@ impl Audit {
         let is_lost = self.is_reported(slot, header);
         let outcome = match newer {
             Some(_) if is_lost => Outcome::Superseded,
-            // That depends on when the newer value was first written, which it does not show.
+            // The outcome depends on when the newer value was first written, which a touch hides.
             Some(_) if was_touched && header.expires_at.is_some() => revision.outcome,
             Some(newer) if ended_by(newer.version.timestamp) => Outcome::Expired,
             Some(_) => Outcome::Replaced,
@@ -73,11 +73,11 @@ impl Audit {
         }
     }
 
-    /// Checks that the revisions are what the disk held since the key was last empty, in order.
+    /// Checks that the revisions match the disk's records since the key was last absent.
     fn check_complete(&self, slot: usize, key: &Key, revisions: &[Revision], most: usize) {
         let held = self.steps(slot, key).iter().rev().map_while(|step| step.holds);
         let mut held: Vec<_> = held.map(|id| (&self.writes[&id], id)).collect();
-        // A new timestamp makes no new revision.
+        // Restamping does not create a revision.
         held.dedup_by(|(_, older), (_, newer)| {
             let made = &self.writes[newer];
             let is_same = made.is_restamp && made.replaced == Some(*older);

@@ -1,4 +1,4 @@
-//! Who wrote which record: each one that is shown must come from a request.
+//! Attributes every record to the request that wrote it.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use super::{Audit, Known, described, id};
 use crate::clock::is_plausible;
 
 impl Audit {
-    /// Checks that a client asked for the shown record.
+    /// Checks that a client requested this record.
     pub(super) fn attribute(&mut self, key: &Key, header: &Header) {
         let Some(made) = self.writes.get(&id(header)).filter(|made| made.header == *header) else {
             self.violated(Some(key), &format!("{} was never on a disk", described(header)))
@@ -23,9 +23,8 @@ impl Audit {
         }
     }
 
-    /// Finds the attempt that wrote a record that was not seen before. One delete looks like
-    /// another, so an attempt may have to return a record that was attributed to it; `tried` has
-    /// done so already.
+    /// Finds the attempt that wrote a new record. Deletes are indistinguishable, so this may
+    /// reassign earlier guesses. `tried` lists the attempts already reassigned.
     fn find_maker(&mut self, key: &Key, header: &Header, tried: &mut BTreeSet<u64>) {
         let Some(number) = self.maker(key, header, tried) else {
             self.violated(Some(key), &format!("{} comes from no request", described(header)))
@@ -45,8 +44,7 @@ impl Audit {
             let attempt = attempt.filter(|it| (it.asked.slot, it.disk) == disk);
             attempt.is_some_and(|attempt| attempt.can_have_made(key, header, guessed))
         };
-        // of requests with one id, the one that is known to have written in this version, or whose
-        // answer names this write
+        // If requests share an id, prefer the one that is known to have written this version.
         let wrote = |number: &&u64| {
             let attempt = self.attempts.get(number);
             attempt.is_some_and(|attempt| {
@@ -64,8 +62,8 @@ impl Audit {
         named.or_else(free).or_else(guessed).copied()
     }
 
-    /// Attributes a record to the attempt that has its uuid; returns what was attributed to that
-    /// attempt by mistake.
+    /// Attributes a record to the attempt with its uuid. Returns any wrong guesses that this
+    /// displaces.
     fn name(&mut self, number: u64, key: &Key, header: &Header) -> Vec<(Key, Header)> {
         let uuid = header.version.uuid;
         let is_value = header.content != Content::Tombstone;
@@ -93,7 +91,7 @@ impl Audit {
         }
     }
 
-    /// Takes these records away from the attempt `number`.
+    /// Detaches these records from attempt `number`.
     fn take_back(&mut self, number: u64, pieces: &[(Key, Header)]) {
         for (key, header) in pieces {
             if let Some(attempt) = self.attempts.get_mut(&number) {
@@ -103,7 +101,7 @@ impl Audit {
         }
     }
 
-    /// Attributes a record to `number`, and takes it away from the attempt that had it before.
+    /// Reassigns a record to attempt `number`.
     pub(super) fn give(&mut self, number: u64, key: &Key, header: &Header) {
         if self.writes.get(&id(header)).is_none_or(|made| made.header != *header) {
             self.violated(Some(key), "a record differs from the one acknowledged");
@@ -126,8 +124,8 @@ impl Audit {
         }
     }
 
-    /// The attempt is decided and wrote exactly this: other records that were attributed to it
-    /// belong to other attempts.
+    /// Records that the attempt wrote exactly `made`, and reassigns any other records attributed to
+    /// it.
     pub(super) fn settle(&mut self, number: u64, made: &[(Key, Header)]) {
         let Some(attempt) = self.attempts.get(&number) else { return };
         let pieces = attempt.pieces.clone().into_iter();
@@ -142,7 +140,7 @@ impl Audit {
         }
     }
 
-    /// Forgets an attempt that can write nothing more.
+    /// Forgets an attempt that cannot write anything else.
     pub(super) fn close(&mut self, number: u64) {
         if let Some(attempt) = self.attempts.remove(&number) {
             self.unname(number, attempt.uuid);
@@ -150,7 +148,7 @@ impl Audit {
         self.open.remove(&number);
     }
 
-    /// Checks a record that was not seen before, against the request and what it replaced.
+    /// Checks a new record against its request and its predecessor.
     fn check_made(&self, number: u64, key: &Key, header: &Header) {
         let Some(attempt) = self.attempts.get(&number) else { return };
         let at = Some(key);
@@ -160,7 +158,7 @@ impl Audit {
         if wish.is_touch() && self.replaced(header).is_none_or(|it| it.content != header.content) {
             self.violated(at, &format!("{} is a touch of another value", described(header)));
         }
-        // A request id that was used several times does not show which attempt it was.
+        // A reused request id does not identify the attempt.
         let is_sure = !self.retries.is_shared(header.version.uuid);
         if is_sure && !self.ends_as_asked(attempt, lifetime_of(wish.change), header) {
             self.violated(at, &format!("{} does not end at the requested time", described(header)));
@@ -178,7 +176,7 @@ impl Audit {
             }
             (Lifetime::Keep, Some(end)) => parent.is_some_and(|it| it.expires_at == Some(end)),
             (Lifetime::Keep, None) => self.lived(attempt, parent) != Some(true),
-            // Records that fit in other ways were checked before.
+            // The other cases have already been checked.
             _ => true,
         }
     }

@@ -1,8 +1,8 @@
-//! Requests with a request id, and the answers that retries must get.
+//! Checks the responses to retried requests.
 //!
-//! On the node and the disk that accepted it, within the window, a retry gets the first answer.
-//! Elsewhere, or later, the request can be done anew. How long a node waits for its disk is unknown
-//! beforehand, so where the window is short nothing depends on it.
+//! A retry must get the original response if it reaches the same node and disk while the request is
+//! still remembered. Otherwise it may be executed again. If the idempotency budget is small, the
+//! auditor accepts either result.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -12,30 +12,30 @@ use uuid::Uuid;
 use super::Audit;
 use super::asked::{Answer, Asked, Attempt, Request};
 
-/// How many requests of one node are remembered for retries.
+/// Number of requests per node that clients can pick from when retrying.
 const RECENT_MAX: usize = 200;
 
 /// A request id, and the slot of the node where it was used.
 pub type Name = (Uuid, usize);
 
-/// What a repeated request must lead to.
+/// The expected result of a request.
 #[derive(Clone, Debug)]
 pub enum Ticket {
-    /// The outcome is decided, now or before, and no client has learned it yet.
+    /// No client has learned the outcome yet.
     Attempt(u64),
-    /// The first answer.
+    /// The original response must be repeated.
     Again { name: Name, first: Box<Answer> },
-    /// A refusal: another request with this request id was accepted.
+    /// It must be rejected, because a different request has used this id.
     Other { name: Name },
 }
 
 struct Named {
     request: Request,
-    /// How many disks the node had lost.
+    /// The number of disks the node had lost, which identifies the disk in use.
     disk: u32,
     number: u64,
     answer: Option<Answer>,
-    /// All answers that it ever got.
+    /// Every response it has received.
     answers: Vec<Answer>,
 }
 
@@ -46,10 +46,10 @@ pub struct Retries {
     recent: BTreeMap<usize, VecDeque<Uuid>>,
     /// Requests whose outcome no client learned.
     unheard: BTreeMap<usize, VecDeque<Uuid>>,
-    /// The nodes that got a copy of another one's disk.
+    /// Nodes running on a copy of another node's disk.
     cloned: BTreeSet<usize>,
     used: BTreeSet<Uuid>,
-    /// Request ids used for several attempts: on several nodes or disks, or after a refusal.
+    /// Request ids that were reused on another node or disk, or after a rejection.
     shared: BTreeSet<Uuid>,
 }
 
@@ -80,7 +80,7 @@ impl Retries {
         self.by_name.insert(name, Named { request, disk, number, answer: None, answers });
     }
 
-    /// Notes that no client learned the outcome of an attempt.
+    /// Records that an attempt went unanswered.
     pub fn is_unheard(&mut self, number: u64) {
         if let Some((uuid, slot)) = self.by_attempt.get(&number) {
             self.unheard.entry(*slot).or_default().push_back(*uuid);
@@ -93,8 +93,8 @@ impl Retries {
 }
 
 impl Audit {
-    /// A request to retry, and whether another request with its request id will certainly be
-    /// refused. Number zero is the latest.
+    /// Returns a request to retry (0 is the latest), and whether reusing its id for a different
+    /// request is certain to fail.
     pub fn asked_before(&self, slot: usize, latest: usize) -> Option<(Request, bool)> {
         let recent = self.retries.recent.get(&slot)?;
         let uuid = recent.iter().rev().nth(latest)?;
@@ -103,14 +103,14 @@ impl Audit {
         Some((named.request.clone(), is_sure))
     }
 
-    /// A request whose outcome no client learned.
+    /// Takes an unanswered request.
     pub fn unheard(&mut self, slot: usize) -> Option<Request> {
         let uuid = self.retries.unheard.get_mut(&slot)?.pop_front()?;
         Some(self.retries.by_name.get(&(uuid, slot))?.request.clone())
     }
 
-    /// Notes that a node got a copy of another one's disk. It would repeat that one's answers, so
-    /// from now on its clients retry only what they ask it themselves.
+    /// Records that a node now runs on a copy of another's disk. It would replay that node's
+    /// responses, so its clients only retry their own requests from now on.
     pub fn cloned(&mut self, slot: usize) {
         self.retries.recent.remove(&slot);
         self.retries.unheard.remove(&slot);
@@ -132,7 +132,7 @@ impl Audit {
         self.rules.remembers && named.disk == self.disk(slot)
     }
 
-    /// What a request that is not asked for the first time must lead to.
+    /// Returns the expected result if this request has been sent before.
     pub(super) fn retry(&mut self, asked: Asked, request: &Request) -> Option<Ticket> {
         let name = (request.uuid()?, asked.slot);
         let named = self.retries.by_name.get(&name)?;
@@ -147,7 +147,7 @@ impl Audit {
             return Some(Ticket::Again { name, first: Box::new(first.clone()) });
         }
         let number = named.number;
-        // A refused request is not remembered.
+        // Rejected requests are not remembered.
         let attempt = self.attempts.get_mut(&number)?;
         attempt.waiting += 1;
         attempt.was_repeated = true;
@@ -161,8 +161,7 @@ impl Audit {
         }
     }
 
-    /// Notes where an earlier attempt of the same request began whose outcome is unknown: the node
-    /// may have done that one, may remember it still, and then answers as it did then.
+    /// Links this attempt to an earlier unanswered one, whose response the node may replay.
     fn follow_earlier(&mut self, number: u64) {
         let Some(attempt) = self.attempts.get(&number) else { return };
         let name = attempt.request.uuid().map(|uuid| (uuid, attempt.asked.slot));
@@ -178,7 +177,7 @@ impl Audit {
         (attempt.was_repeated, attempt.is_unknown) = (true, true);
     }
 
-    /// Judges an accepted attempt from the beginning of the first one, whose answer it may be.
+    /// Backdates an accepted attempt to the first one, since the response may be a replay.
     pub(super) fn begin_earlier(&mut self, number: u64) {
         if let Some(attempt) = self.attempts.get_mut(&number)
             && let Some(first) = attempt.first_began.take()
@@ -187,7 +186,7 @@ impl Audit {
         }
     }
 
-    /// Whether an earlier attempt got this answer, so that this attempt wrote nothing.
+    /// Returns whether the response is a replay, in which case this attempt wrote nothing.
     pub(super) fn is_answered_before(&mut self, number: u64, answer: &Answer) -> bool {
         let Some(named) = self.retries.of(number) else { return false };
         let first = named.answer.clone().filter(|_| named.number == number);

@@ -1,5 +1,5 @@
-//! Writes that lost a merge. From the order in which a disk held the records of a key follows what
-//! its node must have reported, and in which commit. The auditor demands just that.
+//! Derives the superseded-write reports that each commit must contain from the disk's history, and
+//! checks that the node produces exactly those.
 
 use kvs::model::ancestry::Knew;
 use kvs::model::{Header, Key, Record};
@@ -8,7 +8,7 @@ use kvs::store::{Causal, Superseded, SupersededPage};
 use super::{Audit, described, id};
 use crate::disk::Commit;
 
-/// A report that a node owes.
+/// An expected report.
 #[derive(Clone, Debug)]
 pub(super) struct Loss {
     pub commit: usize,
@@ -19,7 +19,7 @@ pub(super) struct Loss {
 }
 
 impl Audit {
-    /// Notes the report that is due when a peer's `winner`, or nothing, takes the place of `lost`.
+    /// Records the report expected when `lost` is removed or replaced by a peer's `winner`.
     pub(super) fn note_loss(
         &mut self,
         commit: &Commit,
@@ -42,17 +42,17 @@ impl Audit {
         self.replays[commit.slot].losses.push(loss);
     }
 
-    /// What `lost` is to `winner`, if it is lost. The node goes by the winner's ancestry, so this
-    /// checks that against the writes that really led to the winner.
+    /// Returns the causal relation to report, if any. The node relies on the winner's ancestry, so
+    /// this also checks the ancestry against the actual chain of writes.
     fn causal(&self, commit: &Commit, key: &Key, lost: &Header, winner: &Header) -> Option<Causal> {
-        // One request that was sent to two nodes is one write.
+        // The same request sent to two nodes counts as one write.
         if lost.version.uuid == winner.version.uuid && lost.content == winner.content {
             return None;
         }
         let mut line = std::iter::successors(Some(winner), |write| self.replaced(write));
         let knew = line.any(|write| write == lost);
-        // A disk that was set back can give timestamps below those that it has forgotten, so its
-        // writes look known. Only the process that made them can tell.
+        // After a rollback, a node can issue timestamps below ones it has forgotten, so the winner
+        // appears to have seen them. Only the process that made the writes can tell otherwise.
         let (slot, made, at) = (commit.slot, &self.writes[&id(lost)], lost.version.timestamp);
         let can_tell = (made.disk, made.opened) == ((slot, self.disk(slot)), commit.opened)
             && !winner.ancestry.entries().contains(&(lost.origin, at));
@@ -74,7 +74,8 @@ impl Audit {
         self.violated(Some(key), &format!("on node {slot}, {lost} {wrong} {winner}"))
     }
 
-    /// Checks that a commit holds a report for each loss but the first `earlier` of its disk.
+    /// Checks that a commit contains one report per loss, skipping the disk's first `earlier`
+    /// losses.
     pub(super) fn check_report_count(&self, commit: &Commit, earlier: usize) {
         let Commit { slot, reports, records, .. } = commit;
         let due = self.replays[*slot].losses.len() - earlier;
@@ -84,8 +85,7 @@ impl Audit {
         }
     }
 
-    /// Checks that the node at `slot` reports what it has lost so far: all of it, once, whole and
-    /// in order.
+    /// Checks that the node reports every loss exactly once, intact and in order.
     pub fn reports(&self, slot: usize, page: &SupersededPage) {
         let losses = &self.replays[slot].losses;
         for (item, loss) in page.items.iter().zip(losses) {
@@ -104,7 +104,7 @@ impl Audit {
         self.replays[slot].losses.iter().any(|loss| loss.lost == *header)
     }
 
-    /// How many writes the present disks report as lost to another one.
+    /// Counts the writes that the current disks report as having lost a merge.
     pub fn lost_merges(&self) -> u64 {
         let losses = self.replays.iter().flat_map(|replay| &replay.losses);
         losses.filter(|loss| loss.winner.is_some()).count() as u64

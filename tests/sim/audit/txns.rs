@@ -1,4 +1,4 @@
-//! Transactions: all or nothing on their node, and compares and reads of one moment.
+//! Checks that transactions are atomic and read from a single snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,12 +10,12 @@ use super::answers::State;
 use super::asked::{Answer, Attempt, Held, brief, leaves};
 use super::{Audit, described, id};
 
-/// Transactions by the node that was asked.
+/// Transactions, grouped by node.
 #[derive(Default)]
 pub struct Txns {
-    /// Those of its present disk.
+    /// Transactions on the current disk.
     asked: BTreeMap<usize, Vec<u64>>,
-    /// Those of a disk that has lost something since, until its node starts again.
+    /// Transactions on a disk that has since lost data, kept until the node restarts.
     torn: BTreeMap<usize, Vec<u64>>,
 }
 
@@ -29,13 +29,13 @@ impl Txns {
         self.torn.entry(slot).or_default().extend(asked);
     }
 
-    /// The disk of another node can hold any part of this one's transactions.
+    /// A copy of another node's disk may contain any part of this node's transactions.
     pub fn cloned(&mut self, slot: usize) {
         self.torn.remove(&slot);
     }
 }
 
-/// What a transaction has seen and done so far.
+/// A transaction's reads and writes so far.
 #[derive(Default)]
 struct Course<'a> {
     written: BTreeMap<&'a Key, &'a Change>,
@@ -43,7 +43,7 @@ struct Course<'a> {
 }
 
 impl Audit {
-    /// Checks a transaction that took place, as the node says.
+    /// Checks a transaction that the node reports as committed.
     pub(super) fn took_place(
         &mut self,
         number: u64,
@@ -67,13 +67,13 @@ impl Audit {
             self.violated(key, &format!("the answer to a transaction does not fit it: {done:?}"));
         }
         self.note_results(number, attempt, operations, done, after);
-        // The record as it is known now.
+        // Reload the attempt to pick up the changes above.
         let Some(attempt) = self.attempts.get(&number).cloned() else { return };
         let course = self.follow(&attempt, operations, &done.results, after);
         self.check_compares(&attempt, txn, done, &course.read, after);
         self.check_one_moment(&attempt, &course.read);
         if attempt.put_at.is_empty() && attempt.pieces.is_empty() {
-            // It can write nothing more, unless it deleted something.
+            // All of its writes are now known, unless it deleted something.
             let deleted = done.results.iter().any(|r| matches!(r, OperationResult::Deleted(true)));
             if !deleted {
                 self.close(number);
@@ -81,7 +81,7 @@ impl Audit {
         }
     }
 
-    /// Finds what it wrote, as far as its answer tells.
+    /// Records the writes that the response identifies.
     fn note_results(
         &mut self,
         number: u64,
@@ -123,7 +123,7 @@ impl Audit {
         }
     }
 
-    /// Takes away the records attributed to it that its answer rules out.
+    /// Detaches the attributed records that the response rules out.
     fn settle_txn(&mut self, number: u64, uuid: Option<Uuid>) {
         let Some(attempt) = self.attempts.get_mut(&number) else { return };
         if let Some(uuid) = uuid.filter(|uuid| attempt.uuid != Some(*uuid)) {
@@ -145,7 +145,7 @@ impl Audit {
         self.settle(number, &own);
     }
 
-    /// What the node held right afterwards tells more than the answer.
+    /// Uses the node's state after the transaction to fill in what the response omits.
     fn note_held(&mut self, number: u64, after: &Held) {
         let Some(attempt) = self.attempts.get(&number).cloned() else { return };
         for (key, held) in after {
@@ -206,7 +206,7 @@ impl Audit {
         }
     }
 
-    /// Checks that it reads what it wrote itself.
+    /// Checks that a transaction reads its own writes.
     fn check_own_read(&self, attempt: &Attempt, key: &Key, change: &Change, got: Option<&Entry>) {
         let is_own = match (change, got) {
             (Change::Delete, None) => true,
@@ -223,8 +223,7 @@ impl Audit {
         }
     }
 
-    /// Checks a read of what others wrote: a client wrote it, it was there at that moment, and two
-    /// reads see the same.
+    /// Checks that a read of existing data is genuine, current and repeatable.
     fn check_read(
         &mut self,
         attempt: &Attempt,
@@ -256,7 +255,7 @@ impl Audit {
         }
     }
 
-    /// Checks each verdict against what is known of that moment.
+    /// Checks each comparison's result against the known state.
     fn check_compares(
         &mut self,
         attempt: &Attempt,
@@ -288,7 +287,7 @@ impl Audit {
         }
     }
 
-    /// Checks that a read of another transaction of this node saw all of its keys.
+    /// Checks that the reads did not see only part of another local transaction.
     fn check_one_moment(&self, attempt: &Attempt, read: &BTreeMap<&Key, Option<&Entry>>) {
         let headers = || read.iter().filter_map(|(key, entry)| Some((*key, &(*entry)?.header)));
         for (_, header) in headers() {
@@ -302,8 +301,7 @@ impl Audit {
         }
     }
 
-    /// Checks the node at `slot` as it starts over what it held when it ended, before any peer has
-    /// sent it anything.
+    /// Checks atomicity after a restart, before peers can fill in any missing writes.
     pub fn starts_whole(&mut self, slot: usize, held: &BTreeMap<Key, Header>) {
         let torn = self.txns.torn.remove(&slot).unwrap_or_default();
         let asked = self.txns.asked.get(&slot).into_iter().flatten();
@@ -312,8 +310,8 @@ impl Audit {
         }
     }
 
-    /// Checks that the node at `slot` shows all or nothing of the transactions with unknown
-    /// outcomes. (Acknowledged ones are checked elsewhere.)
+    /// Checks that unanswered transactions are all-or-nothing. Acknowledged ones are checked
+    /// elsewhere.
     pub fn shows_whole(&self, slot: usize, held: &BTreeMap<Key, Header>) {
         let open = self.open.iter().filter_map(|number| self.attempts.get(number));
         let here = |attempt: &&Attempt| {
@@ -328,8 +326,8 @@ impl Audit {
         }
     }
 
-    /// Checks that all writes of a transaction are there, or later ones, because one of them is.
-    /// `held` returns the version of a key, if it is known.
+    /// Given that one of a transaction's writes is present, checks that the rest are present or
+    /// overwritten. `held` returns a key's version, if known.
     fn check_whole(&self, attempt: &Attempt, held: impl Fn(&Key) -> Option<Option<Version>>) {
         let Some(branch) = attempt.known_branch() else { return };
         for wish in attempt.request.wishes().into_iter().filter(|wish| wish.branch == branch) {
@@ -348,7 +346,7 @@ impl Audit {
         }
     }
 
-    /// Whether a change of this attempt, or a later one, can have left this for a key.
+    /// Returns whether the key's state could result from this attempt or a later change.
     fn came_on_top(
         &self,
         attempt: &Attempt,
@@ -360,7 +358,7 @@ impl Audit {
         let lived = before.as_ref().is_some_and(|before| {
             before.content != Content::Tombstone && before.expires_at.is_none()
         });
-        // A delete that finds nothing changes nothing.
+        // Deleting a missing key is a no-op.
         let leaves_it = leaves(change, &Content::Tombstone) && !lived;
         leaves_it || version > before.as_ref().map(|before: &Header| before.version)
     }

@@ -1,4 +1,4 @@
-//! The requests of a client, drawn from its generator.
+//! Generates random client requests.
 
 use std::time::Duration;
 
@@ -13,9 +13,9 @@ use uuid::Uuid;
 use super::Client;
 use crate::audit::asked::Request;
 
-/// The size of a large value: more than one chunk of a stream.
+/// Large enough to span several stream chunks.
 const LARGE_BYTES: usize = 20 << 10;
-/// The limit for what a transaction reads, unless it is to read too much.
+/// A transaction's normal read limit.
 pub const READ_BYTES_MAX: usize = 1 << 20;
 
 impl Client {
@@ -33,7 +33,7 @@ impl Client {
         is_named.then(|| self.draw_uuid())
     }
 
-    /// A value. No two are equal, because the auditor tells them apart by their bytes.
+    /// Generates a put. Values are unique so that the auditor can tell them apart.
     fn draw_put(&mut self, over: Option<&Entry>) -> Change {
         let lifetime = self.draw_lifetime();
         if self.rng.random_bool(0.25) {
@@ -43,7 +43,7 @@ impl Client {
             return Change::put(ContentType::json(), Bytes::from(text), lifetime);
         }
         let large = self.rng.random_bool(self.load.large);
-        // Some values are stored with their header, some apart.
+        // Cover both inline and blob storage.
         let length = if large { LARGE_BYTES } else { self.rng.random_range(16..200) };
         let mut body = vec![0; length];
         self.rng.fill_bytes(&mut body);
@@ -67,7 +67,7 @@ impl Client {
         if self.rng.random_bool(0.25) { Change::Delete } else { self.draw_put(over) }
     }
 
-    /// An expectation of any form; mostly one that holds now.
+    /// Generates an expectation, usually one that is currently met.
     fn draw_expected(&mut self, current: Option<&Entry>) -> Expected {
         let Some(entry) = current else {
             return match self.rng.random_range(0..10) {
@@ -94,13 +94,13 @@ impl Client {
         }
     }
 
-    /// How long a request waits for its conditions, if it does.
+    /// Decides whether and how long a request waits for its conditions.
     pub(super) fn draw_wait(&mut self, request: &Request) -> Option<Wait> {
         let has_conditions = match request {
             Request::Write(write) => !write.conditions.is_empty(),
             Request::Txn(txn) => !txn.compare.is_empty(),
         };
-        // without any, earlier seeds play as before
+        // Skip the random draw when waiting is disabled, so that saved plans replay unchanged.
         if !has_conditions || self.load.waiting == 0.0 || !self.rng.random_bool(self.load.waiting) {
             return None;
         }
@@ -108,13 +108,13 @@ impl Client {
         Some(Wait { until: Instant::now() + wait, stop: CancellationToken::new() })
     }
 
-    /// Waits, so that other requests can come first.
+    /// Sleeps so that other requests can overtake this one.
     async fn pause(&mut self) {
         let pause = self.rng.random_range(0..20);
         tokio::time::sleep(Duration::from_millis(pause)).await;
     }
 
-    /// A write; in four of ten cases a swap.
+    /// Generates a write, which is a swap 40% of the time.
     pub(super) async fn draw_write(&mut self) -> Request {
         let key = self.draw_key();
         let current = self.store.peek(&key);
@@ -123,7 +123,7 @@ impl Client {
         let mut uuid = self.draw_name();
         let is_live = matches!(current, Ok(Some(_)));
         if is_live && self.load.touching > 0.0 && self.rng.random_bool(self.load.touching) {
-            // its value is that of another write, so only the uuid tells the auditor whose it is
+            // A touch reuses another write's value, so the auditor needs a uuid to attribute it.
             (change, uuid) = (Change::Touch(self.draw_lifetime()), Some(self.draw_uuid()));
         }
         let mut conditions = Vec::new();
@@ -134,7 +134,7 @@ impl Client {
         Request::Write(Write { key, change, conditions, uuid })
     }
 
-    /// A transaction over a few keys: compares of some, and writes and reads in both branches.
+    /// Generates a transaction with comparisons, and with reads and writes in both branches.
     pub(super) async fn draw_txn(&mut self) -> Request {
         let mut keys: Vec<Key> =
             (0..self.rng.random_range(2..=4)).map(|_| self.draw_key()).collect();
@@ -152,15 +152,15 @@ impl Client {
         }
         let success = self.draw_operations(&keys, 0.7);
         let failure = self.draw_operations(&keys, 0.2);
-        // Now and then it must fail in the middle.
+        // Occasionally lower the read limit so that the transaction fails midway.
         let reads_little = self.rng.random_bool(0.05);
         let content_bytes_max = if reads_little { 50 } else { READ_BYTES_MAX };
         self.pause().await;
         Request::Txn(Txn { compare, success, failure, uuid: self.draw_name(), content_bytes_max })
     }
 
-    /// Reads and writes of these keys, each written at most once. A branch that deletes also puts,
-    /// which shows the auditor whose delete it is.
+    /// Generates operations that write each key at most once. A branch with a delete also has a
+    /// put, so that the auditor can attribute the delete.
     fn draw_operations(&mut self, keys: &[Key], writes: f64) -> Vec<Operation> {
         let mut operations = Vec::new();
         let mut has_put = false;
@@ -184,7 +184,7 @@ impl Client {
         operations
     }
 
-    /// Another request with the same request id.
+    /// Modifies a request but keeps its id.
     pub(super) fn alter(&mut self, request: Request) -> Request {
         match request {
             Request::Write(mut write) => {
@@ -212,7 +212,7 @@ impl Client {
     }
 }
 
-/// The same write as a transaction.
+/// Wraps a write in a transaction.
 fn as_txn(write: Write) -> Request {
     let Write { key, change, uuid, .. } = write;
     let success = vec![Operation::Write(key, change)];
@@ -220,7 +220,7 @@ fn as_txn(write: Write) -> Request {
     Request::Txn(Txn { compare, success, failure, uuid, content_bytes_max: READ_BYTES_MAX })
 }
 
-/// The number and the name in a counter.
+/// Parses a counter value into its number and name.
 fn parts(body: &Bytes) -> Option<(u64, String)> {
     let value: serde_json::Value = serde_json::from_slice(body).ok()?;
     Some((value.get("count")?.as_u64()?, value.get("by")?.as_str()?.to_owned()))
@@ -230,7 +230,7 @@ fn counted(body: &Bytes) -> Option<u64> {
     Some(parts(body)?.0)
 }
 
-/// A text that equals a counter in meaning, but not in bytes.
+/// Encodes a counter as equivalent JSON with different bytes.
 fn counted_otherwise(body: &Bytes) -> Option<json::Text> {
     let (count, by) = parts(body)?;
     let text = format!("{{ \"by\": \"{by}\", \"count\": {count}.0 }}");

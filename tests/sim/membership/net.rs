@@ -1,8 +1,7 @@
-//! Many membership machines in virtual time, over a network that loses, delays, duplicates and
-//! cuts.
+//! Runs membership state machines in virtual time over an unreliable network.
 //!
-//! Promises: one seed, one trace. What must hold at each step is checked after each event at the
-//! node of that event, not only at the end. Datagrams stay unsealed, because sealing changes none.
+//! A seed always produces the same trace. Invariants are checked after every event. Datagrams are
+//! not encrypted, since that has no effect on the protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -19,22 +18,21 @@ use rand::{RngExt, SeedableRng};
 pub const PERIOD: Duration = Duration::from_secs(1);
 /// The wall clock at the start.
 pub const EPOCH: u64 = 1_800_000_000_000_000;
-/// The bytes that the seal adds to a datagram.
+/// Encryption overhead per datagram.
 const SEAL_BYTES: usize = 45;
-/// While other nodes are alive, the seeds are tried in each of this many probe periods, as gossip
-/// does.
+/// Probe periods between attempts to contact the seeds while peers are alive, as in `gossip`.
 const SEEDS_SLOWLY: u32 = 30;
 
-/// A node in one of its lives.
+/// One run of a node, from start to stop.
 struct Node {
     me: Member,
     machine: Membership,
-    /// Unique to this life.
+    /// Unique to this run.
     life: u64,
     started: Duration,
     seeds: Vec<u16>,
     ticks: u32,
-    /// The earliest wake-up among the events.
+    /// The earliest scheduled wake-up.
     wake: Option<Duration>,
 }
 
@@ -44,7 +42,7 @@ enum Event {
     Seeds { port: u16, life: u64 },
 }
 
-/// Datagrams and their bytes, sealed, without the headers of IP and UDP.
+/// Datagram and byte counts, including encryption but not IP and UDP headers.
 #[derive(Clone, Copy, Default)]
 pub struct Traffic {
     pub datagrams: u64,
@@ -54,16 +52,16 @@ pub struct Traffic {
 /// A cluster in one thread. The node at port `p` has the id `p` unless a test says otherwise.
 pub struct Net {
     pub now: Duration,
-    /// The share of datagrams that get lost.
+    /// The fraction of datagrams to drop.
     pub loss: f64,
     pub sent: Traffic,
     nodes: BTreeMap<u16, Node>,
     /// Events by time, then by number.
     events: BTreeMap<(Duration, u64), Event>,
     number: u64,
-    /// Directed links that carry nothing.
+    /// Directed links that are cut.
     cut: BTreeSet<(u16, u16)>,
-    /// The lives that must not end in the view of any of them.
+    /// Incarnations that must never declare each other down.
     healthy: BTreeMap<NodeId, u64>,
     rng: StdRng,
     seed: u64,
@@ -110,7 +108,7 @@ impl Net {
         }
     }
 
-    /// `count` nodes at the ports 1.., joined through the first three and settled.
+    /// Starts `count` nodes on ports 1 and up, seeded with the first three, and lets them settle.
     pub fn cluster(count: u16, seed: u64, loss: f64) -> Self {
         let mut net = Self::new(seed, loss);
         for port in 1..=count {
@@ -127,12 +125,12 @@ impl Net {
         self.start_at(of, port, seeds, known, self.wall());
     }
 
-    /// What a correct wall clock shows.
+    /// Returns the true wall-clock time.
     pub fn wall(&self) -> u64 {
         EPOCH + u64::try_from(self.now.as_micros()).unwrap()
     }
 
-    /// Starts node `of` at `port` with a wall clock that shows `wall`.
+    /// Starts node `of` at `port` with its wall clock set to `wall`.
     pub fn start_at(&mut self, of: u16, port: u16, seeds: &[u16], known: &[Member], wall: u64) {
         let rng = StdRng::from_rng(&mut self.rng);
         let (me, settings) =
@@ -147,7 +145,7 @@ impl Net {
         self.settle(port);
     }
 
-    /// Kills the node at `port` without a word to the others.
+    /// Kills the node at `port` without notifying its peers.
     pub fn kill(&mut self, port: u16) {
         let node = self.nodes.remove(&port).unwrap();
         self.healthy.remove(&node.me.id);
@@ -167,7 +165,7 @@ impl Net {
         self.nodes.values().map(|node| node.machine.incarnation()).collect()
     }
 
-    /// Cuts all links between a node of `some` and a node outside of it.
+    /// Partitions `some` from the other nodes.
     pub fn part(&mut self, some: &[u16]) {
         for port in self.ports().into_iter().filter(|port| !some.contains(port)) {
             for one in some {
@@ -185,7 +183,7 @@ impl Net {
         self.cut.clear();
     }
 
-    /// From now on no running node may be declared down by another one, nor renew itself.
+    /// Asserts from now on that no running node is declared down or renews its identity.
     pub fn all_must_stay(&mut self) {
         let life = |node: &Node| (node.me.id, node.machine.incarnation());
         self.healthy = self.nodes.values().map(life).collect();
@@ -228,7 +226,7 @@ impl Net {
         }
         let copies = if self.rng.random_ratio(1, 100) { 2 } else { 1 };
         for _ in 0..copies {
-            // Most datagrams come quickly; a few are so late that a whole probe overtakes them.
+            // A few datagrams are delayed by more than a whole probe.
             let micros = match self.rng.random_ratio(1, 50) {
                 true => 200_000..800_000,
                 false => 500..50_000,
@@ -240,7 +238,7 @@ impl Net {
         }
     }
 
-    /// Checks what must hold for the node at `port` after each event.
+    /// Checks the invariants of the node at `port`.
     fn audit(&self, port: u16) {
         let Node { machine, me, .. } = &self.nodes[&port];
         let Some(life) = self.healthy.get(&me.id) else { return };
@@ -267,7 +265,7 @@ impl Net {
         let at = now.checked_sub(node.started).unwrap();
         match event {
             Event::Arrive { bytes, .. } => match node.machine.handle_datagram(at, &bytes) {
-                // A copy that was sent in an earlier life of the same node.
+                // These errors come from datagrams that predate a restart.
                 Ok(()) | Err(MembershipError::SameId(_) | MembershipError::Misdirected) => {}
                 Err(error) => panic!("{error}"),
             },
@@ -306,7 +304,7 @@ impl Net {
         }
     }
 
-    /// Runs until `done` holds at a whole tenth of a second; returns how long that took.
+    /// Runs until `done`, checking every 100 ms, and returns the elapsed time.
     pub fn run_until(&mut self, seconds: u64, what: &str, done: fn(&Self) -> bool) -> Duration {
         let (start, limit) = (self.now, Duration::from_secs(seconds));
         while !done(self) {
@@ -317,20 +315,20 @@ impl Net {
         self.now.checked_sub(start).unwrap()
     }
 
-    /// Whether each running node holds exactly the running nodes for alive or suspect.
+    /// Returns whether every running node considers exactly the running nodes alive or suspect.
     pub fn is_full(&self) -> bool {
         let running: BTreeSet<NodeId> = self.nodes.values().map(|node| node.me.id).collect();
         self.nodes.keys().all(|port| self.active_at(*port) == running)
     }
 
-    /// The members that the node at `port` holds for alive or suspect, itself included.
+    /// Returns the members that the node considers alive or suspect, including itself.
     pub fn active_at(&self, port: u16) -> BTreeSet<NodeId> {
         let Node { machine, me, .. } = &self.nodes[&port];
         let active = machine.heard().filter(|(_, state)| state.is_up());
         active.map(|(member, _)| member.id).chain([me.id]).collect()
     }
 
-    /// The running nodes by id, each in its latest life.
+    /// Returns the latest incarnation of each running node, ordered by id.
     pub fn latest(&self) -> Vec<Member> {
         let latest = |node: &Node| (node.me.id, node.me.clone());
         self.nodes.values().map(latest).collect::<BTreeMap<_, _>>().into_values().collect()

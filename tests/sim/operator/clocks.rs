@@ -1,5 +1,5 @@
-//! Clocks that were far ahead are set right: what they wrote gets the present time by itself,
-//! whoever is killed or away meanwhile, and nothing changes when the wrong time really comes.
+//! After a fast clock is corrected, its writes must be restamped despite crashes and outages.
+//! Nothing may change when real time reaches the original timestamps.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::faults::Action;
 use crate::plan::{Event, HOUR_US, YEAR_US};
 use crate::world::{World, in_virtual_time};
 
-/// Plays one seed; returns how many writes got the present time.
+/// Runs one seed and returns the number of restamped writes.
 async fn play(seed: u64) -> u64 {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut world = World::new(plan(seed, &mut rng));
@@ -40,8 +40,8 @@ async fn play(seed: u64) -> u64 {
     lock(&world.audit).tally.restamped
 }
 
-/// Checks that each key has what some node wrote last, that nothing lies ahead, and the invariants
-/// of all stores.
+/// Checks the store invariants, that each key has some node's last write, and that no timestamp is
+/// in the future.
 fn check(world: &World, written: &Written) {
     let shown = shown(world);
     for (key, body) in &shown {
@@ -72,7 +72,7 @@ fn what_wrong_clocks_wrote_gets_the_present_time() {
     assert!(restamped.sum::<u64>() > 100, "too little was restamped to prove anything");
 }
 
-/// The copy used to write its values anew, over all that had replaced or deleted them since.
+/// Regression test: the copy used to restamp its values, overriding later writes and deletes.
 #[test]
 fn a_copy_made_while_the_clock_was_ahead_brings_no_old_values_back() {
     in_virtual_time(1, async {

@@ -1,5 +1,4 @@
-//! Imports: what is newer stays, all nodes agree on what comes back, and to
-//! import it again changes nothing.
+//! Imports must preserve newer data, converge and be idempotent.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,14 +13,14 @@ use super::{NODES, Written, keys, plan, shown, write};
 use crate::plan::Plan;
 use crate::world::{World, in_virtual_time};
 
-/// What a node holds of each key, dead or alive.
+/// Returns all of a node's records, including dead ones.
 fn held(world: &World, slot: usize) -> BTreeMap<Key, Record> {
     let store = &world.nodes[slot].up.as_ref().expect("it is up").store;
     let record = |key: Key| Some((key.clone(), store.record_now(&key).expect("a good disk")?));
     keys().filter_map(record).collect()
 }
 
-/// What `kvs export` writes at a node: all that lives there.
+/// Returns the live records, like `kvs export`.
 fn export(world: &World, slot: usize) -> Vec<ImportedRecord> {
     let held = held(world, slot).into_iter().filter(|(_, record)| lives(record));
     let line = |(key, Record { header, body })| {
@@ -39,7 +38,7 @@ fn line_of<'a>(lines: &'a [ImportedRecord], key: &Key) -> Option<&'a Bytes> {
     lines.iter().find(|line| line.key == *key).map(|line| &line.body)
 }
 
-/// Checks what became of each key when nobody else wrote.
+/// Checks each key after an import with no concurrent writes.
 fn check(
     before: &BTreeMap<Key, Record>,
     lines: &[ImportedRecord],
@@ -48,16 +47,16 @@ fn check(
     for (key, body) in shown {
         let expected = match before.get(key) {
             Some(record) if lives(record) => Some(&record.body),
-            // deleted since
+            // Deleted after the export.
             Some(_) => None,
-            // deleted so long ago that nobody knows of it any more, or never written
+            // The key was never written, or its tombstone has been dropped.
             None => line_of(lines, key),
         };
         assert_eq!(body.as_ref(), expected, "{key}");
     }
 }
 
-/// Plays one seed; gives how many records came back.
+/// Runs one seed and returns the number of restored records.
 async fn play(seed: u64) -> u64 {
     let mut rng = StdRng::seed_from_u64(seed);
     let tombstones_kept = Duration::from_secs(8);
@@ -82,7 +81,7 @@ async fn play(seed: u64) -> u64 {
     let before = held(&world, at);
     let store = world.nodes[at].up.as_ref().expect("it is up").store.clone();
     if !is_quiet && rng.random_bool(0.5) {
-        // the operator, who got no answer, asks again
+        // The operator times out and retries.
         let patience = Duration::from_millis(rng.random_range(0..20));
         let _ = tokio::time::timeout(patience, store.import(lines.clone())).await;
         world.take_down(at);
@@ -90,7 +89,7 @@ async fn play(seed: u64) -> u64 {
     }
     let store = world.nodes[at].up.as_ref().expect("it is up").store.clone();
     let imported = store.import(lines.clone()).await.expect("the disk is good");
-    // what was deleted may have gone by now
+    // The tombstones may have been dropped by now.
     let is_dead = |line: &&ImportedRecord| before.get(&line.key).is_some_and(|it| !lives(it));
     let others: Vec<_> = lines.iter().filter(|line| !is_dead(line)).cloned().collect();
     let again = store.import(others.clone()).await.expect("the disk is good");
@@ -105,7 +104,7 @@ async fn play(seed: u64) -> u64 {
     world.stay().await;
     for node in &world.nodes {
         let up = node.up.as_ref().expect("it is up");
-        // a sweep may be between its commit and the digest
+        // A sweep may have committed without updating the digest yet.
         up.store.check_invariants(up.is_settled());
     }
     let shown = shown(&world);
@@ -124,7 +123,7 @@ async fn play(seed: u64) -> u64 {
 fn what_is_imported_takes_the_place_of_nothing_newer_and_all_agree_on_it() {
     let first = crate::number("KVS_SIM_FIRST").unwrap_or_else(|| rand::random_range(0..1 << 40));
     let mut back = 0;
-    // few seeds bring anything back, so 40 of them are not always enough
+    // Few seeds restore anything, so 40 are not always enough.
     let is_proven = (first..first + 400).any(|seed| {
         println!("imports: KVS_SIM_FIRST={seed}");
         back += in_virtual_time(seed, play(seed));
