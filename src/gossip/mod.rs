@@ -27,7 +27,7 @@ use crate::clock::Clock;
 use crate::config;
 use crate::model::member::{KnownMember, SeedAnswer};
 use crate::model::{Member, MemberState, NodeId, Timestamp};
-use crate::proto::membership::{Membership, MembershipError, MembershipSettings, Output};
+use crate::proto::membership::{Membership, MembershipError};
 use crate::telemetry::Metrics;
 
 /// Dropped datagrams are summed up in at most one log line per this time.
@@ -96,12 +96,11 @@ impl Gossip {
     /// error, only when `me` does not fit into a datagram.
     pub async fn run(self, stop: CancellationToken) {
         let incarnation = self.clock.now().micros();
-        let settings = MembershipSettings { probe_period: self.settings.probe_period };
+        let period = self.settings.probe_period;
         let roster = Roster::new(&self.known.borrow());
         let known: Vec<_> = self.known.borrow().iter().map(|known| known.member.clone()).collect();
-        let (me, rng) = (self.me, self.clock.rng());
-        let own = me.gossip;
-        let machine = match Membership::new(me, incarnation, settings, &known, rng) {
+        let (me, rng) = (self.me.clone(), self.clock.rng());
+        let machine = match Membership::new(me, incarnation, period, &known, rng) {
             Ok(machine) => machine,
             Err(error) => {
                 tracing::error!("gossip cannot start: it cannot announce this node: {error}");
@@ -109,48 +108,28 @@ impl Gossip {
             }
         };
         let driver = Driver {
-            keys: self.keys,
-            socket: self.socket,
             machine,
             start: self.clock.instant(),
-            clock: self.clock,
-            metrics: self.metrics,
             roster,
-            forget_after: self.settings.forget_after,
-            known: self.known,
             save_at: Duration::ZERO,
-            members: self.members,
-            since: self.since,
-            syncing: self.syncing,
-            syncing_members: self.syncing_members,
-            seeds: Seeds::new(self.settings.seeds, own, self.settings.probe_period),
-            seeds_shown: self.seeds,
+            seeds: Seeds::new(self.settings.seeds.clone(), self.me.gossip, period),
             locked_out: None,
             drops_logged_at: None,
             dropped: 0,
+            io: self,
         };
         driver.run(stop).await;
     }
 }
 
 struct Driver {
-    socket: Box<dyn Datagrams>,
-    keys: watch::Receiver<Arc<Keyring>>,
+    io: Gossip,
     machine: Membership,
     start: Instant,
-    clock: Clock,
-    metrics: Arc<Metrics>,
     roster: Roster,
-    forget_after: Duration,
-    known: watch::Sender<Vec<KnownMember>>,
-    /// When `known` is due although no member has changed.
+    /// When to save the members even if none has changed.
     save_at: Duration,
-    members: watch::Sender<Vec<(Member, MemberState)>>,
-    since: watch::Sender<BTreeMap<NodeId, Timestamp>>,
-    syncing: watch::Receiver<bool>,
-    syncing_members: watch::Sender<BTreeSet<NodeId>>,
     seeds: Seeds,
-    seeds_shown: watch::Sender<Vec<SeedAnswer>>,
     /// Who sent the latest datagram under another key, until it is told.
     locked_out: Option<SocketAddr>,
     /// When dropped datagrams were last logged.
@@ -164,7 +143,7 @@ impl Driver {
         // one byte beyond the limit shows that a datagram is oversized
         let mut buffer = [0; SEALED_BYTES_MAX + 1];
         loop {
-            let syncing = *self.syncing.borrow_and_update();
+            let syncing = *self.io.syncing.borrow_and_update();
             self.machine.set_syncing(self.now(), syncing);
             self.flush().await;
             self.publish();
@@ -179,12 +158,12 @@ impl Driver {
                         self.machine.announce(now, seed);
                     }
                 }
-                received = self.socket.receive(&mut buffer) => match received {
+                received = self.io.socket.receive(&mut buffer) => match received {
                     Ok((length, from)) => self.handle(buffer.get(..length), from),
                     Err(error) => pause_after(&error).await,
                 },
                 // an error means that it never changes again
-                Ok(()) = self.syncing.changed() => {}
+                Ok(()) = self.io.syncing.changed() => {}
                 () = sleep_until(due) => {}
             }
             // on every turn and not in the last branch, so that a flood cannot hold up time
@@ -198,7 +177,7 @@ impl Driver {
     }
 
     fn now(&self) -> Duration {
-        self.clock.instant().saturating_duration_since(self.start)
+        self.io.clock.instant().saturating_duration_since(self.start)
     }
 
     fn handle(&mut self, sealed: Option<&[u8]>, from: SocketAddr) {
@@ -208,7 +187,7 @@ impl Driver {
             let error = MembershipError::Oversized;
             return self.drop_datagram(error.reason(), from, &"it is too large");
         }
-        let opened = self.keys.borrow().open(sealed);
+        let opened = self.io.keys.borrow().open(sealed);
         let plain = match opened {
             Ok(plain) => plain,
             Err(error) => {
@@ -225,13 +204,13 @@ impl Driver {
     async fn flush(&mut self) {
         if let Some(to) = self.locked_out.take() {
             // an error is like a datagram lost on the way: the next one is answered again
-            let _ = self.socket.send(to, &LOCKED_OUT).await;
+            let _ = self.io.socket.send(to, &LOCKED_OUT).await;
         }
-        while let Some(Output::Send { to, bytes }) = self.machine.poll_output() {
-            let keys = Arc::clone(&self.keys.borrow());
+        while let Some((to, bytes)) = self.machine.poll_output() {
+            let keys = Arc::clone(&self.io.keys.borrow());
             for seal in keys.seals(self.machine.is_alone()) {
-                let sealed = seal.seal(self.clock.random(), &bytes);
-                match self.socket.send(to, &sealed).await {
+                let sealed = seal.seal(self.io.clock.random(), &bytes);
+                match self.io.socket.send(to, &sealed).await {
                     Ok(()) => self.count("sent", sealed.len()),
                     // like a datagram lost on the way, which the protocol tolerates
                     Err(error) => tracing::debug!("cannot send gossip to {to}: {error}"),
@@ -242,28 +221,29 @@ impl Driver {
 
     fn count(&self, direction: &'static str, bytes: usize) {
         let labels = [("direction", direction)];
-        self.metrics.gossip_datagrams.get_or_create(&labels).inc();
+        self.io.metrics.gossip_datagrams.get_or_create(&labels).inc();
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
-        self.metrics.gossip_bytes.get_or_create(&labels).inc_by(bytes);
+        self.io.metrics.gossip_bytes.get_or_create(&labels).inc_by(bytes);
     }
 
     fn publish(&mut self) {
-        show(&self.seeds_shown, self.seeds.answers());
-        show(&self.syncing_members, self.machine.syncing());
+        show(&self.io.seeds, self.seeds.answers());
+        show(&self.io.syncing_members, self.machine.syncing());
         let now = self.now();
-        self.roster.update(self.machine.members(), now, self.clock.now());
-        for Member { name, id, .. } in self.roster.forget(self.forget_after) {
+        self.roster.update(self.machine.members(), now, self.io.clock.now());
+        for Member { name, id, .. } in self.roster.forget(self.io.settings.forget_after) {
             tracing::info!("dropped {name} ({id}) from the members: away for gossip.forget_after");
             self.machine.forget(id);
         }
         let members = self.roster.members();
-        if now < self.save_at && *self.members.borrow() == members {
+        if now < self.save_at && *self.io.members.borrow() == members {
             return;
         }
-        self.save_at = now + (self.forget_after / ABSENCE_STEPS).max(Duration::from_secs(1));
-        show(&self.known, self.roster.known());
-        show(&self.since, self.roster.since());
-        show(&self.members, members.clone());
+        self.save_at =
+            now + (self.io.settings.forget_after / ABSENCE_STEPS).max(Duration::from_secs(1));
+        show(&self.io.known, self.roster.known());
+        show(&self.io.since, self.roster.since());
+        show(&self.io.members, members.clone());
         for (name, state) in [
             ("alive", MemberState::Alive),
             ("suspect", MemberState::Suspect),
@@ -272,7 +252,7 @@ impl Driver {
         ] {
             let count = members.iter().filter(|(_, found)| *found == state).count();
             let count = i64::try_from(count).unwrap_or(i64::MAX);
-            self.metrics.members.get_or_create(&[("state", name)]).set(count);
+            self.io.metrics.members.get_or_create(&[("state", name)]).set(count);
         }
     }
 
@@ -282,10 +262,10 @@ impl Driver {
         from: SocketAddr,
         error: &dyn std::fmt::Display,
     ) {
-        self.metrics.gossip_dropped.get_or_create(&[("reason", reason)]).inc();
+        self.io.metrics.gossip_dropped.get_or_create(&[("reason", reason)]).inc();
         self.seeds.heard(from, Some(&error.to_string()));
         self.dropped += 1;
-        let now = self.clock.instant();
+        let now = self.io.clock.instant();
         if self.drops_logged_at.is_some_and(|last| now < last + DROPS_LOGGED_EVERY) {
             return;
         }
@@ -308,13 +288,9 @@ impl Driver {
 
 /// Sends `now` to a watch that shows something else.
 fn show<T: PartialEq>(watch: &watch::Sender<T>, now: T) {
-    watch.send_if_modified(|shown| {
-        let changed = *shown != now;
-        if changed {
-            *shown = now;
-        }
-        changed
-    });
+    if *watch.borrow() != now {
+        watch.send_replace(now);
+    }
 }
 
 /// Ignores the ICMP errors that a stopped peer causes. Logs other errors and pauses, so that a

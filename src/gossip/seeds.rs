@@ -7,7 +7,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::{BoxFuture, OptionFuture, join_all};
 use tokio::time::{sleep, timeout};
 
 use crate::model::member::SeedAnswer;
@@ -37,6 +37,7 @@ pub(super) struct Seeds {
 /// The addresses of a name, or why there are none.
 type LookedUp = Result<Vec<SocketAddr>, String>;
 
+#[derive(Default)]
 struct Seed {
     text: String,
     is_name: bool,
@@ -68,16 +69,8 @@ impl Seeds {
     pub(super) fn new(seeds: Vec<String>, own: SocketAddr, period: Duration) -> Self {
         let seed = |text: String| {
             let address = text.parse::<SocketAddr>().ok();
-            Seed {
-                is_name: address.is_none(),
-                names_own: false,
-                addresses: address.into_iter().collect(),
-                text,
-                problem: None,
-                locked_for: 0,
-                has_answered: false,
-                attempts: 0,
-            }
+            let addresses = address.into_iter().collect();
+            Seed { text, is_name: address.is_none(), addresses, ..Seed::default() }
         };
         let seeds = seeds.into_iter().map(seed).filter(|seed| !seed.addresses.contains(&own));
         let tick = Box::pin(sleep(Duration::ZERO));
@@ -90,7 +83,7 @@ impl Seeds {
     pub(super) async fn next(&mut self, eager: bool) -> Vec<SocketAddr> {
         loop {
             tokio::select! { biased;
-                found = finish(&mut self.lookup) => {
+                Some(found) = OptionFuture::from(self.lookup.as_mut()) => {
                     self.lookup = None;
                     return self.take(found);
                 }
@@ -126,7 +119,6 @@ impl Seeds {
     }
 
     fn take(&mut self, found: Vec<(usize, LookedUp)>) -> Vec<SocketAddr> {
-        assert!(found.len() <= self.all.len(), "one look-up a seed");
         let mut all = Vec::new();
         for (at, looked_up) in found {
             let Some(seed) = self.all.get_mut(at) else { continue };
@@ -166,13 +158,6 @@ impl Seeds {
             is_other.then(|| SeedAnswer { seed: seed.text.clone(), addresses, error, is_locked })
         };
         self.all.iter().filter_map(answer).collect()
-    }
-}
-
-async fn finish<T>(lookup: &mut Option<BoxFuture<'static, T>>) -> T {
-    match lookup {
-        Some(lookup) => lookup.await,
-        None => std::future::pending().await,
     }
 }
 

@@ -2,6 +2,7 @@
 //! other members in its use.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,13 +10,13 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::sockets::secret_in_file;
+use super::{NodeError, process};
 use crate::clock::Clock;
 use crate::config::Config;
 use crate::gossip::seal::Keyring;
+use crate::http::State;
 use crate::model::{Member, MemberState, NodeId};
 use crate::proto::secret::Secret;
-use crate::proto::system::gossip_keys::FileKey;
 use crate::proto::system::{GossipKey, GossipKeys, KeysInUse};
 use crate::store::{Store, WriteError};
 use crate::telemetry::Metrics;
@@ -44,13 +45,8 @@ pub(super) struct KeyKeeper {
 
 impl KeyKeeper {
     /// Shows gossip the keys with which it starts.
-    pub(super) fn new(
-        config: &Arc<Config>,
-        store: &Store,
-        (clock, metrics): (&Clock, &Arc<Metrics>),
-        secret: &Secret,
-        members: watch::Receiver<Vec<(Member, MemberState)>>,
-    ) -> Self {
+    pub(super) fn new(state: &State, secret: &Secret) -> Self {
+        let State { config, store, clock, metrics, members, .. } = state;
         let (file, cluster_id) = (secret.gossip_key(), secret.cluster_id());
         let in_use = KeysInUse::only(file);
         let mut keeper = Self {
@@ -60,7 +56,7 @@ impl KeyKeeper {
             metrics: metrics.clone(),
             me: store.identity().node,
             cluster_id,
-            members,
+            members: members.clone(),
             file,
             in_use,
             shown: watch::channel(Arc::new(Keyring::first(secret))).0,
@@ -102,7 +98,7 @@ impl KeyKeeper {
     /// Takes the next step that is due, and gives the keys as they are then.
     fn turn(&mut self) -> GossipKeys {
         let mut keys = self.store.system().gossip_keys.clone();
-        let taken = keys.take(self.file, self.clock.now());
+        keys.take(self.file, self.clock.now());
         let all = self.members_now();
         if let Some(in_use) = keys.in_use(&all).filter(|in_use| *in_use != self.in_use) {
             self.shown.send_replace(Arc::new(Keyring::new(&in_use, self.cluster_id)));
@@ -114,7 +110,7 @@ impl KeyKeeper {
             keys.confirm(self.me, &self.in_use, &all);
         }
         self.metrics.gossip_keys.set(i64::from(keys.is_changing()) + 1);
-        self.tell(&keys, taken, &all);
+        self.tell(&keys, &all);
         keys
     }
 
@@ -149,13 +145,13 @@ impl KeyKeeper {
     }
 
     /// Logs how the keys stand, when that has changed.
-    fn tell(&self, keys: &GossipKeys, file: FileKey, all: &BTreeSet<NodeId>) {
+    fn tell(&self, keys: &GossipKeys, all: &BTreeSet<NodeId>) {
         let text = if !self.problem.is_empty() {
             self.problem.clone()
         } else if keys.is_changing() {
             let names = self.names(&keys.waits_for(all));
             format!("rotating the gossip key; waiting for {names}")
-        } else if file == FileKey::Retired {
+        } else if keys.is_retired(self.file) {
             "gossip.key_file holds a key that was replaced; copy the new file here, or this node \
              finds no other once its data directory is empty"
                 .to_owned()
@@ -180,5 +176,44 @@ impl KeyKeeper {
             found.map_or_else(|| id.to_string(), |(member, _)| member.name.clone())
         };
         ids.iter().map(name).collect::<Vec<_>>().join(", ")
+    }
+}
+
+/// Reads the cluster's secret from the file that `config` names.
+///
+/// # Errors
+/// Fails if the file is unreadable or invalid.
+pub fn read_secret(config: &Config) -> Result<Secret, NodeError> {
+    let secret = secret_in_file(config)?;
+    process::warn_if_open(key_file(config), "the secret of the cluster");
+    Ok(secret)
+}
+
+/// As [`read_secret`], without a warning when others may read the file.
+fn secret_in_file(config: &Config) -> Result<Secret, NodeError> {
+    let path = key_file(config);
+    let failed = |why| NodeError::Start(format!("gossip.key_file {}: {why}", path.display()));
+    let text = std::fs::read_to_string(path)
+        .map_err(|error| failed(format!("cannot read it: {error}; {}", secret_advice(&error))))?;
+    Secret::parse(&text).map_err(failed)
+}
+
+fn key_file(config: &Config) -> &Path {
+    config.gossip.key_file.as_deref().unwrap_or(Path::new(""))
+}
+
+/// What to do about a secret file that cannot be read. Only where there is none may it be right to
+/// make one: a new secret makes another cluster.
+fn secret_advice(error: &std::io::Error) -> &'static str {
+    match error.kind() {
+        std::io::ErrorKind::NotFound => {
+            "copy the file of another node of the cluster here; only for a new cluster make one, \
+             with `kvs gossip-key new --file FILE`"
+        }
+        std::io::ErrorKind::PermissionDenied => {
+            "it may be there: let the user that runs this node read it and enter its directory \
+             (`ls -l`, `chown`); a new file would make another cluster"
+        }
+        _ => "name the cluster's secret file",
     }
 }

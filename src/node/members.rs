@@ -1,12 +1,16 @@
 //! Persists the members that gossip finds, so that the node's next start knows whom to contact.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::model::member::KnownMember;
-use crate::model::{Member, MemberState};
+use crate::http::State;
+use crate::model::MemberState::{self, Alive, Down, Stopped, Suspect};
+use crate::model::member::{ClockOff, KnownMember, SeedAnswer};
+use crate::model::{Member, NodeId, Timestamp};
 use crate::store::{Store, WriteError};
 
 /// The pause after the store failed to take the members.
@@ -25,9 +29,9 @@ pub(super) fn known(store: &Store) -> Vec<KnownMember> {
 #[must_use]
 pub fn at_start(me: &Member, known: &[KnownMember]) -> Vec<(Member, MemberState)> {
     let others = known.iter().filter(|known| known.member.id != me.id);
-    let state = |known: &KnownMember| known.absence.map_or(MemberState::Down, |away| away.state);
+    let state = |known: &KnownMember| known.absence.map_or(Down, |away| away.state);
     let others = others.map(|known| (known.member.clone(), state(known)));
-    others.chain([(me.clone(), MemberState::Alive)]).collect()
+    others.chain([(me.clone(), Alive)]).collect()
 }
 
 /// Writes each change of `known` to the store, and retries failed writes. Runs until `stop`.
@@ -48,12 +52,289 @@ pub async fn persist(
             Ok(()) | Err(WriteError::ShuttingDown) => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot store the members; trying again in 5 s");
-                tokio::select! {
-                    biased;
-                    () = stop.cancelled() => return,
-                    () = tokio::time::sleep(RETRY) => known.mark_changed(),
+                if stop.run_until_cancelled(tokio::time::sleep(RETRY)).await.is_none() {
+                    return;
                 }
+                known.mark_changed();
             }
         }
+    }
+}
+
+/// How often to look for news.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// The least time between two lines about one member.
+const SAY_EVERY: Duration = Duration::from_secs(5);
+/// Lines at a time; further ones are counted.
+const LINES_MAX: usize = 20;
+/// How often to repeat that this node is alone.
+const ALONE_SAID_EVERY: Duration = Duration::from_secs(600);
+
+/// What was told of a member.
+struct LoggedMember {
+    state: MemberState,
+    started_at: Timestamp,
+    /// Since when it stands so; `None` when that was before the start of this node.
+    since: Option<Instant>,
+    said_at: Option<Instant>,
+    is_skewed: bool,
+}
+
+/// A line of the log.
+#[derive(Debug, PartialEq, Eq)]
+enum LogLine {
+    Info(String),
+    Warn(String),
+}
+
+/// What was told so far.
+#[derive(Default)]
+struct Logged {
+    members: BTreeMap<NodeId, LoggedMember>,
+    alone_since: Option<Instant>,
+    alone_said_at: Option<Instant>,
+    /// Whether it was told that this node's clock disagrees with most.
+    clock_off: bool,
+}
+
+/// Looks for news until `stop`.
+pub(super) fn log_changes(
+    state: &State,
+    stop: CancellationToken,
+) -> impl Future<Output = ()> + use<> {
+    let (config, clock, metrics) =
+        (state.config.clone(), state.clock.clone(), state.metrics.clone());
+    let (members, peers) = (state.members.clone(), state.peers.clone());
+    let (me, seeds) = (state.me.id, state.outlook.seeds.clone());
+    async move {
+        let mut logged = Logged::default();
+        while stop.run_until_cancelled(tokio::time::sleep(LOOK_EVERY)).await.is_some() {
+            let (now, drift_max) = (clock.instant(), config.sync.clock_drift_max);
+            let (mut others, peers) = (members.borrow().clone(), peers.borrow().clone());
+            others.retain(|(member, _)| member.id != me);
+            logged.members.retain(|id, _| others.iter().any(|(member, _)| member.id == *id));
+
+            let alive = others.iter().filter(|(_, state)| *state == Alive);
+            let off = ClockOff::judge(alive.map(|(member, _)| peers.get(&member.id)), drift_max);
+            metrics.clock_skewed.set(i64::from(off.is_some()));
+            let mut lines = Vec::from_iter(logged.disagrees(off));
+            for (member, state) in &others {
+                let skew_ms = peers.get(&member.id).and_then(|peer| peer.clock_skew_ms);
+                lines.extend(logged.changed(member, *state, now));
+                lines.extend(logged.skewed(member, skew_ms, drift_max));
+            }
+            let alone = !others.iter().any(|(_, state)| state.is_up());
+            lines.extend(logged.alone(alone, &seeds.borrow(), config.sync.bootstrap_wait, now));
+
+            let further = lines.len().saturating_sub(LINES_MAX);
+            lines.truncate(LINES_MAX);
+            for line in lines {
+                match line {
+                    LogLine::Info(text) => tracing::info!("{text}"),
+                    LogLine::Warn(text) => tracing::warn!("{text}"),
+                }
+            }
+            if further > 0 {
+                tracing::info!("{further} more changes of members; `kvs members` shows them all");
+            }
+        }
+    }
+}
+
+impl Logged {
+    fn changed(&mut self, member: &Member, state: MemberState, now: Instant) -> Option<LogLine> {
+        let Member { name, id, gossip, started_at, .. } = member;
+        // A suspicion is not worth logging unless the member turns out to be down.
+        let state = if state == Suspect { Alive } else { state };
+        let is_new = !self.members.contains_key(id);
+        let last = self.members.entry(*id).or_insert(LoggedMember {
+            state,
+            started_at: *started_at,
+            since: None,
+            said_at: None,
+            is_skewed: false,
+        });
+        let restarted = state == Alive && last.started_at != *started_at;
+        if !is_new && last.state == state && !restarted {
+            return None;
+        }
+        let too_soon = |at: Instant| now.saturating_duration_since(at) < SAY_EVERY;
+        if last.said_at.is_some_and(too_soon) {
+            return None;
+        }
+        let who = format!("member {name} ({id}) at {gossip}");
+        let lasted = last.since.map(|since| now.saturating_duration_since(since).as_secs());
+        let lasted = |of: &str| lasted.map(|s| format!("; it was {of} for {s} s"));
+        let (was_up, was_away) =
+            (lasted("up").unwrap_or_default(), lasted("away").unwrap_or_default());
+        let line = match (state, last.state) {
+            (Alive, _) if is_new => LogLine::Info(format!("{who} is up")),
+            // known from an earlier run, and not heard of in this one
+            _ if is_new => return None,
+            (Alive, Alive) => LogLine::Info(format!("{who} has restarted")),
+            (Alive | Suspect, _) => LogLine::Info(format!("{who} is back{was_away}")),
+            (Stopped, _) => LogLine::Info(format!("{who} has stopped in order{was_up}")),
+            (Down, _) => LogLine::Warn(format!("{who} is down: it does not answer{was_up}")),
+        };
+        (last.state, last.started_at) = (state, *started_at);
+        (last.since, last.said_at) = (Some(now), Some(now));
+        Some(line)
+    }
+
+    /// The line that tells that this node's clock has come to disagree with most, or no longer
+    /// does.
+    fn disagrees(&mut self, off: Option<ClockOff>) -> Option<LogLine> {
+        if std::mem::replace(&mut self.clock_off, off.is_some()) == off.is_some() {
+            return None;
+        }
+        let agrees = "this node's clock no longer disagrees with those of most alive peers";
+        Some(off.map_or_else(
+            || LogLine::Info(agrees.to_owned()),
+            |off| LogLine::Warn(format!("not ready (clock_skewed): {off}")),
+        ))
+    }
+
+    fn skewed(&mut self, member: &Member, skew_ms: Option<i64>, most: Duration) -> Option<LogLine> {
+        let last = self.members.get_mut(&member.id)?;
+        let skew_ms = skew_ms?;
+        let is_skewed = Duration::from_millis(skew_ms.unsigned_abs()) > most;
+        if last.is_skewed == is_skewed {
+            return None;
+        }
+        last.is_skewed = is_skewed;
+        let (name, id) = (&member.name, &member.id);
+        if !is_skewed {
+            let text = format!("the clock of member {name} ({id}) agrees with this node's again");
+            return Some(LogLine::Info(text));
+        }
+        let way = if skew_ms > 0 { "ahead of" } else { "behind" };
+        let seconds = skew_ms.unsigned_abs() / 1000;
+        Some(LogLine::Warn(format!(
+            "the clock of member {name} ({id}) is {seconds} s {way} this node's; set the wrong one \
+             right (NTP): until then the two exchange no data"
+        )))
+    }
+
+    fn alone(
+        &mut self,
+        alone: bool,
+        seeds: &[SeedAnswer],
+        alone_max: Duration,
+        now: Instant,
+    ) -> Option<LogLine> {
+        if !alone || seeds.is_empty() {
+            self.alone_since = None;
+            let was_said = self.alone_said_at.take().is_some();
+            return was_said.then(|| LogLine::Info("this node is no longer alone".to_owned()));
+        }
+        let since = *self.alone_since.get_or_insert(now);
+        let is_due = |at: Instant, wait| now.saturating_duration_since(at) >= wait;
+        let said = self.alone_said_at.is_some_and(|at| !is_due(at, ALONE_SAID_EVERY));
+        let silent = seeds.iter().filter_map(|answer| {
+            answer.error.as_ref().map(|error| format!("{} ({error})", answer.seed))
+        });
+        let silent: Vec<_> = silent.collect();
+        if said || !is_due(since, alone_max) || silent.is_empty() {
+            return None;
+        }
+        self.alone_said_at = Some(now);
+        let answers = match seeds.len() - silent.len() {
+            0 => format!("none of {} seeds answers", seeds.len()),
+            some => format!("only {some} of {} seeds answer", seeds.len()),
+        };
+        let advice = if seeds.iter().any(|answer| answer.is_locked) {
+            "copy the file gossip.key_file of a node that runs"
+        } else {
+            "correct gossip.seeds, start these nodes, or copy the gossip.key_file of one, as \
+             its key may have been replaced"
+        };
+        let silent = silent.join(", ");
+        Some(LogLine::Warn(format!("this node is alone; {answers}: {silent}; {advice}")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clock::Clock;
+
+    fn member(started: u64) -> Member {
+        let at = std::net::SocketAddr::from(([10, 0, 0, 1], 7946));
+        Member {
+            id: NodeId::from_u128(2),
+            name: "n2".to_owned(),
+            joined_at: Timestamp::ZERO,
+            started_at: Timestamp::saturating(started),
+            gossip: at,
+            peer: at,
+            http: at,
+            software: String::new(),
+        }
+    }
+
+    fn text(line: Option<LogLine>) -> String {
+        match line {
+            Some(LogLine::Info(text)) => text,
+            Some(LogLine::Warn(text)) => format!("warning: {text}"),
+            None => String::new(),
+        }
+    }
+
+    #[test]
+    fn each_change_of_a_member_has_a_line_with_its_duration() {
+        let mut logged = Logged::default();
+        let mut now = Clock::system().instant();
+        let mut say = |started, state, after_s| {
+            now += Duration::from_secs(after_s);
+            text(logged.changed(&member(started), state, now))
+                .replace(" (00000000-0000-0000-0000-000000000002) at 10.0.0.1:7946", "")
+        };
+        assert_eq!(say(1, Alive, 0), "member n2 is up");
+        assert_eq!(say(1, Alive, 10), "");
+        assert_eq!(
+            say(1, Down, 60),
+            "warning: member n2 is down: it does not answer; it was up for 70 s"
+        );
+        assert_eq!(say(1, Alive, 1), "", "a line so soon would be the second");
+        assert_eq!(say(1, Alive, 9), "member n2 is back; it was away for 10 s");
+        assert_eq!(say(2, Alive, 9), "member n2 has restarted");
+        assert_eq!(say(2, Stopped, 9), "member n2 has stopped in order; it was up for 9 s");
+    }
+
+    #[test]
+    fn a_clock_that_is_off_is_told_of_once_and_when_it_is_right_again() {
+        let mut logged = Logged::default();
+        let (n2, most) = (member(1), Duration::from_secs(60));
+        logged.changed(&n2, Alive, Clock::system().instant());
+        let mut say = |skew| text(logged.skewed(&n2, skew, most));
+        assert_eq!(say(Some(59_000)), "");
+        assert!(say(Some(-3_600_000)).contains("is 3600 s behind this node's"));
+        assert_eq!((say(Some(-3_600_000)), say(None)), (String::new(), String::new()));
+        assert!(say(Some(10)).contains("agrees"));
+    }
+
+    #[test]
+    fn a_node_alone_names_its_seeds_when_the_wait_ends_and_now_and_then() {
+        let mut logged = Logged::default();
+        let start = Clock::system().instant();
+        let seed = |error: &str| SeedAnswer {
+            seed: "a:1".to_owned(),
+            addresses: Vec::new(),
+            error: Some(error.into()),
+            is_locked: false,
+        };
+        let seeds = [seed("no answer"), seed("its name cannot be resolved")];
+        let wait = Duration::from_secs(10);
+        let mut say = |alone, seconds| {
+            let now = start + Duration::from_secs(seconds);
+            text(logged.alone(alone, &seeds, wait, now))
+        };
+        assert_eq!(say(true, 0), "");
+        let line = say(true, 10);
+        assert!(line.contains("alone; none of 2 seeds answers: a:1 (no answer), a:1 ("), "{line}");
+        assert_eq!(say(true, 300), "");
+        assert!(!say(true, 611).is_empty());
+        assert!(say(false, 612).contains("no longer alone"));
+        assert_eq!(say(false, 613), "");
     }
 }

@@ -4,50 +4,37 @@
 //! Promises that the ready line appears only once the node serves, and that a signal or the end of
 //! any part stops all of them. Knows every part and contains the logic of none.
 
-mod backups;
-mod certificates;
-mod error;
+mod chores;
 mod gossip_keys;
-mod leaving;
 pub mod members;
-mod mode;
-mod news;
-mod parts;
 mod process;
-mod ready;
-mod signals;
-mod sockets;
-mod supervisor;
-mod tokens;
-mod views;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use tokio::sync::{mpsc, watch};
+use futures_util::FutureExt;
+use tokio::net::{TcpListener, UdpSocket};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
 
 use crate::clock::{Clock, EARLIEST};
-use crate::config::{Config, Durability};
+use crate::config::{Config, Durability, listen_advice};
 use crate::gossip::Gossip;
-use crate::http;
-use crate::model::{Member, Timestamp};
-use crate::peer::Endpoint;
+use crate::http::{self, Https, HttpsRenewal, PublicKeys};
+use crate::model::{Member, MemberState, Timestamp};
+use crate::peer::{Bound, Endpoint};
 use crate::proto::reconcile::SessionLimits;
-use crate::replication::Replication;
+use crate::proto::secret::Secret;
+use crate::replication::{Replication, SyncRequest};
 use crate::store::identity::OpenError;
 use crate::store::rocks::{Rocks, RocksSettings, database_dir};
 use crate::store::writer::Writer;
-use crate::store::{self, Store};
+use crate::store::{self, NodeMode, Store};
 use crate::telemetry::Metrics;
-pub use error::NodeError;
 use gossip_keys::KeyKeeper;
-use news::News;
-use parts::{RunningPart, first_ended, shut_down, spawn_writer, start};
-use signals::Signals;
-pub use sockets::read_secret;
-use sockets::{ClusterSockets, bind_cluster, bind_http};
-use views::{Views, alone};
+pub use gossip_keys::read_secret;
+use process::Signals;
 
 /// Streams that peers opened and that may wait for replication.
 const INCOMING_MAX: usize = 64;
@@ -57,71 +44,111 @@ const SYNC_REQUESTS_MAX: usize = 16;
 const WRITER: &str = "the writer";
 const GOSSIP: &str = "gossip";
 
+/// Why a node did not start, or stopped.
+#[derive(Debug, thiserror::Error)]
+pub enum NodeError {
+    /// Startup failed. The message names the setting or file at fault.
+    #[error("{0}")]
+    Start(String),
+    /// The operating system denied a resource, such as a thread or a signal handler.
+    #[error("cannot start: {0}")]
+    System(#[from] std::io::Error),
+    /// A part ended by itself, which is a bug.
+    #[error("{0} ended unexpectedly; this is a bug, please report it with the log")]
+    Ended(&'static str),
+}
+
+impl NodeError {
+    /// The exit status of the process: 2 if the node did not start, 1 if it failed in operation.
+    #[must_use]
+    pub fn exit_code(&self) -> u8 {
+        match self {
+            Self::Ended(_) => 1,
+            Self::Start(_) | Self::System(_) => 2,
+        }
+    }
+}
+
 /// Runs a node until SIGTERM, SIGINT or a failure. Returns when all parts have stopped and the
 /// database is closed; after a failure of the writer, or a second signal, without waiting for that.
 ///
 /// # Errors
 /// Why the node cannot start, or which part ended by itself.
 pub async fn run(mut config: Config) -> Result<(), NodeError> {
-    let limits = &mut config.limits;
-    let descriptors = process::share_descriptors(limits.connections_max)?;
-    // of fewer connections, each address gets the same share
-    let of_one = limits.connections_per_address_max * descriptors.connections_max;
-    limits.connections_per_address_max = (of_one / limits.connections_max).max(1);
-    limits.connections_max = descriptors.connections_max;
-    let mut signals = Signals::new().map_err(NodeError::System)?;
-    let (config, data_files_max) = (&Arc::new(config), descriptors.data_files_max);
+    let data_files_max = process::share_descriptors(&mut config.limits)?;
+    let mut signals = Signals::new()?;
+    let config = &Arc::new(config);
     let (clock, metrics) = (Clock::system(), Metrics::new());
-    let https = certificates::open_https(config, &clock)?;
+    let https = open_https(config, &clock)?;
     let sockets = bind_cluster(config, &clock).await?;
-    let listener = bind_http(config).await?;
+    let listener = TcpListener::bind(config.http.listen).await;
+    let listener =
+        listener.map_err(|error| cannot_listen("http.listen", config.http.listen, &error))?;
     let (store, writer) = open_store(config, data_files_max, &clock, &metrics, sockets.as_ref())?;
-    let http_address = listener.local_addr().map_err(NodeError::System)?;
-    let me = describe(config, &store, clock.now(), http_address, sockets.as_ref())?;
-    let bound = sockets.as_ref().map(ClusterSockets::addresses).transpose()?;
-    let mut writer = spawn_writer(writer)?;
-    mode::start(config, &store).await?;
-    let mut parts = store_parts(config, &store, &clock);
-    let cluster_id = sockets.as_ref().map(|sockets| sockets.secret.cluster_id());
-    let (https, shown) = certificates::follow(https, sockets.as_ref(), &metrics, &mut parts)?;
-    let views = if let Some(sockets) = sockets {
-        start_cluster(config, &clock, &metrics, &store, &me, sockets, &mut parts)?
-    } else {
-        alone(&me)
+    let http_address = listener.local_addr()?;
+    let bound = match &sockets {
+        Some(sockets) => Some((sockets.gossip.local_addr()?, sockets.peer.local_addr())),
+        None => None,
     };
-    let told = (views.syncing.clone(), views.outlook.waits_for.clone());
-    let state = http::State {
-        store: store.clone(),
+    let me = describe(config, &store, clock.now(), http_address, bound);
+    let mut writer = spawn_writer(writer)?;
+    store_initial_mode(config, &store).await?;
+    let mut parts = store_parts(config, &store, &clock);
+    let mut certificates = Vec::from_iter(sockets.as_ref().and_then(|s| s.peer.certificates()));
+    let https = https.map(|(https, renewal)| {
+        certificates.push(renewal.view());
+        start(&mut parts, "the HTTPS certificate watcher", |stop| {
+            renewal.run(metrics.clone(), stop)
+        });
+        https
+    });
+    let (reload, certificates): (Vec<_>, _) =
+        certificates.into_iter().map(|view| (view.reload, view.life)).unzip();
+
+    // This sender keeps the channel open for the other parts after gossip, which stops first.
+    let members = watch::Sender::new(vec![(me.clone(), MemberState::Alive)]);
+    let (sync, requests) = mpsc::channel(SYNC_REQUESTS_MAX);
+    let left = Arc::new(Notify::new());
+    // This describes a standalone node until `start_cluster` connects the remaining channels.
+    let mut state = http::State {
+        store,
         config: config.clone(),
         metrics,
         clock,
         me: me.clone(),
-        cluster_id,
-        members: views.members,
-        peers: views.peers,
-        sync: views.sync,
-        syncing: views.syncing.clone(),
-        leave: views.leave,
-        outlook: http::Outlook { certificates: shown, ..views.outlook },
+        cluster_id: sockets.as_ref().map(|sockets| sockets.secret.cluster_id()),
+        members: members.subscribe(),
+        peers: watch::Sender::default().subscribe(),
+        sync,
+        syncing: watch::channel(false).1,
+        leave: mpsc::channel(1).0,
+        outlook: http::Outlook { certificates, ..Default::default() },
         https,
-        keys: tokens::start(config, &store, &mut parts)?,
+        keys: watch_token_keys(config, &mut parts)?,
     };
-    start(&mut parts, "the HTTP front end", |stop| http::serve(listener, state, stop));
-    start(&mut parts, "the word to the service manager", |stop| supervisor::tell(told, stop));
-    let addresses = ready::listening(config, &me, http_address, bound);
-    start(&mut parts, "the ready line", |stop| ready::announce(addresses, views.syncing, stop));
+    if let Some(sockets) = sockets {
+        start_cluster(&mut state, sockets, members.clone(), requests, left.clone(), &mut parts)?;
+    } else {
+        tokio::spawn(sync_without_peers(requests));
+    }
+    let (syncing, waits_for) = (state.syncing.clone(), state.outlook.waits_for.clone());
+    start(&mut parts, "the HTTP server", |stop| http::serve(listener, state, stop));
+    start(&mut parts, "the systemd notifier", |stop| {
+        process::report_status(syncing.clone(), waits_for, stop)
+    });
+    let addresses = process::listening(config, &me, http_address, bound);
+    start(&mut parts, "the ready line", |stop| process::announce(addresses, syncing, stop));
     let ended = tokio::select! {
         biased;
-        () = signals.stop() => Ok(()),
-        () = views.left.notified() => Ok(()),
+        () = signals.stop(&reload) => Ok(()),
+        () = left.notified() => Ok(()),
         _ = &mut writer => Err(NodeError::Ended(WRITER)),
         name = first_ended(&mut parts) => Err(NodeError::Ended(name)),
     };
-    drop(store);
     tracing::info!("stopping; a second signal stops immediately");
     tokio::select! {
         biased;
-        () = signals.stop() => ended,
+        () = signals.stop(&reload) => ended,
         stopped = shut_down(parts, writer, ended.is_ok()) => stopped.and(ended),
     }
 }
@@ -134,9 +161,9 @@ fn open_store(
     sockets: Option<&ClusterSockets>,
 ) -> Result<(Store, Writer), NodeError> {
     let dir = &config.node.data_dir;
-    let path = dir.display().to_string();
+    let failed = |why| NodeError::Start(format!("node.data_dir {}: {why}", dir.display()));
     std::fs::create_dir_all(dir)
-        .map_err(|error| NodeError::DataDir { path: path.clone(), error })?;
+        .map_err(|error| failed(format!("cannot create the directory: {error}")))?;
     let sync = config.storage.durability == Durability::Sync;
     let open = || -> Result<_, OpenError> {
         // one half for blocks as the engine reads them, the other for single records
@@ -166,7 +193,7 @@ fn open_store(
         };
         Store::open(Arc::new(engine), clock.clone(), metrics.clone(), &settings)
     };
-    let opened = open().map_err(|error| NodeError::Open { path, error })?;
+    let opened = open().map_err(|error| failed(error.to_string()))?;
     process::warn_if_open(dir, "all data of this node, deleted values included");
     Ok(opened)
 }
@@ -177,18 +204,15 @@ fn describe(
     store: &Store,
     started_at: Timestamp,
     http: SocketAddr,
-    sockets: Option<&ClusterSockets>,
-) -> Result<Member, NodeError> {
-    let (gossip, peer) = match sockets {
-        Some(sockets) => {
-            let gossip = sockets.gossip.local_addr().map_err(NodeError::System)?;
-            (config.gossip.advertise.unwrap_or(gossip), sockets.peer.local_addr())
-        }
+    bound: Option<(SocketAddr, SocketAddr)>,
+) -> Member {
+    let (gossip, peer) = match bound {
+        Some((gossip, peer)) => (config.gossip.advertise.unwrap_or(gossip), peer),
         None => (config.gossip.listen, config.peer.listen),
     };
     let peer = config.peer.advertise.unwrap_or(peer);
     let http_ip = if http.ip().is_unspecified() { gossip.ip() } else { http.ip() };
-    Ok(Member {
+    Member {
         id: store.identity().node,
         name: config.node.name.clone(),
         joined_at: store.identity().joined_at,
@@ -197,7 +221,7 @@ fn describe(
         peer,
         http: SocketAddr::new(http_ip, http.port()),
         software: env!("KVS_VERSION").to_owned(),
-    })
+    }
 }
 
 /// Starts what the store does by itself.
@@ -207,33 +231,46 @@ fn store_parts(config: &Arc<Config>, store: &Store, clock: &Clock) -> Vec<Runnin
     start(&mut parts, "the sweep", |stop| store.clone().keep_swept(stop));
     start(&mut parts, "the watchers", |stop| store.clone().keep_watched(stop));
     start(&mut parts, "the watch on the disk", |stop| store.clone().watch_disk(stop));
+    start(&mut parts, "the revocation cleanup", |stop| {
+        chores::forget_revocations(config.clone(), store.clone(), stop)
+    });
     let (config, clock) = (Arc::clone(config), clock.clone());
-    start(&mut parts, "the backups", |stop| backups::keep(config, store.clone(), clock, stop));
+    start(&mut parts, "the backups", |stop| chores::back_up(config, store.clone(), clock, stop));
     parts
 }
 
-/// Starts gossip, the peer endpoint and replication.
-fn start_cluster(
-    config: &Arc<Config>,
-    clock: &Clock,
-    metrics: &Arc<Metrics>,
-    store: &Store,
-    me: &Member,
-    sockets: ClusterSockets,
+/// Loads the public keys that verify tokens, and reloads them when their directory changes.
+fn watch_token_keys(
+    config: &Config,
     parts: &mut Vec<RunningPart>,
-) -> Result<Views, NodeError> {
+) -> Result<Option<watch::Receiver<Arc<PublicKeys>>>, NodeError> {
+    let Some(dir) = config.auth.keys_dir.clone() else { return Ok(None) };
+    let failed = |error| NodeError::Start(format!("auth.keys_dir: {error}"));
+    let (sender, keys) = watch::channel(Arc::new(PublicKeys::read(&dir).map_err(failed)?));
+    start(parts, "the token key watcher", |stop| PublicKeys::keep_read(dir, sender, stop));
+    Ok(Some(keys))
+}
+
+async fn sync_without_peers(mut requests: mpsc::Receiver<SyncRequest>) {
+    while let Some(request) = requests.recv().await {
+        let _ = request.send(Vec::new());
+    }
+}
+
+/// Starts gossip, the peer endpoint and replication, and subscribes `state` to their outputs.
+fn start_cluster(
+    state: &mut http::State,
+    sockets: ClusterSockets,
+    members: watch::Sender<Vec<(Member, MemberState)>>,
+    requests: mpsc::Receiver<SyncRequest>,
+    left: Arc<Notify>,
+    parts: &mut Vec<RunningPart>,
+) -> Result<(), NodeError> {
+    let http::State { config, clock, metrics, store, me, .. } = &*state;
     let (known_sender, known) = watch::channel(members::known(store));
-    let (members_sender, members) = watch::channel(members::at_start(me, &known.borrow()));
-    let (since_sender, since) = watch::channel(BTreeMap::new());
-    let (peers_sender, peers) = watch::channel(BTreeMap::new());
-    let waits = !config.gossip.seeds.is_empty() && !store.is_filled();
-    let (syncing_sender, syncing) = watch::channel(waits);
-    let (syncing_members_sender, syncing_members) = watch::channel(BTreeSet::new());
-    let (seeds_sender, seeds) = watch::channel(Vec::new());
-    let (waits_for_sender, waits_for) = watch::channel(String::new());
-    let (sync, requests) = mpsc::channel(SYNC_REQUESTS_MAX);
-    let kept = members_sender.clone();
-    let keys = KeyKeeper::new(config, store, (clock, metrics), &sockets.secret, members.clone());
+    members.send_replace(members::at_start(me, &known.borrow()));
+    let syncing = watch::Sender::new(!config.gossip.seeds.is_empty() && !store.is_filled());
+    let keys = KeyKeeper::new(state, &sockets.secret);
     let gossip = Gossip {
         socket: Box::new(sockets.gossip),
         me: me.clone(),
@@ -242,49 +279,173 @@ fn start_cluster(
         known: known_sender,
         clock: clock.clone(),
         metrics: metrics.clone(),
-        members: members_sender,
-        since: since_sender,
-        syncing: syncing.clone(),
-        syncing_members: syncing_members_sender,
-        seeds: seeds_sender,
+        members,
+        since: watch::Sender::default(),
+        syncing: syncing.subscribe(),
+        syncing_members: watch::Sender::default(),
+        seeds: watch::Sender::default(),
     };
     let (streams, incoming) = mpsc::channel(INCOMING_MAX);
-    let endpoint = Arc::new(Endpoint::new(
+    let endpoint = Endpoint::new(
         sockets.peer,
         me.clone(),
         sockets.secret.peer_key(),
         clock.clone(),
         metrics.clone(),
         streams,
-        members.clone(),
-    )?);
+        state.members.clone(),
+    );
+    let endpoint = Arc::new(endpoint.map_err(NodeError::Start)?);
     let replication = Replication {
         store: store.clone(),
         dialer: endpoint.clone(),
         incoming,
-        members: members.clone(),
+        members: state.members.clone(),
         me: me.clone(),
         settings: config.sync.clone(),
         limits: SessionLimits::STANDARD,
         clock: clock.clone(),
         metrics: metrics.clone(),
-        peers: peers_sender,
+        peers: watch::Sender::default(),
         requests,
-        seeds: seeds.clone(),
-        syncing: syncing_sender,
-        syncing_members,
-        waits_for: waits_for_sender,
+        seeds: gossip.seeds.subscribe(),
+        syncing,
+        syncing_members: gossip.syncing_members.subscribe(),
+        waits_for: watch::Sender::default(),
     };
-    let gossip_key = keys.news();
-    let outlook = http::Outlook { waits_for, since, seeds, gossip_key, ..Default::default() };
+
+    let (store, sync, clock) = (store.clone(), state.sync.clone(), clock.clone());
+    let (leave, leave_requests) = mpsc::channel(1);
+    state.leave = leave;
+    state.peers = replication.peers.subscribe();
+    state.syncing = replication.syncing.subscribe();
+    state.outlook.waits_for = replication.waits_for.subscribe();
+    state.outlook.since = gossip.since.subscribe();
+    state.outlook.seeds = gossip.seeds.subscribe();
+    state.outlook.gossip_key = keys.news();
+
     start(parts, GOSSIP, |stop| gossip.run(stop));
-    start(parts, "the gossip keys", |stop| keys.run(stop));
+    start(parts, "gossip key rotation", |stop| keys.run(stop));
     start(parts, "the peer endpoint", |stop| async move { endpoint.run(stop).await });
     start(parts, "replication", |stop| replication.run(stop));
     start(parts, "the member table", |stop| members::persist(store.clone(), known, stop));
-    let (leave, left) = leaving::start(store, &sync, clock, parts);
-    let views = Views { members, peers, sync, syncing, leave, left, outlook, _members: kept };
-    let news = News::new(config, clock, metrics, me.id, &views);
-    start(parts, "the news of members", |stop| news.tell(stop));
-    Ok(views)
+    start(parts, "the leave handler", |stop| {
+        chores::serve_leave(store, sync, clock, leave_requests, left, stop)
+    });
+    start(parts, "the membership log", |stop| members::log_changes(state, stop));
+    Ok(())
+}
+
+/// The secret and the bound sockets of a clustered node. Made before the store opens, so that a
+/// taken address or a bad file leaves the data directory untouched.
+struct ClusterSockets {
+    secret: Secret,
+    gossip: UdpSocket,
+    peer: Bound,
+}
+
+/// Binds the addresses for gossip and peers, unless clustering is off.
+async fn bind_cluster(config: &Config, clock: &Clock) -> Result<Option<ClusterSockets>, NodeError> {
+    if !config.clustering_enabled {
+        return Ok(None);
+    }
+    let secret = read_secret(config)?;
+    let address = config.gossip.listen;
+    let gossip = UdpSocket::bind(address)
+        .await
+        .map_err(|error| cannot_listen("gossip.listen", address, &error))?;
+    let peer = Bound::new(&config.peer, &config.node.name, clock).map_err(NodeError::Start)?;
+    Ok(Some(ClusterSockets { secret, gossip, peer }))
+}
+
+fn cannot_listen(key: &str, address: SocketAddr, error: &std::io::Error) -> NodeError {
+    let advice = listen_advice(error);
+    NodeError::Start(format!("{key}: cannot listen on {address}: {error}; {advice} {key}"))
+}
+
+/// Reads the certificate for HTTPS, if there is one.
+fn open_https(config: &Config, clock: &Clock) -> Result<Option<(Https, HttpsRenewal)>, NodeError> {
+    let tls = &config.http.tls;
+    let Some((cert, key)) = tls.cert.as_deref().zip(tls.key.as_deref()) else { return Ok(None) };
+    Https::open(cert, key, &config.node.name, clock)
+        .map(Some)
+        .map_err(|error| NodeError::Start(format!("http.tls: {error}")))
+}
+
+/// Takes the mode of the configuration at the first start, and notes that a node without a cluster
+/// has served. A full disk does not keep the node from starting.
+async fn store_initial_mode(config: &Config, store: &Store) -> Result<(), NodeError> {
+    let mode = if config.read_only { NodeMode::ReadOnly } else { NodeMode::Normal };
+    let mut done = store.start_in(mode).await;
+    if done.is_ok() && !config.clustering_enabled && !store.is_filled() {
+        done = store.set_filled().await;
+    }
+    match done {
+        Err(_) if store.obstacle().is_some() => Ok(()),
+        done => done.map_err(|error| {
+            NodeError::Start(format!("node.data_dir: the first write failed: {error}"))
+        }),
+    }
+}
+
+/// A running part of the node.
+struct RunningPart {
+    /// Its name in log lines and in [`NodeError::Ended`].
+    name: &'static str,
+    task: JoinHandle<()>,
+    /// Makes `task` end in order.
+    stop: CancellationToken,
+}
+
+/// Starts the writer on a separate thread, because it blocks on the disk.
+fn spawn_writer(writer: Writer) -> std::io::Result<oneshot::Receiver<()>> {
+    let (done, ended) = oneshot::channel();
+    std::thread::Builder::new().name("kvs-writer".to_owned()).spawn(move || {
+        writer.run_blocking();
+        let _ = done.send(());
+    })?;
+    // the sender drops without a message only when the writer panicked
+    Ok(ended)
+}
+
+/// Starts a part that runs until its token is cancelled.
+fn start<F: Future<Output = ()> + Send + 'static>(
+    parts: &mut Vec<RunningPart>,
+    name: &'static str,
+    run: impl FnOnce(CancellationToken) -> F,
+) {
+    let stop = CancellationToken::new();
+    let task = tokio::spawn(run(stop.clone()));
+    parts.push(RunningPart { name, task, stop });
+}
+
+/// Stops the parts in reverse order of their start: HTTP first, so that the parts that serve its
+/// last requests still run.
+async fn shut_down(
+    mut parts: Vec<RunningPart>,
+    writer: oneshot::Receiver<()>,
+    orderly: bool,
+) -> Result<(), NodeError> {
+    // the others learn at once that this node leaves, while it still serves its last requests
+    parts.iter().filter(|part| part.name == GOSSIP).for_each(|part| part.stop.cancel());
+    while let Some(part) = parts.pop() {
+        part.stop.cancel();
+        if part.task.is_finished() {
+            // `first_ended` has awaited this one, and a task can be awaited only once
+            continue;
+        }
+        if let Err(error) = part.task.await
+            && error.is_panic()
+        {
+            tracing::error!(%error, "{} panicked; this is a bug, please report it", part.name);
+        }
+    }
+    // the parts held the last handles to the store: the writer now finishes and closes the database
+    if orderly { writer.await.map_err(|_| NodeError::Ended(WRITER)) } else { Ok(()) }
+}
+
+/// Waits until one of the parts ends, and returns its name.
+async fn first_ended(parts: &mut [RunningPart]) -> &'static str {
+    let tasks = parts.iter_mut().map(|RunningPart { name, task, .. }| task.map(|_| *name));
+    futures_util::future::select_all(tasks).await.0
 }

@@ -1,14 +1,25 @@
 //! What a node needs of the process that it runs in: enough file descriptors for what must not fail.
 
-use std::io;
+use std::fmt::Write as _;
+use std::io::{self, Write as _};
+use std::net::SocketAddr;
+use std::os::fd::AsFd as _;
 use std::path::Path;
+use std::sync::Arc;
 
+use futures_util::future::OptionFuture;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use sd_notify::{NotifyState, notify, watchdog_enabled};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
 
 use super::NodeError;
 use crate::certificate::files::open_to_others;
 use crate::clock::Clock;
+use crate::config::{Config, LimitsConfig};
 use crate::http;
+use crate::model::Member;
 
 /// Descriptors for all but the files of the data and HTTP connections: standard streams, the
 /// runtime, listening and peer sockets, name resolution, logs of the database, and the files that a
@@ -20,15 +31,6 @@ const DATA_FILES_MIN: u64 = 32;
 const DATA_FILES_MAX: u64 = 1024;
 /// How many connections are served at least.
 const CONNECTIONS_MIN: u64 = 8;
-
-/// How a node shares the file descriptors of its process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Descriptors {
-    /// How many data files the database may hold open.
-    pub(super) data_files_max: u32,
-    /// How many HTTP connections are served at once.
-    pub(super) connections_max: usize,
-}
 
 /// Identifies this boot of the machine, or this start of the node if the system does not tell.
 pub(super) fn boot_id(clock: &Clock) -> String {
@@ -50,26 +52,27 @@ pub(super) fn warn_if_open(path: &Path, what: &str) {
 ///
 /// # Errors
 /// When the limit is too low for any node.
-pub(super) fn share_descriptors(connections_wanted: usize) -> Result<Descriptors, NodeError> {
+pub(super) fn share_descriptors(limits: &mut LimitsConfig) -> Result<u32, NodeError> {
+    let connections_wanted = limits.connections_max;
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let raised = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     let limit = if raised.is_ok() { maximum } else { current };
-    let shared = share(limit.unwrap_or(u64::MAX), connections_wanted)?;
-    if shared.connections_max < connections_wanted {
+    let data_files = share(limit.unwrap_or(u64::MAX), limits)?;
+    if limits.connections_max < connections_wanted {
         tracing::warn!(
             "limits.connections_max is {connections_wanted}, and this process may open {} files: \
              it serves at most {} connections at once; raise the limit to {} (`ulimit -Hn`, \
              LimitNOFILE of systemd, `--ulimit nofile` of Docker), or lower limits.connections_max",
             limit.unwrap_or(u64::MAX),
-            shared.connections_max,
+            limits.connections_max,
             needed(connections_wanted),
         );
     }
-    Ok(shared)
+    Ok(data_files)
 }
 
 /// Gives data files a third of the descriptors, within bounds, and connections the rest.
-fn share(limit: u64, connections_wanted: usize) -> Result<Descriptors, NodeError> {
+fn share(limit: u64, limits: &mut LimitsConfig) -> Result<u32, NodeError> {
     let needed = OTHER_FILES + DATA_FILES_MIN + CONNECTIONS_MIN;
     let Some(rest) = limit.checked_sub(OTHER_FILES).filter(|_| limit >= needed) else {
         let text = format!(
@@ -80,10 +83,12 @@ fn share(limit: u64, connections_wanted: usize) -> Result<Descriptors, NodeError
     };
     let data_files = (rest / 3).clamp(DATA_FILES_MIN, DATA_FILES_MAX);
     let connections = usize::try_from(rest - data_files).unwrap_or(usize::MAX);
-    Ok(Descriptors {
-        data_files_max: u32::try_from(data_files).unwrap_or(u32::MAX),
-        connections_max: connections.min(connections_wanted),
-    })
+    let connections = connections.min(limits.connections_max);
+    // Scale the per-address limit by the same factor.
+    let per_address = limits.connections_per_address_max * connections / limits.connections_max;
+    limits.connections_per_address_max = per_address.max(1);
+    limits.connections_max = connections;
+    Ok(u32::try_from(data_files).unwrap_or(u32::MAX))
 }
 
 /// A limit at which [`share`] serves `connections`; at most one more than the lowest.
@@ -93,22 +98,163 @@ fn needed(connections: usize) -> u64 {
     OTHER_FILES + connections + data_files
 }
 
+/// SIGTERM and SIGINT stop the node. SIGHUP is caught, because its default action would kill the
+/// process and operators send it to reload; see also [`reload_on_hangup`].
+pub(super) struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
+    hang_up: Signal,
+}
+
+impl Signals {
+    pub(super) fn new() -> std::io::Result<Self> {
+        Ok(Self {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+            hang_up: signal(SignalKind::hangup())?,
+        })
+    }
+
+    /// Resolves at the next SIGTERM or SIGINT. Cancel-safe.
+    pub(super) async fn stop(&mut self, reload: &[Arc<Notify>]) {
+        loop {
+            tokio::select! {
+                biased;
+                _ = self.terminate.recv() => return notify_systemd(&[NotifyState::Stopping]),
+                _ = self.interrupt.recv() => return notify_systemd(&[NotifyState::Stopping]),
+                _ = self.hang_up.recv() => {
+                    tracing::info!(
+                        "SIGHUP: certificate files are read again; other settings need a restart"
+                    );
+                    for certificate in reload {
+                        certificate.notify_one();
+                    }
+                    notify_reloaded();
+                }
+            }
+        }
+    }
+}
+
+fn notify_systemd(state: &[NotifyState<'_>]) {
+    if let Err(error) = notify(state) {
+        tracing::debug!(%error, "the service manager does not listen");
+    }
+}
+
+/// Says that files are read again, which takes no time that anybody must wait for.
+fn notify_reloaded() {
+    if let Ok(now) = NotifyState::monotonic_usec_now() {
+        notify_systemd(&[NotifyState::Reloading, now]);
+    }
+    notify_systemd(&[NotifyState::Ready]);
+}
+
+/// Says that the doors are open; then what the node does, whenever that changes, and that it is
+/// alive, as often as it is asked for. Runs until `stop`.
+pub(super) async fn report_status(
+    mut syncing: watch::Receiver<bool>,
+    mut waits_for: watch::Receiver<String>,
+    stop: CancellationToken,
+) {
+    notify_systemd(&[NotifyState::Ready]);
+    // twice within the time, as the manual advises
+    let alive = watchdog_enabled().map(|within| within / 2);
+    loop {
+        let words = match (*syncing.borrow_and_update(), waits_for.borrow_and_update().as_str()) {
+            (false, _) => "serves".to_owned(),
+            (true, "") => "waits for its first data".to_owned(),
+            (true, why) => format!("waits for its first data: {why}"),
+        };
+        notify_systemd(&[NotifyState::Status(&words), NotifyState::Watchdog]);
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => return,
+            // errors mean that the node has no cluster, and that nothing changes
+            Ok(()) = syncing.changed() => {}
+            Ok(()) = waits_for.changed() => {}
+            Some(()) = OptionFuture::from(alive.map(tokio::time::sleep)) => {}
+        }
+    }
+}
+
+/// Logs that the ports are open. Returns the addresses and the id as text, for [`announce`]. They
+/// are the bound addresses; the advertised ones may differ.
+pub(super) fn listening(
+    config: &Config,
+    me: &Member,
+    http: SocketAddr,
+    bound: Option<(SocketAddr, SocketAddr)>,
+) -> String {
+    let mut line = format!("http={http}");
+    if let Some((gossip, peer)) = bound {
+        let _ = write!(line, " gossip={gossip} peer={peer}");
+    }
+    let _ = write!(line, " node={}", me.id);
+    tracing::info!(name = %me.name, version = me.software, "listening {line}");
+    let is_clear = config.http.tls.cert.is_none();
+    if !http.ip().is_loopback() && config.auth.keys_dir.is_some() && is_clear {
+        tracing::warn!(
+            "tokens and values pass in the clear to {http}: whoever can listen on the way can use \
+             them; set http.tls, or put a proxy that speaks HTTPS in front"
+        );
+    } else if !http.ip().is_loopback() && config.http.insecure {
+        tracing::warn!(
+            "http.insecure is set and nothing authenticates requests: everybody who reaches {http} \
+             can read, write and delete all data; put a proxy that checks clients in front"
+        );
+    }
+    line
+}
+
+/// Logs and prints the ready line once the node serves. It is the only line on stdout: scripts wait
+/// for it and read the addresses. Runs until `stop`.
+pub(super) async fn announce(
+    addresses: String,
+    mut syncing: watch::Receiver<bool>,
+    stop: CancellationToken,
+) {
+    let serves = async { syncing.wait_for(|syncing| !syncing).await.is_ok() };
+    if stop.run_until_cancelled(serves).await == Some(true) {
+        tracing::info!("ready {addresses}");
+        // on a thread, because the write blocks for as long as nobody reads a full pipe
+        let printing = std::thread::Builder::new()
+            .name("kvs-ready".to_owned())
+            .spawn(move || print_ready(format!("ready {addresses}\n").as_bytes()));
+        if let Err(error) = printing {
+            tracing::warn!(%error, "cannot print the ready line; kvs serves without it");
+        }
+    }
+    stop.cancelled().await;
+}
+
+/// Writes past the lock of the standard library's stdout, which the end of the process takes.
+fn print_ready(line: &[u8]) {
+    let stdout = std::io::stdout().as_fd().try_clone_to_owned();
+    let printed = stdout.and_then(|stdout| std::fs::File::from(stdout).write_all(line));
+    if let Err(error) = printed {
+        tracing::debug!(%error, "nobody reads the ready line");
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn split(limit: u64, connections_max: usize) -> Result<(u32, usize), NodeError> {
+        let mut limits = LimitsConfig { connections_max, ..Config::defaults().unwrap().limits };
+        Ok((share(limit, &mut limits)?, limits.connections_max))
+    }
+
     #[test]
     fn connections_get_what_the_data_leaves() {
-        let shared = |limit, wanted| {
-            let shared = share(limit, wanted).unwrap();
-            (shared.data_files_max, shared.connections_max)
-        };
+        let shared = |limit, wanted| split(limit, wanted).unwrap();
         assert_eq!(shared(u64::MAX, 16_384), (1024, 16_384));
         assert_eq!(shared(1024, 16_384), (306, 614));
         assert_eq!(shared(1024, 100), (306, 100));
         assert_eq!(shared(256, 1024), (50, 102));
         assert_eq!(shared(144, 1024), (32, 8));
-        let refused = share(143, 1).unwrap_err().to_string();
+        let refused = split(143, 1).unwrap_err().to_string();
         assert!(refused.contains("143") && refused.contains("144"), "{refused}");
     }
 
@@ -116,8 +262,8 @@ mod tests {
     fn the_limit_that_a_warning_names_is_enough_and_hardly_more() {
         for wanted in [16, 17, 64, 65, 100, 1024, 2048, 2049, 16_384] {
             let limit = needed(wanted);
-            assert_eq!(share(limit, wanted).unwrap().connections_max, wanted);
-            let less = share(limit - 2, wanted).map_or(0, |shared| shared.connections_max);
+            assert_eq!(split(limit, wanted).unwrap().1, wanted);
+            let less = split(limit - 2, wanted).map_or(0, |(_, connections)| connections);
             assert!(less < wanted, "{wanted}");
         }
     }

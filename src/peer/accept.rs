@@ -5,25 +5,27 @@
 //! deadline for each step up to there, and that a peer can send only a few bytes before. Must not
 //! know what the streams carry.
 
-use std::sync::Arc;
+use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use quinn::{Connection, ConnectionError, RecvStream, SendStream, TransportErrorCode, VarInt};
 use rustls::AlertDescription;
 use rustls::pki_types::CertificateDer;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{timeout, timeout_at};
 
-use super::connections::EndpointShared;
-use super::framing::{Counters, HELLO_BYTES_MAX, Receiver, Sender, Stream};
-use super::handshakes::Handshake;
-use super::link::{Incoming, StreamKind};
-use super::refusal::{Failure, Reason, Refusal, printable};
-use super::room::PeerRoom;
-use super::{hello, proof, tls};
+use super::framing::{Counters, HELLO_BYTES_MAX, Stream};
+use super::limits::{Handshake, PeerRoom};
+use super::refusal::{Failure, LogWindow, Reason, Refusal, printable};
+use super::{Incoming, StreamKind, hello, tls};
 use crate::certificate;
-use crate::model::Member;
-use crate::proto::secret::Side;
+use crate::clock::Clock;
+use crate::model::{Member, MemberState};
+use crate::proto::secret::{PeerKey, Side};
+use crate::telemetry::Metrics;
 
 /// Deadline for handshake and hello together.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
@@ -48,9 +50,9 @@ pub(super) async fn serve(
     let connection = match timeout_at(deadline, handshake).await {
         Ok(Ok(connection)) => connection,
         Ok(Err(error)) => {
-            return refusal_of(&error).iter().for_each(|r| shared.refusals.note(address, r));
+            return refusal_of(&error).iter().for_each(|r| shared.note_refusal(address, r));
         }
-        Err(_) => return shared.refusals.note(address, &late()),
+        Err(_) => return shared.note_refusal(address, &late()),
     };
     let greeted = match timeout_at(deadline, greet(&shared, &connection)).await {
         Ok(greeted) => greeted,
@@ -66,7 +68,7 @@ pub(super) async fn serve(
             take_streams(&shared, &connection, &from, &open.room).await;
         }
         Err(Failure::Refused(refusal)) => {
-            shared.refusals.note(address, &refusal);
+            shared.note_refusal(address, &refusal);
             refusal.close(&connection);
         }
         Err(Failure::RefusedByPeer(why) | Failure::Lost(why)) => {
@@ -133,7 +135,7 @@ fn chain(connection: &Connection) -> Vec<CertificateDer<'static>> {
 }
 
 /// The DNS names in the peer's verified certificate.
-pub(super) fn certified_names(connection: &Connection) -> Vec<String> {
+fn certified_names(connection: &Connection) -> Vec<String> {
     chain(connection).first().map(|der| certificate::dns_names(der)).unwrap_or_default()
 }
 
@@ -150,34 +152,34 @@ async fn greet(shared: &EndpointShared, connection: &Connection) -> Result<Membe
     let opened = connection.accept_bi().await;
     let (mut writer, mut reader) = opened.map_err(|e| Failure::Lost(printable(&e.to_string())))?;
     let (key, who) = (&shared.key, format!("{:?}", certified_names(connection)));
-    proof::check(key, Side::Dialer, connection, &mut reader, &who).await.map_err(close)?;
-    proof::give(key, Side::Acceptor, connection, &mut writer).await?;
+    hello::check_proof(key, Side::Dialer, connection, &mut reader, &who).await.map_err(close)?;
+    hello::send_proof(key, Side::Acceptor, connection, &mut writer).await?;
     let counters = Counters::new(&shared.metrics, "hello");
-    let (mut sender, receiver) = Stream::new(reader, writer, &counters).split();
-    answer(shared, connection, &mut sender, receiver).await.map_err(close)
+    let mut stream = Stream::new(reader, writer, &counters);
+    answer(shared, connection, &mut stream).await.map_err(close)
 }
 
 async fn answer(
     shared: &EndpointShared,
     connection: &Connection,
-    sender: &mut Sender,
-    receiver: Receiver,
+    stream: &mut Stream,
 ) -> Result<Member, Failure> {
-    let peer = read_hello(receiver, &shared.own, connection).await?;
+    let peer = read_hello(stream, &shared.own, connection).await?;
     hello::check_id(&peer, &shared.members.borrow())?;
-    sender.put(&shared.own_bytes).await?;
-    sender.finish().await.map_err(|e| Failure::Lost(e.to_string()))?;
+    stream.put(&shared.own_bytes, None).await?;
+    stream.finish().await.map_err(|e| Failure::Lost(e.to_string()))?;
     Ok(peer)
 }
 
 /// Reads the one frame that follows the proof, the hello, and checks it against this node, `own`,
 /// and the peer's certificate.
 pub(super) async fn read_hello(
-    receiver: Receiver,
+    stream: &mut Stream,
     own: &Member,
     connection: &Connection,
 ) -> Result<Member, Failure> {
-    let Some(frame) = receiver.with_limit(HELLO_BYTES_MAX).next(None).await? else {
+    stream.bytes_max = HELLO_BYTES_MAX;
+    let Some(frame) = stream.next(None).await? else {
         return Err(
             Refusal::new(Reason::Malformed, "the first stream ended without a hello").into()
         );
@@ -205,7 +207,7 @@ async fn take_streams(
                     opening.spawn(async move {
                         match take_stream(&shared, from, room, writer, reader).await {
                             Ok(()) => {}
-                            Err(refusal) => shared.refusals.note(address, &refusal),
+                            Err(refusal) => shared.note_refusal(address, &refusal),
                         }
                     });
                 }
@@ -243,18 +245,110 @@ async fn take_stream(
             Err(Refusal::new(Reason::Timeout, detail))
         }
     };
-    let kind = match kind {
-        Ok(kind) => kind,
-        Err(refusal) => {
-            // both fail only on a stream that is closed already
-            let code = VarInt::from_u32(refusal.reason.code());
-            let _ = (writer.reset(code), reader.stop(code));
-            return Err(refusal);
-        }
-    };
+    let kind = kind.inspect_err(|refusal| {
+        // These only fail if the stream is already closed.
+        let code = VarInt::from_u32(refusal.reason.code());
+        let _ = (writer.reset(code), reader.stop(code));
+    })?;
     let counters = Counters::new(&shared.metrics, kind.label());
     let stream = Stream::new(reader, writer, &counters).with_received(code.len()).with_room(room);
     // the receiver is gone only while this node stops
     let _ = shared.incoming.send(Incoming { from, kind, stream }).await;
     Ok(())
+}
+
+/// Accepted connections per certificate. One more closes the oldest, which a crashed node may have
+/// left behind.
+pub(super) const CONNECTIONS_PER_CERTIFICATE_MAX: usize = 2;
+/// The QUIC close code of an orderly end.
+pub(super) const CLOSED_IN_ORDER: VarInt = VarInt::from_u32(0);
+
+/// What every connection of an endpoint needs.
+pub(super) struct EndpointShared {
+    pub(super) own: Member,
+    /// `own`, as a hello carries it.
+    pub(super) own_bytes: Vec<u8>,
+    /// Proves that this node belongs to the cluster.
+    pub(super) key: PeerKey,
+    /// The memory for frames from peers.
+    pub(super) room: PeerRoom,
+    pub(super) clock: Clock,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) refusals: Mutex<LogWindow>,
+    pub(super) incoming: mpsc::Sender<Incoming>,
+    /// Accepted connections, by certificate hash.
+    pub(super) open: Mutex<BTreeMap<[u8; 32], SameCertificate>>,
+    /// The members and their states, from gossip.
+    pub(super) members: watch::Receiver<Vec<(Member, MemberState)>>,
+}
+
+/// Those with one certificate.
+pub(super) struct SameCertificate {
+    /// The oldest first; never empty.
+    connections: VecDeque<Connection>,
+    /// They share it, so that a peer gains nothing by opening more.
+    room: PeerRoom,
+}
+
+impl EndpointShared {
+    /// Counts a refusal of the peer at `address`, and logs it unless too many were logged lately.
+    pub(super) fn note_refusal(&self, address: SocketAddr, refusal: &Refusal) {
+        let Refusal { reason, detail } = refusal;
+        self.metrics.peer_refused.get_or_create(&[("reason", reason.label())]).inc();
+        let mut window = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        let (admitted, silenced) = window.admit(self.clock.instant());
+        drop(window);
+        if silenced > 0 {
+            tracing::warn!("{silenced} more refused peers were counted, but not logged");
+        }
+        if admitted {
+            tracing::warn!(reason = reason.label(), "refused the peer at {address}: {detail}");
+        }
+    }
+
+    /// Records an accepted connection under the hash of its certificate, and closes the oldest one
+    /// if there are now too many.
+    fn enter(
+        self: &Arc<Self>,
+        certificate: [u8; 32],
+        connection: Connection,
+    ) -> AcceptedConnection {
+        let id = connection.stable_id();
+        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let SameCertificate { connections, room } = open.entry(certificate).or_insert_with(|| {
+            SameCertificate { connections: VecDeque::new(), room: self.room.share() }
+        });
+        connections.push_back(connection);
+        if connections.len() > CONNECTIONS_PER_CERTIFICATE_MAX
+            && let Some(oldest) = connections.pop_front()
+        {
+            oldest.close(CLOSED_IN_ORDER, b"replaced by newer connections of the same node");
+        }
+        self.metrics.peer_connections.get_or_create(&[("side", "accepted")]).inc();
+        let room = room.clone();
+        AcceptedConnection { shared: self.clone(), certificate, id, room }
+    }
+}
+
+/// Keeps an accepted connection in the record until dropped.
+struct AcceptedConnection {
+    shared: Arc<EndpointShared>,
+    certificate: [u8; 32],
+    id: usize,
+    /// The memory for the frames of this peer.
+    pub(super) room: PeerRoom,
+}
+
+impl Drop for AcceptedConnection {
+    fn drop(&mut self) {
+        self.shared.metrics.peer_connections.get_or_create(&[("side", "accepted")]).dec();
+        let mut open = self.shared.open.lock().unwrap_or_else(PoisonError::into_inner);
+        // it may be gone already: `enter` removes the oldest connection
+        if let Some(SameCertificate { connections, .. }) = open.get_mut(&self.certificate) {
+            connections.retain(|connection| connection.stable_id() != self.id);
+            if connections.is_empty() {
+                open.remove(&self.certificate);
+            }
+        }
+    }
 }

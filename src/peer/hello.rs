@@ -1,10 +1,13 @@
 //! The hello: the frame in which each side of a connection says who it is, once it has proven the
 //! cluster's secret. Checks it against the certificate and against the members that gossip shows.
 
-use super::identity::decode_member;
-use super::refusal::{Reason, Refusal};
+use quinn::{Connection, RecvStream, SendStream};
+
+use super::framing::HELLO_BYTES_MAX;
+use super::refusal::{Failure, Reason, Refusal};
 use crate::certificate;
 use crate::model::{Member, MemberState};
+use crate::proto::secret::{PeerKey, Side};
 
 /// Decodes a hello, and checks it against `own`, this node, and `certified`, the DNS names in the
 /// peer's certificate: a certified name, and another node id.
@@ -53,6 +56,178 @@ pub(super) fn check_dialed(peer: &Member, to: &Member) -> Result<(), Refusal> {
     Err(Refusal::new(Reason::Name, detail))
 }
 
+fn encoding() -> impl bincode::config::Config {
+    bincode::config::standard().with_limit::<HELLO_BYTES_MAX>()
+}
+
+/// The bytes of `member`.
+///
+/// # Errors
+/// When a peer would refuse them; the text says why.
+pub fn encode_member(member: &Member) -> Result<Vec<u8>, String> {
+    let bytes = bincode::serde::encode_to_vec(member, encoding()).map_err(|e| e.to_string())?;
+    decode_member(&bytes)?;
+    Ok(bytes)
+}
+
+/// The member in `bytes`, with a valid name and software version. The rest is its own claim.
+///
+/// # Errors
+/// For all other bytes; the text says what is wrong.
+pub fn decode_member(bytes: &[u8]) -> Result<Member, String> {
+    let (member, read) = bincode::serde::decode_from_slice::<Member, _>(bytes, encoding())
+        .map_err(|e| format!("it cannot be decoded: {e}"))?;
+    if read != bytes.len() {
+        return Err("it has bytes after its end".to_owned());
+    }
+    member.check().map_err(|e| format!("it describes no valid member: {e}"))?;
+    Ok(member)
+}
+
+const PROOF_BYTES: usize = 32;
+/// What the exporter is asked for (RFC 8446, section 7.5).
+const EXPORTER_LABEL: &[u8] = b"EXPORTER-kvs-peer-proof";
+
+/// The proof of `side` on this connection.
+fn proof(key: &PeerKey, side: Side, connection: &Connection) -> Result<blake3::Hash, Failure> {
+    let mut exported = [0; 32];
+    let done = connection.export_keying_material(&mut exported, EXPORTER_LABEL, b"");
+    done.map_err(|_| Failure::Lost("the connection gives no keying material".to_owned()))?;
+    Ok(key.proof(side, &exported))
+}
+
+/// Sends the proof of this end, which is `side`.
+pub(super) async fn send_proof(
+    key: &PeerKey,
+    side: Side,
+    connection: &Connection,
+    to: &mut SendStream,
+) -> Result<(), Failure> {
+    let proof = proof(key, side, connection)?;
+    to.write_all(proof.as_bytes()).await.map_err(|e| Failure::Lost(e.to_string()))
+}
+
+/// Reads and checks the proof of the other end, which is `side`. `who` names it in the log.
+pub(super) async fn check_proof(
+    key: &PeerKey,
+    side: Side,
+    connection: &Connection,
+    from: &mut RecvStream,
+    who: &str,
+) -> Result<(), Failure> {
+    let mut given = [0; PROOF_BYTES];
+    let refused = |problem: &str| {
+        let detail = format!(
+            "{who} has a certificate of this cluster's CA, but {problem} the cluster's secret; if it \
+             belongs here, give it the gossip.key_file of the other nodes; if it belongs to another \
+             cluster, correct the address that led it here; if nobody knows it, its certificate was \
+             stolen: replace the CA",
+        );
+        Failure::Refused(Refusal::new(Reason::Secret, detail))
+    };
+    match from.read_exact(&mut given).await {
+        Ok(()) => {}
+        Err(quinn::ReadExactError::FinishedEarly(_)) => {
+            return Err(refused("did not prove that it knows"));
+        }
+        Err(quinn::ReadExactError::ReadError(e)) => return Err(Failure::Lost(e.to_string())),
+    }
+    // comparing hashes takes constant time
+    if proof(key, side, connection)? == given { Ok(()) } else { Err(refused("does not know")) }
+}
+
 #[cfg(test)]
-#[path = "hello_tests.rs"]
-mod tests;
+mod tests {
+    use proptest::prelude::{any, proptest};
+
+    use super::*;
+    use crate::model::{NodeId, Timestamp};
+
+    fn member() -> Member {
+        Member {
+            id: NodeId::from_u128(0x0102),
+            name: "n1".into(),
+            joined_at: Timestamp::saturating(1000),
+            started_at: Timestamp::ZERO,
+            gossip: "127.0.0.1:7946".parse().unwrap(),
+            peer: "127.0.0.1:7947".parse().unwrap(),
+            http: "[::1]:8080".parse().unwrap(),
+            software: "0.1.0".into(),
+        }
+    }
+
+    #[test]
+    fn golden_bytes_of_a_hello() {
+        let mut golden = Vec::new();
+        golden.extend(0x0102_u128.to_be_bytes());
+        golden.extend([2, b'n', b'1', 251, 0xe8, 0x03, 0]);
+        golden.extend([0, 127, 0, 0, 1, 251, 0x0a, 0x1f]);
+        golden.extend([0, 127, 0, 0, 1, 251, 0x0b, 0x1f]);
+        golden.push(1);
+        golden.extend(1_u128.to_be_bytes());
+        golden.extend([251, 0x90, 0x1f, 5]);
+        golden.extend(b"0.1.0");
+        assert_eq!(encode_member(&member()).unwrap(), golden);
+        assert_eq!(decode_member(&golden).unwrap(), member());
+    }
+
+    #[test]
+    fn malformed_hellos_are_refused() {
+        let own = Member { id: NodeId::from_u128(9), ..member() };
+        let good = encode_member(&member()).unwrap();
+        let with = |change: fn(&mut Member)| {
+            let mut member = member();
+            change(&mut member);
+            bincode::serde::encode_to_vec(&member, bincode::config::standard()).unwrap()
+        };
+        for (bytes, said) in [
+            (vec![], "cannot be decoded"),
+            ([&good[..], &[0]].concat(), "after its end"),
+            (good[..good.len() - 1].to_vec(), "cannot be decoded"),
+            (with(|m| m.name.clear()), "name"),
+            (with(|m| m.name = "n".repeat(64)), "name"),
+            (with(|m| m.name = "n\n1".into()), "name"),
+            (with(|m| m.software = "v".repeat(33)), "software"),
+            (with(|m| m.software = "v".repeat(5000)), "cannot be decoded"),
+        ] {
+            let refusal = read(&bytes, &own, &["n1".to_owned()]).unwrap_err();
+            assert_eq!(refusal.reason, Reason::Malformed);
+            assert!(refusal.detail.contains(said), "{} has no {said}", refusal.detail);
+        }
+        assert!(encode_member(&Member { name: "n".repeat(64), ..member() }).is_err());
+    }
+
+    #[test]
+    fn a_peer_is_checked_by_name_then_by_id() {
+        let own = member();
+        let other = |name: &str, id: u128| Member {
+            name: name.into(),
+            id: NodeId::from_u128(id),
+            ..member()
+        };
+        let certified = ["n2".to_owned(), "*.example".to_owned()];
+        let judge = |peer: &Member| {
+            let judged = read(&encode_member(peer).unwrap(), &own, &certified);
+            judged.map(drop).map_err(|refusal| refusal.reason)
+        };
+        assert_eq!(judge(&other("n2", 7)), Ok(()));
+        assert_eq!(judge(&other("N2", 7)), Ok(()));
+        assert_eq!(judge(&other("n3", 7)), Err(Reason::Name));
+        assert_eq!(judge(&other("a.example", 7)), Err(Reason::Name));
+        assert_eq!(judge(&other("n2", 0x0102)), Err(Reason::Name));
+
+        let dialed = other("n2", 7);
+        assert!(check_dialed(&dialed, &dialed).is_ok());
+        assert!(check_dialed(&other("n2", 8), &dialed).is_err());
+        assert!(check_dialed(&other("n3", 7), &dialed).is_err());
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_decode_to_what_encodes_again_or_to_an_error(bytes in any::<Vec<u8>>()) {
+            if let Ok(member) = decode_member(&bytes) {
+                assert_eq!(decode_member(&encode_member(&member).unwrap()).unwrap(), member);
+            }
+        }
+    }
+}

@@ -3,16 +3,12 @@
 //! Promises that a flood of garbage fills neither the log nor the memory. Must not know what a
 //! connection carries.
 
-use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use quinn::{Connection, VarInt};
 use tokio::time::Instant;
 
-use super::error::FrameError;
-use crate::clock::Clock;
-use crate::telemetry::Metrics;
+use super::framing::FrameError;
 
 /// Refusals logged per [`LOG_SPAN`]; further ones are only counted.
 const LOGGED_MAX: u32 = 10;
@@ -123,27 +119,24 @@ pub fn printable(text: &str) -> String {
     text.chars().take(QUOTED_CHARS_MAX).map(shown).collect()
 }
 
-/// Counts and logs refusals.
-pub struct Refusals {
-    metrics: Arc<Metrics>,
-    clock: Clock,
-    window: Mutex<LogWindow>,
-}
-
 /// What was logged in the current span. `logged` is at most [`LOGGED_MAX`].
-struct LogWindow {
+pub(super) struct LogWindow {
     began: Instant,
     logged: u32,
     silenced: u64,
 }
 
 impl LogWindow {
+    pub(super) fn new(began: Instant) -> Self {
+        Self { began, logged: 0, silenced: 0 }
+    }
+
     /// Whether to log a refusal at `now`, and how many the span before it left out.
-    fn admit(&mut self, now: Instant) -> (bool, u64) {
+    pub(super) fn admit(&mut self, now: Instant) -> (bool, u64) {
         let mut silenced = 0;
         if now.duration_since(self.began) >= LOG_SPAN {
             silenced = self.silenced;
-            *self = Self { began: now, logged: 0, silenced: 0 };
+            *self = Self::new(now);
         }
         let admitted = self.logged < LOGGED_MAX;
         if admitted {
@@ -155,31 +148,10 @@ impl LogWindow {
     }
 }
 
-impl Refusals {
-    pub(super) fn new(metrics: Arc<Metrics>, clock: Clock) -> Self {
-        let window = LogWindow { began: clock.instant(), logged: 0, silenced: 0 };
-        Self { metrics, clock, window: Mutex::new(window) }
-    }
-
-    /// Counts a refusal of the peer at `address`, and logs it unless too many were logged lately.
-    pub(super) fn note(&self, address: SocketAddr, refusal: &Refusal) {
-        let Refusal { reason, detail } = refusal;
-        self.metrics.peer_refused.get_or_create(&[("reason", reason.label())]).inc();
-        let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
-        let (admitted, silenced) = window.admit(self.clock.instant());
-        drop(window);
-        if silenced > 0 {
-            tracing::warn!("{silenced} more refused peers were counted, but not logged");
-        }
-        if admitted {
-            tracing::warn!(reason = reason.label(), "refused the peer at {address}: {detail}");
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::clock::Clock;
 
     #[test]
     fn the_text_of_a_peer_is_bounded_and_prints_on_one_line() {
@@ -190,7 +162,7 @@ mod tests {
     #[test]
     fn a_flood_of_refusals_is_logged_at_a_bounded_rate_and_summed_up_later() {
         let start = Clock::system().instant();
-        let mut window = LogWindow { began: start, logged: 0, silenced: 0 };
+        let mut window = LogWindow::new(start);
         let logged = (0..1000).filter(|_| window.admit(start).0).count();
         assert_eq!(logged, 10);
         assert_eq!(window.admit(start + LOG_SPAN), (true, 990));

@@ -5,7 +5,6 @@
 //! every connection proves both certificates; and that a node with unusable files does not start,
 //! but names the file and the command that helps. Must not know what the streams carry.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +22,7 @@ use rustls::{CertificateError as Verdict, ClientConfig, Error, RootCertStore, Se
 
 use crate::certificate::files::{CertifiedFiles, provider, read_certificates, unusable};
 use crate::certificate::renewal::{DoorFiles, Loaded, Renewal};
-use crate::certificate::{self, CertificateError};
+use crate::certificate::{self, CertificateError, FileFindings};
 use crate::clock::Clock;
 use crate::config;
 use crate::model::Timestamp;
@@ -175,13 +174,13 @@ impl<'a> Files<'a> {
         own: &CertificateDer<'_>,
         now: Timestamp,
     ) -> Result<(), Error> {
-        let verifiers = Verifiers::new(&material.authorities)?;
+        let (server_verifier, client_verifier) = verifiers(&material.authorities)?;
         let now = unix_time(now);
         let intermediates = material.chain.get(1..).unwrap_or_default();
         let name = ServerName::try_from(self.own.name)
             .map_err(|_| Error::from(Verdict::NotValidForName))?;
-        verifiers.server.verify_server_cert(own, intermediates, &name, &[], now)?;
-        verifiers.client.verify_client_cert(own, intermediates, now)?;
+        server_verifier.verify_server_cert(own, intermediates, &name, &[], now)?;
+        client_verifier.verify_client_cert(own, intermediates, now)?;
         Ok(())
     }
 
@@ -222,37 +221,29 @@ impl<'a> Files<'a> {
     }
 }
 
-struct Verifiers {
-    server: Arc<WebPkiServerVerifier>,
-    client: Arc<dyn ClientCertVerifier>,
-}
-
-impl Verifiers {
-    fn new(authorities: &[CertificateDer<'static>]) -> Result<Self, Error> {
-        let mut roots = RootCertStore::empty();
-        for authority in authorities {
-            roots.add(authority.clone())?;
-        }
-        let roots = Arc::new(roots);
-        let unusable = |e: rustls::server::VerifierBuilderError| Error::General(e.to_string());
-        let server = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider());
-        let client = WebPkiClientVerifier::builder_with_provider(roots, provider());
-        Ok(Self {
-            server: server.build().map_err(unusable)?,
-            client: client.build().map_err(unusable)?,
-        })
+fn verifiers(
+    authorities: &[CertificateDer<'static>],
+) -> Result<(Arc<WebPkiServerVerifier>, Arc<dyn ClientCertVerifier>), Error> {
+    let mut roots = RootCertStore::empty();
+    for authority in authorities {
+        roots.add(authority.clone())?;
     }
+    let roots = Arc::new(roots);
+    let unusable = |e: rustls::server::VerifierBuilderError| Error::General(e.to_string());
+    let server = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider());
+    let client = WebPkiClientVerifier::builder_with_provider(roots, provider());
+    Ok((server.build().map_err(unusable)?, client.build().map_err(unusable)?))
 }
 
 /// Configures both sides with `material`, without checking that peers will accept it.
 pub(super) fn configure(material: Material, clock: &Clock) -> Result<Tls, Error> {
     let Material { authorities, chain, key } = material;
-    let verifiers = Verifiers::new(&authorities)?;
-    let time: Arc<dyn TimeProvider> = Arc::new(WallTime(clock.clone()));
+    let (server_verifier, client_verifier) = verifiers(&authorities)?;
+    let time: Arc<dyn TimeProvider> = Arc::new(clock.clone());
 
     let mut server = ServerConfig::builder_with_details(provider(), time.clone())
         .with_protocol_versions(&[&TLS13])?
-        .with_client_cert_verifier(verifiers.client)
+        .with_client_cert_verifier(client_verifier)
         .with_single_cert(chain.clone(), key.clone_key())?;
     server.alpn_protocols = vec![PROTOCOL.to_vec()];
     server.session_storage = Arc::new(NoServerSessionStorage {});
@@ -261,15 +252,12 @@ pub(super) fn configure(material: Material, clock: &Clock) -> Result<Tls, Error>
 
     let mut client = ClientConfig::builder_with_details(provider(), time)
         .with_protocol_versions(&[&TLS13])?
-        .with_webpki_verifier(verifiers.server)
+        .with_webpki_verifier(server_verifier)
         .with_client_auth_cert(chain, key)?;
     client.alpn_protocols.clone_from(&server.alpn_protocols);
     client.resumption = Resumption::disabled();
     client.enable_early_data = false;
-    quic(server, client)
-}
 
-fn quic(server: ServerConfig, client: ClientConfig) -> Result<Tls, Error> {
     let unfit = |e: quinn::crypto::rustls::NoInitialCipherSuite| Error::General(e.to_string());
     let server = QuicServerConfig::try_from(server).map_err(unfit)?;
     let mut server = quinn::ServerConfig::with_crypto(Arc::new(server));
@@ -305,18 +293,9 @@ fn transport(streams_max: u32, window_bytes: u32) -> TransportConfig {
     transport
 }
 
-/// Wall time for rustls, from the node's clock.
-struct WallTime(Clock);
-
-impl fmt::Debug for WallTime {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("WallTime")
-    }
-}
-
-impl TimeProvider for WallTime {
+impl TimeProvider for Clock {
     fn current_time(&self) -> Option<UnixTime> {
-        Some(unix_time(self.0.now()))
+        Some(unix_time(self.now()))
     }
 }
 
@@ -324,6 +303,165 @@ fn unix_time(now: Timestamp) -> UnixTime {
     UnixTime::since_unix_epoch(Duration::from_micros(now.micros()))
 }
 
+/// Reads the authority, the certificate and the key that `settings` names, for the node `name`, and
+/// checks each and how they belong together. Leaves out files that are not set.
+#[must_use]
+pub fn check_files(settings: &config::PeerConfig, name: &str, clock: &Clock) -> FileFindings {
+    let mut found = FileFindings::default();
+    let Ok(files) = Files::new(settings, name) else { return found };
+    let authorities = found.take(files.authorities());
+    let chain = found.take(files.own.chain());
+    let key = found.take(files.own.private_key());
+    found.check_mode(files.own.key);
+    if let Some(authorities) = &authorities {
+        for authority in authorities {
+            if !certificate::is_ca(authority).unwrap_or_default() {
+                let (ca, problem) = (files.ca.display().to_string(), "is not an authority's");
+                let problem = format!("holds a certificate that {problem}; name the `ca.pem`");
+                found.take(Err::<(), _>(CertificateError::unusable(ca, problem)));
+            }
+            found.check_end(files.ca, authority, "replace the authority", clock);
+        }
+    }
+    if let Some(own) = chain.as_ref().and_then(|chain| chain.first()) {
+        if !certificate::carries(&certificate::dns_names(own), name) {
+            found.take(Err::<(), _>(files.unnamed()));
+        }
+        found.check_end(files.own.cert, own, &files.own.make_node(), clock);
+    }
+    if let (Some(authorities), Some(chain), Some(key)) = (authorities, chain, key) {
+        let material = Material { authorities, chain, key };
+        found.take(files.own.certified(&material.chain, &material.key));
+        if let Some(own) = material.chain.first() {
+            let end = certificate::validity(own).map(|(_, end)| end.rfc3339()).unwrap_or_default();
+            let verified = files.verify(&material, own, clock.now());
+            found.take(verified.map_err(|e| files.explain(e, &end)));
+        }
+    }
+    found
+}
+
 #[cfg(test)]
-#[path = "tls_tests.rs"]
-mod tests;
+mod tests {
+    use super::*;
+    use crate::clock::Fixed;
+
+    /// 2026-01-01T00:00:00Z
+    const NOW: u64 = 1_767_225_600_000_000;
+
+    struct Dir {
+        dir: tempfile::TempDir,
+        clock: Clock,
+    }
+
+    impl Dir {
+        /// Usable files of a node `n1`.
+        fn new() -> Self {
+            let clock = Clock::from_source(Fixed::new(NOW, 1));
+            let this = Self { dir: tempfile::tempdir().unwrap(), clock };
+            let (ca, ca_key) = certificate::make_ca(&this.clock).unwrap();
+            this.write("ca.pem", &ca);
+            this.write("ca-key.pem", &ca_key);
+            this.node("n1");
+            this
+        }
+
+        fn write(&self, name: &str, text: &str) {
+            std::fs::write(self.dir.path().join(name), text).unwrap();
+        }
+
+        fn read(&self, name: &str) -> String {
+            std::fs::read_to_string(self.dir.path().join(name)).unwrap()
+        }
+
+        fn node(&self, name: &str) {
+            let (ca, key) = (self.read("ca.pem"), self.read("ca-key.pem"));
+            let (cert, key) = certificate::make_node(&self.clock, &ca, &key, name, &[]).unwrap();
+            self.write("n1.pem", &cert);
+            self.write("n1-key.pem", &key);
+        }
+
+        fn load_at(&self, clock: &Clock) -> Result<Loaded<Tls>, CertificateError> {
+            let path = |name| Some(self.dir.path().join(name));
+            let listen = "127.0.0.1:0".parse().unwrap();
+            let (ca, cert, key) = (path("ca.pem"), path("n1.pem"), path("n1-key.pem"));
+            load(&config::PeerConfig { listen, advertise: None, ca, cert, key }, "n1", clock)
+        }
+
+        /// Asserts that loading fails with an error that names `file` and contains `said`.
+        fn refused(&self, file: &str, said: &str) {
+            let error = self.load_at(&self.clock).err().expect("refused").to_string();
+            assert!(error.contains(&format!("/{file}")), "{error}");
+            assert!(error.contains(said), "{error}");
+        }
+    }
+
+    #[test]
+    fn good_files_load_and_so_does_a_bundle_of_authorities() {
+        let dir = Dir::new();
+        assert!(dir.load_at(&dir.clock).is_ok());
+        let (other, _) = certificate::make_ca(&dir.clock).unwrap();
+        dir.write("ca.pem", &format!("{other}{}", dir.read("ca.pem")));
+        assert!(dir.load_at(&dir.clock).is_ok());
+    }
+
+    #[test]
+    fn missing_files_and_files_with_other_content_are_named() {
+        for (file, command) in [
+            ("ca.pem", "kvs cert ca"),
+            ("n1.pem", "kvs cert node n1"),
+            ("n1-key.pem", "kvs cert node n1"),
+        ] {
+            let dir = Dir::new();
+            dir.write(file, "nothing of the kind");
+            dir.refused(file, command);
+            dir.write(file, "-----BEGIN CERTIFICATE-----\n!\n-----END CERTIFICATE-----\n");
+            dir.refused(file, command);
+            std::fs::remove_file(dir.dir.path().join(file)).unwrap();
+            dir.refused(file, command);
+        }
+    }
+
+    #[test]
+    fn a_key_of_another_certificate_is_found() {
+        let dir = Dir::new();
+        let cert = dir.read("n1.pem");
+        dir.node("n1");
+        dir.write("n1.pem", &cert);
+        dir.refused("n1-key.pem", "is not the key of the certificate in");
+    }
+
+    #[test]
+    fn a_certificate_of_another_authority_is_found() {
+        let dir = Dir::new();
+        let other = Dir::new();
+        dir.write("ca.pem", &other.read("ca.pem"));
+        dir.refused("n1.pem", "is not signed by the authority in");
+        dir.write("ca.pem", &dir.read("n1.pem"));
+        dir.refused("ca.pem", "not an authority's");
+    }
+
+    #[test]
+    fn a_certificate_without_the_nodes_name_is_found() {
+        let dir = Dir::new();
+        dir.node("n2");
+        dir.refused("n1.pem", "does not carry node.name `n1`");
+    }
+
+    #[test]
+    fn a_certificate_outside_its_validity_loads() {
+        let dir = Dir::new();
+        let at = |micros| dir.load_at(&Clock::from_source(Fixed::new(micros, 1)));
+        for (micros, when) in
+            [(NOW + 732 * 86_400_000_000, "expired"), (NOW - 7_200_000_000, "early")]
+        {
+            let until = at(micros).expect(when).validity.1.rfc3339();
+            assert_eq!(&until[..10], "2028-01-02", "{when}");
+        }
+        // what else is wrong still is
+        let other = Dir::new();
+        dir.write("ca.pem", &other.read("ca.pem"));
+        let error = at(NOW + 732 * 86_400_000_000).err().expect("refused").to_string();
+        assert!(error.contains("is not signed by the authority in"), "{error}");
+    }
+}

@@ -8,7 +8,6 @@ use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde::Deserialize;
 use uuid::Uuid;
 
 use super::system::GossipKey;
@@ -23,6 +22,9 @@ const CLUSTER_ID_CONTEXT: &str = "kvs 2026 cluster id, format 1";
 const DIGEST_KEY_CONTEXT: &str = "kvs 2026 digest key, format 1";
 const PEER_KEY_CONTEXT: &str = "kvs 2026 peer key, format 1";
 
+const UNREADABLE: &str = "not a cluster secret file (expected exactly `format`, `gossip_key` and \
+    `secret`); copy the file from another node, or run `kvs gossip-key new` to start a new cluster";
+
 const COMMENT: &str = "\
 # The secret of a kvs cluster: together with a certificate, it makes a node a member. Keep this file
 # private (mode 0600), and the same on every node; another file makes another cluster.
@@ -33,41 +35,6 @@ const COMMENT: &str = "\
 pub struct Secret {
     gossip_key: GossipKey,
     secret: [u8; 32],
-}
-
-/// Why a secret file cannot be used. Nothing was changed. The messages say what to do and never
-/// quote the file.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum SecretError {
-    /// The text is not TOML with exactly the three fields. The parser's message would quote the
-    /// keys.
-    #[error(
-        "this is not a cluster secret file (it needs `format`, `gossip_key`, `secret` and nothing \
-         else); copy the file of another node, or make one with `kvs gossip-key new` for a new \
-         cluster"
-    )]
-    Unreadable,
-    /// The file has a format that this version does not know.
-    #[error(
-        "the cluster secret file has format {0}, but this version reads format 1; run the version \
-         of kvs that made the file, or a newer one"
-    )]
-    Format(u32),
-    /// The value of this field is not base64 of 32 bytes.
-    #[error(
-        "`{0}` in the cluster secret file is not 32 bytes in base64: the file is damaged; copy it \
-         again from another node"
-    )]
-    Key(&'static str),
-}
-
-/// The fields of the file.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct File {
-    format: u32,
-    gossip_key: String,
-    secret: String,
 }
 
 impl Secret {
@@ -84,23 +51,25 @@ impl Secret {
     /// Parses the text of a secret file; see [`Self::to_text`].
     ///
     /// # Errors
-    /// See [`SecretError`].
-    pub fn parse(text: &str) -> Result<Self, SecretError> {
+    /// Returns a message with advice for the operator. It never quotes the file.
+    pub fn parse(text: &str) -> Result<Self, String> {
         if text.len() > SECRET_FILE_BYTES_MAX {
-            return Err(SecretError::Unreadable);
+            return Err(UNREADABLE.into());
         }
-        let table: toml::Table = text.parse().map_err(|_| SecretError::Unreadable)?;
-        // The format comes first, because another format can have other fields.
+        // Discard the parser's message, which could quote the keys.
+        let table: toml::Table = text.parse().map_err(|_| UNREADABLE)?;
         match table.get("format").and_then(toml::Value::as_integer).map(u32::try_from) {
-            Some(Ok(FORMAT)) => {}
-            Some(Ok(other)) => return Err(SecretError::Format(other)),
-            _ => return Err(SecretError::Unreadable),
+            Some(Ok(FORMAT)) if table.len() == 3 => {}
+            Some(Ok(other)) if other != FORMAT => {
+                return Err(format!(
+                    "unsupported secret file format {other} (expected {FORMAT}); upgrade kvs"
+                ));
+            }
+            _ => return Err(UNREADABLE.into()),
         }
-        let file: File = table.try_into().map_err(|_| SecretError::Unreadable)?;
-        assert_eq!(file.format, FORMAT, "the format was checked before the other fields");
         Ok(Self {
-            gossip_key: GossipKey(key("gossip_key", &file.gossip_key)?),
-            secret: key("secret", &file.secret)?,
+            gossip_key: GossipKey(key(&table, "gossip_key")?),
+            secret: key(&table, "secret")?,
         })
     }
 
@@ -178,16 +147,19 @@ impl fmt::Debug for Secret {
     }
 }
 
-fn key(name: &'static str, text: &str) -> Result<[u8; 32], SecretError> {
-    let bytes = STANDARD.decode(text).map_err(|_| SecretError::Key(name))?;
-    bytes.try_into().map_err(|_| SecretError::Key(name))
+fn key(table: &toml::Table, name: &str) -> Result<[u8; 32], String> {
+    let text = table.get(name).and_then(toml::Value::as_str).ok_or(UNREADABLE)?;
+    let bytes = STANDARD.decode(text).ok().and_then(|bytes| bytes.try_into().ok());
+    bytes.ok_or_else(|| {
+        format!("`{name}` is not 32 bytes in base64; copy the file again from another node")
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::{any, proptest};
 
-    use super::{GossipKey, STANDARD, Secret, SecretError, Side};
+    use super::{GossipKey, STANDARD, Secret, Side, UNREADABLE};
     use base64::Engine as _;
 
     fn secret(first: u8, second: u8) -> Secret {
@@ -234,19 +206,19 @@ mod tests {
         let good = secret(1, 2).to_text();
         let key = STANDARD.encode([2; 32]);
         for (text, error) in [
-            (String::new(), SecretError::Unreadable),
-            ("format = ".to_owned(), SecretError::Unreadable),
-            (good.replace("format = 1", "format = 2"), SecretError::Format(2)),
-            (good.replace("format = 1", "format = -1"), SecretError::Unreadable),
-            (good.replace("secret = ", "secrets = "), SecretError::Unreadable),
-            (format!("{good}more = 1\n"), SecretError::Unreadable),
-            (good.replace(&key, &STANDARD.encode([2; 31])), SecretError::Key("secret")),
-            (good.replace(&key, "?"), SecretError::Key("secret")),
-            (format!("{good}{}", "#".repeat(5000)), SecretError::Unreadable),
+            (String::new(), UNREADABLE),
+            ("format = ".to_owned(), UNREADABLE),
+            (good.replace("format = 1", "format = 2"), "format 2"),
+            (good.replace("format = 1", "format = -1"), UNREADABLE),
+            (good.replace("secret = ", "secrets = "), UNREADABLE),
+            (format!("{good}more = 1\n"), UNREADABLE),
+            (good.replace(&key, &STANDARD.encode([2; 31])), "`secret` is not 32 bytes"),
+            (good.replace(&key, "?"), "`secret` is not 32 bytes"),
+            (format!("{good}{}", "#".repeat(5000)), UNREADABLE),
         ] {
             let found = Secret::parse(&text).unwrap_err();
-            assert_eq!(found, error, "{text}");
-            assert!(!found.to_string().contains(&key));
+            assert!(found.contains(error), "{text}");
+            assert!(!found.contains(&key));
         }
     }
 

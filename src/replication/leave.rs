@@ -9,7 +9,6 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::SyncRequest;
 use crate::clock::Clock;
-use crate::model::member::SyncReport;
 use crate::store::{Store, WriteError};
 
 /// How long to keep trying while sessions succeed and writes remain unseen.
@@ -28,59 +27,52 @@ pub enum LeaveError {
     Write(#[from] WriteError),
 }
 
-/// What leaving needs of a node.
-pub struct Leaving {
-    /// Takes no writes of clients meanwhile.
-    pub store: Store,
-    /// Requests a session with every reachable peer.
-    pub sync: mpsc::Sender<SyncRequest>,
-    /// Time.
-    pub clock: Clock,
+/// Stops taking writes, and syncs until another member has seen them all. With `force` it tries
+/// the same, but succeeds either way. The caller then stops the node.
+///
+/// # Errors
+/// [`LeaveError`]; the node then takes writes again.
+pub async fn leave(
+    store: &Store,
+    sync: &mpsc::Sender<SyncRequest>,
+    clock: &Clock,
+    force: bool,
+) -> Result<(), LeaveError> {
+    if !store.stop_writes() {
+        // another request does it
+        return Err(WriteError::ShuttingDown.into());
+    }
+    match hand_over(store, sync, clock).await {
+        Err(_) if force => Ok(()),
+        done => done.inspect_err(|_| store.resume_writes()),
+    }
 }
 
-impl Leaving {
-    /// Stops taking writes, and syncs until another member has seen them all. With `force` it tries
-    /// the same, but succeeds either way. The caller then stops the node.
-    ///
-    /// # Errors
-    /// [`LeaveError`]; the node then takes writes again.
-    pub async fn leave(&self, force: bool) -> Result<(), LeaveError> {
-        if !self.store.stop_writes() {
-            // another request does it
-            return Err(WriteError::ShuttingDown.into());
-        }
-        match self.hand_over().await {
-            Err(_) if force => Ok(()),
-            done => done.inspect_err(|_| self.store.resume_writes()),
-        }
-    }
-
-    async fn hand_over(&self) -> Result<(), LeaveError> {
-        let deadline = self.clock.instant() + HAND_OVER_MAX;
-        loop {
-            // a session opens through the writer, so it follows all writes accepted before
-            let reports = self.round().await?;
-            // a peer that does not answer now may have lost its disk since it last did
-            let synced = reports.iter().filter(|report| report.error.is_none());
-            let synced: Vec<_> = synced.map(|report| report.id).collect();
-            let why = if synced.is_empty() {
-                let error = reports.iter().find_map(|report| report.error.as_deref());
-                error.unwrap_or("no other member is up")
-            } else if self.store.unreplicated(synced) == Some(0) {
-                return Ok(());
-            } else if self.clock.instant() >= deadline {
-                "sessions succeed, but some writes do not arrive"
-            } else {
-                tokio::time::sleep(NEXT_ROUND).await;
-                continue;
-            };
-            return Err(LeaveError::NotReplicated(why.to_owned()));
-        }
-    }
-
-    async fn round(&self) -> Result<Vec<SyncReport>, WriteError> {
+async fn hand_over(
+    store: &Store,
+    sync: &mpsc::Sender<SyncRequest>,
+    clock: &Clock,
+) -> Result<(), LeaveError> {
+    let deadline = clock.instant() + HAND_OVER_MAX;
+    loop {
+        // a session opens through the writer, so it follows all writes accepted before
         let (answer, reports) = oneshot::channel();
-        self.sync.send(answer).await.map_err(|_| WriteError::ShuttingDown)?;
-        reports.await.map_err(|_| WriteError::ShuttingDown)
+        sync.send(answer).await.map_err(|_| WriteError::ShuttingDown)?;
+        let reports = reports.await.map_err(|_| WriteError::ShuttingDown)?;
+        // a peer that does not answer now may have lost its disk since it last did
+        let synced = reports.iter().filter(|report| report.error.is_none());
+        let synced: Vec<_> = synced.map(|report| report.id).collect();
+        let why = if synced.is_empty() {
+            let error = reports.iter().find_map(|report| report.error.as_deref());
+            error.unwrap_or("no other member is up")
+        } else if store.unreplicated(synced) == Some(0) {
+            return Ok(());
+        } else if clock.instant() >= deadline {
+            "sessions succeed, but some writes do not arrive"
+        } else {
+            tokio::time::sleep(NEXT_ROUND).await;
+            continue;
+        };
+        return Err(LeaveError::NotReplicated(why.to_owned()));
     }
 }

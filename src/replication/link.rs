@@ -9,18 +9,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::OptionFuture;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep};
 
-use super::ended::SessionEnd;
-use super::interruption::Interruption;
+use super::session::pull;
 use super::shared::Shared;
-use super::{pull, push, system};
+use super::stream::SessionEnd;
+use super::{push, system};
 use crate::model::Member;
 use crate::model::member::SyncReport;
-use crate::peer;
+use crate::peer::{self, PeerError};
 use crate::proto::wire::Stop;
+use crate::telemetry::PeerLabels;
 
 /// The wait after the first failed attempt; it doubles with each further one.
 const RETRY_MIN: Duration = Duration::from_millis(100);
@@ -34,11 +35,13 @@ const BUSY_WAIT: Duration = Duration::from_secs(1);
 const PAUSED_WAIT: Duration = Duration::from_secs(1);
 const PEER_PAUSED_WAIT: Duration = Duration::from_secs(10);
 
-/// An order for a session now.
-pub(super) struct Order {
-    /// Receives the report of the session.
-    pub answer: Option<oneshot::Sender<SyncReport>>,
-}
+/// The least time between two lines about one interruption.
+const SAY_EVERY: Duration = Duration::from_secs(10);
+/// Failed sessions in a row that count as an interruption. One fails whenever a peer stops.
+const SESSIONS_FAILED_MAX: u32 = 2;
+
+/// Requests a session now. The sender, if there is one, receives its report.
+pub(super) type Order = Option<oneshot::Sender<SyncReport>>;
 
 /// The task of one peer.
 pub(super) struct PeerLink {
@@ -47,19 +50,21 @@ pub(super) struct PeerLink {
     orders: mpsc::Receiver<Order>,
     /// The wait before the next attempt, from [`RETRY_MIN`] to [`RETRY_MAX`].
     retry: Duration,
-    interruption: Interruption,
+    outage: Option<Outage>,
+    sessions_failed: u32,
 }
 
-/// The session under way, and the orders it answers.
-struct RunningSession {
-    run: BoxFuture<'static, (SyncReport, SessionEnd)>,
-    waiting: Vec<oneshot::Sender<SyncReport>>,
+/// One that goes on.
+struct Outage {
+    why: String,
+    since: Instant,
+    said_at: Instant,
+    labels: PeerLabels,
 }
 
 impl PeerLink {
     pub(super) fn new(shared: Shared, member: Member, orders: mpsc::Receiver<Order>) -> Self {
-        let interruption = Interruption::new(&shared, &member);
-        Self { shared, member, orders, retry: RETRY_MIN, interruption }
+        Self { shared, member, orders, retry: RETRY_MIN, outage: None, sessions_failed: 0 }
     }
 
     /// Connects and serves, again and again. Runs until aborted.
@@ -68,11 +73,12 @@ impl PeerLink {
             match self.shared.dialer.clone().dial(&self.member).await {
                 Ok(link) => {
                     tracing::debug!(peer = %self.member.name, "connected");
-                    self.interruption.dialed();
+                    self.count_dial("connected");
+                    self.shared.dialed(self.member.id, None);
                     self.serve(link).await;
                 }
                 Err(error) => {
-                    self.interruption.not_dialed(&error);
+                    self.not_dialed(&error);
                     self.refuse_orders(&error.to_string());
                 }
             }
@@ -83,7 +89,7 @@ impl PeerLink {
 
     fn refuse_orders(&mut self, why: &str) {
         while let Ok(order) = self.orders.try_recv() {
-            if let Some(answer) = order.answer {
+            if let Some(answer) = order {
                 let _ = answer.send(SyncReport::failed(self.member.id, why.to_owned()));
             }
         }
@@ -97,32 +103,22 @@ impl PeerLink {
         let pushing = push::push(self.shared.clone(), link.clone(), self.member.id, feed, lost);
         let telling = system::exchange(self.shared.clone(), link.clone(), self.member.clone());
         tokio::pin!(pushing, telling);
-        let mut session = Some(self.session(&link, Vec::new()));
+        let (mut session, mut waiting) = (None, Vec::new());
         let mut again: Option<Pin<Box<Sleep>>> = None;
-        let mut due: Option<Vec<oneshot::Sender<SyncReport>>> = None;
+        let mut due: Option<Vec<oneshot::Sender<SyncReport>>> = Some(Vec::new());
         loop {
             if session.is_none()
-                && let Some(waiting) = due.take()
+                && let Some(orders) = due.take()
             {
-                session = Some(self.session(&link, waiting));
+                waiting = orders;
+                session = Some(pull(self.shared.clone(), link.clone(), self.member.id).boxed());
             }
-            let running = async {
-                match &mut session {
-                    Some(session) => (&mut session.run).await,
-                    None => std::future::pending().await,
-                }
-            };
-            let waited = async {
-                match &mut again {
-                    Some(wait) => wait.await,
-                    None => std::future::pending().await,
-                }
-            };
             tokio::select! {
                 biased;
                 () = link.closed() => break,
-                (report, end) = running => {
-                    for waiting in session.take().map(|s| s.waiting).unwrap_or_default() {
+                Some((report, end)) = OptionFuture::from(session.as_mut()) => {
+                    session = None;
+                    for waiting in waiting.drain(..) {
                         let _ = waiting.send(report.clone());
                     }
                     self.note(end, report.error);
@@ -134,25 +130,24 @@ impl PeerLink {
                     again = self.wait_after(end).map(|wait| Box::pin(tokio::time::sleep(wait)));
                     self.retry = RETRY_MIN;
                 }
-                () = waited => {
+                Some(()) = OptionFuture::from(again.as_mut()) => {
                     again = None;
                     due.get_or_insert_default();
                 }
-                Some(Order { answer }) = self.orders.recv() => {
+                Some(answer) = self.orders.recv() => {
                     due.get_or_insert_default().extend(answer);
                 }
                 Some(()) = lost_pushes.recv() => {
                     due.get_or_insert_default();
                 }
                 never = &mut telling => match never {},
-                error = &mut pushing => {
+                Err(error) = &mut pushing => {
                     tracing::debug!(peer = %self.member.name, %error, "push ended");
                     break;
                 }
             }
         }
         let why = "the connection was lost".to_owned();
-        let waiting = session.map(|s| s.waiting).unwrap_or_default();
         for waiting in waiting.into_iter().chain(due.unwrap_or_default()) {
             let _ = waiting.send(SyncReport::failed(self.member.id, why.clone()));
         }
@@ -160,12 +155,20 @@ impl PeerLink {
 
     /// Tells how a session ended.
     fn note(&mut self, end: SessionEnd, error: Option<String>) {
-        match end {
-            SessionEnd::Failed => self.interruption.session_failed(error),
-            SessionEnd::Paused => self.interruption.session_paused(error, "storage_full"),
-            SessionEnd::Stopped(Stop::Clocks) => self.interruption.session_paused(error, "clock"),
-            SessionEnd::Stopped(Stop::LetGo) => self.interruption.session_paused(error, "let_go"),
-            SessionEnd::Done | SessionEnd::Busy => self.interruption.session_ended(),
+        let reason = match end {
+            SessionEnd::Done | SessionEnd::Busy => None,
+            SessionEnd::Failed => Some("session"),
+            SessionEnd::Paused => Some("storage_full"),
+            SessionEnd::Stopped(Stop::Clocks) => Some("clock"),
+            SessionEnd::Stopped(Stop::LetGo) => Some("let_go"),
+        };
+        let failed = end == SessionEnd::Failed;
+        self.sessions_failed = if failed { self.sessions_failed.saturating_add(1) } else { 0 };
+        self.shared.set_error(self.member.id, reason.and(error.clone()));
+        match reason {
+            None => self.end_outage(),
+            Some(_) if failed && self.sessions_failed < SESSIONS_FAILED_MAX => {}
+            Some(reason) => self.log_outage(error.unwrap_or_default(), reason),
         }
     }
 
@@ -179,13 +182,64 @@ impl PeerLink {
         }
     }
 
-    fn session(
-        &self,
-        link: &Arc<dyn peer::Link>,
-        waiting: Vec<oneshot::Sender<SyncReport>>,
-    ) -> RunningSession {
-        let (shared, id) = (self.shared.clone(), self.member.id);
-        let run = pull::pull(shared, link.clone(), id).boxed();
-        RunningSession { run, waiting }
+    /// An attempt to connect failed.
+    fn not_dialed(&mut self, error: &PeerError) {
+        let reason = match error {
+            PeerError::Unreachable(_) => "unreachable",
+            PeerError::Refused(_) => "refused",
+            PeerError::Malformed(_) => "malformed",
+        };
+        self.count_dial(reason);
+        self.shared.dialed(self.member.id, Some(&error.to_string()));
+        self.log_outage(error.to_string(), reason);
+    }
+
+    fn count_dial(&self, outcome: &'static str) {
+        self.shared.metrics.peer_dials.get_or_create(&[("outcome", outcome)]).inc();
+    }
+
+    fn log_outage(&mut self, why: String, reason: &'static str) {
+        let now = self.shared.clock.instant();
+        let told = self.outage.as_ref().is_some_and(|current| {
+            current.why == why || now.saturating_duration_since(current.said_at) < SAY_EVERY
+        });
+        if told {
+            return;
+        }
+        tracing::warn!(
+            "cannot sync with {} at {}: {why}; trying again",
+            self.member.name,
+            self.member.peer
+        );
+        let since = self.outage.take().map_or(now, |before| {
+            self.shared.metrics.peer_unreached.remove(&before.labels);
+            before.since
+        });
+        let labels = [
+            ("peer", self.member.name.clone()),
+            ("address", self.member.peer.to_string()),
+            ("reason", reason.to_owned()),
+        ];
+        self.shared.metrics.peer_unreached.get_or_create(&labels).set(1);
+        self.outage = Some(Outage { why, since, said_at: now, labels });
+    }
+
+    fn end_outage(&mut self) {
+        let Some(ended) = self.outage.take() else { return };
+        self.shared.metrics.peer_unreached.remove(&ended.labels);
+        let lasted = self.shared.clock.instant().saturating_duration_since(ended.since).as_secs();
+        tracing::info!(
+            "syncs with {} at {} again, after {lasted} s",
+            self.member.name,
+            self.member.peer
+        );
+    }
+}
+
+impl Drop for PeerLink {
+    fn drop(&mut self) {
+        if let Some(ended) = self.outage.take() {
+            self.shared.metrics.peer_unreached.remove(&ended.labels);
+        }
     }
 }

@@ -4,20 +4,22 @@
 //! Must not know how frames travel.
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use super::shared::{SEND_SILENCE_MAX, Shared};
-use crate::model::{NodeId, Record};
-use crate::peer::{Link, PeerError, Receiver, Sender, StreamKind};
+use super::lag::Lag;
+use super::shared::Shared;
+use super::stream::{SILENCE_MAX, StreamError, send};
+use crate::model::{Dot, Header, Key, Member, NodeId, Record, Timestamp};
+use crate::peer::{Link, Stream, StreamKind};
 use crate::proto::context::Context;
 use crate::proto::reconcile::Replica;
 use crate::proto::wire::{self, Push, PushAnswer, WireRecord};
-use crate::store::ReadError;
 use crate::store::feed::{Cause, FeedEntry, FeedReader, Missed};
+use crate::store::{ReadError, Store};
 
 /// A frame is closed once its records reach this size, so it exceeds this by at most one record.
 const BATCH_BYTES_MAX: usize = 256 << 10;
@@ -39,11 +41,10 @@ pub(super) async fn push(
     id: NodeId,
     mut feed: FeedReader,
     lost: mpsc::Sender<()>,
-) -> PeerError {
-    let (mut sender, mut receiver) = match open(&shared, link.as_ref(), id).await {
-        Ok(stream) => stream,
-        Err(error) => return error,
-    };
+) -> Result<Infallible, StreamError> {
+    let mut stream = link.open(StreamKind::Push).await?;
+    // Frames sent on an earlier stream will never be acknowledged.
+    shared.lags(id, Lag::cut);
     let (mut reported, mut reported_at) = ([0; 32], shared.clock.instant());
     // the writes in each frame that the peer has not answered yet
     let mut unanswered: VecDeque<Context> = VecDeque::new();
@@ -53,15 +54,14 @@ pub(super) async fn push(
         let mut message = None;
         tokio::select! {
             biased;
-            answer = receiver.receive() => match read_answer(answer) {
-                Ok(is_taken) => {
-                    shared.status.lags(id, |lag| lag.answered(is_taken));
-                    if let Some(writes) = unanswered.pop_front().filter(|_| is_taken) {
-                        shared.store.note_seen(id, &writes);
-                    }
+            frame = stream.receive() => {
+                let answer: PushAnswer = wire::decode(&frame?.ok_or(StreamError::Ended)?)?;
+                let is_taken = answer == PushAnswer::Durable;
+                shared.lags(id, |lag, _| lag.answered(is_taken));
+                if let Some(writes) = unanswered.pop_front().filter(|_| is_taken) {
+                    shared.store.note_seen(id, &writes);
                 }
-                Err(error) => return error,
-            },
+            }
             first = feed.next(), if shared.settings.push && unanswered.len() < UNANSWERED_MAX => {
                 match batch(&shared, id, first, &mut feed).await {
                     Ok(records) => message = records,
@@ -70,8 +70,7 @@ pub(super) async fn push(
                         tracing::info!(
                             peer = %id, missed, "the peer missed pushes; a session will follow"
                         );
-                        let now = shared.clock.instant().into_std();
-                        shared.status.lags(id, |lag| lag.missed(now));
+                        shared.lags(id, Lag::missed);
                         // a full channel: a session is due already
                         let _ = lost.try_send(());
                     }
@@ -97,49 +96,14 @@ pub(super) async fn push(
                 .chain(replaced.iter().copied())
                 .for_each(|dot| writes.insert(dot));
             unanswered.push_back(writes);
+            let counter = shared.metrics.push_records.get_or_create(&[("direction", "sent")]);
+            counter.inc_by((whole.len() + touched.len()) as u64);
+            shared.lags(id, Lag::sent);
         }
-        if let Some(message) = message
-            && let Err(error) = send(&shared, id, &mut sender, &message).await
-        {
-            return error;
+        if let Some(message) = message {
+            send(&mut stream, &message).await?;
         }
     }
-}
-
-/// Whether the peer says that a frame of records is durable.
-fn read_answer(frame: Result<Option<Bytes>, PeerError>) -> Result<bool, PeerError> {
-    let ended = || PeerError::Unreachable("the peer ended the stream of pushes".to_owned());
-    let answer = wire::decode(&frame?.ok_or_else(ended)?);
-    let answer: PushAnswer = answer.map_err(|error| PeerError::Malformed(error.to_string()))?;
-    Ok(answer == PushAnswer::Durable)
-}
-
-/// Opens a stream.
-async fn open(
-    shared: &Shared,
-    link: &dyn Link,
-    id: NodeId,
-) -> Result<(Sender, Receiver), PeerError> {
-    let (sender, receiver) = link.open(StreamKind::Push).await?.split();
-    // what went over an earlier stream is answered no more
-    let now = shared.clock.instant().into_std();
-    shared.status.lags(id, |lag| lag.cut(now));
-    Ok((sender, receiver))
-}
-
-async fn send(
-    shared: &Shared,
-    id: NodeId,
-    sender: &mut Sender,
-    message: &Push,
-) -> Result<(), PeerError> {
-    if let Push::Records { whole, touched, .. } = message {
-        let counter = shared.metrics.push_records.get_or_create(&[("direction", "sent")]);
-        counter.inc_by((whole.len() + touched.len()) as u64);
-        let now = shared.clock.instant().into_std();
-        shared.status.lags(id, |lag| lag.sent(now));
-    }
-    sender.send_within(&wire::encode(message), SEND_SILENCE_MAX).await
 }
 
 /// The records of the client writes among `first` and the changes behind it, up to one frame;
@@ -173,8 +137,7 @@ async fn batch(
                 }
                 Ok(None) => {}
                 Err(ReadError::Unconfirmed) => {
-                    let now = shared.clock.instant().into_std();
-                    shared.status.lags(id, |lag| lag.missed(now));
+                    shared.lags(id, Lag::missed);
                     shared.session_due(id);
                 }
                 Err(error) => {
@@ -200,4 +163,60 @@ async fn load(shared: &Shared, entry: &FeedEntry) -> Result<Option<WireRecord>, 
         shared.store.blocking(move |store| Replica::record(store, &key)).await?
     };
     Ok(record.map(|record| WireRecord::new(entry.key.clone(), record)))
+}
+
+/// Merges the records that a peer pushes, frame by frame.
+pub(super) async fn merge_pushes(
+    shared: &Shared,
+    from: &Member,
+    stream: &mut Stream,
+) -> Result<(), StreamError> {
+    while let Some(frame) = stream.receive_within(SILENCE_MAX).await? {
+        shared.check_name(from)?;
+        match wire::decode(&frame)? {
+            Push::Records { now, whole, touched, replaced } => {
+                let taken = take_pushed(shared, from, now, whole, touched, replaced).await?;
+                let answer = if taken { PushAnswer::Durable } else { PushAnswer::NotTaken };
+                send(stream, &answer).await?;
+            }
+            Push::Report(report) => shared.reported(from.id, report),
+        }
+    }
+    Ok(())
+}
+
+/// Merges records that a peer pushed when its clock showed `now`. Returns whether all were taken.
+async fn take_pushed(
+    shared: &Shared,
+    from: &Member,
+    now: Timestamp,
+    whole: Vec<WireRecord>,
+    touched: Vec<(Key, Header)>,
+    replaced: Vec<Dot>,
+) -> Result<bool, StreamError> {
+    let count = (whole.len() + touched.len()) as u64;
+    shared.metrics.push_records.get_or_create(&[("direction", "received")]).inc_by(count);
+    let is_taken = if shared.store.agrees_with(now) {
+        touched.iter().try_for_each(|(_, header)| wire::check_time(header.version.timestamp))?;
+        // Hashing large values would block the runtime.
+        let check =
+            |_: &Store| whole.into_iter().map(WireRecord::checked).collect::<Result<_, _>>();
+        let records = shared.store.blocking(check).await?;
+        match shared.store.apply_pushed(records, touched, replaced).await {
+            Ok(applied) => applied.lacking.is_empty(),
+            Err(_) if shared.store.merge_pause().is_some() => {
+                // a session brings them once there is room; the stream stays open for its reports
+                shared.metrics.merges_paused.inc_by(count);
+                return Ok(false);
+            }
+            Err(error) => return Err(error.into()),
+        }
+    } else {
+        shared.metrics.pushes_untaken.inc_by(count);
+        false
+    };
+    if !is_taken {
+        shared.session_due(from.id);
+    }
+    Ok(is_taken)
 }

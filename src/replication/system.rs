@@ -9,15 +9,13 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::ended::StreamError;
-use super::shared::{SEND_SILENCE_MAX, Shared};
+use super::shared::Shared;
+use super::stream::{ANSWER_WAIT, StreamError, receive, send};
 use crate::model::Member;
 use crate::peer::{Link, Stream, StreamKind};
 use crate::proto::system::SystemSet;
 use crate::proto::wire;
 
-/// How long a peer may take to store what it heard.
-const ANSWER_WAIT: Duration = Duration::from_secs(30);
 /// The pause before a stream that ended is opened again.
 const AGAIN: Duration = Duration::from_secs(10);
 
@@ -36,9 +34,8 @@ async fn tell(shared: &Shared, link: &dyn Link) -> Result<Infallible, StreamErro
     let mut known = SystemSet::default();
     loop {
         let now = changes.borrow_and_update().clone();
-        stream.send_within(&wire::encode(&now.without(&known)), SEND_SILENCE_MAX).await?;
-        let answer = stream.receive_within(ANSWER_WAIT).await?;
-        let theirs = wire::decode(&answer.ok_or(StreamError::Ended)?)?;
+        send(&mut stream, &now.without(&known)).await?;
+        let theirs = wire::decode(&receive(&mut stream, ANSWER_WAIT).await?)?;
         learn(shared, &theirs).await?;
         known = SystemSet::clone(&now);
         known.unite(&theirs);
@@ -56,7 +53,7 @@ pub(super) async fn answer(shared: &Shared, stream: &mut Stream) -> Result<(), S
         learn(shared, &theirs).await?;
         known.unite(&theirs);
         let now = shared.store.system();
-        stream.send_within(&wire::encode(&now.without(&known)), SEND_SILENCE_MAX).await?;
+        send(stream, &now.without(&known)).await?;
         known = SystemSet::clone(&now);
     }
     Ok(())

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;
 
-use super::links::SYNC_WAIT;
 use super::*;
 use crate::clock::Fixed;
 use crate::model::Timestamp;

@@ -28,7 +28,7 @@ use kvs::model::{
 use kvs::proto::context::{Context, Run};
 use kvs::proto::digest::{Delta, Digest, ElementKey, Piece, Place, ShortId, Sum};
 use kvs::proto::reconcile::{Initiator, Listed, Replica, Reply, Responder, SessionLimits, Step};
-use kvs::proto::wire::{self, Ask, Request, Response};
+use kvs::proto::wire::{self, Request, Response};
 use settings::number;
 use uuid::Uuid;
 
@@ -112,7 +112,7 @@ fn session(ours: &mut Side, theirs: &mut Side, limits: SessionLimits, cost: &mut
     for (from, to) in [(&ours.context, &theirs.context), (&theirs.context, &ours.context)] {
         let (now, runs) = (Timestamp::MAX, from.difference(&to.sums()).collect());
         // The responses have the same shape as the requests.
-        for message in [Ask::Open(now), Ask::Sums(now, from.sums()), Ask::Runs(runs)] {
+        for message in [Request::Open(now), Request::Sums(now, from.sums()), Request::Runs(runs)] {
             cost.context_bytes += travelling(&wire::encode(&message));
         }
     }
@@ -142,6 +142,7 @@ fn session(ours: &mut Side, theirs: &mut Side, limits: SessionLimits, cost: &mut
         let request = wire::decode(&frame).expect("what was encoded");
         let response = match responder.respond(request, theirs).expect("memory does not fail") {
             Reply::Answer(response) => response,
+            Reply::Finish(_) => Response::Ended(theirs.report()),
             Reply::Apply(records) => {
                 let records = records.into_iter().map(|(key, record)| (key, record.header));
                 theirs.apply(records.collect());
@@ -177,8 +178,7 @@ fn bare_request(mut request: Request) -> usize {
 fn bare_response(mut response: Response) -> usize {
     match &mut response {
         Response::Given(given) => given.iter_mut().for_each(|given| given.records.clear()),
-        Response::Outlined(all) => all.iter_mut().for_each(|one| one.given.records.clear()),
-        Response::Decoded { outlined, .. } => outlined.given.records.clear(),
+        Response::Decoded { given, .. } => given.records.clear(),
         _ => {}
     }
     travelling(&wire::encode(&response))

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kvs::clock::Clock;
-use kvs::replication::Leaving;
+use kvs::replication::leave;
 use rand::RngExt;
 use tokio::time::Instant;
 
@@ -280,9 +280,9 @@ impl World {
         let clock = Clock::from_source(self.nodes[slot].clock.clone());
         let Some(up) = self.nodes[slot].up.as_mut() else { return };
         let (store, sync) = (up.store.clone(), up.sync.clone());
-        let (leaving, left) = (Leaving { store, sync, clock }, up.left.clone());
+        let left = up.left.clone();
         up.spawn(async move {
-            if leaving.leave(false).await.is_ok() {
+            if leave(&store, &sync, &clock, false).await.is_ok() {
                 *left.lock().expect("one thread") = Some(absent);
             }
         });

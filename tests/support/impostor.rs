@@ -9,7 +9,7 @@ use kvs::gossip::Gossip;
 use kvs::gossip::seal::Keyring;
 use kvs::model::{Member, MemberState, NodeId};
 use kvs::peer::{Bound, Endpoint, Incoming, StreamKind};
-use kvs::proto::wire::{self, Ask, Request, SessionAnswer};
+use kvs::proto::wire::{self, Request, Response};
 use kvs::telemetry::Metrics;
 use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, watch};
@@ -92,11 +92,11 @@ async fn serve(incoming: Incoming, answer: Arc<impl Fn(Request) -> Option<Vec<u8
             continue;
         }
         let answer = match wire::decode(&frame).expect("a node sends what a session has") {
-            Ask::Open(now) => Some(wire::encode(&SessionAnswer::Opened(now))),
+            Request::Open(now) => Some(wire::encode(&Response::Opened(now))),
             // Claim to have seen all of the node's writes, so that a lie could make it delete data.
-            Ask::Sums(high, sums) => Some(wire::encode(&SessionAnswer::Sums(high, sums))),
-            Ask::Runs(_) => panic!("runs follow equal sums"),
-            Ask::Compare(request) => answer(request),
+            Request::Sums(high, sums) => Some(wire::encode(&Response::Sums(high, sums))),
+            Request::Runs(_) => panic!("runs follow equal sums"),
+            request => answer(request),
         };
         if let Some(answer) = answer
             && stream.send(&answer).await.is_err()

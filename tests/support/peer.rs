@@ -15,7 +15,7 @@ use kvs::model::{
 use kvs::peer::encode_member;
 use kvs::proto::context::Context;
 use kvs::proto::secret::{Secret, Side};
-use kvs::proto::wire::{self, Ask, Push, PushAnswer, Request, Response, SessionAnswer, WireRecord};
+use kvs::proto::wire::{self, Push, PushAnswer, Request, Response, WireRecord};
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream};
 use rustls::pki_types::pem::PemObject;
@@ -121,7 +121,7 @@ impl Peer {
     }
 
     /// Sends `asks` on a new session stream and collects responses until the node closes it.
-    pub async fn says(&self, asks: impl IntoIterator<Item = Ask>) -> Vec<SessionAnswer> {
+    pub async fn says(&self, asks: impl IntoIterator<Item = Request>) -> Vec<Response> {
         let (mut to, mut from) = self.open_session().await;
         let mut answers = Vec::new();
         for ask in asks {
@@ -136,14 +136,10 @@ impl Peer {
     /// Opens a session with an empty context, sends `requests` and returns the responses. The node
     /// must have at least one write.
     pub async fn ask(&self, requests: &[Request]) -> Vec<Response> {
-        let asks = opening(Timestamp::ZERO).into_iter().chain([Ask::Runs(Vec::new())]);
-        let answers = self.says(asks.chain(requests.iter().cloned().map(Ask::Compare))).await;
-        assert!(matches!(answers.get(2), Some(SessionAnswer::Runs(_))), "{answers:?}");
-        let response = |answer| match answer {
-            SessionAnswer::Compared(response) => response,
-            other => panic!("{other:?}"),
-        };
-        answers.into_iter().skip(3).map(response).collect()
+        let asks = opening(Timestamp::ZERO).into_iter().chain([Request::Runs(Vec::new())]);
+        let answers = self.says(asks.chain(requests.iter().cloned())).await;
+        assert!(matches!(answers.get(2), Some(Response::Runs(_))), "{answers:?}");
+        answers.into_iter().skip(3).collect()
     }
 
     /// Waits until the node closes the connection, and returns the reason.
@@ -173,8 +169,8 @@ impl Peer {
 }
 
 /// The first two messages of a session, with the sums of an empty context.
-pub fn opening(high: Timestamp) -> [Ask; 2] {
-    [Ask::Open(Clock::system().now()), Ask::Sums(high, Context::default().sums())]
+pub fn opening(high: Timestamp) -> [Request; 2] {
+    [Request::Open(Clock::system().now()), Request::Sums(high, Context::default().sums())]
 }
 
 /// Builds a push of the records in `whole`, which supersede the dots in `replaced`.

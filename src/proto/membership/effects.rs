@@ -4,10 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use foca::{Notification, Runtime};
+use foca::{Notification, Runtime, Timer};
 
 use super::MEMBERS_MAX;
-use super::timers::Timers;
 use super::wire::MemberIdentity;
 use crate::model::{Member, NodeId};
 
@@ -15,21 +14,16 @@ use crate::model::{Member, NodeId};
 /// few each.
 const TIMERS_MAX: usize = 16 * MEMBERS_MAX;
 
-/// What a timer fires. foca's timers come first among those due at one instant, in foca's order.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Event {
-    Foca(foca::Timer<MemberIdentity>),
-    /// [`Membership::reach`](super::Membership): look for members that foca does not look for.
-    Reach,
-}
-
 /// The effects of calls into foca, and what is known from them.
+#[derive(Default)]
 pub(super) struct Effects {
     /// The time of the current call, from which foca's timers run.
     pub(super) now: Duration,
     /// Datagrams that foca wants sent, in order.
     pub(super) sends: VecDeque<(MemberIdentity, Vec<u8>)>,
-    pub(super) timers: Timers<Event>,
+    /// Ordered by deadline, then by kind as foca requires, then by sequence number.
+    timers: BTreeSet<(Duration, Timer<MemberIdentity>, u64)>,
+    last_timer: u64,
     /// The other members, as last seen, until they are forgotten; at most [`MEMBERS_MAX`].
     pub(super) known: BTreeMap<NodeId, Member>,
     /// Forgotten members that foca still holds as down, so that old news cannot revive them.
@@ -39,15 +33,14 @@ pub(super) struct Effects {
 }
 
 impl Effects {
-    pub(super) fn new() -> Self {
-        Self {
-            now: Duration::ZERO,
-            sends: VecDeque::new(),
-            timers: Timers::new(),
-            known: BTreeMap::new(),
-            forgotten: BTreeSet::new(),
-            connected: false,
-        }
+    pub(super) fn next_due(&self) -> Option<Duration> {
+        self.timers.first().map(|(due, ..)| *due)
+    }
+
+    /// Removes and returns the next timer if it is due by `now`.
+    pub(super) fn pop_due(&mut self, now: Duration) -> Option<Timer<MemberIdentity>> {
+        self.next_due().filter(|due| *due <= now)?;
+        self.timers.pop_first().map(|(_, timer, _)| timer)
     }
 
     /// Remembers a member in its latest form, unless [`MEMBERS_MAX`] others are known.
@@ -76,17 +69,15 @@ impl Runtime<MemberIdentity> for Effects {
         self.sends.push_back((to, data.to_vec()));
     }
 
-    fn submit_after(&mut self, event: foca::Timer<MemberIdentity>, after: Duration) {
-        if let foca::Timer::RemoveDown(who) = &event
+    fn submit_after(&mut self, event: Timer<MemberIdentity>, after: Duration) {
+        if let Timer::RemoveDown(who) = &event
             && self.timers.len() > TIMERS_MAX
         {
             // a member that is declared down again and again under ever new identities leaves one
             // timer each time; only the latest still finds something to remove
-            self.timers.retain(|held| {
-                !matches!(held, Event::Foca(foca::Timer::RemoveDown(held))
-                    if held.member.id == who.member.id)
-            });
+            self.timers.retain(|(_, timer, _)| !matches!(timer, Timer::RemoveDown(old) if old.member.id == who.member.id));
         }
-        self.timers.set(self.now.saturating_add(after), Event::Foca(event));
+        self.last_timer += 1;
+        self.timers.insert((self.now.saturating_add(after), event, self.last_timer));
     }
 }

@@ -10,14 +10,7 @@
 //! the old one is found down. Where only an address is known, an announcement goes to any node that
 //! listens there, which also reaches nodes that advertise another address than the one in `seeds`.
 
-mod codec;
 mod effects;
-mod error;
-mod identity;
-mod outgoing;
-mod reach;
-mod settings;
-mod timers;
 mod wire;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -25,33 +18,35 @@ use std::net::SocketAddr;
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
 
-use foca::{Foca, NoCustomBroadcast};
+use foca::{Foca, NoCustomBroadcast, PeriodicParams};
 use rand::rngs::StdRng;
 
-use self::codec::{Codec, from_foca};
-use self::effects::{Effects, Event};
-pub use self::error::MembershipError;
-use self::settings::foca_config;
-pub use self::settings::{MEMBERS_MAX, MembershipSettings};
-pub use self::wire::{DATAGRAM_BYTES_MAX, DatagramError};
-use self::wire::{Datagram, MemberIdentity, Message, Stage, Update};
+use self::effects::Effects;
+use self::wire::{Codec, DatagramHeader, MemberIdentity, Message, Stage, Update, from_foca};
+pub use self::wire::{DATAGRAM_BYTES_MAX, MembershipError};
 use crate::model::{Member, MemberState, NodeId};
 
 /// How often others may know this id under a greater bump before another process with the id is the
 /// only explanation. A clock set back before a restart explains one time.
 const OVERTAKEN_MAX: u32 = 3;
 
-/// An action for the caller of [`Membership::poll_output`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Output {
-    /// Seal and send a datagram. It may get lost.
-    Send {
-        /// The gossip address of the receiver.
-        to: SocketAddr,
-        /// At most [`DATAGRAM_BYTES_MAX`] bytes.
-        bytes: Vec<u8>,
-    },
-}
+/// The most members that are remembered, down ones included. Far more than a full mesh serves well.
+pub const MEMBERS_MAX: usize = 1024;
+/// How long foca remembers a down identity. Long, because old news could revive a forgotten one;
+/// bounded, so that announcements to down members stop some day.
+const REMOVE_DOWN_AFTER: Duration = Duration::from_secs(24 * 3600);
+/// How many unheard members a node announces itself to in a probe period while nobody is alive.
+const REACH_ALONE_MAX: usize = 16;
+/// How many otherwise, every [`REACH_EVERY`] probe periods. With that, two clusters of which one
+/// node knows one node of the other join within a minute in spite of loss.
+const REACH_MAX: usize = 3;
+const REACH_EVERY: u64 = 5;
+
+/// How many members a node asks in each probe period while new ones show up. An answer names about
+/// ten members, so a node that asks one at a time needs minutes to know 200.
+const LEARN_FROM: usize = 8;
+/// For how many probe periods a node goes on asking after a new member has shown up.
+const LEARN_PERIODS: u64 = 6;
 
 /// A node's view of the members of its cluster.
 ///
@@ -73,8 +68,10 @@ pub struct Membership {
     foca: Foca<MemberIdentity, Codec, StdRng, NoCustomBroadcast>,
     config: foca::Config,
     effects: Effects,
-    outputs: VecDeque<Output>,
+    outputs: VecDeque<(SocketAddr, Vec<u8>)>,
     probe_period: Duration,
+    /// When [`Self::reach`] is next due.
+    reach_at: Duration,
     /// The last member that the round through unheard members reached.
     reached: Option<NodeId>,
     /// The last member that this node asked for others.
@@ -102,15 +99,14 @@ impl Membership {
     pub fn new(
         me: Member,
         incarnation: u64,
-        settings: MembershipSettings,
+        probe_period: Duration,
         known: &[Member],
         rng: StdRng,
     ) -> Result<Self, MembershipError> {
         let identity = MemberIdentity { member: me, bump: incarnation, stage: Stage::Serving };
         identity.check()?;
-        let config = foca_config(settings.probe_period);
-        let mut effects = Effects::new();
-        effects.timers.set(Duration::ZERO, Event::Reach);
+        let config = foca_config(probe_period);
+        let mut effects = Effects::default();
         let reachable = |m: &Member| {
             MemberIdentity { member: m.clone(), bump: 0, stage: Stage::Serving }.check().is_ok()
         };
@@ -123,7 +119,8 @@ impl Membership {
             config,
             effects,
             outputs: VecDeque::new(),
-            probe_period: settings.probe_period,
+            probe_period,
+            reach_at: Duration::ZERO,
             reached: None,
             asked: None,
             periods: 0,
@@ -146,7 +143,7 @@ impl Membership {
         if bytes.len() > DATAGRAM_BYTES_MAX {
             return Err(MembershipError::Oversized);
         }
-        let Datagram { mut header, updates } = wire::decode(bytes)?;
+        let (mut header, updates) = wire::decode(bytes)?;
         let me = self.foca.identity();
         if header.src == *me {
             // A seed's address turned out to be that of this node.
@@ -203,7 +200,7 @@ impl Membership {
         }
         let held: BTreeSet<NodeId> = held.map(|m| m.id().member.id).collect();
         let known = |who: &MemberIdentity| held.contains(&who.member.id);
-        if known(src) && updates.iter().all(|update| known(&update.identity)) {
+        if known(src) && updates.iter().all(|update| known(update.id())) {
             return Ok(());
         }
         Err(MembershipError::TooManyMembers)
@@ -216,16 +213,14 @@ impl Membership {
     pub fn handle_timeout(&mut self, now: Duration) -> Result<(), MembershipError> {
         let (mut result, periods) = (Ok(()), self.periods);
         self.effects.now = now;
-        while !self.left
-            && let Some(event) = self.effects.timers.pop_due(now)
-        {
-            match event {
-                Event::Foca(timer) => {
+        while self.next_timeout().is_some_and(|due| due <= now) {
+            match self.effects.pop_due(self.reach_at) {
+                Some(timer) => {
                     if let Err(error) = self.foca.handle_timer(timer, &mut self.effects) {
                         result = Err(error.into());
                     }
                 }
-                Event::Reach => self.reach(),
+                None => self.reach(),
             }
             self.flush();
         }
@@ -295,7 +290,7 @@ impl Membership {
     }
 
     /// The next output; `None` when there is none until the next input.
-    pub fn poll_output(&mut self) -> Option<Output> {
+    pub fn poll_output(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
         self.outputs.pop_front()
     }
 
@@ -303,7 +298,8 @@ impl Membership {
     /// [`Self::leave`].
     #[must_use]
     pub fn next_timeout(&self) -> Option<Duration> {
-        if self.left { None } else { self.effects.timers.next_due() }
+        let due = self.effects.next_due().map_or(self.reach_at, |due| due.min(self.reach_at));
+        (!self.left).then_some(due)
     }
 
     /// This node's incarnation: the one given to [`Self::new`], or a greater one after the node had
@@ -364,7 +360,7 @@ impl Membership {
         }
         while let Some((to, bytes)) = self.effects.sends.pop_front() {
             if let Some(bytes) = self.checked(&to, bytes) {
-                self.outputs.push_back(Output::Send { to: to.member.gossip, bytes });
+                self.outputs.push_back((to.member.gossip, bytes));
             }
         }
     }
@@ -387,12 +383,150 @@ impl Membership {
         let keyed = self.effects.known.iter().all(|(id, member)| *id == member.id);
         assert!(keyed, "a member is known under the id of another");
         assert!(self.learned <= self.periods, "a member showed up in a period to come");
-        let reach = self.effects.timers.events().filter(|event| **event == Event::Reach);
-        assert!(self.left || reach.count() == 1, "the periodic round runs once in a period");
         assert!(self.effects.sends.is_empty(), "a datagram was not flushed");
-        let fits = |Output::Send { bytes, .. }: &Output| bytes.len() <= DATAGRAM_BYTES_MAX;
-        assert!(self.outputs.iter().all(fits), "an output is too large for a datagram");
+        let fits = self.outputs.iter().all(|(_, bytes)| bytes.len() <= DATAGRAM_BYTES_MAX);
+        assert!(fits, "an output is too large for a datagram");
     }
+
+    /// The datagram to send to `to` instead of `bytes`; `None` to send nothing.
+    fn checked(&self, to: &MemberIdentity, bytes: Vec<u8>) -> Option<Vec<u8>> {
+        match wire::decode_header(&mut bytes.as_slice()) {
+            Ok(header) if matches!(header.message, Message::TurnUndead { .. }) => {
+                self.undead(to, header)
+            }
+            Ok(DatagramHeader { message: Message::Ping(_), .. }) => {
+                Some(self.with_suspicion(to, &bytes).unwrap_or(bytes))
+            }
+            _ => Some(bytes),
+        }
+    }
+
+    /// Drops the message "you are down" when it is false, and completes it when it is true.
+    ///
+    /// foca 2.0.0 sends it when the time of a suspicion has run out, even if the suspicion was
+    /// refuted in the meantime; a healthy receiver would renew itself for nothing.
+    fn undead(&self, to: &MemberIdentity, header: DatagramHeader) -> Option<Vec<u8>> {
+        if self.foca.iter_members().any(|member| member.id() == to) {
+            return None;
+        }
+        let mut held = self.foca.iter_membership_state().map(foca::Member::id);
+        let same = held.find(|identity| identity.member.id == to.member.id);
+        let known = same.map_or(to.bump, |identity| identity.bump);
+        let mut completed = Vec::new();
+        let header = DatagramHeader { message: Message::TurnUndead { known }, ..header };
+        wire::encode_header(&header, &mut completed).ok().map(|()| completed)
+    }
+
+    /// Adds the suspicion of its receiver to a ping, so that the receiver can refute it: the buddy
+    /// system of Lifeguard (Dadgar, Phillips, Currey, 2018, section IV.C). `None` when the receiver
+    /// is not suspect.
+    ///
+    /// Gossip repeats news a bounded number of times. Suppose that a suspect missed the news, and
+    /// that the node which suspected it restarted or renewed itself and will not end the suspicion.
+    /// Without this it would stay suspect forever, though it answers every probe.
+    fn with_suspicion(&self, to: &MemberIdentity, ping: &[u8]) -> Option<Vec<u8>> {
+        let held = self.foca.iter_members().find(|member| member.id() == to)?;
+        let (header, mut updates) =
+            wire::decode(ping).ok().filter(|_| held.state() == foca::State::Suspect)?;
+        updates.retain(|update| update.id() != to);
+        updates.insert(0, held.clone());
+        wire::encode(&header, &updates).ok()
+    }
+
+    /// Runs once in each probe period, beside foca's own timers.
+    fn reach(&mut self) {
+        self.periods += 1;
+        self.reach_at = self.effects.now.saturating_add(self.probe_period);
+        let active = self.foca.num_members();
+        if active > self.active {
+            self.learned = self.periods;
+        }
+        self.active = active;
+        if self.is_alone() {
+            self.reach_unheard(REACH_ALONE_MAX);
+        } else if self.periods - self.learned < LEARN_PERIODS {
+            self.learn();
+            // After a long absence many members count as down here; each must hear from this node.
+            self.reach_unheard(LEARN_FROM);
+        } else if self.periods.is_multiple_of(REACH_EVERY) {
+            self.reach_unheard(REACH_MAX);
+        }
+    }
+
+    /// Asks active members for others.
+    fn learn(&mut self) {
+        let active = self.heard().filter(|(_, state)| state.is_up());
+        let mut active: Vec<_> = active.map(|(member, _)| (member.id, member.gossip)).collect();
+        active.sort_unstable();
+        self.asked = self.announce_round(&active, self.asked, LEARN_FROM);
+    }
+
+    /// Announces this node to members that are down or were never heard of.
+    ///
+    /// foca stops announcing to down members when nobody is alive, and forgets them in the end; but
+    /// two halves of a cluster that lost each other must still join again (foca's issue 15).
+    fn reach_unheard(&mut self, most: usize) {
+        let members = self.members();
+        // A node that is alive can have the address of one that is gone.
+        let heard: BTreeSet<SocketAddr> = members
+            .iter()
+            .filter(|(_, state)| state.is_up())
+            .map(|(member, _)| member.gossip)
+            .collect();
+        let unheard = members.iter().filter(|(member, _)| !heard.contains(&member.gossip));
+        let unheard: Vec<_> = unheard.map(|(member, _)| (member.id, member.gossip)).collect();
+        self.reached = self.announce_round(&unheard, self.reached, most);
+    }
+
+    /// Announces this node to at most `most` members of `to`, which is sorted, in a round that
+    /// continues after `last`. Returns the last one that it announced to.
+    fn announce_round(
+        &mut self,
+        to: &[(NodeId, SocketAddr)],
+        last: Option<NodeId>,
+        most: usize,
+    ) -> Option<NodeId> {
+        let (earlier, later) = to.split_at(to.partition_point(|(id, _)| Some(*id) <= last));
+        let mut turn = last;
+        for (id, address) in later.iter().chain(earlier).take(most) {
+            turn = Some(*id);
+            let _ = self.foca.announce(MemberIdentity::anyone_at(*address), &mut self.effects);
+        }
+        turn
+    }
+}
+
+/// Periods with which a node joins in about a second and a partition heals in half a minute at the
+/// default probe period; with foca's presets it takes minutes. `tests/sim/membership.rs` checks
+/// both and prints the cost.
+fn foca_config(period: Duration) -> foca::Config {
+    let every = |frequency: Duration, members: usize| {
+        Some(PeriodicParams { frequency, num_members: at_least_one(members) })
+    };
+    foca::Config {
+        probe_period: period,
+        probe_rtt: period * 2 / 5,
+        // At 20 % loss, three helpers leave 7 % of the probes of healthy nodes unanswered. With 200
+        // nodes the suspicions and refutations then crowd each other out, and some healthy nodes
+        // are declared down. Eight helpers leave 0.5 % and cost fewer datagrams than suspicions.
+        num_indirect_probes: at_least_one(8),
+        // Enough for a refutation to reach all nodes at 20 % loss.
+        max_transmissions: NonZeroU8::MIN.saturating_add(19),
+        suspect_to_down_after: period * 5,
+        remove_down_after: Some(REMOVE_DOWN_AFTER),
+        max_packet_size: at_least_one(DATAGRAM_BYTES_MAX),
+        notify_down_members: true,
+        // Only in case that news was lost: while members show up, `reach` asks far more often.
+        periodic_announce: every(period * 5, 1),
+        periodic_announce_to_down_members: every(period * 5, 3),
+        // Sends nothing while there is no news. With four instead of three, the last of 200 nodes
+        // that join at once at 20 % loss is known to all after 9 periods instead of 11.
+        periodic_gossip: every(period / 5, 4),
+    }
+}
+
+fn at_least_one(number: usize) -> NonZeroUsize {
+    NonZeroUsize::new(number).unwrap_or(NonZeroUsize::MIN)
 }
 
 #[cfg(test)]

@@ -7,7 +7,6 @@ use proptest::prelude::{any, proptest};
 use proptest::sample::Index;
 use rand::{RngExt, SeedableRng};
 
-use super::wire::DatagramHeader;
 use super::*;
 use crate::model::Timestamp;
 
@@ -99,8 +98,7 @@ impl Net {
 
     fn start_at(&mut self, id: u128, port: u16, known: &[Member], wall: u64) {
         let rng = StdRng::from_rng(&mut self.rng);
-        let settings = MembershipSettings { probe_period: PERIOD };
-        let machine = Membership::new(member(id, port), wall, settings, known, rng).unwrap();
+        let machine = Membership::new(member(id, port), wall, PERIOD, known, rng).unwrap();
         self.nodes.insert(port, Node { machine, started: self.now, island: 0 });
     }
 
@@ -119,9 +117,7 @@ impl Net {
     }
 
     fn drain(&mut self, from: u16) {
-        while let Some(Output::Send { to, bytes }) =
-            self.nodes.get_mut(&from).unwrap().machine.poll_output()
-        {
+        while let Some((to, bytes)) = self.nodes.get_mut(&from).unwrap().machine.poll_output() {
             assert!(bytes.len() <= DATAGRAM_BYTES_MAX);
             self.trace.update(format!("{:?} {from} {to} ", self.now).as_bytes());
             self.trace.update(&bytes);
@@ -442,8 +438,8 @@ fn a_refuted_suspicion_does_not_kill() {
     let later = net.now.saturating_sub(*started) + PERIOD * 10;
     machine.effects.now = later;
     let mut ran_out = 0;
-    while let Some(event) = machine.effects.timers.pop_due(later) {
-        if let Event::Foca(timer @ foca::Timer::ChangeSuspectToDown { .. }) = event {
+    while let Some(event) = machine.effects.pop_due(later) {
+        if let timer @ foca::Timer::ChangeSuspectToDown { .. } = event {
             machine.foca.handle_timer(timer, &mut machine.effects).unwrap();
             ran_out += 1;
         }
@@ -540,12 +536,12 @@ fn all_learn_who_waits_for_data_and_nobody_is_suspected_for_telling_it() {
 }
 
 #[test]
-fn a_datagram_of_an_earlier_release_is_refused_by_its_format() {
+fn a_datagram_in_another_format_is_rejected() {
     let mut machine = lone();
     let mut bytes = from_stranger(&machine, Message::Announce, &[]);
     bytes[0] = 1;
     let error = machine.handle_datagram(Duration::ZERO, &bytes).unwrap_err();
-    assert_eq!(error, MembershipError::Malformed(DatagramError::Format(1)));
+    assert_eq!(error, MembershipError::Format(1));
     assert!(error.to_string().contains("run the same release"), "{error}");
 }
 
@@ -571,7 +567,7 @@ fn a_node_that_left_ignores_the_news_of_its_end() {
     net.leave(1);
     let machine = &mut net.nodes.get_mut(&1).unwrap().machine;
     let (before, identity) = (machine.incarnation(), machine.foca.identity().clone());
-    let end = Update { identity, incarnation: 0, state: MemberState::Down };
+    let end = Update::new(identity, 0, foca::State::Down);
     let news = from_stranger(machine, Message::Gossip, &[end]);
     machine.handle_datagram(net.now, &news).unwrap();
     assert_eq!((machine.poll_output(), machine.incarnation()), (None, before));
@@ -639,12 +635,12 @@ fn large(id: u128) -> Member {
 #[test]
 fn the_longest_names_fit_and_longer_ones_are_refused() {
     let identity = |id| MemberIdentity { member: large(id), bump: u64::MAX, stage: Stage::Serving };
-    let message = Message::PingReq { target: identity(3), probe: 255 };
+    let message = Message::PingReq(identity(3), 255);
     let header = DatagramHeader { src: identity(1), src_incarnation: 9, dst: identity(2), message };
     let mut bytes = Vec::new();
     wire::encode_header(&header, &mut bytes).unwrap();
     assert!(bytes.len() + 2 + 191 <= DATAGRAM_BYTES_MAX, "{} and an update", bytes.len());
-    assert_eq!(wire::decode(&bytes).unwrap().header, header);
+    assert_eq!(wire::decode(&bytes).unwrap().0, header);
 
     for change in [
         |m: &mut Member| m.name.push('n'),
@@ -660,14 +656,9 @@ fn the_longest_names_fit_and_longer_ones_are_refused() {
         change(&mut header.src.member);
         let mut bytes = Vec::new();
         wire::encode_header(&header, &mut bytes).unwrap();
-        let refused = matches!(
-            wire::decode(&bytes),
-            Err(DatagramError::Member(_) | DatagramError::NoId | DatagramError::Unreachable)
-        );
-        assert!(refused);
+        assert_eq!(wire::decode(&bytes).unwrap_err(), header.src.check().unwrap_err());
         let rng = StdRng::seed_from_u64(1);
-        let settings = MembershipSettings { probe_period: PERIOD };
-        assert!(Membership::new(header.src.member, 1, settings, &[], rng).is_err());
+        assert!(Membership::new(header.src.member, 1, PERIOD, &[], rng).is_err());
     }
 }
 
@@ -687,7 +678,7 @@ fn the_bytes_are_golden() {
     );
     let identity = MemberIdentity { member: large(3), bump: 1, stage: Stage::Serving };
     let mut bytes = Vec::new();
-    let update = Update { identity, incarnation: 2, state: MemberState::Suspect };
+    let update = Update::new(identity, 2, foca::State::Suspect);
     wire::encode_update(&update, &mut bytes).unwrap();
     let v6 = "01fd000001000200030004000500060007fb";
     let expected = format!(
@@ -705,9 +696,8 @@ fn hex(bytes: &[u8]) -> String {
 
 #[test]
 fn members_beyond_the_limit_are_refused_and_known_ones_are_not() {
-    let settings = MembershipSettings { probe_period: PERIOD };
     let rng = StdRng::seed_from_u64(1);
-    let mut machine = Membership::new(member(1, 1), 1, settings, &[], rng).unwrap();
+    let mut machine = Membership::new(member(1, 1), 1, PERIOD, &[], rng).unwrap();
     let mut announce = |of: u128| {
         let src = MemberIdentity { member: member(of, 2), bump: 1, stage: Stage::Serving };
         let dst = MemberIdentity::anyone_at(address(1));
@@ -757,6 +747,5 @@ proptest! {
 }
 
 fn lone() -> Membership {
-    let settings = MembershipSettings { probe_period: PERIOD };
-    Membership::new(member(1, 1), 1, settings, &[], StdRng::seed_from_u64(1)).unwrap()
+    Membership::new(member(1, 1), 1, PERIOD, &[], StdRng::seed_from_u64(1)).unwrap()
 }

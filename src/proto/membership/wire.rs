@@ -7,9 +7,11 @@ use std::net::SocketAddr;
 
 use bincode::config::{Configuration, Limit, LittleEndian, Varint, standard};
 use bytes::{Buf, BufMut};
+use foca::State;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::MEMBERS_MAX;
 use crate::model::{Invalid, Member, MemberState, NodeId, Timestamp};
 
 /// The largest datagram before it is sealed. With the 45 bytes of the seal it has 1,232 bytes,
@@ -17,6 +19,7 @@ use crate::model::{Invalid, Member, MemberState, NodeId, Timestamp};
 pub const DATAGRAM_BYTES_MAX: usize = 1187;
 
 const FORMAT: u8 = 2;
+const UNDECODABLE: MembershipError = MembershipError::Malformed("truncated or undecodable");
 
 /// What a node tells of itself. A node that enters another stage raises its `bump`. Their order is
 /// part of the wire format: only append.
@@ -51,28 +54,12 @@ pub(super) struct DatagramHeader {
 /// The messages of SWIM. Their order is part of the wire format: only append.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Message {
-    Ping {
-        probe: u8,
-    },
-    Ack {
-        probe: u8,
-    },
-    PingReq {
-        target: MemberIdentity,
-        probe: u8,
-    },
-    IndirectPing {
-        origin: MemberIdentity,
-        probe: u8,
-    },
-    IndirectAck {
-        target: MemberIdentity,
-        probe: u8,
-    },
-    ForwardedAck {
-        origin: MemberIdentity,
-        probe: u8,
-    },
+    Ping(u8),
+    Ack(u8),
+    PingReq(MemberIdentity, u8),
+    IndirectPing(MemberIdentity, u8),
+    IndirectAck(MemberIdentity, u8),
+    ForwardedAck(MemberIdentity, u8),
     Announce,
     Feed,
     Gossip,
@@ -83,49 +70,8 @@ pub(super) enum Message {
     },
 }
 
-/// The news about a member.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Update {
-    pub(super) identity: MemberIdentity,
-    pub(super) incarnation: u16,
-    pub(super) state: MemberState,
-}
-
-/// A decoded datagram.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Datagram {
-    pub(super) header: DatagramHeader,
-    pub(super) updates: Vec<Update>,
-}
-
-/// Why bytes are not a datagram, or a value cannot become one. Nothing was changed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum DatagramError {
-    /// Another version of the software sent it.
-    #[error(
-        "the datagram has format {0}, and this version knows format {FORMAT}; run the same release \
-         on every node"
-    )]
-    Format(u8),
-    /// The bytes end early, or something else made them.
-    #[error("the datagram ends early or cannot be decoded")]
-    Undecodable,
-    /// Bytes follow the last update.
-    #[error("bytes follow the end of the datagram")]
-    Trailing,
-    /// The name or the software version of a member breaks a rule.
-    #[error(transparent)]
-    Member(#[from] Invalid),
-    /// A member has the nil id, which stands for an unknown node.
-    #[error("the datagram names a member without an id")]
-    NoId,
-    /// A member has a gossip address without a port or a host.
-    #[error("the datagram names a member with a gossip address that no node can send to")]
-    Unreachable,
-    /// Encoding only: the datagram is full.
-    #[error("the datagram is full")]
-    NoRoom,
-}
+/// A member's identity, incarnation and state, as spread by gossip.
+pub(super) type Update = foca::Member<MemberIdentity>;
 
 impl MemberIdentity {
     /// Stands for the unknown node that listens at `address`: the receiver of an announcement when
@@ -149,27 +95,27 @@ impl MemberIdentity {
     }
 
     /// Checks that other nodes accept this identity.
-    pub(super) fn check(&self) -> Result<(), DatagramError> {
+    pub(super) fn check(&self) -> Result<(), MembershipError> {
         if self.is_anyone() {
-            return Err(DatagramError::NoId);
+            return Err(MembershipError::Malformed("a member has no id"));
         }
         self.member.check()?;
         if self.member.gossip.port() == 0 || self.member.gossip.ip().is_unspecified() {
-            return Err(DatagramError::Unreachable);
+            return Err(MembershipError::Malformed("a member has an unusable gossip address"));
         }
         Ok(())
     }
 }
 
 impl DatagramHeader {
-    fn check(&self) -> Result<(), DatagramError> {
+    fn check(&self) -> Result<(), MembershipError> {
         self.src.check()?;
         match &self.message {
             Message::Announce if self.dst.is_anyone() => return Ok(()),
-            Message::PingReq { target: other, .. }
-            | Message::IndirectPing { origin: other, .. }
-            | Message::IndirectAck { target: other, .. }
-            | Message::ForwardedAck { origin: other, .. } => other.check()?,
+            Message::PingReq(other, _)
+            | Message::IndirectPing(other, _)
+            | Message::IndirectAck(other, _)
+            | Message::ForwardedAck(other, _) => other.check()?,
             _ => {}
         }
         self.dst.check()
@@ -184,7 +130,7 @@ const CONFIG: Configuration<LittleEndian, Varint, Limit<DATAGRAM_BYTES_MAX>> =
 pub(super) fn encode_header(
     header: &DatagramHeader,
     buffer: &mut impl BufMut,
-) -> Result<(), DatagramError> {
+) -> Result<(), MembershipError> {
     put(&(FORMAT, header), buffer)
 }
 
@@ -192,16 +138,16 @@ pub(super) fn encode_header(
 pub(super) fn encode_update(
     update: &Update,
     buffer: &mut impl BufMut,
-) -> Result<(), DatagramError> {
-    put(update, buffer)
+) -> Result<(), MembershipError> {
+    put(&(update.id(), update.incarnation(), from_foca(update.state())), buffer)
 }
 
 /// Decodes and checks a header, and advances `bytes` past it.
-pub(super) fn decode_header(bytes: &mut &[u8]) -> Result<DatagramHeader, DatagramError> {
+pub(super) fn decode_header(bytes: &mut &[u8]) -> Result<DatagramHeader, MembershipError> {
     match bytes.first() {
         Some(&FORMAT) => bytes.advance(1),
-        Some(&other) => return Err(DatagramError::Format(other)),
-        None => return Err(DatagramError::Undecodable),
+        Some(&other) => return Err(MembershipError::Format(other)),
+        None => return Err(UNDECODABLE),
     }
     let header: DatagramHeader = take(bytes)?;
     header.check()?;
@@ -209,49 +155,246 @@ pub(super) fn decode_header(bytes: &mut &[u8]) -> Result<DatagramHeader, Datagra
 }
 
 /// Decodes and checks an update, and advances `bytes` past it.
-pub(super) fn decode_update(bytes: &mut &[u8]) -> Result<Update, DatagramError> {
-    let update: Update = take(bytes)?;
-    update.identity.check()?;
-    Ok(update)
+fn decode_update(bytes: &mut &[u8]) -> Result<Update, MembershipError> {
+    let (identity, incarnation, state): (MemberIdentity, _, _) = take(bytes)?;
+    identity.check()?;
+    let state = match state {
+        MemberState::Alive => State::Alive,
+        MemberState::Suspect => State::Suspect,
+        MemberState::Down | MemberState::Stopped => State::Down,
+    };
+    Ok(Update::new(identity, incarnation, state))
 }
 
 /// Decodes a whole datagram: the header, the number of updates (two bytes, big-endian), the
 /// updates, and nothing else. A header alone is a datagram without updates.
-pub(super) fn decode(mut bytes: &[u8]) -> Result<Datagram, DatagramError> {
+pub(super) fn decode(mut bytes: &[u8]) -> Result<(DatagramHeader, Vec<Update>), MembershipError> {
     let header = decode_header(&mut bytes)?;
     let mut updates = Vec::new();
     if !bytes.is_empty() {
-        let count = bytes.try_get_u16().map_err(|_| DatagramError::Undecodable)?;
+        let count = bytes.try_get_u16().map_err(|_| UNDECODABLE)?;
         for _ in 0..count {
             updates.push(decode_update(&mut bytes)?);
         }
     }
-    if bytes.is_empty() { Ok(Datagram { header, updates }) } else { Err(DatagramError::Trailing) }
+    if bytes.is_empty() {
+        Ok((header, updates))
+    } else {
+        Err(MembershipError::Malformed("trailing bytes"))
+    }
 }
 
 /// Encodes a datagram with as many of its first updates as fit.
-pub(super) fn encode(datagram: &Datagram) -> Result<Vec<u8>, DatagramError> {
+pub(super) fn encode(header: &DatagramHeader, all: &[Update]) -> Result<Vec<u8>, MembershipError> {
     let mut bytes = Vec::new().limit(DATAGRAM_BYTES_MAX - size_of::<u16>());
-    encode_header(&datagram.header, &mut bytes)?;
+    encode_header(header, &mut bytes)?;
     let mut updates = Vec::new().limit(bytes.remaining_mut());
     let fit = |update: &&Update| encode_update(update, &mut updates).is_ok();
-    let count = datagram.updates.iter().take_while(fit).count();
-    let count = u16::try_from(count).map_err(|_| DatagramError::NoRoom)?;
+    let count = all.iter().take_while(fit).count();
+    let count = u16::try_from(count).map_err(|_| MembershipError::Oversized)?;
     Ok([&bytes.into_inner()[..], &count.to_be_bytes(), &updates.into_inner()].concat())
 }
 
-fn put(value: &impl Serialize, buffer: &mut impl BufMut) -> Result<(), DatagramError> {
-    let bytes = bincode::serde::encode_to_vec(value, CONFIG).map_err(|_| DatagramError::NoRoom)?;
+fn put(value: &impl Serialize, buffer: &mut impl BufMut) -> Result<(), MembershipError> {
+    let bytes =
+        bincode::serde::encode_to_vec(value, CONFIG).map_err(|_| MembershipError::Oversized)?;
     if bytes.len() > buffer.remaining_mut() {
-        return Err(DatagramError::NoRoom);
+        return Err(MembershipError::Oversized);
     }
     buffer.put_slice(&bytes);
     Ok(())
 }
 
-fn take<T: DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, DatagramError> {
+fn take<T: DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, MembershipError> {
     let (value, used) =
-        bincode::serde::decode_from_slice(bytes, CONFIG).map_err(|_| DatagramError::Undecodable)?;
-    *bytes = bytes.get(used..).ok_or(DatagramError::Undecodable)?;
+        bincode::serde::decode_from_slice(bytes, CONFIG).map_err(|_| UNDECODABLE)?;
+    *bytes = bytes.get(used..).ok_or(UNDECODABLE)?;
     Ok(value)
+}
+
+/// Why an input was refused. The machine goes on; unless a variant says otherwise, nothing changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum MembershipError {
+    /// The datagram has more than [`super::DATAGRAM_BYTES_MAX`] bytes. Drop it.
+    #[error("the datagram is too large")]
+    Oversized,
+    /// The datagram violates the protocol in the way described.
+    #[error("malformed datagram: {0}")]
+    Malformed(&'static str),
+    /// The datagram was sent by an incompatible release.
+    #[error(
+        "unsupported datagram format {0} (expected {FORMAT}); run the same release on every node"
+    )]
+    Format(u8),
+    /// A member has an invalid name or software version.
+    #[error(transparent)]
+    Member(#[from] Invalid),
+    /// The datagram names unknown members while [`MEMBERS_MAX`] are known.
+    #[error("{MEMBERS_MAX} members are known, and this node accepts no more")]
+    TooManyMembers,
+    /// Another process runs with this node's id and goes above this node's incarnation; the address
+    /// is that of the sender. This node renews itself each time, so both flap until one is stopped.
+    #[error(
+        "another process runs with this node's id (seen through {0}), so its data directory was \
+         copied; give one of the two another node.name"
+    )]
+    SameId(SocketAddr),
+    /// The datagram is for another node. Its updates may have been applied.
+    #[error("the datagram is addressed to another node")]
+    Misdirected,
+    /// foca met a state that should not occur: a bug. A part of the input may have been applied;
+    /// the next probe recovers.
+    #[error("probing the members hit a bug; it goes on with the next probe")]
+    Stumbled,
+}
+
+impl MembershipError {
+    /// The metric label that counts a datagram dropped with this error.
+    #[must_use]
+    pub fn reason(self) -> &'static str {
+        match self {
+            Self::Oversized => "oversized",
+            Self::Malformed(_) | Self::Format(_) | Self::Member(_) => "malformed",
+            Self::TooManyMembers | Self::SameId(_) | Self::Misdirected | Self::Stumbled => {
+                "refused"
+            }
+        }
+    }
+}
+
+impl From<foca::Error> for MembershipError {
+    fn from(error: foca::Error) -> Self {
+        use foca::Error as E;
+        match error {
+            E::DataTooBig => Self::Oversized,
+            E::Decode(_) | E::MalformedPacket | E::CustomBroadcast(_) => UNDECODABLE,
+            E::DataFromOurselves | E::IndirectForOurselves => Self::Misdirected,
+            _ => Self::Stumbled,
+        }
+    }
+}
+
+impl foca::Identity for MemberIdentity {
+    type Addr = NodeId;
+
+    fn renew(&self) -> Option<Self> {
+        Some(Self { bump: self.bump.saturating_add(1), ..self.clone() })
+    }
+
+    fn addr(&self) -> NodeId {
+        self.member.id
+    }
+
+    /// The greater bump wins. The rest makes all nodes decide alike between two processes that
+    /// started in one microsecond.
+    fn win_addr_conflict(&self, other: &Self) -> bool {
+        let rank = |identity: &Self| {
+            let m = &identity.member;
+            (identity.bump, identity.stage, m.gossip, m.peer, m.http, m.joined_at)
+        };
+        (rank(self), &self.member.name, &self.member.software)
+            > (rank(other), &other.member.name, &other.member.software)
+    }
+}
+
+/// The codec that foca calls. Keeps no state.
+pub(super) struct Codec;
+
+impl foca::Codec<MemberIdentity> for Codec {
+    type Error = MembershipError;
+
+    fn encode_header(
+        &mut self,
+        header: &foca::Header<MemberIdentity>,
+        mut buffer: impl BufMut,
+    ) -> Result<(), MembershipError> {
+        let header = DatagramHeader {
+            src: header.src.clone(),
+            src_incarnation: header.src_incarnation,
+            dst: header.dst.clone(),
+            message: to_wire(&header.message)?,
+        };
+        encode_header(&header, &mut buffer)
+    }
+
+    fn decode_header(
+        &mut self,
+        mut buffer: impl Buf,
+    ) -> Result<foca::Header<MemberIdentity>, MembershipError> {
+        let header = read(&mut buffer, decode_header)?;
+        Ok(foca::Header {
+            src: header.src,
+            src_incarnation: header.src_incarnation,
+            dst: header.dst,
+            message: from_wire(header.message),
+        })
+    }
+
+    fn encode_member(
+        &mut self,
+        member: &Update,
+        mut buffer: impl BufMut,
+    ) -> Result<(), MembershipError> {
+        encode_update(member, &mut buffer)
+    }
+
+    fn decode_member(&mut self, mut buffer: impl Buf) -> Result<Update, MembershipError> {
+        read(&mut buffer, decode_update)
+    }
+}
+
+/// Decodes from the front of `buffer`, whose bytes foca promises to hold in one chunk.
+fn read<T>(
+    buffer: &mut impl Buf,
+    decode: impl Fn(&mut &[u8]) -> Result<T, MembershipError>,
+) -> Result<T, MembershipError> {
+    let mut rest = buffer.chunk();
+    let before = rest.len();
+    let value = decode(&mut rest)?;
+    let used = before - rest.len();
+    buffer.advance(used);
+    Ok(value)
+}
+
+pub(super) fn from_foca(state: State) -> MemberState {
+    match state {
+        State::Alive => MemberState::Alive,
+        State::Suspect => MemberState::Suspect,
+        State::Down => MemberState::Down,
+    }
+}
+
+fn to_wire(message: &foca::Message<MemberIdentity>) -> Result<Message, MembershipError> {
+    use foca::Message as M;
+    Ok(match message.clone() {
+        M::Ping(probe) => Message::Ping(probe),
+        M::Ack(probe) => Message::Ack(probe),
+        M::PingReq { target, probe_number: probe } => Message::PingReq(target, probe),
+        M::IndirectPing { origin, probe_number: probe } => Message::IndirectPing(origin, probe),
+        M::IndirectAck { target, probe_number: probe } => Message::IndirectAck(target, probe),
+        M::ForwardedAck { origin, probe_number: probe } => Message::ForwardedAck(origin, probe),
+        M::Announce => Message::Announce,
+        M::Feed => Message::Feed,
+        M::Gossip => Message::Gossip,
+        // the machine fills it in, which knows the members
+        M::TurnUndead => Message::TurnUndead { known: 0 },
+        // This node makes no custom broadcasts.
+        M::Broadcast => return Err(MembershipError::Oversized),
+    })
+}
+
+fn from_wire(message: Message) -> foca::Message<MemberIdentity> {
+    use foca::Message as M;
+    match message {
+        Message::Ping(probe) => M::Ping(probe),
+        Message::Ack(probe) => M::Ack(probe),
+        Message::PingReq(target, probe) => M::PingReq { target, probe_number: probe },
+        Message::IndirectPing(origin, probe) => M::IndirectPing { origin, probe_number: probe },
+        Message::IndirectAck(target, probe) => M::IndirectAck { target, probe_number: probe },
+        Message::ForwardedAck(origin, probe) => M::ForwardedAck { origin, probe_number: probe },
+        Message::Announce => M::Announce,
+        Message::Feed => M::Feed,
+        Message::Gossip => M::Gossip,
+        Message::TurnUndead { .. } => M::TurnUndead,
+    }
 }

@@ -21,12 +21,9 @@
 //! the ordinary merge. Reads the store through [`Replica`] and returns the records to merge; must
 //! not know how either is done.
 
-mod align;
 mod initiator;
 mod replica;
 mod responder;
-mod sketching;
-mod task;
 
 pub use initiator::{Initiator, Step, Tally};
 pub use replica::{Listed, Replica, SessionError, SessionLimits};

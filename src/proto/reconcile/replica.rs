@@ -1,11 +1,13 @@
 //! What both sides of a session share: how they read a store, their limits and their errors.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use crate::model::{Header, Key, Record};
+use crate::model::{Header, Key, KeyError, Record};
 use crate::proto::digest::{Piece, Place, ShortId, Sum};
 use crate::proto::list::LIST_ITEMS_MAX;
-use crate::proto::wire::WireError;
+use crate::proto::sketch::Sketch;
+use crate::proto::wire::{Range, WireError};
 
 /// A record in a listing.
 #[derive(Clone, Copy, Debug)]
@@ -150,8 +152,68 @@ pub enum SessionError<E> {
     Malformed(String),
 }
 
+impl<E> SessionError<E> {
+    /// Returns the error for a message that is not valid at this point in the session.
+    #[must_use]
+    pub fn unexpected() -> Self {
+        Self::Malformed("unexpected message".to_owned())
+    }
+}
+
+impl<E> From<KeyError> for SessionError<E> {
+    fn from(error: KeyError) -> Self {
+        Self::Malformed(error.to_string())
+    }
+}
+
+pub(super) type Fallible<T, R> = Result<T, SessionError<<R as Replica>::Error>>;
+
 impl<E> From<WireError> for SessionError<E> {
     fn from(error: WireError) -> Self {
         Self::Malformed(error.0)
+    }
+}
+
+/// The ids of all blocks of a level, in key order. An id names start, end and sum of a block: sides
+/// that both have a block agree on a whole range of keys, so all that differs lies in the others.
+pub(super) fn block_ids(blocks: &[Piece]) -> Vec<ShortId> {
+    let ends = blocks.iter().skip(1).map(|(start, _)| &**start).chain([&[][..]]);
+    blocks.iter().zip(ends).map(|((start, sum), end)| sum.id_between(start, end)).collect()
+}
+
+/// The sketch of some ids.
+pub(super) fn sketch_of<'a>(ids: impl IntoIterator<Item = &'a ShortId>, symbols: usize) -> Sketch {
+    let mut sketch = Sketch::new(symbols);
+    ids.into_iter().for_each(|id| sketch.add(*id));
+    sketch
+}
+
+/// The records of some ranges at one moment: their keys, in order, and their short ids.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ListedRecords(Vec<(Box<[u8]>, ShortId)>);
+
+impl ListedRecords {
+    /// Lists the records of `ranges`.
+    pub(super) fn read<R: Replica>(replica: &R, ranges: &[Range]) -> Result<Self, R::Error> {
+        let mut all = Vec::new();
+        for Range { from, to } in ranges {
+            replica.list(from, to.as_deref(), &mut |listed| {
+                all.push((listed.key.into(), listed.id));
+                ControlFlow::Continue(())
+            })?;
+        }
+        Ok(Self(all))
+    }
+
+    /// The sketch of their ids.
+    pub(super) fn sketch(&self, symbols: usize) -> Sketch {
+        sketch_of(self.0.iter().map(|(_, id)| id), symbols)
+    }
+
+    /// The keys of the records with these ids, in order; `None` when one of them is not listed.
+    pub(super) fn keys(&self, ids: &BTreeSet<ShortId>) -> Option<Vec<Key>> {
+        let found = self.0.iter().filter(|(_, id)| ids.contains(id));
+        let keys: Vec<Key> = found.filter_map(|(key, _)| Key::from_bytes(key).ok()).collect();
+        (keys.len() == ids.len()).then_some(keys)
     }
 }

@@ -5,16 +5,16 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::replica::{Listed, Replica, SessionError, SessionLimits};
-use super::sketching::{ListedRecords, block_ids, sketch_of};
+use super::replica::{
+    Fallible, Listed, ListedRecords, Replica, SessionError, SessionLimits, block_ids, sketch_of,
+};
 use crate::model::member::Report;
-use crate::model::{Key, KeyError, Record};
+use crate::model::{Key, Record};
 use crate::proto::digest::{Piece, ShortId, Sum};
 use crate::proto::list::LIST_ITEMS_MAX;
 use crate::proto::sketch::{Difference, SYMBOLS_MAX, Sketch};
 use crate::proto::wire::{
-    self, Child, CutRange, Given, Mode, Outline, Outlined, Range, Request, Response, Wanted,
-    WireError, WireRecord,
+    self, Child, CutRange, Given, Mode, Outline, Range, Request, Response, Wanted, WireRecord,
 };
 
 /// How many neighbouring blocks are joined into one child at most; where that is not enough, the
@@ -30,6 +30,9 @@ pub enum Reply {
     Apply(Vec<(Key, Record)>),
     /// Merge these; once they are durable, send [`Response::Accepted`].
     ApplyOutlines(Vec<Outline>),
+    /// The initiator has finished and sent this report. Unite the contexts, then send
+    /// [`Response::Ended`].
+    Finish(Report),
 }
 
 /// The answering side of a session.
@@ -58,11 +61,7 @@ impl Responder {
     /// # Errors
     /// [`SessionError::Store`] when the store cannot be read, [`SessionError::Malformed`] when the
     /// request breaks a rule. Nothing was changed.
-    pub fn respond<R: Replica>(
-        &self,
-        request: Request,
-        replica: &R,
-    ) -> Result<Reply, SessionError<R::Error>> {
+    pub fn respond<R: Replica>(&self, request: Request, replica: &R) -> Fallible<Reply, R> {
         let (report, limits) = (self.report, &self.limits);
         let answer = match request {
             Request::Begin { root, .. } if self.busy && root != replica.root() => Response::Busy,
@@ -74,36 +73,36 @@ impl Responder {
             }
             Request::Want(wanted) => {
                 check_ranges(wanted.len())?;
-                let whole = SessionLimits { outlined_bytes_min: u64::MAX, ..*limits };
-                let given = give(replica, &wanted, &whole)?;
-                Response::Given(given.into_iter().map(|outlined| outlined.given).collect())
-            }
-            Request::WantOutlined(wanted) => {
-                check_ranges(wanted.len())?;
-                Response::Outlined(give(replica, &wanted, limits)?)
+                Response::Given(give(replica, &wanted, limits)?)
             }
             Request::Sketch { level, symbols } => sketch_blocks(replica, level, symbols, limits)?,
             Request::WantSketched { ranges, sketch } => {
-                self.tell_sketched(replica, &ranges, &sketch)?
+                self.give_sketched(replica, &ranges, &sketch)?
             }
-            Request::WantKeys(keys) => self.tell(replica, keys, Vec::new())?,
-            Request::Give(records) => return Ok(Reply::Apply(checked(records)?)),
+            Request::WantKeys(keys) => self.give_keys(replica, keys, Vec::new())?,
+            Request::Give(records) => {
+                let records = records.into_iter().map(WireRecord::checked);
+                return Ok(Reply::Apply(records.collect::<Result<_, _>>()?));
+            }
             Request::Offer(outlines) => {
                 wire::check_outlines(&outlines)?;
                 return Ok(Reply::ApplyOutlines(outlines));
             }
-            Request::End { .. } => Response::Ended(report),
+            Request::End { report } => return Ok(Reply::Finish(report)),
+            Request::Open(_) | Request::Sums(..) | Request::Runs(_) => {
+                return Err(SessionError::unexpected());
+            }
         };
         Ok(Reply::Answer(answer))
     }
 
     /// Tells how the records of ranges differ from those of a sketch.
-    fn tell_sketched<R: Replica>(
+    fn give_sketched<R: Replica>(
         &self,
         replica: &R,
         ranges: &[Range],
         sketch: &[u8],
-    ) -> Result<Response, SessionError<R::Error>> {
+    ) -> Fallible<Response, R> {
         let theirs = Sketch::decode(sketch);
         let theirs = theirs.ok_or_else(|| SessionError::Malformed("not a sketch".to_owned()))?;
         let mut records = 0;
@@ -124,26 +123,18 @@ impl Responder {
         let Some(keys) = mine.keys(&first).filter(|_| is_short) else {
             return Ok(Response::Undecoded(u64::MAX));
         };
-        self.tell(replica, keys, second.into_iter().collect())
+        self.give_keys(replica, keys, second.into_iter().collect())
     }
 
     /// Gives the records of `keys` until the frame is full, and tells which are `lacking` here.
-    fn tell<R: Replica>(
+    fn give_keys<R: Replica>(
         &self,
         replica: &R,
         keys: Vec<Key>,
         lacking: Vec<ShortId>,
-    ) -> Result<Response, SessionError<R::Error>> {
-        let (outlined, rest) = read(replica, keys, &self.limits)?;
-        Ok(Response::Decoded { outlined, rest, lacking })
-    }
-
-    /// Checks what must hold before each request.
-    ///
-    /// # Panics
-    /// When it does not: a bug of the caller.
-    pub fn check_invariants(&self) {
-        self.limits.check_invariants();
+    ) -> Fallible<Response, R> {
+        let (given, rest) = read(replica, keys, &self.limits)?;
+        Ok(Response::Decoded { given, rest, lacking })
     }
 }
 
@@ -155,10 +146,6 @@ fn check_ranges<E>(ranges: usize) -> Result<(), SessionError<E>> {
     }
 }
 
-fn checked(records: Vec<WireRecord>) -> Result<Vec<(Key, Record)>, WireError> {
-    records.into_iter().map(WireRecord::checked).collect()
-}
-
 /// Lists the range when it holds few records, else cuts it at `level` or, where that gives too many
 /// blocks, at a higher one.
 fn cut<R: Replica>(
@@ -166,7 +153,7 @@ fn cut<R: Replica>(
     range: &Range,
     level: u8,
     limits: &SessionLimits,
-) -> Result<CutRange, SessionError<R::Error>> {
+) -> Fallible<CutRange, R> {
     let (from, to) = (&*range.from, range.to.as_deref());
     let held = replica.sum(from, to).map_err(SessionError::Store)?;
     if held.count <= limits.listed_max {
@@ -206,7 +193,7 @@ fn sketch_blocks<R: Replica>(
     level: u8,
     symbols: u32,
     limits: &SessionLimits,
-) -> Result<Response, SessionError<R::Error>> {
+) -> Fallible<Response, R> {
     let level = level.max(1);
     // This side may hold more than the initiator.
     let most = limits.finer_blocks_max().saturating_mul(2);
@@ -223,18 +210,17 @@ fn give<R: Replica>(
     replica: &R,
     wanted: &[Wanted],
     limits: &SessionLimits,
-) -> Result<Vec<Outlined>, SessionError<R::Error>> {
+) -> Fallible<Vec<Given>, R> {
     let (mut answers, mut room) = (Vec::new(), limits.records_bytes_max);
     for wanted in wanted {
-        let outlined = give_range(replica, wanted, &mut room, limits)?;
-        let given = &outlined.given;
-        let is_empty = given.records.is_empty() && outlined.outlines.is_empty();
+        let given = give_range(replica, wanted, &mut room, limits)?;
+        let is_empty = given.records.is_empty() && given.outlines.is_empty();
         if given.resume.is_some() && is_empty && !answers.is_empty() {
             // Not even its first record fits: the initiator asks for this range again.
             break;
         }
         let full = given.resume.is_some();
-        answers.push(outlined);
+        answers.push(given);
         if full {
             break;
         }
@@ -242,22 +228,17 @@ fn give<R: Replica>(
     Ok(answers)
 }
 
-/// What a listing of a wanted range found.
-struct Picked {
-    /// The keys of the records to give.
-    keys: Vec<Result<Key, KeyError>>,
-    /// The wanted ids that are here.
-    seen: BTreeSet<ShortId>,
-    resume: Option<Bytes>,
-}
-
 /// Lists a wanted range, and picks what is to be given while it fits into `room`, which it reduces.
-fn pick<R: Replica>(
+fn give_range<R: Replica>(
     replica: &R,
     wanted: &Wanted,
     room: &mut usize,
     limits: &SessionLimits,
-) -> Result<Picked, SessionError<R::Error>> {
+) -> Fallible<Given, R> {
+    // An initiator that lists no ids has no values to reuse, so it gets every record in full.
+    let outlined_bytes_min =
+        if wanted.ids.is_empty() { u64::MAX } else { limits.outlined_bytes_min };
+    let limits = &SessionLimits { outlined_bytes_min, ..*limits };
     let ids: BTreeSet<ShortId> = wanted.ids.iter().copied().collect();
     let (mut seen, mut keys, mut resume) = (BTreeSet::new(), Vec::new(), None);
     let range = &wanted.range;
@@ -282,21 +263,11 @@ fn pick<R: Replica>(
         if resume.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     };
     replica.list(&range.from, range.to.as_deref(), walk).map_err(SessionError::Store)?;
-    Ok(Picked { keys, seen, resume })
-}
-
-/// Gives the records of one wanted range while they fit into `room`, which it reduces.
-fn give_range<R: Replica>(
-    replica: &R,
-    wanted: &Wanted,
-    room: &mut usize,
-    limits: &SessionLimits,
-) -> Result<Outlined, SessionError<R::Error>> {
-    let picked = pick(replica, wanted, room, limits)?;
-    let Picked { keys, seen, resume } = picked;
-    let keys = keys.into_iter().collect::<Result<_, _>>();
-    let keys = keys.map_err(|e| SessionError::Malformed(e.to_string()))?;
-    let (mut outlined, rest) = read(replica, keys, limits)?;
+    let keys = keys.into_iter().collect::<Result<_, _>>()?;
+    let (mut given, rest) = read(replica, keys, limits)?;
+    if wanted.ids.is_empty() {
+        given.outlines.clear();
+    }
     // A record has grown since it was listed.
     let grown = rest.first().map(|key| Bytes::copy_from_slice(key.as_bytes()));
     let resume = grown.or(resume);
@@ -310,9 +281,7 @@ fn give_range<R: Replica>(
         // The rest of the range may hold the others.
         (Mode::Only, Some(_)) => Vec::new(),
     };
-    outlined.given.unknown = unknown;
-    outlined.given.resume = resume;
-    Ok(outlined)
+    Ok(Given { unknown, resume, ..given })
 }
 
 /// Reads the records of `keys` until a frame is full, and gives the keys of the others.
@@ -320,7 +289,7 @@ fn read<R: Replica>(
     replica: &R,
     keys: Vec<Key>,
     limits: &SessionLimits,
-) -> Result<(Outlined, Vec<Key>), SessionError<R::Error>> {
+) -> Fallible<(Given, Vec<Key>), R> {
     let (mut records, mut outlines) = (Vec::new(), Vec::new());
     let (mut keys, mut rest, mut bytes) = (keys.into_iter(), Vec::new(), 0);
     for key in keys.by_ref() {
@@ -348,6 +317,5 @@ fn read<R: Replica>(
         records.push(record);
     }
     rest.extend(keys);
-    let given = Given { records, unknown: Vec::new(), resume: None };
-    Ok((Outlined { given, outlines }, rest))
+    Ok((Given { records, outlines, ..Given::default() }, rest))
 }

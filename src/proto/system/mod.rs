@@ -9,7 +9,7 @@ pub mod revocations;
 use serde::{Deserialize, Serialize};
 
 pub use gossip_keys::{GossipKey, GossipKeys, KeysInUse};
-pub use revocations::{Revocations, TokenId, TokenIdError, TooManyRevocations};
+pub use revocations::{Revocations, TokenId, TooManyRevocations};
 
 /// What every node must know besides the data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

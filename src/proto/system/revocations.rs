@@ -20,17 +20,18 @@ const TOKEN_ID_BYTES_MAX: usize = 128;
 #[serde(try_from = "String", into = "String")]
 pub struct TokenId(String);
 
-/// A text that is no id of a token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the id of a token (jti) has 1 to {TOKEN_ID_BYTES_MAX} bytes, without control characters")]
-pub struct TokenIdError;
-
 impl TryFrom<String> for TokenId {
-    type Error = TokenIdError;
+    type Error = String;
 
-    fn try_from(text: String) -> Result<Self, TokenIdError> {
+    fn try_from(text: String) -> Result<Self, String> {
         let fits = (1..=TOKEN_ID_BYTES_MAX).contains(&text.len());
-        if fits && !text.contains(char::is_control) { Ok(Self(text)) } else { Err(TokenIdError) }
+        if fits && !text.contains(char::is_control) {
+            Ok(Self(text))
+        } else {
+            Err(format!(
+                "a token id (jti) must be 1 to {TOKEN_ID_BYTES_MAX} bytes without control characters"
+            ))
+        }
     }
 }
 

@@ -4,16 +4,13 @@
 //! bytes in the tests keep the format from changing by accident. Must not know streams, nor what
 //! the messages do.
 
-mod frame;
-
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-
-pub use frame::{FRAME_BYTES_MAX, WireError, decode, encode, pack, unpack};
 
 use super::context::{Run, Sums};
 use super::digest::{ShortId, Sum};
-use super::list::list;
+use super::list::{counted, list};
 use crate::model::member::Report;
 use crate::model::{Dot, Header, Key, Record, Timestamp};
 
@@ -95,11 +92,14 @@ pub enum Mode {
 }
 
 /// The records that the responder sends of a wanted range.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Given {
     /// The records, in key order.
     #[serde(deserialize_with = "list")]
     pub records: Vec<WireRecord>,
+    /// Records whose large values were omitted, and keys that turned out to be absent.
+    #[serde(deserialize_with = "list")]
+    pub outlines: Vec<Outline>,
     /// The ids that the responder lacks, as indexes into those of the request. Before the range is
     /// at its end, none with [`Mode::Only`], and with [`Mode::AllBut`] also those that it has not
     /// come by yet.
@@ -109,19 +109,16 @@ pub struct Given {
     pub resume: Option<Bytes>,
 }
 
-/// The same, where large values may stay behind.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Outlined {
-    /// What is given whole, and all else.
-    pub given: Given,
-    /// The records whose values stay behind.
-    #[serde(deserialize_with = "list")]
-    pub outlines: Vec<Outline>,
-}
-
 /// A message of the initiator of a session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
+    /// Opens the session with the initiator's clock reading.
+    Open(Timestamp),
+    /// The initiator's *high* and the sums of its context. Always the second request.
+    Sums(Timestamp, Sums),
+    /// The next runs from the buckets whose sums differ. Repeats until both sides send fewer than
+    /// [`RUNS_MAX`].
+    Runs(#[serde(deserialize_with = "list")] Vec<Run>),
     /// Begins the session.
     Begin {
         /// The initiator's report about its store.
@@ -140,8 +137,6 @@ pub enum Request {
         /// The initiator's report about its store.
         report: Report,
     },
-    /// As [`Request::Want`], and large values may stay behind.
-    WantOutlined(#[serde(deserialize_with = "list")] Vec<Wanted>),
     /// Sends outlines of records that the responder lacks.
     Offer(#[serde(deserialize_with = "list")] Vec<Outline>),
     /// Asks for a sketch of the responder's blocks.
@@ -167,6 +162,12 @@ pub enum Request {
 /// A message of the responder of a session: one to each request, in their order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
+    /// Answers [`Request::Open`].
+    Opened(Timestamp),
+    /// Answers [`Request::Sums`].
+    Sums(Timestamp, Sums),
+    /// Answers [`Request::Runs`].
+    Runs(#[serde(deserialize_with = "list")] Vec<Run>),
     /// To [`Request::Begin`].
     Begun {
         /// The responder's report about its store.
@@ -190,8 +191,6 @@ pub enum Response {
     /// To [`Request::Give`] and [`Request::Offer`]: the responder merges nothing for a while, and
     /// why, for people. It took none of the records.
     Paused(String),
-    /// To [`Request::WantOutlined`], as [`Response::Given`].
-    Outlined(#[serde(deserialize_with = "list")] Vec<Outlined>),
     /// To [`Request::Offer`]: all are merged and on disk, except those that it needs whole.
     Accepted {
         /// The keys of the records whose values it lacks.
@@ -204,7 +203,7 @@ pub enum Response {
     /// [`Request::WantKeys`].
     Decoded {
         /// The records that the initiator lacks, as far as the frame held them. No ids are unknown.
-        outlined: Outlined,
+        given: Given,
         /// The keys of the others, in their order.
         #[serde(deserialize_with = "list")]
         rest: Vec<Key>,
@@ -215,34 +214,7 @@ pub enum Response {
     /// To [`Request::Sketch`] and [`Request::WantSketched`], where a sketch would not do, or did
     /// not: about how many elements differ, or more than any sketch tells.
     Undecoded(u64),
-}
-
-/// What the initiator of a session sends, each answered with one [`SessionAnswer`], in their order.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Ask {
-    /// A message of the comparison.
-    Compare(Request),
-    /// Its clock. The first message of each session.
-    Open(Timestamp),
-    /// Its *high*, and the sums of its context. The second message.
-    Sums(Timestamp, Sums),
-    /// Where the sums differ: the next runs of the buckets that differ. Repeated until both sides
-    /// have sent fewer than [`RUNS_MAX`].
-    Runs(#[serde(deserialize_with = "list")] Vec<Run>),
-}
-
-/// What the responder of a session answers.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SessionAnswer {
-    /// To [`Ask::Compare`]; [`Response::Failed`] to any message.
-    Compared(Response),
-    /// To [`Ask::Open`].
-    Opened(Timestamp),
-    /// To [`Ask::Sums`].
-    Sums(Timestamp, Sums),
-    /// To [`Ask::Runs`].
-    Runs(#[serde(deserialize_with = "list")] Vec<Run>),
-    /// To any message: the session stops, and the connection stays.
+    /// Stops the session at any point, but keeps the connection open.
     Refused(Stop),
 }
 
@@ -352,6 +324,61 @@ impl WireRecord {
     pub fn size(&self) -> usize {
         record_bytes(self.key.as_bytes().len(), self.body.len() as u64)
     }
+}
+
+/// The most bytes of a message: a record with the largest value and its header.
+pub const FRAME_BYTES_MAX: usize = 17 << 20;
+/// Messages shorter than this travel as they are: packing them saves too little.
+const PACKED_BYTES_MIN: usize = 512;
+/// The compression level of zstd: the fastest one that still shrinks text well.
+const PACK_LEVEL: i32 = 1;
+
+/// Bytes that are not a message, or a record whose body is not the one that its header names. The
+/// text says why. Nothing was changed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("not a message of this protocol: {0}")]
+pub struct WireError(pub String);
+
+/// The bytes of a message.
+#[must_use]
+#[expect(clippy::expect_used, reason = "encoding plain data into memory cannot fail")]
+pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
+    bincode::serde::encode_to_vec(message, bincode::config::standard()).expect("plain data")
+}
+
+/// The message in `bytes`, which are at most [`FRAME_BYTES_MAX`]. All its lists together have at
+/// most 65,536 items.
+///
+/// # Errors
+/// For all bytes that [`encode`] does not make from a message of this type.
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
+    let config = bincode::config::standard().with_limit::<{ FRAME_BYTES_MAX + (1 << 20) }>();
+    let decoded = counted(|| bincode::serde::decode_from_slice(bytes, config));
+    let (message, used) = decoded.map_err(|error| WireError(error.to_string()))?;
+    if used == bytes.len() { Ok(message) } else { Err(WireError("trailing bytes".to_owned())) }
+}
+
+/// `plain`, compressed; `None` where that saves less than an eighth.
+#[must_use]
+pub fn pack(plain: &[u8]) -> Option<Vec<u8>> {
+    if plain.len() < PACKED_BYTES_MIN {
+        return None;
+    }
+    let packed = zstd::bulk::compress(plain, PACK_LEVEL).ok()?;
+    (packed.len() < plain.len() - plain.len() / 8).then_some(packed)
+}
+
+/// What [`pack`] made of `plain_bytes` bytes. Takes no more memory than these.
+///
+/// # Errors
+/// When `packed` is not what `pack` made of exactly so many bytes.
+pub fn unpack(packed: &[u8], plain_bytes: usize) -> Result<Vec<u8>, WireError> {
+    let plain = zstd::bulk::decompress(packed, plain_bytes)
+        .map_err(|error| WireError(format!("it cannot be unpacked: {error}")))?;
+    if plain.len() == plain_bytes {
+        return Ok(plain);
+    }
+    Err(WireError(format!("{plain_bytes} bytes were announced, and {} came", plain.len())))
 }
 
 #[cfg(test)]

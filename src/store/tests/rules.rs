@@ -301,6 +301,7 @@ impl World {
                 let side = at_b.as_mut().unwrap();
                 let response = match responder.respond(request, b)? {
                     Reply::Answer(response) => response,
+                    Reply::Finish(_) => Response::Ended(REPORT),
                     Reply::Apply(records) => {
                         side.apply(records, Vec::new()).await.map(|_| Response::Taken)?
                     }

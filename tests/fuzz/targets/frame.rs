@@ -12,8 +12,8 @@ use kvs::proto::context::{Context, Run};
 use kvs::proto::digest::Sum;
 use kvs::proto::sketch::Sketch;
 use kvs::proto::wire::{
-    self, Ask, Child, CutRange, Given, Mode, Outline, Outlined, Push, Range, Request, Response,
-    SessionAnswer, Stop, Wanted, WireRecord,
+    self, Child, CutRange, Given, Mode, Outline, Push, Range, Request, Response, Stop, Wanted,
+    WireRecord,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -142,24 +142,22 @@ fn decode_all(message: &[u8]) {
     if let Some(Push::Records { whole: records, .. }) = decode::<Push>(message) {
         records.into_iter().for_each(check);
     }
-    match decode::<Ask>(message) {
-        Some(Ask::Compare(Request::Give(records))) => records.into_iter().for_each(check),
-        Some(Ask::Sums(_, sums)) => {
+    match decode::<Request>(message) {
+        Some(Request::Give(records)) => records.into_iter().for_each(check),
+        Some(Request::Sums(_, sums)) => {
             let mut rebuilt = context().shared(&sums);
             rebuilt.extend(context().difference(&sums));
             assert_eq!(rebuilt, context(), "each run is either shared or sent");
         }
-        Some(Ask::Runs(runs)) => {
+        Some(Request::Runs(runs)) => {
             let context = Context::from_iter(runs);
             assert_eq!(context.runs().collect::<Context>(), context);
         }
         _ => {}
     }
-    let given = match decode::<SessionAnswer>(message) {
-        Some(SessionAnswer::Compared(Response::Given(given))) => given,
-        Some(SessionAnswer::Compared(Response::Outlined(outlined))) => {
-            outlined.into_iter().map(|outlined| outlined.given).collect()
-        }
+    let given = match decode::<Response>(message) {
+        Some(Response::Given(given)) => given,
+        Some(Response::Decoded { given, .. }) => vec![given],
         _ => Vec::new(),
     };
     given.into_iter().flat_map(|given| given.records).for_each(check);
@@ -226,12 +224,14 @@ fn sketch() -> Bytes {
 fn requests() -> Vec<Request> {
     let wanted = |mode| Wanted { range: range(Some(b"b")), ids: vec![[1; 8], [2; 8]], mode };
     vec![
+        Request::Open(NOW),
+        Request::Sums(NOW, context().sums()),
+        Request::Runs(context().runs().collect()),
         Request::Begin { report: super::session::report(3), root: Sum::default() },
         Request::Cut(vec![(range(None), 3), (range(Some(b"b")), 1)]),
         Request::Want(vec![wanted(Mode::Only), wanted(Mode::AllBut)]),
         Request::Give(vec![record::sample(b"{}"), record::sample(&[7; 40])]),
         Request::End { report: super::session::report(4) },
-        Request::WantOutlined(vec![wanted(Mode::AllBut)]),
         Request::Offer(vec![outline(), (outline().0, None)]),
         Request::Sketch { level: 2, symbols: 16 },
         Request::WantSketched { ranges: vec![range(Some(b"b")), range(None)], sketch: sketch() },
@@ -244,8 +244,12 @@ fn responses() -> Vec<Response> {
     let children = vec![child.clone(), child];
     let records = vec![record::sample(b"{}")];
     let resume = Some(Bytes::from_static(b"app/y"));
-    let given = Given { records, unknown: vec![0, 300], resume };
+    let given = Given { records, outlines: vec![outline()], unknown: vec![0, 300], resume };
     vec![
+        Response::Opened(NOW),
+        Response::Sums(NOW, context().sums()),
+        Response::Runs(context().runs().collect()),
+        Response::Refused(Stop::Clocks),
         Response::Begun { report: super::session::report(3), root: Sum::default() },
         Response::Pieces(vec![
             CutRange::Children { level: 2, children },
@@ -257,14 +261,9 @@ fn responses() -> Vec<Response> {
         Response::Failed("why".to_owned()),
         Response::Busy,
         Response::Paused("why".to_owned()),
-        Response::Outlined(vec![Outlined { given: given.clone(), outlines: vec![outline()] }]),
         Response::Accepted { lacking: vec![outline().0] },
         Response::Sketched(sketch()),
-        Response::Decoded {
-            outlined: Outlined { given, outlines: vec![outline()] },
-            rest: vec![outline().0],
-            lacking: vec![[8; 8]],
-        },
+        Response::Decoded { given, rest: vec![outline().0], lacking: vec![[8; 8]] },
         Response::Undecoded(300),
     ]
 }
@@ -274,22 +273,6 @@ fn context() -> Context {
 }
 
 const NOW: Timestamp = Timestamp::saturating(9);
-
-fn asks() -> Vec<Ask> {
-    let own =
-        [Ask::Open(NOW), Ask::Sums(NOW, context().sums()), Ask::Runs(context().runs().collect())];
-    own.into_iter().chain(requests().into_iter().map(Ask::Compare)).collect()
-}
-
-fn answers() -> Vec<SessionAnswer> {
-    let own = [
-        SessionAnswer::Opened(NOW),
-        SessionAnswer::Sums(NOW, context().sums()),
-        SessionAnswer::Runs(context().runs().collect()),
-        SessionAnswer::Refused(Stop::Clocks),
-    ];
-    own.into_iter().chain(responses().into_iter().map(SessionAnswer::Compared)).collect()
-}
 
 /// A realistic member.
 pub fn member() -> Member {
@@ -315,8 +298,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     };
     let pushes = [push(vec![record::sample(b"{}")]), Push::Report(super::session::report(2))];
     let mut frames: Vec<Vec<u8>> = pushes.iter().map(wire::encode).collect();
-    frames.extend(asks().iter().map(wire::encode));
-    frames.extend(answers().iter().map(wire::encode));
+    frames.extend(requests().iter().map(wire::encode));
+    frames.extend(responses().iter().map(wire::encode));
     let large = push(vec![record::sample(&[7; 2000]); 3]);
     frames.push(wire::encode(&large));
     let mut seeds: Vec<_> = frames.iter().map(|frame| [&[MESSAGE], &**frame].concat()).collect();
@@ -334,15 +317,15 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let repeated = |head: &[u8], unit: &[u8]| {
         Pen::default().byte(REPEATED).bytes(head).bytes(unit).number(3, 700).done()
     };
-    seeds.push(repeated(&[0, 1, 1, 1, 0xfb, 0xbc, 2], &[9; 8]));
+    seeds.push(repeated(&[4, 1, 1, 0xfb, 0xbc, 2], &[9; 8]));
     seeds.push(repeated(&[0, 9, 0xfb, 0xbc, 2], &wire::encode(&record::sample(b"{}"))));
     // Long lists of two- or three-byte items, such as ranges.
     let many = |variant: u8, unit: &[u8]| {
-        let head = [0, variant, 0xfc, 0xff, 0xff, 0xff, 0];
+        let head = [variant, 0xfc, 0xff, 0xff, 0xff, 0];
         Pen::default().byte(REPEATED).bytes(&head).bytes(unit).number(3, 0xff_ffff).done()
     };
-    seeds.extend([many(1, &[0, 0, 1]), many(1, &[1, 0]), many(2, &[0, 0, 0, 0])]);
-    seeds.extend([many(2, &[0, 0, 0]), many(3, &wire::encode(&record::sample(b"")))]);
+    seeds.extend([many(4, &[0, 0, 1]), many(4, &[1, 0]), many(5, &[0, 0, 0, 0])]);
+    seeds.extend([many(5, &[0, 0, 0]), many(6, &wire::encode(&record::sample(b"")))]);
     let hello = encode_member(&member()).expect("a sane member");
     seeds.push([&[HELLO], &*hello].concat());
     seeds

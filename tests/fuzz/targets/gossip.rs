@@ -8,9 +8,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use kvs::model::{Member, MemberState, NodeId, Timestamp};
-use kvs::proto::membership::{
-    DATAGRAM_BYTES_MAX, MEMBERS_MAX, Membership, MembershipError, MembershipSettings, Output,
-};
+use kvs::proto::membership::{DATAGRAM_BYTES_MAX, MEMBERS_MAX, Membership, MembershipError};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde::Serialize;
@@ -110,10 +108,10 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        let settings = MembershipSettings { probe_period: Duration::from_secs(1) };
+        let period = Duration::from_secs(1);
         let node = |n: u16| {
             let rng = StdRng::seed_from_u64(u64::from(n));
-            Membership::new(member(n), 100, settings, &[], rng).expect("a sane member")
+            Membership::new(member(n), 100, period, &[], rng).expect("a sane member")
         };
         let nodes = (0..3).map(node).collect();
         let now = Duration::ZERO;
@@ -129,7 +127,7 @@ impl World {
     /// Drains the output of node `n` and returns its size in bytes.
     fn drain(&mut self, n: usize) -> usize {
         let mut sent = 0;
-        while let Some(Output::Send { to, bytes }) = self.nodes[n].poll_output() {
+        while let Some((to, bytes)) = self.nodes[n].poll_output() {
             sent += 1;
             assert!(bytes.len() <= DATAGRAM_BYTES_MAX, "{} bytes", bytes.len());
             assert!(to.port() != 0 && !to.ip().is_unspecified(), "sent to {to}");

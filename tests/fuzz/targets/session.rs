@@ -16,8 +16,8 @@ use kvs::proto::reconcile::{
 };
 use kvs::proto::sketch::Sketch;
 use kvs::proto::wire::{
-    self, Child, CutRange, FRAME_BYTES_MAX, Given, Mode, Outline, Outlined, Range, Request,
-    Response, Wanted, WireRecord,
+    self, Child, CutRange, FRAME_BYTES_MAX, Given, Mode, Outline, Range, Request, Response, Wanted,
+    WireRecord,
 };
 use kvs::store::engine::{Engine, Family};
 use kvs::store::layout::{self, Body, Stored};
@@ -318,9 +318,9 @@ impl Session<'_> {
             busy: false,
             limits: self.responder_limits,
         };
-        responder.check_invariants();
         match responder.respond(request, &self.responder.store) {
             Ok(Reply::Answer(response)) => Some(response),
+            Ok(Reply::Finish(_)) => Some(Response::Ended(self.responder.report())),
             Ok(Reply::Apply(records)) => {
                 merge(side, records, Vec::new()).await;
                 Some(Response::Taken)
@@ -415,7 +415,7 @@ fn change_request(script: &mut Script<'_>, request: &mut Request) {
         0 => Request::Begin { report: report(script.number(8)), root: Sum::default() },
         1 => Request::Cut((0..script.byte() % 6).map(|_| (range(script), script.byte())).collect()),
         2 => Request::Want(wants(script)),
-        5 => Request::WantOutlined(wants(script)),
+        5 => Request::Open(still()),
         6 => Request::Offer(outlines(script)),
         7 => Request::Sketch { level: script.byte(), symbols: script.number(3) as u32 },
         8 => Request::WantSketched {
@@ -452,6 +452,7 @@ fn outlines(script: &mut Script<'_>) -> Vec<Outline> {
 
 fn any_given(script: &mut Script<'_>) -> Given {
     Given {
+        outlines: Vec::new(),
         records: (0..script.byte() % 4).map(|_| any_record(script)).collect(),
         unknown: vec![script.byte().into()],
         resume: (script.byte() % 2 == 1).then(|| range(script).from),
@@ -518,11 +519,11 @@ fn change_response(script: &mut Script<'_>, response: &mut Response) {
                 1 => Response::Pieces((0..script.byte() % 4).map(|_| any_cut(script)).collect()),
                 2 => Response::Given((0..script.byte() % 4).map(|_| any_given(script)).collect()),
                 8 => {
-                    let any = |script: &mut Script<'_>| Outlined {
-                        given: any_given(script),
+                    let any = |script: &mut Script<'_>| Given {
                         outlines: outlines(script),
+                        ..any_given(script)
                     };
-                    Response::Outlined((0..script.byte() % 4).map(|_| any(script)).collect())
+                    Response::Given((0..script.byte() % 4).map(|_| any(script)).collect())
                 }
                 9 => {
                     let lacking = outlines(script).into_iter().map(|(key, _)| key).collect();
@@ -531,7 +532,7 @@ fn change_response(script: &mut Script<'_>, response: &mut Response) {
                 10 => Response::Sketched(any_sketch(script)),
                 11 => Response::Undecoded(script.number(8)),
                 12 => Response::Decoded {
-                    outlined: Outlined { given: any_given(script), outlines: outlines(script) },
+                    given: Given { outlines: outlines(script), ..any_given(script) },
                     rest: keys(script),
                     lacking: ids(script),
                 },
@@ -556,21 +557,16 @@ fn change_response(script: &mut Script<'_>, response: &mut Response) {
         (7, Response::Given(given)) => drop(given.pop()),
         (_, Response::Given(given)) if !given.is_empty() => {
             let at = script.below(given.len());
-            change_given(script, &mut given[at]);
-        }
-        (7, Response::Outlined(outlined)) => drop(outlined.pop()),
-        (_, Response::Outlined(outlined)) if !outlined.is_empty() => {
-            let at = script.below(outlined.len());
             match script.byte() % 3 {
-                0 => drop(outlined[at].outlines.pop()),
-                1 => outlined[at].outlines.extend(outlines(script)),
-                _ => change_given(script, &mut outlined[at].given),
+                0 => drop(given[at].outlines.pop()),
+                1 => given[at].outlines.extend(outlines(script)),
+                _ => change_given(script, &mut given[at]),
             }
         }
         (_, Response::Accepted { lacking, .. }) => drop(lacking.pop()),
         (7, Response::Decoded { rest, .. }) => *rest = keys(script),
         (6, Response::Decoded { lacking, .. }) => lacking.extend(ids(script)),
-        (_, Response::Decoded { outlined, .. }) => change_given(script, &mut outlined.given),
+        (_, Response::Decoded { given, .. }) => change_given(script, given),
         _ => {}
     }
 }

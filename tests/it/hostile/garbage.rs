@@ -11,8 +11,8 @@ use kvs::model::{Content, Dot, Header, Timestamp};
 use kvs::proto::context::Run;
 use kvs::proto::digest::Sum;
 use kvs::proto::wire::{
-    self, Ask, Child, CutRange, Given, Mode, Push, PushAnswer, RUNS_MAX, Range, Request, Response,
-    SessionAnswer, Stop, Wanted, WireRecord,
+    self, Child, CutRange, Given, Mode, Push, PushAnswer, RUNS_MAX, Range, Request, Response, Stop,
+    Wanted, WireRecord,
 };
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket};
@@ -271,8 +271,8 @@ async fn a_stolen_certificate_alone_tells_and_changes_nothing() {
     unharmed(&cluster).await;
 }
 
-fn has_failed(answers: &[SessionAnswer]) -> bool {
-    matches!(answers.last(), Some(SessionAnswer::Compared(Response::Failed(_))))
+fn has_failed(answers: &[Response]) -> bool {
+    matches!(answers.last(), Some(Response::Failed(_)))
 }
 
 #[tokio::test]
@@ -282,7 +282,7 @@ async fn a_context_that_never_ends_takes_a_bounded_share_of_memory() {
     let peer = Peer::connect(&cluster.site, "n9", node).await;
     let before = node.memory_peak();
     let piece = |n: u64| (n << 32..).map(|actor| Run(Dot::new(actor, 1), 1)).take(RUNS_MAX);
-    let pieces = (0..1_000).map(|n| Ask::Runs(piece(n).collect()));
+    let pieces = (0..1_000).map(|n| Request::Runs(piece(n).collect()));
     let answers = peer.says(opening(Timestamp::ZERO).into_iter().chain(pieces)).await;
     assert!(answers.len() > 10 && has_failed(&answers), "{:?}", answers.last());
     let grown = node.memory_peak_above(before);
@@ -299,14 +299,14 @@ async fn a_node_starts_and_writes_again_whatever_a_peer_has_told_it() {
     let session = |high| {
         let (first, last) = (Dot::new(0, 1), Dot::new(u64::MAX, u64::MAX));
         opening(high).into_iter().chain([
-            Ask::Runs(vec![Run(first, u64::MAX), Run(last, u64::MAX), Run(last, 0)]),
-            Ask::Compare(Request::Begin { report: report(), root: Sum::default() }),
-            Ask::Compare(Request::End { report: report() }),
+            Request::Runs(vec![Run(first, u64::MAX), Run(last, u64::MAX), Run(last, 0)]),
+            Request::Begin { report: report(), root: Sum::default() },
+            Request::End { report: report() },
         ])
     };
     assert!(has_failed(&peer.says(session(Timestamp::MAX)).await));
     let answers = peer.says(session(Timestamp::ZERO)).await;
-    assert!(matches!(answers.last(), Some(SessionAnswer::Compared(Response::Ended(_)))));
+    assert!(matches!(answers.last(), Some(Response::Ended(_))));
     let mut last = record("last", b"x");
     last.header.version.timestamp = Timestamp::MAX;
     assert_eq!(peer.send_push(&push(vec![last], Vec::new())).await, None);
@@ -472,8 +472,8 @@ async fn a_peer_whose_clock_is_far_ahead_gets_no_record_in_and_drags_no_timestam
     assert_eq!(push_at("far", far).await, Some(PushAnswer::NotTaken));
     assert_eq!(node.client.metric("kvs_pushes_untaken_total", &[]).await, 1);
     let [_, sums] = opening(far);
-    let answers = peer.says([Ask::Open(far), sums]).await;
-    assert_eq!(answers.last(), Some(&SessionAnswer::Refused(Stop::Clocks)));
+    let answers = peer.says([Request::Open(far), sums]).await;
+    assert_eq!(answers.last(), Some(&Response::Refused(Stop::Clocks)));
     // The new timestamp is just above the latest one that the node accepted.
     let written = node.client.put("/kv/far", "y").await.expect(201).timestamp();
     assert_eq!(written, near.micros() + 1);
@@ -523,7 +523,7 @@ async fn a_session_with_senseless_requests_is_answered_or_ended() {
     // End a session and send a comparison without opening one first.
     let end = Request::End { report: report() };
     assert!(matches!(peer.ask(std::slice::from_ref(&end)).await[..], [Response::Failed(_)]));
-    assert!(has_failed(&peer.says([Ask::Compare(end)]).await));
+    assert!(has_failed(&peer.says([end]).await));
     for n in 0..300 {
         node.client.delete(&format!("/kv/many/{n}")).await.expect(200);
     }
@@ -541,11 +541,11 @@ async fn a_session_ends_when_a_member_lies() {
         root.count = 1000;
         if matches!(request, Request::Begin { .. }) {
             let begun = Response::Begun { report: report(), root };
-            return Some(wire::encode(&SessionAnswer::Compared(begun)));
+            return Some(wire::encode(&begun));
         }
         let mut forged = record("forged/lie", b"good");
         forged.body = b"evil"[..].into();
-        let given = |records, unknown| Given { records, unknown, resume: None };
+        let given = |records, unknown| Given { records, unknown, ..Given::default() };
         let child = Child { short: 1, count: u64::MAX, low: [7; 16] };
         let children =
             |level, count| CutRange::Children { level, children: vec![child.clone(); count] };
@@ -560,7 +560,7 @@ async fn a_session_ends_when_a_member_lies() {
             7 => Response::Failed("\u{1b}[31m\nno".repeat(1000)),
             _ => return Some(noise(3000, 1).to_vec()),
         };
-        Some(wire::encode(&SessionAnswer::Compared(lie)))
+        Some(wire::encode(&lie))
     };
     let before = refused(node, "malformed").await;
     let liar = Impostor::join(site, "n9", node, lies).await;

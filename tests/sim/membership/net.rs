@@ -8,9 +8,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use kvs::model::{Member, NodeId, Timestamp};
-use kvs::proto::membership::{
-    DATAGRAM_BYTES_MAX, Membership, MembershipError, MembershipSettings, Output,
-};
+use kvs::proto::membership::{DATAGRAM_BYTES_MAX, Membership, MembershipError};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -133,9 +131,8 @@ impl Net {
     /// Starts node `of` at `port` with its wall clock set to `wall`.
     pub fn start_at(&mut self, of: u16, port: u16, seeds: &[u16], known: &[Member], wall: u64) {
         let rng = StdRng::from_rng(&mut self.rng);
-        let (me, settings) =
-            (member(of, port, self.now), MembershipSettings { probe_period: PERIOD });
-        let machine = Membership::new(me.clone(), wall, settings, known, rng).unwrap();
+        let (me, period) = (member(of, port, self.now), PERIOD);
+        let machine = Membership::new(me.clone(), wall, period, known, rng).unwrap();
         self.number += 1;
         let life = self.number;
         let seeds = seeds.iter().copied().filter(|seed| *seed != port).collect();
@@ -197,9 +194,7 @@ impl Net {
 
     /// Sends the outputs of the node at `port`, sets its wake-up, and checks its view.
     fn settle(&mut self, port: u16) {
-        while let Some(Output::Send { to, bytes }) =
-            self.nodes.get_mut(&port).unwrap().machine.poll_output()
-        {
+        while let Some((to, bytes)) = self.nodes.get_mut(&port).unwrap().machine.poll_output() {
             assert!(bytes.len() <= DATAGRAM_BYTES_MAX);
             self.send(port, to.port(), bytes);
         }

@@ -3,10 +3,8 @@
 //! It works through a stack of tasks: differences that are known and not yet settled. Each step
 //! sends the tasks on top as one request, or returns records to merge.
 
-mod ask;
-mod invariants;
-mod receive;
 mod sketched;
+mod task;
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -14,14 +12,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::align::{Differing, align};
-use super::replica::{Listed, Replica, SessionError, SessionLimits};
-use super::task::{self, Task};
+use self::task::{Task, rest_of};
+use super::replica::{Fallible, Listed, Replica, SessionError, SessionLimits};
 use crate::model::member::Report;
 use crate::model::{Dot, Key, Record};
 use crate::proto::context::Context;
-use crate::proto::digest::{ShortId, Sum};
-use crate::proto::wire::{CutRange, Mode, Outline, Outlined, Range, Request, Response, Wanted};
+use crate::proto::digest::{Piece, ShortId, Sum};
+use crate::proto::wire::{
+    self, Child, CutRange, Given, Mode, Outline, Range, Request, Response, Wanted,
+};
 
 /// What the caller of [`Initiator::poll`] does next.
 #[derive(Debug)]
@@ -101,8 +100,6 @@ pub struct Initiator {
     twins: BTreeSet<Dot>,
 }
 
-type Fallible<T, R> = Result<T, SessionError<<R as Replica>::Error>>;
-
 impl Initiator {
     /// A session with a responder that has `seen` these writes.
     ///
@@ -166,10 +163,8 @@ impl Initiator {
         let request = match &self.phase {
             Phase::Done(report) => return Ok(Step::Done(*report)),
             Phase::Beginning => Request::Begin { report, root: replica.root() },
-            Phase::Ending => Request::End { report },
-            Phase::Working => {
-                let request = self.next_request(replica)?;
-                if let Some(request) = request {
+            Phase::Working | Phase::Ending => {
+                if let Some(request) = self.next_request(replica)? {
                     request
                 } else if let Some(why) = &self.paused {
                     // not ended: the responder lacks what it did not take
@@ -220,17 +215,10 @@ impl Initiator {
                 }
             }
             (Response::Given(given), Phase::Working) => {
-                let whole = |given| Outlined { given, outlines: Vec::new() };
-                self.receive_all(replica, asked, given.into_iter().map(whole).collect())?;
-            }
-            // only where it was asked for, or the session would not end
-            (Response::Outlined(given), Phase::Working)
-                if asked.first().is_some_and(Self::takes_outlines) =>
-            {
                 self.receive_all(replica, asked, given)?;
             }
             (response, Phase::Working) => self.compare_sketched(replica, asked, response)?,
-            _ => return Err(SessionError::Malformed("a response to something else".to_owned())),
+            _ => return Err(SessionError::unexpected()),
         }
         self.debug_check();
         Ok(())
@@ -279,12 +267,6 @@ impl Initiator {
         Ok(())
     }
 
-    /// Wants all records of a range except those that this side holds.
-    fn want_others<R: Replica>(&mut self, replica: &R, range: Range) -> Fallible<(), R> {
-        self.tasks.extend(task::want_others(replica, range, &self.limits)?);
-        Ok(())
-    }
-
     fn compare<R: Replica>(
         &mut self,
         replica: &R,
@@ -292,7 +274,7 @@ impl Initiator {
         theirs: CutRange,
     ) -> Fallible<(), R> {
         let Task::Cut(range, asked_level) = task else {
-            return Err(SessionError::Malformed("cuts of something else".to_owned()));
+            return Err(SessionError::unexpected());
         };
         match theirs {
             CutRange::Ids(ids) => self.compare_ids(replica, range, ids),
@@ -339,6 +321,155 @@ impl Initiator {
         }
         Ok(())
     }
+
+    /// Takes what the responder gives for the tasks `asked`, as far as the frame held it.
+    fn receive_all<R: Replica>(
+        &mut self,
+        replica: &R,
+        asked: Vec<Task>,
+        given: Vec<Given>,
+    ) -> Fallible<(), R> {
+        if given.is_empty() || given.len() > asked.len() {
+            return Err(SessionError::Malformed("records of other ranges".to_owned()));
+        }
+        let mut given = given.into_iter();
+        for task in asked {
+            match given.next() {
+                Some(given) => self.receive(replica, task, given)?,
+                // The frame was full: ask again.
+                None => self.tasks.push(task),
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes the records given for a wanted range, and makes the tasks that remain of it.
+    fn receive<R: Replica>(&mut self, replica: &R, task: Task, given: Given) -> Fallible<(), R> {
+        let Task::Want { wanted, mine } = task else {
+            return Err(SessionError::unexpected());
+        };
+        if wanted.ids.is_empty() && !given.outlines.is_empty() {
+            // These records were requested in full. Accepting outlines could loop forever.
+            return Err(SessionError::unexpected());
+        }
+        let (unknown, resume) = (given.unknown.clone(), given.resume.clone());
+        let theirs = self.take(replica, given)?;
+        if wanted.mode == Mode::Only && (resume.is_some() || !unknown.is_empty()) {
+            // A wanted record may have been replaced anywhere in the range. Asking by ids again
+            // could miss a key that changes all the time.
+            self.tasks.push(Task::WantOthers(wanted.range));
+            return Ok(());
+        }
+        // what the responder has of the later keys is known when the rest has come
+        let is_told = |key: &&Key| resume.as_ref().is_none_or(|from| key.as_bytes() < from);
+        let missing = unknown.iter().filter_map(|at| mine.get(usize::try_from(*at).ok()?));
+        let keys: Vec<Key> = missing.filter(is_told).cloned().collect();
+        if let Some(from) = resume {
+            if from <= wanted.range.from {
+                return Err(SessionError::Malformed("an answer without progress".to_owned()));
+            }
+            self.tasks.push(rest_of(&wanted, &mine, from));
+        }
+        if !keys.is_empty() {
+            self.tasks.push(Task::Give { keys, theirs, whole: false });
+        }
+        Ok(())
+    }
+
+    /// Takes records to merge them. Returns their short ids.
+    fn take<R: Replica>(&mut self, replica: &R, given: Given) -> Fallible<BTreeSet<ShortId>, R> {
+        let Given { records, outlines, .. } = given;
+        wire::check_outlines(&outlines)?;
+        let mut ids: BTreeSet<ShortId> = outlines
+            .iter()
+            .filter_map(|(key, header)| Some(replica.id(key, header.as_ref()?)))
+            .collect();
+        self.tally.records_received += (records.len() + ids.len()) as u64;
+        let headers = outlines.iter().filter_map(|(key, header)| Some((key, header.as_ref()?)));
+        let (mut keys, mut theirs) = (Vec::new(), BTreeSet::new());
+        for (key, header) in records.iter().map(|r| (&r.key, &r.header)).chain(headers) {
+            if self.doubted.remove(&header.dot) {
+                self.twins.insert(header.dot);
+                keys.push(key.clone());
+                theirs.insert(replica.id(key, header));
+            }
+        }
+        if !keys.is_empty() {
+            self.tasks.push(Task::Give { keys, theirs, whole: true });
+        }
+        self.outlines.extend(outlines);
+        for record in records {
+            let (key, record) = record.checked()?;
+            ids.insert(replica.id(&key, &record.header));
+            self.to_apply.push((key, record));
+        }
+        Ok(ids)
+    }
+
+    /// Notes that this side holds nothing for these keys although the responder sent a record: it
+    /// had let that go, and the responder has to learn it.
+    pub fn tell_absent(&mut self, keys: &[Key]) {
+        for keys in keys.chunks(self.limits.ids_max) {
+            self.tasks.push(Task::Give {
+                keys: keys.to_vec(),
+                theirs: BTreeSet::new(),
+                whole: false,
+            });
+        }
+    }
+
+    /// Notes that this side lacks the values of these records, which came as outlines, and needs
+    /// them whole.
+    pub fn lack(&mut self, keys: Vec<Key>) {
+        self.tally.records_received = self.tally.records_received.saturating_sub(keys.len() as u64);
+        for key in keys {
+            let from = Bytes::copy_from_slice(key.as_bytes());
+            let to = Some([key.as_bytes(), &[0]].concat().into());
+            let wanted = Wanted { range: Range { from, to }, ids: Vec::new(), mode: Mode::AllBut };
+            self.tasks.push(Task::Want { wanted, mine: Vec::new() });
+        }
+    }
+
+    /// Runs [`Self::check_invariants`] in tests and in the simulator, which cannot reach this
+    /// machine inside of a node.
+    fn debug_check(&self) {
+        if cfg!(debug_assertions) {
+            self.check_invariants();
+        }
+    }
+
+    /// Checks that phase, tasks and the request under way fit together, in time linear in the tasks
+    /// and their ids. Holds between any two calls, but not after an error.
+    ///
+    /// # Panics
+    /// When an invariant does not hold: a bug.
+    pub fn check_invariants(&self) {
+        let Self { limits, tasks, asked, phase, waiting, tally, peer, paused, .. } = self;
+        let merges = !self.to_apply.is_empty() || !self.outlines.is_empty();
+        limits.check_invariants();
+        let begins = matches!(phase, Phase::Beginning);
+        assert_eq!(peer.is_none(), begins, "the responder reports as the session begins");
+        if !matches!(phase, Phase::Working) {
+            let idle = tasks.is_empty() && asked.is_empty() && !merges;
+            assert!(idle, "there is work in the phase {phase:?}");
+        }
+        assert!(!*waiting || !matches!(phase, Phase::Done(_)), "a request follows the last one");
+        assert!(tally.rounds > 0 || (begins && !*waiting), "a request was not counted");
+        assert!(*waiting || asked.is_empty(), "tasks wait for the response to no request");
+        assert!(!*waiting || !merges, "a request overtakes records to merge");
+        assert!(
+            *waiting || self.offered.is_empty(),
+            "outlines wait for the response to no request"
+        );
+        assert!(asked.len() <= limits.ranges_max, "a request asks for too many ranges");
+        let ends = matches!(phase, Phase::Ending | Phase::Done(_));
+        assert!(paused.is_none() || !ends, "the end claims what the responder did not take");
+        let cuts = asked.iter().filter(|task| matches!(task, Task::Cut(..))).count();
+        let wants = asked.iter().filter(|task| matches!(task, Task::Want { .. })).count();
+        let is_alike = asked.len() <= 1 || cuts == asked.len() || wants == asked.len();
+        assert!(is_alike, "a request mixes kinds of tasks");
+        tasks.iter().chain(asked).for_each(|task| task.check_invariants(limits));
+    }
 }
 
 /// The range of all keys.
@@ -350,4 +481,58 @@ fn all_keys() -> Range {
 fn lowest_level<R: Replica>(replica: &R, Range { from, to }: &Range, most: usize) -> u8 {
     let few = |level: &u8| replica.boundaries(*level, from, to.as_deref(), most + 1) <= most;
     (1..u8::MAX).find(few).unwrap_or(1)
+}
+
+/// A range that differs, and how many records each side holds there.
+struct Differing {
+    range: Range,
+    /// How many records this side holds there.
+    mine: u64,
+    /// How many records the responder claims to hold there: any number, as it comes from outside.
+    theirs: u64,
+}
+
+/// Matches the boundaries of both sides, and returns the ranges between common ones that differ.
+/// Two keys with one short name cannot lose a record: they only make ranges differ.
+fn align<R: Replica>(
+    replica: &R,
+    range: &Range,
+    mine: &[Piece],
+    theirs: &[Child],
+) -> Vec<Differing> {
+    let names: Vec<u32> = mine.iter().map(|(start, _)| replica.place(start).short).collect();
+    let mut differing = Vec::new();
+    let (mut at_mine, mut at_theirs) = (0, 0);
+    let mut from = range.from.clone();
+    while at_mine < mine.len() || at_theirs < theirs.len() {
+        // The next boundary that both sides have.
+        let (mut end_mine, mut end_theirs) = (mine.len(), theirs.len());
+        for (at, child) in theirs.iter().enumerate().skip(at_theirs + 1) {
+            let ahead = names.iter().enumerate().skip(at_mine + 1);
+            if let Some((found, _)) = ahead.into_iter().find(|(_, name)| **name == child.short) {
+                (end_mine, end_theirs) = (found, at);
+                break;
+            }
+        }
+        let mut sum = Sum::default();
+        mine.iter().take(end_mine).skip(at_mine).for_each(|(_, piece)| sum.add_sum(piece));
+        // These come from the wire: a sum wraps as sums do, and a count that saturates differs.
+        let (mut low, mut count) = (0_u128, 0_u64);
+        for child in theirs.iter().take(end_theirs).skip(at_theirs) {
+            low = low.wrapping_add(u128::from_le_bytes(child.low));
+            count = count.saturating_add(child.count);
+        }
+        let end = mine.get(end_mine).map(|(start, _)| Bytes::copy_from_slice(start));
+        if sum.low() != low || sum.count != count {
+            let to = end.clone().or_else(|| range.to.clone());
+            differing.push(Differing {
+                range: Range { from: from.clone(), to },
+                mine: sum.count,
+                theirs: count,
+            });
+        }
+        (at_mine, at_theirs) = (end_mine, end_theirs);
+        from = end.unwrap_or_default();
+    }
+    differing
 }

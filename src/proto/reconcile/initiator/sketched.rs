@@ -3,15 +3,16 @@
 
 use bytes::Bytes;
 
-use super::{Fallible, Initiator, all_keys, lowest_level};
+use super::task::{Sketched, Task};
+use super::{Initiator, all_keys, lowest_level};
 use crate::model::Key;
 use crate::proto::digest::{Piece, ShortId};
 use crate::proto::list::LIST_ITEMS_MAX;
-use crate::proto::reconcile::replica::{Replica, SessionError};
-use crate::proto::reconcile::sketching::{ListedRecords, block_ids, sketch_of};
-use crate::proto::reconcile::task::{Sketched, Task};
+use crate::proto::reconcile::replica::{
+    Fallible, ListedRecords, Replica, SessionError, block_ids, sketch_of,
+};
 use crate::proto::sketch::{SYMBOL_BYTES, Sketch};
-use crate::proto::wire::{Outlined, Range, Request, Response};
+use crate::proto::wire::{Given, Range, Request, Response};
 
 /// The symbols of the first sketch. They tell one or two records that differ, and estimate more.
 const SYMBOLS_FIRST: usize = 16;
@@ -71,21 +72,21 @@ impl Initiator {
                 let elements = at_most(elements, sketched.symbols);
                 self.want_sketched(replica, sketched, elements)
             }
-            (Some(Task::WantSketched(asked)), Response::Decoded { outlined, rest, lacking }) => {
+            (Some(Task::WantSketched(asked)), Response::Decoded { given, rest, lacking }) => {
                 let lacking = lacking.into_iter().collect();
                 let Some(mine) = asked.listing.keys(&lacking) else {
                     // The sketch told what is not so.
                     self.cut_all(replica);
                     return Ok(());
                 };
-                self.take_keys(replica, outlined, rest, mine)
+                self.take_keys(replica, given, rest, mine)
             }
-            (Some(Task::WantKeys { keys, mine }), Response::Decoded { outlined, rest, .. })
+            (Some(Task::WantKeys { keys, mine }), Response::Decoded { given, rest, .. })
                 if rest.len() < keys.len() =>
             {
-                self.take_keys(replica, outlined, rest, mine)
+                self.take_keys(replica, given, rest, mine)
             }
-            _ => Err(SessionError::Malformed("a response to something else".to_owned())),
+            _ => Err(SessionError::unexpected()),
         }
     }
 
@@ -225,11 +226,11 @@ impl Initiator {
     fn take_keys<R: Replica>(
         &mut self,
         replica: &R,
-        outlined: Outlined,
+        given: Given,
         rest: Vec<Key>,
         mine: Vec<Key>,
     ) -> Fallible<(), R> {
-        let theirs = self.take(replica, outlined)?;
+        let theirs = self.take(replica, given)?;
         // What becomes of a record is known when the other one of its key has come.
         let (later, now) = mine.into_iter().partition(|key| rest.binary_search(key).is_ok());
         if !rest.is_empty() {

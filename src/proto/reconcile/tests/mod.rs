@@ -256,7 +256,6 @@ fn session_among(
         bytes += wire::pack(&frame).map_or(frame.len(), |packed| packed.len());
         let report = other.report();
         let responder = Responder { report, busy: false, limits: theirs };
-        responder.check_invariants();
         let request = wire::decode(&frame).unwrap();
         let response = carry_out(other, responder.respond(request, other).unwrap());
         assert_fits(&given(&response), &theirs);
@@ -273,6 +272,7 @@ fn session_among(
 /// What the responder sends once it has merged what it was given.
 fn carry_out(side: &mut Map, reply: Reply) -> Response {
     match reply {
+        Reply::Finish(_) => Response::Ended(side.report()),
         Reply::Answer(response) => response,
         Reply::Apply(records) => {
             side.apply(records);
@@ -289,7 +289,6 @@ fn carry_out(side: &mut Map, reply: Reply) -> Response {
 fn given(response: &Response) -> Vec<WireRecord> {
     let given: Vec<&Given> = match response {
         Response::Given(given) => given.iter().collect(),
-        Response::Outlined(outlined) => outlined.iter().map(|part| &part.given).collect(),
         _ => Vec::new(),
     };
     given.iter().flat_map(|given| given.records.clone()).collect()
@@ -580,9 +579,9 @@ fn a_side_that_takes_no_records_gives_all_of_its_own_and_the_session_does_not_en
             Ok(Step::Done(_)) => panic!("the responder lacks records"),
             Err(error) => break error,
         };
-        assert!(!matches!(request, Request::End { .. }), "the responder lacks records");
         let response = match responder(&paused, false).respond(request, &paused).unwrap() {
             Reply::Answer(response) => response,
+            Reply::Finish(_) => panic!("the responder lacks records"),
             Reply::Apply(_) | Reply::ApplyOutlines(_) => {
                 gave += 1;
                 Response::Paused("no room".to_owned())

@@ -1,7 +1,6 @@
 //! Sessions that compare by sketches, and what becomes of a sketch that tells what is not so.
 
 use super::*;
-use crate::proto::wire::Outlined;
 
 /// Sides that share many records, and differ at few keys.
 fn sides(same: u32, differing: &[(u32, Option<u64>, Option<u64>)]) -> (Map, Map) {
@@ -113,15 +112,10 @@ fn until(initiator: &mut Initiator, (a, b): (&Map, &Map), is_it: fn(&Request) ->
 /// What a wrong sketch told would be passed over for ever, and deleted records come back.
 #[test]
 fn after_a_sketch_that_told_what_is_not_so_all_is_compared_by_cutting() {
-    let nothing = || {
-        let (records, unknown) = (Vec::new(), Vec::new());
-        let given = Given { records, unknown, resume: None };
-        Outlined { given, outlines: Vec::new() }
-    };
     let (a, b) = sides(500, &[(3, Some(2), None), (77, None, Some(2)), (400, Some(3), Some(2))]);
     let is_sketch = |request: &Request| matches!(request, Request::WantSketched { .. });
     let wrong = [
-        Response::Decoded { outlined: nothing(), rest: Vec::new(), lacking: vec![[7; 8]] },
+        Response::Decoded { given: Given::default(), rest: Vec::new(), lacking: vec![[7; 8]] },
         Response::Undecoded(u64::MAX),
     ];
     for response in wrong {

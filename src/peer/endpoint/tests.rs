@@ -8,8 +8,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use super::*;
 use crate::certificate;
 use crate::model::{NodeId, Timestamp};
-use crate::peer::connections::CONNECTIONS_PER_CERTIFICATE_MAX;
-use crate::peer::{Dialer, FRAME_BYTES_MAX, Link, PeerError, StreamKind, proof};
+use crate::peer::FRAME_BYTES_MAX;
+use crate::peer::accept::CONNECTIONS_PER_CERTIFICATE_MAX;
 use crate::proto::secret::{Secret, Side};
 
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -153,8 +153,8 @@ impl Node {
         let connection = self.raw(to).await;
         let (mut writer, mut reader) = connection.open_bi().await.unwrap();
         let key = &self.endpoint.shared.key;
-        proof::give(key, Side::Dialer, &connection, &mut writer).await.unwrap();
-        let checked = proof::check(key, Side::Acceptor, &connection, &mut reader, "it");
+        hello::send_proof(key, Side::Dialer, &connection, &mut writer).await.unwrap();
+        let checked = hello::check_proof(key, Side::Acceptor, &connection, &mut reader, "it");
         within(checked).await.unwrap();
         (connection, writer, reader)
     }
@@ -206,12 +206,12 @@ async fn two_nodes_exchange_frames_both_ways_up_to_the_longest() {
     let echo = async {
         let incoming = n2.incoming.recv().await.unwrap();
         assert_eq!((incoming.kind, incoming.from), (StreamKind::Push, n1.me.clone()));
-        let (mut sender, mut receiver) = incoming.stream.split();
-        while let Some(frame) = receiver.receive().await.unwrap() {
-            sender.send(&frame).await.unwrap();
+        let mut here = incoming.stream;
+        while let Some(frame) = here.receive().await.unwrap() {
+            here.send(&frame).await.unwrap();
         }
-        sender.finish().await.unwrap();
-        (sender.bytes(), receiver.bytes())
+        here.finish().await.unwrap();
+        (here.bytes_sent(), here.bytes_received())
     };
     let say = async {
         for frame in [&b"first"[..], b"", &longest] {
@@ -471,6 +471,6 @@ async fn garbage_datagrams_do_no_harm() {
 #[tokio::test]
 async fn an_address_that_is_taken_is_named() {
     let (ca, n1, _n2) = pair();
-    let error = Bound::with_tls(ca.tls("n3", &ca), n1.me.peer).err().unwrap().to_string();
+    let error = Bound::with_tls(ca.tls("n3", &ca), n1.me.peer).err().unwrap();
     assert!(error.contains("peer.listen") && error.contains(&n1.me.peer.to_string()), "{error}");
 }

@@ -58,17 +58,6 @@ impl KeysInUse {
     }
 }
 
-/// What became of the key in a node's secret file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FileKey {
-    /// It is in use, or on its way there.
-    Counts,
-    /// It was replaced.
-    Retired,
-    /// It waits until the one before has replaced its own predecessor.
-    Waits,
-}
-
 /// What the members know of one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct KeyState {
@@ -114,19 +103,21 @@ pub struct GossipKeys(#[serde(deserialize_with = "map")] BTreeMap<KeyName, KeySt
 impl GossipKeys {
     /// Takes the key of this node's secret file, unless it is known. At most two keys are in use at
     /// a time.
-    pub fn take(&mut self, key: GossipKey, now: Timestamp) -> FileKey {
-        if let Some(known) = self.0.get(&key.name()) {
-            return if known.key.is_some() { FileKey::Counts } else { FileKey::Retired };
-        }
-        if self.is_changing() {
-            return FileKey::Waits;
+    pub fn take(&mut self, key: GossipKey, now: Timestamp) {
+        if self.0.contains_key(&key.name()) || self.is_changing() {
+            return;
         }
         let newest = self.0.values().map(|state| state.since).max();
         let since = newest.map(|newest| now.max(newest.map_or(now, Timestamp::next)));
         let (holders, users) = <(BTreeSet<_>, BTreeSet<_>)>::default();
         self.0.insert(key.name(), KeyState { since, key: Some(key), holders, users });
         self.forget();
-        FileKey::Counts
+    }
+
+    /// Returns whether `key` has been replaced.
+    #[must_use]
+    pub fn is_retired(&self, key: GossipKey) -> bool {
+        self.0.get(&key.name()).is_some_and(|known| known.key.is_none())
     }
 
     /// Whether a key is on its way to replace another.
@@ -214,9 +205,151 @@ impl GossipKeys {
             let oldest = oldest.map(|(name, _)| *name);
             oldest.and_then(|name| self.0.remove(&name));
         }
-        assert!(self.0.len() <= KEYS_MAX, "each turn drops one");
     }
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use rand::rngs::StdRng;
+    use rand::{RngExt, SeedableRng};
+
+    use super::*;
+
+    const NODES: usize = 4;
+
+    /// A node as its store and its gossip are.
+    #[derive(Clone)]
+    struct Node {
+        keys: GossipKeys,
+        in_use: KeysInUse,
+    }
+
+    struct World {
+        nodes: Vec<Node>,
+        members: BTreeSet<NodeId>,
+        now: u64,
+    }
+
+    fn key(byte: u8) -> GossipKey {
+        GossipKey([byte; 32])
+    }
+
+    fn id(at: usize) -> NodeId {
+        NodeId::from_u128(at as u128)
+    }
+
+    impl World {
+        /// Nodes that use the key 1, which each took from its file.
+        fn new() -> Self {
+            let members = (0..NODES).map(id).collect();
+            let node = Node { keys: GossipKeys::default(), in_use: KeysInUse::only(key(1)) };
+            let mut world = Self { nodes: vec![node; NODES], members, now: 1 };
+            for at in 0..NODES {
+                assert!(world.take(at, 1));
+                world.turn(at);
+            }
+            world
+        }
+
+        /// Returns whether the key is active afterwards.
+        fn take(&mut self, at: usize, byte: u8) -> bool {
+            self.now += 1;
+            self.nodes[at].keys.take(key(byte), Timestamp::saturating(self.now));
+            self.nodes[at].keys.in_order().iter().any(|(_, active)| *active == key(byte))
+        }
+
+        /// The node uses what it knows, and says so.
+        fn turn(&mut self, at: usize) {
+            let node = &mut self.nodes[at];
+            node.in_use = node.keys.in_use(&self.members).unwrap();
+            node.keys.confirm(id(at), &node.in_use, &self.members);
+        }
+
+        fn tell(&mut self, from: usize, to: usize) {
+            let news = self.nodes[from].keys.without(&self.nodes[to].keys);
+            self.nodes[to].keys.unite(&news);
+        }
+
+        fn settle(&mut self, nodes: &[usize]) {
+            for _ in 0..8 {
+                for &at in nodes {
+                    self.turn(at);
+                    for &to in nodes {
+                        self.tell(at, to);
+                    }
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn no_member_ever_gets_a_datagram_that_it_cannot_open() {
+        let mut changes = 0;
+        for seed in 0..300 {
+            let mut rng = StdRng::seed_from_u64(seed);
+            let (mut world, mut newest) = (World::new(), 1);
+            for _ in 0..300 {
+                let (at, other) = (rng.random_range(0..NODES), rng.random_range(0..NODES));
+                let settled =
+                    |node: &Node| node.keys == world.nodes[0].keys && !node.keys.is_changing();
+                match rng.random_range(0..20) {
+                    0..3 if world.nodes.iter().all(settled) => {
+                        newest += 1;
+                        assert!(world.take(at, newest));
+                    }
+                    0..10 => world.turn(at),
+                    _ => world.tell(at, other),
+                }
+                for (from, to) in (0..NODES).flat_map(|from| (0..NODES).map(move |to| (from, to))) {
+                    let (sealed, opens) = (world.nodes[from].in_use.seals, &world.nodes[to].in_use);
+                    let opens = opens.seals == sealed || opens.others.contains(&sealed);
+                    assert!(opens, "seed {seed}: from {from} to {to}");
+                }
+            }
+            world.settle(&[0, 1, 2, 3]);
+            for node in &world.nodes {
+                assert_eq!(node.in_use, KeysInUse::only(key(newest)), "seed {seed}");
+            }
+            changes += u32::from(newest) - 1;
+        }
+        assert!(changes > 300, "{changes} keys were replaced");
+    }
+
+    #[test]
+    fn a_change_waits_for_a_member_that_is_away_and_another_waits_for_it() {
+        let mut world = World::new();
+        world.take(0, 2);
+        world.settle(&[0, 1, 2]);
+        let both = KeysInUse { seals: key(1), others: vec![key(2)] };
+        assert_eq!(world.nodes[0].in_use, both, "two keys at a time");
+        assert_eq!(world.nodes[1].keys.waits_for(&world.members), BTreeSet::from([id(3)]));
+        assert!(!world.take(1, 3));
+        world.settle(&[0, 1, 2, 3]);
+        assert_eq!(world.nodes[3].in_use, KeysInUse::only(key(2)));
+        assert!(world.nodes[3].keys.waits_for(&world.members).is_empty());
+        assert!(world.take(1, 3));
+        assert!(
+            !world.take(1, 1) && world.nodes[1].keys.is_retired(key(1)),
+            "an old file changes nothing"
+        );
+    }
+
+    #[test]
+    fn a_newcomer_with_the_old_file_is_heard_and_learns_the_keys() {
+        let mut world = World::new();
+        world.take(0, 2);
+        world.settle(&[0, 1]);
+        let mut newcomer = GossipKeys::default();
+        newcomer.take(key(1), Timestamp::saturating(1000));
+        newcomer.unite(&world.nodes[0].keys);
+        assert_eq!(newcomer, world.nodes[0].keys, "when it took the key counts no more");
+        assert_eq!(newcomer.without(&world.nodes[0].keys), GossipKeys::default());
+    }
+
+    #[test]
+    fn its_debug_text_does_not_show_the_key() {
+        let mut keys = GossipKeys::default();
+        keys.take(key(77), Timestamp::ZERO);
+        assert!(!format!("{keys:?}").contains("77, 77"), "{keys:?}");
+    }
+}

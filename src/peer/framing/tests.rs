@@ -6,8 +6,8 @@ use tokio::io::DuplexStream;
 
 use super::*;
 
-fn receiver(reader: impl AsyncRead + Send + Unpin + 'static) -> Receiver {
-    Receiver::new(reader, &Counters::default())
+fn receiver(reader: impl AsyncRead + Send + Unpin + 'static) -> Stream {
+    Stream::new(reader, tokio::io::sink(), &Counters::default())
 }
 
 fn over(duplex: DuplexStream) -> Stream {
@@ -62,7 +62,7 @@ async fn the_longest_frame_passes_and_one_byte_more_is_neither_sent_nor_kept() {
     let counters = Counters::default();
     let announced = std::io::Cursor::new(announced);
     let endless = AsyncReadExt::chain(announced, tokio::io::repeat(0));
-    let mut receiver = Receiver::new(endless, &counters);
+    let mut receiver = Stream::new(endless, tokio::io::sink(), &counters);
     for _ in 0..2 {
         let error = receiver.receive().await.unwrap_err();
         assert!(matches!(error, PeerError::Malformed(_)), "{error}");
@@ -107,8 +107,10 @@ async fn a_frame_travels_packed_where_that_pays_and_must_unpack_to_what_it_annou
     ];
     for bytes in damaged {
         let counters = Counters::default();
-        let error =
-            Receiver::new(std::io::Cursor::new(bytes), &counters).receive().await.unwrap_err();
+        let error = Stream::new(std::io::Cursor::new(bytes), tokio::io::sink(), &counters)
+            .receive()
+            .await
+            .unwrap_err();
         assert!(matches!(error, PeerError::Malformed(_)), "{error}");
         assert_eq!(counters.malformed.get(), 1);
     }
@@ -129,9 +131,9 @@ async fn large_frames_wait_for_room_and_small_ones_do_not() {
     drop(held);
     let large = b.receive().await.unwrap().unwrap();
     assert_eq!(large, frame);
-    assert!(b.receiver.room.take(2 * FRAME_BYTES_MAX).now_or_never().is_none(), "it keeps its own");
+    assert!(b.room.take(2 * FRAME_BYTES_MAX).now_or_never().is_none(), "it keeps its own");
     drop(large);
-    assert!(b.receiver.room.take(2 * FRAME_BYTES_MAX).now_or_never().is_some());
+    assert!(b.room.take(2 * FRAME_BYTES_MAX).now_or_never().is_some());
 }
 
 #[tokio::test]
@@ -142,7 +144,7 @@ async fn an_end_between_frames_is_clean_and_an_end_inside_one_is_an_error() {
     assert!(whole.receive().await.unwrap().is_none());
     for cut in [&[1, 0, 0][..], &[1, 0, 0, 0, 1, 0, 0, 0], &[2, 0, 0, 0, 2, 0, 0, 0, 9]] {
         let counters = Counters::default();
-        let error = Receiver::new(cut, &counters).receive().await.unwrap_err();
+        let error = Stream::new(cut, tokio::io::sink(), &counters).receive().await.unwrap_err();
         assert!(matches!(error, PeerError::Malformed(_)), "{error}");
         assert_eq!((counters.malformed.get(), counters.received.get()), (1, 0));
     }

@@ -1,9 +1,30 @@
 //! How sessions and other streams between nodes end.
 
-use crate::peer::PeerError;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::Serialize;
+
+use crate::peer::{PeerError, Stream};
 use crate::proto::reconcile::SessionError;
 use crate::proto::wire::{self, Stop};
 use crate::store::{ExchangeError, Obstacle, ReadError, WriteError};
+
+/// How long a send may make no progress before the connection is dropped.
+const SEND_SILENCE_MAX: Duration = Duration::from_secs(30);
+/// How long to wait for a response. The peer may have to merge a frame of records first.
+pub(super) const ANSWER_WAIT: Duration = Duration::from_secs(30);
+/// How long to wait for a request or a push. An idle push stream sends a report every few seconds.
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(60);
+
+pub(super) async fn send(stream: &mut Stream, message: &impl Serialize) -> Result<(), PeerError> {
+    stream.send_within(&wire::encode(message), SEND_SILENCE_MAX).await
+}
+
+/// Receives the next frame, treating the end of the stream as an error.
+pub(super) async fn receive(stream: &mut Stream, idle: Duration) -> Result<Bytes, StreamError> {
+    stream.receive_within(idle).await?.ok_or(StreamError::Ended)
+}
 
 /// Why a session or a push stream ended early, on either side. Records merged before that stay
 /// merged.
@@ -44,7 +65,11 @@ pub(super) enum StreamError {
 
 impl StreamError {
     pub(super) fn out_of_turn() -> Self {
-        Self::Session(SessionError::Malformed("a message out of turn".to_owned()))
+        Self::Session(SessionError::unexpected())
+    }
+
+    pub(super) fn is_malformed(&self) -> bool {
+        matches!(self, Self::Malformed(_) | Self::Session(SessionError::Malformed(_)))
     }
 
     pub(super) fn stop(&self) -> Option<Stop> {

@@ -3,23 +3,23 @@
 //! The head says how many bytes follow, and how many they unpack to (both u32, little-endian); equal
 //! numbers mean that the body is not packed. So a receiver knows how much memory a frame takes before
 //! it reads any of it. Promises that a frame arrives whole or not at all; that the frames of all
-//! peers share one budget of memory; and that [`Receiver::receive`] is cancel-safe. Must not know
+//! peers share one budget of memory; and that [`Stream::receive`] is cancel-safe. Must not know
 //! what carries the bytes or what the frames say.
 
+use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
 use prometheus_client::metrics::counter::Counter;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::time::timeout;
+use tokio::time::{Sleep, sleep, timeout};
 
-use super::error::{FrameError, PeerError};
-use super::pace::{StreamPace, read, write};
-use super::room::{PeerRoom, RoomPermit};
+use super::PeerError;
+use super::limits::{PeerRoom, RoomPermit};
 use crate::proto::wire;
+pub use crate::proto::wire::FRAME_BYTES_MAX;
 use crate::telemetry::Metrics;
 
-pub use crate::proto::wire::FRAME_BYTES_MAX;
 /// The longest hello.
 pub(super) const HELLO_BYTES_MAX: usize = 4 << 10;
 /// Size of a frame's head.
@@ -63,8 +63,21 @@ impl Counters {
 /// A bidirectional stream of frames. Dropping it ends it like [`Stream::finish`], except after a
 /// [`Stream::send`] that was dropped half-way: then the peer receives a truncated frame.
 pub struct Stream {
-    sender: Sender,
-    receiver: Receiver,
+    writer: Box<dyn AsyncWrite + Send + Unpin>,
+    /// Reusable write buffer. Between frames it contains at most a preamble.
+    scratch: Vec<u8>,
+    /// Set while a frame is partly written. If it stays set, no more frames can be sent.
+    broken: bool,
+    reader: Box<dyn AsyncRead + Send + Unpin>,
+    /// The size limit for incoming frames.
+    pub(super) bytes_max: usize,
+    room: PeerRoom,
+    /// The header bytes received so far. Empty once `frame` is set.
+    head: Vec<u8>,
+    frame: Option<BegunFrame>,
+    bytes_sent: u64,
+    bytes_received: u64,
+    counters: Counters,
 }
 
 impl Stream {
@@ -75,101 +88,49 @@ impl Stream {
         writer: impl AsyncWrite + Send + Unpin + 'static,
         counters: &Counters,
     ) -> Self {
-        Self { sender: Sender::new(writer, counters), receiver: Receiver::new(reader, counters) }
+        Self {
+            writer: Box::new(writer),
+            scratch: Vec::new(),
+            broken: false,
+            reader: Box::new(reader),
+            bytes_max: FRAME_BYTES_MAX,
+            room: PeerRoom::default(),
+            head: Vec::with_capacity(HEAD_BYTES),
+            frame: None,
+            bytes_sent: 0,
+            bytes_received: 0,
+            counters: counters.clone(),
+        }
     }
 
     /// Takes the memory for received frames from `room`.
     pub(super) fn with_room(mut self, room: PeerRoom) -> Self {
-        self.receiver.room = room;
+        self.room = room;
         self
     }
 
     /// Puts `preamble` in front of the first frame, in the same write.
     pub(super) fn with_preamble(mut self, preamble: &[u8]) -> Self {
-        self.sender.scratch.extend_from_slice(preamble);
+        self.scratch.extend_from_slice(preamble);
         self
     }
 
     /// Counts `bytes` that were read from the stream before framing began.
     pub(super) fn with_received(mut self, bytes: usize) -> Self {
-        self.receiver.count(bytes);
+        self.count(bytes);
         self
-    }
-
-    /// Sends one frame; see [`Sender::send`].
-    ///
-    /// # Errors
-    /// As [`Sender::send`].
-    pub async fn send(&mut self, frame: &[u8]) -> Result<(), PeerError> {
-        self.sender.send(frame).await
-    }
-
-    /// Sends one frame, with a bound on silence; see [`Sender::send_within`].
-    ///
-    /// # Errors
-    /// As [`Sender::send_within`].
-    pub async fn send_within(&mut self, frame: &[u8], idle: Duration) -> Result<(), PeerError> {
-        self.sender.send_within(frame, idle).await
-    }
-
-    /// The next frame, `None` after a clean end; see [`Receiver::receive`].
-    ///
-    /// # Errors
-    /// As [`Receiver::receive`].
-    pub async fn receive(&mut self) -> Result<Option<Bytes>, PeerError> {
-        self.receiver.receive().await
-    }
-
-    /// The next frame, with a bound on silence; see [`Receiver::receive_within`].
-    ///
-    /// # Errors
-    /// As [`Receiver::receive_within`].
-    pub async fn receive_within(&mut self, idle: Duration) -> Result<Option<Bytes>, PeerError> {
-        self.receiver.receive_within(idle).await
-    }
-
-    /// Ends the sending direction; see [`Sender::finish`].
-    ///
-    /// # Errors
-    /// As [`Sender::finish`].
-    pub async fn finish(&mut self) -> Result<(), PeerError> {
-        self.sender.finish().await
     }
 
     /// Bytes sent, including the heads of frames.
     #[must_use]
     pub fn bytes_sent(&self) -> u64 {
-        self.sender.bytes()
+        self.bytes_sent
     }
 
     /// Bytes received in complete frames, including their heads.
     #[must_use]
     pub fn bytes_received(&self) -> u64 {
-        self.receiver.bytes()
-    }
-
-    /// Splits the stream into its two directions, which work independently.
-    #[must_use]
-    pub fn split(self) -> (Sender, Receiver) {
-        (self.sender, self.receiver)
-    }
-}
-
-/// The sending direction of a [`Stream`].
-pub struct Sender {
-    writer: Box<dyn AsyncWrite + Send + Unpin>,
-    /// Bytes that precede the next frame; empty except for a preamble. Reused between frames.
-    scratch: Vec<u8>,
-    /// Set while a frame is partly written. If it stays set, the stream cannot be used any more.
-    broken: bool,
-    bytes: u64,
-    counter: Counter,
-}
-
-impl Sender {
-    fn new(writer: impl AsyncWrite + Send + Unpin + 'static, counters: &Counters) -> Self {
-        let (writer, counter) = (Box::new(writer), counters.sent.clone());
-        Self { writer, scratch: Vec::new(), broken: false, bytes: 0, counter }
+        self.bytes_received
     }
 
     /// Sends one frame. Returns when the stream has buffered it; the peer may not have received it
@@ -179,27 +140,24 @@ impl Sender {
     /// `Unreachable` when the stream broke; `Malformed`, with nothing sent, when the frame is
     /// longer than [`FRAME_BYTES_MAX`].
     pub async fn send(&mut self, frame: &[u8]) -> Result<(), PeerError> {
-        self.put(frame).await.map_err(PeerError::from)
+        self.put(frame, None).await.map_err(PeerError::from)
     }
 
-    /// Like [`Sender::send`], but gives up when the stream takes no byte for `idle`, or, after the
+    /// Like [`Stream::send`], but gives up when the stream takes no byte for `idle`, or, after the
     /// first `idle`, fewer than 1,000 bytes a second. The length of the frame sets no limit.
     ///
     /// # Errors
-    /// As [`Sender::send`], and `Unreachable` when it gave up.
+    /// As [`Stream::send`], and `Unreachable` when it gave up.
     pub async fn send_within(&mut self, frame: &[u8], idle: Duration) -> Result<(), PeerError> {
-        self.put_paced(frame, Some(StreamPace::new(idle))).await.map_err(PeerError::from)
+        self.put(frame, Some(idle)).await.map_err(PeerError::from)
     }
 
-    pub(super) async fn put(&mut self, frame: &[u8]) -> Result<(), FrameError> {
-        self.put_paced(frame, None).await
-    }
-
-    async fn put_paced(
+    pub(super) async fn put(
         &mut self,
         frame: &[u8],
-        mut pace: Option<StreamPace>,
+        idle: Option<Duration>,
     ) -> Result<(), FrameError> {
+        let mut pace = idle.map(StreamPace::new);
         if frame.len() > FRAME_BYTES_MAX {
             let bytes = frame.len();
             return Err(FrameError::Oversized { bytes, bytes_max: FRAME_BYTES_MAX });
@@ -227,8 +185,8 @@ impl Sender {
         self.scratch.clear();
         self.broken = false;
         let sent = u64::try_from(sent).unwrap_or(u64::MAX);
-        self.bytes += sent;
-        self.counter.inc_by(sent);
+        self.bytes_sent += sent;
+        self.counters.sent.inc_by(sent);
         Ok(())
     }
 
@@ -244,70 +202,6 @@ impl Sender {
         self.writer.shutdown().await.map_err(|e| FrameError::Lost(e).into())
     }
 
-    /// Bytes sent, including the heads of frames.
-    #[must_use]
-    pub fn bytes(&self) -> u64 {
-        self.bytes
-    }
-}
-
-/// The receiving direction of a [`Stream`].
-pub struct Receiver {
-    reader: Box<dyn AsyncRead + Send + Unpin>,
-    bytes_max: usize,
-    room: PeerRoom,
-    /// The received part of a head, shorter than [`HEAD_BYTES`]; empty once `frame` is set.
-    head: Vec<u8>,
-    /// The frame under way, once its head has come.
-    frame: Option<BegunFrame>,
-    bytes: u64,
-    counters: Counters,
-}
-
-/// A frame of which the head has come.
-struct BegunFrame {
-    sent_bytes: usize,
-    /// At least `sent_bytes`, and at most the receiver's `bytes_max`.
-    plain_bytes: usize,
-    /// What has come so far, at most `sent_bytes`.
-    sent: Vec<u8>,
-    room: Option<RoomPermit>,
-}
-
-/// A large frame, which gives its room back when it is dropped.
-struct HousedFrame {
-    plain: Vec<u8>,
-    _room: RoomPermit,
-}
-
-impl AsRef<[u8]> for HousedFrame {
-    fn as_ref(&self) -> &[u8] {
-        &self.plain
-    }
-}
-
-impl Receiver {
-    pub(super) fn new(
-        reader: impl AsyncRead + Send + Unpin + 'static,
-        counters: &Counters,
-    ) -> Self {
-        Self {
-            reader: Box::new(reader),
-            bytes_max: FRAME_BYTES_MAX,
-            room: PeerRoom::default(),
-            head: Vec::with_capacity(HEAD_BYTES),
-            frame: None,
-            bytes: 0,
-            counters: counters.clone(),
-        }
-    }
-
-    /// Lowers the limit for each frame.
-    pub(super) fn with_limit(mut self, bytes_max: usize) -> Self {
-        self.bytes_max = bytes_max;
-        self
-    }
-
     /// The next frame, `None` after a clean end. Waits without limit for one to begin. Cancel-safe:
     /// a dropped call loses no bytes, so it can be a branch of `select!`. The frame counts against
     /// the memory for frames until it is dropped.
@@ -320,12 +214,12 @@ impl Receiver {
         self.counted(received)
     }
 
-    /// Like [`Receiver::receive`], but gives up when no byte arrives for `idle`, or when a frame
+    /// Like [`Stream::receive`], but gives up when no byte arrives for `idle`, or when a frame
     /// that has begun brings, after another `idle`, fewer than 1,000 bytes a second. Each call
     /// starts both limits again.
     ///
     /// # Errors
-    /// As [`Receiver::receive`], and `Unreachable` when it gave up; then it can be called again.
+    /// As [`Stream::receive`], and `Unreachable` when it gave up; then it can be called again.
     pub async fn receive_within(&mut self, idle: Duration) -> Result<Option<Bytes>, PeerError> {
         let received = self.next(Some(idle)).await;
         self.counted(received)
@@ -428,17 +322,138 @@ impl Receiver {
 
     fn count(&mut self, bytes: usize) {
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
-        self.bytes += bytes;
+        self.bytes_received += bytes;
         self.counters.received.inc_by(bytes);
     }
+}
 
-    /// Bytes received in complete frames, including their heads.
-    #[must_use]
-    pub fn bytes(&self) -> u64 {
-        self.bytes
+/// A frame of which the head has come.
+struct BegunFrame {
+    sent_bytes: usize,
+    /// At least `sent_bytes`, and at most the receiver's `bytes_max`.
+    plain_bytes: usize,
+    /// What has come so far, at most `sent_bytes`.
+    sent: Vec<u8>,
+    room: Option<RoomPermit>,
+}
+
+/// A large frame, which gives its room back when it is dropped.
+struct HousedFrame {
+    plain: Vec<u8>,
+    _room: RoomPermit,
+}
+
+impl AsRef<[u8]> for HousedFrame {
+    fn as_ref(&self) -> &[u8] {
+        &self.plain
+    }
+}
+
+/// The least speed of a frame, in bytes per second, beyond the bound on silence. A thin link gets
+/// through; a peer that dribbles to hold a stream does not.
+const BYTES_PER_SECOND_MIN: u32 = 1000;
+
+/// The bounds of one frame: on silence, and on the speed in all.
+struct StreamPace {
+    idle: Duration,
+    /// Fires when too few bytes have moved in all. Each byte moves it by its share of a second.
+    too_slow: Pin<Box<Sleep>>,
+}
+
+impl StreamPace {
+    /// The bounds of a frame that begins now. Takes `idle` for the longest silence.
+    fn new(idle: Duration) -> Self {
+        Self { idle, too_slow: Box::pin(sleep(idle)) }
+    }
+
+    /// Waits for one read or write, which says how many bytes it moved. Cancel-safe if that is.
+    async fn keep(
+        &mut self,
+        moving: impl Future<Output = std::io::Result<usize>>,
+        silent: impl FnOnce(Duration) -> FrameError,
+    ) -> Result<usize, FrameError> {
+        let moved = tokio::select! {
+            biased;
+            moved = timeout(self.idle, moving) => moved.map_err(|_| silent(self.idle))??,
+            () = &mut self.too_slow => return Err(FrameError::Slow),
+        };
+        let share = Duration::from_secs(1) / BYTES_PER_SECOND_MIN;
+        let earned = share.saturating_mul(u32::try_from(moved).unwrap_or(u32::MAX));
+        let deadline = self.too_slow.deadline() + earned;
+        self.too_slow.as_mut().reset(deadline);
+        Ok(moved)
+    }
+}
+
+/// Writes all of `bytes`, at a pace if one is given.
+async fn write(
+    writer: &mut (impl AsyncWrite + Unpin),
+    bytes: &[u8],
+    pace: &mut Option<StreamPace>,
+) -> Result<(), FrameError> {
+    let Some(pace) = pace else { return Ok(writer.write_all(bytes).await?) };
+    let mut rest = bytes;
+    while !rest.is_empty() {
+        let taken = pace.keep(writer.write(rest), FrameError::Stuck).await?;
+        if taken == 0 {
+            return Err(std::io::Error::from(std::io::ErrorKind::WriteZero).into());
+        }
+        rest = rest.get(taken..).unwrap_or_default();
+    }
+    Ok(())
+}
+
+/// One read, bounded by `idle`. Cancel-safe because tokio's `read_buf` is.
+async fn read(
+    reading: impl Future<Output = std::io::Result<usize>>,
+    idle: Option<Duration>,
+) -> Result<usize, FrameError> {
+    let Some(idle) = idle else { return Ok(reading.await?) };
+    match timeout(idle, reading).await {
+        Ok(bytes) => Ok(bytes?),
+        Err(_) => Err(FrameError::Silent(idle)),
+    }
+}
+
+/// Why a frame was not sent or received. Only after `Silent` and `Crowded` can the stream still be
+/// used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FrameError {
+    #[error("the stream broke: {0}")]
+    Lost(#[from] std::io::Error),
+    #[error("the stream ended inside a frame")]
+    Truncated,
+    #[error("the frame is damaged: {0}")]
+    Damaged(String),
+    #[error("the frame has {bytes} bytes; at most {bytes_max} are allowed")]
+    Oversized { bytes: usize, bytes_max: usize },
+    #[error("the peer was silent for {0:?}")]
+    Silent(Duration),
+    #[error("frames from peers left no memory for this one within {0:?}")]
+    Crowded(Duration),
+    #[error("the peer took no byte for {0:?}")]
+    Stuck(Duration),
+    #[error("fewer than 1,000 bytes a second came through")]
+    Slow,
+    #[error("an earlier frame was sent only in part")]
+    Broken,
+}
+
+impl From<FrameError> for PeerError {
+    fn from(error: FrameError) -> Self {
+        match error {
+            FrameError::Truncated | FrameError::Damaged(_) | FrameError::Oversized { .. } => {
+                Self::Malformed(error.to_string())
+            }
+            FrameError::Lost(_)
+            | FrameError::Silent(_)
+            | FrameError::Crowded(_)
+            | FrameError::Stuck(_)
+            | FrameError::Slow
+            | FrameError::Broken => Self::Unreachable(error.to_string()),
+        }
     }
 }
 
 #[cfg(test)]
-#[path = "framing_tests.rs"]
 mod tests;

@@ -1,0 +1,120 @@
+//! The backups that a node makes by itself.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Notify, mpsc};
+use tokio_util::sync::CancellationToken;
+
+use crate::clock::Clock;
+use crate::config::Config;
+use crate::http::LeaveRequest;
+use crate::model::Timestamp;
+use crate::replication::{LeaveError, SyncRequest, leave};
+use crate::store::Store;
+use crate::store::backup::{self, BackupError};
+
+/// The shortest and the longest pause after a backup that failed.
+const BACKUP_RETRY_MIN: Duration = Duration::from_secs(10);
+const BACKUP_RETRY_MAX: Duration = Duration::from_secs(3600);
+
+/// Makes a backup each `backup.every`, and deletes the oldest ones. Runs until `stop`; does nothing
+/// where the configuration asks for none.
+pub(super) async fn back_up(
+    config: Arc<Config>,
+    store: Store,
+    clock: Clock,
+    stop: CancellationToken,
+) {
+    let settings = &config.backup;
+    let (Some(dir), Some(every)) = (settings.dir.as_deref(), settings.every) else {
+        return stop.cancelled().await;
+    };
+    let work = async {
+        let mut wait = until_due(dir, every, &clock);
+        loop {
+            tokio::time::sleep(wait).await;
+            wait = match make_backup(&store, dir, settings.keep, &clock).await {
+                Ok(()) => every,
+                Err(error) => {
+                    let again = (every / 10).clamp(BACKUP_RETRY_MIN, BACKUP_RETRY_MAX);
+                    tracing::warn!("no backup was made: {error}; trying again in {again:?}");
+                    again
+                }
+            };
+        }
+    };
+    stop.run_until_cancelled(work).await;
+}
+
+/// How long until the next one is due; a clock that was set back does not put it off for longer.
+fn until_due(dir: &Path, every: Duration, clock: &Clock) -> Duration {
+    let latest = backup::list(dir).into_iter().find(|(_, backup)| backup.scheduled);
+    let due = latest.map(|(_, backup)| backup.made_at.plus(every));
+    due.map_or(Duration::ZERO, |due| due.since(clock.now())).min(every)
+}
+
+async fn make_backup(
+    store: &Store,
+    dir: &Path,
+    keep: usize,
+    clock: &Clock,
+) -> Result<(), BackupError> {
+    let name = backup::name_at(clock);
+    let made = store.back_up(dir.join(&name), true).await?;
+    tracing::info!(path = name, keys = made.keys, bytes = made.bytes(), "made a backup");
+    let dir = dir.to_owned();
+    store.blocking(move |_| backup::delete_old(&dir, keep)).await
+}
+
+/// How often to look for revocations that are over.
+const FORGET_EVERY: Duration = Duration::from_secs(3600);
+
+/// Periodically drops revocations whose tokens have expired.
+pub(super) async fn forget_revocations(config: Arc<Config>, store: Store, stop: CancellationToken) {
+    let (life, drift) = (config.auth.token_lifetime_max, config.sync.clock_drift_max);
+    let mut before = Timestamp::ZERO;
+    while stop.run_until_cancelled(tokio::time::sleep(FORGET_EVERY)).await.is_some() {
+        // by the clock of two looks, so that one which jumps ahead for a moment drops nothing
+        let forget = store.change_system(move |set, now| {
+            set.revocations.forget(now.min(before), life, drift);
+            now
+        });
+        match forget.await {
+            Ok(now) => before = now,
+            Err(error) => {
+                tracing::warn!(%error, "cannot forget old revocations; trying again in an hour");
+            }
+        }
+    }
+}
+
+/// Serves requests to leave, one at a time, until `stop`; `left` hears that this node has left.
+pub(super) async fn serve_leave(
+    store: Store,
+    sync: mpsc::Sender<SyncRequest>,
+    clock: Clock,
+    mut requests: mpsc::Receiver<LeaveRequest>,
+    left: Arc<Notify>,
+    stop: CancellationToken,
+) {
+    while let Some(Some(request)) = stop.run_until_cancelled(requests.recv()).await {
+        let leaving = leave(&store, &sync, &clock, request.force);
+        let Some(done) = stop.run_until_cancelled(leaving).await else {
+            return;
+        };
+        let has_left = done.is_ok();
+        // the client may have disconnected
+        let _ = request.answer.send(match done {
+            Ok(()) => Ok(Ok(())),
+            Err(LeaveError::NotReplicated(why)) => Ok(Err(why)),
+            Err(LeaveError::Write(error)) => Err(error),
+        });
+        if has_left {
+            tracing::info!("this node has left the cluster");
+            left.notify_one();
+        }
+    }
+    stop.cancelled().await;
+}
