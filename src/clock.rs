@@ -1,7 +1,7 @@
-//! The only reader of wall time, monotonic time and entropy.
+//! The single source of wall time, monotonic time and entropy.
 //!
-//! All other code takes a [`Clock`], or values from one, so that the simulator can substitute
-//! virtual time, a skewed wall clock and seeded entropy. Must not know what the values are for.
+//! All other code goes through a [`Clock`], so the simulator can substitute virtual time, a skewed
+//! wall clock and seeded entropy.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,21 +14,21 @@ use uuid::Uuid;
 
 use crate::model::Timestamp;
 
-/// The start of 2026. This program is younger, so a clock that shows an earlier time is wrong.
+/// The start of 2026. This predates kvs, so a clock that reads earlier must be wrong.
 pub const EARLIEST: Timestamp = Timestamp::saturating(1_767_225_600_000_000);
 
 /// A source of wall time and entropy.
 pub trait Source: Send + Sync {
-    /// Wall time. It may step forward or back between two calls.
+    /// Returns wall time, which may jump in either direction.
     fn now(&self) -> Timestamp;
-    /// Fills `bytes` with entropy fit for keys and nonces.
+    /// Fills `bytes` with cryptographically secure random data.
     fn fill(&self, bytes: &mut [u8]);
-    /// Fills `bytes` for an id: like nothing that was given before, and no secret.
+    /// Fills `bytes` with a unique value. Not for secrets.
     fn fill_id(&self, bytes: &mut [u8]) {
         self.fill(bytes);
     }
-    /// Monotonic time, which no setting of the wall clock moves.
-    #[expect(clippy::disallowed_methods, reason = "this is the one reader of monotonic time")]
+    /// Returns monotonic time, which is unaffected by changes to the wall clock.
+    #[expect(clippy::disallowed_methods, reason = "the only place that reads monotonic time")]
     fn instant(&self) -> Instant {
         Instant::now()
     }
@@ -47,7 +47,7 @@ impl fmt::Debug for Clock {
 struct System;
 
 impl Source for System {
-    #[expect(clippy::disallowed_methods, reason = "this is the one reader of wall time")]
+    #[expect(clippy::disallowed_methods, reason = "the only place that reads wall time")]
     fn now(&self) -> Timestamp {
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Timestamp::ZERO.plus(since_epoch)
@@ -55,43 +55,41 @@ impl Source for System {
 
     #[expect(clippy::expect_used, reason = "a machine without entropy cannot run TLS either")]
     fn fill(&self, bytes: &mut [u8]) {
-        rand::rngs::SysRng.try_fill_bytes(bytes).expect("entropy of the operating system");
+        rand::rngs::SysRng.try_fill_bytes(bytes).expect("the system provides entropy");
     }
 
-    /// From a generator of this thread, which takes a new seed from the system now and then: each
-    /// request gets an id, and asking the system takes longer than all else about it.
+    /// Uses the thread-local generator. Every request needs an id, and a system call is too slow.
     fn fill_id(&self, bytes: &mut [u8]) {
         rand::rng().fill_bytes(bytes);
     }
 }
 
 impl Clock {
-    /// The clock and entropy of this machine.
+    /// Returns the real system clock.
     #[must_use]
     pub fn system() -> Self {
         Self(Arc::new(System))
     }
 
-    /// A clock over another source, for the simulator and for tests.
+    /// Returns a clock backed by `source`, for the simulator and tests.
     #[must_use]
     pub fn from_source(source: Arc<dyn Source>) -> Self {
         Self(source)
     }
 
-    /// Wall time now, in microseconds since 1970. It may step.
+    /// Returns wall time, which may jump in either direction.
     #[must_use]
     pub fn now(&self) -> Timestamp {
         self.0.now()
     }
 
-    /// Monotonic time now. It follows tokio's clock, so it is virtual where a runtime has paused
-    /// that.
+    /// Returns monotonic time. This is tokio's clock, so it is virtual in a paused runtime.
     #[must_use]
     pub fn instant(&self) -> Instant {
         self.0.instant()
     }
 
-    /// `N` random bytes, fit for keys and nonces.
+    /// Returns `N` cryptographically secure random bytes.
     #[must_use]
     pub fn random<const N: usize>(&self) -> [u8; N] {
         let mut bytes = [0; N];
@@ -99,21 +97,21 @@ impl Clock {
         bytes
     }
 
-    /// A new actor. Both clocks go into it, because a virtual machine that is resumed from a
-    /// snapshot resumes its random state, too.
+    /// Returns a new actor id. Both clocks are mixed in because a virtual machine resumed from a
+    /// snapshot also resumes its random state.
     #[must_use]
     pub fn actor(&self, since: Instant) -> u64 {
         let nanos = u64::from((self.instant() - since).subsec_nanos());
         u64::from_le_bytes(self.random()) ^ self.now().micros() ^ (nanos << 32)
     }
 
-    /// An independent generator with a seed from the entropy. For choices that need no secrecy.
+    /// Returns a freshly seeded generator. Not for secrets.
     #[must_use]
     pub fn rng(&self) -> StdRng {
         StdRng::from_seed(self.random())
     }
 
-    /// A new UUID (version 7, RFC 9562: the time in its first 48 bits, 74 random ones).
+    /// Returns a new version 7 UUID (RFC 9562).
     #[must_use]
     pub fn uuid(&self) -> Uuid {
         let (millis, mut random) = (self.now().micros() / 1000, [0; 10]);
@@ -122,15 +120,14 @@ impl Clock {
     }
 }
 
-/// A source for tests: the wall clock moves only by [`Self::set`] and [`Self::pass`], and a seed
-/// gives the entropy.
+/// A test source with seeded entropy and a wall clock that moves only when told to.
 #[cfg(test)]
 #[derive(Debug)]
 pub struct Fixed {
     now: std::sync::atomic::AtomicU64,
-    /// How many microseconds have passed by [`Self::pass`].
+    /// Microseconds added by [`Self::pass`].
     passed: std::sync::atomic::AtomicU64,
-    /// Where monotonic time stands but for [`Self::pass`].
+    /// The instant at which monotonic time is frozen, if it is.
     stands: Option<Instant>,
     rng: std::sync::Mutex<StdRng>,
 }
@@ -138,14 +135,14 @@ pub struct Fixed {
 #[cfg(test)]
 impl Fixed {
     #[must_use]
-    /// A source at `now` microseconds since 1970.
+    /// Starts the wall clock at `now` microseconds since 1970.
     pub fn new(now: u64, seed: u64) -> Arc<Self> {
         Arc::new(Self::with(now, seed, None))
     }
 
-    /// As [`Self::new`], and monotonic time stands still, too.
+    /// Like [`Self::new`], but also freezes monotonic time.
     #[must_use]
-    #[expect(clippy::disallowed_methods, reason = "this is the one reader of monotonic time")]
+    #[expect(clippy::disallowed_methods, reason = "the only place that reads monotonic time")]
     pub fn still(now: u64, seed: u64) -> Arc<Self> {
         Arc::new(Self::with(now, seed, Some(Instant::now())))
     }
@@ -155,12 +152,12 @@ impl Fixed {
         Self { now: now.into(), passed: 0.into(), stands, rng }
     }
 
-    /// Sets the wall clock to `now` microseconds since 1970; no time passes.
+    /// Sets the wall clock to `now` microseconds since 1970 without affecting monotonic time.
     pub fn set(&self, now: u64) {
         self.now.store(now, std::sync::atomic::Ordering::SeqCst);
     }
 
-    /// Lets time pass: both clocks go on.
+    /// Advances both clocks.
     pub fn pass(&self, span: std::time::Duration) {
         let micros = u64::try_from(span.as_micros()).expect("a short span");
         self.now.fetch_add(micros, std::sync::atomic::Ordering::SeqCst);
@@ -176,7 +173,7 @@ impl Source for Fixed {
     fn fill(&self, bytes: &mut [u8]) {
         self.rng.lock().expect("not poisoned").fill_bytes(bytes);
     }
-    #[expect(clippy::disallowed_methods, reason = "this is the one reader of monotonic time")]
+    #[expect(clippy::disallowed_methods, reason = "the only place that reads monotonic time")]
     fn instant(&self) -> Instant {
         let passed = self.passed.load(std::sync::atomic::Ordering::SeqCst);
         self.stands.unwrap_or_else(Instant::now) + std::time::Duration::from_micros(passed)

@@ -1,7 +1,6 @@
-//! Reads certificates and private keys from files for TLS.
+//! Loads certificates and private keys (PKCS#8, PKCS#1 or SEC1) from PEM files.
 //!
-//! Promises that an error names the file, says what it holds instead, and what helps. Takes keys in
-//! PKCS#8, PKCS#1 and SEC1.
+//! Every error names the file, explains what is wrong with it and suggests a fix.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -18,22 +17,22 @@ use crate::clock::Clock;
 use crate::model::Timestamp;
 use crate::model::member::RENEW_BEFORE;
 
-/// The cryptography of all TLS.
+/// The crypto provider used for all TLS connections.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// The file of a certificate, which intermediate ones may follow, and that of its private key.
+/// Paths to a certificate chain and its private key.
 #[derive(Clone, Copy)]
 pub(crate) struct CertifiedFiles<'a> {
     pub(crate) cert: &'a Path,
     pub(crate) key: &'a Path,
-    /// The name for which `kvs cert node` makes both.
+    /// The node name, used in error messages.
     pub(crate) name: &'a str,
 }
 
 impl CertifiedFiles<'_> {
-    /// The certificate, then those that prove it; at least one.
+    /// Reads the chain, leaf first. The result is never empty.
     pub(crate) fn chain(&self) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
         read_certificates(self.cert, &self.make_node())
     }
@@ -43,11 +42,11 @@ impl CertifiedFiles<'_> {
         let bytes = read_file(self.key, &make_node)?;
         PrivateKeyDer::from_pem_slice(&bytes).map_err(|_| {
             let instead = instead_of_key(&bytes);
-            unusable(self.key, format!("holds no usable private key: {instead} {make_node}"))
+            unusable(self.key, format!("contains no usable private key: {instead} {make_node}"))
         })
     }
 
-    /// Checks that the key is that of the first certificate, and returns both for TLS.
+    /// Checks that the key matches the leaf certificate and pairs them for rustls.
     pub(crate) fn certified(
         &self,
         chain: &[CertificateDer<'static>],
@@ -58,8 +57,8 @@ impl CertifiedFiles<'_> {
             unusable(
                 self.key,
                 format!(
-                    "holds a key that TLS does not take ({e}); use ECDSA on P-256 or P-384, \
-                     Ed25519, or RSA of 2048 to 8192 bits, or {make_node}"
+                    "contains an unsupported key ({e}); use ECDSA on P-256 or P-384, Ed25519, or \
+                     RSA of 2048 to 8192 bits, or {make_node}"
                 ),
             )
         })?;
@@ -71,19 +70,19 @@ impl CertifiedFiles<'_> {
         let cert = self.cert.display();
         let others = chain.get(1..).unwrap_or_default();
         if others.iter().any(|other| pair(std::slice::from_ref(other)).keys_match().is_ok()) {
-            let problem = "holds the node's certificate after others; put it first, then those \
-                           that prove it";
+            let problem = "has its certificates in the wrong order; put the node's first, then \
+                           the intermediates";
             return Err(unusable(self.cert, problem));
         }
         let problem = format!(
-            "is not the key of the certificate in {cert}; use the two files that one `kvs cert \
-             node {}` made",
+            "does not match the certificate in {cert}; use both files from the same run of `kvs \
+             cert node {}`",
             self.name,
         );
         Err(unusable(self.key, problem))
     }
 
-    /// From when and until when `own`, the first certificate of the chain, is valid.
+    /// Returns the validity period of the leaf certificate `own`.
     pub(crate) fn validity(&self, own: &[u8]) -> Result<(Timestamp, Timestamp), CertificateError> {
         validity(own).map_err(|e| unusable(self.cert, e.to_string()))
     }
@@ -104,7 +103,7 @@ impl CertifiedFiles<'_> {
     }
 
     pub(crate) fn make_node(&self) -> String {
-        format!("make one with `kvs cert node {}`", self.name)
+        format!("create one with `kvs cert node {}`", self.name)
     }
 
     pub(crate) fn warn_if_readable(&self) {
@@ -114,15 +113,15 @@ impl CertifiedFiles<'_> {
     }
 }
 
-/// The mode of a file or directory that others than its owner can get at. Where root owns it, its
-/// group may read: so containers get their secrets.
+/// Returns the mode of `path` if anyone but its owner has access. Root-owned files may be
+/// group-readable, because that is how containers receive secrets.
 pub(crate) fn open_to_others(path: &Path) -> Option<u32> {
     let found = std::fs::metadata(path).ok()?;
     let closed_to = if found.uid() == 0 { 0o037 } else { 0o077 };
     Some(found.mode() & 0o777).filter(|mode| mode & closed_to != 0)
 }
 
-/// What to say where others than its owner can read a private key.
+/// Returns a warning if other users can read the private key.
 pub(crate) fn readable_by_others(key: &Path) -> Option<String> {
     open_to_others(key)?;
     let key = key.display();
@@ -140,32 +139,32 @@ fn read_file(path: &Path, if_missing: &str) -> Result<Vec<u8>, CertificateError>
     })
 }
 
-/// Reads all certificates in a file, at least one. `advice` says how to get such a file.
+/// Reads all certificates in a file, failing if there are none. `advice` is appended to errors.
 pub(crate) fn read_certificates(
     path: &Path,
     advice: &str,
 ) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
     let text = read_file(path, advice)?;
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
-    let found = found.map_err(|e| unusable(path, format!("is damaged PEM ({e}); {advice}")))?;
+    let found = found.map_err(|e| unusable(path, format!("is not valid PEM ({e}); {advice}")))?;
     if found.is_empty() {
         let instead = instead_of_certificate(&text);
-        return Err(unusable(path, format!("holds no certificate in PEM: {instead} {advice}")));
+        return Err(unusable(path, format!("contains no PEM certificate: {instead} {advice}")));
     }
     Ok(found)
 }
 
-/// What is wrong, or soon will be, with the files of a node.
+/// Problems found in a node's certificate files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FileFindings {
-    /// What keeps others from accepting this node.
+    /// Problems that would make clients or peers reject this node.
     pub faults: Vec<String>,
-    /// What should be changed, but keeps nothing from working today.
+    /// Problems that do not break anything yet.
     pub warnings: Vec<String>,
 }
 
 impl FileFindings {
-    /// The value; an error becomes a fault.
+    /// Returns the value, or records the error as a fault.
     pub(crate) fn take<T>(&mut self, result: Result<T, CertificateError>) -> Option<T> {
         if let Err(CertificateError(fault)) = &result
             && !self.faults.contains(fault)
@@ -175,44 +174,43 @@ impl FileFindings {
         result.ok()
     }
 
-    /// Warns of a certificate (DER) that ends soon. One that has ended is a fault of another check.
+    /// Warns if the certificate expires soon. Expired certificates are reported elsewhere.
     pub(crate) fn check_end(&mut self, file: &Path, der: &[u8], advice: &str, clock: &Clock) {
         let Ok((_, end)) = validity(der) else { return };
         if end > clock.now() && end.since(clock.now()) < RENEW_BEFORE {
             let (file, end) = (file.display(), end.rfc3339());
-            self.warnings.push(format!("{file}: expires at {end}; {advice} before that"));
+            self.warnings.push(format!("{file}: expires at {end}; {advice} before then"));
         }
     }
 
-    /// Warns of a private key that others can read.
+    /// Warns if other users can read the private key.
     pub(crate) fn check_mode(&mut self, key: &Path) {
         self.warnings.extend(readable_by_others(key));
     }
 }
 
-/// What to do about a file that cannot be read. `missing` is the advice for a file that does not
-/// exist: to make one would be wrong advice for a file that is there.
+/// Suggests a fix for a read error. `missing` applies only if the file does not exist.
 fn advice(error: &io::Error, missing: &str) -> String {
     match error.kind() {
         io::ErrorKind::NotFound => missing.to_owned(),
         io::ErrorKind::PermissionDenied => {
-            "it may be there: let the user that runs this node read it and enter its directory \
-             (`ls -l`, `chown`)"
+            "give the user running this node access to the file and its directory (`ls -l`, \
+             `chown`)"
                 .to_owned()
         }
-        _ => "name a file that can be read".to_owned(),
+        _ => "check that the path is a readable file".to_owned(),
     }
 }
 
-/// Says what `bytes` hold, where they lack the private key that was expected.
+/// Describes what a file contains instead of the expected private key.
 pub(super) fn instead_of_key(bytes: &[u8]) -> &'static str {
     let text = String::from_utf8_lossy(bytes);
     let begins = |label: &str| text.contains(&format!("-----BEGIN {label}"));
     if begins("ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED") {
-        "the key is encrypted with a passphrase, which a node cannot ask for; decrypt it with \
+        "the key is encrypted with a passphrase, which kvs cannot prompt for; decrypt it with \
          `openssl pkey -in ENCRYPTED -out KEY` and `chmod 600 KEY`, or"
     } else if begins("CERTIFICATE REQUEST") {
-        "it is a request for a certificate;"
+        "it is a certificate signing request;"
     } else if begins("CERTIFICATE") {
         "it is a certificate;"
     } else if begins("PUBLIC KEY") {
@@ -222,11 +220,11 @@ pub(super) fn instead_of_key(bytes: &[u8]) -> &'static str {
     }
 }
 
-/// Says what `bytes` hold, where they lack the certificate that was expected.
+/// Describes what a file contains instead of the expected certificate.
 fn instead_of_certificate(bytes: &[u8]) -> &'static str {
     let text = String::from_utf8_lossy(bytes);
     if text.contains("-----BEGIN CERTIFICATE REQUEST") {
-        "it is a request for a certificate;"
+        "it is a certificate signing request;"
     } else if text.contains("PRIVATE KEY-----") {
         "it is a private key;"
     } else {
@@ -238,7 +236,7 @@ fn other(bytes: &[u8]) -> &'static str {
     if bytes.trim_ascii().is_empty() {
         "the file is empty;"
     } else if bytes.first() == Some(&0x30) && std::str::from_utf8(bytes).is_err() {
-        "it is DER, the binary form; convert it to PEM with `openssl`, or"
+        "it is in binary DER format; convert it to PEM with `openssl`, or"
     } else if bytes.windows(10).any(|part| part == b"gossip_key") {
         "it is a cluster's secret file;"
     } else {
@@ -256,7 +254,7 @@ mod tests {
             (&b"-----BEGIN ENCRYPTED PRIVATE KEY-----\nx"[..], "openssl pkey"),
             (b"-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\n", "encrypted"),
             (b"-----BEGIN CERTIFICATE-----", "it is a certificate"),
-            (b"-----BEGIN CERTIFICATE REQUEST-----", "a request"),
+            (b"-----BEGIN CERTIFICATE REQUEST-----", "signing request"),
             (b"-----BEGIN PUBLIC KEY-----", "a public key"),
             (b" \n", "is empty"),
             (b"\x30\x82\xff", "DER"),
@@ -270,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_may_be_there_is_not_to_be_made_anew() {
+    fn only_a_missing_file_should_be_created() {
         let advice = |kind: io::ErrorKind| advice(&kind.into(), "make one");
         assert_eq!(advice(io::ErrorKind::NotFound), "make one");
         for kind in [io::ErrorKind::PermissionDenied, io::ErrorKind::IsADirectory] {

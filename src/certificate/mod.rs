@@ -1,9 +1,8 @@
-//! Certificates: makes a cluster's authority and its nodes' certificates, and describes them.
+//! Creates and inspects the cluster's CA and node certificates.
 //!
-//! Promises PEM that both doors accept: ECDSA P-256, the node's name in the subject alternative
-//! names, valid from an hour ago. The command line writes the files; `files` reads them for the
-//! doors, and [`renewal`] reads them again when they change. Must not know what a door does with
-//! them. Private keys take their entropy from ring, not from [`Clock`].
+//! Certificates use ECDSA P-256, list the node name as a subject alternative name, and work for
+//! both HTTPS and peer connections. `files` loads them and [`renewal`] reloads them when they
+//! change. Private keys get their entropy from ring rather than from [`Clock`].
 
 pub(crate) mod files;
 pub mod renewal;
@@ -26,14 +25,13 @@ use crate::clock::Clock;
 use crate::model::{Member, Timestamp};
 
 const DAY: Duration = Duration::from_secs(86_400);
-/// Validity of an authority: ten years.
+/// Ten years.
 const CA_VALIDITY: Duration = DAY.saturating_mul(3652);
-/// Validity of a node's certificate: two years.
+/// Two years.
 const NODE_VALIDITY: Duration = DAY.saturating_mul(731);
-/// Certificates are valid from this long before they are made, so that nodes whose clocks lag
-/// accept them.
+/// Certificates are backdated so that nodes with slow clocks accept them.
 const BACKDATED: Duration = Duration::from_secs(3600);
-/// A host name, in bytes (the bound of DNS).
+/// The DNS limit on the length of a host name.
 const HOST_BYTES_MAX: usize = 253;
 /// Hosts per certificate.
 const HOSTS_MAX: usize = 64;
@@ -53,18 +51,18 @@ impl CertificateError {
     }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "the form that map_err takes")]
+#[expect(clippy::needless_pass_by_value, reason = "passed to map_err")]
 fn failed(error: rcgen::Error) -> CertificateError {
     CertificateError(format!("cannot create the certificate: {error}"))
 }
 
-/// Makes a cluster's certificate authority. Returns its certificate and private key, both PEM.
+/// Creates a certificate authority and returns its certificate and private key as PEM.
 ///
 /// # Errors
-/// Only when the machine provides no entropy.
+/// Fails if the system's random number generator fails.
 pub fn make_ca(clock: &Clock) -> Result<(String, String), CertificateError> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
-    // a random name, so that one file can hold several authorities
+    // A random name lets several CAs share one file.
     let mark = u32::from_be_bytes(clock.random());
     let mut params = params(clock, &format!("kvs CA {mark:08x}"), clock.now().plus(CA_VALIDITY));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -73,15 +71,13 @@ pub fn make_ca(clock: &Clock) -> Result<(String, String), CertificateError> {
     Ok((certificate.pem(), key.serialize_pem()))
 }
 
-/// Makes a node's certificate, signed by the authority. Returns the certificate and its private
-/// key, both PEM.
+/// Creates a node certificate signed by the CA and returns it with its private key as PEM.
 ///
-/// The subject alternative names are `name` and each of `hosts` (a DNS name or an IP address), once
-/// each. The certificate does not outlive the authority.
+/// The subject alternative names are `name` and `hosts` (DNS names or IP addresses), without
+/// duplicates. The certificate expires no later than the CA.
 ///
 /// # Errors
-/// When a name is unfit for a certificate, the authority's PEM is unusable or expired, or the key
-/// belongs to another authority.
+/// Fails if a name is invalid, the CA is malformed or expired, or the key belongs to another CA.
 pub fn make_node(
     clock: &Clock,
     ca_cert_pem: &str,
@@ -113,7 +109,7 @@ fn params(clock: &Clock, common_name: &str, valid_until: Timestamp) -> Certifica
     let valid_from = clock.now().since(Timestamp::ZERO.plus(BACKDATED));
     params.not_before = epoch + Duration::from_secs(valid_from.as_secs());
     params.not_after = epoch + Duration::from_secs(valid_until.micros() / 1_000_000);
-    // RFC 5280 wants a positive number; the set bit fixes its length
+    // RFC 5280 requires a positive serial. Setting the second bit keeps its length constant.
     let mut serial: [u8; 16] = clock.random();
     if let Some(first) = serial.first_mut() {
         *first = (*first & 0x7f) | 0x40;
@@ -122,7 +118,7 @@ fn params(clock: &Clock, common_name: &str, valid_until: Timestamp) -> Certifica
     params
 }
 
-/// The authority in `cert_pem` whose private key is `key_pem`, and when it expires.
+/// Finds the CA in `cert_pem` that matches `key_pem` and returns it with its expiry time.
 fn issuer(
     clock: &Clock,
     cert_pem: &str,
@@ -131,7 +127,7 @@ fn issuer(
     let what = "the CA's key";
     let key = KeyPair::from_pem(key_pem).map_err(|_| {
         let instead = files::instead_of_key(key_pem.as_bytes());
-        let problem = format!("is not a private key in PKCS #8 PEM: {instead} give `ca-key.pem`");
+        let problem = format!("is not a private key in PKCS #8 PEM: {instead} use `ca-key.pem`");
         CertificateError::unusable(what, problem)
     })?;
     let public = key.subject_public_key_info();
@@ -141,25 +137,24 @@ fn issuer(
             continue;
         }
         if !certificate.is_ca() {
-            let problem = "is the certificate of a node, not of an authority; give `ca.pem`";
+            let problem = "is a node certificate, not a CA; use `ca.pem`";
             return Err(CertificateError::unusable("the CA's certificate", problem));
         }
         let end = timestamp(certificate.validity().not_after.timestamp());
         if end <= clock.now() {
-            let problem = format!("expired at {}; make a new one (`kvs cert ca`)", end.rfc3339());
+            let problem = format!("expired at {}; create a new one (`kvs cert ca`)", end.rfc3339());
             return Err(CertificateError::unusable("the CA's certificate", problem));
         }
         let der = pem.contents.as_slice().into();
         return Ok((Issuer::from_ca_cert_der(&der, key).map_err(failed)?, end));
     }
-    let problem =
-        "belongs to no certificate in the CA's file; give the pair that `kvs cert ca` made";
+    let problem = "does not match any certificate in the CA file; use the pair from `kvs cert ca`";
     Err(CertificateError::unusable(what, problem))
 }
 
 fn subject_names(name: &str, hosts: &[String]) -> Result<Vec<SanType>, CertificateError> {
     if hosts.len() > HOSTS_MAX {
-        let problem = format!("{} hosts are given; use at most {HOSTS_MAX}", hosts.len());
+        let problem = format!("too many hosts ({}); use at most {HOSTS_MAX}", hosts.len());
         return Err(CertificateError::name(name, &problem));
     }
     let mut names = vec![dns_name(name)?];
@@ -172,10 +167,10 @@ fn subject_names(name: &str, hosts: &[String]) -> Result<Vec<SanType>, Certifica
     Ok(names)
 }
 
-/// Checks that `host` is a name or an IP address that a certificate can carry.
+/// Checks that `host` can be used in a certificate.
 ///
 /// # Errors
-/// [`CertificateError::Name`]
+/// Fails unless `host` is a valid DNS name or IP address.
 pub fn check_host(host: &str) -> Result<(), CertificateError> {
     host_name(host).map(drop)
 }
@@ -193,7 +188,6 @@ fn dns_name(name: &str) -> Result<SanType, CertificateError> {
     Ok(SanType::DnsName(text))
 }
 
-/// Checks that `name` can be a node's name and that TLS can verify it.
 fn check_node_name(name: &str) -> Result<(), CertificateError> {
     Member::check_name(name).map_err(|e| CertificateError::name(name, &e.to_string()))?;
     check_dns(name)
@@ -222,41 +216,41 @@ fn check_dns(name: &str) -> Result<(), CertificateError> {
     Ok(())
 }
 
-/// A certificate in words, as `kvs cert show` prints it.
+/// A summary of a certificate, as printed by `kvs cert show`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Description {
-    /// The holder, as a distinguished name.
+    /// The subject's distinguished name.
     pub subject: String,
-    /// The signer, as a distinguished name.
+    /// The issuer's distinguished name.
     pub issuer: String,
-    /// The DNS names in the subject alternative names; a node's certificate has the node's name.
+    /// The DNS names in the subject alternative names, including the node name.
     pub names: Vec<String>,
     /// The IP addresses in the subject alternative names.
     pub addresses: Vec<String>,
-    /// Start of the validity, RFC 3339.
+    /// Start of the validity period (RFC 3339).
     pub not_before: String,
-    /// End of the validity, RFC 3339.
+    /// End of the validity period (RFC 3339).
     pub not_after: String,
     /// Whether the certificate may sign others.
     pub is_ca: bool,
-    /// The serial number, hexadecimal bytes joined by `:`.
+    /// The serial number as colon-separated hex bytes.
     pub serial: String,
-    /// The BLAKE3 hash of the DER, hexadecimal.
+    /// The BLAKE3 hash of the DER encoding, in hex.
     pub blake3: String,
 }
 
-/// Describes the first certificate in a PEM text.
+/// Describes the first certificate in `pem`.
 ///
 /// # Errors
-/// When the text holds no certificate, or one that cannot be parsed.
+/// Fails if there is no certificate or one is malformed.
 pub fn describe(pem: &str) -> Result<Description, CertificateError> {
     describe_all(pem)?.into_iter().next().ok_or_else(no_certificate)
 }
 
-/// Describes every certificate in a PEM text, at least one.
+/// Describes every certificate in `pem`.
 ///
 /// # Errors
-/// As [`describe`].
+/// See [`describe`].
 pub fn describe_all(pem: &str) -> Result<Vec<Description>, CertificateError> {
     certificates(pem)?.iter().map(|pem| describe_der(&pem.contents)).collect()
 }
@@ -278,30 +272,28 @@ fn describe_der(der: &[u8]) -> Result<Description, CertificateError> {
     })
 }
 
-/// The subject of a certificate (DER), as [`Description`] shows it; empty when it cannot be parsed.
+/// Returns the subject, or an empty string if the certificate is malformed.
 pub(crate) fn subject(der: &[u8]) -> String {
     parse(der).map(|certificate| certificate.subject().to_string()).unwrap_or_default()
 }
 
-/// The DNS names in a certificate (DER); none when it cannot be parsed.
+/// Returns the DNS names, or an empty list if the certificate is malformed.
 pub(crate) fn dns_names(der: &[u8]) -> Vec<String> {
     parse(der).map(|c| alternative_names(&c).0).unwrap_or_default()
 }
 
-/// Whether `names` contains `name`, ignoring ASCII case as DNS does (RFC 4343). A wildcard matches
-/// no node.
+/// Whether `names` contains `name`, ignoring ASCII case (RFC 4343). Wildcards never match.
 pub(crate) fn carries(names: &[String], name: &str) -> bool {
     names.iter().any(|n| n.eq_ignore_ascii_case(name))
 }
 
-/// From when and until when a certificate (DER) is valid.
+/// Returns the start and end of the validity period.
 pub(crate) fn validity(der: &[u8]) -> Result<(Timestamp, Timestamp), CertificateError> {
     let certificate = parse(der)?;
     let validity = certificate.validity();
     Ok((timestamp(validity.not_before.timestamp()), timestamp(validity.not_after.timestamp())))
 }
 
-/// Whether a certificate (DER) may sign others.
 pub(crate) fn is_ca(der: &[u8]) -> Result<bool, CertificateError> {
     Ok(parse(der)?.is_ca())
 }
@@ -327,13 +319,13 @@ fn address(bytes: &[u8]) -> Option<String> {
     v4.or(v6).ok().map(|address| address.to_string())
 }
 
-/// The certificate sections of a PEM text, at least one.
+/// Extracts the certificate blocks, failing if there are none.
 fn certificates(pem: &str) -> Result<Vec<Pem>, CertificateError> {
     let what = "the PEM text";
     let mut found = Vec::new();
     for section in Pem::iter_from_buffer(pem.as_bytes()) {
         let section = section.map_err(|e| {
-            CertificateError::unusable(what, format!("is damaged ({e}); make a new one"))
+            CertificateError::unusable(what, format!("is damaged ({e}); create a new one"))
         })?;
         if section.label == "CERTIFICATE" {
             found.push(section);
@@ -343,13 +335,13 @@ fn certificates(pem: &str) -> Result<Vec<Pem>, CertificateError> {
 }
 
 fn no_certificate() -> CertificateError {
-    let problem = "holds no certificate; give a file such as `ca.pem` or `n1.pem`, not a key";
+    let problem = "contains no certificate; use a file such as `ca.pem` or `n1.pem`, not a key";
     CertificateError::unusable("the PEM text", problem)
 }
 
 fn parse(der: &[u8]) -> Result<X509Certificate<'_>, CertificateError> {
     X509Certificate::from_der(der).map(|(_, certificate)| certificate).map_err(|e| {
-        CertificateError::unusable("the certificate", format!("is damaged ({e}); make a new one"))
+        CertificateError::unusable("the certificate", format!("is damaged ({e}); create a new one"))
     })
 }
 

@@ -1,7 +1,6 @@
-//! Watches the certificate files of a running node: reads them again, and says when they expire.
+//! Reloads certificate files when they change and warns before they expire.
 //!
-//! Promises that bad new files change nothing but what people are told. Must not know who shows the
-//! certificates.
+//! If the new files are invalid, the node reports the problem and keeps its current certificate.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,62 +15,57 @@ use crate::model::Timestamp;
 use crate::model::member::{CertificateLife, RENEW_BEFORE};
 use crate::telemetry::Metrics;
 
-/// How often to look at the files and the clock.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// How often to warn of a certificate that expires soon.
-const SOON_SAID_EVERY: Duration = Duration::from_secs(86_400);
-/// How often to warn of one that is not valid now.
-const INVALID_SAID_EVERY: Duration = Duration::from_secs(3600);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(86_400);
+const INVALID_WARNING_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The files of one door, and what to say of them.
+/// The certificate files of one listener.
 #[derive(Clone, Debug)]
 pub(crate) struct DoorFiles {
-    /// The door, as people know it: `http` or `peer`.
+    /// `http` or `peer`. Appears as `door` in metrics, logs and the API.
     pub(crate) door: &'static str,
-    /// The file of the certificate that expires.
     pub(crate) cert: PathBuf,
-    /// The others.
+    /// Other files to watch, such as the private key and the CA.
     pub(crate) others: Vec<PathBuf>,
-    /// What follows where the certificate is not valid.
+    /// The consequence of an invalid certificate, for log messages.
     pub(crate) harm: &'static str,
-    /// The name for which `kvs cert node` makes a new one.
+    /// The node name, for log messages.
     pub(crate) name: String,
 }
 
-/// What a door makes of its files.
+/// A TLS configuration built from certificate files.
 pub(crate) struct Loaded<T> {
     pub(crate) tls: T,
-    /// From when and until when the certificate is valid.
+    /// Start and end of the certificate's validity period.
     pub(crate) validity: (Timestamp, Timestamp),
-    /// The subjects of the authorities whose certificates it accepts.
+    /// The subjects of the trusted CAs.
     pub(crate) authorities: Vec<String>,
 }
 
-/// Reads the files of a door.
 type Load<T> = Arc<dyn Fn() -> Result<Loaded<T>, CertificateError> + Send + Sync>;
 
-/// The certificates of one door, which it reads again when the files change.
+/// Watches one listener's certificate files.
 pub struct Renewal<T> {
     files: DoorFiles,
     load: Load<T>,
     clock: Clock,
-    /// From when and until when the one in use is valid.
+    /// The validity period of the current certificate.
     validity: (Timestamp, Timestamp),
-    /// The files as they were judged last.
-    judged: [u8; 32],
-    /// The files as they were seen last.
+    /// Hash of the files at the last load attempt.
+    attempted: [u8; 32],
+    /// Hash of the files at the last poll.
     seen: [u8; 32],
-    said_at: Option<Instant>,
+    warned_at: Option<Instant>,
     view: DoorView,
-    shown: watch::Sender<CertificateLife>,
+    status: watch::Sender<CertificateLife>,
 }
 
-/// What others see of the certificates of a door, and may ask for.
+/// A handle for inspecting and reloading a listener's certificate.
 #[derive(Clone, Debug)]
 pub struct DoorView {
-    /// Until when the certificate in use is valid, and why newer files are not used.
+    /// The current certificate's expiry and the last reload error, if any.
     pub life: watch::Receiver<CertificateLife>,
-    /// Notifying it makes the node read the files now.
+    /// Notify this to reload the files immediately.
     pub reload: Arc<Notify>,
 }
 
@@ -80,7 +74,7 @@ impl DoorFiles {
     fn hash(&self) -> [u8; 32] {
         let mut hash = blake3::Hasher::new();
         for path in std::iter::once(&self.cert).chain(&self.others) {
-            // a file that cannot be read counts as one of its own
+            // An unreadable file hashes to zero, so it still registers as a change.
             let bytes = std::fs::read(path).map(|bytes| *blake3::hash(&bytes).as_bytes());
             hash.update(&bytes.unwrap_or_default());
         }
@@ -89,7 +83,7 @@ impl DoorFiles {
 }
 
 impl<T: Send + 'static> Renewal<T> {
-    /// Reads the files with `load` for the first time, and returns what it made of them.
+    /// Calls `load` once and returns the result along with a watcher for later changes.
     pub(crate) fn open(
         files: DoorFiles,
         clock: &Clock,
@@ -99,77 +93,75 @@ impl<T: Send + 'static> Renewal<T> {
         let Loaded { tls, validity, authorities } = load()?;
         let (door, expires_at) = (files.door, validity.1);
         let life = CertificateLife { door, expires_at, authorities, error: None };
-        let (shown, life) = watch::channel(life);
+        let (status, life) = watch::channel(life);
         let view = DoorView { life, reload: Arc::default() };
         let renewal = Self {
             files,
             load: Arc::new(load),
             clock: clock.clone(),
             validity,
-            judged: hash,
+            attempted: hash,
             seen: hash,
-            said_at: None,
+            warned_at: None,
             view,
-            shown,
+            status,
         };
         Ok((tls, renewal))
     }
 
-    /// What others see of the certificates.
     pub(crate) fn view(&self) -> DoorView {
         self.view.clone()
     }
 
-    /// Waits for files that differ from those in use and are good, and says meanwhile when the
-    /// certificate expires.
+    /// Waits for the next successful reload. Keeps expiry metrics and warnings up to date
+    /// meanwhile.
     pub(crate) async fn renewed(&mut self, metrics: &Metrics) -> T {
         loop {
-            self.tell(metrics);
+            self.report(metrics);
             let asked = tokio::select! {
                 biased;
                 () = self.view.reload.notified() => true,
-                () = sleep(LOOK_EVERY) => false,
+                () = sleep(POLL_INTERVAL) => false,
             };
             let (files, load) = (self.files.clone(), Arc::clone(&self.load));
-            let (judged, seen) = (self.judged, self.seen);
+            let (attempted, seen) = (self.attempted, self.seen);
             let read = move || {
                 let hash = files.hash();
-                // files that still change are a pair of which one half is old
-                let is_due = asked || (hash != judged && hash == seen);
+                // Wait for the files to settle, or we might pair a new certificate with an old key.
+                let is_due = asked || (hash != attempted && hash == seen);
                 (hash, is_due.then(|| load()))
             };
-            // it fails only when the runtime stops
+            // Fails only during runtime shutdown.
             let Ok((hash, loaded)) = tokio::task::spawn_blocking(read).await else { continue };
             self.seen = hash;
             let Some(loaded) = loaded else { continue };
-            self.judged = hash;
-            match self.judge(loaded) {
+            self.attempted = hash;
+            match self.accept(loaded) {
                 Ok(tls) => return tls,
                 Err(error) => {
-                    self.shown.send_modify(|life| life.error = Some(error.clone()));
+                    self.status.send_modify(|life| life.error = Some(error.clone()));
                     tracing::warn!(
                         door = self.files.door,
-                        "kept the certificates in use, because the new files cannot be used: \
-                         {error}"
+                        "certificate reload failed; keeping the current certificates: {error}"
                     );
                 }
             }
         }
     }
 
-    /// What the door made of the new files, if it is better than what it has.
-    fn judge(&mut self, loaded: Result<Loaded<T>, CertificateError>) -> Result<T, String> {
+    /// Accepts the new files unless they would replace a valid certificate with an invalid one.
+    fn accept(&mut self, loaded: Result<Loaded<T>, CertificateError>) -> Result<T, String> {
         let Loaded { tls, validity, authorities } = loaded.map_err(|error| error.to_string())?;
         let (from, until) = (validity.0.rfc3339(), validity.1.rfc3339());
         if !self.is_valid(validity) && self.is_valid(self.validity) {
             let file = self.files.cert.display();
-            return Err(format!("{file}: is valid from {from} until {until} only"));
+            return Err(format!("{file}: is only valid from {from} to {until}"));
         }
-        (self.validity, self.said_at) = (validity, None);
+        (self.validity, self.warned_at) = (validity, None);
         let (door, expires_at) = (self.files.door, validity.1);
         let life = CertificateLife { door, expires_at, authorities, error: None };
-        self.shown.send_replace(life);
-        tracing::info!(door, "read the certificates again: the one of this node expires {until}");
+        self.status.send_replace(life);
+        tracing::info!(door, "reloaded certificates; this node's expires {until}");
         Ok(tls)
     }
 
@@ -177,38 +169,38 @@ impl<T: Send + 'static> Renewal<T> {
         (from..=until).contains(&self.clock.now())
     }
 
-    /// Counts how long the certificate is valid, and warns when that is worth it.
-    fn tell(&mut self, metrics: &Metrics) {
+    /// Updates the metrics and periodically warns about an expiring or invalid certificate.
+    fn report(&mut self, metrics: &Metrics) {
         let (from, until) = self.validity;
         let wall = self.clock.now();
         let seconds = |time: Timestamp| i64::try_from(time.micros() / 1_000_000).unwrap_or(0);
         let door = [("door", self.files.door)];
         let left = seconds(until) - seconds(wall);
         metrics.certificate_expires_seconds.get_or_create(&door).set(left);
-        let is_refused = self.shown.borrow().error.is_some();
+        let is_refused = self.status.borrow().error.is_some();
         metrics.certificate_files_refused.get_or_create(&door).set(is_refused.into());
         let is_valid = self.is_valid(self.validity);
-        let every = if is_valid { SOON_SAID_EVERY } else { INVALID_SAID_EVERY };
+        let every = if is_valid { EXPIRY_WARNING_INTERVAL } else { INVALID_WARNING_INTERVAL };
         let now = self.clock.instant();
-        let said = self.said_at.is_some_and(|at| now.saturating_duration_since(at) < every);
-        if said || (is_valid && until.since(wall) >= RENEW_BEFORE) {
+        let warned = self.warned_at.is_some_and(|at| now.saturating_duration_since(at) < every);
+        if warned || (is_valid && until.since(wall) >= RENEW_BEFORE) {
             return;
         }
-        self.said_at = Some(now);
+        self.warned_at = Some(now);
         let DoorFiles { cert, harm, name, .. } = &self.files;
         let file = cert.display();
-        let cure = format!("make a new one with `kvs cert node {name}`; no restart is needed");
+        let fix = format!("create a new one with `kvs cert node {name}`; no restart is needed");
         let until = until.rfc3339();
         if is_valid {
-            tracing::warn!("{file}: expires at {until}; {cure}");
+            tracing::warn!("{file}: expires at {until}; {fix}");
         } else if wall < from {
             let from = from.rfc3339();
             tracing::warn!(
                 "{file}: is not valid before {from}: {harm}; correct this machine's clock, or \
-                 {cure}"
+                 {fix}"
             );
         } else {
-            tracing::warn!("{file}: expired at {until}: {harm}; {cure}");
+            tracing::warn!("{file}: expired at {until}: {harm}; {fix}");
         }
     }
 }
@@ -278,13 +270,13 @@ mod tests {
         }
     }
 
-    /// Whether new certificates are taken within a minute.
+    /// Whether a reload succeeds within a minute.
     async fn renewed(certificates: &mut Renewal<()>, metrics: &Metrics) -> bool {
-        tokio::time::timeout(LOOK_EVERY * 30, certificates.renewed(metrics)).await.is_ok()
+        tokio::time::timeout(POLL_INTERVAL * 30, certificates.renewed(metrics)).await.is_ok()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn new_files_are_taken_within_seconds_or_when_asked_and_bad_ones_are_told() {
+    async fn valid_files_are_reloaded_and_invalid_ones_reported() {
         let (files, metrics) = (Files::new(), Metrics::new());
         let mut certificates = files.open();
         let DoorView { life, reload } = certificates.view();
@@ -294,51 +286,52 @@ mod tests {
         files.write("n1.pem", "no certificate");
         assert!(!renewed(&mut certificates, &metrics).await, "a bad file");
         let told = life.borrow().clone();
-        assert_eq!(told.expires_at, before.expires_at, "the one in use stays");
+        assert_eq!(told.expires_at, before.expires_at, "the current one is kept");
         assert!(told.error.unwrap().contains("n1.pem") && refused() == 1);
         files.write("n1.pem", &good);
         assert!(renewed(&mut certificates, &metrics).await, "the good one again");
-        certificates.tell(&metrics);
+        certificates.report(&metrics);
         assert_eq!((life.borrow().clone(), refused()), (before.clone(), 0));
         files.source.set(NOW + DAY);
         files.make_node();
         assert!(renewed(&mut certificates, &metrics).await, "a later one");
         assert!(life.borrow().expires_at > before.expires_at);
         reload.notify_one();
-        assert!(renewed(&mut certificates, &metrics).await, "asked for");
+        assert!(renewed(&mut certificates, &metrics).await, "explicit reload");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pair_of_which_one_half_is_written_is_left_alone() {
+    async fn a_half_written_pair_is_ignored() {
         let (files, metrics) = (Files::new(), Metrics::new());
         let mut certificates = files.open();
         let old_key = files.read("n1-key.pem");
         files.make_node();
         let new_key = files.read("n1-key.pem");
         files.write("n1-key.pem", &old_key);
-        let look = tokio::time::timeout(LOOK_EVERY * 3 / 2, certificates.renewed(&metrics)).await;
+        let look =
+            tokio::time::timeout(POLL_INTERVAL * 3 / 2, certificates.renewed(&metrics)).await;
         assert!(look.is_err() && certificates.view().life.borrow().error.is_none());
         files.write("n1-key.pem", &new_key);
         assert!(renewed(&mut certificates, &metrics).await);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_expired_certificate_is_counted_and_a_new_one_ends_that() {
+    async fn expiry_is_reported_until_renewal() {
         let (files, metrics) = (Files::new(), Metrics::new());
         files.source.set(NOW + 732 * DAY);
         let mut certificates = files.open();
         assert!(!certificates.is_valid(certificates.validity));
         let left = || metrics.certificate_expires_seconds.get_or_create(&[("door", DOOR)]).get();
-        certificates.tell(&metrics);
+        certificates.report(&metrics);
         assert_eq!(left(), -86_400);
         files.make_node();
         assert!(
             renewed(&mut certificates, &metrics).await
                 && certificates.is_valid(certificates.validity)
         );
-        certificates.tell(&metrics);
+        certificates.report(&metrics);
         assert_eq!(left(), 731 * 86_400);
-        // an expired file does not replace a valid one
+        // An expired certificate does not replace a valid one.
         files.source.set(NOW);
         files.make_node();
         files.source.set(NOW + 732 * DAY);

@@ -1,4 +1,4 @@
-//! What certificates carry, and which names and authorities are refused.
+//! Tests for creating and describing certificates.
 
 use super::*;
 use crate::clock::Fixed;
@@ -68,10 +68,10 @@ fn an_unusable_authority_is_named() {
     let (n1, n1_key) = make_node(&clock, &cert, &key, "n1", &[]).unwrap();
     let said =
         |cert: &str, key: &str| make_node(&clock, cert, key, "n2", &[]).unwrap_err().to_string();
-    assert!(said(&cert, &other_key).contains("belongs to no certificate"));
+    assert!(said(&cert, &other_key).contains("does not match any certificate"));
     assert!(said(&cert, "nonsense").contains("ca-key.pem"));
     assert!(said("nonsense", &key).contains("no certificate"));
-    assert!(said(&n1, &n1_key).contains("not of an authority"));
+    assert!(said(&n1, &n1_key).contains("not a CA"));
     let bundle = format!("{other_cert}{cert}");
     let signed = make_node(&clock, &bundle, &key, "n2", &[]).unwrap().0;
     assert_eq!(describe(&signed).unwrap().issuer, describe(&cert).unwrap().subject);

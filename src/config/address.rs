@@ -1,21 +1,14 @@
-//! Addresses in the configuration: `HOST:PORT`, with a name or an IP address as the host.
-//!
-//! Promises that what is no address is refused with the mistake that was made, and that a name is
-//! resolved once, when the configuration is loaded. Must not know which key an address belongs to.
+//! Parses `HOST:PORT` addresses and proxy networks, with specific errors for common mistakes.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 
 use ipnet::IpNet;
 use serde::Deserialize;
 
-/// The longest host name (the bound of DNS).
+/// The DNS limit on the length of a host name.
 const HOST_BYTES_MAX: usize = 253;
 
-/// The address that `text` names. A name is resolved now; of several addresses, one of IPv4 is
-/// taken, because the default addresses of clients are of IPv4, too.
-///
-/// # Errors
-/// What is wrong with the text and how to write it, or that the name does not resolve.
+/// Resolves `HOST:PORT`. Prefers IPv4, because clients connect to 127.0.0.1 by default.
 pub(super) fn resolve(text: &str) -> Result<SocketAddr, String> {
     if let Ok(address) = text.parse() {
         return Ok(address);
@@ -24,49 +17,42 @@ pub(super) fn resolve(text: &str) -> Result<SocketAddr, String> {
     let found = (host, port).to_socket_addrs();
     let found: Vec<_> = found.map_err(|e| format!("cannot resolve `{host}`: {e}"))?.collect();
     let first = found.iter().find(|address| address.is_ipv4()).or(found.first());
-    first.copied().ok_or_else(|| format!("`{host}` resolves to no address"))
+    first.copied().ok_or_else(|| format!("`{host}` does not resolve to any address"))
 }
 
-/// What to do about an address that cannot be listened on.
+/// Suggests a fix for a failed bind. The caller appends the name of the setting.
 #[must_use]
 pub fn listen_advice(error: &std::io::Error) -> &'static str {
     match error.kind() {
-        std::io::ErrorKind::AddrInUse => "stop the process that listens there, or change",
+        std::io::ErrorKind::AddrInUse => "stop the process using that port, or change",
         std::io::ErrorKind::AddrNotAvailable => {
-            "no interface of this machine has this address; see `ip address`, and change"
+            "no local interface has this address; check `ip address` and change"
         }
         std::io::ErrorKind::PermissionDenied => {
-            "ports below 1024 need a privilege; use a higher port, and change"
+            "ports below 1024 require privileges; set a higher port in"
         }
         _ => "change",
     }
 }
 
-/// Checks an address to which others send: as [`host_and_port`], with a port that is not 0.
-///
-/// # Errors
-/// What is wrong with the text and how to write it.
+/// Checks that other nodes could connect to the address. Rejects port 0 and wildcard addresses.
 pub(super) fn check_remote(text: &str) -> Result<(), String> {
     match host_and_port(text)? {
-        (_, 0) => Err(format!("`{text}` has port 0, which nobody can reach; write its real port")),
+        (_, 0) => Err(format!("`{text}` has port 0, which is unreachable; use the actual port")),
         (host, _) if host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) => {
-            Err(format!("`{text}` is every address of a machine; write one of them"))
+            Err(format!("`{text}` is a wildcard address; use a specific one"))
         }
         _ => Ok(()),
     }
 }
 
-/// Splits `HOST:PORT`. The host is a name, an IPv4 address, or an IPv6 address without its
-/// brackets.
-///
-/// # Errors
-/// What is wrong with the text and how to write it.
+/// Splits `HOST:PORT`, stripping the brackets from an IPv6 address.
 pub(super) fn host_and_port(text: &str) -> Result<(&str, u16), String> {
     if text.is_empty() {
-        return Err("is empty; write HOST:PORT".to_owned());
+        return Err("is empty; use HOST:PORT".to_owned());
     }
     if text.contains(char::is_whitespace) {
-        return Err(format!("`{text}` contains a space; write HOST:PORT without one"));
+        return Err(format!("`{text}` contains a space; use HOST:PORT"));
     }
     if let Some((scheme, rest)) = text.split_once("://") {
         let rest = rest.trim_end_matches('/');
@@ -75,18 +61,18 @@ pub(super) fn host_and_port(text: &str) -> Result<(&str, u16), String> {
     if let Some(rest) = text.strip_prefix('[') {
         let split = rest.split_once("]:");
         let Some((host, port)) = split.filter(|(host, _)| host.parse::<Ipv6Addr>().is_ok()) else {
-            return Err(format!(
-                "`{text}` is no IPv6 address and port; write one like `[::1]:8080`"
-            ));
+            return Err(format!("`{text}` is not an IPv6 address and port, such as `[::1]:8080`"));
         };
         return Ok((host, parse_port(text, port)?));
     }
     let Some((host, port)) = text.rsplit_once(':') else {
         let only_digits = text.bytes().all(|b| b.is_ascii_digit());
         return Err(if only_digits {
-            format!("`{text}` has no host; write 127.0.0.1:{text}, or 0.0.0.0:{text} for all")
+            format!(
+                "`{text}` has no host; use 127.0.0.1:{text}, or 0.0.0.0:{text} for all addresses"
+            )
         } else {
-            format!("`{text}` has no port; write {text}:PORT")
+            format!("`{text}` has no port; use {text}:PORT")
         });
     };
     if host.contains(':') {
@@ -96,7 +82,7 @@ pub(super) fn host_and_port(text: &str) -> Result<(&str, u16), String> {
     }
     if host.is_empty() || host == "*" {
         return Err(format!(
-            "`{text}` has no host; write 127.0.0.1:{port}, or 0.0.0.0:{port} for all addresses"
+            "`{text}` has no host; use 127.0.0.1:{port}, or 0.0.0.0:{port} for all addresses"
         ));
     }
     check_host(text, host)?;
@@ -106,16 +92,18 @@ pub(super) fn host_and_port(text: &str) -> Result<(&str, u16), String> {
 fn check_host(text: &str, host: &str) -> Result<(), String> {
     let numeric = host.bytes().all(|b| b.is_ascii_digit() || b == b'.');
     if numeric && host.parse::<Ipv4Addr>().is_err() {
-        return Err(format!("`{host}` in `{text}` is no IPv4 address; it has four numbers to 255"));
+        return Err(format!(
+            "`{host}` in `{text}` is not an IPv4 address (four numbers, 0 to 255)"
+        ));
     }
     let label_ok = |label: &str| {
         !label.is_empty()
             && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
     };
-    // a final dot marks a complete name
+    // A fully qualified name may end with a dot.
     let name = host.strip_suffix('.').unwrap_or(host);
     if host.len() > HOST_BYTES_MAX || !name.split('.').all(label_ok) {
-        return Err(format!("`{host}` in `{text}` is no host name; write HOST:PORT"));
+        return Err(format!("`{host}` in `{text}` is not a host name; use HOST:PORT"));
     }
     Ok(())
 }
@@ -123,16 +111,16 @@ fn check_host(text: &str, host: &str) -> Result<(), String> {
 fn parse_port(text: &str, port: &str) -> Result<u16, String> {
     let digits = !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit());
     let parsed = port.parse().ok().filter(|_| digits);
-    parsed.ok_or_else(|| format!("`{port}` in `{text}` is no port; write a number up to 65535"))
+    parsed.ok_or_else(|| format!("`{port}` in `{text}` is not a port; use a number up to 65535"))
 }
 
-/// The proxies whose word on the address of a client counts.
+/// The networks whose `X-Forwarded-For` headers are trusted.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(try_from = "Vec<String>")]
 pub struct TrustedProxies(Vec<IpNet>);
 
 impl TrustedProxies {
-    /// Whether this is the address of one of them.
+    /// Whether `address` belongs to a trusted proxy.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
         self.0.iter().any(|network| network.contains(&address))
@@ -149,11 +137,11 @@ impl TryFrom<Vec<String>> for TrustedProxies {
 fn network(text: &str) -> Result<IpNet, String> {
     let one = || text.parse::<IpAddr>().map(|address| IpNet::from(address.to_canonical()));
     let network = text.parse::<IpNet>().or_else(|_| one()).map_err(|_| {
-        format!("`{text}` is no network; write an address and its bits, such as \"10.0.0.0/8\"")
+        format!("`{text}` is not a network; use CIDR notation, such as \"10.0.0.0/8\"")
     })?;
     if network.prefix_len() == 0 {
         return Err(format!(
-            "`{text}` would let every client name any address as its own; name your proxies alone"
+            "`{text}` would let clients spoof any address; list only your proxies"
         ));
     }
     Ok(network)
@@ -173,7 +161,6 @@ mod tests {
         ] {
             assert_eq!(host_and_port(text), Ok((host, port)));
         }
-        // every machine that runs tests knows this name
         let local = resolve("localhost:8080").unwrap();
         assert!(local.ip().is_loopback() && local.port() == 8080, "{local}");
         assert_eq!(resolve("[::]:1").unwrap().to_string(), "[::]:1");
@@ -189,27 +176,27 @@ mod tests {
             ("http://a:1/", "leave out `http://`: `a:1`"),
             ("::1:7946", "in brackets, like `[::1]:8080`"),
             ("a:1:2", "more than one `:`"),
-            ("[::1]", "write one like"),
-            ("[a]:1", "no IPv6 address"),
+            ("[::1]", "such as `[::1]:8080`"),
+            ("[a]:1", "not an IPv6 address"),
             ("8080", "127.0.0.1:8080, or 0.0.0.0:8080"),
             (":8080", "127.0.0.1:8080, or 0.0.0.0:8080"),
             ("*:8080", "127.0.0.1:8080, or 0.0.0.0:8080"),
-            ("localhost", "write localhost:PORT"),
-            ("a:", "is no port"),
-            ("a:http", "`http` in `a:http` is no port"),
+            ("localhost", "use localhost:PORT"),
+            ("a:", "is not a port"),
+            ("a:http", "`http` in `a:http` is not a port"),
             ("a:65536", "up to 65535"),
-            ("a:+1", "is no port"),
-            ("10.0.0.256:1", "no IPv4 address"),
-            ("10.0.1:1", "no IPv4 address"),
-            ("a/b:1", "no host name"),
-            ("a..b:1", "no host name"),
-            ("user@host:1", "no host name"),
+            ("a:+1", "is not a port"),
+            ("10.0.0.256:1", "not an IPv4 address"),
+            ("10.0.1:1", "not an IPv4 address"),
+            ("a/b:1", "not a host name"),
+            ("a..b:1", "not a host name"),
+            ("user@host:1", "not a host name"),
         ] {
             let error = host_and_port(text).expect_err(text);
             assert!(error.contains(words), "{text}: {error}");
         }
         assert!(check_remote("a:0").unwrap_err().contains("port 0"));
-        assert!(check_remote("0.0.0.0:1").unwrap_err().contains("write one of them"));
+        assert!(check_remote("0.0.0.0:1").unwrap_err().contains("use a specific one"));
         assert!(check_remote("[::]:1").is_err() && check_remote("a:1").is_ok());
     }
 
@@ -238,7 +225,7 @@ mod tests {
             assert_eq!(proxies.contains(address.parse().unwrap()), is_proxy, "{address}");
         }
         for (bad, words) in
-            [("proxy", "no network"), ("10.0.0.0/33", "no network"), ("::/0", "any address")]
+            [("proxy", "not a network"), ("10.0.0.0/33", "not a network"), ("::/0", "any address")]
         {
             let error = TrustedProxies::try_from(vec![bad.to_owned()]).unwrap_err();
             assert!(error.contains(words), "{bad}: {error}");

@@ -1,4 +1,4 @@
-//! What is wrong with a configuration: values out of range, and keys that do not agree.
+//! Validates value ranges and dependencies between settings.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -7,8 +7,7 @@ use super::{Config, ConfigError, address, web};
 use crate::model::{Member, duration};
 
 impl Config {
-    /// Checks every range, and every pair of keys that depend on each other. Returns all
-    /// violations.
+    /// Returns an error for every value that is out of range or conflicts with another setting.
     #[must_use]
     pub fn faults(&self) -> Vec<ConfigError> {
         let mut faults = Vec::new();
@@ -23,20 +22,24 @@ impl Config {
             fault(
                 "http.listen",
                 "is not a loopback address, and requests are not authenticated; listen on \
-                 127.0.0.1, or ask for tokens (auth.keys_dir), or set http.insecure = true to let \
-                 everybody who reaches the port read and write",
+                 127.0.0.1, require tokens (auth.keys_dir), or set http.insecure = true to let \
+                 anyone who can reach the port read and write",
             );
         }
         for (key, problem) in web::problems(&self.http.hosts, &self.http.origins) {
             fault(key, &problem);
         }
         match (&self.http.tls.cert, &self.http.tls.key) {
-            (Some(_), None) => fault("http.tls.key", "is missing; set it beside http.tls.cert"),
-            (None, Some(_)) => fault("http.tls.cert", "is missing; set it beside http.tls.key"),
+            (Some(_), None) => {
+                fault("http.tls.key", "is missing; it is required with http.tls.cert")
+            }
+            (None, Some(_)) => {
+                fault("http.tls.cert", "is missing; it is required with http.tls.key")
+            }
             _ => {}
         }
         if self.backup.every.is_some() && self.backup.dir.is_none() {
-            fault("backup.dir", "is missing; set it beside backup.every");
+            fault("backup.dir", "is missing; it is required with backup.every");
         }
         if self.clustering_enabled {
             self.check_cluster(&mut fault);

@@ -1,7 +1,7 @@
-//! Loads a configuration: applies its layers in order, and collects every fault on the way.
+//! Merges the defaults, the file, the environment and `--set` into one configuration.
 //!
-//! Promises that one bad value hides no other: it counts as not given, so that the rest is still
-//! checked. Must not know the ranges of the values.
+//! A bad value is recorded and skipped, so a single run reports every problem. Values are parsed
+//! according to the key's type rather than their appearance: a node named `12e3` keeps that name.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,10 +11,10 @@ use toml::{Table, Value};
 use super::{Config, ConfigError, KeyInForce};
 use crate::model::duration;
 
-/// The defaults with their documentation, as `kvs config default` prints them.
+/// The documented defaults, as printed by `kvs config default`.
 pub const DEFAULT_TOML: &str = include_str!("default.toml");
 
-/// Keys without a default, all of them text. `default.toml` shows them in comments.
+/// String keys that have no default. They are commented out in `default.toml`.
 pub(super) const OPTIONAL_KEYS: [&str; 11] = [
     "auth.keys_dir",
     "backup.dir",
@@ -29,30 +29,30 @@ pub(super) const OPTIONAL_KEYS: [&str; 11] = [
     "peer.key",
 ];
 
-/// Variables that are no keys of the configuration.
+/// Environment variables that kvs reads for other purposes.
 const OTHER_VARIABLES: [&str; 5] = ["KVS_LOG", "KVS_URL", "KVS_TOKEN", "KVS_TOKEN_FILE", "KVS_CA"];
 
-/// How alike a variable must be to what it is taken for, in changes of a letter.
+/// The maximum edit distance at which a variable is reported as a likely typo.
 const MISSPELT_CHANGES_MAX: usize = 2;
 
-/// A loaded configuration with all that is wrong with it.
+/// A loaded configuration and any problems found in it.
 #[derive(Debug)]
 pub struct Examined {
-    /// The configuration; a default stands for each value that could not be read.
+    /// The configuration, ignoring values that could not be parsed.
     pub config: Config,
-    /// Every fault, in the order of the layers, then of the ranges.
+    /// Unknown keys first, then malformed values, then range errors.
     pub faults: Vec<ConfigError>,
-    /// What is suspicious but allowed: variables that look like misspelt keys.
+    /// Warnings about environment variables that look like misspelt keys.
     pub warnings: Vec<String>,
-    /// Every key with its value, sorted, and where it comes from.
+    /// Every key with its value and source, sorted by name.
     pub keys: Vec<KeyInForce>,
 }
 
 impl Examined {
-    /// The configuration, if it has no fault.
+    /// Returns the configuration if it is valid.
     ///
     /// # Errors
-    /// All faults.
+    /// Lists every fault, one per line.
     pub fn valid(self) -> Result<Config, ConfigError> {
         if self.faults.is_empty() {
             return Ok(self.config);
@@ -62,7 +62,7 @@ impl Examined {
     }
 }
 
-/// Applies the layers; see [`Config::examine`].
+/// Implements [`Config::examine`]. `file` is the file's contents and its name.
 pub(super) fn examine(
     file: Option<(&str, &str)>,
     env: &BTreeMap<String, String>,
@@ -95,7 +95,7 @@ pub(super) fn examine(
         if let Some(key) = env_key(name, &known) {
             give_text(key, format!("the environment ({name})"), text);
         } else if let Some(meant) = meant_variable(name, &known) {
-            warnings.push(format!("the variable {name} sets nothing; did you mean {meant}?"));
+            warnings.push(format!("the variable {name} has no effect; did you mean {meant}?"));
         }
     }
     for (key, text) in sets {
@@ -138,17 +138,16 @@ fn deserialize(table: Table) -> Result<Config, String> {
     table.try_into::<Config>().map_err(|error| error.message().to_owned())
 }
 
-/// Parses TOML. The error is one line with the number of the line at fault.
+/// Parses TOML, reducing any error to a single line that includes the line number.
 fn parse(text: &str, place: &str) -> Result<Table, ConfigError> {
     text.parse::<Table>().map_err(|e| {
         let start = e.span().and_then(|span| text.get(..span.start));
         let line = start.map_or(1, |before| before.matches('\n').count() + 1);
         let message = e.message().replace('\n', ", ");
-        ConfigError::Invalid(format!("{place}, line {line}: {message}; correct the TOML there"))
+        ConfigError::Invalid(format!("{place}, line {line}: {message}; fix the TOML syntax"))
     })
 }
 
-/// Reads the configuration file.
 pub(super) fn read(path: &Path) -> Result<String, ConfigError> {
     std::fs::read_to_string(path).map_err(|error| {
         let advice = "`kvs config default` prints a template";
@@ -163,9 +162,8 @@ fn known_keys(defaults: &Table) -> BTreeMap<String, Value> {
     found.chain(OPTIONAL_KEYS.map(|key| (key.to_owned(), "".into()))).collect()
 }
 
-/// The key that an environment variable sets: `KVS_HTTP__LISTEN` is `http.listen`, and
-/// `KVS_CAS_ENABLED` is `cas_enabled`, a key outside any table. `None` for other variables, which
-/// may belong to other programs or, like `KVS_URL`, to the client.
+/// Maps `KVS_HTTP__LISTEN` to `http.listen` and `KVS_CAS_ENABLED` to `cas_enabled`. Returns `None`
+/// for other variables, which may belong to the client or to other programs.
 fn env_key(name: &str, known: &BTreeMap<String, Value>) -> Option<String> {
     let name = name.strip_prefix("KVS_")?.to_ascii_lowercase();
     if name.contains("__") {
@@ -174,7 +172,7 @@ fn env_key(name: &str, known: &BTreeMap<String, Value>) -> Option<String> {
     known.contains_key(&name).then_some(name)
 }
 
-/// What the variable `name`, which sets nothing, looks like: the variable that was meant.
+/// If `name` looks like a typo, returns the variable that was probably intended.
 fn meant_variable(name: &str, known: &BTreeMap<String, Value>) -> Option<String> {
     if OTHER_VARIABLES.contains(&name) || env_key(name, known).is_some() {
         return None;
@@ -191,32 +189,29 @@ fn meant_variable(name: &str, known: &BTreeMap<String, Value>) -> Option<String>
     let others = OTHER_VARIABLES.map(|other| (plain(other.trim_start_matches("KVS_")), other));
     let others = others.map(|(text, other)| (text, other.to_owned()));
     let changes = |text: &str| strsim::osa_distance(text, &given);
-    // a short word is like many others
+    // Allow fewer edits for short names, or almost anything would match.
     let close = |text: &str| changes(text) <= MISSPELT_CHANGES_MAX.min(text.len() / 3);
     let all = keys.chain(others).filter(|(text, _)| close(text));
     all.min_by_key(|(text, _)| changes(text)).map(|(_, variable)| variable)
 }
 
-/// Reads a value from the environment or the command line, which write all types as text.
-///
-/// # Errors
-/// What is wrong with the text and how to write it.
+/// Parses an environment or command-line value as the type of `default`.
 fn from_text(default: &Value, text: &str) -> Result<Value, String> {
     match default {
         Value::Boolean(_) => match text.to_ascii_lowercase().as_str() {
             "true" => Ok(true.into()),
             "false" => Ok(false.into()),
-            _ => Err(format!("`{text}` is no bool; write true or false")),
+            _ => Err(format!("`{text}` is not a boolean; use true or false")),
         },
         Value::Integer(_) => {
             let number = text.replace('_', "").parse::<i64>().map(Value::from);
-            number.map_err(|_| format!("`{text}` is no whole number"))
+            number.map_err(|_| format!("`{text}` is not an integer"))
         }
         Value::Array(_) if text.starts_with('[') => {
             let parsed = format!("x = {text}").parse::<Table>().ok();
             let list = parsed.and_then(|mut table| table.remove("x"));
             let list = list.filter(is_list_of_texts);
-            list.ok_or_else(|| format!("`{text}` is no list; write it like a:1,b:1"))
+            list.ok_or_else(|| format!("`{text}` is not a list; write it like a:1,b:1"))
         }
         Value::Array(_) => {
             let items = text.split(',').map(|item| unquoted(item.trim()));
@@ -233,16 +228,18 @@ fn from_file(default: &Value, value: &Value) -> Result<Value, String> {
         (Value::Array(_), _) if is_list_of_texts(value) => Ok(value.clone()),
         _ if default.same_type(value) && !value.is_array() => Ok(value.clone()),
         (_, Value::String(text)) => from_text(default, text),
-        (Value::Boolean(_), _) => Err(format!("`{value}` is no bool; write true or false")),
-        (Value::Integer(_), _) => Err(format!("`{value}` is no whole number")),
-        (Value::Array(_), _) => Err(format!("`{value}` is no list of texts, such as [\"a:1\"]")),
+        (Value::Boolean(_), _) => Err(format!("`{value}` is not a boolean; use true or false")),
+        (Value::Integer(_), _) => Err(format!("`{value}` is not an integer")),
+        (Value::Array(_), _) => {
+            Err(format!("`{value}` is not a list of strings, such as [\"a:1\"]"))
+        }
         (_, Value::Integer(seconds)) if is_duration => Ok(seconds.to_string().into()),
-        _ if is_duration => Err(format!("`{value}` is no duration, such as \"10s\"")),
+        _ if is_duration => Err(format!("`{value}` is not a duration, such as \"10s\"")),
         (_, Value::Integer(_)) => {
-            Err(format!("`{value}` is no text; write it in quotes: \"{value}\""))
+            Err(format!("`{value}` is not a string; put it in quotes: \"{value}\""))
         }
         // Don't echo the value: the parser may have changed its spelling (12e3 becomes 12000.0).
-        _ => Err("is no text; write it in quotes, as in \"n1\"".to_owned()),
+        _ => Err("is not a string; put it in quotes, as in \"n1\"".to_owned()),
     }
 }
 
@@ -250,7 +247,7 @@ fn is_list_of_texts(value: &Value) -> bool {
     value.as_array().is_some_and(|items| items.iter().all(Value::is_str))
 }
 
-/// Text without the quotes that TOML needs and other places do not.
+/// Strips optional TOML quotes.
 fn unquoted(text: &str) -> String {
     let quoted = text.len() > 1 && text.starts_with('"') && text.ends_with('"');
     let parsed = quoted.then(|| format!("x = {text}").parse::<Table>().ok()).flatten();
@@ -258,7 +255,7 @@ fn unquoted(text: &str) -> String {
     inner.unwrap_or_else(|| text.to_owned())
 }
 
-/// The dotted names of all values in a table, sorted. An empty table counts as a value.
+/// Lists all values by dotted name, sorted. An empty table counts as a value.
 fn flatten(table: &Table) -> Vec<(String, &Value)> {
     fn walk<'a>(table: &'a Table, path: &str, found: &mut Vec<(String, &'a Value)>) {
         for (name, value) in table {
@@ -292,7 +289,7 @@ fn is_table(name: &str, known: &BTreeMap<String, Value>) -> bool {
     known.keys().any(|key| key.strip_prefix(name).is_some_and(|rest| rest.starts_with('.')))
 }
 
-/// The error for an empty table, unless its name is that of a table of known keys.
+/// Returns an error with a suggestion unless `name` is a known table.
 fn unknown_table(name: &str, known: &BTreeMap<String, Value>, place: &str) -> Option<ConfigError> {
     if is_table(name, known) {
         return None;
@@ -303,18 +300,17 @@ fn unknown_table(name: &str, known: &BTreeMap<String, Value>, place: &str) -> Op
     Some(ConfigError::unknown(name, place, &format!("did you mean the table `[{nearest}]`?")))
 }
 
-/// The error for a key that is not in `known`: it names the nearest key that is.
+/// Builds the error for an unknown key, suggesting the closest known one.
 fn unknown(key: &str, known: &BTreeMap<String, Value>, place: &str) -> ConfigError {
     let advice = if is_table(key, known) {
-        format!("`{key}` is a table; write its keys below `[{key}]`, or as `{key}.KEY`")
+        format!("`{key}` is a table; put its keys under `[{key}]` or use `{key}.KEY`")
     } else {
         format!("did you mean {}?", nearest(key, known))
     };
     ConfigError::unknown(key, place, &advice)
 }
 
-/// The known keys nearest to `key`, in quotes: nearest as a whole path; and for a key without its
-/// table, all that end alike.
+/// Returns the closest known key in backticks. A bare name such as `listen` yields every match.
 fn nearest(key: &str, known: &BTreeMap<String, Value>) -> String {
     let plain = |text: &str| text.to_ascii_lowercase().replace('-', "_");
     let given = plain(key);
@@ -325,7 +321,7 @@ fn nearest(key: &str, known: &BTreeMap<String, Value>) -> String {
     }
     let alike = |known: &str| {
         let whole = strsim::normalized_damerau_levenshtein(known, &given);
-        // the table may be the mistake, or be missing
+        // Also compare the last segment alone, in case the table name is wrong or missing.
         let end = strsim::normalized_damerau_levenshtein(&last(known), &last(&given));
         let end_weight = if given.contains('.') { 0.5 } else { 0.9 };
         whole.max(end * end_weight)

@@ -1,9 +1,8 @@
-//! The configuration of a node: plain data, validated once.
+//! Node configuration.
 //!
-//! `default.toml` is the only source of defaults and of their documentation; a file, the
-//! environment and `--set` override it, in this order. Promises that every value of a loaded
-//! [`Config`] is in range and that keys which depend on each other agree. Nothing else reads files
-//! or the environment for settings; must not know the parts that use them.
+//! `default.toml` defines and documents all defaults. The configuration file, the environment and
+//! `--set` override them, in that order. [`Config::load`] validates the result once, so other
+//! modules can rely on it.
 
 #![expect(missing_docs, reason = "default.toml documents every table and key")]
 
@@ -23,10 +22,9 @@ use crate::model::duration;
 pub use address::{TrustedProxies, listen_advice};
 pub use load::{DEFAULT_TOML, Examined};
 
-/// The whole configuration of a node. `default.toml` documents each field: effect, range, default
-/// and its reason.
+/// All settings of a node. See `default.toml` for each field's meaning, range and default.
 #[derive(Clone, Debug, Deserialize)]
-#[expect(clippy::struct_excessive_bools, reason = "each is a key of the file")]
+#[expect(clippy::struct_excessive_bools, reason = "mirrors the configuration file")]
 pub struct Config {
     pub cas_enabled: bool,
     pub revision_history_enabled: bool,
@@ -122,9 +120,9 @@ pub struct PeerConfig {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub enum Durability {
-    /// After a sync to the disk. Survives a loss of power.
+    /// After syncing to disk. Survives power loss.
     Sync,
-    /// After the write to the operating system. Survives the death of the process only.
+    /// After handing the data to the operating system. Survives a process crash only.
     Os,
 }
 
@@ -134,7 +132,7 @@ impl TryFrom<String> for Durability {
         match text.as_str() {
             "sync" => Ok(Self::Sync),
             "os" => Ok(Self::Os),
-            _ => Err(format!("`{text}` is no durability; use \"sync\" or \"os\"")),
+            _ => Err(format!("`{text}` is not a durability mode; use \"sync\" or \"os\"")),
         }
     }
 }
@@ -226,23 +224,22 @@ impl ConfigError {
     }
 }
 
-/// A key with the value in force.
+/// A key with its effective value.
 #[derive(Clone, Debug)]
 pub struct KeyInForce {
-    /// The key, with its table.
+    /// The dotted name, such as `http.listen`.
     pub key: String,
-    /// `None` for a key that has no default and was not given.
+    /// `None` if the key is optional and unset.
     pub value: Option<toml::Value>,
-    /// The file, the environment variable or the option that gave it; `None`: the default.
+    /// The file, variable or option that set the value, or `None` for the default.
     pub place: Option<String>,
 }
 
 impl Config {
-    /// Overrides the defaults with `file`, then with the environment variables `env`, then with the
-    /// `--set` pairs `sets`, and validates the result.
+    /// Applies `file`, `env` and the `--set` pairs to the defaults and validates the result.
     ///
     /// # Errors
-    /// All problems, each with the key and the place that sets it.
+    /// Lists every problem, naming the key and where it was set.
     pub fn load(
         file: Option<&Path>,
         env: &BTreeMap<String, String>,
@@ -251,10 +248,10 @@ impl Config {
         Self::examine(file, env, sets)?.valid()
     }
 
-    /// As [`Self::load`], but returns the configuration beside its problems.
+    /// Like [`Self::load`], but returns the configuration even if it has problems.
     ///
     /// # Errors
-    /// Only when the file cannot be read or is no TOML.
+    /// Fails only if the file cannot be read or is not valid TOML.
     pub fn examine(
         file: Option<&Path>,
         env: &BTreeMap<String, String>,
@@ -265,10 +262,10 @@ impl Config {
         load::examine(text.as_deref().map(|text| (text, place.as_str())), env, sets)
     }
 
-    /// The defaults, without clustering, which has no default certificates.
+    /// Returns the defaults with clustering off, since clustering requires certificates.
     ///
     /// # Errors
-    /// Never; a test proves it. The signature follows [`Self::load`].
+    /// Fails only if `default.toml` itself is invalid.
     pub fn defaults() -> Result<Self, ConfigError> {
         Self::load(None, &BTreeMap::new(), &[("clustering_enabled".into(), "false".into())])
     }

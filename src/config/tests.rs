@@ -1,4 +1,4 @@
-//! Layers, unknown keys and ranges of the configuration.
+//! Tests for precedence, parsing and validation of settings.
 
 use super::load::OPTIONAL_KEYS;
 use super::*;
@@ -68,7 +68,7 @@ fn ranges_and_pairs_are_checked() {
         ("node.name", "a b", "node.name"),
         ("http.hosts", "[\"*.example\"]", "is not a host"),
         ("http.hosts", "[\"https://a\"]", "is not a host"),
-        ("http.origins", "[\"null\"]", "every page of the web"),
+        ("http.origins", "[\"null\"]", "any web page"),
         ("http.origins", "[\"https://a/\"]", "without a path"),
         ("limits.idle_timeout", "999ms", "limits.idle_timeout"),
         ("storage.tombstones_kept", "999ms", "use 1s to 3650d"),
@@ -88,7 +88,7 @@ fn the_type_of_a_key_decides_how_its_value_is_read() {
     let name = |env: &str| load("", &[("KVS_NODE__NAME", env)], &[]).map(|c| c.node.name);
     for text in ["12e3", "12", "true", "0x10", "1_000", "1979-05-27"] {
         let read = name(text).map_err(|e| e.contains("letters"));
-        // what is no name is refused as a name, not changed into another one
+        // An invalid name must be rejected, not silently converted.
         assert!(read == Ok(text.to_owned()) || read == Err(true), "{text}: {read:?}");
     }
     assert_eq!(name("12e3").as_deref(), Ok("12e3"));
@@ -96,13 +96,13 @@ fn the_type_of_a_key_decides_how_its_value_is_read() {
     for text in ["1.50", "[a]", "false", "2026", "a=b", "a # b"] {
         assert_eq!(path(text), Ok(PathBuf::from(text)));
     }
-    assert_eq!(path("\"a b\""), Ok(PathBuf::from("a b")), "quotes of TOML are taken, too");
+    assert_eq!(path("\"a b\""), Ok(PathBuf::from("a b")), "TOML quotes are accepted");
     for (key, value, part) in [
-        ("sync.push", "1", "`1` is no bool; write true or false"),
-        ("limits.connections_max", "12e3", "`12e3` is no whole number"),
-        ("limits.connections_max", "64k", "`64k` is no whole number"),
-        ("gossip.seeds", "[1, 2]", "is no list; write it like a:1,b:1"),
-        ("gossip.seeds", "[a:1]", "is no list"),
+        ("sync.push", "1", "`1` is not a boolean; use true or false"),
+        ("limits.connections_max", "12e3", "`12e3` is not an integer"),
+        ("limits.connections_max", "64k", "`64k` is not an integer"),
+        ("gossip.seeds", "[1, 2]", "is not a list; write it like a:1,b:1"),
+        ("gossip.seeds", "[a:1]", "is not a list"),
     ] {
         let error = load("", &[], &[(key, value)]).unwrap_err();
         assert!(error.contains(part) && error.starts_with(key), "{key}={value}: {error}");
@@ -115,16 +115,16 @@ fn the_type_of_a_key_decides_how_its_value_is_read() {
 #[test]
 fn a_file_writes_each_type_in_its_own_form() {
     for (text, part) in [
-        ("[node]\nname = 12e3", "node.name in kvs.toml: is no text; write it in quotes"),
-        ("[node]\nname = true", "is no text"),
-        ("[http]\ninsecure = 1", "`1` is no bool"),
-        ("[limits]\nconnections_max = 1.5", "`1.5` is no whole number"),
-        ("[sync]\ninterval = 1.5", "`1.5` is no duration"),
-        ("[gossip]\nseeds = [1]", "is no list of texts"),
-        ("[gossip]\nseeds = 1", "is no list of texts"),
-        ("http = 1", "`http` is a table; write its keys below `[http]`"),
+        ("[node]\nname = 12e3", "node.name in kvs.toml: is not a string; put it in quotes"),
+        ("[node]\nname = true", "is not a string"),
+        ("[http]\ninsecure = 1", "`1` is not a boolean"),
+        ("[limits]\nconnections_max = 1.5", "`1.5` is not an integer"),
+        ("[sync]\ninterval = 1.5", "`1.5` is not a duration"),
+        ("[gossip]\nseeds = [1]", "is not a list of strings"),
+        ("[gossip]\nseeds = 1", "is not a list of strings"),
+        ("http = 1", "`http` is a table; put its keys under `[http]`"),
         ("[[http]]\nlisten = \"127.0.0.1:1\"", "`http` is a table"),
-        ("[node]\nname = 12", "`12` is no text; write it in quotes: \"12\""),
+        ("[node]\nname = 12", "`12` is not a string; put it in quotes: \"12\""),
         ("[htpp]", "unknown key `htpp` in kvs.toml; did you mean the table `[http]`?"),
     ] {
         let error = load(text, &[], &[]).unwrap_err();
@@ -165,7 +165,7 @@ fn all_faults_are_listed() {
     for part in [
         "`HTTP.listen` in kvs.toml; did you mean `http.listen`?",
         "sync.interval in kvs.toml: `soon`",
-        "sync.push in kvs.toml: `3` is no bool",
+        "sync.push in kvs.toml: `3` is not a boolean",
         "http.listen in the environment (KVS_HTTP__LISTEN): `::1:80` has more than one `:`",
         "node.name: ",
         "limits.value_bytes_max: 0 is out of range",
@@ -202,7 +202,7 @@ fn the_nearest_key_is_nearest_as_a_whole_path() {
 }
 
 #[test]
-fn variables_that_look_like_misspelt_keys_are_warned_of() {
+fn misspelt_variables_produce_warnings() {
     for (name, meant) in [
         ("KVS_HTTP_LISTEN", Some("KVS_HTTP__LISTEN")),
         ("KVS_NODE_DATA_DIR", Some("KVS_NODE__DATA_DIR")),
@@ -212,7 +212,7 @@ fn variables_that_look_like_misspelt_keys_are_warned_of() {
         ("KVS_GOSSIP_SEED", Some("KVS_GOSSIP__SEEDS")),
         ("KVS_LOGS", Some("KVS_LOG")),
         ("KVS_URI", Some("KVS_URL")),
-        // Kubernetes sets these for a service named `kvs`
+        // Kubernetes sets these for a service named `kvs`.
         ("KVS_PORT", None),
         ("KVS_SERVICE_HOST", None),
         ("KVS_SERVICE_PORT_HTTP", None),
@@ -224,7 +224,7 @@ fn variables_that_look_like_misspelt_keys_are_warned_of() {
     ] {
         let found = examine("", &[(name, "127.0.0.1:1")], &[]);
         assert!(found.faults.is_empty(), "{name}: {:?}", found.faults);
-        assert_eq!(found.config.http.listen.port(), 8080, "{name} sets nothing");
+        assert_eq!(found.config.http.listen.port(), 8080, "{name} has no effect");
         match meant {
             Some(meant) => assert!(
                 found.warnings[0].contains(name)

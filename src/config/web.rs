@@ -1,21 +1,19 @@
-//! Hosts and origins as browsers name them, for `http.hosts` and `http.origins`.
+//! Parses hosts and origins for `http.hosts` and `http.origins`.
 //!
-//! Two texts for one place are equal here: case, default ports, a final dot and the forms of an
-//! IPv6 address make no difference.
+//! Comparisons ignore case, default ports, a trailing dot and the spelling of IPv6 addresses.
 
 use std::net::{IpAddr, Ipv6Addr};
 
-/// A host, as a URL names it, and the port if it is given.
+/// The host and optional port of a URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WebHost {
-    /// A name in lower case, or an address without brackets.
+    /// A lowercase name, or an IP address without brackets.
     pub name: String,
-    /// The port, if it is given.
     pub port: Option<u16>,
 }
 
 impl WebHost {
-    /// Reads `host`, `host:port`, `[v6]` or `[v6]:port`; `None` for anything else.
+    /// Parses `host`, `host:port`, `[v6]` or `[v6]:port`.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (name, port) = if let Some(rest) = text.strip_prefix('[') {
@@ -31,8 +29,7 @@ impl WebHost {
         digits.then_some(Self { name, port })
     }
 
-    /// Whether it names the machine of its user: `localhost`, a name below it, or an address of
-    /// loopback.
+    /// Whether this is `localhost`, a subdomain of it, or a loopback address.
     #[must_use]
     pub fn is_loopback(&self) -> bool {
         self.name == "localhost"
@@ -41,19 +38,18 @@ impl WebHost {
     }
 }
 
-/// The empty text, if `text` is empty.
 fn empty(text: &str) -> Option<&str> {
     text.is_empty().then_some(text)
 }
 
-/// The characters of a name in a URL, percent escapes included (RFC 3986, section 3.2.2).
+/// Validates and normalises a host name (RFC 3986, section 3.2.2).
 fn plain_name(name: &str) -> Option<String> {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"-._~!$&'()*+,;=%".contains(&b);
     let name = name.strip_suffix('.').unwrap_or(name);
     (!name.is_empty() && name.bytes().all(plain)).then(|| name.to_ascii_lowercase())
 }
 
-/// Where a page comes from: scheme, host and port.
+/// The scheme, host and port of a web page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WebOrigin {
     scheme: String,
@@ -61,7 +57,7 @@ pub struct WebOrigin {
 }
 
 impl WebOrigin {
-    /// Reads `scheme://host` or `scheme://host:port`; `None` for anything else, `null` included.
+    /// Parses `scheme://host` or `scheme://host:port`. Rejects the opaque origin `null`.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (scheme, host) = text.split_once("://")?;
@@ -75,13 +71,13 @@ impl WebOrigin {
         Some(Self { host, ..origin })
     }
 
-    /// Whether a page of this origin was loaded from `host`.
+    /// Whether this origin has the same name and port as `host`.
     #[must_use]
     pub fn is_at(&self, host: &WebHost) -> bool {
         self.host.name == host.name && self.host.port == self.port(host)
     }
 
-    /// The port of `host` under this scheme.
+    /// Returns the port of `host`, falling back to the scheme's default.
     fn port(&self, host: &WebHost) -> Option<u16> {
         host.port.or(match self.scheme.as_str() {
             "http" => Some(80),
@@ -91,7 +87,7 @@ impl WebOrigin {
     }
 }
 
-/// Reads an entry of `http.hosts`; an IPv6 address may lack its brackets.
+/// Parses an `http.hosts` entry. Brackets around an IPv6 address are optional.
 #[must_use]
 pub fn host_entry(text: &str) -> Option<WebHost> {
     let address = text.parse::<Ipv6Addr>().ok();
@@ -99,13 +95,12 @@ pub fn host_entry(text: &str) -> Option<WebHost> {
     address.or_else(|| WebHost::parse(text)).filter(|host| !host.name.contains('*'))
 }
 
-/// The entries of `http.hosts` and `http.origins` that are none: their keys, and what is wrong.
+/// Yields the key and an error message for each invalid host or origin.
 pub(super) fn problems(
     hosts: &[String],
     origins: &[String],
 ) -> impl Iterator<Item = (&'static str, String)> {
-    let form = "write each host as a URL names it, without scheme and path and without `*`, such \
-                as \"kvs.example.org\"";
+    let form = "use a name without a scheme, path or wildcard, such as \"kvs.example.org\"";
     let hosts = hosts.iter().filter(|text| host_entry(text).is_none());
     let origins = origins.iter().filter(|text| WebOrigin::parse(text).is_none());
     let hosts = hosts.map(move |bad| ("http.hosts", format!("`{bad}` is not a host; {form}")));
@@ -115,11 +110,11 @@ pub(super) fn problems(
 fn origin_problem(bad: &str) -> String {
     match bad {
         "null" | "*" => format!(
-            "`{bad}` would let every page of the web read and write all data; name the origins \
-             of your pages, such as \"https://app.example.org\""
+            "`{bad}` would let any web page read and write all data; list specific origins, such \
+             as \"https://app.example.org\""
         ),
         _ => format!(
-            "`{bad}` is not an origin; write scheme, host and port without a path, such as \
+            "`{bad}` is not an origin; use a scheme, host and port without a path, such as \
              \"https://app.example.org\""
         ),
     }

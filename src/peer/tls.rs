@@ -428,7 +428,7 @@ mod tests {
         let cert = dir.read("n1.pem");
         dir.node("n1");
         dir.write("n1.pem", &cert);
-        dir.refused("n1-key.pem", "is not the key of the certificate in");
+        dir.refused("n1-key.pem", "does not match the certificate in");
     }
 
     #[test]

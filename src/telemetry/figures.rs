@@ -1,5 +1,4 @@
-//! The metrics of one moment: they are made for each answer and counted nowhere, so that none stays
-//! of a peer that is gone.
+//! Metrics that are computed on each scrape, so departed peers leave no stale series behind.
 
 use std::sync::atomic::AtomicU64;
 
@@ -8,40 +7,39 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
-/// What a node shows of one moment.
+/// A snapshot of the node's state.
 #[derive(Clone, Debug, Default)]
 pub struct NodeFigures {
-    /// How many writes of this node no other member has seen; `None` while that is unknown.
+    /// The number of local writes that no other member has seen, if known.
     pub unreplicated: Option<u64>,
-    /// Whether `/health/ready` says so.
+    /// Whether `/health/ready` would succeed.
     pub is_ready: bool,
-    /// Whether all alive members hold the same; `None` while that is unknown.
+    /// Whether all alive members have the same data, if known.
     pub has_converged: Option<bool>,
     /// The other members.
     pub peers: Vec<PeerFigures>,
-    /// What the files of the data take.
+    /// Disk space used by the data files.
     pub used_bytes: Option<u64>,
-    /// How many changes the feed keeps, and their bytes.
+    /// The number of changes in the feed and their size in bytes.
     pub feed: (u64, u64),
-    /// How many lines of the audit log are not in its files yet, where there is one.
+    /// Audit lines not yet written to the log files. `None` if auditing is off.
     pub uncopied_lines: Option<u64>,
-    /// When the latest backup was made, in seconds since the Unix epoch; 0 without one, `None`
-    /// where there is no directory for them.
+    /// Unix time of the latest backup, or 0 if there is none. `None` if `backup.dir` is unset.
     pub backup_at: Option<f64>,
-    /// The storage engine, where it tells.
+    /// Storage engine statistics, if available.
     pub engine: Option<EngineFigures>,
 }
 
-/// One peer at one moment.
+/// A snapshot of one peer's state.
 #[derive(Clone, Debug, Default)]
 pub struct PeerFigures {
-    /// Its id.
+    /// The value of the `member` label.
     pub id: String,
-    /// Its name.
+    /// The value of the `name` label.
     pub name: String,
-    /// Whether gossip shows it alive and this node reaches it.
+    /// Whether the peer is alive and reachable.
     pub is_up: bool,
-    /// How old the oldest write is, in seconds, that was pushed and is not confirmed.
+    /// Age of the oldest unconfirmed push, in seconds.
     pub lag: Option<f64>,
     /// When the latest session ended, in seconds since the Unix epoch.
     pub synced_at: Option<f64>,
@@ -49,24 +47,24 @@ pub struct PeerFigures {
     pub clock_skew: Option<f64>,
 }
 
-/// What a storage engine tells of itself.
+/// Storage engine statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EngineFigures {
-    /// Blocks that reads found in the cache, and those that they did not.
+    /// Block reads served from the cache.
     pub cache_hits: u64,
-    /// See `cache_hits`.
+    /// Block reads that missed the cache.
     pub cache_misses: u64,
-    /// The bytes in the cache.
+    /// Current size of the cache.
     pub cache_bytes: u64,
-    /// The bytes of writes that are in no table file yet.
+    /// Size of the writes not yet flushed to table files.
     pub buffer_bytes: u64,
-    /// The table files that no compaction has merged yet.
+    /// Table files awaiting their first compaction.
     pub level0_files: u64,
-    /// The bytes that compactions still have to rewrite, about.
+    /// Estimated size of the compaction backlog.
     pub pending_compaction_bytes: u64,
-    /// How long writes were held up, in microseconds.
+    /// Total duration of write stalls.
     pub stalled_micros: u64,
-    /// Whether writes are stopped now.
+    /// Whether writes are currently stopped.
     pub is_stopped: bool,
 }
 
@@ -94,31 +92,29 @@ impl NodeFigures {
     fn register(&self, registry: &mut Registry) {
         let build: Family<[(&'static str, &'static str); 1], Gauge> = Family::default();
         build.get_or_create(&[("version", env!("KVS_VERSION"))]).set(1);
-        registry.register("build_info", "1, with the version of this node", build);
+        registry.register("build_info", "Always 1, labelled with the kvs version", build);
         let ready = f64::from(self.is_ready);
         gauge(registry, "ready", "1 while this node serves reads and writes", ready);
         if let Some(converged) = self.has_converged {
-            let help = "1 while all alive members hold the same; missing while that is unknown";
+            let help = "1 while all alive members have the same data; absent if unknown";
             gauge(registry, "converged", help, f64::from(converged));
         }
         if let Some(writes) = self.unreplicated {
-            let help = "Acknowledged writes of this node that no other member has seen; missing \
-                        while that is unknown";
+            let help = "Acknowledged local writes that no other member has seen; absent if unknown";
             gauge(registry, "unreplicated_writes", help, number(writes));
         }
         if let Some(bytes) = self.used_bytes {
-            gauge(registry, "storage_used_bytes", "What the files of the data take", number(bytes));
+            gauge(registry, "storage_used_bytes", "Disk space used by data files", number(bytes));
         }
         let (changes, bytes) = self.feed;
-        gauge(registry, "feed_changes", "Changes that the feed keeps for watches", number(changes));
-        gauge(registry, "feed_bytes", "What the feed takes on the disk", number(bytes));
+        gauge(registry, "feed_changes", "Changes retained for watches", number(changes));
+        gauge(registry, "feed_bytes", "Disk space used by the feed", number(bytes));
         if let Some(lines) = self.uncopied_lines {
-            let help = "Lines of the audit log that are not in its files yet; they grow while the \
-                        files cannot be written";
+            let help = "Audit lines not yet written to the log files; grows if writing fails";
             gauge(registry, "audit_uncopied_lines", help, number(lines));
         }
         if let Some(at) = self.backup_at {
-            let help = "When the latest backup was made, since the Unix epoch; 0 without one";
+            let help = "Unix time of the latest backup, or 0 if there is none";
             gauge(registry, "backup_timestamp_seconds", help, at);
         }
         let mut per_peer = |name: &str, help: &str, value: fn(&PeerFigures) -> Option<f64>| {
@@ -146,17 +142,17 @@ impl NodeFigures {
 
 impl EngineFigures {
     fn register(&self, registry: &mut Registry) {
-        let reads = "Blocks that reads looked for in the cache, by whether it had them";
+        let reads = "Block cache lookups, by whether the block was found";
         let cache: Family<[(&'static str, &'static str); 1], Counter> = Family::default();
         cache.get_or_create(&[("found", "yes")]).inc_by(self.cache_hits);
         cache.get_or_create(&[("found", "no")]).inc_by(self.cache_misses);
         registry.register("engine_cache_reads", reads, cache);
         gauge(registry, "engine_cache_bytes", "Data in the cache", number(self.cache_bytes));
-        let help = "Writes that are in no table file yet";
+        let help = "Writes not yet flushed to table files";
         gauge(registry, "engine_buffer_bytes", help, number(self.buffer_bytes));
-        let help = "Table files that no compaction has merged yet; many of them stall writes";
+        let help = "Table files awaiting their first compaction; too many will stall writes";
         gauge(registry, "engine_level0_files", help, number(self.level0_files));
-        let help = "Data that compactions still have to rewrite, about";
+        let help = "Estimated size of the compaction backlog";
         gauge(
             registry,
             "engine_pending_compaction_bytes",
@@ -166,26 +162,26 @@ impl EngineFigures {
         let help = "1 while compactions are so far behind that writes are stopped";
         gauge(registry, "engine_writes_stopped", help, f64::from(self.is_stopped));
         let stalled = ConstCounter::new(number(self.stalled_micros) / 1e6);
-        let help = "Time for which compactions that were behind held up writes";
+        let help = "Time that writes were stalled waiting for compaction";
         registry.register("engine_stalled_seconds", help, stalled);
     }
 }
 
-/// What the system tells of this process, under the names that Prometheus gives these.
+/// Registers the standard Prometheus process metrics.
 fn process(registry: &mut Registry) {
     let Ok(me) = procfs::process::Process::myself() else { return };
     if let Ok(stat) = me.stat() {
         let ticks = number(procfs::ticks_per_second());
         let spent = ConstCounter::new(number(stat.utime + stat.stime) / ticks);
-        let help = "Processor time of this process, in user and system mode";
+        let help = "Total user and system CPU time";
         registry.register("process_cpu_seconds", help, spent);
         let resident = number(stat.rss) * number(procfs::page_size());
         gauge(registry, "process_resident_memory_bytes", "Memory in use", resident);
-        let reserved = "Memory that this process has reserved";
+        let reserved = "Virtual memory size";
         gauge(registry, "process_virtual_memory_bytes", reserved, number(stat.vsize));
         if let Ok(boot) = procfs::boot_time_secs() {
             let started = number(boot) + number(stat.starttime) / ticks;
-            let help = "When this process started, since the Unix epoch";
+            let help = "Unix time at which the process started";
             gauge(registry, "process_start_time_seconds", help, started);
         }
     }
@@ -195,6 +191,6 @@ fn process(registry: &mut Registry) {
     if let Ok(limits) = me.limits()
         && let procfs::process::LimitValue::Value(most) = limits.max_open_files.soft_limit
     {
-        gauge(registry, "process_max_fds", "The most file descriptors", number(most));
+        gauge(registry, "process_max_fds", "File descriptor limit", number(most));
     }
 }

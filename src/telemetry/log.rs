@@ -1,9 +1,7 @@
-//! The log of a running node: lines for people, which never hold up the node.
+//! Non-blocking logging to stderr.
 //!
-//! Whoever logs hands its line to a bounded queue and goes on; one thread writes the lines to
-//! stderr. A line is lost when the queue is full, because nobody reads stderr, or when writing
-//! fails, because the reader is gone. Lost lines are counted, and a line in the log says how many
-//! there were as soon as writing works again.
+//! Log lines go into a bounded queue, and a dedicated thread writes them out. If the queue is full
+//! or a write fails, the line is dropped and counted. The count is logged once writing works again.
 
 use std::collections::VecDeque;
 use std::io::{self, IsTerminal, Write};
@@ -17,41 +15,38 @@ use tracing::level_filters::LevelFilter;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::util::SubscriberInitExt;
 
-/// The lines that wait for the thread take at most this many bytes together.
 const QUEUE_BYTES_MAX: usize = 4 << 20;
-/// How long the end of the process waits at most until the last lines are written.
+/// How long to wait for queued lines on exit.
 pub(crate) const FLUSH_WAIT: Duration = Duration::from_secs(1);
-/// What is logged unless `KVS_LOG` says otherwise. Two libraries say much at `info`.
+/// Used unless `KVS_LOG` sets a global level. foca and quinn are noisy at `info`.
 const DEFAULT_FILTER: &str = "info,foca=warn,quinn=warn";
-/// What people write where a level is meant.
 const LEVEL_ALIASES: [(&str, &str); 4] =
     [("warning", "warn"), ("err", "error"), ("information", "info"), ("none", "off")];
 
-/// The queue of this process, once [`start`] was called.
+/// Set by [`start`].
 static QUEUE: OnceLock<Arc<Queue>> = OnceLock::new();
-/// Counts the lost lines of this process.
 static LOST: OnceLock<Counter> = OnceLock::new();
 
 /// The format of log lines on stderr.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum LogFormat {
-    /// Text for people, coloured on a terminal.
+    /// Human-readable text, coloured on a terminal.
     #[default]
     Text,
     /// One JSON object per line.
     Json,
 }
 
-/// The counter of lost lines, the same for all nodes in this process, which share its stderr.
+/// Returns the dropped-line counter. Like stderr, it is shared by all nodes in the process.
 pub(super) fn lost_lines() -> Counter {
     LOST.get_or_init(Counter::default).clone()
 }
 
-/// Writes log lines to stderr, filtered by `level`, the value of `KVS_LOG`; panics become log lines
-/// as well. Only the first call in a process has an effect.
+/// Starts logging to stderr and installs a panic hook. `level` is the value of `KVS_LOG`. Only the
+/// first call in a process has any effect.
 ///
 /// # Errors
-/// When `level` holds something that is no level.
+/// Fails if `level` is invalid.
 pub fn start(format: LogFormat, level: Option<&str>) -> Result<(), String> {
     let filter = EnvFilter::new(directives(level.unwrap_or_default())?);
     let queue = Arc::new(Queue::new(lost_lines()));
@@ -61,13 +56,13 @@ pub fn start(format: LogFormat, level: Option<&str>) -> Result<(), String> {
     let coloured = io::stderr().is_terminal();
     let notice = move |lost| notice(format, coloured, lost);
     let writing = Arc::clone(&queue);
-    // without the thread all lines are lost and counted, and the node serves
+    // If the thread cannot start, the node keeps running without logs.
     let _ = std::thread::Builder::new().name("kvs-log".to_owned()).spawn(move || {
         loop {
             writing.write_next(&mut io::stderr(), &notice);
         }
     });
-    // fails only where a test has installed another subscriber, which then gets the lines
+    // Fails only if a test has already installed a subscriber.
     let _ = subscriber(format, coloured, filter, queue).try_init();
     std::panic::set_hook(Box::new(log_panic));
     Ok(())
@@ -81,7 +76,7 @@ fn subscriber(format: LogFormat, coloured: bool, filter: EnvFilter, queue: Arc<Q
     }
 }
 
-/// Hands `line` to the log's thread as it is. Answers whether the log was started.
+/// Queues `line` verbatim. Returns `false` if logging has not started.
 pub(crate) fn print(line: &str) -> bool {
     QUEUE.get().is_some_and(|queue| {
         queue.push(format!("{line}\n").into_bytes());
@@ -96,12 +91,12 @@ pub(crate) fn flush() {
     }
 }
 
-/// The standard hook would write to stderr itself, which blocks where nobody reads it.
+/// Replaces the default hook, which would block if nothing is reading stderr.
 fn log_panic(panic: &PanicHookInfo<'_>) {
     let payload = panic.payload();
     let text = payload.downcast_ref::<&str>().copied();
     let text = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
-    let text = text.unwrap_or("no text");
+    let text = text.unwrap_or("no message");
     let place = panic.location().map(ToString::to_string).unwrap_or_default();
     let thread = std::thread::current();
     let thread = thread.name().unwrap_or_default();
@@ -113,8 +108,7 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
     }
 }
 
-/// The directives of the filter for `level`, checked: the filter itself takes any word for the name
-/// of a part, and then logs nothing else.
+/// Validates `KVS_LOG`. `EnvFilter` would treat a misspelt level as a module name and log nothing.
 fn directives(level: &str) -> Result<String, String> {
     let mut given = Vec::new();
     let mut is_whole = false;
@@ -157,7 +151,7 @@ fn is_path(text: &str) -> bool {
     !text.is_empty() && text.chars().all(in_path)
 }
 
-/// The line about lost lines, in the format of the log.
+/// Formats the warning about dropped lines.
 fn notice(format: LogFormat, coloured: bool, lost: u64) -> Vec<u8> {
     // The real queue may be full, so format the line into a temporary one.
     let queue = Arc::new(Queue::new(Counter::default()));
@@ -179,14 +173,12 @@ impl Write for &Queue {
     }
 }
 
-/// The lines that wait to be written.
-///
-/// Its lock is held for moments only, never while a line is written.
+/// Lines waiting to be written. The lock is never held during I/O.
 struct Queue {
     state: Mutex<QueueState>,
-    /// Signalled when a line was added.
+    /// Signalled when a line is added.
     added: Condvar,
-    /// Signalled when all lines were written, or lost.
+    /// Signalled when the queue has drained.
     written: Condvar,
     lost_total: Counter,
 }
@@ -195,9 +187,9 @@ struct Queue {
 struct QueueState {
     lines: VecDeque<Vec<u8>>,
     bytes: usize,
-    /// Lines lost since the log last said so.
+    /// Lines dropped since the last warning.
     lost: u64,
-    /// Whether the thread writes a line that is no longer in `lines`.
+    /// Whether the thread is still writing a line it has removed from `lines`.
     writing: bool,
 }
 
@@ -227,7 +219,7 @@ impl Queue {
         self.lost_total.inc_by(lines);
     }
 
-    /// Takes the next line, once there is one, and the number of lines lost before it.
+    /// Waits for the next line and returns it with the number of unreported drops.
     fn next(&self) -> (Vec<u8>, u64) {
         let mut state = self.state();
         state.writing = false;
@@ -246,7 +238,7 @@ impl Queue {
         let (line, lost) = self.next();
         if lost > 0 && to.write_all(&notice(lost)).is_err() {
             let mut state = self.state();
-            // these were counted when they were lost
+            // These are already included in `lost_total`.
             state.lost += lost;
             return self.lose(&mut state, 1);
         }
@@ -255,10 +247,10 @@ impl Queue {
         }
     }
 
-    /// Waits until no line waits any more, at most for `wait`.
+    /// Waits up to `wait` for the queue to drain.
     fn flush(&self, wait: Duration) {
         let waits = |state: &mut QueueState| state.writing || !state.lines.is_empty();
-        // after the wait, whoever reads stderr does not
+        // A timeout means nothing is reading stderr.
         let _ = self.written.wait_timeout_while(self.state(), wait, waits);
     }
 }
@@ -268,7 +260,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_level_is_taken_by_its_names_and_anything_else_is_refused_with_the_cure() {
+    fn log_levels_are_validated() {
         let takes = |level: &str| directives(level).unwrap();
         assert_eq!(takes("debug"), "debug");
         assert_eq!(takes("WARNING"), "warn");
@@ -287,7 +279,7 @@ mod tests {
         }
     }
 
-    /// Fails, or takes bytes, as the test says.
+    /// A sink that can be made to fail.
     #[derive(Default)]
     struct Reader {
         is_gone: bool,
@@ -312,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_cannot_be_written_are_counted_and_told_of_when_writing_works_again() {
+    fn dropped_lines_are_counted_and_reported() {
         let queue = Queue::new(Counter::default());
         let mut reader = Reader::default();
         queue.push(b"1\n".to_vec());
@@ -340,7 +332,7 @@ mod tests {
             queue.push(line.clone());
         }
         assert_eq!(queue.lost_total.get(), 2);
-        // nobody writes: the wait is over by itself
+        // There is no writer thread, so this times out.
         queue.flush(Duration::from_millis(1));
         let mut reader = Reader::default();
         for _ in 0..4 {

@@ -1,8 +1,6 @@
-//! Logs and metrics: sets up tracing, and names every metric in one list.
+//! Logging and metrics.
 //!
-//! Promises that counting never fails and never blocks. A [`Metrics`] belongs to one node and not
-//! to the process, so that several nodes in one test have separate counts. Must not know the parts
-//! that count.
+//! Each node has its own [`Metrics`], so tests can run several nodes in one process.
 
 mod figures;
 pub(crate) mod log;
@@ -19,9 +17,9 @@ use prometheus_client::registry::Registry;
 pub use figures::{EngineFigures, NodeFigures, PeerFigures};
 pub use log::{LogFormat, start as start_logging};
 
-/// A metric's one label and its value.
+/// A single label name and value.
 pub type OneLabel = [(&'static str, &'static str); 1];
-/// A metric's two labels and their values, always in the same order.
+/// Two labels, which must always be given in the same order.
 pub type TwoLabels = [(&'static str, &'static str); 2];
 /// The labels of `peer_unreached`: peer, address, reason.
 pub type PeerLabels = [(&'static str, String); 3];
@@ -159,34 +157,34 @@ fn seconds() -> Histogram {
 }
 
 impl Metrics {
-    /// All metrics in OpenMetrics 1.0 text, but for those of a [`NodeFigures`].
+    /// Encodes the metrics as OpenMetrics 1.0, without [`NodeFigures`].
     #[must_use]
     pub fn text(&self) -> String {
         let mut text = String::new();
-        // a `String` accepts every write
+        // Writing to a `String` cannot fail.
         let _ = encode(&mut text, &self.registry);
         text
     }
 
-    /// All metrics in the text format of Prometheus, version 0.0.4.
+    /// Encodes all metrics in the Prometheus 0.0.4 text format.
     #[must_use]
     pub fn plain_with(&self, figures: &NodeFigures) -> String {
         of_open_metrics(&self.text_with(figures))
     }
 
-    /// All metrics in OpenMetrics 1.0 text.
+    /// Encodes all metrics as OpenMetrics 1.0.
     #[must_use]
     pub fn text_with(&self, figures: &NodeFigures) -> String {
         let mut text = String::new();
-        // a `String` accepts every write
+        // Writing to a `String` cannot fail.
         let _ = encode_registry(&mut text, &self.registry);
         let _ = encode(&mut text, &figures.registry());
         text
     }
 }
 
-/// Writes a text of OpenMetrics 1.0 in it: there, a counter is described under the name that its
-/// values have.
+/// Converts OpenMetrics to the older Prometheus format, which includes `_total` in a counter's
+/// `HELP` and `TYPE` lines.
 fn of_open_metrics(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     let mut help = None;

@@ -1,4 +1,4 @@
-//! Whose address a request comes from, through trusted proxies too.
+//! Determines a client's IP address, taking trusted proxies into account.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -9,16 +9,16 @@ use crate::model::client_network;
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
-/// The address of the client; an extension of each request. One of IPv4 never has the form of IPv6.
+/// The client's address, stored as a request extension. IPv4-mapped addresses become plain IPv4.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ClientAddress(pub(crate) IpAddr);
 
 impl ClientAddress {
-    /// That of a request from `peer`, the other end of its connection.
+    /// Finds the client behind a connection from `peer`.
     ///
-    /// Each proxy adds the address from which it got the request to the end of `X-Forwarded-For`.
-    /// So the list is read from its end, and only as far as trusted proxies wrote it: what stands
-    /// before may come from the client.
+    /// Each proxy appends the address it saw to `X-Forwarded-For`. We read the list backwards and
+    /// stop at the first untrusted address, because the client could have forged anything before
+    /// it.
     pub(crate) fn new(peer: IpAddr, headers: &HeaderMap, proxies: &TrustedProxies) -> Self {
         let lines = headers.get_all(FORWARDED_FOR).iter().rev();
         let mut hops = lines.flat_map(|line| line.to_str().unwrap_or_default().rsplit(','));
@@ -31,20 +31,20 @@ impl ClientAddress {
         Self(client)
     }
 
-    /// That of a request with these extensions; `None` for one that is made inside this process.
+    /// Returns `None` for in-process requests.
     pub(crate) fn of(extensions: &Extensions) -> Option<Self> {
         extensions.get().copied()
     }
 
-    /// What limits by address count for it; `None` for loopback and trusted proxies, behind which
-    /// many clients may be.
+    /// Returns the key for per-address limits. Loopback and trusted proxies are exempt and yield
+    /// `None`, because many clients may share them.
     pub(crate) fn limited(self, proxies: &TrustedProxies) -> Option<IpAddr> {
-        let is_spared = self.0.is_loopback() || proxies.contains(self.0);
-        (!is_spared).then(|| client_network(self.0))
+        let is_exempt = self.0.is_loopback() || proxies.contains(self.0);
+        (!is_exempt).then(|| client_network(self.0))
     }
 }
 
-/// An address in the list; some proxies add a port.
+/// Parses one `X-Forwarded-For` entry. Some proxies include a port.
 fn forwarded(text: &str) -> Option<IpAddr> {
     let with_port = || text.parse().ok().map(|address: SocketAddr| address.ip());
     text.parse().ok().or_else(with_port).map(|address: IpAddr| address.to_canonical())
@@ -68,12 +68,12 @@ mod tests {
             ("::ffff:10.0.0.1", &["::ffff:198.51.100.9"], "198.51.100.9"),
             ("10.0.0.1", &["198.51.100.9:4711"], "198.51.100.9"),
             ("10.0.0.1", &["[2001:db8::7]:1"], "2001:db8::7"),
-            // what the client wrote stands before
+            // Entries forged by the client come first.
             ("10.0.0.1", &["127.0.0.1, 198.51.100.9"], "198.51.100.9"),
             ("10.0.0.1", &["127.0.0.1", "198.51.100.9"], "198.51.100.9"),
             ("10.0.0.1", &["nonsense,198.51.100.9 ,10.0.0.2, 2001:db8::1"], "198.51.100.9"),
             ("10.0.0.1", &["10.0.0.3, 10.0.0.2"], "10.0.0.3"),
-            // no address: the proxy that passed it on counts
+            // After an invalid entry, fall back to the proxy that added it.
             ("10.0.0.1", &["198.51.100.9, unknown"], "10.0.0.1"),
             ("10.0.0.1", &["198.51.100.9, unknown, 10.0.0.2"], "10.0.0.2"),
             ("10.0.0.1", &["198.51.100.9,"], "10.0.0.1"),

@@ -1,7 +1,7 @@
-//! What one request may do, and what its operation asks for.
+//! Authorization: compares the permissions of a request with what its operation requires.
 //!
-//! A [`Grant`] travels with the request as an extension. A handler without one may do nothing, so
-//! that a way past [`AccessControl::admit`](super::AccessControl::admit) opens no door.
+//! The [`Grant`] is stored as a request extension. A missing grant allows nothing, so bypassing
+//! [`AccessControl::admit`](super::AccessControl::admit) by mistake fails closed.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -23,79 +23,76 @@ use crate::model::{Condition, Expected, Key, Prefix, Tags, Timestamp};
 use crate::proto::system::SystemSet;
 use crate::store::{Operation, Txn};
 
-/// What an operation asks for.
+/// The permission an operation requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Right {
-    /// Nothing, not even a token.
+    /// No token required.
     Open,
     /// Any valid token.
     Token,
-    /// To read the key of the path.
+    /// Read the key in the path.
     ReadKey,
-    /// To read everything below the prefix of the path.
+    /// Read everything under the prefix in the path.
     ReadPrefix,
-    /// To write the key of the path; the headers may name the version that is replaced.
+    /// Write the key in the path. Conditional headers may specify the version to replace.
     WriteKey,
-    /// As `WriteKey`, but the body names the version: the handler calls [`Grant::check_swap`].
+    /// Like `WriteKey`, with the version in the body. The handler must call [`Grant::check_swap`].
     SwapKey,
-    /// To write everything below the prefix of the path.
+    /// Write everything under the prefix in the path.
     WritePrefix,
-    /// What the body names: the handler calls [`Grant::check_txn`].
+    /// Depends on the keys in the body. The handler must call [`Grant::check_txn`].
     Body,
-    /// To read the metrics.
     Metrics,
-    /// To run the node.
     Admin,
 }
 
 impl Right {
-    /// Whether it is asked for by operations that write values.
+    /// Whether the operation may write values.
     pub(crate) fn writes(self) -> bool {
         matches!(self, Self::WriteKey | Self::SwapKey | Self::WritePrefix | Self::Body)
     }
 
-    /// The scope that gives it, for the description of the API; `None` where none is needed.
+    /// Describes the required scope, if any, for the API documentation.
     pub(crate) fn scope(self) -> Option<&'static str> {
         match self {
             Self::Open => None,
             Self::Token => Some("any valid token"),
             Self::ReadKey | Self::ReadPrefix => Some("`read`"),
             Self::WriteKey | Self::SwapKey => {
-                Some("`write`, or `cas` where the request names the version that it replaces")
+                Some("`write`, or `cas` if the request specifies the version to replace")
             }
             Self::WritePrefix => Some("`write`"),
-            Self::Body => Some("what its parts need"),
+            Self::Body => Some("the scopes required by its compares and operations"),
             Self::Metrics => Some("`metrics`"),
             Self::Admin => Some("`admin`"),
         }
     }
 }
 
-/// What one request may do.
+/// The permissions of one request.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Grant {
-    /// Requests are not authenticated.
+    /// Set when authentication is disabled.
     everything: bool,
     anonymous_read: bool,
     anonymous_write: bool,
     pub(super) token: Option<Arc<Token>>,
-    /// What ends the token.
     ends: Option<Arc<TokenEnds>>,
-    /// Counts the bytes of its body, where there is a limit on them.
+    /// The client id to charge for body bytes, if the request is rate limited.
     pub(crate) rate_client: Option<u64>,
 }
 
-/// What ends tokens before or at their time.
+/// The state that can invalidate a token: the time, the public keys and the revocation list.
 #[derive(Debug)]
 pub(super) struct TokenEnds {
     pub(super) clock: Clock,
     pub(super) keys: watch::Receiver<Arc<PublicKeys>>,
-    /// Names the tokens that were revoked.
+    /// Contains the revocation list.
     pub(super) system: watch::Receiver<Arc<SystemSet>>,
 }
 
 impl Grant {
-    /// Of a node that authenticates nobody.
+    /// The grant used when authentication is disabled.
     pub(crate) fn everything() -> Self {
         Self { everything: true, ..Self::default() }
     }
@@ -110,17 +107,15 @@ impl Grant {
         }
     }
 
-    /// That of a request.
+    /// Returns the request's grant, or one that allows nothing.
     pub(crate) fn of(extensions: &Extensions) -> Self {
         extensions.get().cloned().unwrap_or_default()
     }
 
-    /// What the token of the request says, if it has one.
     pub(crate) fn claims(&self) -> Option<&Claims> {
         self.token.as_ref().map(|token| &token.claims)
     }
 
-    /// Whether it may do everything.
     pub(crate) fn is_admin(&self) -> bool {
         self.has(|_| false)
     }
@@ -149,13 +144,13 @@ impl Grant {
         self.writes(key) || self.has(allows)
     }
 
-    /// How content of `key` is shown: not at all where it may not be read.
+    /// Returns `form`, or `Hidden` if the request may not read `key`.
     pub(crate) fn shows(&self, key: &Key, form: ContentForm) -> ContentForm {
         if self.reads(key) { form } else { ContentForm::Hidden }
     }
 
-    /// Checks the right that an operation asks for, as far as path and headers tell. A path or
-    /// header that makes no sense passes: the handler refuses it, in the same words as for others.
+    /// Checks `right` using only the path and headers. Malformed paths are left to the handler, so
+    /// every client gets the same error for them.
     pub(super) fn check(&self, right: Right, base: &str, parts: &Parts) -> Result<(), Error> {
         if self.everything {
             return Ok(());
@@ -211,10 +206,7 @@ impl Grant {
         self.require(self.writes(key), || named("write", key.as_str()))
     }
 
-    /// Checks a write of `key` on the condition `expected`.
-    ///
-    /// # Errors
-    /// `forbidden`, with the scope that is missing.
+    /// Authorizes a conditional write to `key`. The error names the missing scope.
     pub(crate) fn check_swap(&self, key: &Key, expected: &Condition) -> Result<(), Error> {
         if !names_version(expected) {
             self.check_write(key)?;
@@ -222,7 +214,7 @@ impl Grant {
         self.check_compare(key, expected)
     }
 
-    /// Checks a comparison: its answer tells something of the key.
+    /// Authorizes a comparison, since its outcome reveals something about the key.
     fn check_compare(&self, key: &Key, condition: &Condition) -> Result<(), Error> {
         if matches!(condition, Condition::Expect(Expected::Json(_) | Expected::Bytes(_))) {
             return self.check_read(key);
@@ -230,10 +222,7 @@ impl Grant {
         self.require(self.reads(key) || self.swaps(key), || named("read", key.as_str()))
     }
 
-    /// Checks every compare and every operation of a transaction.
-    ///
-    /// # Errors
-    /// `forbidden`, with the first scope that is missing.
+    /// Authorizes every part of a transaction. The error names the first missing scope.
     pub(crate) fn check_txn(&self, txn: &Txn) -> Result<(), Error> {
         for (key, condition) in &txn.compare {
             self.check_compare(key, condition)?;
@@ -251,7 +240,7 @@ impl Grant {
                 self.check_write(key)?;
             }
         }
-        // a compare that fails names nothing
+        // The failure branch runs against an unknown version, so `cas` is not enough.
         txn.failure.iter().filter_map(written).try_for_each(|key| self.check_write(key))
     }
 
@@ -265,7 +254,7 @@ impl Grant {
         }
     }
 
-    /// Returns once the token of the request counts no more, and why.
+    /// Waits until the token becomes invalid and returns the reason.
     pub(crate) async fn ended(&self) -> TokenError {
         let (Some(token), Some(ends)) = (&self.token, &self.ends) else {
             return pending().await;
@@ -273,7 +262,7 @@ impl Grant {
         let (mut keys, mut system) = (ends.keys.clone(), ends.system.clone());
         tokio::select! {
             biased;
-            // an error means that the node stops
+            // These fail only during shutdown.
             Ok(_) = system.wait_for(|system| token.is_revoked(system)) => TokenError::Revoked,
             Ok(_) = keys.wait_for(|keys| !keys.holds(&token.key)) => TokenError::UnknownKey,
             () = expired(token, &ends.clock) => TokenError::Expired,
@@ -281,7 +270,6 @@ impl Grant {
     }
 }
 
-/// Returns once `token` has expired.
 async fn expired(token: &Token, clock: &Clock) {
     let end = Timestamp::saturating(token.claims.exp.saturating_mul(1_000_000));
     loop {
@@ -289,13 +277,12 @@ async fn expired(token: &Token, clock: &Clock) {
         if left.is_zero() {
             return;
         }
-        // a clock that steps is seen in time
-        tokio::time::sleep(left.min(LOOK_AGAIN)).await;
+        // Wake up periodically in case the wall clock jumps.
+        tokio::time::sleep(left.min(EXPIRY_POLL_INTERVAL)).await;
     }
 }
 
-/// How often the clock is asked whether a token has expired.
-const LOOK_AGAIN: std::time::Duration = std::time::Duration::from_secs(60);
+const EXPIRY_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(60);
 
 fn written(operation: &Operation) -> Option<&Key> {
     match operation {
@@ -304,7 +291,7 @@ fn written(operation: &Operation) -> Option<&Key> {
     }
 }
 
-/// Whether a condition names the version that is replaced, or none.
+/// Whether the condition requires a specific version or an absent key.
 fn names_version(condition: &Condition) -> bool {
     match condition {
         Condition::Expect(expected) => matches!(
@@ -320,7 +307,7 @@ fn names_version(condition: &Condition) -> bool {
     }
 }
 
-/// A scope on this key or prefix.
+/// Formats a scope such as `read:app`.
 fn named(kind: &str, place: &str) -> String {
     format!("{kind}:{}", escaped(place))
 }

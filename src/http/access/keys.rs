@@ -1,5 +1,4 @@
-//! The keys of tokens: a directory of public keys, read again when it changes, and the private key
-//! of whoever makes tokens.
+//! Ed25519 keys for tokens: the public keys a node trusts, and the private key used for signing.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,12 +16,11 @@ use x509_parser::pem::Pem;
 
 use crate::certificate::CertificateError;
 
-/// How often to look whether the directory has changed.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// What an Ed25519 key begins with in a `SubjectPublicKeyInfo` (RFC 8410, section 4).
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The DER prefix of an Ed25519 `SubjectPublicKeyInfo` (RFC 8410, section 4).
 const SPKI: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 const PUBLIC_BYTES: usize = 32;
-/// The same for the seed of a private key, in PKCS#8 (RFC 8410, section 7).
+/// The DER prefix of an Ed25519 private key in PKCS#8 (RFC 8410, section 7).
 const PKCS8: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
@@ -39,15 +37,15 @@ fn no_key(path: &Path, wanted: &str) -> CertificateError {
     ))
 }
 
-/// The public keys whose tokens count, by their thumbprints, each with its file.
+/// The trusted public keys and their files, indexed by thumbprint.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PublicKeys(BTreeMap<String, ([u8; PUBLIC_BYTES], PathBuf)>);
 
 impl PublicKeys {
-    /// Reads all `*.pem` of a directory.
+    /// Reads every `*.pem` file in `dir`.
     ///
     /// # Errors
-    /// When one of them is no public key, or there is none.
+    /// Fails if there are none, or if any is not a public key.
     pub fn read(dir: &Path) -> Result<Self, CertificateError> {
         let (keys, fault) = Self::default().read_again(dir)?;
         match fault {
@@ -57,8 +55,8 @@ impl PublicKeys {
         }
     }
 
-    /// The keys that the directory holds now, and the fault of a file. The key that such a file
-    /// held before still counts; that of a file which is gone does not.
+    /// Rereads `dir` and returns the keys along with the last file error. A damaged file keeps its
+    /// previous key, whereas deleting a file removes its key.
     fn read_again(&self, dir: &Path) -> Result<(Self, Option<CertificateError>), CertificateError> {
         let fail = |error| unreadable(dir, &error);
         let (mut keys, mut fault) = (BTreeMap::new(), None);
@@ -87,35 +85,34 @@ impl PublicKeys {
         self.0.contains_key(thumbprint)
     }
 
-    /// Reads the directory again whenever it changes, until `stop`. What is bad is logged.
+    /// Polls `dir` for changes until `stop` is cancelled, logging any problems.
     pub async fn keep_read(dir: PathBuf, keys: watch::Sender<Arc<Self>>, stop: CancellationToken) {
-        let mut said = String::new();
-        while stop.run_until_cancelled(tokio::time::sleep(LOOK_EVERY)).await.is_some() {
+        let mut logged = String::new();
+        while stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
             let before = Arc::clone(&keys.borrow());
             let (now, fault) = match before.read_again(&dir) {
                 Ok((now, fault)) => (Arc::new(now), fault),
                 Err(error) => (Arc::clone(&before), Some(error)),
             };
             if now != before {
-                tracing::info!(keys = now.0.len(), "the public keys of tokens have changed");
+                tracing::info!(keys = now.0.len(), "reloaded the public keys for tokens");
                 keys.send_replace(Arc::clone(&now));
             }
             let problem = match fault {
-                Some(fault) => format!("{fault}; what it held before stays in use"),
+                Some(fault) => format!("{fault}; keeping any keys previously loaded from it"),
                 None if now.0.is_empty() => {
-                    format!("{}; no token counts any more", no_key(&dir, "public key (*.pem)"))
+                    format!("{}; all tokens will be rejected", no_key(&dir, "public key (*.pem)"))
                 }
                 None => String::new(),
             };
-            if problem != said && !problem.is_empty() {
+            if problem != logged && !problem.is_empty() {
                 tracing::warn!("{problem}");
             }
-            said = problem;
+            logged = problem;
         }
     }
 }
 
-/// The public key in a file.
 fn read_public(path: &Path) -> Result<[u8; PUBLIC_BYTES], CertificateError> {
     let text = std::fs::read(path).map_err(|error| unreadable(path, &error))?;
     if String::from_utf8_lossy(&text).contains("PRIVATE KEY-----") {
@@ -137,10 +134,10 @@ pub struct SigningKey {
 }
 
 impl SigningKey {
-    /// Reads a private key in PEM (PKCS#8).
+    /// Reads a PKCS#8 private key from a PEM file.
     ///
     /// # Errors
-    /// When the file cannot be read or holds something else.
+    /// Fails if the file is unreadable or does not contain an Ed25519 private key.
     pub fn read(path: &Path) -> Result<Self, CertificateError> {
         let text = std::fs::read(path).map_err(|error| unreadable(path, &error))?;
         let key = pem(&text, "PRIVATE KEY").and_then(|der| {
@@ -151,13 +148,12 @@ impl SigningKey {
         key.ok_or_else(|| no_key(path, "Ed25519 private key in PEM format"))
     }
 
-    /// Makes a pair of keys: the private one and the public one, both in PEM.
+    /// Generates a key pair and returns the private and public keys as PEM.
     ///
-    /// The private one has the first version of PKCS#8, without the public key in it: OpenSSL 3.0
-    /// and others read no second version.
+    /// The private key uses PKCS#8 v1, because OpenSSL 3.0 and other tools cannot read v2.
     ///
     /// # Errors
-    /// When the system gives no entropy.
+    /// Fails if the system's random number generator fails.
     pub fn make() -> Result<(String, String), ring::error::Unspecified> {
         let seed: [u8; SEED_BYTES] = ring::rand::generate(&SystemRandom::new())?.expose();
         let pair =
@@ -168,7 +164,7 @@ impl SigningKey {
         Ok((private, public))
     }
 
-    /// Names the key in the tokens that it signs.
+    /// Returns the id that appears as `kid` in tokens signed with this key.
     #[must_use]
     pub fn thumbprint(&self) -> String {
         thumbprint(&self.public)
@@ -179,14 +175,14 @@ impl SigningKey {
     }
 }
 
-/// A PEM text (RFC 7468) of so few bytes that they fit on one line.
+/// Encodes `der` as PEM (RFC 7468). It must fit on one line.
 fn pem_text(label: &str, der: &[u8]) -> String {
     let line = BASE64_STANDARD.encode(der);
-    assert!(line.len() <= 64, "a longer text needs several lines");
+    assert!(line.len() <= 64, "the key must fit on one PEM line");
     format!("-----BEGIN {label}-----\n{line}\n-----END {label}-----\n")
 }
 
-/// The first part of a PEM text with this label.
+/// Decodes the first PEM block with this label.
 fn pem(text: &[u8], label: &str) -> Option<Vec<u8>> {
     let mut parts = Pem::iter_from_buffer(text).filter_map(Result::ok);
     parts.find(|part| part.label == label).map(|part| part.contents)
@@ -205,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thumbprint_is_that_of_the_standard() {
+    fn thumbprint_matches_the_rfc_example() {
         // RFC 8037, appendix A.3
         let public = BASE64_URL_SAFE_NO_PAD.decode("11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo");
         let public = public.unwrap().try_into().unwrap();
@@ -213,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_holds_public_keys_alone() {
+    fn the_directory_must_contain_only_public_keys() {
         let dir = tempfile::tempdir().unwrap();
         assert!(PublicKeys::read(dir.path()).unwrap_err().0.contains("no public key"));
         let (private, public) = SigningKey::make().unwrap();
@@ -243,7 +239,7 @@ mod tests {
         assert_eq!((&same, fault.is_some()), (&keys, true));
         std::fs::remove_file(&first).unwrap();
         let (one, fault) = keys.read_again(dir.path()).unwrap();
-        assert_eq!((one.0.len(), fault.is_some()), (1, true), "a fault elsewhere keeps no key");
+        assert_eq!((one.0.len(), fault.is_some()), (1, true), "the deleted key is gone");
         std::fs::remove_file(&second).unwrap();
         let (none, fault) = one.read_again(dir.path()).unwrap();
         assert!(none.0.is_empty() && fault.is_none());

@@ -1,13 +1,9 @@
-//! Who may do what: whoever sends a request has a token, and the token names what it allows.
+//! Authentication, authorization and rate limiting.
 //!
-//! - [`scope`]: what a token allows; [`token`]: signing and verifying one; [`keys`]: the keys whose
-//!   tokens count; [`grant`]: what one request may do; [`address`]: where it comes from;
-//!   [`rates`], [`meter`]: how much a client may ask in a second.
-//!
-//! Each operation names the [`Right`] that it asks for in the table of its resource.
-//! [`AccessControl::admit`] is the only place that compares the two, before any handler runs. Where
-//! keys stand in the body, the handler asks the [`Grant`]. Promises that a request without a right
-//! learns nothing of values, and that no token reaches a log, an error or a metric.
+//! Each operation declares the [`Right`] it requires, and [`AccessControl::admit`] checks it before
+//! the handler runs. If the keys are in the body, the handler checks them against the [`Grant`].
+//! Unauthorized requests must learn nothing about values, and tokens must never appear in logs,
+//! errors or metrics.
 
 pub(crate) mod address;
 pub(crate) mod grant;
@@ -41,20 +37,19 @@ use crate::http::answer::refused_token::RefusedToken;
 use crate::http::request::path;
 use crate::proto::system::SystemSet;
 
-/// How many verified tokens are remembered, so that a client that sends many requests has its
-/// signature checked once. Only good tokens get here, so a flood of bad ones pushes nothing out.
+/// Size of the cache that avoids checking a signature on every request. Only valid tokens are
+/// cached, so a flood of invalid ones cannot evict them.
 const VERIFIED_MAX: usize = 4096;
-/// The longest token that is looked at.
 const TOKEN_BYTES_MAX: usize = 8 << 10;
 
-/// Decides which requests pass.
+/// Decides whether a request may proceed.
 pub(crate) struct AccessControl {
-    /// `None`: requests are not authenticated.
+    /// `None` if authentication is disabled.
     ends: Option<Arc<TokenEnds>>,
     settings: AuthConfig,
     clock_drift_max: Duration,
     clock: Clock,
-    /// By the hash of its text.
+    /// Verified tokens, keyed by their hash.
     verified: RwLock<HashMap<[u8; 32], Arc<Token>>>,
     pub(crate) rates: ClientRates,
     proxies: TrustedProxies,
@@ -79,12 +74,11 @@ impl AccessControl {
         }
     }
 
-    /// What a request may do, if that covers what its operation asks for. `base` is the path before
-    /// the key or prefix.
+    /// Authenticates the request, applies rate limits and checks `right`. `base` is the part of the
+    /// path before the key or prefix.
     ///
     /// # Errors
-    /// `unauthenticated` for a missing or bad token, `forbidden` for one without the right,
-    /// `rate_limited` for a client that asks too much.
+    /// `unauthenticated`, `forbidden` or `rate_limited`.
     pub(crate) fn admit(&self, right: Right, base: &str, parts: &Parts) -> Result<Grant, Error> {
         let address = ClientAddress::of(&parts.extensions);
         let address = address.and_then(|address| address.limited(&self.proxies));
@@ -108,8 +102,7 @@ impl AccessControl {
         Ok(grant)
     }
 
-    /// What the token in the value of `Authorization` says, if it is genuine, whether or not it
-    /// counts now.
+    /// Returns the claims of a correctly signed token, even if it is expired or revoked.
     pub(crate) fn claims(&self, authorization: &HeaderValue) -> Option<Claims> {
         let keys = Arc::clone(&self.ends.as_ref()?.keys.borrow());
         token::verify(token_in(authorization)?, &keys).ok().map(|token| token.claims)
@@ -146,20 +139,19 @@ impl AccessControl {
     }
 }
 
-/// The token of a request, if it has one (RFC 6750, section 2.1).
+/// Extracts the bearer token, if any (RFC 6750, section 2.1).
 fn bearer(parts: &Parts) -> Result<Option<&str>, Error> {
     let mut given = parts.headers.get_all(AUTHORIZATION).iter();
     let (Some(value), other) = (given.next(), given.next()) else { return Ok(None) };
     match token_in(value) {
         Some(token) if other.is_none() => Ok(Some(token)),
-        _ => {
-            Err(RefusedToken::Bad("`Authorization` is not `Bearer` and one token".to_owned())
-                .into())
-        }
+        _ => Err(RefusedToken::Bad(
+            "`Authorization` must be `Bearer` followed by one token".to_owned(),
+        )
+        .into()),
     }
 }
 
-/// The token in the value of `Authorization`.
 fn token_in(value: &HeaderValue) -> Option<&str> {
     let (kind, token) = value.to_str().ok()?.split_once(' ')?;
     let is_token = kind.eq_ignore_ascii_case("bearer") && token.len() <= TOKEN_BYTES_MAX;

@@ -1,8 +1,7 @@
-//! How much each client may ask in a second, and how many wrong tokens it may show.
+//! Per-client rate limits for requests, body bytes and invalid tokens.
 //!
-//! A client is its token, by `jti`: `sub` is free text, which many tokens share. Without one it is
-//! its address. Promises that limits by address touch neither loopback nor a trusted proxy, behind
-//! which many clients may be.
+//! A client is identified by its token's `jti` (many tokens may share a `sub`), or by its address
+//! if it has no token. Per-address limits do not apply to loopback or trusted proxies.
 
 use std::net::IpAddr;
 use std::sync::atomic::AtomicU64;
@@ -17,16 +16,15 @@ use crate::config::LimitsConfig;
 use crate::http::answer::error::Error;
 use crate::http::answer::rate_limit::RateLimit;
 
-/// How many wrong tokens one address may show in a second before new ones wait.
+/// Invalid tokens allowed per second and address before verification is throttled.
 const WRONG_TOKENS_MAX: usize = 10;
-/// Beyond that, one new token of so many is checked all the same, by chance. So the checks cost
-/// less than the requests that bring them, and an honest client at the same address gets through
-/// after some tries. A token that was right before always passes.
+/// While throttled, one in this many unknown tokens is still verified, at random. This keeps a
+/// flood cheap while letting a legitimate client at the same address in after a few retries. Cached
+/// tokens are never throttled.
 const CHECKED_ONE_OF: u8 = 8;
 
-/// The limits of all clients.
 pub(crate) struct ClientRates {
-    /// Keeps clients from choosing their places in the tables.
+    /// Hash key that prevents clients from choosing their slots.
     secret: [u8; 32],
     requests: Option<Meter>,
     bytes: Option<Meter>,
@@ -46,11 +44,8 @@ impl ClientRates {
         }
     }
 
-    /// Counts a request with this token, or else from this address. Returns what counts its body,
-    /// where that is limited.
-    ///
-    /// # Errors
-    /// `rate_limited`.
+    /// Counts a request against its token or address, failing with `rate_limited` if it is over a
+    /// limit. Returns the client id, or `None` if no limit applies.
     pub(super) fn count(
         &self,
         token: Option<&Token>,
@@ -81,10 +76,7 @@ impl ClientRates {
         }
     }
 
-    /// Asks whether a new token from this address may be checked, which takes time.
-    ///
-    /// # Errors
-    /// `rate_limited`.
+    /// Fails with `rate_limited` if signature checks for this address are being throttled.
     pub(super) fn check_new_token(&self, address: Option<IpAddr>) -> Result<(), Error> {
         let Some(address) = address else { return Ok(()) };
         let refused = self.wrong_tokens.take(self.client(&address.to_string()), 0);
@@ -97,28 +89,29 @@ impl ClientRates {
         }
     }
 
-    /// A token from this address was wrong.
     pub(super) fn note_wrong_token(&self, address: Option<IpAddr>) {
         if let Some(address) = address {
-            // beyond the limit nothing adds up: a flood is forgotten a second after its end
+            // `take` accrues no debt once over the limit, so a flood is forgotten after a second.
             let _ = self.wrong_tokens.take(self.client(&address.to_string()), 1);
         }
     }
 
-    /// The number of a client in the tables.
     fn client(&self, name: &str) -> u64 {
         let hash = blake3::keyed_hash(&self.secret, name.as_bytes());
         hash.as_bytes().iter().take(8).fold(0, |number, byte| (number << 8) | u64::from(*byte))
     }
 }
 
-/// How many clients can be short of a whole second at once.
+/// The number of clients that can be tracked at once.
 const SLOTS: usize = 1 << 14;
-/// How many slots are looked at for one client.
 const SLOTS_PER_BUCKET: usize = 16;
 const SECOND: u64 = 1_000_000_000;
 
-/// A limit a second for each client.
+/// A lock-free rate limiter based on the generic cell rate algorithm.
+///
+/// Each client may use one second's allowance in a burst. The table has a fixed size, and a slot
+/// can be reused as soon as its allowance has refilled. Clients that find no free slot are not
+/// limited, so a flood from many addresses cannot lock anyone out.
 struct Meter {
     per_second: u64,
     clock: Clock,
@@ -129,22 +122,20 @@ struct Meter {
 #[derive(Default)]
 struct Slot {
     client: AtomicU64,
-    /// When its client has its whole second again, in nanoseconds.
+    /// When the allowance will be full again, in nanoseconds since the meter was created.
     refilled_at: AtomicU64,
 }
 
 impl Meter {
     fn new(per_second: usize, clock: &Clock) -> Self {
-        assert!(per_second > 0, "a limit of nothing serves nobody");
+        assert!(per_second > 0, "the rate must be positive");
         let slots = std::iter::repeat_with(Slot::default).take(SLOTS).collect();
         let (clock, began) = (clock.clone(), clock.instant());
         Self { per_second: per_second as u64, clock, began, slots }
     }
 
-    /// Takes `units` from `client`, as long as it has one left. It may go into debt with the rest.
-    ///
-    /// # Errors
-    /// How long it must wait for the next one.
+    /// Deducts `units` if the client has at least one left, possibly putting it in debt. Otherwise
+    /// returns how long the client must wait.
     fn take(&self, client: u64, units: usize) -> Result<(), Duration> {
         let (now, one, cost) = (self.now(), self.cost(1), self.cost(units));
         let Some(slot) = self.slot(client, now) else { return Ok(()) };
@@ -157,11 +148,11 @@ impl Meter {
         taken.map(drop).map_err(|refilled_at| Duration::from_nanos(wait(refilled_at)))
     }
 
-    /// Takes `units` from `client`, whether it has them or not.
+    /// Deducts `units` unconditionally.
     fn charge(&self, client: u64, units: usize) {
         let (now, cost) = (self.now(), self.cost(units));
         if let Some(slot) = self.slot(client, now) {
-            // it always has a new value
+            // Cannot fail, because the closure always returns `Some`.
             let _ = slot.refilled_at.fetch_update(SeqCst, SeqCst, |refilled_at| {
                 Some(refilled_at.max(now).saturating_add(cost))
             });
@@ -173,12 +164,12 @@ impl Meter {
         u64::try_from(passed.as_nanos()).unwrap_or(u64::MAX / 2)
     }
 
-    /// The share of a second that so many units are.
+    /// Returns the nanoseconds needed to refill `units`.
     fn cost(&self, units: usize) -> u64 {
         (units as u64).saturating_mul(SECOND) / self.per_second
     }
 
-    /// The slot of `client`, or a free one, which it gets.
+    /// Finds the client's slot or claims a free one.
     fn slot(&self, client: u64, now: u64) -> Option<&Slot> {
         let bucket = usize::try_from(client % (SLOTS / SLOTS_PER_BUCKET) as u64).ok()?;
         let bucket = self.slots.chunks_exact(SLOTS_PER_BUCKET).nth(bucket)?;
@@ -187,7 +178,7 @@ impl Meter {
             let other = slot.client.load(SeqCst);
             let is_free = slot.refilled_at.load(SeqCst) <= now;
             let swap = || slot.client.compare_exchange(other, client, SeqCst, SeqCst).is_ok();
-            // another request of the client may just have got it
+            // A concurrent request from the same client may have just claimed it.
             (is_free && swap()) || is_owned(slot)
         };
         bucket.iter().find(is_owned).or_else(|| bucket.iter().find(claim))
@@ -214,7 +205,7 @@ mod tests {
             assert_eq!(count(per_second + 50), per_second, "at once");
             let wait = meter.take(7, 1).unwrap_err();
             time.pass(wait.saturating_sub(Duration::from_micros(2)));
-            assert_eq!(count(1), 0, "before the time that was told");
+            assert_eq!(count(1), 0, "before the wait is over");
             time.pass(Duration::from_micros(3));
             assert_eq!(count(2), 1, "after it");
             let in_a_milli = |_| {
@@ -229,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_debt_is_paid_before_the_client_goes_on() {
+    fn a_client_in_debt_must_wait() {
         let (meter, time) = meter(1000);
         assert!(meter.take(7, 0).is_ok());
         meter.charge(7, 5000);
@@ -238,7 +229,7 @@ mod tests {
         assert!(meter.take(8, 0).is_ok(), "another client");
         time.pass(wait);
         assert!(meter.take(7, 0).is_ok());
-        // beyond all time, and without a panic
+        // Huge debts saturate instead of overflowing.
         (0..20).for_each(|_| meter.charge(7, usize::MAX));
         assert!(meter.take(7, 0).is_err());
     }
@@ -258,7 +249,7 @@ mod tests {
     fn a_flood_of_clients_shuts_nobody_out_and_leaves_no_trace() {
         let (meter, time) = meter(1);
         let flood = || (1..10 * SLOTS as u64).filter(|client| meter.take(*client, 1).is_err());
-        assert_eq!(flood().count(), 0, "each of them came once");
+        assert_eq!(flood().count(), 0, "first requests always pass");
         assert!(flood().count() >= SLOTS / 2, "those that have a slot are limited");
         assert!(meter.take(u64::MAX, 1).is_ok(), "a client without a slot passes");
         time.pass(Duration::from_secs(2));

@@ -1,4 +1,4 @@
-//! What a token allows: the words of its claim `scope` (RFC 8693, section 4.2).
+//! The entries of a token's `scope` claim (RFC 8693, section 4.2).
 
 use std::fmt;
 
@@ -6,29 +6,29 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_enco
 
 use crate::model::{Key, Prefix};
 
-/// What a prefix in a scope escapes: spaces part scopes.
+/// Characters to percent-encode in a prefix. Spaces are included because they separate scopes.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'"').add(b'\\');
 
-/// One thing that a token allows. A prefix covers the key of its name, too.
+/// A single permission. A prefix also covers the key with the same name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenScope {
-    /// To read values.
+    /// Read values.
     Read(Prefix),
-    /// To write them.
+    /// Write values.
     Write(Prefix),
-    /// To write them where the request names the version that it replaces, or none.
+    /// Write values, but only conditionally on a specific version or an absent key.
     Cas(Prefix),
-    /// To read `/metrics`.
+    /// Read `/metrics`.
     Metrics,
-    /// Everything.
+    /// Full access.
     Admin,
 }
 
 impl TokenScope {
-    /// Reads one word.
+    /// Parses a single scope.
     ///
     /// # Errors
-    /// When it is no scope of this version.
+    /// Returns a message listing the valid forms.
     pub fn parse(word: &str) -> Result<Self, String> {
         let error = || {
             let word = crate::model::shown(word);
@@ -68,7 +68,6 @@ impl fmt::Display for TokenScope {
     }
 }
 
-/// A key or prefix as a scope names it.
 pub(super) fn escaped(text: &str) -> impl fmt::Display {
     utf8_percent_encode(text, ESCAPED)
 }
@@ -78,7 +77,7 @@ pub(super) fn covers(prefix: &Prefix, key: &Key) -> bool {
     prefix.as_str() == key.as_str() || prefix.covers(key)
 }
 
-/// Whether a scope on `prefix` covers every key below `other`.
+/// Whether a scope on `prefix` covers every key under `other`.
 pub(super) fn covers_all(prefix: &Prefix, other: &Prefix) -> bool {
     let rest = other.as_str().strip_prefix(prefix.as_str());
     prefix.as_str().is_empty() || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))

@@ -1,4 +1,4 @@
-//! Who gets through, and with what.
+//! Tests for authentication, authorization and rate limits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,7 +62,7 @@ impl Fixture {
         token::sign(&claims, &self.key).unwrap()
     }
 
-    /// The status that `token` gets for a request; 200 stands for all that pass.
+    /// Returns the error status for a request, or 200 if it is admitted.
     fn status(
         &self,
         token: Option<&str>,
@@ -92,7 +92,7 @@ fn parts(token: Option<&str>, verb: &Method, path: &str, headers: &[(&str, &str)
     request.body(()).unwrap().into_parts().0
 }
 
-/// A request to each operation, on the key or prefix `app/x`.
+/// One request per operation, using `app/x` as the key or prefix.
 fn operations() -> Vec<(Right, Method, String)> {
     let mut all = Vec::new();
     for resource in resources::RESOURCES {
@@ -162,7 +162,7 @@ fn a_cas_token_writes_only_over_a_version_that_it_names() {
 }
 
 #[test]
-fn only_a_token_of_a_known_key_and_of_this_time_counts() {
+fn tokens_need_a_known_key_and_valid_times() {
     let node = Fixture::new(|_| {});
     let good = node.token("admin");
     assert_eq!((node.get(&good), node.get(&good)), (200, 200));
@@ -175,7 +175,7 @@ fn only_a_token_of_a_known_key_and_of_this_time_counts() {
         assert_eq!(node.get(&node.signed(change)), 401, "{what}");
     }
     assert_eq!(node.get(&node.signed(|claims| claims.iat = NOW + 60)), 200);
-    // a clock that goes on ends what was verified before
+    // Cached tokens expire too.
     node.clock.set((NOW + 3600) * 1_000_000);
     assert_eq!(node.get(&good), 401);
     node.clock.set(NOW * 1_000_000);
@@ -200,7 +200,7 @@ fn only_a_token_of_a_known_key_and_of_this_time_counts() {
 }
 
 #[tokio::test]
-async fn a_revoked_token_ends_at_once_with_what_it_began() {
+async fn revocation_ends_requests_in_progress() {
     let node = Fixture::new(|_| {});
     let token = |jti: &str| node.signed(|claims| claims.jti = jti.to_owned());
     let (revoked, other) = (token("a"), token("b"));
@@ -215,11 +215,11 @@ async fn a_revoked_token_ends_at_once_with_what_it_began() {
     assert_eq!((node.get(&revoked), node.get(&other)), (401, 200));
     let refused = node.access.admit(Right::Admin, "/watch", &parts).unwrap_err();
     assert!(format!("{refused:?}").contains("was revoked"), "{refused:?}");
-    assert_eq!(node.get(&token(&"a".repeat(129))), 401, "nobody could revoke it");
+    assert_eq!(node.get(&token(&"a".repeat(129))), 401, "the id is too long to revoke");
 }
 
 #[tokio::test]
-async fn what_a_token_began_ends_with_the_key_that_verifies_it() {
+async fn removing_a_key_ends_requests_in_progress() {
     let node = Fixture::new(|_| {});
     let parts = parts(Some(&node.token("admin")), &Method::GET, "/watch/", &[]);
     let grant = node.access.admit(Right::Admin, "/watch", &parts).unwrap();
@@ -230,7 +230,7 @@ async fn what_a_token_began_ends_with_the_key_that_verifies_it() {
 }
 
 #[test]
-fn who_may_only_swap_is_told_how() {
+fn unconditional_writes_with_a_cas_token_get_a_hint() {
     let node = Fixture::new(|_| {});
     let put = |headers| parts(Some(&node.token("cas:app")), &Method::PUT, "/kv/app/x", headers);
     assert!(node.access.admit(Right::WriteKey, "/kv", &put(&[("if-none-match", "*")])).is_ok());
@@ -239,7 +239,7 @@ fn who_may_only_swap_is_told_how() {
 }
 
 #[test]
-fn everybody_may_do_what_the_settings_say() {
+fn anonymous_access_follows_the_settings() {
     let node = Fixture::new(|config| config.auth.allow_anonymous_read = true);
     assert_eq!(node.status(None, &Method::GET, "/kv/a", &[]), 200);
     assert_eq!(node.status(None, &Method::GET, "/scan/", &[]), 200);
@@ -256,14 +256,14 @@ fn everybody_may_do_what_the_settings_say() {
         &Clock::system(),
     );
     let parts = parts(None, &Method::POST, "/cluster/leave", &[]);
-    assert!(open.admit(Right::Admin, "/cluster/leave", &parts).is_ok(), "nobody asks for tokens");
+    assert!(open.admit(Right::Admin, "/cluster/leave", &parts).is_ok(), "authentication is off");
 }
 
 const METHODS: [&str; 9] =
     ["GET", "HEAD", "PUT", "POST", "PATCH", "DELETE", "OPTIONS", "TRACE", "X"];
 
 #[tokio::test]
-async fn whatever_has_no_right_in_the_table_is_answered_by_nobody() {
+async fn routes_without_a_right_are_not_served() {
     let app = rig::app(Arc::new(Memory::default()), |_| {});
     let (mut refused, mut known) = (0, 0);
     for resource in resources::RESOURCES {
@@ -285,7 +285,7 @@ async fn whatever_has_no_right_in_the_table_is_answered_by_nobody() {
     assert!(refused > 500 && known > 100, "{refused} {known}");
 }
 
-/// A request from an address; the token may be empty.
+/// Builds a request from `address`. An empty token is omitted.
 fn from(address: &str, token: &str) -> Parts {
     let token = Some(token).filter(|token| !token.is_empty());
     let mut parts = parts(token, &Method::GET, "/kv/app/x", &[]);
@@ -293,7 +293,7 @@ fn from(address: &str, token: &str) -> Parts {
     parts
 }
 
-/// How many of `tries` such requests are refused as `rate_limited`.
+/// Sends the request `tries` times and counts the `rate_limited` responses.
 fn limited(node: &Fixture, tries: usize, parts: &Parts) -> usize {
     let is_limited = |_: &usize| {
         let refused = node.access.admit(Right::ReadKey, "/kv", parts).err();
@@ -316,7 +316,7 @@ fn each_token_has_its_limit_wherever_it_comes_from_and_each_address_without_one(
     assert_eq!(limited(&node, 4, &from("192.0.2.1", &one)), 0);
     assert_eq!(limited(&node, 4, &from("192.0.2.2", &one)), 3);
     assert_eq!(limited(&node, 2, &from("127.0.0.1", &one)), 2, "a token is limited anywhere");
-    assert_eq!(limited(&node, 7, &from("192.0.2.1", &other)), 2, "what is refused counts, too");
+    assert_eq!(limited(&node, 7, &from("192.0.2.1", &other)), 2, "denied requests count");
     assert_eq!(limited(&node, 7, &from("192.0.2.1", "")), 2);
     assert_eq!(limited(&node, 3, &from("2001:db8::1", "")), 0);
     assert_eq!(limited(&node, 3, &from("2001:db8::2", "")), 1, "one network is one client");
@@ -329,16 +329,16 @@ fn each_token_has_its_limit_wherever_it_comes_from_and_each_address_without_one(
 }
 
 #[test]
-fn wrong_tokens_are_held_up_by_address_and_right_ones_get_through() {
+fn invalid_tokens_are_throttled_by_address() {
     let node = Fixture::new(|_| {});
     let (known, new) = (node.token("read:app"), node.signed(|claims| claims.jti = "2".into()));
     let wrong = Fixture::new(|_| {}).token("admin");
     assert_eq!(limited(&node, 1, &from("192.0.2.1", &known)), 0);
     assert_eq!(limited(&node, 10, &from("192.0.2.1", &wrong)), 0);
     let held_up = limited(&node, 800, &from("192.0.2.1", &wrong));
-    assert!((600..800).contains(&held_up), "one of eight is checked: {held_up}");
-    assert_eq!(limited(&node, 100, &from("192.0.2.1", &known)), 0, "known before");
-    assert!(limited(&node, 800, &from("192.0.2.1", &new)) < 800, "new, beside a flood");
+    assert!((600..800).contains(&held_up), "one in eight is checked: {held_up}");
+    assert_eq!(limited(&node, 100, &from("192.0.2.1", &known)), 0, "already cached");
+    assert!(limited(&node, 800, &from("192.0.2.1", &new)) < 800, "new token in a flood");
     assert_eq!(limited(&node, 10, &from("192.0.2.2", &wrong)), 0, "another address");
     assert_eq!(limited(&node, 100, &from("127.0.0.1", &wrong)), 0, "loopback");
 }

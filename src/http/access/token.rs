@@ -1,8 +1,7 @@
-//! Tokens: JSON Web Tokens (RFC 7519) that are signed with Ed25519 (RFC 8037), and with nothing
-//! else, whatever their header says.
+//! Signs and verifies JSON Web Tokens (RFC 7519).
 //!
-//! Made offline by whoever holds a signing key, verified by any node that has its public key. Time
-//! is judged by [`TokenRules`], with the clock of the caller.
+//! Tokens are created offline and can be verified by any node that has the public key. Only Ed25519
+//! (RFC 8037) is accepted, regardless of the algorithm in the token's header.
 
 use std::sync::Once;
 use std::time::Duration;
@@ -19,72 +18,72 @@ use super::scope::TokenScope;
 use crate::model::Timestamp;
 use crate::proto::system::{SystemSet, TokenId};
 
-/// What a token says. All are needed; others are ignored.
+/// The required claims of a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claims {
-    /// Whom it was made for, for people who read logs.
+    /// The token's owner, shown in logs.
     pub sub: String,
-    /// When it was made, in seconds since 1970.
+    /// Issue time, in seconds since 1970.
     pub iat: u64,
-    /// When it ends.
+    /// Expiry time, in seconds since 1970.
     pub exp: u64,
-    /// Names this token, to revoke it.
+    /// Unique id, used to revoke the token.
     pub jti: String,
-    /// What it allows: scopes, with a space between two.
+    /// Space-separated scopes.
     pub scope: String,
 }
 
-/// A token whose signature is right.
+/// A token with a verified signature.
 #[derive(Clone, Debug)]
 pub struct Token {
-    /// What it says.
     pub claims: Claims,
-    /// What it allows. A scope that this version does not know allows nothing.
+    /// The parsed scopes. Unknown ones are ignored.
     pub scopes: Vec<TokenScope>,
     /// The thumbprint of the key that signed it.
     pub key: String,
 }
 
 impl Token {
-    /// Whether an administrator has ended it.
     pub(super) fn is_revoked(&self, system: &SystemSet) -> bool {
         system.revocations.holds(&self.claims.jti)
     }
 }
 
-/// Why a token does not count.
+/// The reason a token was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum TokenError {
-    #[error("the token is no JSON Web Token with the claims sub, iat, exp, jti and scope")]
+    #[error("the token is not a JSON Web Token with the claims sub, iat, exp, jti and scope")]
     Malformed,
-    #[error("the token has no id (jti) of 1 to 128 bytes, by which it could be revoked")]
+    #[error("the token needs an id (jti) of 1 to 128 bytes so that it can be revoked")]
     Unnamed,
-    #[error("the token was revoked; ask whoever made it for another one")]
+    #[error("the token was revoked; ask its issuer for a new one")]
     Revoked,
     #[error("the token is not signed with Ed25519 (alg EdDSA)")]
     Algorithm,
     #[error(
-        "this node has no public key for the token (auth.keys_dir); its `kid` must be the \
-         thumbprint of one"
+        "this node has no public key for the token (auth.keys_dir); its `kid` must match a key's \
+         thumbprint"
     )]
     UnknownKey,
-    #[error("the signature of the token is wrong")]
+    #[error("the token's signature is invalid")]
     Signature,
-    #[error("the token has expired; make a new one with `kvs token new`")]
+    #[error("the token has expired; create a new one with `kvs token new`")]
     Expired,
-    #[error("the token does not count yet (its claim nbf is in the future)")]
+    #[error("the token is not valid yet (its nbf claim is in the future)")]
     Early,
-    #[error("the token is for another audience (its claim aud); make one without")]
+    #[error(
+        "the token is for another audience and cannot be used here; create one without an aud \
+         claim"
+    )]
     Audience,
-    #[error("the token was made in the future; one of the two clocks is wrong")]
+    #[error("the token was issued in the future; check the clocks of this node and the issuer")]
     Future,
     #[error("the token is valid for longer than auth.token_lifetime_max allows")]
     TooLong,
 }
 
 impl Claims {
-    /// Whether the token counts now.
     pub(crate) fn check_times(
         &self,
         now: Timestamp,
@@ -108,7 +107,7 @@ impl Claims {
 /// Signs `claims`.
 ///
 /// # Errors
-/// Never for a key that was read or made here.
+/// Fails only if the key is malformed, which [`SigningKey::read`] rules out.
 pub fn sign(claims: &Claims, key: &SigningKey) -> Result<String, TokenError> {
     provide();
     let header = Header { kid: Some(key.thumbprint()), ..Header::new(Algorithm::EdDSA) };
@@ -116,7 +115,7 @@ pub fn sign(claims: &Claims, key: &SigningKey) -> Result<String, TokenError> {
         .map_err(|_| TokenError::Malformed)
 }
 
-/// Verifies the signature of a token by the key that it names. Its times are still to be judged.
+/// Verifies a token's signature. The caller must still call [`Claims::check_times`].
 pub(crate) fn verify(text: &str, keys: &PublicKeys) -> Result<Token, TokenError> {
     provide();
     let header = jsonwebtoken::decode_header(text).map_err(|error| explain(&error))?;
@@ -126,7 +125,7 @@ pub(crate) fn verify(text: &str, keys: &PublicKeys) -> Result<Token, TokenError>
     let key = header.kid.ok_or(TokenError::UnknownKey)?;
     let public = keys.get(&key).ok_or(TokenError::UnknownKey)?;
     let mut validation = Validation::new(Algorithm::EdDSA);
-    // the library would judge `exp` by a clock of its own; what counts once by `nbf` always does
+    // We check `exp` against our own clock on every request. `nbf` only needs checking once.
     (validation.validate_exp, validation.validate_nbf) = (false, true);
     let data = jsonwebtoken::decode::<Claims>(text, &DecodingKey::from_ed_der(public), &validation)
         .map_err(|error| explain(&error))?;
@@ -136,10 +135,10 @@ pub(crate) fn verify(text: &str, keys: &PublicKeys) -> Result<Token, TokenError>
     Ok(Token { claims: data.claims, scopes, key })
 }
 
-/// Reads what a token says, without asking whether that is true.
+/// Returns a token's claims and key id without verifying its signature.
 ///
 /// # Errors
-/// When it is no token of this kind.
+/// Fails if the token is malformed.
 pub fn read(text: &str) -> Result<(Claims, Option<String>), TokenError> {
     let header = jsonwebtoken::decode_header(text).map_err(|error| explain(&error))?;
     let data = jsonwebtoken::dangerous::insecure_decode::<Claims>(text);
@@ -158,7 +157,7 @@ fn explain(error: &jsonwebtoken::errors::Error) -> TokenError {
     }
 }
 
-/// Lets the library use ring, and nothing but Ed25519.
+/// Installs a ring-based crypto provider that supports only Ed25519.
 fn provide() {
     static PROVIDED: Once = Once::new();
     static PROVIDER: CryptoProvider = CryptoProvider {
@@ -172,7 +171,7 @@ fn provide() {
         },
         key_utils: KeyUtils::new_unimplemented(),
     };
-    // fails if a program that uses this library has its own, which then counts
+    // If the embedding program has already installed a provider, that one is used instead.
     PROVIDED.call_once(|| _ = PROVIDER.install_default());
 }
 

@@ -1,8 +1,7 @@
-//! Request bodies, bounded: each by its limit, all together by a budget of memory.
+//! Reads request bodies within the size, speed and memory limits.
 //!
-//! A body that is announced as too large is refused before a byte is read, any other as soon as it
-//! exceeds its limit. A body that is too large is never in memory as a whole. Memory is taken for
-//! bytes that came, never for bytes that were announced.
+//! An oversized body is rejected up front if it has a `Content-Length`, and otherwise as soon as it
+//! exceeds the limit. Memory is reserved as bytes arrive, never based on the declared length.
 
 use axum::body::{Body, HttpBody};
 use axum::extract::Request;
@@ -16,21 +15,21 @@ use crate::http::answer::error::Error;
 use crate::http::server::limits::{BYTE_TIME, BodyPermit, LARGE_BYTES_MIN};
 use crate::http::state::{App, PARSING_FACTOR, parsed_bytes};
 
-/// Reads a value, and takes the memory for it.
+/// Reads a raw value and reserves memory for it.
 ///
 /// # Errors
-/// `value_too_large`, `request_timeout`, `overloaded`, or `bad_request` for a body that is cut.
+/// `value_too_large`, `request_timeout`, `overloaded`, or `bad_request` for a truncated body.
 pub(crate) async fn value(app: &App, request: Request) -> Result<(Bytes, BodyPermit), Error> {
     let max = app.state.config.limits.value_bytes_max;
     read(app, request, max, |size| size).await?.ok_or(Error::ValueTooLarge(max))
 }
 
-/// Reads the JSON body of an operation and parses it with `parse`; also takes the memory for it.
-/// The body has lists of at most `entries_max` entries together.
+/// Reads a JSON body, reserves memory for it and passes it to `parse`. `entries_max` is the maximum
+/// number of list entries in the whole body.
 ///
 /// # Errors
-/// Those of `parse`, `body_too_large`, `request_timeout`, `overloaded`, or `bad_request` for a body
-/// that is cut.
+/// `body_too_large`, `request_timeout`, `overloaded`, `bad_request` for a truncated body, or any
+/// error from `parse`.
 pub(crate) async fn parsed<T: Send + 'static>(
     app: &App,
     request: Request,
@@ -45,12 +44,12 @@ pub(crate) async fn parsed<T: Send + 'static>(
     if size < LARGE_BYTES_MIN {
         return Ok((parse()?, permit));
     }
-    // separate budget: holders never wait for more, so no deadlock
+    // Holders of this separate budget never wait for more, so it cannot deadlock.
     let _parsing = app.parsing.permit(PARSING_FACTOR * size).await?;
     Ok((app.work(size, parse).await?, permit))
 }
 
-/// Reads a body of at most `max` bytes, `None` if it is larger. Takes `needs(size)` of memory.
+/// Reads a body and reserves `needs(size)` bytes. Returns `None` if it is larger than `max`.
 async fn read(
     app: &App,
     request: Request,
@@ -74,7 +73,7 @@ async fn read(
         let frame = timeout_at(deadline, body.frame()).await;
         let Some(frame) = frame.map_err(|_| Error::RequestTimeout)? else { break };
         let frame =
-            frame.map_err(|_| Error::bad("the body is cut or badly framed; send it again"))?;
+            frame.map_err(|_| Error::bad("the body is truncated or malformed; send it again"))?;
         let Ok(data) = frame.into_data() else { continue };
         if let Some(client) = rate_client {
             app.access.rates.charge_bytes(client, data.len());
@@ -88,7 +87,7 @@ async fn read(
         deadline = (deadline + earned).min(received_at + silence_max);
         let size = bytes.len() + data.len();
         if size > bytes.capacity() {
-            // twice as much each time, so that bytes are copied about once
+            // Double the capacity to amortise copying.
             let capacity = size.max(max.min(2 * bytes.capacity()));
             app.bodies.grow(&mut permit, needs(capacity)).await?;
             // Time spent waiting for memory does not count against the client.
@@ -97,7 +96,7 @@ async fn read(
         }
         bytes.extend_from_slice(&data);
     }
-    assert!(bytes.len() <= max, "a body went beyond its limit");
+    assert!(bytes.len() <= max, "the body exceeded its limit");
     bytes.shrink_to_fit();
     if announced.is_none() {
         app.bodies.shrink(&mut permit, needs(bytes.len()));
@@ -120,7 +119,7 @@ mod tests {
         })
     }
 
-    /// A body that sends `size` bytes, one chunk each `pause`, and then nothing.
+    /// A body that sends `chunks` chunks of `size` bytes, `pause` apart, and then stalls.
     fn slow(size: usize, chunks: usize, pause: Duration) -> Body {
         let chunk = Bytes::from(vec![7; size]);
         let stream = futures_util::stream::unfold(0, move |sent| {
@@ -162,18 +161,18 @@ mod tests {
             app.state.clock.instant() - began
         };
         assert!(timed_out(slow(25, 1, Duration::from_secs(1))).await < Duration::from_secs(31));
-        // a byte each 10 seconds is no silence, but too slow
+        // One byte every 10 seconds is below the minimum rate.
         assert!(timed_out(slow(1, 1000, Duration::from_secs(10))).await < Duration::from_secs(41));
         // A large burst does not earn a longer pause.
         assert_eq!(timed_out(slow(1 << 20, 1, Duration::ZERO)).await.as_secs(), 30);
         assert_eq!(timed_out(slow(1000, 600, Duration::from_secs(1))).await.as_secs(), 630);
-        // 1,500 bytes a second take as long as they take
+        // 1,500 bytes per second is fast enough to continue indefinitely.
         let steady = timed_out(slow(1500, 600, Duration::from_secs(1))).await;
         assert_eq!(steady.as_secs(), 630, "it ended only when the client fell silent");
         assert!(app.state.clock.instant() - began > Duration::from_secs(600));
     }
 
-    /// Large bodies that stall hold what they sent, and small ones never wait for them.
+    /// Stalled uploads reserve only what they have sent, so they do not block other requests.
     #[tokio::test(start_paused = true)]
     async fn announced_bytes_take_no_memory() {
         let app = app();

@@ -1,7 +1,7 @@
-//! The conditional headers with dates (RFC 9110, sections 13.1.3 and 13.1.4).
+//! Date-based conditional headers (RFC 9110, sections 13.1.3 and 13.1.4).
 //!
-//! A date has a resolution of one second, so that it says less than an entity tag. A field that is
-//! no date, or is given twice, does not count, as the standard demands.
+//! All dates are whole seconds since the Unix epoch. Invalid or repeated fields are ignored, as the
+//! RFC requires.
 
 use std::time::UNIX_EPOCH;
 
@@ -10,17 +10,15 @@ use axum::http::header::{HeaderName, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE};
 
 use crate::model::Timestamp;
 
-/// The date of `If-Modified-Since`, in seconds since the epoch.
 pub(crate) fn if_modified_since(headers: &HeaderMap) -> Option<u64> {
     read(headers, &IF_MODIFIED_SINCE)
 }
 
-/// The date of `If-Unmodified-Since`, in seconds since the epoch.
 pub(crate) fn if_unmodified_since(headers: &HeaderMap) -> Option<u64> {
     read(headers, &IF_UNMODIFIED_SINCE)
 }
 
-/// The date of a version, as `Last-Modified` shows it: in seconds since the epoch.
+/// Truncates a timestamp to the precision of `Last-Modified`.
 pub(crate) fn second(at: Timestamp) -> u64 {
     at.micros() / 1_000_000
 }
@@ -29,7 +27,7 @@ fn read(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
     let mut given = headers.get_all(name).iter();
     let (Some(value), None) = (given.next(), given.next()) else { return None };
     let date = httpdate::parse_http_date(value.to_str().ok()?).ok()?;
-    // one before the epoch is before every version
+    // Dates before the epoch become 0, which precedes every version.
     Some(date.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
 }
 

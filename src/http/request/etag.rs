@@ -1,7 +1,6 @@
-//! Entity tags and the conditional headers (RFC 9110, sections 8.8.3 and 13.1).
+//! Entity tags and conditional headers (RFC 9110, sections 8.8.3 and 13.1).
 //!
-//! A version's tag is its uuid in quotes. A tag in any other form is legal, but names no version
-//! and matches nothing.
+//! A version's tag is its uuid in quotes. Other tags are accepted but never match.
 
 use axum::http::header::{AsHeaderName, IF_MATCH, IF_NONE_MATCH};
 use axum::http::{HeaderMap, HeaderValue};
@@ -10,7 +9,6 @@ use uuid::Uuid;
 use crate::http::answer::error::Error;
 use crate::model::{Condition, Tags};
 
-/// The tag of the version `uuid`.
 pub(crate) fn of(uuid: Uuid) -> HeaderValue {
     let mut tag = [b'"'; 38];
     if let Some(inner) = tag.get_mut(1..37) {
@@ -20,18 +18,18 @@ pub(crate) fn of(uuid: Uuid) -> HeaderValue {
     HeaderValue::from_bytes(&tag).unwrap_or_else(|_| HeaderValue::from_static("\"\""))
 }
 
-/// The tags of `If-Match` without weak ones, which never match (strong comparison).
+/// Parses `If-Match`, dropping weak tags (strong comparison).
 pub(crate) fn if_match(headers: &HeaderMap) -> Result<Option<Tags>, Error> {
     list(headers, IF_MATCH, "If-Match", |weak| !weak)
 }
 
-/// The tags of `If-None-Match`; weak ones count (weak comparison).
+/// Parses `If-None-Match`, including weak tags (weak comparison).
 pub(crate) fn if_none_match(headers: &HeaderMap) -> Result<Option<Tags>, Error> {
     list(headers, IF_NONE_MATCH, "If-None-Match", |_| true)
 }
 
-/// The versions that `If-Match` names by weak tags. A proxy that compresses answers makes tags
-/// weak, and a client that sends one back should learn why it never matches.
+/// Returns the weak tags in `If-Match`. Compressing proxies weaken tags, and the error should
+/// explain why such a tag never matches.
 pub(crate) fn weak_if_match(headers: &HeaderMap) -> Vec<Uuid> {
     match list(headers, IF_MATCH, "If-Match", |weak| weak) {
         Ok(Some(Tags::These(tags))) => tags,
@@ -39,7 +37,7 @@ pub(crate) fn weak_if_match(headers: &HeaderMap) -> Vec<Uuid> {
     }
 }
 
-/// The conditions that the header fields of a write ask for.
+/// Converts a write's conditional headers to store conditions.
 pub(crate) fn conditions(headers: &HeaderMap) -> Result<Vec<Condition>, Error> {
     let matches = if_match(headers)?.map(Condition::Match);
     let differs = if_none_match(headers)?.map(Condition::NoneMatch);
@@ -93,7 +91,7 @@ fn split_tag(list: &[u8]) -> Option<(&[u8], &[u8])> {
     (is_valid && (rest.is_empty() || rest.starts_with(b","))).then_some((opaque, rest))
 }
 
-/// The uuid of a tag that is written exactly as [`of`] writes it; tags are compared as bytes.
+/// Accepts only the exact format that [`of`] produces, because tags are compared byte by byte.
 fn uuid_of(opaque: &[u8]) -> Option<Uuid> {
     let uuid = Uuid::try_parse_ascii(opaque).ok()?;
     let mut buffer = [0; 36];
@@ -133,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_list_is_refused() {
+    fn malformed_lists_are_rejected() {
         let bare = A.trim_matches('"');
         for bad in ["", ",", bare, "\"a", "w/\"a\"", "*, \"a\"", "\"a\" \"b\"", "\"a b\"", "'a'"] {
             assert!(read(&[bad]).is_err(), "{bad}");
@@ -149,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn weak_tags_of_if_match_are_known_apart() {
+    fn weak_tags_in_if_match_are_listed() {
         let mut headers = HeaderMap::new();
         assert!(weak_if_match(&headers).is_empty());
         headers.append(IF_MATCH, format!("{A}, W/{B}").parse().unwrap());

@@ -1,4 +1,4 @@
-//! Header fields of writes: which are refused, and the content type of a value.
+//! Validates the headers of write requests.
 
 use axum::http::HeaderMap;
 use axum::http::header::{
@@ -8,34 +8,35 @@ use axum::http::header::{
 use crate::http::answer::error::Error;
 use crate::model::ContentType;
 
-/// Refuses header fields that would change the meaning of a write and are not supported.
+/// Rejects unsupported headers that would be unsafe to ignore.
 pub(crate) fn check_supported(headers: &HeaderMap) -> Result<(), Error> {
-    // a date cannot tell two versions of one second apart; beside If-Match it does not count
-    // (RFC 9110, section 13.1.4)
+    // If-Match takes precedence when both are present (RFC 9110, section 13.1.4).
     if headers.contains_key(IF_UNMODIFIED_SINCE) && !headers.contains_key(IF_MATCH) {
         return Err(Error::bad(
-            "If-Unmodified-Since is not supported for writes, as a date cannot tell two versions \
-             of one second apart; send the ETag in If-Match",
+            "If-Unmodified-Since is not supported for writes because dates are only accurate to \
+             a second; send the ETag in If-Match",
         ));
     }
-    // a part that was stored as the whole would destroy the rest (RFC 9110, section 14.5)
+    // Storing a fragment as the whole value would destroy data (RFC 9110, section 14.5).
     if headers.contains_key(CONTENT_RANGE) {
         return Err(Error::bad("Content-Range is not supported; send the whole value"));
     }
     Ok(())
 }
 
-/// Refuses conditional header fields where the body has the member `instead` for conditions.
+/// Rejects conditional headers on routes that take conditions in the body member `instead`.
 pub(crate) fn check_unconditional(headers: &HeaderMap, instead: &str) -> Result<(), Error> {
     for (header, name) in [(IF_MATCH, "If-Match"), (IF_NONE_MATCH, "If-None-Match")] {
         if headers.contains_key(header) {
-            return Err(Error::bad(format!("{name} is not for this path; use `{instead}`")));
+            return Err(Error::bad(format!(
+                "{name} is not supported on this route; use `{instead}`"
+            )));
         }
     }
     Ok(())
 }
 
-/// Refuses an encoded body.
+/// Rejects any `Content-Encoding` other than `identity`.
 pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<(), Error> {
     let identity = |value: &[u8]| {
         value.split(|b| *b == b',').all(|c| c.trim_ascii().eq_ignore_ascii_case(b"identity"))
@@ -47,17 +48,17 @@ pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<(), Error> {
     }
 }
 
-/// The `Content-Type` of a value; `application/octet-stream` without one.
+/// Returns the `Content-Type`, defaulting to `application/octet-stream`.
 pub(crate) fn content_type(headers: &HeaderMap) -> Result<ContentType, Error> {
     let mut values = headers.get_all(CONTENT_TYPE).iter();
     let Some(value) = values.next() else { return Ok(ContentType::octet_stream()) };
     if values.next().is_some() {
-        return Err(Error::bad("Content-Type is given twice; give it once"));
+        return Err(Error::bad("Content-Type must not be sent more than once"));
     }
     parse_content_type(value.to_str().unwrap_or_default())
 }
 
-/// Reads a content type: as the model allows, and `type/subtype` (RFC 9110, section 8.3.1).
+/// Parses a content type of the form `type/subtype` (RFC 9110, section 8.3.1).
 pub(crate) fn parse_content_type(text: &str) -> Result<ContentType, Error> {
     let token = |text: &str| {
         let symbol = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);

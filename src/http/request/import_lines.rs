@@ -1,4 +1,4 @@
-//! The lines of `POST /admin/import`: envelopes as an export writes them.
+//! Parses the body of `POST /admin/import`, which has one exported envelope per line.
 
 use bytes::Bytes;
 use schemars::JsonSchema;
@@ -28,9 +28,9 @@ pub(crate) struct ImportLine<'a> {
     /// The version that the write replaced on its origin.
     parent: JsonMember<'a, Option<Uuid>>,
     expires_at: JsonMember<'a, Option<MomentSchema>>,
-    /// Without one, `application/json` for `data` and `application/octet-stream` else.
+    /// Defaults to `application/json` for `data` and `application/octet-stream` otherwise.
     content_type: JsonMember<'a, String>,
-    /// Of the value, in bytes; where it is given, it must be right.
+    /// The size of the value in bytes. Verified if present.
     size: JsonMember<'a, u64>,
     /// The value as JSON.
     data: JsonMember<'a, AnySchema>,
@@ -38,10 +38,11 @@ pub(crate) struct ImportLine<'a> {
     data_base64: JsonMember<'a, Base64Schema>,
 }
 
-/// Reads all lines of a body; blank ones are passed over.
+/// Parses every non-blank line.
 ///
 /// # Errors
-/// `too_many_operations` beyond `lines_max`; else the error of the first bad line, with its number.
+/// `too_many_operations` if there are more than `lines_max`, or the first error with its line
+/// number.
 pub(crate) fn parse(
     body: &Bytes,
     lines_max: usize,
@@ -71,7 +72,7 @@ fn record(line: &Bytes, value_bytes_max: usize) -> Result<ImportedRecord, Error>
         origin_joined_at: moment(joined_at, "origin_joined_at")?,
         uuid: uuid(needed(members.uuid.text(), "uuid")?)?,
     };
-    // only checked: the new write has its own origin and parent
+    // Validated but unused, because the new write gets its own origin and parent.
     uuid_of(needed(members.origin.text(), "origin")?, "origin")?;
     given(members.parent.text()).map(|raw| uuid_of(raw, "parent")).transpose()?;
     let expires_at = given(members.expires_at.text());
@@ -84,7 +85,7 @@ fn record(line: &Bytes, value_bytes_max: usize) -> Result<ImportedRecord, Error>
     };
     let (content_type, body) = value.content(line, value_bytes_max)?;
     if members.size.text().is_some_and(|size| size.get() != body.len().to_string()) {
-        return Err(Error::bad("`size` is not that of the value; export with `exact=true`"));
+        return Err(Error::bad("`size` does not match the value; export with `exact=true`"));
     }
     let content = Content::value(content_type, &body);
     Ok(ImportedRecord { key, version, content, expires_at, body })
@@ -93,19 +94,19 @@ fn record(line: &Bytes, value_bytes_max: usize) -> Result<ImportedRecord, Error>
 fn needed<'a>(raw: Option<&'a RawValue>, name: &str) -> Result<&'a RawValue, Error> {
     raw.ok_or_else(|| {
         Error::bad(format!(
-            "`{name}` is missing: a line is merged by the version it names; import lines that name \
-             none as ordinary writes (`kvs import` without --keep-versions)"
+            "`{name}` is missing; lines without a version must be imported as ordinary writes \
+             (`kvs import` without --keep-versions)"
         ))
     })
 }
 
-/// A member that is there and not `null`.
+/// Treats `null` as absent.
 fn given(raw: Option<&RawValue>) -> Option<&RawValue> {
     raw.filter(|raw| raw.get() != "null")
 }
 
 fn moment(raw: &RawValue, name: &str) -> Result<Timestamp, Error> {
-    let bad = || Error::bad(format!("`{name}` must be like \"2026-11-25T23:00:00.000000Z\""));
+    let bad = || Error::bad(format!("`{name}` must look like \"2026-11-25T23:00:00.000000Z\""));
     Timestamp::from_rfc3339(&json::text(raw, name)?).ok_or_else(bad)
 }
 

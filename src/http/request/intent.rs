@@ -1,7 +1,6 @@
-//! The members that the bodies of `POST /cas` and `POST /txn` share: the expectation of a key, the
-//! value to put, its lifetime, the request id.
+//! Parses the members shared by `POST /cas` and `POST /txn`: expectation, value, TTL and uuid.
 //!
-//! The body was checked as a whole before. Values share its memory.
+//! The body must already have been validated as JSON. Parsed values share its memory.
 
 use bytes::Bytes;
 use schemars::JsonSchema;
@@ -23,15 +22,13 @@ use crate::store::{Change, Lifetime};
 
 const KEEP: &str = "keep";
 
-/// How long a value lives.
 pub(crate) const TTL: Param<Lifetime> = Param {
     name: "ttl",
-    doc: "How long the value lives, as in `10s`, or `keep` for the current expiry.",
+    doc: "Time to live, such as `10s`, or `keep` to leave the expiry unchanged.",
     schema: schema_of::<LifetimeTextSchema>,
     read: lifetime,
 };
 
-/// Reads a lifetime in a query.
 fn lifetime(text: &str) -> Result<Lifetime, Error> {
     if text == KEEP {
         return Ok(Lifetime::Keep);
@@ -39,7 +36,7 @@ fn lifetime(text: &str) -> Result<Lifetime, Error> {
     duration::parse(text).map(Lifetime::For).map_err(bad_duration)
 }
 
-/// The refusal of a lifetime where a value without one does not expire.
+/// Builds the error for an invalid `ttl`.
 pub(crate) fn bad_duration(error: DurationError) -> Error {
     Error::BadDuration(
         error,
@@ -47,45 +44,39 @@ pub(crate) fn bad_duration(error: DurationError) -> Error {
     )
 }
 
-/// Reads a lifetime in a body: a text, or a whole number of seconds.
+/// Parses a `ttl` member, which is a string or a whole number of seconds.
 fn lifetime_member(raw: &RawValue) -> Result<Lifetime, Error> {
     match serde_json::from_str::<String>(raw.get()) {
         Ok(text) => lifetime(&text),
-        // a JSON number has the form of a duration without a unit; no other JSON text has
+        // Of the other JSON types, only an integer parses as a duration.
         Err(_) => duration::parse(raw.get()).map(Lifetime::For).map_err(bad_duration),
     }
 }
 
-/// Reads the request id.
 pub(crate) fn uuid(raw: &RawValue) -> Result<Uuid, Error> {
     let text = json::text(raw, "uuid")?;
     retry::parse(&text).ok_or(Error::bad("`uuid` must be a UUID with hyphens"))
 }
 
-/// The exact text of a member, sharing the memory of the body.
+/// Returns a member's raw JSON without copying it.
 fn text_of(raw: &RawValue, body: &Bytes) -> Bytes {
     body.slice_ref(raw.get().as_bytes())
 }
 
-/// The four members that make a value, as exact texts.
+/// The raw JSON members that describe a value.
 pub(crate) struct ValueMembers<'a> {
-    /// The value as JSON.
     pub(crate) data: Option<&'a RawValue>,
-    /// The value as bytes.
     pub(crate) data_base64: Option<&'a RawValue>,
-    /// The type of the bytes.
     pub(crate) content_type: Option<&'a RawValue>,
-    /// The lifetime.
     pub(crate) ttl: Option<&'a RawValue>,
 }
 
 impl ValueMembers<'_> {
-    /// Whether there is content.
     pub(crate) fn has_content(&self) -> bool {
         self.data.is_some() || self.data_base64.is_some()
     }
 
-    /// The name of the first given member, for requests that put no value.
+    /// Returns the name of the first member present, for requests that must not include a value.
     pub(crate) fn first_given(&self) -> Option<&'static str> {
         let members = [
             ("data", self.data),
@@ -96,16 +87,14 @@ impl ValueMembers<'_> {
         members.into_iter().find_map(|(name, member)| member.map(|_| name))
     }
 
-    /// The put of this value.
+    /// Converts the members to a put.
     ///
     /// # Errors
-    /// `value_too_large` beyond `bytes_max`; `bad_request` or `bad_duration` for members that are
-    /// wrong or do not go together.
+    /// `value_too_large` if the value exceeds `bytes_max`, and `bad_request` or `bad_duration` if
+    /// members are invalid or conflict.
     pub(crate) fn put(self, body: &Bytes, bytes_max: usize) -> Result<Change, Error> {
         if self.content_type.is_some() && self.data_base64.is_none() {
-            return Err(Error::bad(
-                "`content_type` goes with `data_base64` only; leave it out with `data`",
-            ));
+            return Err(Error::bad("`content_type` can only be used with `data_base64`"));
         }
         let lifetime = self.ttl.map(lifetime_member).transpose()?.unwrap_or_default();
         let (content_type, bytes) = self.content(body, bytes_max)?;
@@ -126,7 +115,7 @@ impl ValueMembers<'_> {
                 let bytes = json::bytes(base64, "data_base64", bytes_max)?.ok_or_else(too_large)?;
                 (ContentType::octet_stream(), bytes)
             }
-            _ => return Err(Error::bad("give exactly one of `data` and `data_base64`")),
+            _ => return Err(Error::bad("specify exactly one of `data` and `data_base64`")),
         };
         let content_type = match self.content_type {
             Some(raw) => headers::parse_content_type(&json::text(raw, "content_type")?)?,
@@ -136,7 +125,7 @@ impl ValueMembers<'_> {
     }
 }
 
-/// An expectation: exactly one form.
+/// The expected state of a key. Use exactly one form.
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 #[schemars(extend("oneOf" = [
@@ -149,33 +138,32 @@ impl ValueMembers<'_> {
     { "required": ["exists"], "maxProperties": 1 }
 ]))]
 pub(crate) struct ExpectedBody<'a> {
-    /// The live value has this version; with `timestamp`, both must match.
+    /// The current value has this uuid. If `timestamp` is also given, both must match.
     #[serde(borrow)]
     uuid: JsonMember<'a, Uuid>,
-    /// The live value has this timestamp, as it was read from this node.
+    /// The current value has this timestamp, as read from this node.
     timestamp: JsonMember<'a, MicrosSchema>,
-    /// The live value is JSON and equal to this.
+    /// The current value is equal to this JSON.
     data: JsonMember<'a, AnySchema>,
-    /// The live value has exactly these bytes.
+    /// The current value has exactly these bytes.
     data_base64: JsonMember<'a, Base64Schema>,
-    /// There is no live value.
+    /// The key does not exist.
     absent: JsonMember<'a, TrueSchema>,
-    /// There is a live value.
+    /// The key exists.
     exists: JsonMember<'a, TrueSchema>,
 }
 
-const EXPECTED_FORM: &str = "`expected` must be a JSON object that says what the key holds, as in \
-    `{\"data\": 1}`, `{\"uuid\": \"...\"}` or, for no value, `{\"absent\": true}`";
+const EXPECTED_FORM: &str = "`expected` must be a JSON object describing the key's current \
+                             state, such as `{\"data\": 1}`, `{\"uuid\": \"...\"}` or \
+                             `{\"absent\": true}`";
 
-/// The error for a body without an expectation.
 pub(crate) fn expected_is_missing() -> Error {
     Error::bad(
-        "`expected` is missing: what the key must hold, as in `{\"uuid\": \"...\"}` or, for no \
-         value, `{\"absent\": true}`",
+        "`expected` is missing; describe the key's current state, such as `{\"uuid\": \"...\"}` \
+         or `{\"absent\": true}`",
     )
 }
 
-/// Reads an expectation.
 pub(crate) fn expected(raw: &RawValue, body: &Bytes) -> Result<Expected, Error> {
     let object = json::object(raw, "expected").map_err(|_| Error::bad(EXPECTED_FORM))?;
     let members: ExpectedBody<'_> = object.members()?;
@@ -192,7 +180,7 @@ pub(crate) fn expected(raw: &RawValue, body: &Bytes) -> Result<Expected, Error> 
             Expected::Json(Text::of_checked(text_of(data, body)))
         }
         ((None, None), (None, Some(base64)), (None, None)) => {
-            // the body is bounded, so its decoded bytes are, too
+            // The body size limit already bounds the decoded size.
             let bytes = json::bytes(base64, "expected.data_base64", body.len())?;
             Expected::Bytes(bytes.unwrap_or_default())
         }
@@ -213,7 +201,6 @@ pub(crate) fn expected(raw: &RawValue, body: &Bytes) -> Result<Expected, Error> 
     })
 }
 
-/// Reads a timestamp.
 pub(crate) fn timestamp(raw: &RawValue) -> Result<Timestamp, Error> {
     let bad = || Error::bad("`timestamp` must be a whole number of microseconds below 2^53");
     raw.get().parse().ok().and_then(|micros| Timestamp::new(micros).ok()).ok_or_else(bad)

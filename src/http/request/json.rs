@@ -1,9 +1,8 @@
-//! JSON bodies, strictly: objects with known members only, each member as its exact text.
+//! Strict parsing of JSON bodies. Unknown members are rejected and known ones keep their raw text.
 //!
-//! The type of an object is declared once, as a struct of [`JsonMember`]s that derives
-//! `Deserialize` with `deny_unknown_fields`, and `JsonSchema`. A member that the struct lacks
-//! cannot be read, so that the API description, which shows the schema, cannot differ from the
-//! parser.
+//! Each object is a struct of [`JsonMember`]s that derives both `Deserialize` (with
+//! `deny_unknown_fields`) and `JsonSchema`, so the parser and the API documentation cannot drift
+//! apart.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -22,15 +21,14 @@ use super::unknown::unknown_field;
 use crate::http::answer::error::Error;
 use crate::model::json;
 
-/// One member of an object as its exact text, `None` if the object does not have it; `null` is a
-/// text like any other. `T` stands for the member's schema, nothing checks the text against it.
+/// The raw text of an optional member. An explicit `null` counts as present. `T` only supplies the
+/// documented schema and is not enforced.
 pub(crate) struct JsonMember<'a, T> {
     text: Option<&'a RawValue>,
     schema: PhantomData<fn() -> T>,
 }
 
 impl<'a, T> JsonMember<'a, T> {
-    /// The exact text.
     pub(crate) fn text(&self) -> Option<&'a RawValue> {
         self.text
     }
@@ -67,11 +65,10 @@ impl<T: JsonSchema> JsonSchema for JsonMember<'_, T> {
     }
 }
 
-/// Reads the body of a request as an object, after checking all of it for duplicate members and
-/// depth.
+/// Parses a body as an object, after checking for duplicate members and excessive nesting.
 ///
 /// # Errors
-/// `bad_json`, `unknown_field`, or `bad_request` for JSON that is not an object.
+/// `bad_json`, `unknown_field`, or `bad_request` if the JSON is not an object.
 pub(crate) fn body<'a, T: Deserialize<'a>>(text: &'a [u8]) -> Result<T, Error> {
     json::check(text).map_err(|e| Error::BadJson(e.to_string()))?;
     if !is_object(text) {
@@ -80,14 +77,11 @@ pub(crate) fn body<'a, T: Deserialize<'a>>(text: &'a [u8]) -> Result<T, Error> {
     serde_json::from_slice(text).map_err(|_| first_unknown::<T>(text))
 }
 
-/// The text of an object inside of a checked body.
+/// A nested object in an already validated body.
 #[derive(Clone, Copy)]
 pub(crate) struct ObjectText<'a>(&'a RawValue);
 
-/// Checks that a member is an object; `name` is for the text of the error.
-///
-/// # Errors
-/// `bad_request` for anything else.
+/// Fails with `bad_request` unless the member `name` is an object.
 pub(crate) fn object<'a>(raw: &'a RawValue, name: &str) -> Result<ObjectText<'a>, Error> {
     if is_object(raw.get().as_bytes()) {
         Ok(ObjectText(raw))
@@ -97,23 +91,19 @@ pub(crate) fn object<'a>(raw: &'a RawValue, name: &str) -> Result<ObjectText<'a>
 }
 
 impl<'a> ObjectText<'a> {
-    /// Reads the members of the object.
-    ///
-    /// # Errors
-    /// `unknown_field` for a member that `T` lacks.
+    /// Parses the object, failing with `unknown_field` if it has a member that `T` lacks.
     pub(crate) fn members<T: Deserialize<'a>>(self) -> Result<T, Error> {
         let refuse = |_| first_unknown::<T>(self.0.get().as_bytes());
         serde_json::from_str(self.0.get()).map_err(refuse)
     }
 }
 
-/// serde takes a list for a struct, too; the API does not.
+/// Needed because serde would also accept an array for a struct.
 fn is_object(text: &[u8]) -> bool {
     text.trim_ascii_start().first() == Some(&b'{')
 }
 
-/// Why the object `text` is not a `T`: it has a member that `T` lacks. Reads the text a second
-/// time, which only a refused request pays for.
+/// Explains why `text` is not a `T`. This parses it again, but only for rejected requests.
 fn first_unknown<'a, T: Deserialize<'a>>(text: &[u8]) -> Error {
     let unknown = check_members(text, members_of::<T>()).err();
     unknown.unwrap_or_else(|| Error::bad("the body contains a malformed object"))
@@ -127,7 +117,7 @@ pub(super) fn check_members(text: &[u8], known: &'static [&'static str]) -> Resu
     }
 }
 
-/// Finds the first member of an object that is not among these.
+/// Finds the first member whose name is not in the list.
 struct FirstUnknown(&'static [&'static str]);
 
 impl<'de> Visitor<'de> for FirstUnknown {
@@ -148,7 +138,7 @@ impl<'de> Visitor<'de> for FirstUnknown {
     }
 }
 
-/// The names of the members of the struct `T`, as its `Deserialize` asks for them.
+/// Returns the field names that `T`'s `Deserialize` implementation expects.
 pub(crate) fn members_of<'a, T: Deserialize<'a>>() -> &'static [&'static str] {
     struct Names<'n>(&'n mut &'static [&'static str]);
     impl<'de> Deserializer<'de> for Names<'_> {
@@ -179,7 +169,7 @@ pub(crate) fn members_of<'a, T: Deserialize<'a>>() -> &'static [&'static str] {
     names
 }
 
-/// The entries of a list; `None` if there are more than `entries_max`.
+/// Splits an array into its entries. Returns `None` if there are more than `entries_max`.
 pub(crate) fn list<'a>(
     raw: &'a RawValue,
     name: &str,
@@ -210,30 +200,29 @@ pub(crate) fn list<'a>(
         .map_err(|_| Error::bad(format!("`{name}` must be a list")))
 }
 
-/// The text of a string member.
+/// Parses a string member.
 pub(crate) fn text(raw: &RawValue, name: &str) -> Result<String, Error> {
     serde_json::from_str(raw.get()).map_err(|_| Error::bad(format!("`{name}` must be a string")))
 }
 
-/// A boolean member; `false` if it is missing.
+/// Parses a boolean member, defaulting to `false`.
 pub(crate) fn flag(member: &JsonMember<'_, bool>, name: &str) -> Result<bool, Error> {
     let text = member.text().map_or("false", RawValue::get);
     text.parse().map_err(|_| Error::bad(format!("`{name}` must be true or false")))
 }
 
-/// Refuses a member that is not `true`.
 pub(crate) fn only_true(raw: &RawValue, name: &str) -> Result<(), Error> {
     if raw.get() == "true" {
         return Ok(());
     }
-    Err(Error::bad(format!("`{name}` can only be true; otherwise leave it out")))
+    Err(Error::bad(format!("`{name}` must be true or omitted")))
 }
 
-/// The decoded bytes of a base64 member; `None` if there are more than `bytes_max`.
+/// Decodes a base64 member. Returns `None` if the result would exceed `bytes_max`.
 pub(crate) fn bytes(raw: &RawValue, name: &str, bytes_max: usize) -> Result<Option<Bytes>, Error> {
     let bad = || Error::bad(format!("`{name}` must be a string of padded base64 (RFC 4648)"));
     let owned;
-    // base64 comes without escapes, so that its text is borrowed from the body
+    // Base64 rarely contains JSON escapes, so it can usually be borrowed.
     let text = if let Ok(text) = serde_json::from_str::<&str>(raw.get()) {
         text
     } else {

@@ -1,11 +1,9 @@
-//! What comes in: each file reads one part of a request, strictly.
+//! Strict parsers for each part of a request. Nothing here reads or writes stored data.
 //!
-//! - [`path`], [`query`]: keys, prefixes and parameters; [`unknown`]: refuses what no table lists.
-//! - [`headers`], [`etag`], [`date`], [`range`], [`retry`]: header fields.
-//! - [`body`]: bounded bodies; [`json`]: their members; [`intent`]: the members that the bodies of
-//!   several operations share; [`patch`]: patches; [`import_lines`]: lines of an export.
-//!
-//! Nothing here decides a request or touches the store.
+//! - URL: [`path`], [`query`]
+//! - Headers: [`headers`], [`etag`], [`date`], [`range`], [`retry`]
+//! - Body: [`body`], [`json`], [`intent`], [`patch`], [`import_lines`]
+//! - Suggestions for misspelt names: [`unknown`]
 
 pub(crate) mod body;
 pub(crate) mod date;

@@ -1,6 +1,4 @@
-//! Patches: merge patches (RFC 7396) and the operations of JSON patches (RFC 6902).
-//!
-//! What they hold of the body shares its memory, and was checked with it.
+//! Parses JSON Merge Patch (RFC 7396) and JSON Patch (RFC 6902) without copying their values.
 
 use bytes::Bytes;
 use serde::Deserialize;
@@ -12,7 +10,7 @@ use crate::http::answer::schema::AnySchema;
 use crate::model::json::Text;
 use crate::model::patch::{Patch, PatchOperation, Pointer};
 
-/// An operation of a JSON patch. RFC 6902, section 4, lets others have further members.
+/// One JSON Patch operation. Unknown members are ignored, as RFC 6902, section 4 requires.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct PatchOperationBody<'a> {
@@ -24,23 +22,19 @@ struct PatchOperationBody<'a> {
     by: JsonMember<'a, AnySchema>,
 }
 
-/// The members of an `increment`.
 const INCREMENT: [&str; 3] = ["op", "path", "by"];
 
-/// Reads a merge patch, which any JSON is.
-///
-/// # Errors
-/// `bad_json` for what no value can be.
+/// Parses a merge patch. Any valid JSON is accepted.
 pub(crate) fn merge(raw: &RawValue, body: &Bytes) -> Result<Patch, Error> {
     let text = Text::new(body.slice_ref(raw.get().as_bytes()));
     text.map(Patch::Merge).map_err(|error| Error::BadJson(error.to_string()))
 }
 
-/// Reads a list of operations.
+/// Parses a JSON Patch.
 ///
 /// # Errors
-/// `too_many_operations` beyond `entries_max`; `bad_request` with the number of the first operation
-/// that makes no sense.
+/// `too_many_operations` if there are more than `entries_max`, or `bad_request` with the index of
+/// the first invalid operation.
 pub(crate) fn operations(
     raw: &RawValue,
     body: &Bytes,
@@ -76,7 +70,7 @@ fn operation(raw: &RawValue, body: &Bytes) -> Result<PatchOperation, Error> {
         "copy" => PatchOperation::Copy(pointer(&parts.from, "from")?, path()?),
         "test" => PatchOperation::Test(path()?, value()?),
         "increment" => {
-            // no standard lets this operation have further members
+            // `increment` is our own extension, so we are free to reject unknown members.
             json::check_members(raw.get().as_bytes(), &INCREMENT)?;
             let by = parts.by.text().map_or(Text::of_checked(Bytes::from_static(b"1")), exact);
             PatchOperation::Increment(path()?, by)

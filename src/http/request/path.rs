@@ -1,11 +1,11 @@
-//! Keys and prefixes from raw paths: decoded once, strictly, without any normalisation.
+//! Extracts keys and prefixes from URL paths. Paths are decoded once and never normalised.
 
 use std::borrow::Cow;
 
 use crate::http::answer::error::Error;
 use crate::model::{Key, KeyError, Prefix};
 
-/// Whether the path asks for the health of this node, which is told in any case.
+/// Whether this is a health check, which is exempt from most limits.
 pub(crate) fn is_health(path: &str) -> bool {
     path.starts_with("/health/")
 }
@@ -25,7 +25,7 @@ fn rest<'a>(path: &'a str, base: &str) -> &'a str {
     rest.strip_prefix('/').unwrap_or(rest)
 }
 
-/// Resolves percent escapes once. With `plus`, `+` becomes a space, as in queries.
+/// Decodes percent escapes. If `plus` is set, `+` becomes a space, as in query strings.
 pub(crate) fn unescape(raw: &str, plus: bool) -> Result<Cow<'_, str>, KeyError> {
     if !raw.bytes().any(|b| b == b'%' || (plus && b == b'+')) {
         return Ok(Cow::Borrowed(raw));

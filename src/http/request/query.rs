@@ -1,8 +1,7 @@
-//! Queries, read strictly: no parameter twice, none that the operation does not declare.
+//! Parses query strings, rejecting duplicate and unknown parameters.
 //!
-//! An operation declares its parameters as [`Param`] constants in its table. [`Query`] takes that
-//! table, and refuses to read a parameter that is missing there: a handler cannot accept what the
-//! description of the API lacks.
+//! Each operation declares its parameters as [`Param`] constants. [`Query`] only reads declared
+//! parameters, so a handler cannot accept one that is missing from the API documentation.
 
 use std::borrow::Cow;
 
@@ -15,42 +14,37 @@ use crate::http::answer::error::Error;
 use crate::http::answer::schema::SchemaOf;
 use crate::model::KeyError;
 
-/// The greatest `limit` of every operation that has one.
 pub(crate) const LIMIT_MAX: usize = 1000;
 
-/// How many items an answer holds.
 pub(crate) const LIMIT: Param<usize> = Param {
     name: "limit",
-    doc: "The most items in the answer.",
+    doc: "Maximum number of items to return.",
     schema: |_| json_schema!({ "type": "integer", "minimum": 1, "maximum": LIMIT_MAX }),
     read: limit,
 };
 
-/// How content is shown.
 pub(crate) const EXACT: Param<ContentForm> = Param {
     name: "exact",
-    doc: "`true` shows a value as `data` only where that gives the same bytes back, also in a \
-          refusal, and otherwise as `data_base64`.",
+    doc: "If `true`, returns a value as `data_base64` whenever `data` would not preserve its \
+          exact bytes. Also applies to error responses.",
     schema: |_| json_schema!({ "const": "true" }),
     read: |text| match text {
         "true" => Ok(ContentForm::Exact),
-        _ => Err(Error::bad("`exact` can only be true; otherwise leave it out")),
+        _ => Err(Error::bad("`exact` must be true or omitted")),
     },
 };
 
-/// A query parameter: its name, its meaning, and how its text becomes a `T`.
+/// The definition of a query parameter that parses to a `T`.
 pub(crate) struct Param<T> {
-    /// The name in the query.
     pub(crate) name: &'static str,
-    /// What it does, in one sentence.
+    /// The description for the API documentation.
     pub(crate) doc: &'static str,
-    /// The schema of its text.
     pub(crate) schema: SchemaOf,
-    /// Reads the decoded text.
+    /// Parses the percent-decoded value.
     pub(crate) read: fn(&str) -> Result<T, Error>,
 }
 
-/// A [`Param`] of any type, for tables.
+/// A type-erased [`Param`].
 pub(crate) trait Parameter: Sync {
     fn name(&self) -> &'static str;
     fn doc(&self) -> &'static str;
@@ -74,34 +68,28 @@ impl<T> Parameter for Param<T> {
 /// The parameters that an operation declares.
 pub(crate) type Parameters = &'static [&'static dyn Parameter];
 
-/// The parameters of one request. [`Self::take`] each of them, then [`Self::finish`].
+/// A parsed query string. Call [`Self::take`] for each parameter, then [`Self::finish`].
 pub(crate) struct Query<'a> {
     declared: Parameters,
     given: Vec<(Cow<'a, str>, Cow<'a, str>)>,
 }
 
 impl<'a> Query<'a> {
-    /// Reads what follows the `?`, for an operation with the parameters `declared`.
-    ///
-    /// # Errors
-    /// `bad_request` for a bad escape or a parameter that is given twice.
+    /// Fails with `bad_request` on an invalid escape or a duplicate parameter.
     pub(crate) fn parse(declared: Parameters, query: Option<&'a str>) -> Result<Self, Error> {
         let mut given: Vec<(Cow<'a, str>, Cow<'a, str>)> = Vec::new();
         for pair in query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let (name, value) = (decode(name)?, decode(value)?);
             if given.iter().any(|(other, _)| *other == name) {
-                return Err(Error::bad(format!("the query has `{name}` twice; give it once")));
+                return Err(Error::bad(format!("the query has `{name}` twice")));
             }
             given.push((name, value));
         }
         Ok(Self { declared, given })
     }
 
-    /// Takes a parameter out; `None` if the request does not have it.
-    ///
-    /// # Errors
-    /// The error of [`Param::read`]; `internal` if the operation does not declare the parameter.
+    /// Removes and parses a parameter. Reading an undeclared one is an `internal` error.
     pub(crate) fn take<T>(&mut self, param: &Param<T>) -> Result<Option<T>, Error> {
         if !self.declared.iter().any(|known| known.name() == param.name) {
             let bug = format!("the operation does not declare the parameter `{}`", param.name);
@@ -114,10 +102,7 @@ impl<'a> Query<'a> {
         (param.read)(&text).map(Some)
     }
 
-    /// Refuses parameters that were not taken.
-    ///
-    /// # Errors
-    /// `unknown_field`, with the nearest declared name.
+    /// Fails with `unknown_field` if any parameter was not taken.
     pub(crate) fn finish(self) -> Result<(), Error> {
         match self.given.first() {
             Some((name, _)) => {

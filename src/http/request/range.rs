@@ -1,9 +1,8 @@
-//! `Range` and `If-Range` (RFC 9110, sections 13.1.5 and 14): one part of a value.
+//! `Range` and `If-Range` (RFC 9110, sections 13.1.5 and 14).
 //!
-//! A server may answer any range with the whole value. This one does so for several ranges at once,
-//! for unknown units, for malformed ranges, and for an empty value: some clients ask for a range
-//! only to bound the answer, and cannot know that there is nothing. It refuses only a well-formed
-//! range that lies outside of a value that has bytes.
+//! A server may ignore a range and send the whole value. We do that for multiple ranges, unknown
+//! units and malformed ranges. We also do it for empty values, because some clients send a range
+//! just to cap the response size.
 
 use std::ops::Range;
 
@@ -12,7 +11,8 @@ use axum::http::{HeaderMap, HeaderValue};
 
 use crate::http::answer::error::Error;
 
-/// The part that `headers` ask for, of a value with `size` bytes and the tag `tag`.
+/// Returns the requested byte range, or `None` to send the whole value. Fails with
+/// `range_not_satisfiable` if the range is outside the value.
 pub(crate) fn part(
     headers: &HeaderMap,
     size: usize,
@@ -29,8 +29,8 @@ pub(crate) fn part(
     }
 }
 
-/// Whether `If-Range` is missing or names the current value. Compares strongly, so that a client
-/// joins parts of one value only; a date is too coarse for that.
+/// Whether `If-Range` is absent or matches `tag`. Weak tags and dates never match, because they
+/// could let a client combine parts of different values.
 fn is_current(headers: &HeaderMap, tag: &HeaderValue) -> bool {
     let mut given = headers.get_all(IF_RANGE).iter();
     match (given.next(), given.next()) {
@@ -40,7 +40,7 @@ fn is_current(headers: &HeaderMap, tag: &HeaderValue) -> bool {
     }
 }
 
-/// The range in `header`, if it is exactly one and in bytes.
+/// Parses a single byte range and clamps its end to `size`.
 fn single(header: &str, size: usize) -> Option<Range<usize>> {
     let (unit, set) = header.split_once('=')?;
     if !unit.eq_ignore_ascii_case("bytes") {
@@ -59,7 +59,7 @@ fn single(header: &str, size: usize) -> Option<Range<usize>> {
     }
 }
 
-/// A number of bytes. One that overflows becomes the greatest, which no value reaches.
+/// Parses a byte offset, saturating on overflow.
 fn position(digits: &str) -> Option<usize> {
     let sane = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
     sane.then(|| digits.parse().unwrap_or(usize::MAX))

@@ -1,5 +1,4 @@
-//! The request id that makes a request safe to send again: a uuid that the client chooses, in the
-//! header `Idempotency-Key` or as the member `uuid` of a JSON body.
+//! Parses the client-chosen uuid that makes retries safe, from `Idempotency-Key` or the body.
 
 use axum::http::HeaderMap;
 use uuid::Uuid;
@@ -8,32 +7,32 @@ use crate::http::answer::error::Error;
 
 const HEADER: &str = "idempotency-key";
 
-/// The uuid of the header, bare or in double quotes (as the IETF's draft writes it).
+/// Parses `Idempotency-Key`. The double quotes from the IETF draft are optional.
 pub(crate) fn header(headers: &HeaderMap) -> Result<Option<Uuid>, Error> {
     let mut values = headers.get_all(HEADER).iter();
     let Some(value) = values.next() else { return Ok(None) };
     if values.next().is_some() {
-        return Err(Error::bad("Idempotency-Key is given twice; give it once"));
+        return Err(Error::bad("Idempotency-Key must not be sent more than once"));
     }
     let text = value.to_str().unwrap_or_default();
     let bare = text.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(text);
-    let bad = || Error::bad("Idempotency-Key must be a UUID with hyphens, new for each request");
+    let bad = || Error::bad("Idempotency-Key must be a UUID with hyphens, unique to each request");
     parse(bare).map(Some).ok_or_else(bad)
 }
 
-/// The request id, which header and body may both give if they agree.
+/// Returns the uuid from the header or the body. If both have one, they must match.
 pub(crate) fn agreed(header: Option<Uuid>, member: Option<Uuid>) -> Result<Option<Uuid>, Error> {
     match (header, member) {
         (Some(header), Some(member)) if header != member => Err(Error::bad(
-            "`uuid` and Idempotency-Key differ; give one of them, or the same uuid in both",
+            "`uuid` and Idempotency-Key differ; send only one, or use the same uuid in both",
         )),
         _ => Ok(header.or(member)),
     }
 }
 
-/// Reads a uuid with its hyphens, in either case; `None` for any other form.
+/// Parses a hyphenated uuid, ignoring case.
 pub(crate) fn parse(text: &str) -> Option<Uuid> {
-    // only the hyphenated form has 36 bytes
+    // Only the hyphenated form is 36 bytes long.
     if text.len() == 36 { Uuid::try_parse(text).ok() } else { None }
 }
 

@@ -1,4 +1,4 @@
-//! Refuses a name that an operation does not know, and says which one was probably meant.
+//! Builds "did you mean" errors for unknown parameters and JSON members.
 
 use crate::http::answer::error::Error;
 use crate::model::shown;
@@ -6,8 +6,8 @@ use crate::model::shown;
 /// Below this similarity a suggestion would mislead.
 const ALIKE_MIN: f64 = 0.8;
 
-/// Names that users of other systems try, and what they mean here. Of several meanings the first
-/// that the operation knows applies.
+/// Names used by other systems and their equivalents here. The first one that the operation
+/// supports is suggested.
 const ALIASES: &[(&[&str], &[&str])] = &[
     (&["value", "val", "v", "body", "json", "new", "object", "document"], &["data"]),
     (&["content", "contents", "payload", "include_values", "with_values"], &["data", "values"]),
@@ -36,28 +36,28 @@ const ALIASES: &[(&[&str], &[&str])] = &[
     (&["uuid", "timestamp", "absent", "exists", "data", "data_base64"], &["expected"]),
 ];
 
-/// What a meaning needs besides its name.
+/// Explanations to show with a suggestion.
 const NOTES: &[(&str, &str)] = &[
-    ("data", "any JSON; `data_base64` takes other bytes"),
-    ("data_base64", "bytes in base64; `data` takes JSON"),
-    ("expected", "what the key must hold, as in `{\"absent\": true}` or `{\"uuid\": \"...\"}`"),
+    ("data", "any JSON; use `data_base64` for binary data"),
+    ("data_base64", "bytes in base64; use `data` for JSON"),
+    ("expected", "the key's current state, such as `{\"absent\": true}` or `{\"uuid\": \"...\"}`"),
     ("ttl", "a time to live, as in `10s`"),
-    ("uuid", "as an answer shows it, or new for each request where it names one"),
+    ("uuid", "a version from an earlier response, or a new UUID to identify this request"),
     ("after", "the `next` of an earlier page"),
 ];
 
-/// Names that no operation has, and what to do instead.
+/// Advice for names that have no equivalent.
 const HINTS: &[(&[&str], &str)] = &[
-    (&["key"], "the key stands in the path"),
-    (&["prefix"], "the prefix stands in the path"),
+    (&["key"], "the key belongs in the path"),
+    (&["prefix"], "the prefix belongs in the path"),
     (&["cas", "if_match"], "send the ETag in If-Match, or use POST /cas/{key}"),
-    (&["wait", "watch"], "this request answers at once; GET /watch/{prefix} tells of changes"),
-    (&["pretty", "raw"], "values come as they were stored; leave it out"),
+    (&["wait", "watch"], "this request cannot wait; use GET /watch/{prefix} to follow changes"),
+    (&["pretty", "raw"], "values are returned as stored; leave it out"),
     (&["flags", "acquire", "release", "session", "dc", "consistent", "stale"], "leave it out"),
-    (&["token", "auth", "api_key"], "this version takes no tokens; leave it out"),
+    (&["token", "auth", "api_key"], "send the token in an `Authorization: Bearer` header"),
 ];
 
-/// `unknown_field` for `name`, with the one of the `known` names that was probably meant.
+/// Builds an `unknown_field` error that suggests the closest of the `known` names.
 pub(crate) fn unknown_field(name: &str, known: impl IntoIterator<Item = &'static str>) -> Error {
     let known: Vec<_> = known.into_iter().collect();
     let plain = plain(name);
@@ -70,7 +70,7 @@ pub(crate) fn unknown_field(name: &str, known: impl IntoIterator<Item = &'static
     Error::UnknownField { name: shown(name), nearest, hint, known }
 }
 
-/// A name in lower case with underscores, as all names here are.
+/// Converts a name to snake case.
 fn plain(name: &str) -> String {
     let (mut plain, mut before) = (String::new(), '_');
     for c in name.chars().take(64) {
@@ -94,7 +94,7 @@ fn alias(plain: &str, known: &[&'static str]) -> Option<&'static str> {
 }
 
 fn alike(plain: &str, known: &[&'static str]) -> Option<&'static str> {
-    // the other measure makes little of a letter that a short name lacks
+    // Jaro-Winkler underrates short names with a single typo.
     let slipped = |known| plain.len() > 1 && strsim::damerau_levenshtein(known, plain) == 1;
     let alike = |known: &&'static str| {
         (
@@ -105,7 +105,7 @@ fn alike(plain: &str, known: &[&'static str]) -> Option<&'static str> {
     most_alike(known.iter().map(alike))
 }
 
-/// The most alike of what is rated from 0 to 1; none if nothing is alike enough to be meant.
+/// Returns the candidate with the highest similarity (0 to 1), if it is close enough to suggest.
 pub(crate) fn most_alike<T>(rated: impl Iterator<Item = (f64, T)>) -> Option<T> {
     let nearest = rated.max_by(|(a, _), (b, _)| a.total_cmp(b));
     nearest.filter(|(likeness, _)| *likeness >= ALIKE_MIN).map(|(_, meant)| meant)

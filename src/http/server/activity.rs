@@ -1,8 +1,8 @@
-//! What a connection is doing, seen from outside of hyper.
+//! Tracks the state of each connection.
 //!
-//! hyper does not tell whether a connection is idle, reads a head or still writes an answer. Its
-//! socket, the bodies of its requests and those of its answers pass through this file, which notes
-//! it. Promises that an answer counts as under way until its last byte is with the system.
+//! hyper does not expose whether a connection is idle, reading a request head or writing a
+//! response. We work that out by wrapping the socket and both bodies. A response counts as in
+//! progress until its last byte reaches the kernel.
 
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -22,28 +22,27 @@ use tokio::time::{Instant, timeout};
 
 use crate::clock::Clock;
 
-/// How much of an unread body is read before the answer, so that the connection can go on.
+/// The largest unread body we discard before responding in order to keep the connection alive.
 const REST_BYTES_MAX: u64 = 64 << 10;
-/// How long the answer waits for such a rest. A rest this small has usually arrived.
+/// How long to wait for that body. One this small has usually arrived already.
 const REST_WAIT: Duration = Duration::from_millis(50);
-/// How long a client has in any case to send the head of a request.
+/// How long a client may spend on a request head before it can be evicted.
 const HEAD_WAIT_MIN: Duration = Duration::from_secs(1);
 
-/// What a connection is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Activity {
-    /// It waits for a request, of which no byte has come.
+    /// Waiting for the first byte of a request.
     Idle = 0,
-    /// Idle, and told to end in favour of another connection.
+    /// Idle and marked for eviction.
     Leaving = 1,
-    /// A part of the head of a request has come.
+    /// Part of a request head has arrived.
     Head = 2,
-    /// A request is being answered.
+    /// A handler is running.
     Handling = 3,
-    /// The head of the answer is with hyper, its body is not yet.
+    /// hyper has the response head but not the whole body.
     Sending = 4,
-    /// The whole answer is with hyper, and not yet with the system.
+    /// hyper has the whole response but has not yet passed it all to the kernel.
     Flushing = 5,
 }
 
@@ -54,24 +53,22 @@ impl Activity {
     }
 }
 
-/// What a connection is doing, and since when. Changed by the connection's task; [`Self::tell`]
-/// alone may be called from elsewhere.
+/// The state of one connection. Other tasks may read it and request eviction, but only the
+/// connection's own task makes any other change.
 #[derive(Debug)]
 pub(crate) struct ConnectionState {
-    /// The address of its other end.
     pub(crate) peer: IpAddr,
     pub(crate) clock: Clock,
     opened: Instant,
     activity: AtomicU8,
-    /// When the activity began, in milliseconds since `opened`. Kept for `Idle` and `Head` only.
+    /// When `Idle` or `Head` was last entered, in milliseconds since `opened`.
     since_ms: AtomicU64,
-    /// The connection came while all were busy; see [`Crowd`](super::crowd::Crowd).
+    /// Whether the connection was accepted over the limit. See [`super::crowd`].
     is_surplus: bool,
-    /// The body of the last request was not read to its end.
     has_unread_body: AtomicBool,
-    /// What is left of that body.
+    /// The unread remainder of the last request body.
     rest: Mutex<Option<Incoming>>,
-    told: Notify,
+    eviction: Notify,
 }
 
 impl ConnectionState {
@@ -85,7 +82,7 @@ impl ConnectionState {
             is_surplus,
             has_unread_body: AtomicBool::new(false),
             rest: Mutex::new(None),
-            told: Notify::new(),
+            eviction: Notify::new(),
         }
     }
 
@@ -93,7 +90,7 @@ impl ConnectionState {
         Activity::from_number(self.activity.load(SeqCst))
     }
 
-    /// When the activity `Idle` or `Head` began.
+    /// When `Idle` or `Head` was last entered.
     pub(crate) fn since(&self) -> Instant {
         self.opened + Duration::from_millis(self.since_ms.load(SeqCst))
     }
@@ -102,13 +99,13 @@ impl ConnectionState {
         self.is_surplus
     }
 
-    /// Whether a request is being answered, down to the last byte of the answer.
+    /// Whether a request is being handled or its response is still being written.
     pub(crate) fn is_busy(&self) -> bool {
         matches!(self.activity(), Activity::Handling | Activity::Sending | Activity::Flushing)
     }
 
-    /// Whether the client has a part of an answer, and not all of it.
-    pub(crate) fn is_answer_cut(&self) -> bool {
+    /// Whether closing now would truncate a response.
+    pub(crate) fn is_mid_response(&self) -> bool {
         matches!(self.activity(), Activity::Sending | Activity::Flushing)
     }
 
@@ -124,74 +121,72 @@ impl ConnectionState {
         self.activity.store(activity as u8, SeqCst);
     }
 
-    /// Bytes of a request arrived.
-    pub(crate) fn has_read(&self) {
+    /// Records that request bytes arrived.
+    pub(crate) fn on_read(&self) {
         if matches!(self.activity(), Activity::Idle | Activity::Leaving) {
             self.enter(Activity::Head);
         }
     }
 
-    /// What came was a handshake and not the head of a request.
+    /// Returns to `Idle` after a TLS handshake.
     pub(crate) fn stay_idle(&self) {
         self.enter(Activity::Idle);
     }
 
-    /// All that hyper had is with the system.
-    pub(crate) fn has_flushed(&self) {
+    /// Records that hyper flushed its write buffer.
+    pub(crate) fn on_flush(&self) {
         if self.activity() == Activity::Flushing {
             self.enter(Activity::Idle);
         }
     }
 
-    /// A request was parsed.
+    /// Records that a request head was parsed.
     pub(crate) fn begin(&self) {
-        assert!(!self.is_busy(), "a request began before the answer to the last one was sent");
-        // hyper parses a request only after it has passed the body of the last one
+        assert!(!self.is_busy(), "a request started before the previous response was sent");
+        // hyper parses a new request only after consuming the previous body.
         self.has_unread_body.store(false, SeqCst);
         drop(self.take_rest());
         self.enter(Activity::Handling);
     }
 
-    /// The answer is made: `body` goes to hyper.
+    /// Records that the response is ready and wraps its body for tracking.
     pub(crate) fn send(self: &Arc<Self>, body: AxumBody) -> TrackedAnswer {
-        // hyper would wait for a body that nobody reads
+        // Otherwise hyper would wait for the request body to be read.
         drop(self.take_rest());
         self.enter(Activity::Sending);
-        TrackedAnswer { body, seen: Arc::clone(self) }
+        TrackedAnswer { body, conn: Arc::clone(self) }
     }
 
-    /// Tells an idle connection to end. `false` if it is not idle any more.
-    pub(crate) fn tell(&self) -> bool {
+    /// Asks an idle connection to close. Returns `false` if it is no longer idle.
+    pub(crate) fn evict_idle(&self) -> bool {
         let (idle, leaving) = (Activity::Idle as u8, Activity::Leaving as u8);
-        let told = self.activity.compare_exchange(idle, leaving, SeqCst, SeqCst).is_ok();
-        if told {
-            self.told.notify_one();
+        let eviction = self.activity.compare_exchange(idle, leaving, SeqCst, SeqCst).is_ok();
+        if eviction {
+            self.eviction.notify_one();
         }
-        told
+        eviction
     }
 
-    /// Tells a connection to end that has sent only a part of a head, for longer than
-    /// [`HEAD_WAIT_MIN`].
-    pub(crate) fn tell_in_head(&self) {
-        self.told.notify_one();
+    /// Asks a connection that [has a slow head](Self::has_slow_head) to close.
+    pub(crate) fn evict_slow(&self) {
+        self.eviction.notify_one();
     }
 
-    /// Whether a head has been under way for so long that the connection may be told to end.
+    /// Whether the request head has taken long enough to allow eviction.
     pub(crate) fn has_slow_head(&self) -> bool {
         self.activity() == Activity::Head && self.clock.instant() - self.since() >= HEAD_WAIT_MIN
     }
 
-    /// Waits until it is told to end.
-    pub(crate) async fn told(&self) {
-        self.told.notified().await;
+    pub(crate) async fn eviction(&self) {
+        self.eviction.notified().await;
     }
 
-    /// Waits until it is told to end and nothing speaks against it.
-    pub(crate) async fn makes_room(&self, stream: &TcpStream) {
+    /// Waits for an eviction request, ignoring it if the connection has become active since.
+    pub(crate) async fn evicted(&self, stream: &TcpStream) {
         loop {
-            self.told().await;
+            self.eviction().await;
             match self.activity() {
-                Activity::Leaving if holds_bytes(stream) => self.stay(),
+                Activity::Leaving if has_pending_input(stream) => self.cancel_eviction(),
                 Activity::Leaving => return,
                 Activity::Head if self.has_slow_head() => return,
                 _ => {}
@@ -199,26 +194,24 @@ impl ConnectionState {
         }
     }
 
-    /// Goes on: a request had come before it was told to end.
-    pub(crate) fn stay(&self) {
+    /// Cancels an eviction because a request arrived first.
+    pub(crate) fn cancel_eviction(&self) {
         let (idle, leaving) = (Activity::Idle as u8, Activity::Leaving as u8);
-        // fails if it goes on already
+        // Fails harmlessly if the connection is already active.
         let _ = self.activity.compare_exchange(leaving, idle, SeqCst, SeqCst);
     }
 
-    /// What is left of the body of the last request, if it was not read to its end.
     fn take_rest(&self) -> Option<Incoming> {
         self.rest.lock().ok().and_then(|mut rest| rest.take())
     }
 
-    /// Whether hyper can read the next request: the body of this one was read, or its rest is short
-    /// and read now. Otherwise the connection must end with this answer.
-    pub(crate) async fn can_go_on(&self, expects_continue: bool) -> bool {
+    /// Whether the connection can be reused. Discards a short unread body to make that possible.
+    pub(crate) async fn is_reusable(&self, expects_continue: bool) -> bool {
         let rest = self.take_rest();
         if !self.has_unread_body() {
             return true;
         }
-        // reading would ask a client for the body that waits for `100 Continue`
+        // Reading would send `100 Continue` and invite a body we don't want.
         let Some(mut rest) = rest.filter(|_| !expects_continue) else { return false };
         if rest.size_hint().lower() > REST_BYTES_MAX {
             return false;
@@ -239,21 +232,20 @@ impl ConnectionState {
     }
 }
 
-/// Whether the client has sent bytes that are not read yet.
-fn holds_bytes(stream: &TcpStream) -> bool {
+fn has_pending_input(stream: &TcpStream) -> bool {
     matches!(stream.peek(&mut [0]).now_or_never(), Some(Ok(1..)))
 }
 
-/// The body of a request; notes whether it was read to its end.
+/// A request body that records whether it was fully read.
 pub(crate) struct TrackedBody {
     body: Option<Incoming>,
-    seen: Arc<ConnectionState>,
+    conn: Arc<ConnectionState>,
 }
 
 impl TrackedBody {
-    pub(crate) fn new(body: Incoming, seen: Arc<ConnectionState>) -> Self {
-        seen.has_unread_body.store(true, SeqCst);
-        Self { body: Some(body), seen }
+    pub(crate) fn new(body: Incoming, conn: Arc<ConnectionState>) -> Self {
+        conn.has_unread_body.store(true, SeqCst);
+        Self { body: Some(body), conn }
     }
 }
 
@@ -270,10 +262,10 @@ impl Body for TrackedBody {
         let frame = ready!(Pin::new(&mut *body).poll_frame(cx));
         let ended = frame.is_none() || body.is_end_stream();
         if matches!(frame, Some(Err(_))) {
-            // a body that is cut or badly framed has no end
+            // A truncated or malformed body stays marked as unread.
             this.body = None;
         } else if ended {
-            this.seen.has_unread_body.store(false, SeqCst);
+            this.conn.has_unread_body.store(false, SeqCst);
         }
         Poll::Ready(frame)
     }
@@ -289,18 +281,18 @@ impl Body for TrackedBody {
 
 impl Drop for TrackedBody {
     fn drop(&mut self) {
-        if let Ok(mut rest) = self.seen.rest.lock()
-            && self.seen.has_unread_body()
+        if let Ok(mut rest) = self.conn.rest.lock()
+            && self.conn.has_unread_body()
         {
             *rest = self.body.take();
         }
     }
 }
 
-/// The body of an answer; notes when hyper has all of it, or drops it.
+/// A response body that records when hyper is done with it.
 pub(crate) struct TrackedAnswer {
     body: AxumBody,
-    seen: Arc<ConnectionState>,
+    conn: Arc<ConnectionState>,
 }
 
 impl Body for TrackedAnswer {
@@ -325,8 +317,8 @@ impl Body for TrackedAnswer {
 
 impl Drop for TrackedAnswer {
     fn drop(&mut self) {
-        if self.seen.activity() == Activity::Sending {
-            self.seen.enter(Activity::Flushing);
+        if self.conn.activity() == Activity::Sending {
+            self.conn.enter(Activity::Flushing);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What the audit log learns of requests: who asks for a write, and who is refused.
+//! Supplies the audit log with the author of each write and with denied requests.
 
 use std::sync::Arc;
 
@@ -15,11 +15,11 @@ use crate::http::state::App;
 use crate::store::Store;
 use crate::store::audit::{Author, RefusedAccess};
 
-/// How much of a path the line of a refusal has.
+/// Longer paths are truncated in the log.
 const PATH_CHARS_MAX: usize = 256;
 
 impl App {
-    /// The store, for what `request` asks: the audit log names its author.
+    /// Returns a store handle whose writes are attributed to the sender of `request`.
     pub(crate) fn store_for(&self, request: &Request) -> Store {
         let store = &self.state.store;
         if !store.is_audited() {
@@ -80,7 +80,7 @@ mod tests {
     use crate::store::memory::Memory;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_line_of_a_refusal_says_why() {
+    async fn denied_requests_are_logged_with_a_reason() {
         let app = rig::app(Arc::new(Memory::default()), |config| config.audit.enabled = true);
         for error in [
             Error::Misdirected("rebound.example".to_owned()),

@@ -1,9 +1,8 @@
-//! The bytes of one connection, as hyper reads and writes them, and its end.
+//! Socket I/O, timeouts and closing for a single connection.
 //!
-//! Three layers: [`wire`](super::wire) is TCP, and bounds clients that read nothing; TLS, if any,
-//! lies over it; [`Socket`] notes what the connection is doing. Promises that the server closes a
-//! connection so that the client can still read the last answer, and that the end of a connection
-//! never looks like the end of an answer that was cut. Knows nothing of requests and answers.
+//! There are three layers: [`Wire`] wraps TCP and times out slow readers, TLS is optional, and
+//! [`Socket`] tracks activity. Connections are closed so that the client can still read the last
+//! response and can always detect a truncated one.
 
 use std::future::Future;
 use std::io;
@@ -22,38 +21,38 @@ use tokio_util::either::Either;
 use super::activity::{Activity, ConnectionState};
 use super::limits::BYTE_TIME;
 
-/// How much of an answer the system takes ahead of the network. More would hide for longer whether
-/// the client still reads; less would slow down a fast one.
+/// Limit on unsent data in the kernel. More would delay noticing a stalled client, and less would
+/// slow down a fast one.
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 64 << 10;
-/// How much the system may take at once when it has room again, and must then see read.
+/// How much a client may have to read before the socket becomes writable again.
 const STEP_BYTES_MAX: u32 = 128 << 10;
 
-/// The largest header of a request, and the read buffer of a connection. The longest key takes
-/// 3 KiB with every byte escaped.
+/// The maximum size of a request head and of the read buffer. A fully escaped key takes up to 3
+/// KiB.
 pub(crate) const HEAD_BYTES_MAX: usize = 64 << 10;
-/// How much of an unread body is read after the answer. Twice the default limit of a value: a
-/// client that sends a too large value, and reads only then, still gets its answer.
+/// How much of an unread body to discard after responding. This is twice the default value limit,
+/// so a client that uploads an oversized value before reading still sees the error.
 const DRAIN_BYTES_MAX: usize = 32 << 20;
-/// How long an unread body may be silent while it is read, or a last answer while it is written.
+/// Timeout for each read while draining, and for writing the final response.
 const DRAIN_SILENCE: Duration = Duration::from_secs(5);
-/// Later than any answer.
+/// Used to park the timer while a request is in progress.
 const FAR: Duration = Duration::from_secs(24 * 3600);
-/// How long an unread body is read after the answer.
+/// Total time limit for draining an unread body.
 pub(super) const DRAIN_WAIT: Duration = Duration::from_secs(30);
 
 /// During shutdown, how long to wait for handshakes and requests that are already in flight.
 pub(super) const STOP_GRACE: Duration = Duration::from_millis(300);
 
-/// Sets the options of a new connection. What the system refuses costs speed or patience only.
+/// Sets socket options. Failures are ignored because they only affect speed and timeouts.
 pub(crate) fn prepare(stream: &TcpStream, silence_max: Duration) {
-    // answers are written whole, so that delaying helps nothing
+    // Responses are written in one piece, so Nagle's algorithm would only add latency.
     let _ = stream.set_nodelay(true);
     #[cfg(target_os = "linux")]
     {
         let socket = SockRef::from(stream);
         let _ = socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
-        // only the system sees whether what it sent is read: ends a connection whose client stopped
+        // Only the kernel can tell when the client stops accepting data.
         let _ = socket.set_tcp_user_timeout(Some(silence_max));
     }
     #[cfg(not(target_os = "linux"))]
@@ -63,27 +62,27 @@ pub(crate) fn prepare(stream: &TcpStream, silence_max: Duration) {
 /// A TCP stream that gives up on clients that do not read.
 pub(crate) struct Wire {
     stream: Arc<TcpStream>,
-    seen: Arc<ConnectionState>,
-    /// How long the client may read nothing. Bytes that it reads add to what is left of it.
+    conn: Arc<ConnectionState>,
+    /// Credit is how long writes may stay blocked. The client earns it back by reading.
     credit_max: Duration,
     credit: Duration,
-    /// Since when the client reads nothing, and the end of its credit.
+    /// When the current write blocked, and a timer that fires when the credit runs out.
     stall: Option<(Instant, Pin<Box<Sleep>>)>,
 }
 
 impl Wire {
-    /// Gives up when the client reads less than [`BYTE_TIME`] allows; a silence of `silence_max` is
-    /// allowed in any case, and must be bounded by [`prepare`].
+    /// Enforces the minimum read rate set by [`BYTE_TIME`], tolerating pauses of `silence_max`.
+    /// Longer pauses are caught by the socket timeout from [`prepare`].
     pub(crate) fn new(
         stream: Arc<TcpStream>,
-        seen: Arc<ConnectionState>,
+        conn: Arc<ConnectionState>,
         silence_max: Duration,
     ) -> Self {
         let credit_max = silence_max + BYTE_TIME * STEP_BYTES_MAX;
-        Self { stream, seen, credit_max, credit: credit_max, stall: None }
+        Self { stream, conn, credit_max, credit: credit_max, stall: None }
     }
 
-    /// Repeats `write` until it does not block; `TimedOut` when the client reads too little.
+    /// Retries `write` until it makes progress. Fails with `TimedOut` if the credit runs out.
     fn poll_with(
         &mut self,
         cx: &mut Context<'_>,
@@ -91,7 +90,7 @@ impl Wire {
     ) -> Poll<io::Result<usize>> {
         loop {
             if self.stream.poll_write_ready(cx)?.is_pending() {
-                let (clock, credit) = (&self.seen.clock, self.credit);
+                let (clock, credit) = (&self.conn.clock, self.credit);
                 let (_, stall) = self.stall.get_or_insert_with(|| {
                     let now = clock.instant();
                     (now, Box::pin(sleep_until(now + credit)))
@@ -109,10 +108,10 @@ impl Wire {
         }
     }
 
-    /// Takes the time of a stall from the client's credit, and adds that of the bytes.
+    /// Deducts the time spent blocked and adds credit for the bytes written.
     fn settle(&mut self, written: usize) {
         if let Some((since, _)) = self.stall.take() {
-            self.credit = self.credit.saturating_sub(self.seen.clock.instant() - since);
+            self.credit = self.credit.saturating_sub(self.conn.clock.instant() - since);
         }
         let written = u32::try_from(written).unwrap_or(u32::MAX);
         self.credit = (self.credit + BYTE_TIME * written).min(self.credit_max);
@@ -123,7 +122,7 @@ impl Drop for Wire {
     /// Resets the connection if a response is incomplete. An HTTP/1.0 client or proxy would mistake
     /// a normal close for the end of the response.
     fn drop(&mut self) {
-        if self.seen.is_answer_cut() {
+        if self.conn.is_mid_response() {
             // Fails only if the connection is already closed.
             let _ = SockRef::from(&*self.stream).set_linger(Some(Duration::ZERO));
         }
@@ -171,7 +170,7 @@ impl AsyncWrite for Wire {
         Poll::Ready(Ok(()))
     }
 
-    /// Does nothing: [`close`](super::connection::close) shuts down once nothing follows.
+    /// Does nothing, because [`close`] shuts the socket down.
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
@@ -183,14 +182,14 @@ pub(crate) type Transport = Either<Wire, Box<TlsStream<Wire>>>;
 /// A connection as hyper sees it.
 pub(crate) struct Socket {
     pub(crate) transport: Transport,
-    pub(crate) seen: Arc<ConnectionState>,
+    pub(crate) conn: Arc<ConnectionState>,
 }
 
 impl Socket {
-    /// Whether hyper writes a refusal of its own, which lacks the headers of ours: the server
-    /// writes one instead.
-    fn is_foreign(&self) -> bool {
-        !self.seen.is_busy()
+    /// Whether hyper is writing its own error response. That lacks our headers, so we discard it
+    /// and send ours instead.
+    fn is_hyper_error(&self) -> bool {
+        !self.conn.is_busy()
     }
 }
 
@@ -203,7 +202,7 @@ impl AsyncRead for Socket {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.transport).poll_read(cx, buffer))?;
         if buffer.filled().len() > before {
-            self.seen.has_read();
+            self.conn.on_read();
         }
         Poll::Ready(Ok(()))
     }
@@ -215,7 +214,7 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if self.is_foreign() {
+        if self.is_hyper_error() {
             return Poll::Ready(Ok(bytes.len()));
         }
         Pin::new(&mut self.transport).poll_write(cx, bytes)
@@ -226,7 +225,7 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if self.is_foreign() {
+        if self.is_hyper_error() {
             return Poll::Ready(Ok(parts.iter().map(|part| part.len()).sum()));
         }
         Pin::new(&mut self.transport).poll_write_vectored(cx, parts)
@@ -238,22 +237,22 @@ impl AsyncWrite for Socket {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.transport).poll_flush(cx))?;
-        self.seen.has_flushed();
+        self.conn.on_flush();
         Poll::Ready(Ok(()))
     }
 
-    /// Does nothing: a last answer may follow before [`close`] shuts down.
+    /// Does nothing, because a final response may still be written before [`close`].
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
 }
 
-/// Ends when a connection is silent for too long: idle for `idle_max`, or in the head of a request
-/// for `head_max`. To be polled after the connection, by the same task.
-pub(crate) async fn silence(seen: &ConnectionState, idle_max: Duration, head_max: Duration) {
-    let deadline = || match seen.activity() {
-        Activity::Idle | Activity::Leaving => Some(seen.since() + idle_max),
-        Activity::Head => Some(seen.since() + head_max),
+/// Completes when the connection has been idle for `idle_max` or has spent `head_max` on a request
+/// head. The same task must poll the connection first.
+pub(crate) async fn silence(conn: &ConnectionState, idle_max: Duration, head_max: Duration) {
+    let deadline = || match conn.activity() {
+        Activity::Idle | Activity::Leaving => Some(conn.since() + idle_max),
+        Activity::Head => Some(conn.since() + head_max),
         Activity::Handling | Activity::Sending | Activity::Flushing => None,
     };
     let nearest = idle_max.min(head_max);
@@ -270,7 +269,7 @@ pub(crate) async fn silence(seen: &ConnectionState, idle_max: Duration, head_max
             match deadline() {
                 Some(deadline) if deadline <= fired => return Poll::Ready(()),
                 Some(deadline) => timer.as_mut().reset(deadline),
-                // whatever ends that lets this be polled again
+                // Finishing the request wakes this task, which rearms the timer.
                 None => timer.as_mut().reset(fired + FAR),
             }
         }
@@ -278,17 +277,16 @@ pub(crate) async fn silence(seen: &ConnectionState, idle_max: Duration, head_max
     .await;
 }
 
-/// The client of a request, as far as it is known; an extension of the request.
+/// A request extension for detecting that the client has disconnected.
 #[derive(Clone)]
 pub(crate) struct ClientEnd(pub(crate) Arc<TcpStream>);
 
 impl ClientEnd {
-    /// Returns once the client has closed its side of the connection. Where it has sent something
-    /// else before, that cannot be seen, and this waits for ever.
+    /// Waits until the client closes its side. Never completes if unread data hides the close.
     pub(crate) async fn left(&self) {
         let mut begun = [0; RECORD_HEAD_BYTES];
         if let Ok(read @ 1..) = self.0.peek(&mut begun).await
-            && !is_farewell(begun.get(..read).unwrap_or_default())
+            && !is_tls_alert(begun.get(..read).unwrap_or_default())
         {
             std::future::pending::<()>().await;
         }
@@ -299,7 +297,7 @@ impl ClientEnd {
 const RECORD_HEAD_BYTES: usize = 5;
 
 /// Whether `bytes` start a TLS alert such as `close_notify`. No HTTP request starts this way.
-fn is_farewell(bytes: &[u8]) -> bool {
+fn is_tls_alert(bytes: &[u8]) -> bool {
     const ALERT: u8 = 21;
     const ENCRYPTED: u8 = 23;
     // TLS 1.3 hides the record type, so match on length: alert, inner type and cipher tag.
@@ -307,27 +305,25 @@ fn is_farewell(bytes: &[u8]) -> bool {
     matches!(bytes, [ALERT, ..] | [ENCRYPTED, _, _, 0, ENCRYPTED_ALERT_BYTES])
 }
 
-/// Writes a last answer, as far as the client reads it within [`DRAIN_SILENCE`].
+/// Writes a final response, giving up after [`DRAIN_SILENCE`].
 pub(crate) async fn write_last(transport: &mut Transport, bytes: &[u8]) {
     let written = async {
         transport.write_all(bytes).await?;
         transport.flush().await
     };
-    // a client that does not read it in time does not get it
     let _ = timeout(DRAIN_SILENCE, written).await;
 }
 
-/// Says over TLS that nothing follows, which tells a whole answer from one that was cut.
-pub(crate) async fn say_farewell(transport: &mut Transport) {
-    // the client may be gone
+/// Sends the TLS `close_notify` alert, so the client knows the response is complete.
+pub(crate) async fn shutdown_tls(transport: &mut Transport) {
+    // The client may have disconnected already.
     let _ = timeout(DRAIN_SILENCE, transport.shutdown()).await;
 }
 
-/// Ends the answers of a connection. With `drain`, then reads a bounded rest of what the client
-/// sends for so long: a close over unread bytes would reset the connection, and could destroy the
-/// last answer on its way.
+/// Shuts down the write side, then discards incoming data for up to `drain`. Closing with unread
+/// data would reset the connection, and the client could lose the last response.
 pub(crate) async fn close(stream: &TcpStream, drain: Option<Duration>) {
-    // fails if the client has closed already
+    // Fails only if the connection is already closed.
     let _ = SockRef::from(stream).shutdown(std::net::Shutdown::Write);
     let Some(drain_wait) = drain else { return };
     let drained = async {

@@ -1,6 +1,6 @@
-//! The metrics of requests: counters and durations by method, route and status.
+//! Request metrics by method, route and status.
 //!
-//! Promises that clients cannot create label sets: the values of each label are fixed.
+//! Label values come from fixed lists, so clients cannot inflate cardinality.
 
 use std::sync::{Arc, OnceLock};
 
@@ -11,7 +11,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use crate::http::resources::RESOURCES;
 use crate::telemetry::Metrics;
 
-/// The `route` label of a path without a resource.
+/// The `route` label for unknown paths.
 const NO_ROUTE: &str = "none";
 const METHODS: [&str; 7] = ["GET", "HEAD", "PUT", "POST", "DELETE", "PATCH", "OPTIONS"];
 const STATUSES: [u16; 21] = [
@@ -20,8 +20,7 @@ const STATUSES: [u16; 21] = [
 ];
 const OTHER: &str = "other";
 
-/// The counters of all possible label sets. Each is fetched from the registry once, so that a
-/// request costs no allocation and no lookup of labels.
+/// Caches the counter for each label set, to avoid allocating and hashing labels per request.
 pub(crate) struct RequestCounts {
     metrics: Arc<Metrics>,
     requests: Vec<OnceLock<Counter>>,
@@ -29,7 +28,7 @@ pub(crate) struct RequestCounts {
 }
 
 impl RequestCounts {
-    /// Fetches the histograms; counters are fetched when they first count.
+    /// Creates the histograms up front. Counters are created on first use.
     pub(crate) fn new(metrics: &Arc<Metrics>) -> Self {
         let sets = (RESOURCES.len() + 1) * (METHODS.len() + 1) * (STATUSES.len() + 1);
         let routes = (0..RESOURCES.len()).map(Some).chain([None]);
@@ -43,7 +42,7 @@ impl RequestCounts {
         }
     }
 
-    /// Counts one answer. Unknown methods and statuses count as `other`, unknown paths as `none`.
+    /// Records a response. Unknown methods and statuses are labelled `other`.
     pub(crate) fn count(
         &self,
         method: &Method,
@@ -77,12 +76,12 @@ impl RequestCounts {
     }
 }
 
-/// The name of a method, where it is a known one.
+/// Returns the method's name, or `other` if it is unknown.
 pub(crate) fn method_name(method: &Method) -> &'static str {
     METHODS.into_iter().find(|known| method.as_str() == *known).unwrap_or(OTHER)
 }
 
-/// The `route` label of the resource at this position of [`RESOURCES`].
+/// Returns the `route` label for an index into [`RESOURCES`].
 pub(crate) fn template(route: Option<usize>) -> &'static str {
     route.and_then(|at| RESOURCES.get(at)).map_or(NO_ROUTE, |resource| resource.template)
 }

@@ -1,7 +1,7 @@
-//! Work that runs to its end even if its client leaves.
+//! Lets work finish after its client disconnects.
 //!
-//! hyper drops a handler when the connection ends. A write that is under way must not stop there:
-//! what holds its memory, and its answer to a retry, depend on its end.
+//! hyper drops the handler when a connection closes. A write in progress must still complete, both
+//! to keep its memory accounted for and so that a retry gets the right response.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -10,8 +10,7 @@ use std::task::{Context, Poll};
 
 use crate::http::state::App;
 
-/// Makes `work` independent of its caller: if the returned future is dropped, the work goes on in
-/// [`App::detached`].
+/// Runs `work`, moving it to [`App::detached`] if the returned future is dropped early.
 pub(crate) fn to_its_end<T>(
     app: &Arc<App>,
     work: impl Future<Output = T> + Send + 'static,
@@ -19,7 +18,6 @@ pub(crate) fn to_its_end<T>(
     ToItsEnd { work: Some(Box::pin(work)), app: Arc::clone(app) }
 }
 
-/// The future of [`to_its_end`].
 pub(crate) struct ToItsEnd<T: 'static> {
     work: Option<Pin<Box<dyn Future<Output = T> + Send>>>,
     app: Arc<App>,
@@ -29,7 +27,7 @@ impl<T> Future for ToItsEnd<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
-        // taken out while it is polled, so that work that panics is not detached
+        // Take the future out while polling, so it is not detached after a panic.
         let Some(mut work) = self.work.take() else { return Poll::Pending };
         let polled = work.as_mut().poll(cx);
         if polled.is_pending() {
@@ -41,7 +39,7 @@ impl<T> Future for ToItsEnd<T> {
 
 impl<T> Drop for ToItsEnd<T> {
     fn drop(&mut self) {
-        // without a runtime nothing can go on
+        // Spawning is impossible once the runtime has shut down.
         let stopped = tokio::runtime::Handle::try_current().is_err();
         let Some(work) = self.work.take().filter(|_| !stopped) else { return };
         if let Ok(mut detached) = self.app.detached.lock() {
@@ -60,7 +58,7 @@ mod tests {
     use crate::store::memory::Memory;
 
     #[tokio::test]
-    async fn work_that_was_begun_goes_on_when_its_client_leaves() {
+    async fn work_continues_after_the_client_disconnects() {
         let app = rig::app(Arc::new(Memory::default()), |_| {});
         let (go, going) = tokio::sync::oneshot::channel::<()>();
         let (done, finished) = tokio::sync::oneshot::channel();

@@ -1,8 +1,7 @@
-//! The front of the API: what all requests and answers have in common, of any resource.
+//! The steps shared by every request.
 //!
-//! Adds request id and common headers, says whether the connection goes on, counts, logs, and
-//! catches panics. Leaves the answers of handlers as they are; the cause of a failure goes to the
-//! log and never to the client.
+//! This layer sheds load, checks access, catches panics, adds the common response headers, and
+//! records logs and metrics. The cause of an internal error is logged but never sent to the client.
 
 use std::any::Any;
 use std::panic::AssertUnwindSafe;
@@ -39,24 +38,25 @@ use crate::http::state::{App, State};
 const KVS_NODE: HeaderName = HeaderName::from_static("kvs-node");
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const REQUEST_ID_BYTES_MAX: usize = 128;
-/// A proxy that compressed an answer would weaken its tag, and `If-Match` would never hold again.
+/// `no-transform` stops proxies from compressing responses, which weakens tags and breaks
+/// `If-Match`.
 const NO_CACHE: HeaderValue = HeaderValue::from_static("no-cache, no-transform");
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 const CLOSE: HeaderValue = HeaderValue::from_static("close");
 
-/// Answers the requests of all connections.
+/// The request handler shared by all connections.
 pub(crate) struct Front {
     pub(crate) app: Arc<App>,
     node: HeaderValue,
     counts: RequestCounts,
     wall: Wall,
     pressure: Pressure,
-    /// How long an idle connection stays open, as clients are told.
+    /// The `Keep-Alive` header that advertises the idle timeout.
     keep_alive: HeaderValue,
 }
 
 impl Front {
-    /// `loopback`: whether it is reached at a loopback address only.
+    /// `loopback` is whether the listener is bound to a loopback address.
     pub(crate) fn new(state: State, loopback: bool, stop: CancellationToken) -> Self {
         let node = field::uuid(state.me.id.uuid());
         let counts = RequestCounts::new(&state.metrics);
@@ -70,27 +70,27 @@ impl Front {
         Self { app, node, counts, wall, pressure, keep_alive }
     }
 
-    /// Answers one request.
     pub(crate) async fn answer(
         &self,
         mut request: Request<Incoming>,
-        seen: &Arc<ConnectionState>,
+        conn: &Arc<ConnectionState>,
     ) -> Response<TrackedAnswer> {
         let began = self.app.state.clock.instant();
-        seen.begin();
+        conn.begin();
         let id = request_id(request.headers(), &self.app.state.clock);
         let route = resources::find(request.uri().path());
         let method = request.method().clone();
         let debug = tracing::enabled!(tracing::Level::DEBUG);
         let path = if debug { request.uri().path().to_owned() } else { String::new() };
         let proxies = &self.app.state.config.http.trusted_proxies;
-        let client = ClientAddress::new(seen.peer, request.headers(), proxies);
+        let client = ClientAddress::new(conn.peer, request.headers(), proxies);
         request.extensions_mut().insert(client);
         let audit = self.app.audit_denial(&request);
         let cors = self.wall.cors_headers(request.headers());
         let expects_continue = request.headers().contains_key(EXPECT);
-        let (version, goes_on) = (request.version(), goes_on(request.version(), request.headers()));
-        let mut response = self.dispatch(request, seen).await;
+        let (version, keeps_alive) =
+            (request.version(), keeps_alive(request.version(), request.headers()));
+        let mut response = self.dispatch(request, conn).await;
         let status = response.status();
         if status.is_server_error() {
             log_failure(&response, &id, &method, route);
@@ -101,26 +101,26 @@ impl Front {
         let took = self.app.state.clock.instant() - began;
         tracing::debug!(?id, %method, path, status = status.as_u16(), ?took, "request");
         self.counts.count(&method, route, status, took.as_secs_f64());
-        self.dress(response.headers_mut(), id);
+        self.add_common_headers(response.headers_mut(), id);
         response.headers_mut().extend(cors);
-        // HTTP/1.0 shows the end of a body of unknown length by the end of the connection
+        // HTTP/1.0 ends a body of unknown length by closing the connection.
         let ends = version < Version::HTTP_11 && response.body().size_hint().exact().is_none();
-        let goes_on = goes_on && !ends && seen.can_go_on(expects_continue).await;
-        self.tell_end(response.headers_mut(), goes_on && !seen.is_surplus());
-        // hyper would announce to HTTP/1.0 that an answer of a later version keeps the connection
+        let keeps_alive = keeps_alive && !ends && conn.is_reusable(expects_continue).await;
+        self.set_keep_alive(response.headers_mut(), keeps_alive && !conn.is_surplus());
+        // Match the client's version, or hyper would advertise keep-alive to HTTP/1.0 clients.
         *response.version_mut() = version;
-        response.map(|body| seen.send(body))
+        response.map(|body| conn.send(body))
     }
 
-    async fn dispatch(&self, request: Request<Incoming>, seen: &Arc<ConnectionState>) -> Response {
+    async fn dispatch(&self, request: Request<Incoming>, conn: &Arc<ConnectionState>) -> Response {
         let request = request.map(|body| {
             if body.is_end_stream() {
                 return Body::empty();
             }
-            Body::new(TrackedBody::new(body, Arc::clone(seen)))
+            Body::new(TrackedBody::new(body, Arc::clone(conn)))
         });
         let (mut parts, body) = request.into_parts();
-        let admitted = self.admit(parts.uri.path(), seen).await;
+        let admitted = self.admit(parts.uri.path(), conn).await;
         if let Err(error) = admitted.and_then(|()| self.wall.check(&parts)) {
             return error.into_response();
         }
@@ -128,7 +128,7 @@ impl Front {
             return answer;
         }
         let (right, base) = resources::right(&parts).unwrap_or((Right::Open, ""));
-        // first of all, as a refusal must cost little while too many come
+        // Check this before the token, so that shedding load stays cheap.
         if right.writes()
             && let Err(error) = self.app.check_taking_writes()
         {
@@ -143,26 +143,25 @@ impl Front {
         answer.unwrap_or_else(|panic| Error::internal(panic_text(&*panic)).into_response())
     }
 
-    /// Refuses what this node cannot serve now, whatever it is. Health is answered in any case.
-    async fn admit(&self, path: &str, seen: &ConnectionState) -> Result<(), Error> {
+    /// Sheds load and fails readiness checks during shutdown. Health checks are never shed.
+    async fn admit(&self, path: &str, conn: &ConnectionState) -> Result<(), Error> {
         let is_health = path::is_health(path);
         if self.app.stop.is_cancelled() && is_health && path != "/health/live" {
             return Err(Unavailable::ShuttingDown.into());
         }
-        if seen.is_surplus() && !is_health {
+        if conn.is_surplus() && !is_health {
             return Err(Unavailable::Crowded.into());
         }
-        // an operator who finds out why needs the metrics now
-        let is_spared = is_health || path == "/metrics";
-        if self.pressure.meet(&self.app.state.clock).await && !is_spared {
+        // Operators need the metrics to diagnose an overload.
+        let is_exempt = is_health || path == "/metrics";
+        if self.pressure.is_overloaded(&self.app.state.clock).await && !is_exempt {
             return Err(Unavailable::TooManyRequests.into());
         }
         Ok(())
     }
 
-    /// Says whether the connection goes on, and for how long it may be idle.
-    fn tell_end(&self, headers: &mut HeaderMap, goes_on: bool) {
-        if goes_on && !self.app.stop.is_cancelled() {
+    fn set_keep_alive(&self, headers: &mut HeaderMap, keeps_alive: bool) {
+        if keeps_alive && !self.app.stop.is_cancelled() {
             headers.insert(CONNECTION, HeaderValue::from_static("keep-alive"));
             headers.insert(KEEP_ALIVE, self.keep_alive.clone());
         } else {
@@ -170,14 +169,13 @@ impl Front {
         }
     }
 
-    /// Adds the headers that every answer carries.
-    fn dress(&self, headers: &mut HeaderMap, id: HeaderValue) {
+    fn add_common_headers(&self, headers: &mut HeaderMap, id: HeaderValue) {
         headers.insert(KVS_NODE, self.node.clone());
         headers.insert(REQUEST_ID, id);
         headers.insert(CACHE_CONTROL, NO_CACHE);
     }
 
-    /// The bytes of the answer to a request that could not be parsed; the connection ends with it.
+    /// Serializes an error response for a request that could not be parsed.
     pub(crate) fn raw_refusal(&self, error: &Error) -> Vec<u8> {
         let (status, body) = error.problem();
         let mut headers = HeaderMap::new();
@@ -187,7 +185,7 @@ impl Front {
         if let Some(seconds) = error.retry_after() {
             headers.insert(RETRY_AFTER, HeaderValue::from(seconds));
         }
-        self.dress(&mut headers, field::uuid(self.app.state.clock.uuid()));
+        self.add_common_headers(&mut headers, field::uuid(self.app.state.clock.uuid()));
         let mut bytes = format!("HTTP/1.1 {status}\r\n").into_bytes();
         for (name, value) in &headers {
             bytes.extend_from_slice(name.as_str().as_bytes());
@@ -201,8 +199,8 @@ impl Front {
     }
 }
 
-/// Whether the client expects to send further requests on the connection.
-fn goes_on(version: Version, headers: &HeaderMap) -> bool {
+/// Whether the client wants a persistent connection.
+fn keeps_alive(version: Version, headers: &HeaderMap) -> bool {
     let has = |wanted: &str| {
         let options = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
         let mut options = options.flat_map(|value| value.split(','));
@@ -211,8 +209,8 @@ fn goes_on(version: Version, headers: &HeaderMap) -> bool {
     !has("close") && (version >= Version::HTTP_11 || has("keep-alive"))
 }
 
-/// The client's id, so that it finds the request in both logs; a new one if the client's is missing
-/// or unprintable.
+/// Reuses the client's request id so that logs can be correlated. Generates one if it is missing,
+/// too long or unprintable.
 fn request_id(headers: &HeaderMap, clock: &Clock) -> HeaderValue {
     let sane = |id: &&HeaderValue| {
         let id = id.as_bytes();
@@ -227,7 +225,7 @@ fn log_failure(response: &Response, id: &HeaderValue, method: &Method, route: Op
     if response.status() == StatusCode::INTERNAL_SERVER_ERROR {
         tracing::error!(?id, %method, route, status, cause, "request failed");
     } else {
-        // the answer already says why
+        // The response already explains the reason.
         tracing::debug!(?id, %method, route, status, "request refused");
     }
 }
@@ -238,14 +236,14 @@ fn panic_text(panic: &(dyn Any + Send)) -> String {
     format!("a handler panicked: {}", text.unwrap_or_default())
 }
 
-/// The checks of a node that listens on a loopback address and asks for tokens.
+/// Runs the server's browser and token checks without a connection, for fuzzing.
 pub struct HeadCheck {
     wall: Wall,
     access: AccessControl,
 }
 
 impl HeadCheck {
-    /// That of a node with this configuration, which takes the tokens of `keys`.
+    /// Simulates a node that listens on loopback and trusts `keys`.
     #[must_use]
     pub fn new(config: &Config, keys: PublicKeys, clock: &Clock) -> Self {
         let keys = watch::channel(Arc::new(keys)).1;
@@ -254,7 +252,7 @@ impl HeadCheck {
         Self { wall: Wall::new(&config.http, true), access }
     }
 
-    /// The code with which a request is refused; `None` if it passes.
+    /// Returns the error code for a request, or `None` if it is admitted.
     #[must_use]
     pub fn refusal(&self, head: &Parts) -> Option<&'static str> {
         let admit = |()| match resources::right(head) {
@@ -283,13 +281,13 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_goes_on_as_the_client_asks() {
+    fn keep_alive_follows_the_connection_header() {
         let asks = |version, values: &[&'static str]| {
             let mut headers = HeaderMap::new();
             for value in values {
                 headers.append(CONNECTION, HeaderValue::from_static(value));
             }
-            goes_on(version, &headers)
+            keeps_alive(version, &headers)
         };
         assert!(asks(Version::HTTP_11, &[]) && asks(Version::HTTP_11, &["keep-alive, te"]));
         assert!(!asks(Version::HTTP_11, &["te, Close"]));

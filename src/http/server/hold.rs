@@ -1,4 +1,4 @@
-//! Requests that wait for a change (`?wait=`): until when, and for asked.
+//! Long polling for requests with `?wait=`.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -21,35 +21,33 @@ use crate::model::duration;
 use crate::store::feed::{Changes, Scope};
 use crate::store::{Store, Wait, Write, WriteError, Written};
 
-/// The longest wait.
 const WAIT_MAX: Duration = Duration::from_secs(300);
-/// The memory of a request that waits, besides its body.
+/// Estimated memory use of a waiting request, excluding its body.
 const REQUEST_BYTES: usize = 2048;
 
-/// How long to hold an answer back.
 pub(crate) const WAIT: Param<Duration> = Param {
     name: "wait",
-    doc: "Holds the answer back until it can be another one, for so long at most (`30s`; up to 5 \
-          min): a write until its conditions hold, a read until the key has a value, or another \
-          one than `If-None-Match` names.",
+    doc: "Blocks for up to this long, such as `30s` (max 5 minutes). A write waits until its \
+          conditions are met. A read waits until the key exists or no longer matches \
+          `If-None-Match`.",
     schema: |_| json_schema!({ "type": "string", "pattern": "^[1-9][0-9]*(ms|s|m)?$" }),
     read: |text| match duration::parse(text).map_err(Error::BadWait)? {
         wait if wait <= WAIT_MAX => Ok(wait),
-        _ => Err(Error::bad("`wait` is at most 5 minutes; send the request again after that")),
+        _ => Err(Error::bad("`wait` can be at most 5 minutes; repeat the request to wait longer")),
     },
 };
 
-/// How long a request may wait, and for asked.
+/// A requested wait, along with the connection and token that can cut it short.
 #[derive(Clone)]
 pub(crate) struct AskedWait {
     wait: Duration,
-    /// `None` for requests that are made inside this process.
+    /// `None` for in-process requests.
     client: Option<ClientEnd>,
     grant: Grant,
 }
 
 impl AskedWait {
-    /// Takes `wait` out of the query; `None` for a request that does not wait.
+    /// Takes the `wait` parameter from the query, if present.
     pub(crate) fn take(
         query: &mut Query<'_>,
         extensions: &Extensions,
@@ -59,7 +57,8 @@ impl AskedWait {
         Ok(Some(Self { wait, client, grant: Grant::of(extensions) }))
     }
 
-    /// Returns once the client has left, or may wait no longer: why the request is refused.
+    /// Waits until the client disconnects or its token becomes invalid, and returns the error to
+    /// send.
     async fn left(&self) -> Error {
         let left = async {
             match &self.client {
@@ -73,22 +72,22 @@ impl AskedWait {
             why = self.grant.ended() => {
                 let what = match why {
                     TokenError::Revoked => "was revoked",
-                    TokenError::UnknownKey => "lost the key that verifies it",
+                    TokenError::UnknownKey => "had its public key removed",
                     _ => "expired",
                 };
-                let advice = "make a new one with `kvs token new`";
-                let text = format!("the token {what} while the request waited; {advice}");
+                let advice = "create a new one with `kvs token new`";
+                let text = format!("the token {what} while the request was waiting; {advice}");
                 RefusedToken::Bad(text).into()
             }
         }
     }
 }
 
-/// The answer for a client that closed its side, and may still read.
-const LEFT: &str = "the connection was closed for sending while the request waited, which takes \
-    it back; leave it open until the answer";
+/// Sent to a client that has half-closed the connection and may still be reading.
+const LEFT: &str = "the waiting request was cancelled because the client closed its side of the \
+                    connection; keep it open until the response arrives";
 
-/// A request that may wait. Dropping it makes room for others.
+/// Capacity reserved for a waiting request. Released on drop.
 pub(crate) struct Waiting {
     wait: Wait,
     asked: AskedWait,
@@ -97,10 +96,7 @@ pub(crate) struct Waiting {
 }
 
 impl App {
-    /// Room for a request that holds so many bytes and waits until `until` at most.
-    ///
-    /// # Errors
-    /// `overloaded` when too many wait, or hold too much.
+    /// Reserves capacity for a request with a body of `bytes`, or fails with `overloaded`.
     async fn waiting(
         &self,
         asked: AskedWait,
@@ -113,10 +109,8 @@ impl App {
         Ok(Waiting { wait, asked, _permits: permits, _counted: counted })
     }
 
-    /// Room for a write that may wait for its conditions; `None` for one that need not.
-    ///
-    /// # Errors
-    /// As [`Self::waiting`].
+    /// Reserves capacity for a conditional write with `?wait=`, or fails with `overloaded`. Returns
+    /// `None` for writes that will not wait.
     pub(crate) async fn may_wait(
         &self,
         asked: Option<AskedWait>,
@@ -132,11 +126,11 @@ impl App {
 }
 
 impl Waiting {
-    /// Lets the store decide, unless the client leaves before.
+    /// Waits for the store's decision.
     ///
     /// # Errors
-    /// `bad_request` when it has left, `unauthenticated` when its token has ended; the request is
-    /// then taken back.
+    /// Cancels the write and returns `bad_request` if the client disconnects, or `unauthenticated`
+    /// if its token becomes invalid.
     pub(crate) async fn decide<F: Future>(
         &self,
         decided: impl FnOnce(Wait) -> F,
@@ -149,13 +143,10 @@ impl Waiting {
     }
 }
 
-/// Submits `write`, whose body has the memory `permit`, to `store`, and waits until it is durable
-/// or refused.
+/// Submits `write` and waits until it is durable or rejected.
 ///
-/// One that may wait goes with its client, until it is decided. Any other runs to its end.
-///
-/// # Errors
-/// As [`Waiting::decide`]; the store's answer is inside.
+/// A waiting write is cancelled if its client disconnects before the decision (see
+/// [`Waiting::decide`]). Any other write runs to completion. The inner result comes from the store.
 pub(crate) async fn submit(
     app: &Arc<App>,
     store: Store,
@@ -165,7 +156,7 @@ pub(crate) async fn submit(
 ) -> Result<Result<Written, WriteError>, Error> {
     match waiting {
         Some(waiting) => {
-            // its memory is counted with those that wait
+            // The body now counts against the budget for waiting requests.
             drop(permit);
             waiting.decide(|wait| store.write_within(write, Some(wait))).await
         }
@@ -180,7 +171,7 @@ pub(crate) async fn submit(
     }
 }
 
-/// Holds the answer to a read back.
+/// Delays the response to a read until the data changes.
 pub(crate) struct Hold<'a> {
     app: &'a App,
     held: Option<(Instant, Changes, AskedWait)>,
@@ -188,17 +179,18 @@ pub(crate) struct Hold<'a> {
 }
 
 impl<'a> Hold<'a> {
-    /// Begins before the read, so that no change lies between the two.
+    /// Subscribes to changes. Call this before reading, so that none are missed.
     pub(crate) fn new(app: &'a App, asked: Option<AskedWait>, scope: Scope) -> Self {
         let State { clock, store, .. } = &app.state;
         let held = asked.map(|asked| (clock.instant() + asked.wait, store.changes(scope), asked));
         Self { app, held, waiting: None }
     }
 
-    /// Returns `true` once the answer may be another one, and `false` when nobody waits for that.
+    /// Returns `true` when the data may have changed, or `false` on timeout or if no wait was
+    /// requested.
     ///
     /// # Errors
-    /// `overloaded` when too many wait; `shutting_down` when the node stops.
+    /// `overloaded` if too many requests are waiting, and `shutting_down` during shutdown.
     pub(crate) async fn may_change(&mut self) -> Result<bool, Error> {
         let Some((until, changes, asked)) = &mut self.held else { return Ok(false) };
         if self.waiting.is_none() {

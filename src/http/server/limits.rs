@@ -1,8 +1,7 @@
-//! Budgets of memory, which requests share, wait for, and give back; and the pace of bodies.
+//! Memory budgets for request bodies, responses and waiting requests.
 //!
-//! A request holds at most one permit of each budget, and takes them in one order: body, parsing,
-//! answer. So no two requests can wait for each other. The permit of a body grows with its bytes;
-//! [`BodyBudget`] says why that cannot lock either.
+//! To avoid deadlock, a request holds at most one permit per budget and acquires them in a fixed
+//! order: body, parsing, response. Body permits can grow, which [`BodyBudget`] handles separately.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -17,30 +16,29 @@ use crate::config::{LimitsConfig, TrustedProxies};
 use crate::http::access::address::ClientAddress;
 use crate::http::answer::error::{Error, Unavailable};
 
-/// The time that a client may take for a byte on average, of a body or of an answer: 1,000 bytes a
-/// second.
+/// The average time a client may take to send or read one byte (1,000 bytes per second).
 pub(crate) const BYTE_TIME: Duration = Duration::from_millis(1);
 
-/// From this size on, content counts against a budget and is worked on outside of the reactor.
+/// Content of at least this size counts against a budget and is processed on a blocking thread.
 pub(crate) const LARGE_BYTES_MIN: usize = 64 << 10;
 
 /// The granularity of a budget.
 const UNIT_BYTES: usize = 1024;
 
-/// Memory that many requests share.
+/// A pool of memory shared between requests.
 pub(crate) struct Budget {
     units: Arc<Semaphore>,
     units_max: u32,
     wait: Duration,
 }
 
-/// Memory for answers until they are sent.
+/// Memory for responses that have not been sent yet.
 pub(crate) struct AnswerBudget {
     all: Budget,
     shares: Shares,
 }
 
-/// The memory that one answer holds; dropping it returns it.
+/// Memory reserved for one response. Released on drop.
 #[derive(Debug)]
 pub(crate) struct AnswerPermit {
     permit: Permit,
@@ -48,7 +46,7 @@ pub(crate) struct AnswerPermit {
 }
 
 impl Budget {
-    /// A budget of `bytes_max`, rounded down to KiB but at least one. Requests wait up to `wait`.
+    /// Rounds `bytes_max` down to whole KiB, with a minimum of one. Requests wait for up to `wait`.
     pub(crate) fn new(bytes_max: usize, wait: Duration) -> Self {
         let units_max = u32::try_from(bytes_max / UNIT_BYTES).unwrap_or(u32::MAX).max(1);
         Self { units: Arc::new(Semaphore::new(units_max as usize)), units_max, wait }
@@ -58,10 +56,7 @@ impl Budget {
         u32::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX).clamp(1, self.units_max)
     }
 
-    /// Waits for a permit of `bytes`; a request for more than the whole budget gets the whole.
-    ///
-    /// # Errors
-    /// `overloaded` after the budget's wait.
+    /// Reserves `bytes`, capped at the size of the budget. Fails with `overloaded` on timeout.
     pub(crate) async fn permit(&self, bytes: usize) -> Result<Permit, Error> {
         if let Some(permit) = self.permit_now(bytes) {
             return Ok(permit);
@@ -73,12 +68,12 @@ impl Budget {
         }
     }
 
-    /// A permit of `bytes`, `None` if it would have to be waited for.
+    /// Reserves `bytes` if they are available immediately.
     fn permit_now(&self, bytes: usize) -> Option<Permit> {
         Arc::clone(&self.units).try_acquire_many_owned(self.units(bytes)).ok()
     }
 
-    /// A permit of at most `bytes`, as far as there are some left; `None` if there are none.
+    /// Reserves whatever is available, up to `bytes`.
     fn rest(&self, bytes: usize) -> Option<Permit> {
         let left = u32::try_from(self.units.available_permits()).unwrap_or(u32::MAX);
         let units = self.units(bytes).min(left);
@@ -86,7 +81,7 @@ impl Budget {
         (units > 0).then_some(taken)
     }
 
-    /// Returns all of `permit` that `bytes` do not need.
+    /// Releases everything beyond `bytes`.
     pub(crate) fn shrink(&self, permit: &mut Permit, bytes: usize) {
         let excess = permit.num_permits().saturating_sub(self.units(bytes) as usize);
         drop(permit.split(excess));
@@ -94,16 +89,13 @@ impl Budget {
 }
 
 impl AnswerBudget {
-    /// A budget of `bytes_max`, of which each address has a share.
     pub(crate) fn new(bytes_max: usize, proxies: &TrustedProxies) -> Self {
         let shares = Shares::new(bytes_max, proxies);
         Self { all: Budget::new(bytes_max, PERMIT_WAIT), shares }
     }
 
-    /// Waits for the memory of an answer of `bytes` to `client`; small answers are not counted.
-    ///
-    /// # Errors
-    /// `overloaded` when there is none for [`PERMIT_WAIT`].
+    /// Reserves memory for a response, failing with `overloaded` after [`PERMIT_WAIT`]. Small
+    /// responses need no permit.
     pub(crate) async fn permit(
         &self,
         client: Option<ClientAddress>,
@@ -116,7 +108,7 @@ impl AnswerBudget {
         Ok(Some(AnswerPermit { permit: self.all.permit(bytes).await?, held }))
     }
 
-    /// Returns all of `permit` that `bytes` do not need.
+    /// Releases everything beyond `bytes`.
     pub(crate) fn shrink(&self, permit: &mut AnswerPermit, bytes: usize) {
         self.all.shrink(&mut permit.permit, bytes);
         if let Some(held) = &mut permit.held {
@@ -125,15 +117,13 @@ impl AnswerBudget {
     }
 }
 
-/// Memory for the bodies of requests, taken as their bytes come: a client holds no more than it has
-/// sent.
+/// Memory for request bodies, reserved as their bytes arrive.
 ///
-/// Small bodies have a part of their own, so that large ones cannot keep them out. Large bodies
-/// that grow at once could each hold a part and wait for the rest for ever; so one of those that
-/// wait gets a turn, and with it a part that is kept for it, until it is done.
+/// Small bodies have their own pool so that large ones cannot starve them. Large bodies could
+/// deadlock, each holding some memory while waiting for more. To prevent that, one waiting body at
+/// a time gets a turn to use the reserve until it is done.
 ///
-/// In the share of its address, a large body counts from the start with all that it may become.
-/// Bodies that had a part and waited for more there could lock in the same way.
+/// For the same reason, a large body counts against its address at its maximum size from the start.
 pub(crate) struct BodyBudget {
     small: Budget,
     large: Budget,
@@ -142,7 +132,7 @@ pub(crate) struct BodyBudget {
     shares: Shares,
 }
 
-/// The memory that one body holds; dropping it returns it.
+/// Memory reserved for one request body. Released on drop.
 #[derive(Debug, Default)]
 pub(crate) struct BodyPermit {
     small: Option<Permit>,
@@ -150,25 +140,23 @@ pub(crate) struct BodyPermit {
     turn: Option<Permit>,
     reserve: Option<Permit>,
     held: Option<Held>,
-    /// Who sends it.
     pub(crate) client: Option<ClientAddress>,
     bytes_max: usize,
 }
 
 impl BodyPermit {
-    /// For a body of `client` that may come to need `bytes_max`.
+    /// Creates an empty permit that may grow to `bytes_max`.
     pub(crate) fn new(client: Option<ClientAddress>, bytes_max: usize) -> Self {
         Self { client, bytes_max, ..Self::default() }
     }
 }
 
 impl BodyBudget {
-    /// A budget of `bytes_max`, of which one body needs at most `body_bytes_max`, and each address
-    /// has a share.
+    /// `bytes_max` is the total budget, and `body_bytes_max` is the most that one body can need.
     pub(crate) fn new(bytes_max: usize, body_bytes_max: usize, proxies: &TrustedProxies) -> Self {
         let small = bytes_max / 8;
         let reserve = body_bytes_max.min((bytes_max - small) / 2);
-        assert!(small + reserve < bytes_max, "no part is left for large bodies");
+        assert!(small + reserve < bytes_max, "no memory is left for large bodies");
         Self {
             small: Budget::new(small, PERMIT_WAIT),
             large: Budget::new(bytes_max - small - reserve, PERMIT_WAIT),
@@ -178,10 +166,7 @@ impl BodyBudget {
         }
     }
 
-    /// Waits until `permit` covers `bytes`.
-    ///
-    /// # Errors
-    /// `overloaded` after the budget's wait.
+    /// Grows `permit` to cover `bytes`, failing with `overloaded` after [`PERMIT_WAIT`].
     pub(crate) async fn grow(&self, permit: &mut BodyPermit, bytes: usize) -> Result<(), Error> {
         if bytes <= LARGE_BYTES_MIN && permit.large.is_none() && permit.turn.is_none() {
             let more = missing(bytes, &[permit.small.as_ref()]);
@@ -204,7 +189,7 @@ impl BodyBudget {
                 tokio::select! {
                     biased;
                     more = self.large.permit(more) => add(&mut permit.large, more?),
-                    // the semaphore is never closed
+                    // The semaphore is never closed.
                     Ok(turn) = Arc::clone(&self.turn).acquire_owned() => permit.turn = Some(turn),
                 }
             }
@@ -218,7 +203,7 @@ impl BodyBudget {
         Ok(())
     }
 
-    /// Returns what `bytes` do not need.
+    /// Releases everything beyond `bytes`.
     pub(crate) fn shrink(&self, permit: &mut BodyPermit, bytes: usize) {
         if let (Some(large), None) = (&mut permit.large, &permit.turn) {
             self.large.shrink(large, bytes);
@@ -232,7 +217,7 @@ impl BodyBudget {
     }
 }
 
-/// How many bytes the permits lack to cover `bytes`.
+/// Returns how much of `bytes` the permits do not cover.
 fn missing(bytes: usize, permits: &[Option<&Permit>]) -> usize {
     let held: usize = permits.iter().flatten().map(|permit| permit.num_permits()).sum();
     bytes.saturating_sub(held * UNIT_BYTES)
@@ -245,28 +230,29 @@ fn add(permit: &mut Option<Permit>, more: Permit) {
     }
 }
 
-/// How long a request waits for a permit before it is refused as `overloaded`.
+/// How long a request waits for memory before failing with `overloaded`.
 pub(crate) const PERMIT_WAIT: Duration = Duration::from_secs(5);
 
-/// An address waits once it holds this part of the budget.
+/// An address must wait once it is using a quarter of the budget.
 const ADDRESS_PART: usize = 4;
 
-/// The shares of all addresses in one budget.
+/// Limits each address's share of a budget, so that one client with many slow connections cannot
+/// take all of it.
 struct Shares {
     bytes_max: usize,
     proxies: TrustedProxies,
     open: Mutex<HashMap<IpAddr, Weak<Share>>>,
 }
 
-/// What one address holds.
+/// The memory in use by one address.
 #[derive(Debug, Default)]
 struct Share {
-    /// Keeps requests in order, and lets only one at a time look for room.
+    /// Admits waiting requests one at a time, in arrival order.
     turn: tokio::sync::Mutex<()>,
     bytes: watch::Sender<usize>,
 }
 
-/// Bytes that count for an address until this is dropped.
+/// Bytes charged to an address. Released on drop.
 #[derive(Debug)]
 struct Held {
     share: Arc<Share>,
@@ -274,18 +260,15 @@ struct Held {
 }
 
 impl Shares {
-    /// The shares in a budget of `budget_bytes`.
     fn new(budget_bytes: usize, proxies: &TrustedProxies) -> Self {
         let bytes_max = (budget_bytes / ADDRESS_PART).max(1);
         Self { bytes_max, proxies: proxies.clone(), open: Mutex::default() }
     }
 
-    /// Waits until the address of `client` holds less than its share, and counts `bytes` for it.
-    /// That may exceed the share: otherwise a small budget would refuse large values for ever.
-    /// `None` for clients that have no limits by address.
+    /// Waits until the address is below its share, then charges `bytes` to it. The charge may
+    /// exceed the share, or a small budget could never serve a large value.
     ///
-    /// # Errors
-    /// `overloaded` after [`PERMIT_WAIT`].
+    /// Returns `None` for exempt clients. Fails with `overloaded` after [`PERMIT_WAIT`].
     async fn hold(
         &self,
         client: Option<ClientAddress>,
@@ -297,7 +280,7 @@ impl Shares {
         let share = self.share(address);
         let counted = async {
             let _turn = share.turn.lock().await;
-            // fails only without a sender
+            // Cannot fail, because `share` owns the sender.
             let _ = share.bytes.subscribe().wait_for(|held| *held < self.bytes_max).await;
             share.bytes.send_modify(|held| *held += bytes);
         };
@@ -318,7 +301,6 @@ impl Shares {
 }
 
 impl Held {
-    /// Returns all that `bytes` do not need.
     fn shrink(&mut self, bytes: usize) {
         let excess = self.bytes.saturating_sub(bytes);
         self.bytes -= excess;
@@ -332,11 +314,11 @@ impl Drop for Held {
     }
 }
 
-/// The limits of all requests that wait.
+/// Limits on waiting requests and watches.
 pub(crate) struct Waits {
     count: Arc<Semaphore>,
     bytes: Budget,
-    /// Connections that watches and waiting requests may hold: some stay free for others.
+    /// Set below the connection limit to leave room for ordinary requests.
     connections: Arc<Semaphore>,
 }
 
@@ -349,19 +331,13 @@ impl Waits {
         }
     }
 
-    /// Takes a connection for as long as a client may wait or watch.
-    ///
-    /// # Errors
-    /// `overloaded` when these have their share of connections.
+    /// Reserves a connection for a wait or a watch, or fails with `overloaded`.
     pub(crate) fn connection(&self) -> Result<Permit, Error> {
         let taken = Arc::clone(&self.connections).try_acquire_owned();
         taken.map_err(|_| Unavailable::Crowded.into())
     }
 
-    /// Room for a request that waits and holds so many bytes.
-    ///
-    /// # Errors
-    /// `overloaded` when too many wait, or hold too much.
+    /// Reserves a waiting slot, a connection and `bytes` of memory, or fails with `overloaded`.
     pub(crate) async fn place(&self, bytes: usize) -> Result<[Permit; 3], Error> {
         let count = Arc::clone(&self.count).try_acquire_owned();
         let count = count.map_err(|_| Unavailable::Waiting)?;
@@ -371,7 +347,7 @@ impl Waits {
     }
 }
 
-/// Counts one in a gauge for as long as it lives.
+/// Increments a gauge and decrements it again on drop.
 pub(crate) struct Counted(Gauge);
 
 impl Counted {
@@ -437,7 +413,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn large_bodies_keep_no_small_one_out() {
+    async fn large_bodies_do_not_starve_small_ones() {
         let budget = bodies();
         let mut held = Vec::new();
         for _ in 0..20 {
@@ -461,7 +437,7 @@ mod tests {
         TrustedProxies::try_from(vec!["198.51.100.1".to_owned()]).unwrap()
     }
 
-    /// Paused time: waits that nothing ends time out at once.
+    /// Time is paused, so blocked requests time out immediately.
     #[tokio::test(start_paused = true)]
     async fn slow_readers_of_one_address_leave_memory_for_the_answers_of_others() {
         let budget = AnswerBudget::new(64 * MIB, &proxies());
@@ -469,7 +445,7 @@ mod tests {
         while let Ok(permit) = budget.permit(Some(client("192.0.2.1")), 5 * MIB).await {
             unread.push(permit.unwrap());
         }
-        assert_eq!(unread.len(), 4, "a quarter, and what the last one takes beyond it");
+        assert_eq!(unread.len(), 4, "a quarter of the budget, rounded up");
         for other in ["192.0.2.2", "127.0.0.1", "198.51.100.1"] {
             drop(budget.permit(Some(client(other)), 40 * MIB).await.unwrap());
         }
@@ -495,9 +471,9 @@ mod tests {
         while let Ok(permit) = send("192.0.2.1").await {
             unfinished.push(permit);
         }
-        assert_eq!(unfinished.len(), 2, "they count with all that they may become");
+        assert_eq!(unfinished.len(), 2, "each counts at its maximum size");
         for permit in &mut unfinished {
-            budget.grow(permit, 8 * MIB).await.expect("who has begun may go on");
+            budget.grow(permit, 8 * MIB).await.expect("an admitted body can finish");
         }
         let mut small = BodyPermit::new(Some(client("192.0.2.1")), 1000);
         budget.grow(&mut small, 1000).await.expect("small bodies are not counted");

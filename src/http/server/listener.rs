@@ -1,6 +1,6 @@
-//! Connections: accepted up to a limit, served, and ended in order.
+//! Accepts and serves connections, and shuts them down gracefully.
 //!
-//! All tasks live in sets inside the future of [`serve`]; dropping it ends them.
+//! The [`serve`] future owns every task, so dropping it aborts them all.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use super::activity::{Activity, ConnectionState};
 use super::connection::{
     ClientEnd, DRAIN_WAIT, HEAD_BYTES_MAX, STOP_GRACE, Socket, Transport, Wire, close, prepare,
-    say_farewell, silence, write_last,
+    shutdown_tls, silence, write_last,
 };
 use super::crowd::{Crowd, Seat};
 use super::front::Front;
@@ -34,30 +34,28 @@ use crate::config::LimitsConfig;
 use crate::http::answer::error::{Error, Unavailable};
 use crate::http::state::State;
 
-/// The pause after a failed accept, as when the process has no file descriptor left.
+/// Delay after a failed accept, which usually means the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// How often a failure to accept is warned of.
 const ACCEPT_WARNING_EVERY: Duration = Duration::from_secs(10);
-/// How much longer than it says the server keeps an idle connection, so that a client that uses the
-/// time whole does not meet the end.
+/// Added to the advertised idle timeout, so a last-moment request does not race with the close.
 const IDLE_GRACE: Duration = Duration::from_secs(1);
-/// How long a stopping node waits for a connection that may be in the system's queue.
+/// During shutdown, how long to wait for each connection in the accept queue.
 const STOP_ACCEPT_WAIT: Duration = Duration::from_millis(20);
-/// How long that of a surplus connection.
+/// How long to drain a surplus connection before closing it.
 const SURPLUS_DRAIN: Duration = Duration::from_secs(1);
-/// How long a surplus connection may be silent.
+/// The idle and header timeout for surplus connections.
 const SURPLUS_SILENCE: Duration = Duration::from_secs(5);
 
 const MALFORMED: &str = "this is not an HTTP/1.1 request, or its header is too large";
-/// What a client is told that speaks plain HTTP to a port with TLS.
 const SPEAKS_HTTPS: &str = "this port speaks HTTPS; use a URL that begins with https://";
-/// The reverse. Clients call it a wrong version of TLS.
+/// TLS clients usually report this response as "wrong version number".
 const SPEAKS_HTTP: &str =
     "this port speaks HTTP without TLS; use a URL that begins with http://, or set http.tls";
 
-/// Serves the API on `listener` until `stop`. Then answers what was sent before, accepts no more
-/// connections, waits up to `limits.shutdown_wait` for requests under way, cuts the rest, and
-/// returns.
+/// Serves the API on `listener` until `stop` is cancelled.
+///
+/// It then stops accepting connections, waits up to `limits.shutdown_wait` for requests in
+/// progress, and aborts any that remain.
 pub async fn serve(listener: TcpListener, state: State, stop: CancellationToken) {
     let shutdown_wait = state.config.limits.shutdown_wait;
     let address = listener.local_addr().unwrap_or(state.config.http.listen);
@@ -82,25 +80,25 @@ pub async fn serve(listener: TcpListener, state: State, stop: CancellationToken)
             () = sleep(ACCEPT_PAUSE), if !has_room => crowd.make_room(),
         }
     }
-    // what waits in the system's queue may have been sent before the stop: closing would reset it
+    // Queued connections may already carry requests, and closing the listener would reset them.
     let queued = async {
         while let Ok(Ok(accepted)) = timeout(STOP_ACCEPT_WAIT, listener.accept()).await {
             connections.spawn(open(accepted));
         }
     };
-    // fails if connections keep coming
+    // Times out if new connections keep arriving.
     let _ = timeout(STOP_GRACE, queued).await;
     drop(listener);
     if timeout(shutdown_wait, join_all(&mut connections)).await.is_err() {
         tracing::warn!(
             open = connections.len(),
-            "connections are cut: their requests took longer than limits.shutdown_wait"
+            "closing connections whose requests took longer than limits.shutdown_wait"
         );
     }
     connections.shutdown().await;
     let detached = front.app.detached.lock().map(|mut set| std::mem::take(&mut *set)).ok();
     if let Some(mut detached) = detached {
-        // the writer answers each of them, or has ended
+        // These finish when the writer replies or exits.
         let _ = timeout(shutdown_wait, join_all(&mut detached)).await;
     }
 }
@@ -109,7 +107,7 @@ async fn join_all(tasks: &mut JoinSet<()>) {
     while tasks.join_next().await.is_some() {}
 }
 
-/// Waits for a connection; more connections wait in the system's queue.
+/// Accepts the next connection, retrying on errors.
 async fn accept(
     listener: &TcpListener,
     crowd: &Crowd,
@@ -124,9 +122,9 @@ async fn accept(
         let now = clock.instant();
         if warned_at.is_none_or(|warned| now - warned >= ACCEPT_WARNING_EVERY) {
             *warned_at = Some(now);
-            tracing::warn!(%error, "cannot accept connections; ending idle ones, trying again");
+            tracing::warn!(%error, "cannot accept connections; closing idle ones and retrying");
         }
-        // the system may have no descriptor left
+        // We may be out of file descriptors.
         crowd.make_room();
         sleep(ACCEPT_PAUSE).await;
     }
@@ -141,68 +139,68 @@ async fn connection(
     let Some(seat) = seat else { return };
     let state = &front.app.state;
     prepare(&stream, state.config.limits.request_timeout);
-    let (stream, seen) = (Arc::new(stream), Arc::clone(&seat.seen));
-    let (_, head_max) = silence_max(&state.config.limits, &seen);
-    let wire = Wire::new(Arc::clone(&stream), Arc::clone(&seen), head_max);
+    let (stream, conn) = (Arc::new(stream), Arc::clone(&seat.conn));
+    let (_, head_max) = silence_max(&state.config.limits, &conn);
+    let wire = Wire::new(Arc::clone(&stream), Arc::clone(&conn), head_max);
     let transport = match &state.https {
-        Some(https) => https.begin(&stream, wire, &seen, head_max, &stop).await,
+        Some(https) => https.begin(&stream, wire, &conn, head_max, &stop).await,
         None => Some(Either::Left(wire)),
     };
     let (refused, mut transport) = match transport {
         Some(plain @ Either::Left(_)) if state.https.is_some() => {
             (Some(Error::bad(SPEAKS_HTTPS)), plain)
         }
-        Some(transport) => converse(transport, &stream, &seen, &front, &stop).await,
+        Some(transport) => serve_requests(transport, &stream, &conn, &front, &stop).await,
         // Give the client a chance to read the TLS alert.
         None => return close(&stream, Some(SURPLUS_DRAIN)).await,
     };
     if let Some(refused) = &refused
-        && !seen.is_busy()
+        && !conn.is_busy()
     {
         if matches!(refused, Error::BadRequest(_) | Error::RequestTimeout) {
             state.metrics.http_bad_connections.inc();
         }
         write_last(&mut transport, &front.raw_refusal(refused)).await;
     }
-    if !seen.is_answer_cut() {
-        say_farewell(&mut transport).await;
-        let drain = refused.is_some() || seen.has_unread_body();
-        let drain_wait = if seen.is_surplus() { SURPLUS_DRAIN } else { DRAIN_WAIT };
+    if !conn.is_mid_response() {
+        shutdown_tls(&mut transport).await;
+        let drain = refused.is_some() || conn.has_unread_body();
+        let drain_wait = if conn.is_surplus() { SURPLUS_DRAIN } else { DRAIN_WAIT };
         close(&stream, drain.then_some(drain_wait)).await;
     }
 }
 
-/// Serves the requests of a connection, one after the other. Returns what is left of it.
-async fn converse(
+/// Serves requests until the connection should close. Returns the final error to send, if any.
+async fn serve_requests(
     transport: Transport,
     stream: &Arc<TcpStream>,
-    seen: &Arc<ConnectionState>,
+    conn: &Arc<ConnectionState>,
     front: &Arc<Front>,
     stop: &CancellationToken,
 ) -> (Option<Error>, Transport) {
-    let (idle_max, head_max) = silence_max(&front.app.state.config.limits, seen);
+    let (idle_max, head_max) = silence_max(&front.app.state.config.limits, conn);
     let service = service_fn(move |mut request: Request<Incoming>| async move {
         request.extensions_mut().insert(ClientEnd(Arc::clone(stream)));
-        Ok::<_, Infallible>(front.answer(request, seen).await)
+        Ok::<_, Infallible>(front.answer(request, conn).await)
     });
     let mut serving = http1::Builder::new()
         .max_buf_size(HEAD_BYTES_MAX)
-        // a client may close its sending side and still wait for the answer
+        // A client may close its sending side and still expect a response.
         .half_close(true)
-        .serve_connection(TokioIo::new(Socket { transport, seen: Arc::clone(seen) }), service);
+        .serve_connection(TokioIo::new(Socket { transport, conn: Arc::clone(conn) }), service);
     // `Ok` if hyper finished with the connection, `Err` if we interrupted it.
     let ending = async {
         tokio::select! {
             biased;
             ended = &mut serving => return Ok(ended),
-            () = silence(seen, idle_max, head_max) => return Err(Error::RequestTimeout),
-            () = seen.makes_room(stream) => return Err(Unavailable::Crowded.into()),
+            () = silence(conn, idle_max, head_max) => return Err(Error::RequestTimeout),
+            () = conn.evicted(stream) => return Err(Unavailable::Crowded.into()),
             () = stop.cancelled() => {}
         }
         tokio::select! {
             biased;
             ended = &mut serving => return Ok(ended),
-            () = busy(seen) => {}
+            () = busy(conn) => {}
             () = sleep(STOP_GRACE) => return Err(Unavailable::ShuttingDown.into()),
         }
         Pin::new(&mut serving).graceful_shutdown();
@@ -212,22 +210,22 @@ async fn converse(
     let Parts { io, read_buf, .. } = serving.into_parts();
     let refused = match ending {
         Ok(Err(error)) if error.is_parse() => {
-            Some(Error::bad(if https::is_begun_by(&read_buf) { SPEAKS_HTTP } else { MALFORMED }))
+            Some(Error::bad(if https::is_handshake(&read_buf) { SPEAKS_HTTP } else { MALFORMED }))
         }
         Ok(_) => None,
         // Only a client that has started a request expects a response.
-        Err(error) => (seen.activity() == Activity::Head).then_some(error),
+        Err(error) => (conn.activity() == Activity::Head).then_some(error),
     };
     (refused, io.into_inner().transport)
 }
 
-/// How long a connection may be idle, and how long the head of a request may take.
-fn silence_max(limits: &LimitsConfig, seen: &ConnectionState) -> (Duration, Duration) {
+/// Returns the idle timeout and the timeout for a request head.
+fn silence_max(limits: &LimitsConfig, conn: &ConnectionState) -> (Duration, Duration) {
     let (idle, head) = (limits.idle_timeout + IDLE_GRACE, limits.request_timeout);
-    if seen.is_surplus() { (SURPLUS_SILENCE, head.min(SURPLUS_SILENCE)) } else { (idle, head) }
+    if conn.is_surplus() { (SURPLUS_SILENCE, head.min(SURPLUS_SILENCE)) } else { (idle, head) }
 }
 
-/// Ends when a request is being answered. To be polled after the connection, by the same task.
-async fn busy(seen: &ConnectionState) {
-    poll_fn(|_| if seen.is_busy() { Poll::Ready(()) } else { Poll::Pending }).await;
+/// Completes when a request is in progress. The same task must poll the connection first.
+async fn busy(conn: &ConnectionState) {
+    poll_fn(|_| if conn.is_busy() { Poll::Ready(()) } else { Poll::Pending }).await;
 }

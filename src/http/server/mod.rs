@@ -1,15 +1,11 @@
-//! Connections, and what all requests have in common.
+//! The HTTP server: connection handling and the steps shared by every request.
 //!
-//! - [`listener`]: accepts, serves and ends connections; [`crowd`]: which of them makes room;
-//!   [`activity`]: what one is doing; [`connection`]: its bytes, over [`wire`] (TCP) and
-//!   [`https`].
-//! - [`front`]: ids, common headers, log lines, the catch of panics; [`browsers`]: the wall against
-//!   other people's web pages; [`head_check`]: this wall and the tokens alone; [`counts`]: the
-//!   metrics.
-//! - [`audit`]: what the audit log learns of requests.
-//! - [`pressure`]: whether too many requests come; [`limits`]: memory budgets; [`shares`]: what one
-//!   address may take of them; [`detached`]: writes that outlive their client; [`waits`], [`hold`]:
-//!   requests that wait for a change.
+//! - [`listener`] accepts connections, [`crowd`] limits them and [`activity`] tracks their state.
+//! - [`connection`] and [`https`] handle socket I/O and TLS.
+//! - [`front`] wraps each handler with load shedding ([`pressure`]), cross-site protection
+//!   ([`browsers`]), metrics ([`counts`]) and auditing ([`audit`]).
+//! - Handlers use [`limits`] for memory, [`hold`] for long polling and [`detached`] for writes that
+//!   must outlive their client.
 
 mod activity;
 mod audit;

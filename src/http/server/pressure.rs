@@ -1,10 +1,8 @@
-//! Tells when more requests come than this node can read, so that it refuses some at once and
-//! answers the others in time.
+//! Detects overload, so the node can reject some requests quickly and serve the rest on time.
 //!
-//! The measure is a turn of the scheduler, in which every connection that has sent something is
-//! served once. While turns are long, requests wait in their sockets, where nobody sees them. A
-//! turn that is long because the machine does other things serves few requests, and does not
-//! count. (As `toobusy-js` measures the event loop of Node.js.)
+//! Excess requests queue up invisibly in socket buffers. Like `toobusy-js`, we detect this by
+//! timing one turn of the scheduler, in which every ready connection runs once. A slow turn that
+//! serves few requests is ignored, since it means the machine is busy with something else.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,19 +13,17 @@ use tokio::time::Instant;
 use crate::clock::Clock;
 use crate::store::Overrun;
 
-/// The longest turn without pressure.
+/// Turns longer than this indicate overload.
 const TURN_MAX: Duration = Duration::from_millis(10);
-/// How many requests a turn must serve to be long because of them.
+/// Turns that serve fewer requests than this are ignored.
 const REQUESTS_MIN: u64 = 100;
-/// How long a measurement holds.
-const HOLDS: Duration = Duration::from_millis(5);
+const MEASURE_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Whether too many requests come.
 #[derive(Default)]
 pub(crate) struct Pressure {
     requests: AtomicU64,
     refuses: AtomicBool,
-    /// Locked while one is measured.
+    /// Locked during a measurement.
     turns: Mutex<Turns>,
 }
 
@@ -38,12 +34,12 @@ struct Turns {
 }
 
 impl Pressure {
-    /// Counts a request, and lets it wait for a turn where none was measured lately: a quiet node
-    /// does nothing. Returns whether too many come, for longer than a burst.
-    pub(crate) async fn meet(&self, clock: &Clock) -> bool {
+    /// Counts a request and returns whether the node is under sustained overload. Requests take the
+    /// measurements themselves, so an idle node does no work.
+    pub(crate) async fn is_overloaded(&self, clock: &Clock) -> bool {
         self.requests.fetch_add(1, Ordering::Relaxed);
         if let Ok(mut turns) = self.turns.try_lock()
-            && turns.measured_at.is_none_or(|at| clock.instant() - at >= HOLDS)
+            && turns.measured_at.is_none_or(|at| clock.instant() - at >= MEASURE_INTERVAL)
         {
             let (began, before) = (clock.instant(), self.requests.load(Ordering::Relaxed));
             tokio::task::yield_now().await;
@@ -69,24 +65,23 @@ mod tests {
     use super::*;
     use crate::clock::Fixed;
 
-    /// Serves so many requests in each of `turns` turns of 200 ms; returns whether the first one of
-    /// the last turn was refused.
+    /// Simulates 200 ms turns and returns whether the first request of the last turn was rejected.
     async fn serve(turns: usize, requests: u64) -> bool {
         let (pressure, source) = (Arc::new(Pressure::default()), Fixed::still(0, 1));
         let clock = Clock::from_source(source.clone());
         let mut is_refused = false;
         for _ in 0..turns {
-            let meet = |took| {
+            let is_overloaded = |took| {
                 let (pressure, source, clock) = (pressure.clone(), source.clone(), clock.clone());
                 tokio::spawn(async move {
                     source.pass(took);
-                    pressure.meet(&clock).await
+                    pressure.is_overloaded(&clock).await
                 })
             };
-            // the others come behind the first one, which waits for its turn to end
-            let first = meet(HOLDS);
+            // The other requests run while the first one is measuring the turn.
+            let first = is_overloaded(MEASURE_INTERVAL);
             let took = Duration::from_millis(200) / u32::try_from(requests).unwrap();
-            let others: Vec<_> = (0..requests).map(|_| meet(took)).collect();
+            let others: Vec<_> = (0..requests).map(|_| is_overloaded(took)).collect();
             is_refused = first.await.unwrap();
             futures_util::future::join_all(others).await;
         }
@@ -97,6 +92,6 @@ mod tests {
     async fn requests_are_refused_while_long_turns_serve_many() {
         assert!(!serve(3, 2 * REQUESTS_MIN).await, "a burst may wait");
         assert!(serve(6, 2 * REQUESTS_MIN).await);
-        assert!(!serve(6, REQUESTS_MIN / 2).await, "the machine does other things");
+        assert!(!serve(6, REQUESTS_MIN / 2).await, "the load comes from elsewhere");
     }
 }

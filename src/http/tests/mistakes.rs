@@ -246,7 +246,7 @@ const PARAMETERS: &[Mistake] = &[
         "",
         "",
         "unknown_field",
-        "`prefix` is not known here: the prefix stands in the path",
+        "`prefix` is not known here: the prefix belongs in the path",
     ),
     (
         "GET",
@@ -254,8 +254,8 @@ const PARAMETERS: &[Mistake] = &[
         "",
         "",
         "unknown_field",
-        "`version` is not known here; did you mean `uuid` (as an answer shows it, or new for each \
-         request where it names one)?",
+        "`version` is not known here; did you mean `uuid` (a version from an earlier response, \
+         or a new UUID to identify this request)?",
     ),
     (
         "POST",
@@ -282,8 +282,8 @@ const HEADERS: &[Mistake] = &[
         "if-unmodified-since: Sun, 06 Nov 1994 08:49:37 GMT",
         "x",
         "bad_request",
-        "If-Unmodified-Since is not supported for writes, as a date cannot tell two versions of \
-         one second apart; send the ETag in If-Match",
+        "If-Unmodified-Since is not supported for writes because dates are only accurate to a \
+         second; send the ETag in If-Match",
     ),
     (
         "PUT",
@@ -291,7 +291,7 @@ const HEADERS: &[Mistake] = &[
         "idempotency-key: order-7",
         "x",
         "bad_request",
-        "Idempotency-Key must be a UUID with hyphens, new for each request",
+        "Idempotency-Key must be a UUID with hyphens, unique to each request",
     ),
     (
         "POST",
@@ -299,7 +299,7 @@ const HEADERS: &[Mistake] = &[
         "if-match: *",
         "{}",
         "bad_request",
-        "If-Match is not for this path; use `expected`",
+        "If-Match is not supported on this route; use `expected`",
     ),
     (
         "PUT",
@@ -318,8 +318,8 @@ const BODIES: &[Mistake] = &[
         "",
         r#"{"expected":{"absent":true},"value":1}"#,
         "unknown_field",
-        "`value` is not known here; did you mean `data` (any JSON; `data_base64` takes other \
-         bytes)?",
+        "`value` is not known here; did you mean `data` (any JSON; use `data_base64` for binary \
+         data)?",
     ),
     (
         "POST",
@@ -327,7 +327,7 @@ const BODIES: &[Mistake] = &[
         "",
         r#"{"expect":{"absent":true},"data":1}"#,
         "unknown_field",
-        "`expect` is not known here; did you mean `expected` (what the key must hold, as in \
+        "`expect` is not known here; did you mean `expected` (the key's current state, such as \
          `{\"absent\": true}` or `{\"uuid\": \"...\"}`)?",
     ),
     (
@@ -336,8 +336,8 @@ const BODIES: &[Mistake] = &[
         "",
         r#"{"expected":null,"data":1}"#,
         "bad_request",
-        "`expected` must be a JSON object that says what the key holds, as in `{\"data\": 1}`, \
-         `{\"uuid\": \"...\"}` or, for no value, `{\"absent\": true}`",
+        "`expected` must be a JSON object describing the key's current state, such as \
+         `{\"data\": 1}`, `{\"uuid\": \"...\"}` or `{\"absent\": true}`",
     ),
     (
         "POST",
@@ -345,8 +345,8 @@ const BODIES: &[Mistake] = &[
         "",
         r#"{"data":1}"#,
         "bad_request",
-        "`expected` is missing: what the key must hold, as in `{\"uuid\": \"...\"}` or, for no \
-         value, `{\"absent\": true}`",
+        "`expected` is missing; describe the key's current state, such as `{\"uuid\": \"...\"}` \
+         or `{\"absent\": true}`",
     ),
     (
         "POST",
@@ -354,8 +354,8 @@ const BODIES: &[Mistake] = &[
         "",
         r#"{"expected":{"version":7},"data":1}"#,
         "unknown_field",
-        "`version` is not known here; did you mean `uuid` (as an answer shows it, or new for each \
-         request where it names one)?",
+        "`version` is not known here; did you mean `uuid` (a version from an earlier response, \
+         or a new UUID to identify this request)?",
     ),
     (
         "POST",
@@ -363,7 +363,7 @@ const BODIES: &[Mistake] = &[
         "",
         r#"{"key":"app","expected":{"absent":true},"data":1}"#,
         "unknown_field",
-        "`key` is not known here: the key stands in the path",
+        "`key` is not known here: the key belongs in the path",
     ),
     (
         "POST",
@@ -395,8 +395,8 @@ const BODIES: &[Mistake] = &[
         "",
         r#"{"success":[{"put":{"key":"a","value":1}}]}"#,
         "unknown_field",
-        "in `success[0].put`: `value` is not known here; did you mean `data` (any JSON; \
-         `data_base64` takes other bytes)?",
+        "in `success[0].put`: `value` is not known here; did you mean `data` (any JSON; use \
+         `data_base64` for binary data)?",
     ),
     (
         "POST",
@@ -412,8 +412,8 @@ const BODIES: &[Mistake] = &[
         "",
         r#"{"compare":[{"key":"a","uuid":"x"}]}"#,
         "unknown_field",
-        "in `compare[0]`: `uuid` is not known here; did you mean `expected` (what the key must \
-         hold, as in `{\"absent\": true}` or `{\"uuid\": \"...\"}`)?",
+        "in `compare[0]`: `uuid` is not known here; did you mean `expected` (the key's current \
+         state, such as `{\"absent\": true}` or `{\"uuid\": \"...\"}`)?",
     ),
 ];
 

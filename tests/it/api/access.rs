@@ -186,10 +186,10 @@ async fn keys_come_and_go_while_a_node_runs() {
     takes(&new, 200).await;
     let last = door.dir.path().join("new.pub.pem");
     std::fs::write(&last, "half a copy").unwrap();
-    door.node.logs(&["new.pub.pem holds no Ed25519", "stays in use"]).await;
+    door.node.logs(&["new.pub.pem contains no Ed25519", "keeping any keys"]).await;
     takes(&new, 200).await;
     std::fs::remove_file(last).unwrap();
-    door.node.logs(&["no token counts any more"]).await;
+    door.node.logs(&["all tokens will be rejected"]).await;
     takes(&new, 401).await;
 }
 
@@ -207,10 +207,10 @@ async fn the_command_line_shows_its_token() {
     kvs(["--url", url, "--token", &all, "get", "b"]).failed(1, &["forbidden", "`read:b`"]);
     let shown = kvs(["token", "show", &all]).expect(0).text();
     assert!(shown.contains("write:app read:app") && shown.contains("expires at"), "{shown}");
-    kvs(["token", "show", "x"]).failed(2, &["no JSON Web Token"]);
+    kvs(["token", "show", "x"]).failed(2, &["not a JSON Web Token"]);
     let key = door.dir.path().join("ops.key").display().to_string();
     let bad = ["token", "new", "--key", &key, "--expires", "1h", "--scope", "all"];
     let said = kvs(bad).expect(2);
-    assert!(said.err.contains("`all` is no scope"), "{}", said.err);
+    assert!(said.err.contains("`all` is not a scope"), "{}", said.err);
     kvs(["token", "key", "--file", &key]).failed(2, &["--force"]);
 }

@@ -118,18 +118,18 @@ fn mistakes_in_a_configuration_are_named_with_their_cure() {
         ("[http]\nlisten = \"http://127.0.0.1:1\"", &["is a URL", "`127.0.0.1:1`"]),
         ("[http]\nlisten = \"::1:8080\"", &["in brackets, like `[::1]:8080`"]),
         ("[http]\nlisten = \"127.0.0.1:99999\"", &["`99999`", "up to 65535"]),
-        ("[http]\nlisten = \"10.0.0.256:1\"", &["`10.0.0.256`", "no IPv4 address"]),
+        ("[http]\nlisten = \"10.0.0.256:1\"", &["`10.0.0.256`", "not an IPv4 address"]),
         ("[http]\nlisten = \"0.0.0.0:8080\"", &["http.listen", "http.insecure = true"]),
         ("[http]\ninsecure = \"yes\"", &["http.insecure", "`yes` is no bool", "true or false"]),
-        ("[node]\nname = 12e3", &["node.name", "write it in quotes"]),
+        ("[node]\nname = 12e3", &["node.name", "put it in quotes"]),
         ("[node]\nname = \"a b\"", &["node.name", "letters, digits"]),
         ("[node]\ndata_dir = \"/dev/null\"", &["/dev/null", "is not a directory"]),
         ("[sync]\ninterval = \"10 s\"", &["sync.interval", "`10 s` is not a duration"]),
         ("[sync]\ninterval = \"1ms\"", &["sync.interval: 1ms is out of range; use 100ms to 1d"]),
-        ("[storage]\ncache_bytes = \"64MiB\"", &["`64MiB` is no whole number"]),
+        ("[storage]\ncache_bytes = \"64MiB\"", &["`64MiB` is not an integer"]),
         ("[storage]\ndurability = \"fsync\"", &["`fsync`", "use \"sync\" or \"os\""]),
         ("[limits]\nconnections_max = 0", &["limits.connections_max: 0 is out of range; use 1 to"]),
-        ("[node\n", &["kvs.toml, line 2", "correct the TOML"]),
+        ("[node\n", &["kvs.toml, line 2", "fix the TOML"]),
         ("[node]\nname = \"a\"\nname = \"b\"", &["kvs.toml, line", "duplicate"]),
     ];
     for (text, words) in mistakes {
@@ -171,7 +171,7 @@ fn a_variable_with_one_underscore_is_named_and_sets_nothing() {
     command.env("KVS_CLUSTERING_ENABLED", "false").env("KVS_NODE__NAME", "12e3");
     command.env("KVS_GOSSIP__SEEDS", "a:1,b:2").env("KVS_SYNC__INTERVAL", "");
     let said = finish(command, b"").expect(0);
-    assert!(said.err.contains("KVS_HTTP_LISTEN sets nothing; did you mean KVS_HTTP__LISTEN?"));
+    assert!(said.err.contains("KVS_HTTP_LISTEN has no effect; did you mean KVS_HTTP__LISTEN?"));
     let text = said.text();
     for line in [
         "listen = \"127.0.0.1:8080\"",
@@ -236,7 +236,7 @@ async fn a_check_opens_the_files_and_lists_all_that_is_wrong() {
         (vec![("peer.cert", none())], &["none: No such file", "kvs cert node n1"][..]),
         (vec![("peer.ca", none())], &["none: No such file", "copy the cluster's"]),
         (vec![("gossip.key_file", none())], &["gossip.key_file", "copy the file of another node"]),
-        (vec![("peer.key", site.file("n2-key.pem"))], &["n2-key.pem", "is not the key of"]),
+        (vec![("peer.key", site.file("n2-key.pem"))], &["n2-key.pem", "does not match"]),
         (
             vec![("peer.key", site.file("locked.pem"))],
             &["encrypted with a passphrase", "openssl pkey"],

@@ -102,8 +102,8 @@ async fn unusable_cluster_files() {
         ("peer.ca", site.file("empty"), ["empty", "no certificate", "kvs cert ca"]),
         ("peer.ca", site.file("n2.pem"), ["n2.pem", "not an authority's", "ca.pem"]),
         ("peer.ca", others.file("ca.pem"), ["n1.pem", "not signed by", "kvs cert node n1"]),
-        ("peer.cert", others.file("n1.pem"), ["n1-key.pem", "not the key", "kvs cert node n1"]),
-        ("peer.key", site.file("n2-key.pem"), ["n2-key.pem", "not the key", "kvs cert node n1"]),
+        ("peer.cert", others.file("n1.pem"), ["n1-key.pem", "does not match", "kvs cert node n1"]),
+        ("peer.key", site.file("n2-key.pem"), ["n2-key.pem", "does not match", "kvs cert node n1"]),
         ("peer.key", site.file("n1.pem"), ["n1.pem", "private key", "kvs cert node n1"]),
     ] {
         let mut place = site.place("n1", &[]);

@@ -70,7 +70,7 @@ async fn a_node_whose_certificate_expired_serves_its_data_and_takes_a_new_certif
     let dir = site.file("");
     kvs(["cert", "node", "n1", "--dir", &dir, "--force"]).expect(0);
     node.signal("HUP");
-    node.logs(&["INFO", "read the certificates again"]).await;
+    node.logs(&["INFO", "reloaded certificates"]).await;
     assert_ne!(
         text(&node.client.cluster().await["node"]["certificates"][0]["expires_at"]),
         expired
@@ -89,7 +89,7 @@ async fn new_certificates_leave_connections_open_and_bad_ones_change_nothing() {
     let good = fs::read(site.file("n1.pem")).expect("it is there");
     fs::write(site.file("n1.pem"), "no certificate").expect("written");
     node.signal("HUP");
-    node.logs(&["WARN", "kept the certificates in use", "n1.pem"]).await;
+    node.logs(&["WARN", "certificate reload failed", "n1.pem"]).await;
     let told = node.client.cluster().await["node"]["certificates"][0].clone();
     assert!(text(&told["error"]).contains("n1.pem"), "{told}");
     assert!(status(node).contains("peer: the new files are not in use"), "{}", status(node));
@@ -97,7 +97,7 @@ async fn new_certificates_leave_connections_open_and_bad_ones_change_nothing() {
     let dir = site.file("");
     kvs(["cert", "node", "n1", "--dir", &dir, "--force"]).expect(0);
     node.signal("HUP");
-    node.logs(&["INFO", "read the certificates again"]).await;
+    node.logs(&["INFO", "reloaded certificates"]).await;
     node.client.put("/kv/a", "x").await.expect(201);
     cluster.converged().await;
     assert_eq!(dialed().await, before, "no new connection was made");
@@ -115,7 +115,7 @@ async fn new_certificates_leave_connections_open_and_bad_ones_change_nothing() {
 /// Waits until each node has logged `times` certificate reloads.
 pub async fn have_read(nodes: &[Node], times: usize) {
     eventually(SOON, "the nodes read their certificates", async || {
-        let found = nodes.iter().map(|node| node.log().matches("read the certificates").count());
+        let found = nodes.iter().map(|node| node.log().matches("reloaded certificates").count());
         let least = found.min().expect("nodes");
         ensure(least >= times, || format!("{least} times"))
     })

@@ -89,7 +89,7 @@ async fn a_stop_cuts_an_endless_request_after_a_while_and_at_once_on_a_second_si
     endless.readable().await.expect("it answers");
     node.signal("TERM");
     assert_eq!(node.ended(SOON).await, 0);
-    node.logs(&["WARN", "connections are cut"]).await;
+    node.logs(&["WARN", "closing connections whose"]).await;
 }
 
 /// The node notifies its peers before it drains its requests.

@@ -1,9 +1,8 @@
-//! The wall between this node and the web pages that a browser shows on the same machine.
+//! Protection against cross-site requests and DNS rebinding.
 //!
-//! A browser lets any page send requests to any address, loopback included, and says where the page
-//! comes from: `Sec-Fetch-Site`, `Origin`, `Host`. Promises that a request passes only if no page
-//! of another origin made it, or one that `http.origins` names, and that a page whose own name was
-//! turned towards loopback (DNS rebinding) reaches nothing. Knows no tokens.
+//! Any web page can make a browser send requests to any address, including loopback. We use
+//! `Sec-Fetch-Site` and `Origin` to reject pages that are not listed in `http.origins`, and `Host`
+//! to reject pages whose domain has been pointed at loopback.
 
 use axum::http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
@@ -27,18 +26,17 @@ const REQUEST_PRIVATE_NETWORK: HeaderName =
     HeaderName::from_static("access-control-request-private-network");
 const ALLOW_PRIVATE_NETWORK: HeaderName =
     HeaderName::from_static("access-control-allow-private-network");
-/// The header fields of answers that a page of a named origin may read, besides those that every
-/// page may.
+/// Extra response headers that allowed origins may read.
 const EXPOSED: HeaderValue = HeaderValue::from_static(
     "etag, kvs-node, kvs-timestamp, kvs-origin, kvs-expires-at, kvs-position, x-request-id, \
      retry-after",
 );
-/// How long a browser remembers the answer to a preflight, in seconds.
+/// How long a browser may cache a preflight response.
 const PREFLIGHT_SECONDS: HeaderValue = HeaderValue::from_static("600");
 
-/// Decides which requests of browsers pass.
+/// Validates the host and origin of each request.
 pub(crate) struct Wall {
-    /// Whether this node listens on a loopback address, so that only names of loopback fit.
+    /// Whether the node listens on loopback, which enables the `Host` allowlist.
     loopback: bool,
     hosts: Vec<WebHost>,
     origins: Vec<WebOrigin>,
@@ -59,20 +57,20 @@ impl Wall {
         if !self.origins.is_empty() || request.contains_key(ORIGIN) {
             fields.push((VARY, HeaderValue::from_static("origin")));
         }
-        if let Some(origin) = self.named_origin(request) {
+        if let Some(origin) = self.allowed_origin(request) {
             fields.push((ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone()));
             fields.push((ACCESS_CONTROL_EXPOSE_HEADERS, EXPOSED));
         }
         fields
     }
 
-    /// Refuses what no client of this node sends.
+    /// Checks the request's host, origin and transfer coding.
     ///
     /// # Errors
-    /// `bad_request` for a missing, repeated or senseless `Host`, `misdirected` for one of another
-    /// place, `forbidden` for a page of another origin, `unsupported_media` for a transfer coding.
+    /// `bad_request` for a missing, repeated or malformed `Host`, `misdirected` for an unknown one,
+    /// `forbidden` for a disallowed origin, and `unsupported_media` for a transfer coding.
     pub(crate) fn check(&self, request: &Parts) -> Result<(), Error> {
-        let host = own_host(request)?;
+        let host = request_host(request)?;
         if self.loopback
             && !path::is_health(request.uri.path())
             && let Some((host, text)) = &host
@@ -87,14 +85,14 @@ impl Wall {
         check_coding(&request.headers)
     }
 
-    /// The answer to a preflight, `None` if the request is none. The browser asks before a page of a
-    /// named origin sends a request, and never sends a token with the question.
+    /// Responds to a CORS preflight from an allowed origin, or returns `None` for any other
+    /// request. Browsers never send a token with a preflight.
     pub(crate) fn preflight(&self, request: &Parts) -> Option<Response> {
         let asks = request.headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD);
         if request.method != Method::OPTIONS || !asks {
             return None;
         }
-        self.named_origin(&request.headers)?;
+        self.allowed_origin(&request.headers)?;
         let resource = resources::RESOURCES.get(resources::find(request.uri.path())?)?;
         let methods: Vec<_> = resource.operations.iter().map(|op| op.verb.name()).collect();
         let mut response = Response::new(axum::body::Body::empty());
@@ -119,7 +117,8 @@ impl Wall {
         host.is_loopback() || self.hosts.iter().any(fits)
     }
 
-    /// Whether no page of another origin sent it, or one that is named.
+    /// Whether the request is same-origin, a navigation, from an allowed origin, or not from a
+    /// browser.
     fn passes(&self, request: &Parts, host: Option<&WebHost>) -> bool {
         let headers = &request.headers;
         let only = |name: &HeaderName, fits: &[&str]| {
@@ -130,29 +129,26 @@ impl Wall {
             let navigates = headers.contains_key(SEC_FETCH_MODE);
             return only(&SEC_FETCH_SITE, &["same-origin", "none"])
                 || (reads && navigates && only(&SEC_FETCH_MODE, &["navigate"]))
-                || self.named_origin(headers).is_some();
+                || self.allowed_origin(headers).is_some();
         }
         let origin = match only_value(headers, &ORIGIN) {
             Ok(None) => return true,
             Ok(Some(value)) => value.to_str().ok().and_then(WebOrigin::parse),
             Err(()) => None,
         };
-        self.named_origin(headers).is_some()
+        self.allowed_origin(headers).is_some()
             || origin.zip(host).is_some_and(|(origin, host)| origin.is_at(host))
     }
 
-    /// The request's `Origin`, if it is one and `http.origins` names it.
-    fn named_origin<'a>(&self, headers: &'a HeaderMap) -> Option<&'a HeaderValue> {
+    /// Returns the `Origin` header if `http.origins` lists it.
+    fn allowed_origin<'a>(&self, headers: &'a HeaderMap) -> Option<&'a HeaderValue> {
         let value = only_value(headers, &ORIGIN).ok().flatten()?;
         let origin = WebOrigin::parse(value.to_str().ok()?)?;
         self.origins.contains(&origin).then_some(value)
     }
 }
 
-/// The one value of a header field, `None` without one.
-///
-/// # Errors
-/// The field is there twice.
+/// Returns a header's value, failing if the header is repeated.
 fn only_value<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
@@ -162,27 +158,27 @@ fn only_value<'a>(
     if values.next().is_some() { Err(()) } else { Ok(first) }
 }
 
-/// The host that a request is for, and its text; `None` for HTTP/1.0 without one. An empty host is
-/// correct and names nothing.
-fn own_host(request: &Parts) -> Result<Option<(Option<WebHost>, &str)>, Error> {
+/// Returns the parsed and raw host, or `None` if an HTTP/1.0 request has none. An empty host is
+/// legal but has no parsed form.
+fn request_host(request: &Parts) -> Result<Option<(Option<WebHost>, &str)>, Error> {
     let value = only_value(&request.headers, &HOST)
-        .map_err(|()| Error::bad("the request has more than one Host; send one"))?;
+        .map_err(|()| Error::bad("the request has more than one Host header"))?;
     if value.is_none() && request.version == Version::HTTP_11 {
-        return Err(Error::bad("an HTTP/1.1 request needs a Host; add it"));
+        return Err(Error::bad("an HTTP/1.1 request needs a Host header"));
     }
-    let senseless = || Error::bad("the Host of the request is neither a name nor an address");
-    let header = value.map(|value| value.to_str().map_err(|_| senseless())).transpose()?;
-    // the authority of the target, where a client sends one, counts more (RFC 9112, section 3.2.2)
+    let malformed = || Error::bad("the Host header is not a valid name or address");
+    let header = value.map(|value| value.to_str().map_err(|_| malformed())).transpose()?;
+    // An absolute request target overrides `Host` (RFC 9112, section 3.2.2).
     let target = request.uri.authority().map(axum::http::uri::Authority::as_str);
     let Some(text) = target.or(header) else { return Ok(None) };
     if text.is_empty() {
         return Ok(Some((None, text)));
     }
-    let host = WebHost::parse(text).ok_or_else(senseless)?;
+    let host = WebHost::parse(text).ok_or_else(malformed)?;
     Ok(Some((Some(host), text)))
 }
 
-/// Refuses transfer codings besides `chunked`: hyper would hand over the coded bytes as the body.
+/// Rejects transfer codings other than `chunked`, which hyper would pass through undecoded.
 fn check_coding(headers: &HeaderMap) -> Result<(), Error> {
     let chunked = |value: &HeaderValue| value.as_bytes().eq_ignore_ascii_case(b"chunked");
     match only_value(headers, &TRANSFER_ENCODING) {

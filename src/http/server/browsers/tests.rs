@@ -1,11 +1,11 @@
-//! The table of requests that browsers and others send, and which of them pass.
+//! Tests for the host, origin and CORS checks.
 
 use axum::http::Request;
 
 use super::*;
 use crate::config::Config;
 
-/// A method, headers, and the code of the refusal, or `ok`.
+/// Method, headers, and the expected error code or `ok`.
 type Case<'a> = (&'a str, &'a [(&'a str, &'a str)], &'a str);
 
 fn wall(loopback: bool) -> Wall {
@@ -165,20 +165,20 @@ fn a_preflight_of_a_named_origin_is_answered_and_no_other() {
 
 #[test]
 fn an_answer_names_the_origin_that_may_read_it() {
-    let dressed = |wall: &Wall, headers: &[(&str, &str)]| {
+    let with_cors = |wall: &Wall, headers: &[(&str, &str)]| {
         let mut answer = HeaderMap::new();
         answer.insert(VARY, HeaderValue::from_static("accept"));
         answer.extend(wall.cors_headers(&parts("GET", "/", headers).headers));
         answer
     };
-    let named = dressed(&wall(true), &[("origin", "https://app.example")]);
+    let named = with_cors(&wall(true), &[("origin", "https://app.example")]);
     assert_eq!(named[ACCESS_CONTROL_ALLOW_ORIGIN], "https://app.example");
     assert_eq!(named[ACCESS_CONTROL_EXPOSE_HEADERS], EXPOSED);
     let vary: Vec<_> = named.get_all(VARY).iter().collect();
     assert_eq!(vary, ["accept", "origin"]);
     let plain = Wall::new(&Config::defaults().unwrap().http, true);
-    let refused = dressed(&plain, &[("origin", "https://evil.example")]);
+    let refused = with_cors(&plain, &[("origin", "https://evil.example")]);
     assert!(!refused.contains_key(ACCESS_CONTROL_ALLOW_ORIGIN));
     assert_eq!(refused.get_all(VARY).iter().count(), 2);
-    assert_eq!(dressed(&plain, &[]).get_all(VARY).iter().count(), 1);
+    assert_eq!(with_cors(&plain, &[]).get_all(VARY).iter().count(), 1);
 }

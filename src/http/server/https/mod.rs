@@ -1,8 +1,7 @@
-//! HTTPS: the certificate of this door, and how connections begin with it.
+//! TLS 1.2 and 1.3 for the HTTP listener.
 //!
-//! Promises that a handshake takes a bounded time and counts as a connection that can make room for
-//! another; and that a client which speaks plain HTTP is told apart. TLS 1.2 and 1.3; new files are
-//! used for new handshakes. Must not know what the connections carry.
+//! Handshakes have a timeout and can be evicted like any slow connection. Reloaded certificates
+//! apply to new connections only.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,32 +23,32 @@ use crate::certificate::{CertificateError, FileFindings};
 use crate::clock::Clock;
 use crate::telemetry::Metrics;
 
-/// What is spoken over TLS, the best first.
+/// ALPN protocols in order of preference.
 const PROTOCOLS: [&[u8]; 2] = [b"http/1.1", b"http/1.0"];
 /// The TLS record type of a handshake (RFC 8446, section 5.1).
 const HANDSHAKE: u8 = 22;
 
-/// Whether a client that sent `bytes` has begun TLS.
-pub(crate) fn is_begun_by(bytes: &[u8]) -> bool {
-    // the version that it says first is 3.x for all that are in use
+/// Whether `bytes` look like the start of a TLS handshake.
+pub(crate) fn is_handshake(bytes: &[u8]) -> bool {
+    // Every TLS version uses 3 as the major version in the record header.
     matches!(bytes, [HANDSHAKE] | [HANDSHAKE, 3, ..])
 }
 
-/// The certificate that this door shows.
+/// The listener's current TLS configuration.
 #[derive(Clone)]
 pub struct Https(watch::Receiver<Arc<ServerConfig>>);
 
-/// Reads the certificate of [`Https`] again when its files change.
+/// Updates [`Https`] when the certificate files change.
 pub struct HttpsRenewal {
     renewal: Renewal<Arc<ServerConfig>>,
     shown: watch::Sender<Arc<ServerConfig>>,
 }
 
 impl Https {
-    /// Reads the certificate and the key of the node `name`.
+    /// Loads the certificate and key of the node `name`.
     ///
     /// # Errors
-    /// When they cannot be used. The error names the file and the remedy.
+    /// Fails if either is unusable. The error names the file and suggests a fix.
     pub fn open(
         cert: &Path,
         key: &Path,
@@ -60,22 +59,23 @@ impl Https {
             door: "http",
             cert: cert.to_owned(),
             others: vec![key.to_owned()],
-            harm: "clients refuse to speak to this node",
+            harm: "clients will refuse to connect",
             name: name.to_owned(),
         };
         let (cert, key, name) = (cert.to_owned(), key.to_owned(), name.to_owned());
         let load = move || load(&CertifiedFiles { cert: &cert, key: &key, name: &name });
         let (config, renewal) = Renewal::open(files, clock, load)?;
-        let (shown, seen) = watch::channel(config);
-        Ok((Self(seen), HttpsRenewal { renewal, shown }))
+        let (shown, conn) = watch::channel(config);
+        Ok((Self(conn), HttpsRenewal { renewal, shown }))
     }
 
-    /// Begins a connection within `limit`, unless it is told to end, or the node stops.
+    /// Performs the handshake. Returns a plain transport if the client is not using TLS, and `None`
+    /// on failure, timeout, eviction or shutdown.
     pub(crate) async fn begin(
         &self,
         stream: &TcpStream,
         wire: Wire,
-        seen: &ConnectionState,
+        conn: &ConnectionState,
         limit: Duration,
         stop: &CancellationToken,
     ) -> Option<Transport> {
@@ -85,8 +85,8 @@ impl Https {
         };
         tokio::select! {
             biased;
-            begun = timeout(limit, self.handshake(stream, wire, seen)) => begun.ok().flatten(),
-            () = seen.makes_room(stream) => None,
+            begun = timeout(limit, self.handshake(stream, wire, conn)) => begun.ok().flatten(),
+            () = conn.evicted(stream) => None,
             () = stopped => None,
         }
     }
@@ -95,21 +95,21 @@ impl Https {
         &self,
         stream: &TcpStream,
         wire: Wire,
-        seen: &ConnectionState,
+        conn: &ConnectionState,
     ) -> Option<Transport> {
         let mut first = [0];
         if !matches!(stream.peek(&mut first).await, Ok(1..)) {
             return None;
         }
-        // from here on it is as slow as a client that sends a head
-        seen.has_read();
-        if !is_begun_by(&first) {
+        // From here on, treat a slow handshake like a slow request head.
+        conn.on_read();
+        if !is_handshake(&first) {
             return Some(Either::Left(wire));
         }
         let config = Arc::clone(&self.0.borrow());
         match TlsAcceptor::from(config).accept(wire).await {
             Ok(stream) => {
-                seen.stay_idle();
+                conn.stay_idle();
                 Some(Either::Right(Box::new(stream)))
             }
             Err(error) => {
@@ -121,13 +121,13 @@ impl Https {
 }
 
 impl HttpsRenewal {
-    /// What others see of the certificate.
+    /// Returns a handle for inspecting and reloading the certificate.
     #[must_use]
     pub fn view(&self) -> DoorView {
         self.renewal.view()
     }
 
-    /// Follows the files until `stop`.
+    /// Watches the files until `stop` is cancelled.
     pub async fn run(mut self, metrics: Arc<Metrics>, stop: CancellationToken) {
         while let Some(config) = stop.run_until_cancelled(self.renewal.renewed(&metrics)).await {
             self.shown.send_replace(config);
@@ -152,7 +152,7 @@ fn load(files: &CertifiedFiles<'_>) -> Result<Loaded<Arc<ServerConfig>>, Certifi
     Ok(Loaded { tls: Arc::new(config), validity, authorities: Vec::new() })
 }
 
-/// Lists all that is wrong with the certificate and the key of the node `name`.
+/// Lists every problem with the HTTPS certificate and key of the node `name`.
 #[must_use]
 pub fn check_https_files(cert: &Path, key: &Path, name: &str, clock: &Clock) -> FileFindings {
     let mut found = FileFindings::default();

@@ -1,4 +1,4 @@
-//! Keys, chains and certificates as people bring them: each works, or is named with a remedy.
+//! Tests that common key and chain formats work, and that mistakes produce helpful errors.
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, PublicKeyData,
@@ -15,11 +15,11 @@ use crate::clock::Fixed;
 
 /// 2026-01-01T00:00:00Z
 const NOW: u64 = 1_767_225_600_000_000;
-/// A key as `openssl ecparam -genkey` writes it, without its first and last line.
+/// Output of `openssl ecparam -genkey`, without the PEM header and footer.
 const SEC1: &str = "\
     MHcCAQEEIKnNOj1nHxox39Xvc6p0TMRYE8fI2XQyxGgEgEEKMNLdoAoGCCqGSM49AwEHoUQDQgAEOpjL0/e9PKdJ+K\
     cIk5qRsx1VZrGIAOFiXrD//VySK1pwc3miDkGnDwJPEfrAgr+d3un0PJHOCoWPSYFAafRZwg==";
-/// One of `openssl genrsa -traditional`.
+/// Output of `openssl genrsa -traditional`.
 const PKCS1: &str = "\
     MIIEowIBAAKCAQEAo8wa6oHE6Fg5iIvYEmtxHVhifCFX/I84+Xeuh/XDBBi1WgNK+fvglSb3mQMKt3Rgu3nRG7sCWL\
     Oamb22O8iqX1/2/HQ8y9lEpscccwOdKuPLRSSK7Zk8ieUtqvp6rOMdycsUNcLNkUJL56RboBcceS3C5gm7vg1Q+8lL\
@@ -45,7 +45,7 @@ fn pem(label: &str, base64: &str) -> String {
     format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", lines.join("\n"))
 }
 
-/// An authority that a root may have signed, and its certificate.
+/// A root or intermediate CA and its certificate.
 struct Authority(Issuer<'static, KeyPair>, String);
 
 impl Authority {
@@ -62,7 +62,7 @@ impl Authority {
         Self(Issuer::new(params, key), cert)
     }
 
-    /// A certificate for `n1` and 127.0.0.1, valid for these years.
+    /// Issues a certificate for `n1` and 127.0.0.1 that is valid between the given years.
     fn certify(&self, key: &impl PublicKeyData, (from, until): (i32, i32)) -> String {
         let mut params = CertificateParams::new(["n1".into(), "127.0.0.1".into()]).unwrap();
         params.not_before = date_time_ymd(from, 1, 1);
@@ -94,7 +94,7 @@ impl Files {
     }
 }
 
-/// Shakes hands as a client that trusts `root`.
+/// Completes a handshake as a client that trusts `root`.
 async fn connects(
     files: &Files,
     root: &str,
@@ -142,18 +142,18 @@ async fn keys_and_chains_of_every_form_work() {
 }
 
 #[test]
-fn what_cannot_work_is_named_with_its_remedy() {
+fn unusable_files_produce_helpful_errors() {
     let clock = Clock::from_source(Fixed::new(NOW, 1));
     let (root, key) = (Authority::new("root", None), KeyPair::generate().unwrap());
     let other = KeyPair::generate().unwrap().serialize_pem();
     let (pem, good) = (key.serialize_pem(), root.certify(&key, (2025, 2999)));
     for (cert, key, words) in [
-        (good.clone(), &other, "n1-key.pem: is not the key of the certificate in"),
-        (format!("{}{good}", root.1), &pem, "n1.pem: holds the node's certificate after others"),
+        (good.clone(), &other, "n1-key.pem: does not match the certificate in"),
+        (format!("{}{good}", root.1), &pem, "n1.pem: has its certificates in the wrong order"),
         (root.certify(&key, (2024, 2025)), &pem, "n1.pem: expired at 2025-01-01"),
         (root.certify(&key, (2027, 2999)), &pem, "is not valid before 2027-01-01"),
-        (pem.clone(), &pem, "n1.pem: holds no certificate in PEM: it is a private key"),
-        (good.clone(), &good, "n1-key.pem: holds no usable private key: it is a certificate"),
+        (pem.clone(), &pem, "n1.pem: contains no PEM certificate: it is a private key"),
+        (good.clone(), &good, "n1-key.pem: contains no usable private key: it is a certificate"),
     ] {
         let found = Files::new(&cert, key).with(|c, k| check_https_files(c, k, "n1", &clock));
         let [fault] = &found.faults[..] else { panic!("{words}: {found:?}") };
