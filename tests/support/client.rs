@@ -15,7 +15,7 @@ use serde_json::Value;
 /// Longer than any request should take.
 const ANSWER_WAIT: Duration = Duration::from_secs(60);
 
-/// A client of one node. Cheap to clone; clones share their connections.
+/// A client for one node. Clones are cheap and share a connection pool.
 #[derive(Clone, Debug)]
 pub struct Client {
     http: reqwest::Client,

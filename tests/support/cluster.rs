@@ -134,7 +134,7 @@ impl Site {
     }
 }
 
-/// Running nodes of one site.
+/// A group of running nodes from one site.
 pub struct Cluster {
     pub nodes: Vec<Node>,
     pub site: Site,

@@ -85,7 +85,7 @@ struct History<'a> {
     /// The steps in their only possible order.
     steps: Vec<Step<'a>>,
     nothing: Vec<&'a Operation>,
-    /// The writes elsewhere with a known version, by version.
+    /// Remote writes whose version is known.
     known: BTreeMap<Version, &'a Elsewhere>,
     unknown: Vec<&'a Elsewhere>,
 }

@@ -94,7 +94,7 @@ impl Fields<'_> {
         values.map(|value| value.to_str().unwrap_or("no text")).collect()
     }
 
-    /// Returns a header's value, provided that it is not repeated.
+    /// Returns a header's value. Panics if the header is repeated.
     fn one(&self, name: &str) -> Option<&str> {
         let all = self.all(name);
         assert!(all.len() < 2, "{name} twice");

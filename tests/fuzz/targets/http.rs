@@ -634,7 +634,7 @@ async fn part(script: &mut Script<'_>, node: &Node, key: &str, held: Option<&Hel
 enum Meant {
     Put(String, Vec<u8>),
     Delete(String, bool),
-    /// The uuid and the size of the value read; `None` where the transaction itself wrote it.
+    /// The uuid and size of the value read. The uuid is `None` if this transaction wrote it.
     Get(Option<(Option<String>, usize)>),
 }
 

@@ -361,7 +361,7 @@ async fn a_benchmark_measures_each_kind_of_work_and_leaves_nothing() {
         assert!(figures["microseconds"]["p50"].as_u64() > Some(0), "{work}: {figures}");
         let refused = figures["refused"].as_object().expect("an object").keys().cloned();
         let lost = refused.filter(|status| work != "hot" || status != "412");
-        // Two nodes may share a counter, and a key may not exist yet.
+        // The only acceptable errors are failed swaps on the hot key.
         assert!(lost.count() == 0, "{work}: {figures}");
     }
     cluster.converged().await;
