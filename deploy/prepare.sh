@@ -46,6 +46,10 @@ build_environment() {
     : "${HOME:?must be set: the build caches are stored there}"
     export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$HOME/.cache/kvs/target}"
     export CC="ccache cc" CXX="ccache c++"
+    # ccache splits this setting at spaces.
+    if [[ -x $kvs_root/deploy/precompile.sh && $kvs_root != *\ * ]]; then
+        export CCACHE_PREFIX=$kvs_root/deploy/precompile.sh
+    fi
     mark_other_clone
     local cargo_bin="${CARGO_HOME:-$HOME/.cargo}/bin"
     if ! command -v cargo >/dev/null && [[ -x $cargo_bin/cargo ]]; then
