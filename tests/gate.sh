@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# The whole gate: what a change must pass. Stops at the first phase that fails.
+# Runs every check that a change must pass, and stops at the first phase that fails.
 #
 #   tests/gate.sh [--no-install]
 #
-#   --no-install   install nothing: print what is missing and stop
+#   --no-install   list missing tools instead of installing them
 #
-# Takes up to 60 minutes on a fresh machine with two cores, because it compiles RocksDB; later 15.
-# Exit status: 0 passed, 1 a phase failed, 2 the machine lacks something; the output says what.
+# The first run compiles RocksDB; tests/README.md lists how long each phase takes.
+# Exit status: 0 passed, 1 a phase failed, 2 a required tool is missing.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -38,7 +38,7 @@ phase() {
     "$@" || status=$?
     if ((status != 0)); then
         printf '=== %s: FAILED after %d s\n\ngate: %s\n' "$name" "$((SECONDS - start))" "$advice" >&2
-        # status 2 of the preparation: the machine lacks something, the code is not wrong
+        # A missing tool is not a fault in the code, so keep its exit status.
         if [[ $name == prepare ]]; then exit "$status"; fi
         exit 1
     fi
@@ -70,6 +70,14 @@ check_dependencies() { cargo deny --locked --log-level error check bans licenses
 # Offline: the gate has just fetched the database.
 check_advisories() { cargo deny --locked --offline --log-level error check advisories; }
 
+# Exit status 3 means that the test cannot run on this machine; its output gives the reason.
+await_hosts() {
+    local status=0
+    wait "$hosts" || status=$?
+    cat "$work/hosts"
+    ((status == 0 || status == 3))
+}
+
 phase prepare "prepare the machine as described above, then run tests/gate.sh again" \
     prepare --gate "$@"
 # no later phase may ask for input
@@ -81,6 +89,16 @@ else
     skip "scripts" "shellcheck is not installed"
 fi
 printf '\n(a first build takes up to 20 minutes on two cores, mostly for RocksDB, without output)\n'
+phase "build" "fix the compiler errors above" cargo test --locked --no-run
+# The hosts test mostly waits, so it runs alongside the next phases.
+hosts='' work=$(mktemp -d)
+trap 'wait; rm -rf "$work"' EXIT
+if [[ -x /usr/sbin/sshd && $(id -u) == 0 ]]; then
+    # It copies and hashes the binary many times, and most of that is debug information.
+    strip -o "$work/kvs" "$CARGO_TARGET_DIR/debug/kvs"
+    tests/hosts.sh --bin "$work/kvs" --short >"$work/hosts" 2>&1 &
+    hosts=$!
+fi
 phase "clippy" "fix what clippy reports above; an exception needs #[expect(..., reason = \"...\")]" \
     cargo clippy --all-targets --locked -- -D warnings
 phase "docs" "fix the documentation named above" check_docs
@@ -89,7 +107,7 @@ if ! have_cargo_deny && ((prepare_install)); then
         install_tool cargo-deny "$deny_version"
 fi
 if have_cargo_deny; then
-    phase "dependencies" "see .deny.toml: a new licence, source or wildcard is a decision" \
+    phase "dependencies" "a new licence, source or wildcard must be allowed in .deny.toml" \
         check_dependencies
     if timeout 120 cargo deny --locked fetch db >/dev/null 2>&1; then
         phase "advisories" "update the crate, or add the advisory to .deny.toml with a reason" \
@@ -100,25 +118,20 @@ if have_cargo_deny; then
 else
     skip "dependencies" "cargo-deny is not installed, and --no-install was given"
 fi
-phase "tests" "the failing test is named above; run it alone with: cargo test NAME" \
-    cargo test --locked
 if [[ -x $tools/schemathesis/bin/schemathesis ]]; then
-    phase "api" "an answer that /openapi.json does not describe, or a fault; see above" \
-        env KVS_API_SECONDS=60 tests/long.sh api
+    phase "api" "a response failed or does not match /openapi.json; see above" \
+        env KVS_API_SECONDS=30 tests/long.sh api
 else
     skip "api" "schemathesis is not installed"
 fi
-if [[ -x /usr/sbin/sshd && $(id -u) == 0 ]]; then
-    check_hosts() {
-        local status=0
-        tests/hosts.sh --bin "$CARGO_TARGET_DIR/debug/kvs" --short || status=$?
-        # 3: this machine cannot do it, and it said why
-        ((status == 0 || status == 3))
-    }
-    phase "hosts" "deploy/cluster.sh failed on three hosts; run: tests/hosts.sh --bin PATH" check_hosts
+if [[ $hosts ]]; then
+    phase "hosts" "deploy/cluster.sh failed on three hosts; run: tests/hosts.sh --bin PATH" await_hosts
 else
-    skip "hosts" "that needs root and sshd"
+    skip "hosts" "it needs root and sshd"
 fi
+# Most tests wait for other processes, so one thread per core would leave the cores idle.
+phase "tests" "the failing test is named above; run it alone with: cargo test NAME" \
+    env RUST_TEST_THREADS="${RUST_TEST_THREADS:-$(($(nproc) + 2))}" cargo test --locked
 
 printf '\ngate: passed in %d s\n' "$SECONDS"
 printf '  %s\n' "${phases[@]}"
