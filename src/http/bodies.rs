@@ -4,7 +4,6 @@
 //! Fields are serialized in declaration order. Types with a lifetime borrow values from the store
 //! when serializing, and own everything when deserialized.
 
-#![allow(dead_code, reason = "not all users have moved here yet")]
 #![allow(clippy::option_option, reason = "an absent field differs from a `null` one")]
 
 use std::borrow::Cow;

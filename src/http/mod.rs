@@ -1,20 +1,17 @@
-//! The HTTP API: axum in front of the store. This file is the map of its rooms.
+//! The HTTP API.
 //!
-//! - `resources`: one file a resource. Each describes its operations once, in a table that
-//!   routing, metrics, parsers and tests read.
-//! - `access`: tokens, and what they allow.
-//! - `request`: what comes in: paths, queries, headers, bodies.
-//! - `answer`: what goes out: values, JSON bodies, and the one table of error codes.
-//! - `server`: connections, what all requests have in common, memory budgets.
-//! - `state`: what the handlers share.
+//! - `server`: connections, memory budgets and the steps common to all requests.
+//! - `access`: tokens, scopes and rate limits.
+//! - `request`: parsers for paths, queries, headers and bodies.
+//! - `resources`: the routing table, the handlers and the API description.
+//! - `answer`: responses and errors.
+//! - `bodies`: the JSON response types, shared with the command line.
+//! - `state`: state shared by all handlers.
 //!
-//! A request passes `server/listener` and `server/connection` (bytes), `server/front` (request id,
-//! counting), `resources` (routing), the resource's file, and comes back through `answer`.
+//! `server` reads a request, assigns it an id and asks `access` to authorize it. `resources` then
+//! routes it to a handler, which calls the store and builds the response.
 //!
-//! Rooms to come: `ui` (static files).
-//!
-//! Of gossip and replication the API knows only the values that [`State`] carries. Files of these
-//! rooms import each other without circles.
+//! The API talks to gossip and replication only through the channels in [`State`].
 
 mod access;
 mod answer;
@@ -38,8 +35,8 @@ pub use server::https::{Https, HttpsRenewal, check_https_files};
 pub use server::listener::serve;
 pub use state::{LeaveRequest, Outlook, State};
 
-/// The resources as a service, for requests that are made inside this process. The parts that
-/// [`serve`] adds to every answer are missing: node and request ids, counts, the catch of panics.
+/// Returns the API as an in-process service. Unlike [`serve`], it does not check access, add node
+/// and request ids, count requests or catch panics.
 pub fn router(state: State) -> axum::Router {
     resources::describe();
     let stop = tokio_util::sync::CancellationToken::new();

@@ -1,19 +1,21 @@
-//! What the handlers of all requests share: the node as the API sees it, and the memory budgets.
+//! State shared by all request handlers.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex};
 
+use axum::response::Response;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::access::{AccessControl, PublicKeys};
-use super::answer::error::{Error, Unavailable};
+use super::answer::error::Error;
+use super::answer::{self, JSON};
 use super::server::https::Https;
 use super::server::limits::{
-    AnswerBudget, BodyBudget, Budget, LARGE_BYTES_MIN, PERMIT_WAIT, Waits,
+    AnswerBudget, AnswerPermit, BodyBudget, Budget, LARGE_BYTES_MIN, PERMIT_WAIT, Waits,
 };
 use crate::clock::Clock;
 use crate::config::{Config, LimitsConfig};
@@ -22,92 +24,90 @@ use crate::model::{Member, MemberState, NodeId, Timestamp};
 use crate::store::{Store, WriteError};
 use crate::telemetry::Metrics;
 
-/// How many times its size a JSON body takes while it is parsed, besides the body itself.
+/// Extra memory needed to parse a JSON body, as a multiple of its size.
 pub(crate) const PARSING_FACTOR: usize = 2;
 
-/// How many of the largest JSON bodies are parsed at once.
+/// How many maximum-size JSON bodies can be parsed concurrently.
 const PARSED_AT_ONCE: usize = 2;
 
-/// How many times its size a large JSON body takes, itself included: bytes that are decoded from
-/// base64 stay until the end of the request.
+/// Total memory for a large JSON body, as a multiple of its size. Decoded base64 is kept alongside
+/// the body until the request ends.
 const BODY_FACTOR: usize = 2;
-/// The least text of an entry of a list, as in `{"get":{"key":"a"}},`.
+/// The length of the shortest list entry, `{"get":{"key":"a"}},`.
 const ENTRY_TEXT_BYTES_MIN: usize = 20;
-/// The memory of an entry besides its text and content.
+/// Memory overhead per parsed list entry.
 const ENTRY_BYTES: usize = 512;
-/// The most lists in a body.
-const LISTS_MAX: usize = 3;
+/// A transaction has the most lists: `compare`, `success` and `failure`.
+pub(crate) const LISTS_MAX: usize = 3;
 
-/// The memory of a JSON body of this size whose lists have at most `entries_max` entries together.
+/// Estimates the memory for a JSON body of `size` bytes with up to `entries_max` list entries.
 pub(crate) fn parsed_bytes(size: usize, entries_max: usize) -> usize {
     let entries = entries_max.min(size / ENTRY_TEXT_BYTES_MIN) * ENTRY_BYTES;
     entries + if size < LARGE_BYTES_MIN { size } else { BODY_FACTOR * size }
 }
 
-/// The most memory that one body takes.
+/// An upper bound on the memory for a single request body.
 fn body_bytes_max(limits: &LimitsConfig) -> usize {
     let entries_max = LISTS_MAX * limits.txn_operations_max;
     limits.value_bytes_max.max(parsed_bytes(limits.body_bytes_max, entries_max))
 }
 
-/// What the API serves, and what the other parts of the node report to it.
+/// The API's handles to the rest of the node.
 pub struct State {
-    /// The data.
+    /// The local store.
     pub store: Store,
-    /// The settings of this node.
+    /// The node's configuration.
     pub config: Arc<Config>,
-    /// Counts requests and connections; `/metrics` shows them all.
+    /// The registry behind `/metrics`.
     pub metrics: Arc<Metrics>,
-    /// Time, and entropy for request ids.
+    /// The source of time and of request ids.
     pub clock: Clock,
-    /// This node as the other members know it.
+    /// This node's membership record.
     pub me: Member,
-    /// The cluster that this node belongs to; `None` without clustering.
+    /// `None` if clustering is disabled.
     pub cluster_id: Option<Uuid>,
-    /// All members that gossip knows.
+    /// The member list from gossip.
     pub members: watch::Receiver<Vec<(Member, MemberState)>>,
-    /// What replication knows of each peer.
+    /// The replication status of each peer.
     pub peers: watch::Receiver<BTreeMap<NodeId, PeerStatus>>,
-    /// Requests a session with every alive peer. The reports are sent when all sessions have
-    /// ended.
+    /// Starts a session with every alive peer and replies once all sessions have finished.
     pub sync: mpsc::Sender<oneshot::Sender<Vec<SyncReport>>>,
-    /// `true` while this node waits for its first data and refuses reads and writes.
+    /// `true` until the initial sync completes. Reads and writes are rejected in the meantime.
     pub syncing: watch::Receiver<bool>,
-    /// Lets this node leave the cluster.
+    /// Asks the node to leave the cluster.
     pub leave: mpsc::Sender<LeaveRequest>,
-    /// What else the API shows of the cluster.
+    /// Additional status for `/cluster`.
     pub outlook: Outlook,
-    /// The certificate of this door; `None` where it speaks plain HTTP.
+    /// The TLS setup, or `None` for plain HTTP.
     pub https: Option<Https>,
-    /// The public keys of tokens; `None` where requests are not authenticated.
+    /// The keys that verify tokens, or `None` if authentication is disabled.
     pub keys: Option<watch::Receiver<Arc<PublicKeys>>>,
 }
 
-/// A request to leave the cluster. If it succeeds, the node ends after the answer.
+/// A request to leave the cluster. On success, the node exits after responding.
 pub struct LeaveRequest {
-    /// Leave although no other member has seen all writes of this node.
+    /// Leave even if no other member has all of this node's writes.
     pub force: bool,
-    /// Receives the outcome: the text says why no other member has seen them.
+    /// Receives the outcome. The inner error explains why the writes are not replicated.
     pub answer: oneshot::Sender<Result<Result<(), String>, WriteError>>,
 }
 
-/// What the parts of the node report about its place in the cluster.
+/// Status published by other parts of the node.
 pub struct Outlook {
-    /// What a node waits for that waits for its first data, in words; empty when there is nothing
-    /// to say.
+    /// Describes what the initial sync is waiting for. May be empty.
     pub waits_for: watch::Receiver<String>,
-    /// Since when each member has been in its state.
+    /// When each member entered its current state.
     pub since: watch::Receiver<BTreeMap<NodeId, Timestamp>>,
-    /// Which seeds answer.
+    /// The status of each seed.
     pub seeds: watch::Receiver<Vec<SeedAnswer>>,
-    /// What is to be known of the gossip key, in words; empty while all members use one.
+    /// Describes a gossip key rotation or problem. Empty while all members use the same key.
     pub gossip_key: watch::Receiver<String>,
-    /// The certificate of each door that has one.
+    /// The HTTPS and peer certificates, if configured.
     pub certificates: Vec<watch::Receiver<CertificateLife>>,
 }
 
 impl Default for Outlook {
-    /// That of a node without a cluster.
+    /// The status of a standalone node.
     fn default() -> Self {
         Self {
             waits_for: watch::channel(String::new()).1,
@@ -125,30 +125,27 @@ impl fmt::Debug for State {
     }
 }
 
-/// [`State`] and the limits that all requests share.
+/// [`State`] plus the limits shared by all requests.
 pub(crate) struct App {
     pub(crate) state: State,
-    /// Memory for the bodies of requests.
+    /// Memory for request bodies.
     pub(crate) bodies: BodyBudget,
-    /// Memory for parsing bodies. Separate: its holders never wait for more, so no deadlock.
+    /// Memory for parsing. A request that already has a `bodies` permit could deadlock if it waited
+    /// on the same budget again.
     pub(crate) parsing: Budget,
-    /// Memory for answers until they are sent. Separate, so slow readers cannot block writers.
+    /// Memory for unsent responses. Kept separate so that slow readers cannot block writers.
     pub(crate) answers: AnswerBudget,
-    /// Writes whose client left before the answer; they run to their end.
+    /// Writes that keep running after their client has disconnected.
     pub(crate) detached: Mutex<JoinSet<()>>,
-    /// Who may do what.
     pub(crate) access: AccessControl,
-    /// The limits of requests that wait, and of watches.
+    /// Limits on watches and blocking requests.
     pub(crate) waits: Waits,
-    /// Ends these.
+    /// Cancels watches and blocking requests on shutdown.
     pub(crate) stop: CancellationToken,
 }
 
-/// How a handler receives the [`App`].
-pub(crate) type Ctx = axum::extract::State<Arc<App>>;
-
 impl State {
-    /// How this node's clock disagrees with those of its alive peers, if it does with most.
+    /// Returns the clock skew if this node disagrees with most of its alive peers.
     pub(crate) fn clock_off(&self) -> Option<ClockOff> {
         let (members, peers) = (self.members.borrow(), self.peers.borrow());
         let alive = members.iter().filter(|(_, state)| *state == MemberState::Alive);
@@ -179,8 +176,8 @@ impl App {
         }
     }
 
-    /// Runs `work` on `bytes` of content: in place where that is quick, otherwise on a thread
-    /// where it holds up no other request.
+    /// Runs `work` inline if `bytes` is small, or else on a blocking thread so that it does not
+    /// stall other requests.
     pub(crate) async fn work<T: Send + 'static>(
         &self,
         bytes: usize,
@@ -189,24 +186,39 @@ impl App {
         if bytes < LARGE_BYTES_MIN { work() } else { self.state.store.blocking(|_| work()).await }
     }
 
-    /// Refuses reads and writes as `syncing` until this node has its first data.
+    /// Fails with `syncing` until the initial sync completes.
     pub(crate) fn check_serving(&self) -> Result<(), Error> {
         if !*self.state.syncing.borrow() {
             return Ok(());
         }
-        let waits_for = self.state.outlook.waits_for.borrow().clone();
-        Err(if waits_for.is_empty() {
-            Unavailable::Syncing.into()
-        } else {
-            Error::WaitsFor(waits_for)
-        })
+        Err(Error::Syncing(self.state.outlook.waits_for.borrow().clone()))
     }
 
-    /// Refuses writes while more come than this node can do.
+    /// Fails with `feature_disabled` if a write is conditional and `cas_enabled` is off.
+    pub(crate) fn check_cas(&self, is_conditional: bool) -> Result<(), Error> {
+        if is_conditional && !self.state.config.cas_enabled {
+            return Err(Error::FeatureDisabled("cas_enabled = true"));
+        }
+        Ok(())
+    }
+
+    /// Responds with the JSON that `render` produces from `bytes` of content. The response keeps
+    /// as much of `permit` as it needs until it has been sent.
+    pub(crate) async fn large_json(
+        &self,
+        bytes: usize,
+        permit: Option<AnswerPermit>,
+        render: impl FnOnce() -> Result<Vec<u8>, Error> + Send + 'static,
+    ) -> Result<Response, Error> {
+        let text = self.work(bytes, render).await?;
+        Ok(answer::ok(JSON, answer::with_fitting_permit(&self.answers, text, permit)))
+    }
+
+    /// Fails with `overloaded` while writes arrive faster than the store can handle them.
     pub(crate) fn check_taking_writes(&self) -> Result<(), Error> {
         if self.state.store.is_crowded() {
             self.state.metrics.store_crowded.inc();
-            return Err(Unavailable::TooManyWrites.into());
+            return Err(Error::TooManyWrites);
         }
         Ok(())
     }

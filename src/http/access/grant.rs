@@ -17,7 +17,6 @@ use crate::clock::Clock;
 use crate::config::AuthConfig;
 use crate::http::answer::envelope::ContentForm;
 use crate::http::answer::error::Error;
-use crate::http::answer::refused_token::RefusedToken;
 use crate::http::request::{etag, path};
 use crate::model::{Condition, Expected, Key, Prefix, Tags, Timestamp};
 use crate::proto::system::SystemSet;
@@ -201,7 +200,7 @@ impl Grant {
 
     fn check_write(&self, key: &Key) -> Result<(), Error> {
         if !self.writes(key) && self.swaps(key) {
-            return Err(RefusedToken::OnlySwaps(named("write", key.as_str())).into());
+            return Err(Error::OnlySwaps(named("write", key.as_str())));
         }
         self.require(self.writes(key), || named("write", key.as_str()))
     }
@@ -249,8 +248,8 @@ impl Grant {
             return Ok(());
         }
         match &self.token {
-            None => Err(RefusedToken::Missing.into()),
-            Some(_) => Err(RefusedToken::Lacks(scope()).into()),
+            None => Err(Error::MissingToken),
+            Some(_) => Err(Error::LacksScope(scope())),
         }
     }
 

@@ -33,7 +33,6 @@ pub(crate) use token::{Claims, TokenError};
 use crate::clock::Clock;
 use crate::config::{AuthConfig, Config, TrustedProxies};
 use crate::http::answer::error::Error;
-use crate::http::answer::refused_token::RefusedToken;
 use crate::http::request::path;
 use crate::proto::system::SystemSet;
 
@@ -90,7 +89,7 @@ impl AccessControl {
                 let token =
                     bearer(parts)?.map(|text| self.verify(text, &keys, address)).transpose()?;
                 if token.as_ref().is_some_and(|token| token.is_revoked(&ends.system.borrow())) {
-                    return Err(RefusedToken::Bad(TokenError::Revoked.to_string()).into());
+                    return Err(Error::BadToken(TokenError::Revoked.to_string()));
                 }
                 Grant::new(token, &self.settings, Arc::clone(ends))
             }
@@ -114,7 +113,7 @@ impl AccessControl {
         keys: &PublicKeys,
         address: Option<IpAddr>,
     ) -> Result<Arc<Token>, Error> {
-        let refuse = |why: TokenError| Error::from(RefusedToken::Bad(why.to_string()));
+        let refuse = |why: TokenError| Error::BadToken(why.to_string());
         let name = *blake3::hash(text.as_bytes()).as_bytes();
         let (now, lifetime_max) = (self.clock.now(), self.settings.token_lifetime_max);
         let check =
@@ -145,10 +144,9 @@ fn bearer(parts: &Parts) -> Result<Option<&str>, Error> {
     let (Some(value), other) = (given.next(), given.next()) else { return Ok(None) };
     match token_in(value) {
         Some(token) if other.is_none() => Ok(Some(token)),
-        _ => Err(RefusedToken::Bad(
+        _ => Err(Error::BadToken(
             "`Authorization` must be `Bearer` followed by one token".to_owned(),
-        )
-        .into()),
+        )),
     }
 }
 

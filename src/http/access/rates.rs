@@ -14,7 +14,6 @@ use super::token::Token;
 use crate::clock::Clock;
 use crate::config::LimitsConfig;
 use crate::http::answer::error::Error;
-use crate::http::answer::rate_limit::RateLimit;
 
 /// Invalid tokens allowed per second and address before verification is throttled.
 const WRONG_TOKENS_MAX: usize = 10;
@@ -59,12 +58,11 @@ impl ClientRates {
             (None, Some(address)) => self.client(&address.to_string()),
             (None, None) => return Ok(None),
         };
-        let refuse = |limit| move |wait| Error::RateLimited(limit, wait);
         if let Some(bytes) = &self.bytes {
-            bytes.take(client, 0).map_err(refuse(RateLimit::Bytes))?;
+            bytes.take(client, 0).map_err(Error::ByteRate)?;
         }
         if let Some(requests) = &self.requests {
-            requests.take(client, 1).map_err(refuse(RateLimit::Requests))?;
+            requests.take(client, 1).map_err(Error::RequestRate)?;
         }
         Ok(Some(client))
     }
@@ -82,9 +80,7 @@ impl ClientRates {
         let refused = self.wrong_tokens.take(self.client(&address.to_string()), 0);
         let [chance] = self.clock.random();
         match refused {
-            Err(wait) if !chance.is_multiple_of(CHECKED_ONE_OF) => {
-                Err(Error::RateLimited(RateLimit::WrongTokens, wait))
-            }
+            Err(wait) if !chance.is_multiple_of(CHECKED_ONE_OF) => Err(Error::BadTokenRate(wait)),
             _ => Ok(()),
         }
     }

@@ -13,7 +13,6 @@ use super::*;
 use crate::clock::Fixed;
 use crate::http::answer::code::Code;
 use crate::http::resources;
-use crate::http::resources::operation::Verb;
 use crate::http::tests::rig;
 use crate::store::memory::Memory;
 
@@ -96,13 +95,13 @@ fn parts(token: Option<&str>, verb: &Method, path: &str, headers: &[(&str, &str)
 fn operations() -> Vec<(Right, Method, String)> {
     let mut all = Vec::new();
     for resource in resources::RESOURCES {
-        for operation in resource.operations {
-            let method = operation.verb.name().parse().unwrap();
+        for (method, operation) in resource.operations {
+            let method = method.parse().unwrap();
             let rest = if resource.has_rest { "/app/x" } else { "" };
             all.push((operation.right, method, format!("{}{rest}", resource.base)));
         }
     }
-    assert!(all.len() > 20 && resources::RESOURCES[0].operations[0].verb == Verb::Get);
+    assert!(all.len() > 20 && resources::RESOURCES[0].operations[0].0 == "GET");
     all
 }
 

@@ -1,245 +1,299 @@
-//! The envelope: a live value with its version, as JSON.
+//! Converts stored records to response bodies.
 //!
-//! Content is shown as JSON where its type says JSON and the API would accept the bytes as JSON,
-//! otherwise in base64. As JSON it loses the white space around it, and in a line, where line
-//! breaks between tokens become spaces, its layout; a reader that asks for exact content gets
-//! base64 wherever that would be so. Nothing is parsed into a tree.
+//! A value is embedded as JSON if its content type is JSON and its bytes are valid. Otherwise it
+//! is encoded as base64. Embedding drops surrounding whitespace, and NDJSON also turns line breaks
+//! into spaces, so [`ContentForm::Exact`] falls back to base64 in those cases.
 
 use std::borrow::Cow;
 
-use base64::display::Base64Display;
-use base64::engine::general_purpose::STANDARD;
-use schemars::JsonSchema;
-use serde::{Serialize, Serializer};
+use bytes::Bytes;
 use serde_json::value::RawValue;
-use uuid::Uuid;
 
-use super::schema::{AnySchema, Base64Schema, KeySchema, MicrosSchema, MomentSchema};
+use crate::http::bodies::{Base64, Envelope, Written};
 use crate::model::{Content, ContentType, Header, Key, Timestamp, json};
-use crate::store::{CURRENT_BYTES_MAX, Entry};
+use crate::store::{self, CURRENT_BYTES_MAX, Entry};
 
-/// A live value as answers show it, its members in the order of the contract.
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct Envelope<'a> {
-    #[schemars(with = "KeySchema")]
-    key: &'a str,
-    uuid: Uuid,
-    #[schemars(with = "MicrosSchema")]
-    timestamp: Timestamp,
-    /// The node that accepted the write.
-    origin: Uuid,
-    #[schemars(with = "MomentSchema")]
-    origin_joined_at: String,
-    /// The version that the write replaced on its origin.
-    parent: Option<Uuid>,
-    #[schemars(with = "Option<MomentSchema>")]
-    expires_at: Option<String>,
-    content_type: &'a str,
-    /// Of the value, in bytes.
-    size: u64,
-    /// The value, where it is JSON.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "AnySchema")]
-    data: Option<Cow<'a, RawValue>>,
-    /// The value, where it is not shown as JSON.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Base64Schema")]
-    data_base64: Option<Base64<'a>>,
-    /// `true` where the value is too large to be shown, or this node no longer keeps it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "bool")]
-    omitted: Option<bool>,
-}
+/// The maximum number of arrays and objects that enclose a value in a response.
+const NESTING_MAX: usize = 8;
 
-/// The record of a value or of a delete.
-#[derive(Serialize, JsonSchema)]
-#[serde(untagged)]
-pub(crate) enum AnyEnvelope<'a> {
-    Value(Box<Envelope<'a>>),
-    Deleted(DeletedEnvelope<'a>),
-}
-
-/// A delete as answers show it.
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct DeletedEnvelope<'a> {
-    #[schemars(with = "KeySchema")]
-    key: &'a str,
-    uuid: Uuid,
-    #[schemars(with = "MicrosSchema")]
-    timestamp: Timestamp,
-    /// The node that accepted the delete.
-    origin: Uuid,
-    #[schemars(with = "MomentSchema")]
-    origin_joined_at: String,
-    /// The version that the delete replaced on its origin.
-    parent: Option<Uuid>,
-    /// `true`.
-    deleted: bool,
-}
-
-impl<'a> AnyEnvelope<'a> {
-    /// The envelope with content; a value without its bytes is shown as `omitted`.
-    pub(crate) fn of(key: &'a Key, entry: &'a Entry, form: ContentForm) -> Self {
-        let header = &entry.header;
-        if matches!(header.content, Content::Value { .. }) {
-            return Self::Value(Box::new(Envelope::of_read(key, entry, form)));
-        }
-        Self::deleted(key, header)
-    }
-
-    /// A delete with the version of `header`: a tombstone, or a value that was let go.
-    pub(crate) fn deleted(key: &'a Key, header: &Header) -> Self {
-        Self::Deleted(DeletedEnvelope {
-            key: key.as_str(),
-            uuid: header.version.uuid,
-            timestamp: header.version.timestamp,
-            origin: header.origin.uuid(),
-            origin_joined_at: header.version.origin_joined_at.rfc3339(),
-            parent: header.parent,
-            deleted: true,
-        })
-    }
-}
-
-/// How content is shown.
+/// How values appear in a JSON response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum ContentForm {
-    /// As JSON where it is JSON.
+    /// As JSON whenever possible.
     #[default]
     Readable,
-    /// As JSON only where its text gives the same bytes back.
+    /// As JSON only if that preserves every byte.
     Exact,
-    /// Left out: whoever asks may not read it.
+    /// Omitted, because the client lacks read access.
     Hidden,
 }
 
-/// Bytes that serialize as base64, straight into the text.
-pub(crate) struct Base64<'a>(&'a [u8]);
-
-impl Serialize for Base64<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_str(&Base64Display::new(self.0, &STANDARD))
-    }
-}
-
 impl<'a> Envelope<'a> {
-    /// The envelope without content.
-    pub(crate) fn bare(key: &'a Key, header: &'a Header) -> Self {
-        let (content_type, size) = match &header.content {
-            Content::Value { content_type, size, .. } => (content_type.as_str(), *size),
-            // unreachable while the store gives live values only
-            Content::Tombstone => ("application/octet-stream", 0),
-        };
+    /// Describes a delete with the version in `header`, whether or not it is a tombstone.
+    pub(crate) fn of_delete(key: &Key, header: &Header) -> Self {
         Self {
-            key: key.as_str(),
+            key: key.clone(),
             uuid: header.version.uuid,
             timestamp: header.version.timestamp,
             origin: header.origin.uuid(),
             origin_joined_at: header.version.origin_joined_at.rfc3339(),
             parent: header.parent,
-            expires_at: header.expires_at.map(Timestamp::rfc3339),
-            content_type,
-            size,
+            expires_at: None,
+            content_type: None,
+            size: None,
             data: None,
             data_base64: None,
-            omitted: None,
+            omitted: false,
+            deleted: true,
         }
     }
 
-    /// The envelope with content, if the entry carries its bytes.
-    pub(crate) fn of(key: &'a Key, entry: &'a Entry, form: ContentForm) -> Self {
-        if form == ContentForm::Hidden {
-            return Self { omitted: Some(true), ..Self::bare(key, &entry.header) };
-        }
-        Self::with_content(key, entry, |body| json_text(body, form).map(Cow::Borrowed))
-    }
-
-    /// The envelope with content on one line.
-    pub(crate) fn of_line(key: &'a Key, entry: &'a Entry, form: ContentForm) -> Self {
-        Self::with_content(key, entry, |body| one_line(json_text(body, form)?, form))
-    }
-
-    fn with_content(
-        key: &'a Key,
-        entry: &'a Entry,
-        as_json: impl FnOnce(&'a [u8]) -> Option<Cow<'a, RawValue>>,
-    ) -> Self {
-        let mut envelope = Self::bare(key, &entry.header);
-        if let (Content::Value { content_type, .. }, Some(body)) =
-            (&entry.header.content, &entry.body)
-        {
-            (envelope.data, envelope.data_base64) = shown(content_type, body, as_json);
+    /// Describes a record without its value.
+    pub(crate) fn bare(key: &Key, header: &'a Header) -> Self {
+        let mut envelope = Self::of_delete(key, header);
+        if let Content::Value { content_type, size, .. } = &header.content {
+            envelope.deleted = false;
+            envelope.expires_at = Some(header.expires_at.map(Timestamp::rfc3339));
+            envelope.content_type = Some(content_type.as_str().into());
+            envelope.size = Some(*size);
         }
         envelope
     }
 
-    /// The envelope of a refusal: content up to [`CURRENT_BYTES_MAX`], else `omitted`.
-    pub(crate) fn of_current(key: &'a Key, entry: &'a Entry, form: ContentForm) -> Self {
-        if entry.body.is_some() && entry.header.content.size() <= CURRENT_BYTES_MAX {
-            return Self::of(key, entry, form);
+    /// Includes the value if it was loaded.
+    pub(crate) fn of(key: &Key, entry: &'a Entry, form: ContentForm) -> Self {
+        let mut envelope = Self::bare(key, &entry.header);
+        if let Content::Value { content_type, .. } = &entry.header.content {
+            if form == ContentForm::Hidden {
+                envelope.omitted = true;
+            } else if let Some(body) = &entry.body {
+                (envelope.data, envelope.data_base64) = content(content_type, body, form);
+            }
         }
-        Self { omitted: Some(true), ..Self::bare(key, &entry.header) }
+        envelope
     }
 
-    /// The envelope of what a transaction read: content, or `omitted` in the answer to a retry
-    /// where this node no longer keeps it.
-    pub(crate) fn of_read(key: &'a Key, entry: &'a Entry, form: ContentForm) -> Self {
-        let is_left_out = entry.body.is_none() || form == ContentForm::Hidden;
-        Self { omitted: is_left_out.then_some(true), ..Self::of(key, entry, form) }
+    /// Like [`Self::of`], but serializes to a single line.
+    pub(crate) fn of_line(key: &Key, entry: &'a Entry, form: ContentForm) -> Self {
+        const BREAKS: [char; 2] = ['\n', '\r'];
+        let mut envelope = Self::of(key, entry, form);
+        if let Some(data) = envelope.data.take_if(|data| data.get().contains(BREAKS)) {
+            if form == ContentForm::Exact {
+                envelope.data_base64 = entry.body.as_deref().map(|body| Base64(body.into()));
+            } else {
+                // Valid JSON has raw line breaks only between tokens.
+                let line = RawValue::from_string(data.get().replace(BREAKS, " "));
+                envelope.data = line.ok().map(Cow::Owned);
+            }
+        }
+        envelope
     }
 
-    /// Appends the envelope and a line break. An envelope of [`Self::of_line`] contains no other.
-    pub(crate) fn write_line(&self, to: &mut Vec<u8>) -> Result<(), serde_json::Error> {
-        serde_json::to_writer(&mut *to, self)?;
-        to.push(b'\n');
-        Ok(())
+    /// Like [`Self::of`], but marks an unavailable value as `omitted`.
+    pub(crate) fn of_read(key: &Key, entry: &'a Entry, form: ContentForm) -> Self {
+        Self::of(key, entry, if entry.body.is_some() { form } else { ContentForm::Hidden })
+    }
+
+    /// Like [`Self::of_read`], but also omits values larger than [`CURRENT_BYTES_MAX`].
+    pub(crate) fn of_current(key: &Key, entry: &'a Entry, form: ContentForm) -> Self {
+        let is_small = entry.header.content.size() <= CURRENT_BYTES_MAX;
+        Self::of_read(key, entry, if is_small { form } else { ContentForm::Hidden })
     }
 }
 
-/// Content as `data` or as `data_base64`; exactly one is `Some`.
+impl Written<'_> {
+    /// Fills in the fields common to all kinds of write.
+    pub(crate) fn of(key: Key, store::Written { header, .. }: &store::Written) -> Self {
+        Self {
+            swapped: false,
+            key,
+            uuid: header.version.uuid,
+            timestamp: header.version.timestamp,
+            origin: header.origin.uuid(),
+            scope: "local".into(),
+            deleted: false,
+            previous: None,
+            data: None,
+            omitted: false,
+            expires_at: header.expires_at.map(Timestamp::rfc3339),
+        }
+    }
+}
+
+/// Returns the `data` and `data_base64` fields for a value. Exactly one is `Some`.
 pub(crate) fn content<'a>(
     content_type: &ContentType,
     body: &'a [u8],
     form: ContentForm,
 ) -> (Option<Cow<'a, RawValue>>, Option<Base64<'a>>) {
-    shown(content_type, body, |body| json_text(body, form).map(Cow::Borrowed))
+    let json = if content_type.is_json() { json_text(body, form) } else { None };
+    (json.map(Cow::Borrowed), json.is_none().then_some(Base64(body.into())))
 }
 
-fn shown<'a>(
-    content_type: &ContentType,
-    body: &'a [u8],
-    as_json: impl FnOnce(&'a [u8]) -> Option<Cow<'a, RawValue>>,
-) -> (Option<Cow<'a, RawValue>>, Option<Base64<'a>>) {
-    let json = if content_type.is_json() { as_json(body) } else { None };
-    let base64 = json.is_none().then_some(Base64(body));
-    (json, base64)
-}
-
-/// How many arrays and objects are around the content in an answer, such as that of a transaction.
-const AROUND_MAX: usize = 8;
-
-/// The bytes as JSON text without the white space around it, if they are acceptable JSON. In the
-/// exact form there must be none, and the text must be acceptable in the answer, too.
 fn json_text(body: &[u8], form: ContentForm) -> Option<&RawValue> {
     json::check(body).ok()?;
     let text: &RawValue = serde_json::from_slice(body).ok()?;
-    let gives_back = || text.get().len() == body.len() && json::fits_into(text.get(), AROUND_MAX);
-    (form == ContentForm::Readable || gives_back()).then_some(text)
+    // A client must be able to send an exact value back without exceeding the depth limit.
+    let round_trips = || text.get().len() == body.len() && json::fits_into(text.get(), NESTING_MAX);
+    (form == ContentForm::Readable || round_trips()).then_some(text)
 }
 
-/// A JSON text on one line. Its strings hold no line breaks, so that all are between tokens. In the
-/// exact form there must be none.
-fn one_line(text: &RawValue, form: ContentForm) -> Option<Cow<'_, RawValue>> {
-    const BREAKS: [char; 2] = ['\n', '\r'];
-    if !text.get().contains(BREAKS) {
-        return Some(Cow::Borrowed(text));
-    }
-    if form == ContentForm::Exact {
-        return None;
-    }
-    RawValue::from_string(text.get().replace(BREAKS, " ")).ok().map(Cow::Owned)
+/// Returns the result of a patch, unless it is too large or hidden from the client.
+pub(crate) fn patched(value: Option<&Bytes>, form: ContentForm) -> Option<Cow<'_, RawValue>> {
+    let value = value.filter(|value| value.len() as u64 <= CURRENT_BYTES_MAX);
+    serde_json::from_slice(value.filter(|_| form != ContentForm::Hidden)?).ok().map(Cow::Borrowed)
 }
 
 #[cfg(test)]
-#[path = "envelope_tests.rs"]
-mod tests;
+mod tests {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD;
+    use uuid::Uuid;
+
+    use super::*;
+    use crate::model::{Ancestry, ContentType, Dot, NodeId, Version};
+
+    fn entry(content_type: &str, body: &'static [u8]) -> Entry {
+        let header = Header {
+            version: Version {
+                timestamp: Timestamp::saturating(1_700_000_000_000_001),
+                origin_joined_at: Timestamp::saturating(1_600_000_000_000_000),
+                uuid: Uuid::from_u128(5),
+            },
+            dot: Dot::new(7, 1),
+            revision: 0,
+            origin: NodeId::from_u128(7),
+            parent: None,
+            ancestry: Ancestry::default(),
+            expires_at: None,
+            content: Content::value(ContentType::parse(content_type).unwrap(), body),
+        };
+        Entry { header, body: Some(Bytes::from_static(body)) }
+    }
+
+    fn text(entry: &Entry) -> String {
+        shown_as(entry, ContentForm::Readable)
+    }
+
+    fn shown_as(entry: &Entry, form: ContentForm) -> String {
+        let key = Key::parse("a/b").unwrap();
+        serde_json::to_string(&Envelope::of(&key, entry, form)).unwrap()
+    }
+
+    fn line(entry: &Entry, form: ContentForm) -> Vec<u8> {
+        let (key, mut line) = (Key::parse("k").unwrap(), Vec::new());
+        crate::http::answer::write_line(&Envelope::of_line(&key, entry, form), &mut line).unwrap();
+        let end = line.iter().position(|b| matches!(b, b'\n' | b'\r'));
+        assert_eq!(end, Some(line.len() - 1));
+        line
+    }
+
+    #[test]
+    fn the_fields_come_in_the_order_of_the_contract_and_data_verbatim() {
+        let expected = concat!(
+            r#"{"key":"a/b","uuid":"00000000-0000-0000-0000-000000000005","#,
+            r#""timestamp":1700000000000001,"origin":"00000000-0000-0000-0000-000000000007","#,
+            r#""origin_joined_at":"2020-09-13T12:26:40.000000Z","parent":null,"expires_at":null,"#,
+            r#""content_type":"application/json","size":12,"data":{"a" : 1.0 }}"#,
+        );
+        assert_eq!(text(&entry("application/json", br#"{"a" : 1.0 }"#)), expected);
+        assert!(text(&entry("application/json", b"null")).ends_with(r#""data":null}"#));
+    }
+
+    #[test]
+    fn content_that_is_not_json_is_shown_in_base64() {
+        for (content_type, body) in [
+            ("text/plain", &b"1"[..]),
+            ("application/json", b"{"),
+            ("application/json", b""),
+            ("application/json", br#"{"a":1,"a":2}"#),
+            ("application/json", b"\"\xff\""),
+        ] {
+            let text = text(&entry(content_type, body));
+            assert!(text.contains("data_base64") && !text.contains("\"data\""), "{text}");
+        }
+        assert!(text(&entry("text/plain", b"hi")).ends_with(r#""data_base64":"aGk="}"#));
+    }
+
+    #[test]
+    fn a_large_current_value_is_omitted() {
+        let key = Key::parse("k").unwrap();
+        let mut large = entry("application/json", b"1");
+        large.body = None;
+        let current = Envelope::of_current(&key, &large, ContentForm::Readable);
+        let text = serde_json::to_string(&current).unwrap();
+        assert!(text.ends_with(r#""omitted":true}"#), "{text}");
+        let read = Envelope::of_read(&key, &large, ContentForm::Readable);
+        assert_eq!(serde_json::to_string(&read).unwrap(), text, "no longer kept for a retry");
+        let small = entry("application/json", b"1");
+        let read = Envelope::of_read(&key, &small, ContentForm::Readable);
+        assert!(serde_json::to_string(&read).unwrap().ends_with(r#""data":1}"#));
+    }
+
+    #[test]
+    fn white_space_around_json_is_dropped_unless_exact_content_is_asked_for() {
+        for (body, shown) in [
+            (&b" 1"[..], "1"),
+            (b"1\n", "1"),
+            (b"\t{}", "{}"),
+            (b"[]\r\n", "[]"),
+            (b" null ", "null"),
+            (b"{\n  \"a\": 1\n}\n", "{\n  \"a\": 1\n}"),
+        ] {
+            let entry = entry("application/json", body);
+            let text = text(&entry);
+            assert!(text.ends_with(&format!(r#""data":{shown}}}"#)), "{text}");
+            let exact = shown_as(&entry, ContentForm::Exact);
+            let encoded = STANDARD.encode(body);
+            assert!(exact.ends_with(&format!(r#""data_base64":"{encoded}"}}"#)), "{exact}");
+        }
+        // Inner whitespace is preserved, including line breaks.
+        for form in [ContentForm::Readable, ContentForm::Exact] {
+            let text = shown_as(&entry("application/json", b"[1,\n 2]"), form);
+            assert!(text.ends_with("\"data\":[1,\n 2]}"), "{text}");
+        }
+    }
+
+    #[test]
+    fn in_a_line_breaks_between_tokens_become_spaces() {
+        for (body, shown) in [
+            (&b"[\r\n1,\n2]\n"[..], r"[  1, 2]"),
+            (b"{\"a\":\r1}", r#"{"a": 1}"#),
+            (b"{\n  \"a b\": \"c\\nd\"\n}", r#"{   "a b": "c\nd" }"#),
+            (b"\n1", "1"),
+        ] {
+            let line = line(&entry("application/json", body), ContentForm::Readable);
+            let line = String::from_utf8(line).unwrap();
+            assert!(line.ends_with(&format!("\"data\":{shown}}}\n")), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_value_as_deep_as_allowed_can_be_sent_back_in_its_envelope() {
+        let deep = ["[".repeat(json::DEPTH_MAX), "]".repeat(json::DEPTH_MAX)].concat().leak();
+        let entry = entry("application/json", deep.as_bytes());
+        assert!(text(&entry).contains(&*deep));
+        assert!(shown_as(&entry, ContentForm::Exact).contains("data_base64"));
+    }
+
+    #[test]
+    fn an_exact_line_loses_nothing() {
+        #[derive(serde::Deserialize)]
+        struct Shown<'a> {
+            #[serde(borrow)]
+            data: Option<&'a RawValue>,
+            data_base64: Option<String>,
+        }
+        for body in [&b"[\r\n1,\n2]"[..], b"{\"a\":\r1}", b"[1, 2]", b"\"\\n\"", b"1\n", b" 1", b""]
+        {
+            let line = line(&entry("application/json", body), ContentForm::Exact);
+            let shown: Shown<'_> = serde_json::from_slice(&line).unwrap();
+            let back = match (shown.data, shown.data_base64) {
+                (Some(json), None) => json.get().as_bytes().to_vec(),
+                (None, Some(text)) => STANDARD.decode(text).unwrap(),
+                both => panic!("{both:?}"),
+            };
+            assert_eq!(back, body);
+        }
+    }
+}

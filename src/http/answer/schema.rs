@@ -45,10 +45,6 @@ schemas! {
     NodeMode = { "type": "string", "enum": [Self::Normal, Self::ReadOnly] };
 }
 
-pub(crate) type KeySchema = Key;
-pub(crate) type MicrosSchema = Timestamp;
-pub(crate) type MemberStateSchema = MemberState;
-
 const TTL: &str = "^(keep|[1-9][0-9]*(ms|s|m|h|d)?)$";
 
 schemas! {

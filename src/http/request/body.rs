@@ -71,7 +71,7 @@ async fn read(
     let mut bytes = Vec::new();
     loop {
         let frame = timeout_at(deadline, body.frame()).await;
-        let Some(frame) = frame.map_err(|_| Error::RequestTimeout)? else { break };
+        let Some(frame) = frame.map_err(|_| Error::REQUEST_TIMEOUT)? else { break };
         let frame =
             frame.map_err(|_| Error::bad("the body is truncated or malformed; send it again"))?;
         let Ok(data) = frame.into_data() else { continue };
@@ -157,7 +157,7 @@ mod tests {
         let timed_out = async |body| {
             let began = app.state.clock.instant();
             let read = value(&app, Request::new(body)).await;
-            assert!(matches!(read, Err(Error::RequestTimeout)));
+            assert!(matches!(read, Err(e) if e.code().info().name == "request_timeout"));
             app.state.clock.instant() - began
         };
         assert!(timed_out(slow(25, 1, Duration::from_secs(1))).await < Duration::from_secs(31));

@@ -44,7 +44,7 @@ pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<(), Error> {
     if headers.get_all(CONTENT_ENCODING).iter().all(|value| identity(value.as_bytes())) {
         Ok(())
     } else {
-        Err(Error::UnsupportedMedia)
+        Err(Error::UNSUPPORTED_MEDIA)
     }
 }
 

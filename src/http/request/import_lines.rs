@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::intent::{ValueMembers, timestamp, uuid};
 use super::json::{self, JsonMember};
 use crate::http::answer::error::Error;
-use crate::http::answer::schema::{AnySchema, Base64Schema, KeySchema, MicrosSchema, MomentSchema};
+use crate::http::answer::schema::{AnySchema, Base64Schema, MomentSchema};
 use crate::model::{Content, Key, Timestamp, Version};
 use crate::store::ImportedRecord;
 
@@ -19,9 +19,9 @@ use crate::store::ImportedRecord;
 #[schemars(extend("required" = ["key", "uuid", "timestamp", "origin", "origin_joined_at"]))]
 pub(crate) struct ImportLine<'a> {
     #[serde(borrow)]
-    key: JsonMember<'a, KeySchema>,
+    key: JsonMember<'a, Key>,
     uuid: JsonMember<'a, Uuid>,
-    timestamp: JsonMember<'a, MicrosSchema>,
+    timestamp: JsonMember<'a, Timestamp>,
     /// The node that accepted the write.
     origin: JsonMember<'a, Uuid>,
     origin_joined_at: JsonMember<'a, MomentSchema>,

@@ -13,7 +13,7 @@ use super::query::Param;
 use super::{headers, retry};
 use crate::http::answer::error::Error;
 use crate::http::answer::schema::{
-    AnySchema, Base64Schema, LifetimeTextSchema, MicrosSchema, TrueSchema, schema_of,
+    AnySchema, Base64Schema, LifetimeTextSchema, TrueSchema, schema_of,
 };
 use crate::model::duration::DurationError;
 use crate::model::json::Text;
@@ -142,7 +142,7 @@ pub(crate) struct ExpectedBody<'a> {
     #[serde(borrow)]
     uuid: JsonMember<'a, Uuid>,
     /// The current value has this timestamp, as read from this node.
-    timestamp: JsonMember<'a, MicrosSchema>,
+    timestamp: JsonMember<'a, Timestamp>,
     /// The current value is equal to this JSON.
     data: JsonMember<'a, AnySchema>,
     /// The current value has exactly these bytes.

@@ -1,8 +1,8 @@
-//! `POST /cas/{key}`: compare-and-swap with any form of expectation.
+//! `POST /cas/{key}`: compare-and-swap.
+
+use std::sync::Arc;
 
 use axum::extract::Request;
-use axum::handler::Handler as _;
-use axum::http::StatusCode;
 use axum::response::Response;
 use bytes::Bytes;
 use schemars::JsonSchema;
@@ -10,73 +10,50 @@ use serde::Deserialize;
 use uuid::Uuid;
 
 use super::operation::{
-    AnswerForm, ApiOperation, BODY_ERRORS, BodyForm, Example, IDEMPOTENCY_KEY, KEY_ERRORS,
-    Resource, Verb, WRITE_ERRORS,
+    BODY_ERRORS, Endpoint, IDEMPOTENCY_KEY, KEY_ERRORS, Payload, Reply, WRITE_ERRORS, endpoint,
 };
 use crate::http::access::{Grant, Right};
+use crate::http::answer;
 use crate::http::answer::code::Code;
 use crate::http::answer::error::{Error, RefusalForm};
-use crate::http::answer::schema::{AnySchema, Base64Schema, LifetimeSchema, TrueSchema, schema_of};
-use crate::http::answer::text::{self, JSON};
-use crate::http::answer::written::WrittenBody;
+use crate::http::answer::schema::{AnySchema, Base64Schema, LifetimeSchema, TrueSchema};
+use crate::http::bodies::{Previous, Written};
 use crate::http::request::intent::{self, ExpectedBody, ValueMembers};
 use crate::http::request::json::{self, JsonMember};
 use crate::http::request::query::{EXACT, Query};
 use crate::http::request::{body, headers, path, retry};
 use crate::http::server::hold::{self, AskedWait, WAIT};
-use crate::http::state::Ctx;
+use crate::http::state::App;
 use crate::model::{Condition, Expected};
 use crate::store::{Change, Write};
 
-const BASE: &str = "/cas";
-
-pub(crate) static RESOURCE: Resource =
-    Resource { base: BASE, template: "/cas/{key}", has_rest: true, operations: &[&SWAP] };
-
-static SWAP: ApiOperation = ApiOperation {
-    id: "swap",
-    verb: Verb::Post,
-    right: Right::SwapKey,
-    handler: |request, app| swap.call(request, app),
-    summary: "Writes or deletes a key if its live value is the expected one, atomically on this \
-              node. Other nodes are not asked (`scope` is `local`): two nodes can both accept a \
-              swap of the same version. As a lock it works only while all clients of the key use \
-              one node.",
+pub(crate) static SWAP: Endpoint = Endpoint {
+    summary: "Writes or deletes a key if it matches the expectation. The swap is atomic on this \
+              node only, so two nodes can both accept a swap of the same version. To use it as a \
+              lock, send all clients of the key to one node.",
     query: &[&EXACT, &WAIT],
     headers: &[&IDEMPOTENCY_KEY],
-    body: Some(BodyForm {
-        media_types: &[JSON],
-        schema: Some(schema_of::<SwapBody<'static>>),
-        required: true,
-    }),
-    answers: &[AnswerForm {
-        status: 200,
-        when: "The expectation held, and the write is durable.",
-        media_types: &[JSON],
-        schema: Some(schema_of::<WrittenBody<'static>>),
-        headers: &[],
-    }],
+    body: Some(Payload::json::<SwapBody<'_>>(
+        r#"{"expected":{"absent":true},"data":{"node":"n1"},"ttl":"15s"}"#,
+    )),
+    answers: &[Reply::json::<Written<'_>>("The swap succeeded and is durable.")],
     errors: &[
         KEY_ERRORS,
         BODY_ERRORS,
         WRITE_ERRORS,
         &[Code::PreconditionFailed, Code::KeyNotFound, Code::FeatureDisabled],
     ],
-    example: Example {
-        path: "/cas/app/leader",
-        headers: &[],
-        body: r#"{"expected":{"absent":true},"data":{"node":"n1"},"ttl":"15s"}"#,
-        status: 200,
-        answer: r#"{"swapped":true,"key":"app/leader",
-            "uuid":"6f3c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10","timestamp":1700000000000001,
-            "origin":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f","scope":"local","previous":null,
-            "expires_at":"2023-11-14T22:13:35.000001Z"}"#,
-    },
+    example_path: Some("/cas/app/leader"),
+    example: r#"{"swapped":true,"key":"app/leader",
+        "uuid":"6f3c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10","timestamp":1700000000000001,
+        "origin":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f","scope":"local","previous":null,
+        "expires_at":"2023-11-14T22:13:35.000001Z"}"#,
+    ..endpoint("swap", Right::SwapKey, |app, request| Box::pin(swap(app, request)))
 };
 
 /// Exactly one of `data`, `data_base64` and `delete`.
-#[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields, bound = "'de: 'a")]
 #[schemars(extend(
     "required" = ["expected"],
     "dependentRequired" = { "content_type": ["data_base64"] },
@@ -87,31 +64,23 @@ static SWAP: ApiOperation = ApiOperation {
     ]
 ))]
 struct SwapBody<'a> {
-    #[serde(borrow = "'a", default)]
     expected: JsonMember<'a, ExpectedBody<'static>>,
     /// The new value as JSON; its exact text is stored.
-    #[serde(borrow = "'a", default)]
     data: JsonMember<'a, AnySchema>,
     /// The new value as bytes.
-    #[serde(borrow = "'a", default)]
     data_base64: JsonMember<'a, Base64Schema>,
     /// Deletes the key.
-    #[serde(borrow = "'a", default)]
     delete: JsonMember<'a, TrueSchema>,
-    /// The type of `data_base64`; `application/octet-stream` without it.
-    #[serde(borrow = "'a", default)]
+    /// The content type of `data_base64`. Defaults to `application/octet-stream`.
     content_type: JsonMember<'a, String>,
-    /// How long the value lives; without it, until it is replaced.
-    #[serde(borrow = "'a", default)]
+    /// The time to live. By default the value never expires.
     ttl: JsonMember<'a, LifetimeSchema>,
-    /// The request id, as in `Idempotency-Key`.
-    #[serde(borrow = "'a", default)]
+    /// An alternative to the `Idempotency-Key` header.
     uuid: JsonMember<'a, Uuid>,
 }
 
-async fn swap(ctx: Ctx, request: Request) -> Result<Response, Error> {
-    let app = &ctx.0;
-    let key = path::key(request.uri().path(), BASE)?;
+async fn swap(app: &Arc<App>, request: Request) -> Result<Response, Error> {
+    let key = path::key(request.uri().path(), "/cas")?;
     let mut query = Query::parse(SWAP.query, request.uri().query())?;
     let grant = Grant::of(request.extensions());
     let content = grant.shows(&key, query.take(&EXACT)?.unwrap_or_default());
@@ -120,9 +89,7 @@ async fn swap(ctx: Ctx, request: Request) -> Result<Response, Error> {
     headers::check_supported(request.headers())?;
     headers::check_unconditional(request.headers(), "expected")?;
     let request_id = retry::header(request.headers())?;
-    if !app.state.config.cas_enabled {
-        return Err(Error::FeatureDisabled("cas_enabled = true"));
-    }
+    app.check_cas(true)?;
     headers::check_encoding(request.headers())?;
     app.check_serving()?;
     let store = app.store_for(&request);
@@ -139,12 +106,13 @@ async fn swap(ctx: Ctx, request: Request) -> Result<Response, Error> {
     let written = hold::submit(app, store, write, Some(permit), waiting)
         .await?
         .map_err(|error| Error::of_write(error, &key, form))?;
-    text::json(StatusCode::OK, &WrittenBody::swap(&key, &written))
+    let previous = Some(written.previous.map(|(uuid, timestamp)| Previous { uuid, timestamp }));
+    answer::json(&Written { swapped: true, previous, ..Written::of(key, &written) })
 }
 
-/// A checked body.
+/// A validated swap request.
 struct Swap {
-    /// Its size as it came.
+    /// The size of the request body in bytes.
     size: usize,
     change: Change,
     expected: Expected,
@@ -168,14 +136,12 @@ impl Swap {
                 Change::Delete
             }
             (Some(_), Some(member @ ("content_type" | "ttl"))) => {
-                return Err(Error::bad(format!(
-                    "`{member}` goes with a value only; leave it out with `delete`"
-                )));
+                return Err(Error::bad(format!("`{member}` cannot be used with `delete`")));
             }
             (None, _) if value.has_content() => value.put(body, value_bytes_max)?,
             _ => {
                 return Err(Error::bad(
-                    "give exactly one of `data`, `data_base64` and `\"delete\": true`",
+                    "specify exactly one of `data`, `data_base64` and `\"delete\": true`",
                 ));
             }
         };
@@ -185,5 +151,85 @@ impl Swap {
 }
 
 #[cfg(test)]
-#[path = "cas_tests.rs"]
-mod tests;
+mod tests {
+    use super::*;
+    use crate::model::Timestamp;
+    use crate::store::Lifetime;
+
+    const U: &str = "00000000-0000-0000-0000-00000000000a";
+
+    fn parse(body: &str) -> Result<Swap, Error> {
+        Swap::parse(&Bytes::copy_from_slice(body.as_bytes()), 8)
+    }
+
+    /// Parses a swap that expects an absent key and returns its change.
+    fn change(text: &str) -> Result<Change, Error> {
+        parse(&format!(r#"{{"expected":{{"absent":true}},{text}}}"#)).map(|swap| swap.change)
+    }
+
+    #[test]
+    fn a_swap_has_an_expectation_and_a_change() {
+        let swap = parse(r#"{"expected":{"timestamp":5},"data":[1]}"#).unwrap();
+        assert_eq!(swap.expected, Expected::Timestamp(Timestamp::saturating(5)));
+        let put = Change::put(crate::model::ContentType::json(), "[1]".into(), Lifetime::Unbounded);
+        assert_eq!((swap.change, swap.uuid), (put, None));
+        for bad in [r#"{"delete":true}"#, r#"{"expected":{"absent":true}}"#, r#"{"data":1}"#, "{}"]
+        {
+            assert!(matches!(parse(bad), Err(Error::BadRequest(_))), "{bad}");
+        }
+    }
+
+    #[test]
+    fn there_is_exactly_one_change() {
+        assert!(matches!(change(r#""delete":true"#), Ok(Change::Delete)));
+        for bad in [
+            r#""delete":false"#,
+            r#""delete":null"#,
+            r#""delete":true,"data":null"#,
+            r#""delete":true,"data_base64":"""#,
+            r#""data":null,"data_base64":"""#,
+        ] {
+            assert!(matches!(change(bad), Err(Error::BadRequest(_))), "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_delete_has_no_type_and_no_lifetime() {
+        for member in ["content_type", "ttl"] {
+            for delete in ["true", "false"] {
+                let refused = change(&format!(r#""delete":{delete},"{member}":"5s""#));
+                let Err(Error::BadRequest(detail)) = refused else { panic!("{refused:?}") };
+                assert!(detail.contains(&format!("`{member}`")), "{detail}");
+            }
+        }
+        let kept = change(r#""data":1,"ttl":"keep""#);
+        assert!(matches!(kept, Ok(Change::Put { lifetime: Lifetime::Keep, .. })));
+        assert!(matches!(change(r#""data":1,"ttl":"x""#), Err(Error::BadDuration(..))));
+    }
+
+    #[test]
+    fn a_swap_may_have_a_request_id() {
+        let identified = |uuid: &str| {
+            let body = format!(r#"{{"expected":{{"absent":true}},"data":1,"uuid":{uuid}}}"#);
+            parse(&body).map(|swap| swap.uuid)
+        };
+        let uuid = Some(Uuid::from_u128(10));
+        assert_eq!(identified(&format!("\"{U}\"")).unwrap(), uuid);
+        assert_eq!(identified(&format!("\"{}\"", U.to_uppercase())).unwrap(), uuid);
+        let compact = format!("\"{}\"", U.replace('-', ""));
+        for bad in ["null", "10", r#""""#, r#""x""#, &compact] {
+            assert!(matches!(identified(bad), Err(Error::BadRequest(_))), "{bad}");
+        }
+    }
+
+    #[test]
+    fn unknown_members_are_refused() {
+        for unknown in ["datum", "TTL", "if", "key"] {
+            let refused = change(&format!(r#""delete":true,"{unknown}":1"#));
+            assert!(matches!(refused, Err(Error::UnknownField { name, .. }) if name == unknown));
+        }
+        assert!(matches!(change(r#""data":1,"data":1"#), Err(Error::BadJson(_))));
+        assert!(matches!(change(r#""data":{"a":1,"a":1}"#), Err(Error::BadJson(_))));
+        assert!(matches!(change(r#""data":123456789"#), Err(Error::ValueTooLarge(8))));
+    }
+}

@@ -1,263 +1,185 @@
-//! `/cluster`: the members and their state.
+//! Node and cluster status: `/cluster`, `/health/*` and `/metrics`.
 //!
-//! Shows what gossip and replication have reported; it asks no other node.
+//! These use the latest reports from gossip and replication and never contact another node.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use axum::extract::Request;
-use axum::handler::Handler as _;
-use axum::http::StatusCode;
+use axum::http::HeaderValue;
+use axum::http::header::ACCEPT;
 use axum::response::Response;
-use schemars::JsonSchema;
-use serde::Serialize;
-use uuid::Uuid;
+use jiff::SignedDuration;
 
-use super::agreement::Sight;
-use super::mode::ModeName;
-use super::operation::{AnswerForm, ApiOperation, Example, Resource, Verb};
+use super::operation::{Endpoint, READ_ERRORS, Reply, endpoint, field};
 use crate::http::access::{Grant, Right};
+use crate::http::answer;
+use crate::http::answer::code::Code;
 use crate::http::answer::error::Error;
-use crate::http::answer::schema::{FingerprintSchema, MemberStateSchema, MomentSchema, schema_of};
-use crate::http::answer::text::{self, JSON};
-use crate::http::request::query::Query;
-use crate::http::state::{Ctx, Outlook, State};
-use crate::model::member::{CertificateLife, PeerStatus, SeedAnswer};
-use crate::model::{Member, MemberState, Timestamp};
-use crate::store::{StorageRoom, Store};
+use crate::http::bodies::{
+    self, AuditHead, Certificate, Cluster, Health, Node, Seed, Storage, Unready,
+};
+use crate::http::state::{App, Outlook, State};
+use crate::model::member::{CertificateLife, PeerStatus, Reach};
+use crate::model::{Member, MemberState, NodeId, Timestamp};
+use crate::store::backup;
+use crate::store::{NodeMode, Obstacle, StorageRoom, Store};
+use crate::telemetry::{NodeFigures, PeerFigures};
 
-pub(crate) static RESOURCE: Resource =
-    Resource { base: "/cluster", template: "/cluster", has_rest: false, operations: &[&READ] };
+/// A member's report is stale after this many sync intervals.
+const REPORTS_MISSED_MAX: u32 = 3;
 
-static READ: ApiOperation = ApiOperation {
-    id: "cluster",
-    verb: Verb::Get,
-    right: Right::Token,
-    handler: |request, app| read.call(request, app),
-    summary: "Shows the members of the cluster as this node knows them.",
-    query: &[],
-    headers: &[],
-    body: None,
-    answers: &[AnswerForm {
-        status: 200,
-        when: "Always.",
-        media_types: &[JSON],
-        schema: Some(schema_of::<ClusterBody>),
-        headers: &[],
-    }],
-    errors: &[],
-    example: Example {
-        path: "/cluster",
-        headers: &[],
-        body: "",
-        status: 200,
-        answer: r#"{"cluster_id":null,"node":{"id":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f",
-            "name":"n1","state":"alive","since":"2023-11-14T22:00:00.000000Z",
-            "joined_at":"2023-11-01T00:00:00.000000Z",
-            "gossip":"127.0.0.1:7946","peer":"127.0.0.1:7947","http":"127.0.0.1:8080",
-            "software":"kvs 0.1.0",
-            "fingerprint":"0000000000000000000000000000000000000000000000000000000000000000",
-            "fingerprint_at":"2023-11-14T22:13:20.000001Z","unseen":0,"last_sync_at":null,
-            "clock_skew_ms":null,"syncing":false,
-            "seeds":[],"certificates":[],"mode":"normal",
-            "storage":{"writable":true,"free_bytes":null,"used_bytes":null}},"members":[{
-            "id":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f","name":"n1","state":"alive",
-            "since":"2023-11-14T22:00:00.000000Z",
-            "joined_at":"2023-11-01T00:00:00.000000Z","gossip":"127.0.0.1:7946",
-            "peer":"127.0.0.1:7947","http":"127.0.0.1:8080","software":"kvs 0.1.0",
-            "fingerprint":"0000000000000000000000000000000000000000000000000000000000000000",
-            "fingerprint_at":"2023-11-14T22:13:20.000001Z","unseen":0,"last_sync_at":null,
-            "clock_skew_ms":null}],
-            "fingerprint":"0000000000000000000000000000000000000000000000000000000000000000",
-            "keys":1,"tombstones":0,"converged":true,"unreplicated":1}"#,
-    },
+const PLAIN: &str = "text/plain; version=0.0.4; charset=utf-8";
+const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+pub(crate) static CLUSTER: Endpoint = Endpoint {
+    summary: "Returns this node's view of the cluster.",
+    answers: &[Reply::json::<Cluster>("The status of this node and all members.")],
+    example: r#"{"cluster_id":null,"node":{"id":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f",
+        "name":"n1","state":"alive","since":"2023-11-14T22:00:00.000000Z",
+        "joined_at":"2023-11-01T00:00:00.000000Z",
+        "gossip":"127.0.0.1:7946","peer":"127.0.0.1:7947","http":"127.0.0.1:8080",
+        "software":"kvs 0.1.0",
+        "fingerprint":"0000000000000000000000000000000000000000000000000000000000000000",
+        "fingerprint_at":"2023-11-14T22:13:20.000001Z","unseen":0,"last_sync_at":null,
+        "clock_skew_ms":null,"syncing":false,
+        "seeds":[],"certificates":[],"mode":"normal",
+        "storage":{"writable":true,"free_bytes":null,"used_bytes":null}},"members":[{
+        "id":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f","name":"n1","state":"alive",
+        "since":"2023-11-14T22:00:00.000000Z",
+        "joined_at":"2023-11-01T00:00:00.000000Z","gossip":"127.0.0.1:7946",
+        "peer":"127.0.0.1:7947","http":"127.0.0.1:8080","software":"kvs 0.1.0",
+        "fingerprint":"0000000000000000000000000000000000000000000000000000000000000000",
+        "fingerprint_at":"2023-11-14T22:13:20.000001Z","unseen":0,"last_sync_at":null,
+        "clock_skew_ms":null}],
+        "fingerprint":"0000000000000000000000000000000000000000000000000000000000000000",
+        "keys":1,"tombstones":0,"converged":true,"unreplicated":1}"#,
+    ..endpoint("cluster", Right::Token, |app, request| Box::pin(cluster(app, request)))
 };
 
-#[derive(Serialize, JsonSchema)]
-struct ClusterBody {
-    /// `null` without clustering.
-    cluster_id: Option<Uuid>,
-    node: NodeBody,
-    /// All members, this node included, in the order of their names.
-    members: Vec<MemberBody>,
-    /// Of this node's store.
-    #[schemars(with = "FingerprintSchema")]
-    fingerprint: String,
-    /// Live values.
-    keys: u64,
-    /// Dead records.
-    tombstones: u64,
-    /// Whether the latest report of every other alive member shows this node's fingerprint. `null`
-    /// when none differs, but one is missing or older than three `sync.interval`.
-    converged: Option<bool>,
-    /// How many acknowledged writes of this node no other member has seen; `null` while unknown.
-    unreplicated: Option<u64>,
+async fn cluster(app: &Arc<App>, request: Request) -> Result<Response, Error> {
+    let mut cluster = status(&app.state).await;
+    let head = app.state.store.audit_head().filter(|_| Grant::of(request.extensions()).is_admin());
+    cluster.node.audit = head.map(|head| AuditHead { n: head.n, hash: head.hex() });
+    answer::json(&cluster)
 }
 
-/// This node: its member, and what only it knows.
-#[derive(Serialize, JsonSchema)]
-struct NodeBody {
-    #[serde(flatten)]
-    member: MemberBody,
-    /// Whether it waits for its first data, and serves nothing.
-    syncing: bool,
-    /// Which members it waits for, and why they do not give it.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    waits_for: String,
-    /// How its clock disagrees with those of most alive peers, which keeps it from being ready.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "String")]
-    clock_error: Option<String>,
-    /// The seeds, but for this node itself.
-    seeds: Vec<SeedBody>,
-    /// How far another gossip key has replaced that of before, or what is wrong with the secret
-    /// file.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    gossip_key: String,
-    certificates: Vec<CertificateBody>,
-    /// Whether it takes writes of clients.
-    mode: ModeName,
-    storage: StorageBody,
-    /// The last line of the audit log, where there is one and the token is `admin`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "AuditBody")]
-    audit: Option<AuditBody>,
-}
-
-/// A line of the audit log. Whoever notes it elsewhere can tell later whether the log was cut.
-#[derive(Serialize, JsonSchema)]
-struct AuditBody {
-    /// Its number.
-    n: u64,
-    #[schemars(with = "FingerprintSchema")]
-    hash: String,
-}
-
-/// The disk of this node.
-#[derive(Serialize, JsonSchema)]
-struct StorageBody {
-    /// Whether it takes all writes; `/health/readable` says why not.
-    writable: bool,
-    /// `null` where the system does not tell, as is the other.
-    free_bytes: Option<u64>,
-    /// What the files of the data take.
-    used_bytes: Option<u64>,
-}
-
-#[derive(Serialize, JsonSchema)]
-struct SeedBody {
-    /// As it is configured.
-    seed: String,
-    /// Why it has not answered lately.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "String")]
-    error: Option<String>,
-}
-
-#[derive(Serialize, JsonSchema)]
-struct CertificateBody {
-    /// `http`: that of `http.tls.cert`; `peer`: that of `peer.cert`.
-    door: &'static str,
-    #[schemars(with = "MomentSchema")]
-    expires_at: String,
-    /// The subjects of the certificates in `peer.ca`, one of which must have signed a peer's.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    authorities: Vec<String>,
-    /// Why the files of the door cannot be used; those from before are.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "String")]
-    error: Option<String>,
-}
-
-#[derive(Clone, Serialize, JsonSchema)]
-struct MemberBody {
-    id: Uuid,
-    name: String,
-    #[schemars(with = "MemberStateSchema")]
-    state: MemberState,
-    /// Since when it has been in this state, as far as this node knows.
-    #[schemars(with = "MomentSchema")]
-    since: String,
-    #[schemars(with = "MomentSchema")]
-    joined_at: String,
-    gossip: String,
-    peer: String,
-    http: String,
-    software: String,
-    /// Of the member's latest report, as is `fingerprint_at`; `null` before the first.
-    #[schemars(with = "Option<FingerprintSchema>")]
-    fingerprint: Option<String>,
-    #[schemars(with = "Option<MomentSchema>")]
-    fingerprint_at: Option<String>,
-    /// How many acknowledged writes of this node it has not seen; `null` while unknown.
-    unseen: Option<u64>,
-    #[schemars(with = "Option<MomentSchema>")]
-    last_sync_at: Option<String>,
-    /// How far the member's clock is ahead of this node's; `null` while it is not reached.
-    clock_skew_ms: Option<i64>,
-    /// Why this node cannot exchange data with the member.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "String")]
-    error: Option<String>,
-}
-
-async fn read(ctx: Ctx, request: Request) -> Result<Response, Error> {
-    Query::parse(READ.query, request.uri().query())?.finish()?;
-    let store = &ctx.0.state.store;
+/// Takes the snapshot that both `/cluster` and `/metrics` report.
+async fn status(state: &State) -> Cluster {
+    let State { store, me, clock, .. } = state;
     let room = store.blocking(Store::room).await;
-    let mut body = cluster_body(&ctx.0.state, &room);
-    let head = store.audit_head().filter(|_| Grant::of(request.extensions()).is_admin());
-    body.node.audit = head.map(|head| AuditBody { n: head.n, hash: head.hex() });
-    text::json(StatusCode::OK, &body)
-}
-
-fn cluster_body(state: &State, room: &StorageRoom) -> ClusterBody {
-    let sight = Sight::of(state);
-    let counts = state.store.counts();
-    let fingerprint = hex(&sight.judge.own);
-    let me = MemberBody {
-        fingerprint: Some(fingerprint.clone()),
-        fingerprint_at: Some(sight.now.rfc3339()),
-        unseen: Some(0),
-        ..MemberBody::of(&state.me, MemberState::Alive, state.me.started_at, None)
-    };
-    let member = |(member, member_state): &(Member, MemberState)| {
-        if member.id == state.me.id {
-            return me.clone();
+    let members = all_members(&state.members.borrow(), me);
+    let peers = state.peers.borrow().clone();
+    let (fingerprint, counts, now) = (store.fingerprint(), store.counts(), clock.now());
+    let describe = |member: &Member, member_state| {
+        if member.id == me.id {
+            return bodies::Member {
+                fingerprint: Some(hex(&fingerprint)),
+                fingerprint_at: Some(now.rfc3339()),
+                unseen: Some(0),
+                ..member_body(me, MemberState::Alive, me.started_at, None)
+            };
         }
-        let since = state.outlook.since.borrow().get(&member.id).copied().unwrap_or(sight.now);
-        let body = MemberBody::of(member, *member_state, since, sight.peers.get(&member.id));
-        MemberBody { unseen: state.store.unseen(member.id), ..body }
+        let since = state.outlook.since.borrow().get(&member.id).copied().unwrap_or(now);
+        let body = member_body(member, member_state, since, peers.get(&member.id));
+        bodies::Member { unseen: store.unseen(member.id), ..body }
     };
-    ClusterBody {
+    let others: Vec<_> = members.iter().filter(|(member, _)| member.id != me.id).cloned().collect();
+    let age_max = state.config.sync.interval.saturating_mul(REPORTS_MISSED_MAX);
+    Cluster {
         cluster_id: state.cluster_id,
-        members: sight.members.iter().map(member).collect(),
-        node: node_body(state, me, room),
-        fingerprint,
+        node: node_body(state, describe(me, MemberState::Alive), room),
+        members: members.iter().map(|(member, state)| describe(member, *state)).collect(),
+        fingerprint: hex(&fingerprint),
         keys: counts.keys,
         tombstones: counts.tombstones,
-        converged: sight.judge.converged(&sight.members, &sight.peers),
-        unreplicated: sight.unreplicated,
+        converged: converged(&others, &peers, fingerprint, clock.instant().into_std(), age_max),
+        unreplicated: store.unreplicated(others.iter().map(|(member, _)| member.id)),
     }
 }
 
-fn node_body(state: &State, member: MemberBody, room: &StorageRoom) -> NodeBody {
+/// Returns the members sorted by name, adding this node if gossip does not list it yet.
+fn all_members(known: &[(Member, MemberState)], me: &Member) -> Vec<(Member, MemberState)> {
+    let mut members = known.to_vec();
+    if !members.iter().any(|(member, _)| member.id == me.id) {
+        members.push((me.clone(), MemberState::Alive));
+    }
+    members.sort_by(|(a, _), (b, _)| (&a.name, a.id).cmp(&(&b.name, b.id)));
+    members
+}
+
+/// Returns whether every alive member in `others` last reported `fingerprint`, or `None` if none
+/// differs but a report is missing or stale.
+fn converged(
+    others: &[(Member, MemberState)],
+    peers: &BTreeMap<NodeId, PeerStatus>,
+    fingerprint: [u8; 32],
+    now: Instant,
+    age_max: Duration,
+) -> Option<bool> {
+    let mut converged = Some(true);
+    for (member, _) in others.iter().filter(|(_, state)| *state == MemberState::Alive) {
+        match peers.get(&member.id).and_then(|status| status.report) {
+            Some(last) if last.report.fingerprint != fingerprint => return Some(false),
+            Some(last) if now.saturating_duration_since(last.received) <= age_max => {}
+            _ => converged = None,
+        }
+    }
+    converged
+}
+
+fn node_body(state: &State, member: bodies::Member, room: StorageRoom) -> Node {
     let Outlook { waits_for, seeds, gossip_key, certificates, .. } = &state.outlook;
-    let seed =
-        |answer: &SeedAnswer| SeedBody { seed: answer.seed.clone(), error: answer.error.clone() };
-    let certificate = |life: &tokio::sync::watch::Receiver<CertificateLife>| {
+    let StorageRoom { writable, free_bytes, used_bytes } = room;
+    let seeds = seeds.borrow().clone().into_iter().map(|s| Seed { seed: s.seed, error: s.error });
+    let certificates = certificates.iter().map(|life| {
         let CertificateLife { door, expires_at, authorities, error } = life.borrow().clone();
-        CertificateBody { door, expires_at: expires_at.rfc3339(), authorities, error }
-    };
+        Certificate { door: door.to_owned(), expires_at: expires_at.rfc3339(), authorities, error }
+    });
     let syncing = *state.syncing.borrow();
-    NodeBody {
+    Node {
         member,
         syncing,
         waits_for: if syncing { waits_for.borrow().clone() } else { String::new() },
-        clock_error: state.clock_off().map(|off| off.to_string()),
-        seeds: seeds.borrow().iter().map(seed).collect(),
+        clock_error: state.clock_off().map(|skew| skew.to_string()),
+        seeds: seeds.collect(),
         gossip_key: gossip_key.borrow().clone(),
-        certificates: certificates.iter().map(certificate).collect(),
-        mode: ModeName::of(state.store.mode()),
-        storage: StorageBody::of(room),
+        certificates: certificates.collect(),
+        mode: state.store.mode(),
+        storage: Storage { writable, free_bytes, used_bytes },
         audit: None,
+    }
+}
+
+fn member_body(
+    member: &Member,
+    state: MemberState,
+    since: Timestamp,
+    peer: Option<&PeerStatus>,
+) -> bodies::Member {
+    let report = peer.and_then(|peer| peer.report);
+    let silence = match state {
+        MemberState::Alive | MemberState::Stopped => None,
+        MemberState::Suspect => Some("no recent response to gossip".to_owned()),
+        MemberState::Down => Some("not responding to gossip".to_owned()),
+    };
+    bodies::Member {
+        id: member.id.uuid(),
+        name: member.name.clone(),
+        state,
+        since: since.rfc3339(),
+        joined_at: member.joined_at.rfc3339(),
+        gossip: member.gossip.to_string(),
+        peer: member.peer.to_string(),
+        http: member.http.to_string(),
+        software: member.software.clone(),
+        fingerprint: report.map(|held| hex(&held.report.fingerprint)),
+        fingerprint_at: report.map(|held| held.at.rfc3339()),
+        unseen: None,
+        last_sync_at: peer.and_then(|peer| peer.last_sync_at).map(Timestamp::rfc3339),
+        clock_skew_ms: peer.and_then(|peer| peer.clock_skew_ms),
+        error: peer.and_then(|peer| peer.error.clone()).or(silence),
     }
 }
 
@@ -265,42 +187,168 @@ fn hex(fingerprint: &[u8; 32]) -> String {
     blake3::Hash::from_bytes(*fingerprint).to_hex().to_string()
 }
 
-impl MemberBody {
-    fn of(
-        member: &Member,
-        state: MemberState,
-        since: Timestamp,
-        peer: Option<&PeerStatus>,
-    ) -> Self {
-        let report = peer.and_then(|peer| peer.report);
-        let silence = match state {
-            MemberState::Alive | MemberState::Stopped => None,
-            MemberState::Suspect => Some("it has not answered gossip lately".to_owned()),
-            MemberState::Down => Some("it does not answer gossip".to_owned()),
-        };
-        Self {
-            id: member.id.uuid(),
-            name: member.name.clone(),
-            state,
-            since: since.rfc3339(),
-            joined_at: member.joined_at.rfc3339(),
-            gossip: member.gossip.to_string(),
-            peer: member.peer.to_string(),
-            http: member.http.to_string(),
-            software: member.software.clone(),
-            fingerprint: report.map(|held| hex(&held.report.fingerprint)),
-            fingerprint_at: report.map(|held| held.at.rfc3339()),
-            unseen: None,
-            last_sync_at: peer.and_then(|peer| peer.last_sync_at).map(Timestamp::rfc3339),
-            clock_skew_ms: peer.and_then(|peer| peer.clock_skew_ms),
-            error: peer.and_then(|peer| peer.error.clone()).or(silence),
+pub(crate) static LIVE: Endpoint = Endpoint {
+    summary: "Checks that the process is running.",
+    ignores_query: true,
+    answers: &[Reply::json::<Health>("The process is running.")],
+    example: r#"{"status":"live"}"#,
+    ..endpoint("health_live", Right::Open, |_, _| {
+        Box::pin(async { healthy("live", None, NodeMode::Normal) })
+    })
+};
+
+pub(crate) static READY: Endpoint = Endpoint {
+    summary: "Checks that this node can serve reads and writes.",
+    ignores_query: true,
+    answers: &[Reply::json::<Health>("The node is ready, though it may be in `read_only` mode.")],
+    errors: &[READ_ERRORS],
+    example: r#"{"status":"ready"}"#,
+    ..endpoint("health_ready", Right::Open, |app, _| Box::pin(async { ready(app) }))
+};
+
+pub(crate) static READABLE: Endpoint = Endpoint {
+    summary: "Checks that this node can serve reads, even if it cannot accept writes.",
+    ignores_query: true,
+    answers: &[Reply::json::<Health>("Reads work. If writes do not, `unready` explains why.")],
+    errors: &[READ_ERRORS],
+    example: r#"{"status":"readable"}"#,
+    ..endpoint("health_readable", Right::Open, |app, _| Box::pin(async { readable(app) }))
+};
+
+/// Needs no shutdown check, because the server rejects all new requests while stopping.
+fn ready(app: &App) -> Result<Response, Error> {
+    app.check_serving()?;
+    check_writable(&app.state, app.state.store.obstacle())?;
+    healthy("ready", None, app.state.store.mode())
+}
+
+fn readable(app: &App) -> Result<Response, Error> {
+    app.check_serving()?;
+    let obstacle = app.state.store.obstacle();
+    let unready = match check_writable(&app.state, obstacle) {
+        Ok(()) => None,
+        Err(error) if obstacle == Some(Obstacle::Gone) => return Err(error),
+        Err(error) => {
+            let (code, detail) = error.describe();
+            Some(Unready { code: code.info().name.to_owned(), detail: detail.into_owned() })
         }
+    };
+    // Reads fail while storage is being reopened.
+    app.state.store.check_readable()?;
+    healthy("readable", unready, app.state.store.mode())
+}
+
+/// Fails if a storage or clock problem keeps this node from being ready.
+fn check_writable(state: &State, obstacle: Option<Obstacle>) -> Result<(), Error> {
+    if let Some(obstacle) = obstacle {
+        let code = match obstacle {
+            Obstacle::Full | Obstacle::Low { .. } => Code::StorageFull,
+            Obstacle::Gone | Obstacle::Failed => Code::Overloaded,
+        };
+        return Err(Error::new(code, obstacle.to_string()));
+    }
+    state.clock_off().map_or(Ok(()), |skew| Err(Error::new(Code::Syncing, skew.to_string())))
+}
+
+fn healthy(status: &str, unready: Option<Unready>, mode: NodeMode) -> Result<Response, Error> {
+    let mode = (mode != NodeMode::Normal).then_some(mode);
+    answer::json(&Health { status: status.to_owned(), unready, mode })
+}
+
+pub(crate) static METRICS: Endpoint = Endpoint {
+    summary: "Returns this node's metrics for Prometheus.",
+    ignores_query: true,
+    headers: &[&field("Accept", "Send `application/openmetrics-text` to get OpenMetrics.")],
+    answers: &[Reply::raw(200, &[PLAIN, OPEN_METRICS], "The current metrics.")],
+    example_headers: &[("accept", "application/openmetrics-text")],
+    example: "# EOF\n",
+    ..endpoint("metrics", Right::Metrics, |app, request| Box::pin(metrics(app, request)))
+};
+
+async fn metrics(app: &Arc<App>, request: Request) -> Result<Response, Error> {
+    let state = &app.state;
+    let backups = state.config.backup.dir.clone();
+    let read_disk = move |store: &Store| {
+        let backups = backups.map(|dir| backup::list(&dir));
+        let latest = backups.map(|all| all.first().map_or(0.0, |(_, last)| seconds(last.made_at)));
+        (store.engine_figures(), latest)
+    };
+    let (engine, backup_at) = state.store.blocking(read_disk).await;
+    let cluster = status(state).await;
+    let others = cluster.members.into_iter().filter(|member| member.id != state.me.id.uuid());
+    let figures = NodeFigures {
+        is_ready: !app.stop.is_cancelled() && ready(app).is_ok(),
+        unreplicated: cluster.unreplicated,
+        has_converged: cluster.converged,
+        peers: others.map(|member| peer_figures(state, member)).collect(),
+        used_bytes: cluster.node.storage.used_bytes,
+        feed: state.store.feed_size(),
+        uncopied_lines: state.store.uncopied_lines(),
+        engine,
+        backup_at,
+    };
+    let mut accept = request.headers().get_all(ACCEPT).iter().flat_map(HeaderValue::to_str);
+    Ok(if accept.any(|value| value.contains("application/openmetrics-text")) {
+        answer::ok(OPEN_METRICS, state.metrics.text_with(&figures))
+    } else {
+        answer::ok(PLAIN, state.metrics.plain_with(&figures))
+    })
+}
+
+fn peer_figures(state: &State, member: bodies::Member) -> PeerFigures {
+    let id = NodeId::from_u128(member.id.as_u128());
+    let status = state.peers.borrow().get(&id).cloned().unwrap_or_default();
+    PeerFigures {
+        id: member.id.to_string(),
+        name: member.name,
+        is_up: member.state == MemberState::Alive && status.reach == Reach::Reached,
+        lag: status.lag(state.clock.instant().into_std()).map(|lag| lag.as_secs_f64()),
+        synced_at: status.last_sync_at.map(seconds),
+        clock_skew: member.clock_skew_ms.map(|ms| SignedDuration::from_millis(ms).as_secs_f64()),
     }
 }
 
-impl StorageBody {
-    fn of(room: &StorageRoom) -> Self {
-        let StorageRoom { writable, free_bytes, used_bytes } = *room;
-        Self { writable, free_bytes, used_bytes }
+fn seconds(at: Timestamp) -> f64 {
+    Duration::from_micros(at.micros()).as_secs_f64()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clock::Clock;
+    use crate::http::tests::rig::member;
+    use crate::model::member::{HeldReport, Report};
+
+    #[test]
+    fn this_node_is_always_a_member_and_names_ascend() {
+        let known = [(member(10), MemberState::Down), (member(1), MemberState::Alive)];
+        let ids: Vec<_> = all_members(&known, &member(2)).iter().map(|(m, _)| m.id).collect();
+        assert_eq!(ids, [1, 10, 2].map(NodeId::from_u128));
+        assert_eq!(all_members(&known, &member(1)).len(), 2);
+    }
+
+    #[test]
+    fn converged_looks_at_every_other_alive_member_and_no_further() {
+        let states = [MemberState::Alive, MemberState::Alive, MemberState::Suspect];
+        let members: Vec<_> = (1..).map(member).zip(states).collect();
+        let fresh = Duration::from_secs(30);
+        let received = Clock::system().instant().into_std();
+        let shows = |fingerprint| {
+            let report = Report { fingerprint, records: 0, syncing: false, now: Timestamp::ZERO };
+            let report = Some(HeldReport { report, at: Timestamp::ZERO, received });
+            let known = PeerStatus { report, ..PeerStatus::default() };
+            BTreeMap::from([(NodeId::from_u128(2), known)])
+        };
+        let after = |age: Duration, members: &[_], peers: &BTreeMap<_, _>| {
+            converged(&members[1..], peers, [1; 32], received + age, fresh)
+        };
+        let check = |peers: &BTreeMap<_, _>| after(fresh, &members, peers);
+        assert_eq!(check(&shows([1; 32])), Some(true), "the suspect one does not count");
+        assert_eq!(check(&shows([2; 32])), Some(false));
+        assert_eq!(check(&BTreeMap::new()), None, "no report yet");
+        assert_eq!(after(fresh, &members[..1], &BTreeMap::new()), Some(true));
+        let late = fresh + Duration::from_millis(1);
+        assert_eq!(after(late, &members, &shows([1; 32])), None, "a stale match proves nothing");
+        assert_eq!(after(late, &members, &shows([2; 32])), Some(false), "a stale mismatch counts");
     }
 }

@@ -1,17 +1,17 @@
-//! What to say where no operation fits: the route that was probably meant, the methods of a path,
-//! and what to use instead.
+//! Suggests the right route or method when a request matches none.
 
 use axum::http::Method;
 
 use super::operation::Resource;
+use crate::http::answer::code::Code;
 use crate::http::answer::error::Error;
 use crate::http::request::unknown::most_alike;
 use crate::model::shown;
 
-/// Segments that stand before the route in other systems.
-const LEADS: [&str; 5] = ["api", "v1", "v2", "v3", "rest"];
+/// Leading path segments that other APIs commonly use.
+const API_PREFIXES: [&str; 5] = ["api", "v1", "v2", "v3", "rest"];
 
-/// First segments that users of other systems try, and the route that they mean here.
+/// Route names from other systems, and their equivalents here.
 const ALIASES: &[(&[&str], &str)] = &[
     (&["key", "keys", "k", "store", "value", "values", "item", "items", "data"], "/kv/{key}"),
     (&["get", "set", "put", "delete", "read", "write"], "/kv/{key}"),
@@ -29,36 +29,24 @@ const ALIASES: &[(&[&str], &str)] = &[
     (&["metric", "stats", "prometheus"], "/metrics"),
 ];
 
-/// First segments of what is not in this version.
-const LATER: &[(&str, &str)] = &[
-    ("touch", "read the value, then PUT it again with `ttl` and with its ETag in If-Match"),
-    ("admin", "do without"),
-    ("access", "do without"),
-    ("ui", "do without"),
-];
-
-/// `no_such_route` for `path`.
 pub(super) fn no_such_route(resources: &[&Resource], path: &str) -> Error {
     let asked = shown(path);
     let clean = clean(path);
     let head = clean.split('/').next().unwrap_or_default();
-    if let Some((_, instead)) = LATER.iter().find(|(name, _)| *name == head) {
-        return Error::NoSuchRoute(format!("`/{head}` is not in this version; {instead}"));
-    }
     if let Some(template) = nearest(resources, &clean, head) {
-        let detail = format!("nothing is served at `{asked}`; did you mean `{template}`?");
-        return Error::NoSuchRoute(detail);
+        let detail = format!("no route matches `{asked}`; did you mean `{template}`?");
+        return Error::new(Code::NoSuchRoute, detail);
     }
     let all: Vec<_> = resources.iter().map(|r| format!("`{}`", r.template)).collect();
     let all = all.join(", ");
-    Error::NoSuchRoute(format!("nothing is served at `{asked}`; the routes are {all}"))
+    Error::new(Code::NoSuchRoute, format!("no route matches `{asked}`; the routes are {all}"))
 }
 
-/// The path without what leads to the route in other systems, in lower case up to the key.
+/// Lowercases the path and strips empty segments and [`API_PREFIXES`].
 fn clean(path: &str) -> String {
     let path = path.replace("%2F", "/").replace("%2f", "/").to_ascii_lowercase();
     let segments = path.split('/').filter(|segment| !segment.is_empty());
-    let rest: Vec<_> = segments.skip_while(|segment| LEADS.contains(segment)).collect();
+    let rest: Vec<_> = segments.skip_while(|segment| API_PREFIXES.contains(segment)).collect();
     rest.join("/")
 }
 
@@ -81,27 +69,31 @@ fn nearest(resources: &[&Resource], clean: &str, head: &str) -> Option<&'static 
     most_alike(resources.iter().map(alike))
 }
 
-/// `method_not_allowed` for `method` at a path of `resource`.
 pub(super) fn method_not_allowed(resource: &Resource, method: &Method) -> Error {
-    let (template, methods) = (resource.template, resource.methods().join(", "));
+    let (template, methods) = (resource.template, resource.allow());
     let method = shown(method.as_str());
     let instead = instead(resource.base, &method);
-    Error::MethodNotAllowed(format!("`{template}` takes {methods}, not {method}{instead}"))
+    Error::new(
+        Code::MethodNotAllowed,
+        format!("`{template}` takes {methods}, not {method}{instead}"),
+    )
 }
 
-/// What to use in the place of a method.
+/// Returns a hint to append to a `method_not_allowed` message.
 fn instead(base: &str, method: &str) -> &'static str {
     match (base, method) {
         ("/kv", "POST") => "; PUT writes a value, and POST /cas/{key} swaps one",
         ("/cas", "GET" | "HEAD") => "; GET /kv/{key} reads",
         ("/cas", "DELETE") => "; POST it with `\"delete\": true`",
-        ("/cas", "PUT" | "PATCH") => "; POST what is expected and the new value as JSON",
+        ("/cas", "PUT" | "PATCH") => "; POST the expectation and the new value as JSON",
         ("/txn", _) => "; POST the compares and operations as JSON",
-        ("/ls", "DELETE") => "; DELETE /scan/{prefix} deletes all below a prefix",
-        ("/scan", "PUT" | "POST") => "; PUT /kv/{key} writes a value, and POST /txn several",
-        ("/history", "DELETE") => "; revisions go by themselves (revision_history_depth)",
+        ("/ls", "DELETE") => "; DELETE /scan/{prefix} deletes every key under a prefix",
+        ("/scan", "PUT" | "POST") => "; PUT /kv/{key} writes a value, and POST /txn writes several",
+        ("/history", "DELETE") => {
+            "; old revisions are dropped automatically (revision_history_depth)"
+        }
         ("/history", "PUT" | "POST") => "; to restore a revision, PUT its bytes to /kv/{key}",
-        ("/cluster", "POST") => "; POST /cluster/sync begins a session with all peers",
+        ("/cluster", "POST") => "; POST /cluster/sync syncs with all peers",
         ("/cluster/sync", "GET" | "HEAD") => "; GET /cluster shows the members",
         _ => "",
     }

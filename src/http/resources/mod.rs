@@ -1,33 +1,19 @@
-//! One file a resource, and the table of all of them.
+//! The routing table and the request handlers.
 //!
-//! A further resource is one file with a [`Resource`] and one line in [`RESOURCES`]. Its operations
-//! and their forms are described in [`operation`]. The templates are the only values of the metric
-//! label `route`: clients that invent paths cannot add more.
+//! To add an operation, define an [`operation::Endpoint`] next to its handler and list it in
+//! [`RESOURCES`]. Metrics are labeled by route template, so clients cannot create new labels.
 
-mod agreement;
-mod backup;
+mod admin;
 mod cas;
 mod cluster;
-mod erase;
-mod error_examples;
-mod health;
 mod history;
-mod import;
 mod kv;
-mod leave;
-mod ls;
-mod metrics;
 mod misroutes;
-mod mode;
 mod openapi;
 pub(crate) mod operation;
 mod range;
 pub(super) mod reference;
-mod revocations;
-mod scan;
 pub(crate) mod superseded;
-mod sync;
-mod touch;
 mod txn;
 mod watch;
 
@@ -40,37 +26,54 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 
-use operation::Resource;
-
 use super::access::{Grant, Right};
+use super::request::query::Query;
 use super::state::App;
+use kv::{read, write};
+use operation::{Methods, Resource};
 
-/// All resources.
 pub(crate) static RESOURCES: [&Resource; 21] = [
-    &kv::RESOURCE,
-    &touch::RESOURCE,
-    &cas::RESOURCE,
-    &txn::RESOURCE,
-    &ls::RESOURCE,
-    &scan::RESOURCE,
-    &history::RESOURCE,
-    &superseded::RESOURCE,
-    &watch::RESOURCE,
-    &cluster::RESOURCE,
-    &sync::RESOURCE,
-    &mode::RESOURCE,
-    &leave::RESOURCE,
-    &import::RESOURCE,
-    &backup::RESOURCE,
-    &revocations::RESOURCE,
-    &health::LIVE_RESOURCE,
-    &health::READY_RESOURCE,
-    &health::READABLE_RESOURCE,
-    &metrics::RESOURCE,
-    &openapi::RESOURCE,
+    &keyed(
+        "/kv",
+        "/kv/{key}",
+        &[
+            ("GET", &read::READ),
+            ("PUT", &write::PUT),
+            ("PATCH", &write::PATCH),
+            ("DELETE", &write::DELETE),
+        ],
+    ),
+    &keyed("/touch", "/touch/{key}", &[("POST", &write::TOUCH)]),
+    &keyed("/cas", "/cas/{key}", &[("POST", &cas::SWAP)]),
+    &fixed("/txn", &[("POST", &txn::TXN)]),
+    &keyed("/ls", "/ls/{prefix}", &[("GET", &range::LIST)]),
+    &keyed("/scan", "/scan/{prefix}", &[("GET", &range::SCAN), ("DELETE", &range::ERASE)]),
+    &keyed("/history", "/history/{key}", &[("GET", &history::HISTORY)]),
+    &keyed("/superseded", "/superseded/{prefix}", &[("GET", &superseded::SUPERSEDED)]),
+    &keyed("/watch", "/watch/{prefix}", &[("GET", &watch::WATCH)]),
+    &fixed("/cluster", &[("GET", &cluster::CLUSTER)]),
+    &fixed("/cluster/sync", &[("POST", &admin::SYNC)]),
+    &fixed("/cluster/mode", &[("GET", &admin::MODE), ("PUT", &admin::SET_MODE)]),
+    &fixed("/cluster/leave", &[("POST", &admin::LEAVE)]),
+    &fixed("/admin/import", &[("POST", &admin::IMPORT)]),
+    &fixed("/admin/backup", &[("GET", &admin::BACKUPS), ("POST", &admin::BACK_UP)]),
+    &fixed("/access/revocations", &[("GET", &admin::REVOCATIONS), ("POST", &admin::REVOKE)]),
+    &fixed("/health/live", &[("GET", &cluster::LIVE)]),
+    &fixed("/health/ready", &[("GET", &cluster::READY)]),
+    &fixed("/health/readable", &[("GET", &cluster::READABLE)]),
+    &fixed("/metrics", &[("GET", &cluster::METRICS)]),
+    &fixed("/openapi.json", &[("GET", &openapi::OPENAPI)]),
 ];
 
-/// The position of the resource at `path` in [`RESOURCES`].
+const fn keyed(base: &'static str, template: &'static str, operations: Methods) -> Resource {
+    Resource { base, template, has_rest: true, operations }
+}
+
+const fn fixed(path: &'static str, operations: Methods) -> Resource {
+    Resource { base: path, template: path, has_rest: false, operations }
+}
+
+/// Returns the index in [`RESOURCES`] of the resource at `path`.
 pub(crate) fn find(path: &str) -> Option<usize> {
     RESOURCES.iter().position(|resource| match path.strip_prefix(resource.base) {
         Some("") => true,
@@ -79,19 +82,19 @@ pub(crate) fn find(path: &str) -> Option<usize> {
     })
 }
 
-/// What a request needs, and the path before its key or prefix; `None` for one that no operation
-/// answers.
+/// Returns the right a request requires and its resource's base path, or `None` if no route
+/// matches.
 pub(crate) fn right(request: &Parts) -> Option<(Right, &'static str)> {
     let resource = RESOURCES.get(find(request.uri.path())?)?;
     Some((resource.operation(&request.method)?.right, resource.base))
 }
 
-/// Makes the description of the API, which takes a moment. Do it before the first request.
+/// Builds the API description. This takes a moment, so it runs at startup.
 pub(crate) fn describe() {
     openapi::describe(&RESOURCES);
 }
 
-/// Lets the operation of a request answer it, or says why there is none.
+/// Routes an authorized request to its handler.
 pub(crate) async fn answer(app: &Arc<App>, request: Request) -> Response {
     let (method, path) = (request.method(), request.uri().path());
     let Some(resource) = find(path).and_then(|at| RESOURCES.get(at)) else {
@@ -99,26 +102,32 @@ pub(crate) async fn answer(app: &Arc<App>, request: Request) -> Response {
     };
     let Some(operation) = resource.operation(method) else {
         let mut refusal = misroutes::method_not_allowed(resource, method).into_response();
-        if let Ok(methods) = HeaderValue::try_from(resource.methods().join(", ")) {
+        if let Ok(methods) = HeaderValue::try_from(resource.allow()) {
             refusal.headers_mut().insert(ALLOW, methods);
         }
         return refusal;
     };
     let is_head = method == Method::HEAD;
-    let response = (operation.handler)(request, Arc::clone(app)).await;
+    let handle = async {
+        if operation.query.is_empty() && !operation.ignores_query {
+            Query::parse(&[], request.uri().query())?.finish()?;
+        }
+        (operation.handler)(app, request).await
+    };
+    let response = handle.await.into_response();
     if is_head { without_body(response) } else { response }
 }
 
-/// As [`answer`], for requests that are made inside this process: they may do everything.
+/// Like [`answer`], but grants full access. For in-process requests only.
 pub(crate) async fn answer_trusted(app: &Arc<App>, mut request: Request) -> Response {
     request.extensions_mut().insert(Grant::everything());
     answer(app, request).await
 }
 
-/// The answer to HEAD: that to GET with its length, and without its bytes.
+/// Turns a GET response into a HEAD response.
 fn without_body(response: Response) -> Response {
     let (mut head, body) = response.into_parts();
-    // a 304 gives the length of the value or none, and never its own
+    // On a 304, `Content-Length` would describe the value rather than the empty body.
     if head.status != StatusCode::NOT_MODIFIED
         && let Some(length) = body.size_hint().exact()
     {

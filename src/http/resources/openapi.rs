@@ -1,76 +1,43 @@
-//! `/openapi.json`: the tables of all resources as one document of `OpenAPI` 3.1, from which
-//! clients can be generated and against which requests can be checked.
+//! `/openapi.json`: an `OpenAPI` 3.1 document generated from the routing table.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
+use std::time::Duration;
 
-use axum::handler::Handler as _;
-use axum::http::{StatusCode, Uri};
-use axum::response::Response;
+use axum::http::Method;
 use bytes::Bytes;
 use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 
-use super::error_examples;
-use super::operation::{
-    AnswerForm, ApiOperation, COMMON_ERRORS, Example, HeaderField, Resource, Verb,
-};
+use super::operation::{Endpoint, Field, Reply, Resource, endpoint, field};
+use super::{RESOURCES, misroutes};
 use crate::http::access::Right;
 use crate::http::answer::code::Code;
-use crate::http::answer::error::Error;
-use crate::http::answer::problem::{PROBLEM_JSON, Problem};
+use crate::http::answer::error::{Error, PROBLEM_JSON, RefusalForm};
 use crate::http::answer::schema::{AnySchema, schema_of};
-use crate::http::answer::text::{self, JSON};
-use crate::http::request::query::Query;
+use crate::http::answer::{self, JSON};
+use crate::http::bodies::Problem;
+use crate::http::request::intent;
+use crate::model::duration::DurationError;
+use crate::model::{Key, KeyError};
 
-pub(super) const ABOUT: &str = "Every node answers by itself, from all the data. Every answer has \
-    the header fields `Kvs-Node`, the node that gave it, and `X-Request-Id`, which finds it in the \
-    log. Segments of a key are joined by `/`, which a client may escape as `%2F`.";
+pub(super) const ABOUT: &str = "Every node has a full copy of the data and serves requests locally. Each response includes \
+     `Kvs-Node`, the id of the node that served it, and `X-Request-Id`, which identifies the \
+     request in the log. Key segments are separated by `/`, which clients may escape as `%2F`.";
 
-pub(crate) static RESOURCE: Resource = Resource {
-    base: "/openapi.json",
-    template: "/openapi.json",
-    has_rest: false,
-    operations: &[&READ],
-};
-
-static READ: ApiOperation = ApiOperation {
-    id: "openapi",
-    verb: Verb::Get,
-    right: Right::Open,
-    handler: |request, app| read.call(request, app),
+pub(crate) static OPENAPI: Endpoint = Endpoint {
     summary: "Describes this API.",
-    query: &[],
-    headers: &[],
-    body: None,
-    answers: &[AnswerForm {
-        status: 200,
-        when: "An OpenAPI document.",
-        media_types: &[JSON],
-        schema: Some(schema_of::<AnySchema>),
-        headers: &[],
-    }],
-    errors: &[],
-    example: Example { path: "/openapi.json", headers: &[], body: "", status: 200, answer: "" },
+    answers: &[Reply::json::<AnySchema>("An OpenAPI document.")],
+    ..endpoint("openapi", Right::Open, |_, _| {
+        Box::pin(async { Ok(answer::ok(JSON, DOCUMENT.get().cloned().unwrap_or_default())) })
+    })
 };
 
 static DOCUMENT: OnceLock<Bytes> = OnceLock::new();
 
-/// Makes the document, once.
-pub(super) fn describe(resources: &[&Resource]) -> &'static Bytes {
-    DOCUMENT.get_or_init(|| document(resources).to_string().into())
-}
-
-async fn read(uri: Uri) -> Result<Response, Error> {
-    Query::parse(READ.query, uri.query())?.finish()?;
-    Ok(text::json_bytes(StatusCode::OK, DOCUMENT.get().cloned().unwrap_or_default()))
-}
-
-/// The schemas of requests and of answers; both go to the components of the document.
-struct Schemas {
-    requests: SchemaGenerator,
-    answers: SchemaGenerator,
+pub(super) fn describe(resources: &[&Resource]) {
+    DOCUMENT.get_or_init(|| document(resources).to_string().into());
 }
 
 fn document(resources: &[&Resource]) -> Value {
@@ -80,16 +47,25 @@ fn document(resources: &[&Resource]) -> Value {
         settings.meta_schema = None;
         settings
     };
-    let mut schemas = Schemas {
-        requests: settings().for_deserialize().into_generator(),
-        answers: settings().for_serialize().into_generator(),
-    };
-    let paths: Map<_, _> = resources
-        .iter()
-        .map(|resource| (resource.template.to_owned(), path(resource, &mut schemas)))
-        .collect();
-    let mut definitions = schemas.requests.take_definitions(true);
-    for (name, schema) in schemas.answers.take_definitions(true) {
+    let mut requests = settings().for_deserialize().into_generator();
+    let mut answers = settings().for_serialize().into_generator();
+    let mut paths = Map::new();
+    for resource in resources {
+        let mut path = Map::new();
+        for (method, operation) in resource.operations {
+            let responses = responses(operation, &mut answers);
+            let described = describe_operation(resource.base, operation, responses, &mut requests);
+            path.insert(method.to_ascii_lowercase(), described);
+        }
+        if let Some((_, name)) = resource.template.trim_end_matches('}').split_once('{') {
+            let schema = schema_of::<Key>(&mut requests);
+            let key = json!({ "name": name, "in": "path", "required": true, "schema": schema });
+            path.insert("parameters".to_owned(), json!([key]));
+        }
+        paths.insert(resource.template.to_owned(), path.into());
+    }
+    let mut definitions = requests.take_definitions(true);
+    for (name, schema) in answers.take_definitions(true) {
         let other = definitions.insert(name.clone(), schema.clone());
         assert!(other.is_none_or(|other| other == schema), "`{name}` has two schemas");
     }
@@ -104,76 +80,67 @@ fn document(resources: &[&Resource]) -> Value {
         "paths": paths,
         "components": {
             "schemas": definitions,
-            "examples": error_examples::all(),
+            "examples": error_examples(),
             "securitySchemes": {
                 "token": {
                     "type": "http",
                     "scheme": "bearer",
                     "bearerFormat": "JWT",
-                    "description": "Needed where the node has `auth.keys_dir`.",
+                    "description": "Required if `auth.keys_dir` is set.",
                 },
             },
         },
     })
 }
 
-fn path(resource: &Resource, schemas: &mut Schemas) -> Value {
-    let operations = resource.operations.iter().map(|operation| {
-        (operation.verb.name().to_ascii_lowercase(), describe_operation(operation, schemas))
-    });
-    let mut path: Map<_, _> = operations.collect();
-    let name = resource.template.split_once('{').and_then(|(_, rest)| rest.strip_suffix('}'));
-    if let Some(name) = name {
-        let schema = json!({ "type": "string", "minLength": 1, "maxLength": 1024 });
-        let parameter = json!({ "name": name, "in": "path", "required": true, "schema": schema });
-        path.insert("parameters".to_owned(), json!([parameter]));
-    }
-    path.into()
-}
-
-fn describe_operation(operation: &ApiOperation, schemas: &mut Schemas) -> Value {
+fn describe_operation(
+    base: &str,
+    operation: &Endpoint,
+    responses: Value,
+    schemas: &mut SchemaGenerator,
+) -> Value {
     let queries = operation.query.iter().map(|param| {
         json!({
             "name": param.name(),
             "in": "query",
             "description": param.doc(),
-            "schema": param.schema(&mut schemas.requests),
+            "schema": param.schema(schemas),
         })
     });
     let mut parameters: Vec<_> = queries.collect();
-    // these three are not for parameters, says the standard
-    let is_own = |name: &str| !["Accept", "Content-Type", "Authorization"].contains(&name);
-    parameters.extend(operation.headers.iter().filter(|field| is_own(field.name)).map(|field| {
-        let schema = match form(field.name) {
-            Some(form) => json!({ "type": "string", "pattern": form }),
+    // OpenAPI does not allow these three headers as parameters.
+    let is_param = |name: &str| !["Accept", "Content-Type", "Authorization"].contains(&name);
+    parameters.extend(operation.headers.iter().filter(|field| is_param(field.name)).map(|field| {
+        let schema = match pattern(field.name) {
+            Some(pattern) => json!({ "type": "string", "pattern": pattern }),
             None => json!({ "type": "string" }),
         };
         json!({ "name": field.name, "in": "header", "description": field.doc, "schema": schema })
     }));
     let body = operation.body.as_ref().map(|body| {
         let content = body.media_types.iter().map(|media_type| {
-            let schema = body.schema.map(|schema| schema(&mut schemas.requests));
-            let example = serde_json::from_str::<Value>(operation.example.body).ok();
+            let schema = body.schema.map(|schema| schema(schemas));
+            let example = serde_json::from_str::<Value>(body.example).ok();
             ((*media_type).to_owned(), media(schema.map(Value::from), example))
         });
         json!({ "content": content.collect::<Map<_, _>>(), "required": body.required })
     });
-    let Example { path, headers, .. } = &operation.example;
-    let headers: BTreeMap<_, _> = headers.iter().copied().collect();
+    let path = operation.example_path.unwrap_or(base);
+    let headers: BTreeMap<_, _> = operation.example_headers.iter().copied().collect();
     members([
         ("operationId", Some(operation.id.into())),
         ("summary", Some(operation.summary.into())),
-        ("description", operation.right.scope().map(|scope| format!("Needs {scope}.").into())),
+        ("description", operation.right.scope().map(|scope| format!("Requires {scope}.").into())),
         ("security", operation.right.scope().map(|_| json!([{ "token": [] }, {}]))),
         ("parameters", Some(parameters.into())),
         ("requestBody", body),
-        ("responses", Some(responses(operation, schemas))),
+        ("responses", Some(responses)),
         ("x-example", Some(json!({ "path": path, "headers": headers }))),
     ])
 }
 
-/// The form of a header field of requests, where one of another form is refused.
-fn form(name: &str) -> Option<&'static str> {
+/// Returns the syntax of a request header, if malformed values are rejected.
+fn pattern(name: &str) -> Option<&'static str> {
     Some(match name {
         "If-Match" | "If-None-Match" => r#"^(\*|(W/)?"[!#-~]*"(, *(W/)?"[!#-~]*")*)$"#,
         "Idempotency-Key" => "^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$",
@@ -181,74 +148,124 @@ fn form(name: &str) -> Option<&'static str> {
     })
 }
 
-/// An object of those members that there are.
+/// Builds an object, skipping fields that are `None`.
 fn members<const N: usize>(members: [(&str, Option<Value>); N]) -> Value {
-    let there = members.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
-    there.collect::<Map<_, _>>().into()
+    let present = members.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
+    present.collect::<Map<_, _>>().into()
 }
 
 fn media(schema: Option<Value>, example: Option<Value>) -> Value {
     members([("schema", schema), ("example", example)])
 }
 
-/// What comes back with one status.
-#[derive(Default)]
-struct StatusAnswer {
-    when: Vec<String>,
-    content: Map<String, Value>,
-    headers: Map<String, Value>,
-    /// The examples of errors.
-    problems: Map<String, Value>,
+fn responses(operation: &Endpoint, schemas: &mut SchemaGenerator) -> Value {
+    let errors = operation.all_errors().map(|code| code.info().status.as_u16());
+    let statuses: BTreeSet<_> = operation.answers.iter().map(|a| a.status).chain(errors).collect();
+    statuses.iter().map(|at| (at.to_string(), response(operation, *at, schemas))).collect()
 }
 
-fn responses(operation: &ApiOperation, schemas: &mut Schemas) -> Value {
-    let mut all: BTreeMap<u16, StatusAnswer> = BTreeMap::new();
-    for answer in operation.answers {
-        let response = all.entry(answer.status).or_default();
-        response.when.push(answer.when.to_owned());
-        response.headers.extend(answer.headers.iter().map(|field| header(field)));
-        for media_type in answer.media_types {
-            // a schema is for one JSON text, and not for lines of such
-            let schema = answer.schema.filter(|_| *media_type == JSON);
-            let schema = schema.map(|schema| schema(&mut schemas.answers).into());
-            let is_shown = *media_type == JSON && answer.status == operation.example.status;
-            let example = serde_json::from_str(operation.example.answer).ok();
-            let example = example.filter(|_| is_shown);
-            response.content.insert((*media_type).to_owned(), media(schema, example));
+/// Combines all replies and errors with the same status, as the format requires.
+fn response(operation: &Endpoint, status: u16, schemas: &mut SchemaGenerator) -> Value {
+    let (mut when, mut content, mut headers) = (Vec::new(), Map::new(), Map::new());
+    let has_example = operation.answers.first().is_some_and(|first| first.status == status);
+    for reply in operation.answers.iter().filter(|reply| reply.status == status) {
+        when.push(reply.when.to_owned());
+        headers.extend(reply.headers.iter().map(|field| header(field)));
+        for &media_type in reply.media_types {
+            // OpenAPI 3.1 cannot describe individual NDJSON lines.
+            let schema = reply.schema.filter(|_| media_type == JSON).map(|of| of(schemas).into());
+            let example = serde_json::from_str(operation.example).ok();
+            let example = example.filter(|_| has_example && media_type == JSON);
+            content.insert(media_type.to_owned(), media(schema, example));
         }
     }
-    let errors = COMMON_ERRORS.iter().chain(operation.errors.iter().copied().flatten());
-    for info in errors.map(|code: &Code| code.info()) {
-        let response = all.entry(info.status.as_u16()).or_default();
-        response.when.push(format!("`{}`: {}", info.name, info.when));
+    let mut examples = Map::new();
+    for info in operation.all_errors().map(Code::info).filter(|info| info.status == status) {
+        when.push(format!("`{}`: {}", info.name, info.when));
         let example = json!({ "$ref": format!("#/components/examples/{}", info.name) });
-        response.problems.insert(info.name.to_owned(), example);
-        if info.retry_after.is_some() {
-            response.headers.extend([header(&RETRY_AFTER)]);
-        }
+        examples.insert(info.name.to_owned(), example);
+        headers.extend(info.retry_after.map(|_| header(&RETRY_AFTER)));
     }
-    let described = all.into_iter().map(|(status, response)| {
-        let StatusAnswer { when, mut content, headers, problems } = response;
-        if !problems.is_empty() {
-            let schema: Value = schema_of::<Problem<'static>>(&mut schemas.answers).into();
-            let problem = json!({ "schema": schema, "examples": problems });
-            content.insert(PROBLEM_JSON.to_owned(), problem);
-        }
-        let some = |members: Map<String, Value>| (!members.is_empty()).then(|| members.into());
-        let described = members([
-            ("description", Some(when.join(" ").into())),
-            ("content", some(content)),
-            ("headers", some(headers)),
-        ]);
-        (status.to_string(), described)
-    });
-    described.collect::<Map<_, _>>().into()
+    if !examples.is_empty() {
+        let problem = json!({ "schema": schema_of::<Problem<'_>>(schemas), "examples": examples });
+        content.insert(PROBLEM_JSON.to_owned(), problem);
+    }
+    members([
+        ("description", Some(when.join(" ").into())),
+        ("content", (!content.is_empty()).then(|| content.into())),
+        ("headers", (!headers.is_empty()).then(|| headers.into())),
+    ])
 }
 
-const RETRY_AFTER: HeaderField =
-    HeaderField { name: "Retry-After", doc: "The seconds after which to try again." };
+const RETRY_AFTER: Field = field("Retry-After", "How many seconds to wait before retrying.");
 
-fn header(field: &HeaderField) -> (String, Value) {
+fn header(field: &Field) -> (String, Value) {
     let schema = json!({ "type": "string" });
     (field.name.to_owned(), json!({ "description": field.doc, "schema": schema }))
+}
+
+/// Renders an example of each error code, using the same code as real responses.
+fn error_examples() -> Map<String, Value> {
+    let one = |code: &Code| {
+        let (_, body) = sample(*code).problem();
+        let body: Value = serde_json::from_slice(&body).unwrap_or_default();
+        (code.info().name.to_owned(), json!({ "value": body }))
+    };
+    Code::ALL.iter().map(one).collect()
+}
+
+fn sample(code: Code) -> Error {
+    match code {
+        Code::BadRequest => Error::bad("specify exactly one of `data` and `data_base64`"),
+        Code::BadKey => Error::Key(KeyError::EmptySegment),
+        Code::BadJson => Error::BadJson("expected `,` or `}` at line 1 column 8".to_owned()),
+        Code::BadDuration => intent::bad_duration(DurationError("1w".to_owned())),
+        Code::BadCursor => Error::BAD_CURSOR,
+        Code::UnknownField => {
+            let (nearest, known) = (Some("ttl"), vec!["ttl", "exact", "wait"]);
+            Error::UnknownField { name: "tll".to_owned(), nearest, hint: None, known }
+        }
+        Code::Unauthenticated => Error::MissingToken,
+        Code::Forbidden => Error::FOREIGN_ORIGIN,
+        Code::KeyNotFound => Key::parse("flags/zz").map_or_else(Error::Key, Error::KeyNotFound),
+        Code::RevisionNotFound => Error::new(code, "this revision is a delete and has no value"),
+        Code::NoSuchRoute => misroutes::no_such_route(&RESOURCES, "/kvs/app"),
+        Code::MethodNotAllowed => misroutes::method_not_allowed(RESOURCES[0], &Method::POST),
+        Code::RequestTimeout => Error::REQUEST_TIMEOUT,
+        Code::IdempotencyMismatch => Error::IDEMPOTENCY_MISMATCH,
+        Code::NotReplicated => super::admin::not_replicated("no other member is alive"),
+        Code::PreconditionFailed => {
+            Error::PreconditionFailed { current: None, form: RefusalForm::default() }
+        }
+        Code::ValueTooLarge => Error::ValueTooLarge(16 << 20),
+        Code::BodyTooLarge => Error::BodyTooLarge(32 << 20),
+        Code::KeyTooLong => Error::Key(KeyError::TooLong { bytes: 1025 }),
+        Code::TooManyOperations => Error::TooManyOperations { list: "success", max: 1024 },
+        Code::NotJson => Error::NOT_JSON,
+        Code::PatchFailed => Error::PatchFailed(0, "`/old` does not exist".to_owned()),
+        Code::UnsupportedMedia => Error::UNSUPPORTED_MEDIA,
+        Code::RangeNotSatisfiable => Error::RangeNotSatisfiable(7),
+        Code::Misdirected => Error::Misdirected("kvs.example:8080".to_owned()),
+        Code::RateLimited => Error::RequestRate(Duration::from_millis(20)),
+        Code::FeatureDisabled => Error::FeatureDisabled("cas_enabled = true"),
+        Code::Syncing => Error::Syncing(String::new()),
+        Code::StorageFull => Error::STORAGE_FULL,
+        Code::ReadOnly => Error::READ_ONLY,
+        Code::ShuttingDown => Error::SHUTTING_DOWN,
+        Code::Overloaded => Error::OutOfMemory,
+        Code::Internal => Error::internal("never sent to the client"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_code_has_an_example_of_its_own() {
+        for code in Code::ALL {
+            assert_eq!(sample(*code).code(), *code);
+        }
+        assert_eq!(error_examples().len(), Code::ALL.len());
+    }
 }

@@ -1,113 +1,70 @@
-//! The API reference for people: the tables of all resources as text.
+//! Renders the API reference for `kvs help api`.
 
 use super::RESOURCES;
 use super::openapi::ABOUT;
-use super::operation::{ApiOperation, COMMON_ERRORS};
+use super::operation::COMMON_ERRORS;
 use crate::http::answer::code::Code;
 
 /// The column at which descriptions begin.
 const INDENT: usize = 26;
-/// The least room for a description beside its name.
+/// The minimum width of a description.
 const TEXT_MIN: usize = 30;
 
-const ERRORS: &str = "A refusal is `application/problem+json` (RFC 9457) with `code`, and \
-    `detail`, which says what to do. Every operation can give these:";
+const ERRORS: &str = "Errors are `application/problem+json` (RFC 9457), with a stable `code` and \
+                      a `detail` that explains what to do. Any operation can return these:";
 
-/// Describes every operation: its parameters, header fields, answers and errors, in lines of
-/// `width` columns where they fit.
+/// Describes every operation's parameters, headers, responses and errors, wrapped to `width`.
 #[must_use]
 pub fn reference(width: usize) -> String {
-    let mut page = ReferencePage { text: String::new(), width: width.max(INDENT + TEXT_MIN) };
-    page.paragraph(&format!("The HTTP API of kvs {}. {ABOUT}", env!("CARGO_PKG_VERSION")));
+    let width = width.max(INDENT + TEXT_MIN);
+    let row = |name: &str, text: &str| wrap(&format!("  {name}"), INDENT, text, width);
+    let about = format!("The HTTP API of kvs {}. {ABOUT}", env!("CARGO_PKG_VERSION"));
+    let mut lines = vec![wrap("", 0, &about, width)];
     for resource in RESOURCES {
-        for operation in resource.operations {
-            page.operation(resource.template, operation);
-        }
-    }
-    page.paragraph(&format!("Errors. {ERRORS}"));
-    let is_common = |code: &Code| COMMON_ERRORS.contains(code);
-    Code::ALL.iter().filter(|code| is_common(code)).for_each(|code| page.error(*code));
-    page.paragraph("The others stand with their operations:");
-    Code::ALL.iter().filter(|code| !is_common(code)).for_each(|code| page.error(*code));
-    page.text
-}
-
-struct ReferencePage {
-    text: String,
-    width: usize,
-}
-
-impl ReferencePage {
-    fn operation(&mut self, template: &str, operation: &ApiOperation) {
-        self.line("");
-        self.line(&format!("{} {template}", operation.verb.name()));
-        self.wrapped("", 2, operation.summary);
-        if let Some(scope) = operation.right.scope() {
-            self.row("needs", &format!("{scope}, where the node authenticates requests"));
-        }
-        for param in operation.query {
-            self.row(&format!("?{}=", param.name()), param.doc());
-        }
-        for field in operation.headers {
-            self.row(&format!("{}:", field.name), field.doc);
-        }
-        if let Some(body) = &operation.body {
-            self.row("body", &body.media_types.join(" or "));
-        }
-        for answer in operation.answers {
-            self.row(&answer.status.to_string(), answer.when);
-            for field in answer.headers {
-                self.row(&format!("  {}:", field.name), field.doc);
+        for (method, operation) in resource.operations {
+            lines.push(format!("\n{method} {}", resource.template));
+            lines.push(wrap("", 2, operation.summary, width));
+            if let Some(scope) = operation.right.scope() {
+                lines.push(row("needs", &format!("{scope}, if authentication is enabled")));
+            }
+            lines.extend(operation.query.iter().map(|p| row(&format!("?{}=", p.name()), p.doc())));
+            lines.extend(operation.headers.iter().map(|h| row(&format!("{}:", h.name), h.doc)));
+            lines.extend(operation.body.iter().map(|b| row("body", &b.media_types.join(" or "))));
+            for reply in operation.answers {
+                lines.push(row(&reply.status.to_string(), reply.when));
+                lines.extend(reply.headers.iter().map(|h| row(&format!("  {}:", h.name), h.doc)));
+            }
+            let errors: Vec<_> = operation.errors.concat().iter().map(|c| c.info().name).collect();
+            if !errors.is_empty() {
+                lines.push(row("errors", &errors.join(", ")));
             }
         }
-        let errors = operation.errors.iter().copied().flatten().map(|code| code.info());
-        let errors: Vec<_> = errors.map(|info| info.name).collect();
-        if !errors.is_empty() {
-            self.row("errors", &errors.join(", "));
+    }
+    for (title, is_common) in [(ERRORS, true), ("Errors specific to some operations:", false)] {
+        lines.extend([String::new(), wrap("", 0, title, width)]);
+        let codes = Code::ALL.iter().filter(|code| COMMON_ERRORS.contains(code) == is_common);
+        for info in codes.map(|code| code.info()) {
+            lines.push(row(&format!("{} {}", info.status.as_u16(), info.name), info.when));
         }
     }
+    lines.join("\n") + "\n"
+}
 
-    fn error(&mut self, code: Code) {
-        let info = code.info();
-        self.row(&format!("{} {}", info.status.as_u16(), info.name), info.when);
+/// Word-wraps `text` between columns `indent` and `width`, with `label` in the left margin.
+fn wrap(label: &str, indent: usize, text: &str, width: usize) -> String {
+    let (mut lines, mut line) = (Vec::new(), label.to_owned());
+    if !label.is_empty() && label.len() >= indent {
+        lines.push(std::mem::take(&mut line));
     }
-
-    fn paragraph(&mut self, text: &str) {
-        if !self.text.is_empty() {
-            self.text.push('\n');
+    for word in text.split_whitespace() {
+        if line.len() > indent && line.len() + 1 + word.len() > width {
+            lines.push(std::mem::take(&mut line));
         }
-        self.wrapped("", 0, text);
+        let space = if line.len() > indent { " " } else { "" };
+        line = format!("{line:indent$}{space}{word}");
     }
-
-    fn line(&mut self, text: &str) {
-        self.text.push_str(text);
-        self.text.push('\n');
-    }
-
-    /// A name, and beside it what it means.
-    fn row(&mut self, name: &str, text: &str) {
-        self.wrapped(&format!("  {name}"), INDENT, text);
-    }
-
-    /// Begins with `first`, then breaks `text` between its words, each line behind `indent` blanks.
-    fn wrapped(&mut self, first: &str, indent: usize, text: &str) {
-        let mut line = first.to_owned();
-        if line.len() + 1 > indent && !first.is_empty() {
-            self.line(&line);
-            line.clear();
-        }
-        let mut is_open = false;
-        for word in text.split_whitespace() {
-            if is_open && line.len() + 1 + word.len() > self.width {
-                self.line(&line);
-                line.clear();
-                is_open = false;
-            }
-            line = if is_open { format!("{line} {word}") } else { format!("{line:indent$}{word}") };
-            is_open = true;
-        }
-        self.line(&line);
-    }
+    lines.push(line);
+    lines.join("\n")
 }
 
 #[cfg(test)]
@@ -119,8 +76,8 @@ mod tests {
         let text = reference(80);
         assert!(text.lines().all(|line| line.len() <= 80), "{text}");
         for resource in RESOURCES {
-            for operation in resource.operations {
-                let name = format!("\n{} {}\n", operation.verb.name(), resource.template);
+            for (method, operation) in resource.operations {
+                let name = format!("\n{} {}\n", method, resource.template);
                 let (_, rest) = text.split_once(&name).expect("each operation has a title");
                 let own = rest.split("\n\n").next().unwrap();
                 assert!(operation.query.iter().all(|at| own.contains(&format!("?{}=", at.name()))));

@@ -1,149 +1,71 @@
-//! `/superseded/{prefix}`: clients' writes on this node that lost a merge, whole, in the order of
-//! the merges.
+//! `/superseded/{prefix}`: writes that this node accepted but that later lost a merge.
+
+use std::sync::Arc;
 
 use axum::extract::Request;
-use axum::handler::Handler as _;
-use axum::http::StatusCode;
 use axum::response::Response;
-use schemars::{JsonSchema, json_schema};
-use serde::Serialize;
-use uuid::Uuid;
+use schemars::json_schema;
 
-use super::operation::{
-    AnswerForm, ApiOperation, Example, KEY_ERRORS, READ_ERRORS, Resource, Verb,
-};
+use super::operation::{Endpoint, KEY_ERRORS, LIMIT_DEFAULT, READ_ERRORS, Reply, endpoint};
 use crate::http::access::Right;
 use crate::http::access::address::ClientAddress;
 use crate::http::answer::code::Code;
-use crate::http::answer::envelope::{AnyEnvelope, ContentForm};
+use crate::http::answer::envelope::ContentForm;
 use crate::http::answer::error::Error;
-use crate::http::answer::schema::{KeySchema, MomentSchema, schema_of};
-use crate::http::answer::size::{CONTENT_FACTOR, ITEM_BYTES_MAX, envelope_text_bytes};
-use crate::http::answer::text::{self, JSON};
+use crate::http::answer::{self, CONTENT_FACTOR, ITEM_BYTES_MAX, envelope_text_bytes};
+use crate::http::bodies::{self, Envelope, SupersededItem};
 use crate::http::request::path;
 use crate::http::request::query::{EXACT, LIMIT, Param, Query};
-use crate::http::server::limits::AnswerPermit;
-use crate::http::state::{App, Ctx};
-use crate::model::{Prefix, Timestamp};
+use crate::http::state::App;
 use crate::store::feed::FeedPosition;
-use crate::store::{CURRENT_BYTES_MAX, Causal, Superseded, SupersededPage};
+use crate::store::{CURRENT_BYTES_MAX, Superseded, SupersededPage};
 
-const BASE: &str = "/superseded";
-const LIMIT_DEFAULT: usize = 100;
-
-pub(crate) static RESOURCE: Resource = Resource {
-    base: BASE,
-    template: "/superseded/{prefix}",
-    has_rest: true,
-    operations: &[&SUPERSEDED],
-};
-
-/// Where the page begins.
-const SINCE: Param<FeedPosition> = Param {
+pub(super) const SINCE: Param<FeedPosition> = Param {
     name: "since",
-    doc: "Begins after an earlier answer, whose `next` this is; without it, with the oldest \
-          report.",
+    doc: "The `next` cursor from a previous response. Defaults to the oldest report.",
     schema: |_| json_schema!({ "type": "string", "pattern": "^[0-9a-f]{16}-[0-9]+$" }),
-    read: |text| FeedPosition::parse(text).ok_or(Error::BadCursor),
+    read: |text| FeedPosition::parse(text).ok_or(Error::BAD_CURSOR),
 };
 
-static SUPERSEDED: ApiOperation = ApiOperation {
-    id: "superseded",
-    verb: Verb::Get,
-    right: Right::ReadPrefix,
-    handler: |request, app| superseded.call(request, app),
-    summary: "Lists the acknowledged writes of this node below a prefix that lost a merge against \
-              a write that did not know them and, as `let_go`, live values that others deleted \
-              while this node was away.",
+pub(crate) static SUPERSEDED: Endpoint = Endpoint {
+    summary: "Lists writes under a prefix that this node acknowledged but that lost to a \
+              concurrent write. Values that other nodes deleted while this node was away are \
+              listed as `let_go`.",
     query: &[&LIMIT, &SINCE, &EXACT],
-    headers: &[],
-    body: None,
-    answers: &[AnswerForm {
-        status: 200,
-        when: "At most `limit` (100) of them in the order of the merges, and fewer above \
-               `limits.body_bytes_max`; `next` leads on, and an empty list says that there are no \
-               more now.",
-        media_types: &[JSON],
-        schema: Some(schema_of::<SupersededBody<'static>>),
-        headers: &[],
-    }],
+    answers: &[Reply::json::<bodies::SupersededPage<'_>>(
+        "Up to `limit` reports (default 100) in merge order, or fewer if they exceed \
+         `limits.body_bytes_max`. An empty list means there are no more for now.",
+    )],
     errors: &[KEY_ERRORS, READ_ERRORS, &[Code::BadCursor]],
-    example: Example {
-        path: "/superseded/lost?limit=1",
-        headers: &[],
-        body: "",
-        status: 200,
-        answer: r#"{"items":[{"key":"lost/config","lost":{"key":"lost/config",
-            "uuid":"6f3c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10","timestamp":1700000000000001,
-            "origin":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f",
-            "origin_joined_at":"2023-11-01T00:00:00.000000Z","parent":null,"expires_at":null,
-            "content_type":"application/json","size":7,"data":{"a":1}},
-            "winner":{"key":"lost/config","uuid":"0f8fad5b-d9cb-469f-a165-70867728950e",
-            "timestamp":1700000000000002,"origin":"7c9e6679-7425-40de-944b-e07fc1f90ae7",
-            "origin_joined_at":"2023-11-02T00:00:00.000000Z","parent":null,"deleted":true},
-            "causal":"concurrent","at":"2023-11-14T22:13:20.000500Z"}],
-            "next":"a1b2c3d4e5f60718-1","truncated":false}"#,
-    },
+    example_path: Some("/superseded/lost?limit=1"),
+    example: r#"{"items":[{"key":"lost/config","lost":{"key":"lost/config",
+        "uuid":"6f3c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10","timestamp":1700000000000001,
+        "origin":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f",
+        "origin_joined_at":"2023-11-01T00:00:00.000000Z","parent":null,"expires_at":null,
+        "content_type":"application/json","size":7,"data":{"a":1}},
+        "winner":{"key":"lost/config","uuid":"0f8fad5b-d9cb-469f-a165-70867728950e",
+        "timestamp":1700000000000002,"origin":"7c9e6679-7425-40de-944b-e07fc1f90ae7",
+        "origin_joined_at":"2023-11-02T00:00:00.000000Z","parent":null,"deleted":true},
+        "causal":"concurrent","at":"2023-11-14T22:13:20.000500Z"}],
+        "next":"a1b2c3d4e5f60718-1","truncated":false}"#,
+    ..endpoint("superseded", Right::ReadPrefix, |app, request| Box::pin(superseded(app, request)))
 };
-
-#[derive(Serialize, JsonSchema)]
-struct SupersededBody<'a> {
-    items: Vec<SupersededItem<'a>>,
-    /// The `since` of the next request, also after the latest report.
-    next: String,
-    /// Whether reports may be missing between `since` and `next`: beyond
-    /// `storage.superseded_bytes_max` the oldest are dropped.
-    truncated: bool,
-}
-
-/// A report as answers show it, its members in the order of the contract.
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct SupersededItem<'a> {
-    #[schemars(with = "KeySchema")]
-    key: &'a str,
-    /// The write that lost.
-    lost: AnyEnvelope<'a>,
-    /// The write that took its place; `null` when the peer no longer had a record of the key.
-    winner: Option<AnyEnvelope<'a>>,
-    causal: CausalName,
-    /// The transaction that the lost write was a part of: all its writes have this uuid.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Uuid")]
-    txn: Option<Uuid>,
-    /// When this node merged the two.
-    #[schemars(with = "MomentSchema")]
-    at: String,
-}
-
-/// A [`Causal`] by its name.
-#[derive(Serialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-enum CausalName {
-    Concurrent,
-    Unknown,
-    LetGo,
-}
 
 impl<'a> SupersededItem<'a> {
     pub(crate) fn of(item: &'a Superseded, form: ContentForm) -> Self {
         Self {
-            key: item.key.as_str(),
-            lost: AnyEnvelope::of(&item.key, &item.lost, form),
-            winner: item.winner.as_ref().map(|winner| AnyEnvelope::of(&item.key, winner, form)),
-            causal: match item.causal {
-                Causal::Concurrent => CausalName::Concurrent,
-                Causal::Unknown => CausalName::Unknown,
-                Causal::LetGo => CausalName::LetGo,
-            },
+            key: item.key.clone(),
+            lost: Envelope::of_read(&item.key, &item.lost, form),
+            winner: item.winner.as_ref().map(|winner| Envelope::of_read(&item.key, winner, form)),
+            causal: item.causal.name().into(),
             txn: item.txn,
-            at: Timestamp::rfc3339(item.at),
+            at: item.at.rfc3339(),
         }
     }
 }
 
-async fn superseded(ctx: Ctx, request: Request) -> Result<Response, Error> {
-    let app = &ctx.0;
-    let prefix = path::prefix(request.uri().path(), BASE)?;
+async fn superseded(app: &Arc<App>, request: Request) -> Result<Response, Error> {
+    let prefix = path::prefix(request.uri().path(), "/superseded")?;
     let mut query = Query::parse(SUPERSEDED.query, request.uri().query())?;
     let limit = query.take(&LIMIT)?.unwrap_or(LIMIT_DEFAULT);
     let since = query.take(&SINCE)?;
@@ -151,38 +73,23 @@ async fn superseded(ctx: Ctx, request: Request) -> Result<Response, Error> {
     query.finish()?;
     app.check_serving()?;
     let client = ClientAddress::of(request.extensions());
-    let (page, permit) = read(app, client, &prefix, since, limit).await?;
-    let size = page.items.iter().map(Superseded::content_bytes).sum();
-    let text = move || {
-        let items = page.items.iter().map(|item| SupersededItem::of(item, form)).collect();
-        let (next, truncated) = (page.next.to_string(), page.truncated);
-        text::text(&SupersededBody { items, next, truncated }, text_bytes(&page))
-    };
-    let text = app.work(size, text).await?;
-    let body = text::with_fitting_permit(&app.answers, text, permit);
-    Ok(text::json_bytes(StatusCode::OK, body))
-}
-
-/// Reads a page. Takes the memory for it and for its text before it reads.
-async fn read(
-    app: &App,
-    client: Option<ClientAddress>,
-    prefix: &Prefix,
-    since: Option<FeedPosition>,
-    limit: usize,
-) -> Result<(SupersededPage, Option<AnswerPermit>), Error> {
     let limits = &app.state.config.limits;
     let shown_bytes_max = usize::try_from(CURRENT_BYTES_MAX).unwrap_or(usize::MAX);
-    // a page has at least one report, however large; its value may be larger than a client may
-    // send now
+    // A page always has room for one report, however large.
     let item_bytes_max = limits.value_bytes_max.saturating_add(shown_bytes_max);
     let content = limits.body_bytes_max.max(item_bytes_max);
     let most = content.min(limit.saturating_mul(item_bytes_max));
     let bytes = CONTENT_FACTOR * most + 2 * limit * ITEM_BYTES_MAX;
     let permit = app.answers.permit(client, bytes).await?;
     let store = &app.state.store;
-    let page = store.superseded(prefix, since, limit, limits.body_bytes_max).await?;
-    Ok((page, permit))
+    let page = store.superseded(&prefix, since, limit, limits.body_bytes_max).await?;
+    let size = page.items.iter().map(Superseded::content_bytes).sum();
+    let text = move || {
+        let items = page.items.iter().map(|item| SupersededItem::of(item, form)).collect();
+        let (next, truncated) = (page.next.to_string(), page.truncated);
+        answer::to_json(&bodies::SupersededPage { items, next, truncated }, text_bytes(&page))
+    };
+    app.large_json(size, permit, text).await
 }
 
 fn text_bytes(page: &SupersededPage) -> usize {
@@ -194,5 +101,99 @@ fn text_bytes(page: &SupersededPage) -> usize {
 }
 
 #[cfg(test)]
-#[path = "superseded_tests.rs"]
-pub(crate) mod tests;
+pub(crate) mod tests {
+    use serde_json::Value;
+    use uuid::Uuid;
+
+    use super::*;
+    use crate::http::tests::rig;
+    use crate::model::Timestamp;
+    use crate::model::{Ancestry, Content, ContentType, Dot, Header, Key, NodeId, Record, Version};
+    use crate::store::memory::Memory;
+    use crate::store::{Change, Lifetime, Write};
+
+    /// A newer write from another node, concurrent with `lost`.
+    fn winner(lost: &Header, body: Option<&'static [u8]>) -> Record {
+        let (origin, timestamp) = (NodeId::from_u128(9), lost.version.timestamp.next());
+        let header = Header {
+            version: Version {
+                timestamp,
+                origin_joined_at: Timestamp::ZERO,
+                uuid: Uuid::from_u128(5),
+            },
+            dot: Dot::new(9, lost.dot.counter.get()),
+            revision: 0,
+            origin,
+            parent: None,
+            ancestry: Ancestry::after_write(None, origin, timestamp),
+            expires_at: None,
+            content: body.map_or(Content::Tombstone, |b| Content::value(ContentType::json(), b)),
+        };
+        Record { header, body: body.unwrap_or_default().into() }
+    }
+
+    /// Writes `value`, then merges a write that supersedes it.
+    pub(crate) async fn lose(app: &App, key: &str, value: &str, body: Option<&'static [u8]>) {
+        let put = Change::put(ContentType::json(), value.to_owned().into(), Lifetime::Unbounded);
+        let key = Key::parse(key).unwrap();
+        let store = &app.state.store;
+        let write = Write { key: key.clone(), change: put, conditions: Vec::new(), uuid: None };
+        let lost = store.write(write).await.unwrap().header;
+        store.apply(vec![(key, winner(&lost, body))]).await.unwrap();
+    }
+
+    async fn get(app: &Arc<App>, path: &str) -> Value {
+        rig::json(rig::send(app, rig::request("GET", path, "")).await).await
+    }
+
+    #[tokio::test]
+    async fn a_report_shows_both_writes_and_a_page_leads_to_the_next() {
+        let app =
+            rig::app(Arc::new(Memory::default()), |config| config.limits.body_bytes_max = 5000);
+        for number in 0..5 {
+            lose(&app, &format!("app/{number}"), &format!("[{number}]"), Some(b"{\"won\" : 1}"))
+                .await;
+        }
+        lose(&app, "large", &format!("\"{}\"", "x".repeat(6000)), None).await;
+        let all = get(&app, "/superseded/").await;
+        assert_eq!(all["items"].as_array().unwrap().len(), 5, "the large one gets its own page");
+        let first = &all["items"][0];
+        assert_eq!(first["lost"]["data"], serde_json::json!([0]));
+        assert_eq!(first["winner"]["data"], serde_json::json!({ "won": 1 }));
+        assert_eq!((&first["key"], &first["causal"]), (&"app/0".into(), &"concurrent".into()));
+        assert!(first.get("txn").is_none() && first["at"].as_str().unwrap().ends_with('Z'));
+        let next = all["next"].as_str().unwrap();
+        let last = get(&app, &format!("/superseded?since={next}")).await;
+        assert_eq!(last["items"][0]["lost"]["size"], 6002);
+        assert_eq!(last["items"][0]["winner"]["deleted"], true);
+        assert!(last["items"][0]["winner"].get("size").is_none());
+        let next = last["next"].as_str().unwrap();
+        let none = get(&app, &format!("/superseded?since={next}")).await;
+        assert_eq!(none["items"], serde_json::json!([]));
+        assert_eq!((&none["next"], &none["truncated"]), (&last["next"], &false.into()));
+        let some = get(&app, "/superseded/app?limit=2").await;
+        assert_eq!(some["items"].as_array().unwrap().len(), 2);
+        let exact = get(&app, "/superseded/app/?limit=1&exact=true").await;
+        assert_eq!(exact["items"][0]["winner"]["data"], serde_json::json!({ "won": 1 }));
+        // Another node's cursor restarts the listing and sets `truncated`.
+        let other = get(&app, "/superseded?since=0123456789abcdef-3").await;
+        assert_eq!(
+            (other["items"].as_array().unwrap().len(), &other["truncated"]),
+            (5, &true.into())
+        );
+    }
+
+    #[tokio::test]
+    async fn a_position_that_no_node_gave_is_refused() {
+        let app = rig::app(Arc::new(Memory::default()), |_| {});
+        for bad in ["", "1", "x-1", "0123456789abcdef-", "0123456789ABCDEF-1", "0123456789abcdef-x"]
+        {
+            let refused = get(&app, &format!("/superseded?since={bad}")).await;
+            assert_eq!(refused["code"], "bad_cursor", "{bad}");
+        }
+        let refused = get(&app, "/superseded?limit=1001").await;
+        assert_eq!(refused["code"], "bad_request");
+        let refused = get(&app, "/superseded?after=x").await;
+        assert_eq!(refused["code"], "unknown_field");
+    }
+}

@@ -1,8 +1,7 @@
-//! `/watch/{prefix}`: every change below a prefix, as it happens (Server-Sent Events).
+//! `/watch/{prefix}`: streams changes as Server-Sent Events (HTML standard, section 9.2).
 //!
-//! The texts are those of the HTML standard, section 9.2. Each event has the position behind it as
-//! its id, so that a client that comes back goes on there; so has a block without an event, which
-//! comes first and whenever nothing happens for a while.
+//! Each event's id is a feed position from which the client can resume. The first message and the
+//! heartbeats contain only an id, so that even an idle client has a recent position.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -10,154 +9,101 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
-use axum::handler::Handler as _;
-use axum::http::header::CONTENT_TYPE;
-use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
 use bytes::Bytes;
 use schemars::json_schema;
 use serde::Serialize;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::operation::{
-    AnswerForm, ApiOperation, Example, HeaderField, KEY_ERRORS, Resource, Verb,
-};
-use super::superseded::SupersededItem;
+use super::operation::{Endpoint, Field, KEY_ERRORS, Reply, endpoint, field};
 use crate::http::access::{Grant, Right};
+use crate::http::answer;
 use crate::http::answer::code::Code;
-use crate::http::answer::envelope::{AnyEnvelope, ContentForm, Envelope};
+use crate::http::answer::envelope::ContentForm;
 use crate::http::answer::error::Error;
+use crate::http::bodies::{Envelope, SupersededItem};
 use crate::http::request::path;
 use crate::http::request::query::{Param, Query};
 use crate::http::server::limits::Counted;
-use crate::http::state::{App, Ctx};
+use crate::http::state::App;
 use crate::model::{Content, Header, Key, Prefix};
 use crate::store::feed::{Cause, FeedEntry, FeedPosition, Missed, WatchedChange, Watcher};
 use crate::store::{CURRENT_BYTES_MAX, Causal, Entry, ReadError, Superseded};
 
-const BASE: &str = "/watch";
 const EVENTS: &str = "text/event-stream";
-/// How often the position is told while nothing happens.
 const HEARTBEAT: Duration = Duration::from_secs(15);
-/// How long a client is to wait before it comes back, in milliseconds.
+/// How long clients should wait before reconnecting.
 const RETRY_MS: u32 = 1000;
+/// A position that belongs to no node, and therefore causes a `reset`.
+const NOWHERE: FeedPosition = FeedPosition { epoch: 0, position: 0 };
 
-pub(crate) static RESOURCE: Resource =
-    Resource { base: BASE, template: "/watch/{prefix}", has_rest: true, operations: &[&WATCH] };
+const SINCE: Param<FeedPosition> =
+    Param { doc: "Starts after this event `id` or `Kvs-Position`.", ..super::superseded::SINCE };
 
-/// Where the changes begin.
-const SINCE: Param<FeedPosition> = Param {
-    name: "since",
-    doc: "Begins after this position: the `id` of an event, or the `Kvs-Position` of an answer.",
-    schema: |_| json_schema!({ "type": "string", "pattern": "^[0-9a-f]{16}-[0-9]+$" }),
-    read: |text| FeedPosition::parse(text).ok_or(Error::BadCursor),
-};
-
-/// Whether events have content.
 const VALUES: Param<()> = Param {
     name: "values",
-    doc: "`false` leaves out the values.",
+    doc: "`false` omits the values.",
     schema: |_| json_schema!({ "const": "false" }),
     read: |text| match text {
         "false" => Ok(()),
-        _ => Err(Error::bad("`values` can only be false; otherwise leave it out")),
+        _ => Err(Error::bad("`values` must be false or omitted")),
     },
 };
 
-const LAST_EVENT_ID: HeaderField = HeaderField {
-    name: "Last-Event-ID",
-    doc: "The `id` after which to go on; it counts before `since`. Browsers send it by themselves.",
-};
+const LAST_EVENT_ID: Field =
+    field("Last-Event-ID", "Overrides `since`. Browsers send it automatically when reconnecting.");
 
-static WATCH: ApiOperation = ApiOperation {
-    id: "watch",
-    verb: Verb::Get,
-    right: Right::ReadPrefix,
-    handler: |request, app| watch.call(request, app),
-    summary: "Sends every change below a prefix as it happens, from now on or from `since`: the \
-              events `put`, `delete`, `expire` and `superseded`, each with an envelope or an item \
-              of `/superseded`, and `reset` where changes are lost to this client, which must \
-              then read the keys again. Nothing is coalesced.",
+pub(crate) static WATCH: Endpoint = Endpoint {
+    summary: "Streams every change under a prefix, starting now or at `since`. `put`, `delete` \
+              and `expire` events contain an envelope, and `superseded` events contain an item of \
+              `/superseded`. A `reset` event means the client missed changes and must read the \
+              keys again. Events are never coalesced.",
     query: &[&SINCE, &VALUES],
     headers: &[&LAST_EVENT_ID],
-    body: None,
-    answers: &[AnswerForm {
-        status: 200,
-        when: "The stream begins, and goes on until one of the two ends it.",
-        media_types: &[EVENTS],
-        schema: None,
-        headers: &[],
-    }],
+    answers: &[Reply::raw(200, &[EVENTS], "A stream that stays open until either side closes it.")],
     errors: &[KEY_ERRORS, &[Code::Syncing, Code::BadCursor]],
-    example: Example {
-        path: "/watch/app",
-        headers: &[],
-        body: "",
-        status: 200,
-        answer: "\n\nretry: 1000\n\n",
-    },
+    example_path: Some("/watch/app"),
+    example: "\n\nretry: 1000\n\n",
+    ..endpoint("watch", Right::ReadPrefix, |app, request| {
+        Box::pin(async move { watch(app, &request) })
+    })
 };
 
-/// The content of a `reset`.
-#[derive(Serialize)]
-struct ResetData {
-    /// What the keys hold now includes all changes up to here.
-    position: String,
-}
-
-async fn watch(ctx: Ctx, request: Request) -> Result<Response, Error> {
-    let app = &ctx.0;
-    let prefix = path::prefix(request.uri().path(), BASE)?;
+fn watch(app: &Arc<App>, request: &Request) -> Result<Response, Error> {
+    let prefix = path::prefix(request.uri().path(), "/watch")?;
     let mut query = Query::parse(WATCH.query, request.uri().query())?;
     let since = query.take(&SINCE)?;
     let values = query.take(&VALUES)?.is_none();
     query.finish()?;
-    let since = last_event_id(request.headers()).or(since);
+    let last = request.headers().get(LAST_EVENT_ID.name).map(|id| id.to_str().unwrap_or_default());
+    let since = last.map(|id| FeedPosition::parse(id).unwrap_or(NOWHERE)).or(since);
     app.check_serving()?;
     let place = (app.waits.connection()?, Counted::new(&app.state.metrics.watchers));
     let grant = Grant::of(request.extensions());
-    Ok(events(Arc::clone(app), &prefix, since, values, (place, grant)))
-}
-
-/// Where a client was. An id that no node gives is as good as one of another node.
-fn last_event_id(headers: &HeaderMap) -> Option<FeedPosition> {
-    let id = headers.get(LAST_EVENT_ID.name)?.to_str().unwrap_or_default();
-    Some(FeedPosition::parse(id).unwrap_or(FeedPosition { epoch: 0, position: 0 }))
-}
-
-fn events(
-    app: Arc<App>,
-    prefix: &Prefix,
-    since: Option<FeedPosition>,
-    values: bool,
-    (place, grant): ((OwnedSemaphorePermit, Counted), Grant),
-) -> Response {
+    let app = Arc::clone(app);
     let since = since.unwrap_or_else(|| app.state.store.feed_position());
-    let watcher = app.state.store.watch(prefix.clone(), Some(since));
-    let begin = Bytes::from(format!("{}retry: {RETRY_MS}\n\n", alone(since)));
+    let watcher = app.state.store.watch(prefix, Some(since));
+    let begin = Bytes::from(format!("{}retry: {RETRY_MS}\n\n", id_only(since)));
     let stream = EventStream { app, watcher, values, begin: Some(begin), grant, _place: place };
     let texts = futures_util::stream::unfold(stream, async |mut stream| {
         let text = stream.next().await?;
         Some((Ok::<_, Infallible>(text), stream))
     });
-    let mut response = Response::new(Body::from_stream(texts));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(EVENTS));
-    response
+    Ok(answer::ok(EVENTS, Body::from_stream(texts)))
 }
 
-/// One client's events.
 struct EventStream {
     app: Arc<App>,
     watcher: Watcher,
     values: bool,
     begin: Option<Bytes>,
     grant: Grant,
-    /// One of the connections that watches may hold.
+    /// Counts this stream against the connection limit for watches.
     _place: (OwnedSemaphorePermit, Counted),
 }
 
 impl EventStream {
-    /// The next text; `None` when this node stops, or the token has ended.
+    /// Returns the next message, or `None` if the node is stopping or the token is no longer valid.
     async fn next(&mut self) -> Option<Bytes> {
         if let Some(begin) = self.begin.take() {
             return Some(begin);
@@ -170,28 +116,30 @@ impl EventStream {
                 Ok(change) => return Some(self.text(&change).await),
                 Err(missed) => missed,
             },
-            () = tokio::time::sleep(HEARTBEAT) => return Some(alone(self.watcher.position()).into()),
+            () = tokio::time::sleep(HEARTBEAT) => {
+                return Some(id_only(self.watcher.position()).into());
+            }
         };
         Some(self.reset(missed))
     }
 
     fn reset(&mut self, Missed { entries }: Missed) -> Bytes {
         self.app.state.metrics.watch_resets.inc();
-        tracing::debug!(entries, "a watcher missed changes and is told to read again");
+        tracing::debug!(entries, "a watcher missed changes; sending a reset");
         let position = self.watcher.position();
-        event("reset", position, &ResetData { position: position.to_string() })
+        event("reset", position, &serde_json::json!({ "position": position.to_string() }))
     }
 
-    /// The event of a change, made once for all who get it.
+    /// Returns the event for a change, rendering it only once for all watchers.
     async fn text(&self, change: &WatchedChange) -> Bytes {
         let cell = if self.values { &change.whole } else { &change.bare };
-        let text = cell.get_or_init(|| shown(&self.app, &change.entry, change.at, self.values));
+        let text = cell.get_or_init(|| render(&self.app, &change.entry, change.at, self.values));
         text.await.clone()
     }
 }
 
-/// The text of a change. What cannot be read is left out of it; the event never is.
-async fn shown(app: &App, entry: &FeedEntry, position: FeedPosition, values: bool) -> Bytes {
+/// Renders a change. If its value cannot be read, the event is still sent without it.
+async fn render(app: &App, entry: &FeedEntry, position: FeedPosition, values: bool) -> Bytes {
     let FeedEntry { key, header, cause, .. } = entry;
     match (cause, &header.content) {
         (Cause::Superseded { report }, _) => {
@@ -200,7 +148,7 @@ async fn shown(app: &App, entry: &FeedEntry, position: FeedPosition, values: boo
         }
         (Cause::Expiry, _) => event("expire", position, &Envelope::bare(key, header)),
         (Cause::LetGo, _) | (_, Content::Tombstone) => {
-            event("delete", position, &AnyEnvelope::deleted(key, header))
+            event("delete", position, &Envelope::of_delete(key, header))
         }
         (_, Content::Value { .. }) if !values => {
             event("put", position, &Envelope::bare(key, header))
@@ -211,37 +159,32 @@ async fn shown(app: &App, entry: &FeedEntry, position: FeedPosition, values: boo
                 None => value(app, key, header).await,
             };
             let whole = Entry { header: header.clone(), body };
-            event("put", position, &AnyEnvelope::of(key, &whole, ContentForm::Readable))
+            event("put", position, &Envelope::of_read(key, &whole, ContentForm::Readable))
         }
     }
 }
 
-/// The value of this very version, where it is small and this node still keeps it.
+/// Loads the value of this exact version, if it is small and still stored.
 async fn value(app: &App, key: &Key, header: &Header) -> Option<Bytes> {
     if header.content.size() > CURRENT_BYTES_MAX {
         return None;
     }
-    match app.state.store.revision(key, header.version.uuid).await {
-        Ok(found) => found.filter(|revision| revision.header == *header)?.body,
-        Err(error) => {
-            unread(&error);
-            None
-        }
-    }
+    let found = app.state.store.revision(key, header.version.uuid).await;
+    found.inspect_err(log_unreadable).ok()?.filter(|revision| revision.header == *header)?.body
 }
 
-/// The report of a lost write, with values where they are small.
+/// Loads the report of a lost write, omitting large values.
 async fn lost(app: &App, report: u64, key: &Key, header: &Header, values: bool) -> Superseded {
     let store = &app.state.store;
     let epoch = store.feed_position().epoch;
     let before = FeedPosition { epoch, position: report.saturating_sub(1) };
     let bytes_max = usize::try_from(CURRENT_BYTES_MAX).unwrap_or(usize::MAX);
     let page = store.superseded(&Prefix::all(), Some(before), 1, bytes_max).await;
-    let page = page.inspect_err(unread).ok();
+    let page = page.inspect_err(log_unreadable).ok();
     let item = page.filter(|page| page.next.position == report);
     let item = item.and_then(|page| page.items.into_iter().next());
     let mut item = item.unwrap_or_else(|| Superseded {
-        // it was dropped for newer ones
+        // The report was evicted to make room for newer ones.
         key: key.clone(),
         at: app.state.clock.now(),
         causal: Causal::Unknown,
@@ -257,18 +200,18 @@ async fn lost(app: &App, report: u64, key: &Key, header: &Header, values: bool) 
     item
 }
 
-fn unread(error: &ReadError) {
-    tracing::warn!(%error, "a watcher gets a change without its value");
+fn log_unreadable(error: &ReadError) {
+    tracing::warn!(%error, "cannot read a value; sending the watch event without it");
 }
 
-/// A block that says where to go on, and dispatches no event.
-fn alone(position: FeedPosition) -> String {
+/// Formats a message that updates the client's position without dispatching an event.
+fn id_only(position: FeedPosition) -> String {
     format!("id: {position}\n\n")
 }
 
-/// An event. JSON has line breaks between tokens only, where a space does as well.
+/// Formats an event. JSON has line breaks only between tokens, so spaces can replace them.
 fn event<T: Serialize>(name: &str, position: FeedPosition, data: &T) -> Bytes {
-    // plain texts and numbers always serialize
+    // Serializing strings and numbers cannot fail.
     let data = serde_json::to_string(data).unwrap_or_default().replace(['\n', '\r'], " ");
     format!("event: {name}\nid: {position}\ndata: {data}\n\n").into()
 }

@@ -9,7 +9,7 @@ use axum::response::Response;
 use super::counts::{method_name, template};
 use crate::http::access::address::ClientAddress;
 use crate::http::access::{Claims, Grant};
-use crate::http::answer::problem::RefusalReason;
+use crate::http::answer::error::RefusalReason;
 use crate::http::resources;
 use crate::http::state::App;
 use crate::store::Store;
@@ -75,7 +75,6 @@ mod tests {
 
     use super::*;
     use crate::http::answer::error::Error;
-    use crate::http::answer::refused_token::RefusedToken;
     use crate::http::tests::rig;
     use crate::store::memory::Memory;
 
@@ -84,9 +83,9 @@ mod tests {
         let app = rig::app(Arc::new(Memory::default()), |config| config.audit.enabled = true);
         for error in [
             Error::Misdirected("rebound.example".to_owned()),
-            RefusedToken::Missing.into(),
-            RefusedToken::Lacks("read:a".to_owned()).into(),
-            Error::from(RefusedToken::OnlySwaps("write:b".to_owned())).at("success[0]"),
+            Error::MissingToken,
+            Error::LacksScope("read:a".to_owned()),
+            Error::OnlySwaps("write:b".to_owned()).at("success[0]"),
             Error::bad("no access was refused"),
         ] {
             let audit = app.audit_denial(&rig::request("GET", "/kv/a", "")).unwrap();

@@ -113,7 +113,8 @@ mod tests {
     #[test]
     fn every_status_that_the_api_gives_has_a_label() {
         let errors = Code::ALL.iter().map(|code| code.info().status.as_u16());
-        let operations = RESOURCES.iter().flat_map(|resource| resource.operations);
+        let operations =
+            RESOURCES.iter().flat_map(|resource| resource.operations).map(|(_, op)| op);
         let answers = operations.flat_map(|op| op.answers).map(|answer| answer.status);
         for status in errors.chain(answers) {
             assert!(STATUSES.contains(&status), "{status}");

@@ -28,9 +28,8 @@ use crate::clock::Clock;
 use crate::config::Config;
 use crate::http::access::address::ClientAddress;
 use crate::http::access::{AccessControl, PublicKeys, Right};
-use crate::http::answer::error::{Error, Unavailable};
-use crate::http::answer::field;
-use crate::http::answer::problem::{Cause, PROBLEM_JSON};
+use crate::http::answer::error::{Cause, Error, PROBLEM_JSON};
+use crate::http::answer::uuid_header;
 use crate::http::request::path;
 use crate::http::resources;
 use crate::http::state::{App, State};
@@ -58,7 +57,7 @@ pub(crate) struct Front {
 impl Front {
     /// `loopback` is whether the listener is bound to a loopback address.
     pub(crate) fn new(state: State, loopback: bool, stop: CancellationToken) -> Self {
-        let node = field::uuid(state.me.id.uuid());
+        let node = uuid_header(state.me.id.uuid());
         let counts = RequestCounts::new(&state.metrics);
         let wall = Wall::new(&state.config.http, loopback);
         let seconds = state.config.limits.idle_timeout.as_secs();
@@ -147,15 +146,15 @@ impl Front {
     async fn admit(&self, path: &str, conn: &ConnectionState) -> Result<(), Error> {
         let is_health = path::is_health(path);
         if self.app.stop.is_cancelled() && is_health && path != "/health/live" {
-            return Err(Unavailable::ShuttingDown.into());
+            return Err(Error::SHUTTING_DOWN);
         }
         if conn.is_surplus() && !is_health {
-            return Err(Unavailable::Crowded.into());
+            return Err(Error::TOO_MANY_CONNECTIONS);
         }
         // Operators need the metrics to diagnose an overload.
         let is_exempt = is_health || path == "/metrics";
         if self.pressure.is_overloaded(&self.app.state.clock).await && !is_exempt {
-            return Err(Unavailable::TooManyRequests.into());
+            return Err(Error::TooManyRequests);
         }
         Ok(())
     }
@@ -185,7 +184,7 @@ impl Front {
         if let Some(seconds) = error.retry_after() {
             headers.insert(RETRY_AFTER, HeaderValue::from(seconds));
         }
-        self.add_common_headers(&mut headers, field::uuid(self.app.state.clock.uuid()));
+        self.add_common_headers(&mut headers, uuid_header(self.app.state.clock.uuid()));
         let mut bytes = format!("HTTP/1.1 {status}\r\n").into_bytes();
         for (name, value) in &headers {
             bytes.extend_from_slice(name.as_str().as_bytes());
@@ -216,7 +215,7 @@ fn request_id(headers: &HeaderMap, clock: &Clock) -> HeaderValue {
         let id = id.as_bytes();
         (1..=REQUEST_ID_BYTES_MAX).contains(&id.len()) && id.iter().all(u8::is_ascii_graphic)
     };
-    headers.get(REQUEST_ID).filter(sane).cloned().unwrap_or_else(|| field::uuid(clock.uuid()))
+    headers.get(REQUEST_ID).filter(sane).cloned().unwrap_or_else(|| uuid_header(clock.uuid()))
 }
 
 fn log_failure(response: &Response, id: &HeaderValue, method: &Method, route: Option<usize>) {

@@ -13,8 +13,7 @@ use super::connection::ClientEnd;
 use super::detached;
 use super::limits::{BodyPermit, Counted};
 use crate::http::access::{Grant, TokenError};
-use crate::http::answer::error::{Error, Unavailable};
-use crate::http::answer::refused_token::RefusedToken;
+use crate::http::answer::error::Error;
 use crate::http::request::query::{Param, Query};
 use crate::http::state::{App, State};
 use crate::model::duration;
@@ -77,7 +76,7 @@ impl AskedWait {
                 };
                 let advice = "create a new one with `kvs token new`";
                 let text = format!("the token {what} while the request was waiting; {advice}");
-                RefusedToken::Bad(text).into()
+                Error::BadToken(text)
             }
         }
     }
@@ -198,7 +197,7 @@ impl<'a> Hold<'a> {
         }
         tokio::select! {
             biased;
-            () = self.app.stop.cancelled() => Err(Unavailable::ShuttingDown.into()),
+            () = self.app.stop.cancelled() => Err(Error::SHUTTING_DOWN),
             () = changes.next() => Ok(true),
             why = asked.left() => Err(why),
             () = tokio::time::sleep_until(*until) => Ok(false),

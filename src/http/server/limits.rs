@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use crate::config::{LimitsConfig, TrustedProxies};
 use crate::http::access::address::ClientAddress;
-use crate::http::answer::error::{Error, Unavailable};
+use crate::http::answer::error::Error;
 
 /// The average time a client may take to send or read one byte (1,000 bytes per second).
 pub(crate) const BYTE_TIME: Duration = Duration::from_millis(1);
@@ -64,7 +64,7 @@ impl Budget {
         let acquired = Arc::clone(&self.units).acquire_many_owned(self.units(bytes));
         match timeout(self.wait, acquired).await {
             Ok(Ok(permit)) => Ok(permit),
-            Ok(Err(_)) | Err(_) => Err(Unavailable::Overloaded.into()),
+            Ok(Err(_)) | Err(_) => Err(Error::OutOfMemory),
         }
     }
 
@@ -284,7 +284,7 @@ impl Shares {
             let _ = share.bytes.subscribe().wait_for(|held| *held < self.bytes_max).await;
             share.bytes.send_modify(|held| *held += bytes);
         };
-        timeout(PERMIT_WAIT, counted).await.map_err(|_| Unavailable::Overloaded)?;
+        timeout(PERMIT_WAIT, counted).await.map_err(|_| Error::OutOfMemory)?;
         Ok(Some(Held { share, bytes }))
     }
 
@@ -334,15 +334,15 @@ impl Waits {
     /// Reserves a connection for a wait or a watch, or fails with `overloaded`.
     pub(crate) fn connection(&self) -> Result<Permit, Error> {
         let taken = Arc::clone(&self.connections).try_acquire_owned();
-        taken.map_err(|_| Unavailable::Crowded.into())
+        taken.map_err(|_| Error::TOO_MANY_CONNECTIONS)
     }
 
     /// Reserves a waiting slot, a connection and `bytes` of memory, or fails with `overloaded`.
     pub(crate) async fn place(&self, bytes: usize) -> Result<[Permit; 3], Error> {
         let count = Arc::clone(&self.count).try_acquire_owned();
-        let count = count.map_err(|_| Unavailable::Waiting)?;
+        let count = count.map_err(|_| Error::TOO_MANY_WAITERS)?;
         let connection = self.connection()?;
-        let bytes = self.bytes.permit(bytes).await.map_err(|_| Unavailable::Waiting)?;
+        let bytes = self.bytes.permit(bytes).await.map_err(|_| Error::TOO_MANY_WAITERS)?;
         Ok([count, connection, bytes])
     }
 }
@@ -372,7 +372,7 @@ mod tests {
         let budget = Budget::new(10 * UNIT_BYTES, Duration::from_millis(1));
         let mut most = budget.permit(9 * UNIT_BYTES).await.unwrap();
         let refused = budget.permit(2 * UNIT_BYTES).await;
-        assert!(matches!(refused, Err(Error::Unavailable(Unavailable::Overloaded))));
+        assert!(matches!(refused, Err(Error::OutOfMemory)));
         let one = budget.permit(0).await.unwrap();
         budget.shrink(&mut most, UNIT_BYTES + 1);
         assert_eq!(most.num_permits(), 2);

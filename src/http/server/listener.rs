@@ -31,7 +31,8 @@ use super::front::Front;
 use super::https;
 use crate::clock::Clock;
 use crate::config::LimitsConfig;
-use crate::http::answer::error::{Error, Unavailable};
+use crate::http::answer::code::Code;
+use crate::http::answer::error::Error;
 use crate::http::state::State;
 
 /// Delay after a failed accept, which usually means the process is out of file descriptors.
@@ -157,7 +158,7 @@ async fn connection(
     if let Some(refused) = &refused
         && !conn.is_busy()
     {
-        if matches!(refused, Error::BadRequest(_) | Error::RequestTimeout) {
+        if matches!(refused.code(), Code::BadRequest | Code::RequestTimeout) {
             state.metrics.http_bad_connections.inc();
         }
         write_last(&mut transport, &front.raw_refusal(refused)).await;
@@ -193,15 +194,15 @@ async fn serve_requests(
         tokio::select! {
             biased;
             ended = &mut serving => return Ok(ended),
-            () = silence(conn, idle_max, head_max) => return Err(Error::RequestTimeout),
-            () = conn.evicted(stream) => return Err(Unavailable::Crowded.into()),
+            () = silence(conn, idle_max, head_max) => return Err(Error::REQUEST_TIMEOUT),
+            () = conn.evicted(stream) => return Err(Error::TOO_MANY_CONNECTIONS),
             () = stop.cancelled() => {}
         }
         tokio::select! {
             biased;
             ended = &mut serving => return Ok(ended),
             () = busy(conn) => {}
-            () = sleep(STOP_GRACE) => return Err(Unavailable::ShuttingDown.into()),
+            () = sleep(STOP_GRACE) => return Err(Error::SHUTTING_DOWN),
         }
         Pin::new(&mut serving).graceful_shutdown();
         Ok((&mut serving).await)

@@ -1,4 +1,4 @@
-//! The memory of answers: how long it is held, which requests are refused, and which are not.
+//! Tests for the response memory budget.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::store::memory::Memory;
 
 const VALUE_BYTES: usize = 100 << 10;
 
-/// Room for three values at once.
+/// The budget fits three values.
 fn app() -> Arc<App> {
     rig::app(Arc::new(Memory::default()), |config| {
         config.limits.value_bytes_max = VALUE_BYTES;
@@ -31,7 +31,7 @@ async fn put(app: &Arc<App>, path: &str, bytes: usize) -> u16 {
     rig::send(app, rig::request("PUT", path, vec![7; bytes])).await.status().as_u16()
 }
 
-/// Paused time: waits that nothing ends time out at once.
+/// Time is paused, so timeouts fire immediately.
 #[tokio::test(start_paused = true)]
 async fn slow_readers_are_refused_more_answers_and_block_no_writer() {
     let app = app();
@@ -45,12 +45,12 @@ async fn slow_readers_are_refused_more_answers_and_block_no_writer() {
         assert!(refused.headers().contains_key(RETRY_AFTER));
         assert_eq!(rig::json(refused).await["code"], "overloaded");
     }
-    assert_eq!(get(&app, "/kv/small").await.status(), 200, "small answers are not counted");
+    assert_eq!(get(&app, "/kv/small").await.status(), 200, "small responses are not counted");
     assert_eq!(put(&app, "/kv/large", VALUE_BYTES).await, 200);
     let head = rig::send(&app, rig::request("HEAD", "/kv/large", Body::empty())).await;
     assert_eq!(head.status(), 200);
 
-    // read to its end, but a part is still in a buffer
+    // The body has been consumed, but part of it is still buffered.
     let buffered = first.into_body().frame().await.unwrap().unwrap().into_data().unwrap();
     let part = buffered.slice(..10);
     drop(buffered);
@@ -93,5 +93,5 @@ async fn work_on_large_content_leaves_the_reactor_thread() {
         })
     };
     here.await.unwrap();
-    assert_eq!(PERMIT_WAIT.as_secs(), 5, "as the configuration documents");
+    assert_eq!(PERMIT_WAIT.as_secs(), 5, "must match the configuration docs");
 }

@@ -1,12 +1,12 @@
-//! What users of other systems get wrong at first, and what each is told: what is wrong, where, and
-//! what to do instead. The texts stand here so that a change of one is read.
+//! Common beginner mistakes and the errors they produce. The messages are spelled out so that any
+//! change to them gets reviewed.
 
 use std::sync::Arc;
 
 use super::rig;
 use crate::store::memory::Memory;
 
-/// Method, path, a header field or none, body; then code and text of the refusal.
+/// Method, path, optional header, body, expected code and expected message.
 type Mistake = (&'static str, &'static str, &'static str, &'static str, &'static str, &'static str);
 
 const ROUTES: &[Mistake] = &[
@@ -16,7 +16,7 @@ const ROUTES: &[Mistake] = &[
         "",
         "",
         "no_such_route",
-        "nothing is served at `/kvs/app`; did you mean `/kv/{key}`?",
+        "no route matches `/kvs/app`; did you mean `/kv/{key}`?",
     ),
     (
         "PUT",
@@ -24,7 +24,7 @@ const ROUTES: &[Mistake] = &[
         "",
         "x",
         "no_such_route",
-        "nothing is served at `/v1/kv/app`; did you mean `/kv/{key}`?",
+        "no route matches `/v1/kv/app`; did you mean `/kv/{key}`?",
     ),
     (
         "GET",
@@ -32,7 +32,7 @@ const ROUTES: &[Mistake] = &[
         "",
         "",
         "no_such_route",
-        "nothing is served at `/KV/app`; did you mean `/kv/{key}`?",
+        "no route matches `/KV/app`; did you mean `/kv/{key}`?",
     ),
     (
         "GET",
@@ -40,7 +40,7 @@ const ROUTES: &[Mistake] = &[
         "",
         "",
         "no_such_route",
-        "nothing is served at `/kv%2Fapp`; did you mean `/kv/{key}`?",
+        "no route matches `/kv%2Fapp`; did you mean `/kv/{key}`?",
     ),
     (
         "GET",
@@ -48,7 +48,7 @@ const ROUTES: &[Mistake] = &[
         "",
         "",
         "no_such_route",
-        "nothing is served at `/keys/app`; did you mean `/kv/{key}`?",
+        "no route matches `/keys/app`; did you mean `/kv/{key}`?",
     ),
     (
         "GET",
@@ -56,23 +56,16 @@ const ROUTES: &[Mistake] = &[
         "",
         "",
         "no_such_route",
-        "nothing is served at `/children/app`; did you mean `/ls/{prefix}`?",
+        "no route matches `/children/app`; did you mean `/ls/{prefix}`?",
     ),
-    (
-        "POST",
-        "/txn/",
-        "",
-        "{}",
-        "no_such_route",
-        "nothing is served at `/txn/`; did you mean `/txn`?",
-    ),
+    ("POST", "/txn/", "", "{}", "no_such_route", "no route matches `/txn/`; did you mean `/txn`?"),
     (
         "POST",
         "/transaction",
         "",
         "{}",
         "no_such_route",
-        "nothing is served at `/transaction`; did you mean `/txn`?",
+        "no route matches `/transaction`; did you mean `/txn`?",
     ),
     (
         "GET",
@@ -80,7 +73,7 @@ const ROUTES: &[Mistake] = &[
         "",
         "",
         "no_such_route",
-        "nothing is served at `/health`; did you mean `/health/ready`?",
+        "no route matches `/health`; did you mean `/health/ready`?",
     ),
     (
         "GET",
@@ -88,7 +81,7 @@ const ROUTES: &[Mistake] = &[
         "",
         "",
         "no_such_route",
-        "nothing is served at `/healthz`; did you mean `/health/live`?",
+        "no route matches `/healthz`; did you mean `/health/live`?",
     ),
     (
         "GET",
@@ -96,7 +89,7 @@ const ROUTES: &[Mistake] = &[
         "",
         "",
         "no_such_route",
-        "nothing is served at `/cluster/member`; did you mean `/cluster`?",
+        "no route matches `/cluster/member`; did you mean `/cluster`?",
     ),
     (
         "GET",
@@ -104,7 +97,7 @@ const ROUTES: &[Mistake] = &[
         "",
         "",
         "no_such_route",
-        "nothing is served at `/`; the routes are `/kv/{key}`, `/touch/{key}`, `/cas/{key}`, \
+        "no route matches `/`; the routes are `/kv/{key}`, `/touch/{key}`, `/cas/{key}`, \
          `/txn`, `/ls/{prefix}`, `/scan/{prefix}`, `/history/{key}`, `/superseded/{prefix}`, \
          `/watch/{prefix}`, `/cluster`, `/cluster/sync`, `/cluster/mode`, `/cluster/leave`, \
          `/admin/import`, `/admin/backup`, `/access/revocations`, `/health/live`, `/health/ready`, \
@@ -125,7 +118,7 @@ const ROUTES: &[Mistake] = &[
         "content-type: application/json",
         "{}",
         "unsupported_media",
-        "a patch needs the Content-Type application/merge-patch+json (members to set, and null to \
+        "a patch needs the Content-Type application/merge-patch+json (fields to set, or null to \
          remove one) or application/json-patch+json (a list of operations)",
     ),
     (
@@ -142,7 +135,7 @@ const ROUTES: &[Mistake] = &[
         "",
         "{}",
         "method_not_allowed",
-        "`/cas/{key}` takes POST, not PUT; POST what is expected and the new value as JSON",
+        "`/cas/{key}` takes POST, not PUT; POST the expectation and the new value as JSON",
     ),
     (
         "DELETE",
@@ -150,8 +143,8 @@ const ROUTES: &[Mistake] = &[
         "",
         "",
         "method_not_allowed",
-        "`/ls/{prefix}` takes GET, HEAD, not DELETE; DELETE /scan/{prefix} deletes all below a \
-         prefix",
+        "`/ls/{prefix}` takes GET, HEAD, not DELETE; DELETE /scan/{prefix} deletes every key \
+         under a prefix",
     ),
     (
         "GET",
@@ -170,7 +163,7 @@ const PARAMETERS: &[Mistake] = &[
         "",
         "x",
         "unknown_field",
-        "`lease` is not known here; did you mean `ttl` (a time to live, as in `10s`)?",
+        "unknown field `lease`; did you mean `ttl` (a time to live, as in `10s`)?",
     ),
     (
         "PUT",
@@ -178,7 +171,7 @@ const PARAMETERS: &[Mistake] = &[
         "",
         "x",
         "unknown_field",
-        "`TTL` is not known here; did you mean `ttl` (a time to live, as in `10s`)?",
+        "unknown field `TTL`; did you mean `ttl` (a time to live, as in `10s`)?",
     ),
     (
         "PUT",
@@ -196,9 +189,8 @@ const PARAMETERS: &[Mistake] = &[
         "",
         "",
         "bad_request",
-        "the request has no body and names no Content-Type; nothing was written. To give the value \
-         a new lifetime, `POST /touch/{key}?ttl=10s`. To store an empty value, name its \
-         Content-Type",
+        "the request has no body and no Content-Type; nothing was written. To renew the value, \
+         use `POST /touch/{key}?ttl=10s`. To store an empty value, send a Content-Type",
     ),
     (
         "PUT",
@@ -206,7 +198,7 @@ const PARAMETERS: &[Mistake] = &[
         "",
         "x",
         "unknown_field",
-        "`cas` is not known here: send the ETag in If-Match, or use POST /cas/{key}",
+        "unknown field `cas`; send the ETag in If-Match, or use POST /cas/{key}",
     ),
     (
         "GET",
@@ -214,23 +206,16 @@ const PARAMETERS: &[Mistake] = &[
         "",
         "",
         "unknown_field",
-        "`color` is not known here; known are `format`, `exact`, `wait`",
+        "unknown field `color`; expected one of `format`, `exact`, `wait`",
     ),
-    (
-        "GET",
-        "/kv/app?format=json",
-        "",
-        "",
-        "bad_request",
-        "`format` can only be `envelope`; otherwise leave it out",
-    ),
+    ("GET", "/kv/app?format=json", "", "", "bad_request", "`format` must be `envelope` or omitted"),
     (
         "GET",
         "/scan/app?count=5",
         "",
         "",
         "unknown_field",
-        "`count` is not known here; did you mean `limit`?",
+        "unknown field `count`; did you mean `limit`?",
     ),
     (
         "GET",
@@ -238,7 +223,7 @@ const PARAMETERS: &[Mistake] = &[
         "",
         "",
         "unknown_field",
-        "`cursor` is not known here; did you mean `after` (the `next` of an earlier page)?",
+        "unknown field `cursor`; did you mean `after` (the `next` of an earlier page)?",
     ),
     (
         "GET",
@@ -246,7 +231,7 @@ const PARAMETERS: &[Mistake] = &[
         "",
         "",
         "unknown_field",
-        "`prefix` is not known here: the prefix belongs in the path",
+        "unknown field `prefix`; the prefix belongs in the path",
     ),
     (
         "GET",
@@ -254,7 +239,7 @@ const PARAMETERS: &[Mistake] = &[
         "",
         "",
         "unknown_field",
-        "`version` is not known here; did you mean `uuid` (a version from an earlier response, \
+        "unknown field `version`; did you mean `uuid` (a version from an earlier response, \
          or a new UUID to identify this request)?",
     ),
     (
@@ -263,7 +248,7 @@ const PARAMETERS: &[Mistake] = &[
         "",
         "",
         "unknown_field",
-        "`force` is not known here, nor is any other name; leave it out",
+        "unknown field `force`; this operation takes no parameters",
     ),
 ];
 
@@ -307,7 +292,7 @@ const HEADERS: &[Mistake] = &[
         "if-match: *",
         "x",
         "precondition_failed",
-        "the condition does not hold; the key has no live value",
+        "the condition was not met; the key does not exist",
     ),
 ];
 
@@ -318,7 +303,7 @@ const BODIES: &[Mistake] = &[
         "",
         r#"{"expected":{"absent":true},"value":1}"#,
         "unknown_field",
-        "`value` is not known here; did you mean `data` (any JSON; use `data_base64` for binary \
+        "unknown field `value`; did you mean `data` (any JSON; use `data_base64` for binary \
          data)?",
     ),
     (
@@ -327,7 +312,7 @@ const BODIES: &[Mistake] = &[
         "",
         r#"{"expect":{"absent":true},"data":1}"#,
         "unknown_field",
-        "`expect` is not known here; did you mean `expected` (the key's current state, such as \
+        "unknown field `expect`; did you mean `expected` (the key's current state, such as \
          `{\"absent\": true}` or `{\"uuid\": \"...\"}`)?",
     ),
     (
@@ -354,7 +339,7 @@ const BODIES: &[Mistake] = &[
         "",
         r#"{"expected":{"version":7},"data":1}"#,
         "unknown_field",
-        "`version` is not known here; did you mean `uuid` (a version from an earlier response, \
+        "unknown field `version`; did you mean `uuid` (a version from an earlier response, \
          or a new UUID to identify this request)?",
     ),
     (
@@ -363,7 +348,7 @@ const BODIES: &[Mistake] = &[
         "",
         r#"{"key":"app","expected":{"absent":true},"data":1}"#,
         "unknown_field",
-        "`key` is not known here: the key belongs in the path",
+        "unknown field `key`; the key belongs in the path",
     ),
     (
         "POST",
@@ -371,7 +356,7 @@ const BODIES: &[Mistake] = &[
         "",
         r#"{"expected":{"absent":true},"ttl":"3s"}"#,
         "bad_request",
-        "give exactly one of `data`, `data_base64` and `\"delete\": true`",
+        "specify exactly one of `data`, `data_base64` and `\"delete\": true`",
     ),
     (
         "POST",
@@ -379,7 +364,7 @@ const BODIES: &[Mistake] = &[
         "",
         r#"{"ops":[]}"#,
         "unknown_field",
-        "`ops` is not known here; did you mean `success`?",
+        "unknown field `ops`; did you mean `success`?",
     ),
     (
         "POST",
@@ -387,7 +372,7 @@ const BODIES: &[Mistake] = &[
         "",
         r#"{"success":[{"set":{"key":"a","data":1}}]}"#,
         "unknown_field",
-        "in `success[0]`: `set` is not known here; did you mean `put`?",
+        "in `success[0]`: unknown field `set`; did you mean `put`?",
     ),
     (
         "POST",
@@ -395,7 +380,7 @@ const BODIES: &[Mistake] = &[
         "",
         r#"{"success":[{"put":{"key":"a","value":1}}]}"#,
         "unknown_field",
-        "in `success[0].put`: `value` is not known here; did you mean `data` (any JSON; use \
+        "in `success[0].put`: unknown field `value`; did you mean `data` (any JSON; use \
          `data_base64` for binary data)?",
     ),
     (
@@ -404,7 +389,7 @@ const BODIES: &[Mistake] = &[
         "",
         r#"{"success":[{"op":"put","key":"a"}]}"#,
         "unknown_field",
-        "in `success[0]`: `op` is not known here; known are `put`, `patch`, `delete`, `get`",
+        "in `success[0]`: unknown field `op`; expected one of `put`, `patch`, `delete`, `get`",
     ),
     (
         "POST",
@@ -412,7 +397,7 @@ const BODIES: &[Mistake] = &[
         "",
         r#"{"compare":[{"key":"a","uuid":"x"}]}"#,
         "unknown_field",
-        "in `compare[0]`: `uuid` is not known here; did you mean `expected` (the key's current \
+        "in `compare[0]`: unknown field `uuid`; did you mean `expected` (the key's current \
          state, such as `{\"absent\": true}` or `{\"uuid\": \"...\"}`)?",
     ),
 ];
@@ -432,7 +417,7 @@ async fn each_mistake_is_told_what_is_wrong_and_what_to_do() {
         }
         let told = rig::json(rig::send(&app, request).await).await;
         if told["code"] != code || told["detail"] != text {
-            wrong.push(format!("{method} {path} {header} {body}\n  is told {told}"));
+            wrong.push(format!("{method} {path} {header} {body}\n  returned {told}"));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
@@ -440,7 +425,6 @@ async fn each_mistake_is_told_what_is_wrong_and_what_to_do() {
     assert_eq!(untouched.status(), 404, "a mistake writes nothing");
 }
 
-/// A refused method names those that the path takes where `Allow` does.
 #[tokio::test]
 async fn the_methods_of_a_path_stand_in_the_text_and_in_allow() {
     let app = rig::app(Arc::new(Memory::default()), |_| {});

@@ -1,4 +1,4 @@
-//! Tests of the API as a whole, over a real store in memory and without a listener.
+//! API tests that use an in-memory store and no listener.
 
 mod memory;
 mod mistakes;

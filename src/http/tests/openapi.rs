@@ -1,4 +1,4 @@
-//! The description of the API: complete, and pinned, so that every change of the API is read.
+//! Checks the API description against a snapshot, so that every API change gets reviewed.
 
 use std::sync::Arc;
 
@@ -7,7 +7,6 @@ use serde_json::Value;
 use super::rig;
 use crate::store::memory::Memory;
 
-/// The description as it was last read by somebody.
 const PINNED: &str = "src/http/tests/openapi.json";
 
 async fn document() -> Value {
@@ -30,11 +29,11 @@ async fn the_description_is_the_pinned_one() {
     let pinned: Value = serde_json::from_str(&std::fs::read_to_string(PINNED).unwrap()).unwrap();
     assert!(
         now == pinned,
-        "the API has changed: run this test with KVS_PIN=1, and read what that changes in {PINNED}"
+        "the API has changed: rerun this test with KVS_PIN=1 and review the diff of {PINNED}"
     );
 }
 
-/// Visits each object inside of `value`, with the path to it.
+/// Calls `look` with every object in `value` and its path.
 fn visit(value: &Value, path: &str, look: &mut impl FnMut(&str, &serde_json::Map<String, Value>)) {
     match value {
         Value::Object(members) => {

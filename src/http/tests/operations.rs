@@ -1,7 +1,5 @@
-//! The tables of the operations: complete, free of contradictions, and true.
-//!
-//! Each example is sent to a node, and what the node answers is held against the example and
-//! against the schema of the answer.
+//! Checks that the endpoint descriptions are complete and accurate. Each example request is sent to
+//! a node, and the response is compared with the example and its schema.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,18 +14,18 @@ use tempfile::TempDir;
 
 use super::rig;
 use super::schemas::Schemas;
+use crate::http::answer::JSON;
 use crate::http::answer::code::Code;
-use crate::http::answer::problem::Problem;
 use crate::http::answer::schema::{SchemaOf, schema_of};
-use crate::http::answer::text::JSON;
-use crate::http::resources::operation::{ApiOperation, COMMON_ERRORS, Example};
+use crate::http::bodies::Problem;
+use crate::http::resources::operation::{COMMON_ERRORS, Endpoint};
 use crate::http::resources::{RESOURCES, superseded};
 use crate::http::state::App;
 use crate::store::memory::Memory;
 use crate::store::rocks::Rocks;
 
-fn operations() -> impl Iterator<Item = &'static ApiOperation> {
-    RESOURCES.iter().flat_map(|resource| resource.operations.iter().copied())
+fn operations() -> impl Iterator<Item = &'static Endpoint> {
+    RESOURCES.iter().flat_map(|resource| resource.operations.iter().map(|(_, op)| *op))
 }
 
 #[test]
@@ -40,7 +38,7 @@ fn no_route_and_no_operation_is_there_twice() {
     for resource in RESOURCES {
         let rest = resource.template.strip_prefix(resource.base).expect("begins with the base");
         assert_eq!(resource.has_rest, rest.starts_with("/{"), "{}", resource.template);
-        let verbs: BTreeSet<_> = resource.operations.iter().map(|op| op.verb.name()).collect();
+        let verbs: BTreeSet<_> = resource.operations.iter().map(|(method, _)| method).collect();
         assert!(!verbs.is_empty() && verbs.len() == resource.operations.len());
     }
 }
@@ -53,7 +51,7 @@ fn every_operation_is_described_in_full() {
         assert!(sentence(operation.summary), "{id}");
         assert!(!operation.answers.is_empty(), "{id}");
         let names: BTreeSet<_> = operation.query.iter().map(|param| param.name()).collect();
-        assert_eq!(names.len(), operation.query.len(), "{id}: a parameter twice");
+        assert_eq!(names.len(), operation.query.len(), "{id}: duplicate parameter");
         for param in operation.query {
             let schema = param.schema(&mut SchemaGenerator::default());
             assert!(sentence(param.doc()) && schema != true, "{id}: {}", param.name());
@@ -72,7 +70,7 @@ fn every_operation_is_described_in_full() {
         }
         let errors: Vec<_> = operation.all_errors().map(|code| code.info().name).collect();
         let distinct: BTreeSet<_> = errors.iter().collect();
-        assert_eq!(distinct.len(), errors.len(), "{id}: an error twice in {errors:?}");
+        assert_eq!(distinct.len(), errors.len(), "{id}: duplicate error in {errors:?}");
     }
 }
 
@@ -83,7 +81,7 @@ fn has_schema(media_type: &&str) -> bool {
 #[test]
 fn every_error_code_belongs_to_an_operation_or_to_the_router() {
     let router = [Code::NoSuchRoute, Code::MethodNotAllowed];
-    let declared: Vec<_> = operations().flat_map(ApiOperation::all_errors).chain(router).collect();
+    let declared: Vec<_> = operations().flat_map(Endpoint::all_errors).chain(router).collect();
     for code in Code::ALL {
         assert!(declared.contains(code), "no operation declares {code:?}");
     }
@@ -102,7 +100,7 @@ async fn node() -> Arc<App> {
     app
 }
 
-/// A node on a disk that has one backup.
+/// A disk-backed node with one backup.
 async fn with_backup(home: &TempDir) -> Arc<App> {
     let dir = home.path().join("backups");
     let _ = std::fs::remove_dir_all(&dir);
@@ -113,10 +111,12 @@ async fn with_backup(home: &TempDir) -> Arc<App> {
     app
 }
 
-fn request(operation: &ApiOperation) -> Request<Body> {
-    let Example { path, headers, body, .. } = operation.example;
-    let mut request = rig::request(operation.verb.name(), path, body);
-    for (name, value) in headers {
+fn request(operation: &Endpoint) -> Request<Body> {
+    let mut routes = RESOURCES.iter().flat_map(|r| r.operations.iter().map(|op| (r.base, op)));
+    let (base, (method, _)) = routes.find(|(_, (_, op))| op.id == operation.id).unwrap();
+    let body = operation.body.as_ref().map_or("", |body| body.example);
+    let mut request = rig::request(method, operation.example_path.unwrap_or(base), body);
+    for (name, value) in operation.example_headers {
         request.headers_mut().insert(*name, value.parse().unwrap());
     }
     request
@@ -129,9 +129,9 @@ fn answers_schema(schema: SchemaOf) -> Schemas {
 #[tokio::test]
 async fn every_example_is_answered_as_it_says() {
     let home = tempfile::tempdir().unwrap();
-    // the description has tests of its own
+    // The API description is tested separately.
     for operation in operations().filter(|operation| operation.id != "openapi") {
-        let (id, example) = (operation.id, &operation.example);
+        let (id, status) = (operation.id, operation.answers[0].status);
         let app = match id {
             "leave" => {
                 rig::app(Arc::new(Memory::default()), |config| config.clustering_enabled = true)
@@ -140,32 +140,32 @@ async fn every_example_is_answered_as_it_says() {
             _ => node().await,
         };
         if id == "watch" {
-            // else its answer has no end
+            // Otherwise the response would never end.
             app.stop.cancel();
         }
         let response = rig::send(&app, request(operation)).await;
-        assert_eq!(response.status(), example.status, "{id}");
+        assert_eq!(response.status(), status, "{id}");
         let media_type = response.headers()[CONTENT_TYPE].to_str().unwrap().to_owned();
         let form = operation.answers.iter().find(|answer| {
-            answer.status == example.status && answer.media_types.contains(&media_type.as_str())
+            answer.status == status && answer.media_types.contains(&media_type.as_str())
         });
-        let form = form.unwrap_or_else(|| panic!("{id}: no form of {media_type}"));
+        let form = form.unwrap_or_else(|| panic!("{id}: undeclared media type {media_type}"));
         let body = rig::body(response).await;
         let Some(schema) = form.schema else {
             let text = String::from_utf8(body.to_vec()).unwrap();
-            assert!(text.ends_with(example.answer), "{id}: {text}");
+            assert!(text.ends_with(operation.example), "{id}: {text}");
             continue;
         };
         let answer: Value = serde_json::from_slice(&body).unwrap();
-        let shown: Value = serde_json::from_str(example.answer).unwrap();
+        let shown: Value = serde_json::from_str(operation.example).unwrap();
         assert!(alike(&shown, &answer), "{id}: {answer}");
         let schemas = answers_schema(schema);
-        assert_eq!(schemas.problem(&answer), None, "{id}: the answer");
+        assert_eq!(schemas.problem(&answer), None, "{id}: the response");
         assert_eq!(schemas.problem(&shown), None, "{id}: the example");
     }
 }
 
-/// Whether two JSON texts have the same members and types; values may differ.
+/// Whether two JSON values have the same fields and types.
 fn alike(a: &Value, b: &Value) -> bool {
     match (a, b) {
         (Value::Object(a), Value::Object(b)) => {
@@ -187,8 +187,8 @@ fn body_schema(id: &str) -> Schemas {
 #[tokio::test]
 async fn schema_and_parser_of_a_body_agree() {
     for operation in operations() {
-        if operation.body.as_ref().is_some_and(|body| body.schema.is_some()) {
-            let example: Value = serde_json::from_str(operation.example.body).unwrap();
+        if let Some(body) = operation.body.as_ref().filter(|body| body.schema.is_some()) {
+            let example: Value = serde_json::from_str(body.example).unwrap();
             assert_eq!(body_schema(operation.id).problem(&example), None, "{}", operation.id);
         }
     }
@@ -222,9 +222,9 @@ async fn schema_and_parser_of_a_body_agree() {
         ("txn", "/txn", r#"{"success":[{"put":{"key":"k","data":1,"data_base64":""}}]}"#),
     ] {
         let value = serde_json::from_str(body).unwrap();
-        assert!(body_schema(id).problem(&value).is_some(), "the schema takes {body}");
+        assert!(body_schema(id).problem(&value).is_some(), "the schema accepts {body}");
         let status = rig::send(&app, rig::request("POST", path, body)).await.status();
-        assert_eq!(status, 400, "the parser takes {body}");
+        assert_eq!(status, 400, "the parser accepts {body}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! The API over a real store in memory, without a listener.
+//! A test harness that runs the API on a real store without a listener.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,14 +14,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::clock::Clock;
 use crate::config::Config;
-use crate::http::resources::{self, operation::ApiOperation};
+use crate::http::resources;
 use crate::http::state::{App, LeaveRequest, State};
 use crate::model::{Member, NodeId, Timestamp};
 use crate::store::engine::Engine;
 use crate::store::{Settings, Store};
 use crate::telemetry::Metrics;
 
-/// The API over `engine`, with the default configuration after `change`.
+/// Creates an app on `engine`, applying `change` to the default configuration.
 pub(crate) fn app(engine: Arc<dyn Engine>, change: impl FnOnce(&mut Config)) -> Arc<App> {
     let mut config = Config::defaults().unwrap();
     change(&mut config);
@@ -44,10 +44,10 @@ pub(crate) fn app(engine: Arc<dyn Engine>, change: impl FnOnce(&mut Config)) -> 
     };
     let (clock, metrics) = (Clock::system(), Metrics::new());
     let (store, writer) = Store::open(engine, clock.clone(), metrics.clone(), &settings).unwrap();
-    // the thread ends with the last handle of the store
+    // The thread exits when the last store handle is dropped.
     std::thread::spawn(move || writer.run_blocking());
     let (leave, mut requests) = mpsc::channel::<LeaveRequest>(1);
-    // a node that may leave at any time
+    // Approve every request to leave.
     std::thread::spawn(move || {
         while let Some(request) = requests.blocking_recv() {
             let _ = request.answer.send(Ok(Ok(())));
@@ -75,7 +75,7 @@ pub(crate) fn app(engine: Arc<dyn Engine>, change: impl FnOnce(&mut Config)) -> 
     Arc::new(App::new(state, CancellationToken::new()))
 }
 
-/// A member with this id and the name that belongs to it.
+/// Creates a member named `n{id}`.
 pub(crate) fn member(id: u128) -> Member {
     let at = std::net::SocketAddr::from(([127, 0, 0, 1], 1));
     Member {
@@ -90,10 +90,10 @@ pub(crate) fn member(id: u128) -> Member {
     }
 }
 
-/// Sends one request through the routes. Fails if the answer is an error that the operation does
-/// not declare.
+/// Routes a request. Panics if the operation returns an error that it does not declare.
 pub(crate) async fn send(app: &Arc<App>, request: Request<Body>) -> Response {
-    let operation = operation(request.method().as_str(), request.uri().path());
+    let operation = resources::find(request.uri().path())
+        .and_then(|at| resources::RESOURCES[at].operation(request.method()));
     let response = resources::answer_trusted(app, request).await;
     if !(response.status().is_client_error() || response.status().is_server_error()) {
         return response;
@@ -109,24 +109,14 @@ pub(crate) async fn send(app: &Arc<App>, request: Request<Body>) -> Response {
     Response::from_parts(parts, Body::from(body))
 }
 
-/// The operation of a request.
-fn operation(method: &str, path: &str) -> Option<&'static ApiOperation> {
-    let resource = resources::RESOURCES[resources::find(path)?];
-    let method = if method == "HEAD" { "GET" } else { method };
-    resource.operations.iter().copied().find(|operation| operation.verb.name() == method)
-}
-
-/// A request without headers.
 pub(crate) fn request(method: &str, path: &str, body: impl Into<Body>) -> Request<Body> {
     Request::builder().method(method).uri(path).body(body.into()).unwrap()
 }
 
-/// The whole body of an answer.
 pub(crate) async fn body(response: Response) -> Bytes {
     response.into_body().collect().await.unwrap().to_bytes()
 }
 
-/// The whole body of an answer, as JSON.
 pub(crate) async fn json(response: Response) -> serde_json::Value {
     serde_json::from_slice(&body(response).await).unwrap()
 }

@@ -1,13 +1,11 @@
-//! Holds JSON against a schema, as far as the schemas of the API go.
-//!
-//! Stricter than JSON Schema asks for: a member that the schema does not name is a problem.
+//! A minimal JSON Schema validator. Unlike a standard one, it always rejects undeclared fields.
 
 use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value};
 
 use crate::http::answer::schema::SchemaOf;
 
-/// Keywords that say nothing about the form, or more than is worth checking here.
+/// Annotations, and constraints that are not worth checking here.
 const IGNORED: [&str; 9] = [
     "$schema",
     "title",
@@ -20,7 +18,7 @@ const IGNORED: [&str; 9] = [
     "additionalProperties",
 ];
 
-/// One schema, and the definitions that it refers to.
+/// A schema and the definitions it references.
 pub(crate) struct Schemas {
     schema: Value,
     definitions: Map<String, Value>,
@@ -33,7 +31,7 @@ impl Schemas {
         Self { schema, definitions: document.take_definitions(true) }
     }
 
-    /// The first place where `value` does not have the schema.
+    /// Describes the first violation in `value`, if any.
     pub(crate) fn problem(&self, value: &Value) -> Option<String> {
         self.check(&self.schema, value).map(|problem| format!("{problem}: {value}"))
     }

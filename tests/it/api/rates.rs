@@ -80,7 +80,7 @@ async fn a_flood_of_wrong_tokens_is_held_up_and_its_neighbour_is_not() {
             break;
         }
     }
-    assert!(refused.expect("a flood is refused").text().contains("wrong tokens"));
+    assert!(refused.expect("a flood is refused").text().contains("invalid tokens"));
     ask(&known).await.expect(200);
     eventually(SOON, "a new token gets through beside the flood", async || {
         ask(&wrong).await;

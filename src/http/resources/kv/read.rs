@@ -1,48 +1,111 @@
-//! GET and HEAD of a value: conditions, ranges, and the memory for the answer.
+//! GET and HEAD of a value, with support for conditions and byte ranges.
 
+use std::ops::ControlFlow;
+use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
-use axum::body::Body;
 use axum::extract::Request;
-use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG, IF_NONE_MATCH};
+use axum::http::header::{
+    ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, IF_NONE_MATCH,
+};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::response::Response;
-use bytes::Bytes;
+use schemars::json_schema;
 use uuid::Uuid;
 
-use super::{BASE, FORMAT, READ};
+use crate::http::access::Right;
 use crate::http::access::address::ClientAddress;
-use crate::http::answer::envelope::{ContentForm, Envelope};
+use crate::http::answer::code::Code;
+use crate::http::answer::envelope::ContentForm;
 use crate::http::answer::error::{Error, RefusalForm};
-use crate::http::answer::position::positioned;
-use crate::http::answer::size::{CONTENT_FACTOR, content_bytes, envelope_text_bytes};
-use crate::http::answer::{text, value};
-use crate::http::request::query::{EXACT, Query};
+use crate::http::answer::schema::schema_of;
+use crate::http::answer::{self, CONTENT_FACTOR, JSON, envelope_text_bytes, positioned};
+use crate::http::bodies::Envelope;
+use crate::http::request::query::{EXACT, Param, Query};
 use crate::http::request::{date, etag, path, range};
-use crate::http::server::hold::{AskedWait, Hold};
+use crate::http::resources::operation::{
+    self, EXPIRES_AT, Endpoint, Field, KEY_ERRORS, ORIGIN, POSITION, READ_ERRORS, Reply, TIMESTAMP,
+    VERSION_TAG, endpoint, field,
+};
+use crate::http::server::hold::{AskedWait, Hold, WAIT};
 use crate::http::server::limits::{AnswerPermit, LARGE_BYTES_MIN};
-use crate::http::state::{App, Ctx};
+use crate::http::state::App;
 use crate::model::condition::Current;
 use crate::model::{Condition, Header, Key, Tags, Timestamp};
 use crate::store::feed::Scope;
 use crate::store::{CURRENT_BYTES_MAX, Entry};
 
-/// The conditions of a read (RFC 9110, section 13.2.2). Those that another one outranks are left
-/// out.
+const FORMAT: Param<()> = Param {
+    name: "format",
+    doc: "`envelope` returns the value and its version as JSON.",
+    schema: |_| json_schema!({ "const": "envelope" }),
+    read: |text| match text {
+        "envelope" => Ok(()),
+        _ => Err(Error::bad("`format` must be `envelope` or omitted")),
+    },
+};
+
+const MODIFIED: Field = field("Last-Modified", "The version's timestamp, to the second.");
+const RANGES: Field = field("Accept-Ranges", "Always `bytes`.");
+const PART: Field = field("Content-Range", "The range returned and the value's total size.");
+const VALUE_HEADERS: &[&Field] =
+    &[&VERSION_TAG, &MODIFIED, &TIMESTAMP, &ORIGIN, &EXPIRES_AT, &RANGES, &POSITION];
+const PART_HEADERS: &[&Field] =
+    &[&VERSION_TAG, &MODIFIED, &TIMESTAMP, &ORIGIN, &EXPIRES_AT, &RANGES, &PART, &POSITION];
+
+pub(crate) static READ: Endpoint = Endpoint {
+    summary: "Reads a key's value.",
+    query: &[&FORMAT, &EXACT, &WAIT],
+    headers: &[
+        &operation::IF_MATCH,
+        &operation::IF_NONE_MATCH,
+        &field("If-Modified-Since", "Returns 304 if unchanged. Ignored with `If-None-Match`."),
+        &field("If-Unmodified-Since", "Returns 412 if changed. Ignored with `If-Match`."),
+        &field("Range", "Requests a single byte range of the value."),
+        &field("If-Range", "Ignores `Range` unless the value has this ETag."),
+    ],
+    answers: &[
+        Reply {
+            // A raw JSON value can have any shape.
+            schema: Some(|all| json_schema!({ "anyOf": [schema_of::<Envelope<'_>>(all), {}] })),
+            ..Reply::raw(200, &["*/*", JSON], "The raw value or its envelope.").with(VALUE_HEADERS)
+        },
+        Reply::raw(206, &["*/*"], "The requested byte range.").with(PART_HEADERS),
+        Reply::raw(304, &[], "The value has not changed.").with(VALUE_HEADERS),
+    ],
+    errors: &[
+        KEY_ERRORS,
+        READ_ERRORS,
+        &[
+            Code::KeyNotFound,
+            Code::PreconditionFailed,
+            Code::RangeNotSatisfiable,
+            Code::BadDuration,
+        ],
+    ],
+    example_path: Some("/kv/app/config?format=envelope"),
+    example: r#"{"key":"app/config","uuid":"6f3c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10",
+        "timestamp":1700000000000001,"origin":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f",
+        "origin_joined_at":"2023-11-01T00:00:00.000000Z","parent":null,"expires_at":null,
+        "content_type":"application/json","size":7,"data":{"a":1}}"#,
+    ..endpoint("read", Right::ReadKey, |app, request| Box::pin(read(app, request)))
+};
+
+/// A read's preconditions. ETags take precedence over dates (RFC 9110, section 13.2.2).
 #[derive(Default)]
 struct ReadConditions {
     matches: Option<Tags>,
     unmodified_since: Option<u64>,
     differs: Option<Tags>,
     modified_since: Option<u64>,
-    /// The versions that `If-Match` names by weak tags.
+    /// The versions that `If-Match` listed as weak tags.
     weak: Vec<Uuid>,
 }
 
 impl ReadConditions {
     fn parse(headers: &HeaderMap, now: Timestamp) -> Result<Self, Error> {
-        // most reads have none; looking for each one would cost more than all else about them
+        // Most reads are unconditional, and one pass is cheaper than four lookups.
         if !headers.keys().any(|name| name.as_str().starts_with("if-")) {
             return Ok(Self::default());
         }
@@ -52,32 +115,22 @@ impl ReadConditions {
             if matches.is_none() { date::if_unmodified_since(headers) } else { None };
         let modified_since =
             if differs.is_none() { date::if_modified_since(headers) } else { None };
-        // no answer of this node names a later date, so that one comes from a wrong clock
+        // This node never sends a future date, so such a date comes from a bad clock.
         let modified_since = modified_since.filter(|at| *at <= date::second(now));
         let weak = etag::weak_if_match(headers);
         Ok(Self { matches, unmodified_since, differs, modified_since, weak })
     }
 
-    /// Whether there is anything to decide.
     fn is_any(&self) -> bool {
         self.must_hold() || self.differs.is_some() || self.modified_since.is_some()
     }
 
-    /// Whether one condition refuses the read if it does not hold.
+    /// Whether any condition can cause a 412.
     fn must_hold(&self) -> bool {
         self.matches.is_some() || self.unmodified_since.is_some()
     }
 }
 
-/// What the conditions of a read come to.
-enum ReadDecision {
-    /// The answer, without the value.
-    Answer(Response),
-    /// The conditions hold for the version of this uuid; `None`: there is no live value.
-    GoOn(Option<Uuid>),
-}
-
-/// What a read asks for.
 struct ReadQuery {
     key: Key,
     envelope: bool,
@@ -87,7 +140,7 @@ struct ReadQuery {
 
 impl ReadQuery {
     fn parse(request: &Parts) -> Result<Self, Error> {
-        let key = path::key(request.uri.path(), BASE)?;
+        let key = path::key(request.uri.path(), "/kv")?;
         let mut query = Query::parse(READ.query, request.uri.query())?;
         let envelope = query.take(&FORMAT)?.is_some();
         let form = query.take(&EXACT)?.unwrap_or_default();
@@ -97,14 +150,13 @@ impl ReadQuery {
     }
 }
 
-/// GET and HEAD.
-pub(super) async fn read(ctx: Ctx, request: Request) -> Response {
-    let (app, request) = (&ctx.0, request.into_parts().0);
+async fn read(app: &Arc<App>, request: Request) -> Result<Response, Error> {
+    let request = request.into_parts().0;
     let asked = match ReadQuery::parse(&request) {
         Ok(asked) => asked,
-        Err(error) => return positioned(app.state.store.feed_position(), Err(error)),
+        Err(error) => return Ok(positioned(app.state.store.feed_position(), Err(error))),
     };
-    let is_held = if request.headers.contains_key(IF_NONE_MATCH) {
+    let blocks_on = if request.headers.contains_key(IF_NONE_MATCH) {
         StatusCode::NOT_MODIFIED
     } else {
         StatusCode::NOT_FOUND
@@ -113,13 +165,13 @@ pub(super) async fn read(ctx: Ctx, request: Request) -> Response {
     loop {
         let position = app.state.store.feed_position();
         let answer = positioned(position, read_value(app, &asked, &request).await);
-        if answer.status() != is_held {
-            return answer;
+        if answer.status() != blocks_on {
+            return Ok(answer);
         }
         match hold.may_change().await {
             Ok(true) => {}
-            Ok(false) => return answer,
-            Err(error) => return positioned(position, Err(error)),
+            Ok(false) => return Ok(answer),
+            Err(error) => return Ok(positioned(position, Err(error))),
         }
     }
 }
@@ -129,16 +181,17 @@ async fn read_value(app: &Arc<App>, asked: &ReadQuery, request: &Parts) -> Resul
     let (envelope, form) = (*envelope, *form);
     let conditions = ReadConditions::parse(&request.headers, app.state.clock.now())?;
     app.check_serving()?;
+    let missing = || Error::KeyNotFound(key.clone());
     let (entry, permit) = loop {
         let mut decided = None;
         if conditions.is_any() {
             match decide(app, key, &conditions, form).await? {
-                ReadDecision::Answer(answer) => return Ok(answer),
-                ReadDecision::GoOn(uuid) => decided = uuid,
+                Break(answer) => return Ok(answer),
+                Continue(uuid) => decided = uuid,
             }
         }
-        // the value may have changed since the decision: decide again, so that a client that joins
-        // ranges never gets one of another value
+        // If the value changed after the check, check again. Otherwise a client could end up
+        // joining byte ranges from different versions.
         let is_other = |header: Option<&Header>| {
             conditions.must_hold() && decided != header.map(|header| header.version.uuid)
         };
@@ -147,12 +200,15 @@ async fn read_value(app: &Arc<App>, asked: &ReadQuery, request: &Parts) -> Resul
             if is_other(header.as_ref()) {
                 continue;
             }
-            return Ok(head(app, &header.ok_or(Error::KeyNotFound)?));
+            let header = header.ok_or_else(missing)?;
+            let mut headers = raw_headers(app, &header);
+            headers.insert(CONTENT_LENGTH, HeaderValue::from(header.content.size()));
+            return Ok(answer::response(StatusCode::OK, headers, ()));
         }
         let client = ClientAddress::of(&request.extensions);
         match fetch(app, client, key, if envelope { CONTENT_FACTOR } else { 1 }).await {
             Ok((entry, _)) if is_other(Some(&entry.header)) => {}
-            Err(Error::KeyNotFound) if is_other(None) => {}
+            Err(Error::KeyNotFound(_)) if is_other(None) => {}
             fetched => break fetched?,
         }
     };
@@ -160,61 +216,63 @@ async fn read_value(app: &Arc<App>, asked: &ReadQuery, request: &Parts) -> Resul
     if envelope {
         let size = entry.content_bytes();
         let key = key.clone();
-        let shown =
-            move || text::text(&Envelope::of(&key, &entry, form), envelope_text_bytes(size));
-        let text = app.work(size, shown).await?;
-        let body = text::with_fitting_permit(&app.answers, text, permit);
-        let mut response = text::json_bytes(StatusCode::OK, body);
+        let text =
+            move || answer::to_json(&Envelope::of(&key, &entry, form), envelope_text_bytes(size));
+        let mut response = app.large_json(size, permit, text).await?;
         response.headers_mut().insert(ETAG, tag);
         return Ok(response);
     }
-    let part = range::part(&request.headers, entry.content_bytes(), &tag)?;
-    let headers = value::headers(&entry.header, app.state.clock.now());
-    let body = text::with_permit(entry.body.unwrap_or_default(), permit);
-    Ok(value::part(headers, body, part))
+    let size = entry.content_bytes();
+    let part = range::part(&request.headers, size, &tag)?;
+    let mut headers = raw_headers(app, &entry.header);
+    let body = answer::with_permit(entry.body.unwrap_or_default(), permit);
+    let Some(part) = part else {
+        return Ok(answer::response(StatusCode::OK, headers, body));
+    };
+    let (first, last) = (part.start, part.end.saturating_sub(1));
+    headers.insert(CONTENT_RANGE, answer::header_value(format!("bytes {first}-{last}/{size}")));
+    Ok(answer::response(StatusCode::PARTIAL_CONTENT, headers, body.slice(part)))
 }
 
-/// The answer to HEAD; does not read the bytes of the value.
-fn head(app: &App, header: &Header) -> Response {
-    let mut headers = value::headers(header, app.state.clock.now());
-    value::accept_ranges(&mut headers);
-    headers.insert(CONTENT_LENGTH, HeaderValue::from(header.content.size()));
-    value::whole(headers, Bytes::new())
+fn raw_headers(app: &App, header: &Header) -> HeaderMap {
+    let mut headers = answer::value_headers(header, app.state.clock.now());
+    headers.insert(ACCEPT_RANGES, const { HeaderValue::from_static("bytes") });
+    headers
 }
 
-/// The live value, and a permit for an answer of `factor` times its size. Takes the permit of a
-/// large value before it reads the value.
+/// Reads a value. For a large one, first reserves `factor` times its size for the response.
 async fn fetch(
     app: &App,
     client: Option<ClientAddress>,
     key: &Key,
     factor: usize,
 ) -> Result<(Entry, Option<AnswerPermit>), Error> {
+    let missing = || Error::KeyNotFound(key.clone());
     loop {
-        let found = app.state.store.peek(key)?.ok_or(Error::KeyNotFound)?;
-        let size = content_bytes(&found.header);
+        let found = app.state.store.peek(key)?.ok_or_else(missing)?;
+        let size = answer::content_bytes(&found.header);
         let bytes = size.saturating_mul(factor);
         if found.body.is_some() && bytes < LARGE_BYTES_MIN {
             return Ok((found, None));
         }
         drop(found);
         let permit = app.answers.permit(client, bytes).await?;
-        let entry = app.state.store.get(key).await?.ok_or(Error::KeyNotFound)?;
-        // otherwise a larger value came in between: start over with memory for that one
+        let entry = app.state.store.get(key).await?.ok_or_else(missing)?;
+        // Retry with a bigger permit if the value grew in the meantime.
         if entry.content_bytes() <= size {
             return Ok((entry, permit));
         }
     }
 }
 
-/// Decides the conditions of a read by the header of the value. A value that is written after this
-/// decision is newer and as good an answer, unless a condition must hold for it.
+/// Evaluates the conditions without loading the value. Breaks with a 304 response, or continues
+/// with the version that passed, if the key exists.
 async fn decide(
     app: &App,
     key: &Key,
     conditions: &ReadConditions,
     form: ContentForm,
-) -> Result<ReadDecision, Error> {
+) -> Result<ControlFlow<Response, Option<Uuid>>, Error> {
     let header = app.state.store.head(key)?;
     let current =
         header.as_ref().map(|header| Current { header, displaced_twin: false, body: None });
@@ -231,42 +289,38 @@ async fn decide(
             RefusalForm { swap: false, content: form, weak: conditions.weak.clone(), failed: None };
         return Err(Error::PreconditionFailed { current, form });
     }
-    let Some(header) = &header else { return Ok(ReadDecision::GoOn(None)) };
+    let Some(header) = &header else { return Ok(Continue(None)) };
     let is_known = match (conditions.differs.clone(), conditions.modified_since) {
         (Some(tags), _) => !Condition::NoneMatch(tags).holds(current),
         (None, Some(since)) => is_unchanged(app, key, header, since).await?,
         (None, None) => false,
     };
     if !is_known {
-        return Ok(ReadDecision::GoOn(Some(header.version.uuid)));
+        return Ok(Continue(Some(header.version.uuid)));
     }
-    let mut response = Response::new(Body::empty());
-    *response.status_mut() = StatusCode::NOT_MODIFIED;
-    let mut headers = value::headers(header, app.state.clock.now());
+    let mut headers = answer::value_headers(header, app.state.clock.now());
     headers.remove(CONTENT_TYPE);
-    *response.headers_mut() = headers;
-    Ok(ReadDecision::Answer(response))
+    Ok(Break(answer::response(StatusCode::NOT_MODIFIED, headers, ())))
 }
 
-/// Whether the live value is certainly the one that a client knows by the date `since`, in seconds.
-/// Where an earlier version of the key has the same date, nobody can tell which one it knows.
+/// Returns whether the value is definitely unchanged since the given second. If two versions were
+/// written in that second, the client might have either, so this returns `false`.
 async fn is_unchanged(app: &App, key: &Key, header: &Header, since: u64) -> Result<bool, Error> {
     let written = date::second(header.version.timestamp);
     if written != since {
         return Ok(written < since);
     }
     let revisions = app.state.store.history(key, 2, 0).await?;
-    assert!(revisions.len() <= 2, "more revisions than were asked for");
     let is_current = revisions.first().is_some_and(|r| r.header.version == header.version);
     let is_alone = match revisions.get(1) {
         Some(earlier) => date::second(earlier.header.version.timestamp) < since,
-        // without a history, one that replaced another may have done so within this second
+        // Without history, the parent might have been written in the same second.
         None => header.parent.is_none(),
     };
     Ok(is_current && is_alone)
 }
 
-/// The live value for a refusal, with its bytes if they are few.
+/// Loads the current entry for a 412, including its value if it is small.
 async fn current_entry(app: &App, key: &Key, header: &Header) -> Result<Entry, Error> {
     if header.content.size() <= CURRENT_BYTES_MAX
         && let Some(entry) = app.state.store.get(key).await?

@@ -1,4 +1,4 @@
-//! What a read decides by dates, and what an empty PUT is.
+//! Tests for date conditions, weak tags and empty PUTs.
 
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -57,13 +57,13 @@ async fn a_value_that_has_not_changed_since_a_date_is_not_sent_again() {
     let written = put(&app, "x").await;
     assert_eq!(read(&app, "if-modified-since", written).await, 304);
     assert_eq!(read(&app, "if-modified-since", written - 1).await, 200);
-    // no answer names a date that is still to come
+    // Future dates are ignored.
     assert_eq!(read(&app, "if-modified-since", written + 1000).await, 200);
     let since = date(written);
     let not_modified = send(&app, "GET", &[("if-modified-since", &since)], "").await;
     assert!(not_modified.headers().contains_key("etag"));
     assert!(!not_modified.headers().contains_key("content-type"));
-    // a tag says more than a date
+    // An ETag takes precedence over a date.
     let both = [("if-modified-since", since.as_str()), ("if-none-match", "\"other\"")];
     assert_eq!(send(&app, "GET", &both, "").await.status(), 200);
     let twice = [("if-modified-since", since.as_str()); 2];
@@ -72,7 +72,7 @@ async fn a_value_that_has_not_changed_since_a_date_is_not_sent_again() {
     }
 }
 
-/// Two versions of one second: the date of one is the date of the other.
+/// Two versions written in the same second have the same date.
 #[tokio::test]
 async fn a_change_within_the_same_second_is_a_change() {
     for depth in [0, 1, 8] {
@@ -99,9 +99,9 @@ async fn a_read_goes_on_only_while_a_value_is_unmodified() {
     assert_eq!(read(&app, "if-unmodified-since", written - 1).await, 412);
     let early = date(written - 1);
     let both = [("if-unmodified-since", early.as_str()), ("if-match", "*")];
-    assert_eq!(send(&app, "GET", &both, "").await.status(), 200, "a tag says more");
+    assert_eq!(send(&app, "GET", &both, "").await.status(), 200, "the ETag takes precedence");
     assert_eq!(send(&app, "PUT", &both, "y").await.status(), 200);
-    // for a write a date alone is too little
+    // A date is too imprecise to guard a write.
     assert_eq!(send(&app, "PUT", &both[..1], "z").await.status(), 400);
 }
 

@@ -1,8 +1,5 @@
-//! `POST /txn`: compares, writes and reads that are decided in one step.
-//!
-//! [`request`] reads the body, [`answer`] writes the results.
+//! `POST /txn`: atomic compares, writes and reads on several keys.
 
-mod answer;
 mod request;
 #[cfg(test)]
 mod tests;
@@ -10,102 +7,63 @@ mod tests;
 use std::sync::Arc;
 
 use axum::extract::Request;
-use axum::handler::Handler as _;
-use axum::http::StatusCode;
 use axum::response::Response;
 use bytes::Bytes;
 
-use answer::TxnAnswer;
-use request::{TxnBody, TxnLimits};
-
 use super::operation::{
-    AnswerForm, ApiOperation, BODY_ERRORS, BodyForm, Example, IDEMPOTENCY_KEY, KEY_ERRORS,
-    Resource, Verb, WRITE_ERRORS,
+    BODY_ERRORS, Endpoint, IDEMPOTENCY_KEY, KEY_ERRORS, PATCH_ERRORS, Payload, Reply, WRITE_ERRORS,
+    endpoint,
 };
 use crate::http::access::{Grant, Right};
-use crate::http::answer::code::Code;
+use crate::http::answer::envelope::{self, ContentForm};
 use crate::http::answer::error::Error;
-use crate::http::answer::schema::schema_of;
-use crate::http::answer::size::CONTENT_FACTOR;
-use crate::http::answer::text::{self, JSON};
+use crate::http::answer::{self, CONTENT_FACTOR, REVISION_BYTES_MAX, envelope_text_bytes};
+use crate::http::bodies::{Envelope, TxnOutcome, TxnResult};
 use crate::http::request::query::{EXACT, Query};
 use crate::http::request::{body, headers, retry};
 use crate::http::server::detached;
 use crate::http::server::hold::{AskedWait, WAIT, Waiting};
 use crate::http::server::limits::{AnswerPermit, BodyPermit};
-use crate::http::state::{App, Ctx};
-use crate::model::Key;
-use crate::store::{Change, Operation, Store, Txn, TxnDone, WriteError};
+use crate::http::state::{App, LISTS_MAX};
+use crate::model::{Key, Version};
+use crate::store::{Change, Operation, OperationResult, Store, Txn, TxnDone, WriteError};
+use request::{TxnBody, TxnLimits};
 
-const BASE: &str = "/txn";
-/// `compare`, `success` and `failure`.
-const LISTS: usize = 3;
-/// How much content the reads of a transaction may give in the first attempts. Most transactions
-/// read little; if each took the memory for the most, they would wait for each other. An attempt
-/// that needs more changes nothing and is repeated with the next step, at last with
-/// `limits.body_bytes_max`.
+/// Read limits for a transaction's first attempts. Most transactions read little, and reserving
+/// the maximum for each would make them queue for memory. An attempt that exceeds its limit has no
+/// effect and is retried with the next one, up to `limits.body_bytes_max`.
 const CONTENT_BYTES_STEPS: [usize; 2] = [16 << 10, 1 << 20];
-
-/// How much content the reads of a transaction may give that may wait.
+/// The read limit with `wait`. It is low because the memory stays reserved while waiting.
 const WAITING_CONTENT_BYTES: usize = 64 << 10;
+/// The maximum size of a write's result without its key.
+const WRITTEN_BYTES_MAX: usize = 256;
+/// In the worst case, JSON escapes each byte of a key as six characters.
+const KEY_TEXT_FACTOR: usize = 6;
 
-pub(crate) static RESOURCE: Resource =
-    Resource { base: BASE, template: BASE, has_rest: false, operations: &[&TXN] };
-
-static TXN: ApiOperation = ApiOperation {
-    id: "txn",
-    verb: Verb::Post,
-    right: Right::Body,
-    handler: |request, app| txn.call(request, app),
-    summary: "Compares keys, then writes and reads others, all or nothing on this node. Other \
-              nodes are not asked, and may decide otherwise at the same time: send all clients of \
-              these keys to one node.",
+pub(crate) static TXN: Endpoint = Endpoint {
+    summary: "Checks conditions, then writes and reads several keys. The transaction is atomic on \
+              this node only, so send all clients of these keys to one node.",
     query: &[&EXACT, &WAIT],
     headers: &[&IDEMPOTENCY_KEY],
-    body: Some(BodyForm {
-        media_types: &[JSON],
-        schema: Some(schema_of::<TxnBody<'static>>),
-        required: true,
-    }),
-    answers: &[AnswerForm {
-        status: 200,
-        when: "The operations of `success`, or of `failure`, are done and durable.",
-        media_types: &[JSON],
-        schema: Some(schema_of::<TxnAnswer<'static>>),
-        headers: &[],
-    }],
-    errors: &[
-        KEY_ERRORS,
-        BODY_ERRORS,
-        WRITE_ERRORS,
-        &[
-            Code::TooManyOperations,
-            Code::FeatureDisabled,
-            Code::PreconditionFailed,
-            Code::NotJson,
-            Code::PatchFailed,
-        ],
-    ],
-    example: Example {
-        path: "/txn",
-        headers: &[],
-        body: r#"{"compare":[{"key":"app/config","expected":{"exists":true}}],
+    body: Some(Payload::json::<TxnBody<'_>>(
+        r#"{"compare":[{"key":"app/config","expected":{"exists":true}}],
             "success":[{"put":{"key":"app/new","data":{"b":2},"ttl":"1h"}},
             {"delete":{"key":"app/old"}},{"get":{"key":"app/config"}}],
             "failure":[{"get":{"key":"app/old"}}]}"#,
-        status: 200,
-        answer: r#"{"succeeded":true,"failed":[],"results":[{"put":{"key":"app/new",
-            "uuid":"0d6a3c1e-8c0f-4e0e-a6f0-2f4f7f0c7d3b","timestamp":1700000000000002}},
-            {"delete":{"key":"app/old","deleted":false}},{"get":{"key":"app/config",
-            "uuid":"6f3c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10","timestamp":1700000000000001,
-            "origin":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f",
-            "origin_joined_at":"2023-11-01T00:00:00.000000Z","parent":null,"expires_at":null,
-            "content_type":"application/json","size":7,"data":{"a":1}}}]}"#,
-    },
+    )),
+    answers: &[Reply::json::<TxnOutcome<'_>>("Either `success` or `failure` ran and is durable.")],
+    errors: &[KEY_ERRORS, BODY_ERRORS, WRITE_ERRORS, PATCH_ERRORS],
+    example: r#"{"succeeded":true,"failed":[],"results":[{"put":{"key":"app/new",
+        "uuid":"0d6a3c1e-8c0f-4e0e-a6f0-2f4f7f0c7d3b","timestamp":1700000000000002}},
+        {"delete":{"key":"app/old","deleted":false}},{"get":{"key":"app/config",
+        "uuid":"6f3c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10","timestamp":1700000000000001,
+        "origin":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f",
+        "origin_joined_at":"2023-11-01T00:00:00.000000Z","parent":null,"expires_at":null,
+        "content_type":"application/json","size":7,"data":{"a":1}}}]}"#,
+    ..endpoint("txn", Right::Body, |app, request| Box::pin(txn(app, request)))
 };
 
-async fn txn(ctx: Ctx, request: Request) -> Result<Response, Error> {
-    let app = &ctx.0;
+async fn txn(app: &Arc<App>, request: Request) -> Result<Response, Error> {
     let mut query = Query::parse(TXN.query, request.uri().query())?;
     let form = query.take(&EXACT)?.unwrap_or_default();
     let grant = Grant::of(request.extensions());
@@ -123,11 +81,9 @@ async fn txn(ctx: Ctx, request: Request) -> Result<Response, Error> {
         value_bytes_max: config.value_bytes_max,
     };
     let parse = move |body: &Bytes| request::parse(body, limits);
-    let entries_max = LISTS * limits.entries_max;
+    let entries_max = LISTS_MAX * limits.entries_max;
     let (mut txn, permit) = body::parsed(app, request, entries_max, parse).await?;
-    if (!txn.compare.is_empty() || tests(&txn)) && !app.state.config.cas_enabled {
-        return Err(Error::FeatureDisabled("cas_enabled = true"));
-    }
+    app.check_cas(!txn.compare.is_empty() || tests(&txn))?;
     grant.check_txn(&txn)?;
     txn.uuid = retry::agreed(request_id, txn.uuid)?;
     let size = txn.content_bytes() + if reads(&txn) { WAITING_CONTENT_BYTES } else { 0 };
@@ -140,16 +96,19 @@ async fn txn(ctx: Ctx, request: Request) -> Result<Response, Error> {
         None => detached::to_its_end(app, submit(Arc::clone(app), store, txn, permit)).await,
     }
     .map_err(|error| hidden(error, &grant))?;
-    let size = answer::text_bytes(&done, &keys);
-    let text = move || text::text(&TxnAnswer::of(&done, &keys, |key| grant.shows(key, form)), size);
-    let text = app.work(size, text).await?;
-    let body = text::with_fitting_permit(&app.answers, text, permit);
-    Ok(text::json_bytes(StatusCode::OK, body))
+    let size = text_bytes(&done, &keys);
+    let text = move || {
+        let results = keys.iter().zip(&done.results);
+        let results =
+            results.map(|(key, r)| result(key.clone(), r, grant.shows(key, form))).collect();
+        let (succeeded, failed) = (done.failed.is_empty(), done.failed.clone());
+        answer::to_json(&TxnOutcome { succeeded, failed, results }, size)
+    };
+    app.large_json(size, permit, text).await
 }
 
-/// Submits the transaction, with the memory for its answer, and waits until it is durable or
-/// refused. Returns the keys of the operations that were done, what they gave, and the memory of
-/// the answer; the memory of the body is returned to its budget.
+/// Reserves memory for the response and runs the transaction. Returns the keys of the operations
+/// that ran, their results and the reservation.
 async fn submit(
     app: Arc<App>,
     store: Store,
@@ -157,7 +116,7 @@ async fn submit(
     body_permit: BodyPermit,
 ) -> Result<(Vec<Key>, TxnDone, Option<AnswerPermit>), Error> {
     let most = app.state.config.limits.body_bytes_max;
-    let (results_bytes, reads) = (answer::results_bytes_max(&txn), reads(&txn));
+    let (results_bytes, reads) = (results_bytes_max(&txn), reads(&txn));
     let steps = CONTENT_BYTES_STEPS.into_iter().filter(|step| reads && *step < most);
     for content_bytes_max in steps.chain([most]) {
         let content = if reads { CONTENT_FACTOR * content_bytes_max } else { 0 };
@@ -170,14 +129,13 @@ async fn submit(
                 return Ok((keys, done, permit));
             }
             Err(WriteError::ContentTooLarge) if content_bytes_max < most => {}
-            Err(error) => return Err(Error::of_txn(error)),
+            Err(error) => return Err(error.into()),
         }
     }
-    Err(Error::AnswerTooLarge)
+    Err(WriteError::ContentTooLarge.into())
 }
 
-/// Submits a transaction that may wait for its compares. It goes with its client, until it is
-/// decided, and reads little, as it may hold the memory for that for long.
+/// Runs a transaction that waits for its compares. It is canceled if the client disconnects first.
 async fn submit_waiting(
     store: &Store,
     txn: Txn,
@@ -187,15 +145,15 @@ async fn submit_waiting(
     let done = waiting.decide(|wait| store.txn_within(txn.clone(), Some(wait))).await?;
     let done = done.map_err(|error| match error {
         WriteError::ContentTooLarge => Error::bad(
-            "a transaction with `wait` reads, patches, or compares by `data`, at most 64 KiB; do \
-             the rest after it, or leave out `wait`",
+            "a transaction with `wait` can read, patch or compare at most 64 KiB; \
+                        split it or omit `wait`",
         ),
-        error => Error::of_txn(error),
+        error => error.into(),
     })?;
     Ok((keys(&txn, done.failed.is_empty()), done, None))
 }
 
-/// The refusal without the content of keys that the client may not read.
+/// Hides the current value in an error if the client may not read it.
 fn hidden(mut error: Error, grant: &Grant) -> Error {
     let mut inner = &mut error;
     while let Error::InOperation(_, why) = inner {
@@ -207,21 +165,65 @@ fn hidden(mut error: Error, grant: &Grant) -> Error {
     error
 }
 
-/// Whether the transaction may give content.
+/// Whether the response can contain values.
 fn reads(txn: &Txn) -> bool {
-    let gives = |operation: &Operation| {
+    let returns_value = |operation: &Operation| {
         matches!(operation, Operation::Get(_) | Operation::Write(_, Change::Patch(_)))
     };
-    txn.success.iter().chain(&txn.failure).any(gives)
+    txn.success.iter().chain(&txn.failure).any(returns_value)
 }
 
-/// Whether a patch of the transaction has a condition.
+/// Whether any patch has a `test` operation.
 fn tests(txn: &Txn) -> bool {
     txn.success.iter().chain(&txn.failure).any(Operation::has_test)
 }
 
-/// The keys of the operations that were done, in order.
+/// Returns the keys of the operations that ran, in order.
 fn keys(txn: &Txn, succeeded: bool) -> Vec<Key> {
     let done = if succeeded { &txn.success } else { &txn.failure };
     done.iter().map(|operation| operation.key().clone()).collect()
+}
+
+fn result(key: Key, result: &OperationResult, form: ContentForm) -> TxnResult<'_> {
+    match result {
+        &OperationResult::Put(uuid, timestamp) => TxnResult::Put { key, uuid, timestamp },
+        &OperationResult::Deleted(deleted) => TxnResult::Delete { key, deleted },
+        OperationResult::Got(entry) => {
+            TxnResult::Get(entry.as_deref().map(|e| Box::new(Envelope::of_read(&key, e, form))))
+        }
+        OperationResult::Patched(entry) => {
+            let Version { uuid, timestamp, .. } = entry.header.version;
+            let data = envelope::patched(entry.body.as_ref(), form);
+            TxnResult::Patch { key, uuid, timestamp, omitted: data.is_none(), data }
+        }
+    }
+}
+
+/// Estimates the size of the serialized response.
+fn text_bytes(done: &TxnDone, keys: &[Key]) -> usize {
+    let result = |(key, result): (&Key, &OperationResult)| {
+        let bytes = match result {
+            OperationResult::Got(_) | OperationResult::Patched(_) => {
+                envelope_text_bytes(result.content_bytes())
+            }
+            OperationResult::Put(..) | OperationResult::Deleted(_) => WRITTEN_BYTES_MAX,
+        };
+        key.as_str().len() + bytes
+    };
+    WRITTEN_BYTES_MAX + keys.iter().zip(&done.results).map(result).sum::<usize>()
+}
+
+/// Returns an upper bound on the size of the results, excluding values.
+fn results_bytes_max(txn: &Txn) -> usize {
+    let bytes = |operations: &[Operation]| -> usize {
+        let one = |operation: &Operation| {
+            let key = KEY_TEXT_FACTOR * operation.key().as_str().len();
+            match operation {
+                Operation::Get(_) => REVISION_BYTES_MAX + key,
+                Operation::Write(..) => WRITTEN_BYTES_MAX + key,
+            }
+        };
+        operations.iter().map(one).sum()
+    };
+    bytes(&txn.success).max(bytes(&txn.failure))
 }

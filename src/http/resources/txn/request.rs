@@ -1,6 +1,4 @@
-//! The body of a transaction: three lists, read strictly and up to their limits.
-//!
-//! An error names the part of the body that it concerns, as in `success[3].put`.
+//! Parses the body of a transaction. Errors include their location, such as `success[3].put`.
 
 use std::collections::BTreeMap;
 
@@ -11,116 +9,95 @@ use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use crate::http::answer::error::Error;
-use crate::http::answer::schema::{AnySchema, Base64Schema, KeySchema, LifetimeSchema};
+use crate::http::answer::schema::{AnySchema, Base64Schema, LifetimeSchema};
 use crate::http::request::intent::{self, ExpectedBody, ValueMembers};
 use crate::http::request::json::{self, JsonMember, ObjectText};
 use crate::http::request::patch;
 use crate::model::{Condition, Key};
 use crate::store::{Change, Lifetime, Operation, PatchChange, Txn};
 
-/// The limits that a body must keep.
 #[derive(Clone, Copy)]
 pub(crate) struct TxnLimits {
-    /// Of each list.
+    /// Applies to each list separately.
     pub(crate) entries_max: usize,
-    /// Of each value.
     pub(crate) value_bytes_max: usize,
 }
 
-#[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields, bound = "'de: 'a")]
 pub(crate) struct TxnBody<'a> {
-    /// What must hold for `success` to be done.
-    #[serde(borrow = "'a", default)]
+    /// The conditions that decide whether `success` or `failure` runs.
     compare: JsonMember<'a, Vec<CompareBody<'static>>>,
-    /// Done in order if all compares hold; writes each key at most once.
-    #[serde(borrow = "'a", default)]
+    /// Runs in order if all compares pass. Each key may be written only once.
     success: JsonMember<'a, Vec<OperationBody<'static>>>,
-    /// Done in order if a compare does not hold; writes each key at most once.
-    #[serde(borrow = "'a", default)]
+    /// Runs in order if any compare fails. Each key may be written only once.
     failure: JsonMember<'a, Vec<OperationBody<'static>>>,
-    /// The request id, as in `Idempotency-Key`.
-    #[serde(borrow = "'a", default)]
+    /// An alternative to the `Idempotency-Key` header.
     uuid: JsonMember<'a, Uuid>,
 }
 
-#[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields, bound = "'de: 'a")]
 #[schemars(extend("required" = ["key", "expected"]))]
 struct CompareBody<'a> {
-    #[serde(borrow = "'a", default)]
-    key: JsonMember<'a, KeySchema>,
-    #[serde(borrow = "'a", default)]
+    key: JsonMember<'a, Key>,
     expected: JsonMember<'a, ExpectedBody<'static>>,
 }
 
 /// Exactly one operation.
-#[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields, bound = "'de: 'a")]
 #[schemars(extend("minProperties" = 1, "maxProperties" = 1))]
 struct OperationBody<'a> {
-    #[serde(borrow = "'a", default)]
     put: JsonMember<'a, PutBody<'static>>,
-    #[serde(borrow = "'a", default)]
     patch: JsonMember<'a, PatchBody<'static>>,
-    #[serde(borrow = "'a", default)]
     delete: JsonMember<'a, KeyBody<'static>>,
-    #[serde(borrow = "'a", default)]
     get: JsonMember<'a, KeyBody<'static>>,
 }
 
 /// Exactly one of `data` and `data_base64`.
-#[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields, bound = "'de: 'a")]
 #[schemars(extend(
     "required" = ["key"],
     "dependentRequired" = { "content_type": ["data_base64"] },
     "oneOf" = [{ "required": ["data"] }, { "required": ["data_base64"] }]
 ))]
 struct PutBody<'a> {
-    #[serde(borrow = "'a", default)]
-    key: JsonMember<'a, KeySchema>,
+    key: JsonMember<'a, Key>,
     /// The value as JSON; its exact text is stored.
-    #[serde(borrow = "'a", default)]
     data: JsonMember<'a, AnySchema>,
     /// The value as bytes.
-    #[serde(borrow = "'a", default)]
     data_base64: JsonMember<'a, Base64Schema>,
-    /// The type of `data_base64`; `application/octet-stream` without it.
-    #[serde(borrow = "'a", default)]
+    /// The content type of `data_base64`. Defaults to `application/octet-stream`.
     content_type: JsonMember<'a, String>,
-    /// How long the value lives; without it, until it is replaced.
-    #[serde(borrow = "'a", default)]
+    /// The time to live. By default the value never expires.
     ttl: JsonMember<'a, LifetimeSchema>,
 }
 
-/// Exactly one of `merge` and `patch`. The expiry stays.
-#[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+/// Exactly one of `merge` and `patch`. The expiry is unchanged.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields, bound = "'de: 'a")]
 #[schemars(extend(
     "required" = ["key"],
     "oneOf" = [{ "required": ["merge"] }, { "required": ["patch"] }]
 ))]
 struct PatchBody<'a> {
-    #[serde(borrow = "'a", default)]
-    key: JsonMember<'a, KeySchema>,
+    key: JsonMember<'a, Key>,
     /// A merge patch (RFC 7396).
-    #[serde(borrow = "'a", default)]
     merge: JsonMember<'a, AnySchema>,
-    /// A JSON patch (RFC 6902), which also knows `increment`, as in `PATCH /kv/{key}`.
-    #[serde(borrow = "'a", default)]
+    /// A JSON patch (RFC 6902), extended with `increment` as in `PATCH /kv/{key}`.
     patch: JsonMember<'a, Vec<AnySchema>>,
 }
 
-#[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields, bound = "'de: 'a")]
 #[schemars(extend("required" = ["key"]))]
 struct KeyBody<'a> {
-    #[serde(borrow = "'a", default)]
-    key: JsonMember<'a, KeySchema>,
+    key: JsonMember<'a, Key>,
 }
 
-/// Reads a body. The limit on content stays 0; the caller sets it.
+/// Parses a transaction. The caller must set `content_bytes_max`.
 pub(crate) fn parse(body: &Bytes, limits: TxnLimits) -> Result<Txn, Error> {
     let members: TxnBody<'_> = json::body(body)?;
     let compare = entries(members.compare.text(), "compare", limits);
@@ -135,7 +112,7 @@ pub(crate) fn parse(body: &Bytes, limits: TxnLimits) -> Result<Txn, Error> {
     })
 }
 
-/// The entries of a list; none if the list is missing.
+/// Returns a list's entries, treating a missing list as empty.
 fn entries<'a>(
     raw: Option<&'a RawValue>,
     name: &'static str,
@@ -188,7 +165,7 @@ fn operations(
 
 fn operation(object: ObjectText<'_>, body: &Bytes, limits: TxnLimits) -> Result<Operation, Error> {
     let members: OperationBody<'_> = object.members()?;
-    let one_of = || Error::bad("give exactly one of `put`, `patch`, `delete` and `get`");
+    let one_of = || Error::bad("specify exactly one of `put`, `patch`, `delete` and `get`");
     let given = [
         ("put", members.put.text()),
         ("patch", members.patch.text()),
@@ -212,7 +189,7 @@ fn patch(object: ObjectText<'_>, body: &Bytes, limits: TxnLimits) -> Result<Oper
     let patch = match (members.merge.text(), members.patch.text()) {
         (Some(raw), None) => patch::merge(raw, body),
         (None, Some(raw)) => patch::operations(raw, body, "patch", limits.entries_max),
-        _ => Err(Error::bad("give exactly one of `merge` and `patch`")),
+        _ => Err(Error::bad("specify exactly one of `merge` and `patch`")),
     };
     let change = PatchChange::new(patch?, Lifetime::Keep, limits.value_bytes_max);
     Ok(Operation::Write(key(&members.key)?, Change::Patch(Box::new(change))))
@@ -234,7 +211,7 @@ fn only_key(object: ObjectText<'_>) -> Result<Key, Error> {
     key(&members.key)
 }
 
-fn key(member: &JsonMember<'_, KeySchema>) -> Result<Key, Error> {
+fn key(member: &JsonMember<'_, Key>) -> Result<Key, Error> {
     let raw = member.text().ok_or(Error::bad("`key` is missing"))?;
     Ok(Key::parse(&json::text(raw, "key")?)?)
 }

@@ -1,4 +1,4 @@
-//! The meaning of bodies of `POST /txn`, the errors of bad ones, and the memory of answers.
+//! Tests for transaction parsing and memory use.
 
 use axum::body::Body;
 use uuid::Uuid;
@@ -16,7 +16,7 @@ fn parse(body: &str) -> Result<Txn, Error> {
     request::parse(&Bytes::copy_from_slice(body.as_bytes()), LIMITS)
 }
 
-/// The refusal of a body: its code, and the part that its text names.
+/// Returns the error code and location for an invalid body.
 fn refused(body: &str) -> (String, String) {
     let Err(error) = parse(body) else { panic!("{body} is accepted") };
     let problem: serde_json::Value = serde_json::from_slice(&error.problem().1).unwrap();
@@ -145,7 +145,7 @@ fn a_list_writes_a_key_once_and_reads_it_any_number_of_times() {
         assert!(parse(&list(name, &format!("{get},{put},{get}"))).is_ok());
     }
     let both = format!(r#"{{"success":[{put}],"failure":[{put}]}}"#);
-    assert!(parse(&both).is_ok(), "only one of the lists is done");
+    assert!(parse(&both).is_ok(), "only one of the lists runs");
     let compare = r#"{"key":"a","expected":{"exists":true}}"#;
     assert_eq!(parse(&list("compare", &format!("{compare},{compare}"))).unwrap().compare.len(), 2);
 }
@@ -167,7 +167,7 @@ fn each_list_has_its_own_limit() {
         assert_eq!(status, 413);
         assert!(problem.contains("too_many_operations") && problem.contains(list), "{problem}");
     }
-    // a list that is too long is not read in detail
+    // The length is checked before the entries are parsed.
     assert_eq!(refused(r#"{"success":[1,2,3,4]}"#).0, "too_many_operations");
 }
 
@@ -177,7 +177,7 @@ async fn post(app: &Arc<App>, body: &str) -> Response {
     rig::send(app, rig::request("POST", "/txn", Body::from(body.to_owned()))).await
 }
 
-/// Paused time: waits that nothing ends time out at once.
+/// Time is paused, so timeouts fire immediately.
 #[tokio::test(start_paused = true)]
 async fn small_reads_do_not_wait_for_the_memory_of_large_ones() {
     let app = rig::app(Arc::new(Memory::default()), |config| {
@@ -195,7 +195,7 @@ async fn small_reads_do_not_wait_for_the_memory_of_large_ones() {
     assert_eq!(unread.status(), 200);
     let reading = app.answers.permit(None, 11 * VALUE_BYTES).await;
     let refused = post(&app, large).await;
-    assert_eq!(refused.status(), 503, "no memory for its reads, and nothing was done");
+    assert_eq!(refused.status(), 503, "not enough memory for its reads");
     drop(unread);
     let answered = rig::json(post(&app, small).await).await;
     assert_eq!(answered["results"][0]["get"]["size"], 1000);
@@ -205,7 +205,7 @@ async fn small_reads_do_not_wait_for_the_memory_of_large_ones() {
     assert!(all.is_ok(), "all memory was returned");
     drop(all);
     assert_eq!(post(&app, large).await.status(), 200);
-    // a transaction whose answer would be too large does nothing
+    // A transaction has no effect if its response would be too large.
     let get = r#"{"get":{"key":"large"}}"#;
     let put = r#"{"put":{"key":"never","data":1}}"#;
     let most = format!(r#"{{"success":[{put},{}]}}"#, [get; 4].join(","));

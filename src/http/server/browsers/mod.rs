@@ -16,7 +16,7 @@ use axum::response::Response;
 
 use crate::config::HttpConfig;
 use crate::config::web::{WebHost, WebOrigin, host_entry};
-use crate::http::answer::error::{Error, FOREIGN_PAGE};
+use crate::http::answer::error::Error;
 use crate::http::request::path;
 use crate::http::resources;
 
@@ -80,7 +80,7 @@ impl Wall {
         }
         let host = host.and_then(|(host, _)| host);
         if !self.passes(request, host.as_ref()) {
-            return Err(Error::Forbidden(FOREIGN_PAGE));
+            return Err(Error::FOREIGN_ORIGIN);
         }
         check_coding(&request.headers)
     }
@@ -94,7 +94,7 @@ impl Wall {
         }
         self.allowed_origin(&request.headers)?;
         let resource = resources::RESOURCES.get(resources::find(request.uri.path())?)?;
-        let methods: Vec<_> = resource.operations.iter().map(|op| op.verb.name()).collect();
+        let methods: Vec<_> = resource.operations.iter().map(|(method, _)| *method).collect();
         let mut response = Response::new(axum::body::Body::empty());
         *response.status_mut() = StatusCode::NO_CONTENT;
         let headers = response.headers_mut();
@@ -184,7 +184,7 @@ fn check_coding(headers: &HeaderMap) -> Result<(), Error> {
     match only_value(headers, &TRANSFER_ENCODING) {
         Ok(None) => Ok(()),
         Ok(Some(value)) if chunked(value) => Ok(()),
-        _ => Err(Error::TransferCoding),
+        _ => Err(Error::TRANSFER_CODING),
     }
 }
 
