@@ -1,8 +1,7 @@
-//! Gossip: moves sealed datagrams and time between a socket and the membership machine.
+//! Runs the membership protocol over a UDP socket.
 //!
-//! Promises that only datagrams sealed with the cluster's key reach the machine, while all others
-//! are dropped and counted; that network errors never end it; and that the watch changes only when
-//! the members do. Must not know the protocol inside the datagrams, or who reads the members.
+//! Only datagrams sealed with the cluster's key reach the protocol. All others are counted and
+//! dropped. Network errors never stop the task.
 
 mod roster;
 pub mod seal;
@@ -30,13 +29,13 @@ use crate::model::{Member, MemberState, NodeId, Timestamp};
 use crate::proto::membership::{Membership, MembershipError};
 use crate::telemetry::Metrics;
 
-/// Dropped datagrams are summed up in at most one log line per this time.
+/// The minimum interval between warnings about dropped datagrams.
 const DROPS_LOGGED_EVERY: Duration = Duration::from_secs(60);
-/// An absence is saved this many times before `gossip.forget_after` is over: every ten minutes by
-/// default, and at most once a second. A crash delays forgetting by one such step.
+/// How many times an absence is saved during `gossip.forget_after`. That is every ten minutes by
+/// default, and at most once a second. A crash loses at most one step.
 const ABSENCE_STEPS: u32 = 1000;
 
-/// A datagram socket: UDP, or the simulator's.
+/// A datagram socket, implemented by UDP and by the simulator.
 pub trait Datagrams: Send + Sync + 'static {
     /// Sends one datagram to `to`. The network may lose it.
     fn send<'a>(&'a self, to: SocketAddr, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>>;
@@ -64,36 +63,36 @@ impl Datagrams for UdpSocket {
 
 /// The inputs and outputs of gossip.
 pub struct Gossip {
-    /// Receives the datagrams that others send to the gossip address of `me`.
+    /// The socket bound to this node's gossip address.
     pub socket: Box<dyn Datagrams>,
-    /// This node, as it announces itself.
+    /// The identity to announce.
     pub me: Member,
-    /// The keys that seal and open datagrams, on each change.
+    /// The current keys for sealing and opening datagrams.
     pub keys: watch::Receiver<Arc<Keyring>>,
-    /// The seeds, the probe period and `forget_after`; the other fields are unused here.
+    /// The `[gossip]` settings.
     pub settings: config::GossipConfig,
-    /// Holds the members of earlier runs at the start, and then receives what the next run needs.
+    /// Starts with the members saved by the previous run, and publishes the list to save for the
+    /// next.
     pub known: watch::Sender<Vec<KnownMember>>,
-    /// Time, and entropy for nonces and probe targets.
+    /// Provides the time, and randomness for nonces and probe targets.
     pub clock: Clock,
     /// Counts datagrams and members.
     pub metrics: Arc<Metrics>,
-    /// Receives all members in order of their ids, this node included, on each change.
+    /// Publishes all members, including this node, sorted by id.
     pub members: watch::Sender<Vec<(Member, MemberState)>>,
-    /// Receives since when each member is in its state, before `members` shows that state.
+    /// Publishes when each member entered its current state. Updated before `members`.
     pub since: watch::Sender<BTreeMap<NodeId, Timestamp>>,
-    /// Whether this node waits for its first data, which the others shall know.
+    /// Whether this node is still in its initial sync. This is announced to the other members.
     pub syncing: watch::Receiver<bool>,
-    /// Receives the members that wait for their first data themselves, before `members` shows what
-    /// came with that news.
+    /// Publishes the members that are still in their initial sync. Updated before `members`.
     pub syncing_members: watch::Sender<BTreeSet<NodeId>>,
-    /// Receives which seeds answer, on each change.
+    /// Publishes the status of each seed.
     pub seeds: watch::Sender<Vec<SeedAnswer>>,
 }
 
 impl Gossip {
-    /// Takes part until `stop`, then announces that this node leaves. Returns early, with a logged
-    /// error, only when `me` does not fit into a datagram.
+    /// Runs until `stop`, then announces this node's departure. Logs an error and returns early if
+    /// `me` is invalid.
     pub async fn run(self, stop: CancellationToken) {
         let incarnation = self.clock.now().micros();
         let period = self.settings.probe_period;
@@ -103,7 +102,9 @@ impl Gossip {
         let machine = match Membership::new(me, incarnation, period, &known, rng) {
             Ok(machine) => machine,
             Err(error) => {
-                tracing::error!("gossip cannot start: it cannot announce this node: {error}");
+                tracing::error!(
+                    "cannot start gossip because this node's identity is invalid: {error}"
+                );
                 return;
             }
         };
@@ -130,7 +131,7 @@ struct Driver {
     /// When to save the members even if none has changed.
     save_at: Duration,
     seeds: Seeds,
-    /// Who sent the latest datagram under another key, until it is told.
+    /// A sender that used an unknown key and still needs a [`LOCKED_OUT`] reply.
     locked_out: Option<SocketAddr>,
     /// When dropped datagrams were last logged.
     drops_logged_at: Option<Instant>,
@@ -140,7 +141,7 @@ struct Driver {
 
 impl Driver {
     async fn run(mut self, stop: CancellationToken) {
-        // one byte beyond the limit shows that a datagram is oversized
+        // The extra byte lets us detect oversized datagrams.
         let mut buffer = [0; SEALED_BYTES_MAX + 1];
         loop {
             let syncing = *self.io.syncing.borrow_and_update();
@@ -151,7 +152,8 @@ impl Driver {
             let eager = syncing || self.machine.is_alone();
             tokio::select! { biased;
                 () = stop.cancelled() => break,
-                // before `receive`, so that a flood cannot keep a new node from its seeds
+                // Poll this before the socket so that a flood cannot stop a new node from
+                // contacting its seeds.
                 seeds = self.seeds.next(eager) => {
                     let now = self.now();
                     for seed in seeds {
@@ -162,11 +164,11 @@ impl Driver {
                     Ok((length, from)) => self.handle(buffer.get(..length), from),
                     Err(error) => pause_after(&error).await,
                 },
-                // an error means that it never changes again
+                // A closed channel just means that the value is final.
                 Ok(()) = self.io.syncing.changed() => {}
                 () = sleep_until(due) => {}
             }
-            // on every turn and not in the last branch, so that a flood cannot hold up time
+            // Run timers on every iteration so that a flood cannot starve them.
             if let Err(error) = self.machine.handle_timeout(self.now()) {
                 tracing::warn!("{error}");
             }
@@ -203,7 +205,7 @@ impl Driver {
 
     async fn flush(&mut self) {
         if let Some(to) = self.locked_out.take() {
-            // an error is like a datagram lost on the way: the next one is answered again
+            // If this fails, the sender's next datagram triggers another reply.
             let _ = self.io.socket.send(to, &LOCKED_OUT).await;
         }
         while let Some((to, bytes)) = self.machine.poll_output() {
@@ -212,7 +214,7 @@ impl Driver {
                 let sealed = seal.seal(self.io.clock.random(), &bytes);
                 match self.io.socket.send(to, &sealed).await {
                     Ok(()) => self.count("sent", sealed.len()),
-                    // like a datagram lost on the way, which the protocol tolerates
+                    // The protocol tolerates lost datagrams.
                     Err(error) => tracing::debug!("cannot send gossip to {to}: {error}"),
                 }
             }
@@ -232,7 +234,9 @@ impl Driver {
         let now = self.now();
         self.roster.update(self.machine.members(), now, self.io.clock.now());
         for Member { name, id, .. } in self.roster.forget(self.io.settings.forget_after) {
-            tracing::info!("dropped {name} ({id}) from the members: away for gossip.forget_after");
+            tracing::info!(
+                "removed member {name} ({id}): absent for longer than gossip.forget_after"
+            );
             self.machine.forget(id);
         }
         let members = self.roster.members();
@@ -272,12 +276,12 @@ impl Driver {
         let hint = match reason {
             "refused" => "",
             _ => {
-                "; give every node the same gossip.key_file and the same release, and point \
-                 nothing else at the gossip port"
+                "; check that all nodes use the same gossip.key_file and release, and that \
+                 nothing else sends to the gossip port"
             }
         };
         tracing::warn!(
-            "dropped {} gossip datagrams since the last such line, the latest from {from}: \
+            "dropped {} gossip datagrams since the last warning, most recently from {from}: \
              {error}{hint}",
             self.dropped
         );
@@ -286,15 +290,15 @@ impl Driver {
     }
 }
 
-/// Sends `now` to a watch that shows something else.
+/// Publishes `now` if it differs from the current value.
 fn show<T: PartialEq>(watch: &watch::Sender<T>, now: T) {
     if *watch.borrow() != now {
         watch.send_replace(now);
     }
 }
 
-/// Ignores the ICMP errors that a stopped peer causes. Logs other errors and pauses, so that a
-/// persistent one does not make a busy loop.
+/// Logs a receive error and pauses to avoid a busy loop. Ignores the ICMP errors caused by stopped
+/// peers.
 async fn pause_after(error: &io::Error) {
     if matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset) {
         return;

@@ -1,7 +1,7 @@
-//! Tracks since when each member is in its state, and who has been away long enough to forget.
+//! Tracks how long each member has been in its state, and when to forget it.
 //!
-//! An absence is measured in monotonic time while this node runs, and adds up across restarts. The
-//! wall clock only dates it for people, so a clock that jumps cannot empty the list.
+//! Absences are measured in monotonic time and accumulate across restarts. The wall clock is only
+//! used for display, so a clock jump cannot empty the list.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,6 @@ use std::time::Duration;
 use crate::model::member::{Absence, KnownMember};
 use crate::model::{Member, MemberState, NodeId, Timestamp};
 
-/// The list of members over time.
 pub(super) struct Roster {
     rows: BTreeMap<NodeId, RosterRow>,
     /// The monotonic time of the latest update.
@@ -25,7 +24,7 @@ struct RosterRow {
 }
 
 impl Roster {
-    /// Continues the absences of earlier runs.
+    /// Restores the absences saved by the previous run.
     pub(super) fn new(known: &[KnownMember]) -> Self {
         let row = |known: &KnownMember| {
             let Absence { state, since, lasted } = known.absence?;
@@ -35,7 +34,7 @@ impl Roster {
         Self { rows: known.iter().filter_map(row).collect(), updated: Duration::ZERO }
     }
 
-    /// Takes the present `members`. `now` is the monotonic time since the start.
+    /// Records the current `members`. `now` is the monotonic time since startup.
     pub(super) fn update(
         &mut self,
         members: Vec<(Member, MemberState)>,
@@ -49,7 +48,8 @@ impl Roster {
             match before.filter(|before| before.member.started_at == row.member.started_at) {
                 Some(before) if !before.state.is_up() && !state.is_up() => {
                     (row.since, row.away) = (before.since, before.away.saturating_add(passed));
-                    // the machine remembers an orderly stop for a day, and not across a restart
+                    // The protocol forgets a clean shutdown after a day or a restart, so preserve
+                    // it here.
                     if state == MemberState::Down {
                         row.state = before.state;
                     }
@@ -78,7 +78,7 @@ impl Roster {
         self.rows.iter().map(|(id, row)| (*id, row.since)).collect()
     }
 
-    /// What the next run needs for [`Self::new`].
+    /// Returns the state to pass to [`Self::new`] after a restart.
     pub(super) fn known(&self) -> Vec<KnownMember> {
         let known = |row: &RosterRow| {
             let absence = Absence { state: row.state, since: row.since, lasted: row.away };
@@ -94,8 +94,8 @@ mod tests {
     use super::*;
     use MemberState::{Alive, Down, Stopped};
 
-    /// Shows one member in `state`. Returns its state and date, or `None` once it is forgotten,
-    /// which takes 100 s.
+    /// Updates a single member. Returns its state and date, or `None` once it is forgotten after
+    /// 100 s.
     fn step(
         roster: &mut Roster,
         state: MemberState,

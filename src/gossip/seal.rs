@@ -1,12 +1,11 @@
-//! Seals datagrams: XChaCha20-Poly1305 under the cluster's gossip key.
+//! Encrypts and authenticates datagrams with XChaCha20-Poly1305.
 //!
 //! ```text
-//!     format (1) | key id (4) | nonce (24) | sealed bytes | tag (16)
+//! format (1) | key id (4) | nonce (24) | ciphertext | tag (16)
 //! ```
-//! The tag also authenticates format and cluster id. Whoever sends a datagram under another key is
-//! told so by [`LOCKED_OUT`]. Promises that [`Seal::open`] returns only
-//! bytes that a holder of this cluster's key has sealed. It does not detect replays: the membership
-//! machine tolerates old and repeated datagrams. Must not know what the bytes mean.
+//!
+//! The tag also covers the format byte and the cluster id. There is no replay protection, because
+//! the membership protocol tolerates stale and duplicate datagrams.
 
 use std::fmt;
 
@@ -27,39 +26,41 @@ pub const SEALED_BYTES_MAX: usize = 1232;
 
 const _: () = assert!(DATAGRAM_BYTES_MAX + SEAL_BYTES <= SEALED_BYTES_MAX);
 
-/// Random bytes per seal: enough that nodes sharing a key need not coordinate to avoid a repeat.
+/// The nonce length. It is long enough for nodes that share a key to pick nonces at random.
 pub const NONCE_BYTES: usize = 24;
 
-/// The answer to a datagram under another key: its sender may be a new node that has the secret
-/// file of before a rotation, and would take itself for the first one. Anybody can forge it, as
-/// anybody can send what does not open. It is never answered, and shorter than what it answers.
+/// The reply to a datagram sealed with an unknown key.
+///
+/// Without it, a new node with an outdated secret file would assume that it is the first in its
+/// cluster. The reply is unauthenticated. It cannot amplify a flood, because it is shorter than any
+/// datagram that triggers it and is never answered.
 pub const LOCKED_OUT: [u8; 5] = *b"\x02kvs?";
 
 const KEY_ID_BYTES: usize = 4;
 const FORMAT: u8 = 1;
 const KEY_ID_CONTEXT: &str = "kvs 2026 gossip key id, format 1";
 
-/// The gossip key of one cluster, ready to seal and open.
+/// A cipher for one gossip key in one cluster.
 pub struct Seal {
     cipher: XChaCha20Poly1305,
     key_id: [u8; KEY_ID_BYTES],
     associated: [u8; 17],
 }
 
-/// Why a datagram cannot be opened. Drop and count such a datagram.
+/// The reason a datagram could not be opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
-    /// It is too short, or has another format byte.
+    /// The datagram is too short or has the wrong format byte.
     #[error("the datagram is not sealed")]
     Unsealed,
-    /// It names another key than this node's.
+    /// The key id is not recognized.
     #[error("the datagram was sealed with another gossip key")]
     UnknownKey,
-    /// It is [`LOCKED_OUT`].
-    #[error("that node has another gossip key")]
+    /// The datagram is a [`LOCKED_OUT`] reply.
+    #[error("that node uses a different gossip key")]
     LockedOut,
-    /// It was changed on the way, forged, or sealed for another cluster.
-    #[error("the datagram is not authentic")]
+    /// The datagram was corrupted, forged, or sealed for a different cluster.
+    #[error("the datagram failed authentication")]
     NotAuthentic,
 }
 
@@ -70,7 +71,7 @@ impl fmt::Debug for Seal {
 }
 
 impl Seal {
-    /// A seal that uses `key` in the cluster `cluster_id`.
+    /// Creates a cipher for `key` in the given cluster.
     #[must_use]
     pub fn new(key: &[u8; 32], cluster_id: Uuid) -> Self {
         let mut key_id = [0; KEY_ID_BYTES];
@@ -82,8 +83,8 @@ impl Seal {
         Self { cipher: XChaCha20Poly1305::new(key.into()), key_id, associated }
     }
 
-    /// Seals `plain`, which grows by [`SEAL_BYTES`]. The caller must draw a fresh random `nonce`
-    /// for each call: two datagrams under one nonce reveal their contents.
+    /// Seals `plain`, adding [`SEAL_BYTES`]. Each call needs a fresh random `nonce`, because
+    /// reusing one leaks the plaintext.
     #[must_use]
     #[expect(clippy::expect_used, reason = "the cipher fails above 256 GiB; a datagram has 1 KiB")]
     pub fn seal(&self, nonce: [u8; NONCE_BYTES], plain: &[u8]) -> Vec<u8> {
@@ -92,10 +93,10 @@ impl Seal {
         [&[FORMAT][..], &self.key_id, &nonce, &sealed].concat()
     }
 
-    /// The bytes inside a sealed datagram.
+    /// Verifies and decrypts a datagram.
     ///
     /// # Errors
-    /// Unless `sealed` is the result of [`Self::seal`] under the same key in the same cluster.
+    /// Fails unless it was sealed with the same key for the same cluster.
     pub fn open(&self, sealed: &[u8]) -> Result<Vec<u8>, SealError> {
         if sealed == LOCKED_OUT {
             return Err(SealError::LockedOut);
@@ -115,31 +116,31 @@ impl Seal {
     }
 }
 
-/// The gossip keys of a node, ready to seal and open; the one that seals comes first.
+/// A node's active gossip keys. The first one seals outgoing datagrams.
 #[derive(Debug)]
 pub struct Keyring(Vec<Seal>);
 
 impl Keyring {
-    /// The ring of a cluster whose first key was never replaced.
+    /// Creates a keyring containing only the key from the secret file.
     #[must_use]
     pub fn first(secret: &Secret) -> Self {
         Self::new(&KeysInUse::only(secret.gossip_key()), secret.cluster_id())
     }
 
-    /// The ring of `keys` in the cluster `cluster_id`.
+    /// Creates a keyring for the given cluster.
     #[must_use]
     pub fn new(keys: &KeysInUse, cluster_id: Uuid) -> Self {
         let all = [&keys.seals].into_iter().chain(&keys.others);
         Self(all.map(|key| Seal::new(&key.0, cluster_id)).collect())
     }
 
-    /// What seals a datagram: one key, or each while this node is `alone`, since the others may
-    /// have replaced a key while it was away.
+    /// Returns the keys to send with. A node that is `alone` tries all of them, because a rotation
+    /// may have progressed while it was away.
     pub fn seals(&self, alone: bool) -> impl Iterator<Item = &Seal> {
         self.0.iter().take(if alone { usize::MAX } else { 1 })
     }
 
-    /// The bytes inside a datagram that any of the keys sealed.
+    /// Opens a datagram sealed with any key in the ring.
     ///
     /// # Errors
     /// See [`Seal::open`].
@@ -182,7 +183,7 @@ mod tests {
         assert_eq!(seal(2, 2).open(&sealed), Err(SealError::UnknownKey));
         assert_eq!(seal(1, 3).open(&sealed), Err(SealError::NotAuthentic));
         assert_eq!(seal(1, 2).open(&LOCKED_OUT), Err(SealError::LockedOut));
-        assert!(LOCKED_OUT.len() < SEAL_BYTES, "nobody can use it to amplify a flood");
+        assert!(LOCKED_OUT.len() < SEAL_BYTES, "the reply must not amplify a flood");
     }
 
     #[test]

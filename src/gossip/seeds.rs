@@ -1,8 +1,7 @@
-//! When to contact the seeds, to which addresses their names resolve at that time, and which of
-//! them answer.
+//! Resolves the seeds, schedules announcements to them, and tracks which ones respond.
 //!
-//! Promises that a name which fails or hangs delays no other seed's address, and that an IP address
-//! is never looked up, so that the simulator stays deterministic. Must not know what is sent.
+//! Seeds given as IP addresses bypass the resolver. A slow DNS lookup cannot delay them, and the
+//! simulator stays deterministic.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,43 +11,40 @@ use tokio::time::{sleep, timeout};
 
 use crate::model::member::SeedAnswer;
 
-/// Probe periods between two attempts once another member is alive. The attempts never end: a seed
-/// may be the only bridge to another part of the cluster.
+/// The number of probe periods between attempts once another member is alive. Attempts never stop,
+/// because a seed may be the only bridge to another part of the cluster.
 const PERIODS_BETWEEN: u32 = 30;
-/// Addresses used per name.
+/// The maximum number of addresses used per host name.
 const ADDRESSES_MAX: usize = 8;
-/// Deadline for one DNS look-up.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
-/// A seed that left this many attempts in a row without an answer does not answer.
+/// A seed is reported as unresponsive after this many consecutive unanswered attempts.
 const ATTEMPTS_MAX: u32 = 3;
 
-/// The seeds of one node, and the timer and look-up under way.
 pub(super) struct Seeds {
     all: Vec<Seed>,
     own: SocketAddr,
     period: Duration,
-    /// Resolves at the end of the current probe period. Like the look-up it lives here, because
-    /// every datagram drops the future of [`Seeds::next`].
+    /// Fires at the end of the probe period. It is stored here, like `lookup`, because every
+    /// incoming datagram cancels [`Seeds::next`].
     tick: BoxFuture<'static, ()>,
     ticks: u32,
     lookup: Option<BoxFuture<'static, Vec<(usize, LookedUp)>>>,
 }
 
-/// The addresses of a name, or why there are none.
 type LookedUp = Result<Vec<SocketAddr>, String>;
 
 #[derive(Default)]
 struct Seed {
     text: String,
     is_name: bool,
-    /// Whether the latest look-up gave this node's own address, among others or not.
+    /// Whether the latest lookup included this node's own address.
     names_own: bool,
-    /// For a name, those of the latest look-up.
+    /// The literal address, or the result of the latest lookup.
     addresses: Vec<SocketAddr>,
-    /// Why the latest look-up failed, or what came from the seed instead of an answer.
+    /// Why the latest lookup failed or the seed's latest datagram was dropped.
     problem: Option<String>,
-    /// Attempts that may still pass in silence before a seed whose latest datagram was dropped
-    /// counts as gone.
+    /// After a dropped datagram, the number of unanswered attempts left until the seed is presumed
+    /// gone.
     locked_for: u32,
     has_answered: bool,
     /// Attempts since the last answer.
@@ -65,7 +61,7 @@ impl Seed {
 }
 
 impl Seeds {
-    /// Each of `seeds` is `host:port`. Leaves out `own`, this node's address.
+    /// Takes seeds in `host:port` form and skips this node's `own` address.
     pub(super) fn new(seeds: Vec<String>, own: SocketAddr, period: Duration) -> Self {
         let seed = |text: String| {
             let address = text.parse::<SocketAddr>().ok();
@@ -77,9 +73,10 @@ impl Seeds {
         Self { all: seeds.collect(), own, period, tick, ticks: 0, lookup: None }
     }
 
-    /// Waits until it is time to announce and returns the addresses: immediately on the first call,
-    /// then in each probe period while this node is `eager`, then every 30th. Addresses of names
-    /// follow in a later return, when the look-up has ended. Cancel-safe.
+    /// Waits until an announcement is due and returns the addresses to send it to. Cancel-safe.
+    ///
+    /// The first one is due immediately. After that, one is due every probe period if `eager`, and
+    /// every 30th otherwise. Resolved host names are returned by a later call.
     pub(super) async fn next(&mut self, eager: bool) -> Vec<SocketAddr> {
         loop {
             tokio::select! { biased;
@@ -99,7 +96,7 @@ impl Seeds {
         }
     }
 
-    /// Begins an attempt: starts the look-ups and returns the addresses that need none.
+    /// Starts the DNS lookups and returns the addresses that don't need one.
     fn begin(&mut self) -> Vec<SocketAddr> {
         for seed in &mut self.all {
             seed.attempts = seed.attempts.saturating_add(1);
@@ -136,7 +133,7 @@ impl Seeds {
         all
     }
 
-    /// Notes that a member's datagram came from `from`, or one that was dropped for `problem`.
+    /// Records a datagram from `from`. `problem` is set if it was dropped.
     pub(super) fn heard(&mut self, from: SocketAddr, problem: Option<&str>) {
         for seed in self.all.iter_mut().filter(|seed| seed.addresses.contains(&from)) {
             seed.problem = problem.map(|why| format!("its datagram was dropped: {why}"));
@@ -147,11 +144,12 @@ impl Seeds {
         }
     }
 
-    /// Which seeds answer. A seed that is this node itself is left out.
+    /// Returns the status of every seed other than this node.
     pub(super) fn answers(&self) -> Vec<SeedAnswer> {
         let answer = |seed: &Seed| {
             let mut addresses = seed.addresses.clone();
-            // a name such as `localhost` gives one node an address of each family
+            // A name like `localhost` resolves to both an IPv4 and an IPv6 address for the same
+            // node.
             addresses.retain(|address| address.is_ipv4() == self.own.is_ipv4());
             let is_other = !seed.names_own || !addresses.is_empty();
             let (error, is_locked) = (seed.error(), seed.locked_for > 0);
@@ -161,7 +159,7 @@ impl Seeds {
     }
 }
 
-/// Looks up the name of the seed at `at`.
+/// Resolves `name`, passing the seed's index through.
 async fn look_up(at: usize, name: String) -> (usize, LookedUp) {
     let looked_up = match timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host(&name)).await {
         Ok(Ok(found)) => Ok(found.collect()),

@@ -31,7 +31,6 @@ fn secret(byte: u8) -> Arc<Secret> {
     Arc::new(Secret::from_entropy([byte; 64]))
 }
 
-/// The keys of a cluster that never replaced the first one.
 fn ring(secret: &Secret) -> watch::Receiver<Arc<Keyring>> {
     watch::channel(Arc::new(Keyring::first(secret))).1
 }
@@ -117,7 +116,7 @@ impl Node {
 const ALL: [(u128, MemberState); 3] =
     [(1, MemberState::Alive), (2, MemberState::Alive), (3, MemberState::Alive)];
 
-/// Three nodes that have joined; the seed of the second is a name, that of the third an address.
+/// Starts a three-node cluster. The second node joins by host name and the third by address.
 async fn three() -> [Node; 3] {
     let first = start(1, secret(1), &[]).await;
     let name = format!("localhost:{}", first.address.port());
@@ -214,7 +213,7 @@ async fn unauthentic_datagrams_are_dropped_and_counted_and_the_cluster_stays_up(
     socket.send_to(&vec![1; 60_000], first.address).await.unwrap();
     first.drops("oversized", 2).await;
 
-    // a node with another secret keeps trying and stays outside
+    // A node with the wrong secret keeps trying but never joins.
     let mut stranger = start(4, secret(2), &[first.address.to_string()]).await;
     let unsealed = || first.metrics.gossip_dropped.get_or_create(&[("reason", "unsealed")]).get();
     let wait = async {
@@ -234,7 +233,7 @@ async fn a_seed_that_starts_later_is_found() {
     let mut node =
         start(1, secret(1), &["no.such.host.invalid:1".into(), address.to_string()]).await;
     node.sees(&[(1, MemberState::Alive)]).await;
-    // earlier announcements wait in the socket, and later ones follow
+    // Earlier announcements are still queued in the socket.
     let me = node.members.borrow()[0].0.clone();
     let mut later = Member { id: NodeId::from_u128(2), name: "n2".into(), ..me };
     (later.gossip, later.peer, later.http) = (address, address, address);

@@ -1,4 +1,4 @@
-//! The backups that a node makes by itself.
+//! Small background tasks: scheduled backups, revocation cleanup and leave requests.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,12 +15,13 @@ use crate::replication::{LeaveError, SyncRequest, leave};
 use crate::store::Store;
 use crate::store::backup::{self, BackupError};
 
-/// The shortest and the longest pause after a backup that failed.
+/// Bounds on the delay before retrying a failed backup.
 const BACKUP_RETRY_MIN: Duration = Duration::from_secs(10);
 const BACKUP_RETRY_MAX: Duration = Duration::from_secs(3600);
+/// How often to check for expired revocations.
+const FORGET_EVERY: Duration = Duration::from_secs(3600);
 
-/// Makes a backup each `backup.every`, and deletes the oldest ones. Runs until `stop`; does nothing
-/// where the configuration asks for none.
+/// Takes a backup at every `backup.every` interval, if set, and prunes old ones. Runs until `stop`.
 pub(super) async fn back_up(
     config: Arc<Config>,
     store: Store,
@@ -39,7 +40,7 @@ pub(super) async fn back_up(
                 Ok(()) => every,
                 Err(error) => {
                     let again = (every / 10).clamp(BACKUP_RETRY_MIN, BACKUP_RETRY_MAX);
-                    tracing::warn!("no backup was made: {error}; trying again in {again:?}");
+                    tracing::warn!("backup failed: {error}; retrying in {again:?}");
                     again
                 }
             };
@@ -48,7 +49,7 @@ pub(super) async fn back_up(
     stop.run_until_cancelled(work).await;
 }
 
-/// How long until the next one is due; a clock that was set back does not put it off for longer.
+/// Returns the time until the next backup, capped at `every` in case the clock was set back.
 fn until_due(dir: &Path, every: Duration, clock: &Clock) -> Duration {
     let latest = backup::list(dir).into_iter().find(|(_, backup)| backup.scheduled);
     let due = latest.map(|(_, backup)| backup.made_at.plus(every));
@@ -68,15 +69,12 @@ async fn make_backup(
     store.blocking(move |_| backup::delete_old(&dir, keep)).await
 }
 
-/// How often to look for revocations that are over.
-const FORGET_EVERY: Duration = Duration::from_secs(3600);
-
 /// Periodically drops revocations whose tokens have expired.
 pub(super) async fn forget_revocations(config: Arc<Config>, store: Store, stop: CancellationToken) {
     let (life, drift) = (config.auth.token_lifetime_max, config.sync.clock_drift_max);
     let mut before = Timestamp::ZERO;
     while stop.run_until_cancelled(tokio::time::sleep(FORGET_EVERY)).await.is_some() {
-        // by the clock of two looks, so that one which jumps ahead for a moment drops nothing
+        // Use the earlier of two readings so that a brief clock jump cannot drop a revocation.
         let forget = store.change_system(move |set, now| {
             set.revocations.forget(now.min(before), life, drift);
             now
@@ -84,13 +82,13 @@ pub(super) async fn forget_revocations(config: Arc<Config>, store: Store, stop: 
         match forget.await {
             Ok(now) => before = now,
             Err(error) => {
-                tracing::warn!(%error, "cannot forget old revocations; trying again in an hour");
+                tracing::warn!(%error, "cannot remove expired revocations; retrying in an hour");
             }
         }
     }
 }
 
-/// Serves requests to leave, one at a time, until `stop`; `left` hears that this node has left.
+/// Handles leave requests one at a time until `stop`. Notifies `left` when one succeeds.
 pub(super) async fn serve_leave(
     store: Store,
     sync: mpsc::Sender<SyncRequest>,
@@ -105,7 +103,7 @@ pub(super) async fn serve_leave(
             return;
         };
         let has_left = done.is_ok();
-        // the client may have disconnected
+        // The client may have disconnected.
         let _ = request.answer.send(match done {
             Ok(()) => Ok(Ok(())),
             Err(LeaveError::NotReplicated(why)) => Ok(Err(why)),

@@ -1,5 +1,4 @@
-//! The gossip keys of a running node: it takes a new one from its secret file, and follows the
-//! other members in its use.
+//! Reads the secret file and rotates the gossip key in step with the other members.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -21,11 +20,10 @@ use crate::proto::system::{GossipKey, GossipKeys, KeysInUse};
 use crate::store::{Store, WriteError};
 use crate::telemetry::Metrics;
 
-/// How often to look at the secret file.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// How often to reread the secret file.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Keeps the gossip keys of a node.
-pub(super) struct KeyKeeper {
+pub(super) struct KeyRotation {
     config: Arc<Config>,
     store: Store,
     clock: Clock,
@@ -33,18 +31,17 @@ pub(super) struct KeyKeeper {
     me: NodeId,
     cluster_id: Uuid,
     members: watch::Receiver<Vec<(Member, MemberState)>>,
-    /// The key of the secret file, as it was last read.
+    /// The key most recently read from the secret file.
     file: GossipKey,
     in_use: KeysInUse,
     shown: watch::Sender<Arc<Keyring>>,
-    /// Why the file or the store is of no use now; empty while they are.
+    /// The current file or storage error, or an empty string.
     problem: String,
-    /// What the log said last, and `/cluster` shows: empty while all members use one key.
+    /// The status last logged, also shown by `/cluster`. Empty while all members use the same key.
     said: watch::Sender<String>,
 }
 
-impl KeyKeeper {
-    /// Shows gossip the keys with which it starts.
+impl KeyRotation {
     pub(super) fn new(state: &State, secret: &Secret) -> Self {
         let State { config, store, clock, metrics, members, .. } = state;
         let (file, cluster_id) = (secret.gossip_key(), secret.cluster_id());
@@ -71,31 +68,30 @@ impl KeyKeeper {
         self.shown.subscribe()
     }
 
-    /// How the keys stand, in words; empty while there is nothing to say.
     pub(super) fn news(&self) -> watch::Receiver<String> {
         self.said.subscribe()
     }
 
-    /// Follows the file and the members until `stop`.
+    /// Watches the file and the member list until `stop`.
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let mut system = self.store.watch_system();
         loop {
             let keys = self.turn();
             if let Err(error) = self.keep(keys).await {
-                self.problem = format!("cannot store the gossip keys, and tries again: {error}");
+                self.problem = format!("cannot save the gossip keys: {error}; retrying");
             }
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                // errors mean that the node stops
+                // These channels only close during shutdown.
                 Ok(()) = system.changed() => {}
                 Ok(()) = self.members.changed() => {}
-                () = tokio::time::sleep(LOOK_EVERY) => self.read_file(),
+                () = tokio::time::sleep(POLL_INTERVAL) => self.read_file(),
             }
         }
     }
 
-    /// Takes the next step that is due, and gives the keys as they are then.
+    /// Advances the rotation if possible and returns the updated keys.
     fn turn(&mut self) -> GossipKeys {
         let mut keys = self.store.system().gossip_keys.clone();
         keys.take(self.file, self.clock.now());
@@ -104,9 +100,10 @@ impl KeyKeeper {
             self.shown.send_replace(Arc::new(Keyring::new(&in_use, self.cluster_id)));
             self.in_use = in_use;
         }
-        // a new node may hear of a rotation before it lists anybody, and must not finish it alone
+        // A new node may learn of a rotation before it knows any members, and must not complete it
+        // alone.
         if all.len() > 1 || self.store.is_filled() {
-            // only now: whoever confirms a key opens datagrams under it
+            // Confirm only after publishing the keyring, so that gossip already accepts the key.
             keys.confirm(self.me, &self.in_use, &all);
         }
         self.metrics.gossip_keys.set(i64::from(keys.is_changing()) + 1);
@@ -121,8 +118,8 @@ impl KeyKeeper {
         self.store.change_system(move |set, _| set.gossip_keys.unite(&keys)).await
     }
 
-    /// The members that a rotation waits for: all in the list, up or away, except those that a
-    /// running node of the same name has replaced.
+    /// Returns the members that must confirm a rotation. Absent members are included unless a
+    /// running node has taken over their name.
     fn members_now(&self) -> BTreeSet<NodeId> {
         let members = self.members.borrow();
         let up = members.iter().filter(|(_, state)| state.is_up());
@@ -137,14 +134,16 @@ impl KeyKeeper {
                 self.file = secret.gossip_key();
                 String::new()
             }
-            Ok(_) => "gossip.key_file has become that of another cluster, and the keys of before \
-                      stay in use; put the file of this cluster back"
-                .to_owned(),
-            Err(error) => format!("{error}; the gossip keys of before stay in use"),
+            Ok(_) => {
+                "gossip.key_file now belongs to another cluster, so the previous keys remain in \
+                 use; restore this cluster's file"
+                    .to_owned()
+            }
+            Err(error) => format!("{error}; the previous gossip keys remain in use"),
         };
     }
 
-    /// Logs how the keys stand, when that has changed.
+    /// Logs and publishes the rotation status if it has changed.
     fn tell(&self, keys: &GossipKeys, all: &BTreeSet<NodeId>) {
         let text = if !self.problem.is_empty() {
             self.problem.clone()
@@ -152,8 +151,8 @@ impl KeyKeeper {
             let names = self.names(&keys.waits_for(all));
             format!("rotating the gossip key; waiting for {names}")
         } else if keys.is_retired(self.file) {
-            "gossip.key_file holds a key that was replaced; copy the new file here, or this node \
-             finds no other once its data directory is empty"
+            "gossip.key_file contains a key that was replaced; copy the current file from another \
+             node, or this node will be unable to rejoin if it loses its data directory"
                 .to_owned()
         } else {
             String::new()
@@ -162,7 +161,7 @@ impl KeyKeeper {
             return;
         }
         match text.as_str() {
-            "" => tracing::info!("all members use one gossip key"),
+            "" => tracing::info!("all members use the same gossip key"),
             text if keys.is_changing() && self.problem.is_empty() => tracing::info!("{text}"),
             text => tracing::warn!("{text}"),
         }
@@ -179,17 +178,16 @@ impl KeyKeeper {
     }
 }
 
-/// Reads the cluster's secret from the file that `config` names.
+/// Reads the cluster secret from `gossip.key_file`, and warns if other users can access the file.
 ///
 /// # Errors
 /// Fails if the file is unreadable or invalid.
 pub fn read_secret(config: &Config) -> Result<Secret, NodeError> {
     let secret = secret_in_file(config)?;
-    process::warn_if_open(key_file(config), "the secret of the cluster");
+    process::warn_if_open(key_file(config), "the cluster secret");
     Ok(secret)
 }
 
-/// As [`read_secret`], without a warning when others may read the file.
 fn secret_in_file(config: &Config) -> Result<Secret, NodeError> {
     let path = key_file(config);
     let failed = |why| NodeError::Start(format!("gossip.key_file {}: {why}", path.display()));
@@ -202,18 +200,18 @@ fn key_file(config: &Config) -> &Path {
     config.gossip.key_file.as_deref().unwrap_or(Path::new(""))
 }
 
-/// What to do about a secret file that cannot be read. Only where there is none may it be right to
-/// make one: a new secret makes another cluster.
+/// Returns advice for an unreadable secret file. Only suggests creating one if it is missing,
+/// because a new secret starts a separate cluster.
 fn secret_advice(error: &std::io::Error) -> &'static str {
     match error.kind() {
         std::io::ErrorKind::NotFound => {
-            "copy the file of another node of the cluster here; only for a new cluster make one, \
-             with `kvs gossip-key new --file FILE`"
+            "copy the file from another node, or run `kvs gossip-key new --file FILE` if this is \
+             a new cluster"
         }
         std::io::ErrorKind::PermissionDenied => {
-            "it may be there: let the user that runs this node read it and enter its directory \
-             (`ls -l`, `chown`); a new file would make another cluster"
+            "make the file and its directory accessible to the user running kvs (`ls -l`, \
+             `chown`); do not create a new file, which would start a separate cluster"
         }
-        _ => "name the cluster's secret file",
+        _ => "set it to the path of the cluster's secret file",
     }
 }

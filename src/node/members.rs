@@ -1,4 +1,4 @@
-//! Persists the members that gossip finds, so that the node's next start knows whom to contact.
+//! Saves the member list for the next start, and logs membership changes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,19 +13,27 @@ use crate::model::member::{ClockOff, KnownMember, SeedAnswer};
 use crate::model::{Member, NodeId, Timestamp};
 use crate::store::{Store, WriteError};
 
-/// The pause after the store failed to take the members.
+/// The delay before retrying a failed save.
 const RETRY: Duration = Duration::from_secs(5);
+/// How often to check for changes to log.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The minimum interval between log lines about the same member.
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
+/// The maximum number of lines per check. The rest are summarized.
+const LINES_MAX: usize = 20;
+/// How often to repeat the warning that this node is alone.
+const ALONE_LOG_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The members that the store has from earlier runs; none when it cannot tell.
+/// Loads the members saved by the previous run. Returns an empty list if they cannot be read.
 pub(super) fn known(store: &Store) -> Vec<KnownMember> {
     store.members().unwrap_or_else(|error| {
-        tracing::warn!(%error, "cannot read the members of earlier runs; joining by the seeds");
+        tracing::warn!(%error, "cannot read the saved member list; joining through the seeds");
         Vec::new()
     })
 }
 
-/// The list of members before gossip has run. It includes the `known` ones, so that no part takes
-/// this node for the only member meanwhile.
+/// Returns the member list to use until gossip starts. It includes the `known` members so that the
+/// node doesn't briefly assume it is the only one.
 #[must_use]
 pub fn at_start(me: &Member, known: &[KnownMember]) -> Vec<(Member, MemberState)> {
     let others = known.iter().filter(|known| known.member.id != me.id);
@@ -34,7 +42,7 @@ pub fn at_start(me: &Member, known: &[KnownMember]) -> Vec<(Member, MemberState)
     others.chain([(me.clone(), Alive)]).collect()
 }
 
-/// Writes each change of `known` to the store, and retries failed writes. Runs until `stop`.
+/// Saves `known` whenever it changes, retrying on failure. Runs until `stop`.
 pub async fn persist(
     store: Store,
     mut known: watch::Receiver<Vec<KnownMember>>,
@@ -43,7 +51,7 @@ pub async fn persist(
     loop {
         tokio::select! {
             biased;
-            // before `stop`, so that what gossip said last is stored
+            // Poll this before `stop` so that the final update is saved.
             Ok(()) = known.changed() => {}
             () = stop.cancelled() => return,
         }
@@ -51,7 +59,7 @@ pub async fn persist(
         match store.put_members(&now).await {
             Ok(()) | Err(WriteError::ShuttingDown) => {}
             Err(error) => {
-                tracing::warn!(%error, "cannot store the members; trying again in 5 s");
+                tracing::warn!(%error, "cannot save the member list; retrying in 5 s");
                 if stop.run_until_cancelled(tokio::time::sleep(RETRY)).await.is_none() {
                     return;
                 }
@@ -61,43 +69,34 @@ pub async fn persist(
     }
 }
 
-/// How often to look for news.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// The least time between two lines about one member.
-const SAY_EVERY: Duration = Duration::from_secs(5);
-/// Lines at a time; further ones are counted.
-const LINES_MAX: usize = 20;
-/// How often to repeat that this node is alone.
-const ALONE_SAID_EVERY: Duration = Duration::from_secs(600);
-
-/// What was told of a member.
+/// The last logged state of a member.
 struct LoggedMember {
     state: MemberState,
     started_at: Timestamp,
-    /// Since when it stands so; `None` when that was before the start of this node.
+    /// When it entered this state, or `None` if that was before this node started.
     since: Option<Instant>,
-    said_at: Option<Instant>,
+    logged_at: Option<Instant>,
     is_skewed: bool,
 }
 
-/// A line of the log.
 #[derive(Debug, PartialEq, Eq)]
 enum LogLine {
     Info(String),
     Warn(String),
 }
 
-/// What was told so far.
+/// Remembers what has been logged so that each change appears only once.
 #[derive(Default)]
 struct Logged {
     members: BTreeMap<NodeId, LoggedMember>,
     alone_since: Option<Instant>,
-    alone_said_at: Option<Instant>,
-    /// Whether it was told that this node's clock disagrees with most.
+    alone_logged_at: Option<Instant>,
+    /// Whether the local clock was last reported as skewed.
     clock_off: bool,
 }
 
-/// Looks for news until `stop`.
+/// Logs member state changes, clock skew and unreachable seeds at a limited rate. Runs until
+/// `stop`.
 pub(super) fn log_changes(
     state: &State,
     stop: CancellationToken,
@@ -108,7 +107,7 @@ pub(super) fn log_changes(
     let (me, seeds) = (state.me.id, state.outlook.seeds.clone());
     async move {
         let mut logged = Logged::default();
-        while stop.run_until_cancelled(tokio::time::sleep(LOOK_EVERY)).await.is_some() {
+        while stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
             let (now, drift_max) = (clock.instant(), config.sync.clock_drift_max);
             let (mut others, peers) = (members.borrow().clone(), peers.borrow().clone());
             others.retain(|(member, _)| member.id != me);
@@ -135,7 +134,9 @@ pub(super) fn log_changes(
                 }
             }
             if further > 0 {
-                tracing::info!("{further} more changes of members; `kvs members` shows them all");
+                tracing::info!(
+                    "{further} more membership changes; run `kvs members` for the full list"
+                );
             }
         }
     }
@@ -151,15 +152,15 @@ impl Logged {
             state,
             started_at: *started_at,
             since: None,
-            said_at: None,
+            logged_at: None,
             is_skewed: false,
         });
         let restarted = state == Alive && last.started_at != *started_at;
         if !is_new && last.state == state && !restarted {
             return None;
         }
-        let too_soon = |at: Instant| now.saturating_duration_since(at) < SAY_EVERY;
-        if last.said_at.is_some_and(too_soon) {
+        let too_soon = |at: Instant| now.saturating_duration_since(at) < LOG_INTERVAL;
+        if last.logged_at.is_some_and(too_soon) {
             return None;
         }
         let who = format!("member {name} ({id}) at {gossip}");
@@ -169,25 +170,24 @@ impl Logged {
             (lasted("up").unwrap_or_default(), lasted("away").unwrap_or_default());
         let line = match (state, last.state) {
             (Alive, _) if is_new => LogLine::Info(format!("{who} is up")),
-            // known from an earlier run, and not heard of in this one
+            // This member was saved by a previous run and hasn't been heard from since.
             _ if is_new => return None,
             (Alive, Alive) => LogLine::Info(format!("{who} has restarted")),
             (Alive | Suspect, _) => LogLine::Info(format!("{who} is back{was_away}")),
-            (Stopped, _) => LogLine::Info(format!("{who} has stopped in order{was_up}")),
-            (Down, _) => LogLine::Warn(format!("{who} is down: it does not answer{was_up}")),
+            (Stopped, _) => LogLine::Info(format!("{who} has stopped cleanly{was_up}")),
+            (Down, _) => LogLine::Warn(format!("{who} is down: not responding{was_up}")),
         };
         (last.state, last.started_at) = (state, *started_at);
-        (last.since, last.said_at) = (Some(now), Some(now));
+        (last.since, last.logged_at) = (Some(now), Some(now));
         Some(line)
     }
 
-    /// The line that tells that this node's clock has come to disagree with most, or no longer
-    /// does.
+    /// Returns a line when the local clock starts or stops disagreeing with the majority.
     fn disagrees(&mut self, off: Option<ClockOff>) -> Option<LogLine> {
         if std::mem::replace(&mut self.clock_off, off.is_some()) == off.is_some() {
             return None;
         }
-        let agrees = "this node's clock no longer disagrees with those of most alive peers";
+        let agrees = "this node's clock no longer disagrees with the majority of its peers";
         Some(off.map_or_else(
             || LogLine::Info(agrees.to_owned()),
             |off| LogLine::Warn(format!("not ready (clock_skewed): {off}")),
@@ -210,8 +210,8 @@ impl Logged {
         let way = if skew_ms > 0 { "ahead of" } else { "behind" };
         let seconds = skew_ms.unsigned_abs() / 1000;
         Some(LogLine::Warn(format!(
-            "the clock of member {name} ({id}) is {seconds} s {way} this node's; set the wrong one \
-             right (NTP): until then the two exchange no data"
+            "the clock of member {name} ({id}) is {seconds} s {way} this node's; the two cannot \
+             sync until the clock is corrected (check NTP)"
         )))
     }
 
@@ -224,12 +224,12 @@ impl Logged {
     ) -> Option<LogLine> {
         if !alone || seeds.is_empty() {
             self.alone_since = None;
-            let was_said = self.alone_said_at.take().is_some();
+            let was_said = self.alone_logged_at.take().is_some();
             return was_said.then(|| LogLine::Info("this node is no longer alone".to_owned()));
         }
         let since = *self.alone_since.get_or_insert(now);
         let is_due = |at: Instant, wait| now.saturating_duration_since(at) >= wait;
-        let said = self.alone_said_at.is_some_and(|at| !is_due(at, ALONE_SAID_EVERY));
+        let said = self.alone_logged_at.is_some_and(|at| !is_due(at, ALONE_LOG_INTERVAL));
         let silent = seeds.iter().filter_map(|answer| {
             answer.error.as_ref().map(|error| format!("{} ({error})", answer.seed))
         });
@@ -237,16 +237,16 @@ impl Logged {
         if said || !is_due(since, alone_max) || silent.is_empty() {
             return None;
         }
-        self.alone_said_at = Some(now);
+        self.alone_logged_at = Some(now);
         let answers = match seeds.len() - silent.len() {
-            0 => format!("none of {} seeds answers", seeds.len()),
-            some => format!("only {some} of {} seeds answer", seeds.len()),
+            0 => format!("none of {} seeds responded", seeds.len()),
+            some => format!("only {some} of {} seeds responded", seeds.len()),
         };
         let advice = if seeds.iter().any(|answer| answer.is_locked) {
-            "copy the file gossip.key_file of a node that runs"
+            "copy gossip.key_file from a running node"
         } else {
-            "correct gossip.seeds, start these nodes, or copy the gossip.key_file of one, as \
-             its key may have been replaced"
+            "check gossip.seeds and start those nodes; if the gossip key was rotated, copy \
+             gossip.key_file from one of them"
         };
         let silent = silent.join(", ");
         Some(LogLine::Warn(format!("this node is alone; {answers}: {silent}; {advice}")))
@@ -293,16 +293,16 @@ mod tests {
         assert_eq!(say(1, Alive, 10), "");
         assert_eq!(
             say(1, Down, 60),
-            "warning: member n2 is down: it does not answer; it was up for 70 s"
+            "warning: member n2 is down: not responding; it was up for 70 s"
         );
-        assert_eq!(say(1, Alive, 1), "", "a line so soon would be the second");
+        assert_eq!(say(1, Alive, 1), "", "rate limited");
         assert_eq!(say(1, Alive, 9), "member n2 is back; it was away for 10 s");
         assert_eq!(say(2, Alive, 9), "member n2 has restarted");
-        assert_eq!(say(2, Stopped, 9), "member n2 has stopped in order; it was up for 9 s");
+        assert_eq!(say(2, Stopped, 9), "member n2 has stopped cleanly; it was up for 9 s");
     }
 
     #[test]
-    fn a_clock_that_is_off_is_told_of_once_and_when_it_is_right_again() {
+    fn clock_skew_and_recovery_are_logged_once() {
         let mut logged = Logged::default();
         let (n2, most) = (member(1), Duration::from_secs(60));
         logged.changed(&n2, Alive, Clock::system().instant());
@@ -331,7 +331,10 @@ mod tests {
         };
         assert_eq!(say(true, 0), "");
         let line = say(true, 10);
-        assert!(line.contains("alone; none of 2 seeds answers: a:1 (no answer), a:1 ("), "{line}");
+        assert!(
+            line.contains("alone; none of 2 seeds responded: a:1 (no answer), a:1 ("),
+            "{line}"
+        );
         assert_eq!(say(true, 300), "");
         assert!(!say(true, 611).is_empty());
         assert!(say(false, 612).contains("no longer alone"));

@@ -1,8 +1,7 @@
-//! The composition root: opens the store and the sockets, connects the parts with bounded channels,
-//! owns their tasks, and stops them in order.
+//! Assembles a node: opens the store and sockets, connects the parts with bounded channels, and
+//! owns their tasks.
 //!
-//! Promises that the ready line appears only once the node serves, and that a signal or the end of
-//! any part stops all of them. Knows every part and contains the logic of none.
+//! The whole node shuts down when it receives a signal or when any part exits.
 
 mod chores;
 mod gossip_keys;
@@ -32,19 +31,19 @@ use crate::store::rocks::{Rocks, RocksSettings, database_dir};
 use crate::store::writer::Writer;
 use crate::store::{self, NodeMode, Store};
 use crate::telemetry::Metrics;
-use gossip_keys::KeyKeeper;
+use gossip_keys::KeyRotation;
 pub use gossip_keys::read_secret;
 use process::Signals;
 
-/// Streams that peers opened and that may wait for replication.
+/// The capacity of the queue of incoming peer streams.
 const INCOMING_MAX: usize = 64;
-/// Requests for sessions that may wait for replication.
+/// The capacity of the queue of sync requests.
 const SYNC_REQUESTS_MAX: usize = 16;
 /// The names of parts in [`NodeError::Ended`].
 const WRITER: &str = "the writer";
 const GOSSIP: &str = "gossip";
 
-/// Why a node did not start, or stopped.
+/// An error that prevented startup or stopped a running node.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     /// Startup failed. The message names the setting or file at fault.
@@ -53,13 +52,13 @@ pub enum NodeError {
     /// The operating system denied a resource, such as a thread or a signal handler.
     #[error("cannot start: {0}")]
     System(#[from] std::io::Error),
-    /// A part ended by itself, which is a bug.
+    /// The named part exited unexpectedly. This is a bug.
     #[error("{0} ended unexpectedly; this is a bug, please report it with the log")]
     Ended(&'static str),
 }
 
 impl NodeError {
-    /// The exit status of the process: 2 if the node did not start, 1 if it failed in operation.
+    /// Returns the process exit code: 2 for a startup failure, 1 for a failure at runtime.
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         match self {
@@ -69,11 +68,13 @@ impl NodeError {
     }
 }
 
-/// Runs a node until SIGTERM, SIGINT or a failure. Returns when all parts have stopped and the
-/// database is closed; after a failure of the writer, or a second signal, without waiting for that.
+/// Runs a node until it receives SIGTERM or SIGINT, leaves the cluster, or fails.
+///
+/// Normally waits for the database to close before returning. A failure or a second signal skips
+/// the wait.
 ///
 /// # Errors
-/// Why the node cannot start, or which part ended by itself.
+/// Fails if the node cannot start or one of its parts exits unexpectedly.
 pub async fn run(mut config: Config) -> Result<(), NodeError> {
     let data_files_max = process::share_descriptors(&mut config.limits)?;
     let mut signals = Signals::new()?;
@@ -166,7 +167,7 @@ fn open_store(
         .map_err(|error| failed(format!("cannot create the directory: {error}")))?;
     let sync = config.storage.durability == Durability::Sync;
     let open = || -> Result<_, OpenError> {
-        // one half for blocks as the engine reads them, the other for single records
+        // Split the budget evenly between the block cache and the record cache.
         let cache_bytes = config.storage.cache_bytes / 2;
         let settings = RocksSettings { cache_bytes, data_files_max, sync };
         let engine = Rocks::open_with(&database_dir(dir)?, settings)?;
@@ -183,7 +184,7 @@ fn open_store(
             free_bytes_min: config.storage.free_bytes_min,
             boot: (!sync).then(|| process::boot_id(clock)),
             recent_bytes_max: cache_bytes,
-            // a node without a cluster compares digests with no other
+            // A standalone node never compares digests, so any key will do.
             digest_key: sockets.map_or([0; 32], |s| s.secret.digest_key()),
             cluster: sockets.map(|s| s.secret.cluster_id()),
             history_depth: config.history_depth(),
@@ -194,11 +195,12 @@ fn open_store(
         Store::open(Arc::new(engine), clock.clone(), metrics.clone(), &settings)
     };
     let opened = open().map_err(|error| failed(error.to_string()))?;
-    process::warn_if_open(dir, "all data of this node, deleted values included");
+    process::warn_if_open(dir, "all of this node's data, including deleted values");
     Ok(opened)
 }
 
-/// This node as the cluster will know it. Unset advertised addresses follow the bound ones.
+/// Builds this node's member entry. Advertised addresses default to the `bound` gossip and peer
+/// addresses.
 fn describe(
     config: &Config,
     store: &Store,
@@ -224,13 +226,13 @@ fn describe(
     }
 }
 
-/// Starts what the store does by itself.
+/// Starts the store's background tasks.
 fn store_parts(config: &Arc<Config>, store: &Store, clock: &Clock) -> Vec<RunningPart> {
     let (mut parts, audit_dir) = (Vec::new(), config.node.data_dir.join("audit"));
     start(&mut parts, "the audit log", |stop| store.clone().keep_audited(audit_dir, stop));
     start(&mut parts, "the sweep", |stop| store.clone().keep_swept(stop));
     start(&mut parts, "the watchers", |stop| store.clone().keep_watched(stop));
-    start(&mut parts, "the watch on the disk", |stop| store.clone().watch_disk(stop));
+    start(&mut parts, "the disk monitor", |stop| store.clone().watch_disk(stop));
     start(&mut parts, "the revocation cleanup", |stop| {
         chores::forget_revocations(config.clone(), store.clone(), stop)
     });
@@ -270,7 +272,7 @@ fn start_cluster(
     let (known_sender, known) = watch::channel(members::known(store));
     members.send_replace(members::at_start(me, &known.borrow()));
     let syncing = watch::Sender::new(!config.gossip.seeds.is_empty() && !store.is_filled());
-    let keys = KeyKeeper::new(state, &sockets.secret);
+    let keys = KeyRotation::new(state, &sockets.secret);
     let gossip = Gossip {
         socket: Box::new(sockets.gossip),
         me: me.clone(),
@@ -336,8 +338,8 @@ fn start_cluster(
     Ok(())
 }
 
-/// The secret and the bound sockets of a clustered node. Made before the store opens, so that a
-/// taken address or a bad file leaves the data directory untouched.
+/// The secret and sockets of a clustered node. These are acquired before the store opens, so that a
+/// port conflict or a bad file leaves the data directory untouched.
 struct ClusterSockets {
     secret: Secret,
     gossip: UdpSocket,
@@ -363,7 +365,7 @@ fn cannot_listen(key: &str, address: SocketAddr, error: &std::io::Error) -> Node
     NodeError::Start(format!("{key}: cannot listen on {address}: {error}; {advice} {key}"))
 }
 
-/// Reads the certificate for HTTPS, if there is one.
+/// Loads the HTTPS certificate, if one is configured.
 fn open_https(config: &Config, clock: &Clock) -> Result<Option<(Https, HttpsRenewal)>, NodeError> {
     let tls = &config.http.tls;
     let Some((cert, key)) = tls.cert.as_deref().zip(tls.key.as_deref()) else { return Ok(None) };
@@ -372,8 +374,8 @@ fn open_https(config: &Config, clock: &Clock) -> Result<Option<(Https, HttpsRene
         .map_err(|error| NodeError::Start(format!("http.tls: {error}")))
 }
 
-/// Takes the mode of the configuration at the first start, and notes that a node without a cluster
-/// has served. A full disk does not keep the node from starting.
+/// Stores the configured mode on first start, and marks a standalone node as filled. A full disk
+/// does not prevent startup.
 async fn store_initial_mode(config: &Config, store: &Store) -> Result<(), NodeError> {
     let mode = if config.read_only { NodeMode::ReadOnly } else { NodeMode::Normal };
     let mut done = store.start_in(mode).await;
@@ -388,12 +390,9 @@ async fn store_initial_mode(config: &Config, store: &Store) -> Result<(), NodeEr
     }
 }
 
-/// A running part of the node.
 struct RunningPart {
-    /// Its name in log lines and in [`NodeError::Ended`].
     name: &'static str,
     task: JoinHandle<()>,
-    /// Makes `task` end in order.
     stop: CancellationToken,
 }
 
@@ -404,7 +403,7 @@ fn spawn_writer(writer: Writer) -> std::io::Result<oneshot::Receiver<()>> {
         writer.run_blocking();
         let _ = done.send(());
     })?;
-    // the sender drops without a message only when the writer panicked
+    // If the writer panics, the channel closes without a message.
     Ok(ended)
 }
 
@@ -419,19 +418,19 @@ fn start<F: Future<Output = ()> + Send + 'static>(
     parts.push(RunningPart { name, task, stop });
 }
 
-/// Stops the parts in reverse order of their start: HTTP first, so that the parts that serve its
-/// last requests still run.
+/// Stops the parts in reverse start order, so that HTTP can drain while its dependencies are still
+/// running.
 async fn shut_down(
     mut parts: Vec<RunningPart>,
     writer: oneshot::Receiver<()>,
     orderly: bool,
 ) -> Result<(), NodeError> {
-    // the others learn at once that this node leaves, while it still serves its last requests
+    // Announce the departure right away instead of after the last request.
     parts.iter().filter(|part| part.name == GOSSIP).for_each(|part| part.stop.cancel());
     while let Some(part) = parts.pop() {
         part.stop.cancel();
         if part.task.is_finished() {
-            // `first_ended` has awaited this one, and a task can be awaited only once
+            // `first_ended` may have awaited this task already, and awaiting it twice would panic.
             continue;
         }
         if let Err(error) = part.task.await
@@ -440,7 +439,7 @@ async fn shut_down(
             tracing::error!(%error, "{} panicked; this is a bug, please report it", part.name);
         }
     }
-    // the parts held the last handles to the store: the writer now finishes and closes the database
+    // The last store handles are gone now, so the writer finishes and closes the database.
     if orderly { writer.await.map_err(|_| NodeError::Ended(WRITER)) } else { Ok(()) }
 }
 

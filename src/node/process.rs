@@ -1,4 +1,4 @@
-//! What a node needs of the process that it runs in: enough file descriptors for what must not fail.
+//! Operating system integration: file descriptor limits, signals, systemd and the ready line.
 
 use std::fmt::Write as _;
 use std::io::{self, Write as _};
@@ -21,37 +21,33 @@ use crate::config::{Config, LimitsConfig};
 use crate::http;
 use crate::model::Member;
 
-/// Descriptors for all but the files of the data and HTTP connections: standard streams, the
-/// runtime, listening and peer sockets, name resolution, logs of the database, and the files that a
-/// flush and a merge of files write at a time; and the connections that are only refused.
+/// Descriptors reserved for standard streams, the runtime, listening sockets, DNS, database logs,
+/// flushes, compactions, and connections that are about to be rejected.
 const OTHER_FILES: u64 = 40 + http::SURPLUS_MAX as u64;
-/// How many data files are held open at least and at most. What is not open is opened when it is
-/// read, so fewer only cost time; each takes about 10 kB of memory.
+/// Bounds on the number of data files kept open. Each uses about 10 kB of memory. Other files are
+/// opened on demand, so a low limit only affects speed.
 const DATA_FILES_MIN: u64 = 32;
 const DATA_FILES_MAX: u64 = 1024;
-/// How many connections are served at least.
 const CONNECTIONS_MIN: u64 = 8;
 
-/// Identifies this boot of the machine, or this start of the node if the system does not tell.
+/// Returns the kernel's boot id, or a random id if it is unavailable.
 pub(super) fn boot_id(clock: &Clock) -> String {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
     boot.map_or_else(|_| clock.uuid().to_string(), |id| id.trim().to_owned())
 }
 
-/// Warns when others than the owner may get at `path`, which holds `what`.
+/// Warns if other users can access `path`. `what` describes its contents.
 pub(super) fn warn_if_open(path: &Path, what: &str) {
     if let Some(mode) = open_to_others(path) {
         let path = path.display();
         tracing::warn!(
-            "{path}: its mode {mode:04o} lets other users get at {what}; run `chmod -R go= {path}`"
+            "{path}: mode {mode:04o} lets other users access {what}; run `chmod -R go= {path}`"
         );
     }
 }
 
-/// Raises the limit of open files as far as the system lets it, and shares it out.
-///
-/// # Errors
-/// When the limit is too low for any node.
+/// Raises the open file limit to its maximum and lowers the connection limits to fit. Returns the
+/// number of data files that may stay open, or an error if the limit is too low to run at all.
 pub(super) fn share_descriptors(limits: &mut LimitsConfig) -> Result<u32, NodeError> {
     let connections_wanted = limits.connections_max;
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
@@ -60,9 +56,9 @@ pub(super) fn share_descriptors(limits: &mut LimitsConfig) -> Result<u32, NodeEr
     let data_files = share(limit.unwrap_or(u64::MAX), limits)?;
     if limits.connections_max < connections_wanted {
         tracing::warn!(
-            "limits.connections_max is {connections_wanted}, and this process may open {} files: \
-             it serves at most {} connections at once; raise the limit to {} (`ulimit -Hn`, \
-             LimitNOFILE of systemd, `--ulimit nofile` of Docker), or lower limits.connections_max",
+            "limits.connections_max is {connections_wanted}, but the limit of {} open files \
+             allows at most {} connections; raise the limit to {} (`ulimit -Hn`, systemd's \
+             LimitNOFILE or Docker's `--ulimit nofile`), or lower limits.connections_max",
             limit.unwrap_or(u64::MAX),
             limits.connections_max,
             needed(connections_wanted),
@@ -71,13 +67,13 @@ pub(super) fn share_descriptors(limits: &mut LimitsConfig) -> Result<u32, NodeEr
     Ok(data_files)
 }
 
-/// Gives data files a third of the descriptors, within bounds, and connections the rest.
+/// Allocates about a third of the descriptors to data files and the rest to connections.
 fn share(limit: u64, limits: &mut LimitsConfig) -> Result<u32, NodeError> {
     let needed = OTHER_FILES + DATA_FILES_MIN + CONNECTIONS_MIN;
     let Some(rest) = limit.checked_sub(OTHER_FILES).filter(|_| limit >= needed) else {
         let text = format!(
-            "it lets this process open {limit} files, and a node needs {needed}; raise the limit \
-             (`ulimit -n`, LimitNOFILE of systemd, `--ulimit nofile` of Docker)"
+            "this process can only open {limit} files, but a node needs {needed}; raise the limit \
+             (`ulimit -n`, systemd's LimitNOFILE or Docker's `--ulimit nofile`)"
         );
         return Err(NodeError::System(io::Error::other(text)));
     };
@@ -91,15 +87,14 @@ fn share(limit: u64, limits: &mut LimitsConfig) -> Result<u32, NodeError> {
     Ok(u32::try_from(data_files).unwrap_or(u32::MAX))
 }
 
-/// A limit at which [`share`] serves `connections`; at most one more than the lowest.
+/// Returns the file limit needed for `connections`, overestimating by at most one.
 fn needed(connections: usize) -> u64 {
     let connections = connections as u64;
     let data_files = connections.div_ceil(2).clamp(DATA_FILES_MIN, DATA_FILES_MAX);
     OTHER_FILES + connections + data_files
 }
 
-/// SIGTERM and SIGINT stop the node. SIGHUP is caught, because its default action would kill the
-/// process and operators send it to reload; see also [`reload_on_hangup`].
+/// SIGTERM and SIGINT stop the node. SIGHUP reloads the certificates.
 pub(super) struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -115,7 +110,7 @@ impl Signals {
         })
     }
 
-    /// Resolves at the next SIGTERM or SIGINT. Cancel-safe.
+    /// Waits for SIGTERM or SIGINT, notifying `reload` of any SIGHUP in the meantime. Cancel-safe.
     pub(super) async fn stop(&mut self, reload: &[Arc<Notify>]) {
         loop {
             tokio::select! {
@@ -124,7 +119,7 @@ impl Signals {
                 _ = self.interrupt.recv() => return notify_systemd(&[NotifyState::Stopping]),
                 _ = self.hang_up.recv() => {
                     tracing::info!(
-                        "SIGHUP: certificate files are read again; other settings need a restart"
+                        "SIGHUP: reloading certificates; other settings need a restart"
                     );
                     for certificate in reload {
                         certificate.notify_one();
@@ -138,11 +133,11 @@ impl Signals {
 
 fn notify_systemd(state: &[NotifyState<'_>]) {
     if let Err(error) = notify(state) {
-        tracing::debug!(%error, "the service manager does not listen");
+        tracing::debug!(%error, "cannot notify the service manager");
     }
 }
 
-/// Says that files are read again, which takes no time that anybody must wait for.
+/// Reports a reload as complete right away, since it doesn't interrupt service.
 fn notify_reloaded() {
     if let Ok(now) = NotifyState::monotonic_usec_now() {
         notify_systemd(&[NotifyState::Reloading, now]);
@@ -150,27 +145,27 @@ fn notify_reloaded() {
     notify_systemd(&[NotifyState::Ready]);
 }
 
-/// Says that the doors are open; then what the node does, whenever that changes, and that it is
-/// alive, as often as it is asked for. Runs until `stop`.
+/// Sends status updates and watchdog pings to systemd until `stop`. Readiness is reported
+/// immediately so that a long initial sync doesn't hit the start timeout.
 pub(super) async fn report_status(
     mut syncing: watch::Receiver<bool>,
     mut waits_for: watch::Receiver<String>,
     stop: CancellationToken,
 ) {
     notify_systemd(&[NotifyState::Ready]);
-    // twice within the time, as the manual advises
+    // Ping at half the timeout, as `sd_watchdog_enabled(3)` recommends.
     let alive = watchdog_enabled().map(|within| within / 2);
     loop {
         let words = match (*syncing.borrow_and_update(), waits_for.borrow_and_update().as_str()) {
-            (false, _) => "serves".to_owned(),
-            (true, "") => "waits for its first data".to_owned(),
-            (true, why) => format!("waits for its first data: {why}"),
+            (false, _) => "serving".to_owned(),
+            (true, "") => "waiting for the initial sync".to_owned(),
+            (true, why) => format!("waiting for the initial sync: {why}"),
         };
         notify_systemd(&[NotifyState::Status(&words), NotifyState::Watchdog]);
         tokio::select! {
             biased;
             () = stop.cancelled() => return,
-            // errors mean that the node has no cluster, and that nothing changes
+            // These channels are closed on a standalone node.
             Ok(()) = syncing.changed() => {}
             Ok(()) = waits_for.changed() => {}
             Some(()) = OptionFuture::from(alive.map(tokio::time::sleep)) => {}
@@ -178,8 +173,7 @@ pub(super) async fn report_status(
     }
 }
 
-/// Logs that the ports are open. Returns the addresses and the id as text, for [`announce`]. They
-/// are the bound addresses; the advertised ones may differ.
+/// Logs the bound addresses and the node id, and returns the same text for [`announce`].
 pub(super) fn listening(
     config: &Config,
     me: &Member,
@@ -195,20 +189,20 @@ pub(super) fn listening(
     let is_clear = config.http.tls.cert.is_none();
     if !http.ip().is_loopback() && config.auth.keys_dir.is_some() && is_clear {
         tracing::warn!(
-            "tokens and values pass in the clear to {http}: whoever can listen on the way can use \
-             them; set http.tls, or put a proxy that speaks HTTPS in front"
+            "tokens and values are sent to {http} in the clear and can be intercepted; set \
+             http.tls or use an HTTPS proxy"
         );
     } else if !http.ip().is_loopback() && config.http.insecure {
         tracing::warn!(
-            "http.insecure is set and nothing authenticates requests: everybody who reaches {http} \
-             can read, write and delete all data; put a proxy that checks clients in front"
+            "http.insecure is set, so anyone who can reach {http} can read, write and delete all \
+             data; put an authenticating proxy in front of this node"
         );
     }
     line
 }
 
-/// Logs and prints the ready line once the node serves. It is the only line on stdout: scripts wait
-/// for it and read the addresses. Runs until `stop`.
+/// Prints the ready line once the node is serving, then waits for `stop`. This is the only output
+/// on stdout, and scripts parse it.
 pub(super) async fn announce(
     addresses: String,
     mut syncing: watch::Receiver<bool>,
@@ -217,23 +211,23 @@ pub(super) async fn announce(
     let serves = async { syncing.wait_for(|syncing| !syncing).await.is_ok() };
     if stop.run_until_cancelled(serves).await == Some(true) {
         tracing::info!("ready {addresses}");
-        // on a thread, because the write blocks for as long as nobody reads a full pipe
+        // Use a thread, because writing to a full pipe can block indefinitely.
         let printing = std::thread::Builder::new()
             .name("kvs-ready".to_owned())
             .spawn(move || print_ready(format!("ready {addresses}\n").as_bytes()));
         if let Err(error) = printing {
-            tracing::warn!(%error, "cannot print the ready line; kvs serves without it");
+            tracing::warn!(%error, "cannot print the ready line; serving anyway");
         }
     }
     stop.cancelled().await;
 }
 
-/// Writes past the lock of the standard library's stdout, which the end of the process takes.
+/// Bypasses the standard library's stdout lock, which is needed at process exit.
 fn print_ready(line: &[u8]) {
     let stdout = std::io::stdout().as_fd().try_clone_to_owned();
     let printed = stdout.and_then(|stdout| std::fs::File::from(stdout).write_all(line));
     if let Err(error) = printed {
-        tracing::debug!(%error, "nobody reads the ready line");
+        tracing::debug!(%error, "cannot write the ready line");
     }
 }
 

@@ -1,9 +1,7 @@
-//! One accepted connection: handshake, proof of the secret, hello, then the streams that the peer
-//! opens.
+//! Authenticates incoming connections and accepts their streams.
 //!
-//! Promises to hand on no stream before the peer's certificate, cluster and name are proven, a
-//! deadline for each step up to there, and that a peer can send only a few bytes before. Must not
-//! know what the streams carry.
+//! No stream is passed on until the peer's certificate, secret and name have been verified. Until
+//! then, every step has a deadline and the peer can send only a few kilobytes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -18,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{timeout, timeout_at};
 
 use super::framing::{Counters, HELLO_BYTES_MAX, Stream};
-use super::limits::{Handshake, PeerRoom};
+use super::limits::{FrameBudget, Handshake};
 use super::refusal::{Failure, LogWindow, Reason, Refusal, printable};
 use super::{Incoming, StreamKind, hello, tls};
 use crate::certificate;
@@ -27,17 +25,21 @@ use crate::model::{Member, MemberState};
 use crate::proto::secret::{PeerKey, Side};
 use crate::telemetry::Metrics;
 
-/// Deadline for handshake and hello together.
+/// The combined timeout for the handshake and the hello.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
-/// Deadline for a new stream's first byte, which names its kind.
+/// The timeout for a stream's first byte, which identifies its kind.
 const KIND_MAX: Duration = Duration::from_secs(5);
-/// The codes of TLS alerts in QUIC (RFC 9000, section 20.1).
+/// The QUIC error codes that carry TLS alerts (RFC 9000, section 20.1).
 const CRYPTO_ERRORS: std::ops::Range<u64> = 0x100..0x200;
-/// The code of the TLS alert by which a side says that it speaks none of the other's protocols.
+/// The TLS alert for a failed protocol negotiation.
 const NO_APPLICATION_PROTOCOL: u64 = CRYPTO_ERRORS.start + 120;
+/// The maximum number of accepted connections per certificate. A new connection evicts the oldest,
+/// which may be left over from a crash.
+pub(super) const CONNECTIONS_PER_CERTIFICATE_MAX: usize = 2;
+/// The QUIC error code for a graceful close.
+pub(super) const GRACEFUL_CLOSE: VarInt = VarInt::from_u32(0);
 
-/// Serves one connection until it ends. The handshake `under_way` ends once the peer's identity is
-/// proven.
+/// Serves a connection until it closes. Releases the handshake slot once the peer is authenticated.
 pub(super) async fn serve(
     shared: Arc<EndpointShared>,
     arrived: quinn::Incoming,
@@ -72,18 +74,18 @@ pub(super) async fn serve(
             refusal.close(&connection);
         }
         Err(Failure::RefusedByPeer(why) | Failure::Lost(why)) => {
-            tracing::debug!("{address} left before this node answered its hello: {why}");
+            tracing::debug!("{address} disconnected during the hello exchange: {why}");
         }
     }
 }
 
-/// The refusal in a failed handshake; `None` when the connection was merely lost.
+/// Classifies a failed handshake. Returns `None` if the connection was simply lost.
 fn refusal_of(error: &ConnectionError) -> Option<Refusal> {
-    let advice = "give both nodes certificates of the same CA (`kvs cert node NAME`) and the same \
-                  ca.pem, and check their clocks";
+    let advice = "give both nodes certificates from the same CA (`kvs cert node NAME`) and the \
+                  same ca.pem, and check their clocks";
     let tls = |said: String| Refusal::new(Reason::Tls, format!("{said}; {advice}"));
     match error {
-        ConnectionError::TransportError(e) if speaks_otherwise(e.code) => {
+        ConnectionError::TransportError(e) if is_protocol_mismatch(e.code) => {
             Some(Refusal::new(Reason::Malformed, tls::OTHER_RELEASE))
         }
         ConnectionError::TransportError(e) if is_crypto(e.code) => {
@@ -94,32 +96,31 @@ fn refusal_of(error: &ConnectionError) -> Option<Refusal> {
             Some(tls(format!("the peer rejects this node's certificate ({why})")))
         }
         ConnectionError::TransportError(_) | ConnectionError::VersionMismatch => {
-            let detail = format!("the peer speaks another QUIC than this node: {error}");
+            let detail = format!("the peer's QUIC implementation is incompatible: {error}");
             Some(Refusal::new(Reason::Malformed, detail))
         }
         ConnectionError::TimedOut => {
-            Some(Refusal::new(Reason::Timeout, "the peer fell silent during the handshake"))
+            Some(Refusal::new(Reason::Timeout, "the peer stopped responding during the handshake"))
         }
         _ => None,
     }
 }
 
-/// What a peer says by a TLS alert (RFC 8446, section 6), in words where people can do something.
+/// Describes a TLS alert (RFC 8446, section 6), spelling out the ones an operator can fix.
 fn alert(code: TransportErrorCode) -> String {
     let number = u64::from(code).checked_sub(CRYPTO_ERRORS.start).map(u8::try_from);
     match number.and_then(Result::ok).map(AlertDescription::from) {
         Some(AlertDescription::CertificateExpired) => {
-            "by the peer's clock it has expired or is not valid yet".to_owned()
+            "it has expired or is not valid yet according to the peer's clock".to_owned()
         }
         Some(AlertDescription::UnknownCA) => {
-            "the peer does not know the authority that signed it".to_owned()
+            "the peer does not trust the CA that signed it".to_owned()
         }
         _ => code.to_string(),
     }
 }
 
-/// Whether the two sides have no protocol in common.
-pub(super) fn speaks_otherwise(code: TransportErrorCode) -> bool {
+pub(super) fn is_protocol_mismatch(code: TransportErrorCode) -> bool {
     u64::from(code) == NO_APPLICATION_PROTOCOL
 }
 
@@ -127,22 +128,19 @@ pub(super) fn is_crypto(code: TransportErrorCode) -> bool {
     CRYPTO_ERRORS.contains(&u64::from(code))
 }
 
-/// The peer's verified certificate chain, its own certificate first; empty before TLS has verified
-/// it.
+/// Returns the peer's verified certificate chain, leaf first. Empty until the handshake completes.
 fn chain(connection: &Connection) -> Vec<CertificateDer<'static>> {
     let identity = connection.peer_identity().and_then(|any| any.downcast().ok());
     identity.map(|chain| *chain).unwrap_or_default()
 }
 
-/// The DNS names in the peer's verified certificate.
 fn certified_names(connection: &Connection) -> Vec<String> {
     chain(connection).first().map(|der| certificate::dns_names(der)).unwrap_or_default()
 }
 
-/// Lets the peer prove the cluster's secret, and proves it in turn; then reads and checks the peer's
-/// hello, and answers with this node's.
+/// Exchanges proofs of the cluster secret and then hellos. The peer goes first each time.
 async fn greet(shared: &EndpointShared, connection: &Connection) -> Result<Member, Failure> {
-    // before the stream ends: the peer would see that end first, and not why
+    // Close the connection before dropping the stream, or the peer would never see the reason.
     let close = |failure: Failure| {
         if let Failure::Refused(refusal) = &failure {
             refusal.close(connection);
@@ -171,8 +169,7 @@ async fn answer(
     Ok(peer)
 }
 
-/// Reads the one frame that follows the proof, the hello, and checks it against this node, `own`,
-/// and the peer's certificate.
+/// Reads the peer's hello and validates it against its certificate and this node's identity.
 pub(super) async fn read_hello(
     stream: &mut Stream,
     own: &Member,
@@ -187,13 +184,12 @@ pub(super) async fn read_hello(
     Ok(hello::read(&frame, own, &certified_names(connection))?)
 }
 
-/// Hands on the streams that the peer opens, until the connection ends. The transport's stream
-/// limit bounds how many are open at once.
+/// Forwards the peer's streams until the connection closes. QUIC limits how many are open at once.
 async fn take_streams(
     shared: &Arc<EndpointShared>,
     connection: &Connection,
     from: &Member,
-    room: &PeerRoom,
+    room: &FrameBudget,
 ) {
     let mut opening = JoinSet::new();
     loop {
@@ -221,11 +217,11 @@ async fn take_streams(
     }
 }
 
-/// Reads the kind of a stream and hands the stream on, waiting while the channel is full.
+/// Reads a stream's kind and forwards the stream, waiting if the channel is full.
 async fn take_stream(
     shared: &EndpointShared,
     from: Member,
-    room: PeerRoom,
+    room: FrameBudget,
     mut writer: SendStream,
     mut reader: RecvStream,
 ) -> Result<(), Refusal> {
@@ -236,12 +232,12 @@ async fn take_stream(
             Refusal::new(Reason::Malformed, detail)
         }),
         Ok(Err(quinn::ReadExactError::FinishedEarly(_))) => {
-            let detail = format!("{:?} ended a stream without naming its kind", from.name);
+            let detail = format!("{:?} closed a stream before sending its kind", from.name);
             Err(Refusal::new(Reason::Malformed, detail))
         }
         Ok(Err(quinn::ReadExactError::ReadError(_))) => return Ok(()),
         Err(_) => {
-            let detail = format!("{:?} did not name the kind of a stream within 5 s", from.name);
+            let detail = format!("{:?} did not send the stream kind within 5 s", from.name);
             Err(Refusal::new(Reason::Timeout, detail))
         }
     };
@@ -252,26 +248,18 @@ async fn take_stream(
     })?;
     let counters = Counters::new(&shared.metrics, kind.label());
     let stream = Stream::new(reader, writer, &counters).with_received(code.len()).with_room(room);
-    // the receiver is gone only while this node stops
+    // This only fails during shutdown.
     let _ = shared.incoming.send(Incoming { from, kind, stream }).await;
     Ok(())
 }
 
-/// Accepted connections per certificate. One more closes the oldest, which a crashed node may have
-/// left behind.
-pub(super) const CONNECTIONS_PER_CERTIFICATE_MAX: usize = 2;
-/// The QUIC close code of an orderly end.
-pub(super) const CLOSED_IN_ORDER: VarInt = VarInt::from_u32(0);
-
-/// What every connection of an endpoint needs.
+/// State shared by all connections of an endpoint.
 pub(super) struct EndpointShared {
     pub(super) own: Member,
-    /// `own`, as a hello carries it.
     pub(super) own_bytes: Vec<u8>,
     /// Proves that this node belongs to the cluster.
     pub(super) key: PeerKey,
-    /// The memory for frames from peers.
-    pub(super) room: PeerRoom,
+    pub(super) room: FrameBudget,
     pub(super) clock: Clock,
     pub(super) metrics: Arc<Metrics>,
     pub(super) refusals: Mutex<LogWindow>,
@@ -282,16 +270,16 @@ pub(super) struct EndpointShared {
     pub(super) members: watch::Receiver<Vec<(Member, MemberState)>>,
 }
 
-/// Those with one certificate.
+/// The open connections that presented the same certificate.
 pub(super) struct SameCertificate {
-    /// The oldest first; never empty.
+    /// Oldest first. Never empty.
     connections: VecDeque<Connection>,
-    /// They share it, so that a peer gains nothing by opening more.
-    room: PeerRoom,
+    /// Shared so that a peer cannot get more memory by opening more connections.
+    room: FrameBudget,
 }
 
 impl EndpointShared {
-    /// Counts a refusal of the peer at `address`, and logs it unless too many were logged lately.
+    /// Counts a refusal and logs it, subject to a rate limit.
     pub(super) fn note_refusal(&self, address: SocketAddr, refusal: &Refusal) {
         let Refusal { reason, detail } = refusal;
         self.metrics.peer_refused.get_or_create(&[("reason", reason.label())]).inc();
@@ -299,7 +287,7 @@ impl EndpointShared {
         let (admitted, silenced) = window.admit(self.clock.instant());
         drop(window);
         if silenced > 0 {
-            tracing::warn!("{silenced} more refused peers were counted, but not logged");
+            tracing::warn!("suppressed {silenced} more warnings about refused peers");
         }
         if admitted {
             tracing::warn!(reason = reason.label(), "refused the peer at {address}: {detail}");
@@ -322,7 +310,7 @@ impl EndpointShared {
         if connections.len() > CONNECTIONS_PER_CERTIFICATE_MAX
             && let Some(oldest) = connections.pop_front()
         {
-            oldest.close(CLOSED_IN_ORDER, b"replaced by newer connections of the same node");
+            oldest.close(GRACEFUL_CLOSE, b"replaced by a newer connection from the same node");
         }
         self.metrics.peer_connections.get_or_create(&[("side", "accepted")]).inc();
         let room = room.clone();
@@ -330,20 +318,19 @@ impl EndpointShared {
     }
 }
 
-/// Keeps an accepted connection in the record until dropped.
+/// A guard that unregisters an accepted connection when dropped.
 struct AcceptedConnection {
     shared: Arc<EndpointShared>,
     certificate: [u8; 32],
     id: usize,
-    /// The memory for the frames of this peer.
-    pub(super) room: PeerRoom,
+    pub(super) room: FrameBudget,
 }
 
 impl Drop for AcceptedConnection {
     fn drop(&mut self) {
         self.shared.metrics.peer_connections.get_or_create(&[("side", "accepted")]).dec();
         let mut open = self.shared.open.lock().unwrap_or_else(PoisonError::into_inner);
-        // it may be gone already: `enter` removes the oldest connection
+        // `enter` may have evicted this connection already.
         if let Some(SameCertificate { connections, .. }) = open.get_mut(&self.certificate) {
             connections.retain(|connection| connection.stable_id() != self.id);
             if connections.is_empty() {

@@ -1,5 +1,7 @@
-//! The hello: the frame in which each side of a connection says who it is, once it has proven the
-//! cluster's secret. Checks it against the certificate and against the members that gossip shows.
+//! Peer authentication: the proof of the cluster secret, followed by the hello.
+//!
+//! The proof is a MAC over the connection's TLS exporter, so it cannot be replayed on another
+//! connection. The hello is a bincode-encoded [`Member`] of at most 4 KiB.
 
 use quinn::{Connection, RecvStream, SendStream};
 
@@ -9,48 +11,52 @@ use crate::certificate;
 use crate::model::{Member, MemberState};
 use crate::proto::secret::{PeerKey, Side};
 
-/// Decodes a hello, and checks it against `own`, this node, and `certified`, the DNS names in the
-/// peer's certificate: a certified name, and another node id.
+const PROOF_BYTES: usize = 32;
+/// See RFC 8446, section 7.5.
+const EXPORTER_LABEL: &[u8] = b"EXPORTER-kvs-peer-proof";
+
+/// Decodes a hello. Its name must be one of the `certified` DNS names, and its id must differ from
+/// this node's.
 pub(super) fn read(hello: &[u8], own: &Member, certified: &[String]) -> Result<Member, Refusal> {
     let member = decode_member(hello)
-        .map_err(|e| Refusal::new(Reason::Malformed, format!("the hello is wrong: {e}")))?;
+        .map_err(|e| Refusal::new(Reason::Malformed, format!("invalid hello: {e}")))?;
     let name = &member.name;
     if !certificate::carries(certified, name) {
         let detail = format!(
-            "the peer calls itself {name:?}, but its certificate carries {certified:?}; correct its \
-             node.name, or make a certificate for it (`kvs cert node {}`)",
+            "the peer claims to be {name:?}, but its certificate is for {certified:?}; correct \
+             its node.name, or issue a new certificate (`kvs cert node {}`)",
             name.escape_debug(),
         );
         return Err(Refusal::new(Reason::Name, detail));
     }
     if member.id == own.id {
-        let detail = format!("both ends have the id {}; give one another node.name", own.id);
+        let detail = format!("both ends have the id {}; change node.name on one of them", own.id);
         return Err(Refusal::new(Reason::Name, detail));
     }
     Ok(member)
 }
 
-/// Checks that `peer` does not claim the id of a running member with another name. Its certificate
-/// proves only its name.
+/// Rejects a peer that claims the id of a running member with a different name. Certificates don't
+/// cover the id.
 pub(super) fn check_id(peer: &Member, members: &[(Member, MemberState)]) -> Result<(), Refusal> {
     let Member { id, name, .. } = peer;
     match members.iter().find(|(member, state)| member.id == *id && state.is_up()) {
         Some((owner, _)) if owner.name != *name => {
-            let detail = format!("{name:?} comes under the id of {:?}, {id}", owner.name);
+            let detail = format!("{name:?} claims the id of {:?} ({id})", owner.name);
             Err(Refusal::new(Reason::Name, detail))
         }
         _ => Ok(()),
     }
 }
 
-/// Checks that `peer`, which answered, is the member that was dialed.
+/// Checks that `peer` is the member that was dialed.
 pub(super) fn check_dialed(peer: &Member, to: &Member) -> Result<(), Refusal> {
     let Member { id, name, .. } = peer;
     if *id == to.id && *name == to.name {
         return Ok(());
     }
     let detail = format!(
-        "{name:?} ({id}) answers at the address of {:?} ({}); check peer.advertise of both",
+        "{name:?} ({id}) answered at the address of {:?} ({}); check peer.advertise on both nodes",
         to.name, to.id,
     );
     Err(Refusal::new(Reason::Name, detail))
@@ -60,43 +66,38 @@ fn encoding() -> impl bincode::config::Config {
     bincode::config::standard().with_limit::<HELLO_BYTES_MAX>()
 }
 
-/// The bytes of `member`.
+/// Encodes a hello.
 ///
 /// # Errors
-/// When a peer would refuse them; the text says why.
+/// Fails if a peer would reject it.
 pub fn encode_member(member: &Member) -> Result<Vec<u8>, String> {
     let bytes = bincode::serde::encode_to_vec(member, encoding()).map_err(|e| e.to_string())?;
     decode_member(&bytes)?;
     Ok(bytes)
 }
 
-/// The member in `bytes`, with a valid name and software version. The rest is its own claim.
+/// Decodes a hello. Only the syntax of the name and software version is validated.
 ///
 /// # Errors
-/// For all other bytes; the text says what is wrong.
+/// Fails if the bytes are not exactly one valid member.
 pub fn decode_member(bytes: &[u8]) -> Result<Member, String> {
     let (member, read) = bincode::serde::decode_from_slice::<Member, _>(bytes, encoding())
         .map_err(|e| format!("it cannot be decoded: {e}"))?;
     if read != bytes.len() {
-        return Err("it has bytes after its end".to_owned());
+        return Err("it has trailing bytes".to_owned());
     }
-    member.check().map_err(|e| format!("it describes no valid member: {e}"))?;
+    member.check().map_err(|e| format!("invalid member: {e}"))?;
     Ok(member)
 }
 
-const PROOF_BYTES: usize = 32;
-/// What the exporter is asked for (RFC 8446, section 7.5).
-const EXPORTER_LABEL: &[u8] = b"EXPORTER-kvs-peer-proof";
-
-/// The proof of `side` on this connection.
 fn proof(key: &PeerKey, side: Side, connection: &Connection) -> Result<blake3::Hash, Failure> {
     let mut exported = [0; 32];
     let done = connection.export_keying_material(&mut exported, EXPORTER_LABEL, b"");
-    done.map_err(|_| Failure::Lost("the connection gives no keying material".to_owned()))?;
+    done.map_err(|_| Failure::Lost("cannot export TLS keying material".to_owned()))?;
     Ok(key.proof(side, &exported))
 }
 
-/// Sends the proof of this end, which is `side`.
+/// Sends this node's proof, acting as `side`.
 pub(super) async fn send_proof(
     key: &PeerKey,
     side: Side,
@@ -107,7 +108,7 @@ pub(super) async fn send_proof(
     to.write_all(proof.as_bytes()).await.map_err(|e| Failure::Lost(e.to_string()))
 }
 
-/// Reads and checks the proof of the other end, which is `side`. `who` names it in the log.
+/// Reads and verifies the proof of the peer, which acts as `side`. `who` identifies it in the log.
 pub(super) async fn check_proof(
     key: &PeerKey,
     side: Side,
@@ -118,10 +119,10 @@ pub(super) async fn check_proof(
     let mut given = [0; PROOF_BYTES];
     let refused = |problem: &str| {
         let detail = format!(
-            "{who} has a certificate of this cluster's CA, but {problem} the cluster's secret; if it \
-             belongs here, give it the gossip.key_file of the other nodes; if it belongs to another \
-             cluster, correct the address that led it here; if nobody knows it, its certificate was \
-             stolen: replace the CA",
+            "{who} has a certificate from this cluster's CA, but {problem} the cluster's secret; \
+             if it belongs to this cluster, copy gossip.key_file to it; if it belongs to another, \
+             correct the address it uses; if you don't recognize it, assume that the certificate \
+             was stolen and replace the CA",
         );
         Failure::Refused(Refusal::new(Reason::Secret, detail))
     };
@@ -132,7 +133,7 @@ pub(super) async fn check_proof(
         }
         Err(quinn::ReadExactError::ReadError(e)) => return Err(Failure::Lost(e.to_string())),
     }
-    // comparing hashes takes constant time
+    // `blake3::Hash` compares in constant time.
     if proof(key, side, connection)? == given { Ok(()) } else { Err(refused("does not know")) }
 }
 
@@ -182,7 +183,7 @@ mod tests {
         };
         for (bytes, said) in [
             (vec![], "cannot be decoded"),
-            ([&good[..], &[0]].concat(), "after its end"),
+            ([&good[..], &[0]].concat(), "trailing bytes"),
             (good[..good.len() - 1].to_vec(), "cannot be decoded"),
             (with(|m| m.name.clear()), "name"),
             (with(|m| m.name = "n".repeat(64)), "name"),

@@ -1,8 +1,11 @@
-//! The memory for frames that come from peers: one budget for all, and a share of it for each.
+//! Limits on the resources that peers can use: frame memory and concurrent handshakes.
 //!
-//! A frame takes its room before any of it is read, and all at once, so no two can wait for each
-//! other. It keeps the room until it is dropped: once it was decoded or, where a peer is answered,
-//! once its message was handled. A peer that is slow, or means harm, fills its own share.
+//! A frame reserves all its memory before it is read, so two frames cannot deadlock. The
+//! reservation lasts until the frame is dropped. A slow or hostile peer can only exhaust its own
+//! share.
+//!
+//! Handshakes cost work before the peer is authenticated, so they are limited per address. Under
+//! load, addresses must be validated first so that spoofed packets cannot lock out a real peer.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,29 +15,33 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::model::client_network;
 use crate::proto::wire::FRAME_BYTES_MAX;
 
-/// The largest frames that one peer may have under way: that of a push and that of a session.
-/// Dialed and accepted connections of one peer have a share each.
+/// The number of maximum-size frames in a peer's share: one push and one session. Dialed and
+/// accepted connections have separate shares.
 const PEER_FRAMES: usize = 2;
-/// The same for all peers together.
 const ALL_FRAMES: usize = 2 * PEER_FRAMES;
-/// Frames up to this size have memory of their own: a few large ones over slow links take minutes,
-/// and must not keep out all others.
+/// Frames up to this size have a separate budget. Large frames can take minutes over a slow link
+/// and must not starve them.
 const SMALL_BYTES_MAX: usize = 2 << 20;
-/// The memory for these, from all peers together.
 const SMALL_FRAMES_BYTES: usize = 2 * FRAME_BYTES_MAX;
 const UNIT_BYTES: usize = 1024;
+/// The limit on concurrent handshakes, counted from the first packet to the hello. Excess attempts
+/// are dropped, and a real peer retries.
+const HANDSHAKES_MAX: usize = 64;
+const HANDSHAKES_PER_ADDRESS_MAX: usize = 16;
+/// The total and per-address counts at which address validation (QUIC retry) becomes mandatory.
+const UNPROVEN_MAX: (usize, usize) = (HANDSHAKES_MAX / 2, HANDSHAKES_PER_ADDRESS_MAX / 2);
 
-/// The share of one peer.
+/// One peer's share of the memory for incoming frames.
 #[derive(Clone)]
-pub(super) struct PeerRoom {
+pub(super) struct FrameBudget {
     share: Arc<Semaphore>,
     /// The budgets for small and for large frames, common to all peers.
     small: Arc<Semaphore>,
     large: Arc<Semaphore>,
 }
 
-/// Room for a frame, until it is dropped.
-pub(super) type RoomPermit = [OwnedSemaphorePermit; 2];
+/// A memory reservation, released on drop.
+pub(super) type FramePermit = [OwnedSemaphorePermit; 2];
 
 fn budget(bytes: usize) -> Arc<Semaphore> {
     Arc::new(Semaphore::new(units(bytes)))
@@ -44,8 +51,7 @@ fn units(bytes: usize) -> usize {
     bytes.div_ceil(UNIT_BYTES)
 }
 
-impl Default for PeerRoom {
-    /// The share of a peer that has no neighbours.
+impl Default for FrameBudget {
     fn default() -> Self {
         Self {
             share: budget(PEER_FRAMES * FRAME_BYTES_MAX),
@@ -55,15 +61,15 @@ impl Default for PeerRoom {
     }
 }
 
-impl PeerRoom {
+impl FrameBudget {
     /// Creates a share of the same budgets for another peer.
     pub(super) fn share(&self) -> Self {
         Self { share: budget(PEER_FRAMES * FRAME_BYTES_MAX), ..self.clone() }
     }
 
-    /// Waits for room for a frame of `bytes`, at most [`FRAME_BYTES_MAX`].
+    /// Waits until `bytes` can be reserved. `bytes` must not exceed [`FRAME_BYTES_MAX`].
     #[expect(clippy::expect_used, reason = "nothing closes the semaphores")]
-    pub(super) async fn take(&self, bytes: usize) -> RoomPermit {
+    pub(super) async fn take(&self, bytes: usize) -> FramePermit {
         let units = u32::try_from(units(bytes)).unwrap_or(u32::MAX);
         let own = self.share.clone().acquire_many_owned(units).await;
         let common = if bytes <= SMALL_BYTES_MAX { &self.small } else { &self.large };
@@ -72,19 +78,11 @@ impl PeerRoom {
     }
 }
 
-/// Handshakes under way, from the first packet to the hello. Further attempts are dropped; an
-/// honest dialer repeats them.
-const HANDSHAKES_MAX: usize = 64;
-/// Those of one address.
-const HANDSHAKES_PER_ADDRESS_MAX: usize = 16;
-/// How many of all, and of one address, may come from addresses that are not proven (QUIC retry).
-const UNPROVEN_MAX: (usize, usize) = (HANDSHAKES_MAX / 2, HANDSHAKES_PER_ADDRESS_MAX / 2);
-
-/// The addresses of the handshakes under way.
+/// The source addresses of the handshakes in progress.
 #[derive(Clone, Default)]
 pub(super) struct Handshakes(Arc<Mutex<Vec<IpAddr>>>);
 
-/// One of them, until it is dropped.
+/// A handshake slot, released on drop.
 pub(super) struct Handshake {
     all: Handshakes,
     address: IpAddr,
@@ -95,13 +93,13 @@ impl Handshakes {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether a further one of `address` must first prove that it is there.
+    /// Returns whether `address` must be validated before it gets another slot.
     pub(super) fn need_proof(&self, address: IpAddr) -> bool {
         let (all, own) = count(&self.addresses(), client_network(address));
         all >= UNPROVEN_MAX.0 || own >= UNPROVEN_MAX.1
     }
 
-    /// Begins one; `None` if there are too many.
+    /// Takes a slot, or returns `None` if a limit has been reached.
     pub(super) fn begin(&self, address: IpAddr) -> Option<Handshake> {
         let (address, mut addresses) = (client_network(address), self.addresses());
         let (all, own) = count(&addresses, address);
@@ -113,7 +111,7 @@ impl Handshakes {
     }
 }
 
-/// How many there are, and how many of them are `address`.
+/// Returns the total count and the count for `address`.
 fn count(addresses: &[IpAddr], address: IpAddr) -> (usize, usize) {
     (addresses.len(), addresses.iter().filter(|other| **other == address).count())
 }
@@ -122,7 +120,7 @@ impl Drop for Handshake {
     fn drop(&mut self) {
         let mut all = self.all.addresses();
         let own = all.iter().position(|address| *address == self.address);
-        all.swap_remove(own.unwrap_or_else(|| unreachable!("a handshake ends once")));
+        all.swap_remove(own.unwrap_or_else(|| unreachable!("a slot is released only once")));
     }
 }
 
@@ -134,7 +132,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_peer_fills_its_own_share_alone() {
-        let room = PeerRoom::default();
+        let room = FrameBudget::default();
         let (greedy, modest) = (room.share(), room.share());
         let mut held = Vec::new();
         while let Some(permit) = greedy.take(FRAME_BYTES_MAX).now_or_never() {
@@ -143,12 +141,12 @@ mod tests {
         assert_eq!(held.len(), PEER_FRAMES);
         assert!(modest.take(FRAME_BYTES_MAX).now_or_never().is_some());
         held.pop();
-        assert!(greedy.take(FRAME_BYTES_MAX).now_or_never().is_some(), "it was given back");
+        assert!(greedy.take(FRAME_BYTES_MAX).now_or_never().is_some(), "the memory was released");
     }
 
     #[tokio::test]
     async fn all_peers_together_have_one_budget_where_large_frames_leave_room_for_small_ones() {
-        let room = PeerRoom::default();
+        let room = FrameBudget::default();
         let peers: Vec<_> = (0..20).map(|_| room.share()).collect();
         let take = |bytes| {
             let taken =
@@ -160,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn one_address_takes_its_part_and_all_together_the_whole() {
+    fn handshakes_are_limited_per_address_and_in_total() {
         let all = Handshakes::default();
         let many = |address: [u8; 4]| -> Vec<_> {
             (0..100).map_while(|_| all.begin(address.into())).collect()

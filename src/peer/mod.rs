@@ -1,12 +1,11 @@
-//! Streams of frames between the nodes of one cluster, over QUIC with mutual TLS.
+//! Framed streams between cluster nodes, over QUIC with mutual TLS.
 //!
-//! `endpoint` (quinn), `tls` (rustls) and `framing` make real streams; the simulator puts its own
-//! streams behind the same [`Dialer`] and [`Incoming`]. Must not know what the frames say.
+//! Replication only sees [`Dialer`] and [`Incoming`], so the simulator can substitute in-memory
+//! streams.
 //!
-//! A connection belongs to the side that dialed it: only that side opens streams on it. On the first
-//! stream each side proves that it knows the cluster's secret (`proof`), and then says who it is
-//! (`hello`). Neither reads anything before the other has proven that: a certificate alone tells and
-//! changes nothing.
+//! Only the side that dialed a connection opens streams on it. On the first stream, both sides
+//! prove that they know the cluster secret and then identify themselves. Nothing is read before the
+//! proof, so a stolen certificate alone grants no access.
 
 mod accept;
 mod endpoint;
@@ -27,14 +26,14 @@ pub use hello::{decode_member, encode_member};
 pub use refusal::printable;
 pub use tls::check_files;
 
-/// What a stream is for. Its first byte says so.
+/// The purpose of a stream, encoded in its first byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StreamKind {
-    /// Fresh commits and reports, sent by the side that opened the stream.
+    /// New commits and reports from the side that opened the stream.
     Push,
     /// One reconcile session, driven by the side that opened the stream.
     Session,
-    /// What all nodes know besides the data, both ways.
+    /// A two-way exchange of the system set.
     System,
 }
 
@@ -72,34 +71,33 @@ pub trait Dialer: Send + Sync + 'static {
 
 /// An open connection to one member. It closes when the link and all its streams are dropped.
 pub trait Link: Send + Sync + 'static {
-    /// Opens a stream. The byte that names `kind` travels with the caller's first frame, so the
-    /// peer does not see the stream before that.
+    /// Opens a stream. The peer doesn't see it until the first frame is sent.
     fn open(&self, kind: StreamKind) -> BoxFuture<'_, Result<Stream, PeerError>>;
     /// Resolves when the connection has ended.
     fn closed(&self) -> BoxFuture<'_, ()>;
 }
 
-/// A stream that a peer opened. The peer's identity is proven.
+/// A stream opened by an authenticated peer.
 pub struct Incoming {
-    /// The peer, as its hello describes it.
+    /// The identity from the peer's hello.
     pub from: Member,
-    /// What the peer wants to do on the stream.
+    /// The purpose of the stream.
     pub kind: StreamKind,
-    /// The stream, positioned after the byte that named `kind`.
+    /// The stream, positioned after the kind byte.
     pub stream: Stream,
 }
 
-/// Why a peer or a stream cannot be used. No store has changed.
+/// An error communicating with a peer.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
     /// The peer did not answer, or the connection broke. Try again later.
     #[error("unreachable: {0}")]
     Unreachable(String),
-    /// One side rejects the other's identity: its cluster, name or certificate. Retrying helps
-    /// only after somebody has corrected that.
+    /// One side rejected the other's secret, name or certificate. Retrying won't help until the
+    /// configuration is fixed.
     #[error("refused: {0}")]
     Refused(String),
-    /// The peer broke the protocol. Drop the stream.
+    /// The peer violated the protocol. Drop the stream.
     #[error("malformed: {0}")]
     Malformed(String),
 }

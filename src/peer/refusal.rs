@@ -1,7 +1,4 @@
-//! Refusals: why a peer is turned away. Counts every one and logs at a bounded rate.
-//!
-//! Promises that a flood of garbage fills neither the log nor the memory. Must not know what a
-//! connection carries.
+//! Reasons for refusing a peer, and the rate limit that keeps refusals from flooding the log.
 
 use std::time::Duration;
 
@@ -10,22 +7,22 @@ use tokio::time::Instant;
 
 use super::framing::FrameError;
 
-/// Refusals logged per [`LOG_SPAN`]; further ones are only counted.
+/// The maximum number of refusals logged per [`LOG_SPAN`].
 const LOGGED_MAX: u32 = 10;
 const LOG_SPAN: Duration = Duration::from_secs(10);
-/// Characters of a peer's text that a log line or an error repeats.
+/// The length at which text from a peer is truncated in logs and errors.
 const QUOTED_CHARS_MAX: usize = 400;
 
-/// Why a peer is refused: the `reason` label of `peer_refused`.
+/// The `reason` label of the `peer_refused` metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reason {
     /// One side rejects the other's certificate.
     Tls,
     /// The peer does not know the cluster's secret.
     Secret,
-    /// The peer's name or id is not what its certificate or this node's member list says.
+    /// The peer's name or id doesn't match its certificate or the member list.
     Name,
-    /// The peer broke the protocol.
+    /// The peer violated the protocol.
     Malformed,
     /// The peer announced a frame above the limit.
     Oversized,
@@ -45,7 +42,7 @@ impl Reason {
         }
     }
 
-    /// The QUIC code that closes the connection or the stream; 0 is an orderly end.
+    /// Returns the QUIC error code to close with. Zero is reserved for a graceful close.
     pub(super) fn code(self) -> u32 {
         match self {
             Self::Tls => 1,
@@ -58,8 +55,8 @@ impl Reason {
     }
 }
 
-/// One refusal. `detail` says what is wrong and what to do; text from the peer appears in it only
-/// escaped and bounded.
+/// A refusal with advice for the operator. Any text from the peer must be escaped and truncated
+/// before it goes into `detail`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Refusal {
     pub(super) reason: Reason,
@@ -71,8 +68,8 @@ impl Refusal {
         Self { reason, detail: detail.into() }
     }
 
-    /// Closes the connection for this reason, and tells the peer why, unless it does not know the
-    /// cluster's secret: a stranger learns nothing.
+    /// Closes the connection. The details are withheld from peers that failed to prove the cluster
+    /// secret.
     pub(super) fn close(&self, connection: &Connection) {
         let said = match self.reason {
             Reason::Secret => &[],
@@ -82,12 +79,10 @@ impl Refusal {
     }
 }
 
-/// Why no connection was made.
+/// The reason a connection could not be established.
 #[derive(Debug)]
 pub(super) enum Failure {
-    /// This node refuses the peer.
     Refused(Refusal),
-    /// The peer refuses this node, for this reason.
     RefusedByPeer(String),
     /// The connection broke, or the peer cannot be reached.
     Lost(String),
@@ -112,14 +107,14 @@ impl From<FrameError> for Failure {
     }
 }
 
-/// Makes a peer's text fit for a log line or an error: bounded, without control characters.
+/// Sanitizes text from a peer by truncating it and replacing control characters.
 #[must_use]
 pub fn printable(text: &str) -> String {
     let shown = |c: char| if c.is_control() { char::REPLACEMENT_CHARACTER } else { c };
     text.chars().take(QUOTED_CHARS_MAX).map(shown).collect()
 }
 
-/// What was logged in the current span. `logged` is at most [`LOGGED_MAX`].
+/// A fixed-window rate limiter for log lines.
 pub(super) struct LogWindow {
     began: Instant,
     logged: u32,
@@ -131,7 +126,8 @@ impl LogWindow {
         Self { began, logged: 0, silenced: 0 }
     }
 
-    /// Whether to log a refusal at `now`, and how many the span before it left out.
+    /// Returns whether to log a refusal at `now`, and how many were suppressed if a window has just
+    /// ended.
     pub(super) fn admit(&mut self, now: Instant) -> (bool, u64) {
         let mut silenced = 0;
         if now.duration_since(self.began) >= LOG_SPAN {

@@ -1,9 +1,7 @@
-//! TLS between peers: checks a node's certificate, its key and the cluster's authority, and
-//! configures QUIC with them.
+//! Loads and verifies the peer certificates, and configures QUIC with them.
 //!
-//! Promises mutual TLS 1.3 with only the `ring` provider, no resumption and no early data, so that
-//! every connection proves both certificates; and that a node with unusable files does not start,
-//! but names the file and the command that helps. Must not know what the streams carry.
+//! Connections use mutual TLS 1.3. Resumption and early data are disabled so that every connection
+//! verifies both certificates.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,33 +25,32 @@ use crate::clock::Clock;
 use crate::config;
 use crate::model::Timestamp;
 
-/// The application protocol. Its number grows when the proof, the hello or the messages change; until
-/// 0.1.0 is released they may change under this one.
+/// The ALPN identifier. Increment it when a release changes the proof, the hello or the messages.
 const PROTOCOL: &[u8] = b"kvs-peer/1";
-/// What people read where two nodes have no protocol in common.
 pub(super) const OTHER_RELEASE: &str =
     "the two nodes speak different protocols; run the same release of kvs on both";
+const NOT_A_CA: &str = "is not a CA certificate; set `peer.ca` to the cluster's `ca.pem`";
 /// How often QUIC pings a silent peer.
 const KEEP_ALIVE: Duration = Duration::from_secs(3);
-/// A connection ends after this silence: three pings were lost.
+/// The idle timeout, which allows for three lost pings.
 const IDLE_MS_MAX: u32 = 10_000;
-/// Streams that a peer may have open per connection: one of each kind, and one that just ended.
+/// The stream limit per connection: one of each kind, plus one that is closing.
 pub(super) const STREAMS_MAX: u32 = 4;
-/// Unread bytes per stream. A quarter of the connection's window, so that one stalled stream does
-/// not stall the others.
+/// The receive window per stream. It is a quarter of the connection's window so that one stalled
+/// stream cannot block the others.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
-/// Unread bytes per connection, and likewise bytes not yet acknowledged.
+/// The send and receive windows per connection.
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-/// Unread bytes of an accepted connection whose peer has proven nothing yet: a proof and a hello fit.
+/// The receive window before authentication, large enough for a proof and a hello.
 const STRANGER_WINDOW_BYTES: u32 = 8 << 10;
-/// Connection attempts that wait to be accepted.
+/// The size of the accept backlog.
 const ATTEMPTS_MAX: usize = 256;
 /// Bytes buffered for one waiting attempt.
 const ATTEMPT_BYTES_MAX: u64 = 16 << 10;
 /// Bytes buffered for all waiting attempts.
 const ATTEMPTS_BYTES_MAX: u64 = 1 << 20;
 
-/// QUIC's configuration for accepting and for dialing.
+/// The QUIC server and client configurations.
 pub(super) struct Tls {
     pub(super) server: quinn::ServerConfig,
     pub(super) client: quinn::ClientConfig,
@@ -66,10 +63,10 @@ pub(super) struct Material {
     pub(super) key: PrivateKeyDer<'static>,
 }
 
-/// Reads and verifies the files that `settings` names, for the node `name`, and watches them.
+/// Loads, verifies and watches the certificate files for the node `name`.
 ///
-/// A certificate that is only outside of its validity is no error: the node can serve what it has,
-/// and the clock may be wrong.
+/// A certificate outside its validity period is accepted here, because the node can still serve
+/// local data and its clock may be wrong.
 pub(super) fn open(
     settings: &config::PeerConfig,
     name: &str,
@@ -80,7 +77,7 @@ pub(super) fn open(
         door: "peer",
         cert: files.own.cert.to_owned(),
         others: vec![files.own.key.to_owned(), files.ca.to_owned()],
-        harm: "no peer accepts this node, which serves what it has",
+        harm: "peers will reject this node, but it keeps serving local data",
         name: name.to_owned(),
     };
     let (settings, name, time) = (settings.clone(), name.to_owned(), clock.clone());
@@ -100,20 +97,19 @@ fn load(
     Ok(Loaded { tls, validity, authorities })
 }
 
-/// The files of a node and its name.
-pub(super) struct Files<'a> {
-    pub(super) ca: &'a Path,
-    pub(super) own: CertifiedFiles<'a>,
+struct Files<'a> {
+    ca: &'a Path,
+    own: CertifiedFiles<'a>,
 }
 
 impl<'a> Files<'a> {
-    pub(super) fn new(
-        settings: &'a config::PeerConfig,
-        name: &'a str,
-    ) -> Result<Self, CertificateError> {
+    fn new(settings: &'a config::PeerConfig, name: &'a str) -> Result<Self, CertificateError> {
         let path = |key: &'static str, path: &'a Option<PathBuf>| {
             let missing = || {
-                CertificateError::unusable(key, "is not set; set it, or clustering_enabled = false")
+                CertificateError::unusable(
+                    key,
+                    "is not set; set it, or set clustering_enabled = false",
+                )
             };
             path.as_deref().ok_or_else(missing)
         };
@@ -133,13 +129,13 @@ impl<'a> Files<'a> {
         Ok(material)
     }
 
-    pub(super) fn authorities(&self) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
+    fn authorities(&self) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
         let make_ca =
-            "copy the cluster's `ca.pem` here, or make one for a new cluster with `kvs cert ca`";
+            "copy the cluster's `ca.pem` here, or run `kvs cert ca` if this is a new cluster";
         read_certificates(self.ca, make_ca)
     }
 
-    /// From when and until when the certificate is valid.
+    /// Verifies the certificate and returns its validity period.
     fn check(
         &self,
         material: &Material,
@@ -148,9 +144,7 @@ impl<'a> Files<'a> {
         for authority in &material.authorities {
             let is_ca = certificate::is_ca(authority);
             if !is_ca.map_err(|e| unusable(self.ca, e.to_string()))? {
-                let problem = "holds a certificate that is not an authority's; set `peer.ca` to \
-                               the `ca.pem` of the cluster";
-                return Err(unusable(self.ca, problem));
+                return Err(unusable(self.ca, NOT_A_CA));
             }
         }
         let Some(own) = material.chain.first() else {
@@ -158,7 +152,7 @@ impl<'a> Files<'a> {
         };
         let (from, until) = self.own.validity(own)?;
         self.own.certified(&material.chain, &material.key)?;
-        // everything but the time is wrong at any time
+        // Verify at a time within the validity period to catch every other problem.
         let then = clock.now().clamp(from, until.max(from));
         self.verify(material, own, then).map_err(|e| self.explain(e, &until.rfc3339()))?;
         if !certificate::carries(&certificate::dns_names(own), self.own.name) {
@@ -167,8 +161,8 @@ impl<'a> Files<'a> {
         Ok((from, until))
     }
 
-    /// Verifies this node's certificate as its peers will: as a server's and as a client's.
-    pub(super) fn verify(
+    /// Verifies this node's certificate the way peers will, in both the server and client roles.
+    fn verify(
         &self,
         material: &Material,
         own: &CertificateDer<'_>,
@@ -184,16 +178,16 @@ impl<'a> Files<'a> {
         Ok(())
     }
 
-    pub(super) fn unnamed(&self) -> CertificateError {
+    fn unnamed(&self) -> CertificateError {
         let name = self.own.name;
         let problem = format!(
-            "does not carry node.name `{name}` in its subject alternative names; make one that \
-             does with `kvs cert node {name}`, or correct node.name",
+            "does not list node.name `{name}` as a subject alternative name; issue a new \
+             certificate with `kvs cert node {name}`, or correct node.name",
         );
         unusable(self.own.cert, problem)
     }
 
-    pub(super) fn explain(&self, error: Error, valid_until: &str) -> CertificateError {
+    fn explain(&self, error: Error, valid_until: &str) -> CertificateError {
         let make_node = self.own.make_node();
         let verdict = match error {
             Error::InvalidCertificate(verdict) => verdict,
@@ -212,7 +206,7 @@ impl<'a> Files<'a> {
                 format!("is not valid yet; correct this machine's clock, or {make_node}")
             }
             Verdict::UnknownIssuer | Verdict::BadSignature => format!(
-                "is not signed by the authority in {}; {make_node} from that authority",
+                "is not signed by the CA in {}; {make_node} using that CA",
                 self.ca.display(),
             ),
             other => format!("cannot be used ({other}); {make_node}"),
@@ -268,12 +262,12 @@ pub(super) fn configure(material: Material, clock: &Clock) -> Result<Tls, Error>
         .incoming_buffer_size_total(ATTEMPTS_BYTES_MAX);
     let client = QuicClientConfig::try_from(client).map_err(unfit)?;
     let mut client = quinn::ClientConfig::new(Arc::new(client));
-    // only the side that dialed opens streams
+    // Only the side that dialed opens streams.
     client.transport_config(Arc::new(transport(0, CONNECTION_WINDOW_BYTES)));
     Ok(Tls { server, client })
 }
 
-/// Lets the peer of an accepted connection open streams and fill them, now that it is known.
+/// Raises the stream and window limits once the peer is authenticated.
 pub(super) fn trust(connection: &Connection) {
     connection.set_receive_window(VarInt::from_u32(CONNECTION_WINDOW_BYTES));
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(STREAMS_MAX));
@@ -303,8 +297,8 @@ fn unix_time(now: Timestamp) -> UnixTime {
     UnixTime::since_unix_epoch(Duration::from_micros(now.micros()))
 }
 
-/// Reads the authority, the certificate and the key that `settings` names, for the node `name`, and
-/// checks each and how they belong together. Leaves out files that are not set.
+/// Checks the CA, certificate and key for the node `name`. Unlike startup, this reports every
+/// problem instead of only the first. Does nothing unless all three are configured.
 #[must_use]
 pub fn check_files(settings: &config::PeerConfig, name: &str, clock: &Clock) -> FileFindings {
     let mut found = FileFindings::default();
@@ -316,11 +310,9 @@ pub fn check_files(settings: &config::PeerConfig, name: &str, clock: &Clock) -> 
     if let Some(authorities) = &authorities {
         for authority in authorities {
             if !certificate::is_ca(authority).unwrap_or_default() {
-                let (ca, problem) = (files.ca.display().to_string(), "is not an authority's");
-                let problem = format!("holds a certificate that {problem}; name the `ca.pem`");
-                found.take(Err::<(), _>(CertificateError::unusable(ca, problem)));
+                found.take(Err::<(), _>(unusable(files.ca, NOT_A_CA)));
             }
-            found.check_end(files.ca, authority, "replace the authority", clock);
+            found.check_end(files.ca, authority, "replace the CA", clock);
         }
     }
     if let Some(own) = chain.as_ref().and_then(|chain| chain.first()) {
@@ -355,7 +347,7 @@ mod tests {
     }
 
     impl Dir {
-        /// Usable files of a node `n1`.
+        /// Creates valid files for the node `n1`.
         fn new() -> Self {
             let clock = Clock::from_source(Fixed::new(NOW, 1));
             let this = Self { dir: tempfile::tempdir().unwrap(), clock };
@@ -436,16 +428,16 @@ mod tests {
         let dir = Dir::new();
         let other = Dir::new();
         dir.write("ca.pem", &other.read("ca.pem"));
-        dir.refused("n1.pem", "is not signed by the authority in");
+        dir.refused("n1.pem", "is not signed by the CA in");
         dir.write("ca.pem", &dir.read("n1.pem"));
-        dir.refused("ca.pem", "not an authority's");
+        dir.refused("ca.pem", "not a CA certificate");
     }
 
     #[test]
     fn a_certificate_without_the_nodes_name_is_found() {
         let dir = Dir::new();
         dir.node("n2");
-        dir.refused("n1.pem", "does not carry node.name `n1`");
+        dir.refused("n1.pem", "does not list node.name `n1`");
     }
 
     #[test]
@@ -458,10 +450,10 @@ mod tests {
             let until = at(micros).expect(when).validity.1.rfc3339();
             assert_eq!(&until[..10], "2028-01-02", "{when}");
         }
-        // what else is wrong still is
+        // Other problems are still reported.
         let other = Dir::new();
         dir.write("ca.pem", &other.read("ca.pem"));
         let error = at(NOW + 732 * 86_400_000_000).err().expect("refused").to_string();
-        assert!(error.contains("is not signed by the authority in"), "{error}");
+        assert!(error.contains("is not signed by the CA in"), "{error}");
     }
 }

@@ -1,8 +1,8 @@
-//! What a node has seen: a set of dots, each of which names one write.
+//! Causal contexts, which record the writes that a node has seen.
 //!
-//! What a node has seen and does not hold, it let go on purpose. So a deleted value stays deleted
-//! although nobody keeps a tombstone for absent nodes. Dots and contexts come from Almeida et al.,
-//! "Delta state replicated data types" (2018). Must not know records, clocks or members.
+//! Each write is identified by a dot. If a node has seen a write but no longer stores it, the write
+//! was removed on purpose. This keeps deleted values from coming back without retaining tombstones
+//! for absent nodes. See Almeida et al., "Delta state replicated data types" (2018).
 
 use std::num::NonZeroU64;
 use std::ops::RangeInclusive;
@@ -13,25 +13,25 @@ use serde::{Deserialize, Serialize};
 use super::list::list;
 use crate::model::Dot;
 
-/// Two contexts are compared by the sums of so many buckets of actors. With 50,000 actors the sums
-/// take 5 kB, and the runs in one bucket 1.4 kB.
+/// Actors are grouped into this many buckets for comparison. With 50,000 actors, the sums take 5 kB
+/// and each bucket's runs take 1.4 kB.
 const BUCKETS: u128 = 512;
 const BUCKET_WIDTH: u128 = u128::MAX / BUCKETS + 1;
 
-/// A set of dots. It takes memory for each run of counters: usually one for each actor.
+/// A set of dots, stored as runs of consecutive counters. Most actors need a single run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Context(
-    /// Dots as numbers: the actor, then the counter. The last dot of an actor is no neighbour of
-    /// the first one of the next, as no counter is 0.
+    /// The actor is in the high bits and the counter in the low bits. Counters start at 1, so runs
+    /// of different actors never merge.
     RangeInclusiveSet<u128>,
 );
 
-/// Dots of one actor without a gap, as they are sent and stored: the first, and the last counter.
-/// What comes from outside may be upside down, and is empty then.
+/// Consecutive dots of one actor, given as the first dot and the last counter. An inverted run is
+/// treated as empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run(pub Dot, pub u64);
 
-/// The sums of a context's buckets, by which two nodes find where their contexts differ.
+/// One hash per bucket, used to find where two contexts differ.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sums(#[serde(deserialize_with = "list")] Vec<u64>);
 
@@ -40,7 +40,7 @@ fn number(actor: u64, counter: u64) -> u128 {
 }
 
 impl Context {
-    /// Whether the write was seen.
+    /// Returns whether the write has been seen.
     #[must_use]
     pub fn contains(&self, dot: Dot) -> bool {
         self.0.contains(&number(dot.actor, dot.counter.get()))
@@ -51,41 +51,41 @@ impl Context {
         self.extend([Run(dot, dot.counter.get())]);
     }
 
-    /// Adds all that `other` has seen.
+    /// Adds every dot in `other`.
     pub fn unite(&mut self, other: &Self) {
         self.0.extend(other.0.iter().cloned());
     }
 
-    /// The dots that `other` lacks.
+    /// Returns the dots that are not in `other`.
     #[must_use]
     pub fn without(&self, other: &Self) -> Self {
         Self(self.0.iter().flat_map(|run| other.0.gaps(run)).collect())
     }
 
-    /// Removes the dots of `other`.
+    /// Removes every dot in `other`.
     pub fn remove(&mut self, other: &Self) {
         other.0.iter().for_each(|run| self.0.remove(run.clone()));
     }
 
-    /// The whole runs that overlap or adjoin one of `other`.
+    /// Returns the complete runs that overlap or adjoin a run in `other`.
     #[must_use]
     pub fn touching(&self, other: &Self) -> Self {
         let wider = other.0.iter().map(|run| run.start() - 1..=run.end().saturating_add(1));
         Self(wider.flat_map(|run| self.0.overlapping(run)).cloned().collect())
     }
 
-    /// The dots of some actors.
+    /// Returns the dots that belong to the given actors.
     #[must_use]
     pub fn of(&self, actors: impl IntoIterator<Item = u64>) -> Self {
         self.touching(&actors.into_iter().map(|actor| Run(Dot::new(actor, 1), u64::MAX)).collect())
     }
 
-    /// All runs, in order.
+    /// Iterates over the runs in order.
     pub fn runs(&self) -> impl Iterator<Item = Run> {
         self.0.iter().filter_map(run)
     }
 
-    /// The number of dots.
+    /// Returns the number of dots.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.runs()
@@ -93,19 +93,19 @@ impl Context {
             .fold(0, u64::saturating_add)
     }
 
-    /// The sums of the buckets.
+    /// Computes the hash of each bucket.
     #[must_use]
     pub fn sums(&self) -> Sums {
         Sums(buckets().map(|bucket| self.sum(&bucket)).collect())
     }
 
-    /// The runs that a peer lacks to know this context, if its own has the sums `theirs`.
+    /// Returns the runs that a peer with the sums `theirs` needs to reconstruct this context.
     pub fn difference(&self, theirs: &Sums) -> impl Iterator<Item = Run> {
         self.unlike(theirs).flat_map(|bucket| self.0.overlapping(bucket)).filter_map(run)
     }
 
-    /// What this context shares with that of a peer, which has the sums `theirs`. With the runs of
-    /// the peer's [difference](Self::difference) it is the peer's context.
+    /// Returns the buckets that match the peer's sums. Adding the peer's
+    /// [difference](Self::difference) yields the peer's context.
     #[must_use]
     pub fn shared(&self, theirs: &Sums) -> Self {
         let mut shared = self.clone();
@@ -113,18 +113,18 @@ impl Context {
         shared
     }
 
-    /// The buckets in which this context differs from one with the sums `theirs`.
+    /// Returns the buckets that don't match `theirs`.
     fn unlike(&self, theirs: &Sums) -> impl Iterator<Item = RangeInclusive<u128>> {
         let theirs = theirs.0.iter().map(Some).chain(std::iter::repeat(None));
         let pairs = buckets().zip(theirs);
         pairs.filter_map(|(bucket, sum)| (sum != Some(&self.sum(&bucket))).then_some(bucket))
     }
 
-    /// Equal sums of unlike buckets would lose data: each side would take what the other has never
-    /// seen for something that it let go. So the sum has 64 bits of a hash.
+    /// Hashes a bucket to a full 64 bits. A collision would lose data, because writes that the peer
+    /// never saw would look deleted.
     fn sum(&self, bucket: &RangeInclusive<u128>) -> u64 {
         if !self.0.overlaps(bucket) {
-            // most buckets are empty, and zeros take next to nothing on the wire
+            // Most buckets are empty, and zero encodes compactly.
             return 0;
         }
         let mut hasher = blake3::Hasher::new();
@@ -162,7 +162,7 @@ fn buckets() -> impl Iterator<Item = RangeInclusive<u128>> {
     (0..BUCKETS).map(|n| n * BUCKET_WIDTH..=n * BUCKET_WIDTH + (BUCKET_WIDTH - 1))
 }
 
-#[expect(clippy::cast_possible_truncation, reason = "these are the halves")]
+#[expect(clippy::cast_possible_truncation, reason = "the truncation is intended")]
 fn halves(number: u128) -> [u64; 2] {
     [(number >> 64) as u64, number as u64]
 }
@@ -177,7 +177,8 @@ mod tests {
     use super::*;
     use crate::proto::wire::encode;
 
-    /// Few, so that they meet; the extremes of actors, buckets and counters among them.
+    /// Draws from a small set so that dots collide. Includes boundary values for actors, buckets
+    /// and counters.
     fn any_dot() -> impl Strategy<Value = Dot> {
         let edges = [0, 1, (1 << 55) - 1, 1 << 55, u64::MAX - 1, u64::MAX];
         let counters = prop_oneof![4 => 1..12_u64, 1 => u64::MAX - 2..=u64::MAX];

@@ -1,15 +1,15 @@
-//! The digest of a set of records: a tree over key order that knows the sum of every range of keys.
+//! A tree over key order that provides the hash sum of any key range.
 //!
-//! The keys themselves choose the block boundaries: a key starts a block of level L when its keyed
-//! hash ends in enough zero bits. So the tree depends on the set alone, not on the order of
-//! changes, and two replicas cut alike without agreeing on anything but the cluster's secret.
+//! A key starts a block at level L if its keyed hash ends in enough zero bits. The tree's shape
+//! therefore depends only on its contents, and replicas that share the cluster secret pick the same
+//! boundaries.
 //!
-//! A block holds the sum of its elements (keyed hashes of key and record, mod 2^256) and their
-//! count. Sums can be undone: a change subtracts the old element and adds the new one. (Bellare and
-//! Micciancio, "A New Paradigm for Collision-Free Hashing", 1997; XOR would cancel too easily.)
+//! Each block stores the count and the sum (mod 2^256) of its records' keyed hashes. An update
+//! subtracts the old hash and adds the new one. XOR would make collisions too easy; see Bellare and
+//! Micciancio, "A New Paradigm for Collision-Free Hashing" (1997).
 //!
-//! The tree holds blocks only. Where it needs the sum of a part of a level 1 block, its caller
-//! reads the records of that range; it must not know where they are stored.
+//! The tree doesn't store individual records. To sum part of a level 1 block, it asks the caller to
+//! read them.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -18,43 +18,42 @@ use super::element::LEVEL_MAX;
 pub use super::element::{Element, ElementKey, Place, ShortId, Sum, Total};
 use crate::model::record::RecordHash;
 
-/// The change of one key. At least one of `old` and `new` is given.
+/// A change to one key. At least one of `old` and `new` must be set.
 #[derive(Clone, Debug)]
 pub struct Delta<I = Element> {
     /// The changed key, never empty.
     pub key: Box<[u8]>,
-    /// What the digest holds for the key; `None` when it holds nothing.
+    /// The previous item, or `None` for an insertion.
     pub old: Option<I>,
-    /// What replaces it; `None` when the record leaves the digest.
+    /// The new item, or `None` for a removal.
     pub new: Option<I>,
 }
 
-/// The start and the sum of a block, or of the part of a block that lies in a range.
+/// The start key and sum of a block, possibly clipped to a range.
 pub type Piece<S = Sum> = (Box<[u8]>, S);
 
 type Blocks<S> = BTreeMap<Box<[u8]>, S>;
 
-/// The blocks of all levels above the records.
+/// A tree of block sums.
 ///
 /// Invariants:
-/// - each level has a block that starts at the empty key; each other block starts at a held key of
-///   at least that level, and each such key starts one;
-/// - so a boundary of a level is one on all levels below, and the highest level has a boundary
-///   besides the empty key;
-/// - a block is the sum of the blocks of the level below inside it; the blocks of a level add up to
-///   the root.
+/// - Every level has a block that starts at the empty key. The other blocks start at exactly the
+///   stored keys of that level or higher.
+/// - A boundary at one level is also a boundary at all lower levels. The top level has at least two
+///   blocks.
+/// - Each block is the sum of its children, and each level adds up to the root.
 pub struct Digest<S = Sum> {
-    /// At index i the blocks of level i + 1.
+    /// Index i contains the blocks of level i + 1.
     levels: Vec<Blocks<S>>,
     root: S,
     key: ElementKey,
 }
 
-/// Reads the sum of the records in `[from, to)`, where `to` = `None` means the end of all keys.
+/// Sums the records in `[from, to)`. If `to` is `None`, the range has no upper bound.
 pub type ReadLeaf<'a, S, E> = dyn FnMut(&[u8], Option<&[u8]>) -> Result<S, E> + 'a;
 
 impl Digest {
-    /// The digest of no records, which knows one sum of each range.
+    /// Creates an empty digest that tracks a plain [`Sum`].
     #[must_use]
     pub fn new(key: ElementKey) -> Self {
         Self::empty(key)
@@ -62,35 +61,35 @@ impl Digest {
 }
 
 impl<S: Total> Digest<S> {
-    /// The digest of no records.
+    /// Creates an empty digest.
     #[must_use]
     pub fn empty(key: ElementKey) -> Self {
         Self { levels: Vec::new(), root: S::default(), key }
     }
 
-    /// Adds a record whose key is greater than all keys added before: builds a digest from a scan.
+    /// Appends a record. Call this in ascending key order to build a digest from a scan.
     ///
     /// # Panics
-    /// When the key is empty, or not greater than the last boundary.
+    /// Panics if the key is empty or not greater than the last boundary.
     pub fn append(&mut self, key: &[u8], item: &S::Item) {
-        assert!(!key.is_empty(), "no record has an empty key");
+        assert!(!key.is_empty(), "keys must not be empty");
         let mut sum = S::default();
         sum.add(item);
         self.append_block(key, &sum);
     }
 
-    /// Adds records behind all that were added before. The first has the key `start`; only that one
-    /// may start a block. The first of [`Self::blocks`] begins at the empty key instead.
+    /// Appends a group of records that begins at `start` and contains no other boundary. The first
+    /// block from [`Self::blocks`] begins at the empty key.
     ///
     /// # Panics
-    /// When `start` is not greater than the last boundary.
+    /// Panics if `start` is not greater than the last boundary.
     pub fn append_block(&mut self, start: &[u8], sum: &S) {
         let own = if start.is_empty() { 0 } else { self.key.place(start).level };
         self.grow(own);
         self.root.add_all(sum);
         for (level, blocks) in (1..).zip(&mut self.levels) {
             let last = blocks.last_key_value().map(|(start, _)| &**start);
-            assert!(last < Some(start), "keys are appended in ascending order");
+            assert!(last < Some(start), "keys must be appended in ascending order");
             if level <= own {
                 blocks.insert(start.into(), *sum);
             } else {
@@ -99,30 +98,27 @@ impl<S: Total> Digest<S> {
         }
     }
 
-    /// The smallest blocks in key order, as [`Self::append_block`] takes them: where each starts,
-    /// and its sum.
+    /// Iterates over the leaf blocks in key order, in the form that [`Self::append_block`] accepts.
     pub fn blocks(&self) -> impl Iterator<Item = (&[u8], &S)> {
         let whole = self.levels.is_empty().then_some((&[][..], &self.root));
         let smallest = self.levels.first().into_iter().flatten();
         smallest.map(|(start, sum)| (&**start, sum)).chain(whole)
     }
 
-    /// Makes levels up to `level` exist; a new one is a single block.
+    /// Adds any missing levels up to `level`, each as a single block.
     fn grow(&mut self, level: u8) {
         while self.levels.len() < usize::from(level) {
             self.levels.push(BTreeMap::from([(Box::default(), self.root)]));
         }
     }
 
-    /// Applies changes of distinct keys, which `read_leaf` must show already.
+    /// Applies changes to distinct keys. `read_leaf` must already reflect them.
     ///
     /// # Errors
-    /// When a leaf cannot be read. Blocks are missing then, though all sums agree: build the digest
-    /// again from a scan.
+    /// Fails if a leaf cannot be read. The digest must then be rebuilt from a scan.
     ///
     /// # Panics
-    /// When a delta has neither `old` nor `new`, two have one key, or one contradicts the tree: the
-    /// caller lost track of a record.
+    /// Panics if a delta is empty, repeats a key, or contradicts the tree.
     pub fn apply<E>(
         &mut self,
         deltas: &[Delta<S::Item>],
@@ -130,15 +126,15 @@ impl<S: Total> Digest<S> {
     ) -> Result<(), E> {
         let mut deltas: Vec<_> = deltas.iter().collect();
         deltas.sort_unstable_by(|a, b| b.key.cmp(&a.key));
-        assert!(deltas.is_sorted_by(|a, b| a.key > b.key), "two deltas change one key");
-        // All sums first, so that the tree agrees with the records that splits read.
+        assert!(deltas.is_sorted_by(|a, b| a.key > b.key), "duplicate key in deltas");
+        // Update the sums first so that they match the records read during splits.
         for delta in &deltas {
             self.change_sums(delta);
         }
         for delta in deltas.iter().filter(|delta| delta.new.is_none()) {
             self.merge(&delta.key);
         }
-        // In descending order, so that no part of a leaf is read twice.
+        // Split in descending order so that no record is read twice.
         let mut joined = deltas.iter().filter(|delta| delta.old.is_none());
         let split = joined.try_for_each(|delta| self.split(&delta.key, read_leaf));
         while self.levels.last().is_some_and(|blocks| blocks.len() == 1) {
@@ -147,9 +143,9 @@ impl<S: Total> Digest<S> {
         split
     }
 
-    /// Changes the root and the block of the key on each level.
+    /// Updates the root and the key's block at each level.
     fn change_sums(&mut self, delta: &Delta<S::Item>) {
-        assert!(!delta.key.is_empty(), "no record has an empty key");
+        assert!(!delta.key.is_empty(), "keys must not be empty");
         assert!(delta.old.is_some() || delta.new.is_some(), "a delta changes nothing");
         let blocks = self.levels.iter_mut().map(|blocks| block_of(blocks, &delta.key));
         for sum in blocks.chain([&mut self.root]) {
@@ -162,34 +158,34 @@ impl<S: Total> Digest<S> {
         }
     }
 
-    /// Joins the blocks that start at `key`, which has left, with those on their left.
-    #[expect(clippy::expect_used, reason = "a held key starts a block on each of its levels")]
+    /// Merges the blocks that start at the removed `key` into their left neighbours.
+    #[expect(clippy::expect_used, reason = "a stored key starts a block at each of its levels")]
     fn merge(&mut self, key: &[u8]) {
         let level = usize::from(self.key.place(key).level);
-        assert!(level <= self.levels.len(), "a key leaves that the digest does not hold");
+        assert!(level <= self.levels.len(), "the removed key is not in the digest");
         for blocks in self.levels.iter_mut().take(level) {
-            let rest = blocks.remove(key).expect("a key leaves that the digest does not hold");
+            let rest = blocks.remove(key).expect("the removed key is not in the digest");
             block_of(blocks, key).add_all(&rest);
         }
     }
 
-    /// Starts blocks at `key`, which is new, on all of its levels.
+    /// Splits the blocks at the new `key` on each of its levels.
     fn split<E>(&mut self, key: &[u8], read_leaf: &mut ReadLeaf<'_, S, E>) -> Result<(), E> {
         let level = self.key.place(key).level;
         self.grow(level);
         for level in 1..=level {
             let end = self.next_boundary(level, key);
-            // `key` already starts a block on the level below: only level 1 reads records.
+            // The level below is already split at `key`, so only level 1 needs to read records.
             let right = self.sum_from(level - 1, key, end.as_deref(), read_leaf)?;
             let blocks = self.blocks_of_mut(level);
             block_of(blocks, key).remove_all(&right);
             let twin = blocks.insert(key.into(), right);
-            assert_eq!(twin, None, "a key joins that the digest holds already");
+            assert_eq!(twin, None, "the inserted key is already in the digest");
         }
         Ok(())
     }
 
-    #[expect(clippy::expect_used, reason = "callers make the level exist first")]
+    #[expect(clippy::expect_used, reason = "callers create the level first")]
     fn blocks_of_mut(&mut self, level: u8) -> &mut Blocks<S> {
         self.levels.get_mut(usize::from(level) - 1).expect("the level exists")
     }
@@ -203,22 +199,22 @@ impl<S: Total> Digest<S> {
         self.blocks_of(level)?.range::<[u8], _>(above).next().map(|(start, _)| start.clone())
     }
 
-    /// The sum of all records.
+    /// Returns the sum of all records.
     #[must_use]
     pub fn root(&self) -> S {
         self.root
     }
 
-    /// The highest level that has blocks; 0 when no held key is a boundary.
+    /// Returns the number of levels, which is 0 if no stored key is a boundary.
     #[must_use]
     pub fn height(&self) -> u8 {
         u8::try_from(self.levels.len()).unwrap_or(LEVEL_MAX)
     }
 
-    /// The sum of the records in `[from, to)`. Reads at most the leaves at the two ends.
+    /// Sums the records in `[from, to)`, reading at most the two leaves at its ends.
     ///
     /// # Errors
-    /// When a leaf cannot be read.
+    /// Fails if a leaf cannot be read.
     pub fn sum<E>(
         &self,
         from: &[u8],
@@ -231,7 +227,8 @@ impl<S: Total> Digest<S> {
         self.sum_from(self.height(), from, to, read_leaf)
     }
 
-    /// The sum of `[from, to)` from blocks of `level` and, at the two ends, of lower levels.
+    /// Sums `[from, to)` using blocks at `level`, and lower levels for the partial blocks at each
+    /// end.
     fn sum_from<E>(
         &self,
         level: u8,
@@ -242,7 +239,7 @@ impl<S: Total> Digest<S> {
         if to.is_some_and(|to| to <= from) {
             return Ok(S::default());
         }
-        // A level above the highest has no blocks; reading a leaf instead would read all records.
+        // Without this clamp, a level above the top would fall back to reading every record.
         let level = level.min(self.height());
         let Some(blocks) = self.blocks_of(level) else { return read_leaf(from, to) };
         let end = to.map_or(Bound::Unbounded, Bound::Excluded);
@@ -265,11 +262,11 @@ impl<S: Total> Digest<S> {
         Ok(sum)
     }
 
-    /// Cuts `[from, to)` at the boundaries of `level` inside it, in key order. The first piece
-    /// starts at `from`; an empty range has none.
+    /// Splits `[from, to)` at the boundaries of `level`. The first piece starts at `from`, and an
+    /// empty range has no pieces.
     ///
     /// # Errors
-    /// When a leaf cannot be read.
+    /// Fails if a leaf cannot be read.
     pub fn pieces<E>(
         &self,
         level: u8,
@@ -300,7 +297,7 @@ impl<S: Total> Digest<S> {
         Ok(pieces)
     }
 
-    /// How many boundaries of `level` lie inside `[from, to)` after `from`, counted up to `most`.
+    /// Counts the boundaries of `level` strictly inside the range, stopping at `most`.
     #[must_use]
     pub fn boundaries(&self, level: u8, from: &[u8], to: Option<&[u8]>, most: usize) -> usize {
         if to.is_some_and(|to| to <= from) {
@@ -312,32 +309,32 @@ impl<S: Total> Digest<S> {
         })
     }
 
-    /// The place of a key in the tree, whether it is held or not.
+    /// Computes a key's place in the tree. The key doesn't have to be stored.
     #[must_use]
     pub fn place(&self, key: &[u8]) -> Place {
         self.key.place(key)
     }
 
-    /// The element of a record.
+    /// Computes the element for a record.
     #[must_use]
     pub fn element(&self, key: &[u8], hash: &RecordHash) -> Element {
         self.key.element(key, hash)
     }
 
-    /// Checks all invariants that need no records, in time linear in the number of blocks.
+    /// Checks the invariants that don't require reading records. Runs in linear time.
     ///
     /// # Panics
-    /// When one does not hold: a bug.
+    /// Panics if one is violated.
     pub fn check_invariants(&self) {
-        assert!(self.levels.len() <= usize::from(LEVEL_MAX), "more levels than a key can have");
-        assert!(self.levels.last().is_none_or(|top| top.len() > 1), "the top level cuts nothing");
+        assert!(self.levels.len() <= usize::from(LEVEL_MAX), "too many levels");
+        assert!(self.levels.last().is_none_or(|top| top.len() > 1), "the top level has one block");
         let mut below: Option<&Blocks<S>> = None;
         for (level, blocks) in (1..).zip(&self.levels) {
             assert!(blocks.contains_key(&[][..]), "level {level} has no first block");
             for (start, sum) in blocks.iter().filter(|(start, _)| !start.is_empty()) {
                 let is_boundary = self.key.place(start).level >= level;
-                assert!(is_boundary, "a block of level {level} starts at a lower key");
-                assert!(sum.count() > 0, "a block of level {level} lacks its first key");
+                assert!(is_boundary, "a block at level {level} starts at a non-boundary key");
+                assert!(sum.count() > 0, "a block at level {level} is empty");
             }
             if let Some(below) = below {
                 check_inner_sums(level, blocks, below);
@@ -351,21 +348,20 @@ impl<S: Total> Digest<S> {
         }
     }
 
-    /// Checks that this digest equals `scanned`, which [`Digest::append`] built from a scan of all
-    /// records.
+    /// Compares this digest with one built from a full scan.
     ///
     /// # Panics
-    /// When they differ: this digest missed a change.
+    /// Panics if they differ.
     pub fn check_against(&self, scanned: &Self) {
         assert_eq!(self.root, scanned.root, "the root is not the sum of the records");
-        assert_eq!(self.height(), scanned.height(), "the tree is not as high as its records ask");
+        assert_eq!(self.height(), scanned.height(), "the tree has the wrong height");
         for (level, (mine, theirs)) in (1..).zip(self.levels.iter().zip(&scanned.levels)) {
-            assert_eq!(mine, theirs, "the blocks of level {level} are not those of the records");
+            assert_eq!(mine, theirs, "the blocks at level {level} do not match the records");
         }
     }
 }
 
-/// Checks that each block of `level` is the sum of the blocks of the level below inside it.
+/// Checks that each block at `level` is the sum of its children.
 fn check_inner_sums<S: Total>(level: u8, blocks: &Blocks<S>, below: &Blocks<S>) {
     let nested = blocks.keys().all(|start| below.contains_key(start));
     assert!(nested, "level {level} cuts where the level below does not");
@@ -379,7 +375,7 @@ fn check_inner_sums<S: Total>(level: u8, blocks: &Blocks<S>, below: &Blocks<S>) 
     }
 }
 
-/// The block that holds `key`.
+/// Returns the block that contains `key`.
 #[expect(clippy::expect_used, reason = "each level has a block that starts at the empty key")]
 fn block_of<'a, S>(blocks: &'a mut Blocks<S>, key: &[u8]) -> &'a mut S {
     let up_to_key = (Bound::Unbounded, Bound::Included(key));
@@ -420,8 +416,8 @@ mod tests {
         digest
     }
 
-    /// Applies a group of writes and removals to the map first and then to the digest, as the writer
-    /// does; removing what is not held changes nothing.
+    /// Applies changes to the map and then to the digest, as the writer does. Removing a missing
+    /// key is a no-op.
     fn write(digest: &mut Digest, held: &mut Records, group: &[(u8, Option<u8>)]) {
         let mut deltas: BTreeMap<Box<[u8]>, Delta> = BTreeMap::new();
         for (key, value) in group {
@@ -535,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "not those of the records")]
+    #[should_panic(expected = "do not match the records")]
     fn a_key_that_starts_no_block_is_noticed_by_a_scan() {
         let mut digest = sixty();
         let higher = digest.levels[1].clone();
@@ -558,14 +554,14 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "two deltas change one key")]
+    #[should_panic(expected = "duplicate key in deltas")]
     fn two_deltas_of_one_key_are_a_bug() {
         let delta = Delta { key: (*b"k").into(), old: None, new: Some(Element([0; 32])) };
         apply_to_sixty(&[delta.clone(), delta]);
     }
 
     #[test]
-    #[should_panic(expected = "the digest holds already")]
+    #[should_panic(expected = "already in the digest")]
     fn a_boundary_that_joins_twice_is_a_bug() {
         let mut digest = sixty();
         let key = digest.levels[0].keys().nth(1).unwrap().clone();
@@ -575,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "the count of a sum wraps")]
+    #[should_panic(expected = "element count out of range")]
     fn a_record_that_leaves_an_empty_digest_is_a_bug() {
         let mut digest = Digest::new(element_key());
         let old = Some(Element([1; 32]));
@@ -608,7 +604,7 @@ mod tests {
             place.short,
             blake3::Hash::from(sum.fingerprint()).to_hex()
         );
-        assert_eq!(pinned, GOLDEN, "a change of these hashes splits every mixed cluster");
+        assert_eq!(pinned, GOLDEN, "this change breaks compatibility between releases");
     }
 
     const GOLDEN: &str = "[ba, 1b, 07, 11, ac, e2, 27, 42] 0 2435952179 \

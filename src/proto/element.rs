@@ -1,26 +1,26 @@
-//! Elements and sums: what a record adds to a digest, and the place of its key in the tree.
+//! The hashes and sums that make up a digest.
 //!
-//! All hashes are keyed with a secret of the cluster, so that nobody outside of it can choose keys
-//! or values that collide or unbalance the tree. Must not know blocks.
+//! All hashes are keyed with the cluster secret, so an outsider cannot craft keys or values that
+//! collide or unbalance the tree.
 
 use serde::{Deserialize, Serialize};
 
 use crate::model::record::RecordHash;
 
-/// The zero bits of a hash that count as one level: an expected fan-out of 16.
+/// Trailing zero bits per level, for an expected fan-out of 16.
 const LEVEL_BITS: u32 = 4;
-/// The highest level. At this fan-out it is reached with 16^12 records, more than any store holds.
+/// The maximum tree height, enough for 16^12 records.
 pub(super) const LEVEL_MAX: u8 = 12;
 
-/// What a record adds to a digest: the keyed hash of its key and its record hash.
+/// A record's contribution to a digest: a keyed hash of its key and record hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Element(pub(super) [u8; 32]);
 
-/// An element cut to eight bytes, which names a record, as it is now, in a listing.
+/// An element truncated to eight bytes. It identifies one version of a record.
 pub type ShortId = [u8; 8];
 
 impl Element {
-    /// The first eight bytes.
+    /// Returns the first eight bytes.
     #[must_use]
     pub fn short(&self) -> ShortId {
         let mut short = [0; 8];
@@ -29,7 +29,7 @@ impl Element {
     }
 }
 
-/// A sum of elements mod 2^256, and how many they are.
+/// The sum (mod 2^256) and count of a set of elements.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sum {
     pub(super) words: [u64; 4],
@@ -49,10 +49,9 @@ impl Sum {
         }
     }
 
-    /// Adds to the count or subtracts from it.
-    #[expect(clippy::expect_used, reason = "a count that wraps means that the digest is wrong")]
+    #[expect(clippy::expect_used, reason = "an overflow means that the digest is corrupt")]
     fn recount(&mut self, op: fn(u64, u64) -> Option<u64>, change: u64) {
-        self.count = op(self.count, change).expect("the count of a sum wraps");
+        self.count = op(self.count, change).expect("element count out of range");
     }
 
     /// Adds an element.
@@ -61,10 +60,10 @@ impl Sum {
         self.recount(u64::checked_add, 1);
     }
 
-    /// Removes an element that was added before.
+    /// Removes a previously added element.
     ///
     /// # Panics
-    /// When the sum has no elements.
+    /// Panics if the sum is empty.
     pub fn remove(&mut self, element: &Element) {
         self.step(&words(&element.0), u64::overflowing_sub);
         self.recount(u64::checked_sub, 1);
@@ -73,31 +72,27 @@ impl Sum {
     /// Adds all elements of `other`.
     ///
     /// # Panics
-    /// When the count overflows: never for sums of this node's records. A sum from the wire can
-    /// have any count, so it must not come here.
+    /// Panics if the count overflows, so never pass a sum received from a peer.
     pub fn add_sum(&mut self, other: &Self) {
         self.step(&other.words, u64::overflowing_add);
         self.recount(u64::checked_add, other.count);
     }
 
-    /// Removes all elements of `other`, which were added before.
-    ///
-    /// # Panics
-    /// When `other` has more elements.
+    /// Subtracts `other`. Panics if it has more elements than this sum.
     pub(super) fn remove_sum(&mut self, other: &Self) {
         self.step(&other.words, u64::overflowing_sub);
         self.recount(u64::checked_sub, other.count);
     }
 
-    /// The low 128 bits. They add up like whole sums, with wrapping.
+    /// Returns the low 128 bits, which can be combined with wrapping addition.
     #[must_use]
     pub fn low(&self) -> u128 {
         let [a, b, ..] = self.words;
         u128::from(a) | (u128::from(b) << 64)
     }
 
-    /// Names a range of keys that has this sum. Without a key: whoever does not know the sum cannot
-    /// foretell it, and sums hold keyed hashes.
+    /// Computes an id for a key range with this sum. The hash needs no key, because the sum is
+    /// already unpredictable.
     #[must_use]
     pub fn id_between(&self, from: &[u8], to: &[u8]) -> ShortId {
         let mut hasher = blake3::Hasher::new();
@@ -108,8 +103,8 @@ impl Sum {
         Element(hasher.finalize().into()).short()
     }
 
-    /// A hash of the sum: equal for equal sets of records in a cluster. For people and reports, so
-    /// it must stay the same between versions.
+    /// Hashes the sum. Within a cluster, equal record sets have equal fingerprints. Users see this
+    /// value, so it must be stable across releases.
     #[must_use]
     pub fn fingerprint(&self) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new_derive_key("kvs 2026-11 fingerprint v1");
@@ -121,21 +116,21 @@ impl Sum {
     }
 }
 
-/// What a digest adds up over each range of keys.
+/// An aggregate that a digest maintains for each key range.
 pub trait Total: Copy + Default + PartialEq + std::fmt::Debug {
-    /// What a record adds.
+    /// The contribution of one record.
     type Item;
 
     /// Adds a record.
     fn add(&mut self, item: &Self::Item);
 
-    /// Removes a record that was added before.
+    /// Removes a previously added record.
     fn remove(&mut self, item: &Self::Item);
 
     /// Adds all records of `other`.
     fn add_all(&mut self, other: &Self);
 
-    /// Removes all records of `other`, which were added before.
+    /// Undoes [`Self::add_all`].
     fn remove_all(&mut self, other: &Self);
 
     /// The number of records.
@@ -177,13 +172,13 @@ fn words(bytes: &[u8; 32]) -> [u64; 4] {
 /// The place of a key in the tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// The highest level on which the key starts a block; 0 when it starts none.
+    /// The highest level at which the key starts a block, or 0 if it never does.
     pub level: u8,
-    /// Names the key among the boundaries of a range. Two keys can have the same.
+    /// A short hash that identifies the key as a boundary. Collisions are possible.
     pub short: u32,
 }
 
-/// The keys of the hashes that make elements and places.
+/// The hash keys used to compute elements and places.
 #[derive(Clone)]
 pub struct ElementKey {
     element: [u8; 32],
@@ -198,8 +193,8 @@ impl ElementKey {
         Self::with_level_bits(digest_key, LEVEL_BITS)
     }
 
-    /// Like [`Self::new`] with a fan-out of 2 to the power of `level_bits`, which is at least 1:
-    /// tests use a small one to get many levels.
+    /// Like [`Self::new`], but with a fan-out of `2^level_bits`, which must be at least 2. Tests
+    /// use this to get deep trees.
     #[must_use]
     pub fn with_level_bits(digest_key: &[u8; 32], level_bits: u32) -> Self {
         Self {
@@ -209,7 +204,7 @@ impl ElementKey {
         }
     }
 
-    /// The element of the record with this key and record hash.
+    /// Computes the element for a record.
     #[must_use]
     pub fn element(&self, key: &[u8], hash: &RecordHash) -> Element {
         let mut hasher = blake3::Hasher::new_keyed(&self.element);
@@ -218,7 +213,7 @@ impl ElementKey {
         Element(hasher.finalize().into())
     }
 
-    /// The place of a key in the tree.
+    /// Computes a key's place in the tree. The key doesn't have to be stored.
     #[must_use]
     pub fn place(&self, key: &[u8]) -> Place {
         let hash: [u8; 32] = blake3::keyed_hash(&self.place, key).into();

@@ -1,8 +1,7 @@
-//! Lists and maps from outside. Promises a bound on their items, as frames have one on their bytes.
+//! Bounded deserialization of untrusted collections.
 //!
-//! An item can take thirty times as many bytes in memory as in a frame: an empty range takes three
-//! there and eighty here. Without a bound a frame of 17 MiB, which compresses to two thousand
-//! bytes, would allocate most of a gigabyte.
+//! Limiting the frame size is not enough. An empty range takes three bytes on the wire but eighty
+//! in memory, so a frame that compresses to 2 kB could otherwise allocate most of a gigabyte.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,19 +10,17 @@ use std::marker::PhantomData;
 
 use serde::de::{Deserialize, Deserializer, Error, SeqAccess, Visitor};
 
-/// The most items of one list. The longest lists that a node sends are the ids of a request: a
-/// fourth of this, by `SessionLimits::STANDARD`.
+/// The maximum length of a list. This is four times the standard limit on ids per range.
 pub const LIST_ITEMS_MAX: usize = 16_384;
-/// The most items of all lists in a message together, those inside of others included.
+/// The maximum number of items in a message, including nested lists.
 pub const ITEMS_MAX: usize = 4 * LIST_ITEMS_MAX;
 
 thread_local! {
-    /// How many more items the message may have that this thread decodes. What lies on the disk is
-    /// not counted.
+    /// The remaining item budget for the message being decoded. Data read from disk has no budget.
     static ITEMS_LEFT: Cell<usize> = const { Cell::new(usize::MAX) };
 }
 
-/// Decodes one message, whose lists have at most [`ITEMS_MAX`] items together.
+/// Runs `decode` with a budget of [`ITEMS_MAX`] items.
 pub(super) fn counted<T>(decode: impl FnOnce() -> T) -> T {
     ITEMS_LEFT.set(ITEMS_MAX);
     let decoded = decode();
@@ -31,14 +28,14 @@ pub(super) fn counted<T>(decode: impl FnOnce() -> T) -> T {
     decoded
 }
 
-/// Reads a list of at most [`LIST_ITEMS_MAX`] items; for `deserialize_with` of serde.
+/// Deserializes at most [`LIST_ITEMS_MAX`] items. Use with serde's `deserialize_with`.
 pub(super) fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     from: D,
 ) -> Result<Vec<T>, D::Error> {
     from.deserialize_seq(BoundedList(PhantomData))
 }
 
-/// As [`list`], for a map, whose bytes are those of a list of pairs.
+/// Like [`list`], for a map encoded as a list of pairs.
 pub(super) fn map<'de, D, K, V>(from: D) -> Result<BTreeMap<K, V>, D::Error>
 where
     D: Deserializer<'de>,
@@ -48,7 +45,7 @@ where
     Ok(list::<D, (K, V)>(from)?.into_iter().collect())
 }
 
-/// As [`list`], for a set.
+/// Like [`list`], for a set.
 pub(super) fn set<'de, D, T>(from: D) -> Result<BTreeSet<T>, D::Error>
 where
     D: Deserializer<'de>,
@@ -73,7 +70,7 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for BoundedList<T> {
                 return Err(A::Error::custom(format_args!("more than {LIST_ITEMS_MAX} items")));
             }
             let Some(left) = ITEMS_LEFT.get().checked_sub(1) else {
-                return Err(A::Error::custom(format_args!("more than {ITEMS_MAX} items in all")));
+                return Err(A::Error::custom(format_args!("more than {ITEMS_MAX} items in total")));
             };
             ITEMS_LEFT.set(left);
             items.push(item);

@@ -1,17 +1,16 @@
-//! HOW nodes talk: protocol machines without input and output (sans-IO).
+//! The protocols between nodes, written as state machines without I/O.
 //!
-//! A machine takes `now` and an input, and its caller drains the outputs. The node, the simulator
-//! and the fuzzer run the same code. Must not know sockets, clocks, entropy nor async; it may know
-//! [`model`](crate::model).
+//! Callers supply the time and the input, then drain the output. This lets the node, the simulator
+//! and the fuzzer run the same code.
 //!
-//! - [`digest`] (with [`element`]): the tree of sums that compares two stores.
-//! - [`sketch`]: a few bytes that tell in which elements two large sets differ.
-//! - [`reconcile`]: one session in which two nodes exchange the records in which they differ.
-//! - [`wire`]: the bytes of the frames between peers.
-//! - [`context`]: which writes a node has seen.
-//! - [`membership`]: which nodes are alive.
-//! - [`system`]: what all nodes know besides the data, such as revoked tokens.
-//! - [`secret`]: the file with the cluster's secret, and the keys derived from it.
+//! - [`digest`] and [`element`]: the hash tree used to compare two stores.
+//! - [`sketch`]: compact summaries for finding the difference between large sets.
+//! - [`reconcile`]: sessions that exchange differing records.
+//! - [`wire`]: the messages between peers.
+//! - [`context`]: the set of writes that a node has seen.
+//! - [`membership`]: failure detection.
+//! - [`system`]: cluster-wide metadata, such as revoked tokens.
+//! - [`secret`]: the cluster secret and the keys derived from it.
 
 pub mod context;
 pub mod digest;

@@ -1,8 +1,7 @@
-//! The secret file of a cluster: a gossip key, and a secret that never changes.
+//! The cluster's secret file, which contains a gossip key and a permanent secret.
 //!
-//! Promises: parsing gives exactly two keys of 32 bytes, or an error that says what to do. The
-//! cluster id and the digest key depend on the secret alone, so the gossip key can be replaced
-//! without making another cluster. Must not know where the file is nor who can read it.
+//! The cluster id, peer key and digest key derive from the permanent secret only, so the gossip key
+//! can be rotated freely.
 
 use std::fmt;
 
@@ -12,10 +11,9 @@ use uuid::Uuid;
 
 use super::system::GossipKey;
 
-/// The format of the file; there is only one yet.
 const FORMAT: u32 = 1;
 
-/// The most bytes of a secret file. It has a few hundred; a longer file is something else.
+/// The size limit for a secret file. A real one is a few hundred bytes.
 pub const SECRET_FILE_BYTES_MAX: usize = 4096;
 
 const CLUSTER_ID_CONTEXT: &str = "kvs 2026 cluster id, format 1";
@@ -26,8 +24,8 @@ const UNREADABLE: &str = "not a cluster secret file (expected exactly `format`, 
     `secret`); copy the file from another node, or run `kvs gossip-key new` to start a new cluster";
 
 const COMMENT: &str = "\
-# The secret of a kvs cluster: together with a certificate, it makes a node a member. Keep this file
-# private (mode 0600), and the same on every node; another file makes another cluster.
+# The secret of a kvs cluster. A node needs this file and a certificate to join.
+# Keep it private (mode 0600) and use the same file on every node.
 ";
 
 /// The secrets of a cluster. `Debug` shows only the cluster id, so that logs cannot leak them.
@@ -38,7 +36,7 @@ pub struct Secret {
 }
 
 impl Secret {
-    /// The secrets of a new cluster, from 64 random bytes.
+    /// Creates the secrets for a new cluster from 64 random bytes.
     #[must_use]
     pub fn from_entropy(bytes: [u8; 64]) -> Self {
         let (mut gossip_key, mut secret) = ([0; 32], [0; 32]);
@@ -73,7 +71,7 @@ impl Secret {
         })
     }
 
-    /// The text of the secret file, with a comment for its owner.
+    /// Renders the secret file, including an explanatory comment.
     #[must_use]
     pub fn to_text(&self) -> String {
         let (gossip_key, secret) =
@@ -83,19 +81,19 @@ impl Secret {
         )
     }
 
-    /// The key that seals gossip, unless the cluster has replaced it since.
+    /// Returns the file's gossip key, which the cluster may since have rotated.
     #[must_use]
     pub fn gossip_key(&self) -> GossipKey {
         self.gossip_key
     }
 
-    /// The secrets of the same cluster with another gossip key.
+    /// Replaces the gossip key.
     #[must_use]
     pub fn with_gossip_key(self, gossip_key: GossipKey) -> Self {
         Self { gossip_key, ..self }
     }
 
-    /// The public id of the cluster: a UUID of version 8 (RFC 9562, section 5.8).
+    /// Derives the public cluster id, a version 8 UUID (RFC 9562, section 5.8).
     #[must_use]
     pub fn cluster_id(&self) -> Uuid {
         let mut bytes = [0; 16];
@@ -104,25 +102,24 @@ impl Secret {
         uuid::Builder::from_custom_bytes(bytes).into_uuid()
     }
 
-    /// The key that proves to peers that a node belongs to the cluster.
+    /// Derives the key that peers use to authenticate each other.
     #[must_use]
     pub fn peer_key(&self) -> PeerKey {
         PeerKey(blake3::derive_key(PEER_KEY_CONTEXT, &self.secret))
     }
 
-    /// The key from which [`ElementKey`](super::element::ElementKey) derives the keys of the
-    /// digest.
+    /// Derives the input for [`ElementKey`](super::element::ElementKey).
     #[must_use]
     pub fn digest_key(&self) -> [u8; 32] {
         blake3::derive_key(DIGEST_KEY_CONTEXT, &self.secret)
     }
 }
 
-/// Proves to a peer that this node knows the cluster's secret, without showing it.
+/// A key for proving knowledge of the cluster secret without revealing it.
 #[derive(Clone)]
 pub struct PeerKey([u8; 32]);
 
-/// An end of a connection. The proofs of the two differ, so that neither can be sent back.
+/// One end of a connection. Each end has a different proof, which prevents reflection attacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
     /// The end that opened the connection.
@@ -132,8 +129,8 @@ pub enum Side {
 }
 
 impl PeerKey {
-    /// The proof of `side` on the connection whose TLS exporter (RFC 8446, section 7.5) gave
-    /// `exported`. It proves nothing on any other connection. Comparing proofs takes constant time.
+    /// Computes the proof for `side` from a connection's TLS exporter (RFC 8446, section 7.5). It
+    /// is only valid on that connection, and compares in constant time.
     #[must_use]
     pub fn proof(&self, side: Side, exported: &[u8; 32]) -> blake3::Hash {
         let mut hasher = blake3::Hasher::new_keyed(&self.0);
@@ -143,7 +140,7 @@ impl PeerKey {
 
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Secret(of cluster {})", self.cluster_id())
+        write!(f, "Secret(cluster {})", self.cluster_id())
     }
 }
 
@@ -225,7 +222,7 @@ mod tests {
     #[test]
     fn debug_output_does_not_show_the_keys() {
         let shown = format!("{:?}", secret(1, 2));
-        assert!(shown.starts_with("Secret(of cluster ") && shown.len() < 60, "{shown}");
+        assert!(shown.starts_with("Secret(cluster ") && shown.len() < 60, "{shown}");
     }
 
     proptest! {

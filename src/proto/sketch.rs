@@ -1,15 +1,14 @@
-//! Sketches: a few bytes that tell in which elements two large sets differ.
+//! Compact set summaries for finding the difference between two large sets.
 //!
-//! A sketch is a row of symbols. Each symbol sums up the ids of some elements of a set; the
-//! difference of two sets' symbols sums up the ids that only one of them has, as all others cancel.
-//! A symbol with a single such id names it; taken out of the others, it leaves more symbols with a
-//! single one, until none is left. That takes about 1.4 symbols for each differing element, however
-//! large the sets are. Symbol i covers an element with probability 1 / (1 + i / 2), so that the
-//! first n symbols are a good sketch for every n. (Yang, Gilad and Alizadeh, "Practical Rateless
-//! Set Reconciliation", SIGCOMM 2024.)
+//! A sketch is an array of symbols, each combining the ids of some elements. Subtracting two
+//! sketches cancels the common ids. A symbol left with a single id reveals it, and removing that id
+//! from the other symbols reveals more. Decoding needs about 1.4 symbols per differing element,
+//! regardless of the set size.
 //!
-//! Promises that bytes from outside end in an answer after a bounded time, and that a difference is
-//! told only when it explains all symbols. Must not know what the ids name.
+//! Symbol i covers an element with probability 1 / (1 + i / 2), so any prefix is a valid sketch.
+//! See Yang, Gilad and Alizadeh, "Practical Rateless Set Reconciliation" (SIGCOMM 2024).
+//!
+//! Decoding takes bounded time on any input, and only succeeds if it accounts for every symbol.
 
 use std::collections::BTreeSet;
 
@@ -17,20 +16,19 @@ use bytes::Bytes;
 
 use super::digest::ShortId;
 
-/// The most symbols of a sketch.
+/// The maximum number of symbols in a sketch.
 pub const SYMBOLS_MAX: usize = 1 << 16;
-/// About how many bytes a symbol takes on the wire.
+/// The approximate encoded size of a symbol.
 pub const SYMBOL_BYTES: usize = 13;
-/// More elements than a set has. Keeps what [`estimate`] computes small.
+/// An upper bound on set sizes that keeps [`estimate`] from overflowing.
 const COUNT_MAX: i64 = 1 << 34;
 
-/// Sums up the elements that a place of a sketch covers. Differences of two sets count the elements
-/// of the second one as -1.
+/// One cell of a sketch. In a difference, elements of the second set count as -1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Symbol {
-    /// The ids, by exclusive or.
+    /// The XOR of the ids.
     ids: u64,
-    /// The hashes of the ids, likewise: they tell one id from several.
+    /// The XOR of their checksums, used to detect when a single id remains.
     checks: u32,
     count: i64,
 }
@@ -47,24 +45,24 @@ impl Symbol {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sketch(Vec<Symbol>);
 
-/// The elements in which two sets differ.
+/// The symmetric difference of two sets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Difference {
-    /// Those that only the first set has.
+    /// Elements that are only in the first set.
     pub first: BTreeSet<ShortId>,
-    /// Those that only the second one has.
+    /// Elements that are only in the second set.
     pub second: BTreeSet<ShortId>,
 }
 
 impl Sketch {
-    /// The sketch of no elements, with at least 1 and at most [`SYMBOLS_MAX`] symbols.
+    /// Creates an empty sketch. `symbols` is clamped to between 1 and [`SYMBOLS_MAX`].
     #[must_use]
     pub fn new(symbols: usize) -> Self {
         Self(vec![Symbol::default(); symbols.clamp(1, SYMBOLS_MAX)])
     }
 
-    /// How many symbols tell a difference of `elements`, nearly always; `None` when a sketch cannot
-    /// have so many.
+    /// Returns the size that almost always decodes a difference of `elements`, or `None` if that
+    /// exceeds the limit.
     #[must_use]
     pub fn symbols_for(elements: u64) -> Option<usize> {
         let elements = elements.min(SYMBOLS_MAX as u64);
@@ -72,7 +70,7 @@ impl Sketch {
         usize::try_from(symbols).ok().filter(|symbols| *symbols <= SYMBOLS_MAX)
     }
 
-    /// How many symbols it has.
+    /// Returns the number of symbols.
     #[must_use]
     pub fn symbols(&self) -> usize {
         self.0.len()
@@ -83,7 +81,7 @@ impl Sketch {
         self.change(u64::from_le_bytes(id), 1, &mut |_| {});
     }
 
-    /// Changes the symbols that cover `id`, and calls `changed` with the place of each.
+    /// Updates the symbols that cover `id` and calls `changed` with each index.
     fn change(&mut self, id: u64, count: i64, changed: &mut dyn FnMut(usize)) {
         let (check, mut place, mut state) = (check(id), 0, id);
         while let Some(symbol) = self.0.get_mut(place) {
@@ -93,11 +91,10 @@ impl Sketch {
         }
     }
 
-    /// In which elements the set of this sketch differs from that of `second`, which has as many
-    /// symbols.
+    /// Decodes the difference between this sketch and another of the same size.
     ///
     /// # Errors
-    /// When the symbols are too few to tell: about how many elements differ.
+    /// If decoding fails, returns an estimate of the number of differing elements.
     pub fn difference(mut self, second: &Self) -> Result<Difference, u64> {
         for (mine, theirs) in self.0.iter_mut().zip(&second.0) {
             mine.change(theirs.ids, theirs.checks, -theirs.count);
@@ -105,7 +102,7 @@ impl Sketch {
         let estimated = estimate(&self.0);
         let (mut difference, mut places) = (Difference::default(), Vec::new());
         places.extend(0..self.0.len());
-        // each element that is told empties a symbol for good
+        // Each decoded element permanently empties a symbol, which bounds the loop.
         let mut left = self.0.len();
         while let Some(place) = places.pop() {
             let Some(Symbol { ids, checks, count }) = self.0.get(place).copied() else { continue };
@@ -125,8 +122,8 @@ impl Sketch {
         if is_told { Ok(difference) } else { Err(estimated) }
     }
 
-    /// The bytes of the sketch: how many elements the set has, then for each symbol the ids, the
-    /// checks, and the count as its difference from the expected one.
+    /// Encodes the set size, followed by each symbol. Counts are stored relative to their expected
+    /// value.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let total = self.0.first().map_or(0, |symbol| symbol.count);
@@ -140,7 +137,7 @@ impl Sketch {
         bytes.into()
     }
 
-    /// Reads what [`Self::encode`] made; `None` for other bytes.
+    /// Parses the output of [`Self::encode`]. Returns `None` if it is invalid.
     #[must_use]
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
         let total = take_number(&mut bytes)?;
@@ -161,8 +158,8 @@ impl Sketch {
     }
 }
 
-/// Moves on to the next place. From place i, it lies behind j with probability
-/// (i + 1) (i + 2) / ((j + 1) (j + 2)).
+/// Returns the next index that covers an element. From index i, the result exceeds j with
+/// probability (i + 1) (i + 2) / ((j + 1) (j + 2)).
 fn next_place(place: usize, state: &mut u64) -> usize {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let random = (mix(*state) >> 33) + 1;
@@ -173,7 +170,7 @@ fn next_place(place: usize, state: &mut u64) -> usize {
     usize::try_from(next).unwrap_or(usize::MAX)
 }
 
-/// Spreads each bit over all others (the finalizer of `SplitMix64`).
+/// The `SplitMix64` finalizer.
 fn mix(mut bits: u64) -> u64 {
     bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -185,13 +182,12 @@ fn check(id: u64) -> u32 {
     u32::from_le_bytes([a, b, c, d])
 }
 
-/// How many of `total` elements a place covers on average.
+/// Returns the expected count at `place` for a set of `total` elements.
 fn expected(total: i64, place: i64) -> i64 {
     2 * total / (place + 2)
 }
 
-/// About how many elements differ, by the differences of two sets' symbols: their counts stray the
-/// more from their mean, the more elements cancel in them.
+/// Estimates the size of a difference from the variance of its symbol counts.
 fn estimate(symbols: &[Symbol]) -> u64 {
     let net = symbols.first().map_or(0, |symbol| symbol.count);
     let (mut sum, mut places) = (0_u128, 0_u128);
@@ -204,7 +200,7 @@ fn estimate(symbols: &[Symbol]) -> u64 {
     spread.max(net.unsigned_abs())
 }
 
-/// Appends a number, small ones in few bytes: its sign at the lowest bit, then seven bits a byte.
+/// Appends a zigzag varint.
 fn put_number(bytes: &mut Vec<u8>, number: i64) {
     let mut rest = (number << 1 ^ number >> 63).cast_unsigned();
     while rest > 0x7f {
@@ -214,7 +210,7 @@ fn put_number(bytes: &mut Vec<u8>, number: i64) {
     bytes.push(rest.to_le_bytes()[0]);
 }
 
-/// Takes a number off the front; `None` when there is none of at most [`COUNT_MAX`].
+/// Reads a zigzag varint. Returns `None` if it is truncated or exceeds [`COUNT_MAX`].
 fn take_number(bytes: &mut &[u8]) -> Option<i64> {
     let mut number = 0;
     for shift in (0..42).step_by(7) {
@@ -235,7 +231,7 @@ mod tests {
 
     use super::*;
 
-    /// The id of element `n`: as good as random, as keyed hashes are.
+    /// Returns a pseudorandom id for element `n`.
     fn id(n: u64) -> ShortId {
         mix(n.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15)).to_le_bytes()
     }
@@ -250,16 +246,13 @@ mod tests {
     fn the_bytes_are_pinned() {
         let bytes = sketch(4, 0..100).encode();
         let text = bytes.iter().fold(String::new(), |text, byte| text + &format!("{byte:02x}"));
-        assert_eq!(
-            text, GOLDEN,
-            "a change of these bytes makes all sessions of a mixed cluster fail"
-        );
+        assert_eq!(text, GOLDEN, "this change breaks compatibility between releases");
     }
 
     const GOLDEN: &str = "c801b08313b6129719fe1ef613e4008ffd878118405bbf4404d8010b804a69fdb6ad82d9\
                           51f88cc7076dff95c52e3e6b4e582ed84c0a";
 
-    /// Prints how many symbols and how good estimates are; `symbols_for` follows from that.
+    /// The success rates printed here were used to tune `symbols_for`.
     #[test]
     fn the_usual_number_of_symbols_tells_nearly_all_differences() {
         for (elements, runs) in [(1, 400), (2, 400), (5, 400), (20, 400), (200, 200), (3000, 20)] {
@@ -277,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_told_is_estimated() {
+    fn an_undecodable_difference_is_estimated() {
         for (symbols, most) in [(16, 3), (64, 2), (256, 2)] {
             for elements in [600, 5000] {
                 let (mut sum, mut good) = (0, 0);
@@ -304,7 +297,7 @@ mod tests {
         assert_eq!(sketch(8, 0..3).difference(&sketch(8, 0..3)), Ok(Difference::default()));
     }
 
-    /// A symbol that names an element which the others do not hold is no proof of it.
+    /// A decoded element must be consistent with all the other symbols.
     #[test]
     fn a_difference_that_leaves_something_over_is_not_told() {
         let (ours, mut theirs) = (sketch(16, 0..50), sketch(16, 0..49));
@@ -316,10 +309,9 @@ mod tests {
     }
 
     proptest! {
-        /// How often it is told is for [`the_usual_number_of_symbols_tells_nearly_all_differences`]:
-        /// any number of symbols fails for some elements.
+        /// Decoding may fail at any size, so this only checks that successful results are correct.
         #[test]
-        fn a_told_difference_is_the_difference(
+        fn a_decoded_difference_is_correct(
             same in 0..300_u64, first in 0..60_u64, second in 0..60_u64, symbols in 1..200_usize,
         ) {
             let (at, end) = (same + first, same + first + second);

@@ -1,12 +1,12 @@
-//! When a node that waits for its first data may serve.
+//! Decides when a node in its initial sync may start serving.
 //!
-//! Usually a whole session with a member that serves ends the wait. This module decides the other
-//! case, in which all members that are up wait, too. Once they hold the same records, the oldest
-//! serves and the others follow it: at once if they are empty and every seed is among them, else
-//! after `sync.bootstrap_wait`.
+//! Normally, one whole session with a serving member ends the wait. This module handles the case
+//! where no member is serving yet. Once all members have the same records, the oldest starts
+//! serving and the others sync from it. It starts immediately if all of them are empty and every
+//! seed is present, and after `sync.bootstrap_wait` otherwise.
 //!
-//! A member that serves and does not answer may have all the data, so it holds the node up, unless
-//! `sync.serve_alone` is set. Must not know gossip nor sessions.
+//! A member that is serving but unreachable may have data, so the node keeps waiting for it unless
+//! `sync.serve_alone` is set.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,30 +16,28 @@ use tokio::time::Instant;
 use crate::model::NodeId;
 use crate::model::member::{Reach, SeedAnswer};
 
-/// How often a node that waits asks for sessions with the members that hold it up.
+/// How often to request sessions with the members that are blocking startup.
 const ASK_EVERY: Duration = Duration::from_secs(1);
-/// How often it says what it waits for.
-const SAY_EVERY: Duration = Duration::from_secs(10);
+/// How often to log the reason for waiting.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What to do where members hold a node up.
-const WAY_OUT: &str = "correct what keeps this node from them, or let it serve without their data \
-                       (sync.serve_alone = true)";
+const REMEDY: &str = "fix the problem, or set sync.serve_alone = true to serve without their data";
 
-/// Another member that is up, as the rule sees it.
+/// The state of another running member.
 #[derive(Clone, Debug)]
 pub(super) struct Candidate {
     pub(super) id: NodeId,
     pub(super) name: String,
-    /// Where its peers reach it.
+    /// Its peer address.
     pub(super) address: SocketAddr,
-    /// The address by which a seed names it.
+    /// Its gossip address, which is matched against the seeds.
     pub(super) gossip: SocketAddr,
     /// Whether it joined before this node.
     pub(super) is_older: bool,
-    /// Whether it waits for its first data itself.
+    /// Whether it is also in its initial sync.
     pub(super) syncing: bool,
     pub(super) reach: Reach,
-    /// Whether a session with it has ended and left both with the same records.
+    /// Whether a session has completed and both nodes have the same records.
     pub(super) equal: bool,
     /// Why the latest attempt failed.
     pub(super) error: Option<String>,
@@ -47,11 +45,11 @@ pub(super) struct Candidate {
 
 impl Candidate {
     /// Whether the node has to wait for this member.
-    fn holds_up(&self, serve_alone: bool) -> bool {
+    fn blocks_startup(&self, serve_alone: bool) -> bool {
         match (self.syncing, self.reach) {
             (_, Reach::Reached) if serve_alone && self.error.is_some() => false,
-            // whether the one answers will show soon, and a finished session with the other would
-            // have ended the wait
+            // An untried member will be dialed soon, and a session with a serving member will end
+            // the wait.
             (_, Reach::Untried) | (false, Reach::Reached) => true,
             (true, Reach::Unreached) => false,
             (false, Reach::Unreached) => !serve_alone,
@@ -59,51 +57,53 @@ impl Candidate {
         }
     }
 
-    fn in_words(&self) -> String {
+    fn describe(&self) -> String {
         let Self { name, address, .. } = self;
         match (self.reach, &self.error) {
             (Reach::Unreached, Some(error)) => {
-                format!("{name} at {address} does not answer: {error}")
+                format!("{name} at {address} is not responding: {error}")
             }
-            (_, Some(error)) => format!("no session with {name} at {address} succeeds: {error}"),
+            (_, Some(error)) => format!("sessions with {name} at {address} are failing: {error}"),
             (Reach::Reached, None) if self.syncing && self.equal => {
-                format!("{name} at {address} is older, waits, too, and will be the first to serve")
+                format!(
+                    "{name} at {address} is also waiting and is older, so it will be the first to \
+                     serve"
+                )
             }
-            (Reach::Reached, None) => format!("a session with {name} at {address} goes on"),
+            (Reach::Reached, None) => format!("a session with {name} at {address} is in progress"),
             (_, None) => format!("{name} at {address} has not answered yet"),
         }
     }
 }
 
-/// The wait of one node.
 pub(super) struct Bootstrap {
     began: Instant,
     wait: Duration,
     serve_alone: bool,
     asked_at: Instant,
-    said_at: Instant,
+    logged_at: Instant,
 }
 
-/// What a node that waits should do.
+/// The next actions for a waiting node.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Advice {
-    /// Serve: the wait is over.
+    /// Whether to start serving.
     pub(super) serve: bool,
-    /// Hold sessions with these members.
+    /// The members to sync with.
     pub(super) ask: Vec<NodeId>,
-    /// What it waits for, in words; empty while it only waits for the time to pass.
+    /// The reason for waiting, or empty if only the timeout remains.
     pub(super) waits_for: String,
-    /// Say so in the log.
+    /// Whether to log the reason now.
     pub(super) say: bool,
 }
 
 impl Bootstrap {
     pub(super) fn new(began: Instant, wait: Duration, serve_alone: bool) -> Self {
-        Self { began, wait, serve_alone, asked_at: began, said_at: began }
+        Self { began, wait, serve_alone, asked_at: began, logged_at: began }
     }
 
-    /// Decides for the present. `candidates` are all other members that are up, except those that
-    /// this node refuses or whose address it took. `is_empty`: this node has no record.
+    /// Decides what to do next. `candidates` are the running members that this node may sync with,
+    /// and `is_empty` is set if the local store has no records.
     pub(super) fn look(
         &mut self,
         now: Instant,
@@ -114,7 +114,7 @@ impl Bootstrap {
         let waited = now.saturating_duration_since(self.began) >= self.wait
             || (is_empty && is_new_cluster(candidates, seeds));
         let obstacles: Vec<_> =
-            candidates.iter().filter(|member| member.holds_up(self.serve_alone)).collect();
+            candidates.iter().filter(|member| member.blocks_startup(self.serve_alone)).collect();
         if waited && obstacles.is_empty() {
             let is_alone = candidates.is_empty() && !self.serve_alone;
             return match seeds.iter().find(|seed| seed.is_locked && is_alone) {
@@ -129,26 +129,26 @@ impl Bootstrap {
             let reached = obstacles.iter().filter(|member| member.reach == Reach::Reached);
             ask = reached.map(|member| member.id).collect();
         }
-        let mut words: Vec<_> = obstacles.iter().map(|member| member.in_words()).collect();
+        let mut words: Vec<_> = obstacles.iter().map(|member| member.describe()).collect();
         if !words.is_empty() {
-            words.push(WAY_OUT.to_owned());
+            words.push(REMEDY.to_owned());
         }
         Advice { ask, ..self.waits_for(now, words.join("; ")) }
     }
 
-    /// Advises to wait for this, in words.
     fn waits_for(&mut self, now: Instant, what: String) -> Advice {
-        let is_due = now.saturating_duration_since(self.said_at) >= SAY_EVERY;
+        let is_due = now.saturating_duration_since(self.logged_at) >= LOG_INTERVAL;
         let say = is_due && !what.is_empty();
         if say {
-            self.said_at = now;
+            self.logged_at = now;
         }
         Advice { waits_for: what, say, ..Advice::default() }
     }
 }
 
-/// Whether every seed is among `candidates`, and all of these wait with the same records. A node
-/// that is its own only seed cannot tell: it may have lost its disk, and the others will call.
+/// Returns whether all seeds are up, still syncing, and have the same records. This is false for a
+/// node that is its own only seed, because it may have lost its disk and others may still contact
+/// it.
 fn is_new_cluster(candidates: &[Candidate], seeds: &[SeedAnswer]) -> bool {
     let is_up = |address: &SocketAddr| candidates.iter().any(|member| member.gossip == *address);
     !seeds.is_empty()
@@ -156,11 +156,11 @@ fn is_new_cluster(candidates: &[Candidate], seeds: &[SeedAnswer]) -> bool {
         && candidates.iter().all(|member| member.syncing && member.equal)
 }
 
-/// What to do where a seed runs, and uses a gossip key that this node does not have.
+/// Returns advice for a seed that uses an unknown gossip key.
 fn locked_out(seed: &SeedAnswer) -> String {
     format!(
-        "the seed {} uses another gossip key; copy the file gossip.key_file of a node that runs, \
-         or let this node serve without their data (sync.serve_alone = true)",
+        "the seed {} uses another gossip key; copy gossip.key_file from a running node, or set \
+         sync.serve_alone = true to serve without the cluster's data",
         seed.seed
     )
 }
@@ -180,7 +180,6 @@ mod tests {
         Candidate { id, name, address, gossip: address, is_older, syncing, reach, equal, error }
     }
 
-    /// What a node does that has waited for so long.
     fn after(waited: Duration, serve_alone: bool, members: &[Candidate]) -> Advice {
         let began = Clock::system().instant();
         Bootstrap::new(began, WAIT, serve_alone).look(began + waited, members, &[], true)
@@ -202,7 +201,7 @@ mod tests {
         let empty = member(true, Reach::Reached, true);
         let (up, silent) = (empty.gossip, SocketAddr::from(([10, 0, 0, 9], 1)));
         assert!(at_once(&empty, &[&[up]], true));
-        assert!(!at_once(&empty, &[&[up]], false), "both hold a part of somebody's data");
+        assert!(!at_once(&empty, &[&[up]], false), "both have partial data");
         assert!(!at_once(&empty, &[&[up], &[silent]], true));
         assert!(!at_once(&empty, &[&[up, silent]], true), "one name for two nodes");
         assert!(!at_once(&empty, &[&[up], &[]], true), "a name that does not resolve");
@@ -230,13 +229,13 @@ mod tests {
         let silent = member(false, Reach::Unreached, false);
         let advice = after(WAIT * 100, false, std::slice::from_ref(&silent));
         assert!(!advice.serve && advice.say && advice.ask.is_empty());
-        let words = "n1 at 10.0.0.1:7947 does not answer: no answer within 5 s";
-        assert_eq!(advice.waits_for, format!("{words}; {WAY_OUT}"));
+        let words = "n1 at 10.0.0.1:7947 is not responding: no answer within 5 s";
+        assert_eq!(advice.waits_for, format!("{words}; {REMEDY}"));
         assert!(
             after(WAIT, true, std::slice::from_ref(&silent)).serve,
-            "sync.serve_alone ends that"
+            "sync.serve_alone ends the wait"
         );
-        assert!(!after(WAIT / 2, true, &[silent]).serve, "but not before the time is over");
+        assert!(!after(WAIT / 2, true, &[silent]).serve, "only after the timeout");
         for reach in [Reach::Untried, Reach::Reached] {
             assert!(!after(WAIT, true, &[member(false, reach, false)]).serve, "{reach:?}");
         }

@@ -1,27 +1,26 @@
-//! Which pushed writes one peer has not confirmed yet, and since when.
+//! Tracks the oldest pushed write that a peer has not confirmed.
 //!
-//! A peer confirms each frame of pushes in order; what it did not take, or never got, a session
-//! confirms. Must not know streams nor clocks.
+//! Peers acknowledge push frames in order. Rejected or lost writes stay unconfirmed until the next
+//! session.
 
 use std::collections::VecDeque;
 use std::time::Instant;
 
-/// Frames on their way whose instants are kept; those of more are taken for later ones.
+/// The number of in-flight frames whose send times are tracked individually.
 const FRAMES_MAX: usize = 1024;
 
-/// The unconfirmed pushes to one peer. Instants ascend.
+/// The unconfirmed pushes to one peer.
 #[derive(Debug, Default)]
 pub(super) struct Lag {
-    /// When each of the first frames was sent that are on their way.
+    /// The send times of in-flight frames, oldest first.
     sent: VecDeque<Instant>,
-    /// How many more are, and when the first of these was sent.
+    /// The count and earliest send time of the frames beyond [`FRAMES_MAX`].
     more: Option<(u64, Instant)>,
-    /// The oldest and the latest that only a session confirms.
+    /// The time span of the writes that only a session can confirm.
     missed: Option<(Instant, Instant)>,
 }
 
 impl Lag {
-    /// A frame is sent.
     pub(super) fn sent(&mut self, now: Instant) {
         match &mut self.more {
             Some((count, _)) => *count += 1,
@@ -30,7 +29,7 @@ impl Lag {
         }
     }
 
-    /// The oldest frame on its way was answered; `durable`: its records are.
+    /// Records the acknowledgement of the oldest in-flight frame.
     pub(super) fn answered(&mut self, durable: bool) {
         let at = self.sent.pop_front().or_else(|| {
             let (count, at) = self.more?;
@@ -42,13 +41,13 @@ impl Lag {
         }
     }
 
-    /// Writes of this instant were not sent, or not taken.
+    /// Records that the writes made at this time were skipped or rejected.
     pub(super) fn missed(&mut self, at: Instant) {
         let (first, last) = self.missed.unwrap_or((at, at));
         self.missed = Some((first.min(at), last.max(at)));
     }
 
-    /// The stream has ended at `now`: nobody answers what is on its way.
+    /// Marks all in-flight frames as missed because the stream has closed.
     pub(super) fn cut(&mut self, now: Instant) {
         let more = self.more.take().map(|(_, at)| at);
         if let Some(first) = self.sent.front().copied().or(more) {
@@ -58,14 +57,14 @@ impl Lag {
         self.sent.clear();
     }
 
-    /// A session that began at `began` has ended: the peer has all that was there by then.
+    /// Records a completed session, which confirms all writes up to `began`.
     pub(super) fn session(&mut self, began: Instant) {
         self.missed = self
             .missed
             .and_then(|(first, last)| (last > began).then_some((first.max(began), last)));
     }
 
-    /// Since when the oldest write waits that is not confirmed.
+    /// Returns the time of the oldest unconfirmed write.
     pub(super) fn since(&self) -> Option<Instant> {
         let missed = self.missed.map(|(first, _)| first);
         let more = self.more.map(|(_, at)| at);
@@ -93,22 +92,22 @@ mod tests {
         lag.answered(true);
         assert_eq!(lag.since(), Some(at(2)));
         lag.answered(false);
-        assert_eq!(lag.since(), Some(at(2)), "it was not taken");
+        assert_eq!(lag.since(), Some(at(2)), "it was rejected");
         lag.session(at(1));
         assert_eq!(lag.since(), Some(at(2)), "the session began before that write");
         lag.session(at(2));
         assert_eq!(lag.since(), Some(at(3)));
         lag.cut(at(5));
         lag.answered(true);
-        assert_eq!(lag.since(), Some(at(3)), "nobody answers any more");
+        assert_eq!(lag.since(), Some(at(3)), "the stream is closed");
         lag.session(at(4));
-        assert_eq!(lag.since(), Some(at(4)), "what was sent later may be missing");
+        assert_eq!(lag.since(), Some(at(4)), "later writes may be missing");
         lag.session(at(9));
         assert_eq!(lag.since(), None);
     }
 
     #[test]
-    fn of_many_frames_on_their_way_each_is_confirmed_and_few_are_kept() {
+    fn many_frames_in_flight_use_bounded_memory() {
         let start = Clock::system().instant().into_std();
         let mut lag = Lag::default();
         for number in 0..2 * FRAMES_MAX as u64 {

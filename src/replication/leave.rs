@@ -1,7 +1,6 @@
-//! Leaving the cluster in order.
+//! Leaving the cluster without losing writes.
 //!
-//! Promises that another member has seen every write of a node that left, unless the operator
-//! forced it to leave. Nothing is stored: started again, the node is a member again.
+//! The departure is not persisted, so a node rejoins if it is started again.
 
 use std::time::Duration;
 
@@ -11,27 +10,27 @@ use super::SyncRequest;
 use crate::clock::Clock;
 use crate::store::{Store, WriteError};
 
-/// How long to keep trying while sessions succeed and writes remain unseen.
+/// How long to keep syncing if sessions succeed but some writes are still unreplicated.
 const HAND_OVER_MAX: Duration = Duration::from_secs(20);
 /// The pause between two rounds of sessions.
 const NEXT_ROUND: Duration = Duration::from_millis(50);
 
-/// Why a node did not leave. It goes on as before.
+/// The reason a node could not leave.
 #[derive(Debug, thiserror::Error)]
 pub enum LeaveError {
     /// No other member has seen all of this node's writes.
-    #[error("no other member is known to hold all writes of this node: {0}")]
+    #[error("some of this node's writes are not confirmed by any other member: {0}")]
     NotReplicated(String),
-    /// Storage failed, or the node stops.
+    /// Storage failed, or the node is shutting down.
     #[error(transparent)]
     Write(#[from] WriteError),
 }
 
-/// Stops taking writes, and syncs until another member has seen them all. With `force` it tries
-/// the same, but succeeds either way. The caller then stops the node.
+/// Stops accepting writes and syncs until other members have seen them all. With `force`, a failed
+/// handover is ignored. The caller must stop the node afterwards.
 ///
 /// # Errors
-/// [`LeaveError`]; the node then takes writes again.
+/// Fails if the handover does, in which case the node accepts writes again.
 pub async fn leave(
     store: &Store,
     sync: &mpsc::Sender<SyncRequest>,
@@ -39,7 +38,7 @@ pub async fn leave(
     force: bool,
 ) -> Result<(), LeaveError> {
     if !store.stop_writes() {
-        // another request does it
+        // Another leave request is already in progress.
         return Err(WriteError::ShuttingDown.into());
     }
     match hand_over(store, sync, clock).await {
@@ -55,11 +54,11 @@ async fn hand_over(
 ) -> Result<(), LeaveError> {
     let deadline = clock.instant() + HAND_OVER_MAX;
     loop {
-        // a session opens through the writer, so it follows all writes accepted before
+        // Sessions open through the writer, so they cover every write accepted so far.
         let (answer, reports) = oneshot::channel();
         sync.send(answer).await.map_err(|_| WriteError::ShuttingDown)?;
         let reports = reports.await.map_err(|_| WriteError::ShuttingDown)?;
-        // a peer that does not answer now may have lost its disk since it last did
+        // Only trust peers that responded just now. The others may have lost their disks.
         let synced = reports.iter().filter(|report| report.error.is_none());
         let synced: Vec<_> = synced.map(|report| report.id).collect();
         let why = if synced.is_empty() {
@@ -68,7 +67,7 @@ async fn hand_over(
         } else if store.unreplicated(synced) == Some(0) {
             return Ok(());
         } else if clock.instant() >= deadline {
-            "sessions succeed, but some writes do not arrive"
+            "timed out although sessions are succeeding"
         } else {
             tokio::time::sleep(NEXT_ROUND).await;
             continue;

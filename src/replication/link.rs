@@ -1,8 +1,7 @@
-//! The task of one peer: holds a connection, pushes over it, and runs sessions when they are due.
+//! The per-peer task, which maintains a connection, pushes writes and schedules sessions.
 //!
-//! A session is due after each connect, after a missed push, and when ordered. Promises that at
-//! most one session with this peer runs at a time, and that each order gets an answer. A failed
-//! session needs no repair: the next one finds all remaining differences.
+//! A session runs after each connect, after a missed push, and on request, but only one runs at a
+//! time. A failed session needs no cleanup, because the next one finds whatever still differs.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -23,42 +22,40 @@ use crate::peer::{self, PeerError};
 use crate::proto::wire::Stop;
 use crate::telemetry::PeerLabels;
 
-/// The wait after the first failed attempt; it doubles with each further one.
+/// The initial retry delay, which doubles after each failure.
 const RETRY_MIN: Duration = Duration::from_millis(100);
-/// The longest wait between two attempts.
 const RETRY_MAX: Duration = Duration::from_secs(2);
-/// How long to leave a peer alone that is busy receiving records from another one, or whose clock
-/// disagrees.
+/// The retry delay when the peer is busy or its clock disagrees.
 const BUSY_WAIT: Duration = Duration::from_secs(1);
-/// How long to wait while one side takes no records. A node begins sessions itself when it takes
-/// them again, so its peers need not ask often.
+/// The retry delays while merging is paused locally or on the peer. A node starts its own sessions
+/// when it recovers, so its peers don't need to poll often.
 const PAUSED_WAIT: Duration = Duration::from_secs(1);
 const PEER_PAUSED_WAIT: Duration = Duration::from_secs(10);
 
-/// The least time between two lines about one interruption.
-const SAY_EVERY: Duration = Duration::from_secs(10);
-/// Failed sessions in a row that count as an interruption. One fails whenever a peer stops.
+/// The minimum interval between warnings about the same outage.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// The number of consecutive failed sessions that counts as an outage. A single failure is normal
+/// when a peer stops.
 const SESSIONS_FAILED_MAX: u32 = 2;
 
 /// Requests a session now. The sender, if there is one, receives its report.
 pub(super) type Order = Option<oneshot::Sender<SyncReport>>;
 
-/// The task of one peer.
 pub(super) struct PeerLink {
     shared: Shared,
     member: Member,
     orders: mpsc::Receiver<Order>,
-    /// The wait before the next attempt, from [`RETRY_MIN`] to [`RETRY_MAX`].
+    /// The current retry delay.
     retry: Duration,
     outage: Option<Outage>,
     sessions_failed: u32,
 }
 
-/// One that goes on.
+/// An ongoing failure to sync, as reported in the log and the `peer_unreached` metric.
 struct Outage {
     why: String,
     since: Instant,
-    said_at: Instant,
+    logged_at: Instant,
     labels: PeerLabels,
 }
 
@@ -67,7 +64,7 @@ impl PeerLink {
         Self { shared, member, orders, retry: RETRY_MIN, outage: None, sessions_failed: 0 }
     }
 
-    /// Connects and serves, again and again. Runs until aborted.
+    /// Keeps reconnecting until the task is aborted.
     pub(super) async fn run(mut self) {
         loop {
             match self.shared.dialer.clone().dial(&self.member).await {
@@ -78,7 +75,7 @@ impl PeerLink {
                     self.serve(link).await;
                 }
                 Err(error) => {
-                    self.not_dialed(&error);
+                    self.dial_failed(&error);
                     self.refuse_orders(&error.to_string());
                 }
             }
@@ -98,7 +95,7 @@ impl PeerLink {
     /// Uses one connection until it breaks or a session fails.
     async fn serve(&mut self, link: Arc<dyn peer::Link>) {
         let (lost, mut lost_pushes) = mpsc::channel(1);
-        // before the first session reads the store, so that no commit falls between the two
+        // Subscribe before the first session reads the store, so that no commit is missed by both.
         let feed = self.shared.store.read_feed_from_now();
         let pushing = push::push(self.shared.clone(), link.clone(), self.member.id, feed, lost);
         let telling = system::exchange(self.shared.clone(), link.clone(), self.member.clone());
@@ -122,11 +119,11 @@ impl PeerLink {
                         let _ = waiting.send(report.clone());
                     }
                     self.note(end, report.error);
-                    // a new connection may work where this one does not
+                    // Reconnect, in case the connection is at fault.
                     if end == SessionEnd::Failed {
                         break;
                     }
-                    // one that was due for an earlier end is not, once another has ended well
+                    // This also cancels any retry left over from an earlier session.
                     again = self.wait_after(end).map(|wait| Box::pin(tokio::time::sleep(wait)));
                     self.retry = RETRY_MIN;
                 }
@@ -153,7 +150,7 @@ impl PeerLink {
         }
     }
 
-    /// Tells how a session ended.
+    /// Updates the peer's status and outage after a session.
     fn note(&mut self, end: SessionEnd, error: Option<String>) {
         let reason = match end {
             SessionEnd::Done | SessionEnd::Busy => None,
@@ -172,7 +169,7 @@ impl PeerLink {
         }
     }
 
-    /// When the next session is due after one that ended so, if the end calls for one.
+    /// Returns the delay before retrying, if this outcome calls for a retry.
     fn wait_after(&self, end: SessionEnd) -> Option<Duration> {
         match end {
             SessionEnd::Done | SessionEnd::Failed => None,
@@ -182,8 +179,7 @@ impl PeerLink {
         }
     }
 
-    /// An attempt to connect failed.
-    fn not_dialed(&mut self, error: &PeerError) {
+    fn dial_failed(&mut self, error: &PeerError) {
         let reason = match error {
             PeerError::Unreachable(_) => "unreachable",
             PeerError::Refused(_) => "refused",
@@ -201,7 +197,7 @@ impl PeerLink {
     fn log_outage(&mut self, why: String, reason: &'static str) {
         let now = self.shared.clock.instant();
         let told = self.outage.as_ref().is_some_and(|current| {
-            current.why == why || now.saturating_duration_since(current.said_at) < SAY_EVERY
+            current.why == why || now.saturating_duration_since(current.logged_at) < LOG_INTERVAL
         });
         if told {
             return;
@@ -221,7 +217,7 @@ impl PeerLink {
             ("reason", reason.to_owned()),
         ];
         self.shared.metrics.peer_unreached.get_or_create(&labels).set(1);
-        self.outage = Some(Outage { why, since, said_at: now, labels });
+        self.outage = Some(Outage { why, since, logged_at: now, labels });
     }
 
     fn end_outage(&mut self) {
@@ -229,7 +225,7 @@ impl PeerLink {
         self.shared.metrics.peer_unreached.remove(&ended.labels);
         let lasted = self.shared.clock.instant().saturating_duration_since(ended.since).as_secs();
         tracing::info!(
-            "syncs with {} at {} again, after {lasted} s",
+            "resumed syncing with {} at {} after {lasted} s",
             self.member.name,
             self.member.peer
         );

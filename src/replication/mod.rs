@@ -1,8 +1,7 @@
-//! Replication: pushes fresh commits to every reachable peer, and reconciles with peers.
+//! Pushes new commits to every reachable peer and runs sessions with them.
 //!
-//! [`Replication::run`] owns one task per peer (`link`) and one per stream that a peer opened
-//! (`serve`). Records from peers go through the store's one writer like all others, and are never
-//! forwarded. Must not know HTTP, gossip, or how frames travel.
+//! [`Replication::run`] owns one task per peer and one per incoming stream. Records from peers go
+//! through the store's writer like any other write, and are not pushed onward.
 
 mod bootstrap;
 mod lag;
@@ -39,17 +38,19 @@ use link::{Order, PeerLink};
 use shared::{RUNS_HELD_MAX, Shared};
 use stream::{SessionEnd, StreamError, send};
 
+/// The capacity of each queue of session requests.
+const ORDERS_MAX: usize = 16;
+/// How often to reevaluate the bootstrap rule during the initial sync.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The overall timeout for a [`SyncRequest`].
+const SYNC_WAIT: Duration = Duration::from_secs(30);
+
 /// A request for a session with every reachable peer. Receives one report per peer.
 pub type SyncRequest = oneshot::Sender<Vec<SyncReport>>;
 
-/// Orders that may wait for one peer's task.
-const ORDERS_MAX: usize = 16;
-/// How often a node that waits for its first data checks whether to go on waiting.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-
 /// The inputs and outputs of replication.
 pub struct Replication {
-    /// Receives merged records and gives fresh ones.
+    /// The local store.
     pub store: Store,
     /// Opens connections to members.
     pub dialer: Arc<dyn Dialer>,
@@ -57,33 +58,32 @@ pub struct Replication {
     pub incoming: mpsc::Receiver<Incoming>,
     /// All members and their states, from gossip.
     pub members: watch::Receiver<Vec<(Member, MemberState)>>,
-    /// This node, which is left out of the peers.
+    /// This node.
     pub me: Member,
-    /// The keys of `[sync]`.
+    /// The `[sync]` settings.
     pub settings: config::SyncConfig,
-    /// How much a session handles at once.
+    /// Batch sizes for sessions.
     pub limits: SessionLimits,
-    /// Time and entropy.
+    /// The source of time and randomness.
     pub clock: Clock,
     /// Counts sessions and records.
     pub metrics: Arc<Metrics>,
-    /// Receives each peer's status when it changes.
+    /// Publishes the status of each peer.
     pub peers: watch::Sender<BTreeMap<NodeId, PeerStatus>>,
-    /// Requests for sessions now.
+    /// Requests to sync immediately.
     pub requests: mpsc::Receiver<SyncRequest>,
-    /// Which seeds answer, from gossip.
+    /// The status of each seed, from gossip.
     pub seeds: watch::Receiver<Vec<SeedAnswer>>,
-    /// Whether this node still waits for its first data, as an empty node with seeds does. Becomes
-    /// `false` here, once.
+    /// Whether this node is still in its initial sync. Replication clears it when the node can
+    /// serve.
     pub syncing: watch::Sender<bool>,
-    /// The members that wait for their first data themselves, from gossip.
+    /// The members that are still in their initial sync, from gossip.
     pub syncing_members: watch::Receiver<BTreeSet<NodeId>>,
-    /// Receives what this node waits for, in words; empty when there is nothing to say.
+    /// Publishes what is blocking the initial sync, or an empty string.
     pub waits_for: watch::Sender<String>,
 }
 
 impl Replication {
-    /// What all tasks share.
     fn shared(&self, due: mpsc::Sender<NodeId>) -> Shared {
         Shared {
             store: self.store.clone(),
@@ -103,12 +103,11 @@ impl Replication {
         }
     }
 
-    /// Runs until `stop`. Its tasks end when the future does.
+    /// Runs until `stop`. Dropping the future aborts all replication tasks.
     pub async fn run(self, stop: CancellationToken) {
         let (due, mut due_now) = mpsc::channel(ORDERS_MAX);
         let shared = self.shared(due);
         let mut links = PeerLinks::new(self.me.clone(), shared.clone());
-        // whether this node has yet to serve
         let mut waits = shared.is_syncing();
         self.metrics.syncing.set(i64::from(waits));
         if !waits && !self.store.is_filled() {
@@ -121,7 +120,7 @@ impl Replication {
         let (mut members, mut syncing_members) = (self.members, self.syncing_members);
         members.mark_changed();
         let mut serves = self.syncing.subscribe();
-        let mut glance = Box::pin(tokio::time::sleep(Duration::ZERO));
+        let mut poll = Box::pin(tokio::time::sleep(Duration::ZERO));
         let mut next = Box::pin(tokio::time::sleep(links.jittered(self.settings.interval)));
         loop {
             tokio::select! {
@@ -139,7 +138,7 @@ impl Replication {
                 }
                 Some(id) = due_now.recv() => links.order(id),
                 Some(request) = requests.recv() => links.sync_all(request),
-                // one of them may have begun to serve, and this node can follow it
+                // A member may have started serving, so try to sync from it.
                 Ok(()) = syncing_members.changed(), if shared.is_syncing() => {
                     links.order_all();
                 }
@@ -147,12 +146,12 @@ impl Replication {
                     links.sync_one();
                     next.set(tokio::time::sleep(links.jittered(self.settings.interval)));
                 }
-                () = &mut glance, if shared.is_syncing() => {
+                () = &mut poll, if shared.is_syncing() => {
                     let (syncing, seeds) = (syncing_members.borrow(), self.seeds.borrow());
                     if links.look(&mut rule, &syncing, &seeds, &self.waits_for) {
                         links.start_serving();
                     }
-                    glance.set(tokio::time::sleep(LOOK_EVERY));
+                    poll.set(tokio::time::sleep(POLL_INTERVAL));
                 }
                 _ = serves.changed(), if waits => {
                     waits = false;
@@ -169,38 +168,33 @@ impl Replication {
     }
 }
 
-/// The deadline of a [`SyncRequest`], for all peers together.
-const SYNC_WAIT: Duration = Duration::from_secs(30);
-
-/// The running task of one peer.
+/// A handle to a running [`PeerLink`].
 struct PeerTask {
-    /// The peer as it was when the task began; a changed address needs a new task.
+    /// The member entry that the task was started with. Any change restarts the task.
     member: Member,
-    /// When the task began. Earlier reports may be those of an earlier process.
+    /// When the task started. Older reports may come from the peer's previous run.
     since: std::time::Instant,
     orders: mpsc::Sender<Order>,
     task: tokio::task::AbortHandle,
 }
 
 impl PeerTask {
-    /// Orders a session.
     fn order(&self) {
-        // a full queue: sessions with this peer are due anyway
+        // If the queue is full, a session is already pending.
         let _ = self.orders.try_send(None);
     }
 }
 
-/// The tasks of replication.
 struct PeerLinks {
     /// One task per reachable peer.
     running: BTreeMap<NodeId, PeerTask>,
-    /// Members that run under the name of one that came first.
+    /// Members rejected because an older member has the same name.
     refused: BTreeSet<NodeId>,
-    /// The member that came first under the name of this node, and so keeps it out.
+    /// An older member that has this node's name.
     rival: Option<Member>,
     /// Whether [`Self::start_serving`] was called.
     is_starting: bool,
-    /// These tasks, and those that serve streams and requests.
+    /// All tasks, including those that serve streams and sync requests.
     tasks: JoinSet<()>,
     rng: StdRng,
     me: Member,
@@ -208,7 +202,6 @@ struct PeerLinks {
 }
 
 impl PeerLinks {
-    /// No task yet, for the node `me`.
     fn new(me: Member, shared: Shared) -> Self {
         Self {
             running: BTreeMap::new(),
@@ -227,15 +220,15 @@ impl PeerLinks {
         interval.mul_f64(self.rng.random_range(0.75..1.25))
     }
 
-    /// Starts a task for each reachable peer and aborts those of the others. A suspected peer keeps
-    /// its task, because it may refute the suspicion.
+    /// Starts a task for each reachable peer and aborts the rest. A suspect peer keeps its task,
+    /// because it may still be alive.
     fn follow(&mut self, members: &[(Member, MemberState)]) {
         let others = || members.iter().filter(|(member, _)| member.id != self.me.id);
         self.shared.store.set_others(others().next().is_some());
         let up: Vec<&Member> = others()
             .filter(|(_, state)| state.is_up())
             .map(|(member, _)| member)
-            // an earlier node had this node's address and is gone
+            // A member at this node's own address must be a stale entry.
             .filter(|member| !member.shares_address(&self.me))
             .collect();
         self.note_rivals(members, &up);
@@ -268,8 +261,8 @@ impl PeerLinks {
         }
     }
 
-    /// Notes which members run under one name, and says so once: the one that came later is
-    /// refused, be it another node or this one.
+    /// Detects duplicate names and logs each conflict once. The newer member is rejected, even if
+    /// it is this node.
     fn note_rivals(&mut self, members: &[(Member, MemberState)], up: &[&Member]) {
         let mut refused = BTreeSet::new();
         for member in up {
@@ -281,11 +274,13 @@ impl PeerLinks {
             let Member { name, id, gossip, .. } = member;
             let first = rival.id;
             if member.shares_address(rival) {
-                tracing::info!("{name} ({id}) joins once {first}, whose place it took, is down");
+                tracing::info!(
+                    "{name} ({id}) will join once its predecessor {first} is marked down"
+                );
             } else {
                 tracing::warn!(
-                    "refuses the member {name} ({id}) at {gossip}: {name} ({first}) at {} runs \
-                     under the same name and came first; give one of the two another node.name",
+                    "refusing member {name} ({id}) at {gossip}: the older member {name} ({first}) \
+                     at {} has the same name; change node.name on one of them",
                     rival.gossip
                 );
             }
@@ -299,9 +294,9 @@ impl PeerLinks {
             && self.rival.as_ref().is_none_or(|known| known.id != rival.id)
         {
             tracing::warn!(
-                "the other members refuse this node: {} ({}) at {} runs under its name and came \
-                 first; give this node another node.name and a certificate for it, or stop the \
-                 other one",
+                "the other members refuse this node because the older member {} ({}) at {} has \
+                 the same name; change this node's node.name and certificate, or stop the other \
+                 node",
                 rival.name,
                 rival.id,
                 rival.gossip
@@ -310,7 +305,7 @@ impl PeerLinks {
         self.rival = rival.cloned();
     }
 
-    /// Stores that this node serves, and then does. Tries again while storage fails.
+    /// Marks the store as filled and starts serving, retrying on storage errors.
     fn start_serving(&mut self) {
         if std::mem::replace(&mut self.is_starting, true) {
             return;
@@ -318,25 +313,23 @@ impl PeerLinks {
         let shared = self.shared.clone();
         self.tasks.spawn(async move {
             while let Err(error) = shared.serve().await {
-                tracing::warn!(%error, "cannot store that this node serves; trying again in 5 s");
+                tracing::warn!(%error, "cannot finish the initial sync; retrying in 5 s");
                 tokio::time::sleep(Duration::from_secs(5)).await;
             }
         });
     }
 
-    /// Orders a session with one peer.
     fn order(&self, id: NodeId) {
         if let Some(running) = self.running.get(&id) {
             running.order();
         }
     }
 
-    /// Orders a session with every peer.
     fn order_all(&self) {
         self.running.values().for_each(PeerTask::order);
     }
 
-    /// Decides whether this node has waited for its first data long enough.
+    /// Applies the bootstrap rule and returns whether this node may start serving.
     fn look(
         &self,
         rule: &mut Bootstrap,
@@ -366,7 +359,7 @@ impl PeerLinks {
         let advice = rule.look(self.shared.clock.instant(), &candidates, seeds, own.records == 0);
         advice.ask.into_iter().for_each(|id| self.order(id));
         if advice.say {
-            tracing::warn!("this node waits for its first data: {}", advice.waits_for);
+            tracing::warn!("waiting for the initial sync: {}", advice.waits_for);
         }
         if *waits_for.borrow() != advice.waits_for {
             waits_for.send_replace(advice.waits_for);
@@ -374,7 +367,7 @@ impl PeerLinks {
         advice.serve
     }
 
-    /// Orders a session with one random peer.
+    /// Requests a session with a random peer.
     fn sync_one(&mut self) {
         if self.running.is_empty() {
             return;
@@ -385,7 +378,7 @@ impl PeerLinks {
         }
     }
 
-    /// Orders a session with every peer, and answers once all have ended or the deadline passed.
+    /// Requests a session with every peer, and replies when they have all finished or timed out.
     fn sync_all(&mut self, request: SyncRequest) {
         let clock = self.shared.clock.clone();
         let mut answers = Vec::new();
@@ -400,21 +393,20 @@ impl PeerLinks {
             for (id, sent, answered) in answers {
                 let failed = |why: &str| SyncReport::failed(id, why.to_owned());
                 reports.push(match tokio::time::timeout_at(deadline, answered).await {
-                    _ if !sent => failed("too many requests wait for this peer; try again later"),
+                    _ if !sent => {
+                        failed("too many sync requests are queued for this peer; try again later")
+                    }
                     Ok(Ok(report)) => report,
                     Ok(Err(_)) => failed("the peer left the cluster"),
-                    Err(_) => {
-                        failed("no session has ended within 30 s; one that goes on is not cut")
-                    }
+                    Err(_) => failed("timed out after 30 s; any running session continues"),
                 });
             }
-            // the client may have disconnected
+            // The client may have disconnected.
             let _ = request.send(reports);
         });
     }
 }
 
-/// Logs the panic of a task. Ending otherwise is normal.
 fn log_panic(ended: Result<(), tokio::task::JoinError>) {
     if let Err(error) = ended
         && error.is_panic()
@@ -424,7 +416,7 @@ fn log_panic(ended: Result<(), tokio::task::JoinError>) {
 }
 
 impl SyncReport {
-    /// The report of a session that never began.
+    /// Creates a report that contains only an error.
     fn failed(id: NodeId, error: String) -> Self {
         Self {
             id,
@@ -439,7 +431,7 @@ impl SyncReport {
     }
 }
 
-/// Serves one stream to its end, and tells the peer why a session failed.
+/// Serves an incoming stream until it closes. If a session fails, sends the reason to the peer.
 async fn serve(shared: Shared, incoming: Incoming) {
     let Incoming { from, kind, mut stream } = incoming;
     let result = match kind {
@@ -459,29 +451,29 @@ async fn serve(shared: Shared, incoming: Incoming) {
     if let Err(error) = &result
         && let Some(stop) = error.stop()
     {
-        // a session of its own makes this node show and log it, too
+        // Start an outgoing session so that the problem also appears in this node's status and log.
         shared.session_due(from.id);
         return end_with(&mut stream, &Response::Refused(stop)).await;
     }
     match result {
-        // the initiator ends a session early when it has to wait for its turn
+        // The initiator ends a session early when it has to wait for its turn.
         Ok(()) | Err(StreamError::Ended) => {}
         Err(StreamError::Peer(PeerError::Unreachable(why))) => {
             tracing::debug!(peer = %from.name, why, "a stream ended");
         }
         Err(StreamError::Refused(why)) => {
-            // the log tells it once, where the members are followed
+            // `note_rivals` has already logged this.
             shared.metrics.peer_refused.get_or_create(&[("reason", "name")]).inc();
             if kind == StreamKind::Session {
                 end_with(&mut stream, &Response::Failed(why)).await;
             }
         }
         Err(error) => {
-            // `peer::framing` has already counted truncated and oversized frames
+            // `peer::framing` has already counted truncated and oversized frames.
             if error.is_malformed() {
                 shared.metrics.peer_refused.get_or_create(&[("reason", "malformed")]).inc();
             }
-            tracing::warn!(peer = %from.name, %error, "ended a stream of this peer");
+            tracing::warn!(peer = %from.name, %error, "closed a stream from this peer");
             if kind == StreamKind::Session {
                 end_with(&mut stream, &Response::Failed(error.to_string())).await;
             }

@@ -1,7 +1,7 @@
-//! Sends fresh commits to one peer as they become durable, and reports what this node holds.
+//! Both ends of a push stream, which carries new commits and periodic reports.
 //!
-//! The feed's ring is the queue: a peer that is too slow misses commits and gets a session instead.
-//! Must not know how frames travel.
+//! The feed's ring buffer serves as the send queue. A peer that falls behind it catches up with a
+//! session instead.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -21,20 +21,19 @@ use crate::proto::wire::{self, Push, PushAnswer, WireRecord};
 use crate::store::feed::{Cause, FeedEntry, FeedReader, Missed};
 use crate::store::{ReadError, Store};
 
-/// A frame is closed once its records reach this size, so it exceeds this by at most one record.
+/// The target frame size. A frame exceeds it by at most one record.
 const BATCH_BYTES_MAX: usize = 256 << 10;
-/// A peer that leaves so many frames unanswered gets no more until it answers.
+/// Pushing pauses while this many frames are unacknowledged.
 const UNANSWERED_MAX: usize = 4096;
-/// Delay of the report after a commit, so that one report covers a burst.
+/// The delay between a commit and the next report, so that one report covers a burst.
 const REPORT_AFTER: Duration = Duration::from_millis(20);
-/// How often to look for changes that the feed does not show, or all if `sync.push` is off.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
-/// The longest time between two reports; with a shorter `sync.interval` that one, so that the peer
-/// never holds an old report while all is well.
+/// How often to poll the fingerprint. This catches changes that bypass the feed, and all changes if
+/// `sync.push` is off.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum interval between reports. `sync.interval` is used instead if it is shorter.
 const REPORT_AGAIN_MAX: Duration = Duration::from_secs(5);
 
-/// Runs until the stream breaks, and returns the reason. Signals `lost` when the peer missed
-/// commits.
+/// Pushes commits until the stream fails. Signals `lost` whenever the peer misses some.
 pub(super) async fn push(
     shared: Shared,
     link: Arc<dyn Link>,
@@ -46,7 +45,7 @@ pub(super) async fn push(
     // Frames sent on an earlier stream will never be acknowledged.
     shared.lags(id, Lag::cut);
     let (mut reported, mut reported_at) = ([0; 32], shared.clock.instant());
-    // the writes in each frame that the peer has not answered yet
+    // This tracks the writes in each unacknowledged frame.
     let mut unanswered: VecDeque<Context> = VecDeque::new();
     let mut report_at = reported_at;
     let report_again = shared.settings.interval.min(REPORT_AGAIN_MAX);
@@ -71,7 +70,7 @@ pub(super) async fn push(
                             peer = %id, missed, "the peer missed pushes; a session will follow"
                         );
                         shared.lags(id, Lag::missed);
-                        // a full channel: a session is due already
+                        // If the queue is full, a session is already pending.
                         let _ = lost.try_send(());
                     }
                 }
@@ -81,7 +80,7 @@ pub(super) async fn push(
                 let report = shared.report();
                 let now = shared.clock.instant();
                 let again = now >= reported_at + report_again;
-                report_at = now + LOOK_AGAIN.min(report_again);
+                report_at = now + POLL_INTERVAL.min(report_again);
                 if report.fingerprint != reported || again {
                     (reported, reported_at) = (report.fingerprint, now);
                     message = Some(Push::Report(report));
@@ -106,12 +105,8 @@ pub(super) async fn push(
     }
 }
 
-/// The records of the client writes among `first` and the changes behind it, up to one frame;
-/// `None` where there are none. Leaves out records from peers, because the node that took such a
-/// write pushes it to all.
-///
-/// # Errors
-/// When the peer missed changes, because the feed overran or a record cannot be read.
+/// Collects up to one frame of client writes, starting at `first`. Fails if the feed has overflowed
+/// or a record cannot be read.
 async fn batch(
     shared: &Shared,
     id: NodeId,
@@ -123,7 +118,7 @@ async fn batch(
     let mut replaced = Vec::new();
     while let Some(entry) = next {
         if entry.cause != Cause::Client {
-            // a peer that the write comes from, or a session, brings it
+            // Other changes reach the peer from their origin or through a session.
         } else if entry.is_touch {
             bytes += wire::record_bytes(entry.key.as_bytes().len(), 0);
             replaced.extend(entry.replaced);
@@ -142,7 +137,7 @@ async fn batch(
                 }
                 Err(error) => {
                     tracing::warn!(key = %entry.key, %error, "cannot read a record to push it");
-                    // give up those before it too: the session brings all of them
+                    // Drop the whole batch, since the session will deliver all of it.
                     return Err(Missed { entries: 1 + (whole.len() + touched.len()) as u64 });
                 }
             }
@@ -153,8 +148,8 @@ async fn batch(
     Ok((!is_empty).then_some(Push::Records { now: shared.clock.now(), whole, touched, replaced }))
 }
 
-/// The record of a change. The feed leaves out large values: reads the record from the store then,
-/// which gives a newer one if a later write has replaced it.
+/// Returns the record for a feed entry. Large values are read from the store, so the result may be
+/// newer than the entry.
 async fn load(shared: &Shared, entry: &FeedEntry) -> Result<Option<WireRecord>, ReadError> {
     let record = if let Some(body) = &entry.body {
         Some(Record { header: entry.header.clone(), body: body.clone() })
@@ -165,7 +160,8 @@ async fn load(shared: &Shared, entry: &FeedEntry) -> Result<Option<WireRecord>, 
     Ok(record.map(|record| WireRecord::new(entry.key.clone(), record)))
 }
 
-/// Merges the records that a peer pushes, frame by frame.
+/// Merges pushed records. Each frame is made durable before the next is read, so a peer cannot
+/// exhaust memory.
 pub(super) async fn merge_pushes(
     shared: &Shared,
     from: &Member,
@@ -185,7 +181,7 @@ pub(super) async fn merge_pushes(
     Ok(())
 }
 
-/// Merges records that a peer pushed when its clock showed `now`. Returns whether all were taken.
+/// Merges one frame, sent at `now` by the peer's clock. Returns whether every record was accepted.
 async fn take_pushed(
     shared: &Shared,
     from: &Member,
@@ -205,7 +201,8 @@ async fn take_pushed(
         match shared.store.apply_pushed(records, touched, replaced).await {
             Ok(applied) => applied.lacking.is_empty(),
             Err(_) if shared.store.merge_pause().is_some() => {
-                // a session brings them once there is room; the stream stays open for its reports
+                // A session will deliver these once there is disk space. Keep the stream open for
+                // reports.
                 shared.metrics.merges_paused.inc_by(count);
                 return Ok(false);
             }

@@ -1,14 +1,15 @@
-//! Drives one reconcile session, over a new stream.
+//! Runs either side of a session over a stream.
 //!
-//! Promises that at most one more answer comes while the records of the last one are not durable.
-//! Must not know when sessions are due or how frames travel.
+//! The two sides compare clocks, exchange contexts, and then reconcile their records. Each side
+//! unites the contexts only if the session was whole. The initiator reads at most one frame ahead
+//! of what is durable, and the responder never reads ahead.
 
 use std::sync::Arc;
 
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::shared::{Shared, Turn};
-use super::stream::{ANSWER_WAIT, SILENCE_MAX, SessionEnd, StreamError, receive, send};
+use super::stream::{RESPONSE_TIMEOUT, SILENCE_MAX, SessionEnd, StreamError, receive, send};
 use crate::model::member::{Report, SyncReport};
 use crate::model::{Key, Member, NodeId, Record, Timestamp};
 use crate::peer::{Link, Stream, StreamKind, printable};
@@ -18,7 +19,7 @@ use crate::proto::secret::Side;
 use crate::proto::wire::{self, Outline, RUNS_MAX, Request, Response, Stop};
 use crate::store::{Exchange, Opening, Store};
 
-/// Runs one session with the peer `id`. Returns its report, also when it failed.
+/// Initiates a session with the peer `id`. Returns a report even if the session fails.
 pub(super) async fn pull(
     shared: Shared,
     link: Arc<dyn Link>,
@@ -29,8 +30,8 @@ pub(super) async fn pull(
     let mut attempt = fresh();
     let mut result = attempt.run(&shared, link.as_ref(), id).await;
     if matches!(result, Err(StreamError::NotMyTurn)) {
-        // a new session, because the one before us brings most of the difference; the stream is
-        // closed meanwhile, so that the peer need not wait
+        // The session ahead of us will resolve most differences, so start over when it finishes.
+        // Close the stream now to release the peer.
         attempt.stream = None;
         let turn = shared.take_turn().await;
         attempt = Attempt { turn: Some(turn), ..fresh() };
@@ -68,7 +69,7 @@ pub(super) async fn pull(
     (report, end)
 }
 
-/// One attempt at a session: the machine, its stream once open, and the turn once taken.
+/// The initiator's state for one attempt at a session.
 struct Attempt {
     initiator: Initiator,
     stream: Option<Stream>,
@@ -86,21 +87,21 @@ impl Attempt {
         link: &dyn Link,
         id: NodeId,
     ) -> Result<(), StreamError> {
-        // what it would receive it could not merge; what it has, its peers fetch themselves
+        // We couldn't store anything we received, and peers can still fetch our records.
         if let Some(why) = shared.store.merge_pause() {
             return Err(StreamError::Paused(why));
         }
         let stream = self.stream.insert(link.open(StreamKind::Session).await?);
         let (before, began) = (shared.clock.now(), shared.clock.instant().into_std());
         let Response::Opened(clock) = call(stream, &Request::Open(before)).await? else {
-            return Err(StreamError::out_of_turn());
+            return Err(StreamError::unexpected());
         };
         shared.compared_clocks(id, clock, before, shared.clock.now());
         let (own, own_sums) = open(shared, clock).await?;
         let Response::Sums(high, sums) =
             call(stream, &Request::Sums(own.high, own_sums.clone())).await?
         else {
-            return Err(StreamError::out_of_turn());
+            return Err(StreamError::unexpected());
         };
         let (mut exchange, _room) =
             exchange(shared, id, (own, own_sums), (high, sums), stream, Side::Dialer).await?;
@@ -149,12 +150,12 @@ impl Attempt {
                 self.turn = Some(shared.try_take_turn().ok_or(StreamError::NotMyTurn)?);
             }
             if let Some(turn) = &self.turn {
-                turn.has_brought(self.initiator.tally().records_received);
+                turn.note_received(self.initiator.tally().records_received);
             }
         }
     }
 
-    /// Merges what the peer gave, while the peer reads what this node wants next.
+    /// Merges a batch while fetching the next one.
     async fn merge(
         &mut self,
         shared: &Shared,
@@ -174,7 +175,7 @@ impl Attempt {
         if let Some(response) = response {
             self.handle(shared, response).await?;
         }
-        // last, so that these tasks come first and do not pile up
+        // Push these last so that they run first and don't accumulate.
         self.initiator.tell_absent(&applied.absent);
         self.initiator.lack(applied.lacking);
         Ok(())
@@ -184,7 +185,7 @@ impl Attempt {
         Ok(self.on_store(shared, |initiator, store| initiator.handle(store, response)).await?)
     }
 
-    /// Runs `work` on a thread that may block, and moves the machine there and back.
+    /// Runs `work` on a blocking thread, lending it the initiator.
     async fn on_store<T: Send + 'static>(
         &mut self,
         shared: &Shared,
@@ -213,20 +214,21 @@ pub(super) async fn respond(
     stream: &mut Stream,
 ) -> Result<(), StreamError> {
     let Request::Open(clock) = wire::decode(&receive(stream, SILENCE_MAX).await?)? else {
-        return Err(StreamError::out_of_turn());
+        return Err(StreamError::unexpected());
     };
     shared.check_name(from)?;
     let began = shared.clock.instant().into_std();
     send(stream, &Response::Opened(shared.clock.now())).await?;
     let opened = open(shared, clock).await;
-    // read before failing, so that the peer can send its message and then learns why
+    // Read the request even if opening failed, so that the peer's send succeeds and it sees the
+    // reason.
     let asked = receive(stream, SILENCE_MAX).await.and_then(|frame| Ok(wire::decode(&frame)?));
     let (own, own_sums) = opened?;
-    let Request::Sums(high, sums) = asked? else { return Err(StreamError::out_of_turn()) };
+    let Request::Sums(high, sums) = asked? else { return Err(StreamError::unexpected()) };
     send(stream, &Response::Sums(own.high, own_sums.clone())).await?;
     let (mut exchange, _room) =
         exchange(shared, from.id, (own, own_sums), (high, sums), stream, Side::Acceptor).await?;
-    // the peer's first report, for as long as the session can still become whole
+    // The peer's initial report is cleared if the session can no longer be whole.
     let mut first = None;
     let last = loop {
         // Keep the frame, and with it its share of the memory budget, until the request is served.
@@ -253,14 +255,14 @@ pub(super) async fn respond(
         }
         send(stream, &response).await?;
     };
-    let first = first.ok_or_else(StreamError::out_of_turn)?;
+    let first = first.ok_or_else(StreamError::unexpected)?;
     exchange.finish().await?;
     shared.finished(from.id, last, began);
     if !first.syncing {
         shared.serve().await?;
     }
     send(stream, &Response::Ended(shared.report())).await?;
-    // the initiator closes the stream
+    // Wait for the initiator to close the stream.
     stream.receive_within(SILENCE_MAX).await?;
     Ok(())
 }
@@ -285,7 +287,7 @@ async fn accept(
     Ok(if is_offer { Response::Accepted { lacking } } else { Response::Taken })
 }
 
-/// Copies this node's context for a peer whose clock shows `clock`.
+/// Checks the peer's `clock` and takes a snapshot of the local context.
 async fn open(shared: &Shared, clock: Timestamp) -> Result<(Opening, Sums), StreamError> {
     let opened = shared.store.open_session(clock).await;
     let own =
@@ -294,7 +296,8 @@ async fn open(shared: &Shared, clock: Timestamp) -> Result<(Opening, Sums), Stre
     Ok((own, sums))
 }
 
-/// Learns the rest of the peer's context, and starts the exchange. Keep the permits until its end.
+/// Reconstructs the peer's context and starts the exchange. Keep the returned permits until it
+/// ends.
 async fn exchange(
     shared: &Shared,
     peer: NodeId,
@@ -336,13 +339,13 @@ async fn swap_runs(
         send(stream, &Response::Runs(runs)).await?;
         return Ok(theirs);
     }
-    Err(StreamError::out_of_turn())
+    Err(StreamError::unexpected())
 }
 
 /// Sends a request and waits for the response. Sanitizes any text from the peer.
 async fn call(stream: &mut Stream, request: &Request) -> Result<Response, StreamError> {
     send(stream, request).await?;
-    match wire::decode(&receive(stream, ANSWER_WAIT).await?)? {
+    match wire::decode(&receive(stream, RESPONSE_TIMEOUT).await?)? {
         Response::Failed(why) => Err(SessionError::Peer(printable(&why)).into()),
         Response::Paused(why) => Ok(Response::Paused(printable(&why))),
         Response::Refused(Stop::Clocks) => Err(StreamError::Clocks),

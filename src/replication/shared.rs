@@ -1,4 +1,4 @@
-//! The state that all tasks of replication share.
+//! State shared by all replication tasks, including peer status and session admission.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,18 +19,19 @@ use crate::proto::reconcile::{Replica, SessionLimits};
 use crate::store::{ExchangeError, Store, WriteError};
 use crate::telemetry::Metrics;
 
-/// Beyond this many peers, those that this node never dialed are forgotten.
+/// Above this many peers, entries for those that were never dialed are evicted.
 const PEERS_MAX: usize = 2 * MEMBERS_MAX;
-/// Reports that arrive over two streams can overtake each other by at most this.
+/// The maximum reordering expected between reports on different streams.
 const REPORTS_APART_MAX: Duration = Duration::from_secs(60);
-/// The skew of a clock is wrong by up to half a round trip, so a slower one tells nothing.
+/// Skew samples from slower round trips are discarded, since they can be off by half the round
+/// trip.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(5);
-/// A session that has brought this many records makes other sessions wait.
+/// Once a session has received this many records, incoming sessions are asked to wait.
 const LARGE_SESSION_RECORDS: u64 = 1000;
-/// How many runs of peers' contexts all sessions may hold together; about 100 bytes each.
+/// The budget for peers' context runs across all sessions. Each run takes about 100 bytes.
 pub(super) const RUNS_HELD_MAX: usize = 1 << 20;
 
-/// Handles for the task of a peer or of a stream. Cheap to clone.
+/// The handles that every replication task needs. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Shared {
     pub(super) store: Store,
@@ -39,7 +40,7 @@ pub(super) struct Shared {
     pub(super) limits: SessionLimits,
     pub(super) clock: Clock,
     pub(super) metrics: Arc<Metrics>,
-    /// Takes the peers with which this node has to begin a session soon.
+    /// Queues a session with the given peer.
     pub(super) due: mpsc::Sender<NodeId>,
     pub(super) peers: watch::Sender<BTreeMap<NodeId, PeerStatus>>,
     pub(super) syncing: watch::Sender<bool>,
@@ -55,7 +56,7 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    /// What this node reports to its peers about its store.
+    /// Summarizes the local store for peers.
     pub(super) fn report(&self) -> Report {
         let (root, now) = (self.store.root(), self.clock.now());
         Report {
@@ -66,7 +67,7 @@ impl Shared {
         }
     }
 
-    /// Ends the wait for the first data, for good.
+    /// Permanently marks the initial sync as complete.
     pub(super) async fn serve(&self) -> Result<(), WriteError> {
         self.store.set_filled().await?;
         self.metrics.syncing.set(0);
@@ -74,34 +75,33 @@ impl Shared {
         Ok(())
     }
 
-    /// Asks for a session with a peer, unless the last one failed: then the next is scheduled.
+    /// Requests a session, unless the last one failed and a retry is already scheduled.
     pub(super) fn session_due(&self, id: NodeId) {
         if self.status(id).error.is_none() {
-            // a full channel: sessions are due anyway
+            // If the queue is full, a session is already pending.
             let _ = self.due.try_send(id);
         }
     }
 
-    /// Why a merge failed. A full disk is the cause of whatever storage says meanwhile.
+    /// Converts a merge error. While the disk is full, that is reported as the cause.
     pub(super) fn merge_error(&self, error: ExchangeError) -> StreamError {
         self.store.merge_pause().map_or(error.into(), StreamError::Paused)
     }
 
-    /// Why this node refuses `peer`; `None` when it does not.
+    /// Fails if an older running member has the same name as `peer`.
     pub(super) fn check_name(&self, peer: &Member) -> Result<(), StreamError> {
         let members = self.members.borrow();
         let Some(rival) = peer.rival(&members) else { return Ok(()) };
         Err(StreamError::Refused(format!(
-            "another member named {} runs (id {}, at {}) and came first; give the later one \
-             another node.name and a certificate for it, or stop the earlier one: the later one \
-             may join once that is down",
+            "an older member named {} is running (id {}, at {}); change the newer node's \
+             node.name and certificate, or stop the older one and wait until it is marked down",
             rival.name, rival.id, rival.gossip,
         )))
     }
 
     fn change(&self, id: NodeId, change: impl FnOnce(&mut PeerStatus)) {
         self.peers.send_modify(|peers| {
-            // a peer that comes under ever new ids takes no more room than the members do
+            // Don't let a peer grow this map by reconnecting under new ids.
             if peers.len() >= PEERS_MAX && !peers.contains_key(&id) {
                 peers.retain(|_, status| status.reach != Reach::Untried);
             }
@@ -109,7 +109,8 @@ impl Shared {
         });
     }
 
-    /// Changes what the peer `id` has not confirmed. Wakes nobody: it happens with each push.
+    /// Updates a peer's lag, passing the current time to `change`. This runs on every push, so it
+    /// doesn't wake watchers.
     pub(super) fn lags(&self, id: NodeId, change: impl FnOnce(&mut Lag, Instant)) {
         let mut lags = self.lags.lock().unwrap_or_else(PoisonError::into_inner);
         if lags.len() >= PEERS_MAX && !lags.contains_key(&id) {
@@ -124,25 +125,23 @@ impl Shared {
         });
     }
 
-    /// What is known of the peer `id`.
     pub(super) fn status(&self, id: NodeId) -> PeerStatus {
         self.peers.borrow().get(&id).cloned().unwrap_or_default()
     }
 
-    /// Whether this node still waits for its first data.
     pub(super) fn is_syncing(&self) -> bool {
         *self.syncing.borrow()
     }
 
-    /// Records the end of an attempt to connect to the peer `id`.
+    /// Records the result of a connection attempt.
     pub(super) fn dialed(&self, id: NodeId, error: Option<&str>) {
         self.change(id, |status| match error {
-            // a session must show that the connection works
+            // Keep any previous error until a session succeeds.
             None => status.reach = Reach::Reached,
             Some(error) => {
                 status.reach = Reach::Unreached;
                 status.error = Some(error.to_owned());
-                // nobody knows how its clock stands now
+                // The last measurement may no longer be accurate.
                 status.clock_skew_ms = None;
             }
         });
@@ -153,20 +152,20 @@ impl Shared {
         self.change(id, |status| status.error = error);
     }
 
-    /// Forgets what is true only of a peer to which this node connects.
+    /// Resets the connection status of a peer that is no longer being dialed.
     pub(super) fn disconnected(&self, id: NodeId) {
         self.change(id, |status| {
             (status.reach, status.error, status.clock_skew_ms) = (Reach::Untried, None, None);
         });
     }
 
-    /// Records a report of the peer `id` that arrives now.
+    /// Records a report that has just arrived.
     pub(super) fn reported(&self, id: NodeId, report: Report) {
         self.change(id, |status| replace_older(&mut status.report, report, &self.clock));
     }
 
-    /// Records the skew of a peer's clock, which showed `theirs` at some instant between `before`
-    /// and `after` of this node's clock.
+    /// Records the skew of a peer whose clock read `theirs` between the local times `before` and
+    /// `after`.
     pub(super) fn compared_clocks(
         &self,
         id: NodeId,
@@ -174,7 +173,7 @@ impl Shared {
         before: Timestamp,
         after: Timestamp,
     ) {
-        // a pause of this process, or a step of its clock, says nothing about that of the peer
+        // A local pause or clock step makes the sample meaningless.
         if after < before || after.since(before) > ROUND_TRIP_MAX {
             return;
         }
@@ -183,8 +182,7 @@ impl Shared {
         self.change(id, |status| status.clock_skew_ms = Some(millis(theirs) - middle));
     }
 
-    /// Records a complete session with a peer: each side has every record that the other had when
-    /// it began, at `began`.
+    /// Records a whole session. Each side has now seen everything the other had at `began`.
     pub(super) fn finished(&self, id: NodeId, report: Report, began: Instant) {
         self.lags(id, |lag, _| lag.session(began));
         self.change(id, |status| {
@@ -193,24 +191,22 @@ impl Shared {
         });
     }
 
-    /// Whether a peer should wait before it begins a session that moves records.
+    /// Returns whether incoming sessions that would transfer records should wait.
     pub(super) fn is_busy(&self) -> bool {
         let moving = self.turn.available_permits() == 0;
         self.large.load(Ordering::Relaxed) || (moving && self.is_syncing())
     }
 
-    /// Room for so many runs of a peer's context, if there is any.
+    /// Reserves memory for part of a peer's context, or returns `None` if the budget is exhausted.
     pub(super) fn reserve_runs(&self, runs: usize) -> Option<OwnedSemaphorePermit> {
         self.runs.clone().try_acquire_many_owned(u32::try_from(runs).ok()?).ok()
     }
 
-    /// The turn, if it is free.
     pub(super) fn try_take_turn(&self) -> Option<Turn> {
         let permit = self.turn.clone().try_acquire_owned().ok()?;
         Some(Turn { _permit: permit, large: self.large.clone() })
     }
 
-    /// Waits for the turn.
     #[expect(clippy::expect_used, reason = "nothing closes the semaphore")]
     pub(super) async fn take_turn(&self) -> Turn {
         let permit = self.turn.clone().acquire_owned().await.expect("an open semaphore");
@@ -218,9 +214,8 @@ impl Shared {
     }
 }
 
-/// Replaces `latest` unless `report` is older: reports arrive over several streams and can overtake
-/// each other. A step back by [`REPORTS_APART_MAX`] or more means that the peer's clock was set, so
-/// such a report counts as newer.
+/// Replaces `latest` unless `report` arrived out of order. A backward jump of [`REPORTS_APART_MAX`]
+/// or more is treated as a clock correction and accepted.
 fn replace_older(latest: &mut Option<HeldReport>, report: Report, clock: &Clock) {
     let overtaken = |latest: &Report| {
         report.now < latest.now && latest.now.since(report.now) < REPORTS_APART_MAX
@@ -231,15 +226,16 @@ fn replace_older(latest: &mut Option<HeldReport>, report: Report, clock: &Clock)
     }
 }
 
-/// The right to move records in a session that this node drives. Dropping it passes it on.
+/// Permission for an outgoing session to transfer records, released on drop. Only one exists at a
+/// time, so that a lagging node doesn't download the same records from several peers.
 pub(super) struct Turn {
     _permit: OwnedSemaphorePermit,
     large: Arc<AtomicBool>,
 }
 
 impl Turn {
-    /// Notes that the session has brought `records` so far.
-    pub(super) fn has_brought(&self, records: u64) {
+    /// Reports how many records the session has received so far.
+    pub(super) fn note_received(&self, records: u64) {
         if records >= LARGE_SESSION_RECORDS {
             self.large.store(true, Ordering::Relaxed);
         }
@@ -248,7 +244,7 @@ impl Turn {
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        // before the permit is released, so that the next holder starts with false
+        // Reset this before the permit is released to the next session.
         self.large.store(false, Ordering::Relaxed);
     }
 }

@@ -1,4 +1,4 @@
-//! How sessions and other streams between nodes end.
+//! Timeouts, message helpers and errors for replication streams.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::store::{ExchangeError, Obstacle, ReadError, WriteError};
 /// How long a send may make no progress before the connection is dropped.
 const SEND_SILENCE_MAX: Duration = Duration::from_secs(30);
 /// How long to wait for a response. The peer may have to merge a frame of records first.
-pub(super) const ANSWER_WAIT: Duration = Duration::from_secs(30);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for a request or a push. An idle push stream sends a report every few seconds.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(60);
 
@@ -26,8 +26,7 @@ pub(super) async fn receive(stream: &mut Stream, idle: Duration) -> Result<Bytes
     stream.receive_within(idle).await?.ok_or(StreamError::Ended)
 }
 
-/// Why a session or a push stream ended early, on either side. Records merged before that stay
-/// merged.
+/// The reason a stream ended early. Records that were already merged are kept.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StreamError {
     #[error(transparent)]
@@ -38,33 +37,33 @@ pub(super) enum StreamError {
     Write(#[from] WriteError),
     #[error("malformed: {0}")]
     Malformed(#[from] wire::WireError),
-    #[error("the peer ended the session")]
+    #[error("the peer closed the stream")]
     Ended,
-    #[error("another session moves records")]
+    #[error("another session is transferring records")]
     NotMyTurn,
-    #[error("this node takes no records now: {0}")]
+    #[error("this node is not accepting records: {0}")]
     Paused(Obstacle),
     #[error("{0}")]
     Refused(String),
     #[error(transparent)]
     Exchange(#[from] ExchangeError),
     #[error(
-        "the two clocks are further apart than sync.clock_drift_max, or show an impossible date; \
-         no data is exchanged until the wrong clock is set right (NTP)"
+        "the two clocks differ by more than sync.clock_drift_max, or one shows an impossible \
+         date; syncing is suspended until the clock is corrected (check NTP)"
     )]
     Clocks,
     #[error(
-        "this node lacks many live values that it once had, so the peer keeps them; if this node \
-         lost data, restart it with an empty data directory; if they were deleted, run \
+        "this node is missing many live values that it once had, so the peer is keeping them; if \
+         this node lost data, restart it with an empty data directory; if they were deleted, run \
          `kvs sync --let-go` on the peer"
     )]
     PeerGuards,
-    #[error("the contexts of peers take too much memory now")]
+    #[error("the memory budget for peer contexts is exhausted")]
     NoRoom,
 }
 
 impl StreamError {
-    pub(super) fn out_of_turn() -> Self {
+    pub(super) fn unexpected() -> Self {
         Self::Session(SessionError::unexpected())
     }
 
@@ -88,9 +87,9 @@ pub(super) enum SessionEnd {
     Done,
     /// The peer asked this node to try again later.
     Busy,
-    /// One side takes no records, as its disk has too little room. It goes on by itself.
+    /// One side is low on disk space. Syncing resumes automatically.
     Paused,
-    /// One side waits for a clock to be set, or for an operator.
+    /// Syncing is blocked until a clock is corrected or an operator intervenes.
     Stopped(Stop),
     /// The session broke, or the peer violated the protocol.
     Failed,

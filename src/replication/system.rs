@@ -1,7 +1,7 @@
-//! Brings the system set to the peers: at once, as a revoked token must end everywhere.
+//! Replicates the system set immediately, so that revocations take effect everywhere.
 //!
-//! The side that dialed opens one stream a connection and keeps it. It sends what the peer may
-//! lack: all at first, then each change. The peer answers with what the sender lacks.
+//! The dialer keeps one stream open per connection. It sends the full set first and changes
+//! afterwards. The peer replies with anything the dialer is missing.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -10,21 +10,21 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::shared::Shared;
-use super::stream::{ANSWER_WAIT, StreamError, receive, send};
+use super::stream::{RESPONSE_TIMEOUT, StreamError, receive, send};
 use crate::model::Member;
 use crate::peer::{Link, Stream, StreamKind};
 use crate::proto::system::SystemSet;
 use crate::proto::wire;
 
-/// The pause before a stream that ended is opened again.
-const AGAIN: Duration = Duration::from_secs(10);
+/// The delay before reopening a failed stream.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Exchanges the system set with the peer `to` until the connection ends.
 pub(super) async fn exchange(shared: Shared, link: Arc<dyn Link>, to: Member) -> Infallible {
     loop {
         let Err(error) = tell(&shared, link.as_ref()).await;
         tracing::debug!(peer = %to.name, %error, "cannot exchange the system set; trying again");
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
@@ -35,19 +35,20 @@ async fn tell(shared: &Shared, link: &dyn Link) -> Result<Infallible, StreamErro
     loop {
         let now = changes.borrow_and_update().clone();
         send(&mut stream, &now.without(&known)).await?;
-        let theirs = wire::decode(&receive(&mut stream, ANSWER_WAIT).await?)?;
+        let theirs = wire::decode(&receive(&mut stream, RESPONSE_TIMEOUT).await?)?;
         learn(shared, &theirs).await?;
         known = SystemSet::clone(&now);
         known.unite(&theirs);
-        // also without a change: a peer that cannot dial this node tells its news in its answers
+        // Poll even without local changes, because a peer that cannot dial us can only send updates
+        // in replies.
         _ = timeout(shared.settings.interval, changes.changed()).await;
     }
 }
 
-/// Answers the stream that a peer opened.
+/// Serves a system stream opened by a peer.
 pub(super) async fn answer(shared: &Shared, stream: &mut Stream) -> Result<(), StreamError> {
     let mut known = SystemSet::default();
-    // silent between two intervals; the connection notices a peer that is gone
+    // No timeout is needed, because QUIC detects dead peers.
     while let Some(frame) = stream.receive().await? {
         let theirs = wire::decode(&frame)?;
         learn(shared, &theirs).await?;
@@ -59,7 +60,6 @@ pub(super) async fn answer(shared: &Shared, stream: &mut Stream) -> Result<(), S
     Ok(())
 }
 
-/// Keeps what a peer told.
 async fn learn(shared: &Shared, theirs: &SystemSet) -> Result<(), StreamError> {
     shared.store.change_system(|set, _| set.unite(theirs)).await?;
     Ok(())

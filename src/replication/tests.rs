@@ -1,4 +1,4 @@
-//! The peers' tasks restart after a panic, and a request never waits for them beyond its deadline.
+//! Tests task restarts and the sync request timeout.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -25,7 +25,7 @@ fn member(id: u128) -> Member {
     }
 }
 
-/// A running replication. Holds its ends of the channels, so that they stay open.
+/// Keeps the channels of a running replication open.
 struct Running {
     requests: mpsc::Sender<SyncRequest>,
     _incoming: mpsc::Sender<Incoming>,
@@ -33,7 +33,7 @@ struct Running {
     _tasks: JoinSet<()>,
 }
 
-/// Runs the replication of node 1 with the peers 2 to `to_peers`, which `dialer` connects to.
+/// Runs replication on node 1, with peers numbered 2 through `to_peers`.
 fn run(dialer: Arc<dyn Dialer>, to_peers: u128) -> Running {
     let (clock, metrics) = (Clock::from_source(Fixed::new(1 << 50, 1)), Metrics::new());
     let settings = crate::store::Settings {
@@ -49,7 +49,8 @@ fn run(dialer: Arc<dyn Dialer>, to_peers: u128) -> Running {
     let engine = Arc::new(Memory::default());
     let opened = Store::open(engine, clock.clone(), metrics.clone(), &settings).unwrap();
     let (store, writer) = opened;
-    // on this runtime, as its time passes by itself while it waits for another thread
+    // Run the writer on this runtime, because paused time would jump ahead while waiting for
+    // another thread.
     tokio::spawn(writer.run(async |_| {}));
     let known = (1..=to_peers).map(|id| (member(id), MemberState::Alive)).collect();
     let (members, seen) = watch::channel(known);
@@ -87,7 +88,7 @@ struct Panics {
 
 impl Dialer for Panics {
     fn dial<'a>(&'a self, to: &'a Member) -> Dialed<'a> {
-        assert!(self.dials.fetch_add(1, Ordering::SeqCst) > 0, "the bug of this test");
+        assert!(self.dials.fetch_add(1, Ordering::SeqCst) > 0, "intentional panic");
         let _ = self.again.send(to.id);
         Box::pin(std::future::pending())
     }
@@ -98,7 +99,7 @@ async fn a_peers_task_restarts_after_a_panic() {
     let (again, mut dialed) = mpsc::unbounded_channel();
     let _running = run(Arc::new(Panics { dials: AtomicUsize::new(0), again }), 2);
     let dialed = tokio::time::timeout(Duration::from_secs(60), dialed.recv()).await;
-    assert_eq!(dialed.expect("no task dials any more"), Some(member(2).id));
+    assert_eq!(dialed.expect("the task was not restarted"), Some(member(2).id));
 }
 
 /// Never connects and never fails.
@@ -113,15 +114,15 @@ impl Dialer for Hangs {
 #[tokio::test(start_paused = true)]
 async fn a_sync_request_has_one_deadline_for_all_peers() {
     let running = run(Arc::new(Hangs), 4);
-    // first let replication start the peers' tasks
+    // Give replication time to start the peer tasks.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let began = Clock::system().instant();
     let (answer, answered) = oneshot::channel();
     running.requests.send(answer).await.unwrap();
     let limit = tokio::time::timeout(SYNC_WAIT * 10, answered).await;
-    let reports = limit.expect("the peers delay the answer").unwrap();
+    let reports = limit.expect("the request did not time out").unwrap();
     assert_eq!(began.elapsed().as_secs(), SYNC_WAIT.as_secs(), "one deadline, not one per peer");
     let failed: Vec<_> = reports.iter().map(|r| (r.id, r.error.as_deref())).collect();
-    let late = Some("no session has ended within 30 s; one that goes on is not cut");
+    let late = Some("timed out after 30 s; any running session continues");
     assert_eq!(failed, [2, 3, 4].map(|id| (member(id).id, late)));
 }

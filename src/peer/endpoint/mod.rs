@@ -1,7 +1,7 @@
-//! The QUIC endpoint of a node: its socket, and the loop that accepts connections.
+//! The QUIC endpoint, which accepts connections and dials other members.
 //!
-//! Promises to bound unfinished handshakes and open connections against any sender, and that the
-//! failure of one connection does not end the loop. Must not know what the streams carry.
+//! In TLS 1.3 the client finishes its handshake before the server has verified the client's
+//! certificate. A dial therefore only succeeds once the peer has answered the hello.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,11 +15,11 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::accept::{
-    self, CLOSED_IN_ORDER, EndpointShared, is_crypto, read_hello, speaks_otherwise,
+    self, EndpointShared, GRACEFUL_CLOSE, is_crypto, is_protocol_mismatch, read_hello,
 };
 use super::framing::{Counters, Stream};
 use super::hello::{self, encode_member};
-use super::limits::{Handshakes, PeerRoom};
+use super::limits::{FrameBudget, Handshakes};
 use super::refusal::{Failure, LogWindow, Reason, Refusal, printable};
 use super::tls::{self, Tls};
 use super::{Dialer, Incoming, Link, PeerError, StreamKind};
@@ -30,15 +30,19 @@ use crate::model::{Member, MemberState};
 use crate::proto::secret::{PeerKey, Side};
 use crate::telemetry::Metrics;
 
-/// Connections that peers opened, those in a handshake included: twice what 1,024 members may hold.
-/// Further attempts are dropped.
+/// The limit on incoming connections, including handshakes. This is twice what 1,024 members need.
 const CONNECTIONS_MAX: usize = 4096;
-/// Socket buffer for each direction; UDP loses what does not fit. The system may grant less.
+/// The requested socket buffer size in each direction. The kernel may grant less.
 const SOCKET_BYTES: usize = 4 << 20;
-/// How long a stop waits for the peers to acknowledge the close.
+/// How long shutdown waits for peers to acknowledge the close.
 const CLOSE_WAIT: Duration = Duration::from_secs(1);
+/// The timeout for a dial, including the hello exchange.
+const DIAL_MAX: Duration = Duration::from_secs(5);
+/// How long to wait for a free stream when the peer's limit has been reached.
+const OPEN_MAX: Duration = Duration::from_secs(5);
 
-/// A bound socket and verified certificates. Gives the address before the [`Endpoint`] exists.
+/// A bound socket with verified certificates. This lets a node learn its address before it creates
+/// the [`Endpoint`].
 pub struct Bound {
     tls: Tls,
     certificates: Option<Renewal<Tls>>,
@@ -47,10 +51,10 @@ pub struct Bound {
 }
 
 impl Bound {
-    /// Loads and verifies the certificate files of the node `name`, and binds `peer.listen`.
+    /// Loads and verifies the certificates for the node `name`, and binds `peer.listen`.
     ///
     /// # Errors
-    /// When a file is unusable or the address is taken.
+    /// Fails if a file is unusable or the address cannot be bound.
     pub fn new(settings: &config::PeerConfig, name: &str, clock: &Clock) -> Result<Self, String> {
         let (tls, certificates) =
             tls::open(settings, name, clock).map_err(|error| error.to_string())?;
@@ -58,7 +62,8 @@ impl Bound {
         Ok(Self { certificates: Some(certificates), ..bound })
     }
 
-    /// What the certificate files hold; `None` when the certificates come from elsewhere.
+    /// Returns a handle to inspect and reload the certificates, or `None` if they didn't come from
+    /// files.
     #[must_use]
     pub fn certificates(&self) -> Option<DoorView> {
         self.certificates.as_ref().map(Renewal::view)
@@ -69,21 +74,21 @@ impl Bound {
         let socket = UdpSocket::bind(listen).map_err(failed)?;
         let address = socket.local_addr().map_err(failed)?;
         let options = socket2::SockRef::from(&socket);
-        // best effort: a smaller buffer only costs speed
+        // Ignore failures, since smaller buffers only reduce throughput.
         let _ = options.set_recv_buffer_size(SOCKET_BYTES);
         let _ = options.set_send_buffer_size(SOCKET_BYTES);
         Ok(Self { tls, certificates: None, socket, address })
     }
 
-    /// The bound address. Its port is never 0.
+    /// Returns the bound address, including the actual port.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.address
     }
 }
 
-/// A node's end of all QUIC connections. Can dial immediately; accepts while [`Endpoint::run`]
-/// runs.
+/// A node's QUIC endpoint. It can dial at any time, but only accepts connections during
+/// [`Endpoint::run`].
 pub struct Endpoint {
     quic: quinn::Endpoint,
     client: Mutex<quinn::ClientConfig>,
@@ -94,12 +99,11 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// An endpoint on `bound` for the node `me`, which carries the advertised addresses; `key`
-    /// proves to peers that it belongs to the cluster. Streams
-    /// that peers open go to `incoming`; `members` shows who is up. Call it inside a tokio runtime.
+    /// Creates an endpoint that identifies itself as `me` and authenticates with `key`. Streams
+    /// opened by peers are sent to `incoming`. Must be called from a tokio runtime.
     ///
     /// # Errors
-    /// When the runtime rejects the socket, or peers would reject `me`.
+    /// Fails if the socket cannot be registered or `me` is invalid.
     pub fn new(
         bound: Bound,
         me: Member,
@@ -120,7 +124,7 @@ impl Endpoint {
             own: me,
             own_bytes,
             key,
-            room: PeerRoom::default(),
+            room: FrameBudget::default(),
             refusals: Mutex::new(LogWindow::new(clock.instant())),
             clock,
             metrics,
@@ -134,20 +138,20 @@ impl Endpoint {
         Ok(Self { quic, client, certificates, shared: Arc::new(shared), handshakes })
     }
 
-    /// How this node dials.
     fn client(&self) -> quinn::ClientConfig {
         self.client.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Uses other certificates from now on. Open connections stay as they are.
+    /// Switches to new certificates without affecting open connections.
     fn renew(&self, tls: Tls) {
         self.quic.set_server_config(Some(tls.server));
         *self.client.lock().unwrap_or_else(PoisonError::into_inner) = tls.client;
     }
 
-    /// Accepts connections until `stop`. Then closes all connections, dialed ones too, and waits up
-    /// to a second for the peers to acknowledge. Returns before `stop` only when the socket fails.
-    /// Dropping the future ends the accepted connections.
+    /// Accepts connections until `stop` or a socket failure. Then closes all connections, including
+    /// dialed ones, and waits up to a second for acknowledgements.
+    ///
+    /// Dropping the future closes the accepted connections.
     pub async fn run(&self, stop: CancellationToken) {
         let mut connections = JoinSet::new();
         let mut renewing = Box::pin(self.keep_renewed());
@@ -159,27 +163,27 @@ impl Endpoint {
                 Some(ended) = connections.join_next() => {
                     if let Err(error) = ended {
                         tracing::error!(
-                            "the task of a connection failed: {error}; other connections are not \
+                            "a connection task failed: {error}; other connections are not \
                              affected; this is a bug, please report it"
                         );
                     }
                 }
                 arrived = self.quic.accept() => {
                     let Some(arrived) = arrived else {
-                        tracing::error!("the socket of peer.listen failed; restart this node");
+                        tracing::error!("the peer.listen socket failed; restart this node");
                         break;
                     };
                     self.admit(arrived, &mut connections);
                 }
             }
         }
-        self.quic.close(CLOSED_IN_ORDER, b"this node is shutting down");
+        self.quic.close(GRACEFUL_CLOSE, b"this node is shutting down");
         connections.shutdown().await;
-        // a peer that misses the close notices the silence
+        // Peers that miss the close will time out instead.
         let _ = tokio::time::timeout(CLOSE_WAIT, self.quic.wait_idle()).await;
     }
 
-    /// Follows the certificate files, if there are any. Never ends.
+    /// Reloads the certificates whenever their files change. Never returns.
     async fn keep_renewed(&self) {
         let certificates = self.certificates.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(mut certificates) = certificates else { return std::future::pending().await };
@@ -213,7 +217,7 @@ impl Endpoint {
             .map_err(|e| unconnectable(e, to))?;
         let connection = connecting.await.map_err(|e| failure_of(&e, to))?;
         let end = |failure| match failure {
-            // the stream's error hides why the peer closed the connection
+            // The connection's close reason is more informative than the stream error.
             Failure::Lost(why) => {
                 connection.close_reason().map_or(Failure::Lost(why), |e| failure_of(&e, to))
             }
@@ -228,7 +232,7 @@ impl Endpoint {
         Ok(connection)
     }
 
-    /// Opens the first stream, proves the cluster's secret on it, and lets the peer prove it.
+    /// Opens the first stream and exchanges proofs of the cluster secret.
     async fn prove(
         &self,
         connection: &Connection,
@@ -242,7 +246,7 @@ impl Endpoint {
         Ok((writer, reader))
     }
 
-    /// Sends this node's hello on the first stream, and reads and checks the answer.
+    /// Sends this node's hello and validates the peer's.
     async fn greet(
         &self,
         connection: &Connection,
@@ -262,11 +266,6 @@ fn cannot_listen(listen: SocketAddr, error: &std::io::Error) -> String {
     let advice = config::listen_advice(error);
     format!("peer.listen: cannot listen on {listen}: {error}; {advice} peer.listen")
 }
-
-/// Deadline for a dial, hellos included.
-const DIAL_MAX: Duration = Duration::from_secs(5);
-/// Deadline for opening a stream, which waits while the peer's stream limit is reached.
-const OPEN_MAX: Duration = Duration::from_secs(5);
 
 impl Dialer for Endpoint {
     fn dial<'a>(&'a self, to: &'a Member) -> BoxFuture<'a, Result<Arc<dyn Link>, PeerError>> {
@@ -300,52 +299,53 @@ impl Dialer for Endpoint {
 fn unconnectable(error: quinn::ConnectError, to: &Member) -> Failure {
     match error {
         quinn::ConnectError::InvalidServerName(_) => {
-            let detail = format!("no certificate can carry the name {:?}", to.name);
+            let detail = format!("{:?} is not a valid certificate name", to.name);
             Refusal::new(Reason::Name, detail).into()
         }
         quinn::ConnectError::InvalidRemoteAddress(_) => Failure::Lost(
-            "peer.listen cannot reach its address; use IPv4 on both nodes, or IPv6 on both".into(),
+            "its address is not reachable from peer.listen; use the same IP version on both nodes"
+                .into(),
         ),
         other => Failure::Lost(other.to_string()),
     }
 }
 
-/// Why a dialed connection ended before both identities were proven.
+/// Classifies a dialed connection that closed before authentication finished.
 fn failure_of(error: &ConnectionError, to: &Member) -> Failure {
     let name = &to.name;
-    // a machine that boots with a wrong date fails here, before a session can compare clocks
+    // A machine that boots with the wrong date fails here, before a session can compare clocks.
     let out_of_date =
         quinn::TransportErrorCode::crypto(rustls::AlertDescription::CertificateExpired.into());
     match error {
-        ConnectionError::ConnectionClosed(e) if speaks_otherwise(e.error_code) => {
+        ConnectionError::ConnectionClosed(e) if is_protocol_mismatch(e.error_code) => {
             Failure::RefusedByPeer(tls::OTHER_RELEASE.to_owned())
         }
         ConnectionError::TransportError(e) if e.code == out_of_date => {
             let detail = format!(
-                "by this node's clock its certificate has expired or is not valid yet; correct the \
-                 clock, or renew the certificate (`kvs cert node {}`)",
+                "its certificate has expired or is not valid yet according to this node's clock; \
+                 correct the clock, or renew the certificate (`kvs cert node {}`)",
                 name.escape_debug(),
             );
             Refusal::new(Reason::Tls, detail).into()
         }
         ConnectionError::ConnectionClosed(e) if e.error_code == out_of_date => {
-            let why = "it rejects this node's certificate, which by its clock has expired or is \
-                       not valid yet; correct that clock, or renew the certificate \
-                       (`kvs cert node NAME`)";
+            let why = "it rejects this node's certificate, which has expired or is not valid yet \
+                 according to its clock; correct that clock, or renew the certificate (`kvs cert \
+                 node NAME`)";
             Failure::RefusedByPeer(why.to_owned())
         }
         ConnectionError::TransportError(e) if is_crypto(e.code) => {
             let detail = format!(
-                "it cannot prove to be {name:?} of this cluster ({e}); give it a certificate of \
-                 this cluster's CA (`kvs cert node {}`), or this node a peer.ca that holds its CA",
+                "its certificate is not valid for {name:?} in this cluster ({e}); issue one from \
+                 this cluster's CA (`kvs cert node {}`), or add its CA to peer.ca",
                 name.escape_debug(),
             );
             Refusal::new(Reason::Tls, detail).into()
         }
         ConnectionError::ConnectionClosed(e) if is_crypto(e.error_code) => {
             Failure::RefusedByPeer(format!(
-                "it rejects this node's certificate ({}); give this node one of that cluster's CA \
-                 (`kvs cert node NAME`)",
+                "it rejects this node's certificate ({}); issue one from that cluster's CA (`kvs \
+                 cert node NAME`)",
                 e.error_code,
             ))
         }
@@ -353,10 +353,10 @@ fn failure_of(error: &ConnectionError, to: &Member) -> Failure {
             if e.error_code == VarInt::from_u32(Reason::Secret.code()) =>
         {
             let why = "it does not accept this node as a member of its cluster; give both the same \
-                       gossip.key_file. Its log says more";
+                 gossip.key_file, and see its log for details";
             Failure::RefusedByPeer(why.to_owned())
         }
-        ConnectionError::ApplicationClosed(e) if e.error_code != CLOSED_IN_ORDER => {
+        ConnectionError::ApplicationClosed(e) if e.error_code != GRACEFUL_CLOSE => {
             let said = String::from_utf8_lossy(&e.reason);
             Failure::RefusedByPeer(printable(&said))
         }
@@ -368,7 +368,7 @@ fn failure_of(error: &ConnectionError, to: &Member) -> Failure {
 struct QuicLink {
     connection: Connection,
     metrics: Arc<Metrics>,
-    room: PeerRoom,
+    room: FrameBudget,
 }
 
 impl Link for QuicLink {
@@ -376,9 +376,8 @@ impl Link for QuicLink {
         Box::pin(async move {
             let unreachable = |why: String| PeerError::Unreachable(why);
             let opened = timeout(OPEN_MAX, self.connection.open_bi()).await;
-            let opened = opened.map_err(|_| {
-                unreachable("the peer allows no more streams until earlier ones end".into())
-            })?;
+            let opened = opened
+                .map_err(|_| unreachable("the peer's stream limit has been reached".into()))?;
             let (writer, reader) = opened.map_err(|e| unreachable(e.to_string()))?;
             let counters = Counters::new(&self.metrics, kind.label());
             let stream = Stream::new(reader, writer, &counters).with_room(self.room.clone());

@@ -1,4 +1,4 @@
-//! The endpoint over real QUIC on the loopback interface, with honest and with dishonest peers.
+//! Tests the endpoint against honest and hostile peers, using real QUIC over loopback.
 
 use futures_util::future::FutureExt;
 use quinn::{Connection, VarInt};
@@ -18,7 +18,6 @@ async fn within<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(DEADLINE, future).await.expect("within the deadline")
 }
 
-/// A certificate authority: certificate and key.
 struct Ca(String, String);
 
 impl Ca {
@@ -27,8 +26,8 @@ impl Ca {
         Self(cert, key)
     }
 
-    /// TLS with a certificate for `name` from this authority, trusting `trusted`. The two need not
-    /// match.
+    /// Builds a TLS configuration with a certificate from this CA. It trusts `trusted`, which may
+    /// be a different CA.
     fn tls(&self, name: &str, trusted: &Self) -> Tls {
         let clock = Clock::system();
         let (cert, key) = certificate::make_node(&clock, &self.0, &self.1, name, &[]).unwrap();
@@ -47,7 +46,7 @@ struct Node {
     me: Member,
     incoming: mpsc::Receiver<Incoming>,
     metrics: Arc<Metrics>,
-    /// Receives the members that this node sees.
+    /// Sets the member list that this node sees.
     shown: watch::Sender<Vec<(Member, MemberState)>>,
     stop: CancellationToken,
     tasks: JoinSet<()>,
@@ -69,7 +68,6 @@ impl Node {
         Self::start_as(tls, me, cluster)
     }
 
-    /// A node like `me`, at addresses of its own.
     fn start_as(tls: Tls, me: Member, cluster: u8) -> Self {
         let bound = Bound::with_tls(tls, "127.0.0.1:0".parse().unwrap()).unwrap();
         let own = bound.local_addr();
@@ -87,7 +85,7 @@ impl Node {
         Self { endpoint, me, incoming, metrics, shown, stop, tasks }
     }
 
-    /// A node of cluster 1, certified by `ca`.
+    /// Starts a node in cluster 1 with a certificate from `ca`.
     fn good(ca: &Ca, name: &str, id: u128) -> Self {
         Self::start(ca.tls(name, ca), name, id, 1)
     }
@@ -99,7 +97,7 @@ impl Node {
     async fn refused(&self, to: &Member) -> String {
         match self.dial(to).await {
             Err(PeerError::Refused(why)) => why,
-            Err(other) => panic!("not refused, but {other}"),
+            Err(other) => panic!("expected a refusal, got {other}"),
             Ok(_) => panic!("not refused"),
         }
     }
@@ -108,7 +106,7 @@ impl Node {
         self.metrics.peer_refused.get_or_create(&[("reason", reason)]).get()
     }
 
-    /// Waits until `reason` was counted `n` times.
+    /// Waits until the counter for `reason` reaches `n`.
     async fn counted(&self, reason: &'static str, n: u64) {
         within(async {
             while self.count(reason) < n {
@@ -131,7 +129,7 @@ impl Node {
         assert_eq!(within(there.receive()).await.unwrap().unwrap(), &b"pong"[..]);
     }
 
-    /// A connection after the TLS handshake, before any hello.
+    /// Connects and stops after the TLS handshake.
     async fn raw(&self, to: &Self) -> Connection {
         let client = self.endpoint.client();
         let to = &to.me;
@@ -143,12 +141,12 @@ impl Node {
         let connection = self.raw(to).await;
         let (mut writer, _reader) = connection.open_bi().await.unwrap();
         writer.write_all(bytes).await.unwrap();
-        // the node may have closed the connection already
+        // The node may have closed the connection already.
         let _ = writer.finish();
         closed_with(&connection).await
     }
 
-    /// A connection on which both ends have proven the secret, and its first stream.
+    /// Connects and exchanges proofs. Returns the connection and its first stream.
     async fn proven(&self, to: &Self) -> (Connection, quinn::SendStream, quinn::RecvStream) {
         let connection = self.raw(to).await;
         let (mut writer, mut reader) = connection.open_bi().await.unwrap();
@@ -167,7 +165,7 @@ impl Node {
         closed_with(&connection).await.0
     }
 
-    /// A connection after the exchange of hellos, without a [`Link`] around it.
+    /// Connects and exchanges hellos, without wrapping the connection in a [`Link`].
     async fn greeted(&self, to: &Self) -> Connection {
         let (connection, mut writer, mut reader) = self.proven(to).await;
         let hello = &self.endpoint.shared.own_bytes;
@@ -179,7 +177,7 @@ impl Node {
     }
 }
 
-/// The code and the text with which the other end closes the connection.
+/// Waits for the peer to close the connection, and returns the code and reason.
 async fn closed_with(connection: &Connection) -> (VarInt, Vec<u8>) {
     match within(connection.closed()).await {
         quinn::ConnectionError::ApplicationClosed(close) => {
@@ -222,7 +220,7 @@ async fn two_nodes_exchange_frames_both_ways_up_to_the_longest() {
         assert!(there.receive().await.unwrap().is_none());
     };
     let ((sent, received), ()) = within(async { tokio::join!(echo, say) }).await;
-    // only the opener sends the byte that names the kind
+    // Only the side that opens a stream sends the kind byte.
     assert_eq!((there.bytes_sent(), there.bytes_received()), (received, sent));
     assert_eq!(received, sent + 1);
     let bytes = |node: &Node, direction, stream| {
@@ -306,7 +304,7 @@ async fn a_peer_with_another_name_or_another_id_is_refused() {
     assert!(why.contains("n9") && why.contains("n3"), "{why}");
     n1.counted("name", 1).await;
 
-    // first a name that the certificate lacks, then another node's id
+    // Try a name that is not in the certificate, then the wrong id.
     let why = n2.refused(&Member { name: "n7".into(), ..n1.me.clone() }).await;
     assert!(why.contains("n7"), "{why}");
     n2.counted("tls", 1).await;
@@ -324,7 +322,7 @@ async fn the_id_of_a_member_is_refused_under_another_name_but_not_at_another_add
     let why = impostor.refused(&n1.me).await;
     assert!(why.contains("both ends have the id"), "{why}");
     let why = impostor.refused(&n2.me).await;
-    assert!(why.contains("under the id of \"n1\""), "{why}");
+    assert!(why.contains("claims the id of \"n1\""), "{why}");
     n2.counted("name", 1).await;
     let moved = Member { started_at: Timestamp::saturating(2), ..n1.me.clone() };
     n2.serves(&Node::start_as(ca.tls("n1", &ca), moved, 1)).await;
@@ -338,7 +336,7 @@ async fn a_peer_without_the_secret_is_refused_and_learns_nothing() {
     let why = other.refused(&n1.me).await;
     assert!(why.contains("same gossip.key_file"), "{why}");
     n1.counted("secret", 1).await;
-    // nor does a node talk to one that it has dialed
+    // Dialing in the other direction fails too.
     let why = n1.refused(&other.me).await;
     assert!(why.contains("same gossip.key_file"), "{why}");
     other.counted("secret", 1).await;
@@ -378,7 +376,7 @@ async fn a_stranger_can_send_only_a_few_bytes() {
     let connection = n2.raw(&n1).await;
     let (mut writer, _reader) = connection.open_bi().await.unwrap();
     assert!(connection.open_bi().now_or_never().is_none(), "one stream");
-    // the node takes the proof, and closes the connection before it has taken the rest
+    // The node closes the connection after the bad proof, without reading the rest.
     assert!(within(writer.write_all(&vec![7; 1 << 20])).await.is_err());
 }
 
@@ -429,7 +427,7 @@ async fn a_bad_stream_is_refused_and_its_connection_lives_on() {
         assert!(matches!(error, PeerError::Malformed(_)), "{error}");
         n1.counted(reason, before + 1).await;
     }
-    // the acceptor may not open streams, and unidirectional ones are off
+    // Unidirectional streams are disabled.
     assert!(connection.open_uni().now_or_never().is_none());
     assert!(connection.close_reason().is_none());
     n1.serves(&n2).await;
@@ -455,13 +453,13 @@ async fn garbage_datagrams_do_no_harm() {
     let clock = Clock::system();
     for i in 0..4000_usize {
         let mut datagram = clock.random::<1400>();
-        // every second one looks like the first packet of a connection
+        // Make every other datagram look like a QUIC Initial packet.
         if i % 2 == 0 {
             datagram[0] = 0xc0 | (datagram[0] & 0x0f);
             datagram[1..6].copy_from_slice(&[0, 0, 0, 1, 8]);
         }
         let length = if i % 3 == 0 { 1 + i % 1400 } else { 1400 };
-        // a send may fail: the test needs most of them, not each
+        // It doesn't matter if a few sends fail.
         let _ = socket.send_to(&datagram[..length], n1.me.peer).await;
     }
     n1.serves(&n2).await;

@@ -1,10 +1,8 @@
-//! Frames on a stream of bytes: a head, then the body, which may be packed.
+//! Length-prefixed, optionally compressed frames over a byte stream.
 //!
-//! The head says how many bytes follow, and how many they unpack to (both u32, little-endian); equal
-//! numbers mean that the body is not packed. So a receiver knows how much memory a frame takes before
-//! it reads any of it. Promises that a frame arrives whole or not at all; that the frames of all
-//! peers share one budget of memory; and that [`Stream::receive`] is cancel-safe. Must not know
-//! what carries the bytes or what the frames say.
+//! The header consists of two little-endian `u32`s: the size on the wire and the uncompressed size.
+//! If they are equal, the body is not compressed. This lets the receiver reserve memory for a frame
+//! before reading it.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -15,25 +13,26 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Sleep, sleep, timeout};
 
 use super::PeerError;
-use super::limits::{PeerRoom, RoomPermit};
+use super::limits::{FrameBudget, FramePermit};
 use crate::proto::wire;
 pub use crate::proto::wire::FRAME_BYTES_MAX;
 use crate::telemetry::Metrics;
 
-/// The longest hello.
 pub(super) const HELLO_BYTES_MAX: usize = 4 << 10;
-/// Size of a frame's head.
 pub(super) const HEAD_BYTES: usize = 8;
-/// Frames up to this size need no room: how many there can be is bounded by the streams of a peer.
-const ROOMLESS_BYTES_MAX: usize = 64 << 10;
-/// How long a frame may pause where its receiver sets no limit.
+/// Frames up to this size bypass the memory budget. The stream limit already bounds their number.
+const UNBUDGETED_BYTES_MAX: usize = 64 << 10;
+/// How long a partly received frame may stall if the caller sets no timeout.
 const FRAME_SILENCE_MAX: Duration = Duration::from_secs(60);
 /// The first allocation for a frame; it doubles as bytes arrive.
 const STEP_BYTES: usize = 64 << 10;
-/// Frames up to this size are copied behind their length, so that both leave in one write.
+/// Frames up to this size are copied next to their header and sent in a single write.
 const COALESCE_BYTES_MAX: usize = 16 << 10;
+/// The minimum transfer rate. It allows for slow links, but stops a peer from tying up a stream by
+/// trickling bytes.
+const BYTES_PER_SECOND_MIN: u32 = 1000;
 
-/// The counters of one kind of stream. The default belongs to no metrics.
+/// Traffic counters for one kind of stream. The default value is not registered with any metrics.
 #[derive(Clone, Debug, Default)]
 pub struct Counters {
     sent: Counter,
@@ -43,7 +42,7 @@ pub struct Counters {
 }
 
 impl Counters {
-    /// Counts into `metrics` under the label `stream`: hello, push or session.
+    /// Returns the counters in `metrics` with the given `stream` label.
     #[must_use]
     pub fn new(metrics: &Metrics, stream: &'static str) -> Self {
         let bytes = |direction| {
@@ -60,8 +59,10 @@ impl Counters {
     }
 }
 
-/// A bidirectional stream of frames. Dropping it ends it like [`Stream::finish`], except after a
-/// [`Stream::send`] that was dropped half-way: then the peer receives a truncated frame.
+/// A bidirectional stream of frames.
+///
+/// Dropping it has the same effect as [`Stream::finish`]. If a [`Stream::send`] was cancelled
+/// partway, the peer sees a truncated frame.
 pub struct Stream {
     writer: Box<dyn AsyncWrite + Send + Unpin>,
     /// Reusable write buffer. Between frames it contains at most a preamble.
@@ -71,17 +72,17 @@ pub struct Stream {
     reader: Box<dyn AsyncRead + Send + Unpin>,
     /// The size limit for incoming frames.
     pub(super) bytes_max: usize,
-    room: PeerRoom,
+    room: FrameBudget,
     /// The header bytes received so far. Empty once `frame` is set.
     head: Vec<u8>,
-    frame: Option<BegunFrame>,
+    frame: Option<PartialFrame>,
     bytes_sent: u64,
     bytes_received: u64,
     counters: Counters,
 }
 
 impl Stream {
-    /// Frames over `reader` and `writer`, counted into `counters`.
+    /// Wraps the two halves of a byte stream.
     #[must_use]
     pub fn new(
         reader: impl AsyncRead + Send + Unpin + 'static,
@@ -94,7 +95,7 @@ impl Stream {
             broken: false,
             reader: Box::new(reader),
             bytes_max: FRAME_BYTES_MAX,
-            room: PeerRoom::default(),
+            room: FrameBudget::default(),
             head: Vec::with_capacity(HEAD_BYTES),
             frame: None,
             bytes_sent: 0,
@@ -103,8 +104,8 @@ impl Stream {
         }
     }
 
-    /// Takes the memory for received frames from `room`.
-    pub(super) fn with_room(mut self, room: PeerRoom) -> Self {
+    /// Charges incoming frames to `room`.
+    pub(super) fn with_room(mut self, room: FrameBudget) -> Self {
         self.room = room;
         self
     }
@@ -121,33 +122,33 @@ impl Stream {
         self
     }
 
-    /// Bytes sent, including the heads of frames.
+    /// Returns the number of bytes sent, including frame headers.
     #[must_use]
     pub fn bytes_sent(&self) -> u64 {
         self.bytes_sent
     }
 
-    /// Bytes received in complete frames, including their heads.
+    /// Returns the number of bytes received in complete frames, including their headers.
     #[must_use]
     pub fn bytes_received(&self) -> u64 {
         self.bytes_received
     }
 
-    /// Sends one frame. Returns when the stream has buffered it; the peer may not have received it
-    /// yet. Not cancel-safe: after a dropped call every later call fails.
+    /// Sends a frame and returns once it is buffered. Not cancel-safe: if a call is cancelled, all
+    /// later calls fail.
     ///
     /// # Errors
-    /// `Unreachable` when the stream broke; `Malformed`, with nothing sent, when the frame is
-    /// longer than [`FRAME_BYTES_MAX`].
+    /// Returns `Unreachable` if the stream is broken, or `Malformed` without sending anything if
+    /// the frame exceeds [`FRAME_BYTES_MAX`].
     pub async fn send(&mut self, frame: &[u8]) -> Result<(), PeerError> {
         self.put(frame, None).await.map_err(PeerError::from)
     }
 
-    /// Like [`Stream::send`], but gives up when the stream takes no byte for `idle`, or, after the
-    /// first `idle`, fewer than 1,000 bytes a second. The length of the frame sets no limit.
+    /// Like [`Stream::send`], but times out if there is no progress for `idle`, or if the rate
+    /// falls below 1,000 bytes per second after a grace period of `idle`.
     ///
     /// # Errors
-    /// As [`Stream::send`], and `Unreachable` when it gave up.
+    /// Returns `Unreachable` on timeout. See also [`Stream::send`].
     pub async fn send_within(&mut self, frame: &[u8], idle: Duration) -> Result<(), PeerError> {
         self.put(frame, Some(idle)).await.map_err(PeerError::from)
     }
@@ -190,11 +191,11 @@ impl Stream {
         Ok(())
     }
 
-    /// Ends this direction: the peer's next receive after the last frame gives `None`. Frames sent
-    /// before still arrive, as long as the connection lives.
+    /// Closes the sending direction. Frames already sent are still delivered as long as the
+    /// connection stays open.
     ///
     /// # Errors
-    /// `Unreachable` when the stream broke.
+    /// Returns `Unreachable` if the stream is broken.
     pub async fn finish(&mut self) -> Result<(), PeerError> {
         if self.broken {
             return Err(FrameError::Broken.into());
@@ -202,30 +203,29 @@ impl Stream {
         self.writer.shutdown().await.map_err(|e| FrameError::Lost(e).into())
     }
 
-    /// The next frame, `None` after a clean end. Waits without limit for one to begin. Cancel-safe:
-    /// a dropped call loses no bytes, so it can be a branch of `select!`. The frame counts against
-    /// the memory for frames until it is dropped.
+    /// Waits for the next frame, or returns `None` at the end of the stream. Cancel-safe. The frame
+    /// counts against the memory budget until it is dropped.
     ///
     /// # Errors
-    /// `Unreachable` when the stream broke; `Malformed` when it ends inside a frame, or announces an
-    /// oversized one, of which nothing is read, or one that cannot be unpacked. All are final.
+    /// Returns `Unreachable` if the stream is broken, or `Malformed` if a frame is truncated,
+    /// oversized or corrupt. The stream cannot be used afterwards.
     pub async fn receive(&mut self) -> Result<Option<Bytes>, PeerError> {
         let received = self.next(None).await;
         self.counted(received)
     }
 
-    /// Like [`Stream::receive`], but gives up when no byte arrives for `idle`, or when a frame
-    /// that has begun brings, after another `idle`, fewer than 1,000 bytes a second. Each call
-    /// starts both limits again.
+    /// Like [`Stream::receive`], but times out if nothing arrives for `idle`, or if a frame's rate
+    /// falls below 1,000 bytes per second after a grace period of `idle`.
     ///
     /// # Errors
-    /// As [`Stream::receive`], and `Unreachable` when it gave up; then it can be called again.
+    /// Returns `Unreachable` on timeout, in which case the call may be retried. See also
+    /// [`Stream::receive`].
     pub async fn receive_within(&mut self, idle: Duration) -> Result<Option<Bytes>, PeerError> {
         let received = self.next(Some(idle)).await;
         self.counted(received)
     }
 
-    /// Counts a violation of the protocol.
+    /// Counts protocol violations and converts the error.
     fn counted(
         &self,
         received: Result<Option<Bytes>, FrameError>,
@@ -254,9 +254,9 @@ impl Stream {
                 }
                 return Ok(None);
             };
-            // a stream may be quiet for long, but a frame that has begun holds memory
+            // An idle stream is harmless, but a partial frame ties up memory.
             let idle = idle.unwrap_or(FRAME_SILENCE_MAX);
-            if frame.room.is_none() && frame.plain_bytes > ROOMLESS_BYTES_MAX {
+            if frame.room.is_none() && frame.plain_bytes > UNBUDGETED_BYTES_MAX {
                 let room = timeout(idle, self.room.take(frame.plain_bytes)).await;
                 frame.room = Some(room.map_err(|_| FrameError::Crowded(idle))?);
             }
@@ -264,7 +264,7 @@ impl Stream {
             if missing == 0 {
                 return self.finish_frame().map(Some);
             }
-            // doubling keeps the copying linear; `missing` bounds it by the frame
+            // Doubling keeps the total copying linear.
             if frame.sent.len() == frame.sent.capacity() {
                 let step = frame.sent.len().max(STEP_BYTES).min(missing);
                 frame.sent.reserve_exact(step);
@@ -279,7 +279,7 @@ impl Stream {
         }
     }
 
-    /// Reads the rest of a frame's head and sets `frame`; `false` after a clean end.
+    /// Reads the rest of a header and sets `frame`. Returns `false` at the end of the stream.
     async fn read_head(&mut self, idle: Option<Duration>) -> Result<bool, FrameError> {
         while let missing @ 1.. = HEAD_BYTES - self.head.len() {
             let mut space = (&mut self.head).limit(missing);
@@ -295,17 +295,18 @@ impl Stream {
             return Err(FrameError::Oversized { bytes: plain_bytes, bytes_max: self.bytes_max });
         }
         if sent_bytes > plain_bytes {
-            let problem = format!("{sent_bytes} bytes cannot unpack to {plain_bytes}");
+            let problem =
+                format!("compressed size {sent_bytes} exceeds original size {plain_bytes}");
             return Err(FrameError::Damaged(problem));
         }
         self.head.clear();
-        self.frame = Some(BegunFrame { sent_bytes, plain_bytes, sent: Vec::new(), room: None });
+        self.frame = Some(PartialFrame { sent_bytes, plain_bytes, sent: Vec::new(), room: None });
         Ok(true)
     }
 
-    /// Unpacks the frame that has come whole.
+    /// Takes the completed frame and decompresses it if necessary.
     fn finish_frame(&mut self) -> Result<Bytes, FrameError> {
-        let Some(BegunFrame { sent_bytes, plain_bytes, sent, room }) = self.frame.take() else {
+        let Some(PartialFrame { sent_bytes, plain_bytes, sent, room }) = self.frame.take() else {
             return Err(FrameError::Truncated);
         };
         self.count(sent_bytes + HEAD_BYTES);
@@ -315,7 +316,7 @@ impl Stream {
             wire::unpack(&sent, plain_bytes).map_err(|error| FrameError::Damaged(error.0))?
         };
         Ok(match room {
-            Some(room) => Bytes::from_owner(HousedFrame { plain, _room: room }),
+            Some(room) => Bytes::from_owner(ReservedFrame { plain, _room: room }),
             None => Bytes::from(plain),
         })
     }
@@ -327,46 +328,41 @@ impl Stream {
     }
 }
 
-/// A frame of which the head has come.
-struct BegunFrame {
+/// A frame whose header has been received.
+struct PartialFrame {
     sent_bytes: usize,
-    /// At least `sent_bytes`, and at most the receiver's `bytes_max`.
+    /// Between `sent_bytes` and the stream's `bytes_max`.
     plain_bytes: usize,
-    /// What has come so far, at most `sent_bytes`.
+    /// The part of the body received so far.
     sent: Vec<u8>,
-    room: Option<RoomPermit>,
+    room: Option<FramePermit>,
 }
 
-/// A large frame, which gives its room back when it is dropped.
-struct HousedFrame {
+/// A large frame that releases its memory reservation when dropped.
+struct ReservedFrame {
     plain: Vec<u8>,
-    _room: RoomPermit,
+    _room: FramePermit,
 }
 
-impl AsRef<[u8]> for HousedFrame {
+impl AsRef<[u8]> for ReservedFrame {
     fn as_ref(&self) -> &[u8] {
         &self.plain
     }
 }
 
-/// The least speed of a frame, in bytes per second, beyond the bound on silence. A thin link gets
-/// through; a peer that dribbles to hold a stream does not.
-const BYTES_PER_SECOND_MIN: u32 = 1000;
-
-/// The bounds of one frame: on silence, and on the speed in all.
+/// Enforces the idle timeout and the minimum rate for one frame.
 struct StreamPace {
     idle: Duration,
-    /// Fires when too few bytes have moved in all. Each byte moves it by its share of a second.
+    /// Fires if the average rate is too low. Every byte transferred pushes it back.
     too_slow: Pin<Box<Sleep>>,
 }
 
 impl StreamPace {
-    /// The bounds of a frame that begins now. Takes `idle` for the longest silence.
     fn new(idle: Duration) -> Self {
         Self { idle, too_slow: Box::pin(sleep(idle)) }
     }
 
-    /// Waits for one read or write, which says how many bytes it moved. Cancel-safe if that is.
+    /// Waits for one read or write and returns its byte count. Cancel-safe if `moving` is.
     async fn keep(
         &mut self,
         moving: impl Future<Output = std::io::Result<usize>>,
@@ -385,7 +381,7 @@ impl StreamPace {
     }
 }
 
-/// Writes all of `bytes`, at a pace if one is given.
+/// Writes all of `bytes`, enforcing `pace` if it is set.
 async fn write(
     writer: &mut (impl AsyncWrite + Unpin),
     bytes: &[u8],
@@ -403,7 +399,7 @@ async fn write(
     Ok(())
 }
 
-/// One read, bounded by `idle`. Cancel-safe because tokio's `read_buf` is.
+/// Performs one read with an optional timeout. Cancel-safe.
 async fn read(
     reading: impl Future<Output = std::io::Result<usize>>,
     idle: Option<Duration>,
@@ -415,27 +411,26 @@ async fn read(
     }
 }
 
-/// Why a frame was not sent or received. Only after `Silent` and `Crowded` can the stream still be
-/// used.
+/// An error sending or receiving a frame. Only `Silent` and `Crowded` leave the stream usable.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FrameError {
     #[error("the stream broke: {0}")]
     Lost(#[from] std::io::Error),
     #[error("the stream ended inside a frame")]
     Truncated,
-    #[error("the frame is damaged: {0}")]
+    #[error("corrupt frame: {0}")]
     Damaged(String),
-    #[error("the frame has {bytes} bytes; at most {bytes_max} are allowed")]
+    #[error("the frame is {bytes} bytes long; at most {bytes_max} are allowed")]
     Oversized { bytes: usize, bytes_max: usize },
     #[error("the peer was silent for {0:?}")]
     Silent(Duration),
-    #[error("frames from peers left no memory for this one within {0:?}")]
+    #[error("timed out after {0:?} waiting for memory to receive a frame")]
     Crowded(Duration),
-    #[error("the peer took no byte for {0:?}")]
+    #[error("the peer accepted no data for {0:?}")]
     Stuck(Duration),
-    #[error("fewer than 1,000 bytes a second came through")]
+    #[error("the transfer rate fell below 1,000 bytes a second")]
     Slow,
-    #[error("an earlier frame was sent only in part")]
+    #[error("an earlier frame was only partly sent")]
     Broken,
 }
 

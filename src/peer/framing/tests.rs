@@ -1,4 +1,4 @@
-//! Frames over streams in memory: golden bytes, limits, cancellation, and any bytes in any pieces.
+//! Tests the frame format, limits and cancellation over in-memory streams.
 
 use futures_util::FutureExt;
 use proptest::prelude::{Just, Strategy, any, prop_oneof, proptest};
@@ -118,8 +118,8 @@ async fn a_frame_travels_packed_where_that_pays_and_must_unpack_to_what_it_annou
 
 #[tokio::test]
 async fn large_frames_wait_for_room_and_small_ones_do_not() {
-    let room = PeerRoom::default();
-    let (frame, small) = (vec![7; 2 * ROOMLESS_BYTES_MAX], vec![7; 100]);
+    let room = FrameBudget::default();
+    let (frame, small) = (vec![7; 2 * UNBUDGETED_BYTES_MAX], vec![7; 100]);
     let held = [room.take(FRAME_BYTES_MAX).await, room.take(FRAME_BYTES_MAX).await];
     let (a, b) = tokio::io::duplex(1 << 20);
     let (mut a, mut b) = (over(a), over(b).with_room(room));
@@ -131,7 +131,7 @@ async fn large_frames_wait_for_room_and_small_ones_do_not() {
     drop(held);
     let large = b.receive().await.unwrap().unwrap();
     assert_eq!(large, frame);
-    assert!(b.room.take(2 * FRAME_BYTES_MAX).now_or_never().is_none(), "it keeps its own");
+    assert!(b.room.take(2 * FRAME_BYTES_MAX).now_or_never().is_none(), "still reserved");
     drop(large);
     assert!(b.room.take(2 * FRAME_BYTES_MAX).now_or_never().is_some());
 }
@@ -188,13 +188,13 @@ async fn silence_is_bounded_and_the_stream_can_be_used_after_it() {
     assert_eq!(frame, &[5, 6][..]);
 }
 
-/// The frames in `bytes` by a straightforward parser, and whether the end is clean.
+/// A naive reference parser. Returns the frames and whether the input ends cleanly.
 fn parse(mut bytes: &[u8], bytes_max: usize) -> (Vec<Vec<u8>>, bool) {
     let mut frames = Vec::new();
     while let Some((head, rest)) = bytes.split_first_chunk::<HEAD_BYTES>() {
         let mut head = &head[..];
         let [length, plain] = [head.get_u32_le(), head.get_u32_le()].map(|n| n as usize);
-        // random bytes unpack to nothing
+        // Random bytes never decompress successfully.
         if plain > bytes_max || length != plain || length > rest.len() {
             return (frames, false);
         }
@@ -226,7 +226,7 @@ proptest! {
         let mut came = Vec::new();
         let end = block_on(async {
             let write = async {
-                // fails when the receiver is gone after an error
+                // This fails if the receiver has hit an error and gone away.
                 let _ = a.write_all(&bytes).await;
                 drop(a);
             };
@@ -248,10 +248,9 @@ proptest! {
     }
 }
 
-/// How long the frames below may be silent.
 const IDLE: Duration = Duration::from_secs(30);
 
-/// Passes on `piece` bytes each `pause`, until either side ends.
+/// Simulates a slow link that forwards `piece` bytes every `pause`.
 async fn thin(mut from: DuplexStream, mut to: DuplexStream, piece: usize, pause: Duration) {
     let mut bytes = vec![0; piece];
     while let Ok(came @ 1..) = from.read(&mut bytes).await {
@@ -262,12 +261,12 @@ async fn thin(mut from: DuplexStream, mut to: DuplexStream, piece: usize, pause:
     }
 }
 
-/// Sends 100,000 bytes through a link of this speed; the errors of both ends, and how long it took.
+/// Sends 100,000 bytes over a slow link. Returns the error on each side and the elapsed seconds.
 async fn sent_through(piece: usize, pause: Duration) -> (Option<String>, Option<String>, u64) {
     let ((near, wire), (far_wire, far)) = (tokio::io::duplex(1024), tokio::io::duplex(1024));
     let (mut near, mut far) = (over(near), receiver(far));
     let began = tokio::time::sleep(Duration::ZERO).deadline();
-    // nothing that could be packed
+    // Use incompressible data.
     let mut frame = vec![0; 100_000];
     blake3::Hasher::new().finalize_xof().fill(&mut frame);
     let sending = async {
@@ -291,11 +290,11 @@ async fn a_thin_link_gets_a_long_frame_through_and_a_dribble_does_not_hold_a_str
     let ms = Duration::from_millis;
     let (sent, received, took) = sent_through(128, ms(100)).await;
     assert_eq!((sent, received), (None, None), "1.3 kB a second");
-    assert!(took > 60, "{took} s: longer than any silence");
+    assert!(took > 60, "{took} s should exceed the idle timeout");
     let (sent, received, took) = sent_through(128, ms(2000)).await;
     assert!(sent.is_some_and(|e| e.contains("bytes a second")), "64 B a second");
     assert!(received.is_some() && took < 60, "{took} s");
     let (sent, received, took) = sent_through(128, IDLE * 2).await;
-    assert!(sent.is_some_and(|e| e.contains("took no byte")), "nothing moves");
+    assert!(sent.is_some_and(|e| e.contains("accepted no data")), "stalled link");
     assert!(received.is_some_and(|e| e.contains("silent")) && took <= 120, "{took} s");
 }

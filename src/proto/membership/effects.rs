@@ -1,5 +1,4 @@
-//! The effects of a call into foca, collected until the call returns: datagrams, timers, and
-//! members that came or went. Must not act on them.
+//! A foca runtime that records datagrams, timers and member changes for the caller to act on.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -10,25 +9,23 @@ use super::MEMBERS_MAX;
 use super::wire::MemberIdentity;
 use crate::model::{Member, NodeId};
 
-/// Beyond this many timers, those that others have made useless are dropped. Healthy members take a
-/// few each.
+/// Obsolete timers are pruned above this count. A healthy member needs only a few.
 const TIMERS_MAX: usize = 16 * MEMBERS_MAX;
 
-/// The effects of calls into foca, and what is known from them.
 #[derive(Default)]
 pub(super) struct Effects {
-    /// The time of the current call, from which foca's timers run.
+    /// The time of the current call. New timers are relative to it.
     pub(super) now: Duration,
     /// Datagrams that foca wants sent, in order.
     pub(super) sends: VecDeque<(MemberIdentity, Vec<u8>)>,
     /// Ordered by deadline, then by kind as foca requires, then by sequence number.
     timers: BTreeSet<(Duration, Timer<MemberIdentity>, u64)>,
     last_timer: u64,
-    /// The other members, as last seen, until they are forgotten; at most [`MEMBERS_MAX`].
+    /// The other members as last seen, limited to [`MEMBERS_MAX`].
     pub(super) known: BTreeMap<NodeId, Member>,
-    /// Forgotten members that foca still holds as down, so that old news cannot revive them.
+    /// Forgotten members that foca still tracks as down, so that stale gossip cannot revive them.
     pub(super) forgotten: BTreeSet<NodeId>,
-    /// Whether foca probes others. It stops when it has nobody to probe, or renews itself.
+    /// Whether foca is probing. It stops when it has no members or renews its identity.
     pub(super) connected: bool,
 }
 
@@ -43,7 +40,7 @@ impl Effects {
         self.timers.pop_first().map(|(_, timer, _)| timer)
     }
 
-    /// Remembers a member in its latest form, unless [`MEMBERS_MAX`] others are known.
+    /// Adds or updates a member. New members are ignored once [`MEMBERS_MAX`] is reached.
     pub(super) fn meet(&mut self, member: &Member) {
         self.forgotten.remove(&member.id);
         if self.known.len() < MEMBERS_MAX || self.known.contains_key(&member.id) {
@@ -73,9 +70,12 @@ impl Runtime<MemberIdentity> for Effects {
         if let Timer::RemoveDown(who) = &event
             && self.timers.len() > TIMERS_MAX
         {
-            // a member that is declared down again and again under ever new identities leaves one
-            // timer each time; only the latest still finds something to remove
-            self.timers.retain(|(_, timer, _)| !matches!(timer, Timer::RemoveDown(old) if old.member.id == who.member.id));
+            // A member that keeps going down under new identities leaves a timer behind each time.
+            // Only the latest one matters.
+            self.timers.retain(|(_, timer, _)| match timer {
+                Timer::RemoveDown(old) => old.member.id != who.member.id,
+                _ => true,
+            });
         }
         self.last_timer += 1;
         self.timers.insert((self.now.saturating_add(after), event, self.last_timer));

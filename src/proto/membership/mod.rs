@@ -1,14 +1,11 @@
-//! Who is alive: SWIM with suspicion (foca), as a machine without input and output.
+//! Failure detection using SWIM with suspicion, as a deterministic state machine around foca.
 //!
-//! Promises: the same inputs and seed give the same outputs; any bytes give an error and no panic;
-//! each member shows once, under its id. Tells which nodes can be talked to, not which nodes belong
-//! to the cluster for good. Must not know sockets, keys nor the wall clock.
+//! foca is given the node id as a member's address, and the identity with the highest `bump` wins.
+//! A node that restarts or moves therefore replaces its old entry immediately. A new node at an old
+//! address is a separate member.
 //!
-//! To foca the address of a node is its *id*, and among identities of one id the greater `bump`
-//! wins. So a node that restarts, renews itself or moves to another address replaces its earlier
-//! identity at once and leaves nothing behind; a new node at an old address is another member, and
-//! the old one is found down. Where only an address is known, an announcement goes to any node that
-//! listens there, which also reaches nodes that advertise another address than the one in `seeds`.
+//! Announcements to seeds are addressed to whichever node is listening, so they work even if the
+//! seed advertises a different address.
 
 mod effects;
 mod wire;
@@ -26,44 +23,36 @@ use self::wire::{Codec, DatagramHeader, MemberIdentity, Message, Stage, Update, 
 pub use self::wire::{DATAGRAM_BYTES_MAX, MembershipError};
 use crate::model::{Member, MemberState, NodeId};
 
-/// How often others may know this id under a greater bump before another process with the id is the
-/// only explanation. A clock set back before a restart explains one time.
+/// How many times peers may report a higher bump for this id before a duplicate process is assumed.
+/// A clock that was set back accounts for only one.
 const OVERTAKEN_MAX: u32 = 3;
 
-/// The most members that are remembered, down ones included. Far more than a full mesh serves well.
+/// The maximum number of members tracked, including those that are down.
 pub const MEMBERS_MAX: usize = 1024;
-/// How long foca remembers a down identity. Long, because old news could revive a forgotten one;
-/// bounded, so that announcements to down members stop some day.
+/// How long foca remembers a down identity. This must outlast any stale gossip that could revive
+/// it.
 const REMOVE_DOWN_AFTER: Duration = Duration::from_secs(24 * 3600);
-/// How many unheard members a node announces itself to in a probe period while nobody is alive.
+/// How many missing members to contact per probe period while this node is alone.
 const REACH_ALONE_MAX: usize = 16;
-/// How many otherwise, every [`REACH_EVERY`] probe periods. With that, two clusters of which one
-/// node knows one node of the other join within a minute in spite of loss.
+/// How many to contact every [`REACH_EVERY`] periods otherwise. This merges two barely connected
+/// clusters within a minute, even with packet loss.
 const REACH_MAX: usize = 3;
 const REACH_EVERY: u64 = 5;
 
-/// How many members a node asks in each probe period while new ones show up. An answer names about
-/// ten members, so a node that asks one at a time needs minutes to know 200.
+/// How many members to query per period during discovery. Each reply lists about ten members, so
+/// querying one at a time would take minutes in a cluster of 200.
 const LEARN_FROM: usize = 8;
-/// For how many probe periods a node goes on asking after a new member has shown up.
+/// How many periods discovery continues after a new member appears.
 const LEARN_PERIODS: u64 = 6;
 
-/// A node's view of the members of its cluster.
+/// A node's view of the cluster's members.
 ///
-/// Methods are of three kinds:
-/// - inputs, which take `now`: [`Self::handle_datagram`], [`Self::handle_timeout`],
-///   [`Self::announce`], [`Self::set_syncing`], [`Self::leave`];
-/// - polls: [`Self::poll_output`] and [`Self::next_timeout`];
-/// - views, which change nothing: [`Self::members`], [`Self::heard`], [`Self::syncing`],
-///   [`Self::is_alone`], [`Self::incarnation`].
+/// After calling any method that takes `now`, drain [`Self::poll_output`], even if the call failed.
+/// Then schedule [`Self::handle_timeout`] for [`Self::next_timeout`]. Calling it late only slows
+/// the protocol down.
 ///
-/// After each input, drain [`Self::poll_output`] to `None`, then ask [`Self::next_timeout`] again
-/// and call [`Self::handle_timeout`] at that time; later is allowed, and only slows the machine
-/// down. An input that gives an error can still have outputs.
-///
-/// `now` is the time since the machine was made. It never goes back; with a wall clock instead of a
-/// monotone one, timers fire early or late. The machine is done after [`Self::leave`]: drain it
-/// once more and drop it, for it ignores all further inputs and has no timeout.
+/// `now` is the monotonic time since construction. After [`Self::leave`], drain the output once
+/// more and drop the value.
 pub struct Membership {
     foca: Foca<MemberIdentity, Codec, StdRng, NoCustomBroadcast>,
     config: foca::Config,
@@ -72,30 +61,30 @@ pub struct Membership {
     probe_period: Duration,
     /// When [`Self::reach`] is next due.
     reach_at: Duration,
-    /// The last member that the round through unheard members reached.
+    /// The round-robin cursor for [`Self::reach_unheard`].
     reached: Option<NodeId>,
-    /// The last member that this node asked for others.
+    /// The round-robin cursor for [`Self::learn`].
     asked: Option<NodeId>,
     /// Probe periods since the start.
     periods: u64,
-    /// How many others were active a probe period ago.
+    /// The number of other active members in the previous period.
     active: usize,
-    /// The period in which `active` last rose; at most `periods`.
+    /// The period in which `active` last increased.
     learned: u64,
-    /// How often another node knew this id under a greater bump.
+    /// How many times a peer has reported a higher bump for this id.
     overtaken: u32,
-    /// Set by [`Self::leave`].
     left: bool,
 }
 
 impl Membership {
-    /// A node that knows `known` from earlier runs and has heard of nobody yet. It ignores those
-    /// of `known` that other nodes would refuse. `incarnation` should be greater than in its
-    /// earlier runs, as the wall clock in microseconds is; if it is not, the other nodes report
-    /// theirs and this node goes above it.
+    /// Creates a view in which the `known` members from previous runs start as down. Invalid
+    /// entries are ignored.
+    ///
+    /// `incarnation` should increase with every run, for example by using the wall clock. If it
+    /// doesn't, the node catches up when peers report the previous value.
     ///
     /// # Errors
-    /// [`MembershipError::Malformed`] when other nodes would refuse `me`.
+    /// Fails if `me` is invalid.
     pub fn new(
         me: Member,
         incarnation: u64,
@@ -131,13 +120,13 @@ impl Membership {
         })
     }
 
-    /// Handles a datagram after its seal was opened.
+    /// Handles a decrypted datagram.
     ///
     /// # Errors
-    /// See [`MembershipError`]; count the datagram as dropped.
+    /// Fails if the datagram is rejected. The caller should count it as dropped.
     pub fn handle_datagram(&mut self, now: Duration, bytes: &[u8]) -> Result<(), MembershipError> {
         if self.left {
-            // The news that this node left would only make it renew itself.
+            // Hearing about its own departure would make foca rejoin.
             return Ok(());
         }
         if bytes.len() > DATAGRAM_BYTES_MAX {
@@ -146,7 +135,7 @@ impl Membership {
         let (mut header, updates) = wire::decode(bytes)?;
         let me = self.foca.identity();
         if header.src == *me {
-            // A seed's address turned out to be that of this node.
+            // One of the seeds is this node.
             return Ok(());
         }
         if header.src.member.id == me.member.id {
@@ -170,7 +159,7 @@ impl Membership {
         result
     }
 
-    /// The node at `from` holds this one for down, or knows it under the greater bump `known`.
+    /// Handles a report from `from` that this node is down or has been seen with a higher bump.
     fn handle_turn_undead(
         &mut self,
         known: u64,
@@ -192,7 +181,7 @@ impl Membership {
         Ok(())
     }
 
-    /// Refuses news of unknown members when there is no room for them.
+    /// Rejects a datagram that mentions new members if the table is full.
     fn check_room(&self, src: &MemberIdentity, updates: &[Update]) -> Result<(), MembershipError> {
         let held = self.foca.iter_membership_state();
         if held.len() + updates.len() < MEMBERS_MAX {
@@ -206,10 +195,10 @@ impl Membership {
         Err(MembershipError::TooManyMembers)
     }
 
-    /// Handles all timers that are due by `now`.
+    /// Runs all timers that are due by `now`.
     ///
     /// # Errors
-    /// [`MembershipError::Stumbled`], a bug; the other timers were handled all the same.
+    /// Fails if foca hits an internal error. The remaining timers still run.
     pub fn handle_timeout(&mut self, now: Duration) -> Result<(), MembershipError> {
         let (mut result, periods) = (Ok(()), self.periods);
         self.effects.now = now;
@@ -225,26 +214,26 @@ impl Membership {
             self.flush();
         }
         if cfg!(debug_assertions) && self.periods > periods {
-            // For tests and the simulator, which cannot reach this machine inside of a node: once
-            // in a probe period, because it costs too much after each input.
+            // The simulator cannot call this from outside the node. Once per period keeps it
+            // affordable.
             self.check_invariants();
         }
         result
     }
 
-    /// Asks the node that listens at `to`, if any, for the members it knows.
+    /// Asks the node at `to` for its member list.
     pub fn announce(&mut self, now: Duration, to: SocketAddr) {
         if self.left {
             return;
         }
         self.effects.now = now;
-        // Cannot fail: an announcement holds two identities, which fit into a datagram.
+        // This cannot fail, because valid identities always fit in a datagram.
         let _ = self.foca.announce(MemberIdentity::anyone_at(to), &mut self.effects);
         self.flush();
     }
 
-    /// Tells the others whether this node waits for its first data. A new machine does not. Each
-    /// change gives the node a new identity, with a greater incarnation.
+    /// Announces whether this node is in its initial sync. The default is `false`. Each change
+    /// increments the incarnation.
     pub fn set_syncing(&mut self, now: Duration, syncing: bool) {
         let stage = if syncing { Stage::Syncing } else { Stage::Serving };
         if self.left || self.foca.identity().stage == stage {
@@ -252,19 +241,19 @@ impl Membership {
         }
         self.effects.now = now;
         self.enter(stage);
-        assert_eq!(self.foca.identity().stage, stage, "others hear the stage");
+        assert_eq!(self.foca.identity().stage, stage, "the stage did not change");
         self.flush();
     }
 
     fn enter(&mut self, stage: Stage) {
         let me = self.foca.identity();
         let next = MemberIdentity { stage, bump: me.bump.saturating_add(1), ..me.clone() };
-        // Cannot fail: the datagrams hold one more identity, which fits.
+        // This cannot fail, because valid identities always fit in a datagram.
         let _ = self.foca.change_identity(next, &mut self.effects);
         self.effects.connected = false;
     }
 
-    /// Sends all alive members the news that this node leaves. The machine then ignores all inputs.
+    /// Announces this node's departure to all live members. Further input is ignored.
     pub fn leave(&mut self, now: Duration) {
         if self.left {
             return;
@@ -273,7 +262,8 @@ impl Membership {
         let mut config = self.config.clone();
         config.num_indirect_probes = NonZeroUsize::MAX;
         config.max_transmissions = NonZeroU8::MAX;
-        // Neither can fail: foca lets these two settings change, and an identity fits.
+        // These calls cannot fail, because foca allows both settings to change and the identity is
+        // valid.
         let _ = self.foca.set_config(config);
         self.enter(Stage::Leaving);
         let _ = self.foca.leave_cluster(&mut self.effects);
@@ -281,7 +271,7 @@ impl Membership {
         self.flush();
     }
 
-    /// Drops a member that is away from [`Self::members`], until it returns.
+    /// Removes an absent member from [`Self::members`] until it returns.
     pub fn forget(&mut self, id: NodeId) {
         let away = self.heard().filter(|(_, state)| !state.is_up()).map(|(member, _)| member.id);
         let forgotten = away.filter(|held| *held == id || self.effects.forgotten.contains(held));
@@ -289,34 +279,32 @@ impl Membership {
         self.effects.known.remove(&id);
     }
 
-    /// The next output; `None` when there is none until the next input.
+    /// Returns the next datagram to seal and send, with its destination.
     pub fn poll_output(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
         self.outputs.pop_front()
     }
 
-    /// When to call [`Self::handle_timeout`]; each input can change it. `None` after
-    /// [`Self::leave`].
+    /// Returns when [`Self::handle_timeout`] is next due, or `None` after [`Self::leave`].
     #[must_use]
     pub fn next_timeout(&self) -> Option<Duration> {
         let due = self.effects.next_due().map_or(self.reach_at, |due| due.min(self.reach_at));
         (!self.left).then_some(due)
     }
 
-    /// This node's incarnation: the one given to [`Self::new`], or a greater one after the node had
-    /// to renew itself.
+    /// Returns the current incarnation, which increases whenever the node renews its identity.
     #[must_use]
     pub fn incarnation(&self) -> u64 {
         self.foca.identity().bump
     }
 
-    /// Whether any other member is alive or suspect.
+    /// Returns `true` if no other member is alive or suspect.
     #[must_use]
     pub fn is_alone(&self) -> bool {
         self.foca.num_members() == 0
     }
 
-    /// All listed members, this node included, in the order of their ids. One that was not heard
-    /// of since the start shows as down.
+    /// Returns all members, including this node, sorted by id. Members not heard from since startup
+    /// are listed as down.
     #[must_use]
     pub fn members(&self) -> Vec<(Member, MemberState)> {
         let known = self.effects.known.iter();
@@ -330,9 +318,9 @@ impl Membership {
         members.into_values().collect()
     }
 
-    /// The other members that were heard of since the start, in no order.
+    /// Iterates over the other members seen since startup, in arbitrary order.
     pub fn heard(&self) -> impl Iterator<Item = (&Member, MemberState)> {
-        // An earlier run of this node can be among them.
+        // foca's list may include a previous run of this node.
         let me = self.foca.identity().member.id;
         let held = self.foca.iter_membership_state();
         held.map(|held| {
@@ -343,7 +331,7 @@ impl Membership {
         .filter(move |(member, _)| member.id != me)
     }
 
-    /// The other members that are alive or suspect and say that they wait for their first data.
+    /// Returns the other live or suspect members that are in their initial sync.
     #[must_use]
     pub fn syncing(&self) -> BTreeSet<NodeId> {
         let me = self.foca.identity().member.id;
@@ -352,7 +340,6 @@ impl Membership {
         syncing.map(|identity| identity.member.id).filter(|id| *id != me).collect()
     }
 
-    /// Turns the datagrams that foca wants sent into outputs.
     fn flush(&mut self) {
         if !self.effects.connected && !self.is_alone() && !self.left {
             // After a renewal foca does not probe until it hears from another node.
@@ -365,30 +352,30 @@ impl Membership {
         }
     }
 
-    /// Checks what holds between any two calls, in time linear in the members and timers.
+    /// Checks the internal invariants, which hold after every successful call. Runs in linear time.
     ///
     /// # Panics
-    /// When an invariant does not hold: a bug.
+    /// Panics if one is violated.
     pub fn check_invariants(&self) {
         let me = self.foca.identity();
-        assert_eq!(me.check(), Ok(()), "others refuse this node");
+        assert_eq!(me.check(), Ok(()), "invalid local identity");
         let mut heard = BTreeSet::new();
         for member in self.foca.iter_membership_state() {
             let identity = member.id();
-            assert_eq!(identity.check(), Ok(()), "an unchecked member came in");
-            assert!(heard.insert(identity.member.id), "one id shows twice: {identity:?}");
+            assert_eq!(identity.check(), Ok(()), "invalid member");
+            assert!(heard.insert(identity.member.id), "duplicate id: {identity:?}");
         }
-        assert!(heard.len() <= MEMBERS_MAX, "{} members came in", heard.len());
-        assert!(self.effects.known.len() <= MEMBERS_MAX, "more members are known than allowed");
+        assert!(heard.len() <= MEMBERS_MAX, "too many members: {}", heard.len());
+        assert!(self.effects.known.len() <= MEMBERS_MAX, "too many known members");
         let keyed = self.effects.known.iter().all(|(id, member)| *id == member.id);
-        assert!(keyed, "a member is known under the id of another");
-        assert!(self.learned <= self.periods, "a member showed up in a period to come");
+        assert!(keyed, "a member is stored under the wrong id");
+        assert!(self.learned <= self.periods, "`learned` is in the future");
         assert!(self.effects.sends.is_empty(), "a datagram was not flushed");
         let fits = self.outputs.iter().all(|(_, bytes)| bytes.len() <= DATAGRAM_BYTES_MAX);
         assert!(fits, "an output is too large for a datagram");
     }
 
-    /// The datagram to send to `to` instead of `bytes`; `None` to send nothing.
+    /// Corrects an outgoing datagram, or returns `None` to suppress it.
     fn checked(&self, to: &MemberIdentity, bytes: Vec<u8>) -> Option<Vec<u8>> {
         match wire::decode_header(&mut bytes.as_slice()) {
             Ok(header) if matches!(header.message, Message::TurnUndead { .. }) => {
@@ -401,10 +388,10 @@ impl Membership {
         }
     }
 
-    /// Drops the message "you are down" when it is false, and completes it when it is true.
+    /// Suppresses a false "you are down" message, or adds the known bump to a true one.
     ///
-    /// foca 2.0.0 sends it when the time of a suspicion has run out, even if the suspicion was
-    /// refuted in the meantime; a healthy receiver would renew itself for nothing.
+    /// foca 2.0.0 sends this message when a suspicion times out, even if it has been refuted. That
+    /// would make a healthy node renew its identity for no reason.
     fn undead(&self, to: &MemberIdentity, header: DatagramHeader) -> Option<Vec<u8>> {
         if self.foca.iter_members().any(|member| member.id() == to) {
             return None;
@@ -417,13 +404,11 @@ impl Membership {
         wire::encode_header(&header, &mut completed).ok().map(|()| completed)
     }
 
-    /// Adds the suspicion of its receiver to a ping, so that the receiver can refute it: the buddy
-    /// system of Lifeguard (Dadgar, Phillips, Currey, 2018, section IV.C). `None` when the receiver
-    /// is not suspect.
+    /// Adds a suspicion to a ping so that the suspect can refute it. Returns `None` if the receiver
+    /// is not suspect. This is Lifeguard's buddy system (Dadgar et al., 2018, section IV.C).
     ///
-    /// Gossip repeats news a bounded number of times. Suppose that a suspect missed the news, and
-    /// that the node which suspected it restarted or renewed itself and will not end the suspicion.
-    /// Without this it would stay suspect forever, though it answers every probe.
+    /// Gossip only repeats an update a limited number of times. If the suspect misses it and the
+    /// accuser restarts, the suspicion would otherwise never clear.
     fn with_suspicion(&self, to: &MemberIdentity, ping: &[u8]) -> Option<Vec<u8>> {
         let held = self.foca.iter_members().find(|member| member.id() == to)?;
         let (header, mut updates) =
@@ -433,7 +418,8 @@ impl Membership {
         wire::encode(&header, &updates).ok()
     }
 
-    /// Runs once in each probe period, beside foca's own timers.
+    /// Sends extra announcements to speed up discovery and heal partitions. Runs once per probe
+    /// period.
     fn reach(&mut self) {
         self.periods += 1;
         self.reach_at = self.effects.now.saturating_add(self.probe_period);
@@ -446,14 +432,15 @@ impl Membership {
             self.reach_unheard(REACH_ALONE_MAX);
         } else if self.periods - self.learned < LEARN_PERIODS {
             self.learn();
-            // After a long absence many members count as down here; each must hear from this node.
+            // After a long absence, many members are wrongly marked down and need to hear from this
+            // node.
             self.reach_unheard(LEARN_FROM);
         } else if self.periods.is_multiple_of(REACH_EVERY) {
             self.reach_unheard(REACH_MAX);
         }
     }
 
-    /// Asks active members for others.
+    /// Asks active members for their member lists.
     fn learn(&mut self) {
         let active = self.heard().filter(|(_, state)| state.is_up());
         let mut active: Vec<_> = active.map(|(member, _)| (member.id, member.gossip)).collect();
@@ -461,13 +448,13 @@ impl Membership {
         self.asked = self.announce_round(&active, self.asked, LEARN_FROM);
     }
 
-    /// Announces this node to members that are down or were never heard of.
+    /// Announces this node to members that are down or have not been heard from.
     ///
-    /// foca stops announcing to down members when nobody is alive, and forgets them in the end; but
-    /// two halves of a cluster that lost each other must still join again (foca's issue 15).
+    /// foca stops contacting down members when it is alone and eventually forgets them, so a
+    /// partition might never heal (foca issue 15).
     fn reach_unheard(&mut self, most: usize) {
         let members = self.members();
-        // A node that is alive can have the address of one that is gone.
+        // A live node may have taken over the address of a dead one.
         let heard: BTreeSet<SocketAddr> = members
             .iter()
             .filter(|(_, state)| state.is_up())
@@ -478,8 +465,8 @@ impl Membership {
         self.reached = self.announce_round(&unheard, self.reached, most);
     }
 
-    /// Announces this node to at most `most` members of `to`, which is sorted, in a round that
-    /// continues after `last`. Returns the last one that it announced to.
+    /// Announces this node to up to `most` members of the sorted list `to`, resuming after `last`.
+    /// Returns the new cursor.
     fn announce_round(
         &mut self,
         to: &[(NodeId, SocketAddr)],
@@ -496,9 +483,9 @@ impl Membership {
     }
 }
 
-/// Periods with which a node joins in about a second and a partition heals in half a minute at the
-/// default probe period; with foca's presets it takes minutes. `tests/sim/membership.rs` checks
-/// both and prints the cost.
+/// Derives foca's timings from the probe period. By default, a node joins in about a second and a
+/// partition heals in 30 seconds, whereas foca's presets take minutes. `tests/sim/membership.rs`
+/// checks both.
 fn foca_config(period: Duration) -> foca::Config {
     let every = |frequency: Duration, members: usize| {
         Some(PeriodicParams { frequency, num_members: at_least_one(members) })
@@ -506,9 +493,9 @@ fn foca_config(period: Duration) -> foca::Config {
     foca::Config {
         probe_period: period,
         probe_rtt: period * 2 / 5,
-        // At 20 % loss, three helpers leave 7 % of the probes of healthy nodes unanswered. With 200
-        // nodes the suspicions and refutations then crowd each other out, and some healthy nodes
-        // are declared down. Eight helpers leave 0.5 % and cost fewer datagrams than suspicions.
+        // At 20% loss, 7% of probes fail with three helpers. In a cluster of 200, the resulting
+        // suspicions crowd out refutations and healthy nodes are declared down. Eight helpers cut
+        // this to 0.5% and use less traffic overall.
         num_indirect_probes: at_least_one(8),
         // Enough for a refutation to reach all nodes at 20 % loss.
         max_transmissions: NonZeroU8::MIN.saturating_add(19),
@@ -516,11 +503,11 @@ fn foca_config(period: Duration) -> foca::Config {
         remove_down_after: Some(REMOVE_DOWN_AFTER),
         max_packet_size: at_least_one(DATAGRAM_BYTES_MAX),
         notify_down_members: true,
-        // Only in case that news was lost: while members show up, `reach` asks far more often.
+        // This is only a fallback for lost updates. `reach` handles discovery.
         periodic_announce: every(period * 5, 1),
         periodic_announce_to_down_members: every(period * 5, 3),
-        // Sends nothing while there is no news. With four instead of three, the last of 200 nodes
-        // that join at once at 20 % loss is known to all after 9 periods instead of 11.
+        // This only sends when there are updates. With 200 nodes joining at 20% loss, a fan-out of
+        // four converges in 9 periods, versus 11 for three.
         periodic_gossip: every(period / 5, 4),
     }
 }

@@ -1,4 +1,4 @@
-//! Clusters of membership machines in virtual time, over a lossy network drawn from a seed.
+//! Tests membership in virtual time over a seeded, lossy network.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -38,20 +38,20 @@ fn id(id: u128) -> NodeId {
 struct Node {
     machine: Membership,
     started: Duration,
-    /// Nodes reach only those on their own island.
+    /// Nodes can only reach others on the same island.
     island: u8,
 }
 
-/// A datagram on its way: its time of arrival, its number, the port of its receiver, its bytes.
+/// A datagram in flight: arrival time, sequence number, destination port and payload.
 type Flight = (Duration, u64, u16, Vec<u8>);
 
-/// A cluster in one thread. Nodes are at the ports 1.. of one address.
+/// A single-threaded cluster. Nodes share one IP address and are identified by port.
 struct Net {
     now: Duration,
     nodes: BTreeMap<u16, Node>,
     wire: BinaryHeap<Reverse<Flight>>,
     sent: u64,
-    /// All that arrived, with the ports of the receivers.
+    /// Every delivered datagram, with its destination port.
     arrived: Vec<(u16, Vec<u8>)>,
     rng: StdRng,
     loss: f64,
@@ -72,13 +72,13 @@ impl Net {
         }
     }
 
-    /// A cluster of `count` nodes with the ids and ports 1.., joined through the first and settled.
+    /// Starts `count` nodes, numbered from 1, and waits until they have all joined.
     fn cluster(count: u16, seed: u64, loss: f64) -> Self {
         let mut net = Self::new(seed, loss);
         for port in 1..=count {
             net.start(u128::from(port), port, &[]);
         }
-        // Like the shell: again in each probe period until another node is alive.
+        // Retry every period until another node responds, as `gossip` does.
         for _ in 0..20 {
             for port in 2..=count {
                 if net.nodes[&port].machine.is_alone() {
@@ -87,7 +87,7 @@ impl Net {
             }
             net.run(1);
         }
-        net.run_until(10, "all are alive to all", |net| net.all_alive(count.into()));
+        net.run_until(10, "all nodes see each other", |net| net.all_alive(count.into()));
         net
     }
 
@@ -172,13 +172,13 @@ impl Net {
         self.nodes.values().for_each(|node| node.machine.check_invariants());
     }
 
-    /// Runs until `done` holds at a whole tenth of a second; returns how long that took.
+    /// Runs until `done` is true, checking every 100 ms. Returns the elapsed time.
     fn run_until(&mut self, seconds: u64, what: &str, done: impl Fn(&Self) -> bool) -> Duration {
         let start = self.now;
         while !done(self) {
             assert!(
                 self.now.saturating_sub(start) < Duration::from_secs(seconds),
-                "not in {seconds} s: {what}"
+                "timed out after {seconds} s: {what}"
             );
             let end = self.now + Duration::from_millis(100);
             while self.step(end) {}
@@ -213,7 +213,7 @@ fn nodes_join_by_one_seed() {
         net.start(port.into(), port, &[]);
         net.announce(port, 1);
     }
-    let took = net.run_until(5, "all are alive to all", |net| net.all_alive(10));
+    let took = net.run_until(5, "all nodes see each other", |net| net.all_alive(10));
     assert!(took <= Duration::from_secs(3), "{took:?}");
     let members = net.nodes[&3].machine.members();
     assert_eq!(members.len(), 10);
@@ -227,7 +227,7 @@ fn a_kill_is_noticed_by_all() {
         let mut net = Net::cluster(10, seed, 0.0);
         net.nodes.remove(&4);
         let others = || (1..=10).filter(|port| *port != 4);
-        let what = "the killed node is down to all";
+        let what = "all see the killed node as down";
         let took = net.run_until(20, what, |net| net.seen(others(), 4, MemberState::Down));
         assert!(took <= Duration::from_secs(12), "{took:?}");
     }
@@ -250,11 +250,11 @@ fn a_restarted_node_comes_back_quickly_and_shows_once() {
         net.run(away);
         net.start(2, 2, &[]);
         net.announce(2, 1);
-        net.run_until(3, "the restarted node is alive to all", |net| net.all_alive(5));
+        net.run_until(3, "all see the restarted node", |net| net.all_alive(5));
         for _ in 0..40 {
             net.run(1);
-            assert!(net.all_alive(5), "it stays");
-            assert!((1..=5).all(|port| net.states(port).len() == 5), "it shows once");
+            assert!(net.all_alive(5), "it stays alive");
+            assert!((1..=5).all(|port| net.states(port).len() == 5), "it is listed once");
         }
     }
 }
@@ -265,7 +265,7 @@ fn a_node_that_moved_shows_once_under_its_new_address() {
     net.nodes.remove(&2);
     net.start(2, 20, &[]);
     net.announce(20, 1);
-    net.run_until(3, "the moved node is alive to all", |net| net.all_alive(5));
+    net.run_until(3, "all see the moved node", |net| net.all_alive(5));
     net.run(30);
     for port in [1, 3, 4, 5, 20] {
         let members = net.nodes[&port].machine.members();
@@ -282,7 +282,7 @@ fn a_node_whose_clock_was_set_back_goes_above_its_former_life() {
         net.run(away);
         net.start_at(2, 2, &[], 7);
         net.announce(2, 1);
-        net.run_until(5, "the restarted node is alive to all", |net| net.all_alive(5));
+        net.run_until(5, "all see the restarted node", |net| net.all_alive(5));
         let incarnation = net.nodes[&2].machine.incarnation();
         assert!(incarnation > EPOCH && incarnation < EPOCH + 1000, "{incarnation}");
         net.run(30);
@@ -290,7 +290,7 @@ fn a_node_whose_clock_was_set_back_goes_above_its_former_life() {
     }
 }
 
-/// Whoever records sealed datagrams can send them again, to any node.
+/// An attacker can record sealed datagrams and replay them to any node.
 #[test]
 fn repeated_datagrams_neither_revive_nor_kill() {
     for seed in 0..10 {
@@ -311,11 +311,11 @@ fn repeated_datagrams_neither_revive_nor_kill() {
             net.wire.push(Reverse((net.now, net.sent, to, bytes.clone())));
             if at % 100 == 0 {
                 net.run(1);
-                assert!(net.seen(1..=3, 4, MemberState::Stopped), "one that left comes back");
-                assert!((1..=3).all(|of| net.seen(1..=3, of, MemberState::Alive)), "one dies");
+                assert!(net.seen(1..=3, 4, MemberState::Stopped), "a stopped node revived");
+                assert!((1..=3).all(|of| net.seen(1..=3, of, MemberState::Alive)), "a node died");
             }
         }
-        net.run_until(20, "all is as it was", settled);
+        net.run_until(20, "the cluster settles again", settled);
         assert_eq!(before, lives(&net), "nobody had to renew itself");
     }
 }
@@ -331,7 +331,7 @@ fn a_new_node_at_an_old_address_is_alive_and_the_old_one_is_down() {
     net.run_until(20, "the old node is down", |net| net.seen(rest(), 2, MemberState::Down));
     for _ in 0..60 {
         net.run(1);
-        assert!(net.seen([1, 2, 3, 4, 5], 22, MemberState::Alive), "it stays");
+        assert!(net.seen([1, 2, 3, 4, 5], 22, MemberState::Alive), "it stays alive");
     }
     assert!(net.seen(rest(), 2, MemberState::Down));
 }
@@ -347,7 +347,7 @@ fn a_node_that_was_cut_off_comes_back_by_itself() {
             assert!(net.seen(1..=4, 5, MemberState::Down));
         }
         net.nodes.get_mut(&5).unwrap().island = 0;
-        net.run_until(8, "all are alive to all", |net| net.all_alive(5));
+        net.run_until(8, "all nodes see each other", |net| net.all_alive(5));
     }
 }
 
@@ -360,7 +360,7 @@ fn nodes_that_are_all_cut_off_from_each_other_join_again() {
     net.run(120);
     assert!(net.nodes.values().all(|node| node.machine.is_alone()));
     net.nodes.values_mut().for_each(|node| node.island = 0);
-    net.run_until(5, "all are alive to all", |net| net.all_alive(6));
+    net.run_until(5, "all nodes see each other", |net| net.all_alive(6));
 }
 
 #[test]
@@ -371,7 +371,7 @@ fn a_partition_into_halves_heals() {
         net.run(60);
         assert!(net.seen(1..=5, 9, MemberState::Down) && net.seen(6..=10, 2, MemberState::Down));
         net.nodes.values_mut().for_each(|node| node.island = 0);
-        net.run_until(30, "all are alive to all", |net| net.all_alive(10));
+        net.run_until(30, "all nodes see each other", |net| net.all_alive(10));
     }
 }
 
@@ -384,9 +384,9 @@ fn all_nodes_can_restart_at_once_and_know_each_other_from_before() {
     for port in 1..=6 {
         net.start(port.into(), port, &known);
         let down = net.states(port).into_iter().filter(|(_, s)| *s == MemberState::Down);
-        assert_eq!(down.count(), 5, "down until heard of");
+        assert_eq!(down.count(), 5, "initially down");
     }
-    net.run_until(5, "all are alive to all", |net| net.all_alive(6));
+    net.run_until(5, "all nodes see each other", |net| net.all_alive(6));
 }
 
 #[test]
@@ -401,7 +401,7 @@ fn two_clusters_that_know_one_node_of_each_other_become_one() {
     net.run(20);
     assert_eq!(net.state(6, 1), Some(MemberState::Down));
     net.nodes.values_mut().for_each(|node| node.island = 0);
-    net.run_until(30, "all are alive to all", |net| net.all_alive(6));
+    net.run_until(30, "all nodes see each other", |net| net.all_alive(6));
 }
 
 #[test]
@@ -420,13 +420,13 @@ fn no_healthy_node_is_declared_down_at_20_percent_loss() {
             }
         }
     }
-    assert!(suspected, "the loss is real");
+    assert!(suspected, "packet loss should cause suspicions");
     let now: Vec<u64> = net.nodes.values().map(|node| node.machine.incarnation()).collect();
     assert_eq!(lives, now, "nobody renewed itself");
 }
 
-/// Also shows that foca 2.0.0 sends the false news. When that fails, delete the code in
-/// [`Membership::checked`] that drops it.
+/// This also confirms that foca 2.0.0 still sends the false message. If it stops, remove the
+/// workaround in [`Membership::undead`].
 #[test]
 fn a_refuted_suspicion_does_not_kill() {
     let mut net = Net::cluster(2, 1, 0.0);
@@ -444,8 +444,8 @@ fn a_refuted_suspicion_does_not_kill() {
             ran_out += 1;
         }
     }
-    assert_eq!(ran_out, 1, "the suspicion runs out after it was refuted");
-    let (to, news) = machine.effects.sends.back().cloned().expect("foca sends the news");
+    assert_eq!(ran_out, 1, "the refuted suspicion still times out");
+    let (to, news) = machine.effects.sends.back().cloned().expect("foca sends a message");
     let message = wire::decode_header(&mut news.as_slice()).unwrap().message;
     assert!(to.member.id == id(2) && matches!(message, Message::TurnUndead { .. }));
     machine.flush();
@@ -453,8 +453,7 @@ fn a_refuted_suspicion_does_not_kill() {
     assert_eq!(net.state(1, 2), Some(MemberState::Alive));
 }
 
-/// All nodes know of a suspicion that gossip has stopped repeating, and the node that began it is
-/// gone. Found by the simulator and by chaos on real processes.
+/// Regression test for a suspicion that is no longer gossiped and whose accuser is gone.
 #[test]
 fn an_old_suspicion_ends_when_its_member_answers() {
     let mut net = Net::cluster(3, 1, 0.0);
@@ -476,7 +475,7 @@ fn a_node_that_leaves_is_shown_so_at_once_and_stays_so() {
     let mut net = Net::cluster(10, 8, 0.0);
     net.leave(3);
     let others = || (1..=10).filter(|port| *port != 3);
-    let what = "the leaving node has left to all";
+    let what = "all see the node as stopped";
     let took = net.run_until(2, what, |net| net.seen(others(), 3, MemberState::Stopped));
     assert!(took <= Duration::from_millis(100), "{took:?}");
     assert_eq!(net.nodes[&3].machine.next_timeout(), None);
@@ -495,7 +494,7 @@ fn a_forgotten_member_stays_out_of_the_list_until_it_returns() {
     for away in [3, 4] {
         net.nodes.get_mut(&1).unwrap().machine.forget(id(away));
     }
-    // node 2 still spreads the news
+    // Node 2 is still gossiping about them.
     net.run(60);
     assert_eq!((net.state(1, 3), net.state(1, 4)), (None, None));
     net.start(3, 3, &[member(2, 2)]);
@@ -514,7 +513,7 @@ fn all_learn_who_waits_for_data_and_nobody_is_suspected_for_telling_it() {
         node.machine.set_syncing(now.saturating_sub(node.started), syncing);
         net.drain(4);
         let expected = BTreeSet::from_iter(syncing.then(|| id(4)));
-        net.run_until(3, "all know", |net| {
+        net.run_until(3, "all see the new stage", |net| {
             let others = net.nodes.iter().filter(|(port, _)| **port != 4);
             others.into_iter().all(|(_, node)| node.machine.syncing() == expected)
         });
@@ -523,8 +522,8 @@ fn all_learn_who_waits_for_data_and_nobody_is_suspected_for_telling_it() {
             assert!(net.all_alive(6));
         }
     }
-    assert_eq!(lives(&net), before + 2, "only the changes renewed it");
-    // one that joins later learns it from others
+    assert_eq!(lives(&net), before + 2, "one renewal per change");
+    // A node that joins later finds out too.
     let now = net.now;
     let node = net.nodes.get_mut(&4).unwrap();
     node.machine.set_syncing(now.saturating_sub(node.started), true);
@@ -532,7 +531,9 @@ fn all_learn_who_waits_for_data_and_nobody_is_suspected_for_telling_it() {
     net.run(5);
     net.start(7, 7, &[]);
     net.announce(7, 1);
-    net.run_until(5, "it knows", |net| net.nodes[&7].machine.syncing() == BTreeSet::from([id(4)]));
+    net.run_until(5, "node 7 knows", |net| {
+        net.nodes[&7].machine.syncing() == BTreeSet::from([id(4)])
+    });
 }
 
 #[test]

@@ -1,7 +1,6 @@
-//! The bytes of a membership datagram, before it is sealed: a format byte, then bincode.
+//! The format of membership datagrams: a version byte followed by bincode.
 //!
-//! Promises: decoding gives a checked value or an error, never a panic, and allocates no more than
-//! the datagram is long. Must not know the protocol that uses the datagrams, nor sockets.
+//! Decoding validates all input, never panics, and has bounded allocations.
 
 use std::net::SocketAddr;
 
@@ -14,27 +13,25 @@ use serde::{Deserialize, Serialize};
 use super::MEMBERS_MAX;
 use crate::model::{Invalid, Member, MemberState, NodeId, Timestamp};
 
-/// The largest datagram before it is sealed. With the 45 bytes of the seal it has 1,232 bytes,
-/// which is the least MTU of IPv6 (RFC 8200, section 5) without the IPv6 and UDP headers.
+/// The maximum plaintext size. Sealing adds 45 bytes for a total of 1,232, which is the minimum
+/// IPv6 MTU (RFC 8200, section 5) minus the IPv6 and UDP headers.
 pub const DATAGRAM_BYTES_MAX: usize = 1187;
 
 const FORMAT: u8 = 2;
 const UNDECODABLE: MembershipError = MembershipError::Malformed("truncated or undecodable");
 
-/// What a node tells of itself. A node that enters another stage raises its `bump`. Their order is
-/// part of the wire format: only append.
+/// A node's self-reported stage. Changing it increments `bump`. The variant order is part of the
+/// wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Stage {
-    /// It has all that a member should have.
     Serving,
-    /// It waits for its first data, and others cannot rely on it for theirs.
+    /// The node is in its initial sync, so its data may be incomplete.
     Syncing,
-    /// It stops in order, so its silence is no death.
+    /// The node is shutting down gracefully.
     Leaving,
 }
 
-/// One life of a node as the others know it. Of two identities with one id, the greater `bump` is
-/// the later one.
+/// One run of a node. For a given id, the identity with the higher `bump` is newer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct MemberIdentity {
     pub(super) member: Member,
@@ -42,7 +39,7 @@ pub(super) struct MemberIdentity {
     pub(super) stage: Stage,
 }
 
-/// The start of each datagram. An incarnation counts the refuted suspicions of an identity.
+/// The header of every datagram. The incarnation counts the suspicions that the sender has refuted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DatagramHeader {
     pub(super) src: MemberIdentity,
@@ -51,7 +48,8 @@ pub(super) struct DatagramHeader {
     pub(super) message: Message,
 }
 
-/// The messages of SWIM. Their order is part of the wire format: only append.
+/// A SWIM message. Each `u8` is a probe number, and each identity is the third party of an indirect
+/// probe. The variant order is part of the wire format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Message {
     Ping(u8),
@@ -63,8 +61,8 @@ pub(super) enum Message {
     Announce,
     Feed,
     Gossip,
-    /// The sender holds the receiver for down. `known` is the greatest bump that it knows of the
-    /// receiver, which lets a node whose clock was set back go above its earlier lives.
+    /// The sender considers the receiver down. `known` is the highest bump it has seen for the
+    /// receiver, which lets a node recover after its clock was set back.
     TurnUndead {
         known: u64,
     },
@@ -74,8 +72,7 @@ pub(super) enum Message {
 pub(super) type Update = foca::Member<MemberIdentity>;
 
 impl MemberIdentity {
-    /// Stands for the unknown node that listens at `address`: the receiver of an announcement when
-    /// only an address is known.
+    /// Returns a placeholder for whichever node listens at `address`.
     pub(super) fn anyone_at(address: SocketAddr) -> Self {
         let member = Member {
             id: NodeId::from_u128(0),
@@ -94,7 +91,6 @@ impl MemberIdentity {
         self.member.id == NodeId::from_u128(0)
     }
 
-    /// Checks that other nodes accept this identity.
     pub(super) fn check(&self) -> Result<(), MembershipError> {
         if self.is_anyone() {
             return Err(MembershipError::Malformed("a member has no id"));
@@ -122,7 +118,7 @@ impl DatagramHeader {
     }
 }
 
-/// The limit also bounds the lengths that a datagram claims, before anything is allocated.
+/// The limit rejects oversized length prefixes before anything is allocated.
 const CONFIG: Configuration<LittleEndian, Varint, Limit<DATAGRAM_BYTES_MAX>> =
     standard().with_limit::<DATAGRAM_BYTES_MAX>();
 
@@ -154,7 +150,6 @@ pub(super) fn decode_header(bytes: &mut &[u8]) -> Result<DatagramHeader, Members
     Ok(header)
 }
 
-/// Decodes and checks an update, and advances `bytes` past it.
 fn decode_update(bytes: &mut &[u8]) -> Result<Update, MembershipError> {
     let (identity, incarnation, state): (MemberIdentity, _, _) = take(bytes)?;
     identity.check()?;
@@ -166,8 +161,7 @@ fn decode_update(bytes: &mut &[u8]) -> Result<Update, MembershipError> {
     Ok(Update::new(identity, incarnation, state))
 }
 
-/// Decodes a whole datagram: the header, the number of updates (two bytes, big-endian), the
-/// updates, and nothing else. A header alone is a datagram without updates.
+/// Decodes a header, optionally followed by a big-endian `u16` count and that many updates.
 pub(super) fn decode(mut bytes: &[u8]) -> Result<(DatagramHeader, Vec<Update>), MembershipError> {
     let header = decode_header(&mut bytes)?;
     let mut updates = Vec::new();
@@ -184,7 +178,7 @@ pub(super) fn decode(mut bytes: &[u8]) -> Result<(DatagramHeader, Vec<Update>), 
     }
 }
 
-/// Encodes a datagram with as many of its first updates as fit.
+/// Encodes a datagram, dropping any trailing updates that don't fit.
 pub(super) fn encode(header: &DatagramHeader, all: &[Update]) -> Result<Vec<u8>, MembershipError> {
     let mut bytes = Vec::new().limit(DATAGRAM_BYTES_MAX - size_of::<u16>());
     encode_header(header, &mut bytes)?;
@@ -212,10 +206,10 @@ fn take<T: DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, MembershipError> {
     Ok(value)
 }
 
-/// Why an input was refused. The machine goes on; unless a variant says otherwise, nothing changed.
+/// The reason an input was rejected. The state is unchanged unless a variant says otherwise.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
-    /// The datagram has more than [`super::DATAGRAM_BYTES_MAX`] bytes. Drop it.
+    /// The datagram exceeds [`DATAGRAM_BYTES_MAX`].
     #[error("the datagram is too large")]
     Oversized,
     /// The datagram violates the protocol in the way described.
@@ -229,33 +223,33 @@ pub enum MembershipError {
     /// A member has an invalid name or software version.
     #[error(transparent)]
     Member(#[from] Invalid),
-    /// The datagram names unknown members while [`MEMBERS_MAX`] are known.
-    #[error("{MEMBERS_MAX} members are known, and this node accepts no more")]
+    /// The datagram would take the member table past [`MEMBERS_MAX`].
+    #[error("the limit of {MEMBERS_MAX} members has been reached")]
     TooManyMembers,
-    /// Another process runs with this node's id and goes above this node's incarnation; the address
-    /// is that of the sender. This node renews itself each time, so both flap until one is stopped.
+    /// Another process is using this node's id, as reported by the given address. Both will flap
+    /// until one is stopped.
     #[error(
-        "another process runs with this node's id (seen through {0}), so its data directory was \
-         copied; give one of the two another node.name"
+        "another process is using this node's id (reported by {0}), so the data directory must \
+         have been copied; change node.name on one of them"
     )]
     SameId(SocketAddr),
     /// The datagram is for another node. Its updates may have been applied.
     #[error("the datagram is addressed to another node")]
     Misdirected,
-    /// foca met a state that should not occur: a bug. A part of the input may have been applied;
-    /// the next probe recovers.
-    #[error("probing the members hit a bug; it goes on with the next probe")]
-    Stumbled,
+    /// foca hit an internal error and may have applied part of the input. It recovers on the next
+    /// probe.
+    #[error("internal error while probing members; continuing with the next probe")]
+    Internal,
 }
 
 impl MembershipError {
-    /// The metric label that counts a datagram dropped with this error.
+    /// Returns the metric label for a datagram dropped with this error.
     #[must_use]
     pub fn reason(self) -> &'static str {
         match self {
             Self::Oversized => "oversized",
             Self::Malformed(_) | Self::Format(_) | Self::Member(_) => "malformed",
-            Self::TooManyMembers | Self::SameId(_) | Self::Misdirected | Self::Stumbled => {
+            Self::TooManyMembers | Self::SameId(_) | Self::Misdirected | Self::Internal => {
                 "refused"
             }
         }
@@ -269,7 +263,7 @@ impl From<foca::Error> for MembershipError {
             E::DataTooBig => Self::Oversized,
             E::Decode(_) | E::MalformedPacket | E::CustomBroadcast(_) => UNDECODABLE,
             E::DataFromOurselves | E::IndirectForOurselves => Self::Misdirected,
-            _ => Self::Stumbled,
+            _ => Self::Internal,
         }
     }
 }
@@ -285,8 +279,7 @@ impl foca::Identity for MemberIdentity {
         self.member.id
     }
 
-    /// The greater bump wins. The rest makes all nodes decide alike between two processes that
-    /// started in one microsecond.
+    /// The higher bump wins. The other fields break ties consistently on all nodes.
     fn win_addr_conflict(&self, other: &Self) -> bool {
         let rank = |identity: &Self| {
             let m = &identity.member;
@@ -297,7 +290,7 @@ impl foca::Identity for MemberIdentity {
     }
 }
 
-/// The codec that foca calls. Keeps no state.
+/// Adapts this format to foca.
 pub(super) struct Codec;
 
 impl foca::Codec<MemberIdentity> for Codec {
@@ -343,7 +336,7 @@ impl foca::Codec<MemberIdentity> for Codec {
     }
 }
 
-/// Decodes from the front of `buffer`, whose bytes foca promises to hold in one chunk.
+/// Decodes from the front of `buffer`, which foca guarantees to be contiguous.
 fn read<T>(
     buffer: &mut impl Buf,
     decode: impl Fn(&mut &[u8]) -> Result<T, MembershipError>,
@@ -376,9 +369,9 @@ fn to_wire(message: &foca::Message<MemberIdentity>) -> Result<Message, Membershi
         M::Announce => Message::Announce,
         M::Feed => Message::Feed,
         M::Gossip => Message::Gossip,
-        // the machine fills it in, which knows the members
+        // `Membership::undead` fills in `known`.
         M::TurnUndead => Message::TurnUndead { known: 0 },
-        // This node makes no custom broadcasts.
+        // Custom broadcasts are never used.
         M::Broadcast => return Err(MembershipError::Oversized),
     })
 }

@@ -1,25 +1,22 @@
-//! Reconcile: finds the records in which two stores differ, and moves only those, both ways.
+//! Finds the records that differ between two stores and exchanges them in both directions.
 //!
-//! An [`Initiator`] drives the session; a [`Responder`] answers each request without keeping state.
+//! An [`Initiator`] drives the session, and a stateless [`Responder`] answers its requests.
 //!
-//! 1. The initiator compares roots. If they are equal, the session ends.
-//! 2. It has the responder cut differing ranges into blocks and compares these (Merkle, 1987;
-//!    ranges by Meyer, "Range-Based Set Reconciliation", 2023), until a range holds few records.
-//! 3. It lists its own records of such a range by their short ids, receives the records that it
-//!    lacks, and gives those that the responder lacks.
+//! 1. The initiator compares the root sums. If they match, the session ends.
+//! 2. It asks the responder to cut differing ranges into blocks, and recurses until a range
+//!    contains only a few records (Merkle, 1987; Meyer, "Range-Based Set Reconciliation", 2023).
+//! 3. It compares those records by short id, fetches the ones it is missing, and sends the ones the
+//!    responder is missing.
 //!
-//! Two sides with many records compare sketches of their blocks before, and then of the records in
-//! the blocks that differ ([`sketch`](super::sketch)): that takes fewer bytes and rounds. Where a
-//! sketch does not tell, or what it told has changed meanwhile, they go on as above.
+//! Large stores try [sketches](super::sketch) first, which need fewer bytes and round trips. They
+//! fall back to the steps above if a sketch fails.
 //!
-//! The initiator never gives a record that the responder has seen: it asks what the responder holds
-//! for that key instead. And where it is left with nothing for a key, it says so. That is how each
+//! Instead of sending a record that the responder has already seen, the initiator asks what the
+//! responder has for that key. It also reports keys that end up absent locally. This is how each
 //! side learns what the other has let go.
 //!
-//! A session that breaks off is begun again from the start: what it moved is merged and no longer
-//! differs. Concurrent writes cost at most a record sent in vain, because every record goes through
-//! the ordinary merge. Reads the store through [`Replica`] and returns the records to merge; must
-//! not know how either is done.
+//! An interrupted session is never resumed, but the records it merged are kept. Every record goes
+//! through the normal merge, so concurrent writes can only cause redundant transfers.
 
 mod initiator;
 mod replica;

@@ -1,4 +1,4 @@
-//! The answering side of a session; see [`reconcile`](super).
+//! The side of a session that answers requests; see [`reconcile`](super).
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -17,50 +17,47 @@ use crate::proto::wire::{
     self, Child, CutRange, Given, Mode, Outline, Range, Request, Response, Wanted, WireRecord,
 };
 
-/// How many neighbouring blocks are joined into one child at most; where that is not enough, the
-/// range is cut at a higher level.
+/// The maximum number of adjacent blocks combined into one child. Beyond that, the range is cut at
+/// a higher level.
 const JOINED_MAX: usize = 8;
 
-/// What the caller does to answer a request.
+/// The action needed to answer a request.
 #[derive(Debug)]
 pub enum Reply {
     /// Send this response.
     Answer(Response),
-    /// Merge these records; once they are durable, send [`Response::Taken`].
+    /// Merge these records, and send [`Response::Taken`] once they are durable.
     Apply(Vec<(Key, Record)>),
-    /// Merge these; once they are durable, send [`Response::Accepted`].
+    /// Merge these outlines, and send [`Response::Accepted`] once they are durable.
     ApplyOutlines(Vec<Outline>),
     /// The initiator has finished and sent this report. Unite the contexts, then send
     /// [`Response::Ended`].
     Finish(Report),
 }
 
-/// The answering side of a session.
+/// Answers the comparison requests of a session.
 ///
-/// It keeps no state between requests: make one for each request, with a fresh report, and drop it.
-/// Requests may come in any order, because each one says all that its answer depends on.
-/// After an error, send [`Response::Failed`] and end the stream.
+/// Requests are self-contained, so create a new responder with a fresh report for each one. After
+/// an error, send [`Response::Failed`] and close the stream.
 ///
-/// The caller answers requests in the order in which they came, and reads the next request only
-/// after the records of [`Reply::Apply`] are durable, so that a peer cannot fill this node's
-/// memory.
+/// Finish each [`Reply`] before reading the next request. This backpressure stops a peer from
+/// exhausting memory.
 #[derive(Clone, Copy, Debug)]
 pub struct Responder {
-    /// What this side reports about its store.
+    /// A summary of the local store.
     pub report: Report,
-    /// Set while this side receives many records from another peer: it then refuses to begin a
-    /// session that would bring most of them twice.
+    /// Set while this node is catching up with another peer. New sessions that would transfer
+    /// records are turned away to avoid duplicates.
     pub busy: bool,
-    /// How much it answers at once.
+    /// Limits on the size of each response.
     pub limits: SessionLimits,
 }
 
 impl Responder {
-    /// Answers one request.
+    /// Answers one request without changing the store.
     ///
     /// # Errors
-    /// [`SessionError::Store`] when the store cannot be read, [`SessionError::Malformed`] when the
-    /// request breaks a rule. Nothing was changed.
+    /// Fails if the request is invalid or the store cannot be read.
     pub fn respond<R: Replica>(&self, request: Request, replica: &R) -> Fallible<Reply, R> {
         let (report, limits) = (self.report, &self.limits);
         let answer = match request {
@@ -96,7 +93,7 @@ impl Responder {
         Ok(Reply::Answer(answer))
     }
 
-    /// Tells how the records of ranges differ from those of a sketch.
+    /// Compares the local records in `ranges` with the initiator's sketch.
     fn give_sketched<R: Replica>(
         &self,
         replica: &R,
@@ -104,12 +101,12 @@ impl Responder {
         sketch: &[u8],
     ) -> Fallible<Response, R> {
         let theirs = Sketch::decode(sketch);
-        let theirs = theirs.ok_or_else(|| SessionError::Malformed("not a sketch".to_owned()))?;
+        let theirs = theirs.ok_or_else(|| SessionError::Malformed("invalid sketch".to_owned()))?;
         let mut records = 0;
         for Range { from, to } in ranges {
             records += replica.sum(from, to.as_deref()).map_err(SessionError::Store)?.count;
         }
-        // This side may hold more there than the initiator.
+        // Leave some slack, since this side may have more records than the initiator.
         if records > self.limits.sketched_max.saturating_mul(4) {
             return Ok(Response::Undecoded(u64::MAX));
         }
@@ -126,7 +123,7 @@ impl Responder {
         self.give_keys(replica, keys, second.into_iter().collect())
     }
 
-    /// Gives the records of `keys` until the frame is full, and tells which are `lacking` here.
+    /// Builds a response with as many of the records for `keys` as fit in a frame.
     fn give_keys<R: Replica>(
         &self,
         replica: &R,
@@ -146,8 +143,8 @@ fn check_ranges<E>(ranges: usize) -> Result<(), SessionError<E>> {
     }
 }
 
-/// Lists the range when it holds few records, else cuts it at `level` or, where that gives too many
-/// blocks, at a higher one.
+/// Lists a small range, or cuts a large one at `level`. Uses a higher level if there would be too
+/// many blocks.
 fn cut<R: Replica>(
     replica: &R,
     range: &Range,
@@ -172,7 +169,7 @@ fn cut<R: Replica>(
         level += 1;
     }
     let pieces = replica.pieces(level, from, to).map_err(SessionError::Store)?;
-    // Joining comes first, because the next higher level may have no boundary inside the range.
+    // Prefer combining blocks, because the next level up may have no boundary inside the range.
     let joined = pieces.len().div_ceil(limits.children_max.max(1)).max(1);
     let child = |(at, pieces): (usize, &[Piece])| {
         let mut all = Sum::default();
@@ -187,7 +184,7 @@ fn cut<R: Replica>(
     Ok(CutRange::Children { level, children })
 }
 
-/// Sketches all blocks of `level`, unless they are too many.
+/// Sketches all blocks at `level`, unless there are too many.
 fn sketch_blocks<R: Replica>(
     replica: &R,
     level: u8,
@@ -195,7 +192,7 @@ fn sketch_blocks<R: Replica>(
     limits: &SessionLimits,
 ) -> Fallible<Response, R> {
     let level = level.max(1);
-    // This side may hold more than the initiator.
+    // Leave some slack, since this side may have more records than the initiator.
     let most = limits.finer_blocks_max().saturating_mul(2);
     if replica.boundaries(level, &[], None, most) == most {
         return Ok(Response::Undecoded(u64::MAX));
@@ -205,7 +202,7 @@ fn sketch_blocks<R: Replica>(
     Ok(Response::Sketched(sketch_of(&block_ids(&blocks), symbols).encode()))
 }
 
-/// Gives the records of wanted ranges, in order, until the frame is full.
+/// Collects the requested records, range by range, until the frame is full.
 fn give<R: Replica>(
     replica: &R,
     wanted: &[Wanted],
@@ -216,7 +213,7 @@ fn give<R: Replica>(
         let given = give_range(replica, wanted, &mut room, limits)?;
         let is_empty = given.records.is_empty() && given.outlines.is_empty();
         if given.resume.is_some() && is_empty && !answers.is_empty() {
-            // Not even its first record fits: the initiator asks for this range again.
+            // Nothing from this range fits. The initiator will request it again.
             break;
         }
         let full = given.resume.is_some();
@@ -228,7 +225,7 @@ fn give<R: Replica>(
     Ok(answers)
 }
 
-/// Lists a wanted range, and picks what is to be given while it fits into `room`, which it reduces.
+/// Collects the requested records from one range, deducting their size from `room`.
 fn give_range<R: Replica>(
     replica: &R,
     wanted: &Wanted,
@@ -252,7 +249,7 @@ fn give_range<R: Replica>(
             let stays = listed.bytes >= limits.outlined_bytes_min;
             let value_bytes = if stays { 0 } else { listed.bytes };
             let size = wire::record_bytes(listed.key.len(), value_bytes);
-            // The first record of a frame always goes, so that the session makes progress.
+            // Always include the first record of a frame to guarantee progress.
             if size <= *room || *room == limits.records_bytes_max {
                 *room = room.saturating_sub(size);
                 keys.push(Key::from_bytes(listed.key));
@@ -268,7 +265,7 @@ fn give_range<R: Replica>(
     if wanted.ids.is_empty() {
         given.outlines.clear();
     }
-    // A record has grown since it was listed.
+    // Keys are only left over if a record grew after it was listed.
     let grown = rest.first().map(|key| Bytes::copy_from_slice(key.as_bytes()));
     let resume = grown.or(resume);
     let unknown = |(at, id): (usize, &ShortId)| {
@@ -278,13 +275,13 @@ fn give_range<R: Replica>(
         (Mode::AllBut, _) | (Mode::Only, None) => {
             wanted.ids.iter().enumerate().filter_map(unknown).collect()
         }
-        // The rest of the range may hold the others.
+        // The missing ids may be in the rest of the range.
         (Mode::Only, Some(_)) => Vec::new(),
     };
     Ok(Given { unknown, resume, ..given })
 }
 
-/// Reads the records of `keys` until a frame is full, and gives the keys of the others.
+/// Reads records until a frame is full. Also returns the keys that didn't fit.
 fn read<R: Replica>(
     replica: &R,
     keys: Vec<Key>,

@@ -1,8 +1,8 @@
-//! The gossip keys of a cluster, while one follows another.
+//! Gossip key rotation.
 //!
-//! A new key takes three steps, and each waits for every member: all open datagrams under it, all
-//! seal with it, the older keys retire. So no member gets a datagram that it cannot open, and one
-//! that is away holds up the next step instead of being left behind.
+//! A rotation has three steps: all members accept the new key, all members send with it, and the
+//! old key is retired. Each step waits for every member, so an absent member delays the rotation
+//! instead of being locked out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,17 +13,17 @@ use crate::model::{NodeId, Timestamp};
 use crate::proto::list::{ITEMS_MAX, LIST_ITEMS_MAX, map, set};
 use crate::proto::membership::MEMBERS_MAX;
 
-/// The most keys to remember, with the retired ones: a secret file as old as that is forgotten.
+/// The number of keys to remember, including retired ones.
 const KEYS_MAX: usize = 20;
-// the whole system set must fit one message, whatever its members say
+// The whole system set must fit in one message, even in the worst case.
 const _: () = assert!(KEYS_MAX * (2 * MEMBERS_MAX + 1) + LIST_ITEMS_MAX <= ITEMS_MAX);
 const KEY_NAME_CONTEXT: &str = "kvs 2026 gossip key name, format 1";
 
-/// A key that seals gossip. `Debug` does not show it.
+/// A key for sealing gossip. It is redacted in `Debug` output.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GossipKey(pub [u8; 32]);
 
-/// Names a key, and does not tell it.
+/// A hash that identifies a key without revealing it.
 type KeyName = [u8; 16];
 
 impl GossipKey {
@@ -41,35 +41,35 @@ impl fmt::Debug for GossipKey {
     }
 }
 
-/// What a node's gossip uses: one key seals, and all of them open.
+/// The keys that a node currently uses for gossip.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeysInUse {
-    /// The key that seals.
+    /// The key for outgoing datagrams.
     pub seals: GossipKey,
-    /// The others that open.
+    /// Additional keys accepted on incoming datagrams.
     pub others: Vec<GossipKey>,
 }
 
 impl KeysInUse {
-    /// One key for everything.
+    /// Uses a single key in both directions.
     #[must_use]
     pub fn only(key: GossipKey) -> Self {
         Self { seals: key, others: Vec::new() }
     }
 }
 
-/// What the members know of one key.
+/// The rotation state of one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct KeyState {
-    /// When a member first took it in the place of another; the latest is the newest key. `None`
-    /// for the first key of a cluster, and until such a member was heard.
+    /// When the key was introduced, which determines the order of keys. `None` for the cluster's
+    /// first key, or if the time is not known yet.
     since: Option<Timestamp>,
-    /// `None` once it is retired, for good.
+    /// `None` once the key is retired, which is permanent.
     key: Option<GossipKey>,
-    /// The members that open datagrams under it.
+    /// The members that accept this key.
     #[serde(deserialize_with = "set")]
     holders: BTreeSet<NodeId>,
-    /// The members that seal with it.
+    /// The members that send with this key.
     #[serde(deserialize_with = "set")]
     users: BTreeSet<NodeId>,
 }
@@ -96,13 +96,13 @@ impl KeyState {
     }
 }
 
-/// The gossip keys of a cluster. Copies unite in any order.
+/// The cluster's gossip keys. Copies can be merged in any order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GossipKeys(#[serde(deserialize_with = "map")] BTreeMap<KeyName, KeyState>);
 
 impl GossipKeys {
-    /// Takes the key of this node's secret file, unless it is known. At most two keys are in use at
-    /// a time.
+    /// Introduces the key from this node's secret file. Does nothing if the key is already known or
+    /// a rotation is in progress.
     pub fn take(&mut self, key: GossipKey, now: Timestamp) {
         if self.0.contains_key(&key.name()) || self.is_changing() {
             return;
@@ -120,13 +120,13 @@ impl GossipKeys {
         self.0.get(&key.name()).is_some_and(|known| known.key.is_none())
     }
 
-    /// Whether a key is on its way to replace another.
+    /// Returns whether a rotation is in progress.
     #[must_use]
     pub fn is_changing(&self) -> bool {
         self.in_order().len() > 1
     }
 
-    /// The keys that count, the newest last.
+    /// Returns the active keys, oldest first.
     fn in_order(&self) -> Vec<(&KeyState, GossipKey)> {
         let mut all: Vec<_> =
             self.0.values().filter_map(|state| Some((state, state.key?))).collect();
@@ -134,8 +134,8 @@ impl GossipKeys {
         all
     }
 
-    /// What a node uses: the newest key that every one of `members` has confirmed to hold seals.
-    /// `None` when no key is known.
+    /// Returns the keys to use, or `None` if there are none. The sending key is the newest one that
+    /// all `members` accept.
     #[must_use]
     pub fn in_use(&self, members: &BTreeSet<NodeId>) -> Option<KeysInUse> {
         let all = self.in_order();
@@ -145,7 +145,7 @@ impl GossipKeys {
         Some(KeysInUse { seals, others })
     }
 
-    /// Confirms that the node `me` uses `in_use` by now, and retires what no member needs any more.
+    /// Records that `me` has switched to `in_use`, and retires any keys that are no longer needed.
     pub fn confirm(&mut self, me: NodeId, in_use: &KeysInUse, members: &BTreeSet<NodeId>) {
         if !self.is_changing() {
             return;
@@ -168,7 +168,7 @@ impl GossipKeys {
         assert!(!self.in_order().is_empty(), "the newest key never retires");
     }
 
-    /// The members that have not confirmed the step that the newest key is in.
+    /// Returns the members that have yet to confirm the current step.
     #[must_use]
     pub fn waits_for(&self, members: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let all = self.in_order();
@@ -179,7 +179,7 @@ impl GossipKeys {
         if lacks.is_empty() { members - &newest.users } else { lacks }
     }
 
-    /// Adds all that `others` knows.
+    /// Merges another copy into this one.
     pub fn unite(&mut self, others: &Self) {
         for (name, theirs) in &others.0 {
             self.0.entry(*name).or_insert_with(|| theirs.clone()).unite(theirs);
@@ -187,7 +187,7 @@ impl GossipKeys {
         self.forget();
     }
 
-    /// What a node does not know that has `known`.
+    /// Returns the entries that are missing or outdated in `known`.
     #[must_use]
     pub fn without(&self, known: &Self) -> Self {
         let is_news = |(name, state): &(&KeyName, &KeyState)| {
@@ -217,7 +217,6 @@ mod tests {
 
     const NODES: usize = 4;
 
-    /// A node as its store and its gossip are.
     #[derive(Clone)]
     struct Node {
         keys: GossipKeys,
@@ -239,7 +238,7 @@ mod tests {
     }
 
     impl World {
-        /// Nodes that use the key 1, which each took from its file.
+        /// Creates nodes that all start with key 1.
         fn new() -> Self {
             let members = (0..NODES).map(id).collect();
             let node = Node { keys: GossipKeys::default(), in_use: KeysInUse::only(key(1)) };
@@ -258,7 +257,7 @@ mod tests {
             self.nodes[at].keys.in_order().iter().any(|(_, active)| *active == key(byte))
         }
 
-        /// The node uses what it knows, and says so.
+        /// Updates a node's active keys and confirms them.
         fn turn(&mut self, at: usize) {
             let node = &mut self.nodes[at];
             node.in_use = node.keys.in_use(&self.members).unwrap();
@@ -342,7 +341,7 @@ mod tests {
         let mut newcomer = GossipKeys::default();
         newcomer.take(key(1), Timestamp::saturating(1000));
         newcomer.unite(&world.nodes[0].keys);
-        assert_eq!(newcomer, world.nodes[0].keys, "when it took the key counts no more");
+        assert_eq!(newcomer, world.nodes[0].keys, "its own timestamp is ignored");
         assert_eq!(newcomer.without(&world.nodes[0].keys), GossipKeys::default());
     }
 

@@ -1,7 +1,7 @@
-//! The system set: what every node of a cluster must know besides the data.
+//! The system set, which contains cluster-wide metadata.
 //!
-//! Copies of it unite in any order, so it reaches all members without a leader. It lies apart from
-//! the records: no key names it, and no fingerprint, count or scan shows it.
+//! Copies can be merged in any order, so no leader is needed. It is stored separately from the
+//! records and never appears in fingerprints, counts or scans.
 
 pub mod gossip_keys;
 pub mod revocations;
@@ -11,23 +11,23 @@ use serde::{Deserialize, Serialize};
 pub use gossip_keys::{GossipKey, GossipKeys, KeysInUse};
 pub use revocations::{Revocations, TokenId, TooManyRevocations};
 
-/// What every node must know besides the data.
+/// Metadata that is replicated to every node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SystemSet {
-    /// The tokens that count no more.
+    /// Revoked tokens.
     pub revocations: Revocations,
-    /// The keys that seal gossip.
+    /// Gossip keys and their rotation state.
     pub gossip_keys: GossipKeys,
 }
 
 impl SystemSet {
-    /// Adds all that `others` has.
+    /// Merges another copy into this one.
     pub fn unite(&mut self, others: &Self) {
         self.revocations.unite(&others.revocations);
         self.gossip_keys.unite(&others.gossip_keys);
     }
 
-    /// What a node lacks that has `known`.
+    /// Returns the entries that are missing or outdated in `known`.
     #[must_use]
     pub fn without(&self, known: &Self) -> Self {
         Self {

@@ -1,7 +1,7 @@
-//! Revoked tokens, each with the time of its revocation.
+//! Revoked tokens and their revocation times.
 //!
-//! An entry must outlive its token, or the token counts again. So nothing is dropped to make room:
-//! a revocation beyond the limit is refused, and entries go by [`Revocations::forget`] alone.
+//! An entry must outlive its token, or the token would become valid again. When the list is full,
+//! new revocations are therefore rejected instead of evicting old ones.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -12,10 +12,9 @@ use serde::{Deserialize, Serialize};
 use crate::model::Timestamp;
 use crate::proto::list::{LIST_ITEMS_MAX, map};
 
-/// The longest id of a token, in bytes.
 const TOKEN_ID_BYTES_MAX: usize = 128;
 
-/// The id of a token: its claim `jti`.
+/// A token's `jti` claim.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct TokenId(String);
@@ -29,7 +28,7 @@ impl TryFrom<String> for TokenId {
             Ok(Self(text))
         } else {
             Err(format!(
-                "a token id (jti) must be 1 to {TOKEN_ID_BYTES_MAX} bytes without control characters"
+                "a token id (jti) must be 1 to {TOKEN_ID_BYTES_MAX} bytes of printable text"
             ))
         }
     }
@@ -47,35 +46,35 @@ impl Borrow<str> for TokenId {
     }
 }
 
-/// No room for another revocation.
+/// The revocation list is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{0} tokens are revoked, the most that auth.revocations_max allows, and none may be forgotten \
-     yet; to end many tokens at once, delete the public key that verifies them from auth.keys_dir \
-     on every node"
+    "the limit of {0} revoked tokens (auth.revocations_max) has been reached; to invalidate many \
+     tokens at once, delete their public key from auth.keys_dir on every node"
 )]
 pub struct TooManyRevocations(pub usize);
 
-/// The tokens that count no more, by their ids. Copies unite in any order.
+/// Revocation times by token id. Copies can be merged in any order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revocations(#[serde(deserialize_with = "map")] BTreeMap<TokenId, Timestamp>);
 
 impl Revocations {
-    /// Whether the token with this id is revoked.
+    /// Returns whether the token is revoked.
     #[must_use]
     pub fn holds(&self, id: &str) -> bool {
         !self.0.is_empty() && self.0.contains_key(id)
     }
 
-    /// All of them with their times, in order of the ids.
+    /// Iterates over the ids and revocation times, sorted by id.
     pub fn iter(&self) -> impl Iterator<Item = (&str, Timestamp)> {
         self.0.iter().map(|(id, at)| (id.borrow(), *at))
     }
 
-    /// Revokes a token, and gives the time of the entry. Doing so again makes it last longer.
+    /// Revokes a token and returns the entry's time. Revoking it again extends the entry's
+    /// lifetime.
     ///
     /// # Errors
-    /// When there are `most` others.
+    /// Fails if `most` other tokens are already revoked.
     pub fn add(
         &mut self,
         id: TokenId,
@@ -90,9 +89,11 @@ impl Revocations {
         Ok(*at)
     }
 
-    /// Adds all of `others`; of two times the later one stays. A set can hold more than
-    /// [`Self::add`] allows, because both sides of a cut network add to theirs. Beyond
-    /// `LIST_ITEMS_MAX`, which takes more than one such cut, the oldest go.
+    /// Merges another copy, keeping the later time for each id.
+    ///
+    /// The result may exceed the limit of [`Self::add`], because both sides of a partition can add
+    /// entries. Above `LIST_ITEMS_MAX`, which takes several partitions to reach, the oldest are
+    /// dropped.
     pub fn unite(&mut self, others: &Self) {
         for (id, theirs) in &others.0 {
             let at = self.0.entry(id.clone()).or_default();
@@ -108,7 +109,7 @@ impl Revocations {
         }
     }
 
-    /// Those that `known` lacks, or has with an earlier time.
+    /// Returns the entries that are missing or outdated in `known`.
     #[must_use]
     pub fn without(&self, known: &Self) -> Self {
         let is_news = |(id, at): &(&TokenId, &Timestamp)| known.0.get(*id) < Some(*at);
@@ -116,16 +117,15 @@ impl Revocations {
         Self(news.map(|(id, at)| (id.clone(), *at)).collect())
     }
 
-    /// Drops the entries whose tokens have all expired: those older than the longest life of a
-    /// token and twice `drift`. The one who made the token may have been ahead by `drift`, and the
-    /// one who revoked it behind.
+    /// Drops entries whose tokens must have expired. This allows for `drift` twice, because the
+    /// issuer's clock may have been fast and the revoker's slow.
     pub fn forget(&mut self, now: Timestamp, lifetime_max: Duration, drift: Duration) {
         let kept = kept_for(lifetime_max, drift);
         self.0.retain(|_, at| now.since(*at) <= kept);
     }
 }
 
-/// How long a revocation is kept.
+/// Returns how long a revocation is kept.
 #[must_use]
 pub fn kept_for(lifetime_max: Duration, drift: Duration) -> Duration {
     lifetime_max.saturating_add(drift.saturating_mul(2))
@@ -167,7 +167,7 @@ mod tests {
     #[test]
     fn a_revocation_outlives_every_token_that_it_can_mean() {
         let (life, drift) = (Duration::from_secs(100), Duration::from_secs(10));
-        // made by a clock that was ahead, and revoked by one that was behind
+        // The token was issued on a fast clock and revoked on a slow one.
         let mut revoked = set(&[("a", 1000)]);
         let expires = 1000 + 10 + 10 + 100;
         revoked.forget(at(expires), life, drift);
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_from_outside_bring_no_id_that_a_token_cannot_have() {
+    fn invalid_token_ids_do_not_decode() {
         for bad in [String::new(), "a\n".to_owned(), "a".repeat(129)] {
             let bytes = crate::proto::wire::encode(&(vec![(bad.clone(), 1_u64)],));
             assert!(crate::proto::wire::decode::<Revocations>(&bytes).is_err(), "{bad:?}");

@@ -1,8 +1,7 @@
-//! The bytes of the frames between peers.
+//! The messages exchanged between peers, and their encoding.
 //!
-//! Promises: decoding gives a message or an error for any bytes, and its memory is bounded. Golden
-//! bytes in the tests keep the format from changing by accident. Must not know streams, nor what
-//! the messages do.
+//! Decoding never panics and uses bounded memory. Golden tests guard against accidental format
+//! changes.
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -14,84 +13,92 @@ use super::list::{counted, list};
 use crate::model::member::Report;
 use crate::model::{Dot, Header, Key, Record, Timestamp};
 
-/// A record with its key, as frames carry it. Decoding does not compare the body with the header:
-/// call [`WireRecord::checked`].
+/// The maximum number of context runs per message.
+pub const RUNS_MAX: usize = 8192;
+/// The typical size of a record header. The largest are four times this size, which the frame limit
+/// allows for.
+const HEADER_BYTES: usize = 256;
+/// The maximum message size, enough for the largest value and its header.
+pub const FRAME_BYTES_MAX: usize = 17 << 20;
+/// Shorter messages are not worth compressing.
+const PACKED_BYTES_MIN: usize = 512;
+/// The fastest zstd level that still compresses text well.
+const PACK_LEVEL: i32 = 1;
+
+/// A record and its key, as sent on the wire. Call [`WireRecord::checked`] after decoding to verify
+/// the body.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireRecord {
-    /// The key of the record.
+    /// The record's key.
     pub key: Key,
-    /// Everything about the record but the bytes of its value.
+    /// The record's metadata.
     pub header: Header,
-    /// The bytes of the value; empty when there is none.
+    /// The value, or empty for a tombstone.
     pub body: Bytes,
 }
 
-/// What the sender holds for a key: a record without the bytes of its value, which the receiver
-/// may have already or not need; or nothing.
+/// A record without its value, or `None` if the sender has no record for the key.
 pub type Outline = (Key, Option<Header>);
 
-/// A range of keys, `[from, to)`; `to` = `None` means the end. Any bytes, also upside down: a range
-/// comes from outside.
+/// The key range `[from, to)`. A range from a peer may be inverted, and its bounds need not be
+/// valid keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Range {
-    /// The first byte string inside.
+    /// The inclusive lower bound.
     pub from: Bytes,
-    /// The first byte string behind it.
+    /// The exclusive upper bound, if any.
     pub to: Option<Bytes>,
 }
 
-/// A block of the responder, or several neighbours joined.
+/// A summary of one or more adjacent blocks on the responder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Child {
-    /// The short name of the key that starts it. Ignored in the first child of a range, which
-    /// starts where the range does.
+    /// The short hash of the start key. Ignored for the first child, which starts where the range
+    /// does.
     pub short: u32,
-    /// How many records it holds.
+    /// The number of records.
     pub count: u64,
     /// The low half of its sum, little-endian.
     pub low: [u8; 16],
 }
 
-/// A range as the responder cuts it.
+/// The responder's view of a range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CutRange {
-    /// Its blocks.
+    /// The range, split into blocks.
     Children {
-        /// The level of the cut: at least the level asked for, if the responder's tree is that
-        /// high.
+        /// The level used. It is only lower than requested if the responder's tree is too short.
         level: u8,
         /// The blocks, in key order.
         #[serde(deserialize_with = "list")]
         children: Vec<Child>,
     },
-    /// The short ids of its records, in key order, when there are few.
+    /// The short ids of all records in a small range, in key order.
     Ids(#[serde(deserialize_with = "list")] Vec<ShortId>),
 }
 
-/// A range whose records the responder shall send.
+/// A request for some of the records in a range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wanted {
-    /// The range that holds the records.
+    /// The range to search.
     pub range: Range,
-    /// The short ids that `mode` refers to.
+    /// The short ids that `mode` refers to. If this is empty, the response must not use outlines.
     #[serde(deserialize_with = "list")]
     pub ids: Vec<ShortId>,
-    /// Which records of the range to send.
+    /// Whether `ids` lists the records to send or to skip.
     pub mode: Mode,
 }
 
-/// Which records of a range to send.
+/// How to interpret the ids in a [`Wanted`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mode {
-    /// Those with the listed ids. The responder also reports the ids that it lacks, because it has
-    /// replaced their records since it listed them.
+    /// Send only the listed records. An unknown id means that its record has been replaced.
     Only,
-    /// All except those with the listed ids, which stand in the order of their keys. The responder
-    /// also reports the ids that it lacks.
+    /// Send everything except the listed records, which are in key order.
     AllBut,
 }
 
-/// The records that the responder sends of a wanted range.
+/// A batch of records from the responder.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Given {
     /// The records, in key order.
@@ -100,16 +107,15 @@ pub struct Given {
     /// Records whose large values were omitted, and keys that turned out to be absent.
     #[serde(deserialize_with = "list")]
     pub outlines: Vec<Outline>,
-    /// The ids that the responder lacks, as indexes into those of the request. Before the range is
-    /// at its end, none with [`Mode::Only`], and with [`Mode::AllBut`] also those that it has not
-    /// come by yet.
+    /// The indexes of requested ids that were not found. If `resume` is set, this is empty for
+    /// [`Mode::Only`] and includes ids not yet reached for [`Mode::AllBut`].
     #[serde(deserialize_with = "list")]
     pub unknown: Vec<u32>,
-    /// The key at which a full frame ended the response; ask again for the range from there.
+    /// The key to continue from, if the frame filled up.
     pub resume: Option<Bytes>,
 }
 
-/// A message of the initiator of a session.
+/// A message from the initiator of a session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
     /// Opens the session with the initiator's clock reading.
@@ -119,14 +125,14 @@ pub enum Request {
     /// The next runs from the buckets whose sums differ. Repeats until both sides send fewer than
     /// [`RUNS_MAX`].
     Runs(#[serde(deserialize_with = "list")] Vec<Run>),
-    /// Begins the session.
+    /// Begins comparing records.
     Begin {
-        /// The initiator's report about its store.
+        /// A summary of the initiator's store.
         report: Report,
         /// The initiator's root.
         root: Sum,
     },
-    /// Asks for the blocks of ranges, each cut at the level beside it.
+    /// Asks for each range to be cut at the given level.
     Cut(#[serde(deserialize_with = "list")] Vec<(Range, u8)>),
     /// Asks for records.
     Want(#[serde(deserialize_with = "list")] Vec<Wanted>),
@@ -134,7 +140,7 @@ pub enum Request {
     Give(#[serde(deserialize_with = "list")] Vec<WireRecord>),
     /// Ends the session.
     End {
-        /// The initiator's report about its store.
+        /// A summary of the initiator's store.
         report: Report,
     },
     /// Sends outlines of records that the responder lacks.
@@ -143,23 +149,22 @@ pub enum Request {
     Sketch {
         /// The level of the blocks.
         level: u8,
-        /// How many symbols.
+        /// The size of the sketch.
         symbols: u32,
     },
-    /// Asks for the records of ranges that a sketch of the initiator's lacks, and which of its
-    /// records the responder lacks. Large values may stay behind.
+    /// Asks the responder to compare its records with a sketch and return the difference.
     WantSketched {
         /// The ranges, in key order.
         #[serde(deserialize_with = "list")]
         ranges: Vec<Range>,
-        /// A [`Sketch`](crate::proto::sketch::Sketch) of the short ids of all records there.
+        /// A [`Sketch`](crate::proto::sketch::Sketch) of the initiator's short ids in these ranges.
         sketch: Bytes,
     },
-    /// Asks what the responder holds for these keys. Large values may stay behind.
+    /// Asks for the responder's records for these keys. Large values are returned as outlines.
     WantKeys(#[serde(deserialize_with = "list")] Vec<Key>),
 }
 
-/// A message of the responder of a session: one to each request, in their order.
+/// A message from the responder. Each request gets exactly one, in order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
     /// Answers [`Request::Open`].
@@ -168,126 +173,118 @@ pub enum Response {
     Sums(Timestamp, Sums),
     /// Answers [`Request::Runs`].
     Runs(#[serde(deserialize_with = "list")] Vec<Run>),
-    /// To [`Request::Begin`].
+    /// Answers [`Request::Begin`].
     Begun {
-        /// The responder's report about its store.
+        /// A summary of the responder's store.
         report: Report,
         /// The responder's root.
         root: Sum,
     },
-    /// To [`Request::Cut`], one for each range, in their order.
+    /// Answers [`Request::Cut`] with one entry per range.
     Pieces(#[serde(deserialize_with = "list")] Vec<CutRange>),
-    /// To [`Request::Want`], one for each range, in their order; fewer when the frame was full.
+    /// Answers [`Request::Want`] with one entry per range, stopping early if the frame is full.
     Given(#[serde(deserialize_with = "list")] Vec<Given>),
-    /// To [`Request::Give`]: all records are merged and on disk.
+    /// Answers [`Request::Give`] once the records are durable.
     Taken,
-    /// To [`Request::End`].
+    /// Answers [`Request::End`].
     Ended(Report),
-    /// To any request: the responder cannot go on, and why, for people.
+    /// Aborts the session with a human-readable error.
     Failed(String),
-    /// To [`Request::Begin`] where the roots differ: the responder receives many records from
-    /// another peer, and most of this session's would come twice.
+    /// Rejects [`Request::Begin`] because the roots differ and the responder is already catching up
+    /// with another peer.
     Busy,
-    /// To [`Request::Give`] and [`Request::Offer`]: the responder merges nothing for a while, and
-    /// why, for people. It took none of the records.
+    /// Rejects all records in a [`Request::Give`] or [`Request::Offer`] because merging is paused
+    /// for the given reason.
     Paused(String),
-    /// To [`Request::Offer`]: all are merged and on disk, except those that it needs whole.
+    /// Answers [`Request::Offer`] once the usable outlines are durable.
     Accepted {
-        /// The keys of the records whose values it lacks.
+        /// The keys whose full records are needed.
         #[serde(deserialize_with = "list")]
         lacking: Vec<Key>,
     },
-    /// To [`Request::Sketch`]: a [`Sketch`](crate::proto::sketch::Sketch) of the blocks.
+    /// Answers [`Request::Sketch`] with an encoded [`Sketch`](crate::proto::sketch::Sketch).
     Sketched(Bytes),
-    /// To [`Request::WantSketched`], where the sketch told what differs, and to
-    /// [`Request::WantKeys`].
+    /// Answers [`Request::WantKeys`], or a [`Request::WantSketched`] that decoded successfully.
     Decoded {
-        /// The records that the initiator lacks, as far as the frame held them. No ids are unknown.
+        /// The requested records that fit in the frame.
         given: Given,
-        /// The keys of the others, in their order.
+        /// The keys of those that didn't fit, in order.
         #[serde(deserialize_with = "list")]
         rest: Vec<Key>,
-        /// The short ids of the records that the responder lacks, as the sketch told.
+        /// The short ids in the sketch that the responder is missing.
         #[serde(deserialize_with = "list")]
         lacking: Vec<ShortId>,
     },
-    /// To [`Request::Sketch`] and [`Request::WantSketched`], where a sketch would not do, or did
-    /// not: about how many elements differ, or more than any sketch tells.
+    /// Reports that a sketch could not be built or decoded. Contains the estimated difference, or
+    /// `u64::MAX` if a larger sketch wouldn't help.
     Undecoded(u64),
     /// Stops the session at any point, but keeps the connection open.
     Refused(Stop),
 }
 
-/// Why a node stops a session although nothing is broken.
+/// A safety check that stopped a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stop {
     /// The two clocks disagree.
     Clocks,
-    /// The session would take too many live values from it.
+    /// The session would remove too many live values.
     LetGo,
 }
 
-/// The most runs of a context in one message.
-pub const RUNS_MAX: usize = 8192;
-
-/// A message of a push stream.
+/// A message on a push stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Push {
-    /// Fresh writes of the sender, to be merged in this order.
+    /// New writes, to be merged in order.
     Records {
         /// The sender's clock.
         now: Timestamp,
-        /// Those with a new value, or none.
+        /// Puts and deletes.
         #[serde(deserialize_with = "list")]
         whole: Vec<WireRecord>,
-        /// Those that gave a value a new lifetime, without the value: the receiver has it from the
-        /// version before.
+        /// Writes that only changed a value's lifetime. The receiver reuses the previous version's
+        /// value.
         #[serde(deserialize_with = "list")]
         touched: Vec<(Key, Header)>,
         /// The writes that these replaced.
         #[serde(deserialize_with = "list")]
         replaced: Vec<Dot>,
     },
-    /// The sender's report about its store.
+    /// A summary of the sender's store.
     Report(Report),
 }
 
-/// A message of the receiver of a push stream: one to each [`Push::Records`], in their order.
+/// The acknowledgement of a [`Push::Records`]. Acknowledgements are sent in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PushAnswer {
-    /// Its records are durable.
+    /// All records are durable.
     Durable,
-    /// Some of its records were not taken, or none; a session is to bring what is missing.
+    /// At least one record was not accepted. A session will deliver it later.
     NotTaken,
 }
 
-/// The usual size of a record's header. One with 16 origins and a long content type takes up to
-/// four times as much; a frame has room for that beyond the limit of its records.
-const HEADER_BYTES: usize = 256;
-
-/// About how many bytes a record takes in a frame.
+/// Estimates the encoded size of a record.
 #[must_use]
 pub fn record_bytes(key_bytes: usize, value_bytes: u64) -> usize {
     let value_bytes = usize::try_from(value_bytes).unwrap_or(usize::MAX);
     value_bytes.saturating_add(key_bytes).saturating_add(HEADER_BYTES)
 }
 
-/// Checks a timestamp that a peer would raise this node's *high* to.
+/// Validates a peer's timestamp before it can raise this node's *high*.
 ///
 /// # Errors
-/// When no plausible clock can have given it. New writes would run out of timestamps behind it.
+/// Fails if it is so far in the future that new writes could run out of timestamps.
 pub fn check_time(at: Timestamp) -> Result<(), WireError> {
     if at < Timestamp::YEAR_2201 {
         Ok(())
     } else {
-        Err(WireError(format!("{} is an impossible time", at.rfc3339())))
+        Err(WireError(format!("timestamp {} is out of range", at.rfc3339())))
     }
 }
 
 /// Calls [`check_time`] for each header.
 ///
 /// # Errors
-/// As there.
+/// Returns the first failure.
 pub fn check_outlines(outlines: &[Outline]) -> Result<(), WireError> {
     outlines
         .iter()
@@ -296,16 +293,16 @@ pub fn check_outlines(outlines: &[Outline]) -> Result<(), WireError> {
 }
 
 impl WireRecord {
-    /// A record in the form of the wire.
+    /// Pairs a record with its key.
     #[must_use]
     pub fn new(key: Key, record: Record) -> Self {
         Self { key, header: record.header, body: record.body }
     }
 
-    /// The key and the record, if the body has the bytes that the header names.
+    /// Verifies the record and returns it with its key.
     ///
     /// # Errors
-    /// When the body has other bytes: it was damaged or forged on the way. And see [`check_time`].
+    /// Fails if the body doesn't match the header or the timestamp fails [`check_time`].
     pub fn checked(self) -> Result<(Key, Record), WireError> {
         check_time(self.header.version.timestamp)?;
         let record = Record { header: self.header, body: self.body };
@@ -319,38 +316,30 @@ impl WireRecord {
         }
     }
 
-    /// About how many bytes the record takes in a frame.
+    /// Estimates the encoded size of a record.
     #[must_use]
     pub fn size(&self) -> usize {
         record_bytes(self.key.as_bytes().len(), self.body.len() as u64)
     }
 }
 
-/// The most bytes of a message: a record with the largest value and its header.
-pub const FRAME_BYTES_MAX: usize = 17 << 20;
-/// Messages shorter than this travel as they are: packing them saves too little.
-const PACKED_BYTES_MIN: usize = 512;
-/// The compression level of zstd: the fastest one that still shrinks text well.
-const PACK_LEVEL: i32 = 1;
-
-/// Bytes that are not a message, or a record whose body is not the one that its header names. The
-/// text says why. Nothing was changed.
+/// An undecodable message or an invalid record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("not a message of this protocol: {0}")]
+#[error("invalid message: {0}")]
 pub struct WireError(pub String);
 
-/// The bytes of a message.
+/// Encodes a message.
 #[must_use]
 #[expect(clippy::expect_used, reason = "encoding plain data into memory cannot fail")]
 pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
     bincode::serde::encode_to_vec(message, bincode::config::standard()).expect("plain data")
 }
 
-/// The message in `bytes`, which are at most [`FRAME_BYTES_MAX`]. All its lists together have at
-/// most 65,536 items.
+/// Decodes a message of up to [`FRAME_BYTES_MAX`] bytes.
 ///
 /// # Errors
-/// For all bytes that [`encode`] does not make from a message of this type.
+/// Fails if the bytes are not exactly one valid message, or if its lists exceed 65,536 items in
+/// total.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
     let config = bincode::config::standard().with_limit::<{ FRAME_BYTES_MAX + (1 << 20) }>();
     let decoded = counted(|| bincode::serde::decode_from_slice(bytes, config));
@@ -358,7 +347,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
     if used == bytes.len() { Ok(message) } else { Err(WireError("trailing bytes".to_owned())) }
 }
 
-/// `plain`, compressed; `None` where that saves less than an eighth.
+/// Compresses `plain`, or returns `None` if that would save less than an eighth.
 #[must_use]
 pub fn pack(plain: &[u8]) -> Option<Vec<u8>> {
     if plain.len() < PACKED_BYTES_MIN {
@@ -368,17 +357,17 @@ pub fn pack(plain: &[u8]) -> Option<Vec<u8>> {
     (packed.len() < plain.len() - plain.len() / 8).then_some(packed)
 }
 
-/// What [`pack`] made of `plain_bytes` bytes. Takes no more memory than these.
+/// Decompresses the output of [`pack`], allocating at most `plain_bytes`.
 ///
 /// # Errors
-/// When `packed` is not what `pack` made of exactly so many bytes.
+/// Fails if the data is corrupt or has a different uncompressed size.
 pub fn unpack(packed: &[u8], plain_bytes: usize) -> Result<Vec<u8>, WireError> {
     let plain = zstd::bulk::decompress(packed, plain_bytes)
-        .map_err(|error| WireError(format!("it cannot be unpacked: {error}")))?;
+        .map_err(|error| WireError(format!("decompression failed: {error}")))?;
     if plain.len() == plain_bytes {
         return Ok(plain);
     }
-    Err(WireError(format!("{plain_bytes} bytes were announced, and {} came", plain.len())))
+    Err(WireError(format!("expected {plain_bytes} bytes, got {}", plain.len())))
 }
 
 #[cfg(test)]

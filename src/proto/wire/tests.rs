@@ -1,4 +1,4 @@
-//! The format of frames: golden bytes, limits, and errors for all other bytes.
+//! Tests the message format against golden bytes, limits and invalid input.
 
 use std::fmt::Write as _;
 
@@ -60,7 +60,7 @@ fn the_bytes_are_pinned() {
         hex(&encode(&Request::WantKeys(Vec::new()))),
         hex(&encode(&Response::Undecoded(7))),
     ];
-    assert_eq!(pinned, GOLDEN, "a change of these bytes splits every mixed cluster");
+    assert_eq!(pinned, GOLDEN, "this change breaks compatibility between releases");
 }
 
 const GOLDEN: [&str; 8] = [
@@ -94,16 +94,16 @@ fn bytes_unpack_to_what_was_announced_and_to_nothing_else() {
     let packed = pack(&plain).unwrap();
     assert!(packed.len() < 1000);
     assert_eq!(unpack(&packed, plain.len()), Ok(plain));
-    // a bomb takes no more memory than it announced
+    // A decompression bomb cannot exceed its declared size.
     let bomb = zstd::bulk::compress(&vec![0; 64 << 20], 1).unwrap();
     for announced in [0, 10, 1 << 20] {
         assert!(unpack(&bomb, announced).is_err());
     }
-    assert_eq!(pack(&[7; 511]), None, "it is short");
+    assert_eq!(pack(&[7; 511]), None, "too short");
     let noise: Vec<u8> = (0..1000_u64)
         .flat_map(|n| blake3::hash(&n.to_le_bytes()).as_bytes()[..8].to_vec())
         .collect();
-    assert_eq!(pack(&noise), None, "it saves nothing");
+    assert_eq!(pack(&noise), None, "incompressible");
 }
 
 #[test]
@@ -115,14 +115,14 @@ fn a_list_that_would_take_far_more_memory_than_its_frame_is_refused() {
     assert!(decode::<Request>(&cut(LIST_ITEMS_MAX)).is_ok());
     let error = decode::<Request>(&cut(LIST_ITEMS_MAX + 1)).unwrap_err();
     assert!(error.0.contains("more than 16384 items"), "{error}");
-    // nor can lists in lists get round it
+    // Nested lists cannot bypass the limit.
     let wanted = |ids| Wanted { range: range.clone(), ids, mode: Mode::Only };
     let ids = vec![ShortId::default(); LIST_ITEMS_MAX - 1];
     let want = |ranges| encode(&Request::Want(vec![wanted(ids.clone()); ranges]));
     assert!(decode::<Request>(&want(ITEMS_MAX / LIST_ITEMS_MAX)).is_ok());
     let error = decode::<Request>(&want(ITEMS_MAX / LIST_ITEMS_MAX + 1)).unwrap_err();
-    assert!(error.0.contains("items in all"), "{error}");
-    assert!(decode::<Request>(&want(1)).is_ok(), "each message begins anew");
+    assert!(error.0.contains("items in total"), "{error}");
+    assert!(decode::<Request>(&want(1)).is_ok(), "the budget resets for each message");
     // The lists that nodes send are far shorter.
     const { assert!(SessionLimits::STANDARD.ids_max * 4 <= LIST_ITEMS_MAX) };
 }

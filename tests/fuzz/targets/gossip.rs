@@ -150,7 +150,7 @@ impl World {
     fn deliver(&mut self, to: usize, bytes: &[u8]) {
         let before = self.nodes[to].incarnation();
         match self.nodes[to].handle_datagram(self.now, bytes) {
-            Err(error @ MembershipError::Stumbled) => panic!("{error}"),
+            Err(error @ MembershipError::Internal) => panic!("{error}"),
             Err(MembershipError::Oversized) => assert!(bytes.len() > DATAGRAM_BYTES_MAX),
             Ok(()) | Err(_) => {}
         }

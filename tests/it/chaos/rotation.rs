@@ -42,7 +42,7 @@ impl Rotation {
             Self::GossipKey => {
                 kvs(["gossip-key", "rotate", "--file", &rig.site.file("secret")]).expect(0);
                 for node in &rig.nodes {
-                    node.logs(&["INFO", "all members use one gossip key"]).await;
+                    node.logs(&["INFO", "all members use the same gossip key"]).await;
                 }
             }
             Self::SigningKey => replace_signing_key(rig, crowd).await,

@@ -235,7 +235,7 @@ async fn a_check_opens_the_files_and_lists_all_that_is_wrong() {
     for (sets, words) in [
         (vec![("peer.cert", none())], &["none: No such file", "kvs cert node n1"][..]),
         (vec![("peer.ca", none())], &["none: No such file", "copy the cluster's"]),
-        (vec![("gossip.key_file", none())], &["gossip.key_file", "copy the file of another node"]),
+        (vec![("gossip.key_file", none())], &["gossip.key_file", "file from another node"]),
         (vec![("peer.key", site.file("n2-key.pem"))], &["n2-key.pem", "does not match"]),
         (
             vec![("peer.key", site.file("locked.pem"))],
@@ -244,7 +244,7 @@ async fn a_check_opens_the_files_and_lists_all_that_is_wrong() {
         (vec![("peer.key", site.file("n1.pem"))], &["it is a certificate"]),
         (vec![("peer.cert", site.file("n1-key.pem"))], &["it is a private key"]),
         (vec![("peer.cert", site.file("secret"))], &["it is a cluster's secret file"]),
-        (vec![("node.name", "n2".to_owned())], &["does not carry node.name `n2`"]),
+        (vec![("node.name", "n2".to_owned())], &["does not list node.name `n2`"]),
         (
             vec![
                 ("peer.ca", site.file("old-ca.pem")),

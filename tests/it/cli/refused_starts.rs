@@ -100,7 +100,7 @@ async fn unusable_cluster_files() {
         ("peer.cert", none.clone(), ["cannot read", "none", "kvs cert node n1"]),
         ("peer.key", none.clone(), ["cannot read", "none", "kvs cert node n1"]),
         ("peer.ca", site.file("empty"), ["empty", "no certificate", "kvs cert ca"]),
-        ("peer.ca", site.file("n2.pem"), ["n2.pem", "not an authority's", "ca.pem"]),
+        ("peer.ca", site.file("n2.pem"), ["n2.pem", "not a CA certificate", "ca.pem"]),
         ("peer.ca", others.file("ca.pem"), ["n1.pem", "not signed by", "kvs cert node n1"]),
         ("peer.cert", others.file("n1.pem"), ["n1-key.pem", "does not match", "kvs cert node n1"]),
         ("peer.key", site.file("n2-key.pem"), ["n2-key.pem", "does not match", "kvs cert node n1"]),
@@ -115,7 +115,7 @@ async fn unusable_cluster_files() {
     let mut place = site.place("n1", &[]);
     place.set("peer.cert", site.file("n2.pem"));
     place.set("peer.key", site.file("n2-key.pem"));
-    place.start_in_vain().failed(2, &["n2.pem", "does not carry node.name `n1`"]);
+    place.start_in_vain().failed(2, &["n2.pem", "does not list node.name `n1`"]);
 }
 
 #[tokio::test]

@@ -172,7 +172,7 @@ async fn the_ready_line_shows_where_it_listens_and_an_open_node_warns() {
     let site = Site::alone().set("http.listen", "0.0.0.0:0").set("http.insecure", true);
     let node = site.node("n1", &[]).await;
     assert!(node.http.ip().is_unspecified(), "{}", node.http);
-    node.logs(&["WARN", "http.insecure", "everybody"]).await;
+    node.logs(&["WARN", "http.insecure", "anyone"]).await;
     let named = Site::alone().set("http.listen", "localhost:0").node("n1", &[]).await;
     assert!(named.http.ip().is_loopback());
     assert!(!named.log().contains("http.insecure"));

@@ -37,7 +37,7 @@ async fn a_copy_under_the_same_name_is_noticed_and_loses_no_write() {
     cluster.replace(1, Node::restart).await;
     let (copy, original) = (place.start().await, &cluster.nodes[1]);
     assert_eq!(copy.id, original.id);
-    original.logs(&["WARN", "was copied", "another node.name"]).await;
+    original.logs(&["WARN", "been copied", "change node.name"]).await;
     copy.client.put("/kv/copy", "x").await.expect(201);
     original.client.put("/kv/original", "y").await.expect(201);
     for node in [&cluster.nodes[0], original, &copy] {

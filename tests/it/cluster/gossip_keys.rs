@@ -29,9 +29,9 @@ async fn a_gossip_key_is_replaced_without_losing_a_member_or_a_write() {
     // A corrupt file and another cluster's file are both ignored.
     let good = fs::read(&new).expect("it is there");
     fs::write(&new, "no secret").expect("written");
-    first.logs(&["WARN", "not a cluster secret file", "stay in use"]).await;
+    first.logs(&["WARN", "not a cluster secret file", "remain in use"]).await;
     kvs(["gossip-key", "new", "--file", &new, "--force"]).expect(0);
-    first.logs(&["WARN", "that of another cluster", "stay in use"]).await;
+    first.logs(&["WARN", "belongs to another cluster", "remain in use"]).await;
     fs::write(&new, good).expect("written");
 
     // The rotation waits for an offline member, and both keys stay valid until then.
@@ -50,7 +50,7 @@ async fn a_gossip_key_is_replaced_without_losing_a_member_or_a_write() {
     for node in [&first, &second, &third] {
         counts_keys(node, 1).await;
     }
-    second.logs(&["WARN", "holds a key that was replaced"]).await;
+    second.logs(&["WARN", "contains a key that was replaced"]).await;
     converged(&[&first, &second, &third], SOON).await;
     assert_eq!(third.client.get("/kv/a").await.expect(200).text(), "x");
 
@@ -59,7 +59,7 @@ async fn a_gossip_key_is_replaced_without_losing_a_member_or_a_write() {
     converged(&[&first, &second, &third], SOON).await;
     let mut late = site.node("n4", &[&first]).await;
     // Without this warning, a new node would assume that it is the first in the cluster.
-    late.logs(&["WARN", "uses another gossip key", "copy the file gossip.key_file"]).await;
+    late.logs(&["WARN", "uses another gossip key", "copy gossip.key_file"]).await;
     late.client.get("/kv/a").await.refused(503, "syncing");
     late.kill();
     late.place.set("gossip.key_file", new.as_str());
@@ -88,7 +88,7 @@ async fn a_rotation_does_not_wait_for_a_member_that_was_forgotten_or_replaced() 
         fs::write(&next, &old).expect("written");
         kvs(["gossip-key", "rotate", "--file", &next]).expect(0);
         fs::rename(&next, &secret).expect("renamed");
-        first.logs(&["INFO", "all members use one gossip key"]).await;
+        first.logs(&["INFO", "all members use the same gossip key"]).await;
         counts_keys(first, 1).await;
     }
 }

@@ -104,7 +104,7 @@ async fn a_node_that_is_killed_is_shown_down_and_comes_back_with_its_identity() 
     cluster.nodes[2].kill();
     for node in &cluster.nodes[..2] {
         node.shows(&id, "down").await;
-        node.logs(&["WARN", "member n3", "is down: it does not answer"]).await;
+        node.logs(&["WARN", "member n3", "is down: not responding"]).await;
         let view = node.client.cluster().await;
         assert_eq!(view["members"].as_array().map(Vec::len), Some(3), "it stays listed");
         // The others do not wait for a node that is down.
@@ -228,7 +228,7 @@ async fn a_node_that_stops_in_order_is_shown_stopped_at_once() {
     cluster.nodes[2].stop().await;
     for node in &cluster.nodes[..2] {
         node.shows_within(Duration::from_secs(5), &id, "stopped").await;
-        node.logs(&["INFO", "member n3", "has stopped in order"]).await;
+        node.logs(&["INFO", "member n3", "has stopped cleanly"]).await;
         assert!(!node.log().contains("is down"), "no death is told of: {}", node.log());
     }
     cluster.replace(2, Node::restart).await;

@@ -29,7 +29,7 @@ async fn the_service_manager_learns_what_the_node_does() {
         .await;
     };
     hears("READY=1", 1).await;
-    hears("STATUS=serves", 1).await;
+    hears("STATUS=serving", 1).await;
     hears("WATCHDOG=1", 4).await;
     node.signal("HUP");
     hears("RELOADING=1", 1).await;

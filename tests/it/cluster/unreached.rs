@@ -39,7 +39,7 @@ async fn an_empty_node_with_a_strange_certificate_waits_and_says_for_whom_until_
     place.set("peer.key", others.file("n3-key.pem"));
     let mut node = place.start().await;
     let peer = cluster.nodes[0].peer.expect("it is clustered").to_string();
-    waits_for(&node, &["n1 at", &peer, "n2 at", "does not answer", "certificate", "serve_alone"])
+    waits_for(&node, &["n1 at", &peer, "n2 at", "is not responding", "certificate", "serve_alone"])
         .await;
     node.client.get("/kv/a").await.refused(503, "syncing");
     node.client.put("/kv/b", "x").await.refused(503, "syncing");
@@ -52,7 +52,7 @@ async fn an_empty_node_with_a_strange_certificate_waits_and_says_for_whom_until_
     assert!(text(&error_about(&node, &cluster.nodes[0].id).await).contains("certificate"));
     let shown = status(&node);
     assert!(shown.contains("syncing") && shown.contains("n1 at"), "{shown}");
-    node.logs(&["WARN", "waits for its first data", "n1 at", "does not answer"]).await;
+    node.logs(&["WARN", "waiting for the initial sync", "n1 at", "is not responding"]).await;
     // A repeated failure is logged only once.
     node.logs(&["cannot sync with n1"]).await;
     let warned = |log: &str| log.matches("cannot sync with n1").count();
@@ -104,7 +104,7 @@ async fn a_node_whose_seeds_lead_nowhere_names_each_with_its_reason() {
     let dead = free_port().to_string();
     place.set("gossip.seeds", vec!["no.such.host.invalid:7946".to_owned(), dead.clone()]);
     let node = place.start().await;
-    let words = ["WARN", "alone; none of 2 seeds answers", "no.such.host.invalid:7946 (its name"];
+    let words = ["WARN", "alone; none of 2 seeds responded", "no.such.host.invalid:7946 (its name"];
     node.logs(&words).await;
     node.logs(&["WARN", &format!("{dead} (no answer)")]).await;
     node.serves().await;
@@ -150,7 +150,7 @@ async fn a_state_that_is_no_longer_known_is_not_shown_as_if_it_were() {
     converged(&[a, b], SOON).await;
     for (node, other) in [(a, b), (b, a)] {
         let name = &other.place.name;
-        node.logs(&["INFO", &format!("syncs with {name}"), "again, after"]).await;
+        node.logs(&["INFO", &format!("resumed syncing with {name}"), " after "]).await;
         assert_eq!(node.client.metric("kvs_peer_unreached", &[("peer", name)]).await, 0);
         assert!(error_about(node, &other.id).await.is_null());
     }
@@ -166,12 +166,12 @@ async fn a_node_under_the_name_of_another_joins_only_when_that_one_is_gone() {
     place.set("peer.cert", cluster.site.file("n2.pem"));
     place.set("peer.key", cluster.site.file("n2-key.pem"));
     let late = place.start().await;
-    late.logs(&["WARN", "the other members refuse this node", "another node.name"]).await;
-    waits_for(&late, &["n1 at", "another member named n2"]).await;
+    late.logs(&["WARN", "the other members refuse this node", "node.name and certificate"]).await;
+    waits_for(&late, &["n1 at", "an older member named n2"]).await;
     for node in &cluster.nodes {
-        node.logs(&["WARN", "refuses the member n2", &late.id]).await;
+        node.logs(&["WARN", "refusing member n2", &late.id]).await;
         let shown = text(&error_about(node, &late.id).await);
-        assert!(shown.contains("another member named n2"), "{shown}");
+        assert!(shown.contains("an older member named n2"), "{shown}");
     }
     // The older node is unaffected and keeps its seniority across a restart.
     cluster.replace(1, Node::kill_and_restart).await;

@@ -124,13 +124,13 @@ async fn a_member_below_its_reserve_pauses_merges_and_catches_up() {
         let report = first.client.post("/cluster/sync", "").await.expect(200).text();
         let told = first.client.metric("kvs_peer_unreached", &paused).await;
         let cluster = first.client.cluster().await.to_string();
-        let words = "takes no records now";
+        let words = "is not accepting records";
         let all = report.contains(words) && cluster.contains(words) && told == 1;
         ensure(all, || format!("{report} {told} {cluster}"))
     })
     .await;
     let sync = second.client.post("/cluster/sync", "").await.expect(200).text();
-    assert!(sync.contains("this node takes no records now"), "{sync}");
+    assert!(sync.contains("this node is not accepting records"), "{sync}");
     assert!(second.client.metric("kvs_merges_paused_total", &[]).await > 0);
     second.client.get("/kv/after/0").await.refused(404, "key_not_found");
     assert_eq!(second.client.get("/kv/before").await.expect(200).text(), "x");

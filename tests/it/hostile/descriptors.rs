@@ -22,7 +22,7 @@ async fn node(limit: usize) -> Node {
 async fn a_crowd_of_idle_connections_takes_no_descriptor_from_writes() {
     let (limit, crowd) = if scale() > 1 { (1024, 1100) } else { (160, 200) };
     let node = node(limit).await;
-    node.logs(&["WARN", "limits.connections_max", &format!("may open {limit} files")]).await;
+    node.logs(&["WARN", "limits.connections_max", &format!("limit of {limit} open files")]).await;
     let value = Bytes::from(vec![7; 256 << 10]);
     let (mut idle, connected) = (tokio::task::JoinSet::new(), Arc::new(Semaphore::new(0)));
     for _ in 0..crowd {

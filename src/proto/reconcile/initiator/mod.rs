@@ -1,7 +1,7 @@
-//! The driving side of a session; see [`reconcile`](super).
+//! The side that drives a session; see [`reconcile`](super).
 //!
-//! It works through a stack of tasks: differences that are known and not yet settled. Each step
-//! sends the tasks on top as one request, or returns records to merge.
+//! The initiator keeps a stack of unresolved differences. Each step either turns the topmost tasks
+//! into a request or returns records to merge.
 
 mod sketched;
 mod task;
@@ -22,20 +22,20 @@ use crate::proto::wire::{
     self, Child, CutRange, Given, Mode, Outline, Range, Request, Response, Wanted,
 };
 
-/// What the caller of [`Initiator::poll`] does next.
+/// The next action for the caller of [`Initiator::poll`].
 #[derive(Debug)]
 pub enum Step {
-    /// Send this, and pass the response to [`Initiator::handle`].
+    /// Send this request and pass the response to [`Initiator::handle`].
     Send(Request),
-    /// Merge these, pass the keys that are left empty to [`Initiator::tell_absent`], and poll again.
+    /// Merge these records, and pass any keys that end up absent to [`Initiator::tell_absent`].
     Apply(Vec<(Key, Record)>),
-    /// The same; also pass the keys whose values are missing here to [`Initiator::lack`].
+    /// Like `Apply`, but also pass the keys whose values are missing to [`Initiator::lack`].
     ApplyOutlines(Vec<Outline>),
-    /// The session is done. The report is what the responder has now.
+    /// The session is complete. Contains the responder's final report.
     Done(Report),
 }
 
-/// What a session has done so far.
+/// Session statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     /// Requests sent.
@@ -46,65 +46,56 @@ pub struct Tally {
     pub records_received: u64,
 }
 
-/// The request that is next.
 #[derive(Clone, Debug)]
 enum Phase {
-    /// `Begin`.
     Beginning,
-    /// Those of the tasks.
     Working,
-    /// `End`: all tasks are settled.
+    /// All tasks are done and `End` has been sent.
     Ending,
-    /// None: the responder answered `End`.
+    /// The responder has acknowledged `End`.
     Done(Report),
 }
 
-/// The driving side of a session.
+/// The state machine that drives a session.
 ///
-/// - [`Initiator::poll`] and [`Initiator::handle`] move the session; both read the store and may
-///   block on it. The other methods only look.
-/// - Poll until a step is [`Step::Send`], send that request, and handle its response before the
-///   next poll: one request is under way at a time. After [`Step::Apply`] merge the records before
-///   the next poll, or the session gives back what it has just received.
-/// - [`Initiator::ask_ahead`] may give the next request already while records are merged, so that
-///   neither side waits for the other. Handle its response once they are merged.
-/// - Pass one and the same store to all calls.
-/// - The session is done after [`Step::Done`], which further polls repeat, or after the first
-///   error: then drop it, and begin a new one when the difference still matters.
+/// Call [`Initiator::poll`] and carry out each [`Step`] before polling again. Only one request is
+/// in flight at a time, although [`Initiator::ask_ahead`] lets it overlap with a merge. Pass the
+/// same store to every call, and expect these calls to block on it.
 ///
-/// It needs no time. A caller that gets no response drops the session.
+/// Drop the initiator after [`Step::Done`] or any error. Timeouts are the caller's responsibility.
 #[derive(Debug)]
 pub struct Initiator {
     limits: SessionLimits,
     tasks: Vec<Task>,
-    /// The tasks of the request under way, in its order: all cuts or all wants. None for the other
-    /// kinds of requests.
+    /// The tasks behind the pending request, in request order. They are all of the same kind.
     asked: Vec<Task>,
     to_apply: Vec<(Key, Record)>,
-    /// The records to merge whose values have stayed behind.
+    /// Received outlines that are waiting to be merged.
     outlines: Vec<Outline>,
-    /// The keys of the outlines in the request under way.
+    /// The keys in the pending offer.
     offered: BTreeSet<Key>,
     phase: Phase,
-    /// Whether a request is under way.
+    /// Whether a request is in flight.
     waiting: bool,
     tally: Tally,
     peer: Option<Report>,
-    /// Why the responder takes no records, once it said so. The session then only receives.
+    /// The responder's reason for not accepting records. Once this is set, the session only
+    /// receives.
     paused: Option<String>,
-    /// The copy of its context that the responder sent.
+    /// The responder's context at the start of the session.
     seen: Arc<Context>,
-    /// The last own writes that were not given because the responder has seen them.
+    /// The latest batch of writes that were withheld because the responder has seen them.
     doubted: BTreeSet<Dot>,
-    /// Such writes that it turned out to hold, perhaps in another version. They are given anyway.
+    /// Withheld writes that the responder turned out to have, possibly in another version. These
+    /// are sent after all.
     twins: BTreeSet<Dot>,
 }
 
 impl Initiator {
-    /// A session with a responder that has `seen` these writes.
+    /// Creates an initiator for a responder whose context is `seen`.
     ///
     /// # Panics
-    /// When a limit is out of range; see [`SessionLimits`].
+    /// Panics if `limits` is invalid.
     #[must_use]
     pub fn new(limits: SessionLimits, seen: Arc<Context>) -> Self {
         limits.check_invariants();
@@ -126,34 +117,34 @@ impl Initiator {
         }
     }
 
-    /// What the session has done so far; after an error too.
+    /// Returns the statistics so far. They remain valid after an error.
     #[must_use]
     pub fn tally(&self) -> Tally {
         self.tally
     }
 
-    /// Whether a difference is known that is not settled yet.
+    /// Returns whether any known difference is still unresolved.
     #[must_use]
     pub fn differs(&self) -> bool {
         !self.tasks.is_empty()
     }
 
-    /// What the responder reported at the beginning; `None` until then.
+    /// Returns the responder's initial report, once it has arrived.
     #[must_use]
     pub fn peer(&self) -> Option<Report> {
         self.peer
     }
 
-    /// The next step. `report` is what this side reports about its store, if the step does.
+    /// Returns the next step. `report` describes the local store.
     ///
     /// # Errors
-    /// When the store cannot be read; [`SessionError::Paused`] in the place of the end, when the
-    /// responder did not take what it was given.
+    /// Fails if the store cannot be read. Returns [`SessionError::Paused`] instead of finishing if
+    /// the responder rejected any records.
     ///
     /// # Panics
-    /// When a request is under way.
+    /// Panics if a request is still in flight.
     pub fn poll<R: Replica>(&mut self, replica: &R, report: Report) -> Fallible<Step, R> {
-        assert!(!self.waiting, "the response to the request under way comes first");
+        assert!(!self.waiting, "polled while a request is in flight");
         if !self.to_apply.is_empty() {
             return Ok(Step::Apply(std::mem::take(&mut self.to_apply)));
         }
@@ -167,7 +158,7 @@ impl Initiator {
                 if let Some(request) = self.next_request(replica)? {
                     request
                 } else if let Some(why) = &self.paused {
-                    // not ended: the responder lacks what it did not take
+                    // The responder is missing records, so this session must not count as whole.
                     return Err(SessionError::Paused(why.clone()));
                 } else {
                     self.phase = Phase::Ending;
@@ -178,16 +169,15 @@ impl Initiator {
         Ok(Step::Send(self.under_way(request)))
     }
 
-    /// Handles the response to the request under way.
+    /// Handles the response to the pending request.
     ///
     /// # Errors
-    /// [`SessionError::Malformed`] for a response to something else, [`SessionError::Busy`] and
-    /// [`SessionError::Peer`] when the responder refuses, [`SessionError::Store`] when the store
-    /// cannot be read.
+    /// Fails if the response doesn't match the request, the responder refuses to continue, or the
+    /// store cannot be read.
     pub fn handle<R: Replica>(&mut self, replica: &R, response: Response) -> Fallible<(), R> {
         let (asked, offered) = (std::mem::take(&mut self.asked), std::mem::take(&mut self.offered));
         if !std::mem::take(&mut self.waiting) {
-            return Err(SessionError::Malformed("a response without a request".to_owned()));
+            return Err(SessionError::Malformed("unsolicited response".to_owned()));
         }
         match (response, &self.phase) {
             (Response::Busy, Phase::Beginning) => return Err(SessionError::Busy),
@@ -238,15 +228,14 @@ impl Initiator {
         self.settle(replica, all, mine.count, theirs.count, level + 1)
     }
 
-    /// The lowest level that cuts this side's records of a range into few enough blocks for a
-    /// frame.
+    /// Returns the lowest level at which the range's local blocks fit in one frame.
     fn cutting_level<R: Replica>(&self, replica: &R, range: &Range) -> u8 {
         let level = lowest_level(replica, range, self.limits.children_max / 4);
         level.min(replica.height().max(1))
     }
 
-    /// Makes the next task of a range that differs. This side holds `mine` records there and the
-    /// responder `theirs`; the range was last cut at `level`.
+    /// Queues the next task for a differing range that was last cut at `level`. `mine` and `theirs`
+    /// are the record counts on each side.
     fn settle<R: Replica>(
         &mut self,
         replica: &R,
@@ -261,7 +250,7 @@ impl Initiator {
         } else if mine <= few || (level <= 1 && theirs > few) {
             self.want_others(replica, range)?;
         } else {
-            // A responder with few records there answers with their ids, at any level.
+            // If the responder has few records there, it lists their ids regardless of the level.
             self.tasks.push(Task::Cut(range, level.saturating_sub(1)));
         }
         Ok(())
@@ -279,14 +268,14 @@ impl Initiator {
         match theirs {
             CutRange::Ids(ids) => self.compare_ids(replica, range, ids),
             CutRange::Children { level, children } => {
-                // at level 0 each record is a block
+                // Level 0 has no blocks.
                 let (level, from) = (level.max(1), &*range.from);
                 let mine = replica.pieces(level, from, range.to.as_deref());
                 let mine = mine.map_err(SessionError::Store)?;
                 for differing in align(replica, &range, &mine, &children) {
                     if differing.range == range && (level > asked_level || level <= 1) {
-                        // The sides have no boundary in common here, and the next cut would be
-                        // no finer: cutting would not end.
+                        // There is no common boundary and the next cut would be no finer, so
+                        // cutting again would loop forever.
                         self.want_others(replica, differing.range)?;
                         continue;
                     }
@@ -298,7 +287,7 @@ impl Initiator {
         }
     }
 
-    /// Makes the tasks of a range in which the responder holds exactly `ids`.
+    /// Queues the tasks for a range in which the responder has exactly `ids`.
     fn compare_ids<R: Replica>(
         &mut self,
         replica: &R,
@@ -311,8 +300,8 @@ impl Initiator {
             ControlFlow::Continue(())
         };
         replica.list(&range.from, range.to.as_deref(), walk).map_err(SessionError::Store)?;
-        // Below the want, so that it is settled later: a record received for a key decides whether
-        // there is one to give.
+        // Push this first so that it runs last. Incoming records may replace the ones we would
+        // send.
         self.tasks.push(Task::GiveAllBut(range.clone(), ids.into_iter().collect()));
         if !missing.is_empty() {
             let ids = missing.into_iter().collect();
@@ -322,7 +311,7 @@ impl Initiator {
         Ok(())
     }
 
-    /// Takes what the responder gives for the tasks `asked`, as far as the frame held it.
+    /// Handles the records returned for `asked`, which may cover only the first few tasks.
     fn receive_all<R: Replica>(
         &mut self,
         replica: &R,
@@ -330,20 +319,20 @@ impl Initiator {
         given: Vec<Given>,
     ) -> Fallible<(), R> {
         if given.is_empty() || given.len() > asked.len() {
-            return Err(SessionError::Malformed("records of other ranges".to_owned()));
+            return Err(SessionError::Malformed("wrong number of ranges".to_owned()));
         }
         let mut given = given.into_iter();
         for task in asked {
             match given.next() {
                 Some(given) => self.receive(replica, task, given)?,
-                // The frame was full: ask again.
+                // The frame was full, so ask again.
                 None => self.tasks.push(task),
             }
         }
         Ok(())
     }
 
-    /// Takes the records given for a wanted range, and makes the tasks that remain of it.
+    /// Handles the records for one range and queues any follow-up tasks.
     fn receive<R: Replica>(&mut self, replica: &R, task: Task, given: Given) -> Fallible<(), R> {
         let Task::Want { wanted, mine } = task else {
             return Err(SessionError::unexpected());
@@ -355,18 +344,18 @@ impl Initiator {
         let (unknown, resume) = (given.unknown.clone(), given.resume.clone());
         let theirs = self.take(replica, given)?;
         if wanted.mode == Mode::Only && (resume.is_some() || !unknown.is_empty()) {
-            // A wanted record may have been replaced anywhere in the range. Asking by ids again
-            // could miss a key that changes all the time.
+            // A requested record may have been replaced anywhere in the range. Asking by id again
+            // could keep missing a key that changes constantly.
             self.tasks.push(Task::WantOthers(wanted.range));
             return Ok(());
         }
-        // what the responder has of the later keys is known when the rest has come
+        // Keys from `resume` onward have not been compared yet.
         let is_told = |key: &&Key| resume.as_ref().is_none_or(|from| key.as_bytes() < from);
         let missing = unknown.iter().filter_map(|at| mine.get(usize::try_from(*at).ok()?));
         let keys: Vec<Key> = missing.filter(is_told).cloned().collect();
         if let Some(from) = resume {
             if from <= wanted.range.from {
-                return Err(SessionError::Malformed("an answer without progress".to_owned()));
+                return Err(SessionError::Malformed("the response made no progress".to_owned()));
             }
             self.tasks.push(rest_of(&wanted, &mine, from));
         }
@@ -376,7 +365,7 @@ impl Initiator {
         Ok(())
     }
 
-    /// Takes records to merge them. Returns their short ids.
+    /// Validates records, queues them for merging, and returns their short ids.
     fn take<R: Replica>(&mut self, replica: &R, given: Given) -> Fallible<BTreeSet<ShortId>, R> {
         let Given { records, outlines, .. } = given;
         wire::check_outlines(&outlines)?;
@@ -406,8 +395,8 @@ impl Initiator {
         Ok(ids)
     }
 
-    /// Notes that this side holds nothing for these keys although the responder sent a record: it
-    /// had let that go, and the responder has to learn it.
+    /// Queues a notice that these keys are absent locally, because this node has already let go of
+    /// the records that the responder sent.
     pub fn tell_absent(&mut self, keys: &[Key]) {
         for keys in keys.chunks(self.limits.ids_max) {
             self.tasks.push(Task::Give {
@@ -418,8 +407,7 @@ impl Initiator {
         }
     }
 
-    /// Notes that this side lacks the values of these records, which came as outlines, and needs
-    /// them whole.
+    /// Requests the full records for outlines whose values are not available locally.
     pub fn lack(&mut self, keys: Vec<Key>) {
         self.tally.records_received = self.tally.records_received.saturating_sub(keys.len() as u64);
         for key in keys {
@@ -430,40 +418,35 @@ impl Initiator {
         }
     }
 
-    /// Runs [`Self::check_invariants`] in tests and in the simulator, which cannot reach this
-    /// machine inside of a node.
+    /// Checks the invariants in debug builds, including the simulator.
     fn debug_check(&self) {
         if cfg!(debug_assertions) {
             self.check_invariants();
         }
     }
 
-    /// Checks that phase, tasks and the request under way fit together, in time linear in the tasks
-    /// and their ids. Holds between any two calls, but not after an error.
+    /// Checks the internal invariants, which hold after every successful call. Runs in linear time.
     ///
     /// # Panics
-    /// When an invariant does not hold: a bug.
+    /// Panics if one is violated.
     pub fn check_invariants(&self) {
         let Self { limits, tasks, asked, phase, waiting, tally, peer, paused, .. } = self;
         let merges = !self.to_apply.is_empty() || !self.outlines.is_empty();
         limits.check_invariants();
         let begins = matches!(phase, Phase::Beginning);
-        assert_eq!(peer.is_none(), begins, "the responder reports as the session begins");
+        assert_eq!(peer.is_none(), begins, "the peer's report does not match the phase");
         if !matches!(phase, Phase::Working) {
             let idle = tasks.is_empty() && asked.is_empty() && !merges;
-            assert!(idle, "there is work in the phase {phase:?}");
+            assert!(idle, "unexpected work in phase {phase:?}");
         }
-        assert!(!*waiting || !matches!(phase, Phase::Done(_)), "a request follows the last one");
+        assert!(!*waiting || !matches!(phase, Phase::Done(_)), "a request was sent after the end");
         assert!(tally.rounds > 0 || (begins && !*waiting), "a request was not counted");
-        assert!(*waiting || asked.is_empty(), "tasks wait for the response to no request");
-        assert!(!*waiting || !merges, "a request overtakes records to merge");
-        assert!(
-            *waiting || self.offered.is_empty(),
-            "outlines wait for the response to no request"
-        );
+        assert!(*waiting || asked.is_empty(), "pending tasks without a request");
+        assert!(!*waiting || !merges, "a request was sent before merging");
+        assert!(*waiting || self.offered.is_empty(), "pending outlines without a request");
         assert!(asked.len() <= limits.ranges_max, "a request asks for too many ranges");
         let ends = matches!(phase, Phase::Ending | Phase::Done(_));
-        assert!(paused.is_none() || !ends, "the end claims what the responder did not take");
+        assert!(paused.is_none() || !ends, "a paused session must not end as whole");
         let cuts = asked.iter().filter(|task| matches!(task, Task::Cut(..))).count();
         let wants = asked.iter().filter(|task| matches!(task, Task::Want { .. })).count();
         let is_alike = asked.len() <= 1 || cuts == asked.len() || wants == asked.len();
@@ -472,28 +455,26 @@ impl Initiator {
     }
 }
 
-/// The range of all keys.
 fn all_keys() -> Range {
     Range { from: Bytes::new(), to: None }
 }
 
-/// The lowest level with at most `most` boundaries inside a range.
+/// Returns the lowest level with at most `most` boundaries inside the range.
 fn lowest_level<R: Replica>(replica: &R, Range { from, to }: &Range, most: usize) -> u8 {
     let few = |level: &u8| replica.boundaries(*level, from, to.as_deref(), most + 1) <= most;
     (1..u8::MAX).find(few).unwrap_or(1)
 }
 
-/// A range that differs, and how many records each side holds there.
+/// A range that differs, with each side's record count.
 struct Differing {
     range: Range,
-    /// How many records this side holds there.
     mine: u64,
-    /// How many records the responder claims to hold there: any number, as it comes from outside.
+    /// Untrusted, so it may be arbitrarily large.
     theirs: u64,
 }
 
-/// Matches the boundaries of both sides, and returns the ranges between common ones that differ.
-/// Two keys with one short name cannot lose a record: they only make ranges differ.
+/// Lines up the boundaries that both sides share and returns the ranges that differ. A collision
+/// between short hashes only causes extra comparisons.
 fn align<R: Replica>(
     replica: &R,
     range: &Range,
@@ -505,7 +486,7 @@ fn align<R: Replica>(
     let (mut at_mine, mut at_theirs) = (0, 0);
     let mut from = range.from.clone();
     while at_mine < mine.len() || at_theirs < theirs.len() {
-        // The next boundary that both sides have.
+        // Find the next common boundary.
         let (mut end_mine, mut end_theirs) = (mine.len(), theirs.len());
         for (at, child) in theirs.iter().enumerate().skip(at_theirs + 1) {
             let ahead = names.iter().enumerate().skip(at_mine + 1);
@@ -516,7 +497,7 @@ fn align<R: Replica>(
         }
         let mut sum = Sum::default();
         mine.iter().take(end_mine).skip(at_mine).for_each(|(_, piece)| sum.add_sum(piece));
-        // These come from the wire: a sum wraps as sums do, and a count that saturates differs.
+        // These values are untrusted, so the arithmetic must not overflow.
         let (mut low, mut count) = (0_u128, 0_u64);
         for child in theirs.iter().take(end_theirs).skip(at_theirs) {
             low = low.wrapping_add(u128::from_le_bytes(child.low));

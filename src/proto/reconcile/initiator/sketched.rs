@@ -1,5 +1,5 @@
-//! What an initiator compares by sketches: first its blocks, then the records in those that differ.
-//! Where a sketch does not tell, or no longer does, it goes on by cutting ranges.
+//! Sketch-based comparison, first of blocks and then of the records in differing blocks. Falls back
+//! to cutting ranges if a sketch fails to decode or goes stale.
 
 use bytes::Bytes;
 
@@ -14,28 +14,27 @@ use crate::proto::reconcile::replica::{
 use crate::proto::sketch::{SYMBOL_BYTES, Sketch};
 use crate::proto::wire::{Given, Range, Request, Response};
 
-/// The symbols of the first sketch. They tell one or two records that differ, and estimate more.
+/// The size of the first sketch. It can decode one or two differences and estimate larger counts.
 const SYMBOLS_FIRST: usize = 16;
-/// The symbols of a sketch that is to estimate many differences.
+/// The size of a sketch used to estimate a large difference.
 const SYMBOLS_ESTIMATE: usize = 512;
-/// How many sketches of the same elements are tried.
+/// The number of sketches to try before falling back.
 const TRIES_MAX: u8 = 5;
 
-/// More elements than differ, mostly, where so many symbols did not tell them but `estimated` them.
+/// Returns a likely upper bound on the difference after a sketch of this size failed to decode.
 fn at_most(estimated: u64, symbols: usize) -> u64 {
     estimated.saturating_add(estimated / 8).max(symbols as u64 * 3 / 4)
 }
 
 impl Initiator {
-    /// Whether sketches pay for sides with so many records.
+    /// Returns whether sketches are worthwhile for these record counts.
     pub(super) fn may_sketch(&self, mine: u64, theirs: u64) -> bool {
         let fewer = mine.min(theirs);
         fewer >= self.limits.sketched_min && mine.abs_diff(theirs) <= fewer / 2
     }
 
-    /// Begins to compare by sketches.
     pub(super) fn sketch_blocks<R: Replica>(&mut self, replica: &R) {
-        // a level has one block more than boundaries
+        // A level with n boundaries has n + 1 blocks.
         let level = lowest_level(replica, &all_keys(), self.limits.blocks_max - 1);
         self.tasks.push(Task::Sketch { level, symbols: SYMBOLS_FIRST, tries: 1 });
     }
@@ -50,7 +49,7 @@ impl Initiator {
         self.cut(replica, all_keys());
     }
 
-    /// Takes the response to a sketch, or to the request for one.
+    /// Handles the response to a sketch request or a request for keys.
     pub(super) fn compare_sketched<R: Replica>(
         &mut self,
         replica: &R,
@@ -60,7 +59,7 @@ impl Initiator {
         match (asked.pop(), response) {
             (Some(Task::Sketch { level, symbols, tries }), Response::Sketched(bytes)) => {
                 let theirs = Sketch::decode(&bytes).filter(|theirs| theirs.symbols() == symbols);
-                let malformed = || SessionError::Malformed("not the sketch asked for".to_owned());
+                let malformed = || SessionError::Malformed("invalid block sketch".to_owned());
                 self.compare_blocks(replica, level, tries, &theirs.ok_or_else(malformed)?)
             }
             (Some(Task::Sketch { .. }), Response::Undecoded(_)) => {
@@ -75,7 +74,7 @@ impl Initiator {
             (Some(Task::WantSketched(asked)), Response::Decoded { given, rest, lacking }) => {
                 let lacking = lacking.into_iter().collect();
                 let Some(mine) = asked.listing.keys(&lacking) else {
-                    // The sketch told what is not so.
+                    // The sketch decoded to ids that don't exist here.
                     self.cut_all(replica);
                     return Ok(());
                 };
@@ -90,7 +89,7 @@ impl Initiator {
         }
     }
 
-    /// Finds the blocks that only this side has, and makes the tasks of their ranges.
+    /// Finds the blocks that only exist locally and queues tasks for their ranges.
     fn compare_blocks<R: Replica>(
         &mut self,
         replica: &R,
@@ -104,7 +103,8 @@ impl Initiator {
             Ok(difference) => {
                 let is_mine = |id: &&ShortId| difference.first.contains(*id);
                 let found = ids.iter().filter(is_mine).count();
-                // Both sides' blocks cover all keys: one side alone cannot have others.
+                // Each side's blocks cover the whole key space, so a real difference shows up on
+                // both sides.
                 let is_sound = found == difference.first.len()
                     && difference.first.is_empty() == difference.second.is_empty();
                 if !is_sound {
@@ -113,15 +113,16 @@ impl Initiator {
                 }
                 let differing = blocks.iter().zip(&ids).map(|(_, id)| is_mine(&id)).collect();
                 let (all, found) = (blocks.len() as u64, found as u64);
-                // Some blocks hold several of the keys that differ.
+                // Allow for blocks that contain more than one differing key.
                 let keys = found + found * found / (2 * all);
-                // A key with different records adds two elements, one that a side lacks adds one.
+                // A changed key contributes two elements, and a missing key contributes one.
                 let root = replica.root().count;
                 let net = self.peer.map_or(0, |peer| peer.records.abs_diff(root));
                 self.sketch_ranges(replica, &blocks, differing, 2 * keys - net.min(keys))
             }
             Err(elements) => {
-                // How many blocks there are for each of the elements, two of which are one block.
+                // This is the number of blocks per differing element. Each differing block
+                // contributes two elements.
                 let share = blocks.len() as u64 / elements.max(1);
                 let (finer, most) = (level.saturating_sub(1), self.limits.finer_blocks_max());
                 let is_finest = finer == 0 || replica.boundaries(finer, &[], None, most) == most;
@@ -143,8 +144,8 @@ impl Initiator {
         }
     }
 
-    /// Makes the tasks of the `differing` ones among all `blocks`, in which about so many
-    /// `elements` differ; 0 when that is unknown.
+    /// Groups the `differing` blocks into sketch tasks. `elements` is the estimated difference, or
+    /// 0 if unknown.
     fn sketch_ranges<R: Replica>(
         &mut self,
         replica: &R,
@@ -180,7 +181,8 @@ impl Initiator {
         Ok(())
     }
 
-    /// Makes the tasks of ranges in which about so many `elements` differ; 0 when that is unknown.
+    /// Queues the cheapest way to compare some ranges. `elements` is the estimated difference, or 0
+    /// if unknown.
     fn want_sketched<R: Replica>(
         &mut self,
         replica: &R,
@@ -208,7 +210,7 @@ impl Initiator {
         Ok(())
     }
 
-    /// The request for the records that a sketch of this side's lacks.
+    /// Sketches the local records and builds a request for the missing ones.
     pub(super) fn ask_sketched<R: Replica>(
         &mut self,
         replica: &R,
@@ -221,8 +223,8 @@ impl Initiator {
         Ok(Request::WantSketched { ranges, sketch })
     }
 
-    /// Takes records that only the responder has. It has others at the keys `rest`, and lacks those
-    /// of this side at the keys `mine`.
+    /// Handles records that only the responder has. `rest` lists those that didn't fit, and `mine`
+    /// lists the local records that the responder is missing.
     fn take_keys<R: Replica>(
         &mut self,
         replica: &R,
@@ -231,7 +233,7 @@ impl Initiator {
         mine: Vec<Key>,
     ) -> Fallible<(), R> {
         let theirs = self.take(replica, given)?;
-        // What becomes of a record is known when the other one of its key has come.
+        // Don't send a record until the responder's version of the same key has arrived.
         let (later, now) = mine.into_iter().partition(|key| rest.binary_search(key).is_ok());
         if !rest.is_empty() {
             self.tasks.push(Task::WantKeys { keys: rest, mine: later });

@@ -1,5 +1,4 @@
-//! The tasks of a session's initiator: differences that it still has to settle; see
-//! [`reconcile`](super).
+//! The initiator's tasks, and how they become requests.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -15,30 +14,32 @@ use crate::proto::reconcile::replica::{
 use crate::proto::sketch::SYMBOLS_MAX;
 use crate::proto::wire::{Mode, Outline, Range, Request, Wanted, WireRecord};
 
-/// A difference to settle.
+/// The maximum number of id lists built at once.
+const LISTS_MAX: usize = 16;
+
+/// A step towards resolving a difference.
 #[derive(Clone, Debug)]
 pub(super) enum Task {
-    /// Have the responder cut a range at a level.
+    /// Ask the responder to split a range at the given level.
     Cut(Range, u8),
-    /// Receive records. `mine` are the keys of the listed ids, in their order, when this side
-    /// listed them; else it is empty.
+    /// Fetch records. If the ids in `wanted` are local, `mine` contains their keys in the same
+    /// order.
     Want { wanted: Wanted, mine: Vec<Key> },
-    /// Receive all records of a range that this side lacks: the responder has replaced some of
-    /// those that it listed.
+    /// Fetch every record in the range that is missing locally.
     WantOthers(Range),
-    /// Give the records of these keys, except those that the responder has itself: `theirs` are
-    /// their short ids. Not `whole`: large values stay behind at first.
+    /// Send the records for `keys`, skipping the short ids in `theirs`. Large values are offered as
+    /// outlines unless `whole` is set.
     Give { keys: Vec<Key>, theirs: BTreeSet<ShortId>, whole: bool },
-    /// Give outlines.
+    /// Send outlines.
     Offer(Vec<Outline>),
-    /// Give all records of a range except those with these ids.
+    /// Send every record in the range except those with these ids.
     GiveAllBut(Range, BTreeSet<ShortId>),
-    /// Compare all blocks of a level by a sketch with so many symbols: the first, or a later try.
+    /// Compare all blocks at `level` using a sketch.
     Sketch { level: u8, symbols: usize, tries: u8 },
-    /// Compare the records of ranges by a sketch, and receive those that this side lacks.
+    /// Compare records using a sketch, and fetch the missing ones.
     WantSketched(Sketched),
-    /// Receive what the responder holds for `keys`. It lacks the records that this side has at
-    /// the keys `mine`: give them afterwards, unless they are replaced.
+    /// Fetch the responder's records for `keys`, then send those in `mine` unless they were
+    /// replaced.
     WantKeys { keys: Vec<Key>, mine: Vec<Key> },
 }
 
@@ -47,43 +48,34 @@ pub(super) enum Task {
 pub(super) struct Sketched {
     /// In key order.
     pub(super) ranges: Vec<Range>,
-    /// How many records this side holds there.
+    /// The number of local records in the ranges.
     pub(super) records: u64,
-    /// Those, once they were listed.
+    /// Filled in when the request is built.
     pub(super) listing: ListedRecords,
-    /// How many symbols the sketch has.
     pub(super) symbols: usize,
-    /// How many sketches of them were tried, with this one.
+    /// The number of attempts, including this one.
     pub(super) tries: u8,
 }
 
 impl Task {
-    /// Checks what holds for a task of a session with these limits.
-    ///
-    /// # Panics
-    /// When it does not: a bug.
     pub(super) fn check_invariants(&self, limits: &SessionLimits) {
         if let Self::WantSketched(Sketched { ranges, symbols, .. }) = self {
             let in_order = ranges.is_sorted_by(|a, b| a.to.as_ref().is_some_and(|to| *to < b.from));
             assert!(!ranges.is_empty() && in_order, "sketched ranges touch or overlap");
-            assert!((1..=SYMBOLS_MAX).contains(symbols), "no sketch has so many symbols");
+            assert!((1..=SYMBOLS_MAX).contains(symbols), "invalid sketch size");
         }
         let Self::Want { wanted, mine } = self else { return };
         if wanted.mode == Mode::Only {
-            assert!(mine.is_empty(), "a want of the responder's ids names keys of this side");
+            assert!(mine.is_empty(), "`Mode::Only` must not list local keys");
         } else {
-            assert_eq!(wanted.ids.len(), mine.len(), "an id stands for each key");
+            assert_eq!(wanted.ids.len(), mine.len(), "each key needs one id");
             assert!(mine.len() <= limits.ids_max, "a want lists too many ids");
-            assert!(mine.is_sorted_by(|a, b| a < b), "the keys of a want are in order");
+            assert!(mine.is_sorted_by(|a, b| a < b), "keys must be sorted");
         }
     }
 }
 
-/// How many lists of ids are made at once.
-const LISTS_MAX: usize = 16;
-
-/// The rest of a range that was wanted with [`Mode::AllBut`], from the key at which the response
-/// stopped.
+/// Builds the task that resumes a [`Mode::AllBut`] request at `from`.
 pub(super) fn rest_of(wanted: &Wanted, mine: &[Key], from: Bytes) -> Task {
     let done = mine.iter().take_while(|key| *key.as_bytes() < *from).count();
     let ids = wanted.ids.iter().skip(done).copied().collect();
@@ -93,8 +85,8 @@ pub(super) fn rest_of(wanted: &Wanted, mine: &[Key], from: Bytes) -> Task {
 }
 
 impl Initiator {
-    /// Lists this side's records of a range, and wants all others: at least one task. What lies behind
-    /// [`LISTS_MAX`] lists stays one task, as the range may hold every record.
+    /// Lists the local records in a range and queues requests for all others. Anything beyond
+    /// [`LISTS_MAX`] lists is deferred, because the range may span the whole store.
     pub(super) fn want_others<R: Replica>(&mut self, replica: &R, range: Range) -> Fallible<(), R> {
         let Self { tasks, limits, .. } = self;
         let mut mine: Vec<(Bytes, ShortId)> = Vec::new();
@@ -129,11 +121,11 @@ impl Initiator {
         Ok(())
     }
 
-    /// The request of the tasks on top; `None` when none is left that needs one.
+    /// Builds a request from the topmost tasks, or returns `None` if no work remains.
     pub(super) fn next_request<R: Replica>(&mut self, replica: &R) -> Fallible<Option<Request>, R> {
         while let Some(task) = self.tasks.pop() {
             match task {
-                // in vain
+                // A paused responder would reject these.
                 Task::Give { .. } | Task::Offer(_) | Task::GiveAllBut(..)
                     if self.paused.is_some() => {}
                 Task::Cut(..) => return Ok(Some(self.ask_cut(task))),
@@ -169,8 +161,8 @@ impl Initiator {
         Ok(None)
     }
 
-    /// The next request, if it asks for records and can go out before those of the last step are
-    /// merged: they lie at other keys.
+    /// Returns the next request early if it only fetches records. It covers different keys, so it
+    /// can be sent while the previous batch is being merged. Handle the response after the merge.
     pub fn ask_ahead(&mut self) -> Option<Request> {
         let is_last = !self.waiting && self.to_apply.is_empty() && self.outlines.is_empty();
         let want = self.tasks.pop_if(|task| is_last && matches!(task, Task::Want { .. }))?;
@@ -178,7 +170,7 @@ impl Initiator {
         Some(self.under_way(request))
     }
 
-    /// Counts a request that goes out now.
+    /// Marks a request as in flight.
     pub(super) fn under_way(&mut self, request: Request) -> Request {
         self.tally.rounds += 1;
         self.waiting = true;
@@ -186,7 +178,7 @@ impl Initiator {
         request
     }
 
-    /// Makes one request of `first` and the cuts below it.
+    /// Batches `first` and the cuts directly below it into one request.
     fn ask_cut(&mut self, first: Task) -> Request {
         self.tasks.push(first);
         let mut ranges = Vec::new();
@@ -201,7 +193,7 @@ impl Initiator {
         Request::Cut(ranges)
     }
 
-    /// Makes one request of `first` and the wants below it that are alike.
+    /// Batches `first` and the wants directly below it into one request.
     fn ask_want(&mut self, first: Task) -> Request {
         self.tasks.push(first);
         let (mut all, mut ids) = (Vec::new(), 0);
@@ -218,8 +210,8 @@ impl Initiator {
         Request::Want(all)
     }
 
-    /// Gives as many of `keys` as a frame holds; the rest stays a task. `None` when the responder
-    /// already has all of them. Not `whole`: large values stay behind at first.
+    /// Fills one frame with the records for `keys` and requeues the rest. Returns `None` if there
+    /// are no full records to send.
     fn give<R: Replica>(
         &mut self,
         replica: &R,
@@ -248,8 +240,8 @@ impl Initiator {
                 continue;
             }
             if self.seen.contains(header.dot) && !self.twins.contains(&header.dot) {
-                // The responder has probably let it go. But the key may have changed here since it
-                // was compared, so only the responder's word on this very key counts.
+                // The responder has probably let this write go. But the key may have changed
+                // locally since the comparison, so ask about it explicitly.
                 seen.push((key, header.dot));
                 continue;
             }
@@ -260,7 +252,8 @@ impl Initiator {
             let record = WireRecord { key, header, body };
             bytes += record.size();
             if bytes > self.limits.records_bytes_max && !records.is_empty() {
-                // The frame is full. The first record always goes, so that there is progress.
+                // The frame is full. The first record is exempt from the limit to guarantee
+                // progress.
                 keys.push(record.key);
                 break;
             }
@@ -282,7 +275,7 @@ impl Initiator {
         Ok((!records.is_empty()).then_some(Request::Give(records)))
     }
 
-    /// Turns the first records of a range into a task to give them; the rest stays a task.
+    /// Queues the first batch of a range's records for sending, and defers the rest.
     fn list_to_give<R: Replica>(
         &mut self,
         replica: &R,
@@ -291,7 +284,7 @@ impl Initiator {
     ) -> Fallible<(), R> {
         let (mut keys, mut rest) = (Vec::new(), None);
         let most = self.limits.ids_max;
-        // it has nothing there
+        // Outlines are pointless if the responder has nothing in this range.
         let whole = ids.is_empty();
         let walk = &mut |listed: Listed<'_>| {
             if ids.contains(&listed.id) {

@@ -1,5 +1,5 @@
-//! Sessions between two maps in memory, compared with their union. A tiny fan-out and tiny limits
-//! make every kind of task happen.
+//! Runs sessions between two in-memory maps and checks the result against their union. A tiny
+//! fan-out and tiny limits exercise every kind of task.
 
 mod sketched;
 
@@ -32,14 +32,14 @@ const TINY: SessionLimits = SessionLimits {
     sketched_max: 90,
     blocks_max: 6,
 };
-/// Few records are compared by sketches already.
+/// Enables sketches even for small maps.
 const SKETCHED: SessionLimits = SessionLimits { sketched_min: 4, ..TINY };
 
 struct Map {
     records: BTreeMap<Key, Record>,
     key: ElementKey,
     digest: Digest,
-    /// Keys, elements and sizes in key order, for ranges by bytes.
+    /// Keys, elements and sizes, sorted for range lookups.
     sorted: Vec<(Key, Element, u64)>,
 }
 
@@ -93,7 +93,7 @@ impl Map {
         self.rebuild();
     }
 
-    /// Merges outlines; gives the keys of those whose values are not here.
+    /// Merges outlines and returns the keys whose values are missing.
     fn apply_outlines(&mut self, outlines: Vec<Outline>) -> Vec<Key> {
         let (mut records, mut lacking) = (Vec::new(), Vec::new());
         for (key, header) in outlines {
@@ -190,7 +190,7 @@ struct Traffic {
     tally: Tally,
 }
 
-/// For a responder that has let nothing go; `store::tests::rules` plays those that have.
+/// Assumes that the responder has let nothing go. `store::tests::rules` covers the other case.
 fn initiator_with(limits: SessionLimits) -> Initiator {
     Initiator::new(limits, std::sync::Arc::default())
 }
@@ -204,7 +204,7 @@ fn session(driver: &mut Map, other: &mut Map, limits: SessionLimits) -> Traffic 
     session_between(driver, other, limits, limits)
 }
 
-/// Like [`session`], with other limits for the responder.
+/// Like [`session`], but with separate limits for the responder.
 fn session_between(
     driver: &mut Map,
     other: &mut Map,
@@ -269,7 +269,7 @@ fn session_among(
     }
 }
 
-/// What the responder sends once it has merged what it was given.
+/// Carries out a reply and returns the response.
 fn carry_out(side: &mut Map, reply: Reply) -> Response {
     match reply {
         Reply::Finish(_) => Response::Ended(side.report()),
@@ -285,7 +285,7 @@ fn carry_out(side: &mut Map, reply: Reply) -> Response {
     }
 }
 
-/// The records of a response that come whole.
+/// Returns the full records in a response.
 fn given(response: &Response) -> Vec<WireRecord> {
     let given: Vec<&Given> = match response {
         Response::Given(given) => given.iter().collect(),
@@ -294,7 +294,7 @@ fn given(response: &Response) -> Vec<WireRecord> {
     given.iter().flat_map(|given| given.records.clone()).collect()
 }
 
-/// A frame holds one record, however large, or no more than its limit.
+/// Asserts that a frame is within the limit or contains a single record.
 fn assert_fits(records: &[WireRecord], limits: &SessionLimits) {
     let bytes: usize = records.iter().map(WireRecord::size).sum();
     assert!(records.len() <= 1 || bytes <= limits.records_bytes_max, "{bytes} bytes in a frame");
@@ -309,14 +309,14 @@ fn record(n: u32, timestamp: u64, node: u8) -> Record {
     Record { header: header(timestamp, node, &body), body }
 }
 
-/// For each key: whether and in which version each side has it.
+/// Generates keys with an optional version on each side.
 fn any_sides() -> impl Strategy<Value = Vec<(u32, Option<u64>, Option<u64>)>> {
     let version = || proptest::option::weighted(0.7, 1..3_u64);
     proptest::collection::vec((0..200_u32, version(), version()), 0..160)
 }
 
-/// Runs a session in which `each` of the `writes` come before each request and each response, and
-/// checks that both sides have all that either one had, or what beats it.
+/// Runs a session with `each` concurrent writes before every message. Checks that both sides end up
+/// with every initial record or a newer one.
 fn run_while_written(
     a: &mut Map,
     b: &mut Map,
@@ -404,7 +404,8 @@ proptest! {
         listed_max in 0..20_u64, children_max in 1..9_usize,
         tiny in prop::sample::select(vec![TINY, SKETCHED]),
     ) {
-        // Found by fuzzing: an initiator that lists more than the responder cut one range forever.
+        // Fuzzing found an endless loop when the initiator had a higher `listed_max` than the
+        // responder.
         let outlined_bytes_min = u64::MAX;
         let other_limits = SessionLimits { listed_max, children_max, outlined_bytes_min, ..TINY };
         for (limits, theirs) in [(tiny, other_limits), (other_limits, tiny)] {
@@ -437,7 +438,7 @@ proptest! {
 }
 
 #[test]
-fn a_record_comes_that_is_replaced_whenever_it_was_listed() {
+fn a_constantly_changing_record_is_delivered() {
     let mut a = Map::new((0..40).map(|n| (key(n), record(n, 1, 1))).collect(), 1);
     let mut b = Map::new(BTreeMap::from([(key(100), record(100, 1, 1))]), 1);
     run_while_written(&mut a, &mut b, vec![(false, 100); 200], 1, TINY).unwrap();
@@ -466,7 +467,8 @@ fn bytes_and_rounds_for_few_differences_among_many() {
     }
 }
 
-/// The secret decides where blocks start, and some blocks have five times the usual children.
+/// The secret determines the boundaries, and some blocks get five times the usual number of
+/// children.
 #[test]
 fn one_difference_costs_little_under_any_secret() {
     let all: BTreeMap<_, _> = (0..20_000).map(|n| (key(n), record(n, 1, 1))).collect();
@@ -487,7 +489,7 @@ fn one_difference_costs_little_under_any_secret() {
     println!("at most {most:?}");
 }
 
-/// Whichever side has the touch, and whichever drives: neither value travels again.
+/// The value is not resent, no matter which side was touched or which one initiates.
 #[test]
 fn a_touch_of_a_large_value_moves_headers_alone() {
     let body = Bytes::from(vec![7; 1 << 20]);
@@ -507,7 +509,7 @@ fn a_touch_of_a_large_value_moves_headers_alone() {
         let traffic = session(a, b, SessionLimits::STANDARD);
         assert!(touched.records == behind.records && behind.records[&key(99)] == new);
         assert!(traffic.bytes < 2_000, "{traffic:?}");
-        // another value does travel, once
+        // A new value does have to be sent.
         let body = Bytes::from(vec![9; 1 << 20]);
         let other = Record { header: header(3, 2, &body), body };
         touched.apply(vec![(key(99), other)]);
@@ -561,7 +563,7 @@ fn a_busy_side_is_left_alone_unless_nothing_differs() {
     assert!(matches!(initiator.handle(&some, Response::Busy), Err(SessionError::Busy)));
 }
 
-/// A responder that takes nothing is not told that the session has ended.
+/// A paused responder must never receive `End`.
 #[test]
 fn a_side_that_takes_no_records_gives_all_of_its_own_and_the_session_does_not_end() {
     let one = |range: std::ops::Range<u32>| range.map(|n| (key(n), record(n, 1, 1))).collect();
@@ -575,7 +577,7 @@ fn a_side_that_takes_no_records_gives_all_of_its_own_and_the_session_does_not_en
                 some.apply(records);
                 continue;
             }
-            Ok(Step::ApplyOutlines(_)) => panic!("this side gives all"),
+            Ok(Step::ApplyOutlines(_)) => panic!("unexpected outlines"),
             Ok(Step::Done(_)) => panic!("the responder lacks records"),
             Err(error) => break error,
         };
@@ -590,7 +592,7 @@ fn a_side_that_takes_no_records_gives_all_of_its_own_and_the_session_does_not_en
         initiator.handle(&some, response).unwrap();
     };
     assert!(matches!(&error, SessionError::Paused(why) if why == "no room"), "{error}");
-    assert_eq!((some.records.len(), gave), (80, 1), "it is not asked again");
+    assert_eq!((some.records.len(), gave), (80, 1), "no retry after a pause");
 }
 
 #[test]
@@ -602,7 +604,7 @@ fn a_response_without_a_request_is_malformed() {
 }
 
 #[test]
-#[should_panic(expected = "comes first")]
+#[should_panic(expected = "in flight")]
 fn polling_while_a_request_is_under_way_is_a_bug() {
     let map = Map::new(BTreeMap::new(), 4);
     let mut initiator = initiator_with(TINY);

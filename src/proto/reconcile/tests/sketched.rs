@@ -1,8 +1,8 @@
-//! Sessions that compare by sketches, and what becomes of a sketch that tells what is not so.
+//! Tests sketch-based sessions, including recovery from incorrect sketches.
 
 use super::*;
 
-/// Sides that share many records, and differ at few keys.
+/// Builds two maps that differ in only a few keys.
 fn sides(same: u32, differing: &[(u32, Option<u64>, Option<u64>)]) -> (Map, Map) {
     let mut one: BTreeMap<_, _> = (0..same).map(|n| (key(n), record(n, 1, 1))).collect();
     let mut two = one.clone();
@@ -13,7 +13,7 @@ fn sides(same: u32, differing: &[(u32, Option<u64>, Option<u64>)]) -> (Map, Map)
     (Map::new(one, 1), Map::new(two, 1))
 }
 
-/// Keys below `keys`, and in which version each side has another record there, if it does.
+/// Generates key numbers below `keys`, with an optional new version on each side.
 fn any_differing(
     keys: u32,
     count: std::ops::Range<usize>,
@@ -96,7 +96,7 @@ proptest! {
     }
 }
 
-/// Runs a session up to the request that `is_it`, and gives that.
+/// Runs a session until a request matches `is_it`, and returns that request.
 fn until(initiator: &mut Initiator, (a, b): (&Map, &Map), is_it: fn(&Request) -> bool) -> Request {
     loop {
         let Ok(Step::Send(request)) = initiator.poll(a, a.report()) else { panic!("no request") };
@@ -109,9 +109,9 @@ fn until(initiator: &mut Initiator, (a, b): (&Map, &Map), is_it: fn(&Request) ->
     }
 }
 
-/// What a wrong sketch told would be passed over for ever, and deleted records come back.
+/// Trusting an incorrect sketch would hide differences and could bring deleted records back.
 #[test]
-fn after_a_sketch_that_told_what_is_not_so_all_is_compared_by_cutting() {
+fn an_incorrect_sketch_falls_back_to_cutting() {
     let (a, b) = sides(500, &[(3, Some(2), None), (77, None, Some(2)), (400, Some(3), Some(2))]);
     let is_sketch = |request: &Request| matches!(request, Request::WantSketched { .. });
     let wrong = [
@@ -127,7 +127,7 @@ fn after_a_sketch_that_told_what_is_not_so_all_is_compared_by_cutting() {
 }
 
 #[test]
-fn a_responder_tells_nothing_by_a_sketch_of_other_records() {
+fn a_sketch_of_other_ranges_does_not_decode() {
     let (a, b) = sides(500, &[(77, None, Some(2))]);
     let mut initiator = initiator_with(SKETCHED);
     let is_sketch = |request: &Request| matches!(request, Request::WantSketched { .. });
