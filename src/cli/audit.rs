@@ -3,12 +3,11 @@
 use std::io;
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use serde_json::json;
 
-use super::error::CliError;
-use super::output::{Output, printable};
-use super::progress::Counter;
+use super::error::{CliError, Result};
+use super::output::{Counter, Output, printable};
 use crate::store::audit::chain::AuditHead;
 use crate::store::audit::verify::{AuditChain, VerifiedChain, verify};
 
@@ -25,34 +24,25 @@ if somebody had removed them.
 
 Exit status: 0 if the log is whole, 1 if it is not, 2 if it cannot be read.";
 
-/// `kvs audit`
 #[derive(Debug, Subcommand)]
 pub enum Audit {
     /// Find the first line that was changed, cut or left out
-    Verify(VerifyAudit),
-}
-
-/// `kvs audit verify`
-#[derive(Debug, Args)]
-#[command(after_help = AFTER_HELP)]
-pub struct VerifyAudit {
-    /// The directory with the files: `audit` in the data directory of a node, or a copy
-    dir: PathBuf,
-    /// Number and hash of a line of accepted writes, as they were noted before
-    #[arg(long, value_name = "N:HASH")]
-    head: Option<AuditHead>,
-    /// The same of refused accesses
-    #[arg(long, value_name = "N:HASH")]
-    refusals_head: Option<AuditHead>,
+    #[command(after_help = AFTER_HELP)]
+    Verify {
+        /// The directory with the files: `audit` in the data directory of a node, or a copy
+        dir: PathBuf,
+        /// Number and hash of a line of accepted writes, as they were noted before
+        #[arg(long, value_name = "N:HASH")]
+        head: Option<AuditHead>,
+        /// The same of refused accesses
+        #[arg(long, value_name = "N:HASH")]
+        refusals_head: Option<AuditHead>,
+    },
 }
 
 /// Verifies an audit log.
-///
-/// # Errors
-/// [`CliError::Usage`] if there is none or it cannot be read; [`CliError::Disagrees`] if it is not
-/// whole.
-pub fn audit(Audit::Verify(command): &Audit, out: &mut Output<'_>) -> Result<(), CliError> {
-    let VerifyAudit { dir, head, refusals_head } = command;
+pub fn audit(command: &Audit, out: &mut Output<'_>) -> Result {
+    let Audit::Verify { dir, head, refusals_head } = command;
     let counter = Counter::of("verified", "lines");
     let chains = [(AuditChain::Writes, *head), (AuditChain::Refusals, *refusals_head)];
     let read = |(chain, noted)| -> io::Result<_> {
@@ -76,12 +66,9 @@ pub fn audit(Audit::Verify(command): &Audit, out: &mut Output<'_>) -> Result<(),
         show(*chain, found, out)?;
     }
     if faults > 0 {
-        return Err(CliError::Disagrees { found: faults });
+        return Err(CliError::verification(faults));
     }
-    if out.is_json() {
-        return Ok(());
-    }
-    out.line(if head.is_some() {
+    out.text_only(if head.is_some() {
         "the log is whole up to the head, and agrees behind it"
     } else {
         "everything agrees; whether its end was changed or cut only --head can tell"
@@ -89,7 +76,7 @@ pub fn audit(Audit::Verify(command): &Audit, out: &mut Output<'_>) -> Result<(),
 }
 
 /// Prints what a chain holds, and what is wrong with it.
-fn show(chain: AuditChain, found: &VerifiedChain, out: &mut Output<'_>) -> Result<(), CliError> {
+fn show(chain: AuditChain, found: &VerifiedChain, out: &mut Output<'_>) -> Result {
     let (name, VerifiedChain { first, last, fault }) = (chain.name(), found);
     if out.is_json() {
         let last = (last.n > 0).then(|| json!({ "n": last.n, "hash": last.hex() }));

@@ -6,17 +6,16 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use reqwest::Method;
-use serde::Deserialize;
 use serde_json::json;
 
-use super::client::{self, Client};
-use super::error::CliError;
+use super::client::{Client, LONG_TIMEOUT};
+use super::error::{CliError, Result};
 use super::files;
 use super::identity::{new_secret, read_secret};
-use super::output::{Output, printable};
-use super::progress::Counter;
+use super::output::{Counter, Output, printable};
 use super::words::count;
 use crate::clock::Clock;
+use crate::http::bodies;
 use crate::proto::secret::Secret;
 use crate::store::backup::restore as restore_all;
 
@@ -30,9 +29,8 @@ Examples:
 
 A backup of any age is safe: what the cluster has deleted since then stays deleted.";
 
-/// `kvs backup`
 #[derive(Debug, Args)]
-pub struct BackupArguments {
+pub struct Backup {
     /// A new directory below the node's `backup.dir`; default: one named by the time
     path: Option<String>,
     /// List the backups that there are instead
@@ -40,7 +38,6 @@ pub struct BackupArguments {
     list: bool,
 }
 
-/// `kvs restore`
 #[derive(Debug, Args)]
 #[command(after_help = RESTORE_HELP)]
 pub struct Restore {
@@ -57,47 +54,27 @@ pub struct Restore {
     key_file: Option<PathBuf>,
 }
 
-#[derive(Deserialize)]
-struct Made {
-    path: String,
-    at: String,
-    keys: u64,
-    bytes: u64,
-}
-
-#[derive(Deserialize)]
-struct Listed {
-    backups: Vec<Made>,
-}
-
 /// Lets the node make a backup, or lists those that it has.
-///
-/// # Errors
-/// See [`Client::send`].
-pub async fn backup(
-    client: &Client,
-    command: &BackupArguments,
-    out: &mut Output<'_>,
-) -> Result<(), CliError> {
+pub async fn backup(client: &Client, command: &Backup, out: &mut Output<'_>) -> Result {
     let (method, body) = match (&command.path, command.list) {
         (_, true) => (Method::GET, String::new()),
         (Some(path), false) => (Method::POST, json!({ "path": path }).to_string()),
         (None, false) => (Method::POST, "{}".to_owned()),
     };
     let request = client.request(method, "/admin/backup").body(body);
-    let body = client.body(client.send_within(request, client::WORK_MAX).await?).await?;
+    let body = client.fetch(request, LONG_TIMEOUT).await?;
     if out.is_json() {
         return out.json(&body);
     }
     let made = if command.list {
-        client.parse::<Listed>(&body)?.backups
+        client.parse::<bodies::Backups>(&body)?.backups
     } else {
-        vec![client.parse::<Made>(&body)?]
+        vec![client.parse(&body)?]
     };
     if made.is_empty() {
         return out.line("there is no backup yet; `kvs backup` makes one");
     }
-    for Made { path, at, keys, bytes } in made {
+    for bodies::Backup { path, at, keys, bytes, .. } in made {
         let keys = count(keys, "live record");
         out.line(&printable(&format!("{path}  {at}  {keys}, {} MB", bytes.div_ceil(1_000_000))))?;
     }
@@ -105,10 +82,7 @@ pub async fn backup(
 }
 
 /// Makes a backup the data of a node that does not run yet.
-///
-/// # Errors
-/// [`CliError::Usage`] with what is wrong; the data directory holds no data then.
-pub fn restore(command: &Restore, out: &mut Output<'_>) -> Result<(), CliError> {
+pub fn restore(command: &Restore, out: &mut Output<'_>) -> Result {
     let Restore { backup, data_dir, .. } = command;
     let cluster = match &command.key_file {
         Some(file) => Some(secret(file)?.cluster_id()),
@@ -119,27 +93,23 @@ pub fn restore(command: &Restore, out: &mut Output<'_>) -> Result<(), CliError> 
         counter.set(bytes / 1_000_000);
     });
     counter.end();
-    let backup = restored.map_err(|e| CliError::Usage(e.to_string()))?;
+    let backup = restored.map_err(CliError::usage)?;
     let dir = data_dir.display().to_string();
-    if out.is_json() {
-        let (keys, at) = (backup.keys, backup.made_at.rfc3339());
-        let shown = json!({ "data_dir": dir, "keys": keys, "at": at });
-        return out.line(&shown.to_string());
-    }
-    let (keys, at) = (count(backup.keys, "live record"), backup.made_at.rfc3339());
-    out.line(&printable(&format!("restored {keys} of {at} into {dir}")))?;
-    out.line(&match &command.key_file {
+    let (keys, at) = (backup.keys, backup.made_at.rfc3339());
+    let text = format!("restored {} into {dir} (backup taken {at})", count(keys, "live record"));
+    out.json_or_text(json!({ "data_dir": dir, "keys": keys, "at": at }).to_string(), &text)?;
+    out.text_only(&match &command.key_file {
         Some(file) => format!(
             "next: start the node with gossip.key_file = {}, then the others with the same file \
              and empty data directories",
-            printable(&file.display().to_string())
+            file.display()
         ),
         None => "next: start the node".to_owned(),
     })
 }
 
 /// The secret in this file, which is made if it is missing.
-fn secret(file: &Path) -> Result<Secret, CliError> {
+fn secret(file: &Path) -> Result<Secret> {
     if !file.exists() {
         files::write(file, &new_secret(), false)?;
     }

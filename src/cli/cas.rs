@@ -15,11 +15,9 @@ use serde::Serialize;
 use uuid::Uuid;
 
 use super::client::{Client, key_path};
-use super::error::CliError;
+use super::error::{CliError, Result};
 use super::output::Output;
-use super::ttl::Ttl;
-use super::waits::WaitOption;
-use super::write::{Life, Retry, check_json, parse_uuid, read_value, send_write};
+use super::write::{Life, Retry, Ttl, WaitOption, parse_uuid, read_value, send_write};
 use crate::model::{ContentType, Key, Timestamp};
 
 const AFTER_HELP: &str = "\
@@ -38,7 +36,6 @@ act on what it took, and when the node dies, another may lack its latest writes.
 
 A refused swap changes nothing, exits with status 1 and shows the current version and its value.";
 
-/// `kvs cas`
 #[derive(Debug, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "one for each switch on the command line")]
 #[command(group = ArgGroup::new("expected").required(true).multiple(true), after_help = AFTER_HELP)]
@@ -99,11 +96,7 @@ fn timestamp(text: &str) -> Result<Timestamp, String> {
 }
 
 /// Sends the swap and prints the answer.
-///
-/// # Errors
-/// [`CliError::Refused`] with the current version if the key is not as expected; else see
-/// [`Client::send`].
-pub async fn cas(client: &Client, args: Cas, out: &mut Output<'_>) -> Result<(), CliError> {
+pub async fn cas(client: &Client, args: Cas, out: &mut Output<'_>) -> Result {
     let key = args.key.clone();
     let verb = if args.delete { "deleted" } else { "swapped" };
     let wait = args.wait;
@@ -113,7 +106,7 @@ pub async fn cas(client: &Client, args: Cas, out: &mut Output<'_>) -> Result<(),
 
 /// The expectation of a swap, as the API takes it.
 #[derive(Clone, Debug, Default, Serialize)]
-pub(super) struct Expected {
+pub struct Expected {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub uuid: Option<Uuid>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -126,9 +119,16 @@ pub(super) struct Expected {
     pub exists: bool,
 }
 
+impl Expected {
+    /// Expects the version with this UUID, or a missing key if `uuid` is `None`.
+    pub fn version(uuid: Option<Uuid>) -> Self {
+        Self { absent: uuid.is_none(), uuid, ..Self::default() }
+    }
+}
+
 /// The body of `POST /cas/{key}`.
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Swap {
+pub struct Swap {
     expected: Expected,
     #[serde(skip_serializing_if = "Option::is_none")]
     data_base64: Option<String>,
@@ -144,22 +144,22 @@ pub(super) struct Swap {
 
 impl Swap {
     /// A swap for `value`, which never expires.
-    pub(super) fn of_bytes(expected: Expected, value: &[u8], content_type: ContentType) -> Self {
+    pub fn of_bytes(expected: Expected, value: &[u8], content_type: ContentType) -> Self {
         let data_base64 = Some(BASE64_STANDARD.encode(value));
         Self { expected, data_base64, content_type: Some(content_type), ..Self::default() }
     }
 
     /// A swap that deletes.
-    pub(super) fn of_delete(expected: Expected) -> Self {
+    pub fn of_delete(expected: Expected) -> Self {
         Self { expected, delete: true, ..Self::default() }
     }
 
     /// The same for a value that lives so long.
-    pub(super) fn lasting(self, ttl: Option<Ttl>) -> Self {
+    pub fn with_ttl(self, ttl: Option<Ttl>) -> Self {
         Self { ttl, ..self }
     }
 
-    fn from_arguments(args: Cas, stdin: &mut dyn Read) -> Result<Self, CliError> {
+    fn from_arguments(args: Cas, stdin: &mut dyn Read) -> Result<Self> {
         let expected = Expected {
             uuid: args.expect_uuid,
             timestamp: args.expect_timestamp,
@@ -171,36 +171,27 @@ impl Swap {
             Self::of_delete(expected)
         } else {
             let value = read_value(args.value, stdin)?;
-            if args.json {
-                // not as `data`: the node would leave out white space around the JSON text
-                check_json(&value.bytes)?;
-                Self::of_bytes(expected, &value.bytes, ContentType::json())
-            } else {
-                let content_type = args.content_type.or(value.content_type);
-                let content_type = content_type.unwrap_or_else(ContentType::octet_stream);
-                Self::of_bytes(expected, &value.bytes, content_type)
-            }
+            let content_type = value.choose_type(args.json, args.content_type)?;
+            // JSON is sent as base64 too, because `data` would lose surrounding whitespace
+            Self::of_bytes(expected, &value.bytes, content_type)
         };
         Ok(Self { ttl: args.life.ttl, uuid: args.retry.uuid, ..swap })
     }
 
-    fn body(&self) -> Result<Vec<u8>, CliError> {
+    fn body(&self) -> Result<Vec<u8>> {
         serde_json::to_vec(self)
             .map_err(|e| CliError::Usage(format!("cannot send this value: {e}")))
     }
 
     /// Sends the swap of `key` and prints the answer, beginning with `verb`.
-    ///
-    /// # Errors
-    /// See [`cas`].
-    pub(super) async fn send(
+    pub async fn send(
         &self,
         client: &Client,
         key: &Key,
         wait: WaitOption,
         verb: &str,
         out: &mut Output<'_>,
-    ) -> Result<(), CliError> {
+    ) -> Result {
         let request = client
             .request(Method::POST, &wait.on(key_path("cas", key)))
             .header(CONTENT_TYPE, ContentType::json().as_str())
@@ -210,5 +201,98 @@ impl Swap {
 }
 
 #[cfg(test)]
-#[path = "cas_tests.rs"]
-mod tests;
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::cli::output::Format;
+    use crate::cli::tests::canned::{Canned, UUID, answer, conflict, run, version};
+
+    fn swap() -> Cas {
+        Cas {
+            key: Key::parse("app/x y").unwrap(),
+            value: Some("new".into()),
+            expect_uuid: None,
+            expect_timestamp: None,
+            expect_value: None,
+            expect_absent: false,
+            expect_exists: false,
+            delete: false,
+            json: false,
+            content_type: None,
+            life: Life::default(),
+            retry: Retry::default(),
+            wait: WaitOption::default(),
+        }
+    }
+
+    fn body(args: Cas) -> Value {
+        let mut stdin: &[u8] = b"from stdin";
+        serde_json::from_slice(&Swap::from_arguments(args, &mut stdin).unwrap().body().unwrap())
+            .unwrap()
+    }
+
+    #[test]
+    fn the_body_of_a_swap_follows_the_contract() {
+        let octets = "application/octet-stream";
+        let uuid = Some(UUID.parse().unwrap());
+        let both = Cas { expect_uuid: uuid, expect_timestamp: Timestamp::new(7).ok(), ..swap() };
+        let expected = json!({"uuid": UUID, "timestamp": 7});
+        let new = json!({"expected": expected, "data_base64": "bmV3", "content_type": octets});
+        assert_eq!(body(both), new);
+        let value = Cas { expect_value: Some("old".into()), value: Some("-".into()), ..swap() };
+        let stdin = BASE64_STANDARD.encode("from stdin");
+        let expected = json!({"data_base64": "b2xk"});
+        let new = json!({"expected": expected, "data_base64": stdin, "content_type": octets});
+        assert_eq!(body(value), new);
+        let delete = Cas { expect_value: Some(OsString::new()), delete: true, ..swap() };
+        assert_eq!(body(delete), json!({"expected": {"data_base64": ""}, "delete": true}));
+        let content_type = ContentType::parse("text/plain").ok();
+        let typed = Cas { expect_absent: true, content_type, ..swap() };
+        let expected = json!({"absent": true});
+        let new =
+            json!({"expected": expected, "data_base64": "bmV3", "content_type": "text/plain"});
+        assert_eq!(body(typed), new);
+        let life = Life { ttl: Ttl::parse("keep").ok() };
+        let exists = Cas { expect_exists: true, life, retry: Retry { uuid }, ..swap() };
+        let expected = json!({"exists": true});
+        let new = json!({"expected": expected, "data_base64": "bmV3", "content_type": octets,
+            "ttl": "keep", "uuid": UUID});
+        assert_eq!(body(exists), new);
+    }
+
+    #[test]
+    fn json_is_sent_exactly_as_written() {
+        let json = |text: &str| {
+            let args = Cas { expect_absent: true, json: true, value: Some(text.into()), ..swap() };
+            let swap = Swap::from_arguments(args, &mut std::io::empty());
+            swap.and_then(|swap| swap.body()).map(|body| serde_json::from_slice(&body).unwrap())
+        };
+        for text in ["{\"b\": 1.0e0, \"a\":18446744073709551617}\n", "null", " [ ] "] {
+            let sent: Value = json(text).unwrap();
+            assert_eq!(sent["data_base64"], BASE64_STANDARD.encode(text));
+            assert_eq!(sent["content_type"], "application/json");
+        }
+        for bad in ["{", "nothing", r#"{"a":1,"a":2}"#] {
+            assert_eq!(json(bad).map_err(|e| e.exit_code()), Err(2), "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_refused_swap_shows_the_current_version() {
+        let problem = conflict(&version("k", ",\n\"data_base64\":\"Z3JlZW4=\""));
+        let sent = problem.clone();
+        let node = Canned::new(move |_| answer("412 Precondition Failed", "", &sent));
+        let args = || Cas { expect_absent: true, ..swap() };
+        let (text, ended) = run(Format::Text, async |out| cas(&node.client(), args(), out).await);
+        let error = ended.expect_err("refused");
+        assert_eq!((text.as_str(), error.exit_code()), ("", 1));
+        assert!(
+            error.to_string().ends_with(&format!("uuid={UUID} timestamp=7, value: green")),
+            "{error}"
+        );
+        let (json, ended) = run(Format::Json, async |out| cas(&node.client(), args(), out).await);
+        assert_eq!(ended.map_err(|e| e.exit_code()), Err(1));
+        assert_eq!(json, format!("{}\n", problem.replace('\n', " ")));
+    }
+}

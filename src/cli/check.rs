@@ -7,10 +7,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use serde_json::{Value, json};
 
-use super::error::CliError;
+use super::error::{CliError, Result};
 use super::note;
 use super::output::{Output, printable};
 use super::serve::{environment, pair};
@@ -18,12 +18,12 @@ use crate::certificate::files::open_to_others;
 use crate::clock::Clock;
 use crate::config::{Config, ConfigError, DEFAULT_TOML, Examined, KeyInForce};
 use crate::http::{self, PublicKeys};
-use crate::{node, peer};
+use crate::node;
+use crate::peer;
 
 /// The column at which `show` says where a value comes from.
 const SOURCE_COLUMN: usize = 40;
 
-/// `kvs config`
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
     /// Print every key with its default, effect and range
@@ -32,55 +32,42 @@ pub enum ConfigCommand {
     ///
     /// Lists all faults: unknown keys, values, and whether the cluster's secret, the certificates
     /// and the key can be read, are valid and belong together. Starts nothing.
-    Check(Check),
+    Check {
+        /// Configuration file
+        file: PathBuf,
+        /// Override one configuration key, as for `serve`; repeatable
+        #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+        set: Vec<(String, String)>,
+    },
     /// Show the value of every key that is in force, and where it comes from
-    Show(Show),
-}
-
-/// `kvs config check`
-#[derive(Debug, Args)]
-pub struct Check {
-    /// Configuration file
-    file: PathBuf,
-    /// Override one configuration key, as for `serve`; repeatable
-    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
-    set: Vec<(String, String)>,
-}
-
-/// `kvs config show`
-#[derive(Debug, Args)]
-pub struct Show {
-    /// Configuration file; default: none, so that defaults and environment are shown
-    file: Option<PathBuf>,
-    /// Override one configuration key, as for `serve`; repeatable
-    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
-    set: Vec<(String, String)>,
+    Show {
+        /// Configuration file; default: none, so that defaults and environment are shown
+        file: Option<PathBuf>,
+        /// Override one configuration key, as for `serve`; repeatable
+        #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+        set: Vec<(String, String)>,
+    },
 }
 
 /// Prints, checks or shows a configuration.
-///
-/// # Errors
-/// [`CliError::Config`] if the file cannot be read; [`CliError::Faults`] says what is wrong.
-pub fn config(command: &ConfigCommand, out: &mut Output<'_>) -> Result<(), CliError> {
+pub fn config(command: &ConfigCommand, out: &mut Output<'_>) -> Result {
     match command {
         ConfigCommand::Default => out.raw(DEFAULT_TOML.as_bytes()),
-        ConfigCommand::Check(Check { file, set }) => check(file, set, out),
-        ConfigCommand::Show(Show { file, set }) => show(file.as_deref(), set, out),
+        ConfigCommand::Check { file, set } => check(file, set, out),
+        ConfigCommand::Show { file, set } => show(file.as_deref(), set, out),
     }
 }
 
-fn check(file: &Path, sets: &[(String, String)], out: &mut Output<'_>) -> Result<(), CliError> {
+fn check(file: &Path, sets: &[(String, String)], out: &mut Output<'_>) -> Result {
     let examined = Config::examine(Some(file), &environment(), sets)?;
     let (faults, warnings) = findings(&examined, &Clock::system());
     warn(&warnings);
     if !faults.is_empty() {
         return Err(CliError::Faults(faults));
     }
-    if out.is_json() {
-        let file = file.display().to_string();
-        return out.line(&json!({"file": file, "ok": true, "warnings": warnings}).to_string());
-    }
-    out.line(&format!("{}: ok", file.display()))
+    let file = file.display().to_string();
+    let json = json!({ "file": file, "ok": true, "warnings": warnings });
+    out.json_or_text(json.to_string(), &format!("{file}: ok"))
 }
 
 fn warn(warnings: &[String]) {
@@ -148,11 +135,7 @@ fn readable_by_others(file: &Path) -> Option<String> {
     Some(format!("{shown}: others can read the cluster's secret; run `chmod 600 {shown}`"))
 }
 
-fn show(
-    file: Option<&Path>,
-    sets: &[(String, String)],
-    out: &mut Output<'_>,
-) -> Result<(), CliError> {
+fn show(file: Option<&Path>, sets: &[(String, String)], out: &mut Output<'_>) -> Result {
     let examined = Config::examine(file, &environment(), sets)?;
     warn(&examined.warnings);
     if out.is_json() {
@@ -209,7 +192,7 @@ mod tests {
     use super::*;
     use crate::cli::output::Format;
 
-    fn run(command: &ConfigCommand, format: Format) -> (String, Result<(), CliError>) {
+    fn run(command: &ConfigCommand, format: Format) -> (String, Result) {
         let mut bytes = Vec::new();
         let ended = config(command, &mut Output::new(&mut bytes, format));
         (String::from_utf8(bytes).unwrap(), ended)
@@ -224,8 +207,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("kvs.toml");
         let check = |pairs| {
-            let check = Check { file: file.clone(), set: sets(pairs) };
-            run(&ConfigCommand::Check(check), Format::Text)
+            run(&ConfigCommand::Check { file: file.clone(), set: sets(pairs) }, Format::Text)
         };
         assert_eq!(check(&[]).1.map_err(|e| e.exit_code()), Err(2));
         fs::write(&file, "clustering_enabled = false\n").unwrap();
@@ -247,7 +229,7 @@ mod tests {
         fs::write(&file, "clustering_enabled = false\n[node]\nname = \"n7\"\n").unwrap();
         let show = |format| {
             let set = sets(&[("gossip.seeds", "a:1,b:2")]);
-            run(&ConfigCommand::Show(Show { file: Some(file.clone()), set }), format)
+            run(&ConfigCommand::Show { file: Some(file.clone()), set }, format)
         };
         let (text, ended) = show(Format::Text);
         assert!(ended.is_ok(), "{ended:?}");
@@ -262,9 +244,9 @@ mod tests {
         // a node takes what is shown
         assert!(text.parse::<toml::Table>().is_ok(), "{text}");
         // without a file the files of a cluster are missing, and that is said beside what is shown
-        let command = ConfigCommand::Show(Show { file: None, set: Vec::new() });
+        let command = ConfigCommand::Show { file: None, set: Vec::new() };
         assert!(run(&command, Format::Text).1.is_ok());
-        let command = ConfigCommand::Show(Show { file: None, set: sets(&[("sync.push", "no")]) });
+        let command = ConfigCommand::Show { file: None, set: sets(&[("sync.push", "no")]) };
         assert_eq!(run(&command, Format::Text).1.map_err(|e| e.exit_code()), Err(2));
         let json: Value = serde_json::from_str(&show(Format::Json).0).unwrap();
         assert_eq!(json["sync.interval"], json!({"value": "10s", "from": "default"}));

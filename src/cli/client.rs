@@ -6,24 +6,23 @@
 //! command it serves.
 
 use std::error::Error as _;
-use std::path::PathBuf;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use clap::builder::{OsStringValueParser, TypedValueParser as _};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::header::{
-    CONTENT_TYPE, HeaderName, LOCATION, RETRY_AFTER, TRANSFER_ENCODING, WWW_AUTHENTICATE,
+    AUTHORIZATION, CONTENT_TYPE, HeaderName, HeaderValue, LOCATION, RETRY_AFTER, TRANSFER_ENCODING,
+    WWW_AUTHENTICATE,
 };
 use reqwest::{Method, RequestBuilder, Response, Url};
-use serde::Deserialize;
-use serde_json::value::RawValue;
 use uuid::Uuid;
 
-use super::connection::{Connection, DEFAULT_URL};
-use super::envelope::Envelope;
-use super::error::{CliError, Current, Refusal};
-use super::lines::present;
+use super::error::{CliError, Refusal, Result};
 use super::output::{self, Output};
 use super::trust;
+use crate::http::bodies::{Envelope, Problem};
 use crate::model::{Key, Prefix};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,15 +30,15 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// just as a request is on its way.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 /// The longest silence before an answer and within it.
-pub const SILENCE_MAX: Duration = Duration::from_secs(60);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest silence before an answer that takes work, such as sessions with all peers.
-pub const WORK_MAX: Duration = Duration::from_secs(3600);
+pub const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The longest JSON answer to read: the largest page of a scan, in base64.
-const ANSWER_BYTES_MAX: usize = 128 << 20;
+const RESPONSE_BYTES_MAX: usize = 128 << 20;
 /// The longest refusal to read; its `current` holds up to 64 KiB of data.
 const REFUSAL_BYTES_MAX: usize = 1 << 20;
 /// How much to show of a refusal that is no problem document.
-const STRANGE_CHARS_MAX: usize = 200;
+const RAW_BODY_CHARS_MAX: usize = 200;
 /// How much to show of a header of a server that is no node.
 const HEADER_CHARS_MAX: usize = 80;
 /// How much to show of the value that a refused condition found.
@@ -53,19 +52,16 @@ const PATH: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
 
 /// The encoded path of a key below `route`, as in `/kv/app/name`.
-#[must_use]
 pub fn key_path(route: &str, key: &Key) -> String {
     format!("/{route}/{}", utf8_percent_encode(key.as_str(), PATH))
 }
 
 /// The encoded path of a prefix below `route`. The empty prefix gives `/route/`.
-#[must_use]
 pub fn prefix_path(route: &str, prefix: &Prefix) -> String {
     format!("/{route}/{}", utf8_percent_encode(prefix.as_str(), PATH))
 }
 
 /// Encodes `text` as a value in a query.
-#[must_use]
 pub fn query_value(text: &str) -> String {
     utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
 }
@@ -81,10 +77,7 @@ pub struct Client {
 
 impl Client {
     /// Prepares requests to the node at `connection`. Sends nothing yet.
-    ///
-    /// # Errors
-    /// [`CliError::Usage`] if the URL is malformed.
-    pub fn open(connection: &Connection) -> Result<Self, CliError> {
+    pub fn open(connection: &Connection) -> Result<Self> {
         let base = check_url(&connection.url)?;
         let token = connection.authorization()?;
         // an empty variable is not set
@@ -102,7 +95,6 @@ impl Client {
     }
 
     /// The node's URL, without a trailing `/`.
-    #[must_use]
     pub fn url(&self) -> &str {
         &self.base
     }
@@ -113,34 +105,24 @@ impl Client {
     }
 
     /// Sends a request and waits for the head of a successful answer. Leaves the body unread.
-    ///
-    /// # Errors
-    /// [`CliError::Unreachable`], [`CliError::Stranger`] if no kvs node answered, or
-    /// [`CliError::Refused`] with the node's reason.
-    pub async fn send(&self, request: RequestBuilder) -> Result<Response, CliError> {
-        self.send_within(request, SILENCE_MAX).await
+    pub async fn send(&self, request: RequestBuilder) -> Result<Response> {
+        self.send_within(request, RESPONSE_TIMEOUT).await
     }
 
     /// Like [`Self::send`], but waits up to `wait_max`.
-    ///
-    /// # Errors
-    /// As [`Self::send`].
     pub async fn send_within(
         &self,
         request: RequestBuilder,
         wait_max: Duration,
-    ) -> Result<Response, CliError> {
+    ) -> Result<Response> {
         let sent = tokio::time::timeout(wait_max, request.send()).await;
         let response = match sent {
             Ok(Ok(response)) => response,
             Ok(Err(error)) => return Err(self.unreachable(&error)),
             Err(_) => {
                 let reason = silence(wait_max);
-                return Err(CliError::Unreachable {
-                    url: self.base.clone(),
-                    reason,
-                    connected: true,
-                });
+                let url = self.base.clone();
+                return Err(CliError::Unreachable { url, reason, connected: true });
             }
         };
         self.check_node(&response)?;
@@ -151,48 +133,51 @@ impl Client {
         }
     }
 
+    /// Sends a request and returns the whole response body.
+    pub async fn fetch(&self, request: RequestBuilder, timeout: Duration) -> Result<Vec<u8>> {
+        self.body(self.send_within(request, timeout).await?).await
+    }
+
+    pub async fn get(&self, path: &str) -> Result<Vec<u8>> {
+        self.fetch(self.request(Method::GET, path), RESPONSE_TIMEOUT).await
+    }
+
     /// Fails unless a kvs node gave the answer.
-    fn check_node(&self, response: &Response) -> Result<(), CliError> {
+    fn check_node(&self, response: &Response) -> Result {
         let named = response.headers().get(KVS_NODE).and_then(|value| value.to_str().ok());
         if named.is_some_and(|id| id.parse::<Uuid>().is_ok()) {
             return Ok(());
         }
-        Err(CliError::Stranger {
+        Err(CliError::NotANode {
             url: self.base.clone(),
             status: response.status().as_u16(),
-            answer: describe(response),
+            response: describe(response),
         })
     }
 
     /// Reads the next piece of an answer, `None` at its end. `so_far` says how much came before,
     /// for the error.
-    ///
-    /// # Errors
-    /// [`CliError::Cut`] if the answer breaks off.
     pub async fn chunk(
         &self,
         response: &mut Response,
         so_far: impl FnOnce() -> String,
-    ) -> Result<Option<bytes::Bytes>, CliError> {
-        let reason = match tokio::time::timeout(SILENCE_MAX, response.chunk()).await {
+    ) -> Result<Option<bytes::Bytes>> {
+        let reason = match tokio::time::timeout(RESPONSE_TIMEOUT, response.chunk()).await {
             Ok(Ok(chunk)) => return Ok(chunk),
             Ok(Err(error)) => root_cause(&error),
-            Err(_) => silence(SILENCE_MAX),
+            Err(_) => silence(RESPONSE_TIMEOUT),
         };
         Err(CliError::Cut { url: self.base.clone(), so_far: so_far(), reason })
     }
 
     /// Reads the whole answer.
-    ///
-    /// # Errors
-    /// [`CliError::Cut`], or [`CliError::Answer`] if it is longer than any node's answer.
-    pub async fn body(&self, mut response: Response) -> Result<Vec<u8>, CliError> {
+    pub async fn body(&self, mut response: Response) -> Result<Vec<u8>> {
         let mut body = Vec::new();
         while let Some(chunk) =
             self.chunk(&mut response, || output::size(body.len() as u64)).await?
         {
-            if body.len() + chunk.len() > ANSWER_BYTES_MAX {
-                return Err(self.bad_answer("its answer is too long"));
+            if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
+                return Err(self.bad_response("its answer is too long"));
             }
             body.extend_from_slice(&chunk);
         }
@@ -200,31 +185,21 @@ impl Client {
     }
 
     /// Parses an answer that was read whole.
-    ///
-    /// # Errors
-    /// [`CliError::Answer`] if it is not JSON of the expected shape.
-    pub fn parse<'a, T: serde::Deserialize<'a>>(&self, body: &'a [u8]) -> Result<T, CliError> {
+    pub fn parse<'a, T: serde::Deserialize<'a>>(&self, body: &'a [u8]) -> Result<T> {
         serde_json::from_slice(body)
-            .map_err(|e| self.bad_answer(&format!("its answer is not the expected JSON ({e})")))
+            .map_err(|e| self.bad_response(&format!("its answer is not the expected JSON ({e})")))
     }
 
     /// Reads an answer that is a value. As [`Self::body`], but the end of the answer is announced,
     /// so that a value that was cut on the way is never taken for a whole one.
-    ///
-    /// # Errors
-    /// As [`Self::body`].
-    pub async fn value(&self, response: Response) -> Result<Vec<u8>, CliError> {
+    pub async fn value(&self, response: Response) -> Result<Vec<u8>> {
         self.check_end(&response)?;
         self.body(response).await
     }
 
     /// Copies an answer that is a value to the output as it arrives; to a terminal only text, once
     /// it has arrived whole.
-    ///
-    /// # Errors
-    /// [`CliError::Cut`], [`CliError::Answer`] or [`CliError::Output`]; [`CliError::Usage`] for
-    /// what a terminal cannot show.
-    pub async fn copy(&self, mut response: Response, out: &mut Output<'_>) -> Result<(), CliError> {
+    pub async fn copy(&self, mut response: Response, out: &mut Output<'_>) -> Result {
         self.check_end(&response)?;
         if out.is_terminal() {
             let content_type = header_text(&response, CONTENT_TYPE);
@@ -240,22 +215,21 @@ impl Client {
     }
 
     /// Fails if the answer ends with its connection, where a cut one looks like a whole one.
-    fn check_end(&self, response: &Response) -> Result<(), CliError> {
+    fn check_end(&self, response: &Response) -> Result {
         let announced = response.content_length().is_some()
             || response.headers().contains_key(TRANSFER_ENCODING);
         if announced {
             return Ok(());
         }
-        Err(self.bad_answer(
+        Err(self.bad_response(
             "it does not say where the value ends, so that a part would look like the whole (is \
              there a proxy that speaks HTTP/1.0?)",
         ))
     }
 
     /// The error for an answer that no node gives. `problem` says what is wrong with it.
-    #[must_use]
-    pub fn bad_answer(&self, problem: &str) -> CliError {
-        CliError::Answer { url: self.base.clone(), problem: problem.to_owned() }
+    pub fn bad_response(&self, problem: &str) -> CliError {
+        CliError::BadResponse { url: self.base.clone(), problem: problem.to_owned() }
     }
 
     fn unreachable(&self, error: &reqwest::Error) -> CliError {
@@ -281,11 +255,8 @@ impl Client {
                 break;
             }
         }
-        let mut refusal = read_refusal(status, retry_after, body);
-        if let Some(challenge) = challenge.filter(|_| refusal.body.is_empty()) {
-            refusal.detail = lacking(challenge.to_str().unwrap_or_default());
-        }
-        CliError::Refused(Box::new(refusal))
+        let challenge = challenge.as_ref().and_then(|value| value.to_str().ok());
+        CliError::Refused(Box::new(read_refusal(status, retry_after, challenge, body)))
     }
 }
 
@@ -306,13 +277,13 @@ fn describe(response: &Response) -> String {
 }
 
 /// The start of a header.
-pub(super) fn header_text(response: &Response, name: HeaderName) -> Option<String> {
+pub fn header_text(response: &Response, name: HeaderName) -> Option<String> {
     let text = response.headers().get(name)?.to_str().ok()?;
     Some(text.chars().take(HEADER_CHARS_MAX).collect())
 }
 
 /// What the answer to a HEAD, which has no body, says of the token.
-fn lacking(challenge: &str) -> String {
+fn token_problem(challenge: &str) -> String {
     match challenge.split_once("scope=\"").and_then(|(_, rest)| rest.split_once('"')) {
         Some((scope, _)) => format!("the token lacks the scope `{scope}`"),
         None => "the node wants a valid token: set KVS_TOKEN, or give --token".to_owned(),
@@ -328,42 +299,41 @@ fn retry_after(response: &Response) -> Option<Duration> {
     Some(Duration::from_secs(seconds))
 }
 
-fn read_refusal(status: u16, retry_after: Option<Duration>, body: Vec<u8>) -> Refusal {
-    let problem: Problem<'_> = serde_json::from_slice(&body).unwrap_or_default();
-    let detail = problem.detail.or(problem.title).unwrap_or_else(|| {
-        let text = String::from_utf8_lossy(&body);
-        let start: String = text.trim().chars().take(STRANGE_CHARS_MAX).collect();
-        // markup is no reason
-        let no_reason = start.is_empty() || start.starts_with(['<', '{']);
-        if no_reason { "it gave no reason; is this a kvs node?".to_owned() } else { start }
-    });
-    let current = match problem.current.map(|raw| (raw, serde_json::from_str(raw.get()))) {
-        Some((raw, Ok(Some(CurrentVersion { uuid, timestamp })))) => {
-            let envelope = serde_json::from_str::<Envelope<'_>>(raw.get());
-            let value = envelope.ok().map(|envelope| envelope.preview(CURRENT_CHARS_MAX));
-            Current::Version { uuid, timestamp, value: value.filter(|text| text != "-") }
+/// Parses an error response. `challenge` is its `WWW-Authenticate` header.
+fn read_refusal(
+    status: u16,
+    retry_after: Option<Duration>,
+    challenge: Option<&str>,
+    body: Vec<u8>,
+) -> Refusal {
+    let problem: Option<Problem<'_>> = serde_json::from_slice(&body).ok();
+    let mut message = match (&problem, challenge) {
+        (Some(problem), _) => describe_problem(problem),
+        (None, Some(challenge)) => format!("HTTP status {status}: {}", token_problem(challenge)),
+        (None, None) => {
+            let text = String::from_utf8_lossy(&body);
+            let start: String = text.trim().chars().take(RAW_BODY_CHARS_MAX).collect();
+            // quoting HTML or unknown JSON would not help the user
+            let no_reason = start.is_empty() || start.starts_with(['<', '{']);
+            let reason = if no_reason { "no reason given; is this a kvs node?" } else { &start };
+            format!("HTTP status {status}: {reason}")
         }
-        Some((_, Ok(None))) => Current::None,
-        None | Some((_, Err(_))) => Current::Unknown,
     };
-    Refusal { status, code: problem.code, detail, current, retry_after, body }
+    if let Some(wait) = retry_after {
+        message = format!("{message}; try again in {} s", wait.as_secs());
+    }
+    Refusal { status, code: problem.map(|problem| problem.code.into()), message, retry_after, body }
 }
 
-/// The fields of a problem document (RFC 9457) that the client uses. `current` stays unparsed at
-/// first, because it may hold any JSON, even numbers that fit no machine type.
-#[derive(Default, Deserialize)]
-struct Problem<'a> {
-    code: Option<String>,
-    title: Option<String>,
-    detail: Option<String>,
-    #[serde(borrow, default, deserialize_with = "present")]
-    current: Option<&'a RawValue>,
-}
-
-#[derive(Deserialize)]
-struct CurrentVersion {
-    uuid: String,
-    timestamp: u64,
+fn describe_problem(Problem { code, detail, current, .. }: &Problem<'_>) -> String {
+    match current {
+        None => format!("{code}: {detail}"),
+        Some(None) => format!("{code}: {detail}; the key does not exist"),
+        Some(Some(current @ Envelope { uuid, timestamp, .. })) => format!(
+            "{code}: {detail}; the current version is uuid={uuid} timestamp={timestamp}, value: {}",
+            current.preview(CURRENT_CHARS_MAX)
+        ),
+    }
 }
 
 /// The deepest cause of a failed request, as in `Connection refused (os error 111)`.
@@ -378,7 +348,7 @@ fn root_cause(error: &reqwest::Error) -> String {
 }
 
 /// Checks a node's URL and removes a trailing `/`.
-fn check_url(text: &str) -> Result<String, CliError> {
+fn check_url(text: &str) -> Result<String> {
     let text = if text.is_empty() { DEFAULT_URL } else { text };
     let fail = |problem: &str| {
         let message = format!("--url (or KVS_URL) `{text}` {problem}; use one like {DEFAULT_URL}");
@@ -394,6 +364,233 @@ fn check_url(text: &str) -> Result<String, CliError> {
     Ok(text.trim_end_matches('/').to_owned())
 }
 
+pub const DEFAULT_URL: &str = "http://127.0.0.1:8080";
+
+/// The options that say which node to ask, and who asks.
+#[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "Client options")]
+pub struct Connection {
+    /// URL of the node to ask
+    #[arg(long, global = true, env = "KVS_URL", value_name = "URL", default_value = DEFAULT_URL)]
+    pub url: String,
+    /// Certificates of the authorities that a node with https:// must be proven by, in PEM, such as
+    /// the cluster's `ca.pem`; default: those that this machine trusts
+    // an empty variable is not set
+    #[arg(
+        long,
+        global = true,
+        env = "KVS_CA",
+        value_name = "FILE",
+        value_parser = OsStringValueParser::new().map(PathBuf::from)
+    )]
+    pub ca: Option<PathBuf>,
+    /// Token for a node that asks for one. On a command line other users of this machine can see
+    /// it: prefer the variable `KVS_TOKEN`, or a file
+    #[arg(long, global = true, value_name = "TOKEN")]
+    pub token: Option<String>,
+    /// File that holds the token; also by the variable `KVS_TOKEN_FILE`
+    #[arg(long, global = true, value_name = "FILE", conflicts_with = "token")]
+    pub token_file: Option<PathBuf>,
+}
+
+impl Connection {
+    /// The header field that shows the token, if there is one.
+    pub fn authorization(&self) -> Result<Option<(HeaderName, HeaderValue)>> {
+        let token = match (&self.token, &self.token_file) {
+            (None, None) => match (variable("KVS_TOKEN"), variable("KVS_TOKEN_FILE")) {
+                (Some(token), _) => token.to_string_lossy().into_owned(),
+                (None, Some(path)) => read_token_file(Path::new(&path))?,
+                (None, None) => return Ok(None),
+            },
+            (Some(token), _) => token.clone(),
+            (None, Some(path)) => read_token_file(path)?,
+        };
+        if token.trim().is_empty() {
+            return Err(CliError::usage("the token is empty; make one with `kvs token new`"));
+        }
+        let bad = |_| CliError::usage("the token holds characters that no token has");
+        let mut value = HeaderValue::from_str(&format!("Bearer {}", token.trim())).map_err(bad)?;
+        value.set_sensitive(true);
+        Ok(Some((AUTHORIZATION, value)))
+    }
+}
+
+/// A variable of the environment. An option counts before it, and an empty one is not set.
+fn variable(name: &str) -> Option<OsString> {
+    std::env::var_os(name).filter(|value| !value.is_empty())
+}
+
+fn read_token_file(path: &Path) -> Result<String> {
+    std::fs::read_to_string(path).map_err(CliError::file("read", path))
+}
+
 #[cfg(test)]
-#[path = "client_tests.rs"]
-mod tests;
+mod tests {
+    use super::*;
+    use crate::cli::output::Format;
+    use crate::cli::tests::canned::{
+        Canned, NODE, UUID, answer, conflict, open, problem, run, stranger, version,
+    };
+
+    fn key(text: &str) -> String {
+        key_path("kv", &Key::parse(text).unwrap())
+    }
+
+    #[test]
+    fn keys_are_encoded_segment_by_segment() {
+        for (text, path) in [
+            ("app/name", "/kv/app/name"),
+            ("a b/c", "/kv/a%20b/c"),
+            ("ü/日本", "/kv/%C3%BC/%E6%97%A5%E6%9C%AC"),
+            ("100%", "/kv/100%25"),
+            ("%2F", "/kv/%252F"),
+            ("a?b#c+d", "/kv/a%3Fb%23c%2Bd"),
+            ("a&b=c;d", "/kv/a%26b%3Dc%3Bd"),
+            ("a\\b\t\n", "/kv/a%5Cb%09%0A"),
+            (".../-._~", "/kv/.../-._~"),
+            ("%2e%2e", "/kv/%252e%252e"),
+        ] {
+            assert_eq!(key(text), path, "{text}");
+        }
+        assert_eq!(prefix_path("scan", &Prefix::parse("a b/").unwrap()), "/scan/a%20b");
+        assert_eq!(prefix_path("scan", &Prefix::all()), "/scan/");
+    }
+
+    #[test]
+    fn an_encoded_key_reaches_the_wire_unchanged() {
+        let node = Canned::new(|_| answer("200 OK", "", ""));
+        let text = "a b/%2e%2e/..%/\\//?#+ü\t".replace("//", "/");
+        let (_, ended) = run(Format::Text, async |_| {
+            let client = node.client();
+            client.send(client.request(Method::GET, &key(&text))).await.map(|_| ())
+        });
+        assert!(ended.is_ok(), "{ended:?}");
+        let request = &node.requests()[0];
+        let path = request.line.strip_prefix("GET /kv/").unwrap();
+        let decoded = percent_encoding::percent_decode_str(path).decode_utf8().unwrap();
+        assert_eq!(decoded, text);
+    }
+
+    #[test]
+    fn urls_are_checked_before_anything_is_sent() {
+        assert_eq!(check_url("http://h:1/").unwrap(), "http://h:1");
+        assert_eq!(check_url("http://[::1]:1/base/").unwrap(), "http://[::1]:1/base");
+        assert_eq!(check_url("https://h").unwrap(), "https://h");
+        assert_eq!(check_url("").unwrap(), DEFAULT_URL);
+        for bad in ["h:1", "127.0.0.1:1", "ftp://h", "http://", "http://h/?q", "http://h#f"] {
+            let error = check_url(bad).expect_err(bad);
+            assert!(error.exit_code() == 2 && error.to_string().contains(DEFAULT_URL), "{error}");
+        }
+    }
+
+    #[test]
+    fn an_unreachable_node_gives_status_3_and_its_url() {
+        // the listener is dropped at once, so nobody listens on its port
+        let url = {
+            let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+            format!("http://{}", listener.local_addr().unwrap())
+        };
+        let client = open(&url);
+        let (_, ended) = run(Format::Text, async |_| {
+            client.send(client.request(Method::GET, "/cluster")).await.map(|_| ())
+        });
+        let error = ended.expect_err("nobody listens");
+        let text = error.to_string();
+        assert_eq!(error.exit_code(), 3);
+        assert!(
+            text.contains(&url) && text.contains("refused") && text.contains("KVS_URL"),
+            "{text}"
+        );
+        assert!(matches!(error, CliError::Unreachable { connected: false, .. }));
+    }
+
+    #[test]
+    fn every_form_of_refusal_is_read() {
+        let read = |status, body: &str| {
+            read_refusal(status, Some(Duration::from_secs(1)), None, body.as_bytes().to_vec())
+        };
+        let busy = read(503, &problem("syncing", "not yet", ""));
+        assert_eq!(busy.message, "syncing: not yet; try again in 1 s");
+        let current = read(412, &conflict(&version("k", r#","data":1"#))).message;
+        assert!(
+            current.contains(&format!("current version is uuid={UUID} timestamp=7, value: 1;"))
+        );
+        assert!(read(412, &conflict("null")).message.contains("; the key does not exist"));
+        assert_eq!(read(412, "no").message, "HTTP status 412: no; try again in 1 s");
+        let text = "x".repeat(5000);
+        assert!(read(502, &text).message.len() < 300);
+        for no_reason in ["", "<html><title>Bad gateway</title>"] {
+            assert!(read(404, no_reason).message.contains("is this a kvs node?"));
+        }
+    }
+
+    #[test]
+    fn a_redirect_is_not_followed() {
+        let node = Canned::new(|_| stranger("307 Temporary Redirect", "Location: /other\r\n", ""));
+        let (_, ended) = run(Format::Text, async |_| {
+            let client = node.client();
+            client.send(client.request(Method::PUT, "/kv/a")).await.map(|_| ())
+        });
+        let error = ended.expect_err("a redirect");
+        assert!(error.to_string().contains("a redirect to /other") && error.exit_code() == 3);
+        assert_eq!(node.requests().len(), 1);
+    }
+
+    #[test]
+    fn a_refusal_is_understood_with_any_current_value() {
+        for data in [r#"{"$serde_json::private::Number":"x"}"#, "1E400", r#"{"a":[null]}"#] {
+            let body = conflict(&version("k", &format!(r#","data":{data}"#)));
+            let refusal = read_refusal(412, None, None, body.into_bytes());
+            assert_eq!(refusal.code.as_deref(), Some("precondition_failed"), "{data}");
+            assert!(refusal.message.contains("timestamp=7"), "{data}");
+        }
+    }
+
+    #[test]
+    fn whoever_is_no_node_is_named_as_such_and_not_quoted() {
+        let long = format!("<html>{}</html>", "secret page ".repeat(1000));
+        for (status, headers, words) in [
+            ("200 OK", "Content-Type: text/html; charset=utf-8\r\n", "200 OK with a page in HTML"),
+            ("200 OK", "Content-Type: application/json\r\n", "200 OK with application/json"),
+            ("200 OK", "Kvs-Node: nonsense\r\n", "200 OK"),
+            ("502 Bad Gateway", "Content-Type: text/html\r\n", "502 Bad Gateway with a page"),
+            ("404 Not Found", "", "404 Not Found"),
+            (
+                "401 Unauthorized",
+                "Content-Type: text/plain\r\n",
+                "401 Unauthorized with text/plain",
+            ),
+        ] {
+            let long = long.clone();
+            let server = Canned::new(move |_| stranger(status, headers, &long));
+            let client = server.client();
+            let (_, ended) = run(Format::Text, async |_| {
+                client.send(client.request(Method::GET, "/cluster")).await.map(|_| ())
+            });
+            let error = ended.expect_err(status);
+            let text = error.to_string();
+            assert!(text.starts_with("this is no kvs node: ") && text.contains(words), "{text}");
+            assert!(!text.contains("secret page") && text.len() < 300, "{text}");
+            assert_eq!((error.exit_code(), error.code()), (3, "no_kvs_node"));
+        }
+    }
+
+    #[test]
+    fn a_value_whose_end_is_not_announced_is_no_value() {
+        // as from a proxy that speaks HTTP/1.0, where a cut body looks like a whole one
+        let node = Canned::new(|_| format!("HTTP/1.0 200 OK\r\n{NODE}\r\nhalf").into_bytes());
+        let client = node.client();
+        let (text, ended) = run(Format::Text, async |out| {
+            let response = client.send(client.request(Method::GET, "/kv/a")).await?;
+            client.copy(response, out).await
+        });
+        let error = ended.expect_err("perhaps cut");
+        assert_eq!((text.as_str(), error.exit_code()), ("", 3));
+        assert!(error.to_string().contains("HTTP/1.0"), "{error}");
+        let (_, ended) = run(Format::Text, async |_| {
+            let response = client.send(client.request(Method::GET, "/kv/a")).await?;
+            client.value(response).await.map(|_| ())
+        });
+        assert!(ended.is_err());
+    }
+}

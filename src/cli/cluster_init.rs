@@ -8,14 +8,13 @@ use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use serde_json::json;
 
-use super::error::CliError;
-use super::files;
+use super::error::{CliError, Result};
 use super::identity::{self, new_secret};
 use super::output::{Output, printable};
-use super::token;
+use super::{files, token};
 use crate::certificate;
 
 /// The service for systemd, as `deploy/` has it.
@@ -34,32 +33,27 @@ The directory then holds
 Keep the directory: whoever has it owns the cluster. To add a node, run the command again with all
 of them.";
 
-/// `kvs cluster`
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
     /// Write what each host of a cluster needs: configuration, certificate, secrets and service
-    Init(Init),
-}
-
-/// `kvs cluster init`
-#[derive(Debug, Args)]
-#[command(after_help = AFTER_HELP)]
-pub struct Init {
-    /// A node, and the address at which others reach it; repeatable
-    #[arg(long = "node", value_name = "NAME=ADDRESS", required = true, value_parser = parse_node)]
-    nodes: Vec<NodeAt>,
-    /// Another name or address by which clients reach the nodes, such as that of a load balancer:
-    /// for every certificate made now; repeatable
-    #[arg(long = "host", value_name = "HOST")]
-    hosts: Vec<String>,
-    /// The directory for all of it; created if missing
-    #[arg(long)]
-    dir: PathBuf,
+    #[command(after_help = AFTER_HELP)]
+    Init {
+        /// A node, and the address at which others reach it; repeatable
+        #[arg(long = "node", value_name = "NAME=ADDRESS", required = true, value_parser = parse_node)]
+        nodes: Vec<NodeAt>,
+        /// Another name or address by which clients reach the nodes, such as that of a load balancer:
+        /// for every certificate made now; repeatable
+        #[arg(long = "host", value_name = "HOST")]
+        hosts: Vec<String>,
+        /// The directory for all of it; created if missing
+        #[arg(long)]
+        dir: PathBuf,
+    },
 }
 
 /// A node of the cluster and its address.
 #[derive(Clone, Debug)]
-struct NodeAt {
+pub struct NodeAt {
     name: String,
     /// A host name or an IP address.
     address: String,
@@ -84,21 +78,15 @@ fn parse_node(text: &str) -> Result<NodeAt, String> {
 }
 
 /// Makes the keys that are missing, and writes the directory of each host anew.
-///
-/// # Errors
-/// [`CliError::Usage`] or [`CliError::File`]; what was made stays, and the next run goes on.
-pub fn cluster(
-    ClusterCommand::Init(args): &ClusterCommand,
-    out: &mut Output<'_>,
-) -> Result<(), CliError> {
-    let Init { nodes, dir, .. } = args;
+pub fn cluster(command: &ClusterCommand, out: &mut Output<'_>) -> Result {
+    let ClusterCommand::Init { nodes, hosts, dir } = command;
     let mut names = BTreeSet::new();
     if let Some(twice) = nodes.iter().find(|node| !names.insert(&node.name)) {
         return Err(CliError::Usage(format!("the node {} is there twice", twice.name)));
     }
     make_keys(dir)?;
     for node in nodes {
-        write_host(dir, node, args)?;
+        write_host(dir, node, nodes, hosts)?;
     }
     let hosts = dir.join("hosts");
     if out.is_json() {
@@ -112,11 +100,11 @@ pub fn cluster(
 }
 
 /// Makes what all nodes share, where it is missing.
-fn make_keys(dir: &Path) -> Result<(), CliError> {
+fn make_keys(dir: &Path) -> Result {
     files::make_dir(dir)?;
     let (ca, gossip, ops) = (dir.join("ca.pem"), dir.join("gossip.key"), dir.join("ops.key"));
     if !ca.exists() {
-        identity::write_pair((&ca, &dir.join("ca-key.pem")), &identity::make_ca()?, false)?;
+        identity::write_ca(dir, false)?;
     }
     if !gossip.exists() {
         files::write(&gossip, &new_secret(), false)?;
@@ -129,14 +117,11 @@ fn make_keys(dir: &Path) -> Result<(), CliError> {
 }
 
 /// Writes the directory of one host, with the keys as they are now.
-fn write_host(dir: &Path, node: &NodeAt, all: &Init) -> Result<(), CliError> {
+fn write_host(dir: &Path, node: &NodeAt, nodes: &[NodeAt], hosts: &[String]) -> Result {
     let NodeAt { name, address } = node;
     let (cert, key) = (dir.join(format!("{name}.pem")), dir.join(format!("{name}-key.pem")));
     if !cert.exists() {
-        let authority = (files::read(&dir.join("ca.pem"))?, files::read(&dir.join("ca-key.pem"))?);
-        let hosts = [std::slice::from_ref(address), &all.hosts].concat();
-        let made = identity::make_node(&authority.0, &authority.1, name, &hosts)?;
-        identity::write_pair((&cert, &key), &made, true)?;
+        identity::write_node(dir, name, &[std::slice::from_ref(address), hosts].concat(), true)?;
     }
     let host = dir.join("hosts").join(name);
     let keys = host.join("keys");
@@ -163,7 +148,7 @@ fn write_host(dir: &Path, node: &NodeAt, all: &Init) -> Result<(), CliError> {
         files::write(&keys.join(name), &files::read(&key)?, true)?;
     }
     files::write(&host.join("kvs.service"), UNIT, true)?;
-    files::write(&host.join("kvs.toml"), &configuration(node, &all.nodes), true)
+    files::write(&host.join("kvs.toml"), &configuration(node, nodes), true)
 }
 
 fn configuration(node: &NodeAt, all: &[NodeAt]) -> String {
@@ -220,9 +205,10 @@ mod tests {
         let nodes = ["a=localhost", "b=::1"].map(|text| parse_node(text).unwrap()).to_vec();
         let mut printed = Vec::new();
         let run = |nodes: &[NodeAt], printed: &mut Vec<u8>| {
-            let init = Init { nodes: nodes.to_vec(), hosts: Vec::new(), dir: dir.clone() };
+            let init =
+                ClusterCommand::Init { nodes: nodes.to_vec(), hosts: Vec::new(), dir: dir.clone() };
             let mut out = Output::new(printed, crate::cli::output::Format::Text);
-            cluster(&ClusterCommand::Init(init), &mut out)
+            cluster(&init, &mut out)
         };
         run(&nodes[..1], &mut printed).unwrap();
         let read = |path: &str| fs::read_to_string(dir.join(path)).unwrap();

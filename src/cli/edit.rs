@@ -9,14 +9,11 @@ use std::process::Command;
 use clap::Args;
 use reqwest::Method;
 use reqwest::header::{CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
-use tempfile::TempDir;
 
 use super::client::{Client, header_text, key_path};
-use super::error::CliError;
-use super::media;
+use super::error::{CliError, Result};
 use super::output::Output;
-use super::waits::WaitOption;
-use super::write::send_write;
+use super::write::{WaitOption, send_write, type_of};
 use crate::model::{ContentType, Key, json};
 
 const AFTER_HELP: &str = "\
@@ -31,7 +28,6 @@ be written, the edited file stays, and the message names it.";
 /// The longest name of a file, in bytes, that a key gives.
 const NAME_BYTES_MAX: usize = 200;
 
-/// `kvs edit`
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct Edit {
@@ -49,10 +45,7 @@ struct Opened {
 }
 
 /// Opens the value in the editor, and writes what comes back.
-///
-/// # Errors
-/// [`CliError::EditKept`] where the edited value cannot be written; else see [`Client::send`].
-pub async fn edit(client: &Client, args: &Edit, out: &mut Output<'_>) -> Result<(), CliError> {
+pub async fn edit(client: &Client, args: &Edit, out: &mut Output<'_>) -> Result {
     let opened = open(client, &args.key).await?;
     if std::str::from_utf8(&opened.value).is_err() {
         let why = format!("the value of {} is no text; `kvs get` it into a file instead", args.key);
@@ -60,11 +53,11 @@ pub async fn edit(client: &Client, args: &Edit, out: &mut Output<'_>) -> Result<
     }
     let is_json = opened.content_type.as_ref().is_some_and(ContentType::is_json);
     let dir = tempfile::Builder::new().prefix("kvs-edit-").tempdir();
-    let dir = dir.map_err(|error| file_error("make", &std::env::temp_dir(), error))?;
+    let dir = dir.map_err(CliError::file("create a directory in", &std::env::temp_dir()))?;
     let file = dir.path().join(file_name(&args.key, is_json));
-    fs::write(&file, &opened.value).map_err(|error| file_error("write", &file, error))?;
+    fs::write(&file, &opened.value).map_err(CliError::file("write", &file))?;
     run_editor(&file)?;
-    let mut edited = fs::read(&file).map_err(|error| file_error("read", &file, error))?;
+    let mut edited = fs::read(&file).map_err(CliError::file("read", &file))?;
     if !opened.value.ends_with(b"\n") && edited.ends_with(b"\n") {
         // editors end the last line
         edited.pop();
@@ -72,13 +65,19 @@ pub async fn edit(client: &Client, args: &Edit, out: &mut Output<'_>) -> Result<
     if edited == opened.value {
         return out.line(&format!("{} is as it was", args.key));
     }
-    match write(client, &args.key, &opened, edited, is_json, out).await {
-        Ok(()) => Ok(()),
-        Err(cause) => Err(kept(dir, &file, cause)),
-    }
+    write(client, &args.key, &opened, edited, is_json, out).await.map_err(|error| {
+        let _ = dir.keep();
+        error.context(|error| {
+            format!(
+                "{error}; your changes are saved in {path}. Merge them with `kvs edit`, or \
+                 overwrite the current value with `kvs put KEY @{path}`",
+                path = file.display()
+            )
+        })
+    })
 }
 
-async fn open(client: &Client, key: &Key) -> Result<Opened, CliError> {
+async fn open(client: &Client, key: &Key) -> Result<Opened> {
     let request = client.request(Method::GET, &key_path("kv", key));
     match client.send(request).await {
         Ok(answer) => {
@@ -86,7 +85,7 @@ async fn open(client: &Client, key: &Key) -> Result<Opened, CliError> {
             let content_type = told.and_then(|text| ContentType::parse(&text).ok());
             Ok(Opened { value: client.value(answer).await?, content_type, tag })
         }
-        Err(CliError::Refused(refusal)) if refusal.code.as_deref() == Some("key_not_found") => {
+        Err(error) if error.code() == "key_not_found" => {
             Ok(Opened { value: Vec::new(), content_type: None, tag: None })
         }
         Err(error) => Err(error),
@@ -100,7 +99,7 @@ async fn write(
     edited: Vec<u8>,
     is_json: bool,
     out: &mut Output<'_>,
-) -> Result<(), CliError> {
+) -> Result {
     let checked = json::check(&edited);
     if let (true, Err(problem)) = (is_json, &checked) {
         let why =
@@ -118,7 +117,7 @@ async fn write(
     send_write(client, request, WaitOption::default(), "put", out).await
 }
 
-fn run_editor(file: &Path) -> Result<(), CliError> {
+fn run_editor(file: &Path) -> Result {
     let mut named = ["VISUAL", "EDITOR"].into_iter().filter_map(|name| std::env::var(name).ok());
     let editor = named.find(|editor| !editor.trim().is_empty());
     let editor = editor.unwrap_or_else(|| "vi".to_owned());
@@ -138,15 +137,6 @@ fn run_editor(file: &Path) -> Result<(), CliError> {
 fn file_name(key: &Key, is_json: bool) -> String {
     let name = key.as_str().rsplit('/').next().unwrap_or_default();
     let name = if name.len() > NAME_BYTES_MAX { "value" } else { name };
-    let told = media::type_of(Path::new(name));
+    let told = type_of(Path::new(name));
     if is_json && told.is_none() { format!("{name}.json") } else { name.to_owned() }
-}
-
-fn kept(dir: TempDir, file: &Path, cause: CliError) -> CliError {
-    let _ = dir.keep();
-    CliError::EditKept { path: file.to_owned(), cause: Box::new(cause) }
-}
-
-fn file_error(verb: &'static str, path: &Path, error: std::io::Error) -> CliError {
-    CliError::File { verb, path: path.to_owned(), error }
 }

@@ -5,33 +5,34 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use super::error::CliError;
+use super::error::{CliError, Result};
 
 /// Reads no more than this of a file, far more than any certificate or key has.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Creates `dir` and its missing parents.
-///
-/// # Errors
-/// [`CliError::File`].
-pub fn make_dir(dir: &Path) -> Result<(), CliError> {
-    fs::create_dir_all(dir).map_err(|error| CliError::File {
-        verb: "create the directory",
-        path: dir.into(),
-        error,
-    })
+pub fn make_dir(dir: &Path) -> Result {
+    fs::create_dir_all(dir).map_err(CliError::file("create the directory", dir))
 }
 
-/// Fails if one of `paths` exists and `force` is not set, so that a certificate and its key are
-/// always written together.
-///
-/// # Errors
-/// [`CliError::Usage`], which names the file and `--force`.
-pub fn refuse_existing(paths: &[&Path], force: bool) -> Result<(), CliError> {
-    match paths.iter().find(|path| !force && fs::symlink_metadata(path).is_ok()) {
-        Some(path) => Err(exists(path)),
-        None => Ok(()),
+/// Writes a private key and its world-readable certificate or public key.
+pub fn write_pair(
+    (public, public_pem): (&Path, &str),
+    (private, private_pem): (&Path, &str),
+    force: bool,
+) -> Result {
+    // check both first, so that a new file is never paired with an old one
+    for path in [public, private] {
+        if !force && fs::symlink_metadata(path).is_ok() {
+            return Err(exists(path));
+        }
     }
+    private.parent().map_or(Ok(()), make_dir)?;
+    // the private key comes first, so a crash cannot leave a certificate without its key
+    write(private, private_pem, force)?;
+    write(public, public_pem, force)?;
+    fs::set_permissions(public, Permissions::from_mode(0o644))
+        .map_err(CliError::file("set permissions on", public))
 }
 
 fn exists(path: &Path) -> CliError {
@@ -39,11 +40,8 @@ fn exists(path: &Path) -> CliError {
 }
 
 /// Writes `text` to `path` and syncs it to the disk.
-///
-/// # Errors
-/// [`CliError::File`], or [`CliError::Usage`] if the file exists and `force` is not set.
-pub fn write(path: &Path, text: &str, force: bool) -> Result<(), CliError> {
-    let fail = |error| CliError::File { verb: "write", path: path.into(), error };
+pub fn write(path: &Path, text: &str, force: bool) -> Result {
+    let fail = CliError::file("write", path);
     if !force {
         return match create(path, text) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(exists(path)),
@@ -58,18 +56,6 @@ pub fn write(path: &Path, text: &str, force: bool) -> Result<(), CliError> {
     create(&new, text).and_then(|()| fs::rename(&new, path)).map_err(fail)
 }
 
-/// Lets everybody read a file that holds no secret, such as a certificate.
-///
-/// # Errors
-/// [`CliError::File`].
-pub fn publish(path: &Path) -> Result<(), CliError> {
-    fs::set_permissions(path, Permissions::from_mode(0o644)).map_err(|error| CliError::File {
-        verb: "change the mode of",
-        path: path.into(),
-        error,
-    })
-}
-
 /// Creates a file that must not exist. Removes it again if it cannot be written whole.
 fn create(path: &Path, text: &str) -> io::Result<()> {
     let mut file = File::create_new(path)?;
@@ -81,16 +67,11 @@ fn create(path: &Path, text: &str) -> io::Result<()> {
 }
 
 /// Reads a text file, at most its first MiB.
-///
-/// # Errors
-/// [`CliError::File`].
-pub fn read(path: &Path) -> Result<String, CliError> {
+pub fn read(path: &Path) -> Result<String> {
     let mut text = String::new();
     let read = File::open(path).and_then(|f| f.take(FILE_BYTES_MAX).read_to_string(&mut text));
-    match read {
-        Ok(_) => Ok(text),
-        Err(error) => Err(CliError::File { verb: "read", path: path.into(), error }),
-    }
+    read.map_err(CliError::file("read", path))?;
+    Ok(text)
 }
 
 #[cfg(test)]
@@ -107,8 +88,9 @@ mod tests {
         let error = write(&path, "two", false).expect_err("it exists");
         assert!(error.to_string().contains("--force") && error.exit_code() == 2, "{error}");
         assert_eq!(read(&path).unwrap(), "one");
-        assert!(refuse_existing(&[&path], false).is_err());
-        assert!(refuse_existing(&[&path], true).is_ok());
+        let other = inner.join("other");
+        assert!(write_pair((&path, "a"), (&other, "b"), false).is_err() && !other.exists());
+        assert!(write_pair((&path, "a"), (&other, "b"), true).is_ok());
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 /// Commands, and what other tools or people call them.
-const OTHER_WORDS: [(&str, &[&str]); 16] = [
+const SYNONYMS: [(&str, &[&str]); 16] = [
     ("put", &["write", "store", "create", "add", "update", "insert", "upsert"]),
     ("get", &["read", "cat", "show", "fetch", "print"]),
     ("del", &["delete", "remove", "unset", "erase", "drop"]),
@@ -27,16 +27,15 @@ const OTHER_WORDS: [(&str, &[&str]); 16] = [
 ];
 
 /// Adds the command that was meant, where clap found none that is spelt alike.
-pub(super) fn with_hint(mut error: clap::Error) -> clap::Error {
+pub fn with_hint(mut error: clap::Error) -> clap::Error {
     let asked = match error.get(ContextKind::InvalidSubcommand) {
         Some(ContextValue::String(asked)) => asked.to_ascii_lowercase(),
         _ => return error,
     };
-    let unknown = error.kind() == ErrorKind::InvalidSubcommand;
-    if !unknown {
+    if error.kind() != ErrorKind::InvalidSubcommand {
         return error;
     }
-    let meant = OTHER_WORDS.iter().find(|(_, words)| words.contains(&asked.as_str()));
+    let meant = SYNONYMS.iter().find(|(_, words)| words.contains(&asked.as_str()));
     if let Some((command, _)) = meant {
         let command = ContextValue::Strings(vec![(*command).to_owned()]);
         error.insert(ContextKind::SuggestedSubcommand, command);
@@ -45,7 +44,7 @@ pub(super) fn with_hint(mut error: clap::Error) -> clap::Error {
 }
 
 /// Whether arguments that do not parse ask for JSON.
-pub(super) fn asks_for_json(arguments: impl IntoIterator<Item = OsString>) -> bool {
+pub fn asks_for_json(arguments: impl IntoIterator<Item = OsString>) -> bool {
     let arguments: Vec<_> = arguments.into_iter().collect();
     let whole = ["-ojson", "-o=json", "--output=json"];
     arguments.iter().any(|argument| whole.iter().any(|form| argument == form))
@@ -57,8 +56,9 @@ pub(super) fn asks_for_json(arguments: impl IntoIterator<Item = OsString>) -> bo
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use clap::Parser;
+
+    use super::*;
 
     #[test]
     fn other_words_for_a_command_lead_to_it() {

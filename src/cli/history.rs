@@ -6,18 +6,16 @@
 use clap::Args;
 use reqwest::Method;
 use reqwest::header::CONTENT_TYPE;
-use serde::Deserialize;
-use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use super::cas::{Expected, Swap};
 use super::client::{Client, key_path};
-use super::envelope::{Envelope, or_dash, preview_chars};
-use super::error::CliError;
+use super::envelope::{or_dash, preview, preview_chars, short_time, value};
+use super::error::{CliError, Result};
 use super::note;
-use super::output::{Grid, Output};
-use super::waits::WaitOption;
-use super::write::parse_uuid;
+use super::output::{Grid, Output, size};
+use super::write::{WaitOption, parse_uuid};
+use crate::http::bodies::{self, Revision};
 use crate::model::{ContentType, Key};
 
 /// How much of a value to show in the table.
@@ -44,7 +42,6 @@ arrived, is not in its history; the node that acknowledged it reports it.
 --restore writes a new version with the old bytes and content type, and without an expiry. It writes
 only if the key has not changed since the command read its history.";
 
-/// `kvs history`
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct History {
@@ -60,53 +57,15 @@ pub struct History {
     )]
     limit: Option<u64>,
     /// Print the value of this revision, byte for byte
-    #[arg(
-        long,
-        value_name = "UUID",
-        conflicts_with = "restore",
-        value_parser = parse_uuid
-    )]
+    #[arg(long, value_name = "UUID", conflicts_with = "restore", value_parser = parse_uuid)]
     get: Option<Uuid>,
     /// Store the value of this revision again, unless the key changes meanwhile
     #[arg(long, value_name = "UUID", value_parser = parse_uuid)]
     restore: Option<Uuid>,
 }
 
-#[derive(Deserialize)]
-struct Answer<'a> {
-    #[serde(borrow)]
-    revisions: Vec<&'a RawValue>,
-}
-
-/// The fields of a revision that an envelope lacks.
-#[derive(Deserialize)]
-struct Ending {
-    outcome: String,
-    by: Option<String>,
-    touched: Option<u64>,
-}
-
-impl Ending {
-    /// What became of it, and how often it was touched before.
-    fn in_words(&self) -> String {
-        match self.touched {
-            None => self.outcome.clone(),
-            Some(1) => format!("{}, touched once", self.outcome),
-            Some(times) => format!("{}, touched {times} times", self.outcome),
-        }
-    }
-}
-
 /// Lists the revisions, prints one, or restores one.
-///
-/// # Errors
-/// [`CliError::Overtaken`] if the key changed before the revision was restored; else see
-/// [`Client::send`] and [`Client::body`].
-pub async fn history(
-    client: &Client,
-    args: &History,
-    out: &mut Output<'_>,
-) -> Result<(), CliError> {
+pub async fn history(client: &Client, args: &History, out: &mut Output<'_>) -> Result {
     let key = &args.key;
     if let Some(uuid) = args.get {
         let response = client.send(client.request(Method::GET, &revision_path(key, uuid))).await?;
@@ -114,8 +73,8 @@ pub async fn history(
     }
     let query = args.limit.map(|limit| format!("?limit={}", limit.min(LIMIT_MAX)));
     let path = key_path("history", key) + &query.unwrap_or_default();
-    let body = client.body(client.send(client.request(Method::GET, &path)).await?).await?;
-    let revisions = revisions(client, &body)?;
+    let body = client.get(&path).await?;
+    let bodies::History { revisions, .. } = client.parse(&body)?;
     match args.restore {
         Some(uuid) => restore(client, key, uuid, &revisions, out).await,
         None if out.is_json() => out.json(&body),
@@ -127,46 +86,36 @@ fn revision_path(key: &Key, uuid: Uuid) -> String {
     format!("{}?uuid={uuid}", key_path("history", key))
 }
 
-type Revision<'a> = (Envelope<'a>, Ending);
-
-fn revisions<'a>(client: &Client, body: &'a [u8]) -> Result<Vec<Revision<'a>>, CliError> {
-    let answer: Answer<'_> = client.parse(body)?;
-    let parse = |raw: &&'a RawValue| -> Result<Revision<'a>, CliError> {
-        let text = raw.get().as_bytes();
-        Ok((client.parse(text)?, client.parse(text)?))
-    };
-    answer.revisions.iter().map(parse).collect()
-}
-
-fn table(revisions: &[Revision<'_>], out: &mut Output<'_>) -> Result<(), CliError> {
+fn table(revisions: &[Revision<'_>], out: &mut Output<'_>) -> Result {
     if revisions.is_empty() {
         note("this node keeps no revision of this key");
         return Ok(());
     }
-    let expiring = revisions.iter().any(|(envelope, _)| envelope.expires_at.is_some());
     let wide = out.is_wide();
-    let mut header = vec!["UUID", "TIME", "OUTCOME", "SIZE"];
-    if wide {
-        header.extend(["ORIGIN", "BY"]);
-    }
-    if expiring {
-        header.push("EXPIRES");
-    }
-    header.push("VALUE");
-    let row = |(envelope, ending): &Revision<'_>| {
-        let mut row =
-            vec![envelope.uuid.clone(), envelope.time(wide), ending.in_words(), envelope.size()];
-        if wide {
-            row.extend([envelope.origin(), or_dash(ending.by.as_deref())]);
-        }
-        if expiring {
-            row.push(envelope.expires(wide));
-        }
-        row.push(envelope.preview(preview_chars(wide, PREVIEW_CHARS_MAX)));
-        row
+    let mut grid =
+        Grid::new(&["UUID", "TIME", "OUTCOME", "SIZE", "ORIGIN", "BY", "EXPIRES", "VALUE"])
+            .only_if(wide, &["ORIGIN", "BY"])
+            .only_if(revisions.iter().any(|revision| revision.expires_at.is_some()), &["EXPIRES"])
+            .right(&["SIZE"])
+            .whole(&["UUID"]);
+    let row = |revision: &Revision<'_>| {
+        let touched = match revision.touched {
+            None => String::new(),
+            Some(1) => ", touched once".to_owned(),
+            Some(times) => format!(", touched {times} times"),
+        };
+        let bytes = value(revision.data.as_deref(), revision.data_base64.as_ref());
+        vec![
+            revision.uuid.to_string(),
+            short_time(&revision.timestamp.rfc3339(), wide),
+            format!("{}{touched}", revision.outcome),
+            or_dash(revision.size.map(size)),
+            revision.origin.to_string(),
+            or_dash(revision.by),
+            short_time(&or_dash(revision.expires_at.as_ref()), wide),
+            preview(bytes, revision.deleted, preview_chars(wide, PREVIEW_CHARS_MAX)),
+        ]
     };
-    // a revision is got and restored by its uuid
-    let mut grid = Grid::new(header, &[3]).whole(&[0]);
     out.table(&mut grid, &revisions.iter().map(row).collect::<Vec<_>>())
 }
 
@@ -177,43 +126,194 @@ async fn restore(
     uuid: Uuid,
     revisions: &[Revision<'_>],
     out: &mut Output<'_>,
-) -> Result<(), CliError> {
-    let text = uuid.to_string();
-    if revisions.iter().any(|(envelope, _)| envelope.deleted && envelope.uuid == text) {
+) -> Result {
+    if revisions.iter().any(|revision| revision.deleted && revision.uuid == uuid) {
         return Err(CliError::Usage(format!(
             "revision {uuid} is a delete and has no value; to delete the key, use `kvs del`"
         )));
     }
-    let expected = expect_unchanged(client, revisions)?;
+    let latest = revisions.first().filter(|revision| !revision.deleted);
+    let current = latest.filter(|revision| revision.outcome == "current");
+    let expected = Expected::version(current.map(|revision| revision.uuid));
     let response = client.send(client.request(Method::GET, &revision_path(key, uuid))).await?;
     let content_type = match response.headers().get(CONTENT_TYPE) {
         Some(value) => value.to_str().ok().and_then(|text| ContentType::parse(text).ok()),
         None => Some(ContentType::octet_stream()),
     };
     let content_type = content_type
-        .ok_or_else(|| client.bad_answer("its revision has an impossible content type"))?;
+        .ok_or_else(|| client.bad_response("its revision has an impossible content type"))?;
     let value = client.value(response).await?;
     let swap = Swap::of_bytes(expected, &value, content_type);
     match swap.send(client, key, WaitOption::default(), "restored", out).await {
-        Err(CliError::Refused(refusal)) if refusal.status == 412 => {
-            Err(CliError::Overtaken { key: key.to_string(), refusal })
-        }
+        Err(error) if error.status() == Some(412) => Err(error.context(|error| {
+            format!(
+                "nothing was restored because key {key} has just changed: {error}; check \
+                 `kvs history`, then run this command again to restore anyway"
+            )
+        })),
         answer => answer,
     }
 }
 
-/// The expectation that the key still has the version that its history begins with.
-fn expect_unchanged(client: &Client, revisions: &[Revision<'_>]) -> Result<Expected, CliError> {
-    match revisions.first() {
-        Some((envelope, ending)) if !envelope.deleted && ending.outcome == "current" => {
-            let uuid = envelope.uuid.parse::<Uuid>();
-            let uuid = uuid.map_err(|_| client.bad_answer("its current version has no uuid"))?;
-            Ok(Expected { uuid: Some(uuid), ..Expected::default() })
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::cli::output::Format;
+    use crate::cli::tests::canned::{
+        Canned, ORIGIN, Request, UUID, answer, conflict, problem, run, version,
+    };
+
+    const NOW: &str = "00000000-0000-7000-8000-000000000003";
+    const GONE: &str = "00000000-0000-7000-8000-000000000002";
+    const OLD: &str = "00000000-0000-7000-8000-000000000001";
+
+    fn listing() -> Value {
+        let time = 1_700_000_000_000_000_u64;
+        json!({"key": "a b", "revisions": [
+            {"uuid": NOW, "timestamp": time + 2, "origin": ORIGIN, "parent": GONE, "deleted": false,
+             "expires_at": "2026-11-25T23:00:00.000000Z", "outcome": "current",
+             "content_type": "text/plain", "size": 2048, "data_base64": "AXR3bw=="},
+            {"uuid": GONE, "timestamp": time + 1, "origin": ORIGIN, "parent": OLD, "deleted": true,
+             "expires_at": null, "outcome": "replaced", "by": NOW},
+            {"uuid": OLD, "timestamp": time, "origin": ORIGIN, "parent": null, "deleted": false,
+             "expires_at": null, "outcome": "replaced", "by": GONE,
+             "content_type": "application/json", "size": 70000, "omitted": true},
+        ]})
+    }
+
+    /// A node with this history and `{ "n":1 }` under [`OLD`]; `status` and `swap` answer swaps.
+    fn node(listing: &Value, swap: &str, status: &'static str) -> Canned {
+        let (listing, swap) = (listing.to_string(), swap.to_owned());
+        Canned::new(move |request| match request.line.as_str() {
+            "GET /history/a%20b" | "GET /history/a%20b?limit=2" => answer("200 OK", "", &listing),
+            line if line == format!("GET /history/a%20b?uuid={OLD}") => {
+                answer("200 OK", "Content-Type: application/json\r\n", "{ \"n\":1 }")
+            }
+            "POST /cas/a%20b" => answer(status, "", &swap),
+            _ => answer("404 Not Found", "", &problem("revision_not_found", "not here", "")),
+        })
+    }
+
+    fn args() -> History {
+        History { key: Key::parse("a b").unwrap(), limit: None, get: None, restore: None }
+    }
+
+    fn restoring(node: &Canned, uuid: &str, format: Format) -> (String, Result) {
+        let args = History { restore: uuid.parse().ok(), ..args() };
+        run(format, async |out| history(&node.client(), &args, out).await)
+    }
+
+    fn swaps(node: &Canned) -> Vec<Value> {
+        let swap = |request: &Request| request.line.starts_with("POST");
+        let requests = node.requests();
+        requests
+            .iter()
+            .filter(|a| swap(a))
+            .map(|a| serde_json::from_str(&a.body).unwrap())
+            .collect()
+    }
+
+    #[test]
+    fn a_history_is_a_table_for_people() {
+        let node = node(&listing(), "", "");
+        let args = History { limit: Some(2), ..args() };
+        let (text, ended) =
+            run(Format::Text, async |out| history(&node.client(), &args, out).await);
+        assert!(ended.is_ok(), "{ended:?}");
+        let rows: Vec<Vec<&str>> = text.lines().map(|l| l.split_whitespace().collect()).collect();
+        assert_eq!(rows[0], ["UUID", "TIME", "OUTCOME", "SIZE", "EXPIRES", "VALUE"]);
+        let (time, expires) = ("2023-11-14T22:13:20Z", "2026-11-25T23:00:00Z");
+        assert_eq!(rows[1], [NOW, time, "current", "2.0", "KiB", expires, "\\u{1}two"]);
+        assert_eq!(rows[2], [GONE, time, "replaced", "-", "-", "(deleted)"]);
+        assert_eq!(rows[3], [OLD, time, "replaced", "68.3", "KiB", "-", "(omitted)"]);
+        let (text, _) = run(Format::Text, async |out| {
+            out.set_screen(Some(40), true);
+            history(&node.client(), &args, out).await
+        });
+        let rows: Vec<Vec<&str>> = text.lines().map(|l| l.split_whitespace().collect()).collect();
+        let header = ["UUID", "TIME", "OUTCOME", "SIZE", "ORIGIN", "BY", "EXPIRES", "VALUE"];
+        assert_eq!(rows[0], header);
+        let time = "2023-11-14T22:13:20.000001Z";
+        assert_eq!(rows[2], [GONE, time, "replaced", "-", ORIGIN, NOW, "-", "(deleted)"]);
+        assert_eq!(node.requests()[0].line, "GET /history/a%20b?limit=2");
+    }
+
+    #[test]
+    fn json_is_the_unchanged_answer_and_an_empty_history_succeeds() {
+        let node = node(&listing(), "", "");
+        let (json, ended) =
+            run(Format::Json, async |out| history(&node.client(), &args(), out).await);
+        assert!(ended.is_ok());
+        assert_eq!(json, format!("{}\n", listing()));
+        let empty = Canned::new(|_| answer("200 OK", "", r#"{"key":"a b","revisions":[]}"#));
+        let (text, ended) =
+            run(Format::Text, async |out| history(&empty.client(), &args(), out).await);
+        assert!(ended.is_ok() && text.is_empty());
+    }
+
+    #[test]
+    fn a_revision_is_printed_byte_for_byte() {
+        let node = node(&listing(), "", "");
+        let get = |uuid: &str| {
+            let args = History { get: uuid.parse().ok(), ..args() };
+            run(Format::Json, async |out| history(&node.client(), &args, out).await)
+        };
+        let (text, ended) = get(OLD);
+        assert!(ended.is_ok());
+        assert_eq!(text, "{ \"n\":1 }");
+        let (_, ended) = get(GONE);
+        assert_eq!(ended.map_err(|e| e.exit_code()), Err(1));
+    }
+
+    #[test]
+    fn a_restore_swaps_the_exact_bytes_for_the_version_that_was_read() {
+        let node = node(&listing(), &version("a b", ""), "200 OK");
+        let (text, ended) = restoring(&node, OLD, Format::Text);
+        assert!(ended.is_ok(), "{ended:?}");
+        assert_eq!(text, format!("restored a b  uuid={UUID}  timestamp=7\n"));
+        let swap = json!({"expected": {"uuid": NOW}, "data_base64": "eyAibiI6MSB9",
+            "content_type": "application/json"});
+        assert_eq!(swaps(&node), [swap]);
+    }
+
+    #[test]
+    fn a_restore_over_a_dead_key_expects_it_absent() {
+        let mut deleted = listing();
+        deleted["revisions"].as_array_mut().unwrap().remove(0);
+        let mut expired = listing();
+        expired["revisions"][0]["outcome"] = json!("expired");
+        for listing in [deleted, expired] {
+            let node = node(&listing, &version("a b", ""), "200 OK");
+            assert!(restoring(&node, OLD, Format::Text).1.is_ok());
+            assert_eq!(swaps(&node)[0]["expected"], json!({"absent": true}));
         }
-        _ => Ok(Expected { absent: true, ..Expected::default() }),
+    }
+
+    #[test]
+    fn a_restore_never_overwrites_a_later_write() {
+        let problem = conflict(&version("a b", ""));
+        let node = node(&listing(), &problem, "412 Precondition Failed");
+        let (text, ended) = restoring(&node, OLD, Format::Text);
+        let error = ended.expect_err("overtaken");
+        assert_eq!((text.as_str(), error.exit_code()), ("", 1));
+        for words in ["nothing was restored", "key a b", UUID, "kvs history", "again"] {
+            assert!(error.to_string().contains(words), "{words}: {error}");
+        }
+        let (json, ended) = restoring(&node, OLD, Format::Json);
+        assert_eq!(ended.map_err(|e| e.exit_code()), Err(1));
+        assert_eq!(json, format!("{problem}\n"));
+    }
+
+    #[test]
+    fn a_revision_without_a_value_is_not_restored() {
+        let node = node(&listing(), &version("a b", ""), "200 OK");
+        let error = restoring(&node, GONE, Format::Text).1.expect_err("a delete");
+        assert!(error.exit_code() == 2 && error.to_string().contains("kvs del"), "{error}");
+        let unknown = "00000000-0000-7000-8000-00000000000f";
+        let error = restoring(&node, unknown, Format::Text).1.expect_err("unknown");
+        assert_eq!(error.to_string(), "revision_not_found: not here");
+        assert_eq!(swaps(&node), Vec::<Value>::new());
     }
 }
-
-#[cfg(test)]
-#[path = "history_tests.rs"]
-mod tests;

@@ -4,10 +4,10 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::{Args, Subcommand};
-use serde_json::Value;
+use clap::Subcommand;
+use serde_json::{Value, json};
 
-use super::error::CliError;
+use super::error::{CliError, Result};
 use super::files;
 use super::output::{Output, printable};
 use crate::certificate;
@@ -16,151 +16,118 @@ use crate::model::Member;
 use crate::proto::secret::Secret;
 use crate::proto::system;
 
-/// `kvs cert`
 #[derive(Debug, Subcommand)]
 pub enum Cert {
     /// Make the certificate authority of a cluster: ca.pem and ca-key.pem
-    Ca(Ca),
+    Ca {
+        /// Directory for the files; created if missing
+        #[arg(long)]
+        dir: PathBuf,
+        /// Overwrite an authority: nodes with the new ca.pem refuse certificates of the old one
+        #[arg(long)]
+        force: bool,
+    },
     /// Make a node's certificate, signed by the authority: NAME.pem and NAME-key.pem
-    Node(Node),
+    Node {
+        /// The node's name, equal to its node.name
+        name: String,
+        /// Directory that holds the authority; receives the new files
+        #[arg(long)]
+        dir: PathBuf,
+        /// Another host name or IP address of the node; repeatable. Without it those of the certificate
+        /// that `--force` replaces stay
+        #[arg(long = "host", value_name = "HOST")]
+        hosts: Vec<String>,
+        /// Overwrite the node's certificate and key
+        #[arg(long)]
+        force: bool,
+    },
     /// Show each certificate in a file
-    Show(Show),
+    Show {
+        /// Certificates in PEM
+        file: PathBuf,
+    },
 }
 
-/// `kvs cert ca`
-#[derive(Debug, Args)]
-pub struct Ca {
-    /// Directory for the files; created if missing
-    #[arg(long)]
-    dir: PathBuf,
-    /// Overwrite an authority: nodes with the new ca.pem refuse certificates of the old one
-    #[arg(long)]
-    force: bool,
-}
-
-/// `kvs cert node`
-#[derive(Debug, Args)]
-pub struct Node {
-    /// The node's name, equal to its node.name
-    name: String,
-    /// Directory that holds the authority; receives the new files
-    #[arg(long)]
-    dir: PathBuf,
-    /// Another host name or IP address of the node; repeatable. Without it those of the certificate
-    /// that `--force` replaces stay
-    #[arg(long = "host", value_name = "HOST")]
-    hosts: Vec<String>,
-    /// Overwrite the node's certificate and key
-    #[arg(long)]
-    force: bool,
-}
-
-/// `kvs cert show`
-#[derive(Debug, Args)]
-pub struct Show {
-    /// Certificates in PEM
-    file: PathBuf,
-}
-
-/// `kvs gossip-key`
 #[derive(Debug, Subcommand)]
 pub enum GossipKey {
     /// Make the secret of a new cluster
-    New(New),
+    New {
+        /// File to write; its directory is created if missing
+        #[arg(long)]
+        file: PathBuf,
+        /// Overwrite the file: nodes with the new secret form another cluster
+        #[arg(long)]
+        force: bool,
+    },
     /// Put another gossip key into the secret file of a node that runs
     ///
     /// The node notices within seconds and brings the key to all others. It replaces the one of
     /// before once every member has it; one that is away holds that up.
-    Rotate(Rotate),
+    Rotate {
+        /// The secret file that the node's configuration names
+        #[arg(long)]
+        file: PathBuf,
+    },
 }
 
-/// `kvs gossip-key new`
-#[derive(Debug, Args)]
-pub struct New {
-    /// File to write; its directory is created if missing
-    #[arg(long)]
-    file: PathBuf,
-    /// Overwrite the file: nodes with the new secret form another cluster
-    #[arg(long)]
-    force: bool,
-}
-
-/// `kvs gossip-key rotate`
-#[derive(Debug, Args)]
-pub struct Rotate {
-    /// The secret file that the node's configuration names
-    #[arg(long)]
-    file: PathBuf,
-}
-
-/// Makes or shows certificates.
-///
-/// # Errors
-/// [`CliError::Usage`] or [`CliError::File`]; no file is half written.
-pub fn cert(command: Cert, out: &mut Output<'_>) -> Result<(), CliError> {
+pub fn cert(command: Cert, out: &mut Output<'_>) -> Result {
     match command {
-        Cert::Ca(args) => ca(&args, out),
-        Cert::Node(args) => node(&args, out),
-        Cert::Show(args) => show(&args, out),
+        Cert::Ca { dir, force } => {
+            let next = format!(
+                "run `kvs cert node NAME --dir {}` for each node; keep ca-key.pem off the nodes",
+                dir.display()
+            );
+            wrote(out, &write_ca(&dir, force)?, &next)
+        }
+        Cert::Node { name, dir, hosts, force } => {
+            let next = "copy these and ca.pem to the node, and set peer.cert, peer.key and peer.ca";
+            wrote(out, &write_node(&dir, &name, &hosts, force)?, next)
+        }
+        Cert::Show { file } => show(&file, out),
     }
 }
 
-/// Makes the secret of a cluster, or replaces the gossip key in it.
-///
-/// # Errors
-/// [`CliError::Usage`] or [`CliError::File`]; no file is half written.
-pub fn gossip_key(command: &GossipKey, out: &mut Output<'_>) -> Result<(), CliError> {
-    match command {
-        GossipKey::New(args) => new(args, out),
-        GossipKey::Rotate(args) => rotate(args, out),
-    }
+pub fn gossip_key(command: &GossipKey, out: &mut Output<'_>) -> Result {
+    let (file, next) = match command {
+        GossipKey::New { file, force } => {
+            file.parent().map_or(Ok(()), files::make_dir)?;
+            files::write(file, &new_secret(), *force)?;
+            (file, "copy it to every node and point gossip.key_file at it; keep it secret")
+        }
+        GossipKey::Rotate { file } => {
+            let key = system::GossipKey(Clock::system().random());
+            files::write(file, &read_secret(file)?.with_gossip_key(key).to_text(), true)?;
+            (file, "once the node logs that all members have switched keys, copy the file to them")
+        }
+    };
+    wrote(out, std::slice::from_ref(file), next)
 }
 
-fn new(args: &New, out: &mut Output<'_>) -> Result<(), CliError> {
-    if let Some(dir) = args.file.parent().filter(|dir| !dir.as_os_str().is_empty()) {
-        files::make_dir(dir)?;
-    }
-    files::write(&args.file, &new_secret(), args.force)?;
-    wrote(out, &[&args.file])?;
-    next(out, "copy it to every node, and to nobody else; set gossip.key_file to it")
+/// Creates a CA in `dir`. Returns the paths of its certificate and key.
+pub fn write_ca(dir: &Path, force: bool) -> Result<[PathBuf; 2]> {
+    let (cert_pem, key_pem) = certificate::make_ca(&Clock::system()).map_err(CliError::usage)?;
+    let (cert, key) = (dir.join("ca.pem"), dir.join("ca-key.pem"));
+    files::write_pair((&cert, &cert_pem), (&key, &key_pem), force)?;
+    Ok([cert, key])
 }
 
-fn rotate(args: &Rotate, out: &mut Output<'_>) -> Result<(), CliError> {
-    let key = system::GossipKey(Clock::system().random());
-    let secret = read_secret(&args.file)?.with_gossip_key(key);
-    files::write(&args.file, &secret.to_text(), true)?;
-    wrote(out, &[&args.file])?;
-    next(out, "once the node logs that all members use one gossip key, copy the file to them")
-}
-
-fn ca(args: &Ca, out: &mut Output<'_>) -> Result<(), CliError> {
-    let (cert, key) = (args.dir.join("ca.pem"), args.dir.join("ca-key.pem"));
-    files::make_dir(&args.dir)?;
-    let made = make_ca()?;
-    write_pair((&cert, &key), &made, args.force)?;
-    wrote(out, &[&cert, &key])?;
-    let dir = args.dir.display();
-    next(
-        out,
-        &format!("`kvs cert node NAME --dir {dir}` for each node; keep ca-key.pem off the nodes"),
-    )
-}
-
-fn node(args: &Node, out: &mut Output<'_>) -> Result<(), CliError> {
-    check_name(&args.name)?;
-    let ca = |name: &str| {
-        files::read(&args.dir.join(name)).map_err(|error| {
-            let dir = args.dir.display();
-            CliError::Usage(format!("{error}; make an authority with `kvs cert ca --dir {dir}`"))
+/// Issues a node certificate from the CA in `dir`. Returns the paths of the certificate and key.
+pub fn write_node(dir: &Path, name: &str, hosts: &[String], force: bool) -> Result<[PathBuf; 2]> {
+    check_name(name)?;
+    let read = |name: &str| {
+        files::read(&dir.join(name)).map_err(|error| {
+            let dir = dir.display();
+            CliError::Usage(format!("{error}; create a CA with `kvs cert ca --dir {dir}`"))
         })
     };
-    let cert = args.dir.join(format!("{}.pem", args.name));
-    let hosts = if args.hosts.is_empty() { hosts_in(&cert) } else { args.hosts.clone() };
-    let made = make_node(&ca("ca.pem")?, &ca("ca-key.pem")?, &args.name, &hosts)?;
-    let key = args.dir.join(format!("{}-key.pem", args.name));
-    write_pair((&cert, &key), &made, args.force)?;
-    wrote(out, &[&cert, &key])?;
-    next(out, "copy both and ca.pem to the node; set peer.cert, peer.key and peer.ca to them")
+    let (ca, ca_key) = (read("ca.pem")?, read("ca-key.pem")?);
+    let (cert, key) = (dir.join(format!("{name}.pem")), dir.join(format!("{name}-key.pem")));
+    let hosts = if hosts.is_empty() { hosts_in(&cert) } else { hosts.to_vec() };
+    let (cert_pem, key_pem) = certificate::make_node(&Clock::system(), &ca, &ca_key, name, &hosts)
+        .map_err(CliError::usage)?;
+    files::write_pair((&cert, &cert_pem), (&key, &key_pem), force)?;
+    Ok([cert, key])
 }
 
 /// The hosts in the certificate that is replaced: clients with HTTPS reach the node by them.
@@ -169,8 +136,8 @@ fn hosts_in(cert: &Path) -> Vec<String> {
     before.map(|before| [before.names, before.addresses].concat()).unwrap_or_default()
 }
 
-fn show(args: &Show, out: &mut Output<'_>) -> Result<(), CliError> {
-    for (at, description) in describe(&args.file, &files::read(&args.file)?)?.iter().enumerate() {
+fn show(file: &Path, out: &mut Output<'_>) -> Result {
+    for (at, description) in describe(file, &files::read(file)?)?.iter().enumerate() {
         if out.is_json() {
             out.json(description.to_string().as_bytes())?;
             continue;
@@ -197,33 +164,16 @@ fn words(value: &Value) -> String {
     }
 }
 
-/// Writes the key before the certificate, so that no certificate ever lacks its key.
-pub(super) fn write_pair(
-    (cert, key): (&Path, &Path),
-    made: &(String, String),
-    force: bool,
-) -> Result<(), CliError> {
-    files::refuse_existing(&[cert, key], force)?;
-    files::write(key, &made.1, force)?;
-    files::write(cert, &made.0, force)?;
-    files::publish(cert)
-}
-
-fn wrote(out: &mut Output<'_>, paths: &[&Path]) -> Result<(), CliError> {
-    if out.is_json() {
-        let paths: Vec<_> = paths.iter().map(|path| path.display().to_string()).collect();
-        return out.line(&serde_json::json!({ "written": paths }).to_string());
-    }
-    paths.iter().try_for_each(|path| out.line(&format!("wrote {}", path.display())))
-}
-
-fn next(out: &mut Output<'_>, what: &str) -> Result<(), CliError> {
-    if out.is_json() { Ok(()) } else { out.line(&format!("next: {what}")) }
+/// Lists the files that were written and suggests the next step.
+fn wrote(out: &mut Output<'_>, paths: &[PathBuf], next: &str) -> Result {
+    let paths: Vec<_> = paths.iter().map(|path| path.display().to_string()).collect();
+    paths.iter().try_for_each(|path| out.text_only(&format!("wrote {path}")))?;
+    out.json_or_text(json!({ "written": paths }).to_string(), &format!("next: {next}"))
 }
 
 /// Refuses names that `node.name` refuses, and names whose files would overwrite those of the
 /// authority or of another node.
-pub(super) fn check_name(name: &str) -> Result<(), CliError> {
+pub fn check_name(name: &str) -> Result {
     Member::check_name(name).map_err(|e| CliError::Usage(format!("node.name: {e}")))?;
     if name == "ca" || name.ends_with("-key") {
         let problem = "would overwrite other files; choose another name";
@@ -232,44 +182,31 @@ pub(super) fn check_name(name: &str) -> Result<(), CliError> {
     Ok(())
 }
 
-pub(super) fn make_ca() -> Result<(String, String), CliError> {
-    certificate::make_ca(&Clock::system()).map_err(|e| CliError::Usage(e.to_string()))
-}
-
-pub(super) fn make_node(
-    ca: &str,
-    ca_key: &str,
-    name: &str,
-    hosts: &[String],
-) -> Result<(String, String), CliError> {
-    certificate::make_node(&Clock::system(), ca, ca_key, name, hosts)
-        .map_err(|e| CliError::Usage(e.to_string()))
-}
-
-fn describe(file: &Path, pem: &str) -> Result<Vec<Value>, CliError> {
+fn describe(file: &Path, pem: &str) -> Result<Vec<Value>> {
     let fail = |e: &dyn std::fmt::Display| CliError::Usage(format!("{}: {e}", file.display()));
     let all = certificate::describe_all(pem).map_err(|e| fail(&e))?;
     all.into_iter().map(|one| serde_json::to_value(one).map_err(|e| fail(&e))).collect()
 }
 
 /// Reads the secret of a cluster.
-pub(super) fn read_secret(file: &Path) -> Result<Secret, CliError> {
+pub fn read_secret(file: &Path) -> Result<Secret> {
     let secret = Secret::parse(&files::read(file)?);
     secret.map_err(|error| CliError::Usage(format!("{}: {error}", file.display())))
 }
 
 /// The text of a new secret file.
-pub(super) fn new_secret() -> String {
+pub fn new_secret() -> String {
     Secret::from_entropy(Clock::system().random()).to_text()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::cli::output::Format;
     use std::fs;
 
-    fn run(command: Cert, format: Format) -> Result<String, CliError> {
+    use super::*;
+    use crate::cli::output::Format;
+
+    fn run(command: Cert, format: Format) -> Result<String> {
         let mut bytes = Vec::new();
         cert(command, &mut Output::new(&mut bytes, format))?;
         Ok(String::from_utf8(bytes).unwrap())
@@ -277,7 +214,7 @@ mod tests {
 
     fn node(dir: &Path, name: &str, force: bool) -> Cert {
         let hosts = vec!["10.0.0.1".to_owned()];
-        Cert::Node(Node { name: name.to_owned(), dir: dir.to_owned(), hosts, force })
+        Cert::Node { name: name.to_owned(), dir: dir.to_owned(), hosts, force }
     }
 
     #[test]
@@ -286,25 +223,26 @@ mod tests {
         let dir = dir.path().join("certs");
         let early = run(node(&dir, "n1", false), Format::Text).expect_err("no authority");
         assert!(early.to_string().contains("kvs cert ca --dir"), "{early}");
-        let ca = |force| Cert::Ca(Ca { dir: dir.clone(), force });
-        assert!(run(ca(false), Format::Text).unwrap().contains("next: `kvs cert node NAME"));
+        let ca = |force| Cert::Ca { dir: dir.clone(), force };
+        assert!(run(ca(false), Format::Text).unwrap().contains("next: run `kvs cert node NAME"));
         let twice = run(ca(false), Format::Text).expect_err("it exists");
         assert!(twice.to_string().contains("--force"), "{twice}");
         let json = run(node(&dir, "n1", false), Format::Json).unwrap();
         let written: Value = serde_json::from_str(&json).unwrap();
         assert_eq!(written["written"].as_array().map(Vec::len), Some(2));
-        let show = || run(Cert::Show(Show { file: dir.join("n1.pem") }), Format::Text).unwrap();
+        let show = || run(Cert::Show { file: dir.join("n1.pem") }, Format::Text).unwrap();
         let shown = show();
         assert!(shown.contains("is ca        no") && shown.contains("n1"), "{shown}");
-        let renewed = Node { name: "n1".into(), dir: dir.clone(), hosts: Vec::new(), force: true };
-        run(Cert::Node(renewed), Format::Text).unwrap();
+        let renewed =
+            Cert::Node { name: "n1".into(), dir: dir.clone(), hosts: Vec::new(), force: true };
+        run(renewed, Format::Text).unwrap();
         assert!(show().contains("10.0.0.1"), "clients go on reaching it by its addresses");
     }
 
     #[test]
     fn names_that_would_overwrite_other_files_are_refused() {
         let dir = tempfile::tempdir().unwrap();
-        run(Cert::Ca(Ca { dir: dir.path().into(), force: false }), Format::Text).unwrap();
+        run(Cert::Ca { dir: dir.path().into(), force: false }, Format::Text).unwrap();
         for name in ["ca", "ca-key", "n1-key", "", "../n1", "a/b", "a\nb"] {
             let error = run(node(dir.path(), name, true), Format::Text).expect_err(name);
             assert_eq!(error.exit_code(), 2, "{name}");
@@ -317,14 +255,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let make = |name: &str| {
             let file = dir.path().join("keys").join(name);
-            let command = GossipKey::New(New { file: file.clone(), force: false });
+            let command = GossipKey::New { file: file.clone(), force: false };
             gossip_key(&command, &mut Output::new(&mut Vec::new(), Format::Text)).unwrap();
             fs::read_to_string(file).unwrap()
         };
         let (first, other) = (make("a"), make("b"));
         assert_ne!(first, other);
         let file = dir.path().join("keys/a");
-        let command = GossipKey::Rotate(Rotate { file: file.clone() });
+        let command = GossipKey::Rotate { file: file.clone() };
         gossip_key(&command, &mut Output::new(&mut Vec::new(), Format::Text)).unwrap();
         let (before, after) = [first, fs::read_to_string(file).unwrap()]
             .map(|text| Secret::parse(&text).unwrap())

@@ -8,12 +8,16 @@ use std::io::{self, BufRead, Read};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
-use super::ttl::Ttl;
+use super::error::Result;
+use super::write::Ttl;
+use crate::http::bodies::{EndLine, present};
 use crate::model::{ContentType, Key, Timestamp};
+
+pub(super) const NDJSON: &str = "application/x-ndjson";
 
 /// The longest line: the largest value in base64, its key and its versions.
 pub const LINE_BYTES_MAX: usize = 24 << 20;
@@ -44,20 +48,11 @@ pub enum Lifetime {
     Ttl(Ttl),
 }
 
-/// A line of an import.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Parsed {
-    /// A record to store.
-    Record(Line),
-    /// The end of an export, which tells how many records came before it.
-    End(u64),
-}
-
 /// The members of an envelope, of which an import uses some, and `ttl`. Versions are left behind:
 /// an import makes ordinary writes.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Envelope<'a> {
+struct Fields<'a> {
     key: Key,
     #[serde(borrow, default, deserialize_with = "present")]
     data: Option<&'a RawValue>,
@@ -81,14 +76,6 @@ struct Envelope<'a> {
     _size: Option<IgnoredAny>,
 }
 
-/// The last line of an export.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct End {
-    end: bool,
-    items: u64,
-}
-
 /// The members that an import uses, and other words for them, for the error that names the one
 /// which was meant.
 const MEMBERS: [(&str, &[&str]); 6] = [
@@ -104,33 +91,8 @@ const MEMBERS: [(&str, &[&str]); 6] = [
 pub(super) fn end_of_export(line: &[u8]) -> Option<u64> {
     // cheap, because it is asked of every line
     let may_be = line.trim_ascii_start().starts_with(b"{") && line.len() <= END_BYTES_MAX;
-    let end: End = may_be.then(|| serde_json::from_slice(line).ok()).flatten()?;
+    let end: EndLine = may_be.then(|| serde_json::from_slice(line).ok()).flatten()?;
     end.end.then_some(end.items)
-}
-
-/// Reads a field that is present, even `null`: JSON `null` is a value like any other.
-pub(super) fn present<'de: 'a, 'a, D: Deserializer<'de>>(
-    from: D,
-) -> Result<Option<&'a RawValue>, D::Error> {
-    <&RawValue>::deserialize(from).map(Some)
-}
-
-/// Decodes base64 as the API writes it (RFC 4648 section 4, padded).
-pub(super) fn decode(text: &str) -> Result<Vec<u8>, base64::DecodeError> {
-    BASE64_STANDARD.decode(text)
-}
-
-impl Parsed {
-    /// Parses one line, without its line end.
-    ///
-    /// # Errors
-    /// What is wrong with the line, for the user.
-    pub fn parse(line: &[u8]) -> Result<Self, String> {
-        match end_of_export(line) {
-            Some(items) => Ok(Self::End(items)),
-            None => Line::parse(line).map(Self::Record),
-        }
-    }
 }
 
 impl Line {
@@ -142,11 +104,12 @@ impl Line {
         if !line.trim_ascii_start().starts_with(b"{") {
             return Err("a line is one JSON object, such as {\"key\":\"a\",\"data\":1}".to_owned());
         }
-        let envelope: Envelope<'_> = serde_json::from_slice(line).map_err(|e| explain(&e))?;
+        let envelope: Fields<'_> = serde_json::from_slice(line).map_err(|e| explain(&e))?;
         let (value, default_type) = match (envelope.data, envelope.data_base64) {
             (Some(json), None) => (json.get().as_bytes().to_vec(), ContentType::json()),
             (None, Some(text)) => {
-                let bytes = decode(&text).map_err(|e| format!("bad data_base64: {e}"))?;
+                let bytes =
+                    BASE64_STANDARD.decode(text).map_err(|e| format!("bad data_base64: {e}"))?;
                 (bytes, ContentType::octet_stream())
             }
             (Some(_), Some(_)) => return Err("both data and data_base64; remove one".to_owned()),
@@ -234,5 +197,112 @@ impl<R: BufRead> Lines<R> {
                 return Ok(Some(self.buffer.trim_ascii()));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn value(line: &str) -> Result<(String, String), String> {
+        let line = Line::parse(line.as_bytes())?;
+        let text = String::from_utf8(line.value).map_err(|e| e.to_string())?;
+        Ok((line.content_type.to_string(), text))
+    }
+
+    #[test]
+    fn data_keeps_its_exact_text() {
+        for data in
+            ["1.0e0", "18446744073709551617", "{ \"b\":1, \"a\" : \"\\u00fc\" }", "null", "\"\""]
+        {
+            let parsed = value(&format!(r#"{{"key":"k","data":{data},"size":9}}"#));
+            assert_eq!(parsed, Ok(("application/json".to_owned(), data.to_owned())));
+        }
+    }
+
+    #[test]
+    fn a_whole_envelope_is_read_and_its_type_kept() {
+        let line = r#"{"key":"a/ü","uuid":"u","timestamp":1,"origin":"o","origin_joined_at":1,
+            "parent":null,"expires_at":null,"content_type":"text/plain","size":2,
+            "data_base64":"aGk="}"#;
+        let line = Line::parse(line.as_bytes()).unwrap();
+        assert_eq!((line.key.as_str(), line.content_type.as_str()), ("a/ü", "text/plain"));
+        assert_eq!((line.value.as_slice(), line.life), (b"hi".as_slice(), Lifetime::Endless));
+        let expiring = br#"{"key":"k","data":1,"expires_at":"2023-11-14T22:13:20.000001Z"}"#;
+        let until = Timestamp::new(1_700_000_000_000_001).map(Lifetime::Until).unwrap();
+        assert_eq!(Line::parse(expiring).unwrap().life, until);
+    }
+
+    #[test]
+    fn a_ttl_is_taken_as_a_write_takes_it() {
+        for (ttl, expected) in
+            [(r#""1s""#, "1s"), ("90", "90s"), (r#""keep""#, "keep"), (r#""250ms""#, "250ms")]
+        {
+            let line = format!(r#"{{"key":"k","data":1,"ttl":{ttl}}}"#);
+            let Lifetime::Ttl(found) = Line::parse(line.as_bytes()).unwrap().life else {
+                panic!("{ttl} is a ttl");
+            };
+            assert_eq!(found.to_string(), expected);
+        }
+        let none = br#"{"key":"k","data":1,"ttl":null}"#;
+        assert_eq!(Line::parse(none).unwrap().life, Lifetime::Endless);
+    }
+
+    #[test]
+    fn the_end_of_an_export_is_no_record() {
+        assert_eq!(end_of_export(br#"{"end":true,"items":7}"#), Some(7));
+        for other in [r#"{"end":true}"#, r#"{"end":false,"items":7}"#, r#"{"items":7}"#] {
+            assert_eq!(end_of_export(other.as_bytes()), None);
+            let error = Line::parse(other.as_bytes()).expect_err(other);
+            assert!(error.contains("unknown member"), "{other}: {error}");
+        }
+    }
+
+    #[test]
+    fn errors_name_the_problem() {
+        for (line, words) in [
+            ("", "one JSON object"),
+            ("[1]", "one JSON object"),
+            ("{", "EOF"),
+            (r#"["k",1]"#, "one JSON object"),
+            (r#"{"data":1}"#, "missing field `key`"),
+            (r#"{"key":"a//b","data":1}"#, "empty segment"),
+            (r#"{"key":"k"}"#, "neither data nor data_base64"),
+            (r#"{"key":"k","data":null,"data_base64":""}"#, "both data and data_base64"),
+            (r#"{"key":"k","data_base64":"a"}"#, "bad data_base64"),
+            (r#"{"key":"k","data":1,"content_type":""}"#, "content type"),
+            (r#"{"key":"k","data":1,"expires_at":"tomorrow"}"#, "bad expires_at"),
+            (r#"{"key":"k","data":1,"expires_at":1700000000000000}"#, "expected a string"),
+            (r#"{"key":"k","data":1,"data":2}"#, "duplicate field `data`"),
+            (r#"{"key":"k","data":1,"tll":"1s"}"#, "unknown member `tll`; did you mean `ttl`?"),
+            (r#"{"key":"k","value":1}"#, "did you mean `data`?"),
+            (r#"{"key":"k","Data":1}"#, "did you mean `data`?"),
+            (r#"{"key":"k","data":1,"expires":1}"#, "did you mean `expires_at`?"),
+            (r#"{"key":"k","data":1,"ttl":"1w"}"#, "bad ttl: `1w` is not a duration"),
+            (r#"{"key":"k","data":1,"ttl":1.5}"#, "bad ttl"),
+            (r#"{"key":"k","data":1,"ttl":[]}"#, "bad ttl"),
+            (r#"{"key":"k","size":9,"omitted":true}"#, "was left out"),
+            (r#"{"key":"k","data":1} x"#, "trailing characters"),
+        ] {
+            let error = Line::parse(line.as_bytes()).expect_err(line);
+            assert!(error.contains(words) && !error.contains(" at line "), "{line}: {error}");
+        }
+    }
+
+    #[test]
+    fn lines_are_counted_and_blank_ones_skipped() {
+        let mut lines = Lines::new(b"a\n\n \r\nb\r\nlast".as_slice());
+        for expected in [(b"a".as_slice(), 1), (b"b", 4), (b"last", 5)] {
+            let line = lines.next_line().unwrap().map(<[u8]>::to_vec);
+            assert_eq!((line.as_deref(), lines.number()), (Some(expected.0), expected.1));
+        }
+        assert!(lines.next_line().unwrap().is_none());
+    }
+
+    #[test]
+    fn a_line_without_end_does_not_fill_the_memory() {
+        let mut lines = Lines::new(io::BufReader::new(io::repeat(b'x')));
+        let error = lines.next_line().expect_err("too long");
+        assert_eq!(error.kind(), io::ErrorKind::InvalidData);
     }
 }

@@ -11,7 +11,6 @@ use std::time::Duration;
 use clap::Args;
 use reqwest::Method;
 use rustix::process::{Pid, Signal, kill_process};
-use serde::Deserialize;
 use serde_json::json;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
@@ -19,14 +18,12 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use uuid::Uuid;
 
 use super::client::{Client, key_path};
-use super::error::CliError;
+use super::error::{CliError, Result};
 use super::note;
-use super::output::Output;
 use super::retry::{PAUSE_MAX, RETRY_WAIT, retry_after};
-use super::values::{if_version, with_retry_uuid};
-use super::waits::{WAIT_MAX, WaitOption};
-use super::write::Retry;
+use super::write::{Retry, WAIT_MAX, WaitOption, with_uuids};
 use crate::clock::Clock;
+use crate::http::bodies::Written;
 use crate::model::{Key, duration};
 
 /// The shortest lease: it is renewed three times before it ends.
@@ -48,7 +45,6 @@ refuse a smaller one. KVS_LOCK_KEY is the key.
 
 The exit status is that of the command; 1 when the lock was lost, or not had in time.";
 
-/// `kvs lock`
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct Lock {
@@ -88,18 +84,8 @@ struct Lease<'a> {
     began: Instant,
 }
 
-/// The answer to a swap.
-#[derive(Deserialize)]
-struct Swapped {
-    timestamp: u64,
-}
-
 /// Runs the command while the lock is held.
-///
-/// # Errors
-/// [`CliError::Ended`] with the command's exit status, unless it is 0; [`CliError::LockLost`];
-/// [`CliError::TimeIsOver`] after `--wait`; else see [`Client::send`].
-pub async fn lock(client: &Client, args: &Lock, _: &mut Output<'_>) -> Result<(), CliError> {
+pub async fn lock(client: &Client, args: &Lock) -> Result {
     let (mut lease, timestamp) = Lease::take(client, args).await?;
     let (program, arguments) = args.command.split_first().unwrap_or_else(|| unreachable!("clap"));
     let mut command = Command::new(program);
@@ -119,15 +105,14 @@ pub async fn lock(client: &Client, args: &Lock, _: &mut Output<'_>) -> Result<()
     let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal));
     match code.map(u8::try_from) {
         Some(Ok(0)) => Ok(()),
-        Some(Ok(code)) => Err(CliError::Ended(code)),
-        _ => Err(CliError::Ended(1)),
+        Some(Ok(code)) => Err(CliError::Exit(code)),
+        _ => Err(CliError::Exit(1)),
     }
 }
 
 impl<'a> Lease<'a> {
     /// Waits for the lock, and takes it; gives the timestamp of its version, too.
-    async fn take(client: &'a Client, args: &'a Lock) -> Result<(Self, u64), CliError> {
-        assert!(args.ttl >= TTL_MIN, "a lease can be renewed in time");
+    async fn take(client: &'a Client, args: &'a Lock) -> Result<(Self, u64)> {
         let clock = Clock::system();
         let (uuid, asked) = (clock.uuid(), clock.instant());
         let mut lease = Self { client, args, clock, uuid, began: asked };
@@ -136,7 +121,7 @@ impl<'a> Lease<'a> {
             lease.began = lease.clock.instant();
             match lease.swap(uuid, wait).await {
                 // it may have been decided at any moment since
-                Ok(Swapped { timestamp }) if !waited || lease.renew().await.is_ok() => {
+                Ok(timestamp) if !waited || lease.renew().await.is_ok() => {
                     return Ok((lease, timestamp));
                 }
                 Ok(_) => lease.uuid = lease.clock.uuid(),
@@ -150,7 +135,7 @@ impl<'a> Lease<'a> {
             let gone = lease.clock.instant() - asked;
             wait = args.wait.map_or(WAIT_MAX, |most| most.saturating_sub(gone)).min(WAIT_MAX);
             if wait.is_zero() {
-                return Err(CliError::TimeIsOver(format!("the lock {} was not free", args.key)));
+                return Err(CliError::timed_out(&format!("the lock {}", args.key)));
             }
             if !std::mem::replace(&mut waited, true) {
                 note(&format!("waiting for the lock {}, which another client holds", args.key));
@@ -159,7 +144,7 @@ impl<'a> Lease<'a> {
     }
 
     /// Renews the lease until the command ends, or ends it.
-    async fn hold(&mut self, child: &mut Child) -> Result<ExitStatus, CliError> {
+    async fn hold(&mut self, child: &mut Child) -> Result<ExitStatus> {
         let mut terminate = signal(SignalKind::terminate()).map_err(CliError::Output)?;
         // a terminal sends it to the command, too
         let mut interrupt = signal(SignalKind::interrupt()).map_err(CliError::Output)?;
@@ -175,7 +160,9 @@ impl<'a> Lease<'a> {
                         if timeout_at(self.began + self.args.ttl, child.wait()).await.is_err() {
                             let _ = child.kill().await;
                         }
-                        return Err(CliError::LockLost { key: self.args.key.to_string(), why });
+                        let key = &self.args.key;
+                        let message = format!("the lock {key} was lost{why}; stopped the command");
+                        return Err(CliError::Failed { code: "lock_lost", message });
                     }
                 }
             }
@@ -183,9 +170,6 @@ impl<'a> Lease<'a> {
     }
 
     /// Renews the lease, as often as it takes.
-    ///
-    /// # Errors
-    /// Why it is lost, or soon may be; see [`CliError::LockLost`].
     async fn renew(&mut self) -> Result<(), String> {
         let mut why = " (the node does not answer)".to_owned();
         let (next, end) = (self.clock.uuid(), self.began + self.args.ttl * 2 / 3);
@@ -196,7 +180,7 @@ impl<'a> Lease<'a> {
                     (self.uuid, self.began) = (next, sent);
                     return Ok(());
                 }
-                Ok(Err(CliError::Refused(refusal))) if matches!(refusal.status, 404 | 412) => {
+                Ok(Err(error)) if matches!(error.status(), Some(404 | 412)) => {
                     return Err(String::new());
                 }
                 // sent again under the same uuid, it is done once
@@ -210,24 +194,24 @@ impl<'a> Lease<'a> {
     }
 
     /// Gives the lock a new lease under the version `next`, if it still has that of this client.
-    async fn touch(&self, next: Uuid) -> Result<(), CliError> {
+    async fn touch(&self, next: Uuid) -> Result {
         let ttl = duration::format(self.args.ttl);
         let path = key_path("touch", &self.args.key) + "?ttl=" + &ttl;
-        let request = if_version(self.client.request(Method::POST, &path), Some(self.uuid));
-        let request = with_retry_uuid(request, &Retry { uuid: Some(next) });
+        let request = self.client.request(Method::POST, &path);
+        let request = with_uuids(request, Some(self.uuid), &Retry { uuid: Some(next) });
         self.client.send(request).await.map(drop)
     }
 
     /// Takes the lock under the version `uuid`, once nobody has it.
-    async fn swap(&self, uuid: Uuid, wait: Duration) -> Result<Swapped, CliError> {
+    async fn swap(&self, uuid: Uuid, wait: Duration) -> Result<u64> {
         let wait = WaitOption { wait: Some(wait) };
         let (ttl, holder) = (duration::format(self.args.ttl), json!({ "pid": std::process::id() }));
         let expected = json!({ "absent": true });
         let body = json!({ "expected": expected, "data": holder, "ttl": ttl, "uuid": uuid });
         let path = wait.on(key_path("cas", &self.args.key));
         let request = self.client.request(Method::POST, &path).body(body.to_string());
-        let answer = self.client.send_within(request, wait.silence_max()).await?;
-        self.client.parse(&self.client.body(answer).await?)
+        let body = self.client.fetch(request, wait.timeout()).await?;
+        Ok(self.client.parse::<Written<'_>>(&body)?.timestamp.micros())
     }
 
     /// Gives the lock back. Where that fails, the lease ends by itself.

@@ -5,76 +5,60 @@
 //! everything else to standard error, so every command works in a pipe. Client commands reach a
 //! node only through its HTTP API, never through its store.
 
-use std::future::Future;
-use std::io::{self, BufWriter, Write};
-use std::process::ExitCode;
-
-use clap::{Parser, Subcommand};
-use rustix::fs::Mode;
-use rustix::process::umask;
-
-pub mod audit;
+mod audit;
 mod backup;
-pub mod bench;
-pub mod cas;
-pub mod check;
-pub mod client;
-pub mod cluster;
+mod bench;
+mod cas;
+mod check;
+mod client;
+mod cluster;
 mod cluster_init;
-pub mod connection;
-pub mod edit;
-pub mod error;
-pub mod history;
-pub mod identity;
-pub mod import;
-pub mod lines;
-pub mod listing;
-pub mod lock;
-pub mod ls;
-pub mod manual;
-pub mod output;
-pub mod patch;
-pub mod serve;
-pub mod superseded;
-pub mod token;
-pub mod touch;
-pub mod txn;
-pub mod values;
-pub mod verify;
-pub mod wait;
-pub mod waits;
-pub mod watch;
-
+mod edit;
 mod envelope;
-mod events;
+mod error;
 mod files;
 mod hints;
-mod kept_versions;
-mod media;
-mod progress;
+mod history;
+mod identity;
+mod import;
+pub mod lines;
+mod listing;
+mod lock;
+mod manual;
+mod output;
 mod retry;
-mod source;
-mod tree;
+mod serve;
+mod superseded;
+mod token;
 mod trust;
-mod ttl;
+mod txn;
+mod values;
+mod verify;
+mod wait;
+mod watch;
 mod words;
 mod write;
 
 #[cfg(test)]
-mod arguments_tests;
-#[cfg(test)]
-mod canned;
-#[cfg(test)]
-mod lines_tests;
-#[cfg(test)]
-mod tree_tests;
+mod tests;
 
-use client::Client;
-use connection::Connection;
-use error::CliError;
-use output::{Format, Output};
+use std::future::Future;
+use std::io::{self, BufWriter, Write};
+use std::process::ExitCode;
 
+use clap::builder::PossibleValue;
+use clap::{Parser, Subcommand};
+use clap_complete::Shell;
+use rustix::fs::Mode;
+use rustix::process::umask;
+
+use self::client::{Client, Connection};
+use self::error::{CliError, Result};
+use self::listing::Under;
+use self::output::{Format, Output};
+use self::write::WaitOption;
 use crate::clock::Clock;
+use crate::model::Key;
 use crate::telemetry::log;
 
 const AFTER_HELP: &str = "\
@@ -106,7 +90,7 @@ Exit status: 0 done, 1 refused by the server, 2 usage or configuration, 3 cannot
 #[command(after_help = AFTER_HELP, max_term_width = 100)]
 #[command(subcommand_required = true, arg_required_else_help = true)]
 #[command(disable_help_subcommand = true)]
-pub struct Arguments {
+struct Arguments {
     #[command(flatten)]
     connection: Connection,
     /// Output format: text for people, json for programs
@@ -134,7 +118,13 @@ enum Command {
     /// Print the value of a key, byte for byte
     ///
     /// With `-o json`, print its envelope: the value with its version, expiry and content type.
-    Get(values::Get),
+    Get {
+        /// Key, e.g. `app/name`
+        #[arg(value_parser = Key::parse)]
+        key: Key,
+        #[command(flatten)]
+        wait: WaitOption,
+    },
     /// Store a value under a key
     #[command(visible_alias = "set")]
     Put(values::Put),
@@ -142,9 +132,9 @@ enum Command {
     #[command(visible_alias = "rm")]
     Del(values::Del),
     /// Edit a JSON value in one step: set or remove members, count, append
-    Patch(patch::PatchValue),
+    Patch(values::Patch),
     /// Give a value a new lifetime, without sending it again
-    Touch(touch::Touch),
+    Touch(values::Touch),
     /// Open a value in an editor, and write it back unless another client changed it meanwhile
     Edit(edit::Edit),
     /// Compare and swap: write a key only if it is as expected
@@ -156,7 +146,7 @@ enum Command {
     /// Compare, write and read several keys in one step, all or nothing
     Txn(txn::Txn),
     /// List the names directly below a prefix, as a directory shows them
-    Ls(ls::Ls),
+    Ls(Under),
     /// List all keys below a prefix, in key order
     #[command(visible_alias = "list")]
     Scan(listing::Scan),
@@ -167,24 +157,42 @@ enum Command {
     /// Run a command while a lock is held
     Lock(lock::Lock),
     /// Show the state of a node and its cluster
-    Status(cluster::Status),
+    Status {
+        /// Exit with status 0 only if the node is in this state: live (running), readable (serving reads) or ready (serving reads and writes). Does not need a token
+        #[arg(long, value_name = "STATE", value_parser = ["live", "readable", "ready"])]
+        health: Option<String>,
+    },
     /// List the members of the cluster as a node sees them
-    Members(cluster::Members),
+    Members,
     /// Compare and exchange records with every alive peer now, and show each result
-    Sync(cluster::Sync),
+    Sync {
+        /// Allow a sync that was blocked because it would delete many values from this node. Make sure the deletions were intentional first
+        #[arg(long)]
+        let_go: bool,
+    },
     /// Measure how many requests a node answers, and how fast
     Bench(bench::Bench),
     /// Show whether a node takes writes of clients, or set it: normal or `read_only`
     ///
     /// A node keeps its mode over restarts. In `read_only` it answers reads, and receives what the
     /// other members write.
-    Mode(cluster::ModeArguments),
+    Mode {
+        /// New mode. Omit to show the current one
+        #[arg(value_parser = ["normal".into(), PossibleValue::new("read_only").alias("read-only")])]
+        mode: Option<String>,
+    },
     /// Take a node out of its cluster and stop it, once another member has all of its writes
-    Leave(cluster::Leave),
+    Leave {
+        /// Name of the node at --url, as a safeguard against removing the wrong one
+        name: String,
+        /// Leave even if no other member has all of this node's writes. They remain in its data directory
+        #[arg(long)]
+        force: bool,
+    },
     /// Store a directory tree, or the records that `export` wrote
     Import(import::Import),
     /// Print all live records in key order, one JSON object per line
-    Export(listing::Export),
+    Export(Under),
     /// Prepare the hosts of a cluster
     #[command(subcommand)]
     Cluster(cluster_init::ClusterCommand),
@@ -198,7 +206,7 @@ enum Command {
     #[command(subcommand)]
     GossipKey(identity::GossipKey),
     /// Copy the data of a running node, verify the copy, and keep it on that node's machine
-    Backup(backup::BackupArguments),
+    Backup(backup::Backup),
     /// Make a node of a backup, after its disk or its whole cluster was lost
     Restore(backup::Restore),
     /// Verify the data of a node that does not run: every record, index and digest
@@ -210,11 +218,25 @@ enum Command {
     #[command(subcommand)]
     Config(check::ConfigCommand),
     /// Print a script that lets a shell complete commands and options
-    Completions(manual::Completions),
+    #[command(after_help = manual::COMPLETIONS_HELP)]
+    Completions {
+        /// Shell to generate completions for
+        #[arg(value_enum)]
+        shell: Shell,
+    },
     /// Print a manual page
-    Man(manual::Man),
+    #[command(after_help = "Example:\n  kvs man put | man -l -")]
+    Man {
+        /// Command to describe. Defaults to kvs itself
+        #[arg(value_name = "COMMAND")]
+        topic: Vec<String>,
+    },
     /// Explain a command, or the HTTP API: `kvs help api`
-    Help(manual::Help),
+    Help {
+        /// A command name, or `api` for the HTTP API reference
+        #[arg(value_name = "COMMAND")]
+        topic: Vec<String>,
+    },
 }
 
 /// Parses the arguments of this process, runs the command and returns the exit status.
@@ -247,8 +269,7 @@ fn usage(error: &clap::Error) -> ExitCode {
 }
 
 /// Runs the command, reports a failure on standard error, and returns the exit status.
-#[must_use]
-pub fn run(arguments: Arguments) -> ExitCode {
+fn run(arguments: Arguments) -> ExitCode {
     // not locked, because a node prints its ready line from another thread
     let mut stdout = BufWriter::new(io::stdout());
     let format = arguments.output;
@@ -259,11 +280,10 @@ pub fn run(arguments: Arguments) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             // output from before the failure still reaches the caller
-            let flushed = out.flush();
-            if !error.is_told_elsewhere() {
+            let _ = out.flush();
+            if !error.is_silent() {
                 report(&error, format);
             }
-            drop(flushed);
             ExitCode::from(error.exit_code())
         }
     }
@@ -296,36 +316,37 @@ fn print_line(line: &str) {
     }
 }
 
-fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result<(), CliError> {
+fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
     let connection = arguments.connection;
     let open = || Client::open(&connection);
     match arguments.command {
         Command::Serve(command) => serve::serve(command, out),
-        Command::Get(command) => block_on(values::get(&open()?, &command, out)),
+        Command::Get { key, wait } => block_on(values::get(&open()?, &key, wait, out)),
         Command::Put(command) => block_on(values::put(&open()?, command, out)),
         Command::Del(command) => block_on(values::del(&open()?, &command, out)),
-        Command::Patch(command) => block_on(patch::patch(&open()?, command, out)),
-        Command::Touch(command) => block_on(touch::touch(&open()?, &command, out)),
+        Command::Patch(command) => block_on(values::patch(&open()?, command, out)),
+        Command::Touch(command) => block_on(values::touch(&open()?, &command, out)),
         Command::Edit(command) => block_on(edit::edit(&open()?, &command, out)),
         Command::Cas(command) => block_on(cas::cas(&open()?, command, out)),
         Command::History(command) => block_on(history::history(&open()?, &command, out)),
         Command::Superseded(command) => block_on(superseded::superseded(&open()?, command, out)),
         Command::Txn(command) => block_on(txn::txn(&open()?, &command, out)),
         Command::Scan(command) => block_on(listing::scan(&open()?, &command, out)),
-        Command::Ls(command) => block_on(ls::ls(&open()?, &command, out)),
+        Command::Ls(under) => block_on(listing::ls(&open()?, &under.prefix, out)),
         Command::Watch(command) => block_on(watch::watch(&open()?, &command, out)),
-        Command::Wait(command) => block_on(wait::wait(&open()?, &command, out)),
-        Command::Lock(command) => block_on(lock::lock(&open()?, &command, out)),
-        Command::Status(args) => block_on(cluster::status(&args, &open()?, out)),
-        Command::Members(_) => block_on(cluster::members(&open()?, out)),
+        Command::Wait(command) => block_on(wait::wait(&open()?, &command)),
+        Command::Lock(command) => block_on(lock::lock(&open()?, &command)),
+        Command::Status { health: None } => block_on(cluster::status(&open()?, out)),
+        Command::Status { health: Some(state) } => block_on(cluster::health(&open()?, &state, out)),
+        Command::Members => block_on(cluster::members(&open()?, out)),
         Command::Bench(command) => block_on(bench::bench(&command, &connection, out)),
-        Command::Sync(command) => block_on(cluster::sync(&open()?, &command, out)),
-        Command::Mode(command) => block_on(cluster::mode(&open()?, &command, out)),
-        Command::Leave(command) => block_on(cluster::leave(&open()?, &command, out)),
+        Command::Sync { let_go } => block_on(cluster::sync(&open()?, let_go, out)),
+        Command::Mode { mode } => block_on(cluster::mode(&open()?, mode.as_deref(), out)),
+        Command::Leave { name, force } => block_on(cluster::leave(&open()?, &name, force, out)),
         Command::Import(command) => {
             block_on(import::import(&open()?, &command, &Clock::system(), out))
         }
-        Command::Export(command) => block_on(listing::export(&open()?, &command, out)),
+        Command::Export(under) => block_on(listing::export(&open()?, &under.prefix, out)),
         Command::Cluster(command) => cluster_init::cluster(&command, out),
         Command::Cert(command) => identity::cert(command, out),
         Command::Token(command) => token::token(&command, open, out),
@@ -335,14 +356,14 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result<(), CliError> 
         Command::Verify(command) => verify::verify(&command, out),
         Command::Audit(command) => audit::audit(&command, out),
         Command::Config(command) => check::config(&command, out),
-        Command::Completions(command) => manual::completions(&command, out),
-        Command::Man(command) => manual::man(&command, out),
-        Command::Help(command) => manual::help(command, out),
+        Command::Completions { shell } => manual::completions(shell, out),
+        Command::Man { topic } => manual::man(&topic, out),
+        Command::Help { topic } => manual::help(topic, out),
     }
 }
 
 /// Runs a client command. It does one thing at a time, so one thread is enough.
-fn block_on(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
+fn block_on(work: impl Future<Output = Result>) -> Result {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

@@ -4,13 +4,14 @@
 //! wraps tables: on a terminal it cuts the widest cells until they fit. Must not know what it
 //! prints.
 
-use std::fmt::Write as _;
-use std::io::{self, IsTerminal, Write};
+use std::fmt::{self, Write as _};
+use std::io::{self, IsTerminal, Write, stdout};
 
 use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, Table, Width, presets};
+use indicatif::{ProgressBar, ProgressState, ProgressStyle};
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
-use super::error::CliError;
+use super::error::{CliError, Result};
 
 /// Wider cells are cut: wider than any key, and far below what a column width (`u16`) can count.
 const CELL_CHARS_MAX: usize = 8192;
@@ -31,7 +32,6 @@ pub enum Format {
 const TERMINAL_COLUMNS: u16 = 80;
 
 /// The columns of the terminal on standard output; `None` if it is no terminal.
-#[must_use]
 pub fn terminal_width() -> Option<u16> {
     let known = || terminal_size::terminal_size_of(io::stdout()).map(|(width, _)| width.0);
     io::stdout().is_terminal().then(|| known().unwrap_or(TERMINAL_COLUMNS))
@@ -60,56 +60,41 @@ impl<'a> Output<'a> {
     }
 
     /// True if a person reads it on a terminal.
-    #[must_use]
     pub fn is_terminal(&self) -> bool {
         self.terminal.is_some()
     }
 
     /// True if tables show all columns and whole cells.
-    #[must_use]
     pub fn is_wide(&self) -> bool {
         self.wide
     }
 
     /// Prints the next rows of a table.
-    ///
-    /// # Errors
-    /// [`CliError::Output`].
-    pub fn table(&mut self, grid: &mut Grid, rows: &[Vec<String>]) -> Result<(), CliError> {
+    pub fn table(&mut self, grid: &mut Grid, rows: &[Vec<String>]) -> Result {
         let room = self.terminal.filter(|_| !self.wide);
         let text = grid.page(rows, room);
         self.line(&text)
     }
 
     /// True if the caller asked for JSON.
-    #[must_use]
     pub fn is_json(&self) -> bool {
         self.format == Format::Json
     }
 
     /// Prints bytes unchanged.
-    ///
-    /// # Errors
-    /// [`CliError::Output`].
-    pub fn raw(&mut self, bytes: &[u8]) -> Result<(), CliError> {
+    pub fn raw(&mut self, bytes: &[u8]) -> Result {
         self.to.write_all(bytes).map_err(CliError::Output)
     }
 
     /// Prints `text` and a line end.
-    ///
-    /// # Errors
-    /// [`CliError::Output`].
-    pub fn line(&mut self, text: &str) -> Result<(), CliError> {
+    pub fn line(&mut self, text: &str) -> Result {
         self.raw(text.as_bytes())?;
         self.raw(b"\n")
     }
 
     /// Prints one JSON text as one line. A bare line break in JSON is always white space, because
     /// strings must escape it; so it becomes a space.
-    ///
-    /// # Errors
-    /// [`CliError::Output`].
-    pub fn json(&mut self, json: &[u8]) -> Result<(), CliError> {
+    pub fn json(&mut self, json: &[u8]) -> Result {
         let one_line: Vec<u8> = json
             .trim_ascii()
             .iter()
@@ -119,11 +104,18 @@ impl<'a> Output<'a> {
         self.raw(b"\n")
     }
 
+    /// Prints `json` or `text`, depending on the output format. Escapes control characters in `text`.
+    pub fn json_or_text(&mut self, json: impl AsRef<[u8]>, text: &str) -> Result {
+        if self.is_json() { self.json(json.as_ref()) } else { self.line(&printable(text)) }
+    }
+
+    /// Prints a line of text, unless the output format is JSON.
+    pub fn text_only(&mut self, text: &str) -> Result {
+        if self.is_json() { Ok(()) } else { self.line(&printable(text)) }
+    }
+
     /// Prints a value for a person on a terminal, with a line end behind it.
-    ///
-    /// # Errors
-    /// [`CliError::Usage`] if it is no text: it could control the terminal.
-    pub fn text_value(&mut self, value: &[u8], content_type: &str) -> Result<(), CliError> {
+    pub fn text_value(&mut self, value: &[u8], content_type: &str) -> Result {
         let shows = |c: char| !c.is_control() || matches!(c, '\n' | '\r' | '\t');
         if !std::str::from_utf8(value).is_ok_and(|text| text.chars().all(shows)) {
             let size = size(value.len() as u64);
@@ -137,16 +129,12 @@ impl<'a> Output<'a> {
     }
 
     /// Writes everything that is still buffered.
-    ///
-    /// # Errors
-    /// [`CliError::Output`].
-    pub fn flush(&mut self) -> Result<(), CliError> {
+    pub fn flush(&mut self) -> Result {
         self.to.flush().map_err(CliError::Output)
     }
 }
 
 /// Escapes the control characters of `text`.
-#[must_use]
 pub fn printable(text: &str) -> String {
     let mut safe = String::with_capacity(text.len());
     for c in text.chars() {
@@ -161,36 +149,49 @@ pub fn printable(text: &str) -> String {
 
 /// A table that is printed page by page. Columns never get narrower from one page to the next.
 pub struct Grid {
+    /// All columns, including hidden ones. Every row has a cell for each.
+    columns: Vec<&'static str>,
+    /// The visible columns.
     header: Vec<&'static str>,
-    right: Vec<usize>,
-    whole: Vec<usize>,
+    right: &'static [&'static str],
+    whole: &'static [&'static str],
     widths: Vec<u16>,
 }
 
 impl Grid {
-    /// Makes a table. Columns whose index is in `right` are aligned right, for numbers.
-    #[must_use]
-    pub fn new(header: Vec<&'static str>, right: &[usize]) -> Self {
-        Self { header, right: right.to_vec(), whole: Vec::new(), widths: Vec::new() }
+    pub fn new(columns: &[&'static str]) -> Self {
+        let (columns, header) = (columns.to_vec(), columns.to_vec());
+        Self { columns, header, right: &[], whole: &[], widths: Vec::new() }
     }
 
-    /// Never cuts these columns, because people copy from them.
-    #[must_use]
-    pub fn whole(mut self, columns: &[usize]) -> Self {
-        self.whole = columns.to_vec();
+    /// Right-aligns these columns.
+    pub fn right(self, right: &'static [&'static str]) -> Self {
+        Self { right, ..self }
+    }
+
+    /// Never truncates these columns, so that users can copy from them.
+    pub fn whole(self, whole: &'static [&'static str]) -> Self {
+        Self { whole, ..self }
+    }
+
+    /// Hides these columns unless `visible` is true.
+    pub fn only_if(mut self, visible: bool, columns: &[&str]) -> Self {
+        self.header.retain(|name| visible || !columns.contains(name));
         self
     }
 
     /// Formats the next rows, without a trailing line end. The first page begins with the header.
     /// Cuts cells so that lines have at most `room` columns, as far as that is possible.
-    #[must_use]
     pub fn page(&mut self, rows: &[Vec<String>], room: Option<u16>) -> String {
-        let columns = self.header.len();
+        let columns = self.columns.len();
         assert!(rows.iter().all(|row| row.len() == columns), "a row has a cell for each column");
         let first = self.widths.is_empty();
-        let shown = |cell: &String| cut(printable(cell), CELL_CHARS_MAX);
-        let rows: Vec<Vec<String>> =
-            rows.iter().map(|row| row.iter().map(shown).collect()).collect();
+        let visible = |row: &Vec<String>| {
+            let cells =
+                row.iter().zip(&self.columns).filter(|(_, name)| self.header.contains(name));
+            cells.map(|(cell, _)| cut(printable(cell), CELL_CHARS_MAX)).collect()
+        };
+        let rows: Vec<Vec<String>> = rows.iter().map(visible).collect();
         self.widen(&rows);
         if let Some(room) = room {
             self.narrow(room);
@@ -206,9 +207,9 @@ impl Grid {
             let cells = row.into_iter().zip(widths).map(|(cell, width)| cut(cell, width));
             table.add_row(cells.collect::<Vec<_>>());
         }
-        for (index, column) in table.column_iter_mut().enumerate() {
+        for (column, name) in table.column_iter_mut().zip(&self.header) {
             column.set_padding((0, GAP));
-            if self.right.contains(&index) {
+            if self.right.contains(name) {
                 column.set_cell_alignment(CellAlignment::Right);
             }
         }
@@ -238,12 +239,11 @@ impl Grid {
             if taken + gaps <= usize::from(room) {
                 return;
             }
-            let (header, whole) = (&self.header, &self.whole);
-            let may_shrink = |&(index, ref width): &(usize, &mut u16)| {
-                let least = header.get(index).map_or(0, |name| columns(name));
-                !whole.contains(&index) && **width > least
-            };
-            let widest = self.widths.iter_mut().enumerate().filter(may_shrink);
+            let widest = self
+                .header
+                .iter()
+                .zip(&mut self.widths)
+                .filter(|(name, width)| !self.whole.contains(name) && **width > columns(name));
             match widest.max_by_key(|(_, width)| **width) {
                 Some((_, width)) => *width -= 1,
                 None => return,
@@ -263,7 +263,6 @@ fn cut(text: String, columns_max: usize) -> String {
         return text;
     }
     let dots = "...".get(..columns_max.min(3)).unwrap_or_default();
-    assert!(dots.len() <= columns_max, "the dots fit");
     let mut left = columns_max - dots.len();
     let mut start = String::new();
     for c in text.chars() {
@@ -275,7 +274,6 @@ fn cut(text: String, columns_max: usize) -> String {
 }
 
 /// Formats bytes for people: `812 B`, `1.5 KiB`, `16.0 MiB`.
-#[must_use]
 pub fn size(bytes: u64) -> String {
     let mut unit = "B";
     let (mut whole, mut tenths) = (bytes, 0);
@@ -290,6 +288,57 @@ pub fn size(bytes: u64) -> String {
     if unit == "B" { format!("{whole} B") } else { format!("{whole}.{tenths} {unit}") }
 }
 
+/// Counts on standard error if that is a terminal; else shows nothing.
+pub struct Counter(ProgressBar);
+
+impl Counter {
+    /// Shows "{done} 812 records", with `done` as in "imported".
+    pub fn new(done: &'static str) -> Self {
+        Self::of(done, "records")
+    }
+
+    /// Like [`Self::new`], but of other things than records.
+    pub fn of(done: &'static str, noun: &'static str) -> Self {
+        // indicatif hides it unless standard error is a terminal
+        let bar = ProgressBar::no_length();
+        let template = format!("{done} {{human_pos}} {noun} ({{rate}}/s)");
+        if let Ok(style) = ProgressStyle::with_template(&template) {
+            let rate = |state: &ProgressState, to: &mut dyn fmt::Write| {
+                // fails if the terminal does
+                let _ = write!(to, "{:.0}", state.per_sec());
+            };
+            bar.set_style(style.with_key("rate", rate));
+        }
+        Self(bar)
+    }
+
+    /// Like [`Self::new`], but silent when the records themselves go to the terminal.
+    pub fn unless_printing(done: &'static str) -> Self {
+        if stdout().is_terminal() { Self(ProgressBar::hidden()) } else { Self::new(done) }
+    }
+
+    /// Shows this count.
+    pub fn set(&self, records: u64) {
+        self.0.set_position(records);
+    }
+
+    /// Clears the count while `print` writes to the screen.
+    pub fn suspended<T>(&self, print: impl FnOnce() -> T) -> T {
+        self.0.suspend(print)
+    }
+
+    /// Clears the count from the screen.
+    pub fn end(&self) {
+        self.0.finish_and_clear();
+    }
+}
+
+impl Drop for Counter {
+    fn drop(&mut self) {
+        self.0.finish_and_clear();
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -301,7 +350,7 @@ mod tests {
     #[test]
     fn tables_align_without_borders_and_without_wrapping() {
         let long = "x".repeat(300);
-        let mut grid = Grid::new(vec!["KEY", "SIZE", "TYPE"], &[1]);
+        let mut grid = Grid::new(&["KEY", "SIZE", "TYPE"]).right(&["SIZE"]);
         let text = grid.page(&rows(&[["a", "10 B", "t"], [&long, "7 B", "u v"]]), None);
         let pad = " ".repeat(297);
         let expected = format!("KEY{pad}  SIZE  TYPE\na  {pad}  10 B  t\n{long}   7 B  u v");
@@ -310,7 +359,7 @@ mod tests {
 
     #[test]
     fn a_second_page_keeps_the_columns_and_shows_no_header() {
-        let mut grid = Grid::new(vec!["KEY", "SIZE", "TYPE"], &[1]);
+        let mut grid = Grid::new(&["KEY", "SIZE", "TYPE"]).right(&["SIZE"]);
         let _ = grid.page(&rows(&[["four", "1", "t"]]), None);
         assert_eq!(grid.page(&rows(&[["a", "2", "t"]]), None), "a        2  t");
     }
@@ -319,7 +368,7 @@ mod tests {
     fn a_table_is_cut_to_the_terminal() {
         let key = "k".repeat(36);
         let value = "日本".repeat(30);
-        let mut grid = Grid::new(vec!["KEY", "SIZE", "VALUE"], &[1]).whole(&[0]);
+        let mut grid = Grid::new(&["KEY", "SIZE", "VALUE"]).right(&["SIZE"]).whole(&["KEY"]);
         let text = grid.page(&rows(&[[&key, "10 B", &value], ["a", "1 B", "x"]]), Some(60));
         for line in text.lines() {
             assert!(line.width() <= 60, "{} columns: {line}", line.width());
@@ -327,14 +376,14 @@ mod tests {
         assert!(text.contains(&key) && text.contains("日本...") && text.contains("SIZE"), "{text}");
         // the next page keeps the width, and without room enough nothing is lost but the fit
         assert!(grid.page(&rows(&[["b", "2 B", &value]]), Some(60)).width() <= 60);
-        let mut grid = Grid::new(vec!["KEY", "SIZE", "VALUE"], &[1]).whole(&[0]);
+        let mut grid = Grid::new(&["KEY", "SIZE", "VALUE"]).right(&["SIZE"]).whole(&["KEY"]);
         assert!(grid.page(&rows(&[[&key, "1 B", "long value"]]), Some(10)).contains(&key));
     }
 
     #[test]
     fn control_characters_do_not_reach_the_terminal() {
         assert_eq!(printable("a\u{1b}[31mü\n\u{9b}"), "a\\u{1b}[31mü\\n\\u{9b}");
-        let mut grid = Grid::new(vec!["A", "B", "C"], &[]);
+        let mut grid = Grid::new(&["A", "B", "C"]);
         assert_eq!(grid.page(&rows(&[["a\nb", "", "c"]]), None).lines().count(), 2);
     }
 

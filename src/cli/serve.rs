@@ -4,16 +4,15 @@
 //! the rest.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
+use tempfile::TempDir;
 
-use super::error::CliError;
+use super::error::{CliError, Result};
 use super::note;
 use super::output::Output;
-use crate::clock::Clock;
 use crate::config::Config;
 use crate::node;
 use crate::telemetry::{self, LogFormat};
@@ -27,7 +26,6 @@ const BLOCKING_THREADS_MAX: usize = 128;
 /// Keys that `--dev` sets, so `--set` must not.
 const DEV_KEYS: [&str; 2] = ["clustering_enabled", "node.data_dir"];
 
-/// `kvs serve`
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("source").required(true))]
 pub struct Serve {
@@ -47,9 +45,6 @@ pub struct Serve {
 }
 
 /// Reads `KEY=VALUE`.
-///
-/// # Errors
-/// What is missing, for the user.
 pub fn pair(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.trim().is_empty() => {
@@ -60,7 +55,7 @@ pub fn pair(text: &str) -> Result<(String, String), String> {
 }
 
 /// The `KVS_` variables. Skips all others, which need not be UTF-8.
-pub(super) fn environment() -> BTreeMap<String, String> {
+pub fn environment() -> BTreeMap<String, String> {
     std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .filter(|(name, _)| name.starts_with("KVS_"))
@@ -68,11 +63,8 @@ pub(super) fn environment() -> BTreeMap<String, String> {
 }
 
 /// Runs a node until SIGTERM or SIGINT.
-///
-/// # Errors
-/// Why the node did not start, or which part of it failed.
-pub fn serve(args: Serve, out: &mut Output<'_>) -> Result<(), CliError> {
-    let temporary = if args.dev { Some(Temporary::make()?) } else { None };
+pub fn serve(args: Serve, out: &mut Output<'_>) -> Result {
+    let temporary = if args.dev { Some(dev_dir()?) } else { None };
     let file = args.config.as_deref();
     let (config, warnings) = configure(file, args.set, temporary.as_ref(), &environment())?;
     let level = std::env::var_os("KVS_LOG").map(|level| level.to_string_lossy().into_owned());
@@ -80,8 +72,11 @@ pub fn serve(args: Serve, out: &mut Output<'_>) -> Result<(), CliError> {
     for warning in warnings {
         tracing::warn!("{warning}");
     }
-    if let Some(Temporary(dir)) = &temporary {
-        note(&format!("development node; its data is in {}, deleted at exit", dir.display()));
+    if let Some(dir) = &temporary {
+        note(&format!(
+            "development node; its data is in {}, deleted at exit",
+            dir.path().display()
+        ));
     }
     // from here on the node prints for itself
     out.flush()?;
@@ -91,23 +86,19 @@ pub fn serve(args: Serve, out: &mut Output<'_>) -> Result<(), CliError> {
         .max_blocking_threads(BLOCKING_THREADS_MAX)
         .build()
         .map_err(|e| CliError::Usage(format!("cannot start the runtime: {e}")))?;
-    let ended = run_node(&runtime, config);
+    let ended = runtime.block_on(node::run(config)).map_err(CliError::Node);
     runtime.shutdown_timeout(EXIT_WAIT);
     telemetry::log::flush();
     ended
-}
-
-fn run_node(runtime: &tokio::runtime::Runtime, config: Config) -> Result<(), CliError> {
-    runtime.block_on(node::run(config)).map_err(CliError::Node)
 }
 
 /// The configuration, and what is suspicious about it.
 fn configure(
     file: Option<&Path>,
     mut sets: Vec<(String, String)>,
-    temporary: Option<&Temporary>,
+    temporary: Option<&TempDir>,
     env: &BTreeMap<String, String>,
-) -> Result<(Config, Vec<String>), CliError> {
+) -> Result<(Config, Vec<String>)> {
     if temporary.is_some() {
         if let Some((key, _)) = sets.iter().find(|(key, _)| DEV_KEYS.contains(&key.as_str())) {
             return Err(CliError::Usage(format!(
@@ -119,30 +110,15 @@ fn configure(
     let mut examined = Config::examine(file, env, &sets)?;
     let warnings = std::mem::take(&mut examined.warnings);
     let mut config = examined.valid()?;
-    if let Some(Temporary(dir)) = temporary {
-        config.node.data_dir.clone_from(dir);
+    if let Some(dir) = temporary {
+        config.node.data_dir = dir.path().into();
     }
     Ok((config, warnings))
 }
 
-/// A fresh directory; deleted on drop.
-struct Temporary(PathBuf);
-
-impl Temporary {
-    fn make() -> Result<Self, CliError> {
-        let path = std::env::temp_dir().join(format!("kvs-dev-{}", Clock::system().uuid()));
-        match fs::create_dir(&path) {
-            Ok(()) => Ok(Self(path)),
-            Err(error) => Err(CliError::File { verb: "create the directory", path, error }),
-        }
-    }
-}
-
-impl Drop for Temporary {
-    fn drop(&mut self) {
-        // best effort: the system cleans its temporary directory anyway
-        let _ = fs::remove_dir_all(&self.0);
-    }
+fn dev_dir() -> Result<TempDir> {
+    TempDir::with_prefix("kvs-dev-")
+        .map_err(CliError::file("create a directory in", &std::env::temp_dir()))
 }
 
 #[cfg(test)]
@@ -155,21 +131,21 @@ mod tests {
 
     #[test]
     fn dev_needs_no_file_and_leaves_none() {
-        let temporary = Temporary::make().unwrap();
-        let dir = temporary.0.clone();
+        let temporary = dev_dir().unwrap();
+        let dir = temporary.path().to_owned();
         let env = owned(&[("KVS_NODE__DATA_DIR", "/elsewhere")]).into_iter().collect();
         let sets = owned(&[("http.listen", "127.0.0.1:0")]);
         let (config, _) = configure(None, sets, Some(&temporary), &env).unwrap();
         assert_eq!((config.node.data_dir.as_path(), config.http.listen.port()), (dir.as_path(), 0));
         assert!(!config.clustering_enabled);
-        fs::write(dir.join("data"), "x").unwrap();
+        std::fs::write(dir.join("data"), "x").unwrap();
         drop(temporary);
         assert!(!dir.exists());
     }
 
     #[test]
     fn dev_refuses_settings_that_it_makes_itself() {
-        let temporary = Temporary::make().unwrap();
+        let temporary = dev_dir().unwrap();
         for key in DEV_KEYS {
             let sets = owned(&[(key, "true")]);
             let error = configure(None, sets, Some(&temporary), &BTreeMap::new());
@@ -186,7 +162,7 @@ mod tests {
 
     #[test]
     fn a_variable_that_looks_like_a_misspelt_key_is_named() {
-        let temporary = Temporary::make().unwrap();
+        let temporary = dev_dir().unwrap();
         let env = owned(&[("KVS_HTTP_LISTEN", "127.0.0.1:1")]).into_iter().collect();
         let (config, warnings) = configure(None, Vec::new(), Some(&temporary), &env).unwrap();
         assert_eq!(config.http.listen.port(), 8080);

@@ -7,18 +7,15 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use reqwest::Method;
-use serde::Deserialize;
 use serde_json::json;
 
-use super::block_on;
-use super::client::Client;
-use super::cluster::tell;
-use super::error::CliError;
-use super::files;
-use super::note;
+use super::client::{Client, RESPONSE_TIMEOUT};
+use super::error::{CliError, Result};
 use super::output::{Output, printable};
+use super::{block_on, files, note};
 use crate::certificate::files::readable_by_others;
 use crate::clock::Clock;
+use crate::http::bodies::Revocation;
 use crate::http::{Claims, SigningKey, TokenScope, read_token, sign_token};
 use crate::model::{Timestamp, duration};
 
@@ -37,33 +34,36 @@ A prefix covers the keys below it and the key of its name; an empty one, as in `
 
 A node takes tokens of at most auth.token_lifetime_max (30 days).";
 
-/// `kvs token`
 #[derive(Debug, Subcommand)]
 pub enum Token {
     /// Make a pair of keys: the private one signs tokens, nodes verify them with the public one
-    Key(Key),
+    Key {
+        /// File for the private key, as in `ops.key`; the public one goes beside it, to `ops.pub.pem`
+        #[arg(long)]
+        file: PathBuf,
+        /// Overwrite the files: tokens of the old key stay good where its public key does
+        #[arg(long)]
+        force: bool,
+    },
     /// Make a token and print it
     New(New),
     /// Show what a token says; whether it is genuine only a node can tell
-    Show(Show),
+    Show {
+        /// The token
+        // a field `token` would be one with the option `--token`
+        #[arg(value_name = "TOKEN")]
+        shown: String,
+    },
     /// End a token before its time, on every node of the cluster
     ///
     /// Needs a token with the scope `admin`. Requests that wait, and watches, end with the token.
-    Revoke(Revoke),
+    Revoke {
+        /// The token, or its id, which `kvs token show` and `kvs token new -o json` show as jti
+        #[arg(value_name = "TOKEN|JTI")]
+        revoked: String,
+    },
 }
 
-/// `kvs token key`
-#[derive(Debug, Args)]
-pub struct Key {
-    /// File for the private key, as in `ops.key`; the public one goes beside it, to `ops.pub.pem`
-    #[arg(long)]
-    file: PathBuf,
-    /// Overwrite the files: tokens of the old key stay good where its public key does
-    #[arg(long)]
-    force: bool,
-}
-
-/// `kvs token new`
 #[derive(Debug, Args)]
 #[command(after_help = NEW_HELP)]
 pub struct New {
@@ -81,74 +81,35 @@ pub struct New {
     subject: String,
 }
 
-/// `kvs token show`
-#[derive(Debug, Args)]
-pub struct Show {
-    /// The token
-    // a field `token` would be one with the option `--token`
-    #[arg(value_name = "TOKEN")]
-    shown: String,
-}
-
-/// `kvs token revoke`
-#[derive(Debug, Args)]
-pub struct Revoke {
-    /// The token, or its id, which `kvs token show` and `kvs token new -o json` show as jti
-    #[arg(value_name = "TOKEN|JTI")]
-    revoked: String,
-}
-
 /// Makes keys or a token, shows one, or revokes it at the node that `open` connects to.
-///
-/// # Errors
-/// [`CliError::Usage`] or [`CliError::File`]; for `revoke` those of [`Client::send`].
-pub fn token(
-    command: &Token,
-    open: impl Fn() -> Result<Client, CliError>,
-    out: &mut Output<'_>,
-) -> Result<(), CliError> {
+pub fn token(command: &Token, open: impl Fn() -> Result<Client>, out: &mut Output<'_>) -> Result {
     match command {
-        Token::Key(args) => key(args, out),
+        Token::Key { file, force } => key(file, *force, out),
         Token::New(args) => new(args, &Clock::system(), out),
-        Token::Show(args) => show(args, out),
-        Token::Revoke(args) => block_on(revoke(&open()?, args, out)),
+        Token::Show { shown } => show(shown, out),
+        Token::Revoke { revoked } => block_on(revoke(&open()?, revoked, out)),
     }
 }
 
 /// Makes a pair of keys, the private one in `file`; returns where the public one is, beside it.
-pub(super) fn write_keys(file: &Path, force: bool) -> Result<PathBuf, CliError> {
+pub fn write_keys(file: &Path, force: bool) -> Result<PathBuf> {
     let public = file.with_extension("pub.pem");
-    files::refuse_existing(&[file, &public], force)?;
     let (private_pem, public_pem) = SigningKey::make()
         .map_err(|error| CliError::Usage(format!("cannot make a pair of keys: {error}")))?;
-    if let Some(dir) = file.parent().filter(|dir| !dir.as_os_str().is_empty()) {
-        files::make_dir(dir)?;
-    }
-    files::write(file, &private_pem, force)?;
-    files::write(&public, &public_pem, force)?;
-    files::publish(&public)?;
+    files::write_pair((&public, &public_pem), (file, &private_pem), force)?;
     Ok(public)
 }
 
-fn key(args: &Key, out: &mut Output<'_>) -> Result<(), CliError> {
-    let public = write_keys(&args.file, args.force)?;
-    if out.is_json() {
-        return out.line(&json!({ "private": args.file, "public": public }).to_string());
-    }
-    out.line(&format!(
-        "wrote {}, which makes tokens: keep it to yourself\nwrote {}: copy it to auth.keys_dir of \
-         every node",
-        shown(&args.file),
-        shown(&public)
-    ))
+fn key(file: &Path, force: bool, out: &mut Output<'_>) -> Result {
+    let public = write_keys(file, force)?.display().to_string();
+    let private = file.display().to_string();
+    out.text_only(&format!("wrote {private}: it signs tokens, so keep it secret"))?;
+    let text = format!("wrote {public}: copy it to auth.keys_dir on every node");
+    out.json_or_text(json!({ "private": private, "public": public }).to_string(), &text)
 }
 
-fn shown(path: &Path) -> String {
-    printable(&path.display().to_string())
-}
-
-fn new(args: &New, clock: &Clock, out: &mut Output<'_>) -> Result<(), CliError> {
-    let key = SigningKey::read(&args.key).map_err(|error| CliError::Usage(error.to_string()))?;
+fn new(args: &New, clock: &Clock, out: &mut Output<'_>) -> Result {
+    let key = SigningKey::read(&args.key).map_err(CliError::usage)?;
     if let Some(problem) = readable_by_others(&args.key) {
         note(&problem);
     }
@@ -163,21 +124,16 @@ fn new(args: &New, clock: &Clock, out: &mut Output<'_>) -> Result<(), CliError> 
     };
     let token =
         sign_token(&claims, &key).map_err(|error| CliError::Usage(format!("no token: {error}")))?;
-    if out.is_json() {
-        let expires_at = moment(claims.exp);
-        let shown = json!({ "token": token, "jti": claims.jti, "expires_at": expires_at });
-        return out.line(&shown.to_string());
-    }
-    out.line(&token)
+    let json = json!({ "token": token, "jti": claims.jti, "expires_at": moment(claims.exp) });
+    out.json_or_text(json.to_string(), &token)
 }
 
 fn moment(seconds: u64) -> String {
     Timestamp::saturating(seconds.saturating_mul(1_000_000)).rfc3339()
 }
 
-fn show(args: &Show, out: &mut Output<'_>) -> Result<(), CliError> {
-    let (claims, key) =
-        read_token(&args.shown).map_err(|error| CliError::Usage(error.to_string()))?;
+fn show(token: &str, out: &mut Output<'_>) -> Result {
+    let (claims, key) = read_token(token).map_err(CliError::usage)?;
     let (iat, exp) = (moment(claims.iat), moment(claims.exp));
     if out.is_json() {
         let shown = json!({
@@ -199,28 +155,20 @@ fn show(args: &Show, out: &mut Output<'_>) -> Result<(), CliError> {
     Ok(())
 }
 
-#[derive(Deserialize)]
-struct Revoked {
-    jti: String,
-    kept_until: String,
-}
-
-async fn revoke(client: &Client, args: &Revoke, out: &mut Output<'_>) -> Result<(), CliError> {
-    let body = json!({ "jti": id_of(&args.revoked)? });
-    let body = tell(client, Method::POST, "/access/revocations", &body).await?;
-    let Revoked { jti, kept_until } = client.parse(&body)?;
-    if out.is_json() {
-        return out.json(&body);
-    }
-    out.line(&format!(
-        "revoked the token with the id {}; the entry stays until {kept_until}, when it has expired",
-        printable(&jti)
-    ))
+async fn revoke(client: &Client, token: &str, out: &mut Output<'_>) -> Result {
+    let body = json!({ "jti": id_of(token)? });
+    let request = client.request(Method::POST, "/access/revocations").body(body.to_string());
+    let body = client.fetch(request, RESPONSE_TIMEOUT).await?;
+    let Revocation { jti, kept_until, .. } = client.parse(&body)?;
+    out.json_or_text(
+        &body,
+        &format!("revoked token {jti}; the revocation is kept until {kept_until}"),
+    )
 }
 
 /// The id of a token, or the text itself where it is one. What looks like a damaged token is
 /// refused: revoking it as an id would end nothing.
-fn id_of(text: &str) -> Result<String, CliError> {
+fn id_of(text: &str) -> Result<String> {
     match read_token(text) {
         Ok((claims, _)) => Ok(claims.jti),
         Err(_) if Path::new(text).is_file() => Err(CliError::Usage(format!(

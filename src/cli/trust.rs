@@ -12,31 +12,22 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::error::CliError;
+use super::error::{CliError, Result};
 use crate::certificate::files::{provider, read_certificates};
 use crate::model::Timestamp;
 
 /// What a client trusts, for connections that it opens itself.
-pub(super) type Trust = Arc<ClientConfig>;
+pub type Trust = Arc<ClientConfig>;
+pub type Encrypted = TlsStream<TcpStream>;
 
 /// Encrypts a connection to `host`, once the node there has proven who it is.
-///
-/// # Errors
-/// When it has not, or the connection breaks.
-pub(super) async fn shield(
-    trust: &Trust,
-    host: &str,
-    stream: TcpStream,
-) -> io::Result<TlsStream<TcpStream>> {
+pub async fn handshake(trust: &Trust, host: &str, stream: TcpStream) -> io::Result<Encrypted> {
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
     TlsConnector::from(Arc::clone(trust)).connect(name, stream).await
 }
 
 /// TLS that trusts the authorities in `ca`; without a file those of the system.
-///
-/// # Errors
-/// [`CliError::Usage`] when there are none.
-pub(super) fn client(url: &str, ca: Option<&Path>) -> Result<ClientConfig, CliError> {
+pub fn client(url: &str, ca: Option<&Path>) -> Result<ClientConfig> {
     let usage = |problem: String| CliError::Usage(problem);
     let builder = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
@@ -61,7 +52,7 @@ pub(super) fn client(url: &str, ca: Option<&Path>) -> Result<ClientConfig, CliEr
 }
 
 /// Why TLS failed, and what to do; `None` where something else did.
-pub(super) fn explain(error: &reqwest::Error, ca: Option<&Path>) -> Option<String> {
+pub fn explain(error: &reqwest::Error, ca: Option<&Path>) -> Option<String> {
     let mut next: Option<&(dyn StdError + 'static)> = Some(error);
     while let Some(cause) = next {
         if let Some(found) = cause.downcast_ref::<Error>() {

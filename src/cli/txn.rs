@@ -3,6 +3,7 @@
 //! Sends the transaction unchanged, after checking only that it is JSON. Succeeds with either
 //! branch: which one ran is an answer, not a failure.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,14 +14,15 @@ use reqwest::Method;
 use reqwest::header::CONTENT_TYPE;
 use serde::Deserialize;
 use serde_json::value::RawValue;
+use uuid::Uuid;
 
 use super::client::Client;
-use super::envelope::{Envelope, or_dash, start};
-use super::error::CliError;
+use super::envelope::{Keyed, or_dash, start};
+use super::error::{CliError, Result};
 use super::output::{Grid, Output, printable};
-use super::waits::WaitOption;
-use super::write::read_all;
-use crate::model::{ContentType, json};
+use super::write::{WaitOption, read_all};
+use crate::http::bodies::{TxnOutcome, TxnResult};
+use crate::model::{ContentType, Key, Timestamp, json};
 
 /// The longest transaction that any node accepts; `limits.body_bytes_max` goes no higher.
 const TXN_BYTES_MAX: usize = 64 << 20;
@@ -53,7 +55,6 @@ receive the writes one by one and may show a part of them for a moment.
 
 The exit status is 0 with either branch; `-o json` shows in `succeeded` which one ran."#;
 
-/// `kvs txn`
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct Txn {
@@ -65,38 +66,41 @@ pub struct Txn {
 }
 
 /// Sends a transaction and prints which branch ran, and its results.
-///
-/// # Errors
-/// [`CliError::Usage`] if it is not JSON; else see [`Client::send`]. A failed compare is no error.
-pub async fn txn(client: &Client, args: &Txn, out: &mut Output<'_>) -> Result<(), CliError> {
+pub async fn txn(client: &Client, args: &Txn, out: &mut Output<'_>) -> Result {
     let text = Bytes::from(read(&args.from)?);
     let request = client
         .request(Method::POST, &args.wait.on("/txn".to_owned()))
         .header(CONTENT_TYPE, ContentType::json().as_str())
         .body(text.clone());
-    let body = client.send_within(request, args.wait.silence_max()).await?;
-    let body = client.body(body).await?;
+    let body = client.fetch(request, args.wait.timeout()).await?;
+    let answer: TxnOutcome<'_> = client.parse(&body)?;
     if out.is_json() {
-        client.parse::<Ran<'_>>(&body)?;
         return out.json(&body);
     }
-    let answer: Answer<'_> = client.parse(&body)?;
     // the node accepted it, so it has this shape
     let request: Request = serde_json::from_slice(&text).unwrap_or_default();
     out.line(&verdict(&request, &answer))?;
     if answer.results.is_empty() {
         return Ok(());
     }
-    let (mut grid, rows) = table(&request, &answer);
+    let branch = if answer.succeeded { &request.success } else { &request.failure };
+    let requested_key = |index: usize| Some(branch.get(index)?.get("get")?.key.as_str());
+    let results = answer.results.iter().enumerate();
+    let rows: Vec<_> = results.map(|(index, done)| row(done, requested_key(index))).collect();
+    let expires = |done: &TxnResult<'_>| matches!(done, TxnResult::Get(Some(read)) if read.expiry().is_some());
+    let mut grid = Grid::new(&["OPERATION", "KEY", "UUID", "TIMESTAMP", "EXPIRES", "RESULT"])
+        .only_if(answer.results.iter().any(expires), &["EXPIRES"])
+        .right(&["TIMESTAMP"])
+        .whole(&["UUID", "TIMESTAMP"]);
     out.table(&mut grid, &rows)
 }
 
-fn read(from: &Path) -> Result<Vec<u8>, CliError> {
+fn read(from: &Path) -> Result<Vec<u8>> {
     let text = if from.as_os_str() == "-" {
         let what = "the transaction on standard input";
         read_all(&mut io::stdin().lock(), Path::new("standard input"), what, TXN_BYTES_MAX)?
     } else {
-        let fail = |error| CliError::File { verb: "read", path: from.into(), error };
+        let fail = CliError::file("read", from);
         let what = format!("the transaction in {}", from.display());
         read_all(&mut File::open(from).map_err(fail)?, from, &what, TXN_BYTES_MAX)?
     };
@@ -112,67 +116,13 @@ fn read(from: &Path) -> Result<Vec<u8>, CliError> {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Request {
-    compare: Vec<Named>,
-    success: Vec<Operation>,
-    failure: Vec<Operation>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Named {
-    key: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Operation {
-    get: Option<Named>,
-}
-
-/// What every answer to a transaction has, whatever its results are.
-#[derive(Deserialize)]
-struct Ran<'a> {
-    #[serde(rename = "succeeded")]
-    _succeeded: bool,
-    #[serde(borrow, rename = "results")]
-    _results: &'a RawValue,
-}
-
-#[derive(Deserialize)]
-struct Answer<'a> {
-    succeeded: bool,
-    #[serde(default)]
-    failed: Vec<usize>,
-    #[serde(borrow)]
-    results: Vec<Done<'a>>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum Done<'a> {
-    Put {
-        key: String,
-        uuid: String,
-        timestamp: u64,
-    },
-    Delete {
-        key: String,
-        deleted: bool,
-    },
-    Patch {
-        key: String,
-        uuid: String,
-        timestamp: u64,
-        /// The new value, unless it is large.
-        #[serde(borrow, default)]
-        data: Option<&'a RawValue>,
-    },
-    #[serde(borrow)]
-    Get(Option<Box<Envelope<'a>>>),
+    compare: Vec<Keyed>,
+    success: Vec<BTreeMap<String, Keyed>>,
+    failure: Vec<BTreeMap<String, Keyed>>,
 }
 
 /// Says which branch ran, and why.
-fn verdict(request: &Request, answer: &Answer<'_>) -> String {
+fn verdict(request: &Request, answer: &TxnOutcome<'_>) -> String {
     let all = request.compare.len();
     if answer.succeeded {
         return match all {
@@ -181,74 +131,134 @@ fn verdict(request: &Request, answer: &Answer<'_>) -> String {
             all => format!("all {all} compares hold: ran `success`"),
         };
     }
-    let name = |&index: &usize| match request.compare.get(index) {
-        Some(Named { key }) => format!("{index} ({})", printable(key)),
+    let name = |&index: &u32| match request.compare.get(index as usize) {
+        Some(Keyed { key }) => format!("{index} ({})", printable(key)),
         None => index.to_string(),
     };
     let failed: Vec<_> = answer.failed.iter().map(name).collect();
     format!("of {all} compares these do not hold: {}; ran `failure`", failed.join(", "))
 }
 
-fn table(request: &Request, answer: &Answer<'_>) -> (Grid, Vec<Vec<String>>) {
-    // an answer has an expiry only for reads
-    let expires_at = |done: &Done<'_>| match done {
-        Done::Get(Some(envelope)) => or_dash(envelope.expires_at.as_deref()),
-        Done::Put { .. } | Done::Patch { .. } => String::new(),
-        Done::Delete { .. } | Done::Get(None) => or_dash(None),
-    };
-    let expires = |done: &Done<'_>| match done {
-        Done::Get(Some(envelope)) => envelope.expires_at.is_some(),
-        _ => false,
-    };
-    let expiring = answer.results.iter().any(expires);
-    let mut header = vec!["OPERATION", "KEY", "UUID", "TIMESTAMP"];
-    if expiring {
-        header.push("EXPIRES");
-    }
-    header.push("RESULT");
-    let branch = if answer.succeeded { &request.success } else { &request.failure };
-    let requested_key =
-        |index: usize| branch.get(index)?.get.as_ref().map(|named| named.key.clone());
-    let rows = answer.results.iter().enumerate().map(|(index, done)| {
-        let mut row = row(done, requested_key(index));
-        if expiring {
-            row.insert(4, expires_at(done));
+/// Formats one result. The response omits the key when a `get` finds nothing, so the caller passes in `requested_key`.
+fn row(done: &TxnResult<'_>, requested_key: Option<&str>) -> Vec<String> {
+    let cells = |cells: [&str; 6]| cells.map(str::to_owned).to_vec();
+    let versioned =
+        |operation, key: &Key, uuid: &Uuid, at: &Timestamp, expires: &str, result: &str| {
+            cells([operation, key.as_str(), &uuid.to_string(), &at.to_string(), expires, result])
+        };
+    // only reads report an expiry, so writes leave that column blank
+    match done {
+        TxnResult::Put { key, uuid, timestamp } => {
+            versioned("put", key, uuid, timestamp, "", "written")
         }
-        row
-    });
-    // the next request may need the version
-    (Grid::new(header, &[3]).whole(&[2, 3]), rows.collect())
-}
-
-/// Operation, key, uuid, timestamp and result. The answer to a read that finds nothing has no key,
-/// so the row shows `requested_key`.
-fn row(done: &Done<'_>, requested_key: Option<String>) -> Vec<String> {
-    let dash = || or_dash(None);
-    let (operation, key, uuid, timestamp, result) = match done {
-        Done::Put { key, uuid, timestamp } => {
-            ("put", key.clone(), uuid.clone(), timestamp.to_string(), "written".to_owned())
+        TxnResult::Patch { key, uuid, timestamp, data, .. } => {
+            let value = data.as_deref().map_or("patched", RawValue::get);
+            versioned("patch", key, uuid, timestamp, "", &start(value, PREVIEW_CHARS_MAX))
         }
-        Done::Delete { key, deleted } => {
+        TxnResult::Get(Some(read)) => {
+            let (expires, value) = (or_dash(read.expiry()), read.preview(PREVIEW_CHARS_MAX));
+            versioned("get", &read.key, &read.uuid, &read.timestamp, &expires, &value)
+        }
+        TxnResult::Get(None) => {
+            cells(["get", &or_dash(requested_key), "-", "-", "-", "(no such key)"])
+        }
+        TxnResult::Delete { key, deleted } => {
             let result = if *deleted { "deleted" } else { "nothing to delete" };
-            ("delete", key.clone(), dash(), dash(), result.to_owned())
+            cells(["delete", key.as_str(), "-", "-", "-", result])
         }
-        Done::Patch { key, uuid, timestamp, data } => {
-            let made =
-                data.map_or("patched".to_owned(), |data| start(data.get(), PREVIEW_CHARS_MAX));
-            ("patch", key.clone(), uuid.clone(), timestamp.to_string(), made)
-        }
-        Done::Get(Some(found)) => {
-            let value = found.preview(PREVIEW_CHARS_MAX);
-            ("get", found.key.clone(), found.uuid.clone(), found.timestamp.to_string(), value)
-        }
-        Done::Get(None) => {
-            let key = requested_key.unwrap_or_else(dash);
-            ("get", key, dash(), dash(), "(no live value)".to_owned())
-        }
-    };
-    vec![operation.to_owned(), key, uuid, timestamp, result]
+    }
 }
 
 #[cfg(test)]
-#[path = "txn_tests.rs"]
-mod tests;
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+    use crate::cli::output::Format;
+    use crate::cli::tests::canned::{Canned, UUID, answer, run, version};
+
+    const TXN: &str = r#"{ "compare": [{"key":"a","expected":{"absent":true}},
+        {"key":"b\u001b","expected":{"exists":true}}, {"key":"c","expected":{"data":1.0e0}}],
+      "success": [{"put":{"key":"a","data":18446744073709551617}}, {"delete":{"key":"b"}},
+        {"get":{"key":"c"}}, {"get":{"key":"d"}}, {"delete":{"key":"e"}}],
+      "failure": [{"get":{"key":"f"}}] }"#;
+
+    fn send(text: &str, format: Format, said: &str) -> (String, Result, Vec<String>) {
+        let said = said.to_owned();
+        let node = Canned::new(move |_| answer("200 OK", "", &said));
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        file.write_all(text.as_bytes()).unwrap();
+        let args = Txn { from: file.path().to_owned(), wait: WaitOption::default() };
+        let (text, ended) = run(format, async |out| txn(&node.client(), &args, out).await);
+        let requests = node.requests().into_iter();
+        (
+            text,
+            ended,
+            requests.map(|request| format!("{}\n{}", request.line, request.body)).collect(),
+        )
+    }
+
+    fn rows(text: &str) -> Vec<Vec<&str>> {
+        text.lines().map(|line| line.split_whitespace().collect()).collect()
+    }
+
+    #[test]
+    fn the_results_are_a_table_for_people() {
+        let read = version("c", r#","expires_at":"2026-11-25T23:00:00.000000Z","data":1.0e0"#);
+        let said = r#"{"succeeded":true,"failed":[],"results":[
+            {"put":PUT},{"delete":{"key":"b","deleted":true}},
+            {"get":GET},{"get":null},{"delete":{"key":"e","deleted":false}}]}"#;
+        let said = said.replace("PUT", &version("a", "")).replace("GET", &read);
+        let (text, ended, requests) = send(TXN, Format::Text, &said);
+        assert!(ended.is_ok(), "{ended:?}");
+        let (verdict, table) = text.split_once('\n').unwrap();
+        assert_eq!(verdict, "all 3 compares hold: ran `success`");
+        let expected: [&[&str]; 6] = [
+            &["OPERATION", "KEY", "UUID", "TIMESTAMP", "EXPIRES", "RESULT"],
+            &["put", "a", UUID, "7", "written"],
+            &["delete", "b", "-", "-", "-", "deleted"],
+            &["get", "c", UUID, "7", "2026-11-25T23:00:00.000000Z", "1.0e0"],
+            &["get", "d", "-", "-", "-", "(no", "such", "key)"],
+            &["delete", "e", "-", "-", "-", "nothing", "to", "delete"],
+        ];
+        assert_eq!(rows(table), expected);
+        assert_eq!(requests, [format!("POST /txn\n{TXN}")]);
+    }
+
+    #[test]
+    fn failed_compares_are_named_and_the_command_succeeds() {
+        let said = r#"{"succeeded":false,"failed":[1,2],"results":[{"get":null}]}"#;
+        let (text, ended, _) = send(TXN, Format::Text, said);
+        assert!(ended.is_ok(), "{ended:?}");
+        let verdict = "of 3 compares these do not hold: 1 (b\\u{1b}), 2 (c); ran `failure`";
+        assert_eq!(text.lines().next(), Some(verdict));
+        let table = text.split_once('\n').unwrap().1;
+        assert_eq!(rows(table)[0], ["OPERATION", "KEY", "UUID", "TIMESTAMP", "RESULT"]);
+        assert_eq!(rows(table)[1][..2], ["get", "f"]);
+        let (json, ended, _) = send(TXN, Format::Json, said);
+        assert!(ended.is_ok());
+        assert_eq!(json, format!("{said}\n"));
+    }
+
+    #[test]
+    fn a_transaction_without_operations_prints_one_line() {
+        let said = r#"{"succeeded":true,"failed":[],"results":[]}"#;
+        let (text, ended, _) = send("{}", Format::Text, said);
+        assert!(ended.is_ok(), "{ended:?}");
+        assert_eq!(text, "nothing to compare: ran `success`\n");
+    }
+
+    #[test]
+    fn input_that_is_not_json_is_not_sent() {
+        for bad in ["", "{", "{} {}", r#"{"compare":[],"compare":[]}"#] {
+            let (text, ended, requests) = send(bad, Format::Text, "{}");
+            let error = ended.expect_err(bad);
+            assert_eq!((text.as_str(), error.exit_code(), requests.len()), ("", 2, 0), "{bad}");
+            assert!(error.to_string().contains("not acceptable JSON"), "{error}");
+        }
+        let node = Canned::new(|_| answer("200 OK", "", ""));
+        let args = Txn { from: "no/such/file".into(), wait: WaitOption::default() };
+        let (_, ended) = run(Format::Text, async |out| txn(&node.client(), &args, out).await);
+        assert_eq!(ended.map_err(|e| e.exit_code()), Err(2));
+    }
+}

@@ -7,23 +7,19 @@ use std::ffi::OsString;
 use std::io;
 
 use clap::Args;
-use reqwest::header::{CONTENT_TYPE, HeaderName, IF_MATCH, IF_NONE_MATCH};
-use reqwest::{Method, RequestBuilder};
-use serde::Deserialize;
+use reqwest::Method;
+use reqwest::header::{CONTENT_TYPE, IF_NONE_MATCH};
 use uuid::Uuid;
 
-use super::client::{Client, WORK_MAX, key_path, prefix_path};
-use super::error::CliError;
+use super::client::{Client, LONG_TIMEOUT, key_path, prefix_path};
+use super::error::{CliError, Result};
 use super::output::Output;
-use super::ttl::Ttl;
-use super::waits::WaitOption;
 use super::words::count;
-use super::write::{Life, Retry, Written, check_json, parse_uuid, read_value, send_write};
-use crate::model::{ContentType, Key, Prefix};
+use super::write::{Life, Retry, Ttl, WaitOption, parse_uuid, read_value, send_write, with_uuids};
+use crate::http::bodies::{Envelope, Erased};
+use crate::model::{ContentType, Key, Prefix, duration, json};
 
-const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-
-const PUT_AFTER_HELP: &str = "\
+const PUT_HELP: &str = "\
 Examples:
   kvs put app/name hello
   kvs put app/limits '{\"n\": 5}' --json
@@ -36,19 +32,8 @@ Examples:
 The node that is asked decides --if-absent and --if-uuid alone, without asking the others; the
 answer says \"scope\": \"local\". Send all clients of a key to one node.";
 
-/// `kvs get`
 #[derive(Debug, Args)]
-pub struct Get {
-    /// The key, as in `app/name`
-    #[arg(value_parser = Key::parse)]
-    key: Key,
-    #[command(flatten)]
-    wait: WaitOption,
-}
-
-/// `kvs put`
-#[derive(Debug, Args)]
-#[command(after_help = PUT_AFTER_HELP)]
+#[command(after_help = PUT_HELP)]
 pub struct Put {
     /// The key, as in `app/name`
     #[arg(value_parser = Key::parse)]
@@ -58,12 +43,7 @@ pub struct Put {
     #[arg(allow_negative_numbers = true)]
     value: Option<OsString>,
     /// Store only if the current version has this uuid
-    #[arg(
-        long,
-        value_name = "UUID",
-        conflicts_with = "if_absent",
-        value_parser = parse_uuid
-    )]
+    #[arg(long, value_name = "UUID", conflicts_with = "if_absent", value_parser = parse_uuid)]
     if_uuid: Option<Uuid>,
     /// Store only if the key has no live value
     #[arg(long)]
@@ -83,7 +63,6 @@ pub struct Put {
     wait: WaitOption,
 }
 
-/// `kvs del`
 #[derive(Debug, Args)]
 pub struct Del {
     /// The key, as in `app/name`
@@ -110,39 +89,22 @@ pub struct Del {
     wait: WaitOption,
 }
 
-/// Prints the value, or with `-o json` its envelope. On a terminal a line end follows a value that
-/// has none, and a value that is no text is refused.
-///
-/// # Errors
-/// [`CliError::Cut`] if the answer broke off, after printing a part of it; else see
-/// [`Client::send`].
-pub async fn get(client: &Client, args: &Get, out: &mut Output<'_>) -> Result<(), CliError> {
-    let path = key_path("kv", &args.key);
-    let silence_max = args.wait.silence_max();
-    if out.is_json() {
-        let path = args.wait.on(path + "?format=envelope");
-        let answer = client.send_within(client.request(Method::GET, &path), silence_max);
-        let body = client.body(answer.await?).await?;
-        client.parse::<Written>(&body)?;
-        return out.json(&body);
+pub async fn get(client: &Client, key: &Key, wait: WaitOption, out: &mut Output<'_>) -> Result {
+    let query = if out.is_json() { "?format=envelope" } else { "" };
+    let request = client.request(Method::GET, &wait.on(key_path("kv", key) + query));
+    let response = client.send_within(request, wait.timeout()).await?;
+    if !out.is_json() {
+        return client.copy(response, out).await;
     }
-    let request = client.request(Method::GET, &args.wait.on(path));
-    client.copy(client.send_within(request, silence_max).await?, out).await
+    let body = client.body(response).await?;
+    client.parse::<Envelope<'_>>(&body)?;
+    out.json(&body)
 }
 
 /// Stores a value and prints the answer.
-///
-/// # Errors
-/// [`CliError::Refused`] for a condition that does not hold; else see [`Client::send`].
-pub async fn put(client: &Client, args: Put, out: &mut Output<'_>) -> Result<(), CliError> {
+pub async fn put(client: &Client, args: Put, out: &mut Output<'_>) -> Result {
     let value = read_value(args.value, &mut io::stdin().lock())?;
-    let content_type = if args.json {
-        check_json(&value.bytes)?;
-        ContentType::json()
-    } else {
-        let told = args.content_type.or(value.content_type);
-        told.unwrap_or_else(ContentType::octet_stream)
-    };
+    let content_type = value.choose_type(args.json, args.content_type)?;
     let path = key_path("kv", &args.key) + &args.life.ttl.map(Ttl::query).unwrap_or_default();
     let mut request = client
         .request(Method::PUT, &args.wait.on(path))
@@ -150,58 +112,311 @@ pub async fn put(client: &Client, args: Put, out: &mut Output<'_>) -> Result<(),
     if args.if_absent {
         request = request.header(IF_NONE_MATCH, "*");
     }
-    let request = with_retry_uuid(if_version(request, args.if_uuid), &args.retry);
+    let request = with_uuids(request, args.if_uuid, &args.retry);
     send_write(client, request.body(value.bytes), args.wait, "put", out).await
 }
 
 /// Deletes a key, or all below a prefix, and prints the answer.
-///
-/// # Errors
-/// [`CliError::Refused`] for a condition that does not hold; else see [`Client::send`].
-pub async fn del(client: &Client, args: &Del, out: &mut Output<'_>) -> Result<(), CliError> {
+pub async fn del(client: &Client, args: &Del, out: &mut Output<'_>) -> Result {
     let Some(key) = &args.key else {
         return del_below(client, args, out).await;
     };
     let request = client.request(Method::DELETE, &args.wait.on(key_path("kv", key)));
-    let request = with_retry_uuid(if_version(request, args.if_uuid), &args.retry);
+    let request = with_uuids(request, args.if_uuid, &args.retry);
     send_write(client, request, args.wait, "deleted", out).await
 }
 
-#[derive(Deserialize)]
-struct Erased {
-    deleted: u64,
-}
-
-async fn del_below(client: &Client, args: &Del, out: &mut Output<'_>) -> Result<(), CliError> {
+async fn del_below(client: &Client, args: &Del, out: &mut Output<'_>) -> Result {
     let path = prefix_path("scan", args.prefix.as_ref().unwrap_or(&Prefix::all()));
     if !args.all && args.prefix.as_ref().is_some_and(|prefix| prefix.as_str().is_empty()) {
-        return Err(CliError::Usage("this deletes every key; if you mean that, say --all".into()));
+        return Err(CliError::usage("this deletes every key; if you mean that, say --all"));
     }
     let all = if args.all { "?all=true" } else { "" };
     let request = client.request(Method::DELETE, &format!("{path}{all}"));
-    let body = client.body(client.send_within(request, WORK_MAX).await?).await?;
+    let body = client.fetch(request, LONG_TIMEOUT).await?;
     let Erased { deleted } = client.parse(&body)?;
-    if out.is_json() {
-        out.json(&body)
-    } else {
-        out.line(&format!("deleted {}", count(deleted, "key")))
+    out.json_or_text(&body, &format!("deleted {}", count(deleted, "key")))
+}
+
+const PATCH_HELP: &str = r#"Examples:
+  kvs patch app/limits '{"max": 20, "old": null}'            sets one member, removes another
+  kvs patch app/hits '[{"op": "increment", "path": "/n"}]'   counts, with any number of clients
+  kvs patch app/list '[{"op": "add", "path": "/-", "value": 7}]'
+
+An object is a merge patch (RFC 7396), a list a JSON patch (RFC 6902), which also knows `increment`.
+What it does not touch keeps its exact text. The node that is asked decides alone: clients that
+patch one key through several nodes may lose a change, which `kvs superseded` then reports."#;
+
+#[derive(Debug, Args)]
+#[command(after_help = PATCH_HELP)]
+pub struct Patch {
+    /// The key, as in `app/name`; without a value it counts as `{}`
+    #[arg(value_parser = Key::parse)]
+    key: Key,
+    /// The patch in JSON, or `@FILE` for that file's content; without it, or with `-`, standard
+    /// input
+    #[arg(value_name = "JSON")]
+    patch: Option<OsString>,
+    /// Patch only if the current version has this uuid
+    #[arg(long, value_name = "UUID", value_parser = parse_uuid)]
+    if_uuid: Option<Uuid>,
+    /// Let the value expire after this time, as in `90s` or `12h`; default: its expiry stays
+    #[arg(long, value_name = "DURATION", value_parser = Ttl::parse)]
+    ttl: Option<Ttl>,
+    #[command(flatten)]
+    retry: Retry,
+}
+
+/// Sends the patch and prints the answer.
+pub async fn patch(client: &Client, args: Patch, out: &mut Output<'_>) -> Result {
+    let patch = read_value(args.patch, &mut io::stdin().lock())?.bytes;
+    json::check(&patch)
+        .map_err(|error| CliError::Usage(format!("the patch is not JSON: {error}; correct it")))?;
+    let is_list = patch.trim_ascii_start().starts_with(b"[");
+    let form = if is_list { "json-patch" } else { "merge-patch" };
+    let at = key_path("kv", &args.key) + &args.ttl.map(Ttl::query).unwrap_or_default();
+    let request = client.request(Method::PATCH, &at);
+    let request = request.header(CONTENT_TYPE, format!("application/{form}+json")).body(patch);
+    let request = with_uuids(request, args.if_uuid, &args.retry);
+    send_write(client, request, WaitOption::default(), "patched", out).await
+}
+
+const TOUCH_HELP: &str = "\
+Examples:
+  kvs touch sessions/7 --ttl 15m      lives 15 minutes from now on
+  kvs touch sessions/7 --ttl none     does not expire any more
+
+The value is neither sent nor stored again, and gets no entry of its own in `kvs history`.";
+
+#[derive(Debug, Args)]
+#[command(after_help = TOUCH_HELP)]
+pub struct Touch {
+    /// The key, as in `app/name`
+    #[arg(value_parser = Key::parse)]
+    key: Key,
+    /// How long the value lives from now on, as in `250ms`, `90s`, `15m`, `12h` or `30d` (no unit:
+    /// seconds); `none` for no end
+    #[arg(long, value_name = "DURATION|none", value_parser = parse_ttl)]
+    ttl: String,
+    /// Touch only if the current version has this uuid
+    #[arg(long, value_name = "UUID", value_parser = parse_uuid)]
+    if_uuid: Option<Uuid>,
+    #[command(flatten)]
+    retry: Retry,
+    #[command(flatten)]
+    wait: WaitOption,
+}
+
+fn parse_ttl(text: &str) -> Result<String, String> {
+    match text {
+        "none" => Ok(text.to_owned()),
+        _ => duration::parse(text)
+            .map(duration::format)
+            .map_err(|error| format!("{error}; or write `none`")),
     }
 }
 
-pub(super) fn if_version(request: RequestBuilder, uuid: Option<Uuid>) -> RequestBuilder {
-    match uuid {
-        Some(uuid) => request.header(IF_MATCH, format!("\"{uuid}\"")),
-        None => request,
-    }
-}
-
-pub(super) fn with_retry_uuid(request: RequestBuilder, retry: &Retry) -> RequestBuilder {
-    match retry.uuid {
-        Some(uuid) => request.header(IDEMPOTENCY_KEY, uuid.to_string()),
-        None => request,
-    }
+/// Touches the value and prints the answer.
+pub async fn touch(client: &Client, args: &Touch, out: &mut Output<'_>) -> Result {
+    let path = key_path("touch", &args.key) + "?ttl=" + &args.ttl;
+    let request = client.request(Method::POST, &args.wait.on(path));
+    let request = with_uuids(request, args.if_uuid, &args.retry);
+    send_write(client, request, args.wait, "touched", out).await
 }
 
 #[cfg(test)]
-#[path = "values_tests.rs"]
-mod tests;
+mod tests {
+    use super::*;
+    use crate::cli::output::Format;
+    use crate::cli::tests::canned::{Canned, UUID, answer, problem, run, version};
+
+    fn key() -> Key {
+        Key::parse("app/x y").unwrap()
+    }
+
+    fn written() -> String {
+        version("app/x y", "")
+    }
+
+    #[test]
+    fn a_put_sends_the_bytes_and_prints_one_line() {
+        let node = Canned::new(|_| answer("201 Created", "", &written()));
+        let args = |if_uuid| Put {
+            key: key(),
+            value: Some("v".into()),
+            if_uuid,
+            if_absent: if_uuid.is_none(),
+            json: false,
+            content_type: None,
+            life: Life::default(),
+            retry: Retry::default(),
+            wait: WaitOption::default(),
+        };
+        let (text, ended) =
+            run(Format::Text, async |out| put(&node.client(), args(None), out).await);
+        assert!(ended.is_ok());
+        assert_eq!(text, format!("put app/x y  uuid={UUID}  timestamp=7\n"));
+        let uuid = Some(UUID.parse().unwrap());
+        let (json, ended) =
+            run(Format::Json, async |out| put(&node.client(), args(uuid), out).await);
+        assert!(ended.is_ok());
+        assert_eq!(json, format!("{}\n", written()));
+        let requests = node.requests();
+        assert_eq!(
+            (requests[0].line.as_str(), requests[0].body.as_str()),
+            ("PUT /kv/app/x%20y", "v")
+        );
+        assert!(requests[0].has("content-type: application/octet-stream"));
+        assert!(
+            requests[0].has("if-none-match: *")
+                && requests[1].has(&format!("if-match: \"{UUID}\""))
+        );
+    }
+
+    #[test]
+    fn ttl_and_uuid_are_sent_and_the_expiry_is_shown() {
+        let at = "2026-11-25T23:00:00.000000Z";
+        let expiring = version("app/x y", &format!(r#","expires_at":"{at}""#));
+        let node = Canned::new(move |_| answer("200 OK", "", &expiring));
+        let retry = || Retry { uuid: Some(UUID.parse().unwrap()) };
+        let args = Put {
+            key: key(),
+            value: Some("v".into()),
+            if_uuid: None,
+            if_absent: false,
+            json: false,
+            content_type: None,
+            life: Life { ttl: Ttl::parse("15m").ok() },
+            retry: retry(),
+            wait: WaitOption::default(),
+        };
+        let (text, ended) = run(Format::Text, async |out| put(&node.client(), args, out).await);
+        assert!(ended.is_ok());
+        assert_eq!(text, format!("put app/x y  uuid={UUID}  timestamp=7  expires={at}\n"));
+        let args = Del {
+            key: Some(key()),
+            if_uuid: None,
+            prefix: None,
+            all: false,
+            retry: retry(),
+            wait: WaitOption::default(),
+        };
+        let (_, ended) = run(Format::Text, async |out| del(&node.client(), &args, out).await);
+        assert!(ended.is_ok());
+        let requests = node.requests();
+        assert_eq!(requests[0].line, "PUT /kv/app/x%20y?ttl=15m");
+        assert_eq!(requests[1].line, "DELETE /kv/app/x%20y");
+        assert!(requests.iter().all(|request| request.has(&format!("idempotency-key: {UUID}"))));
+    }
+
+    #[test]
+    fn a_value_is_printed_byte_for_byte_and_a_cut_one_is_an_error() {
+        let node = Canned::new(|request| match request.line.as_str() {
+            "GET /kv/cut" => {
+                answer("200 OK", "", "12345")[..].strip_suffix(b"45").unwrap().to_vec()
+            }
+            _ => answer("200 OK", "", "a\r\n\u{0}b"),
+        });
+        let get = |key: &str| {
+            let key = Key::parse(key).unwrap();
+            run(Format::Text, async |out| {
+                super::get(&node.client(), &key, WaitOption::default(), out).await
+            })
+        };
+        let (whole, ended) = get("k");
+        assert!(ended.is_ok());
+        assert_eq!(whole, "a\r\n\u{0}b");
+        let (part, ended) = get("cut");
+        let error = ended.expect_err("cut");
+        assert_eq!((part.as_str(), error.exit_code()), ("123", 3));
+        assert!(error.to_string().contains("cut short after 3 B"), "{error}");
+    }
+
+    #[test]
+    fn a_delete_of_nothing_is_refused() {
+        let node = Canned::new(|_| {
+            answer("404 Not Found", "", &problem("key_not_found", "no value under app/x y", ""))
+        });
+        let args = Del {
+            key: Some(key()),
+            if_uuid: None,
+            prefix: None,
+            all: false,
+            retry: Retry::default(),
+            wait: WaitOption::default(),
+        };
+        let (text, ended) = run(Format::Text, async |out| del(&node.client(), &args, out).await);
+        let error = ended.expect_err("refused");
+        assert_eq!((text.as_str(), error.exit_code()), ("", 1));
+        assert_eq!(error.to_string(), "key_not_found: no value under app/x y");
+    }
+
+    #[test]
+    fn json_and_files_are_stored_with_their_types() {
+        let node = Canned::new(|_| answer("201 Created", "", &written()));
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("app.yaml");
+        std::fs::write(&file, "a: 1\n").unwrap();
+        let at = format!("@{}", file.display());
+        let send = |value: &str, json: bool, content_type: Option<&str>| {
+            let args = Put {
+                key: key(),
+                value: Some(value.into()),
+                if_uuid: None,
+                if_absent: false,
+                json,
+                content_type: content_type.map(|text| ContentType::parse(text).unwrap()),
+                life: Life::default(),
+                retry: Retry::default(),
+                wait: WaitOption::default(),
+            };
+            run(Format::Text, async |out| put(&node.client(), args, out).await).1
+        };
+        assert!(send("[1]\n", true, None).is_ok());
+        assert!(send(&at, false, None).is_ok());
+        assert!(send(&at, false, Some("text/plain")).is_ok());
+        for bad in ["{", "no", ""] {
+            assert_eq!(send(bad, true, None).map_err(|e| e.exit_code()), Err(2), "{bad}");
+        }
+        let requests = node.requests();
+        let arrived = |n: usize, content_type: &str, body: &str| {
+            requests[n].has(&format!("content-type: {content_type}")) && requests[n].body == body
+        };
+        assert_eq!(requests.len(), 3);
+        assert!(
+            arrived(0, "application/json", "[1]\n") && arrived(1, "application/yaml", "a: 1\n")
+        );
+        assert!(arrived(2, "text/plain", "a: 1\n"));
+    }
+
+    #[test]
+    fn a_terminal_gets_text_with_a_line_end_and_nothing_binary() {
+        let node = Canned::new(|request| {
+            let body = match request.line.as_str() {
+                "GET /kv/plain" => "text",
+                "GET /kv/ended" => "two\nlines\n",
+                "GET /kv/escape" => "\u{1b}[31m",
+                "GET /kv/empty" => "",
+                _ => "a\u{0}b",
+            };
+            answer("200 OK", "Content-Type: image/png\r\n", body)
+        });
+        let get = |key: &str| {
+            let key = Key::parse(key).unwrap();
+            run(Format::Text, async |out| {
+                out.set_screen(Some(80), false);
+                super::get(&node.client(), &key, WaitOption::default(), out).await
+            })
+        };
+        assert_eq!(get("plain").0, "text\n");
+        assert_eq!(get("ended").0, "two\nlines\n");
+        assert_eq!(get("empty").0, "");
+        for key in ["escape", "binary"] {
+            let (text, ended) = get(key);
+            let error = ended.expect_err(key);
+            assert_eq!((text.as_str(), error.exit_code()), ("", 2));
+            let words = "is not text (image/png, ";
+            assert!(error.to_string().contains(words) && error.to_string().contains("> FILE"));
+        }
+    }
+}

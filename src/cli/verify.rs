@@ -6,12 +6,11 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use serde::Serialize;
+use serde_json::json;
 
-use super::error::CliError;
+use super::error::{CliError, Result};
 use super::identity::read_secret;
-use super::output::{Output, printable};
-use super::progress::Counter;
+use super::output::{Counter, Output};
 use super::words::count;
 use crate::store::rocks::{Rocks, RocksSettings, database_dir};
 use crate::store::verify::{ClusterKeys, Disagreement, Verified, VerifyNews, verify as verify_all};
@@ -32,7 +31,6 @@ that disagrees names the part of the data, the key, what disagrees, and what to 
 
 Exit status: 0 if everything agrees, 1 if something disagrees, 2 if the directory cannot be read.";
 
-/// `kvs verify`
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct Verify {
@@ -45,14 +43,8 @@ pub struct Verify {
 }
 
 /// Verifies a data directory.
-///
-/// # Errors
-/// [`CliError::Usage`] if it cannot be read; [`CliError::Disagrees`] if something disagrees.
-pub fn verify(command: &Verify, out: &mut Output<'_>) -> Result<(), CliError> {
-    let keys = match &command.key_file {
-        Some(file) => Some(cluster_keys(file)?),
-        None => None,
-    };
+pub fn verify(command: &Verify, out: &mut Output<'_>) -> Result {
+    let keys = command.key_file.as_deref().map(cluster_keys).transpose()?;
     let engine = open(&command.data_dir)?;
     let counter = Counter::of("verified", "entries");
     let mut printed = Ok(());
@@ -65,20 +57,20 @@ pub fn verify(command: &Verify, out: &mut Output<'_>) -> Result<(), CliError> {
     });
     counter.end();
     printed?;
-    let verified = verified.map_err(|error| CliError::Usage(error.to_string()))?;
+    let verified = verified.map_err(CliError::usage)?;
     sum_up(&verified, out)?;
     match verified.found {
         0 => Ok(()),
-        found => Err(CliError::Disagrees { found }),
+        found => Err(CliError::verification(found)),
     }
 }
 
-fn cluster_keys(file: &Path) -> Result<ClusterKeys, CliError> {
+fn cluster_keys(file: &Path) -> Result<ClusterKeys> {
     let secret = read_secret(file)?;
     Ok(ClusterKeys { cluster: secret.cluster_id(), digest_key: secret.digest_key() })
 }
 
-fn open(dir: &Path) -> Result<Rocks, CliError> {
+fn open(dir: &Path) -> Result<Rocks> {
     let fail = |problem: String| CliError::Usage(format!("cannot verify: {problem}"));
     let database = database_dir(dir).map_err(|error| fail(error.to_string()))?;
     if !database.is_dir() {
@@ -92,59 +84,34 @@ fn open(dir: &Path) -> Result<Rocks, CliError> {
     Rocks::open_unchanged(&database, settings).map_err(|error| fail(error.to_string()))
 }
 
-#[derive(Serialize)]
-struct FoundAsJson<'a> {
-    part: &'a str,
-    key: &'a str,
-    problem: &'a str,
-    advice: &'a str,
-}
-
 /// Prints one thing that disagrees.
-fn show(found: &Disagreement, out: &mut Output<'_>) -> Result<(), CliError> {
+fn show(found: &Disagreement, out: &mut Output<'_>) -> Result {
     let Disagreement { family, key, problem, advice } = found;
     let part = family.name();
-    if out.is_json() {
-        let line = serde_json::to_string(&FoundAsJson { part, key, problem, advice });
-        return out.line(&line.unwrap_or_default());
-    }
+    let json = json!({ "part": part, "key": key, "problem": problem, "advice": advice });
     let name = if key.is_empty() { String::new() } else { format!(" {key}") };
-    out.line(&printable(&format!("{part}{name}: {problem}; {advice}")))
-}
-
-#[derive(Serialize)]
-struct SumAsJson {
-    keys: u64,
-    tombstones: u64,
-    revisions: u64,
-    large_values: u64,
-    expiring: u64,
-    requests: u64,
-    changes: u64,
-    superseded: u64,
-    fingerprint: Option<String>,
-    disagreements: u64,
+    out.json_or_text(json.to_string(), &format!("{part}{name}: {problem}; {advice}"))
 }
 
 /// Prints what was verified.
-fn sum_up(verified: &Verified, out: &mut Output<'_>) -> Result<(), CliError> {
+fn sum_up(verified: &Verified, out: &mut Output<'_>) -> Result {
     let Verified { counts, revisions, values, expiring, requests, changes, reports, .. } =
         *verified;
     let fingerprint = verified.fingerprint.map(|print| blake3::Hash::from_bytes(print).to_hex());
     if out.is_json() {
-        let sum = SumAsJson {
-            keys: counts.keys,
-            tombstones: counts.tombstones,
-            revisions,
-            large_values: values,
-            expiring,
-            requests,
-            changes,
-            superseded: reports,
-            fingerprint: fingerprint.map(|print| print.to_string()),
-            disagreements: verified.found,
-        };
-        return out.line(&serde_json::to_string(&sum).unwrap_or_default());
+        let summary = json!({
+            "keys": counts.keys,
+            "tombstones": counts.tombstones,
+            "revisions": revisions,
+            "large_values": values,
+            "expiring": expiring,
+            "requests": requests,
+            "changes": changes,
+            "superseded": reports,
+            "fingerprint": fingerprint.as_deref(),
+            "disagreements": verified.found,
+        });
+        return out.line(&summary.to_string());
     }
     let parts = [
         count(counts.keys, "live record"),
@@ -157,10 +124,8 @@ fn sum_up(verified: &Verified, out: &mut Output<'_>) -> Result<(), CliError> {
         count(reports, "superseded write"),
     ];
     out.line(&format!("verified {}", parts.join(", ")))?;
-    let print = fingerprint.map_or_else(
-        || "unknown; name the cluster's secret with --key-file".to_owned(),
-        |print| print.to_string(),
-    );
+    let print =
+        fingerprint.as_deref().unwrap_or("unknown; pass the cluster secret with --key-file");
     out.line(&format!("fingerprint {print}"))?;
     if verified.found == 0 { out.line("everything agrees") } else { Ok(()) }
 }

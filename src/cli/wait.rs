@@ -9,11 +9,9 @@ use tokio::time::sleep;
 use uuid::Uuid;
 
 use super::client::{Client, key_path};
-use super::error::CliError;
-use super::output::Output;
+use super::error::{CliError, Result};
 use super::retry::{PAUSE_MAX, RETRY_WAIT, retry_after};
-use super::waits::{WAIT_MAX, WaitOption};
-use super::write::parse_uuid;
+use super::write::{WAIT_MAX, WaitOption, parse_uuid};
 use crate::clock::Clock;
 use crate::model::{Key, duration};
 
@@ -23,7 +21,6 @@ Examples:
   kvs wait jobs/7 --absent --for 10m      until it is deleted or expires, for 10 minutes at most
   kvs wait app/config --changed UUID      until it has another version, or none";
 
-/// `kvs wait`
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("until"), after_help = AFTER_HELP)]
 pub struct WaitFor {
@@ -45,14 +42,11 @@ pub struct WaitFor {
 }
 
 /// Waits, and prints nothing.
-///
-/// # Errors
-/// [`CliError::TimeIsOver`] after `--for`; else see [`Client::send`].
-pub async fn wait(client: &Client, args: &WaitFor, _: &mut Output<'_>) -> Result<(), CliError> {
-    let known = match args.changed {
-        Some(uuid) => Some(format!("\"{uuid}\"")),
-        None if args.absent => Some("*".to_owned()),
-        None => None,
+pub async fn wait(client: &Client, args: &WaitFor) -> Result {
+    let (known, goal) = match args.changed {
+        Some(uuid) => (Some(format!("\"{uuid}\"")), "change"),
+        None if args.absent => (Some("*".to_owned()), "be removed"),
+        None => (None, "exist"),
     };
     let clock = Clock::system();
     let (began, mut reached) = (clock.instant(), false);
@@ -60,20 +54,16 @@ pub async fn wait(client: &Client, args: &WaitFor, _: &mut Output<'_>) -> Result
         let gone = clock.instant() - began;
         let left = args.most.map_or(WAIT_MAX, |most| most.saturating_sub(gone));
         if left.is_zero() {
-            return Err(CliError::TimeIsOver(format!("key {} is not as it should be", args.key)));
+            return Err(CliError::timed_out(&format!("key {} to {goal}", args.key)));
         }
         let wait = WaitOption { wait: Some(left.min(WAIT_MAX)) };
         let mut request = client.request(Method::HEAD, &wait.on(key_path("kv", &args.key)));
         if let Some(known) = &known {
             request = request.header(IF_NONE_MATCH, known);
         }
-        match client.send_within(request, wait.silence_max()).await {
-            Err(CliError::Refused(refusal)) if refusal.status == 404 && known.is_some() => {
-                return Ok(());
-            }
-            Err(CliError::Refused(refusal)) if matches!(refusal.status, 304 | 404) => {
-                reached = true;
-            }
+        match client.send_within(request, wait.timeout()).await {
+            Err(error) if error.status() == Some(404) && known.is_some() => return Ok(()),
+            Err(error) if matches!(error.status(), Some(304 | 404)) => reached = true,
             // a node that starts again, say
             Err(error) => {
                 let pause = retry_after(&error, reached, RETRY_WAIT).ok_or(error)?;

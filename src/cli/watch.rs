@@ -2,20 +2,19 @@
 
 use clap::Args;
 use reqwest::Method;
-use reqwest::header::HeaderName;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::client::{Client, prefix_path};
-use super::envelope::{Envelope, preview_chars};
-use super::error::CliError;
-use super::events::Events;
+use super::envelope::{Keyed, preview_chars};
+use super::error::Result;
+use super::listing::Under;
 use super::note;
 use super::output::{Output, printable};
 use super::retry::{RETRY_WAIT, RETRY_WAIT_MAX, retry_after};
+use crate::http::bodies::Envelope;
 use crate::model::Prefix;
 
-const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 /// How much of a value to show in a line.
 const PREVIEW_CHARS_MAX: usize = 60;
 
@@ -28,13 +27,11 @@ It goes on after a broken connection, and after a restart of the node, where it 
 are lost to it, it prints `reset`: read the keys again then (`kvs scan`). With -o json each line has
 the `position` behind it, which --since takes.";
 
-/// `kvs watch`
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct Watch {
-    /// Whole path segments: `app` takes in `app/x`, but not `apple/x`; default: all keys
-    #[arg(default_value = "", hide_default_value = true, value_parser = Prefix::parse)]
-    prefix: Prefix,
+    #[command(flatten)]
+    under: Under,
     /// Begin after this position, and not now: one that this command printed, or the
     /// `Kvs-Position` of an answer
     #[arg(long, value_name = "POSITION")]
@@ -50,35 +47,28 @@ struct EventLine<'a> {
 }
 
 /// Prints each change as it happens, until the command is ended.
-///
-/// # Errors
-/// As [`Client::send`] for the first connection; later ones are tried again.
-pub async fn watch(client: &Client, args: &Watch, out: &mut Output<'_>) -> Result<(), CliError> {
+pub async fn watch(client: &Client, args: &Watch, out: &mut Output<'_>) -> Result {
     let mut position = args.since.clone();
     let (mut reached, mut wait) = (false, RETRY_WAIT);
     loop {
         let before = position.clone();
-        let ended = follow(client, &args.prefix, &mut position, out).await;
+        let ended = follow(client, &args.under.prefix, &mut position, out).await;
         if position != before {
             (reached, wait) = (true, RETRY_WAIT);
         }
-        let pause = match &ended {
-            // the node stops, and may come back
-            Ok(()) => Some(wait),
-            Err(error) if reached => retry_after(error, true, wait),
-            Err(_) => None,
-        };
-        match (ended, pause) {
-            (Err(error), None) => return Err(error),
-            (ended, pause) => {
-                if wait == RETRY_WAIT {
-                    let why = ended.map_or_else(|error| error.to_string(), |()| "it ended".into());
-                    note(&format!("the watch broke off, and goes on where it was: {why}"));
-                }
-                tokio::time::sleep(pause.unwrap_or(wait).min(RETRY_WAIT_MAX)).await;
-                wait = (wait * 2).min(RETRY_WAIT_MAX);
+        let (reason, pause) = match ended {
+            // the node is shutting down and may be restarted
+            Ok(()) => ("the node closed the stream".to_owned(), wait),
+            Err(error) if reached => {
+                (error.to_string(), retry_after(&error, true, wait).ok_or(error)?)
             }
+            Err(error) => return Err(error),
+        };
+        if wait == RETRY_WAIT {
+            note(&format!("watch interrupted, reconnecting: {reason}"));
         }
+        tokio::time::sleep(pause.min(RETRY_WAIT_MAX)).await;
+        wait = (wait * 2).min(RETRY_WAIT_MAX);
     }
 }
 
@@ -88,31 +78,33 @@ async fn follow(
     prefix: &Prefix,
     position: &mut Option<String>,
     out: &mut Output<'_>,
-) -> Result<(), CliError> {
+) -> Result {
     let mut request = client.request(Method::GET, &prefix_path("watch", prefix));
     if let Some(position) = position {
-        request = request.header(LAST_EVENT_ID, position.as_str());
+        request = request.header("last-event-id", position.as_str());
     }
-    let mut events = Events::new(client.send(request).await?);
-    while let Some(block) = events.next(client).await? {
-        if let Some((name, data)) = &block.event {
-            let at = block.id.as_deref().unwrap_or_default();
-            show(client, (name, data), at, out)?;
-            out.flush()?;
+    let mut response = client.send(request).await?;
+    let mut buffer = Vec::new();
+    while let Some(chunk) = client.chunk(&mut response, || "some events".to_owned()).await? {
+        buffer.extend_from_slice(&chunk);
+        while let Some(end) = buffer.windows(2).position(|pair| pair == b"\n\n") {
+            let block = read(&String::from_utf8_lossy(buffer.drain(..end + 2).as_slice()));
+            if let Some((event, data)) = &block.event {
+                show(client, event, data, block.id.as_deref().unwrap_or_default(), out)?;
+                out.flush()?;
+            }
+            if block.id.is_some() {
+                *position = block.id;
+            }
         }
-        if block.id.is_some() {
-            *position = block.id;
+        if buffer.len() > EVENT_BYTES_MAX {
+            return Err(client.bad_response("an event is too long"));
         }
     }
     Ok(())
 }
 
-fn show(
-    client: &Client,
-    (event, data): (&str, &str),
-    position: &str,
-    out: &mut Output<'_>,
-) -> Result<(), CliError> {
+fn show(client: &Client, event: &str, data: &str, position: &str, out: &mut Output<'_>) -> Result {
     if out.is_json() {
         let data: &RawValue = client.parse(data.as_bytes())?;
         let line = serde_json::to_vec(&EventLine { event, position, data });
@@ -121,13 +113,52 @@ fn show(
     if event == "reset" {
         return out.line("reset       changes are lost to this watch; read the keys again");
     }
-    let envelope: Envelope<'_> = client.parse(data.as_bytes())?;
-    let mut line = format!("{event:<10}  {}", envelope.key);
+    let Keyed { key } = client.parse(data.as_bytes())?;
+    let mut line = format!("{event:<10}  {key}");
     if event == "put" {
-        line = format!(
-            "{line}  {}",
-            envelope.preview(preview_chars(out.is_wide(), PREVIEW_CHARS_MAX))
-        );
+        let envelope: Envelope<'_> = client.parse(data.as_bytes())?;
+        let value = envelope.preview(preview_chars(out.is_wide(), PREVIEW_CHARS_MAX));
+        line = format!("{line}  {value}");
     }
     out.line(&printable(&line))
+}
+
+/// The longest event: a value of 64 KiB, twice, in base64, and its key.
+const EVENT_BYTES_MAX: usize = 1 << 20;
+
+/// A part of the stream.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Block {
+    /// The position behind it.
+    id: Option<String>,
+    /// The name of the event, and its JSON.
+    event: Option<(String, String)>,
+}
+
+fn read(text: &str) -> Block {
+    let (mut id, mut name, mut data) = (None, None, None);
+    for line in text.lines() {
+        match line.split_once(": ") {
+            Some(("id", text)) => id = Some(text.to_owned()),
+            Some(("event", text)) => name = Some(text.to_owned()),
+            Some(("data", text)) => data = Some(text.to_owned()),
+            // comments, and fields that are not for us
+            _ => {}
+        }
+    }
+    Block { id, event: name.zip(data) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_block_has_an_id_and_may_have_an_event() {
+        let id = Some("e-1".to_owned());
+        assert_eq!(read("id: e-1\n\n"), Block { id: id.clone(), event: None });
+        assert_eq!(read("retry: 1000\n\n"), Block::default());
+        let event = Some(("put".to_owned(), r#"{"a": ": "}"#.to_owned()));
+        assert_eq!(read("event: put\nid: e-1\ndata: {\"a\": \": \"}\n\n"), Block { id, event });
+    }
 }

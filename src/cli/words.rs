@@ -3,13 +3,11 @@
 use std::time::Duration;
 
 /// Formats a count for people: `1 record`, `2 records`.
-#[must_use]
 pub fn count(n: u64, noun: &str) -> String {
     format!("{n} {noun}{}", if n == 1 { "" } else { "s" })
 }
 
 /// Formats a duration for people: `7 ms`, `1.25 s`.
-#[must_use]
 pub fn span(span: Duration) -> String {
     if span < Duration::from_secs(1) {
         format!("{} ms", span.as_millis())

@@ -4,22 +4,24 @@
 //! Bounds what it reads. Must not know which command it serves.
 
 use std::ffi::{OsStr, OsString};
+use std::fmt;
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
+use std::time::Duration;
 
 use clap::Args;
-use serde::Deserialize;
+use reqwest::RequestBuilder;
+use reqwest::header::IF_MATCH;
+use serde::{Serialize, Serializer};
 use uuid::Uuid;
 
-use super::client::Client;
-use super::error::CliError;
-use super::media;
-use super::output::{Output, printable};
-use super::ttl::Ttl;
-use super::waits::WaitOption;
-use crate::model::{ContentType, json};
+use super::client::{Client, RESPONSE_TIMEOUT};
+use super::error::{CliError, Result};
+use super::output::Output;
+use crate::http::bodies::Written;
+use crate::model::{ContentType, duration, json};
 
 /// The largest value that any node stores; `limits.value_bytes_max` goes no higher.
 pub const VALUE_BYTES_MAX: usize = 16 << 20;
@@ -33,7 +35,7 @@ pub struct Life {
     pub ttl: Option<Ttl>,
 }
 
-/// The option that makes a retry safe.
+/// The `--uuid` option, which makes a write idempotent.
 #[derive(Debug, Default, Args)]
 pub struct Retry {
     /// Uuid of this write, new for each write. It makes a retry safe: the same command with the same
@@ -42,10 +44,21 @@ pub struct Retry {
     pub uuid: Option<Uuid>,
 }
 
-/// Reads a uuid, for clap.
-///
-/// # Errors
-/// How one is written.
+/// Adds the headers for `--if-uuid` and `--uuid` to a write.
+pub fn with_uuids(
+    mut request: RequestBuilder,
+    if_uuid: Option<Uuid>,
+    retry: &Retry,
+) -> RequestBuilder {
+    if let Some(uuid) = if_uuid {
+        request = request.header(IF_MATCH, format!("\"{uuid}\""));
+    }
+    if let Some(uuid) = retry.uuid {
+        request = request.header("idempotency-key", uuid.to_string());
+    }
+    request
+}
+
 pub fn parse_uuid(text: &str) -> Result<Uuid, String> {
     let example = "67e55044-10b1-426f-9247-bb680e5fe0c8";
     text.parse().map_err(|_| format!("it is no uuid; write one like {example}"))
@@ -62,20 +75,15 @@ pub struct GivenValue {
 
 /// Returns the value from the command line; or, of the form `@FILE`, from that file; or reads
 /// standard input if there is none or it is `-`.
-///
-/// # Errors
-/// [`CliError::File`], or [`CliError::Usage`] above [`VALUE_BYTES_MAX`] and when standard input is
-/// empty and was not asked for: a value that was forgotten must not empty the key.
-pub fn read_value(value: Option<OsString>, stdin: &mut dyn Read) -> Result<GivenValue, CliError> {
+pub fn read_value(value: Option<OsString>, stdin: &mut dyn Read) -> Result<GivenValue> {
     let is_asked_for = value.is_some();
     let Some(value) = value.filter(|value| value != "-") else {
         let what = "the value on standard input";
         let bytes = read_all(stdin, Path::new("standard input"), what, VALUE_BYTES_MAX)?;
         if bytes.is_empty() && !is_asked_for {
-            return Err(CliError::Usage(
+            return Err(CliError::usage(
                 "no value: it is neither an argument nor on standard input, which is empty; to \
-                 store an empty value, give `''` or `-` for it"
-                    .to_owned(),
+                 store an empty value, give `''` or `-` for it",
             ));
         }
         return Ok(GivenValue { bytes, content_type: None });
@@ -93,32 +101,28 @@ pub fn read_value(value: Option<OsString>, stdin: &mut dyn Read) -> Result<Given
     })?;
     let what = format!("the value in {}", path.display());
     let bytes = read_all(&mut file, path, &what, VALUE_BYTES_MAX)?;
-    Ok(GivenValue { bytes, content_type: media::type_of(path) })
+    Ok(GivenValue { bytes, content_type: type_of(path) })
 }
 
-/// Checks that a value that was said to be JSON is JSON that a node shows as such.
-///
-/// # Errors
-/// [`CliError::Usage`] with the place of the mistake.
-pub fn check_json(value: &[u8]) -> Result<(), CliError> {
-    json::check(value).map_err(|e| {
-        CliError::Usage(format!("the value is not JSON: {e}; to store any bytes, leave out --json"))
-    })
+impl GivenValue {
+    /// Picks the content type from `--json`, `--content-type` or the file extension, in that order. Fails if `--json` is set and the value is not JSON.
+    pub fn choose_type(&self, json: bool, explicit: Option<ContentType>) -> Result<ContentType> {
+        if !json {
+            let known = explicit.or_else(|| self.content_type.clone());
+            return Ok(known.unwrap_or_else(ContentType::octet_stream));
+        }
+        json::check(&self.bytes).map_err(|e| {
+            CliError::Usage(format!("the value is not JSON: {e}; omit --json to store it anyway"))
+        })?;
+        Ok(ContentType::json())
+    }
 }
 
 /// Reads all of `from`. `path` and `what` describe it in errors.
-///
-/// # Errors
-/// [`CliError::File`], or [`CliError::Usage`] above `bytes_max`.
-pub fn read_all(
-    from: &mut dyn Read,
-    path: &Path,
-    what: &str,
-    bytes_max: usize,
-) -> Result<Vec<u8>, CliError> {
+pub fn read_all(from: &mut dyn Read, path: &Path, what: &str, bytes_max: usize) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let read = from.take(bytes_max as u64 + 1).read_to_end(&mut bytes);
-    read.map_err(|error| CliError::File { verb: "read", path: path.into(), error })?;
+    read.map_err(CliError::file("read", path))?;
     if bytes.len() > bytes_max {
         let most = bytes_max >> 20;
         return Err(CliError::Usage(format!(
@@ -128,29 +132,16 @@ pub fn read_all(
     Ok(bytes)
 }
 
-/// What every answer about one version has: that to a write, and an envelope.
-#[derive(Deserialize)]
-pub struct Written {
-    /// The key.
-    pub key: String,
-    uuid: String,
-    timestamp: u64,
-    expires_at: Option<String>,
-}
-
 /// Sends a write, which may `wait`, and prints its answer, beginning with `verb`. With `-o json` it
 /// prints the refusal of a condition too, because that carries the current record.
-///
-/// # Errors
-/// [`CliError::Refused`] for a condition that does not hold; else see [`Client::send`].
 pub async fn send_write(
     client: &Client,
-    request: reqwest::RequestBuilder,
+    request: RequestBuilder,
     wait: WaitOption,
     verb: &str,
     out: &mut Output<'_>,
-) -> Result<(), CliError> {
-    let response = match client.send_within(request, wait.silence_max()).await {
+) -> Result {
+    let response = match client.send_within(request, wait.timeout()).await {
         Err(CliError::Refused(refusal))
             if refusal.status == 412 && refusal.code.is_some() && out.is_json() =>
         {
@@ -160,16 +151,108 @@ pub async fn send_write(
         answer => answer?,
     };
     let body = client.body(response).await?;
-    let written: Written = client.parse(&body)?;
-    if out.is_json() {
-        return out.json(&body);
+    let Written { key, uuid, timestamp, expires_at, .. } = client.parse(&body)?;
+    let expires = expires_at.map(|at| format!("  expires={at}")).unwrap_or_default();
+    out.json_or_text(&body, &format!("{verb} {key}  uuid={uuid}  timestamp={timestamp}{expires}"))
+}
+
+/// A time to live, as the option and the API write it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ttl {
+    /// Keeps the expiry of the value that is replaced.
+    Keep,
+    /// Counts from the moment of the write.
+    For(Duration),
+}
+
+impl Ttl {
+    /// Reads `keep` or a duration.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        if text == "keep" {
+            return Ok(Self::Keep);
+        }
+        duration::parse(text).map(Self::For).map_err(|e| format!("{e}; or write `keep`"))
     }
-    let Written { key, uuid, timestamp, expires_at } = written;
-    let mut line = format!("{verb} {key}  uuid={uuid}  timestamp={timestamp}");
-    if let Some(at) = expires_at {
-        line = format!("{line}  expires={at}");
+
+    /// The query to append to a path that has none.
+    pub fn query(self) -> String {
+        format!("?ttl={self}")
     }
-    out.line(&printable(&line))
+}
+
+impl fmt::Display for Ttl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Keep => f.write_str("keep"),
+            Self::For(duration) => f.write_str(&duration::format(*duration)),
+        }
+    }
+}
+
+impl Serialize for Ttl {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_str(self)
+    }
+}
+
+/// The longest wait that a node takes.
+pub const WAIT_MAX: Duration = Duration::from_secs(300);
+
+/// The option that lets a request wait.
+#[derive(Clone, Copy, Debug, Default, Args)]
+pub struct WaitOption {
+    /// Wait so long, at most 5m, until the answer can be another one: a read until the key has a
+    /// value, a write until its conditions hold
+    #[arg(long, value_name = "DURATION", value_parser = parse_wait)]
+    pub wait: Option<Duration>,
+}
+
+impl WaitOption {
+    /// Adds it to a path that may have a query.
+    pub fn on(self, mut path: String) -> String {
+        if let Some(wait) = self.wait {
+            assert!(wait <= WAIT_MAX, "a node refuses longer waits");
+            path.push(if path.contains('?') { '&' } else { '?' });
+            path.push_str("wait=");
+            // a node takes whole milliseconds, and at least one
+            let millis = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX).max(1);
+            path.push_str(&duration::format(Duration::from_millis(millis)));
+        }
+        path
+    }
+
+    /// The longest silence before the answer.
+    pub fn timeout(self) -> Duration {
+        RESPONSE_TIMEOUT + self.wait.unwrap_or_default()
+    }
+}
+
+fn parse_wait(text: &str) -> Result<Duration, String> {
+    match duration::parse(text) {
+        Ok(wait) if wait <= WAIT_MAX => Ok(wait),
+        Ok(_) => Err("a node lets a request wait for at most 5m; repeat the command".to_owned()),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+/// Types that the table of `mime_guess` lacks, or has under a name from before their registration.
+const NEWER_TYPES: [(&str, &str); 5] = [
+    ("yaml", "application/yaml"),
+    ("yml", "application/yaml"),
+    ("toml", "application/toml"),
+    ("ndjson", "application/x-ndjson"),
+    ("jsonl", "application/x-ndjson"),
+];
+
+/// The type for the ending of the name of `path`; `None` if it tells nothing.
+pub fn type_of(path: &Path) -> Option<ContentType> {
+    let ending = path.extension()?.to_str()?.to_ascii_lowercase();
+    let newer = NEWER_TYPES.iter().find(|(name, _)| *name == ending);
+    let text = match newer {
+        Some((_, text)) => (*text).to_owned(),
+        None => mime_guess::from_ext(&ending).first()?.essence_str().to_owned(),
+    };
+    ContentType::parse(&text).ok()
 }
 
 #[cfg(test)]
@@ -210,6 +293,48 @@ mod tests {
             let error = given(missing).expect_err(missing);
             assert!(error.to_string().contains("standard input"), "{error}");
             assert_eq!(error.exit_code(), 2);
+        }
+    }
+
+    #[test]
+    fn a_time_to_live_is_keep_or_a_duration() {
+        let sent = |text| Ttl::parse(text).map(|ttl| ttl.to_string());
+        for (text, form) in [("keep", "keep"), ("90", "90s"), ("1500ms", "1500ms"), ("24h", "1d")] {
+            assert_eq!(sent(text).as_deref(), Ok(form));
+        }
+        assert_eq!(serde_json::to_string(&Ttl::parse("90").unwrap()).unwrap(), r#""90s""#);
+        for bad in ["", "Keep", "0", "1w", "-1s", "1.5h", "36501d"] {
+            let error = sent(bad).expect_err(bad);
+            assert!(error.contains("from 1ms to 36500d") && error.ends_with("`keep`"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_wait_goes_into_the_query_and_makes_the_client_as_patient() {
+        let wait = |text| WaitOption { wait: Some(parse_wait(text).unwrap()) };
+        assert_eq!(wait("30").on("/kv/a".to_owned()), "/kv/a?wait=30s");
+        assert_eq!(wait("5m").on("/kv/a?ttl=keep".to_owned()), "/kv/a?ttl=keep&wait=5m");
+        assert_eq!(WaitOption::default().on("/kv/a".to_owned()), "/kv/a");
+        assert!(wait("5m").timeout() > WAIT_MAX);
+        assert!(parse_wait("301s").is_err() && parse_wait("0").is_err());
+    }
+
+    #[test]
+    fn the_ending_of_a_name_tells_the_type() {
+        for (name, expected) in [
+            ("a.json", Some("application/json")),
+            ("dir.d/app.yaml", Some("application/yaml")),
+            ("A.YML", Some("application/yaml")),
+            ("index.html", Some("text/html")),
+            ("logo.png", Some("image/png")),
+            ("notes.txt", Some("text/plain")),
+            ("kvs.toml", Some("application/toml")),
+            ("README", None),
+            (".profile", None),
+            ("a.nobody-knows", None),
+        ] {
+            let found = type_of(Path::new(name)).map(|found| found.to_string());
+            assert_eq!(found.as_deref(), expected, "{name}");
         }
     }
 }

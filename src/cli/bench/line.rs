@@ -3,16 +3,17 @@
 use std::io;
 
 use reqwest::Url;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio_util::either::Either;
 
-use crate::cli::connection::Connection;
-use crate::cli::error::CliError;
+use crate::cli::client::Connection;
+use crate::cli::error::{CliError, Result};
 use crate::cli::trust::{self, Trust};
 
 /// Where to connect, and what each request says of the client.
 #[derive(Clone)]
-pub(super) struct Target {
+pub struct Target {
     url: String,
     host: String,
     port: u16,
@@ -21,15 +22,10 @@ pub(super) struct Target {
     headers: String,
 }
 
-/// A stream, encrypted or not.
-trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
-
 /// An open connection, and the answer to its last request.
-pub(super) struct Line {
+pub struct Line {
     target: Target,
-    stream: Box<dyn Stream>,
+    stream: Either<trust::Encrypted, TcpStream>,
     request: Vec<u8>,
     answer: Vec<u8>,
     /// Where the body of the answer begins.
@@ -37,7 +33,7 @@ pub(super) struct Line {
 }
 
 impl Target {
-    pub(super) fn of(url: &str, connection: &Connection) -> Result<Self, CliError> {
+    pub fn of(url: &str, connection: &Connection) -> Result<Self> {
         let bad = || CliError::Usage(format!("`{url}` names no host to connect to"));
         let parsed = Url::parse(url).map_err(|_| bad())?;
         let host = parsed.host_str().ok_or_else(bad)?.trim_matches(['[', ']']).to_owned();
@@ -53,15 +49,13 @@ impl Target {
         Ok(Self { url: url.to_owned(), host, port, trust, headers })
     }
 
-    /// # Errors
-    /// [`CliError::Unreachable`]
-    pub(super) async fn connect(&self) -> Result<Line, CliError> {
+    pub async fn connect(&self) -> Result<Line> {
         let connected = async {
             let stream = TcpStream::connect((self.host.as_str(), self.port)).await?;
             stream.set_nodelay(true)?;
-            let stream: Box<dyn Stream> = match &self.trust {
-                Some(trust) => Box::new(trust::shield(trust, &self.host, stream).await?),
-                None => Box::new(stream),
+            let stream = match &self.trust {
+                Some(trust) => Either::Left(trust::handshake(trust, &self.host, stream).await?),
+                None => Either::Right(stream),
             };
             io::Result::Ok(stream)
         };
@@ -77,16 +71,13 @@ impl Target {
 
 impl Line {
     /// Sends a request and reads its answer; gives the status. `headers` are whole lines.
-    ///
-    /// # Errors
-    /// [`CliError::Cut`] when the node ends the connection.
-    pub(super) async fn ask(
+    pub async fn ask(
         &mut self,
         method: &str,
         path: &str,
         headers: &str,
         body: &[u8],
-    ) -> Result<u16, CliError> {
+    ) -> Result<u16> {
         self.send(method, path, headers, body).await?;
         loop {
             self.read().await?;
@@ -104,24 +95,18 @@ impl Line {
     }
 
     /// The body of the last answer.
-    pub(super) fn body(&self) -> &[u8] {
+    pub fn body(&self) -> &[u8] {
         self.answer.get(self.body..).unwrap_or_default()
     }
 
     /// Begins a request whose answer has no end.
-    ///
-    /// # Errors
-    /// As [`Self::ask`].
-    pub(super) async fn begin(&mut self, path: &str) -> Result<(), CliError> {
+    pub async fn begin(&mut self, path: &str) -> Result {
         self.send("GET", path, "", b"").await?;
         self.until(b"\r\n\r\n").await
     }
 
     /// Reads on until `text` comes, and forgets what came.
-    ///
-    /// # Errors
-    /// As [`Self::ask`].
-    pub(super) async fn until(&mut self, text: &[u8]) -> Result<(), CliError> {
+    pub async fn until(&mut self, text: &[u8]) -> Result {
         while !self.answer.windows(text.len()).any(|part| part == text) {
             self.read().await?;
         }
@@ -129,13 +114,7 @@ impl Line {
         Ok(())
     }
 
-    async fn send(
-        &mut self,
-        method: &str,
-        path: &str,
-        headers: &str,
-        body: &[u8],
-    ) -> Result<(), CliError> {
+    async fn send(&mut self, method: &str, path: &str, headers: &str, body: &[u8]) -> Result {
         let (length, own) = (body.len(), &self.target.headers);
         self.request.clear();
         let head =
@@ -147,7 +126,7 @@ impl Line {
         sent.map_err(|error| self.cut(&error.to_string()))
     }
 
-    async fn read(&mut self) -> Result<(), CliError> {
+    async fn read(&mut self) -> Result {
         match self.stream.read_buf(&mut self.answer).await {
             Ok(0) => Err(self.cut("the node ended the connection")),
             Ok(_) => Ok(()),
@@ -174,7 +153,7 @@ fn parse(answer: &[u8]) -> Option<(usize, u16, Option<usize>)> {
 
 #[cfg(test)]
 mod tests {
-    use super::parse;
+    use super::*;
 
     #[test]
     fn the_head_tells_status_and_length() {

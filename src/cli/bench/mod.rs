@@ -3,9 +3,8 @@
 //! The client is light (HTTP/1.1 on connections that stay open), so that it measures the node. It
 //! writes below a prefix of its own, and deletes that at the end. Must not judge the figures.
 
-mod crowd;
 mod line;
-mod report;
+mod measure;
 mod work;
 
 use std::sync::Arc;
@@ -15,9 +14,8 @@ use clap::builder::RangedI64ValueParser;
 use clap::{Args, value_parser};
 use reqwest::Method;
 
-use super::client::{Client, WORK_MAX};
-use super::connection::Connection;
-use super::error::CliError;
+use super::client::{Client, Connection, LONG_TIMEOUT};
+use super::error::{CliError, Result};
 use super::note;
 use super::output::Output;
 use crate::clock::Clock;
@@ -35,7 +33,6 @@ Examples:
 
 Run it on another machine than the node, or both share the processors.";
 
-/// `kvs bench`
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct Bench {
@@ -75,25 +72,16 @@ fn number(most: i64) -> RangedI64ValueParser<u32> {
 }
 
 /// Measures, prints the figures, and deletes what was written.
-///
-/// # Errors
-/// [`CliError::Usage`], or those of a node that cannot be reached or ends a connection.
-pub async fn bench(
-    args: &Bench,
-    connection: &Connection,
-    out: &mut Output<'_>,
-) -> Result<(), CliError> {
+pub async fn bench(args: &Bench, connection: &Connection, out: &mut Output<'_>) -> Result {
     if !(0.0..=10.0).contains(&args.zipf) {
-        return Err(CliError::Usage("--zipf takes an exponent from 0 to 10".to_owned()));
+        return Err(CliError::usage("--zipf takes an exponent from 0 to 10"));
     }
     if args.work == Kind::Lag && args.also.is_empty() {
-        return Err(CliError::Usage(
-            "`lag` needs two nodes: name the second one with --also URL".to_owned(),
-        ));
+        return Err(CliError::usage("`lag` needs two nodes: name the second one with --also URL"));
     }
     if matches!(args.work, Kind::Watch | Kind::Lag) && args.rate.is_some() {
-        return Err(CliError::Usage(
-            "`watch` and `lag` write again when all have seen it: leave out --rate".to_owned(),
+        return Err(CliError::usage(
+            "`watch` and `lag` write again when all have seen it: leave out --rate",
         ));
     }
     let clock = Clock::system();
@@ -110,12 +98,12 @@ pub async fn bench(
     if !others.is_empty() {
         // what the other nodes do not have yet they would answer with 404
         let request = first.request(Method::POST, "/cluster/sync");
-        let _ = first.send_within(request, WORK_MAX).await;
+        let _ = first.send_within(request, LONG_TIMEOUT).await;
     }
     let measured = match args.work {
-        Kind::Watch => crowd::watch(args, &targets, &prefix, &clock).await,
-        Kind::Lag => crowd::lag(args, &targets, &prefix, &clock).await,
-        _ => report::measure(args, &targets, &work, &clock).await,
+        Kind::Watch => measure::watch(args, &targets, &prefix, &clock).await,
+        Kind::Lag => measure::lag(args, &targets, &prefix, &clock).await,
+        _ => measure::throughput(args, &targets, &work, &clock).await,
     };
     if args.keep {
         note(&format!(
@@ -125,7 +113,7 @@ pub async fn bench(
         // each node knows all that was written there, and maybe not yet the rest
         for client in clients() {
             let request = client.request(Method::DELETE, &format!("/scan/{prefix}"));
-            client.send_within(request, WORK_MAX).await?;
+            client.send_within(request, LONG_TIMEOUT).await?;
         }
     }
     measured?.print(if args.work == Kind::Lag { 2 } else { args.connections }, out)

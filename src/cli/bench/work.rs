@@ -11,8 +11,8 @@ use reqwest::Method;
 use super::Bench;
 use super::line::Line;
 use crate::cli::client::Client;
-use crate::cli::error::CliError;
-use crate::cli::progress::Counter;
+use crate::cli::error::Result;
+use crate::cli::output::Counter;
 use crate::clock::Clock;
 
 /// How many keys a transaction of the preparation writes, and how many bytes at most.
@@ -23,7 +23,7 @@ const PAGE: u32 = 100;
 
 /// What the clients do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Kind {
+pub enum Kind {
     /// Read a value
     Get,
     /// Write a value
@@ -53,7 +53,7 @@ impl Kind {
 }
 
 /// The requests of one run.
-pub(super) struct Work {
+pub struct Work {
     kind: Kind,
     keys: u32,
     value: String,
@@ -63,7 +63,7 @@ pub(super) struct Work {
 }
 
 /// One client: its choices, the version that it swaps next, and the page that it reads next.
-pub(super) struct Actor {
+pub struct Actor {
     rng: StdRng,
     own: String,
     uuid: Option<String>,
@@ -71,7 +71,7 @@ pub(super) struct Actor {
 }
 
 impl Work {
-    pub(super) fn new(args: &Bench, prefix: String) -> Self {
+    pub fn new(args: &Bench, prefix: String) -> Self {
         let zipf = (args.zipf > 0.0).then(|| Zipf::new(f64::from(args.keys), args.zipf));
         let value = "v".repeat(args.size as usize);
         let zipf = zipf.and_then(Result::ok);
@@ -79,10 +79,7 @@ impl Work {
     }
 
     /// Writes the keys that the clients will read.
-    ///
-    /// # Errors
-    /// See [`Client::send`].
-    pub(super) async fn fill(&self, client: &Client, clock: &Clock) -> Result<(), CliError> {
+    pub async fn fill(&self, client: &Client, clock: &Clock) -> Result {
         if !self.kind.reads() {
             return Ok(());
         }
@@ -100,7 +97,7 @@ impl Work {
         Ok(())
     }
 
-    pub(super) fn actor(&self, at: usize, clock: &Clock) -> Actor {
+    pub fn actor(&self, at: usize, clock: &Clock) -> Actor {
         let own = if self.kind == Kind::Hot { "one".to_owned() } else { format!("own-{at}") };
         Actor { rng: clock.rng(), own: format!("{}/{own}", self.prefix), uuid: None, next: None }
     }
@@ -128,10 +125,7 @@ impl Work {
     }
 
     /// Sends one request and gives its status.
-    ///
-    /// # Errors
-    /// See [`Line::ask`].
-    pub(super) async fn act(&self, who: &mut Actor, line: &mut Line) -> Result<u16, CliError> {
+    pub async fn act(&self, who: &mut Actor, line: &mut Line) -> Result<u16> {
         match self.kind {
             Kind::Mixed if who.rng.random_range(0..10) == 0 => self.put(who, line).await,
             Kind::Put => self.put(who, line).await,
@@ -166,12 +160,12 @@ impl Work {
         }
     }
 
-    async fn put(&self, who: &mut Actor, line: &mut Line) -> Result<u16, CliError> {
+    async fn put(&self, who: &mut Actor, line: &mut Line) -> Result<u16> {
         let path = format!("/kv/{}", self.any_key(&mut who.rng));
         line.ask("PUT", &path, "", self.value.as_bytes()).await
     }
 
-    async fn swap(&self, who: &mut Actor, line: &mut Line) -> Result<u16, CliError> {
+    async fn swap(&self, who: &mut Actor, line: &mut Line) -> Result<u16> {
         let expected = match &who.uuid {
             Some(uuid) => format!(r#"{{"uuid":"{uuid}"}}"#),
             None => r#"{"absent":true}"#.to_owned(),
@@ -186,7 +180,7 @@ impl Work {
 
 /// The first member of an answer that has this name and is a text without escapes. Far cheaper than
 /// a parser, and the answers are known.
-pub(super) fn member(answer: &[u8], name: &str) -> Option<String> {
+pub fn member(answer: &[u8], name: &str) -> Option<String> {
     let begin = format!("\"{name}\":\"").into_bytes();
     let at = answer.windows(begin.len()).position(|part| part == begin)? + begin.len();
     let rest = answer.get(at..)?;
@@ -196,7 +190,7 @@ pub(super) fn member(answer: &[u8], name: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::member;
+    use super::*;
 
     #[test]
     fn a_member_is_found_by_its_name() {

@@ -4,10 +4,9 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
-use super::client::Client;
-use super::connection::Connection;
-use super::error::CliError;
-use super::output::{Format, Output};
+use crate::cli::client::{Client, Connection};
+use crate::cli::error::Result;
+use crate::cli::output::{Format, Output};
 
 /// A request as it arrived.
 #[derive(Clone, Debug, Default)]
@@ -106,12 +105,30 @@ pub fn stranger(status: &str, headers: &str, body: &str) -> Vec<u8> {
 }
 
 /// Runs a client command; returns its output and its result.
-pub fn run<F>(format: Format, work: F) -> (String, Result<(), CliError>)
+pub fn run<F>(format: Format, work: F) -> (String, Result)
 where
-    F: AsyncFnOnce(&mut Output<'_>) -> Result<(), CliError>,
+    F: AsyncFnOnce(&mut Output<'_>) -> Result,
 {
     let mut bytes = Vec::new();
     let mut out = Output::new(&mut bytes, format);
-    let ended = super::block_on(work(&mut out));
+    let ended = crate::cli::block_on(work(&mut out));
     (String::from_utf8_lossy(&bytes).into_owned(), ended)
+}
+
+pub const UUID: &str = "67e55044-10b1-426f-9247-bb680e5fe0c8";
+pub const ORIGIN: &str = "01a20695-77a2-7363-9f57-468ec2e1b55d";
+
+/// Returns JSON that is valid both as an envelope and as a write response. `more` is appended as is and must start with a comma.
+pub fn version(key: &str, more: &str) -> String {
+    let origin = format!(r#""origin":"{ORIGIN}","origin_joined_at":"","scope":"local""#);
+    format!(r#"{{"key":"{key}","uuid":"{UUID}","timestamp":7,{origin}{more}}}"#)
+}
+
+/// Returns a problem document. `more` works as in [`version`].
+pub fn problem(code: &str, detail: &str, more: &str) -> String {
+    format!(r#"{{"type":"","title":"","status":0,"code":"{code}","detail":"{detail}"{more}}}"#)
+}
+
+pub fn conflict(current: &str) -> String {
+    problem("precondition_failed", "no", &format!(r#","current":{current}"#))
 }

@@ -1,12 +1,11 @@
 //! Imports against a node that stores, refuses, is busy, or hangs up.
 
-use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::*;
-use crate::cli::canned::{Canned, Request, answer, run, stranger};
 use crate::cli::output::Format;
+use crate::cli::tests::canned::{Canned, Request, answer, problem, run, stranger, version};
 use crate::clock::Fixed;
 
 /// 2023-11-14T22:13:20Z
@@ -17,7 +16,7 @@ fn ok(request: &Request) -> Vec<u8> {
     let path = request.line.strip_prefix("PUT /kv/").unwrap();
     let key = path.split('?').next().unwrap();
     let key = percent_encoding::percent_decode_str(key).decode_utf8().unwrap();
-    answer("200 OK", "", &format!(r#"{{"key":"{key}","uuid":"u","timestamp":7}}"#))
+    answer("200 OK", "", &version(&key, ""))
 }
 
 fn args(from: std::path::PathBuf, prefix: &str) -> Import {
@@ -33,16 +32,11 @@ fn args(from: std::path::PathBuf, prefix: &str) -> Import {
     }
 }
 
-fn import_text(node: &Canned, text: &str, prefix: &str) -> (String, Result<(), CliError>) {
+fn import_text(node: &Canned, text: &str, prefix: &str) -> (String, Result) {
     import_at(node, text, prefix, &clock())
 }
 
-fn import_at(
-    node: &Canned,
-    text: &str,
-    prefix: &str,
-    clock: &Clock,
-) -> (String, Result<(), CliError>) {
+fn import_at(node: &Canned, text: &str, prefix: &str, clock: &Clock) -> (String, Result) {
     let mut file = tempfile::NamedTempFile::new().unwrap();
     file.write_all(text.as_bytes()).unwrap();
     let args = args(file.path().to_owned(), prefix);
@@ -148,7 +142,8 @@ fn an_import_goes_on_from_a_line() {
     };
     let (_, stopped) = from(1);
     let text = stopped.unwrap_err().to_string();
-    assert!(text.ends_with("to go on, add --from 3"), "{text}");
+    assert!(text.ends_with("to resume, add --from 3"), "{text}");
+    assert!(from(3).1.is_err(), "line 3 must be read even though it follows a blank line");
     let (text, ended) = from(4);
     assert!(ended.is_ok(), "{ended:?}");
     assert_eq!(text, "imported 1 record, 0 skipped\n");
@@ -169,8 +164,7 @@ fn a_bad_line_stops_with_its_number() {
 fn the_first_refusal_stops_and_names_the_key() {
     let node = Canned::new(|request| match request.line.as_str() {
         "PUT /kv/b" => {
-            let problem = r#"{"code":"value_too_large","detail":"at most 1 byte"}"#;
-            answer("413 Content Too Large", "", problem)
+            answer("413 Content Too Large", "", &problem("value_too_large", "at most 1 byte", ""))
         }
         _ => ok(request),
     });
@@ -181,9 +175,8 @@ fn the_first_refusal_stops_and_names_the_key() {
     let error = ended.expect_err("refused");
     assert_eq!(error.exit_code(), 1);
     let text = error.to_string();
-    assert!(text.contains("at line 2 (at key b)"), "{text}");
-    let words =
-        "value_too_large: at most 1 byte; every line before 2 is done: to go on, add --from 2";
+    assert!(text.contains("at line 2 (key b)"), "{text}");
+    let words = "value_too_large: at most 1 byte; to resume, add --from 2";
     assert!(text.ends_with(words), "{text}");
     let sent = node.requests().len();
     assert!(
@@ -247,8 +240,9 @@ fn a_stranger_that_answers_200_stores_nothing() {
     let shown = error.to_string();
     assert!(shown.contains("0 records stored: this is no kvs node: ") && !shown.contains("Log in"));
     // a node that answers for something else has not stored it either
-    for body in ["{}", "", r#"{"key":"b","uuid":"u","timestamp":7}"#] {
-        let odd = Canned::new(move |_| answer("200 OK", "", body));
+    for body in ["{}", "", &version("b", "")] {
+        let response = answer("200 OK", "", body);
+        let odd = Canned::new(move |_| response.clone());
         let (_, ended) = import_text(&odd, "{\"key\":\"a\",\"data\":1}", "");
         assert_eq!(ended.map_err(|e| e.exit_code()), Err(3), "{body}");
     }
@@ -279,7 +273,7 @@ fn the_end_of_an_export_is_checked() {
     assert_eq!(text, "imported 3 records, 0 skipped\n");
     let (_, ended) = import_text(&node, &(record("a") + &end(2)), "");
     let error = ended.expect_err("a record is missing");
-    assert!(error.to_string().contains("at line 2, 1 record stored: the export says"), "{error}");
+    assert!(error.to_string().contains("at line 2, 1 record stored: the export should"), "{error}");
 }
 
 #[test]
@@ -295,7 +289,7 @@ fn what_is_there_stays_with_if_absent() {
     file.write_all(b"{\"key\":\"there\",\"data\":1}\n{\"key\":\"new\",\"data\":1}\n").unwrap();
     let args = Import { if_absent: true, ..args(file.path().to_owned(), "") };
     let with = |format| run(format, async |out| import(&node.client(), &args, &clock(), out).await);
-    assert_eq!(with(Format::Text).0, "imported 1 record, 0 skipped, 1 left as they were\n");
+    assert_eq!(with(Format::Text).0, "imported 1 record, 0 skipped, 1 already existed\n");
     assert_eq!(with(Format::Json).0, "{\"imported\":1,\"skipped\":0,\"kept\":1}\n");
     assert!(node.requests().iter().all(|request| request.has("if-none-match: *")));
 }

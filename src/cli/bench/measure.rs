@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use hdrhistogram::Histogram;
 use serde_json::json;
 use tokio::task::JoinSet;
@@ -12,8 +13,8 @@ use tokio::time::Instant;
 
 use super::Bench;
 use super::line::Target;
-use super::work::Work;
-use crate::cli::error::CliError;
+use super::work::{Work, member};
+use crate::cli::error::{CliError, Result};
 use crate::cli::output::Output;
 use crate::clock::Clock;
 
@@ -23,7 +24,7 @@ const WARM_UP: Duration = Duration::from_secs(1);
 const DIGITS: u8 = 3;
 
 /// Times in microseconds, and what became of the other requests.
-pub(super) struct Measured {
+pub struct Measured {
     times: Histogram<u64>,
     /// How many were answered otherwise than with success, by status.
     others: BTreeMap<u16, u64>,
@@ -31,15 +32,13 @@ pub(super) struct Measured {
 }
 
 impl Measured {
-    /// # Panics
-    /// Never: a histogram can have three digits.
     #[expect(clippy::expect_used, reason = "the number of digits is a constant")]
-    pub(super) fn new(span: Duration) -> Self {
+    pub fn new(span: Duration) -> Self {
         let times = Histogram::new(DIGITS).expect("three digits");
         Self { times, others: BTreeMap::new(), span }
     }
 
-    pub(super) fn took(&mut self, time: Duration) {
+    pub fn took(&mut self, time: Duration) {
         let micros = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         // fails for no time below 500,000 years
         let _ = self.times.record(micros.max(1));
@@ -58,10 +57,7 @@ impl Measured {
     }
 
     /// Prints the rates, and how long the successful requests took.
-    ///
-    /// # Errors
-    /// [`CliError::Output`]
-    pub(super) fn print(&self, clients: u32, out: &mut Output<'_>) -> Result<(), CliError> {
+    pub fn print(&self, clients: u32, out: &mut Output<'_>) -> Result {
         #[expect(clippy::cast_precision_loss, reason = "counts of requests are far smaller")]
         let a_second = |count: u64| count as f64 / self.span.as_secs_f64();
         let rate = a_second(self.times.len());
@@ -107,15 +103,12 @@ fn millis(micros: u64) -> String {
 }
 
 /// Lets all clients send their requests.
-///
-/// # Errors
-/// When a node cannot be reached or ends a connection.
-pub(super) async fn measure(
+pub async fn throughput(
     args: &Bench,
     targets: &[Target],
     work: &Arc<Work>,
     clock: &Clock,
-) -> Result<Measured, CliError> {
+) -> Result<Measured> {
     let mut lines = Vec::new();
     for (at, target) in (0..args.connections as usize).zip(targets.iter().cycle()) {
         lines.push((work.actor(at, clock), target.connect().await?));
@@ -180,4 +173,70 @@ impl Schedule {
         };
         (due < self.end).then_some(due)
     }
+}
+
+/// Writes one key again and again, each time until all clients that watch it have seen it.
+pub async fn watch(
+    args: &Bench,
+    targets: &[Target],
+    prefix: &str,
+    clock: &Clock,
+) -> Result<Measured> {
+    let mut watchers = Vec::new();
+    for target in targets.iter().cycle().take(args.connections as usize) {
+        let mut line = target.connect().await?;
+        line.begin(&format!("/watch/{prefix}")).await?;
+        watchers.push(line);
+    }
+    let (mut writer, mut measured) = (first(targets)?.connect().await?, Measured::new(args.span));
+    let end = clock.instant() + args.span;
+    while clock.instant() < end {
+        let began = clock.instant();
+        writer.ask("PUT", &format!("/kv/{prefix}/loud"), "", b"x").await?;
+        let uuid = member(writer.body(), "uuid").unwrap_or_default();
+        let seen = watchers.iter_mut().map(async |line| {
+            line.until(uuid.as_bytes()).await?;
+            Ok::<_, CliError>(clock.instant() - began)
+        });
+        try_join_all(seen).await?.into_iter().for_each(|time| measured.took(time));
+    }
+    Ok(measured)
+}
+
+/// Writes at the first node while a client waits for the change at the second.
+pub async fn lag(
+    args: &Bench,
+    targets: &[Target],
+    prefix: &str,
+    clock: &Clock,
+) -> Result<Measured> {
+    let [here, there, ..] = targets else { return Ok(Measured::new(args.span)) };
+    let (mut here, mut there) = (here.connect().await?, there.connect().await?);
+    let (path, mut measured) = (format!("/kv/{prefix}/far"), Measured::new(args.span));
+    let end = clock.instant() + args.span;
+    let mut known = String::new();
+    while clock.instant() < end {
+        let condition = if known.is_empty() {
+            String::new()
+        } else {
+            format!("if-none-match: \"{known}\"\r\n")
+        };
+        let wait = format!("{path}?wait=1m&format=envelope");
+        let began = async {
+            here.ask("PUT", &path, "", b"x").await?;
+            Ok::<_, CliError>((clock.instant(), member(here.body(), "uuid")))
+        };
+        let shown = async {
+            there.ask("GET", &wait, &condition, b"").await?;
+            Ok(clock.instant())
+        };
+        let ((written, uuid), shown) = tokio::try_join!(began, shown)?;
+        measured.took(shown.saturating_duration_since(written));
+        known = uuid.unwrap_or_default();
+    }
+    Ok(measured)
+}
+
+fn first(targets: &[Target]) -> Result<&Target> {
+    targets.first().ok_or_else(|| CliError::usage("there is no node to ask"))
 }

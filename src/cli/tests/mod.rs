@@ -1,7 +1,10 @@
 //! The command line as a whole: which lines parse, which do not, and that everything has help.
 
-use super::*;
+pub mod canned;
+
 use clap::CommandFactory;
+
+use super::*;
 
 fn parse(line: &str) -> Result<Arguments, clap::Error> {
     Arguments::try_parse_from(line.split(' '))

@@ -1,0 +1,294 @@
+//! `import`: stores a directory tree, or the records that `export` wrote, by ordinary writes.
+//!
+//! - A thread reads the source, so that a slow source does not delay writes in flight.
+//! - Many writes are in flight at once, bounded in number and bytes, but never two of one key: of
+//!   two lines with one key, the later wins.
+//! - A record with an expiry gets the rest of its time to live, by this machine's clock.
+//! - The first refusal ends the import. Stored records stay; running the import again is harmless.
+
+mod kept_versions;
+mod source;
+mod tree;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use clap::Args;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use reqwest::Method;
+use reqwest::header::{CONTENT_TYPE, IF_NONE_MATCH};
+use tokio::sync::mpsc;
+
+use self::source::{Found, Place};
+use super::client::{Client, RESPONSE_TIMEOUT, key_path};
+use super::error::{CliError, Result};
+use super::lines::{Lifetime, Line};
+use super::note;
+use super::output::{Counter, Output, size};
+use super::retry::with_retries;
+use super::words::count;
+use super::write::Ttl;
+use crate::clock::Clock;
+use crate::http::bodies::Written;
+use crate::model::duration::{DURATION_MAX, DURATION_MIN};
+use crate::model::{Key, Prefix, Timestamp};
+
+/// The most writes in flight.
+const WRITES_MAX: usize = 64;
+/// The most bytes of values in flight, unless a single value is larger.
+const WRITE_BYTES_MAX: usize = 32 << 20;
+/// How many skipped entries to list; the rest is only counted.
+const SKIPPED_LINES_MAX: usize = 20;
+
+const AFTER_HELP: &str = "\
+Examples:
+  kvs import site/ --prefix www          the files below site/, as keys below www/
+  kvs import all.ndjson                  the records that `kvs export` wrote
+  echo '{\"key\": \"a\", \"data\": 1}' | kvs import -
+
+A directory becomes one key for each regular file, and for each link to one inside the directory.
+The name of a file tells its content type. Skipped and listed: other links, names that begin with
+`..`, and what not everybody may read, unless you add --private.
+
+A line needs `key`, and `data` or `data_base64`; it may have `content_type`, and `expires_at` or
+`ttl`. The versions that an export has (`uuid`, `timestamp`, `origin`) are left behind, as an import
+makes new writes; with --keep-versions a line needs them, loses against a later write, and keeps its
+uuid. Any other member is an error. A value with `expires_at` gets the rest of its time to live, by
+the clock of this machine; one that has expired is skipped and listed.
+
+An import stops at the first failure. What it stored stays; to go on, run it again, with the --from
+that the message names.";
+
+#[derive(Clone, Debug, Args)]
+#[command(after_help = AFTER_HELP)]
+#[expect(clippy::struct_excessive_bools, reason = "one for each switch on the command line")]
+pub struct Import {
+    /// A directory, a file that `export` wrote, or `-` for such lines on standard input
+    #[arg(value_name = "DIR|FILE|-")]
+    from: PathBuf,
+    /// Segments to put before every key; default: none
+    #[arg(
+        long,
+        value_name = "PREFIX",
+        default_value = "",
+        hide_default_value = true,
+        value_parser = Prefix::parse
+    )]
+    prefix: Prefix,
+    /// Import also files and directories that not everybody may read
+    #[arg(long)]
+    private: bool,
+    /// Store only what is missing: leave a key that has a live value as it is
+    #[arg(long)]
+    if_absent: bool,
+    /// Read and check everything and show what would be stored, but send nothing
+    #[arg(long, conflicts_with = "if_absent")]
+    dry_run: bool,
+    /// Begin with this line, as the message of an import that stopped says
+    #[arg(long = "from", value_name = "LINE", default_value_t = 1, hide_default_value = true,
+          value_parser = clap::value_parser!(u64).range(1..))]
+    first_line: u64,
+    /// Merge by version: skip a line if the node has the same or a later write of its key; write
+    /// the others under their uuids, with new timestamps. Of several exports, import the newest
+    /// first
+    #[arg(long, conflicts_with_all = ["prefix", "private", "if_absent", "dry_run"])]
+    keep_versions: bool,
+}
+
+pub async fn import(client: &Client, args: &Import, clock: &Clock, out: &mut Output<'_>) -> Result {
+    if args.keep_versions {
+        return kept_versions::import(client, args, out).await;
+    }
+    let found = source::start(args)?;
+    let tally = if args.dry_run {
+        dry_run(found, clock, out).await?
+    } else {
+        store_all(client, clock, args.if_absent, found).await
+    };
+    let Tally { stored, kept, skipped, reasons, failure } = tally;
+    for reason in &reasons {
+        note(&format!("skipped {reason}"));
+    }
+    if skipped > reasons.len() {
+        note(&format!("skipped {} more", skipped - reasons.len()));
+    }
+    match failure {
+        Some((place, cause)) if args.dry_run => {
+            return Err(Place { line: None, ..place }.stopped(0, cause));
+        }
+        Some((place, cause)) => return Err(place.stopped(stored, cause)),
+        None => {}
+    }
+    let (field, verb) =
+        if args.dry_run { ("would_import", "would import") } else { ("imported", "imported") };
+    let mut fields = format!(r#""{field}":{stored},"skipped":{skipped}"#);
+    let mut text = format!("{verb} {}, {skipped} skipped", count(stored, "record"));
+    if args.if_absent {
+        fields = format!(r#"{fields},"kept":{kept}"#);
+        text = format!("{text}, {kept} already existed");
+    }
+    out.json_or_text(format!("{{{fields}}}"), &text)
+}
+
+enum Outcome {
+    Stored,
+    /// The key already exists and `--if-absent` is set.
+    Kept,
+    Expired(Timestamp),
+}
+
+/// Running totals for an import.
+#[derive(Default)]
+struct Tally {
+    stored: u64,
+    kept: u64,
+    skipped: usize,
+    /// Explanations for the first few skipped entries.
+    reasons: Vec<String>,
+    failure: Option<(Place, CliError)>,
+}
+
+impl Tally {
+    fn add(&mut self, place: Place, outcome: Result<Outcome>) {
+        match outcome {
+            Ok(Outcome::Stored) => self.stored += 1,
+            Ok(Outcome::Kept) => self.kept += 1,
+            Ok(Outcome::Expired(at)) => {
+                self.skip(format!("{}: expired at {}", place.name, at.rfc3339()))
+            }
+            // writes finish out of order, and the import must resume at the earliest failure
+            Err(cause) => {
+                if self.failure.as_ref().is_none_or(|(first, _)| place.line < first.line) {
+                    self.failure = Some((place, cause));
+                }
+            }
+        }
+    }
+
+    fn skip(&mut self, reason: String) {
+        self.skipped += 1;
+        if self.reasons.len() < SKIPPED_LINES_MAX {
+            self.reasons.push(reason);
+        }
+    }
+
+    /// Returns the record to store, or counts the entry as skipped or failed.
+    fn accept(&mut self, found: Found) -> Option<(Place, Line)> {
+        match found {
+            Found::Record(place, record) => return Some((place, record)),
+            Found::Skipped(reason) => self.skip(reason),
+            Found::Failed(place, cause) => self.add(place, Err(cause)),
+        }
+        None
+    }
+}
+
+async fn dry_run(
+    mut found: mpsc::Receiver<Found>,
+    clock: &Clock,
+    out: &mut Output<'_>,
+) -> Result<Tally> {
+    let mut tally = Tally::default();
+    while let Some(entry) = found.recv().await {
+        let Some((place, record)) = tally.accept(entry) else { continue };
+        if let Err(at) = ttl_query(record.life, clock) {
+            tally.add(place, Ok(Outcome::Expired(at)));
+            continue;
+        }
+        tally.stored += 1;
+        let size = size(record.value.len() as u64);
+        out.text_only(&format!("{}  {size}  {}", record.key, record.content_type))?;
+    }
+    Ok(tally)
+}
+
+/// Stores records until the input ends or something fails, then waits for the writes in flight.
+async fn store_all(
+    client: &Client,
+    clock: &Clock,
+    if_absent: bool,
+    mut found: mpsc::Receiver<Found>,
+) -> Tally {
+    let (mut tally, counter) = (Tally::default(), Counter::new("imported"));
+    let mut writes = FuturesUnordered::new();
+    // the key and value size of each write in flight
+    let mut in_flight = BTreeMap::new();
+    let mut next: Option<(Place, Line)> = None;
+    loop {
+        let running = tally.failure.is_none();
+        if running
+            && let Some((place, record)) = next.take_if(|(_, record)| has_room(&in_flight, record))
+        {
+            let (key, reached) = (record.key.clone(), tally.stored > 0);
+            in_flight.insert(key.clone(), record.value.len());
+            writes.push(async move {
+                (key, place, store(client, clock, record, if_absent, reached).await)
+            });
+        }
+        tokio::select! {
+            biased;
+            Some((key, place, outcome)) = writes.next() => {
+                in_flight.remove(&key);
+                tally.add(place, outcome);
+                counter.set(tally.stored);
+            }
+            Some(entry) = found.recv(), if running && next.is_none() => next = tally.accept(entry),
+            else => return tally,
+        }
+    }
+}
+
+fn has_room(in_flight: &BTreeMap<Key, usize>, record: &Line) -> bool {
+    in_flight.is_empty()
+        || (in_flight.len() < WRITES_MAX
+            && in_flight.values().sum::<usize>() + record.value.len() <= WRITE_BYTES_MAX
+            && !in_flight.contains_key(&record.key))
+}
+
+/// Writes one record. Retrying is safe because it stores the same value.
+async fn store(
+    client: &Client,
+    clock: &Clock,
+    record: Line,
+    if_absent: bool,
+    reached: bool,
+) -> Result<Outcome> {
+    let value = Bytes::from(record.value);
+    let attempt = async || {
+        let path = match ttl_query(record.life, clock) {
+            Ok(query) => key_path("kv", &record.key) + &query,
+            Err(at) => return Ok(Outcome::Expired(at)),
+        };
+        let mut request =
+            client.request(Method::PUT, &path).header(CONTENT_TYPE, record.content_type.as_str());
+        if if_absent {
+            request = request.header(IF_NONE_MATCH, "*");
+        }
+        let body = match client.fetch(request.body(value.clone()), RESPONSE_TIMEOUT).await {
+            Err(error) if if_absent && error.status() == Some(412) => return Ok(Outcome::Kept),
+            body => body?,
+        };
+        if client.parse::<Written<'_>>(&body)?.key != record.key {
+            return Err(client.bad_response("it acknowledges a different key"));
+        }
+        Ok(Outcome::Stored)
+    };
+    with_retries(reached, attempt).await
+}
+
+/// Returns the query string for a record's remaining TTL, or the time at which it expired.
+fn ttl_query(life: Lifetime, clock: &Clock) -> Result<String, Timestamp> {
+    match life {
+        Lifetime::Endless => Ok(String::new()),
+        Lifetime::Ttl(ttl) => Ok(ttl.query()),
+        // nodes only accept a TTL between these two limits
+        Lifetime::Until(at) => match at.since(clock.now()) {
+            left if left < DURATION_MIN => Err(at),
+            left => Ok(Ttl::For(left.min(DURATION_MAX)).query()),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests;
