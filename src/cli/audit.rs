@@ -1,4 +1,4 @@
-//! `audit`: verifies the audit log of a node, wherever its files are.
+//! The `audit` command, which verifies a node's audit log offline.
 
 use std::io;
 use std::path::PathBuf;
@@ -14,33 +14,34 @@ use crate::store::audit::verify::{AuditChain, VerifiedChain, verify};
 const AFTER_HELP: &str = "\
 Examples:
   kvs audit verify /var/lib/kvs/audit
-  kvs audit verify backup/audit --head 81234:6e0f...   with a head that was noted before
+  kvs audit verify backup/audit --head 81234:6e0f...   also check against a saved head
 
-Each line names the hash of the line before, so the first one that was changed, cut or left out is
-found. Only a head that you noted elsewhere, number and hash of the last line, shows that nothing is
-missing at the end and that nobody made the log anew. `GET /cluster` has it for administrators, and
-the log of the node each hour. The oldest files make room: that is no fault, and looks the same as
-if somebody had removed them.
+Each line includes the hash of the previous one, which reveals modified or missing lines. To
+detect a log that was truncated or completely rewritten, save its head (the number and hash of
+the last line) somewhere else and pass it with --head. The node logs its head every hour, and
+administrators can read it from `GET /cluster`.
 
-Exit status: 0 if the log is whole, 1 if it is not, 2 if it cannot be read.";
+The oldest files are deleted as the log rotates. This is not an error, and it cannot be
+distinguished from someone removing them.
+
+Exit status: 0 if the log is intact, 1 if it is not, 2 if it cannot be read.";
 
 #[derive(Debug, Subcommand)]
 pub enum Audit {
-    /// Find the first line that was changed, cut or left out
+    /// Check the log for modified, truncated or missing lines
     #[command(after_help = AFTER_HELP)]
     Verify {
-        /// The directory with the files: `audit` in the data directory of a node, or a copy
+        /// The `audit` directory inside a node's data directory, or a copy of it
         dir: PathBuf,
-        /// Number and hash of a line of accepted writes, as they were noted before
+        /// A line number and hash that you recorded earlier from the log of writes
         #[arg(long, value_name = "N:HASH")]
         head: Option<AuditHead>,
-        /// The same of refused accesses
+        /// Like --head, but for the log of denied requests
         #[arg(long, value_name = "N:HASH")]
         refusals_head: Option<AuditHead>,
     },
 }
 
-/// Verifies an audit log.
 pub fn audit(command: &Audit, out: &mut Output<'_>) -> Result {
     let Audit::Verify { dir, head, refusals_head } = command;
     let counter = Counter::of("verified", "lines");
@@ -55,8 +56,8 @@ pub fn audit(command: &Audit, out: &mut Output<'_>) -> Result {
     })?;
     if chains.iter().all(|(_, found)| *found == VerifiedChain::default()) {
         return Err(CliError::Usage(format!(
-            "{} has no audit log; name the directory `audit` in the data directory of a node, \
-             which begins its log within a second of the first write",
+            "{} has no audit log; pass the `audit` directory inside a node's data directory (a \
+             new log appears within a second of the first write)",
             dir.display()
         )));
     }
@@ -69,13 +70,13 @@ pub fn audit(command: &Audit, out: &mut Output<'_>) -> Result {
         return Err(CliError::verification(faults));
     }
     out.text_only(if head.is_some() {
-        "the log is whole up to the head, and agrees behind it"
+        "the log is intact up to the given head and consistent after it"
     } else {
-        "everything agrees; whether its end was changed or cut only --head can tell"
+        "the log is consistent; use --head to also detect a truncated or rewritten end"
     })
 }
 
-/// Prints what a chain holds, and what is wrong with it.
+/// Prints a chain's line range and the problem found in it, if any.
 fn show(chain: AuditChain, found: &VerifiedChain, out: &mut Output<'_>) -> Result {
     let (name, VerifiedChain { first, last, fault }) = (chain.name(), found);
     if out.is_json() {
@@ -85,7 +86,7 @@ fn show(chain: AuditChain, found: &VerifiedChain, out: &mut Output<'_>) -> Resul
     }
     let gone = match first {
         0 | 1 => String::new(),
-        _ => format!("; those before line {first} made room, or were removed"),
+        _ => format!("; lines before {first} were rotated out or removed"),
     };
     if last.n > 0 {
         out.line(&format!("{name}: lines {first} to {last}{gone}"))?;

@@ -1,6 +1,6 @@
-//! `backup` and `restore`: a copy of a node's data, and a node made of one.
+//! The `backup` and `restore` commands.
 //!
-//! A node makes the backup. Restoring reaches the data without a node, as `verify` does.
+//! Backups are taken by a running node. Restoring works offline, directly on the data directory.
 
 use std::path::{Path, PathBuf};
 
@@ -22,18 +22,18 @@ use crate::store::backup::restore as restore_all;
 const RESTORE_HELP: &str = "\
 Examples:
   kvs restore /var/backups/kvs/monday --data-dir /var/lib/kvs
-      one node lost its disk: it goes back to its cluster, and the others bring it up to date
+      Recover a node that lost its disk. It rejoins its cluster and catches up from its peers.
   kvs restore monday --data-dir /var/lib/kvs --new-cluster --key-file /etc/kvs/gossip.key
-      all nodes are lost: this one becomes the first node of a new cluster, with everything that the
-      backup has. Copy the secret file to the other nodes, and start them with empty directories
+      Recover from losing every node by starting a new cluster from the backup. Copy the secret
+      file to the other nodes and start them with empty data directories.
 
-A backup of any age is safe: what the cluster has deleted since then stays deleted.";
+It is safe to rejoin from a backup of any age. Keys deleted since the backup stay deleted.";
 
 #[derive(Debug, Args)]
 pub struct Backup {
-    /// A new directory below the node's `backup.dir`; default: one named by the time
+    /// Directory to create under the node's `backup.dir`. Defaults to a timestamped name
     path: Option<String>,
-    /// List the backups that there are instead
+    /// List existing backups instead of creating one
     #[arg(long, conflicts_with = "path")]
     list: bool,
 }
@@ -41,20 +41,19 @@ pub struct Backup {
 #[derive(Debug, Args)]
 #[command(after_help = RESTORE_HELP)]
 pub struct Restore {
-    /// The directory of the backup
+    /// Backup directory to restore from
     backup: PathBuf,
-    /// The directory that `node.data_dir` will name; it must hold no data yet
+    /// Data directory to restore into (`node.data_dir`). Must not contain any data
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// Begin a new cluster with these data, which the members of the old one cannot meet
+    /// Start a new cluster from this backup. Members of the old cluster cannot connect to it
     #[arg(long, requires = "key_file")]
     new_cluster: bool,
-    /// The secret file of the new cluster; made if it is missing
+    /// Secret file for the new cluster, created if missing
     #[arg(long, value_name = "FILE", requires = "new_cluster")]
     key_file: Option<PathBuf>,
 }
 
-/// Lets the node make a backup, or lists those that it has.
 pub async fn backup(client: &Client, command: &Backup, out: &mut Output<'_>) -> Result {
     let (method, body) = match (&command.path, command.list) {
         (_, true) => (Method::GET, String::new()),
@@ -72,7 +71,7 @@ pub async fn backup(client: &Client, command: &Backup, out: &mut Output<'_>) -> 
         vec![client.parse(&body)?]
     };
     if made.is_empty() {
-        return out.line("there is no backup yet; `kvs backup` makes one");
+        return out.line("no backups yet; run `kvs backup` to create one");
     }
     for bodies::Backup { path, at, keys, bytes, .. } in made {
         let keys = count(keys, "live record");
@@ -81,7 +80,6 @@ pub async fn backup(client: &Client, command: &Backup, out: &mut Output<'_>) -> 
     Ok(())
 }
 
-/// Makes a backup the data of a node that does not run yet.
 pub fn restore(command: &Restore, out: &mut Output<'_>) -> Result {
     let Restore { backup, data_dir, .. } = command;
     let cluster = match &command.key_file {
@@ -100,15 +98,15 @@ pub fn restore(command: &Restore, out: &mut Output<'_>) -> Result {
     out.json_or_text(json!({ "data_dir": dir, "keys": keys, "at": at }).to_string(), &text)?;
     out.text_only(&match &command.key_file {
         Some(file) => format!(
-            "next: start the node with gossip.key_file = {}, then the others with the same file \
-             and empty data directories",
+            "next: start this node with gossip.key_file = {}, then start the others with the same \
+             file and empty data directories",
             file.display()
         ),
         None => "next: start the node".to_owned(),
     })
 }
 
-/// The secret in this file, which is made if it is missing.
+/// Reads the cluster secret from `file`, generating one first if the file is missing.
 fn secret(file: &Path) -> Result<Secret> {
     if !file.exists() {
         files::write(file, &new_secret(), false)?;

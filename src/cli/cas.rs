@@ -1,6 +1,4 @@
-//! `cas`: compare-and-swap of one key.
-//!
-//! The node compares and writes in one step. Nothing is compared here.
+//! The `cas` command, and the swap request that `history` and `superseded` also use.
 
 use std::ffi::OsString;
 use std::io::{self, Read};
@@ -20,40 +18,41 @@ use super::output::Output;
 use super::write::{Life, Retry, Ttl, WaitOption, parse_uuid, read_value, send_write};
 use crate::model::{ContentType, Key, Timestamp};
 
-const AFTER_HELP: &str = "\
-Examples:
-  kvs cas app/stage blue --expect-uuid UUID         change the version that was read, or nothing
-  kvs cas app/stage blue --expect-value green       the same, by its value
-  kvs cas app/limits @limits.json --expect-absent   create a key, never overwrite one
-  kvs cas app/limits '{\"n\": 5}' --json --expect-exists --ttl keep
+const AFTER_HELP: &str = r#"Examples:
+  kvs cas app/stage blue --expect-uuid UUID         replace only the version you read
+  kvs cas app/stage blue --expect-value green       replace only if the value is `green`
+  kvs cas app/limits @limits.json --expect-absent   create a key without overwriting it
+  kvs cas app/limits '{"n": 5}' --json --expect-exists --ttl keep
   kvs cas app/stage --delete --expect-value blue
 
-One node decides, without asking the others: that is what \"scope\": \"local\" in the answer says.
-Of several swaps that expect one version, at most one succeeds on that node. Two nodes may each let
-one succeed, even while they see each other; when they merge, one of the two is superseded. So send
-all clients of a key to one node. Even then a swap is no lock: a client that was paused may still
-act on what it took, and when the node dies, another may lack its latest writes.
+If several clients try to replace the same version, the node accepts only one of them. It does
+not consult other nodes, which is why the response says "scope": "local". Two nodes can both
+accept a swap of the same version, even on a healthy network, and one write is superseded when
+they merge. To avoid this, send all writes for a key to the same node.
 
-A refused swap changes nothing, exits with status 1 and shows the current version and its value.";
+Even then, a swap is not a lock. A paused client may act on stale information, and if the node
+fails, its peers may not have its latest writes.
+
+A failed swap changes nothing, prints the current version and value, and exits with status 1."#;
 
 #[derive(Debug, Args)]
-#[expect(clippy::struct_excessive_bools, reason = "one for each switch on the command line")]
+#[expect(clippy::struct_excessive_bools, reason = "each is a command-line flag")]
 #[command(group = ArgGroup::new("expected").required(true).multiple(true), after_help = AFTER_HELP)]
 pub struct Cas {
-    /// The key, as in `app/name`
+    /// Key, e.g. `app/name`
     #[arg(value_parser = Key::parse)]
     key: Key,
-    /// The new value, at most 16 MiB, or `@FILE` for that file's content; without it, or with `-`,
-    /// standard input. Put `--` before a value that starts with a hyphen
+    /// New value (up to 16 MiB), or `@FILE` to read it from a file. Reads standard input if omitted
+    /// or `-`. Put `--` before a value that starts with a hyphen
     #[arg(allow_negative_numbers = true)]
     value: Option<OsString>,
-    /// Swap only if the current version has this uuid; may be combined with --expect-timestamp
+    /// Swap only if the current version has this UUID. Can be combined with --expect-timestamp
     #[arg(long, value_name = "UUID", group = "expected", value_parser = parse_uuid)]
     expect_uuid: Option<Uuid>,
     /// Swap only if the current version has this timestamp, in microseconds since 1970
     #[arg(long, value_name = "TIMESTAMP", group = "expected", value_parser = timestamp)]
     expect_timestamp: Option<Timestamp>,
-    /// Swap only if the current value has exactly these bytes
+    /// Swap only if the current value matches this exactly
     #[arg(
         long,
         value_name = "VALUE",
@@ -62,10 +61,10 @@ pub struct Cas {
         conflicts_with_all = ["expect_uuid", "expect_timestamp", "expect_absent"]
     )]
     expect_value: Option<OsString>,
-    /// Swap only if the key has no live value
+    /// Swap only if the key does not exist
     #[arg(long, group = "expected", conflicts_with_all = ["expect_uuid", "expect_timestamp"])]
     expect_absent: bool,
-    /// Swap only if the key has a live value, no matter which
+    /// Swap only if the key exists, whatever its value
     #[arg(
         long,
         group = "expected",
@@ -78,7 +77,7 @@ pub struct Cas {
     /// Store the value as JSON, exactly as written
     #[arg(long, conflicts_with = "content_type")]
     json: bool,
-    /// Content type of the value; default: as the name of FILE tells, else
+    /// Content type of the value. By default it is guessed from the file extension, falling back to
     /// application/octet-stream
     #[arg(long, value_name = "TYPE", value_parser = ContentType::parse)]
     content_type: Option<ContentType>,
@@ -95,7 +94,6 @@ fn timestamp(text: &str) -> Result<Timestamp, String> {
     Timestamp::new(micros).map_err(|e| e.to_string())
 }
 
-/// Sends the swap and prints the answer.
 pub async fn cas(client: &Client, args: Cas, out: &mut Output<'_>) -> Result {
     let key = args.key.clone();
     let verb = if args.delete { "deleted" } else { "swapped" };
@@ -104,7 +102,7 @@ pub async fn cas(client: &Client, args: Cas, out: &mut Output<'_>) -> Result {
     swap.send(client, &key, wait, verb, out).await
 }
 
-/// The expectation of a swap, as the API takes it.
+/// The precondition of a swap.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Expected {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -143,18 +141,15 @@ pub struct Swap {
 }
 
 impl Swap {
-    /// A swap for `value`, which never expires.
     pub fn of_bytes(expected: Expected, value: &[u8], content_type: ContentType) -> Self {
         let data_base64 = Some(BASE64_STANDARD.encode(value));
         Self { expected, data_base64, content_type: Some(content_type), ..Self::default() }
     }
 
-    /// A swap that deletes.
     pub fn of_delete(expected: Expected) -> Self {
         Self { expected, delete: true, ..Self::default() }
     }
 
-    /// The same for a value that lives so long.
     pub fn with_ttl(self, ttl: Option<Ttl>) -> Self {
         Self { ttl, ..self }
     }
@@ -183,7 +178,7 @@ impl Swap {
             .map_err(|e| CliError::Usage(format!("cannot send this value: {e}")))
     }
 
-    /// Sends the swap of `key` and prints the answer, beginning with `verb`.
+    /// Sends the swap and prints the new version, prefixed with `verb`.
     pub async fn send(
         &self,
         client: &Client,

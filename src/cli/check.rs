@@ -1,8 +1,4 @@
-//! `config`: prints the default configuration, checks one with the files that it names, and shows
-//! what is in force.
-//!
-//! Lists all faults at once. Changes nothing and starts nothing. The parts that use the files say
-//! what is wrong with them; this file asks each.
+//! The `config` command, which prints and validates configurations without starting a node.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,35 +17,35 @@ use crate::http::{self, PublicKeys};
 use crate::node;
 use crate::peer;
 
-/// The column at which `show` says where a value comes from.
+/// `show` aligns its source comments at this column.
 const SOURCE_COLUMN: usize = 40;
 
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// Print every key with its default, effect and range
+    /// Print the default configuration, with a description of every setting
     Default,
-    /// Check a file and the files that it names, with the environment applied, as `serve` would
+    /// Validate a configuration file without starting a node
     ///
-    /// Lists all faults: unknown keys, values, and whether the cluster's secret, the certificates
-    /// and the key can be read, are valid and belong together. Starts nothing.
+    /// Applies environment variables just like `serve` and reports all problems at once, including
+    /// unknown settings, invalid values, and secrets, certificates or keys that are unreadable,
+    /// invalid or mismatched.
     Check {
         /// Configuration file
         file: PathBuf,
-        /// Override one configuration key, as for `serve`; repeatable
+        /// Override a setting, as with `serve` (repeatable)
         #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
         set: Vec<(String, String)>,
     },
-    /// Show the value of every key that is in force, and where it comes from
+    /// Show the effective value of every setting and where it came from
     Show {
-        /// Configuration file; default: none, so that defaults and environment are shown
+        /// Configuration file. If omitted, only defaults and overrides apply
         file: Option<PathBuf>,
-        /// Override one configuration key, as for `serve`; repeatable
+        /// Override a setting, as with `serve` (repeatable)
         #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
         set: Vec<(String, String)>,
     },
 }
 
-/// Prints, checks or shows a configuration.
 pub fn config(command: &ConfigCommand, out: &mut Output<'_>) -> Result {
     match command {
         ConfigCommand::Default => out.raw(DEFAULT_TOML.as_bytes()),
@@ -76,7 +72,7 @@ fn warn(warnings: &[String]) {
     }
 }
 
-/// All faults and all warnings: of the values, then of the files that they name.
+/// Returns the errors and warnings for the settings and the files they refer to.
 fn findings(examined: &Examined, clock: &Clock) -> (Vec<String>, Vec<String>) {
     let config = &examined.config;
     let mut faults: Vec<_> = examined.faults.iter().map(ToString::to_string).collect();
@@ -87,7 +83,7 @@ fn findings(examined: &Examined, clock: &Clock) -> (Vec<String>, Vec<String>) {
     }
     if !config.http.listen.ip().is_loopback() && config.http.insecure {
         warnings.push(format!(
-            "http.insecure lets everybody who reaches {} read, write and delete all data",
+            "http.insecure allows anyone who can reach {} to read, write and delete all data",
             config.http.listen
         ));
     }
@@ -107,7 +103,7 @@ fn findings(examined: &Examined, clock: &Clock) -> (Vec<String>, Vec<String>) {
                 Err(error) => faults.push(error.to_string()),
             }
         }
-        // the certificate is checked for the node's name
+        // an invalid node name would cause a second, misleading certificate error
         if !bad_name {
             let found = peer::check_files(&config.peer, &config.node.name, clock);
             faults.extend(found.faults);
@@ -117,22 +113,22 @@ fn findings(examined: &Examined, clock: &Clock) -> (Vec<String>, Vec<String>) {
     (faults, warnings)
 }
 
-/// A missing directory is made at the start.
+/// Accepts a missing directory, since the node creates it at startup.
 fn check_data_dir(dir: &Path) -> Result<(), String> {
     match fs::metadata(dir) {
-        Ok(found) if !found.is_dir() => Err("is not a directory; name one".to_owned()),
+        Ok(found) if !found.is_dir() => Err("this path is not a directory".to_owned()),
         Ok(_) => fs::read_dir(dir).map(drop).map_err(|e| {
-            format!("cannot read it: {e}; let the user that runs this node own it (`chown`)")
+            format!("cannot read it: {e}; use `chown` to give it to the user that runs kvs")
         }),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(format!("cannot look at it: {error}; correct the path")),
+        Err(error) => Err(format!("cannot access it: {error}; check the path")),
     }
 }
 
 fn readable_by_others(file: &Path) -> Option<String> {
     open_to_others(file)?;
     let shown = file.display();
-    Some(format!("{shown}: others can read the cluster's secret; run `chmod 600 {shown}`"))
+    Some(format!("{shown}: other users can read the cluster secret; run `chmod 600 {shown}`"))
 }
 
 fn show(file: Option<&Path>, sets: &[(String, String)], out: &mut Output<'_>) -> Result {
@@ -144,7 +140,7 @@ fn show(file: Option<&Path>, sets: &[(String, String)], out: &mut Output<'_>) ->
     } else {
         show_lines(&examined.keys).iter().try_for_each(|line| out.line(&printable(line)))?;
     }
-    // a value out of range is in force as shown; one that cannot be read is not
+    // out-of-range values can still be displayed, so they are only warnings here
     let shown = |fault: &&ConfigError| matches!(fault, ConfigError::Range { .. });
     let (ranges, faults): (Vec<_>, Vec<_>) = examined.faults.iter().partition(shown);
     warn(&ranges.iter().map(ToString::to_string).collect::<Vec<_>>());
@@ -165,13 +161,13 @@ fn key_json(key: &KeyInForce) -> Value {
     json!({"value": value, "from": source(key)})
 }
 
-/// The keys as TOML that a node would take, each with its source as a comment.
+/// Formats the settings as valid TOML, with the source of each in a comment.
 fn show_lines(keys: &[KeyInForce]) -> Vec<String> {
     let mut lines = Vec::new();
     let mut current = "";
     let places = keys.iter().map(|key| key.key.rsplit_once('.').unwrap_or(("", &key.key)));
     let mut keys: Vec<_> = places.zip(keys).collect();
-    // tables may lie in each other, and TOML takes each once
+    // group by table, because TOML does not allow a table header to repeat
     keys.sort_by_key(|(place, _)| *place);
     for ((table, name), key) in keys {
         if table != current {
@@ -223,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_force_is_shown_with_its_source() {
+    fn show_prints_effective_settings_and_their_sources() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("kvs.toml");
         fs::write(&file, "clustering_enabled = false\n[node]\nname = \"n7\"\n").unwrap();
@@ -241,9 +237,9 @@ mod tests {
         assert_eq!(line("name ="), ("name = \"n7\"", file.to_str().unwrap()));
         assert_eq!(line("seeds ="), ("seeds = [\"a:1\", \"b:2\"]", "--set"));
         assert_eq!(line("# ca ="), ("# ca =", "not set"));
-        // a node takes what is shown
+        // the output must be usable as a configuration file
         assert!(text.parse::<toml::Table>().is_ok(), "{text}");
-        // without a file the files of a cluster are missing, and that is said beside what is shown
+        // missing cluster settings are only a warning for `show`
         let command = ConfigCommand::Show { file: None, set: Vec::new() };
         assert!(run(&command, Format::Text).1.is_ok());
         let command = ConfigCommand::Show { file: None, set: sets(&[("sync.push", "no")]) };

@@ -1,9 +1,7 @@
-//! The client of a node's HTTP API: builds paths, sends requests, reads answers and refusals.
+//! The HTTP client that commands use to talk to a node.
 //!
-//! Bounds every answer and turns every failure into a [`CliError`] that says what to do. Takes no
-//! answer from anything but a kvs node: this is the one place that checks it, for all commands.
-//! Sends requests straight to the node: uses no proxy and follows no redirect. Must not know which
-//! command it serves.
+//! It enforces timeouts and size limits, and verifies that every response really comes from a kvs
+//! node. It ignores proxy settings and never follows redirects.
 
 use std::error::Error as _;
 use std::ffi::OsString;
@@ -26,42 +24,40 @@ use crate::http::bodies::{Envelope, Problem};
 use crate::model::{Key, Prefix};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a connection is kept between requests: less than a node keeps one, which could end it
-/// just as a request is on its way.
+/// Shorter than the node's idle timeout, so the node never closes a connection just as we reuse it.
 const IDLE_MAX: Duration = Duration::from_secs(30);
-/// The longest silence before an answer and within it.
+/// How long to wait for the response headers, and for each chunk of the body.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The longest silence before an answer that takes work, such as sessions with all peers.
+/// The timeout for slow operations such as backups and syncs.
 pub const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
-/// The longest JSON answer to read: the largest page of a scan, in base64.
+/// Large enough for the biggest scan page after base64 encoding.
 const RESPONSE_BYTES_MAX: usize = 128 << 20;
-/// The longest refusal to read; its `current` holds up to 64 KiB of data.
+/// Large enough for an error that includes 64 KiB of the current value.
 const REFUSAL_BYTES_MAX: usize = 1 << 20;
-/// How much to show of a refusal that is no problem document.
+/// How much of an error body to quote if it is not a problem document.
 const RAW_BODY_CHARS_MAX: usize = 200;
-/// How much to show of a header of a server that is no node.
+/// Header values are truncated to this length in messages.
 const HEADER_CHARS_MAX: usize = 80;
-/// How much to show of the value that a refused condition found.
+/// How much of the current value to show when a condition fails.
 const CURRENT_CHARS_MAX: usize = 60;
 
-/// The header by which every answer of a node names it. No other server sends it.
+/// Every response from a node carries the node's ID in this header.
 const KVS_NODE: HeaderName = HeaderName::from_static("kvs-node");
 
 /// Escapes everything but the unreserved characters of RFC 3986 and the separator `/`.
 const PATH: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
 
-/// The encoded path of a key below `route`, as in `/kv/app/name`.
+/// Returns the percent-encoded path for a key, e.g. `/kv/app/name`.
 pub fn key_path(route: &str, key: &Key) -> String {
     format!("/{route}/{}", utf8_percent_encode(key.as_str(), PATH))
 }
 
-/// The encoded path of a prefix below `route`. The empty prefix gives `/route/`.
+/// Returns the percent-encoded path for a prefix, or `/route/` if the prefix is empty.
 pub fn prefix_path(route: &str, prefix: &Prefix) -> String {
     format!("/{route}/{}", utf8_percent_encode(prefix.as_str(), PATH))
 }
 
-/// Encodes `text` as a value in a query.
 pub fn query_value(text: &str) -> String {
     utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
 }
@@ -71,16 +67,16 @@ pub fn query_value(text: &str) -> String {
 pub struct Client {
     http: reqwest::Client,
     base: String,
-    /// The file of the authorities that it trusts.
+    /// The `--ca` file, for error messages.
     ca: Option<PathBuf>,
 }
 
 impl Client {
-    /// Prepares requests to the node at `connection`. Sends nothing yet.
+    /// Validates the options and creates a client. Does not connect yet.
     pub fn open(connection: &Connection) -> Result<Self> {
         let base = check_url(&connection.url)?;
         let token = connection.authorization()?;
-        // an empty variable is not set
+        // treat an empty `KVS_CA` as unset
         let ca = connection.ca.clone().filter(|ca| !ca.as_os_str().is_empty());
         let http = reqwest::Client::builder()
             .default_headers(token.into_iter().collect())
@@ -99,17 +95,17 @@ impl Client {
         &self.base
     }
 
-    /// Builds a request. `path` is already encoded and may have a query.
+    /// Builds a request. `path` must already be encoded and may include a query string.
     pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
         self.http.request(method, format!("{}{path}", self.base))
     }
 
-    /// Sends a request and waits for the head of a successful answer. Leaves the body unread.
+    /// Sends a request and waits for the response headers. Any status other than 2xx is an error.
     pub async fn send(&self, request: RequestBuilder) -> Result<Response> {
         self.send_within(request, RESPONSE_TIMEOUT).await
     }
 
-    /// Like [`Self::send`], but waits up to `wait_max`.
+    /// Like [`Self::send`], but with a custom timeout.
     pub async fn send_within(
         &self,
         request: RequestBuilder,
@@ -142,7 +138,6 @@ impl Client {
         self.fetch(self.request(Method::GET, path), RESPONSE_TIMEOUT).await
     }
 
-    /// Fails unless a kvs node gave the answer.
     fn check_node(&self, response: &Response) -> Result {
         let named = response.headers().get(KVS_NODE).and_then(|value| value.to_str().ok());
         if named.is_some_and(|id| id.parse::<Uuid>().is_ok()) {
@@ -155,8 +150,8 @@ impl Client {
         })
     }
 
-    /// Reads the next piece of an answer, `None` at its end. `so_far` says how much came before,
-    /// for the error.
+    /// Reads the next chunk of the body, or `None` at the end. `so_far` describes the progress for
+    /// the error message.
     pub async fn chunk(
         &self,
         response: &mut Response,
@@ -170,35 +165,32 @@ impl Client {
         Err(CliError::Cut { url: self.base.clone(), so_far: so_far(), reason })
     }
 
-    /// Reads the whole answer.
     pub async fn body(&self, mut response: Response) -> Result<Vec<u8>> {
         let mut body = Vec::new();
         while let Some(chunk) =
             self.chunk(&mut response, || output::size(body.len() as u64)).await?
         {
             if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
-                return Err(self.bad_response("its answer is too long"));
+                return Err(self.bad_response("the body is too large"));
             }
             body.extend_from_slice(&chunk);
         }
         Ok(body)
     }
 
-    /// Parses an answer that was read whole.
     pub fn parse<'a, T: serde::Deserialize<'a>>(&self, body: &'a [u8]) -> Result<T> {
         serde_json::from_slice(body)
-            .map_err(|e| self.bad_response(&format!("its answer is not the expected JSON ({e})")))
+            .map_err(|e| self.bad_response(&format!("cannot parse the body ({e})")))
     }
 
-    /// Reads an answer that is a value. As [`Self::body`], but the end of the answer is announced,
-    /// so that a value that was cut on the way is never taken for a whole one.
+    /// Like [`Self::body`], but for raw values, where truncation would otherwise go unnoticed.
     pub async fn value(&self, response: Response) -> Result<Vec<u8>> {
         self.check_end(&response)?;
         self.body(response).await
     }
 
-    /// Copies an answer that is a value to the output as it arrives; to a terminal only text, once
-    /// it has arrived whole.
+    /// Streams a value to the output. On a terminal, it buffers the value and only prints it if it
+    /// is text.
     pub async fn copy(&self, mut response: Response, out: &mut Output<'_>) -> Result {
         self.check_end(&response)?;
         if out.is_terminal() {
@@ -214,7 +206,8 @@ impl Client {
         Ok(())
     }
 
-    /// Fails if the answer ends with its connection, where a cut one looks like a whole one.
+    /// Rejects a body that has neither a length nor chunked encoding, because a dropped connection
+    /// would look like its end.
     fn check_end(&self, response: &Response) -> Result {
         let announced = response.content_length().is_some()
             || response.headers().contains_key(TRANSFER_ENCODING);
@@ -222,12 +215,11 @@ impl Client {
             return Ok(());
         }
         Err(self.bad_response(
-            "it does not say where the value ends, so that a part would look like the whole (is \
-             there a proxy that speaks HTTP/1.0?)",
+            "the value has no length, so it may be truncated (is there an HTTP/1.0 proxy in \
+             between?)",
         ))
     }
 
-    /// The error for an answer that no node gives. `problem` says what is wrong with it.
     pub fn bad_response(&self, problem: &str) -> CliError {
         CliError::BadResponse { url: self.base.clone(), problem: problem.to_owned() }
     }
@@ -248,7 +240,7 @@ impl Client {
         let retry_after = retry_after(&response);
         let challenge = response.headers().get(WWW_AUTHENTICATE).cloned();
         let mut body = Vec::new();
-        // a refusal that breaks off or is too long is still a refusal
+        // report the error status even if the body is truncated or oversized
         while let Ok(Some(chunk)) = self.chunk(&mut response, String::new).await {
             body.extend_from_slice(&chunk);
             if body.len() > REFUSAL_BYTES_MAX {
@@ -260,7 +252,7 @@ impl Client {
     }
 }
 
-/// An answer in a few words, as in `200 OK with a page in HTML`. Its content is not quoted.
+/// Summarizes a response without quoting its body, e.g. `200 OK with an HTML page`.
 fn describe(response: &Response) -> String {
     let status = response.status();
     if status.is_redirection()
@@ -270,28 +262,28 @@ fn describe(response: &Response) -> String {
     }
     let content_type = header_text(response, CONTENT_TYPE);
     match content_type.as_deref().map(|text| text.split(';').next().unwrap_or_default()) {
-        Some("text/html") => format!("{status} with a page in HTML"),
+        Some("text/html") => format!("{status} with an HTML page"),
         Some(other) => format!("{status} with {other}"),
         None => status.to_string(),
     }
 }
 
-/// The start of a header.
+/// Returns a header value, truncated for display.
 pub fn header_text(response: &Response, name: HeaderName) -> Option<String> {
     let text = response.headers().get(name)?.to_str().ok()?;
     Some(text.chars().take(HEADER_CHARS_MAX).collect())
 }
 
-/// What the answer to a HEAD, which has no body, says of the token.
+/// Explains a `WWW-Authenticate` challenge. A HEAD response has no body to take the reason from.
 fn token_problem(challenge: &str) -> String {
     match challenge.split_once("scope=\"").and_then(|(_, rest)| rest.split_once('"')) {
         Some((scope, _)) => format!("the token lacks the scope `{scope}`"),
-        None => "the node wants a valid token: set KVS_TOKEN, or give --token".to_owned(),
+        None => "a valid token is required; set KVS_TOKEN or pass --token".to_owned(),
     }
 }
 
 fn silence(waited: Duration) -> String {
-    format!("no answer within {} s", waited.as_secs())
+    format!("no response within {} s", waited.as_secs())
 }
 
 fn retry_after(response: &Response) -> Option<Duration> {
@@ -336,7 +328,7 @@ fn describe_problem(Problem { code, detail, current, .. }: &Problem<'_>) -> Stri
     }
 }
 
-/// The deepest cause of a failed request, as in `Connection refused (os error 111)`.
+/// Returns the innermost error message, e.g. `Connection refused (os error 111)`.
 fn root_cause(error: &reqwest::Error) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
@@ -351,7 +343,8 @@ fn root_cause(error: &reqwest::Error) -> String {
 fn check_url(text: &str) -> Result<String> {
     let text = if text.is_empty() { DEFAULT_URL } else { text };
     let fail = |problem: &str| {
-        let message = format!("--url (or KVS_URL) `{text}` {problem}; use one like {DEFAULT_URL}");
+        let message =
+            format!("--url (or KVS_URL) `{text}` {problem}; use a URL like {DEFAULT_URL}");
         Err(CliError::Usage(message))
     };
     let Ok(url) = Url::parse(text) else { return fail("is not a URL") };
@@ -359,23 +352,23 @@ fn check_url(text: &str) -> Result<String> {
         return fail("is not an http:// or https:// URL");
     }
     if url.query().is_some() || url.fragment().is_some() {
-        return fail("has a query or a fragment");
+        return fail("must not have a query or fragment");
     }
     Ok(text.trim_end_matches('/').to_owned())
 }
 
 pub const DEFAULT_URL: &str = "http://127.0.0.1:8080";
 
-/// The options that say which node to ask, and who asks.
+/// Global options for connecting and authenticating to a node.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Client options")]
 pub struct Connection {
-    /// URL of the node to ask
+    /// URL of the node
     #[arg(long, global = true, env = "KVS_URL", value_name = "URL", default_value = DEFAULT_URL)]
     pub url: String,
-    /// Certificates of the authorities that a node with https:// must be proven by, in PEM, such as
-    /// the cluster's `ca.pem`; default: those that this machine trusts
-    // an empty variable is not set
+    /// CA certificates (PEM) for verifying an https:// node, usually the cluster's `ca.pem`.
+    /// Defaults to the system trust store
+    // treat an empty `KVS_CA` as unset
     #[arg(
         long,
         global = true,
@@ -384,17 +377,17 @@ pub struct Connection {
         value_parser = OsStringValueParser::new().map(PathBuf::from)
     )]
     pub ca: Option<PathBuf>,
-    /// Token for a node that asks for one. On a command line other users of this machine can see
-    /// it: prefer the variable `KVS_TOKEN`, or a file
+    /// Access token. Other users can see this in the process list, so prefer `KVS_TOKEN` or
+    /// --token-file
     #[arg(long, global = true, value_name = "TOKEN")]
     pub token: Option<String>,
-    /// File that holds the token; also by the variable `KVS_TOKEN_FILE`
+    /// Read the access token from a file. Can also be set with `KVS_TOKEN_FILE`
     #[arg(long, global = true, value_name = "FILE", conflicts_with = "token")]
     pub token_file: Option<PathBuf>,
 }
 
 impl Connection {
-    /// The header field that shows the token, if there is one.
+    /// Builds the `Authorization` header. Options take precedence over environment variables.
     pub fn authorization(&self) -> Result<Option<(HeaderName, HeaderValue)>> {
         let token = match (&self.token, &self.token_file) {
             (None, None) => match (variable("KVS_TOKEN"), variable("KVS_TOKEN_FILE")) {
@@ -406,16 +399,16 @@ impl Connection {
             (None, Some(path)) => read_token_file(path)?,
         };
         if token.trim().is_empty() {
-            return Err(CliError::usage("the token is empty; make one with `kvs token new`"));
+            return Err(CliError::usage("the token is empty; create one with `kvs token new`"));
         }
-        let bad = |_| CliError::usage("the token holds characters that no token has");
+        let bad = |_| CliError::usage("the token contains invalid characters");
         let mut value = HeaderValue::from_str(&format!("Bearer {}", token.trim())).map_err(bad)?;
         value.set_sensitive(true);
         Ok(Some((AUTHORIZATION, value)))
     }
 }
 
-/// A variable of the environment. An option counts before it, and an empty one is not set.
+/// Reads an environment variable, treating an empty one as unset.
 fn variable(name: &str) -> Option<OsString> {
     std::env::var_os(name).filter(|value| !value.is_empty())
 }
@@ -485,7 +478,7 @@ mod tests {
 
     #[test]
     fn an_unreachable_node_gives_status_3_and_its_url() {
-        // the listener is dropped at once, so nobody listens on its port
+        // dropping the listener leaves a port that refuses connections
         let url = {
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
             format!("http://{}", listener.local_addr().unwrap())
@@ -494,7 +487,7 @@ mod tests {
         let (_, ended) = run(Format::Text, async |_| {
             client.send(client.request(Method::GET, "/cluster")).await.map(|_| ())
         });
-        let error = ended.expect_err("nobody listens");
+        let error = ended.expect_err("port is closed");
         let text = error.to_string();
         assert_eq!(error.exit_code(), 3);
         assert!(
@@ -547,13 +540,13 @@ mod tests {
     }
 
     #[test]
-    fn whoever_is_no_node_is_named_as_such_and_not_quoted() {
+    fn other_servers_are_detected_and_their_bodies_not_quoted() {
         let long = format!("<html>{}</html>", "secret page ".repeat(1000));
         for (status, headers, words) in [
-            ("200 OK", "Content-Type: text/html; charset=utf-8\r\n", "200 OK with a page in HTML"),
+            ("200 OK", "Content-Type: text/html; charset=utf-8\r\n", "200 OK with an HTML page"),
             ("200 OK", "Content-Type: application/json\r\n", "200 OK with application/json"),
             ("200 OK", "Kvs-Node: nonsense\r\n", "200 OK"),
-            ("502 Bad Gateway", "Content-Type: text/html\r\n", "502 Bad Gateway with a page"),
+            ("502 Bad Gateway", "Content-Type: text/html\r\n", "502 Bad Gateway with an HTML"),
             ("404 Not Found", "", "404 Not Found"),
             (
                 "401 Unauthorized",
@@ -569,22 +562,22 @@ mod tests {
             });
             let error = ended.expect_err(status);
             let text = error.to_string();
-            assert!(text.starts_with("this is no kvs node: ") && text.contains(words), "{text}");
+            assert!(text.starts_with("not a kvs node: ") && text.contains(words), "{text}");
             assert!(!text.contains("secret page") && text.len() < 300, "{text}");
             assert_eq!((error.exit_code(), error.code()), (3, "no_kvs_node"));
         }
     }
 
     #[test]
-    fn a_value_whose_end_is_not_announced_is_no_value() {
-        // as from a proxy that speaks HTTP/1.0, where a cut body looks like a whole one
+    fn a_value_without_a_length_is_rejected() {
+        // with an HTTP/1.0 proxy, a truncated body looks the same as a complete one
         let node = Canned::new(|_| format!("HTTP/1.0 200 OK\r\n{NODE}\r\nhalf").into_bytes());
         let client = node.client();
         let (text, ended) = run(Format::Text, async |out| {
             let response = client.send(client.request(Method::GET, "/kv/a")).await?;
             client.copy(response, out).await
         });
-        let error = ended.expect_err("perhaps cut");
+        let error = ended.expect_err("may be truncated");
         assert_eq!((text.as_str(), error.exit_code()), ("", 3));
         assert!(error.to_string().contains("HTTP/1.0"), "{error}");
         let (_, ended) = run(Format::Text, async |_| {

@@ -18,13 +18,13 @@ use crate::model::member::RENEW_BEFORE;
 use crate::model::{MemberState, Timestamp};
 use crate::store::NodeMode;
 
-/// How many digits of a fingerprint to show: enough to distinguish two.
+/// Enough digits to tell two fingerprints apart.
 const FINGERPRINT_CHARS_MAX: usize = 12;
 
-/// How many digits of a node's id to show: the last ones, as the first ones are its time.
+/// A shortened node ID keeps its last digits, because the first ones are a timestamp.
 const ID_CHARS_MAX: usize = 8;
 
-/// Shows how old a report is from this age on. Members report every few seconds.
+/// Members report every few seconds, so an older fingerprint is shown with its age.
 const STALE_AFTER: Duration = Duration::from_secs(15);
 
 /// Member states with their API names, healthiest first.
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn status_says_what_is_known_no_longer_and_what_is_wrong() {
+    fn status_reports_stale_fingerprints_and_sync_errors() {
         let mut report = report();
         let at = |time: &str| json!(format!("2026-11-23T03:{time}.000000Z"));
         report["converged"] = Value::Null;

@@ -1,7 +1,7 @@
-//! `cluster init`: everything that the hosts of a new cluster need, in one directory.
+//! The `cluster init` command, which generates the files for every host in a cluster.
 //!
-//! Keys are made once and kept, so it can be run again: for further nodes, or to collect new keys.
-//! `deploy/cluster.sh` carries the result to the hosts.
+//! Existing keys are reused, so it is safe to run again after adding a node or a token key.
+//! `deploy/cluster.sh` copies the output to the hosts.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,41 +17,41 @@ use super::output::{Output, printable};
 use super::{files, token};
 use crate::certificate;
 
-/// The service for systemd, as `deploy/` has it.
 const UNIT: &str = include_str!("../../deploy/systemd/kvs.service");
 
 const AFTER_HELP: &str = "\
 Example:
   kvs cluster init --node edge-1=10.0.0.1 --node edge-2=10.0.0.2 --dir prod
 
-The directory then holds
-  ca.pem, ca-key.pem    the authority of all certificates
-  gossip.key            the secret of the cluster
-  ops.key               makes tokens: kvs token new --key prod/ops.key --scope admin --expires 12h
-  hosts/edge-1/         what edge-1 needs: copy it to /etc/kvs there, owned by the user kvs, and
-                        kvs.service to /etc/systemd/system
-Keep the directory: whoever has it owns the cluster. To add a node, run the command again with all
-of them.";
+This creates:
+  ca.pem, ca-key.pem    the certificate authority
+  gossip.key            the cluster secret
+  ops.key               signs tokens: kvs token new --key prod/ops.key --scope admin --expires 12h
+  hosts/edge-1/         the files for edge-1: copy them to /etc/kvs, make the kvs user their
+                        owner, and install kvs.service in /etc/systemd/system
+
+Keep this directory safe, because anyone who has it has full control of the cluster. To add a
+node, run the command again with the full list of nodes.";
 
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Write what each host of a cluster needs: configuration, certificate, secrets and service
+    /// Generate the configuration, certificate, secrets and systemd unit for each host
     #[command(after_help = AFTER_HELP)]
     Init {
-        /// A node, and the address at which others reach it; repeatable
-        #[arg(long = "node", value_name = "NAME=ADDRESS", required = true, value_parser = parse_node)]
+        /// A node's name and the address other machines use to reach it (repeatable)
+        #[arg(long = "node", value_name = "NAME=ADDRESS", required = true)]
+        #[arg(value_parser = parse_node)]
         nodes: Vec<NodeAt>,
-        /// Another name or address by which clients reach the nodes, such as that of a load balancer:
-        /// for every certificate made now; repeatable
+        /// Extra host name or IP address to add to new certificates, e.g. for a load balancer
+        /// (repeatable)
         #[arg(long = "host", value_name = "HOST")]
         hosts: Vec<String>,
-        /// The directory for all of it; created if missing
+        /// Output directory, created if missing
         #[arg(long)]
         dir: PathBuf,
     },
 }
 
-/// A node of the cluster and its address.
 #[derive(Clone, Debug)]
 pub struct NodeAt {
     name: String,
@@ -71,18 +71,17 @@ impl NodeAt {
 
 fn parse_node(text: &str) -> Result<NodeAt, String> {
     let (name, address) =
-        text.split_once('=').ok_or("write NAME=ADDRESS, as in edge-1=10.0.0.1")?;
+        text.split_once('=').ok_or("expected NAME=ADDRESS, e.g. edge-1=10.0.0.1")?;
     identity::check_name(name).map_err(|error| error.to_string())?;
     certificate::check_host(address).map_err(|error| error.to_string())?;
     Ok(NodeAt { name: name.to_owned(), address: address.to_owned() })
 }
 
-/// Makes the keys that are missing, and writes the directory of each host anew.
 pub fn cluster(command: &ClusterCommand, out: &mut Output<'_>) -> Result {
     let ClusterCommand::Init { nodes, hosts, dir } = command;
     let mut names = BTreeSet::new();
     if let Some(twice) = nodes.iter().find(|node| !names.insert(&node.name)) {
-        return Err(CliError::Usage(format!("the node {} is there twice", twice.name)));
+        return Err(CliError::Usage(format!("node {} is listed twice", twice.name)));
     }
     make_keys(dir)?;
     for node in nodes {
@@ -96,10 +95,10 @@ pub fn cluster(command: &ClusterCommand, out: &mut Output<'_>) -> Result {
         let from = printable(&hosts.join(&node.name).display().to_string());
         out.line(&format!("wrote {from}: copy it to /etc/kvs on {}", node.address))?;
     }
-    out.line("next: start kvs on each host, or let deploy/cluster.sh do both")
+    out.line("next: start kvs on each host (deploy/cluster.sh can copy and start for you)")
 }
 
-/// Makes what all nodes share, where it is missing.
+/// Creates the CA, cluster secret and token key if they do not exist yet.
 fn make_keys(dir: &Path) -> Result {
     files::make_dir(dir)?;
     let (ca, gossip, ops) = (dir.join("ca.pem"), dir.join("gossip.key"), dir.join("ops.key"));
@@ -110,13 +109,13 @@ fn make_keys(dir: &Path) -> Result {
         files::write(&gossip, &new_secret(), false)?;
     }
     if !ops.exists() {
-        // a public key without its private one is of no use
+        // overwrite any leftover public key, which is useless without its private key
         token::write_keys(&ops, true)?;
     }
     Ok(())
 }
 
-/// Writes the directory of one host, with the keys as they are now.
+/// Regenerates one host's directory from the current keys.
 fn write_host(dir: &Path, node: &NodeAt, nodes: &[NodeAt], hosts: &[String]) -> Result {
     let NodeAt { name, address } = node;
     let (cert, key) = (dir.join(format!("{name}.pem")), dir.join(format!("{name}-key.pem")));
@@ -139,7 +138,7 @@ fn write_host(dir: &Path, node: &NodeAt, nodes: &[NodeAt], hosts: &[String]) -> 
         let entries = fs::read_dir(dir).into_iter().flatten().flatten();
         entries.map(|entry| entry.path()).filter(public).collect()
     };
-    // a key that is gone opens nothing any more
+    // clear out old public keys, so that a deleted key no longer grants access
     for old in listed(&keys) {
         let _ = fs::remove_file(old);
     }
@@ -154,7 +153,7 @@ fn write_host(dir: &Path, node: &NodeAt, nodes: &[NodeAt], hosts: &[String]) -> 
 fn configuration(node: &NodeAt, all: &[NodeAt]) -> String {
     let seeds: Vec<_> = all.iter().map(|node| format!("\"{}\"", node.at(7946))).collect();
     format!(
-        r#"# Written by `kvs cluster init`. `kvs config default` explains each key, and all others.
+        r#"# Written by `kvs cluster init`. `kvs config default` describes all settings.
 [node]
 name = "{name}"
 data_dir = "/var/lib/kvs/data"
@@ -199,7 +198,7 @@ mod tests {
     use crate::config::Config;
 
     #[test]
-    fn each_host_gets_a_configuration_that_holds_and_keys_that_stay() {
+    fn each_host_gets_a_valid_configuration_and_keys_are_reused() {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join("prod");
         let nodes = ["a=localhost", "b=::1"].map(|text| parse_node(text).unwrap()).to_vec();

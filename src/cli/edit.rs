@@ -1,6 +1,6 @@
-//! `edit`: opens a value in an editor, and writes it back if nobody else has changed it meanwhile.
+//! The `edit` command.
 //!
-//! What was edited is never lost: where it cannot be written, its file stays and is named.
+//! If the edited value cannot be stored, the temporary file is kept so that no work is lost.
 
 use std::fs;
 use std::path::Path;
@@ -21,34 +21,36 @@ Examples:
   kvs edit app/limits
   EDITOR='code --wait' kvs edit app/limits
 
-The editor is $VISUAL, else $EDITOR, else vi. The value is written only if it was changed, and only
-if the key still has the version that was opened; it keeps its type and its expiry. When it cannot
-be written, the edited file stays, and the message names it.";
+Uses $VISUAL, $EDITOR or vi, in that order. Your changes are stored only if no one else modified
+the key while you were editing. The content type and expiry are preserved. If the write fails,
+the error message tells you where to find the edited file.";
 
-/// The longest name of a file, in bytes, that a key gives.
+/// Keeps the temporary file's name within file system limits.
 const NAME_BYTES_MAX: usize = 200;
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct Edit {
-    /// The key, as in `app/name`; without a value it begins empty
+    /// Key, e.g. `app/name`. If it does not exist, the editor starts empty
     #[arg(value_parser = Key::parse)]
     key: Key,
 }
 
-/// What was opened.
+/// The value as it was before editing.
 struct Opened {
     value: Vec<u8>,
     content_type: Option<ContentType>,
-    /// The tag of its version; `None`: there was none.
+    /// The `ETag`, or `None` if the key did not exist.
     tag: Option<String>,
 }
 
-/// Opens the value in the editor, and writes what comes back.
 pub async fn edit(client: &Client, args: &Edit, out: &mut Output<'_>) -> Result {
     let opened = open(client, &args.key).await?;
     if std::str::from_utf8(&opened.value).is_err() {
-        let why = format!("the value of {} is no text; `kvs get` it into a file instead", args.key);
+        let why = format!(
+            "the value of {} is not text; save it to a file with `kvs get` instead",
+            args.key
+        );
         return Err(CliError::Usage(why));
     }
     let is_json = opened.content_type.as_ref().is_some_and(ContentType::is_json);
@@ -59,11 +61,11 @@ pub async fn edit(client: &Client, args: &Edit, out: &mut Output<'_>) -> Result 
     run_editor(&file)?;
     let mut edited = fs::read(&file).map_err(CliError::file("read", &file))?;
     if !opened.value.ends_with(b"\n") && edited.ends_with(b"\n") {
-        // editors end the last line
+        // most editors add a trailing newline
         edited.pop();
     }
     if edited == opened.value {
-        return out.line(&format!("{} is as it was", args.key));
+        return out.line(&format!("{} is unchanged", args.key));
     }
     write(client, &args.key, &opened, edited, is_json, out).await.map_err(|error| {
         let _ = dir.keep();
@@ -80,10 +82,10 @@ pub async fn edit(client: &Client, args: &Edit, out: &mut Output<'_>) -> Result 
 async fn open(client: &Client, key: &Key) -> Result<Opened> {
     let request = client.request(Method::GET, &key_path("kv", key));
     match client.send(request).await {
-        Ok(answer) => {
-            let (tag, told) = (header_text(&answer, ETAG), header_text(&answer, CONTENT_TYPE));
+        Ok(response) => {
+            let (tag, told) = (header_text(&response, ETAG), header_text(&response, CONTENT_TYPE));
             let content_type = told.and_then(|text| ContentType::parse(&text).ok());
-            Ok(Opened { value: client.value(answer).await?, content_type, tag })
+            Ok(Opened { value: client.value(response).await?, content_type, tag })
         }
         Err(error) if error.code() == "key_not_found" => {
             Ok(Opened { value: Vec::new(), content_type: None, tag: None })
@@ -103,7 +105,7 @@ async fn write(
     let checked = json::check(&edited);
     if let (true, Err(problem)) = (is_json, &checked) {
         let why =
-            format!("nothing was written, as the value was JSON and is not any more: {problem}");
+            format!("nothing was written because the value is no longer valid JSON: {problem}");
         return Err(CliError::Usage(why));
     }
     let fallback = if checked.is_ok() { "application/json" } else { "text/plain" };
@@ -121,19 +123,19 @@ fn run_editor(file: &Path) -> Result {
     let mut named = ["VISUAL", "EDITOR"].into_iter().filter_map(|name| std::env::var(name).ok());
     let editor = named.find(|editor| !editor.trim().is_empty());
     let editor = editor.unwrap_or_else(|| "vi".to_owned());
-    // through a shell, as it may have arguments
+    // use a shell, because the variable may include arguments
     let run = Command::new("sh").args(["-c", &format!("{editor} \"$1\""), "sh"]).arg(file).status();
     match run {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(CliError::Usage(format!(
-            "the editor `{editor}` failed ({status}), and nothing was written; name another one in \
-             EDITOR"
+            "the editor `{editor}` failed ({status}), so nothing was written; set EDITOR to use a \
+             different one"
         ))),
         Err(error) => Err(CliError::Usage(format!("cannot run the editor `{editor}`: {error}"))),
     }
 }
 
-/// The name of the file, which tells editors what it holds.
+/// Picks a file name that lets the editor detect the syntax.
 fn file_name(key: &Key, is_json: bool) -> String {
     let name = key.as_str().rsplit('/').next().unwrap_or_default();
     let name = if name.len() > NAME_BYTES_MAX { "value" } else { name };

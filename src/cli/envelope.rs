@@ -7,7 +7,7 @@ use super::output::printable;
 use crate::http::bodies::{Base64, Envelope};
 use crate::model::ContentType;
 
-/// How much of a value a whole table shows.
+/// Maximum length of a value in a `--wide` table.
 const WIDE_CHARS_MAX: usize = 4096;
 
 /// Extracts the `key` field from any JSON object.
@@ -17,12 +17,11 @@ pub struct Keyed {
     pub key: String,
 }
 
-/// How much of a value a table shows.
 pub fn preview_chars(wide: bool, narrow_max: usize) -> usize {
     if wide { WIDE_CHARS_MAX } else { narrow_max }
 }
 
-/// A time of RFC 3339; not `wide`: to the second.
+/// Drops the fractional seconds from an RFC 3339 time, unless `wide` is set.
 pub fn short_time(text: &str, wide: bool) -> String {
     match text.split_once('.') {
         Some((seconds, _)) if !wide && text.ends_with('Z') => format!("{seconds}Z"),
@@ -67,7 +66,7 @@ impl Envelope<'_> {
     }
 }
 
-/// The start of a text, without characters that move the cursor.
+/// Escapes control characters and truncates `text` to `chars_max` characters plus an ellipsis.
 pub fn start(text: &str, chars_max: usize) -> String {
     let mut start = String::new();
     let mut left = chars_max;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::error::{CliError, Result};
 
-/// Reads no more than this of a file, far more than any certificate or key has.
+/// Far larger than any real certificate or key.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Creates `dir` and its missing parents.
@@ -36,10 +36,10 @@ pub fn write_pair(
 }
 
 fn exists(path: &Path) -> CliError {
-    CliError::Usage(format!("{} exists; overwrite it with --force", path.display()))
+    CliError::Usage(format!("{} already exists; use --force to overwrite it", path.display()))
 }
 
-/// Writes `text` to `path` and syncs it to the disk.
+/// Writes `text` to `path` and syncs it to disk. Fails if the file exists, unless `force` is set.
 pub fn write(path: &Path, text: &str, force: bool) -> Result {
     let fail = CliError::file("write", path);
     if !force {
@@ -48,7 +48,7 @@ pub fn write(path: &Path, text: &str, force: bool) -> Result {
             written => written.map_err(fail),
         };
     }
-    // rename a new file over the old one, so that its mode and its open readers do not carry over
+    // replace by renaming, so the old file's permissions and open handles cannot expose the new key
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(".new");
     let new: PathBuf = path.with_file_name(name);
@@ -56,7 +56,7 @@ pub fn write(path: &Path, text: &str, force: bool) -> Result {
     create(&new, text).and_then(|()| fs::rename(&new, path)).map_err(fail)
 }
 
-/// Creates a file that must not exist. Removes it again if it cannot be written whole.
+/// Creates a new file, and removes it if writing fails.
 fn create(path: &Path, text: &str) -> io::Result<()> {
     let mut file = File::create_new(path)?;
     let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
@@ -66,7 +66,7 @@ fn create(path: &Path, text: &str) -> io::Result<()> {
     written
 }
 
-/// Reads a text file, at most its first MiB.
+/// Reads up to 1 MiB from a text file.
 pub fn read(path: &Path) -> Result<String> {
     let mut text = String::new();
     let read = File::open(path).and_then(|f| f.take(FILE_BYTES_MAX).read_to_string(&mut text));

@@ -1,12 +1,11 @@
-//! Hints for a command line that does not parse: the command that was meant.
+//! Suggestions for unknown commands.
 //!
-//! clap knows names that are spelt alike; this file knows other words for the same thing.
+//! clap already catches typos. This adds synonyms, such as `delete` for `del`.
 
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-/// Commands, and what other tools or people call them.
 const SYNONYMS: [(&str, &[&str]); 16] = [
     ("put", &["write", "store", "create", "add", "update", "insert", "upsert"]),
     ("get", &["read", "cat", "show", "fetch", "print"]),
@@ -26,7 +25,7 @@ const SYNONYMS: [(&str, &[&str]); 16] = [
     ("import", &["restore", "load", "upload"]),
 ];
 
-/// Adds the command that was meant, where clap found none that is spelt alike.
+/// Adds a suggestion if the unknown command is a synonym for a real one.
 pub fn with_hint(mut error: clap::Error) -> clap::Error {
     let asked = match error.get(ContextKind::InvalidSubcommand) {
         Some(ContextValue::String(asked)) => asked.to_ascii_lowercase(),
@@ -43,7 +42,7 @@ pub fn with_hint(mut error: clap::Error) -> clap::Error {
     error
 }
 
-/// Whether arguments that do not parse ask for JSON.
+/// Looks for `-o json` by hand, for use when clap has rejected the arguments.
 pub fn asks_for_json(arguments: impl IntoIterator<Item = OsString>) -> bool {
     let arguments: Vec<_> = arguments.into_iter().collect();
     let whole = ["-ojson", "-o=json", "--output=json"];
@@ -78,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wish_for_json_is_seen_in_arguments_that_do_not_parse() {
+    fn json_output_is_detected_in_invalid_arguments() {
         let asks = |line: &str| asks_for_json(line.split(' ').map(OsString::from));
         assert!(asks("kvs -o json x") && asks("kvs x --output=json") && asks("kvs x -ojson"));
         assert!(!asks("kvs x -o text") && !asks("kvs put k json"));

@@ -1,7 +1,7 @@
-//! `history`: lists the revisions of a key that one node saw, prints one, or restores one.
+//! The `history` command, which lists, prints and restores revisions of a key.
 //!
-//! Restoring is an ordinary swap. It expects the version that was current when the history was
-//! read, so it never overwrites a later write. The node decides; nothing is decided here.
+//! Restoring is an ordinary swap against the version that was current when the history was read, so
+//! it never overwrites a later write.
 
 use clap::Args;
 use reqwest::Method;
@@ -20,35 +20,35 @@ use crate::model::{ContentType, Key};
 
 /// How much of a value to show in the table.
 const PREVIEW_CHARS_MAX: usize = 40;
-/// The greatest `limit` that a node accepts. No key has as many revisions.
+/// The largest `limit` the API accepts. No key has this many revisions.
 const LIMIT_MAX: u64 = 1000;
 
 const AFTER_HELP: &str = "\
 Examples:
-  kvs history app/name                     list the revisions, newest first
-  kvs history app/name --get UUID > old    save the bytes of one revision
-  kvs history app/name --restore UUID      store those bytes again
+  kvs history app/name                     list revisions, newest first
+  kvs history app/name --get UUID > old    save a revision to a file
+  kvs history app/name --restore UUID      restore a revision
 
-OUTCOME of a revision:
-  current     the key has it now
-  replaced    the write under BY replaced it
-  superseded  it lost against the write under BY, which did not know it (`kvs superseded`)
-  expired     its time to live ended
+Values in the OUTCOME column (use --wide to see BY):
+  current     this is the current version
+  replaced    overwritten by the write in BY
+  superseded  lost to the concurrent write in BY (see `kvs superseded`)
+  expired     its time to live ran out
 
-A node keeps the last `revision_history_depth` (8) revisions of a key that it saw. Other nodes may
-have seen others. A write that this node never saw, or that lost against another one before it
-arrived, is not in its history; the node that acknowledged it reports it.
+Each node keeps the last 8 revisions it has seen (`revision_history_depth`), so history can
+differ between nodes. A write that lost a conflict before reaching this node is not listed here.
+Look for it with `kvs superseded` on the node that accepted it.
 
---restore writes a new version with the old bytes and content type, and without an expiry. It writes
-only if the key has not changed since the command read its history.";
+--restore creates a new version with the old value and content type, and no expiry. It fails if
+the key changes while the command is running.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct History {
-    /// The key, as in `app/name`
+    /// Key, e.g. `app/name`
     #[arg(value_parser = Key::parse)]
     key: Key,
-    /// List at most N revisions; default: all that the node keeps
+    /// List at most N revisions
     #[arg(
         long,
         value_name = "N",
@@ -59,12 +59,11 @@ pub struct History {
     /// Print the value of this revision, byte for byte
     #[arg(long, value_name = "UUID", conflicts_with = "restore", value_parser = parse_uuid)]
     get: Option<Uuid>,
-    /// Store the value of this revision again, unless the key changes meanwhile
+    /// Restore this revision, unless the key changes in the meantime
     #[arg(long, value_name = "UUID", value_parser = parse_uuid)]
     restore: Option<Uuid>,
 }
 
-/// Lists the revisions, prints one, or restores one.
 pub async fn history(client: &Client, args: &History, out: &mut Output<'_>) -> Result {
     let key = &args.key;
     if let Some(uuid) = args.get {
@@ -88,7 +87,7 @@ fn revision_path(key: &Key, uuid: Uuid) -> String {
 
 fn table(revisions: &[Revision<'_>], out: &mut Output<'_>) -> Result {
     if revisions.is_empty() {
-        note("this node keeps no revision of this key");
+        note("this node has no history for this key");
         return Ok(());
     }
     let wide = out.is_wide();
@@ -119,7 +118,7 @@ fn table(revisions: &[Revision<'_>], out: &mut Output<'_>) -> Result {
     out.table(&mut grid, &revisions.iter().map(row).collect::<Vec<_>>())
 }
 
-/// Stores the bytes of revision `uuid` again. `revisions` is the history, the current one first.
+/// Restores revision `uuid`. `revisions` must be ordered newest first.
 async fn restore(
     client: &Client,
     key: &Key,
@@ -141,7 +140,7 @@ async fn restore(
         None => Some(ContentType::octet_stream()),
     };
     let content_type = content_type
-        .ok_or_else(|| client.bad_response("its revision has an impossible content type"))?;
+        .ok_or_else(|| client.bad_response("the revision has an invalid content type"))?;
     let value = client.value(response).await?;
     let swap = Swap::of_bytes(expected, &value, content_type);
     match swap.send(client, key, WaitOption::default(), "restored", out).await {
@@ -151,7 +150,7 @@ async fn restore(
                  `kvs history`, then run this command again to restore anyway"
             )
         })),
-        answer => answer,
+        response => response,
     }
 }
 
@@ -183,7 +182,8 @@ mod tests {
         ]})
     }
 
-    /// A node with this history and `{ "n":1 }` under [`OLD`]; `status` and `swap` answer swaps.
+    /// Serves this history, with `{ "n":1 }` as revision [`OLD`]. Responds to swaps with `status`
+    /// and `swap`.
     fn node(listing: &Value, swap: &str, status: &'static str) -> Canned {
         let (listing, swap) = (listing.to_string(), swap.to_owned());
         Canned::new(move |request| match request.line.as_str() {

@@ -1,6 +1,4 @@
-//! `cert` and `gossip-key`: make the files that prove which nodes belong to a cluster.
-//!
-//! `certificate` and `proto::secret` decide the contents. This file decides names and modes.
+//! The `cert` and `gossip-key` commands, which create the credentials nodes need to join a cluster.
 
 use std::path::{Path, PathBuf};
 
@@ -18,54 +16,55 @@ use crate::proto::system;
 
 #[derive(Debug, Subcommand)]
 pub enum Cert {
-    /// Make the certificate authority of a cluster: ca.pem and ca-key.pem
+    /// Create a certificate authority (CA) for a cluster: ca.pem and ca-key.pem
     Ca {
-        /// Directory for the files; created if missing
+        /// Output directory, created if missing
         #[arg(long)]
         dir: PathBuf,
-        /// Overwrite an authority: nodes with the new ca.pem refuse certificates of the old one
+        /// Overwrite an existing CA. Nodes that use the new ca.pem will reject certificates signed
+        /// by the old one
         #[arg(long)]
         force: bool,
     },
-    /// Make a node's certificate, signed by the authority: NAME.pem and NAME-key.pem
+    /// Create a node certificate signed by the CA: NAME.pem and NAME-key.pem
     Node {
-        /// The node's name, equal to its node.name
+        /// Node name. Must match its node.name setting
         name: String,
-        /// Directory that holds the authority; receives the new files
+        /// Directory containing the CA. The new files are written here too
         #[arg(long)]
         dir: PathBuf,
-        /// Another host name or IP address of the node; repeatable. Without it those of the certificate
-        /// that `--force` replaces stay
+        /// Extra host name or IP address for the node (repeatable). When replacing a certificate,
+        /// defaults to the hosts in the old one
         #[arg(long = "host", value_name = "HOST")]
         hosts: Vec<String>,
         /// Overwrite the node's certificate and key
         #[arg(long)]
         force: bool,
     },
-    /// Show each certificate in a file
+    /// Show the certificates in a file
     Show {
-        /// Certificates in PEM
+        /// PEM file to read
         file: PathBuf,
     },
 }
 
 #[derive(Debug, Subcommand)]
 pub enum GossipKey {
-    /// Make the secret of a new cluster
+    /// Create the secret for a new cluster
     New {
-        /// File to write; its directory is created if missing
+        /// Output file. Missing directories are created
         #[arg(long)]
         file: PathBuf,
-        /// Overwrite the file: nodes with the new secret form another cluster
+        /// Overwrite an existing file. Nodes that use the new secret will form a separate cluster
         #[arg(long)]
         force: bool,
     },
-    /// Put another gossip key into the secret file of a node that runs
+    /// Write a new gossip key to a running node's secret file
     ///
-    /// The node notices within seconds and brings the key to all others. It replaces the one of
-    /// before once every member has it; one that is away holds that up.
+    /// The node picks up the change within seconds and distributes the key. The old key stays in
+    /// use until every member has the new one, so an offline member delays the rotation.
     Rotate {
-        /// The secret file that the node's configuration names
+        /// The node's secret file (`gossip.key_file`)
         #[arg(long)]
         file: PathBuf,
     },
@@ -130,7 +129,7 @@ pub fn write_node(dir: &Path, name: &str, hosts: &[String], force: bool) -> Resu
     Ok([cert, key])
 }
 
-/// The hosts in the certificate that is replaced: clients with HTTPS reach the node by them.
+/// Returns the hosts in an existing certificate, so that renewing it does not break HTTPS clients.
 fn hosts_in(cert: &Path) -> Vec<String> {
     let before = files::read(cert).ok().and_then(|pem| certificate::describe(&pem).ok());
     before.map(|before| [before.names, before.addresses].concat()).unwrap_or_default()
@@ -152,7 +151,7 @@ fn show(file: &Path, out: &mut Output<'_>) -> Result {
     Ok(())
 }
 
-/// Formats a field of a description for people.
+/// Formats a certificate field for text output.
 fn words(value: &Value) -> String {
     match value {
         Value::String(text) => printable(text),
@@ -171,13 +170,12 @@ fn wrote(out: &mut Output<'_>, paths: &[PathBuf], next: &str) -> Result {
     out.json_or_text(json!({ "written": paths }).to_string(), &format!("next: {next}"))
 }
 
-/// Refuses names that `node.name` refuses, and names whose files would overwrite those of the
-/// authority or of another node.
+/// Rejects invalid node names, and names whose files would overwrite the CA's or another node's.
 pub fn check_name(name: &str) -> Result {
     Member::check_name(name).map_err(|e| CliError::Usage(format!("node.name: {e}")))?;
     if name == "ca" || name.ends_with("-key") {
-        let problem = "would overwrite other files; choose another name";
-        return Err(CliError::Usage(format!("the files of a node named `{name}` {problem}")));
+        let problem = "could overwrite other certificate files; choose another name";
+        return Err(CliError::Usage(format!("a node named `{name}` {problem}")));
     }
     Ok(())
 }
@@ -188,13 +186,12 @@ fn describe(file: &Path, pem: &str) -> Result<Vec<Value>> {
     all.into_iter().map(|one| serde_json::to_value(one).map_err(|e| fail(&e))).collect()
 }
 
-/// Reads the secret of a cluster.
 pub fn read_secret(file: &Path) -> Result<Secret> {
     let secret = Secret::parse(&files::read(file)?);
     secret.map_err(|error| CliError::Usage(format!("{}: {error}", file.display())))
 }
 
-/// The text of a new secret file.
+/// Generates the contents of a new secret file.
 pub fn new_secret() -> String {
     Secret::from_entropy(Clock::system().random()).to_text()
 }
@@ -236,7 +233,7 @@ mod tests {
         let renewed =
             Cert::Node { name: "n1".into(), dir: dir.clone(), hosts: Vec::new(), force: true };
         run(renewed, Format::Text).unwrap();
-        assert!(show().contains("10.0.0.1"), "clients go on reaching it by its addresses");
+        assert!(show().contains("10.0.0.1"), "renewal must keep the addresses");
     }
 
     #[test]

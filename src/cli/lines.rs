@@ -1,8 +1,7 @@
-//! Reads the lines of an export, for an import: one JSON object per line.
+//! Parses the export format, which has one JSON object per line.
 //!
-//! Keeps `data` as its exact text instead of parsing and formatting it, so that an import stores
-//! the bytes that were exported. Refuses a member that it does not know, because what the member
-//! asks for would be left undone in silence. Bounds the length of a line.
+//! `data` is kept as raw text so that an import stores exactly the bytes that were exported.
+//! Unknown fields are rejected, because ignoring a misspelled `ttl` would silently lose the expiry.
 
 use std::io::{self, BufRead, Read};
 
@@ -19,37 +18,37 @@ use crate::model::{ContentType, Key, Timestamp};
 
 pub(super) const NDJSON: &str = "application/x-ndjson";
 
-/// The longest line: the largest value in base64, its key and its versions.
+/// Maximum line length, enough for the largest value in base64 plus its key and metadata.
 pub const LINE_BYTES_MAX: usize = 24 << 20;
-/// The longest line that says where an export ends.
+/// Maximum length of an export's end marker.
 const END_BYTES_MAX: usize = 64;
 
 /// A record to import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Line {
-    /// Key, before the import's `--prefix`.
+    /// The key to write.
     pub key: Key,
-    /// Given, or else by the field that held the value: `data` is JSON, `data_base64` is bytes.
+    /// Defaults to JSON for `data` and to `application/octet-stream` for `data_base64`.
     pub content_type: ContentType,
     /// The exact bytes to store.
     pub value: Vec<u8>,
-    /// When it ends.
+    /// When the record expires.
     pub life: Lifetime,
 }
 
-/// When an imported record ends.
+/// When an imported record expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lifetime {
-    /// Never.
+    /// It never expires.
     Endless,
-    /// At this instant, as an export says.
+    /// It expires at the time given in `expires_at`.
     Until(Timestamp),
-    /// As the `ttl` of a write says: counted from the import.
+    /// It has a `ttl`, measured from the time of the import.
     Ttl(Ttl),
 }
 
-/// The members of an envelope, of which an import uses some, and `ttl`. Versions are left behind:
-/// an import makes ordinary writes.
+/// The fields allowed in a line. Version fields are accepted but ignored, since an import creates
+/// new versions.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Fields<'a> {
@@ -76,8 +75,7 @@ struct Fields<'a> {
     _size: Option<IgnoredAny>,
 }
 
-/// The members that an import uses, and other words for them, for the error that names the one
-/// which was meant.
+/// Field names and their common synonyms, for "did you mean" suggestions.
 const MEMBERS: [(&str, &[&str]); 6] = [
     ("key", &["name", "path", "id", "k"]),
     ("data", &["value", "val", "v", "json", "content", "body", "text"]),
@@ -87,22 +85,24 @@ const MEMBERS: [(&str, &[&str]); 6] = [
     ("ttl", &["lifetime", "lease", "max_age"]),
 ];
 
-/// The number of records before the end of an export, if `line` says that it is the end.
+/// Returns the record count if `line` is an export's end marker.
 pub(super) fn end_of_export(line: &[u8]) -> Option<u64> {
-    // cheap, because it is asked of every line
+    // this runs on every line, so avoid parsing where possible
     let may_be = line.trim_ascii_start().starts_with(b"{") && line.len() <= END_BYTES_MAX;
     let end: EndLine = may_be.then(|| serde_json::from_slice(line).ok()).flatten()?;
     end.end.then_some(end.items)
 }
 
 impl Line {
-    /// Parses the envelope of a record, without its line end.
+    /// Parses one line, excluding the newline.
     ///
     /// # Errors
-    /// What is wrong with the line, for the user.
+    /// Returns a user-facing message if the line is not a valid record.
     pub fn parse(line: &[u8]) -> Result<Self, String> {
         if !line.trim_ascii_start().starts_with(b"{") {
-            return Err("a line is one JSON object, such as {\"key\":\"a\",\"data\":1}".to_owned());
+            return Err(
+                "expected one JSON object per line, e.g. {\"key\":\"a\",\"data\":1}".to_owned()
+            );
         }
         let envelope: Fields<'_> = serde_json::from_slice(line).map_err(|e| explain(&e))?;
         let (value, default_type) = match (envelope.data, envelope.data_base64) {
@@ -112,11 +112,13 @@ impl Line {
                     BASE64_STANDARD.decode(text).map_err(|e| format!("bad data_base64: {e}"))?;
                 (bytes, ContentType::octet_stream())
             }
-            (Some(_), Some(_)) => return Err("both data and data_base64; remove one".to_owned()),
-            (None, None) if envelope.omitted == Some(true) => {
-                return Err("its content was left out (\"omitted\"); export it whole".to_owned());
+            (Some(_), Some(_)) => {
+                return Err("both data and data_base64 are set; remove one".to_owned());
             }
-            (None, None) => return Err("neither data nor data_base64; add one".to_owned()),
+            (None, None) if envelope.omitted == Some(true) => {
+                return Err("the value was left out of this record; use `kvs export`".to_owned());
+            }
+            (None, None) => return Err("neither data nor data_base64 is set; add one".to_owned()),
         };
         let content_type = envelope.content_type.unwrap_or(default_type);
         let lifetime = lifetime(envelope.expires_at.as_deref(), envelope.ttl)?;
@@ -128,12 +130,12 @@ fn lifetime(expires_at: Option<&str>, ttl: Option<&RawValue>) -> Result<Lifetime
     let ttl = ttl.map(RawValue::get).filter(|text| *text != "null");
     match (expires_at, ttl) {
         (None, None) => Ok(Lifetime::Endless),
-        (Some(_), Some(_)) => Err("both expires_at and ttl; remove one".to_owned()),
+        (Some(_), Some(_)) => Err("both expires_at and ttl are set; remove one".to_owned()),
         (Some(text), None) => Timestamp::from_rfc3339(text)
             .map(Lifetime::Until)
-            .ok_or("bad expires_at; write it like 2026-11-25T23:00:00.000000Z".to_owned()),
+            .ok_or("bad expires_at; expected a time like 2026-11-25T23:00:00.000000Z".to_owned()),
         (None, Some(json)) => {
-            // a whole number of seconds, or text
+            // either a number of seconds or a duration string
             let text = serde_json::from_str::<String>(json);
             let ttl = Ttl::parse(text.as_deref().unwrap_or(json));
             ttl.map(Lifetime::Ttl).map_err(|e| format!("bad ttl: {e}"))
@@ -141,7 +143,7 @@ fn lifetime(expires_at: Option<&str>, ttl: Option<&RawValue>) -> Result<Lifetime
     }
 }
 
-/// The parser's error, for the user.
+/// Turns a JSON error into a user-facing message.
 fn explain(error: &serde_json::Error) -> String {
     let text = error.to_string();
     if let Some(rest) = text.strip_prefix("unknown field `")
@@ -152,9 +154,9 @@ fn explain(error: &serde_json::Error) -> String {
         let meant = MEMBERS.iter().find(|(_, words)| words.contains(&given.as_str()));
         let near = MEMBERS.iter().max_by(|(a, _), (b, _)| alike(a).total_cmp(&alike(b)));
         let nearest = meant.or(near).map_or("key", |(member, _)| *member);
-        return format!("unknown member `{name}`; did you mean `{nearest}`? Correct or remove it");
+        return format!("unknown field `{name}`; did you mean `{nearest}`?");
     }
-    // drop the parser's line number: it counts from the start of this line
+    // the parser only sees one line, so its line number would be misleading
     let words = text.rsplit_once(" at line ").map_or(text.as_str(), |(words, _)| words);
     format!("{words} at column {}", error.column())
 }
@@ -172,15 +174,15 @@ impl<R: BufRead> Lines<R> {
         Self { from, buffer: Vec::new(), number: 0 }
     }
 
-    /// The number of the latest line, from 1, blank lines included.
+    /// Returns the number of the last line read, starting at 1 and counting blank lines.
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// Reads the next line that is not blank, trimmed; `None` at the end of the stream.
+    /// Returns the next non-blank line, trimmed, or `None` at the end of the stream.
     ///
     /// # Errors
-    /// Errors of the stream, and `InvalidData` for a line above [`LINE_BYTES_MAX`].
+    /// Fails if reading fails, or with `InvalidData` if a line exceeds [`LINE_BYTES_MAX`].
     pub fn next_line(&mut self) -> io::Result<Option<&[u8]>> {
         loop {
             self.buffer.clear();
@@ -249,12 +251,12 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_an_export_is_no_record() {
+    fn the_end_of_an_export_is_not_a_record() {
         assert_eq!(end_of_export(br#"{"end":true,"items":7}"#), Some(7));
         for other in [r#"{"end":true}"#, r#"{"end":false,"items":7}"#, r#"{"items":7}"#] {
             assert_eq!(end_of_export(other.as_bytes()), None);
             let error = Line::parse(other.as_bytes()).expect_err(other);
-            assert!(error.contains("unknown member"), "{other}: {error}");
+            assert!(error.contains("unknown field"), "{other}: {error}");
         }
     }
 
@@ -274,7 +276,7 @@ mod tests {
             (r#"{"key":"k","data":1,"expires_at":"tomorrow"}"#, "bad expires_at"),
             (r#"{"key":"k","data":1,"expires_at":1700000000000000}"#, "expected a string"),
             (r#"{"key":"k","data":1,"data":2}"#, "duplicate field `data`"),
-            (r#"{"key":"k","data":1,"tll":"1s"}"#, "unknown member `tll`; did you mean `ttl`?"),
+            (r#"{"key":"k","data":1,"tll":"1s"}"#, "unknown field `tll`; did you mean `ttl`?"),
             (r#"{"key":"k","value":1}"#, "did you mean `data`?"),
             (r#"{"key":"k","Data":1}"#, "did you mean `data`?"),
             (r#"{"key":"k","data":1,"expires":1}"#, "did you mean `expires_at`?"),

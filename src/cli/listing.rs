@@ -18,7 +18,7 @@ use super::words::count;
 use crate::http::bodies::{Child, Envelope};
 use crate::model::{Prefix, Timestamp};
 
-/// The most items in one page, by the contract.
+/// The largest page size the API accepts.
 pub const PAGE_ITEMS_MAX: u64 = 1000;
 /// How much of a value to show in the table.
 const PREVIEW_CHARS_MAX: usize = 60;
@@ -26,7 +26,8 @@ const PREVIEW_CHARS_MAX: usize = 60;
 /// The optional prefix argument shared by the commands that list keys.
 #[derive(Debug, Args)]
 pub struct Under {
-    /// Key prefix, matched by whole segments: `app` matches `app/x` but not `apple/x`. Defaults to the root
+    /// Key prefix, matched by whole segments: `app` matches `app/x` but not `apple/x`. Defaults to
+    /// the root
     #[arg(default_value = "", hide_default_value = true, value_parser = Prefix::parse)]
     pub prefix: Prefix,
 }
@@ -63,7 +64,8 @@ impl<'a> Page<'a> {
     }
 }
 
-/// Prints up to `limit` items. `path` builds the request for a given page size, and `print_text` handles each non-empty page unless the output is JSON.
+/// Prints up to `limit` items. `path` builds the request for a given page size, and `print_text`
+/// handles each non-empty page unless the output is JSON.
 async fn list(
     client: &Client,
     path: impl Fn(u64) -> String,
@@ -152,7 +154,8 @@ pub async fn scan(client: &Client, args: &Scan, out: &mut Output<'_>) -> Result 
     .await
 }
 
-/// Prints one envelope per line, followed by an end marker with the record count. A proxy can hide a dropped connection, so only the marker proves that the export is complete.
+/// Prints one envelope per line, followed by an end marker with the record count. A proxy can hide
+/// a dropped connection, so only the marker proves that the export is complete.
 pub async fn export(client: &Client, prefix: &Prefix, out: &mut Output<'_>) -> Result {
     // `exact` ensures that importing the output restores the same bytes
     let path = prefix_path("scan", prefix) + "?values=true&exact=true&end=true";
@@ -309,7 +312,7 @@ mod tests {
         assert_eq!(ended.map_err(|e| e.exit_code()), Err(3));
     }
 
-    /// The body of an export, in chunks or as it comes before the connection closes.
+    /// Runs an export against a node that sends `pieces`, with or without chunked encoding.
     fn exported(pieces: &[&str], chunked: bool) -> (String, Result) {
         let mut body = String::new();
         for piece in pieces {
@@ -353,7 +356,7 @@ mod tests {
 
     #[test]
     fn an_export_that_breaks_off_is_an_error_whatever_the_connection_says() {
-        // a proxy that speaks HTTP/1.0 to the node ends its answer in order when the node's broke off
+        // an HTTP/1.0 proxy ends its response cleanly even if the node's was truncated
         for chunked in [true, false] {
             for (cut, words) in [
                 (&["{ }\n"][..], "the end marker is missing"),
@@ -368,7 +371,7 @@ mod tests {
                 assert!(shown.contains("after 1 record, so") && shown.contains(words), "{shown}");
             }
             let (_, ended) = exported(&[], chunked);
-            assert_eq!(ended.map_err(|e| e.exit_code()), Err(3), "an empty answer has no end");
+            assert_eq!(ended.map_err(|e| e.exit_code()), Err(3), "the end marker is required");
             let (_, ended) = exported(&["{ }\n{ }\n", END_2, "{ }\n"], chunked);
             assert!(ended.expect_err("extra data").to_string().contains("after the end marker"));
         }

@@ -1,7 +1,7 @@
-//! `lock`: runs a command while this client holds a lock, which is a value with a short life.
+//! The `lock` command, which runs a program while holding a lock.
 //!
-//! The lock is taken by a swap that expects no value, and kept by touches that expect its own last
-//! version. When that fails for too long, the command is ended.
+//! A lock is a key with a short TTL. The client acquires it with a swap that expects the key to be
+//! absent, and renews it with conditional touches. If renewal keeps failing, it stops the program.
 
 use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt;
@@ -26,7 +26,7 @@ use crate::clock::Clock;
 use crate::http::bodies::Written;
 use crate::model::{Key, duration};
 
-/// The shortest lease: it is renewed three times before it ends.
+/// A shorter lease could not be renewed reliably.
 const TTL_MIN: Duration = Duration::from_secs(1);
 
 const AFTER_HELP: &str = "\
@@ -34,30 +34,29 @@ Examples:
   kvs lock jobs/nightly -- ./nightly.sh
   kvs lock deploy --wait 10m --ttl 30s -- make deploy
 
-The node that is asked decides alone who holds the lock: the lock works among the clients of that
-node, so give all of them the same --url. The lease is renewed while the command runs. When that
-fails for two thirds of it, the command gets SIGTERM, and SIGKILL before another client can have the
-lock.
+The lock only excludes clients of the same node, so they must all use the same --url. The lease
+is renewed while the command runs. If two thirds of the lease pass without a renewal, the command
+receives SIGTERM, followed by SIGKILL before another client can acquire the lock.
 
-A command that was paused for longer than the lease may still act for a moment. Where that matters,
-let it pass on KVS_LOCK_TIMESTAMP, which is greater for each new holder, and let what it changes
-refuse a smaller one. KVS_LOCK_KEY is the key.
+A process that is paused for longer than the lease may briefly keep running without the lock. To
+guard against this, use $KVS_LOCK_TIMESTAMP as a fencing token. It increases with each new
+holder, so downstream systems can reject older values. $KVS_LOCK_KEY contains the key.
 
-The exit status is that of the command; 1 when the lock was lost, or not had in time.";
+Exits with the command's status, or with 1 if the lock was lost or could not be acquired in time.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct Lock {
-    /// The key that stands for the lock, as in `jobs/nightly`
+    /// Key to use as the lock, e.g. `jobs/nightly`
     #[arg(value_parser = Key::parse)]
     key: Key,
-    /// The lease: how long the lock stays taken after this client has gone silent; at least 1s
+    /// Lease duration: how long the lock stays held if this client dies (at least 1s)
     #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = parse_ttl)]
     ttl: Duration,
-    /// Give up when another client holds the lock for longer than this; default: wait for ever
+    /// Give up if the lock is still taken after this long. By default, wait forever
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     wait: Option<Duration>,
-    /// What to run while the lock is held
+    /// Command to run while holding the lock
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
@@ -65,26 +64,25 @@ pub struct Lock {
 fn parse_ttl(text: &str) -> Result<Duration, String> {
     match duration::parse(text) {
         Ok(ttl) if ttl >= TTL_MIN => Ok(ttl),
-        Ok(_) => Err("a lease is at least 1s, so that it can be renewed in time".to_owned()),
+        Ok(_) => Err("the lease must be at least 1s so it can be renewed in time".to_owned()),
         Err(error) => Err(error.to_string()),
     }
 }
 
-/// A lock that this client holds.
+/// A lock held by this client.
 ///
-/// In the first third of its lease nothing is to be done. In the second it is renewed. In the last
-/// the command is ended, so that it is gone before another client can have the lock.
+/// Renewal starts a third of the way into the lease. If it has not succeeded by two thirds, the
+/// remaining time is used to stop the command before another client can acquire the lock.
 struct Lease<'a> {
     client: &'a Client,
     args: &'a Lock,
     clock: Clock,
-    /// The version that stands for it.
+    /// The current version of the lock key.
     uuid: Uuid,
-    /// It began no earlier than this.
+    /// A lower bound on when the lease started.
     began: Instant,
 }
 
-/// Runs the command while the lock is held.
 pub async fn lock(client: &Client, args: &Lock) -> Result {
     let (mut lease, timestamp) = Lease::take(client, args).await?;
     let (program, arguments) = args.command.split_first().unwrap_or_else(|| unreachable!("clap"));
@@ -101,7 +99,7 @@ pub async fn lock(client: &Client, args: &Lock) -> Result {
     };
     let status = lease.hold(&mut child).await?;
     lease.release().await;
-    // as shells tell a signal
+    // follow the shell convention of 128 plus the signal number
     let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal));
     match code.map(u8::try_from) {
         Some(Ok(0)) => Ok(()),
@@ -111,7 +109,7 @@ pub async fn lock(client: &Client, args: &Lock) -> Result {
 }
 
 impl<'a> Lease<'a> {
-    /// Waits for the lock, and takes it; gives the timestamp of its version, too.
+    /// Waits for the lock and acquires it. Also returns its timestamp, for use as a fencing token.
     async fn take(client: &'a Client, args: &'a Lock) -> Result<(Self, u64)> {
         let clock = Clock::system();
         let (uuid, asked) = (clock.uuid(), clock.instant());
@@ -120,13 +118,13 @@ impl<'a> Lease<'a> {
         loop {
             lease.began = lease.clock.instant();
             match lease.swap(uuid, wait).await {
-                // it may have been decided at any moment since
+                // after a wait, we do not know when the lease started, so renew it first
                 Ok(timestamp) if !waited || lease.renew().await.is_ok() => {
                     return Ok((lease, timestamp));
                 }
                 Ok(_) => lease.uuid = lease.clock.uuid(),
                 Err(CliError::Refused(refusal)) if refusal.status == 412 => {}
-                // a node that starts again, say
+                // the node may be restarting
                 Err(error) => {
                     let pause = retry_after(&error, waited, RETRY_WAIT).ok_or(error)?;
                     sleep(pause.clamp(RETRY_WAIT, PAUSE_MAX)).await;
@@ -138,15 +136,15 @@ impl<'a> Lease<'a> {
                 return Err(CliError::timed_out(&format!("the lock {}", args.key)));
             }
             if !std::mem::replace(&mut waited, true) {
-                note(&format!("waiting for the lock {}, which another client holds", args.key));
+                note(&format!("waiting for the lock {}, held by another client", args.key));
             }
         }
     }
 
-    /// Renews the lease until the command ends, or ends it.
+    /// Renews the lease until the command exits. Stops the command if the lock is lost.
     async fn hold(&mut self, child: &mut Child) -> Result<ExitStatus> {
         let mut terminate = signal(SignalKind::terminate()).map_err(CliError::Output)?;
-        // a terminal sends it to the command, too
+        // ignore SIGINT, because the terminal also sends it to the command
         let mut interrupt = signal(SignalKind::interrupt()).map_err(CliError::Output)?;
         loop {
             tokio::select! {
@@ -169,9 +167,10 @@ impl<'a> Lease<'a> {
         }
     }
 
-    /// Renews the lease, as often as it takes.
+    /// Renews the lease, retrying until the deadline. The error is a suffix for the "lock was lost"
+    /// message.
     async fn renew(&mut self) -> Result<(), String> {
-        let mut why = " (the node does not answer)".to_owned();
+        let mut why = " (the node is not responding)".to_owned();
         let (next, end) = (self.clock.uuid(), self.began + self.args.ttl * 2 / 3);
         loop {
             let sent = self.clock.instant();
@@ -183,7 +182,7 @@ impl<'a> Lease<'a> {
                 Ok(Err(error)) if matches!(error.status(), Some(404 | 412)) => {
                     return Err(String::new());
                 }
-                // sent again under the same uuid, it is done once
+                // retrying is safe because every attempt uses the same UUID
                 Ok(Err(error)) => {
                     why = format!(" ({error})");
                     sleep(self.args.ttl / 20).await;
@@ -193,7 +192,7 @@ impl<'a> Lease<'a> {
         }
     }
 
-    /// Gives the lock a new lease under the version `next`, if it still has that of this client.
+    /// Extends the lease as version `next`, provided this client still holds the lock.
     async fn touch(&self, next: Uuid) -> Result {
         let ttl = duration::format(self.args.ttl);
         let path = key_path("touch", &self.args.key) + "?ttl=" + &ttl;
@@ -202,7 +201,7 @@ impl<'a> Lease<'a> {
         self.client.send(request).await.map(drop)
     }
 
-    /// Takes the lock under the version `uuid`, once nobody has it.
+    /// Creates the lock key, waiting up to `wait` for it to be free. Returns the write's timestamp.
     async fn swap(&self, uuid: Uuid, wait: Duration) -> Result<u64> {
         let wait = WaitOption { wait: Some(wait) };
         let (ttl, holder) = (duration::format(self.args.ttl), json!({ "pid": std::process::id() }));
@@ -214,14 +213,14 @@ impl<'a> Lease<'a> {
         Ok(self.client.parse::<Written<'_>>(&body)?.timestamp.micros())
     }
 
-    /// Gives the lock back. Where that fails, the lease ends by itself.
+    /// Releases the lock. If this fails, the lease simply expires.
     async fn release(&self) {
         let path = key_path("cas", &self.args.key);
         let body = json!({ "expected": { "uuid": self.uuid }, "delete": true });
         let request = self.client.request(Method::POST, &path).body(body.to_string());
         if let Err(error) = self.client.send(request).await {
             let left = duration::format(self.args.ttl);
-            note(&format!("the lock stays taken for up to {left}: {error}"));
+            note(&format!("cannot release the lock, but it will expire within {left}: {error}"));
         }
     }
 }
@@ -229,7 +228,7 @@ impl<'a> Lease<'a> {
 fn send(child: &Child, signal: Signal) {
     let pid = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).unwrap_or_default()));
     if let Some(pid) = pid {
-        // fails if it has ended meanwhile
+        // the process may have exited already
         let _ = kill_process(pid, signal);
     }
 }

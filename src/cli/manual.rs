@@ -1,4 +1,4 @@
-//! `help`, `man` and `completions`: what kvs says of itself.
+//! The `help`, `man` and `completions` commands.
 
 use clap::{CommandFactory, Parser};
 use clap_complete::Shell;
@@ -8,16 +8,15 @@ use super::output::{Output, terminal_width};
 use super::{Arguments, hints, usage};
 use crate::http;
 
-/// The columns of the API reference where the output is no terminal.
+/// Maximum width of the API reference.
 const COLUMNS: usize = 100;
 
 pub const COMPLETIONS_HELP: &str = "\
 Examples:
-  source <(kvs completions bash)        for this shell; put the line into ~/.bashrc for all
-  kvs completions zsh > ~/.zfunc/_kvs   a directory of $fpath
+  source <(kvs completions bash)        add this to ~/.bashrc to make it permanent
+  kvs completions zsh > ~/.zfunc/_kvs   the directory must be in $fpath
   kvs completions fish > ~/.config/fish/completions/kvs.fish";
 
-/// Explains a command, or the HTTP API.
 pub fn help(topic: Vec<String>, out: &mut Output<'_>) -> Result {
     if topic == ["api"] {
         let width = terminal_width().map_or(COLUMNS, usize::from).min(COLUMNS);
@@ -30,14 +29,13 @@ pub fn help(topic: Vec<String>, out: &mut Output<'_>) -> Result {
     if status == 0 { Ok(()) } else { Err(CliError::Exit(status)) }
 }
 
-/// Prints a manual page.
 pub fn man(topic: &[String], out: &mut Output<'_>) -> Result {
     let mut command = Arguments::command();
     command.build();
     let mut page = &command;
     for word in topic {
         page = page.find_subcommand(word).ok_or_else(|| {
-            CliError::Usage(format!("kvs has no command `{word}`; `kvs help` lists them"))
+            CliError::Usage(format!("unknown command `{word}`; run `kvs help` for a list"))
         })?;
     }
     let mut text = Vec::new();
@@ -45,7 +43,6 @@ pub fn man(topic: &[String], out: &mut Output<'_>) -> Result {
     out.raw(&text)
 }
 
-/// Prints the script that lets a shell complete commands and options.
 pub fn completions(shell: Shell, out: &mut Output<'_>) -> Result {
     let mut text = Vec::new();
     clap_complete::generate(shell, &mut Arguments::command(), "kvs", &mut text);

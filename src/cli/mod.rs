@@ -1,9 +1,9 @@
-//! The command line: parses arguments and hands them to the file that implements the command.
+//! The `kvs` command line.
 //!
-//! Each command family has one file. The exit status is part of the contract: 0 done, 1 refused by
-//! the server, 2 usage or configuration, 3 cannot reach the server. Results go to standard output,
-//! everything else to standard error, so every command works in a pipe. Client commands reach a
-//! node only through its HTTP API, never through its store.
+//! Results go to standard output and everything else to standard error, so every command can be
+//! used in a pipeline. Exit statuses are stable: 0 for success, 1 for a rejected request, 2 for a
+//! usage or configuration error, and 3 for an unreachable node. Client commands only use the HTTP
+//! API.
 
 mod audit;
 mod backup;
@@ -63,28 +63,27 @@ use crate::telemetry::log;
 
 const AFTER_HELP: &str = "\
 Examples:
-  kvs serve --dev                            one node, temporary data, http://127.0.0.1:8080
+  kvs serve --dev                            start a temporary node on http://127.0.0.1:8080
   kvs put app/name hello
   kvs get app/name
-  kvs cas app/name new --expect-value hello  writes only if the value is still `hello`
-  kvs put app/limits @limits.json            stores a file
-  kvs ls app                                 lists the names below app/; `kvs scan app` all keys
-  kvs watch app                              follows the changes below app/
-  kvs lock jobs/nightly -- ./nightly.sh      runs a command on one machine at a time
-  kvs history app/name                       lists earlier values; --restore UUID brings one back
-  kvs txn changes.json                       changes several keys, all or nothing
+  kvs cas app/name new --expect-value hello  write only if the value is still `hello`
+  kvs put app/limits @limits.json            store a file
+  kvs ls app                                 list one level under app/ (`scan` lists all levels)
+  kvs watch app                              stream changes under app/
+  kvs lock jobs/nightly -- ./nightly.sh      run a command under a lock on this node
+  kvs history app/name                       list earlier values (undo with --restore UUID)
+  kvs txn changes.json                       change several keys atomically
   kvs export > all.ndjson; kvs import all.ndjson
 
-One node decides a swap, a conditional write or a transaction, without asking the others. It holds
-between clients of that node only: send all clients of a key to one node.
+Swaps, conditional writes, transactions and locks are atomic on a single node, not across the
+cluster. If you rely on them, send all writes for a key to the same node.
 
-With -o json a failure is one JSON object on standard error, with `code` and `detail`.
+With -o json, errors are printed to standard error as a JSON object with `code` and `detail`.
+Exit status: 0 success, 1 request rejected, 2 usage or configuration error, 3 node unreachable.
+Run `kvs COMMAND --help` for details on a command.";
 
-Exit status: 0 done, 1 refused by the server, 2 usage or configuration, 3 cannot reach the server.
-`kvs COMMAND --help` explains a command.";
-
-/// A masterless key-value store: every node holds all data, serves it locally and merges with the
-/// other nodes
+/// A masterless key-value store. Every node keeps a full copy of the data, serves it locally and
+/// merges changes with its peers
 #[derive(Debug, Parser)]
 #[command(name = "kvs", bin_name = "kvs", version = env!("KVS_VERSION"))]
 #[command(after_help = AFTER_HELP, max_term_width = 100)]
@@ -93,7 +92,7 @@ Exit status: 0 done, 1 refused by the server, 2 usage or configuration, 3 cannot
 struct Arguments {
     #[command(flatten)]
     connection: Connection,
-    /// Output format: text for people, json for programs
+    /// Output format
     #[arg(
         short,
         long,
@@ -104,7 +103,7 @@ struct Arguments {
         help_heading = "Client options"
     )]
     output: Format,
-    /// Show tables whole: all columns, whole ids and values, wider than the terminal
+    /// Show all table columns and do not truncate them to fit the terminal
     #[arg(long, global = true, help_heading = "Client options")]
     wide: bool,
     #[command(subcommand)]
@@ -117,7 +116,7 @@ enum Command {
     Serve(serve::Serve),
     /// Print the value of a key, byte for byte
     ///
-    /// With `-o json`, print its envelope: the value with its version, expiry and content type.
+    /// With `-o json`, also print its version, expiry and content type.
     Get {
         /// Key, e.g. `app/name`
         #[arg(value_parser = Key::parse)]
@@ -131,93 +130,96 @@ enum Command {
     /// Delete a key
     #[command(visible_alias = "rm")]
     Del(values::Del),
-    /// Edit a JSON value in one step: set or remove members, count, append
+    /// Update a JSON value atomically: set or remove fields, increment or append
     Patch(values::Patch),
-    /// Give a value a new lifetime, without sending it again
+    /// Change a key's expiry without rewriting its value
     Touch(values::Touch),
-    /// Open a value in an editor, and write it back unless another client changed it meanwhile
+    /// Edit a value in your text editor
     Edit(edit::Edit),
-    /// Compare and swap: write a key only if it is as expected
+    /// Compare and swap: write a key only if it is in the expected state
     Cas(cas::Cas),
-    /// List earlier values of a key, print one, or restore one
+    /// List, print or restore earlier values of a key
     History(history::History),
-    /// List the writes of a node that lost a merge with another node's, and resolve them
+    /// List and resolve writes that lost a merge conflict
     Superseded(superseded::Superseded),
-    /// Compare, write and read several keys in one step, all or nothing
+    /// Check, write and read several keys in one atomic transaction
     Txn(txn::Txn),
-    /// List the names directly below a prefix, as a directory shows them
+    /// List the direct children of a prefix, like a directory
     Ls(Under),
-    /// List all keys below a prefix, in key order
+    /// List all keys under a prefix in sorted order
     #[command(visible_alias = "list")]
     Scan(listing::Scan),
-    /// Follow the changes below a prefix
+    /// Stream changes under a prefix
     Watch(watch::Watch),
-    /// Wait until a key has a value, another one, or none
+    /// Wait until a key exists, changes or is removed
     Wait(wait::WaitFor),
-    /// Run a command while a lock is held
+    /// Run a command while holding a lock
     Lock(lock::Lock),
     /// Show the state of a node and its cluster
     Status {
-        /// Exit with status 0 only if the node is in this state: live (running), readable (serving reads) or ready (serving reads and writes). Does not need a token
+        /// Exit with status 0 only if the node is in this state: live (running), readable (serving
+        /// reads) or ready (serving reads and writes). Does not need a token
         #[arg(long, value_name = "STATE", value_parser = ["live", "readable", "ready"])]
         health: Option<String>,
     },
-    /// List the members of the cluster as a node sees them
+    /// List the cluster members known to a node
     Members,
-    /// Compare and exchange records with every alive peer now, and show each result
+    /// Sync with all alive peers now and show the results
     Sync {
-        /// Allow a sync that was blocked because it would delete many values from this node. Make sure the deletions were intentional first
+        /// Allow a sync that was blocked because it would delete many values from this node. Make
+        /// sure the deletions were intentional first
         #[arg(long)]
         let_go: bool,
     },
-    /// Measure how many requests a node answers, and how fast
+    /// Measure a node's throughput and latency
     Bench(bench::Bench),
-    /// Show whether a node takes writes of clients, or set it: normal or `read_only`
+    /// Show or set a node's mode: `normal` or `read_only`
     ///
-    /// A node keeps its mode over restarts. In `read_only` it answers reads, and receives what the
-    /// other members write.
+    /// A read-only node rejects client writes, but still serves reads, receives changes from its
+    /// peers and expires keys. The mode persists across restarts.
     Mode {
         /// New mode. Omit to show the current one
         #[arg(value_parser = ["normal".into(), PossibleValue::new("read_only").alias("read-only")])]
         mode: Option<String>,
     },
-    /// Take a node out of its cluster and stop it, once another member has all of its writes
+    /// Remove a node from its cluster and stop it, once its writes are replicated
     Leave {
         /// Name of the node at --url, as a safeguard against removing the wrong one
         name: String,
-        /// Leave even if no other member has all of this node's writes. They remain in its data directory
+        /// Leave even if no other member has all of this node's writes. They remain in its data
+        /// directory
         #[arg(long)]
         force: bool,
     },
-    /// Store a directory tree, or the records that `export` wrote
+    /// Import a directory tree or the output of `kvs export`
     Import(import::Import),
-    /// Print all live records in key order, one JSON object per line
+    /// Export keys and values as one JSON object per line
     Export(Under),
-    /// Prepare the hosts of a cluster
+    /// Generate the files needed to deploy a cluster
     #[command(subcommand)]
     Cluster(cluster_init::ClusterCommand),
-    /// Make and show the certificates that identify the nodes of a cluster
+    /// Create and inspect node certificates
     #[command(subcommand)]
     Cert(identity::Cert),
-    /// Make the keys and the tokens with which clients show who they are
+    /// Create, inspect and revoke access tokens
     #[command(subcommand)]
     Token(token::Token),
-    /// Make the secret that the nodes of a cluster share
+    /// Create the cluster secret or rotate its gossip key
     #[command(subcommand)]
     GossipKey(identity::GossipKey),
-    /// Copy the data of a running node, verify the copy, and keep it on that node's machine
+    /// Create a verified backup of a running node, stored on that node's machine
     Backup(backup::Backup),
-    /// Make a node of a backup, after its disk or its whole cluster was lost
+    /// Restore a node or a whole cluster from a backup
     Restore(backup::Restore),
-    /// Verify the data of a node that does not run: every record, index and digest
+    /// Check a stopped node's records, indexes and digest for corruption
     Verify(verify::Verify),
-    /// Verify the log of who wrote what
+    /// Verify the audit log
     #[command(subcommand)]
     Audit(audit::Audit),
-    /// Print the default configuration, check a file and what it names, or show what is in force
+    /// Validate a configuration, or print the default or effective one
     #[command(subcommand)]
     Config(check::ConfigCommand),
-    /// Print a script that lets a shell complete commands and options
+    /// Generate a shell completion script
     #[command(after_help = manual::COMPLETIONS_HELP)]
     Completions {
         /// Shell to generate completions for
@@ -231,7 +233,7 @@ enum Command {
         #[arg(value_name = "COMMAND")]
         topic: Vec<String>,
     },
-    /// Explain a command, or the HTTP API: `kvs help api`
+    /// Show help for a command, or for the HTTP API with `kvs help api`
     Help {
         /// A command name, or `api` for the HTTP API reference
         #[arg(value_name = "COMMAND")]
@@ -239,12 +241,12 @@ enum Command {
     },
 }
 
-/// Parses the arguments of this process, runs the command and returns the exit status.
+/// Parses the process arguments, runs the command and returns its exit status.
 #[must_use]
 pub fn main() -> ExitCode {
     match Arguments::try_parse() {
         Ok(arguments) => {
-            // what kvs writes is for its owner alone; below a lock the files are the user's own
+            // keep our files private, but do not pass this umask on to the program that `lock` runs
             if !matches!(arguments.command, Command::Lock(_)) {
                 umask(Mode::RWXG | Mode::RWXO);
             }
@@ -254,7 +256,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Reports arguments that do not parse; or prints the help that was asked for.
+/// Prints a usage error, or the help text, which clap also returns as an error.
 fn usage(error: &clap::Error) -> ExitCode {
     let json = error.use_stderr() && hints::asks_for_json(std::env::args_os());
     if json {
@@ -262,7 +264,7 @@ fn usage(error: &clap::Error) -> ExitCode {
         let error = CliError::Usage(text.trim_start_matches("error: ").trim_end().to_owned());
         let _ = writeln!(io::stderr(), "{}", error.json());
     } else {
-        // a closed output is no failure
+        // the reader may have closed the pipe
         let _ = error.print();
     }
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2))
@@ -270,7 +272,7 @@ fn usage(error: &clap::Error) -> ExitCode {
 
 /// Runs the command, reports a failure on standard error, and returns the exit status.
 fn run(arguments: Arguments) -> ExitCode {
-    // not locked, because a node prints its ready line from another thread
+    // stdout must stay unlocked, because a node prints its ready line from another thread
     let mut stdout = BufWriter::new(io::stdout());
     let format = arguments.output;
     let mut out = Output::new(&mut stdout, format);
@@ -279,7 +281,7 @@ fn run(arguments: Arguments) -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // output from before the failure still reaches the caller
+            // print any partial output before the error
             let _ = out.flush();
             if !error.is_silent() {
                 report(&error, format);
@@ -289,8 +291,7 @@ fn run(arguments: Arguments) -> ExitCode {
     }
 }
 
-/// Prints a failure on standard error: a line for people, or one of JSON. Several faults of a
-/// configuration are a line each.
+/// Prints an error to standard error in the requested format.
 fn report(error: &CliError, format: Format) {
     match (format, error) {
         (Format::Json, _) => print_line(&error.json()),
@@ -301,13 +302,13 @@ fn report(error: &CliError, format: Format) {
     }
 }
 
-/// Prints one line on standard error.
+/// Prints a message to standard error, prefixed with `kvs:`.
 fn note(text: &str) {
     print_line(&format!("kvs: {}", output::printable(text)));
 }
 
-/// Prints a line on standard error; ignores a closed one, where nobody could read the failure. A
-/// running node leaves it to its log, so that a pipe that nobody reads cannot hold up its end.
+/// Prints a line to standard error, ignoring write failures. A running node sends it through the
+/// logger, so that a full pipe cannot block shutdown.
 fn print_line(line: &str) {
     if log::print(line) {
         log::flush();
@@ -362,7 +363,7 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
     }
 }
 
-/// Runs a client command. It does one thing at a time, so one thread is enough.
+/// Runs a client command on a single-threaded runtime.
 fn block_on(work: impl Future<Output = Result>) -> Result {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

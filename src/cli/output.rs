@@ -1,8 +1,7 @@
-//! Output of commands: lines, bytes, JSON, tables, and numbers for people.
+//! Command output: text, JSON, tables and progress counters.
 //!
-//! Escapes control characters in text from a node, so that a key cannot control the terminal. Never
-//! wraps tables: on a terminal it cuts the widest cells until they fit. Must not know what it
-//! prints.
+//! Control characters are escaped so that stored data cannot inject terminal sequences. Tables
+//! never wrap. Instead, the widest columns are truncated to fit the terminal.
 
 use std::fmt::{self, Write as _};
 use std::io::{self, IsTerminal, Write, stdout};
@@ -13,58 +12,50 @@ use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 use super::error::{CliError, Result};
 
-/// Wider cells are cut: wider than any key, and far below what a column width (`u16`) can count.
+/// Longer than any key, but small enough for a `u16` column width.
 const CELL_CHARS_MAX: usize = 8192;
 /// Spaces between the columns of a table.
 const GAP: u16 = 2;
 
-/// Output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {
-    /// For people.
     #[default]
     Text,
-    /// For programs.
     Json,
 }
 
-/// The width of a terminal that does not tell it.
+/// The width to assume if the terminal does not report one.
 const TERMINAL_COLUMNS: u16 = 80;
 
-/// The columns of the terminal on standard output; `None` if it is no terminal.
+/// Returns the terminal width, or `None` if standard output is not a terminal.
 pub fn terminal_width() -> Option<u16> {
     let known = || terminal_size::terminal_size_of(io::stdout()).map(|(width, _)| width.0);
     io::stdout().is_terminal().then(|| known().unwrap_or(TERMINAL_COLUMNS))
 }
 
-/// Where results go, and in which format.
+/// The destination and format for a command's results.
 pub struct Output<'a> {
     to: &'a mut dyn Write,
     format: Format,
-    /// The columns of the terminal, if it is one.
+    /// The terminal width, or `None` if the output is redirected.
     terminal: Option<u16>,
-    /// Whether to show tables whole.
+    /// Set by `--wide`.
     wide: bool,
 }
 
 impl<'a> Output<'a> {
-    /// Prints to `to`.
     pub fn new(to: &'a mut dyn Write, format: Format) -> Self {
         Self { to, format, terminal: None, wide: false }
     }
 
-    /// Says that it goes to a terminal with this many columns, if so, and whether to show tables
-    /// whole.
     pub fn set_screen(&mut self, terminal: Option<u16>, wide: bool) {
         (self.terminal, self.wide) = (terminal, wide);
     }
 
-    /// True if a person reads it on a terminal.
     pub fn is_terminal(&self) -> bool {
         self.terminal.is_some()
     }
 
-    /// True if tables show all columns and whole cells.
     pub fn is_wide(&self) -> bool {
         self.wide
     }
@@ -76,7 +67,6 @@ impl<'a> Output<'a> {
         self.line(&text)
     }
 
-    /// True if the caller asked for JSON.
     pub fn is_json(&self) -> bool {
         self.format == Format::Json
     }
@@ -86,14 +76,13 @@ impl<'a> Output<'a> {
         self.to.write_all(bytes).map_err(CliError::Output)
     }
 
-    /// Prints `text` and a line end.
     pub fn line(&mut self, text: &str) -> Result {
         self.raw(text.as_bytes())?;
         self.raw(b"\n")
     }
 
-    /// Prints one JSON text as one line. A bare line break in JSON is always white space, because
-    /// strings must escape it; so it becomes a space.
+    /// Prints JSON on a single line. Replacing newlines is safe because JSON strings always escape
+    /// them.
     pub fn json(&mut self, json: &[u8]) -> Result {
         let one_line: Vec<u8> = json
             .trim_ascii()
@@ -104,7 +93,8 @@ impl<'a> Output<'a> {
         self.raw(b"\n")
     }
 
-    /// Prints `json` or `text`, depending on the output format. Escapes control characters in `text`.
+    /// Prints `json` or `text`, depending on the output format. Escapes control characters in
+    /// `text`.
     pub fn json_or_text(&mut self, json: impl AsRef<[u8]>, text: &str) -> Result {
         if self.is_json() { self.json(json.as_ref()) } else { self.line(&printable(text)) }
     }
@@ -114,27 +104,26 @@ impl<'a> Output<'a> {
         if self.is_json() { Ok(()) } else { self.line(&printable(text)) }
     }
 
-    /// Prints a value for a person on a terminal, with a line end behind it.
+    /// Prints a value to a terminal, adding a final newline if needed. Rejects binary data.
     pub fn text_value(&mut self, value: &[u8], content_type: &str) -> Result {
         let shows = |c: char| !c.is_control() || matches!(c, '\n' | '\r' | '\t');
         if !std::str::from_utf8(value).is_ok_and(|text| text.chars().all(shows)) {
             let size = size(value.len() as u64);
             return Err(CliError::Usage(format!(
-                "the value is not text ({content_type}, {size}), which a terminal cannot show; \
-                 write it to a file: add `> FILE`"
+                "the value is not text ({content_type}, {size}); redirect it to a file with \
+                 `> FILE`"
             )));
         }
         self.raw(value)?;
         if value.is_empty() || value.ends_with(b"\n") { Ok(()) } else { self.raw(b"\n") }
     }
 
-    /// Writes everything that is still buffered.
     pub fn flush(&mut self) -> Result {
         self.to.flush().map_err(CliError::Output)
     }
 }
 
-/// Escapes the control characters of `text`.
+/// Escapes control characters.
 pub fn printable(text: &str) -> String {
     let mut safe = String::with_capacity(text.len());
     for c in text.chars() {
@@ -147,7 +136,7 @@ pub fn printable(text: &str) -> String {
     safe
 }
 
-/// A table that is printed page by page. Columns never get narrower from one page to the next.
+/// A table that is printed one page at a time, carrying column widths over between pages.
 pub struct Grid {
     /// All columns, including hidden ones. Every row has a cell for each.
     columns: Vec<&'static str>,
@@ -180,11 +169,11 @@ impl Grid {
         self
     }
 
-    /// Formats the next rows, without a trailing line end. The first page begins with the header.
-    /// Cuts cells so that lines have at most `room` columns, as far as that is possible.
+    /// Formats a page of rows without a trailing newline, including the header on the first page.
+    /// Truncates cells to fit `room` columns where possible.
     pub fn page(&mut self, rows: &[Vec<String>], room: Option<u16>) -> String {
         let columns = self.columns.len();
-        assert!(rows.iter().all(|row| row.len() == columns), "a row has a cell for each column");
+        assert!(rows.iter().all(|row| row.len() == columns), "every row needs one cell per column");
         let first = self.widths.is_empty();
         let visible = |row: &Vec<String>| {
             let cells =
@@ -230,8 +219,8 @@ impl Grid {
         }
     }
 
-    /// Narrows the widest column, one step at a time, until a line fits. No column gets narrower
-    /// than its header.
+    /// Repeatedly shrinks the widest column until the table fits, but never below its header's
+    /// width.
     fn narrow(&mut self, room: u16) {
         let gaps = usize::from(GAP) * self.widths.len().saturating_sub(1);
         loop {
@@ -252,12 +241,12 @@ impl Grid {
     }
 }
 
-/// The columns that `text` takes on a terminal.
+/// Returns the display width of `text`.
 fn columns(text: &str) -> u16 {
     u16::try_from(text.width()).unwrap_or(u16::MAX)
 }
 
-/// Cuts `text` to at most `columns_max` columns; three dots mark that something is missing.
+/// Truncates `text` to `columns_max` columns, including the ellipsis.
 fn cut(text: String, columns_max: usize) -> String {
     if text.width() <= columns_max {
         return text;
@@ -273,7 +262,7 @@ fn cut(text: String, columns_max: usize) -> String {
     start + dots
 }
 
-/// Formats bytes for people: `812 B`, `1.5 KiB`, `16.0 MiB`.
+/// Formats a byte count, e.g. `812 B` or `1.5 KiB`.
 pub fn size(bytes: u64) -> String {
     let mut unit = "B";
     let (mut whole, mut tenths) = (bytes, 0);
@@ -288,23 +277,23 @@ pub fn size(bytes: u64) -> String {
     if unit == "B" { format!("{whole} B") } else { format!("{whole}.{tenths} {unit}") }
 }
 
-/// Counts on standard error if that is a terminal; else shows nothing.
+/// A progress counter on standard error.
 pub struct Counter(ProgressBar);
 
 impl Counter {
-    /// Shows "{done} 812 records", with `done` as in "imported".
+    /// Creates a counter that displays e.g. "imported 812 records".
     pub fn new(done: &'static str) -> Self {
         Self::of(done, "records")
     }
 
-    /// Like [`Self::new`], but of other things than records.
+    /// Like [`Self::new`], but with a custom unit.
     pub fn of(done: &'static str, noun: &'static str) -> Self {
         // indicatif hides it unless standard error is a terminal
         let bar = ProgressBar::no_length();
         let template = format!("{done} {{human_pos}} {noun} ({{rate}}/s)");
         if let Ok(style) = ProgressStyle::with_template(&template) {
             let rate = |state: &ProgressState, to: &mut dyn fmt::Write| {
-                // fails if the terminal does
+                // progress output is best effort
                 let _ = write!(to, "{:.0}", state.per_sec());
             };
             bar.set_style(style.with_key("rate", rate));
@@ -312,22 +301,21 @@ impl Counter {
         Self(bar)
     }
 
-    /// Like [`Self::new`], but silent when the records themselves go to the terminal.
+    /// Like [`Self::new`], but hidden if the results are also being printed to the terminal.
     pub fn unless_printing(done: &'static str) -> Self {
         if stdout().is_terminal() { Self(ProgressBar::hidden()) } else { Self::new(done) }
     }
 
-    /// Shows this count.
     pub fn set(&self, records: u64) {
         self.0.set_position(records);
     }
 
-    /// Clears the count while `print` writes to the screen.
+    /// Hides the counter while `print` runs.
     pub fn suspended<T>(&self, print: impl FnOnce() -> T) -> T {
         self.0.suspend(print)
     }
 
-    /// Clears the count from the screen.
+    /// Removes the counter from the screen.
     pub fn end(&self) {
         self.0.finish_and_clear();
     }
@@ -374,7 +362,7 @@ mod tests {
             assert!(line.width() <= 60, "{} columns: {line}", line.width());
         }
         assert!(text.contains(&key) && text.contains("日本...") && text.contains("SIZE"), "{text}");
-        // the next page keeps the width, and without room enough nothing is lost but the fit
+        // later pages fit too, and protected columns overflow instead of being truncated
         assert!(grid.page(&rows(&[["b", "2 B", &value]]), Some(60)).width() <= 60);
         let mut grid = Grid::new(&["KEY", "SIZE", "VALUE"]).right(&["SIZE"]).whole(&["KEY"]);
         assert!(grid.page(&rows(&[[&key, "1 B", "long value"]]), Some(10)).contains(&key));

@@ -1,27 +1,27 @@
-//! When a command sends a request again that failed. Harmless where it asks for the same, as an
-//! import does, which stores the same values.
+//! The retry policy for idempotent requests.
 
 use std::time::Duration;
 
 use super::error::{CliError, Result};
 
-/// How often a request is repeated.
 const RETRIES_MAX: u32 = 6;
-/// The wait before the first retry. It doubles each time; a longer Retry-After of the node wins.
+/// The initial backoff, which doubles after each attempt. A longer `Retry-After` takes precedence.
 pub const RETRY_WAIT: Duration = Duration::from_millis(100);
-/// The longest wait before a retry, even if the node asks for more.
+/// The maximum backoff, regardless of `Retry-After`.
 pub const RETRY_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// The longest pause of a command that waits for something else than an answer.
+/// The maximum backoff for `wait` and `lock`, which need to react quickly.
 pub const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// How long to wait before a request is sent again that failed with `error`; `None` where that
-/// would not help. `reached` is true once the node has answered.
+/// Returns how long to wait before retrying, or `None` if the error is permanent.
+///
+/// `reached` means the node has responded before. Until then, connection errors are not retried, so
+/// that a wrong URL fails immediately.
 pub fn retry_after(error: &CliError, reached: bool, wait: Duration) -> Option<Duration> {
     match error {
         CliError::Refused(refusal) if matches!(refusal.status, 429 | 503) => refusal.retry_after,
         CliError::Unreachable { connected, .. } if *connected || reached => Some(wait),
-        // a proxy says that the node behind it does not answer now
+        // a proxy is reporting that the node is temporarily down
         CliError::NotANode { status: 502..=504, .. } if reached => Some(wait),
         CliError::Cut { .. } => Some(wait),
         _ => None,

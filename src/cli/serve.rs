@@ -1,7 +1,4 @@
-//! `serve`: turns arguments, environment and file into a configuration and runs a node.
-//!
-//! Decides where the configuration comes from and which runtime the node gets. `crate::node` does
-//! the rest.
+//! The `serve` command, which loads the configuration, starts the runtime and runs a node.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,34 +14,35 @@ use crate::config::Config;
 use crate::node;
 use crate::telemetry::{self, LogFormat};
 
-/// How long uninterruptible work may delay the exit after an orderly shutdown.
+/// How long to wait for blocking tasks after a graceful shutdown.
 const EXIT_WAIT: Duration = Duration::from_secs(5);
 
-/// How many reads that may block run at once. Each has a thread; others wait.
+/// Limits the number of concurrent blocking reads.
 const BLOCKING_THREADS_MAX: usize = 128;
 
-/// Keys that `--dev` sets, so `--set` must not.
+/// Settings that `--dev` controls and `--set` cannot override.
 const DEV_KEYS: [&str; 2] = ["clustering_enabled", "node.data_dir"];
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("source").required(true))]
 pub struct Serve {
-    /// Configuration file; start from the output of `kvs config default`
+    /// Configuration file. Run `kvs config default` for a template
     #[arg(long, value_name = "FILE", group = "source")]
     config: Option<PathBuf>,
-    /// Override one configuration key, as in --set http.listen=127.0.0.1:8081; repeatable
+    /// Override a setting, e.g. --set http.listen=127.0.0.1:8081 (repeatable)
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     set: Vec<(String, String)>,
-    /// Run one node without a file or a cluster, on temporary data that is deleted at exit
+    /// Run a standalone development node. It needs no configuration, and its data is deleted on
+    /// exit
     #[arg(long, group = "source")]
     dev: bool,
-    /// Format of the log on standard error; `KVS_LOG` sets its level: trace, debug, info (the
-    /// default), warn, error or off
+    /// Format of the log on standard error. Set the level with `KVS_LOG`: trace, debug, info
+    /// (default), warn, error or off
     #[arg(long, value_enum, value_name = "FORMAT", default_value_t)]
     log: LogFormat,
 }
 
-/// Reads `KEY=VALUE`.
+/// Parses `KEY=VALUE`.
 pub fn pair(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.trim().is_empty() => {
@@ -54,7 +52,7 @@ pub fn pair(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// The `KVS_` variables. Skips all others, which need not be UTF-8.
+/// Returns the `KVS_` environment variables. Other variables may not be valid UTF-8.
 pub fn environment() -> BTreeMap<String, String> {
     std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
@@ -74,11 +72,11 @@ pub fn serve(args: Serve, out: &mut Output<'_>) -> Result {
     }
     if let Some(dir) = &temporary {
         note(&format!(
-            "development node; its data is in {}, deleted at exit",
+            "development node; data in {} will be deleted on exit",
             dir.path().display()
         ));
     }
-    // from here on the node prints for itself
+    // the node writes to stdout directly from here on
     out.flush()?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -92,7 +90,7 @@ pub fn serve(args: Serve, out: &mut Output<'_>) -> Result {
     ended
 }
 
-/// The configuration, and what is suspicious about it.
+/// Returns the configuration and any warnings about it.
 fn configure(
     file: Option<&Path>,
     mut sets: Vec<(String, String)>,

@@ -26,31 +26,34 @@ const PREVIEW_CHARS_MAX: usize = 40;
 
 const AFTER_HELP: &str = "\
 Examples:
-  kvs superseded app                                   list them, in the order of the merges
-  kvs superseded --resolve app/name                    show both writes, and what to type next
-  kvs superseded --resolve app/name --get lost > mine  save the bytes of one
-  kvs superseded --resolve app/name --keep lost        write the lost value again
-  kvs superseded --resolve app/name --keep @merged     write what you merged by hand
+  kvs superseded app                                   list lost writes, oldest merge first
+  kvs superseded --resolve app/name                    compare the lost and winning writes
+  kvs superseded --resolve app/name --get lost > mine  save the lost value to a file
+  kvs superseded --resolve app/name --keep lost        restore the lost value
+  kvs superseded --resolve app/name --keep @merged     store a value you merged by hand
 
-When two nodes write one key without knowing of each other, one write loses as they merge. The node
-that acknowledged it reports it, so ask that node, or each in turn. CAUSAL:
-  concurrent  the winner did not know the lost write
-  unknown     it may have known it: more than 16 nodes wrote the key, or the winner is gone
-  let_go      another node's value, which was deleted while this node was away
+When two nodes write the same key concurrently, one of the writes loses in the merge. Only the
+node that accepted that write reports it, so check each node that your clients write to.
 
---keep writes only if the key still has the version that won; give another one that you have looked
-at with --expect-uuid. The node stores the reports of `storage.superseded_bytes_max`; a report stays
-when it is resolved.";
+Values in the CAUSAL column:
+  concurrent  the winning write was made without seeing the lost one
+  unknown     cannot be determined: more than 16 nodes wrote the key, or the winner is gone
+  let_go      a value from another node that was deleted while this node was offline
+
+--keep only succeeds if the key is still at the winning version. If it has changed, review the
+new version and pass it with --expect-uuid. Resolving a conflict does not remove its report. The
+oldest reports are dropped once they exceed `storage.superseded_bytes_max`.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct Superseded {
     #[command(flatten)]
     under: Under,
-    /// List at most N of them; default: all
+    /// List at most N writes
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
-    /// Show the latest lost write of this key and the one that won; with --keep, write one of them
+    /// Show this key's latest lost write next to the winning one. Add --keep to resolve the
+    /// conflict
     #[arg(
         long,
         value_name = "KEY",
@@ -58,38 +61,35 @@ pub struct Superseded {
         conflicts_with_all = ["prefix", "limit"]
     )]
     resolve: Option<Key>,
-    /// The lost write, if the key has several; default: the latest
+    /// Select a specific lost write instead of the latest
     #[arg(long, value_name = "UUID", requires = "resolve", value_parser = parse_uuid)]
     lost: Option<Uuid>,
-    /// Print the value of one of both, byte for byte
+    /// Print the lost or the winning value, byte for byte
     #[arg(long, value_name = "WHICH", requires = "resolve", conflicts_with = "keep")]
     get: Option<Side>,
-    /// Write this to the key: `lost` or `winner`, `@FILE` for that file's content, `-` for standard
-    /// input
+    /// Value to store: `lost`, `winner`, `@FILE` to read a file, or `-` to read standard input
     #[arg(long, value_name = "lost|winner|@FILE|-", requires = "resolve", value_parser = keep)]
     keep: Option<Keep>,
-    /// Write only if the key has this version; default: the one that won
+    /// Write only if the key is at this version. Defaults to the winning version
     #[arg(long, value_name = "UUID", requires = "keep", value_parser = parse_uuid)]
     expect_uuid: Option<Uuid>,
-    /// Write only if the key has no value now, as after a delete
+    /// Write only if the key does not exist, e.g. because it has since been deleted
     #[arg(long, requires = "keep", conflicts_with = "expect_uuid")]
     expect_absent: bool,
     #[command(flatten)]
     life: Life,
 }
 
-/// One of both writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Side {
     Lost,
     Winner,
 }
 
-/// What to write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Keep {
     Side(Side),
-    /// As the value of `kvs put`.
+    /// `@FILE` or `-`, as for `kvs put`.
     Value(OsString),
 }
 
@@ -99,7 +99,7 @@ fn keep(text: &str) -> Result<Keep, String> {
         "winner" => Ok(Keep::Side(Side::Winner)),
         "-" => Ok(Keep::Value(text.into())),
         _ if text.starts_with('@') => Ok(Keep::Value(text.into())),
-        _ => Err("write `lost`, `winner`, `@FILE` for a file's content, or `-`".to_owned()),
+        _ => Err("expected `lost`, `winner`, `@FILE` or `-`".to_owned()),
     }
 }
 
@@ -377,7 +377,7 @@ mod tests {
     const LATER: &str = "00000000-0000-7000-8000-000000000003";
 
     fn envelope(uuid: &str, content: &Value) -> Value {
-        let mut envelope = json!({"key": "a/b c", "uuid": uuid, "timestamp": 1_700_000_000_000_000_u64,
+        let mut envelope = json!({"key": "a/b c", "uuid": uuid, "timestamp": 7,
             "origin": ORIGIN, "origin_joined_at": "2023-11-01T00:00:00.000000Z", "parent": null});
         let members = content.as_object().unwrap().clone();
         envelope.as_object_mut().unwrap().extend(members);
@@ -401,8 +401,8 @@ mod tests {
         report
     }
 
-    /// A node that reports the loss of `a/b c` on its second page and has `current` for it; `status`
-    /// answers swaps.
+    /// Serves a report for `a/b c` on the second page. The key is at version `current`, and swaps
+    /// return `status`.
     fn node(
         lost: &Value,
         winner: &Value,
@@ -517,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_is_swapped_for_the_winner() {
+    fn the_kept_value_replaces_the_winner() {
         let lost = json!({"content_type": "text/plain", "size": 4, "data_base64": "bWluZQ=="});
         let node = node(
             &lost,
@@ -544,7 +544,8 @@ mod tests {
         assert_eq!(
             swaps(&node),
             [
-                json!({"expected": winner, "data_base64": "bWluZQ==", "content_type": "text/plain"}),
+                json!({"expected": winner, "data_base64": "bWluZQ==",
+                    "content_type": "text/plain"}),
                 json!({"expected": winner, "data_base64": "d2hvbGU=", "content_type": "a/b",
                     "ttl": "keep"}),
                 json!({"expected": winner, "data_base64": "WzEsMl0=",

@@ -1,6 +1,4 @@
-//! `token`: makes the keys that sign tokens, and tokens, without asking a node.
-//!
-//! `http::access` decides what tokens hold. This file decides names and modes of files.
+//! The `token` command. Everything except `revoke` works offline.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -25,40 +23,41 @@ Examples:
   kvs token new --key ops.key --scope read:app --scope cas:app/locks --expires 30d --sub worker
 
 Scopes:
-  read:PREFIX   read values, lists, histories, watches
-  write:PREFIX  write them, too by swaps
-  cas:PREFIX    write where the request names the version that it replaces, or none
+  read:PREFIX   read, list and watch keys, and view their history
+  write:PREFIX  write keys, with or without conditions
+  cas:PREFIX    write keys only when expecting a specific version or a missing key
   metrics       read /metrics
-  admin         everything
-A prefix covers the keys below it and the key of its name; an empty one, as in `read:`, every key.
+  admin         full access
 
-A node takes tokens of at most auth.token_lifetime_max (30 days).";
+The prefix `app` covers the key `app` and every key under it. An empty prefix (`read:`) covers
+all keys. Nodes reject tokens with a lifetime above auth.token_lifetime_max (30 days by default).";
 
 #[derive(Debug, Subcommand)]
 pub enum Token {
-    /// Make a pair of keys: the private one signs tokens, nodes verify them with the public one
+    /// Create a key pair for signing and verifying tokens
     Key {
-        /// File for the private key, as in `ops.key`; the public one goes beside it, to `ops.pub.pem`
+        /// Private key file, e.g. `ops.key`. The public key is written next to it as `ops.pub.pem`
         #[arg(long)]
         file: PathBuf,
-        /// Overwrite the files: tokens of the old key stay good where its public key does
+        /// Overwrite existing files. Old tokens remain valid until you remove the old public key
+        /// from the nodes
         #[arg(long)]
         force: bool,
     },
-    /// Make a token and print it
+    /// Create a token and print it
     New(New),
-    /// Show what a token says; whether it is genuine only a node can tell
+    /// Show a token's claims without verifying its signature
     Show {
-        /// The token
-        // a field `token` would be one with the option `--token`
+        /// Token to inspect
+        // naming this field `token` would clash with the global `--token` option
         #[arg(value_name = "TOKEN")]
         shown: String,
     },
-    /// End a token before its time, on every node of the cluster
+    /// Revoke a token across the whole cluster
     ///
-    /// Needs a token with the scope `admin`. Requests that wait, and watches, end with the token.
+    /// Requires the `admin` scope. Any watches and waiting requests that use the token are closed.
     Revoke {
-        /// The token, or its id, which `kvs token show` and `kvs token new -o json` show as jti
+        /// The token, or its ID (shown as jti by `kvs token show` and `kvs token new -o json`)
         #[arg(value_name = "TOKEN|JTI")]
         revoked: String,
     },
@@ -67,21 +66,20 @@ pub enum Token {
 #[derive(Debug, Args)]
 #[command(after_help = NEW_HELP)]
 pub struct New {
-    /// The private key that signs it
+    /// Private key to sign the token with
     #[arg(long, value_name = "FILE")]
     key: PathBuf,
-    /// What it allows, as in `read:app`; repeatable
+    /// Permission to grant, e.g. `read:app` (repeatable)
     #[arg(long = "scope", value_name = "SCOPE", required = true, value_parser = TokenScope::parse)]
     scopes: Vec<TokenScope>,
-    /// How long it counts, as in `12h`
+    /// Lifetime of the token, e.g. `12h`
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     expires: Duration,
-    /// Whom it is for; people read it in logs
+    /// Name of the token's owner, shown in logs
     #[arg(long = "sub", value_name = "NAME", default_value = "client")]
     subject: String,
 }
 
-/// Makes keys or a token, shows one, or revokes it at the node that `open` connects to.
 pub fn token(command: &Token, open: impl Fn() -> Result<Client>, out: &mut Output<'_>) -> Result {
     match command {
         Token::Key { file, force } => key(file, *force, out),
@@ -91,11 +89,11 @@ pub fn token(command: &Token, open: impl Fn() -> Result<Client>, out: &mut Outpu
     }
 }
 
-/// Makes a pair of keys, the private one in `file`; returns where the public one is, beside it.
+/// Writes a new private key to `file` and its public key next to it. Returns the public key's path.
 pub fn write_keys(file: &Path, force: bool) -> Result<PathBuf> {
     let public = file.with_extension("pub.pem");
     let (private_pem, public_pem) = SigningKey::make()
-        .map_err(|error| CliError::Usage(format!("cannot make a pair of keys: {error}")))?;
+        .map_err(|error| CliError::Usage(format!("cannot generate a key pair: {error}")))?;
     files::write_pair((&public, &public_pem), (file, &private_pem), force)?;
     Ok(public)
 }
@@ -122,8 +120,8 @@ fn new(args: &New, clock: &Clock, out: &mut Output<'_>) -> Result {
         jti: clock.uuid().to_string(),
         scope: scopes.join(" "),
     };
-    let token =
-        sign_token(&claims, &key).map_err(|error| CliError::Usage(format!("no token: {error}")))?;
+    let token = sign_token(&claims, &key)
+        .map_err(|error| CliError::Usage(format!("cannot sign the token: {error}")))?;
     let json = json!({ "token": token, "jti": claims.jti, "expires_at": moment(claims.exp) });
     out.json_or_text(json.to_string(), &token)
 }
@@ -143,9 +141,9 @@ fn show(token: &str, out: &mut Output<'_>) -> Result {
         return out.line(&shown.to_string());
     }
     for (name, value) in [
-        ("for", &claims.sub),
-        ("allows", &claims.scope),
-        ("made at", &iat),
+        ("subject", &claims.sub),
+        ("scopes", &claims.scope),
+        ("issued at", &iat),
         ("expires at", &exp),
         ("id (jti)", &claims.jti),
         ("key (kid)", &key.unwrap_or_default()),
@@ -166,16 +164,16 @@ async fn revoke(client: &Client, token: &str, out: &mut Output<'_>) -> Result {
     )
 }
 
-/// The id of a token, or the text itself where it is one. What looks like a damaged token is
-/// refused: revoking it as an id would end nothing.
+/// Accepts a token or a token ID and returns the ID. Rejects file names and malformed tokens,
+/// because treating them as IDs would appear to succeed without revoking anything.
 fn id_of(text: &str) -> Result<String> {
     match read_token(text) {
         Ok((claims, _)) => Ok(claims.jti),
         Err(_) if Path::new(text).is_file() => Err(CliError::Usage(format!(
-            "{0} is a file, and no token; give the token in it: `kvs token revoke \"$(cat {0})\"`",
+            "{0} is a file, not a token; try `kvs token revoke \"$(cat {0})\"`",
             printable(text)
         ))),
         Err(_) if !text.starts_with("eyJ") => Ok(text.to_owned()),
-        Err(error) => Err(CliError::Usage(format!("{error}; give it whole, or its id (jti)"))),
+        Err(error) => Err(CliError::Usage(format!("{error}; pass the full token or its ID (jti)"))),
     }
 }

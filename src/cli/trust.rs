@@ -1,4 +1,4 @@
-//! Which nodes a command trusts over HTTPS, and what is wrong with one that it does not, in words.
+//! Client-side TLS configuration, and readable explanations of certificate errors.
 
 use std::error::Error as StdError;
 use std::io;
@@ -16,33 +16,33 @@ use super::error::{CliError, Result};
 use crate::certificate::files::{provider, read_certificates};
 use crate::model::Timestamp;
 
-/// What a client trusts, for connections that it opens itself.
+/// The TLS configuration for connections that bypass the HTTP client.
 pub type Trust = Arc<ClientConfig>;
 pub type Encrypted = TlsStream<TcpStream>;
 
-/// Encrypts a connection to `host`, once the node there has proven who it is.
+/// Performs a TLS handshake and verifies that the certificate is valid for `host`.
 pub async fn handshake(trust: &Trust, host: &str, stream: TcpStream) -> io::Result<Encrypted> {
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
     TlsConnector::from(Arc::clone(trust)).connect(name, stream).await
 }
 
-/// TLS that trusts the authorities in `ca`; without a file those of the system.
+/// Builds a TLS configuration that trusts the CAs in `ca`, or the system's CAs by default.
 pub fn client(url: &str, ca: Option<&Path>) -> Result<ClientConfig> {
     let usage = |problem: String| CliError::Usage(problem);
     let builder = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(|e| usage(e.to_string()))?;
-    // the system's authorities take a while to read
+    // loading the system's CAs is slow, so skip it for plain HTTP
     let is_secure = url.starts_with("https:");
     if ca.is_none() && is_secure {
         let builder = builder.with_platform_verifier().map_err(|e| {
-            usage(format!("this machine has no authorities ({e}); name the node's with --ca"))
+            usage(format!("cannot load the system's CA certificates ({e}); use --ca"))
         })?;
         return Ok(builder.with_no_client_auth());
     }
     let mut roots = RootCertStore::empty();
     if let Some(ca) = ca.filter(|_| is_secure) {
-        let advice = "give the `ca.pem` of the node's authority to --ca (or KVS_CA)";
+        let advice = "pass the cluster's `ca.pem` with --ca (or KVS_CA)";
         for authority in read_certificates(ca, advice).map_err(|e| usage(e.to_string()))? {
             let shown = ca.display();
             roots.add(authority).map_err(|e| usage(format!("{shown}: {e}; {advice}")))?;
@@ -51,14 +51,14 @@ pub fn client(url: &str, ca: Option<&Path>) -> Result<ClientConfig> {
     Ok(builder.with_root_certificates(roots).with_no_client_auth())
 }
 
-/// Why TLS failed, and what to do; `None` where something else did.
+/// Explains a TLS failure and how to fix it. Returns `None` for other errors.
 pub fn explain(error: &reqwest::Error, ca: Option<&Path>) -> Option<String> {
     let mut next: Option<&(dyn StdError + 'static)> = Some(error);
     while let Some(cause) = next {
         if let Some(found) = cause.downcast_ref::<Error>() {
             return Some(problem(found, ca));
         }
-        // the source of an `io::Error` is not the error that it holds, but the source of that
+        // `io::Error::source` skips the wrapped error, so unwrap it explicitly
         next = match cause.downcast_ref::<io::Error>() {
             Some(outer) => outer.get_ref().map(|held| held as &(dyn StdError + 'static)),
             None => cause.source(),
@@ -71,21 +71,23 @@ fn problem(error: &Error, ca: Option<&Path>) -> String {
     let verdict = match error {
         Error::InvalidCertificate(verdict) => verdict,
         Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
-            return "it speaks HTTP without TLS; use a URL that begins with http://".to_owned();
+            return "the node is not using TLS; use an http:// URL".to_owned();
         }
         other => return format!("TLS failed: {other}"),
     };
-    let renew = "make that node a new one with `kvs cert node`";
+    let renew = "issue a new certificate with `kvs cert node`";
     match verdict {
         Verdict::UnknownIssuer | Verdict::BadSignature => match ca {
             Some(ca) => format!(
-                "no authority in {} has signed its certificate; give the `ca.pem` of its cluster \
-                 to --ca (or KVS_CA)",
+                "its certificate was not signed by any CA in {}; pass the cluster's `ca.pem` with \
+                 --ca (or KVS_CA)",
                 ca.display()
             ),
-            None => "this machine does not know the authority that signed its certificate; give \
-                     the `ca.pem` of its cluster to --ca (or KVS_CA)"
-                .to_owned(),
+            None => {
+                "its certificate was signed by an unknown CA; pass the cluster's `ca.pem` with \
+                 --ca (or KVS_CA)"
+                    .to_owned()
+            }
         },
         Verdict::ExpiredContext { not_after, .. } => {
             format!("its certificate expired at {}; {renew}", shown(*not_after))
@@ -97,8 +99,8 @@ fn problem(error: &Error, ca: Option<&Path>) -> String {
         Verdict::NotValidForNameContext { expected, presented } => {
             let (asked, names) = (expected.to_str(), names(presented));
             format!(
-                "its certificate is for {names}, and not for {asked}; use a name that it has, or \
-                 {renew} NAME --host {asked}"
+                "its certificate is for {names}, not {asked}; connect using one of those names, \
+                 or issue a new certificate with `kvs cert node NAME --host {asked}`"
             )
         }
         other => format!("its certificate cannot be used ({other}); {renew}"),
@@ -109,7 +111,7 @@ fn shown(time: UnixTime) -> String {
     Timestamp::saturating(time.as_secs().saturating_mul(1_000_000)).rfc3339()
 }
 
-/// The names in a certificate, which come as `DnsName("n1")` and `IpAddress(127.0.0.1)`.
+/// Formats certificate names, which rustls reports as `DnsName("n1")` or `IpAddress(127.0.0.1)`.
 fn names(presented: &[String]) -> String {
     let plain = |name: &String| {
         let inner = name.split_once('(').map_or(name.as_str(), |(_, inner)| inner);
@@ -126,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_outside_its_time_is_named_with_that_time() {
+    fn validity_errors_include_the_date() {
         let time = UnixTime::since_unix_epoch(Duration::from_secs(1_767_225_600));
         for (verdict, words) in [
             (Verdict::ExpiredContext { time, not_after: time }, "expired at 2026-01-01T00:00:00"),

@@ -1,7 +1,7 @@
-//! `txn`: several compares, writes and reads that a node decides in one step.
+//! The `txn` command.
 //!
-//! Sends the transaction unchanged, after checking only that it is JSON. Succeeds with either
-//! branch: which one ran is an answer, not a failure.
+//! The transaction is checked for valid JSON and sent unchanged. The command succeeds regardless of
+//! which branch runs.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -24,12 +24,12 @@ use super::write::{WaitOption, read_all};
 use crate::http::bodies::{TxnOutcome, TxnResult};
 use crate::model::{ContentType, Key, Timestamp, json};
 
-/// The longest transaction that any node accepts; `limits.body_bytes_max` goes no higher.
+/// The highest allowed setting of `limits.body_bytes_max`.
 const TXN_BYTES_MAX: usize = 64 << 20;
 /// How much of a value to show in the table.
 const PREVIEW_CHARS_MAX: usize = 40;
 
-const AFTER_HELP: &str = r#"Example of a FILE:
+const AFTER_HELP: &str = r#"Example file:
   {
     "compare": [
       {"key": "app/stage", "expected": {"data_base64": "Z3JlZW4="}},
@@ -45,27 +45,26 @@ const AFTER_HELP: &str = r#"Example of a FILE:
     "uuid": "67e55044-10b1-426f-9247-bb680e5fe0c8"
   }
 
-If all compares hold, the node runs `success`, else `failure`, in one step, all or nothing. Each
-list may be missing. `expected` takes `uuid`, `timestamp`, both of these, `data`, `data_base64`,
-`absent` or `exists`. A transaction writes each key at most once. With a `uuid`, new for each
-transaction, it is safe to send the same transaction to the same node again.
+The node atomically runs `success` if all comparisons pass, and `failure` otherwise. All three
+lists are optional. `expected` accepts `uuid` and/or `timestamp`, or one of `data`, `data_base64`,
+`absent` and `exists`. A transaction can only write each key once. Give it a unique `uuid` to make
+it safe to retry on the same node.
 
-One node decides, without asking the others: send all clients of a key to one node. The others
-receive the writes one by one and may show a part of them for a moment.
+Transactions are only atomic on a single node, so send all writes for a key to the same node. Other
+nodes receive the writes individually and may briefly show only some of them.
 
-The exit status is 0 with either branch; `-o json` shows in `succeeded` which one ran."#;
+The exit status is 0 whichever branch runs. In scripts, use `-o json` and check `succeeded`."#;
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct Txn {
-    /// File with the transaction in JSON, or `-` for standard input
+    /// JSON file containing the transaction, or `-` for standard input
     #[arg(value_name = "FILE|-")]
     from: PathBuf,
     #[command(flatten)]
     wait: WaitOption,
 }
 
-/// Sends a transaction and prints which branch ran, and its results.
 pub async fn txn(client: &Client, args: &Txn, out: &mut Output<'_>) -> Result {
     let text = Bytes::from(read(&args.from)?);
     let request = client
@@ -73,23 +72,26 @@ pub async fn txn(client: &Client, args: &Txn, out: &mut Output<'_>) -> Result {
         .header(CONTENT_TYPE, ContentType::json().as_str())
         .body(text.clone());
     let body = client.fetch(request, args.wait.timeout()).await?;
-    let answer: TxnOutcome<'_> = client.parse(&body)?;
+    let outcome: TxnOutcome<'_> = client.parse(&body)?;
     if out.is_json() {
         return out.json(&body);
     }
-    // the node accepted it, so it has this shape
+    // the node accepted the request, so it should parse
     let request: Request = serde_json::from_slice(&text).unwrap_or_default();
-    out.line(&verdict(&request, &answer))?;
-    if answer.results.is_empty() {
+    out.line(&verdict(&request, &outcome))?;
+    if outcome.results.is_empty() {
         return Ok(());
     }
-    let branch = if answer.succeeded { &request.success } else { &request.failure };
+    let branch = if outcome.succeeded { &request.success } else { &request.failure };
     let requested_key = |index: usize| Some(branch.get(index)?.get("get")?.key.as_str());
-    let results = answer.results.iter().enumerate();
+    let results = outcome.results.iter().enumerate();
     let rows: Vec<_> = results.map(|(index, done)| row(done, requested_key(index))).collect();
-    let expires = |done: &TxnResult<'_>| matches!(done, TxnResult::Get(Some(read)) if read.expiry().is_some());
+    let expires = |done: &TxnResult<'_>| match done {
+        TxnResult::Get(Some(read)) => read.expiry().is_some(),
+        _ => false,
+    };
     let mut grid = Grid::new(&["OPERATION", "KEY", "UUID", "TIMESTAMP", "EXPIRES", "RESULT"])
-        .only_if(answer.results.iter().any(expires), &["EXPIRES"])
+        .only_if(outcome.results.iter().any(expires), &["EXPIRES"])
         .right(&["TIMESTAMP"])
         .whole(&["UUID", "TIMESTAMP"]);
     out.table(&mut grid, &rows)
@@ -105,14 +107,12 @@ fn read(from: &Path) -> Result<Vec<u8>> {
         read_all(&mut File::open(from).map_err(fail)?, from, &what, TXN_BYTES_MAX)?
     };
     json::check(&text).map_err(|e| {
-        CliError::Usage(format!(
-            "the transaction is not acceptable JSON: {e}; correct it (nothing was sent)"
-        ))
+        CliError::Usage(format!("the transaction is not valid JSON, so nothing was sent: {e}"))
     })?;
     Ok(text)
 }
 
-/// The parts of the request that the answer does not repeat.
+/// The keys from the request, which the response does not always include.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Request {
@@ -121,25 +121,26 @@ struct Request {
     failure: Vec<BTreeMap<String, Keyed>>,
 }
 
-/// Says which branch ran, and why.
-fn verdict(request: &Request, answer: &TxnOutcome<'_>) -> String {
+/// Describes which branch ran and why.
+fn verdict(request: &Request, outcome: &TxnOutcome<'_>) -> String {
     let all = request.compare.len();
-    if answer.succeeded {
+    if outcome.succeeded {
         return match all {
             0 => "nothing to compare: ran `success`".to_owned(),
-            1 => "the compare holds: ran `success`".to_owned(),
-            all => format!("all {all} compares hold: ran `success`"),
+            1 => "the comparison passed: ran `success`".to_owned(),
+            all => format!("all {all} comparisons passed: ran `success`"),
         };
     }
     let name = |&index: &u32| match request.compare.get(index as usize) {
         Some(Keyed { key }) => format!("{index} ({})", printable(key)),
         None => index.to_string(),
     };
-    let failed: Vec<_> = answer.failed.iter().map(name).collect();
-    format!("of {all} compares these do not hold: {}; ran `failure`", failed.join(", "))
+    let failed: Vec<_> = outcome.failed.iter().map(name).collect();
+    format!("{} of {all} comparisons failed: {}; ran `failure`", failed.len(), failed.join(", "))
 }
 
-/// Formats one result. The response omits the key when a `get` finds nothing, so the caller passes in `requested_key`.
+/// Formats one result. The response omits the key when a `get` finds nothing, so the caller passes
+/// in `requested_key`.
 fn row(done: &TxnResult<'_>, requested_key: Option<&str>) -> Vec<String> {
     let cells = |cells: [&str; 6]| cells.map(str::to_owned).to_vec();
     let versioned =
@@ -212,7 +213,7 @@ mod tests {
         let (text, ended, requests) = send(TXN, Format::Text, &said);
         assert!(ended.is_ok(), "{ended:?}");
         let (verdict, table) = text.split_once('\n').unwrap();
-        assert_eq!(verdict, "all 3 compares hold: ran `success`");
+        assert_eq!(verdict, "all 3 comparisons passed: ran `success`");
         let expected: [&[&str]; 6] = [
             &["OPERATION", "KEY", "UUID", "TIMESTAMP", "EXPIRES", "RESULT"],
             &["put", "a", UUID, "7", "written"],
@@ -230,7 +231,7 @@ mod tests {
         let said = r#"{"succeeded":false,"failed":[1,2],"results":[{"get":null}]}"#;
         let (text, ended, _) = send(TXN, Format::Text, said);
         assert!(ended.is_ok(), "{ended:?}");
-        let verdict = "of 3 compares these do not hold: 1 (b\\u{1b}), 2 (c); ran `failure`";
+        let verdict = "2 of 3 comparisons failed: 1 (b\\u{1b}), 2 (c); ran `failure`";
         assert_eq!(text.lines().next(), Some(verdict));
         let table = text.split_once('\n').unwrap().1;
         assert_eq!(rows(table)[0], ["OPERATION", "KEY", "UUID", "TIMESTAMP", "RESULT"]);
@@ -254,7 +255,7 @@ mod tests {
             let (text, ended, requests) = send(bad, Format::Text, "{}");
             let error = ended.expect_err(bad);
             assert_eq!((text.as_str(), error.exit_code(), requests.len()), ("", 2, 0), "{bad}");
-            assert!(error.to_string().contains("not acceptable JSON"), "{error}");
+            assert!(error.to_string().contains("not valid JSON"), "{error}");
         }
         let node = Canned::new(|_| answer("200 OK", "", ""));
         let args = Txn { from: "no/such/file".into(), wait: WaitOption::default() };

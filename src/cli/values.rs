@@ -1,7 +1,4 @@
-//! `get`, `put` and `del`: one key at a time.
-//!
-//! Passes values through byte for byte, and bounds a value from standard input. The node checks the
-//! conditions.
+//! The basic key commands: `get`, `put`, `del`, `patch` and `touch`.
 
 use std::ffi::OsString;
 use std::io;
@@ -19,39 +16,38 @@ use super::write::{Life, Retry, Ttl, WaitOption, parse_uuid, read_value, send_wr
 use crate::http::bodies::{Envelope, Erased};
 use crate::model::{ContentType, Key, Prefix, duration, json};
 
-const PUT_HELP: &str = "\
-Examples:
+const PUT_HELP: &str = r#"Examples:
   kvs put app/name hello
-  kvs put app/limits '{\"n\": 5}' --json
-  kvs put app/logo @logo.png               a file; its name tells the content type
+  kvs put app/limits '{"n": 5}' --json
+  kvs put app/logo @logo.png               store a file, guessing its content type
   kvs put app/logo --content-type image/png < logo.png
-  kvs put sessions/7 alice --ttl 15m       expires in 15 minutes
-  kvs put sessions/7 bob --ttl keep        expires when the value before would have
-  U=$(uuidgen); kvs put n 1 --uuid $U || kvs put n 1 --uuid $U     tries twice, writes once
+  kvs put sessions/7 alice --ttl 15m       expire in 15 minutes
+  kvs put sessions/7 bob --ttl keep        keep the current expiry
+  U=$(uuidgen); kvs put n 1 --uuid $U || kvs put n 1 --uuid $U     retry without writing twice
 
-The node that is asked decides --if-absent and --if-uuid alone, without asking the others; the
-answer says \"scope\": \"local\". Send all clients of a key to one node.";
+--if-absent and --if-uuid are only checked on the node you connect to ("scope": "local" in the
+response). If you rely on them, send all writes for a key to the same node."#;
 
 #[derive(Debug, Args)]
 #[command(after_help = PUT_HELP)]
 pub struct Put {
-    /// The key, as in `app/name`
+    /// Key, e.g. `app/name`
     #[arg(value_parser = Key::parse)]
     key: Key,
-    /// The value, at most 16 MiB, or `@FILE` for that file's content; without it, or with `-`,
-    /// standard input. Put `--` before a value that starts with a hyphen
+    /// Value (up to 16 MiB), or `@FILE` to read it from a file. Reads standard input if omitted or
+    /// `-`. Put `--` before a value that starts with a hyphen
     #[arg(allow_negative_numbers = true)]
     value: Option<OsString>,
-    /// Store only if the current version has this uuid
+    /// Write only if the current version has this UUID
     #[arg(long, value_name = "UUID", conflicts_with = "if_absent", value_parser = parse_uuid)]
     if_uuid: Option<Uuid>,
-    /// Store only if the key has no live value
+    /// Write only if the key does not exist
     #[arg(long)]
     if_absent: bool,
-    /// Check that the value is JSON and store it as such, exactly as written
+    /// Validate the value as JSON and store it unchanged as application/json
     #[arg(long, conflicts_with = "content_type")]
     json: bool,
-    /// Content type of the value; default: as the name of FILE tells, else
+    /// Content type of the value. By default it is guessed from the file extension, falling back to
     /// application/octet-stream
     #[arg(long, value_name = "TYPE", value_parser = ContentType::parse)]
     content_type: Option<ContentType>,
@@ -65,14 +61,14 @@ pub struct Put {
 
 #[derive(Debug, Args)]
 pub struct Del {
-    /// The key, as in `app/name`
+    /// Key, e.g. `app/name`
     #[arg(value_parser = Key::parse, required_unless_present = "prefix")]
     key: Option<Key>,
-    /// Delete only if the current version has this uuid
+    /// Delete only if the current version has this UUID
     #[arg(long, value_name = "UUID", value_parser = parse_uuid)]
     if_uuid: Option<Uuid>,
-    /// Delete all keys below this prefix: `app` takes in `app/x`, but neither `app` nor `apple/x`.
-    /// Keys that are written meanwhile stay
+    /// Delete all keys under this prefix: `app` matches `app/x` but not `app` or `apple/x`. Keys
+    /// written while the command runs are kept
     #[arg(
         long,
         value_name = "PREFIX",
@@ -80,7 +76,7 @@ pub struct Del {
         conflicts_with_all = ["key", "if_uuid", "uuid", "wait"]
     )]
     prefix: Option<Prefix>,
-    /// Say that every key is meant, with `--prefix ''`
+    /// Confirm that you want to delete every key (with `--prefix ''`)
     #[arg(long, requires = "prefix")]
     all: bool,
     #[command(flatten)]
@@ -101,7 +97,6 @@ pub async fn get(client: &Client, key: &Key, wait: WaitOption, out: &mut Output<
     out.json(&body)
 }
 
-/// Stores a value and prints the answer.
 pub async fn put(client: &Client, args: Put, out: &mut Output<'_>) -> Result {
     let value = read_value(args.value, &mut io::stdin().lock())?;
     let content_type = value.choose_type(args.json, args.content_type)?;
@@ -116,7 +111,6 @@ pub async fn put(client: &Client, args: Put, out: &mut Output<'_>) -> Result {
     send_write(client, request.body(value.bytes), args.wait, "put", out).await
 }
 
-/// Deletes a key, or all below a prefix, and prints the answer.
 pub async fn del(client: &Client, args: &Del, out: &mut Output<'_>) -> Result {
     let Some(key) = &args.key else {
         return del_below(client, args, out).await;
@@ -129,7 +123,7 @@ pub async fn del(client: &Client, args: &Del, out: &mut Output<'_>) -> Result {
 async fn del_below(client: &Client, args: &Del, out: &mut Output<'_>) -> Result {
     let path = prefix_path("scan", args.prefix.as_ref().unwrap_or(&Prefix::all()));
     if !args.all && args.prefix.as_ref().is_some_and(|prefix| prefix.as_str().is_empty()) {
-        return Err(CliError::usage("this deletes every key; if you mean that, say --all"));
+        return Err(CliError::usage("this would delete every key; add --all to confirm"));
     }
     let all = if args.all { "?all=true" } else { "" };
     let request = client.request(Method::DELETE, &format!("{path}{all}"));
@@ -139,39 +133,39 @@ async fn del_below(client: &Client, args: &Del, out: &mut Output<'_>) -> Result 
 }
 
 const PATCH_HELP: &str = r#"Examples:
-  kvs patch app/limits '{"max": 20, "old": null}'            sets one member, removes another
-  kvs patch app/hits '[{"op": "increment", "path": "/n"}]'   counts, with any number of clients
+  kvs patch app/limits '{"max": 20, "old": null}'            set one field and remove another
+  kvs patch app/hits '[{"op": "increment", "path": "/n"}]'   increment a counter atomically
   kvs patch app/list '[{"op": "add", "path": "/-", "value": 7}]'
 
-An object is a merge patch (RFC 7396), a list a JSON patch (RFC 6902), which also knows `increment`.
-What it does not touch keeps its exact text. The node that is asked decides alone: clients that
-patch one key through several nodes may lose a change, which `kvs superseded` then reports."#;
+An object is applied as a JSON Merge Patch (RFC 7396). An array is applied as a JSON Patch (RFC
+6902), extended with an `increment` operation. The rest of the value keeps its formatting.
+
+Patches are only atomic on a single node. If clients patch the same key through different nodes,
+a change can be lost, in which case `kvs superseded` reports it."#;
 
 #[derive(Debug, Args)]
 #[command(after_help = PATCH_HELP)]
 pub struct Patch {
-    /// The key, as in `app/name`; without a value it counts as `{}`
+    /// Key, e.g. `app/name`. A missing key is treated as `{}`
     #[arg(value_parser = Key::parse)]
     key: Key,
-    /// The patch in JSON, or `@FILE` for that file's content; without it, or with `-`, standard
-    /// input
+    /// The patch, or `@FILE` to read it from a file. Reads standard input if omitted or `-`
     #[arg(value_name = "JSON")]
     patch: Option<OsString>,
-    /// Patch only if the current version has this uuid
+    /// Patch only if the current version has this UUID
     #[arg(long, value_name = "UUID", value_parser = parse_uuid)]
     if_uuid: Option<Uuid>,
-    /// Let the value expire after this time, as in `90s` or `12h`; default: its expiry stays
+    /// Expire the value after this long, e.g. `90s` or `12h`. By default the expiry is unchanged
     #[arg(long, value_name = "DURATION", value_parser = Ttl::parse)]
     ttl: Option<Ttl>,
     #[command(flatten)]
     retry: Retry,
 }
 
-/// Sends the patch and prints the answer.
 pub async fn patch(client: &Client, args: Patch, out: &mut Output<'_>) -> Result {
     let patch = read_value(args.patch, &mut io::stdin().lock())?.bytes;
     json::check(&patch)
-        .map_err(|error| CliError::Usage(format!("the patch is not JSON: {error}; correct it")))?;
+        .map_err(|error| CliError::Usage(format!("the patch is not JSON: {error}")))?;
     let is_list = patch.trim_ascii_start().starts_with(b"[");
     let form = if is_list { "json-patch" } else { "merge-patch" };
     let at = key_path("kv", &args.key) + &args.ttl.map(Ttl::query).unwrap_or_default();
@@ -183,22 +177,22 @@ pub async fn patch(client: &Client, args: Patch, out: &mut Output<'_>) -> Result
 
 const TOUCH_HELP: &str = "\
 Examples:
-  kvs touch sessions/7 --ttl 15m      lives 15 minutes from now on
-  kvs touch sessions/7 --ttl none     does not expire any more
+  kvs touch sessions/7 --ttl 15m      expire 15 minutes from now
+  kvs touch sessions/7 --ttl none     never expire
 
-The value is neither sent nor stored again, and gets no entry of its own in `kvs history`.";
+Touching a key does not resend or rewrite its value, and does not add an entry to `kvs history`.";
 
 #[derive(Debug, Args)]
 #[command(after_help = TOUCH_HELP)]
 pub struct Touch {
-    /// The key, as in `app/name`
+    /// Key, e.g. `app/name`
     #[arg(value_parser = Key::parse)]
     key: Key,
-    /// How long the value lives from now on, as in `250ms`, `90s`, `15m`, `12h` or `30d` (no unit:
-    /// seconds); `none` for no end
+    /// New time to live, e.g. `250ms`, `90s`, `15m`, `12h` or `30d` (plain numbers are seconds).
+    /// Use `none` to remove the expiry
     #[arg(long, value_name = "DURATION|none", value_parser = parse_ttl)]
     ttl: String,
-    /// Touch only if the current version has this uuid
+    /// Touch only if the current version has this UUID
     #[arg(long, value_name = "UUID", value_parser = parse_uuid)]
     if_uuid: Option<Uuid>,
     #[command(flatten)]
@@ -212,11 +206,10 @@ fn parse_ttl(text: &str) -> Result<String, String> {
         "none" => Ok(text.to_owned()),
         _ => duration::parse(text)
             .map(duration::format)
-            .map_err(|error| format!("{error}; or write `none`")),
+            .map_err(|error| format!("{error}; or use `none`")),
     }
 }
 
-/// Touches the value and prints the answer.
 pub async fn touch(client: &Client, args: &Touch, out: &mut Output<'_>) -> Result {
     let path = key_path("touch", &args.key) + "?ttl=" + &args.ttl;
     let request = client.request(Method::POST, &args.wait.on(path));

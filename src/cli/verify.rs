@@ -1,7 +1,4 @@
-//! `verify`: verifies the data directory of a node that does not run.
-//!
-//! The store finds what disagrees; this file opens the directory and shows it. An offline command:
-//! it reaches the data without a node, and changes nothing.
+//! The `verify` command, which checks a stopped node's data directory without modifying it.
 
 use std::path::{Path, PathBuf};
 
@@ -15,34 +12,33 @@ use super::words::count;
 use crate::store::rocks::{Rocks, RocksSettings, database_dir};
 use crate::store::verify::{ClusterKeys, Disagreement, Verified, VerifyNews, verify as verify_all};
 
-/// The memory for blocks that are read more than once.
+/// Size of the block cache.
 const CACHE_BYTES: usize = 64 << 20;
-/// How many data files are open at once.
+/// Maximum number of open data files.
 const DATA_FILES_MAX: u32 = 256;
 
 const AFTER_HELP: &str = "\
 Examples:
   kvs verify --data-dir /var/lib/kvs
-  kvs verify --data-dir /var/lib/kvs --key-file cluster.key   with the fingerprint, to compare with
-                                                              that of `kvs status` on other nodes
+  kvs verify --data-dir /var/lib/kvs --key-file cluster.key   also print the fingerprint, to compare
+                                                              with `kvs status` on other nodes
 
-Stop the node first, or verify a copy of the directory. Nothing is changed. A line for each thing
-that disagrees names the part of the data, the key, what disagrees, and what to do.
+Stop the node first, or run this on a copy of its directory. The data is not modified. Each
+problem is reported with its location and a suggested fix.
 
-Exit status: 0 if everything agrees, 1 if something disagrees, 2 if the directory cannot be read.";
+Exit status: 0 if the data is consistent, 1 if problems were found, 2 if it cannot be read.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct Verify {
-    /// The directory that `node.data_dir` names
+    /// The node's data directory (`node.data_dir`)
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// The cluster's secret (`gossip.key_file`), for the fingerprint of a cluster's data
+    /// The cluster secret (`gossip.key_file`), needed to compute a cluster node's fingerprint
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
 }
 
-/// Verifies a data directory.
 pub fn verify(command: &Verify, out: &mut Output<'_>) -> Result {
     let keys = command.key_file.as_deref().map(cluster_keys).transpose()?;
     let engine = open(&command.data_dir)?;
@@ -75,7 +71,7 @@ fn open(dir: &Path) -> Result<Rocks> {
     let database = database_dir(dir).map_err(|error| fail(error.to_string()))?;
     if !database.is_dir() {
         return Err(fail(format!(
-            "{} is not the data directory of a node; name the one that node.data_dir names",
+            "{} is not a kvs data directory; check the node's node.data_dir setting",
             dir.display()
         )));
     }
@@ -84,7 +80,6 @@ fn open(dir: &Path) -> Result<Rocks> {
     Rocks::open_unchanged(&database, settings).map_err(|error| fail(error.to_string()))
 }
 
-/// Prints one thing that disagrees.
 fn show(found: &Disagreement, out: &mut Output<'_>) -> Result {
     let Disagreement { family, key, problem, advice } = found;
     let part = family.name();
@@ -93,7 +88,6 @@ fn show(found: &Disagreement, out: &mut Output<'_>) -> Result {
     out.json_or_text(json.to_string(), &format!("{part}{name}: {problem}; {advice}"))
 }
 
-/// Prints what was verified.
 fn sum_up(verified: &Verified, out: &mut Output<'_>) -> Result {
     let Verified { counts, revisions, values, expiring, requests, changes, reports, .. } =
         *verified;
@@ -115,7 +109,7 @@ fn sum_up(verified: &Verified, out: &mut Output<'_>) -> Result {
     }
     let parts = [
         count(counts.keys, "live record"),
-        count(counts.tombstones, "dead record"),
+        count(counts.tombstones, "tombstone"),
         count(revisions, "revision"),
         count(values, "large value"),
         count(expiring, "expiring value"),
@@ -127,5 +121,5 @@ fn sum_up(verified: &Verified, out: &mut Output<'_>) -> Result {
     let print =
         fingerprint.as_deref().unwrap_or("unknown; pass the cluster secret with --key-file");
     out.line(&format!("fingerprint {print}"))?;
-    if verified.found == 0 { out.line("everything agrees") } else { Ok(()) }
+    if verified.found == 0 { out.line("no problems found") } else { Ok(()) }
 }

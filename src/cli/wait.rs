@@ -1,4 +1,4 @@
-//! `wait`: returns once a key is as a script needs it.
+//! The `wait` command, which long-polls a key until it exists, changes or is removed.
 
 use std::time::Duration;
 
@@ -17,31 +17,30 @@ use crate::model::{Key, duration};
 
 const AFTER_HELP: &str = "\
 Examples:
-  kvs wait app/ready                      until the key has a value
-  kvs wait jobs/7 --absent --for 10m      until it is deleted or expires, for 10 minutes at most
-  kvs wait app/config --changed UUID      until it has another version, or none";
+  kvs wait app/ready                      wait until the key exists
+  kvs wait jobs/7 --absent --for 10m      wait up to 10 minutes for it to be deleted or expire
+  kvs wait app/config --changed UUID      wait until this version is replaced or removed";
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("until"), after_help = AFTER_HELP)]
 pub struct WaitFor {
-    /// The key, as in `app/name`
+    /// Key, e.g. `app/name`
     #[arg(value_parser = Key::parse)]
     key: Key,
-    /// Until it has a value (the default)
+    /// Wait until the key exists (default)
     #[arg(long, group = "until")]
     exists: bool,
-    /// Until it has none
+    /// Wait until the key does not exist
     #[arg(long, group = "until")]
     absent: bool,
-    /// Until it has another version than this one, or none
+    /// Wait until the key is no longer at this version
     #[arg(long, group = "until", value_name = "UUID", value_parser = parse_uuid)]
     changed: Option<Uuid>,
-    /// Give up after this time, with exit status 1; default: never
+    /// Give up after this long and exit with status 1. By default, wait forever
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse)]
     most: Option<Duration>,
 }
 
-/// Waits, and prints nothing.
 pub async fn wait(client: &Client, args: &WaitFor) -> Result {
     let (known, goal) = match args.changed {
         Some(uuid) => (Some(format!("\"{uuid}\"")), "change"),
@@ -64,7 +63,7 @@ pub async fn wait(client: &Client, args: &WaitFor) -> Result {
         match client.send_within(request, wait.timeout()).await {
             Err(error) if error.status() == Some(404) && known.is_some() => return Ok(()),
             Err(error) if matches!(error.status(), Some(304 | 404)) => reached = true,
-            // a node that starts again, say
+            // the node may be restarting
             Err(error) => {
                 let pause = retry_after(&error, reached, RETRY_WAIT).ok_or(error)?;
                 reached = true;

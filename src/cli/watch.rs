@@ -1,4 +1,4 @@
-//! `watch`: follows the changes below a prefix, over broken connections and restarts of the node.
+//! The `watch` command, which streams changes as Server-Sent Events and reconnects automatically.
 
 use clap::Args;
 use reqwest::Method;
@@ -23,22 +23,21 @@ Examples:
   kvs watch app
   kvs -o json watch flags | while read -r event; do ./reload; done
 
-It goes on after a broken connection, and after a restart of the node, where it was. Where changes
-are lost to it, it prints `reset`: read the keys again then (`kvs scan`). With -o json each line has
-the `position` behind it, which --since takes.";
+If the connection drops or the node restarts, the watch resumes where it left off. If it has
+missed changes, it prints `reset`, and you should read the keys again with `kvs scan`. With -o
+json, each line includes a `position` that you can pass to --since.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct Watch {
     #[command(flatten)]
     under: Under,
-    /// Begin after this position, and not now: one that this command printed, or the
-    /// `Kvs-Position` of an answer
+    /// Resume after this position, taken from earlier output or a `Kvs-Position` response header
     #[arg(long, value_name = "POSITION")]
     since: Option<String>,
 }
 
-/// A line for programs.
+/// One line of `-o json` output.
 #[derive(Serialize)]
 struct EventLine<'a> {
     event: &'a str,
@@ -46,7 +45,7 @@ struct EventLine<'a> {
     data: &'a RawValue,
 }
 
-/// Prints each change as it happens, until the command is ended.
+/// Prints changes until interrupted. Connection errors are only retried once the watch has started.
 pub async fn watch(client: &Client, args: &Watch, out: &mut Output<'_>) -> Result {
     let mut position = args.since.clone();
     let (mut reached, mut wait) = (false, RETRY_WAIT);
@@ -72,7 +71,7 @@ pub async fn watch(client: &Client, args: &Watch, out: &mut Output<'_>) -> Resul
     }
 }
 
-/// Prints the events of one connection, and keeps `position`.
+/// Prints the events from one connection, updating `position` along the way.
 async fn follow(
     client: &Client,
     prefix: &Prefix,
@@ -111,7 +110,7 @@ fn show(client: &Client, event: &str, data: &str, position: &str, out: &mut Outp
         return out.json(&line.unwrap_or_default());
     }
     if event == "reset" {
-        return out.line("reset       changes are lost to this watch; read the keys again");
+        return out.line("reset       some changes were missed; read the keys again");
     }
     let Keyed { key } = client.parse(data.as_bytes())?;
     let mut line = format!("{event:<10}  {key}");
@@ -123,15 +122,15 @@ fn show(client: &Client, event: &str, data: &str, position: &str, out: &mut Outp
     out.line(&printable(&line))
 }
 
-/// The longest event: a value of 64 KiB, twice, in base64, and its key.
+/// Large enough for an event with two base64-encoded 64 KiB values.
 const EVENT_BYTES_MAX: usize = 1 << 20;
 
-/// A part of the stream.
+/// One Server-Sent Events message (HTML standard, section 9.2).
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Block {
-    /// The position behind it.
+    /// The position to resume from.
     id: Option<String>,
-    /// The name of the event, and its JSON.
+    /// The event name and its JSON data.
     event: Option<(String, String)>,
 }
 
@@ -142,7 +141,7 @@ fn read(text: &str) -> Block {
             Some(("id", text)) => id = Some(text.to_owned()),
             Some(("event", text)) => name = Some(text.to_owned()),
             Some(("data", text)) => data = Some(text.to_owned()),
-            // comments, and fields that are not for us
+            // ignore comments and other fields
             _ => {}
         }
     }

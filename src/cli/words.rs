@@ -1,13 +1,13 @@
-//! Counts and durations in words, for people.
+//! Formats counts and durations for messages.
 
 use std::time::Duration;
 
-/// Formats a count for people: `1 record`, `2 records`.
+/// Formats a count with a noun, e.g. `1 record` or `2 records`.
 pub fn count(n: u64, noun: &str) -> String {
     format!("{n} {noun}{}", if n == 1 { "" } else { "s" })
 }
 
-/// Formats a duration for people: `7 ms`, `1.25 s`.
+/// Formats a duration, e.g. `7 ms` or `1.25 s`.
 pub fn span(span: Duration) -> String {
     if span < Duration::from_secs(1) {
         format!("{} ms", span.as_millis())

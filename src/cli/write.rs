@@ -1,7 +1,4 @@
-//! Common parts of the commands that write: the options `--ttl` and `--uuid`, reading a value from
-//! the command line, a file or standard input, and sending a write and printing its answer.
-//!
-//! Bounds what it reads. Must not know which command it serves.
+//! Options, input handling and result printing shared by the commands that write.
 
 use std::ffi::{OsStr, OsString};
 use std::fmt;
@@ -23,14 +20,14 @@ use super::output::Output;
 use crate::http::bodies::Written;
 use crate::model::{ContentType, duration, json};
 
-/// The largest value that any node stores; `limits.value_bytes_max` goes no higher.
+/// The highest allowed setting of `limits.value_bytes_max`.
 pub const VALUE_BYTES_MAX: usize = 16 << 20;
 
-/// The option that limits the life of a value.
+/// The `--ttl` option.
 #[derive(Debug, Default, Args)]
 pub struct Life {
-    /// Let the value expire after this time, as in `250ms`, `90s`, `15m`, `12h` or `30d` (no unit:
-    /// seconds). `keep` keeps the expiry of the value that it replaces. Default: never expire
+    /// Expire the value after this long, e.g. `250ms`, `90s`, `15m`, `12h` or `30d` (plain numbers
+    /// are seconds). Use `keep` to retain the current expiry. By default the value never expires
     #[arg(long, value_name = "DURATION|keep", value_parser = Ttl::parse)]
     pub ttl: Option<Ttl>,
 }
@@ -38,8 +35,8 @@ pub struct Life {
 /// The `--uuid` option, which makes a write idempotent.
 #[derive(Debug, Default, Args)]
 pub struct Retry {
-    /// Uuid of this write, new for each write. It makes a retry safe: the same command with the same
-    /// uuid changes nothing on the same node and gets the first answer again
+    /// Unique ID that makes this write safe to retry. Repeating the command with the same UUID on
+    /// the same node returns the original result without writing again
     #[arg(long, value_name = "UUID", value_parser = parse_uuid)]
     pub uuid: Option<Uuid>,
 }
@@ -61,20 +58,21 @@ pub fn with_uuids(
 
 pub fn parse_uuid(text: &str) -> Result<Uuid, String> {
     let example = "67e55044-10b1-426f-9247-bb680e5fe0c8";
-    text.parse().map_err(|_| format!("it is no uuid; write one like {example}"))
+    text.parse().map_err(|_| format!("expected a UUID like {example}"))
 }
 
-/// A value, and the content type that the name of its file tells.
+/// A value supplied by the user.
 #[derive(Debug, PartialEq, Eq)]
 pub struct GivenValue {
-    /// The exact bytes.
     pub bytes: Vec<u8>,
-    /// `None` unless it came from a file with a telling name.
+    /// Guessed from the extension, if the value came from a file.
     pub content_type: Option<ContentType>,
 }
 
-/// Returns the value from the command line; or, of the form `@FILE`, from that file; or reads
-/// standard input if there is none or it is `-`.
+/// Reads a value from the argument itself, from `@FILE`, or from standard input.
+///
+/// Empty input is an error unless `-` was given, so that forgetting the value does not wipe the
+/// key.
 pub fn read_value(value: Option<OsString>, stdin: &mut dyn Read) -> Result<GivenValue> {
     let is_asked_for = value.is_some();
     let Some(value) = value.filter(|value| value != "-") else {
@@ -82,8 +80,8 @@ pub fn read_value(value: Option<OsString>, stdin: &mut dyn Read) -> Result<Given
         let bytes = read_all(stdin, Path::new("standard input"), what, VALUE_BYTES_MAX)?;
         if bytes.is_empty() && !is_asked_for {
             return Err(CliError::usage(
-                "no value: it is neither an argument nor on standard input, which is empty; to \
-                 store an empty value, give `''` or `-` for it",
+                "no value given and standard input is empty; to store an empty value, pass `''` \
+                 or `-`",
             ));
         }
         return Ok(GivenValue { bytes, content_type: None });
@@ -94,8 +92,8 @@ pub fn read_value(value: Option<OsString>, stdin: &mut dyn Read) -> Result<Given
     let path = Path::new(path);
     let mut file = File::open(path).map_err(|error| {
         CliError::Usage(format!(
-            "cannot read {}: {error}; `@FILE` stores a file; to store text that begins with `@`, \
-             give it on standard input",
+            "cannot read {}: {error}; `@FILE` reads a file, so use standard input for a value \
+             that starts with `@`",
             path.display()
         ))
     })?;
@@ -105,7 +103,8 @@ pub fn read_value(value: Option<OsString>, stdin: &mut dyn Read) -> Result<Given
 }
 
 impl GivenValue {
-    /// Picks the content type from `--json`, `--content-type` or the file extension, in that order. Fails if `--json` is set and the value is not JSON.
+    /// Picks the content type from `--json`, `--content-type` or the file extension, in that order.
+    /// Fails if `--json` is set and the value is not JSON.
     pub fn choose_type(&self, json: bool, explicit: Option<ContentType>) -> Result<ContentType> {
         if !json {
             let known = explicit.or_else(|| self.content_type.clone());
@@ -118,22 +117,20 @@ impl GivenValue {
     }
 }
 
-/// Reads all of `from`. `path` and `what` describe it in errors.
+/// Reads all of `from`, failing if it exceeds `bytes_max`. `path` and `what` are used in errors.
 pub fn read_all(from: &mut dyn Read, path: &Path, what: &str, bytes_max: usize) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let read = from.take(bytes_max as u64 + 1).read_to_end(&mut bytes);
     read.map_err(CliError::file("read", path))?;
     if bytes.len() > bytes_max {
         let most = bytes_max >> 20;
-        return Err(CliError::Usage(format!(
-            "{what} is larger than {most} MiB, the most that a node accepts"
-        )));
+        return Err(CliError::Usage(format!("{what} exceeds the limit of {most} MiB")));
     }
     Ok(bytes)
 }
 
-/// Sends a write, which may `wait`, and prints its answer, beginning with `verb`. With `-o json` it
-/// prints the refusal of a condition too, because that carries the current record.
+/// Sends a write and prints the new version, prefixed with `verb`. With `-o json`, a failed
+/// condition is also printed to standard output, because it includes the current record.
 pub async fn send_write(
     client: &Client,
     request: RequestBuilder,
@@ -148,7 +145,7 @@ pub async fn send_write(
             out.json(&refusal.body)?;
             return Err(CliError::Refused(refusal));
         }
-        answer => answer?,
+        response => response?,
     };
     let body = client.body(response).await?;
     let Written { key, uuid, timestamp, expires_at, .. } = client.parse(&body)?;
@@ -156,25 +153,25 @@ pub async fn send_write(
     out.json_or_text(&body, &format!("{verb} {key}  uuid={uuid}  timestamp={timestamp}{expires}"))
 }
 
-/// A time to live, as the option and the API write it.
+/// The time to live for a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ttl {
-    /// Keeps the expiry of the value that is replaced.
+    /// Retain the current value's expiry.
     Keep,
-    /// Counts from the moment of the write.
+    /// Expire this long after the write.
     For(Duration),
 }
 
 impl Ttl {
-    /// Reads `keep` or a duration.
+    /// Parses `keep` or a duration.
     pub fn parse(text: &str) -> Result<Self, String> {
         if text == "keep" {
             return Ok(Self::Keep);
         }
-        duration::parse(text).map(Self::For).map_err(|e| format!("{e}; or write `keep`"))
+        duration::parse(text).map(Self::For).map_err(|e| format!("{e}; or use `keep`"))
     }
 
-    /// The query to append to a path that has none.
+    /// Returns the query string, including the leading `?`.
     pub fn query(self) -> String {
         format!("?ttl={self}")
     }
@@ -195,33 +192,33 @@ impl Serialize for Ttl {
     }
 }
 
-/// The longest wait that a node takes.
+/// The longest wait the API accepts.
 pub const WAIT_MAX: Duration = Duration::from_secs(300);
 
-/// The option that lets a request wait.
+/// The `--wait` option.
 #[derive(Clone, Copy, Debug, Default, Args)]
 pub struct WaitOption {
-    /// Wait so long, at most 5m, until the answer can be another one: a read until the key has a
-    /// value, a write until its conditions hold
+    /// Wait up to this long (max 5m) for the key to exist when reading, or for the conditions to be
+    /// met when writing
     #[arg(long, value_name = "DURATION", value_parser = parse_wait)]
     pub wait: Option<Duration>,
 }
 
 impl WaitOption {
-    /// Adds it to a path that may have a query.
+    /// Appends the `wait` parameter to `path`, which may already have a query string.
     pub fn on(self, mut path: String) -> String {
         if let Some(wait) = self.wait {
-            assert!(wait <= WAIT_MAX, "a node refuses longer waits");
+            assert!(wait <= WAIT_MAX, "the wait exceeds the API's limit");
             path.push(if path.contains('?') { '&' } else { '?' });
             path.push_str("wait=");
-            // a node takes whole milliseconds, and at least one
+            // the API requires a positive whole number of milliseconds
             let millis = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX).max(1);
             path.push_str(&duration::format(Duration::from_millis(millis)));
         }
         path
     }
 
-    /// The longest silence before the answer.
+    /// Returns the response timeout, extended by the wait.
     pub fn timeout(self) -> Duration {
         RESPONSE_TIMEOUT + self.wait.unwrap_or_default()
     }
@@ -230,12 +227,12 @@ impl WaitOption {
 fn parse_wait(text: &str) -> Result<Duration, String> {
     match duration::parse(text) {
         Ok(wait) if wait <= WAIT_MAX => Ok(wait),
-        Ok(_) => Err("a node lets a request wait for at most 5m; repeat the command".to_owned()),
+        Ok(_) => Err("a request can wait at most 5m; repeat the command to wait longer".to_owned()),
         Err(error) => Err(error.to_string()),
     }
 }
 
-/// Types that the table of `mime_guess` lacks, or has under a name from before their registration.
+/// Types that are missing or outdated in `mime_guess`.
 const NEWER_TYPES: [(&str, &str); 5] = [
     ("yaml", "application/yaml"),
     ("yml", "application/yaml"),
@@ -244,7 +241,7 @@ const NEWER_TYPES: [(&str, &str); 5] = [
     ("jsonl", "application/x-ndjson"),
 ];
 
-/// The type for the ending of the name of `path`; `None` if it tells nothing.
+/// Guesses a content type from the file extension.
 pub fn type_of(path: &Path) -> Option<ContentType> {
     let ending = path.extension()?.to_str()?.to_ascii_lowercase();
     let newer = NEWER_TYPES.iter().find(|(name, _)| *name == ending);
@@ -269,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_was_forgotten_is_no_empty_one() {
+    fn a_missing_value_is_not_treated_as_empty() {
         let given = |value: Option<&str>| read_value(value.map(Into::into), &mut std::io::empty());
         let error = given(None).expect_err("no value");
         assert!(error.exit_code() == 2 && error.to_string().contains("`''`"), "{error}");
@@ -310,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_goes_into_the_query_and_makes_the_client_as_patient() {
+    fn wait_sets_the_query_and_extends_the_timeout() {
         let wait = |text| WaitOption { wait: Some(parse_wait(text).unwrap()) };
         assert_eq!(wait("30").on("/kv/a".to_owned()), "/kv/a?wait=30s");
         assert_eq!(wait("5m").on("/kv/a?ttl=keep".to_owned()), "/kv/a?ttl=keep&wait=5m");
@@ -320,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ending_of_a_name_tells_the_type() {
+    fn the_extension_determines_the_type() {
         for (name, expected) in [
             ("a.json", Some("application/json")),
             ("dir.d/app.yaml", Some("application/yaml")),

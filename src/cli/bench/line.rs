@@ -1,4 +1,4 @@
-//! A connection of HTTP/1.1, and no more of it than a benchmark needs.
+//! A minimal HTTP/1.1 client for benchmarks.
 
 use std::io;
 
@@ -11,30 +11,30 @@ use crate::cli::client::Connection;
 use crate::cli::error::{CliError, Result};
 use crate::cli::trust::{self, Trust};
 
-/// Where to connect, and what each request says of the client.
+/// A node's address and the credentials to use with it.
 #[derive(Clone)]
 pub struct Target {
     url: String,
     host: String,
     port: u16,
     trust: Option<Trust>,
-    /// The header fields of all requests.
+    /// Header lines sent with every request.
     headers: String,
 }
 
-/// An open connection, and the answer to its last request.
+/// An open connection and its most recent response.
 pub struct Line {
     target: Target,
     stream: Either<trust::Encrypted, TcpStream>,
     request: Vec<u8>,
-    answer: Vec<u8>,
-    /// Where the body of the answer begins.
+    response: Vec<u8>,
+    /// Offset of the body in `response`.
     body: usize,
 }
 
 impl Target {
     pub fn of(url: &str, connection: &Connection) -> Result<Self> {
-        let bad = || CliError::Usage(format!("`{url}` names no host to connect to"));
+        let bad = || CliError::Usage(format!("`{url}` has no host"));
         let parsed = Url::parse(url).map_err(|_| bad())?;
         let host = parsed.host_str().ok_or_else(bad)?.trim_matches(['[', ']']).to_owned();
         let port = parsed.port_or_known_default().ok_or_else(bad)?;
@@ -64,13 +64,14 @@ impl Target {
             reason: error.to_string(),
             connected: false,
         })?;
-        let (request, answer) = (Vec::new(), Vec::with_capacity(1024));
-        Ok(Line { target: self.clone(), stream, request, answer, body: 0 })
+        let (request, response) = (Vec::new(), Vec::with_capacity(1024));
+        Ok(Line { target: self.clone(), stream, request, response, body: 0 })
     }
 }
 
 impl Line {
-    /// Sends a request and reads its answer; gives the status. `headers` are whole lines.
+    /// Sends a request, reads the response and returns its status. Each line in `headers` must end
+    /// in CRLF.
     pub async fn ask(
         &mut self,
         method: &str,
@@ -81,11 +82,11 @@ impl Line {
         self.send(method, path, headers, body).await?;
         loop {
             self.read().await?;
-            let Some((end, status, length)) = parse(&self.answer) else { continue };
+            let Some((end, status, length)) = parse(&self.response) else { continue };
             let whole = match length {
-                Some(length) => self.answer.len() >= end + length,
-                // the last piece of an answer without a length
-                None => self.answer.ends_with(b"0\r\n\r\n"),
+                Some(length) => self.response.len() >= end + length,
+                // a chunked response ends with an empty chunk
+                None => self.response.ends_with(b"0\r\n\r\n"),
             };
             if whole {
                 self.body = end;
@@ -94,23 +95,22 @@ impl Line {
         }
     }
 
-    /// The body of the last answer.
     pub fn body(&self) -> &[u8] {
-        self.answer.get(self.body..).unwrap_or_default()
+        self.response.get(self.body..).unwrap_or_default()
     }
 
-    /// Begins a request whose answer has no end.
+    /// Starts a streaming request and waits for the response headers.
     pub async fn begin(&mut self, path: &str) -> Result {
         self.send("GET", path, "", b"").await?;
         self.until(b"\r\n\r\n").await
     }
 
-    /// Reads on until `text` comes, and forgets what came.
+    /// Reads and discards data until `text` appears.
     pub async fn until(&mut self, text: &[u8]) -> Result {
-        while !self.answer.windows(text.len()).any(|part| part == text) {
+        while !self.response.windows(text.len()).any(|part| part == text) {
             self.read().await?;
         }
-        self.answer.clear();
+        self.response.clear();
         Ok(())
     }
 
@@ -121,29 +121,29 @@ impl Line {
             format!("{method} {path} HTTP/1.1\r\n{own}{headers}content-length: {length}\r\n\r\n");
         self.request.extend_from_slice(head.as_bytes());
         self.request.extend_from_slice(body);
-        self.answer.clear();
+        self.response.clear();
         let sent = self.stream.write_all(&self.request).await;
         sent.map_err(|error| self.cut(&error.to_string()))
     }
 
     async fn read(&mut self) -> Result {
-        match self.stream.read_buf(&mut self.answer).await {
-            Ok(0) => Err(self.cut("the node ended the connection")),
+        match self.stream.read_buf(&mut self.response).await {
+            Ok(0) => Err(self.cut("the node closed the connection")),
             Ok(_) => Ok(()),
             Err(error) => Err(self.cut(&error.to_string())),
         }
     }
 
     fn cut(&self, reason: &str) -> CliError {
-        let (url, so_far) = (self.target.url.clone(), format!("{} bytes", self.answer.len()));
+        let (url, so_far) = (self.target.url.clone(), format!("{} bytes", self.response.len()));
         CliError::Cut { url, so_far, reason: reason.to_owned() }
     }
 }
 
-/// Where the body begins, the status, and the length that the head tells.
-fn parse(answer: &[u8]) -> Option<(usize, u16, Option<usize>)> {
-    let head = answer.windows(4).position(|part| part == b"\r\n\r\n")?;
-    let text = std::str::from_utf8(answer.get(..head)?).ok()?;
+/// Returns the body offset, status and content length, or `None` if the headers are incomplete.
+fn parse(response: &[u8]) -> Option<(usize, u16, Option<usize>)> {
+    let head = response.windows(4).position(|part| part == b"\r\n\r\n")?;
+    let text = std::str::from_utf8(response.get(..head)?).ok()?;
     let status = text.get(9..12)?.parse().ok()?;
     let length = text.lines().find_map(|line| line.strip_prefix("content-length: "));
     let no_body = status == 204 || status == 304;
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_head_tells_status_and_length() {
+    fn status_and_length_are_parsed() {
         let head = b"HTTP/1.1 200 OK\r\ncontent-length: 12\r\n\r\n";
         assert_eq!(parse(head), Some((head.len(), 200, Some(12))));
         assert_eq!(parse(b"HTTP/1.1 304 Not Modified\r\n\r\n"), Some((29, 304, Some(0))));

@@ -1,4 +1,4 @@
-//! Measures requests, and puts the figures into words.
+//! Runs benchmark workloads and reports their throughput and latency.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,15 +18,15 @@ use crate::cli::error::{CliError, Result};
 use crate::cli::output::Output;
 use crate::clock::Clock;
 
-/// What goes on before the measurement, so that caches and connections are warm.
+/// Requests in this initial period warm up caches and connections and are not counted.
 const WARM_UP: Duration = Duration::from_secs(1);
-/// Digits of a time that a histogram keeps.
+/// Significant digits in the latency histogram.
 const DIGITS: u8 = 3;
 
-/// Times in microseconds, and what became of the other requests.
+/// The latencies of successful requests in microseconds, plus error counts.
 pub struct Measured {
     times: Histogram<u64>,
-    /// How many were answered otherwise than with success, by status.
+    /// Number of error responses by status.
     others: BTreeMap<u16, u64>,
     span: Duration,
 }
@@ -40,7 +40,7 @@ impl Measured {
 
     pub fn took(&mut self, time: Duration) {
         let micros = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        // fails for no time below 500,000 years
+        // the histogram resizes itself, so this cannot fail for any realistic latency
         let _ = self.times.record(micros.max(1));
     }
 
@@ -49,16 +49,15 @@ impl Measured {
     }
 
     fn add(&mut self, other: &Self) {
-        // both keep as many digits, and grow as they need
+        // cannot fail, because both histograms resize automatically
         let _ = self.times.add(&other.times);
         for (status, count) in &other.others {
             *self.others.entry(*status).or_default() += count;
         }
     }
 
-    /// Prints the rates, and how long the successful requests took.
     pub fn print(&self, clients: u32, out: &mut Output<'_>) -> Result {
-        #[expect(clippy::cast_precision_loss, reason = "counts of requests are far smaller")]
+        #[expect(clippy::cast_precision_loss, reason = "request counts are far below 2^52")]
         let a_second = |count: u64| count as f64 / self.span.as_secs_f64();
         let rate = a_second(self.times.len());
         let parts = [("p50", 50.0), ("p90", 90.0), ("p99", 99.0), ("p99.9", 99.9)];
@@ -77,23 +76,23 @@ impl Measured {
             });
             return out.line(&figures.to_string());
         }
-        out.line(&format!("answered   {rate:.0} a second, by {clients} clients"))?;
+        out.line(&format!("throughput {rate:.0} requests/s with {clients} clients"))?;
         for (status, count) in &self.others {
             let what = match status {
-                412 => "lost against another client",
-                429 | 503 => "refused, as there were too many",
-                _ => "refused",
+                412 => "lost to another client",
+                429 | 503 => "rejected due to overload",
+                _ => "rejected",
             };
             let rate = a_second(*count);
-            out.line(&format!("{status}        {rate:.0} a second {what}"))?;
+            out.line(&format!("{status}        {rate:.0} requests/s {what}"))?;
         }
         let parts: Vec<_> =
             parts.iter().map(|(name, micros)| format!("{name} {}", millis(*micros))).collect();
-        out.line(&format!("time       {}, longest {}", parts.join(", "), millis(longest)))
+        out.line(&format!("latency    {}, max {}", parts.join(", "), millis(longest)))
     }
 }
 
-/// A time for people, in milliseconds with three digits.
+/// Formats a latency in milliseconds, to about three significant digits.
 fn millis(micros: u64) -> String {
     match micros {
         0..10_000 => format!("{}.{:02} ms", micros / 1000, micros % 1000 / 10),
@@ -102,7 +101,7 @@ fn millis(micros: u64) -> String {
     }
 }
 
-/// Lets all clients send their requests.
+/// Runs the workload on all connections concurrently.
 pub async fn throughput(
     args: &Bench,
     targets: &[Target],
@@ -138,13 +137,13 @@ pub async fn throughput(
     Ok(all)
 }
 
-/// When each request is due.
+/// Determines when each request should be sent.
 #[derive(Clone)]
 struct Schedule {
     begin: Instant,
     counts_from: Instant,
     end: Instant,
-    /// The pause between two requests, and how many have been taken.
+    /// With `--rate`, the interval between requests and the number scheduled so far.
     paced: Option<(Duration, Arc<AtomicU64>)>,
 }
 
@@ -156,8 +155,8 @@ impl Schedule {
         Self { begin, counts_from, end: counts_from + args.span, paced }
     }
 
-    /// Waits until the next request of a client is due, and gives that time: it counts from then,
-    /// so that a slow answer does not hide the requests behind it.
+    /// Waits until the next request is due and returns its scheduled time. Measuring latency from
+    /// that time avoids coordinated omission.
     async fn next(&self, clock: &Clock) -> Option<Instant> {
         let due = match &self.paced {
             None => clock.instant(),
@@ -175,7 +174,7 @@ impl Schedule {
     }
 }
 
-/// Writes one key again and again, each time until all clients that watch it have seen it.
+/// Repeatedly writes one key and measures how long each watcher takes to see the change.
 pub async fn watch(
     args: &Bench,
     targets: &[Target],
@@ -203,7 +202,7 @@ pub async fn watch(
     Ok(measured)
 }
 
-/// Writes at the first node while a client waits for the change at the second.
+/// Measures how long a write to the first node takes to become visible on the second.
 pub async fn lag(
     args: &Bench,
     targets: &[Target],
@@ -238,5 +237,5 @@ pub async fn lag(
 }
 
 fn first(targets: &[Target]) -> Result<&Target> {
-    targets.first().ok_or_else(|| CliError::usage("there is no node to ask"))
+    targets.first().ok_or_else(|| CliError::usage("no node to benchmark"))
 }

@@ -1,7 +1,7 @@
-//! `bench`: how many requests a node answers, and how fast.
+//! The `bench` command, which measures a node's throughput and latency.
 //!
-//! The client is light (HTTP/1.1 on connections that stay open), so that it measures the node. It
-//! writes below a prefix of its own, and deletes that at the end. Must not judge the figures.
+//! It uses a minimal HTTP client so that the node is the bottleneck. All keys are written under a
+//! unique prefix, which is deleted afterwards.
 
 mod line;
 mod measure;
@@ -24,45 +24,43 @@ use work::{Kind, Work};
 
 const AFTER_HELP: &str = "\
 Examples:
-  kvs bench put                        64 clients that write as fast as the answers come
-  kvs bench get --rate 20000           20,000 reads a second, however soon the answers come
-  kvs bench cas --also http://10.0.0.2:8080
-                                       swaps at two nodes of a cluster
-  kvs bench lag --also http://10.0.0.2:8080
-                                       how soon the second node shows what the first one took
+  kvs bench put                               write as fast as possible with 64 clients
+  kvs bench get --rate 20000                  read at a fixed 20,000 requests per second
+  kvs bench cas --also http://10.0.0.2:8080   spread swaps across two nodes
+  kvs bench lag --also http://10.0.0.2:8080   measure replication lag between two nodes
 
-Run it on another machine than the node, or both share the processors.";
+Run the benchmark on a separate machine so that it does not compete with the node for CPU.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct Bench {
-    /// What the clients do
+    /// Workload to run
     #[arg(value_enum, default_value = "mixed")]
     work: Kind,
-    /// Another node; the connections are spread over all. Repeatable
+    /// Additional node to spread connections across (repeatable)
     #[arg(long, value_name = "URL")]
     also: Vec<String>,
-    /// Clients, each with a connection of its own
+    /// Number of concurrent clients, with one connection each
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = number(100_000))]
     connections: u32,
-    /// How long to measure
+    /// How long to run
     #[arg(long = "for", value_name = "DURATION", default_value = "10s")]
     #[arg(value_parser = duration::parse)]
     span: Duration,
-    /// Requests a second in all, sent by the clock: the time of each counts from when it was due.
-    /// Without it, each client sends the next one when it has its answer
+    /// Send a fixed total number of requests per second, measuring latency from each scheduled send
+    /// time. By default, each client sends a request as soon as its previous one completes
     #[arg(long, value_name = "N", value_parser = number(10_000_000))]
     rate: Option<u32>,
-    /// How many keys there are to choose from
+    /// Number of distinct keys
     #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = number(100_000_000))]
     keys: u32,
-    /// Bytes of a value
+    /// Value size in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 100, value_parser = number(1 << 24))]
     size: u32,
-    /// How much some keys are preferred (Zipf's exponent): 0 not at all, 0.99 as in YCSB
+    /// Skew of the key distribution: 0 is uniform, 0.99 matches YCSB
     #[arg(long, value_name = "EXPONENT", default_value_t = 0.0)]
     zipf: f64,
-    /// Leave the keys that were written
+    /// Do not delete the benchmark's keys afterwards
     #[arg(long)]
     keep: bool,
 }
@@ -71,18 +69,15 @@ fn number(most: i64) -> RangedI64ValueParser<u32> {
     value_parser!(u32).range(1..=most)
 }
 
-/// Measures, prints the figures, and deletes what was written.
 pub async fn bench(args: &Bench, connection: &Connection, out: &mut Output<'_>) -> Result {
     if !(0.0..=10.0).contains(&args.zipf) {
-        return Err(CliError::usage("--zipf takes an exponent from 0 to 10"));
+        return Err(CliError::usage("--zipf must be between 0 and 10"));
     }
     if args.work == Kind::Lag && args.also.is_empty() {
-        return Err(CliError::usage("`lag` needs two nodes: name the second one with --also URL"));
+        return Err(CliError::usage("`lag` needs two nodes; add the second with --also URL"));
     }
     if matches!(args.work, Kind::Watch | Kind::Lag) && args.rate.is_some() {
-        return Err(CliError::usage(
-            "`watch` and `lag` write again when all have seen it: leave out --rate",
-        ));
+        return Err(CliError::usage("--rate cannot be used with `watch` or `lag`"));
     }
     let clock = Clock::system();
     let first = Client::open(connection)?;
@@ -96,7 +91,7 @@ pub async fn bench(args: &Bench, connection: &Connection, out: &mut Output<'_>) 
     let work = Arc::new(Work::new(args, prefix.clone()));
     work.fill(&first, &clock).await?;
     if !others.is_empty() {
-        // what the other nodes do not have yet they would answer with 404
+        // sync first, or the other nodes would return 404 for keys they have not received yet
         let request = first.request(Method::POST, "/cluster/sync");
         let _ = first.send_within(request, LONG_TIMEOUT).await;
     }
@@ -106,11 +101,9 @@ pub async fn bench(args: &Bench, connection: &Connection, out: &mut Output<'_>) 
         _ => measure::throughput(args, &targets, &work, &clock).await,
     };
     if args.keep {
-        note(&format!(
-            "the keys stay below {prefix}; delete them with `kvs del --prefix {prefix}`"
-        ));
+        note(&format!("kept the benchmark keys; delete them with `kvs del --prefix {prefix}`"));
     } else {
-        // each node knows all that was written there, and maybe not yet the rest
+        // some writes may not have replicated yet, so delete on every node
         for client in clients() {
             let request = client.request(Method::DELETE, &format!("/scan/{prefix}"));
             client.send_within(request, LONG_TIMEOUT).await?;

@@ -1,4 +1,4 @@
-//! What the clients of a benchmark send.
+//! The benchmark workloads.
 
 use std::collections::BTreeSet;
 
@@ -15,34 +15,33 @@ use crate::cli::error::Result;
 use crate::cli::output::Counter;
 use crate::clock::Clock;
 
-/// How many keys a transaction of the preparation writes, and how many bytes at most.
+/// Maximum number of keys and bytes per transaction when preloading data.
 const FILL_KEYS: u32 = 1000;
 const FILL_BYTES_MAX: u32 = 4 << 20;
-/// How many keys a page of a scan holds.
+/// Keys per page in the `scan` workload.
 const PAGE: u32 = 100;
 
-/// What the clients do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Kind {
     /// Read a value
     Get,
     /// Write a value
     Put,
-    /// Read nine times, write once
+    /// 90% reads and 10% writes
     Mixed,
-    /// Swap a key by its version, each client its own key
+    /// Each client swaps its own key
     Cas,
-    /// Swap one key by its version, all clients the same: most lose
+    /// All clients swap the same key, so most attempts fail
     Hot,
-    /// Add to one number, all clients the same
+    /// All clients increment the same counter
     Patch,
     /// Write two keys in one transaction
     Txn,
-    /// Read 100 keys in a page
+    /// Read pages of 100 keys
     Scan,
-    /// Watch a prefix: how long a change takes to reach all clients
+    /// Measure how long a change takes to reach all watchers
     Watch,
-    /// Write at the first node and wait at the second: how soon it shows there
+    /// Measure replication lag from the first node to the second
     Lag,
 }
 
@@ -52,17 +51,17 @@ impl Kind {
     }
 }
 
-/// The requests of one run.
+/// Generates the requests for one run.
 pub struct Work {
     kind: Kind,
     keys: u32,
     value: String,
-    /// Chooses keys, where some are preferred.
+    /// `None` for a uniform key distribution.
     zipf: Option<Zipf<f64>>,
     prefix: String,
 }
 
-/// One client: its choices, the version that it swaps next, and the page that it reads next.
+/// Per-client state, including the version for its next swap and its scan cursor.
 pub struct Actor {
     rng: StdRng,
     own: String,
@@ -78,7 +77,7 @@ impl Work {
         Self { kind: args.work, keys: args.keys, value, zipf, prefix }
     }
 
-    /// Writes the keys that the clients will read.
+    /// Preloads the keys for workloads that read.
     pub async fn fill(&self, client: &Client, clock: &Clock) -> Result {
         if !self.kind.reads() {
             return Ok(());
@@ -106,7 +105,7 @@ impl Work {
         format!("{}/{at:08}", self.prefix)
     }
 
-    /// The operation of a transaction that writes this key.
+    /// Returns a transaction `put` operation for `key`.
     fn operation(&self, key: &str) -> String {
         format!(r#"{{"put":{{"key":"{key}","data":"{}"}}}}"#, self.value)
     }
@@ -116,7 +115,7 @@ impl Work {
             #[expect(
                 clippy::cast_possible_truncation,
                 clippy::cast_sign_loss,
-                reason = "it lies between 1 and the number of keys"
+                reason = "the sample is between 1 and the number of keys"
             )]
             Some(zipf) => zipf.sample(rng) as u32 - 1,
             None => rng.random_range(0..self.keys),
@@ -124,7 +123,7 @@ impl Work {
         self.key(at)
     }
 
-    /// Sends one request and gives its status.
+    /// Sends one request and returns the response status.
     pub async fn act(&self, who: &mut Actor, line: &mut Line) -> Result<u16> {
         match self.kind {
             Kind::Mixed if who.rng.random_range(0..10) == 0 => self.put(who, line).await,
@@ -149,14 +148,14 @@ impl Work {
                 line.ask("PATCH", &path, typed, br#"[{"op":"increment","path":""}]"#).await
             }
             Kind::Txn => {
-                // a key is written once at most
+                // a transaction cannot write the same key twice
                 let keys = BTreeSet::from([(); 2].map(|()| self.any_key(&mut who.rng)));
                 let puts: Vec<_> = keys.iter().map(|key| self.operation(key)).collect();
                 let body = format!(r#"{{"success":[{}]}}"#, puts.join(","));
                 line.ask("POST", "/txn", "", body.as_bytes()).await
             }
             Kind::Cas | Kind::Hot => self.swap(who, line).await,
-            Kind::Watch | Kind::Lag => unreachable!("these have a course of their own"),
+            Kind::Watch | Kind::Lag => unreachable!("these workloads have their own loops"),
         }
     }
 
@@ -172,18 +171,18 @@ impl Work {
         };
         let body = format!(r#"{{"expected":{expected},"data":"{}"}}"#, self.value);
         let status = line.ask("POST", &format!("/cas/{}", who.own), "", body.as_bytes()).await?;
-        // the answer names the version that stands now, whether it was written or found
+        // the response includes the current version even if the swap failed
         who.uuid = member(line.body(), "uuid");
         Ok(status)
     }
 }
 
-/// The first member of an answer that has this name and is a text without escapes. Far cheaper than
-/// a parser, and the answers are known.
-pub fn member(answer: &[u8], name: &str) -> Option<String> {
+/// Extracts the first string field called `name`. This ignores escapes, which never occur in the
+/// fields we need, and is much cheaper than parsing the JSON.
+pub fn member(response: &[u8], name: &str) -> Option<String> {
     let begin = format!("\"{name}\":\"").into_bytes();
-    let at = answer.windows(begin.len()).position(|part| part == begin)? + begin.len();
-    let rest = answer.get(at..)?;
+    let at = response.windows(begin.len()).position(|part| part == begin)? + begin.len();
+    let rest = response.get(at..)?;
     let end = rest.iter().position(|byte| *byte == b'"')?;
     std::str::from_utf8(rest.get(..end)?).ok().map(str::to_owned)
 }

@@ -1,7 +1,7 @@
-//! `import --keep-versions`: sends the lines of an export as they are, many in one request.
+//! `import --keep-versions`, which sends an export to the node unchanged, in batches.
 //!
-//! A thread reads the source. One request is under way at a time, so that of two lines with one key
-//! the later is judged later. Sending lines again is harmless: the node leaves alone what it has.
+//! Batches are sent one at a time to preserve line order. Resending one is safe, because the node
+//! skips records it already has.
 
 use std::io::Read;
 
@@ -19,17 +19,16 @@ use crate::cli::retry::with_retries;
 use crate::cli::words::count;
 use crate::http::bodies::Imported;
 
-/// How many lines one request has at most.
+/// Maximum number of lines per batch.
 const LINES_MAX: usize = 1000;
-/// How many bytes one request has about, unless a line is larger.
+/// A batch is sent once it reaches this size.
 const BYTES_MAX: usize = 4 << 20;
-/// Requests to read ahead.
+/// Maximum number of batches to read ahead.
 const READ_AHEAD_MAX: usize = 2;
 
-/// Lines for one request.
 #[derive(Default)]
 struct Batch {
-    /// The number of the first line in the source.
+    /// Line number of the first line in the batch.
     first: u64,
     lines: Vec<Vec<u8>>,
     bytes: usize,

@@ -1,10 +1,7 @@
-//! `import`: stores a directory tree, or the records that `export` wrote, by ordinary writes.
+//! The `import` command, which loads a directory tree or an export using ordinary writes.
 //!
-//! - A thread reads the source, so that a slow source does not delay writes in flight.
-//! - Many writes are in flight at once, bounded in number and bytes, but never two of one key: of
-//!   two lines with one key, the later wins.
-//! - A record with an expiry gets the rest of its time to live, by this machine's clock.
-//! - The first refusal ends the import. Stored records stay; running the import again is harmless.
+//! Writes run concurrently, except that writes to the same key stay in order so that the last line
+//! wins. The import stops at the first error without rolling back, and is safe to run again.
 
 mod kept_versions;
 mod source;
@@ -34,40 +31,38 @@ use crate::http::bodies::Written;
 use crate::model::duration::{DURATION_MAX, DURATION_MIN};
 use crate::model::{Key, Prefix, Timestamp};
 
-/// The most writes in flight.
+/// Maximum number of writes in flight.
 const WRITES_MAX: usize = 64;
-/// The most bytes of values in flight, unless a single value is larger.
+/// Maximum total size of the values in flight. A single larger value is sent on its own.
 const WRITE_BYTES_MAX: usize = 32 << 20;
-/// How many skipped entries to list; the rest is only counted.
+/// Skipped entries beyond this number are counted but not listed.
 const SKIPPED_LINES_MAX: usize = 20;
 
-const AFTER_HELP: &str = "\
-Examples:
-  kvs import site/ --prefix www          the files below site/, as keys below www/
-  kvs import all.ndjson                  the records that `kvs export` wrote
-  echo '{\"key\": \"a\", \"data\": 1}' | kvs import -
+const AFTER_HELP: &str = r#"Examples:
+  kvs import site/ --prefix www          import the files in site/ as keys under www/
+  kvs import all.ndjson                  import the output of `kvs export`
+  echo '{"key": "a", "data": 1}' | kvs import -
 
-A directory becomes one key for each regular file, and for each link to one inside the directory.
-The name of a file tells its content type. Skipped and listed: other links, names that begin with
-`..`, and what not everybody may read, unless you add --private.
+When importing a directory, each regular file becomes a key, with a content type based on its
+extension. Symlinks to files inside the directory are followed. Other symlinks and names starting
+with `..` are skipped, as is anything that is not world-readable unless you pass --private.
 
-A line needs `key`, and `data` or `data_base64`; it may have `content_type`, and `expires_at` or
-`ttl`. The versions that an export has (`uuid`, `timestamp`, `origin`) are left behind, as an import
-makes new writes; with --keep-versions a line needs them, loses against a later write, and keeps its
-uuid. Any other member is an error. A value with `expires_at` gets the rest of its time to live, by
-the clock of this machine; one that has expired is skipped and listed.
+When importing a file, each line needs `key` and either `data` or `data_base64`. It can also have
+`content_type` and either `expires_at` or `ttl`. Version fields (`uuid`, `timestamp`, `origin`)
+are required with --keep-versions and ignored otherwise. Unknown fields are an error.
+`expires_at` is converted to a TTL using this machine's clock, and expired records are skipped.
 
-An import stops at the first failure. What it stored stays; to go on, run it again, with the --from
-that the message names.";
+Skipped entries are listed on standard error. The import stops at the first error and keeps the
+records stored so far. To resume, run it again with the --from value in the error message."#;
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = AFTER_HELP)]
-#[expect(clippy::struct_excessive_bools, reason = "one for each switch on the command line")]
+#[expect(clippy::struct_excessive_bools, reason = "each is a command-line flag")]
 pub struct Import {
-    /// A directory, a file that `export` wrote, or `-` for such lines on standard input
+    /// A directory, a file written by `kvs export`, or `-` to read an export from standard input
     #[arg(value_name = "DIR|FILE|-")]
     from: PathBuf,
-    /// Segments to put before every key; default: none
+    /// Prefix to add to every key
     #[arg(
         long,
         value_name = "PREFIX",
@@ -76,22 +71,22 @@ pub struct Import {
         value_parser = Prefix::parse
     )]
     prefix: Prefix,
-    /// Import also files and directories that not everybody may read
+    /// Include files and directories that are not world-readable
     #[arg(long)]
     private: bool,
-    /// Store only what is missing: leave a key that has a live value as it is
+    /// Do not overwrite existing keys
     #[arg(long)]
     if_absent: bool,
-    /// Read and check everything and show what would be stored, but send nothing
+    /// Validate the input and show what would be imported, without writing anything
     #[arg(long, conflicts_with = "if_absent")]
     dry_run: bool,
-    /// Begin with this line, as the message of an import that stopped says
+    /// Start at this line, to resume an import that stopped
     #[arg(long = "from", value_name = "LINE", default_value_t = 1, hide_default_value = true,
           value_parser = clap::value_parser!(u64).range(1..))]
     first_line: u64,
-    /// Merge by version: skip a line if the node has the same or a later write of its key; write
-    /// the others under their uuids, with new timestamps. Of several exports, import the newest
-    /// first
+    /// Merge by version, skipping a line if the node already has that write or a newer one.
+    /// Imported records keep their UUIDs but get new timestamps. If you have several exports,
+    /// import the newest first
     #[arg(long, conflicts_with_all = ["prefix", "private", "if_absent", "dry_run"])]
     keep_versions: bool,
 }

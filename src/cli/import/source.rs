@@ -96,7 +96,8 @@ fn read_lines(input: impl Read, prefix: &Prefix, first: u64, to: &mpsc::Sender<F
     }
 }
 
-/// Calls `each` with the number and text of every record line, starting at line `first`, and checks the counts in end markers. On error, returns the line number and the problem.
+/// Calls `each` with the number and text of every record line, starting at line `first`, and checks
+/// the counts in end markers. On error, returns the line number and the problem.
 pub fn for_each_record(
     input: impl Read,
     first: u64,

@@ -1,4 +1,4 @@
-//! Imports against a node that stores, refuses, is busy, or hangs up.
+//! Tests imports against a node that accepts writes, rejects them, is busy or disconnects.
 
 use std::io::Write;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,7 +11,7 @@ use crate::clock::Fixed;
 /// 2023-11-14T22:13:20Z
 const NOW: u64 = 1_700_000_000_000_000;
 
-/// What a node answers to a write.
+/// Builds a successful response to a write.
 fn ok(request: &Request) -> Vec<u8> {
     let path = request.line.strip_prefix("PUT /kv/").unwrap();
     let key = path.split('?').next().unwrap();
@@ -112,7 +112,7 @@ fn a_retry_sends_the_time_to_live_that_is_left() {
     assert_eq!(text, "imported 1 record, 0 skipped\n");
     let requests: Vec<_> = node.requests().into_iter().map(|request| request.line).collect();
     assert_eq!(requests, ["PUT /kv/a?ttl=3s", "PUT /kv/a?ttl=2s"]);
-    // with nothing left, it has expired
+    // a record with no time left counts as expired
     let (text, ended) = import_at(&node, &line("2023-11-14T22:13:21Z"), "", &clock);
     assert!(ended.is_ok(), "{ended:?}");
     assert_eq!((text.as_str(), node.requests().len()), ("imported 0 records, 1 skipped\n", 2));
@@ -129,7 +129,7 @@ fn of_two_lines_with_one_key_the_later_wins() {
 }
 
 #[test]
-fn an_import_goes_on_from_a_line() {
+fn an_import_resumes_from_a_line() {
     let node = Canned::new(ok);
     let mut file = tempfile::NamedTempFile::new().unwrap();
     let end = r#"{"end":true,"items":3}"#;
@@ -238,8 +238,8 @@ fn a_stranger_that_answers_200_stores_nothing() {
     let error = ended.expect_err("nothing was stored");
     assert_eq!((text.as_str(), error.exit_code()), ("", 3));
     let shown = error.to_string();
-    assert!(shown.contains("0 records stored: this is no kvs node: ") && !shown.contains("Log in"));
-    // a node that answers for something else has not stored it either
+    assert!(shown.contains("0 records stored: not a kvs node: ") && !shown.contains("Log in"));
+    // a response only counts as success if it acknowledges the right key
     for body in ["{}", "", &version("b", "")] {
         let response = answer("200 OK", "", body);
         let odd = Canned::new(move |_| response.clone());
@@ -254,9 +254,9 @@ fn an_unknown_member_stops_and_a_ttl_is_taken() {
     let lines =
         "{\"key\":\"a\",\"data\":1,\"ttl\":\"1s\"}\n{\"key\":\"b\",\"data\":1,\"tll\":\"1s\"}";
     let (_, ended) = import_text(&node, lines, "");
-    let error = ended.expect_err("a member that is not known");
+    let error = ended.expect_err("unknown field");
     assert_eq!(error.exit_code(), 2);
-    let words = "at line 2, 1 record stored: unknown member `tll`; did you mean `ttl`?";
+    let words = "at line 2, 1 record stored: unknown field `tll`; did you mean `ttl`?";
     assert!(error.to_string().contains(words), "{error}");
     let requests: Vec<_> = node.requests().into_iter().map(|request| request.line).collect();
     assert_eq!(requests, ["PUT /kv/a?ttl=1s"]);
@@ -277,7 +277,7 @@ fn the_end_of_an_export_is_checked() {
 }
 
 #[test]
-fn what_is_there_stays_with_if_absent() {
+fn if_absent_keeps_existing_keys() {
     let node = Canned::new(|request| match request.line.as_str() {
         "PUT /kv/there" => {
             let problem = r#"{"code":"precondition_failed","detail":"no","current":null}"#;
@@ -295,7 +295,7 @@ fn what_is_there_stays_with_if_absent() {
 }
 
 #[test]
-fn a_rehearsal_checks_everything_and_sends_nothing() {
+fn a_dry_run_checks_everything_and_sends_nothing() {
     let node = Canned::new(ok);
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("a.json"), "{}").unwrap();

@@ -1,10 +1,8 @@
-//! Reads a directory tree as records: the path of each regular file below the root becomes a key.
+//! Reads a directory tree as records, using each file's relative path as its key.
 //!
-//! Follows a link to a regular file inside the tree, and no other: that is how Kubernetes lays out
-//! a volume of a `ConfigMap`. Skips names that begin with `..`, which are the other half of such a
-//! volume. Skips files that not everybody may read, and files in directories below the root that
-//! not everybody may enter, unless asked to take them: an import must not publish private data by
-//! accident. Reports each skipped entry with the reason.
+//! Symlinks are only followed to regular files inside the tree, and names starting with `..` are
+//! skipped. Together, these rules handle Kubernetes `ConfigMap` volumes. Anything that is not
+//! world-readable is skipped by default, so that private data is not published by accident.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -20,10 +18,10 @@ use crate::model::{ContentType, Key};
 
 const OTHERS_MAY_READ: u32 = 0o004;
 const OTHERS_MAY_ENTER: u32 = 0o001;
-const USE_PRIVATE: &str = "import it with --private";
+const USE_PRIVATE: &str = "use --private to include it";
 
-/// Calls `each` with every entry below `root`, in the order of names: a record, or the text for an
-/// entry that was skipped. Stops when `each` returns false.
+/// Visits the entries under `root` in name order, passing `each` either a record or the reason the
+/// entry was skipped. Stops when `each` returns false.
 pub fn walk(root: &Path, private: bool, mut each: impl FnMut(Result<Line, String>) -> bool) {
     let mut entries = WalkDir::new(root).follow_links(false).sort_by_file_name().into_iter();
     while let Some(entry) = entries.next() {
@@ -32,7 +30,7 @@ pub fn walk(root: &Path, private: bool, mut each: impl FnMut(Result<Line, String
                 if entry.file_type().is_dir() {
                     entries.skip_current_dir();
                 }
-                Err(format!("{}: a name that begins with `..`", entry.path().display()))
+                Err(format!("{}: name begins with `..`", entry.path().display()))
             }
             Ok(entry) if entry.file_type().is_dir() => {
                 if private || entry.depth() == 0 || is_open(entry.path()) {
@@ -40,7 +38,7 @@ pub fn walk(root: &Path, private: bool, mut each: impl FnMut(Result<Line, String
                 }
                 entries.skip_current_dir();
                 let path = entry.path().display();
-                Err(format!("{path}: a directory that not everybody may enter ({USE_PRIVATE})"))
+                Err(format!("{path}: private directory ({USE_PRIVATE})"))
             }
             Ok(entry) => read(root, &entry, private)
                 .map_err(|reason| format!("{}: {reason}", entry.path().display())),
@@ -64,7 +62,7 @@ fn has_two_leading_dots(entry: &DirEntry) -> bool {
     entry.file_name().as_encoded_bytes().starts_with(b"..")
 }
 
-/// True if everybody may enter the directory.
+/// Returns true if all users can enter the directory.
 fn is_open(dir: &Path) -> bool {
     let found = fs::symlink_metadata(dir);
     found.is_ok_and(|found| found.permissions().mode() & OTHERS_MAY_ENTER != 0)
@@ -82,13 +80,13 @@ fn read(root: &Path, entry: &DirEntry, private: bool) -> Result<Line, String> {
         return Err("not a regular file".to_owned());
     }
     let file = File::open(&path).map_err(|e| e.to_string())?;
-    // ask the open file, because the path may name another file by now
+    // check the open file again, in case the path was replaced in between
     let metadata = file.metadata().map_err(|e| e.to_string())?;
     if !metadata.is_file() {
         return Err("not a regular file".to_owned());
     }
     if !private && metadata.permissions().mode() & OTHERS_MAY_READ == 0 {
-        return Err(format!("not readable by everybody ({USE_PRIVATE})"));
+        return Err(format!("not world-readable ({USE_PRIVATE})"));
     }
     let mut value = Vec::new();
     file.take(VALUE_BYTES_MAX as u64 + 1).read_to_end(&mut value).map_err(|e| e.to_string())?;
@@ -99,21 +97,19 @@ fn read(root: &Path, entry: &DirEntry, private: bool) -> Result<Line, String> {
     Ok(Line { key, content_type, value, life: Lifetime::Endless })
 }
 
-/// The file inside the tree that a link leads to in the end.
+/// Resolves a symlink, failing unless its target is a file inside the tree.
 fn followed(root: &Path, link: &Path, private: bool) -> Result<PathBuf, String> {
     let root = fs::canonicalize(root).map_err(|e| e.to_string())?;
-    let target = fs::canonicalize(link).map_err(|e| format!("a link that leads nowhere: {e}"))?;
+    let target = fs::canonicalize(link).map_err(|e| format!("broken link: {e}"))?;
     let Ok(below) = target.strip_prefix(&root) else {
-        return Err("a link that leads out of the directory".to_owned());
+        return Err("link points outside the directory".to_owned());
     };
     if target.is_dir() {
-        return Err("a link to a directory".to_owned());
+        return Err("link points to a directory".to_owned());
     }
     let inner = below.ancestors().skip(1).filter(|dir| !dir.as_os_str().is_empty());
     if !private && !inner.map(|dir| root.join(dir)).all(|dir| is_open(&dir)) {
-        return Err(format!(
-            "a link into a directory that not everybody may enter ({USE_PRIVATE})"
-        ));
+        return Err(format!("link points into a private directory ({USE_PRIVATE})"));
     }
     Ok(target)
 }
@@ -122,7 +118,7 @@ fn key(root: &Path, path: &Path) -> Result<Key, String> {
     let below = path.strip_prefix(root).map_err(|e| e.to_string())?;
     let mut segments = Vec::new();
     for name in below {
-        segments.push(name.to_str().ok_or("its name is not UTF-8")?);
+        segments.push(name.to_str().ok_or("name is not UTF-8")?);
     }
     Key::parse(&segments.join("/")).map_err(|e| e.to_string())
 }
@@ -178,15 +174,15 @@ mod tests {
         assert_eq!(taken, ["a", "b/ü x.txt", "link"]);
         let reported = |word: &str| left.iter().filter(|line| line.contains(word)).count();
         assert_eq!((left.len(), reported("not a regular")), (8, 1), "{left:?}");
-        assert_eq!((reported("leads nowhere"), reported("leads out")), (1, 1), "{left:?}");
-        assert_eq!(reported("a link to a directory"), 1, "{left:?}");
+        assert_eq!((reported("broken link"), reported("points outside")), (1, 1), "{left:?}");
+        assert_eq!(reported("points to a directory"), 1, "{left:?}");
         assert_eq!((reported("--private"), reported("not UTF-8")), (3, 1), "{left:?}");
         let all = ["a", "b/ü x.txt", "closed/f", "into", "link", "secret"];
         assert_eq!(names(root, true).0, all);
     }
 
     #[test]
-    fn a_volume_of_kubernetes_is_read_through_its_links() {
+    fn a_kubernetes_volume_is_read_through_its_links() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path();
         write(&root.join("..2026_11_27_12_00_00.1/app.yaml"), 0o644);

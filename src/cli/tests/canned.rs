@@ -1,4 +1,4 @@
-//! A tiny HTTP/1.1 server for the tests of client commands: real sockets, canned answers.
+//! A tiny HTTP/1.1 server that returns canned responses, for testing client commands.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -8,7 +8,6 @@ use crate::cli::client::{Client, Connection};
 use crate::cli::error::Result;
 use crate::cli::output::{Format, Output};
 
-/// A request as it arrived.
 #[derive(Clone, Debug, Default)]
 pub struct Request {
     pub line: String,
@@ -22,7 +21,7 @@ impl Request {
     }
 }
 
-/// Answers one request per connection with the bytes that `answer` returns, then hangs up.
+/// Serves one request per connection, responding with whatever the callback returns.
 pub struct Canned {
     pub url: String,
     requests: Arc<Mutex<Vec<Request>>>,
@@ -87,15 +86,15 @@ fn read(stream: &TcpStream) -> Option<Request> {
     Some(Request { line, headers, body })
 }
 
-/// The header by which a node says that it is one.
+/// The header that identifies a kvs node.
 pub const NODE: &str = "Kvs-Node: 01a20695-77a2-7363-9f57-468ec2e1b55d\r\n";
 
-/// Builds an answer of a node. `headers` holds further header lines, each ending in `\r\n`.
+/// Builds a response from a node. Each extra line in `headers` must end in `\r\n`.
 pub fn answer(status: &str, headers: &str, body: &str) -> Vec<u8> {
     stranger(status, &format!("{NODE}{headers}"), body)
 }
 
-/// Builds an answer of a server that is no node.
+/// Builds a response from a server that is not a kvs node.
 pub fn stranger(status: &str, headers: &str, body: &str) -> Vec<u8> {
     let length = body.len();
     format!(
@@ -104,7 +103,7 @@ pub fn stranger(status: &str, headers: &str, body: &str) -> Vec<u8> {
     .into_bytes()
 }
 
-/// Runs a client command; returns its output and its result.
+/// Runs a client command and returns its output and result.
 pub fn run<F>(format: Format, work: F) -> (String, Result)
 where
     F: AsyncFnOnce(&mut Output<'_>) -> Result,
@@ -118,7 +117,8 @@ where
 pub const UUID: &str = "67e55044-10b1-426f-9247-bb680e5fe0c8";
 pub const ORIGIN: &str = "01a20695-77a2-7363-9f57-468ec2e1b55d";
 
-/// Returns JSON that is valid both as an envelope and as a write response. `more` is appended as is and must start with a comma.
+/// Returns JSON that is valid both as an envelope and as a write response. `more` is appended as is
+/// and must start with a comma.
 pub fn version(key: &str, more: &str) -> String {
     let origin = format!(r#""origin":"{ORIGIN}","origin_joined_at":"","scope":"local""#);
     format!(r#"{{"key":"{key}","uuid":"{UUID}","timestamp":7,{origin}{more}}}"#)

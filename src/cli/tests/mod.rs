@@ -1,4 +1,4 @@
-//! The command line as a whole: which lines parse, which do not, and that everything has help.
+//! Tests argument parsing and help texts across all commands.
 
 pub mod canned;
 
@@ -166,7 +166,7 @@ fn every_command_and_every_flag_has_help() {
     for inner in command.get_subcommands().filter(|c| c.get_name() != "help") {
         walk(inner, "kvs");
     }
-    assert!(command.render_long_help().to_string().contains("Exit status: 0 done"));
+    assert!(command.render_long_help().to_string().contains("Exit status: 0 success"));
     assert_eq!(command.get_version(), Some(env!("KVS_VERSION")));
 }
 
@@ -177,13 +177,13 @@ fn the_help_shows_no_lock_and_says_who_decides() {
     for name in ["cas", "txn", "put"] {
         let found = command.find_subcommand_mut(name).unwrap();
         let help = found.render_long_help().to_string();
-        let words = "end all clients of a key to one node";
+        let words = "end all writes for a key to the same node";
         let flat = help.split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(flat.contains(words), "{name}: {help}");
-        assert!(!help.contains("lock") || flat.contains("a swap is no lock"), "{name}: {help}");
+        assert!(!help.contains("lock") || flat.contains("a swap is not a lock"), "{name}: {help}");
         assert!(!flat.contains("locks/") && !flat.contains("take a"), "{name}: {help}");
     }
     assert!(
-        command.render_long_help().to_string().contains("send all clients of a key to one node")
+        command.render_long_help().to_string().contains("all writes for a key to the same node")
     );
 }

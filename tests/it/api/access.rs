@@ -164,7 +164,7 @@ async fn a_revoked_token_opens_nothing_any_more() {
     let refused = refused.refused(401, "unauthenticated").text();
     assert!(refused.contains("the token was revoked"), "{refused}");
     door.ask_with(&admin, Method::GET, "/scan/", &[], "").await.expect(200);
-    revoke(&admin, &worker[..worker.len() / 2]).failed(2, &["give it whole"]);
+    revoke(&admin, &worker[..worker.len() / 2]).failed(2, &["pass the full token"]);
 }
 
 #[tokio::test]

@@ -98,13 +98,14 @@ async fn who_speaks_otherwise_than_the_port_is_told() {
     // The system trust store may be empty.
     let unknown = get(node.url(), &[]);
     assert!(unknown.code >= 2 && unknown.err.contains("--ca"), "{unknown:?}");
-    get(node.url(), &["--ca", &other_ca]).failed(3, &["no authority in", &other_ca, "--ca"]);
+    get(node.url(), &["--ca", &other_ca])
+        .failed(3, &["not signed by any CA in", &other_ca, "--ca"]);
     let named = format!("https://localhost:{port}");
-    let words = ["is for n1, 127.0.0.1, and not for localhost", "--host localhost"];
+    let words = ["is for n1, 127.0.0.1, not localhost", "--host localhost"];
     get(&named, &["--ca", &ca]).failed(3, &words);
     let plain = Site::alone().node("n1", &[]).await;
     let url = format!("https://{}", plain.http);
-    get(&url, &["--ca", &ca]).failed(3, &["speaks HTTP without TLS", "http://"]);
+    get(&url, &["--ca", &ca]).failed(3, &["not using TLS", "http://"]);
 }
 
 #[tokio::test]

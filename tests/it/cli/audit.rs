@@ -29,7 +29,7 @@ async fn a_log_that_was_edited_or_cut_is_found() {
         (&edited, &[][..], 1, "line 2 was changed"),
         (&without, &[], 1, "line 2 is missing"),
         (&text[..text.len() - 5].to_owned(), &[], 1, "line 4 is incomplete"),
-        (&cut, &[], 0, "whether its end was changed or cut only --head can tell"),
+        (&cut, &[], 0, "use --head to also detect a truncated"),
         (&cut, &["--head", &head], 1, "line 4 is missing at the end"),
     ] {
         fs::write(&file, text).expect("written");

@@ -131,7 +131,7 @@ async fn a_directory_becomes_keys_and_an_export_is_the_same_from_every_node() {
     let dir = root.path().to_str().expect("text");
     let said = on(a, &["import", dir, "--prefix", "site/1"]).expect(0);
     assert!(said.text().contains("imported 7 records, 2 skipped"), "{}", said.text());
-    assert!(said.err.contains("private") && said.err.contains("leads out"), "{}", said.err);
+    assert!(said.err.contains("private") && said.err.contains("points outside"), "{}", said.err);
     assert_eq!(a.client.get("/kv/site/1/link").await.expect(200).text(), "hello");
     assert_eq!(a.client.get("/kv/site/1/app/name").await.expect(200).text(), "hello");
     a.client.get("/kv/site/1/private").await.refused(404, "key_not_found");

@@ -39,7 +39,7 @@ async fn an_edit_is_written_unless_the_value_has_changed_and_is_never_lost() {
     let dir = tempfile::tempdir().unwrap();
     let at = (&node, dir.path());
     let same = edit(at, "app/limits", "test $(basename \"$1\") = limits.json").expect(0);
-    assert_eq!(same.out, b"app/limits is as it was\n");
+    assert_eq!(same.out, b"app/limits is unchanged\n");
     // Editors add a trailing newline.
     edit(at, "app/limits", "sed -i s/1/2/ \"$1\"; echo >> \"$1\"").expect(0);
     let read = on(&node, &["-o", "json", "get", "app/limits"]).expect(0).json();
@@ -48,10 +48,10 @@ async fn an_edit_is_written_unless_the_value_has_changed_and_is_never_lost() {
 
     let url = node.url();
     let race = format!("{} --url {url} put app/limits other; echo 7 > \"$1\"", binary().display());
-    edit(at, "app/limits", "echo { > \"$1\"").failed(2, &["kept in", "JSON"]);
+    edit(at, "app/limits", "echo { > \"$1\"").failed(2, &["saved in", "JSON"]);
     let lost = edit(at, "app/limits", &race).expect(1);
-    let (_, kept) = lost.err.split_once("kept in ").expect("the message names the file");
-    let path = kept.split(": ").next().unwrap();
+    let (_, kept) = lost.err.split_once("saved in ").expect("the message names the file");
+    let path = kept.split(". ").next().unwrap();
     assert_eq!(fs::read_to_string(path).unwrap(), "7\n");
     assert_eq!(on(&node, &["get", "app/limits"]).expect(0).out, b"other");
 

@@ -88,7 +88,7 @@ async fn wait_ends_when_the_key_is_as_asked() {
     assert_eq!(ends(changed).await, Some(0));
     node.client.delete("/kv/k").await.expect(200);
     assert_eq!(ends(absent).await, Some(0));
-    on(&node, &["wait", "k", "--for", "50ms"]).failed(1, &["time is over"]);
+    on(&node, &["wait", "k", "--for", "50ms"]).failed(1, &["timed out"]);
     on(&node, &["get", "k", "--wait", "50ms"]).failed(1, &["key_not_found"]);
 }
 
@@ -106,7 +106,7 @@ async fn lock_runs_one_command_at_a_time_and_ends_it_with_the_lease() {
     })
     .await;
     let late = on(&node, &["lock", "l", "--wait", "1500ms", "--", "true"]).expect(1);
-    assert!(late.err.contains("another client holds") && late.err.contains("time is over"));
+    assert!(late.err.contains("held by another client") && late.err.contains("timed out"));
     assert!(first.try_wait().unwrap().is_none(), "it renews its lease");
     on(&node, &["lock", "l", "--", "true"]).expect(0);
     assert_eq!(first.wait().unwrap().code(), Some(0));

@@ -49,7 +49,7 @@ async fn an_import_keeps_values_uuids_and_expiries_and_loses_against_later_write
     assert_eq!(same(&on(&to, &["export"]).expect(0).out), same(&export));
     assert_eq!(to.client.get("/kv/newer").await.text(), "to");
     let text = on_with(&to, &["import", "--keep-versions", "-"], &export).expect(0).text();
-    assert!(text.starts_with("imported 0 records, 1203 left as"), "{text}");
+    assert!(text.starts_with("imported 0 records, 1203 already up to date"), "{text}");
 }
 
 #[tokio::test]

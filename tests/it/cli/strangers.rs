@@ -106,7 +106,7 @@ fn no_command_takes_a_login_page_for_an_answer() {
             let line = [&["--url", &url, "-o", format][..], line].concat();
             let said: Ended = kvs_with(line.iter(), input.as_bytes()).expect(3);
             assert!(said.out.is_empty(), "{line:?}: {said:?}");
-            assert!(said.err.contains("this is no kvs node: "), "{line:?}: {}", said.err);
+            assert!(said.err.contains("not a kvs node: "), "{line:?}: {}", said.err);
             assert!(!said.err.contains("Please log in"), "{}", said.err);
         }
     }
@@ -144,7 +144,7 @@ async fn files_keep_their_types_and_a_volume_of_kubernetes_is_imported() {
     node.client.get("/kv/app.yaml").await.refused(404, "key_not_found");
     let said = on(&node, &["import", dir]).expect(0);
     assert_eq!(said.text(), "imported 2 records, 2 skipped\n");
-    assert!(said.err.contains("..data: a name that begins with `..`"), "{}", said.err);
+    assert!(said.err.contains("..data: name begins with `..`"), "{}", said.err);
     let read = node.client.get("/kv/app.yaml").await.expect(200);
     assert_eq!(
         (read.text().as_str(), read.header("content-type")),
@@ -154,7 +154,7 @@ async fn files_keep_their_types_and_a_volume_of_kubernetes_is_imported() {
     fs::write(hidden.join("app.yaml"), "a: 2\n").expect("written");
     on(&node, &["del", "limits.json"]).expect(0);
     let said = on(&node, &["import", dir, "--if-absent"]).expect(0).text();
-    assert_eq!(said, "imported 1 record, 2 skipped, 1 left as they were\n");
+    assert_eq!(said, "imported 1 record, 2 skipped, 1 already existed\n");
     assert_eq!(node.client.get("/kv/app.yaml").await.expect(200).text(), "a: 1\n");
     // A file's bytes survive a put, an export and an import.
     let file = format!("@{dir}/limits.json");

@@ -61,7 +61,7 @@ async fn a_stopped_node_is_verified_and_each_planted_fault_is_named() {
     let agreed = verify(&dir, &[]).expect(0);
     let text = agreed.text();
     assert!(text.contains("verified 3 live records, "), "{text}");
-    assert!(text.contains(print.as_str().expect("text")) && text.ends_with("everything agrees\n"));
+    assert!(text.contains(print.as_str().expect("text")) && text.ends_with("no problems found\n"));
     assert_eq!(agreed.err, "", "no progress in a pipe");
     let json = verify(&dir, &["-o", "json"]).expect(0).json();
     assert_eq!((&json["keys"], &json["disagreements"]), (&3.into(), &0.into()));
@@ -84,7 +84,7 @@ async fn a_stopped_node_is_verified_and_each_planted_fault_is_named() {
         let found = verify(&copied, &[]).expect(1);
         let text = found.text();
         assert!(text.lines().any(|line| line.starts_with(named)), "{named}: {text}");
-        assert!(found.err.contains("disagree"), "{}", found.err);
+        assert!(found.err.contains("problem"), "{}", found.err);
         let json = verify(&copied, &["-o", "json"]).expect(1).text();
         let first: serde_json::Value =
             serde_json::from_str(json.lines().next().expect("a line")).expect("JSON");
@@ -108,7 +108,7 @@ async fn the_data_of_a_cluster_are_verified_with_its_secret() {
     let key_file = config["gossip"]["key_file"].as_str().expect("a path").to_owned();
     let dir = dir.to_str().expect("text");
     let bare = kvs(["verify", "--data-dir", dir]).expect(0).text();
-    assert!(bare.contains("fingerprint unknown; name the cluster's secret"), "{bare}");
+    assert!(bare.contains("fingerprint unknown; pass the cluster secret"), "{bare}");
     let whole = kvs(["verify", "--data-dir", dir, "--key-file", &key_file, "-o", "json"]);
     assert_eq!(whole.expect(0).json()["fingerprint"], print);
     let home = tempfile::tempdir().expect("made");
@@ -118,7 +118,7 @@ async fn the_data_of_a_cluster_are_verified_with_its_secret() {
     let refused = kvs(["verify", "--data-dir", dir, "--key-file", foreign]);
     refused.failed(2, &["belongs to cluster"]);
     let nothing = home.path().to_str().expect("text");
-    kvs(["verify", "--data-dir", nothing]).failed(2, &["not the data directory of a node"]);
+    kvs(["verify", "--data-dir", nothing]).failed(2, &["not a kvs data directory"]);
     assert!(home.path().read_dir().expect("listed").count() == 1, "nothing was made");
     drop(other);
 }

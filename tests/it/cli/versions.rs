@@ -173,7 +173,7 @@ async fn transactions() {
     write(Path::new(&file), txn.to_string().as_bytes(), 0o600);
     let said = on(&node, &["txn", &file]).expect(0).text();
     let lines: Vec<_> = said.lines().collect();
-    assert_eq!(lines[0], "all 2 compares hold: ran `success`");
+    assert_eq!(lines[0], "all 2 comparisons passed: ran `success`");
     assert_eq!(lines.len(), 6, "{said}");
     for (line, words) in lines[2..].iter().zip([
         &["put", "lock", "written"][..],
@@ -187,10 +187,10 @@ async fn transactions() {
     assert_ne!(envelope(&node, "lock")["expires_at"], Value::Null);
     // Taking the failure branch is not an error.
     let said = on_with(&node, &["txn", "-"], txn.to_string().as_bytes()).expect(0).text();
-    let verdict = "of 2 compares these do not hold: 0 (lock), 1 (count); ran `failure`";
+    let verdict = "2 of 2 comparisons failed: 0 (lock), 1 (count); ran `failure`";
     assert_eq!(said.lines().next(), Some(verdict));
     assert!(said.contains(r#"{"by":"me"}"#) && said.contains("no\u{e9}"), "{said}");
-    assert!(said.contains("(no live value)"), "{said}");
+    assert!(said.contains("(no such key)"), "{said}");
     let answer = told(&node, &["txn", &file]);
     assert_eq!((&answer["succeeded"], &answer["failed"]), (&json!(false), &json!([0, 1])));
     // Invalid transactions.
@@ -198,7 +198,7 @@ async fn transactions() {
     on_with(&node, &["txn", "-"], twice.as_bytes()).failed(1, &["bad_request"]);
     on_with(&node, &["txn", "-"], b"{\"a\":1}").failed(1, &["unknown_field"]);
     for bad in ["", "{", r#"{"compare":[],"compare":[]}"#] {
-        on_with(&node, &["txn", "-"], bad.as_bytes()).failed(2, &["not acceptable JSON"]);
+        on_with(&node, &["txn", "-"], bad.as_bytes()).failed(2, &["not valid JSON"]);
     }
     on(&node, &["txn", "/nonexistent"]).failed(2, &["/nonexistent"]);
 }
@@ -214,7 +214,7 @@ async fn an_import_keeps_the_rest_of_a_lifetime() {
     exported += "{\"key\":\"p\",\"data\":1,\"expires_at\":\"2020-01-01T00:00:00Z\"}\n";
     let said = on_with(&to, &["import", "-"], exported.as_bytes()).expect(0);
     assert!(said.text().contains("imported 2 records, 1 skipped"), "{said:?}");
-    let words = "skipped line 4 (at key p): expired at 2020-01-01T00:00:00.000000Z";
+    let words = "skipped line 4 (key p): expired at 2020-01-01T00:00:00.000000Z";
     assert!(said.err.contains(words), "{}", said.err);
     on(&to, &["get", "p"]).failed(1, &["key_not_found"]);
     assert_eq!(envelope(&to, "ever")["expires_at"], Value::Null);

@@ -116,8 +116,8 @@ async fn what_was_lost_is_listed_and_resolved_on_the_command_line() {
     let first: Value = serde_json::from_str(lines.lines().next().expect("a line")).expect("JSON");
     assert_eq!(first["winner"]["data_base64"], "dGhlaXJz");
     let none = on(&b, &["superseded"]).expect(0);
-    assert!(none.out.is_empty() && none.err.contains("has lost a merge"), "{none:?}");
-    on(&b, &["superseded", "--resolve", "app/one"]).failed(1, &["ask the others"]);
+    assert!(none.out.is_empty() && none.err.contains("no superseded writes"), "{none:?}");
+    on(&b, &["superseded", "--resolve", "app/one"]).failed(1, &["on the others"]);
 
     let shown = on(&a, &["superseded", "--resolve", "app/one"]).expect(0);
     assert!(shown.text().contains("mine") && shown.text().contains("theirs"), "{shown:?}");

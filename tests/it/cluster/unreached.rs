@@ -109,7 +109,7 @@ async fn a_node_whose_seeds_lead_nowhere_names_each_with_its_reason() {
     node.logs(&["WARN", &format!("{dead} (no answer)")]).await;
     node.serves().await;
     let shown = status(&node);
-    assert!(shown.contains("alone; none of 2 seeds answers"), "{shown}");
+    assert!(shown.contains("alone; no seed is responding"), "{shown}");
     let other = site.node("n2", &[&node]).await;
     other.logs(&["INFO", "member n1", "is up"]).await;
     node.logs(&["INFO", "no longer alone"]).await;
