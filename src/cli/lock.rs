@@ -117,12 +117,17 @@ impl<'a> Lease<'a> {
         let (mut wait, mut waited) = (Duration::from_millis(1), false);
         loop {
             lease.began = lease.clock.instant();
-            match lease.swap(uuid, wait).await {
-                // after a wait, we do not know when the lease started, so renew it first
-                Ok(timestamp) if !waited || lease.renew().await.is_ok() => {
-                    return Ok((lease, timestamp));
+            match lease.swap(wait).await {
+                Ok(timestamp) if !waited => return Ok((lease, timestamp)),
+                Ok(timestamp) => {
+                    // the lease could have started at any point in the wait, so renew it first
+                    lease.began = lease.clock.instant();
+                    if lease.renew().await.is_ok() {
+                        return Ok((lease, timestamp));
+                    }
+                    // reusing the UUID would only replay the swap that just succeeded
+                    lease.uuid = lease.clock.uuid();
                 }
-                Ok(_) => lease.uuid = lease.clock.uuid(),
                 Err(CliError::Refused(refusal)) if refusal.status == 412 => {}
                 // the node may be restarting
                 Err(error) => {
@@ -202,11 +207,11 @@ impl<'a> Lease<'a> {
     }
 
     /// Creates the lock key, waiting up to `wait` for it to be free. Returns the write's timestamp.
-    async fn swap(&self, uuid: Uuid, wait: Duration) -> Result<u64> {
+    async fn swap(&self, wait: Duration) -> Result<u64> {
         let wait = WaitOption { wait: Some(wait) };
         let (ttl, holder) = (duration::format(self.args.ttl), json!({ "pid": std::process::id() }));
         let expected = json!({ "absent": true });
-        let body = json!({ "expected": expected, "data": holder, "ttl": ttl, "uuid": uuid });
+        let body = json!({ "expected": expected, "data": holder, "ttl": ttl, "uuid": self.uuid });
         let path = wait.on(key_path("cas", &self.args.key));
         let request = self.client.request(Method::POST, &path).body(body.to_string());
         let body = self.client.fetch(request, wait.timeout()).await?;

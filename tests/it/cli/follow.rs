@@ -125,3 +125,10 @@ async fn lock_runs_one_command_at_a_time_and_ends_it_with_the_lease() {
     let short = on(&node, &["lock", "l", "--ttl", "10ms", "--", "true"]).expect(2);
     assert!(short.err.contains("at least 1s"), "{}", short.err);
 }
+
+#[tokio::test]
+async fn lock_is_acquired_after_waiting_longer_than_its_lease() {
+    let node = Site::alone().node("n1", &[]).await;
+    on(&node, &["put", "l", "taken", "--ttl", "2s"]).expect(0);
+    on(&node, &["lock", "l", "--ttl", "1s", "--wait", "20s", "--", "true"]).expect(0);
+}
