@@ -151,7 +151,7 @@ pub struct Patch {
     key: Key,
     /// The patch, or `@FILE` to read it from a file. Reads standard input if omitted or `-`
     #[arg(value_name = "JSON")]
-    patch: Option<OsString>,
+    json: Option<OsString>,
     /// Patch only if the current version has this UUID
     #[arg(long, value_name = "UUID", value_parser = parse_uuid)]
     if_uuid: Option<Uuid>,
@@ -163,7 +163,7 @@ pub struct Patch {
 }
 
 pub async fn patch(client: &Client, args: Patch, out: &mut Output<'_>) -> Result {
-    let patch = read_value(args.patch, &mut io::stdin().lock())?.bytes;
+    let patch = read_value(args.json, &mut io::stdin().lock())?.bytes;
     json::check(&patch)
         .map_err(|error| CliError::Usage(format!("the patch is not JSON: {error}")))?;
     let is_list = patch.trim_ascii_start().starts_with(b"[");

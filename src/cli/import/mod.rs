@@ -150,7 +150,7 @@ impl Tally {
             Ok(Outcome::Stored) => self.stored += 1,
             Ok(Outcome::Kept) => self.kept += 1,
             Ok(Outcome::Expired(at)) => {
-                self.skip(format!("{}: expired at {}", place.name, at.rfc3339()))
+                self.skip(format!("{}: expired at {}", place.name, at.rfc3339()));
             }
             // writes finish out of order, and the import must resume at the earliest failure
             Err(cause) => {
