@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn the_fields_come_in_the_order_of_the_contract_and_data_verbatim() {
+    fn fields_keep_their_order_and_data_is_verbatim() {
         let expected = concat!(
             r#"{"key":"a/b","uuid":"00000000-0000-0000-0000-000000000005","#,
             r#""timestamp":1700000000000001,"origin":"00000000-0000-0000-0000-000000000007","#,
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn in_a_line_breaks_between_tokens_become_spaces() {
+    fn ndjson_replaces_line_breaks_with_spaces() {
         for (body, shown) in [
             (&b"[\r\n1,\n2]\n"[..], r"[  1, 2]"),
             (b"{\"a\":\r1}", r#"{"a": 1}"#),

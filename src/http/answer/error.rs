@@ -523,7 +523,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_problem_has_its_members_and_leaks_nothing() {
+    fn an_internal_error_does_not_leak_its_cause() {
         let (status, body) = Error::internal("secret path").problem();
         let body: serde_json::Value = serde_json::from_slice(&body).unwrap();
         assert_eq!(status, 500);
@@ -536,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_condition_shows_null_where_nothing_is() {
+    fn current_is_null_for_a_missing_key() {
         let failed = |swap| {
             let form = RefusalForm { swap, ..RefusalForm::default() };
             Error::PreconditionFailed { current: None, form }.problem().1
@@ -548,7 +548,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_of_a_body_is_named_and_keeps_its_code() {
+    fn a_nested_error_keeps_its_code_and_reports_its_location() {
         let known = vec!["y", "z"];
         let unknown = |nearest| Error::UnknownField {
             name: "x".to_owned(),
@@ -568,7 +568,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_outside_says_how_large_the_value_is() {
+    fn an_unsatisfiable_range_reports_the_size() {
         let response = Error::RangeNotSatisfiable(7).into_response();
         assert_eq!(response.status(), 416);
         assert_eq!(response.headers()[CONTENT_RANGE], "bytes */7");

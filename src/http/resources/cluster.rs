@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn converged_looks_at_every_other_alive_member_and_no_further() {
+    fn convergence_considers_only_alive_members() {
         let states = [MemberState::Alive, MemberState::Alive, MemberState::Suspect];
         let members: Vec<_> = (1..).map(member).zip(states).collect();
         let fresh = Duration::from_secs(30);

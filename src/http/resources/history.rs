@@ -245,7 +245,7 @@ mod tests {
     );
 
     #[test]
-    fn a_revision_shows_its_fields_in_the_order_of_the_contract() {
+    fn revision_fields_keep_their_order() {
         let value = Content::value(ContentType::json(), b"[1.0, 2]");
         let shown = text(&revision(value.clone(), Some(b"[1.0, 2]"), Outcome::Replaced));
         let expected = concat!(

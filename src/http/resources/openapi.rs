@@ -22,9 +22,10 @@ use crate::http::request::intent;
 use crate::model::duration::DurationError;
 use crate::model::{Key, KeyError};
 
-pub(super) const ABOUT: &str = "Every node has a full copy of the data and serves requests locally. Each response includes \
-     `Kvs-Node`, the id of the node that served it, and `X-Request-Id`, which identifies the \
-     request in the log. Key segments are separated by `/`, which clients may escape as `%2F`.";
+pub(super) const ABOUT: &str = "Every node has a full copy of the data and serves requests \
+    locally. Each response includes `Kvs-Node`, the id of the node that served it, and \
+    `X-Request-Id`, which identifies the request in the log. Key segments are separated by `/`, \
+    which clients may escape as `%2F`.";
 
 pub(crate) static OPENAPI: Endpoint = Endpoint {
     summary: "Describes this API.",

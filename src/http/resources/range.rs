@@ -598,7 +598,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_stream_goes_on_after_a_step_whose_values_all_died() {
+    async fn a_stream_continues_after_an_empty_batch() {
         let engine = Arc::new(Racing::default());
         let app = rig::app(engine.clone(), |_| ());
         for n in 0..4 {

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_operation_parameter_and_code_stands_in_the_reference() {
+    fn the_reference_lists_every_operation_parameter_and_code() {
         let text = reference(80);
         assert!(text.lines().all(|line| line.len() <= 80), "{text}");
         for resource in RESOURCES {

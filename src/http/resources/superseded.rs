@@ -184,7 +184,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn a_position_that_no_node_gave_is_refused() {
+    async fn an_invalid_cursor_is_rejected() {
         let app = rig::app(Arc::new(Memory::default()), |_| {});
         for bad in ["", "1", "x-1", "0123456789abcdef-", "0123456789ABCDEF-1", "0123456789abcdef-x"]
         {

@@ -33,7 +33,7 @@ async fn put(app: &Arc<App>, path: &str, bytes: usize) -> u16 {
 
 /// Time is paused, so timeouts fire immediately.
 #[tokio::test(start_paused = true)]
-async fn slow_readers_are_refused_more_answers_and_block_no_writer() {
+async fn slow_readers_are_limited_without_blocking_writers() {
     let app = app();
     assert_eq!(put(&app, "/kv/large", VALUE_BYTES).await, 201);
     assert_eq!(put(&app, "/kv/small", 1000).await, 201);

@@ -403,7 +403,7 @@ const BODIES: &[Mistake] = &[
 ];
 
 #[tokio::test]
-async fn each_mistake_is_told_what_is_wrong_and_what_to_do() {
+async fn common_mistakes_get_helpful_errors() {
     let app = rig::app(Arc::new(Memory::default()), |config| config.clustering_enabled = false);
     let all = [ROUTES, PARAMETERS, HEADERS, BODIES].concat();
     assert!(all.len() >= 30);
@@ -426,7 +426,7 @@ async fn each_mistake_is_told_what_is_wrong_and_what_to_do() {
 }
 
 #[tokio::test]
-async fn the_methods_of_a_path_stand_in_the_text_and_in_allow() {
+async fn the_message_and_allow_list_the_same_methods() {
     let app = rig::app(Arc::new(Memory::default()), |_| {});
     for resource in crate::http::resources::RESOURCES {
         let refused = rig::send(&app, rig::request("BREW", resource.base, "")).await;

@@ -46,7 +46,7 @@ fn visit(value: &Value, path: &str, look: &mut impl FnMut(&str, &serde_json::Map
 }
 
 #[tokio::test]
-async fn each_object_is_described_and_no_answer_is_left_open() {
+async fn every_object_and_response_is_fully_specified() {
     let document = document().await;
     let (mut open, mut unanswered) = (Vec::new(), Vec::new());
     visit(&document, "", &mut |path, members| {

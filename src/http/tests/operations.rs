@@ -29,7 +29,7 @@ fn operations() -> impl Iterator<Item = &'static Endpoint> {
 }
 
 #[test]
-fn no_route_and_no_operation_is_there_twice() {
+fn routes_and_operation_ids_are_unique() {
     let templates: BTreeSet<_> = RESOURCES.iter().map(|resource| resource.template).collect();
     let bases: BTreeSet<_> = RESOURCES.iter().map(|resource| resource.base).collect();
     assert_eq!((templates.len(), bases.len()), (RESOURCES.len(), RESOURCES.len()));
@@ -127,7 +127,7 @@ fn answers_schema(schema: SchemaOf) -> Schemas {
 }
 
 #[tokio::test]
-async fn every_example_is_answered_as_it_says() {
+async fn examples_match_real_responses() {
     let home = tempfile::tempdir().unwrap();
     // The API description is tested separately.
     for operation in operations().filter(|operation| operation.id != "openapi") {

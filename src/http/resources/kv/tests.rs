@@ -91,7 +91,7 @@ async fn a_change_within_the_same_second_is_a_change() {
 }
 
 #[tokio::test]
-async fn a_read_goes_on_only_while_a_value_is_unmodified() {
+async fn if_unmodified_since_guards_a_read() {
     let app = app(8);
     assert_eq!(read(&app, "if-unmodified-since", 1).await, 404);
     let written = put(&app, "x").await;
