@@ -1,4 +1,4 @@
-//! The requests that the store takes, and its answers.
+//! The store's request and response types.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,28 +7,28 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::WriteError;
 use super::feed::FeedPosition;
-use crate::model::patch::{Patch, PatchError};
+use crate::model::patch::{Allowance, Patch, PatchError};
 use crate::model::record::RecordHash;
 use crate::model::{Condition, Content, ContentType, Header, Key, Timestamp};
 
 /// The lifetime of a new value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub enum Lifetime {
-    /// It lives until it is replaced.
+    /// Never expires.
     #[default]
     Unbounded,
-    /// It expires when the live value that it replaces would have; without one, it lives until it
-    /// is replaced.
+    /// Inherits the expiry time of the live value it replaces, if any.
     Keep,
-    /// It expires this long after the write.
+    /// Expires this long after the write.
     For(Duration),
 }
 
-/// The change of one key that a client asks for.
+/// A change to one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub enum Change {
-    /// Puts a value, whether or not the key has one.
+    /// Creates or replaces the value.
     Put {
         /// Type, size and hash of the value.
         content: Content,
@@ -38,17 +38,18 @@ pub enum Change {
         /// When it expires.
         lifetime: Lifetime,
     },
-    /// Replaces a live value by a tombstone.
+    /// Replaces a live value with a tombstone.
     Delete,
-    /// Edits a JSON value; a key without one counts as `{}`.
+    /// Edits a JSON value. A missing value is treated as `{}`.
     Patch(Box<PatchChange>),
-    /// Gives a live value a new lifetime.
+    /// Changes the lifetime of a live value.
     Touch(Lifetime),
 }
 
-/// A value that was made before the decision: of which record, `None` if there was no live value,
-/// and what came of it.
-pub(in crate::store) type MadeValue = (Option<RecordHash>, Result<(Content, Bytes), PatchError>);
+/// How much JSON one request's patches may scan outside the writer: a few seconds of work.
+pub(super) const PATCH_WORK_BYTES: usize = 1 << 30;
+
+type PatchResult = Result<(Content, Bytes), PatchError>;
 
 /// A change that depends on the value that it replaces.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -57,41 +58,60 @@ pub struct PatchChange {
     pub patch: Arc<Patch>,
     /// When the new value expires.
     pub lifetime: Lifetime,
-    /// How large the new value may be, in bytes.
+    /// The size limit for the new value, in bytes.
     #[serde(skip)]
     pub value_bytes_max: usize,
-    /// The new value, where it was made before the decision, and the record that it was made of.
+    /// The live record that the patch was applied to ahead of time, and the result.
     #[serde(skip)]
-    pub(in crate::store) made: Option<MadeValue>,
+    pub(super) prepared: Option<(Option<RecordHash>, PatchResult)>,
 }
 
 impl PatchChange {
-    /// A patch.
+    /// Creates a change that applies `patch`.
     #[must_use]
     pub fn new(patch: Patch, lifetime: Lifetime, value_bytes_max: usize) -> Self {
-        Self { patch: Arc::new(patch), lifetime, value_bytes_max, made: None }
+        Self { patch: Arc::new(patch), lifetime, value_bytes_max, prepared: None }
+    }
+
+    pub(super) fn allowance(&self) -> Allowance {
+        Allowance { value_bytes_max: self.value_bytes_max, work_bytes: PATCH_WORK_BYTES }
+    }
+
+    pub(super) fn prepared_for(&self, live: Option<RecordHash>) -> Option<&PatchResult> {
+        self.prepared.as_ref().filter(|(base, _)| *base == live).map(|(_, result)| result)
     }
 }
 
 impl Change {
-    /// Puts `body`, and hashes it: about 1 ms for each MiB.
+    /// Creates a put. Hashing `body` takes about 1 ms per MiB.
     #[must_use]
     pub fn put(content_type: ContentType, body: Bytes, lifetime: Lifetime) -> Self {
         Self::Put { content: Content::value(content_type, &body), body, lifetime }
     }
+
+    /// Returns a patch's `test` operations as a condition.
+    pub(super) fn tests(&self) -> Option<Condition> {
+        let Self::Patch(change) = self else { return None };
+        change.patch.has_test().then(|| Condition::Tests(change.patch.clone(), change.allowance()))
+    }
+
+    /// Whether applying this change requires the value of the `live` record.
+    pub(super) fn needs_value(&self, live: RecordHash) -> bool {
+        matches!(self, Self::Patch(change) if change.prepared_for(Some(live)).is_none())
+    }
 }
 
-/// A client's write of one key.
+/// A client's write to one key.
 #[derive(Clone, Debug)]
 pub struct Write {
     /// The key to write.
     pub key: Key,
     /// The change to make.
     pub change: Change,
-    /// All must hold, or the write is refused. Decided in one step with the write.
+    /// Checked atomically with the write, which is rejected unless all of them hold.
     pub conditions: Vec<Condition>,
-    /// The uuid that the client gives the write; it becomes the version's. While it is remembered,
-    /// the same write under the same uuid is made once and gets the same answer.
+    /// An idempotency key, which also becomes the new version's uuid. While the request is
+    /// remembered, a retry returns the original response.
     pub uuid: Option<Uuid>,
 }
 
@@ -100,33 +120,39 @@ pub struct Write {
 pub struct Written {
     /// The new record's header.
     pub header: Header,
-    /// Uuid and timestamp of the live value that it replaced, if there was one.
+    /// The uuid and timestamp of the live value it replaced, if any.
     pub previous: Option<(Uuid, Timestamp)>,
-    /// What a patch has made. It is missing in the answer to a retry where it is large; the version
-    /// names it.
+    /// The patched value. A retry may omit it if it is large.
     #[serde(skip)]
     pub patched: Option<Bytes>,
 }
 
-/// Writes and reads that are decided in one step: all or nothing.
+/// Reads and writes that are applied atomically.
 #[derive(Clone, Debug)]
 pub struct Txn {
-    /// The conditions, each on its key.
+    /// The conditions and the keys they apply to.
     pub compare: Vec<(Key, Condition)>,
-    /// The operations when all conditions hold, in order. No key may be written twice.
+    /// Run in order if all conditions hold. No key may be written twice.
     pub success: Vec<Operation>,
-    /// The operations when one does not hold, in order. No key may be written twice.
+    /// Run in order if any condition fails. No key may be written twice.
     pub failure: Vec<Operation>,
-    /// The uuid that the client gives it, as in [`Write::uuid`]. All its writes share it.
+    /// See [`Write::uuid`]. All writes in the transaction share it.
     pub uuid: Option<Uuid>,
-    /// How many bytes of content its reads and patches may give together; beyond, the transaction
-    /// is refused. A retry is refused, too, where the first answer held more that this node still
-    /// keeps.
+    /// The limit on the total size of the values returned by reads and patches. A transaction or
+    /// retry that exceeds it is rejected.
     pub content_bytes_max: usize,
 }
 
 impl Txn {
-    /// How many bytes of content it puts.
+    /// The changes in both branches.
+    pub(super) fn changes(&self) -> impl Iterator<Item = &Change> {
+        self.success.iter().chain(&self.failure).filter_map(|operation| match operation {
+            Operation::Write(_, change) => Some(change),
+            Operation::Get(_) => None,
+        })
+    }
+
+    /// The number of value bytes it writes.
     #[must_use]
     pub fn content_bytes(&self) -> usize {
         let operations = self.success.iter().chain(&self.failure);
@@ -134,17 +160,17 @@ impl Txn {
     }
 }
 
-/// One operation of a transaction. It sees the effects of those before it.
+/// One step of a transaction. It sees the effects of earlier steps.
 #[derive(Clone, Debug, Serialize)]
 pub enum Operation {
-    /// Changes a key. Deleting one without a live value changes nothing and succeeds.
+    /// Changes a key. Deleting a missing key succeeds and does nothing.
     Write(Key, Change),
     /// Reads the live value of a key.
     Get(Key),
 }
 
 impl Operation {
-    /// How many bytes of content it puts.
+    /// The number of value bytes it writes.
     #[must_use]
     pub fn content_bytes(&self) -> usize {
         match self {
@@ -153,20 +179,15 @@ impl Operation {
         }
     }
 
-    /// Whether it is a patch that has a `test`, which is a condition.
+    /// Whether this is a patch with a `test` operation.
     #[must_use]
     pub fn has_test(&self) -> bool {
         self.tests().is_some()
     }
 
-    /// The condition of a patch that has a `test`.
-    pub(in crate::store) fn tests(&self) -> Option<(Key, Condition)> {
-        match self {
-            Self::Write(key, Change::Patch(change)) if change.patch.has_test() => {
-                Some((key.clone(), change.tests()))
-            }
-            _ => None,
-        }
+    pub(super) fn tests(&self) -> Option<(Key, Condition)> {
+        let Self::Write(key, change) = self else { return None };
+        change.tests().map(|tests| (key.clone(), tests))
     }
 
     /// The key that it changes or reads.
@@ -181,15 +202,15 @@ impl Operation {
 /// A transaction that was accepted and is durable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnDone {
-    /// The indexes in [`Txn::compare`] of the conditions that did not hold, ascending. Where there
-    /// are none, the operations of `success` were made, else those of `failure`.
+    /// The indexes of the failed conditions in [`Txn::compare`], ascending. If this is empty, the
+    /// `success` branch ran.
     pub failed: Vec<u32>,
     /// The result of each operation, in order.
     pub results: Vec<OperationResult>,
 }
 
 impl TxnDone {
-    /// How many bytes of content the results hold.
+    /// The number of value bytes it contains.
     #[must_use]
     pub fn content_bytes(&self) -> usize {
         self.results.iter().map(OperationResult::content_bytes).sum()
@@ -199,19 +220,32 @@ impl TxnDone {
 /// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OperationResult {
-    /// A value was put; uuid and timestamp of its version.
+    /// The uuid and timestamp of the new version.
     Put(Uuid, Timestamp),
     /// Whether there was a live value to delete.
     Deleted(bool),
-    /// The live value, if there is one. Its bytes are missing in the answer to a retry where this
-    /// node no longer keeps them.
+    /// The live value, if any. A retry omits the bytes if the node no longer has them.
     Got(Option<Box<Entry>>),
-    /// A value was patched; the new one. Its bytes are missing as in [`Self::Got`].
+    /// The patched value. A retry may omit the bytes, as for [`Self::Got`].
     Patched(Box<Entry>),
 }
 
+/// Deducts a value's size from the remainder of [`Txn::content_bytes_max`].
+pub(super) fn charge(header: &Header, bytes_left: &mut usize) -> Result<(), WriteError> {
+    let size = usize::try_from(header.content.size()).unwrap_or(usize::MAX);
+    *bytes_left = bytes_left.checked_sub(size).ok_or(WriteError::ContentTooLarge)?;
+    Ok(())
+}
+
 impl OperationResult {
-    /// How many bytes of content it holds.
+    pub(super) fn entry_mut(&mut self) -> Option<&mut Entry> {
+        match self {
+            Self::Got(Some(entry)) | Self::Patched(entry) => Some(entry),
+            Self::Got(None) | Self::Put(..) | Self::Deleted(_) => None,
+        }
+    }
+
+    /// The number of value bytes it contains.
     #[must_use]
     pub fn content_bytes(&self) -> usize {
         match self {
@@ -224,95 +258,95 @@ impl OperationResult {
 /// A live value, with or without its bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The header of its record.
+    /// The record's header.
     pub header: Header,
-    /// Its bytes, where they were asked for.
+    /// The value, if it was requested.
     pub body: Option<Bytes>,
 }
 
 impl Entry {
-    /// How many bytes of content it holds.
+    /// The number of value bytes it contains.
     #[must_use]
     pub fn content_bytes(&self) -> usize {
         self.body.as_ref().map_or(0, Bytes::len)
     }
 }
 
-/// A record of a key as this node saw it, current or earlier.
+/// A current or earlier version of a key on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Revision {
-    /// Its header. That of a tombstone says that the key was deleted.
+    /// The header, which may be a tombstone.
     pub header: Header,
-    /// Its bytes, empty for a tombstone. `None` where they are larger than asked for.
+    /// The value, or `None` if it exceeds the requested size. Empty for a tombstone.
     pub body: Option<Bytes>,
-    /// How often it got a new lifetime.
+    /// How many times its lifetime was changed.
     pub touched: u64,
-    /// What became of it.
+    /// Whether it is still current, and if not, why.
     pub outcome: Outcome,
     /// The uuid of the write that replaced it.
     pub by: Option<Uuid>,
 }
 
 impl Revision {
-    /// How many bytes of content it holds.
+    /// The number of value bytes it contains.
     #[must_use]
     pub fn content_bytes(&self) -> usize {
         self.body.as_ref().map_or(0, Bytes::len)
     }
 }
 
-/// What became of a revision.
+/// The status of a revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It is what the key has now; also said of a tombstone.
+    /// It is the key's current value or tombstone.
     Current,
     /// Another write replaced it.
     Replaced,
-    /// It lost a merge against a write that did not know it, which this node has reported.
+    /// It lost a merge to a concurrent write and was reported.
     Superseded,
-    /// It expired, before any other write replaced it.
+    /// It expired before anything replaced it.
     Expired,
 }
 
-/// A report: a client's write on this node lost a merge against a write that did not know it.
+/// A report that a local write lost a merge to a concurrent write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Superseded {
-    /// The key of both.
+    /// The key that was written.
     pub key: Key,
-    /// When this node merged them, by its clock.
+    /// The local time of the merge.
     pub at: Timestamp,
-    /// Whether it is certain that the winner did not know the lost write.
+    /// Whether the writes are known to be concurrent.
     pub causal: Causal,
-    /// The uuid of the transaction that the lost write was a part of, if it was.
+    /// The transaction that the lost write belonged to, if any.
     pub txn: Option<Uuid>,
-    /// The lost write; its bytes are missing only where the disk had damaged them.
+    /// The lost write. Its value is included unless it was damaged on disk.
     pub lost: Entry,
-    /// The write that took its place, if one did; its bytes are missing above
-    /// [`CURRENT_BYTES_MAX`], and where this node no longer keeps that version.
+    /// The winning write, if any. Its value is omitted if it exceeds [`CURRENT_BYTES_MAX`] or has
+    /// left the history.
     pub winner: Option<Entry>,
 }
 
 impl Superseded {
-    /// How many bytes of content it holds.
+    /// The number of value bytes it contains.
     #[must_use]
     pub fn content_bytes(&self) -> usize {
         self.lost.content_bytes() + self.winner.as_ref().map_or(0, Entry::content_bytes)
     }
 }
 
-/// What a lost write and its winner have to do with each other.
+/// How a lost write relates to the winner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Causal {
-    /// Neither knew the other.
+    /// Neither writer had seen the other's write.
     Concurrent,
-    /// The winner is gone, or its ancestry was cut: it may have known the lost write.
+    /// The winner is gone or its ancestry was truncated, so the order is unknown.
     Unknown,
     /// Another node's value, which a peer had deleted while this node was away.
     LetGo,
 }
 
 impl Causal {
-    /// Its name in answers and metrics.
+    /// Its name in responses and metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -323,35 +357,35 @@ impl Causal {
     }
 }
 
-/// A page of the reports of superseded writes.
+/// A page of superseded writes.
 #[derive(Clone, Debug)]
 pub struct SupersededPage {
-    /// In the order of the merges.
+    /// The reports, oldest first.
     pub items: Vec<Superseded>,
-    /// Where the next page begins, also after the latest report.
+    /// The position to continue from. It is set even on the last page.
     pub next: FeedPosition,
-    /// Whether reports may be missing before or between these: older ones are dropped for room.
+    /// Whether some reports may have been dropped to stay within the size limit.
     pub truncated: bool,
 }
 
-/// How a batch of records from a peer was merged.
+/// The result of merging a batch of records from a peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
     /// Records that were new, or replaced an older one.
     pub replaced: u64,
-    /// Records that this node held already, or that lost against a newer one.
+    /// Records that were already here or lost to a newer one.
     pub kept: u64,
-    /// The keys of touches that would have been taken, of a value that is not here.
+    /// Keys whose winning record arrived without a value that this node needs.
     pub lacking: Vec<Key>,
-    /// Live values that went because the peer had let them go, with nothing in their place.
+    /// Live values that were removed because the peer had let them go.
     pub let_go: u64,
-    /// The keys of live values that would have gone the same way, and were spared for now.
+    /// Keys whose removal was postponed.
     pub spared: Vec<Key>,
-    /// The keys that hold nothing although a record came: this node had let it go.
+    /// Keys that stay empty because this node had already let the peer's record go.
     pub absent: Vec<Key>,
 }
 
-/// The largest value, in bytes, that comes with a refusal.
+/// The size of the largest value that is included in a rejection, in bytes.
 pub const CURRENT_BYTES_MAX: u64 = 64 << 10;
 
 /// A page of a scan.
@@ -359,17 +393,16 @@ pub const CURRENT_BYTES_MAX: u64 = 64 << 10;
 pub struct Page {
     /// Live values in key order.
     pub items: Vec<(Key, Entry)>,
-    /// The last key that was visited, when more may follow; `None` at the end. Values that expire
-    /// while the page is read are visited and left out, so a page may be short, or empty, and not
-    /// the last.
+    /// The key to continue after, or `None` at the end. Values that expire during the scan are
+    /// skipped, so a short or empty page is not necessarily the last.
     pub next: Option<Key>,
 }
 
-/// How many records there are.
+/// The number of records, by state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Live values.
     pub keys: u64,
-    /// Dead records.
+    /// Tombstones and expired values.
     pub tombstones: u64,
 }

@@ -1,84 +1,83 @@
-//! Why the store refuses a write, or cannot read.
+//! The store's error types.
 
 use super::ask::Entry;
 use super::engine::EngineError;
 use crate::model::Key;
 use crate::model::patch::PatchError;
 
-/// Why a write was refused. Unless a variant says otherwise, nothing changed.
+/// Why a write failed. Nothing was changed, except possibly for [`Self::OutcomeUnknown`].
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
     /// A condition does not hold.
     #[error("the condition does not hold")]
     PreconditionFailed {
-        /// The live value at the moment of the decision, with its bytes up to
+        /// The live value at the time. Its bytes are included up to
         /// [`CURRENT_BYTES_MAX`](super::CURRENT_BYTES_MAX).
         current: Option<Box<Entry>>,
     },
     /// There is no live value to delete or to touch.
     #[error("no live value")]
     NotFound,
-    /// The client's uuid is taken: by another request that is still remembered, by a version of the
-    /// key that this node gave it to, or by the version that the request expects.
+    /// The client's uuid is already used by a different remembered request, by a version that this
+    /// node generated, or by the expected version.
     #[error("the uuid belongs to another request")]
     OtherRequest,
-    /// The reads of a transaction give more than
-    /// [`Txn::content_bytes_max`](super::Txn::content_bytes_max), or its conditions look into more
-    /// than [`Settings::compared_bytes_max`](super::Settings::compared_bytes_max).
-    #[error("the contents are too large together")]
+    /// The request exceeds [`Txn::content_bytes_max`](super::Txn::content_bytes_max) or
+    /// [`Settings::compared_bytes_max`](super::Settings::compared_bytes_max).
+    #[error("the combined size of the values is too large")]
     ContentTooLarge,
-    /// A patch does not fit the value, or that is no JSON.
+    /// The patch cannot be applied, or the value is not JSON.
     #[error("{0}")]
     Patch(PatchError),
-    /// A `test` of a patch does not hold.
-    #[error("a test of the patch does not hold")]
+    /// A `test` operation in the patch failed.
+    #[error("a test in the patch failed")]
     TestFailed {
-        /// The number of the operation.
+        /// Its index in the patch.
         operation: usize,
         /// The live value, as in [`Self::PreconditionFailed`].
         current: Option<Box<Entry>>,
     },
-    /// A patch would make a value of more than this many bytes.
+    /// The patched value would exceed this many bytes.
     #[error("the patched value would be larger than {0} bytes")]
     ValueTooLarge(usize),
-    /// The value is too large to be patched by the writer; it must be made before.
+    /// Internal: the patch is too expensive for the writer and must be prepared first.
     #[error("the value is too large to be patched now")]
     PatchNeedsWork,
-    /// An operation of a transaction refuses all of it.
+    /// One operation failed, so the whole transaction was rejected.
     #[error("operation {operation}: {why}")]
     InOperation {
-        /// The number of the operation, in the list that was to be done.
+        /// Its index in the branch that ran.
         operation: usize,
-        /// The key of the operation.
+        /// The operation's key.
         key: Key,
-        /// Why.
+        /// The operation's error.
         why: Box<WriteError>,
     },
-    /// More writes come than this node can do, and this one has waited for a while.
-    #[error("more writes come than this node can do")]
+    /// The node is overloaded and the write was queued for too long.
+    #[error("this node is overloaded with writes")]
     Crowded,
-    /// More values lie in a range than may be deleted in one step.
-    #[error("too many values are to be deleted in one step")]
+    /// The range has too many values to delete atomically.
+    #[error("too many values to delete in one step")]
     RangeTooLarge,
-    /// The mode of this node is [`NodeMode::ReadOnly`](super::NodeMode::ReadOnly).
-    #[error("the mode of this node is read_only")]
+    /// The node is in [`NodeMode::ReadOnly`](super::NodeMode::ReadOnly).
+    #[error("this node is in read_only mode")]
     ReadOnly,
-    /// The disk is full. The node accepts writes again by itself once there is room.
+    /// The disk is full. Writes resume automatically once there is space.
     #[error("the disk is full, and nothing was written: {0}")]
     StorageFull(String),
     /// The node is stopping.
     #[error("the node is shutting down")]
     ShuttingDown,
-    /// Reading failed before the decision.
+    /// Storage failed before the commit.
     #[error("storage failed, and nothing was written: {0}")]
     Failed(ReadError),
     /// Storage failed during the commit: the write may or may not have happened.
-    #[error("storage failed, and whether the write took place is unknown: {0}")]
+    #[error("storage failed, and the outcome of the write is unknown: {0}")]
     OutcomeUnknown(String),
 }
 
 impl WriteError {
-    /// Its name in the metric of writes.
+    /// The `outcome` label in the writes metric.
     pub(super) fn label(&self) -> &'static str {
         match self {
             Self::PreconditionFailed { .. } | Self::TestFailed { .. } => "precondition_failed",
@@ -104,30 +103,29 @@ pub enum ReadError {
     /// The engine failed.
     #[error("storage failed: {0}")]
     Engine(String),
-    /// The process has no file descriptor left to open a file of the data.
-    #[error("no file descriptor is left: {0}")]
+    /// The process has run out of file descriptors.
+    #[error("out of file descriptors: {0}")]
     NoDescriptor(String),
-    /// Storage failed earlier, and is being opened again.
-    #[error("storage is being opened again")]
+    /// Storage is being reopened after a failure.
+    #[error("storage is reopening")]
     Reopening,
-    /// Storage cannot be opened until there is room on the disk.
-    #[error("there is no room on the disk: {0}")]
+    /// Storage cannot be opened until disk space is freed.
+    #[error("the disk is full: {0}")]
     Full(String),
-    /// The record cannot go to a peer before the next session has opened.
-    #[error("a record was written by a clock that no peer has confirmed yet")]
+    /// The record cannot be sent to a peer until the next session confirms the clock.
+    #[error("no peer has confirmed the clock since the record was written")]
     Unconfirmed,
-    /// The disk holds other bytes than were written.
-    #[error("the record of key {key:?} is damaged: {problem}")]
+    /// The stored data is corrupt.
+    #[error("the record for key {key:?} is damaged: {problem}")]
     Damaged {
-        /// The key of the record, as far as it is readable, or what else was read.
+        /// The record's key, or the name of the damaged entry.
         key: String,
-        /// What is wrong.
+        /// A description of the damage.
         problem: String,
     },
 }
 
 impl ReadError {
-    /// What `name` holds, or was to hold, has this `problem`.
     pub(super) fn damaged(name: &str, problem: impl Into<String>) -> Self {
         Self::Damaged { key: name.to_owned(), problem: problem.into() }
     }
@@ -142,5 +140,11 @@ impl From<EngineError> for ReadError {
             EngineError::Failed(error) => Self::Engine(error),
             EngineError::Locked { .. } => Self::Engine(e.to_string()),
         }
+    }
+}
+
+impl From<ReadError> for WriteError {
+    fn from(error: ReadError) -> Self {
+        Self::Failed(error)
     }
 }

@@ -1,43 +1,46 @@
-//! The store: the one door to this node's data.
+//! The store: all access to this node's data goes through [`Store`].
 //!
-//! Reads go to the engine (`read`). Every change, of a client, from a peer or by expiry, passes
-//! the one writer (`write`), which decides, commits with sync, and only then lets anybody see it
-//! ([`feed`]). [`backup`] copies all of it meanwhile. `ask` holds what can be asked and answered,
-//! `disk` the engines and the bytes, `expiry` the sweep, `context` the writes that this node has
-//! seen, `session` what a peer may change. Knows nothing of HTTP or of connections.
+//! Reads go straight to the [`engine`] (`read`). Every change, whether from a client, a peer or
+//! expiry, goes through a single writer (`write`) and becomes visible only once it is durable.
+//! `families` defines what is stored, one file per kind of data. `ask` has the request and response
+//! types, and `session` is the store's part in syncing with a peer.
 
 mod ask;
 pub mod audit;
 pub mod backup;
-mod context;
-mod disk;
-mod due;
 pub mod engine;
 mod error;
-mod expiry;
+mod families;
 pub mod feed;
-mod import;
-mod mode;
 mod read;
 mod session;
 mod settings;
 mod state;
-mod system;
 pub mod verify;
 mod write;
 
 #[cfg(test)]
 pub(crate) mod tests;
 
+/// The parts of the disk format that the simulator, fuzzers and benchmarks inspect.
+pub mod layout {
+    pub use super::families::expiry::expiry_key;
+    pub use super::families::feed::encode_feed;
+    pub use super::families::log::entry_number as report_number;
+    pub use super::families::meta::{decode as decode_meta, encode as encode_meta};
+    pub use super::families::records::blob_key;
+    pub use super::families::stored::{Body, Marks, Stored, Touched, decode_summary};
+}
+
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, Semaphore, broadcast, mpsc};
 
 use crate::clock::Clock;
-use crate::model::member::KnownMember;
-use crate::model::{Key, NodeId};
+use crate::model::{Key, NodeId, Timestamp};
 use crate::proto::digest::ElementKey;
+use crate::proto::system::SystemSet;
 use crate::telemetry::Metrics;
 pub use ask::{
     Applied, CURRENT_BYTES_MAX, Causal, Change, Counts, Entry, Lifetime, Operation,
@@ -45,20 +48,18 @@ pub use ask::{
     TxnDone, Write, Written,
 };
 use audit::{AuditLog, Author};
-use context::Knowledge;
-pub use disk::{identity, layout};
-use due::Due;
 use engine::{Engine, Family};
 pub use engine::{memory, rocks};
 pub use error::{ReadError, WriteError};
-pub use expiry::Swept;
-use feed::{Feed, Watchers, Window};
+use families::check::{Check, VerifyNews};
+use families::context::Knowledge;
+pub use families::expiry::Swept;
+use families::feed::{FeedEntry, Window};
+pub use families::identity;
+pub use families::meta::NodeMode;
+use families::{Bookkeeping, meta};
+use feed::Watchers;
 use identity::{Identity, OpenError};
-use import::ImportFate;
-pub use import::{Imported, ImportedRecord};
-use layout::Extent;
-use mode::ModeState;
-pub use mode::NodeMode;
 pub use read::children::{ChildEntry, ChildPlace, Children};
 use read::digest::Tree;
 use read::large::LargeReads;
@@ -68,64 +69,63 @@ pub use session::{Exchange, ExchangeError, Opening};
 pub use settings::Settings;
 use state::DiskState;
 pub use state::{Obstacle, StorageRoom};
-use system::SystemState;
-pub(crate) use write::Overrun;
-pub use write::Wait;
-use write::durable::Durable;
+use write::crowding::Cooldown;
+pub(crate) use write::crowding::Overrun;
+pub use write::import::{Imported, ImportedRecord};
 use write::job::Job;
+pub use write::waiting::Wait;
 pub use write::writer;
-use write::{Rest, Rules};
 use writer::Writer;
 
-/// How many jobs wait in the writer's queue; further ones wait before it.
+/// The capacity of the writer's queue. Senders wait while it is full.
 const QUEUE_JOBS_MAX: usize = 1024;
 
-/// The state that all handles of a [`Store`] and its writer share.
+/// State shared by the writer and all handles of a [`Store`].
 struct Shared {
     engine: Arc<dyn Engine>,
     clock: Clock,
-    tree: RwLock<Tree>,
-    feed: Feed,
-    /// Who learns changes as they come.
-    watchers: Watchers,
+    metrics: Arc<Metrics>,
+    settings: Settings,
     identity: Identity,
-    /// Held while a backup is made.
-    backups: Mutex<()>,
-    /// The ids that it had before it was restored or renamed, the oldest first.
+    /// See [`meta::FORMER_IDS`].
     former_ids: Vec<NodeId>,
-    knowledge: Mutex<Knowledge>,
-    witnesses: Mutex<Witnesses>,
-    is_filled: AtomicBool,
     opened_at: tokio::time::Instant,
-    system: SystemState,
-    /// Whether there are other members: set by the node, read by the writer.
-    others: AtomicBool,
-    /// When new writes are refused, as too many come.
-    rest: Rest,
-    /// Bounds how many requests compare contents at once.
-    comparisons: tokio::sync::Semaphore,
-    due: Mutex<Due>,
-    /// Wakes the sweep when a value expires earlier than it knew.
-    due_earlier: Notify,
-    disk: DiskState,
-    mode: ModeState,
-    large_reads: LargeReads,
+
+    // These mirror the disk and are updated after each commit.
+    tree: RwLock<Tree>,
+    knowledge: Mutex<Knowledge>,
+    bookkeeping: Mutex<Bookkeeping>,
+    window: Mutex<Window>,
     recent: Recent,
-    /// Which remembered requests there are.
-    requests: Mutex<Extent>,
-    /// Which reports of superseded writes there are.
-    reports: Mutex<Extent>,
-    /// `None`: there is no audit log.
+    system: tokio::sync::watch::Sender<Arc<SystemSet>>,
+    is_filled: AtomicBool,
+
+    /// The feed's in-memory ring.
+    feed: broadcast::Sender<Arc<FeedEntry>>,
+    watchers: Watchers,
+    witnesses: Mutex<Witnesses>,
     audit: Option<AuditLog>,
-    rules: Rules,
+    disk: Mutex<DiskState>,
+    cooldown: Cooldown,
+    /// Whether the cluster has other members.
+    others: AtomicBool,
+    is_leaving: AtomicBool,
+    /// Wakes the sweep when a new value expires sooner than any it knew about.
+    due_earlier: Notify,
+
+    // These limit how many operations of each kind run at once.
+    backups: Mutex<()>,
+    system_turn: tokio::sync::Mutex<()>,
+    comparisons: Semaphore,
+    large_reads: LargeReads,
 }
 
-/// A handle to the data of this node. Cheap to clone.
+/// A handle to this node's data. Cheap to clone.
 #[derive(Clone)]
 pub struct Store {
     shared: Arc<Shared>,
     jobs: mpsc::Sender<Job>,
-    /// Who asks through this handle.
+    /// The client that the audit log attributes this handle's writes to.
     author: Option<Arc<Author>>,
 }
 
@@ -136,12 +136,11 @@ impl std::fmt::Debug for Store {
 }
 
 impl Store {
-    /// Opens what `engine` holds: checks format, identity and cluster, and builds the digest from
-    /// all records, unless the last writer has ended in order and left it. Run the writer, or no
-    /// write will be answered.
+    /// Opens the store. Unless the last shutdown saved the digest, this reads all records to
+    /// rebuild it. The caller must run the returned writer, or writes will never complete.
     ///
     /// # Errors
-    /// When the data is damaged, of a newer format, or another cluster's.
+    /// Fails if the data is damaged or belongs to a different cluster.
     pub fn open(
         engine: Arc<dyn Engine>,
         clock: Clock,
@@ -155,52 +154,45 @@ impl Store {
             Some(tree) => tree,
             None => Tree::build(engine.as_ref(), &digest_key)?,
         };
-        let requests: Extent = meta(engine.as_ref(), layout::REMEMBERED)?.unwrap_or_default();
-        let reports: Extent = meta(engine.as_ref(), layout::REPORTS)?.unwrap_or_default();
-        let (boot, feed_bytes_max) = (settings.boot.as_deref(), settings.feed_bytes_max);
-        let window = Window::open(engine.as_ref(), &clock, boot, feed_bytes_max)?;
-        let former_ids = meta(engine.as_ref(), layout::FORMER_IDS)?.unwrap_or_default();
+        let bookkeeping = Bookkeeping::load(engine.as_ref())?;
+        let window = Window::open(engine.as_ref(), &clock, settings.boot.as_deref())?;
         let knowledge = Knowledge::load(engine.as_ref())?;
-        let is_filled =
-            meta::<()>(engine.as_ref(), layout::FILLED)?.is_some() || !knowledge.actors.is_empty();
-        let audit = settings.audit_bytes_max.map(|most| AuditLog::open(engine.as_ref(), most));
-        let audit = audit.transpose()?;
-        let system = SystemState::open(engine.as_ref())?;
-        let mode = ModeState::open(engine.as_ref(), metrics.clone())?;
-        let recent = Recent::new(settings.recent_bytes_max, &clock);
-        let opened_at = clock.instant();
-        let rest = Rest::new(opened_at);
+        let has_served = meta::get::<()>(engine.as_ref(), meta::FILLED)?.is_some();
+        let system = meta::get(engine.as_ref(), meta::SYSTEM)?.unwrap_or_default();
+        let (opened_at, lines_copied) = (clock.instant(), bookkeeping.audit.first - 1);
         let shared = Arc::new(Shared {
+            settings: settings.clone(),
+            identity,
+            former_ids: meta::get(engine.as_ref(), meta::FORMER_IDS)?.unwrap_or_default(),
+            opened_at,
+            tree: tree.into(),
+            is_filled: (has_served || !knowledge.actors.is_empty()).into(),
+            knowledge: knowledge.into(),
+            bookkeeping: Mutex::default(),
+            watchers: Watchers::new(window.latest()),
+            window: window.into(),
+            recent: Recent::new(settings.recent_bytes_max, &clock),
+            system: tokio::sync::watch::Sender::new(Arc::new(system)),
+            feed: broadcast::Sender::new(settings.feed_entries_max),
+            witnesses: Mutex::default(),
+            audit: settings.audit_bytes_max.map(|limit| AuditLog::new(limit, lines_copied)),
+            disk: DiskState::new(settings.free_bytes_min, metrics.clone()).into(),
+            cooldown: Cooldown::new(opened_at),
+            others: false.into(),
+            is_leaving: false.into(),
+            due_earlier: Notify::new(),
+            backups: Mutex::default(),
+            system_turn: tokio::sync::Mutex::default(),
+            comparisons: Semaphore::new(write::COMPARISONS_MAX),
+            large_reads: LargeReads::default(),
             engine,
             clock,
-            tree: RwLock::new(tree),
-            watchers: Watchers::new(window.latest()),
-            feed: Feed::new(window, settings.feed_entries_max),
-            identity,
-            backups: Mutex::default(),
-            former_ids,
-            knowledge: knowledge.into(),
-            witnesses: Mutex::default(),
-            is_filled: is_filled.into(),
-            opened_at,
-            system,
-            others: AtomicBool::new(false),
-            rest,
-            comparisons: tokio::sync::Semaphore::new(write::COMPARISONS_MAX),
-            due: Mutex::default(),
-            due_earlier: Notify::new(),
-            large_reads: LargeReads::default(),
-            recent,
-            disk: DiskState::new(settings.free_bytes_min, metrics.clone()),
-            mode,
-            requests: requests.into(),
-            reports: reports.into(),
-            audit,
-            rules: Rules::of(settings),
+            metrics,
         });
-        shared.begin_disk_state();
+        shared.publish_bookkeeping(bookkeeping);
+        shared.init_disk_state();
         let (jobs, queue) = mpsc::channel(QUEUE_JOBS_MAX);
-        let writer = Writer::new(shared.clone(), queue, metrics);
+        let writer = Writer::new(shared.clone(), queue);
         Ok((Self { shared, jobs, author: None }, writer))
     }
 
@@ -210,51 +202,30 @@ impl Store {
         self.shared.identity
     }
 
-    /// Sets whether there are other members. Without any, the own clock judges the age of records.
+    /// Sets whether the cluster has other members. Without any, the age of dead records is measured
+    /// by the local clock alone.
     pub fn set_others(&self, others: bool) {
         self.shared.others.store(others, Ordering::Relaxed);
     }
 
-    /// Whether a write would be refused now with [`WriteError::Crowded`]. Asked before its body is
-    /// read, it saves that work.
+    /// Whether the store is shedding load ([`WriteError::Crowded`]). Check this before reading a
+    /// request body to avoid wasted work.
     #[must_use]
     pub fn is_crowded(&self) -> bool {
-        self.shared.rest.goes_on(self.shared.clock.instant())
+        self.shared.cooldown.is_active(self.shared.clock.instant())
     }
 
-    /// Makes the known members durable.
-    ///
-    /// # Errors
-    /// When the node is stopping or storage failed.
-    pub async fn put_members(&self, members: &[KnownMember]) -> Result<(), WriteError> {
-        let value = layout::encode_meta(&members);
-        self.put_meta(layout::MEMBERS, value).await
-    }
-
-    /// The members of the last [`Self::put_members`].
-    ///
-    /// # Errors
-    /// When storage fails or the entry is damaged.
-    pub fn members(&self) -> Result<Vec<KnownMember>, ReadError> {
-        Ok(meta(self.shared.engine.as_ref(), layout::MEMBERS)?.unwrap_or_default())
-    }
-
-    /// Whether the node has served from this data before.
+    /// Rejects further client writes, and returns `false` if they were already stopped. A write
+    /// that is being decided may still succeed, but it commits no later than any job submitted
+    /// after this call.
     #[must_use]
-    pub fn is_filled(&self) -> bool {
-        self.shared.is_filled.load(Ordering::Relaxed)
+    pub fn stop_writes(&self) -> bool {
+        !self.shared.is_leaving.swap(true, Ordering::Relaxed)
     }
 
-    /// Records on disk that the node serves.
-    ///
-    /// # Errors
-    /// When the node is stopping or storage failed.
-    pub async fn set_filled(&self) -> Result<(), WriteError> {
-        if !self.is_filled() {
-            self.put_meta(layout::FILLED, layout::encode_meta(&())).await?;
-            self.shared.is_filled.store(true, Ordering::Relaxed);
-        }
-        Ok(())
+    /// Undoes [`Self::stop_writes`].
+    pub fn resume_writes(&self) {
+        self.shared.is_leaving.store(false, Ordering::Relaxed);
     }
 
     /// Whether the writer has stopped, so that nothing can be written.
@@ -269,22 +240,21 @@ impl Store {
         self.shared.tree().digest.root().all.fingerprint()
     }
 
-    /// How many records there are. Expired values that were not swept yet count as dead, but no
-    /// more than ten thousand of them, and none while storage fails.
+    /// Counts the records. Up to 10,000 expired values that the sweep has not reached yet are
+    /// counted as dead, provided that storage is readable.
     #[must_use]
     pub fn counts(&self) -> Counts {
         let Counts { keys, tombstones } = self.shared.tree().counts;
-        // some may have been swept, and counted, in between
+        // A sweep may have run between the two reads.
         let due = self.shared.count_due().unwrap_or_default().min(keys);
         Counts { keys: keys - due, tombstones: tombstones + due }
     }
 
-    /// Checks the digest's sums against each other and, with `settled`, digest, counts, the
-    /// feed's window, the reports and the context against the disk. `settled` demands
-    /// that no write is under way.
+    /// Checks the digest for consistency, for tests and the simulator. If `settled` is set, also
+    /// compares all in-memory state with the disk; no write may be in progress.
     ///
     /// # Panics
-    /// When an invariant does not hold, or the store cannot be read: for tests and the simulator.
+    /// Panics if an invariant is violated or storage cannot be read.
     #[expect(clippy::expect_used, reason = "the caller knows that the store can be read")]
     pub fn check_invariants(&self, settled: bool) {
         let tree = self.shared.tree();
@@ -293,39 +263,42 @@ impl Store {
             let engine = self.shared.engine.as_ref();
             let scanned = Tree::build(engine, &tree.element_key()).expect("the store can be read");
             tree.digest.check_against(&scanned.digest);
-            assert_eq!(tree.counts, scanned.counts, "the counts are not those of the records");
-            let window = self.shared.feed.window().check_invariants(engine);
-            window.expect("the feed can be read");
-            self.shared.check_reports().expect("the reports can be read");
-            self.shared.check_audit();
+            assert_eq!(tree.counts, scanned.counts, "the counts do not match the records");
+            assert_eq!(Window::load(engine).expect("the feed can be read"), *self.shared.window());
+            let cached = self.shared.bookkeeping();
+            let stored = Bookkeeping::load(engine).expect("the meta entries can be read");
+            assert_eq!(Bookkeeping { due: cached.due, ..stored }, cached);
+            let mut fail = |news| assert!(matches!(news, VerifyNews::Progress(_)), "{news:?}");
+            let mut check = Check::new(engine, &mut fail);
+            families::reports::verify(&mut check).expect("the reports can be read");
+            families::audit::verify(&mut check).expect("the audit queue can be read");
             let stored = Knowledge::load(engine).expect("the context can be read");
-            assert_eq!(stored.context, self.context(), "memory and disk hold different contexts");
+            assert_eq!(stored.context, self.context(), "the cached context differs from the disk");
             self.shared.recent.check_invariants(engine).expect("the records can be read");
         }
     }
 
-    /// Checks that the storage answers.
+    /// Checks that storage is readable.
     ///
     /// # Errors
-    /// When it fails, or is being opened again.
+    /// Fails on a storage error or while storage is being reopened.
     pub fn check_readable(&self) -> Result<(), ReadError> {
-        self.shared.engine.get(Family::Meta, layout::IDENTITY.as_bytes())?;
+        self.shared.engine.get(Family::Meta, meta::IDENTITY.as_bytes())?;
         Ok(())
     }
 
-    /// Computes the fingerprint from every record, for comparison with [`Self::fingerprint`], while
-    /// nobody writes.
+    /// Recomputes [`Self::fingerprint`] from all records. No write may be in progress.
     ///
     /// # Errors
-    /// When storage fails or a record is damaged.
+    /// Fails on a storage error or damaged data.
     pub fn recomputed_fingerprint(&self) -> Result<[u8; 32], ReadError> {
         let key = self.shared.tree().element_key();
         let tree = Tree::build(self.shared.engine.as_ref(), &key)?;
         Ok(tree.digest.root().all.fingerprint())
     }
 
-    /// Runs `work`, which may read a lot, without holding up others: on a blocking thread, or in
-    /// place on a runtime of one thread (the simulator's).
+    /// Runs `work` on a blocking thread, or inline on a single-threaded runtime such as the
+    /// simulator's.
     pub async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> T + Send + 'static,
@@ -339,7 +312,7 @@ impl Store {
             Ok(result) => result,
             Err(failed) => match failed.try_into_panic() {
                 Ok(panic) => std::panic::resume_unwind(panic),
-                // only a runtime that shuts down cancels, and it will not poll this future again
+                // The runtime is shutting down and will not poll this future again.
                 Err(_) => std::future::pending().await,
             },
         }
@@ -351,47 +324,17 @@ impl Shared {
         self.tree.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn requests(&self) -> MutexGuard<'_, Extent> {
-        self.requests.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn reports(&self) -> MutexGuard<'_, Extent> {
-        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Brings expiry, remembered requests and reports to what a group has made durable.
-    fn follow(&self, durable: &Durable) {
-        if let Some(requests) = durable.requests {
-            *self.requests() = requests;
-        }
-        if let Some(reports) = durable.reports {
-            *self.reports() = reports;
-        }
-        if let Some((log, queue)) = self.audit.as_ref().zip(durable.audit) {
-            log.set_queue(queue);
-        }
-        if let Some(mode) = durable.mode {
-            self.mode.set(mode);
-        }
-        self.set_due(durable.due);
-    }
-
     fn knowledge(&self) -> MutexGuard<'_, Knowledge> {
-        self.knowledge.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.knowledge)
     }
 
-    fn node(&self) -> NodeId {
-        self.identity.node
+    fn now(&self) -> Timestamp {
+        self.clock.now()
     }
 }
 
-/// The meta entry `name`, if there is one.
-fn meta<T: serde::de::DeserializeOwned>(
-    engine: &dyn Engine,
-    name: &str,
-) -> Result<Option<T>, ReadError> {
-    let entry = engine.get(Family::Meta, name.as_bytes())?;
-    entry.map(|bytes| layout::decode_meta(name, &bytes)).transpose()
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn missing_value(key: &Key) -> ReadError {

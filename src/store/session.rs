@@ -1,35 +1,36 @@
-//! The store's part in a session, the same on both sides.
+//! The store's part in a sync session, which is the same on both sides.
 //!
 //! 1. [`Store::open_session`] checks the clocks and copies the context for the peer.
-//! 2. [`Store::exchange`] takes the peer's copy, and [`Exchange::apply`] merges what differs.
-//! 3. [`Exchange::finish`] unites the contexts, and only after a whole session: a write that is in
-//!    the context and never arrived would look deleted.
+//! 2. [`Store::exchange`] receives the peer's copy, and [`Exchange::apply`] merges the differences.
+//! 3. [`Exchange::finish`] unites the contexts. This is only safe after a complete session, because
+//!    a write that is in the context but never arrived would look deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
-use super::write::effects::Effect;
-use super::write::group::Group;
-use super::write::job::{Batch, Job, Via};
-use super::{Applied, Shared, Store, WriteError, layout, meta};
+use super::families::Group;
+use super::families::meta::{self, LastSessions};
+use super::write::merge::Via;
+use super::{Applied, Store, WriteError, lock};
 use crate::model::{Dot, Key, NodeId, Record, Timestamp};
 use crate::proto::context::{Context, Run};
 use crate::proto::membership::MEMBERS_MAX;
 use crate::proto::wire::Outline;
 
-/// A recent peer may take away a tenth of the live values, within these bounds. The upper one
-/// limits the keys that a session keeps in memory.
+/// A session with a recently synced peer may remove a tenth of the live values, within these
+/// bounds. The upper bound limits the number of keys a session keeps in memory.
 const LET_GO_MIN: u64 = 1000;
 const LET_GO_MAX: u64 = 250_000;
-/// How many spared values one job takes.
+/// The number of postponed removals per job.
 const LET_GO_STEP: usize = 256;
-/// Stands for the time of the last session with a peer that was stopped, so the stop never ages.
+/// Stored as the last session time of a peer that tripped the guard, so that the guard never
+/// expires.
 const STOPPED: Timestamp = Timestamp::MAX;
 
 /// Which of this node's writes each peer is known to have seen.
 pub(super) type Witnesses = BTreeMap<NodeId, Context>;
 
-/// What one side tells the other before they compare records.
+/// The state that each side sends before comparing records.
 #[derive(Clone, Debug)]
 pub struct Opening {
     /// A copy of its context.
@@ -40,16 +41,16 @@ pub struct Opening {
     actor: Option<u64>,
 }
 
-/// Why a session cannot continue. What it has merged stays.
+/// Why a session was aborted. Records that were already merged are kept.
 #[derive(Debug, thiserror::Error)]
 pub enum ExchangeError {
     /// The node is stopping, or storage failed.
     #[error(transparent)]
     Write(#[from] WriteError),
-    /// The copy of the context is no longer true.
-    #[error("this node has just drawn a new actor; another session follows")]
+    /// The context that was sent to the peer is no longer valid.
+    #[error("this node has switched to a new actor; the session will be retried")]
     NewActor,
-    /// The peer would take away more than this many live values. None has gone.
+    /// The session would remove more than this many live values, so none were removed.
     #[error(
         "the peer lacks more than {0} live values that it once had, so this node keeps them; if \
          the peer lost data, restart it with an empty data directory; if they were deleted, run \
@@ -66,33 +67,33 @@ pub struct Exchange {
     own: Arc<Context>,
     theirs: Arc<Context>,
     their_high: Timestamp,
-    /// How many live values the peer may take away; `None` for any number.
+    /// The limit on live values that this session may remove, if any.
     let_go_max: Option<u64>,
-    /// The values that go at the end, unless they become too many.
+    /// Keys to remove at the end of the session, unless they exceed the limit.
     spared: BTreeSet<Key>,
     let_go: u64,
 }
 
 impl Store {
-    /// Opens a session with a peer whose clock shows `peer_clock`; `None` if the clocks disagree.
-    /// Afterwards *high* covers every record, so all of them may be sent.
+    /// Opens a session with a peer whose clock reads `peer_clock`, or returns `None` if the clocks
+    /// disagree. On success, *high* covers every record, so all of them can be sent.
     ///
     /// # Errors
-    /// When the node is stopping or storage failed.
+    /// Fails on shutdown or a storage error.
     pub async fn open_session(&self, peer_clock: Timestamp) -> Result<Option<Opening>, WriteError> {
         let reading = (peer_clock, self.shared.clock.instant());
         while self.shared.confirms(reading, self.shared.now()) {
-            let is_open = self.chore(move |group| {
+            let is_open = self.run(None, move |group| {
                 if !group.shared.confirms(reading, group.now) {
                     return Ok(false);
                 }
-                (group.stamps().peer_clock, group.is_confirmed) = (Some(reading), true);
+                (group.pending.stamps.peer_clock, group.is_confirmed) = (Some(reading), true);
                 if !group.restamp_future()? {
                     return Ok(false);
                 }
-                let (latest, clock) = (group.stamps().totals.latest, group.now.min(peer_clock));
-                group.stamps().totals.raise(latest.max(clock));
-                group.follows.learnt.stores_totals |= latest > group.shared.knowledge().stored.high;
+                let (latest, clock) = (group.totals().latest, group.now.min(peer_clock));
+                group.totals().raise(latest.max(clock));
+                group.pending.stores_totals |= latest > group.shared.knowledge().stored.high;
                 Ok(true)
             });
             if is_open.await? {
@@ -121,12 +122,13 @@ impl Store {
         {
             return Err(ExchangeError::NewActor);
         }
-        let (now, kept) = (self.shared.now(), self.shared.rules.tombstones_kept);
-        // A peer that synced within this time would have sent tombstones for what it deleted. And
-        // once a peer was stopped, any other may have been filled from it.
+        let (now, kept) = (self.shared.now(), self.shared.settings.tombstones_kept);
+        // A peer that synced this recently would have sent tombstones for its deletes. Once one
+        // peer trips the guard, it applies to all, since others may have copied that peer's data.
         let guards =
             |(id, at): (NodeId, Timestamp)| at == STOPPED || (id == peer && now.since(at) < kept);
-        let is_guarded = self.shared.sessions()?.into_iter().any(guards);
+        let sessions = meta::get::<LastSessions>(self.shared.engine.as_ref(), meta::SESSIONS);
+        let is_guarded = sessions.map_err(WriteError::Failed)?.into_iter().flatten().any(guards);
         let let_go_max =
             is_guarded.then(|| (self.shared.tree().counts.keys / 10).clamp(LET_GO_MIN, LET_GO_MAX));
         let (written, seen) = (self.written(&own.context), self.written(&theirs));
@@ -134,7 +136,8 @@ impl Store {
         if witnesses.len() > MEMBERS_MAX {
             witnesses.pop_first();
         }
-        // its disk may have been set back; pushes that it confirmed since the copy still count
+        // The peer's disk may have been rolled back, so trust only its context and the pushes it
+        // confirmed after we copied ours.
         let known = witnesses.entry(peer).or_default();
         known.remove(&written);
         known.unite(&seen);
@@ -142,11 +145,11 @@ impl Store {
         Ok(Exchange { store, peer, own, theirs, their_high, let_go_max, spared, let_go: 0 })
     }
 
-    /// Whether `actor` remains this process's actor. A peer that has `seen` more of its writes than
-    /// it made shows that this machine was resumed from a snapshot.
+    /// Returns whether this process can keep `actor`. If a peer has `seen` more writes than this
+    /// process made, the machine was resumed from a snapshot.
     async fn check_actor(&self, actor: u64, seen: Context) -> Result<bool, WriteError> {
-        self.chore(move |group| {
-            let stamps = group.stamps();
+        self.run(None, move |group| {
+            let stamps = &mut group.pending.stamps;
             let Some(last) = stamps.last.filter(|last| last.actor == actor) else {
                 return Ok(false);
             };
@@ -162,15 +165,15 @@ impl Store {
         .await
     }
 
-    /// Lets the next whole session with each peer take away any number of live values.
+    /// Allows the next complete session with each peer to remove any number of live values.
     ///
     /// # Errors
-    /// When the node is stopping or storage failed.
+    /// Fails on shutdown or a storage error.
     pub async fn allow_letting_go(&self) -> Result<(), WriteError> {
-        self.put_meta(layout::SESSIONS, layout::encode_meta(&LastSessions::new())).await
+        self.put_meta(meta::SESSIONS, meta::encode(&LastSessions::new())).await
     }
 
-    /// Notes that `peer` has seen these writes.
+    /// Records that `peer` has seen these writes.
     pub fn note_seen(&self, peer: NodeId, seen: &Context) {
         let seen = &self.written(seen);
         if let Some(witnessed) = self.witnesses().get_mut(&peer) {
@@ -178,15 +181,16 @@ impl Store {
         }
     }
 
-    /// How many of this node's writes `peer` has not seen; `None` before a session with it.
+    /// Counts the local writes that `peer` has not seen. Returns `None` before the first session
+    /// with it.
     #[must_use]
     pub fn unseen(&self, peer: NodeId) -> Option<u64> {
         let written = self.written(&self.context());
         Some(written.without(self.witnesses().get(&peer)?).count())
     }
 
-    /// How many of this node's writes none of `peers` has seen; `None` if that depends on peers
-    /// and there was no session with any of them yet.
+    /// Counts the local writes that none of `peers` has seen. Returns `None` if that cannot be
+    /// known until a session has taken place.
     pub fn unreplicated(&self, peers: impl IntoIterator<Item = NodeId>) -> Option<u64> {
         let mut written = self.written(&self.context());
         let witnesses = self.witnesses();
@@ -202,26 +206,15 @@ impl Store {
     }
 
     fn witnesses(&self) -> MutexGuard<'_, Witnesses> {
-        self.shared.witnesses.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.shared.witnesses)
     }
 }
 
-/// See [`layout::SESSIONS`].
-type LastSessions = BTreeMap<NodeId, Timestamp>;
-
-impl Shared {
-    fn sessions(&self) -> Result<LastSessions, WriteError> {
-        Ok(meta(self.engine.as_ref(), layout::SESSIONS)
-            .map_err(WriteError::Failed)?
-            .unwrap_or_default())
-    }
-}
-
-/// Stores the time of the last session only roughly, so that idle sessions cost no sync.
+/// Stores the session time at a coarse resolution, so that most idle sessions need no disk sync.
 fn note_session(group: &mut Group<'_>, peer: NodeId, at: Timestamp) -> Result<(), WriteError> {
-    let kept = group.shared.rules.tombstones_kept;
-    let mut sessions: LastSessions = group.meta(layout::SESSIONS)?.unwrap_or_default();
-    // a session that began before the operator lifted the guard must not bring it back
+    let kept = group.shared.settings.tombstones_kept;
+    let mut sessions: LastSessions = group.meta(meta::SESSIONS)?.unwrap_or_default();
+    // A session that started before the operator lifted the guard must not reinstate it.
     let is_guarded = sessions.iter().any(|(id, last)| *id == peer || *last == STOPPED);
     if at == STOPPED && !is_guarded {
         return Ok(());
@@ -234,20 +227,21 @@ fn note_session(group: &mut Group<'_>, peer: NodeId, at: Timestamp) -> Result<()
         sessions.pop_first();
     }
     sessions.insert(peer, at);
-    group.apply(Effect::PutMeta { name: layout::SESSIONS, value: layout::encode_meta(&sessions) })
+    group.put_meta(meta::SESSIONS, &sessions);
+    Ok(())
 }
 
 impl Exchange {
-    /// The copy of its context that the peer sent.
+    /// The context that the peer sent.
     #[must_use]
     pub fn theirs(&self) -> Arc<Context> {
         self.theirs.clone()
     }
 
-    /// Merges what the peer holds for some keys. It is on disk when this returns.
+    /// Merges the peer's records for some keys. They are durable when this returns.
     ///
     /// # Errors
-    /// See [`ExchangeError`]. The session is not whole then.
+    /// See [`ExchangeError`]. After an error, do not call [`Self::finish`].
     pub async fn apply(
         &mut self,
         records: Vec<(Key, Record)>,
@@ -255,10 +249,10 @@ impl Exchange {
     ) -> Result<Applied, ExchangeError> {
         let applied = self.merge(records, outlines).await?;
         match self.let_go_max {
-            Some(most) if self.spared.len() as u64 > most => {
+            Some(limit) if self.spared.len() as u64 > limit => {
                 let peer = self.peer;
-                self.store.chore(move |group| note_session(group, peer, STOPPED)).await?;
-                return Err(ExchangeError::Guarded(most));
+                self.store.run(None, move |group| note_session(group, peer, STOPPED)).await?;
+                return Err(ExchangeError::Guarded(limit));
             }
             Some(_) => {}
             None => self.let_spared_go().await?,
@@ -272,8 +266,8 @@ impl Exchange {
         outlines: Vec<Outline>,
     ) -> Result<Applied, WriteError> {
         let via = Via::Session { seen: self.theirs(), spares: self.let_go_max.is_some() };
-        let batch = Batch { records, outlines, via };
-        let applied = self.store.submit(|reply| Job::Apply { batch, reply }).await?;
+        let merge = move |group: &mut Group<'_>| group.merge(records, outlines, &via);
+        let applied = self.store.run(Some("merge"), merge).await?;
         self.let_go += applied.let_go;
         self.spared.extend(applied.spared.iter().cloned());
         Ok(applied)
@@ -289,16 +283,17 @@ impl Exchange {
         Ok(())
     }
 
-    /// Ends a whole session: all keys were compared, and all that the peer gave is merged.
+    /// Completes the session. Call this only after all keys have been compared and all of the
+    /// peer's records merged.
     ///
     /// # Errors
-    /// When the node is stopping or storage failed.
+    /// Fails on shutdown or a storage error.
     pub async fn finish(mut self) -> Result<(), ExchangeError> {
         self.let_spared_go().await?;
         let (peer, high, news) = (self.peer, self.their_high, self.theirs.without(&self.own));
-        let unite = self.store.chore(move |group| {
-            group.follows.learnt.seen.unite(&news.without(&group.context));
-            group.stamps().totals.raise(high);
+        let unite = self.store.run(None, move |group| {
+            group.pending.seen.unite(&news.without(&group.context));
+            group.totals().raise(high);
             note_session(group, peer, group.now)
         });
         unite.await?;

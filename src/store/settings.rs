@@ -1,4 +1,4 @@
-//! The settings of a store.
+//! Store settings, and the clock rules that depend on them.
 
 use std::time::Duration;
 
@@ -6,51 +6,50 @@ use uuid::Uuid;
 
 use crate::model::Timestamp;
 
-/// The settings of a store.
+/// Store settings. Disk limits apply to uncompressed sizes.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Values of at least this size lie apart from their headers.
+    /// Values of at least this size are stored separately from their headers.
     pub blob_threshold_bytes: usize,
-    /// How far apart the clocks of two nodes may be that exchange data.
+    /// Nodes whose clocks differ by more than this do not exchange data.
     pub clock_drift_max: Duration,
-    /// A clock that shows an earlier time is wrong.
+    /// The earliest plausible time.
     pub clock_min: Timestamp,
-    /// How long dead records stay.
+    /// How long tombstones and expired values are kept.
     pub tombstones_kept: Duration,
-    /// When dead records take more bytes than this, the oldest go early.
+    /// The oldest dead records are dropped early once their total size exceeds this.
     pub dead_bytes_max: u64,
-    /// The name of the node. Data that was served under another name takes a new id.
+    /// The node's name. Changing it gives the node a new id.
     pub name: String,
-    /// How many changes the feed's ring holds for its slowest reader.
+    /// The capacity of the feed's in-memory ring.
     pub feed_entries_max: usize,
-    /// How many bytes the feed's window may take on the disk.
+    /// The disk limit for the feed.
     pub feed_bytes_max: u64,
-    /// When less is free on the disk, deletes are the only writes of clients that are taken.
+    /// Below this much free disk space, clients can only read and delete.
     pub free_bytes_min: u64,
-    /// Which boot of the machine this is, where commits do not wait for the disk: positions of the
-    /// feed then end with a boot. `None` where they do wait.
+    /// The machine's boot id, if commits are not synced. A reboot then invalidates feed positions.
     pub boot: Option<String>,
-    /// What the records that were read or written lately may take in memory, in bytes.
+    /// The size of the record cache.
     pub recent_bytes_max: usize,
-    /// The secret key of the digest, common to the cluster.
+    /// The secret digest key shared by the cluster.
     pub digest_key: [u8; 32],
     /// The cluster that the data must belong to, if any.
     pub cluster: Option<Uuid>,
-    /// How many earlier revisions of a key stay; 0: none.
+    /// How many earlier revisions to keep per key.
     pub history_depth: u32,
-    /// What remembering requests with a uuid may take on the disk, in bytes, before compression.
+    /// The disk limit for remembered requests.
     pub idempotency_bytes_max: u64,
-    /// What reports of superseded writes may take on the disk, in bytes, before compression.
+    /// The disk limit for reports of superseded writes.
     pub superseded_bytes_max: u64,
-    /// What the files of the audit log may take, in bytes; `None`: there is no such log.
+    /// The disk limit for audit files, or `None` to disable auditing.
     pub audit_bytes_max: Option<u64>,
-    /// How many bytes of values the compares of one request may look into together, the first value
-    /// apart.
+    /// The limit on the total size of the values that one request compares. A single value may
+    /// exceed it.
     pub compared_bytes_max: usize,
 }
 
 impl Default for Settings {
-    /// The defaults of the configuration, outside of any cluster.
+    /// The configuration defaults for a standalone node.
     fn default() -> Self {
         Self {
             blob_threshold_bytes: 4096,
@@ -72,5 +71,16 @@ impl Default for Settings {
             audit_bytes_max: None,
             compared_bytes_max: 24 << 20,
         }
+    }
+}
+
+impl Settings {
+    /// Whether `now` could be the correct time.
+    pub(super) fn is_plausible(&self, now: Timestamp) -> bool {
+        (self.clock_min..Timestamp::YEAR_2201).contains(&now)
+    }
+
+    pub(super) fn clocks_agree(&self, local: Timestamp, peer: Timestamp) -> bool {
+        self.is_plausible(local) && local.distance(peer) <= self.clock_drift_max
     }
 }

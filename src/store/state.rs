@@ -1,39 +1,38 @@
-//! Whether storage takes writes, as the writer and the watch on the disk know it.
+//! Tracks whether storage can accept writes.
 //!
-//! The disk may fill up, or its directory go, while nobody writes. So it is looked at regularly,
-//! and by the writer whenever it has written a lot: nothing is acknowledged on a disk that is gone,
-//! and writes end before the disk is full, so that deletes and the engine itself have room left.
+//! The disk can fill up or disappear while the node is idle, so it is checked on a timer as well as
+//! after heavy writing. Writes stop before the disk is completely full, which leaves space for
+//! deletes and for the engine itself.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
 use super::engine::EngineError;
-use super::{ReadError, Shared, Store, WriteError};
+use super::{ReadError, Shared, Store, WriteError, lock};
 use crate::telemetry::{EngineFigures, Metrics};
 
-/// How often the disk is looked at.
-pub(super) const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How much may be written before the writer itself looks at the disk.
-pub(super) const LOOK_AFTER_BYTES: usize = 4 << 20;
+pub(super) const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// The writer also checks the disk after writing this much.
+pub(super) const CHECK_AFTER_BYTES: usize = 4 << 20;
 
-/// Why storage takes no writes now.
+/// Why storage is not accepting writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Obstacle {
-    /// The directory of the data is gone, or another one is in its place: reads may fail, too.
+    /// The data directory is missing or has been replaced. Reads may fail too.
     Gone,
     /// The disk is full.
     Full,
-    /// Less is free than the configured reserve. Deletes are taken.
+    /// Free space is below the configured reserve. Deletes are still accepted.
     Low {
-        /// How many bytes are free.
+        /// Free space, in bytes.
         free_bytes: u64,
         /// The configured reserve, in bytes.
         free_bytes_min: u64,
     },
-    /// Storage failed and is being opened again.
+    /// Storage failed and is being reopened.
     Failed,
 }
 
@@ -41,176 +40,136 @@ impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Gone => f.write_str(
-                "the data directory of this node is gone, or another one is in its place; put it \
-                 back, or restart the node",
+                "the data directory is gone or has been replaced; put it back or restart the node",
             ),
-            Self::Full => f.write_str(
-                "the disk of this node is full; writes are refused and reads are served until it \
-                 has room",
-            ),
+            Self::Full => {
+                f.write_str("the disk is full; this node only serves reads until space is freed")
+            }
             Self::Low { free_bytes, free_bytes_min } => write!(
                 f,
-                "the disk of this node has {free_bytes} bytes left, less than \
-                 storage.free_bytes_min ({free_bytes_min}); until it has room, reads are served, \
-                 deletes are the only writes, and merges wait"
+                "only {free_bytes} bytes of disk space are left, less than storage.free_bytes_min \
+                 ({free_bytes_min}); until space is freed, this node only serves reads and \
+                 deletes, and merges are paused"
             ),
-            Self::Failed => f.write_str(
-                "storage of this node failed and is being opened again; writes are refused until \
-                 then",
-            ),
+            Self::Failed => {
+                f.write_str("storage failed; writes are rejected until it has been reopened")
+            }
         }
     }
 }
 
-/// The room on the disk of the data.
+/// Disk usage of the data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StorageRoom {
-    /// Whether storage takes all writes.
+    /// Whether storage accepts all writes.
     pub writable: bool,
-    /// How much is free, where the system tells.
+    /// Free space, if the operating system reports it.
     pub free_bytes: Option<u64>,
-    /// What the files of the data take, where there are files.
+    /// The size of the data files, if the engine has any.
     pub used_bytes: Option<u64>,
 }
 
-/// What is known of the disk.
 pub(super) struct DiskState {
     free_bytes_min: u64,
-    known: Mutex<Known>,
+    /// The result of the latest disk check: `Gone` or `Low`.
+    checked: Option<Obstacle>,
+    /// Set while the writer is reopening storage: `Full` or `Failed`.
+    recovering: Option<Obstacle>,
     metrics: Arc<Metrics>,
 }
 
-#[derive(Default)]
-struct Known {
-    /// From the latest look: gone or low.
-    seen: Option<Obstacle>,
-    /// The writer's own: full or failed, until storage is open again.
-    recovering: Option<Obstacle>,
-}
-
 impl DiskState {
-    pub(super) fn new(free_bytes_min: u64, metrics: Arc<Metrics>) -> Self {
-        metrics.storage_writable.set(1);
-        Self { free_bytes_min, known: Mutex::default(), metrics }
+    pub fn new(free_bytes_min: u64, metrics: Arc<Metrics>) -> Self {
+        Self { free_bytes_min, checked: None, recovering: None, metrics }
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn obstacle(&self) -> Option<Obstacle> {
+        if self.checked == Some(Obstacle::Gone) {
+            self.checked
+        } else {
+            self.recovering.or(self.checked)
+        }
     }
 
-    fn change(&self, change: impl FnOnce(&mut Known)) {
-        let mut known = self.known();
-        change(&mut known);
-        self.metrics.storage_writable.set(i64::from(known.obstacle().is_none()));
+    fn low(&self) -> Option<Obstacle> {
+        self.checked.filter(|checked| matches!(checked, Obstacle::Low { .. }))
     }
 
-    /// Why storage takes no writes, if it does not.
-    pub(super) fn obstacle(&self) -> Option<Obstacle> {
-        self.known().obstacle()
-    }
-
-    /// How much room is left, while that is too little.
-    pub(super) fn low(&self) -> Option<Obstacle> {
-        self.known().seen.filter(|seen| matches!(seen, Obstacle::Low { .. }))
-    }
-
-    /// Why records from peers are not taken now, though storage works or will again.
-    fn merge_pause(&self) -> Option<Obstacle> {
-        self.obstacle().filter(|why| matches!(why, Obstacle::Low { .. } | Obstacle::Full))
-    }
-
-    pub(super) fn is_recovering(&self) -> bool {
-        self.known().recovering.is_some()
-    }
-
-    /// Notes that the writer opens storage again, `None`: that it is open.
-    pub(super) fn set_recovering(&self, why: Option<&ReadError>) {
-        let obstacle = why.map(|why| match why {
+    pub fn set_recovering(&mut self, why: Option<&ReadError>) {
+        self.recovering = why.map(|why| match why {
             ReadError::Full(_) => Obstacle::Full,
             _ => Obstacle::Failed,
         });
-        self.change(|known| known.recovering = obstacle);
+        self.metrics.storage_writable.set(self.obstacle().is_none().into());
     }
 
-    /// Notes what a look at the disk has shown: the free bytes where they are known, or why the
-    /// directory cannot be used. Logs each change.
-    fn saw(&self, look: Result<Option<u64>, &ReadError>) {
-        let before = self.known().seen;
-        let now = match look {
+    /// Records the result of a disk check.
+    fn update(&mut self, free_bytes: Result<Option<u64>, &ReadError>) {
+        let (was_low, free_bytes_min) = (self.low().is_some(), self.free_bytes_min);
+        self.checked = match free_bytes {
             Err(_) => Some(Obstacle::Gone),
             Ok(None) => None,
             Ok(Some(free_bytes)) => {
                 self.metrics.storage_free_bytes.set(i64::try_from(free_bytes).unwrap_or(i64::MAX));
-                let free_bytes_min = self.free_bytes_min;
-                // room that comes and goes must not change the state each time
-                let is_low = matches!(before, Some(Obstacle::Low { .. }));
-                let margin = if is_low { free_bytes_min / 8 } else { 0 };
+                // The margin keeps the state from flapping around the limit.
+                let margin = if was_low { free_bytes_min / 8 } else { 0 };
                 (free_bytes < free_bytes_min.saturating_add(margin))
                     .then_some(Obstacle::Low { free_bytes, free_bytes_min })
             }
         };
-        self.change(|known| known.seen = now);
-        match (before, now) {
-            (Some(Obstacle::Low { .. }), Some(Obstacle::Low { .. })) => {}
-            (_, Some(Obstacle::Low { .. })) => tracing::error!(
-                "the disk is full but for a reserve: {}",
-                now.map(|now| now.to_string()).unwrap_or_default()
-            ),
-            (Some(Obstacle::Low { .. }), None) => {
-                tracing::info!("the disk has room again; writes and merges are accepted");
-            }
-            // the writer logs what it recovers from
-            _ => {}
-        }
-    }
-}
-
-impl Known {
-    fn obstacle(&self) -> Option<Obstacle> {
-        match (self.seen, self.recovering) {
-            (Some(Obstacle::Gone), _) => self.seen,
-            (_, Some(recovering)) => Some(recovering),
-            (seen, None) => seen,
+        self.metrics.storage_writable.set(self.obstacle().is_none().into());
+        if let Some(low) = self.low().filter(|_| !was_low) {
+            tracing::error!("the disk is almost full: {low}");
+        } else if was_low && self.checked.is_none() {
+            tracing::info!("the disk has room again; accepting writes and merges");
         }
     }
 }
 
 impl Shared {
-    /// Learns the state of the disk before the store serves.
-    pub(super) fn begin_disk_state(&self) {
-        // an error shows again at the first write
-        let _ = self.look_at_disk();
+    pub(super) fn disk(&self) -> MutexGuard<'_, DiskState> {
+        lock(&self.disk)
+    }
+
+    /// Fails if free space is below the configured reserve.
+    pub(super) fn require_space(&self) -> Result<(), WriteError> {
+        self.disk().low().map_or(Ok(()), |low| Err(WriteError::StorageFull(low.to_string())))
+    }
+
+    pub(super) fn init_disk_state(&self) {
+        // Any error will surface again on the first write.
+        let _ = self.check_disk();
         if let Some(full @ EngineError::Full(_)) = self.engine.opened().err() {
-            self.disk.set_recovering(Some(&full.into()));
+            self.disk().set_recovering(Some(&full.into()));
         }
     }
 
-    /// Looks at the disk.
-    ///
-    /// # Errors
-    /// When the directory of the data is gone, or cannot be looked at.
-    pub(super) fn look_at_disk(&self) -> Result<(), ReadError> {
-        let look = self.engine.free_bytes().map_err(ReadError::from);
-        self.disk.saw(look.as_ref().copied());
-        look.map(drop)
+    /// Checks free space. Fails if the data directory is missing or inaccessible.
+    pub(super) fn check_disk(&self) -> Result<(), ReadError> {
+        let free_bytes = self.engine.free_bytes().map_err(ReadError::from);
+        self.disk().update(free_bytes.as_ref().copied());
+        free_bytes.map(drop)
     }
 }
 
 impl Store {
-    /// Why this store takes no writes now, if it does not. See [`Obstacle::Low`] for deletes.
+    /// Returns the reason if storage is not accepting writes.
     #[must_use]
     pub fn obstacle(&self) -> Option<Obstacle> {
-        self.shared.disk.obstacle()
+        self.shared.disk().obstacle()
     }
 
-    /// Why merges are paused, if they are: the disk has too little room. Whoever gives records then
-    /// keeps them, and a session brings them when there is room again.
+    /// Returns the reason if merges are paused for lack of space. A later session catches up on the
+    /// missed records.
     #[must_use]
     pub fn merge_pause(&self) -> Option<Obstacle> {
-        self.shared.disk.merge_pause()
+        self.shared
+            .disk()
+            .obstacle()
+            .filter(|why| matches!(why, Obstacle::Low { .. } | Obstacle::Full))
     }
 
-    /// The room on the disk now. Reads the directory of the data.
+    /// Measures disk usage by listing the data directory.
     #[must_use]
     pub fn room(&self) -> StorageRoom {
         let engine = self.shared.engine.as_ref();
@@ -222,18 +181,18 @@ impl Store {
         }
     }
 
-    /// What the storage engine tells of itself.
+    /// Statistics from the storage engine.
     #[must_use]
     pub fn engine_figures(&self) -> Option<EngineFigures> {
         self.shared.engine.figures()
     }
 
-    /// Looks at the disk regularly, until `stop`, so that its state is known while nobody writes.
+    /// Checks the disk periodically until `stop` is cancelled.
     pub async fn watch_disk(self, stop: CancellationToken) {
-        while stop.run_until_cancelled(tokio::time::sleep(LOOK_EVERY)).await.is_some() {
-            let looked = self.blocking(|store| store.shared.look_at_disk()).await;
-            if looked.is_err() && !self.shared.disk.is_recovering() {
-                // the writer looks, too, and begins to open storage again
+        while stop.run_until_cancelled(tokio::time::sleep(CHECK_EVERY)).await.is_some() {
+            let checked = self.blocking(|store| store.shared.check_disk()).await;
+            if checked.is_err() && self.shared.disk().recovering.is_none() {
+                // Any job makes the writer notice the problem and start recovery.
                 if let Err(WriteError::ShuttingDown) = self.sweep().await {
                     return;
                 }
@@ -247,26 +206,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_state_of_a_nearly_full_disk_has_a_margin_and_a_lost_directory_goes_before_all() {
+    fn low_space_has_a_margin_and_a_missing_directory_takes_priority() {
         let metrics = Metrics::new();
-        let disk = DiskState::new(800, metrics.clone());
+        let mut disk = DiskState::new(800, metrics.clone());
         let low = |free| Some(Obstacle::Low { free_bytes: free, free_bytes_min: 800 });
         for (free, expected) in
             [(800, None), (799, low(799)), (899, low(899)), (900, None), (800, None)]
         {
-            disk.saw(Ok(Some(free)));
+            disk.update(Ok(Some(free)));
             assert_eq!((disk.obstacle(), disk.low()), (expected, expected), "{free}");
             assert_eq!(metrics.storage_writable.get(), i64::from(expected.is_none()));
         }
         let failed = ReadError::Engine("a test".to_owned());
         disk.set_recovering(Some(&failed));
         assert_eq!(disk.obstacle(), Some(Obstacle::Failed));
-        disk.saw(Ok(Some(1)));
+        disk.update(Ok(Some(1)));
         disk.set_recovering(Some(&ReadError::Full("a test".to_owned())));
         assert_eq!(disk.obstacle(), Some(Obstacle::Full));
-        disk.saw(Err(&failed));
+        disk.update(Err(&failed));
         assert_eq!((disk.obstacle(), disk.low()), (Some(Obstacle::Gone), None));
-        disk.saw(Ok(None));
+        disk.update(Ok(None));
         disk.set_recovering(None);
         assert_eq!(disk.obstacle(), None, "an engine without a disk");
     }

@@ -10,7 +10,6 @@
 mod figure;
 mod settings;
 
-use std::borrow::Cow;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,7 +22,8 @@ use kvs::model::{
     Ancestry, Content, ContentType, Dot, Header, Key, NodeId, Prefix, Record, Timestamp, Version,
 };
 use kvs::store::engine::{Engine, Family};
-use kvs::store::layout::{self, Body, FeedItem, Stored};
+use kvs::store::feed::{Cause, FeedEntry};
+use kvs::store::layout::{self, Body, Stored};
 use kvs::store::rocks::Rocks;
 use kvs::store::{Change, Lifetime, Settings, Store, Write};
 use kvs::telemetry::Metrics;
@@ -64,12 +64,13 @@ fn costs() {
         row(&format!("bytes of `ancestry` in a record that {origins} nodes wrote"), bytes);
     }
     row("bytes of all else of a record, key and value apart", stored(header(0)));
-    let item = FeedItem {
-        cause: 0,
-        key: Cow::Borrowed("sessions/000000000001"),
-        header: Cow::Owned(header(1)),
-    };
-    row("bytes of a change in the feed", layout::encode_feed(&[item], &[]).len());
+    let item = FeedEntry::new(
+        1,
+        Key::parse("sessions/000000000001").expect("a key"),
+        header(1),
+        Cause::Client,
+    );
+    row("bytes of a change in the feed", layout::encode_feed(&[item]).len());
 }
 
 fn key(n: u64) -> Key {

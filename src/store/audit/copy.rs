@@ -3,7 +3,6 @@
 use std::fs;
 use std::io;
 use std::mem::take;
-use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
@@ -16,8 +15,10 @@ use tracing::field::display;
 use super::AuditLog;
 use super::chain::{AuditHead, lines_are};
 use super::files::{ChainFiles, REFUSALS, WRITES, last_line};
-use super::queue::{lines_in, visit_blocks};
 use crate::model::Timestamp;
+use crate::store::engine::Family;
+use crate::store::families::audit::lines_in;
+use crate::store::families::log;
 use crate::store::{Shared, Store};
 
 /// Each flush costs an fsync, although the writer never waits for it.
@@ -73,7 +74,7 @@ impl Copier {
                 if self.failure.take().is_some() {
                     tracing::info!("the audit log is writable again");
                 }
-                self.log_heads(log, rotated, shared.clock.instant());
+                self.log_heads(shared, rotated, shared.clock.instant());
             }
             Err(error) => {
                 (self.writes, self.refusals, self.refusals_head) = (None, None, None);
@@ -92,18 +93,18 @@ impl Copier {
 
     /// Appends the lines that are not in the files yet. Returns whether a new file was started.
     fn copy_writes(&mut self, shared: &Shared, log: &AuditLog) -> io::Result<bool> {
-        let last = log.queue().head.n;
+        let last = shared.bookkeeping().audit_head.n;
         let mut files = match self.writes.take().filter(|files| check_intact(files, &self.dir)) {
             Some(open) => open,
-            None => self.open_writes(log, last, shared.clock.now())?,
+            None => self.open_writes(shared, log, last)?,
         };
         let (mut next, mut rotated) = (log.copied() + 1, false);
         while next <= last {
             let (mut part, mut bytes) = (Vec::new(), 0);
-            visit_blocks(shared.engine.as_ref(), next, &mut |first, lines, _| {
+            log::read(shared.engine.as_ref(), Family::Audit, next, |first, lines| {
                 bytes += lines.len();
                 part.push((first, lines.to_vec()));
-                if bytes < PART_BYTES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+                Ok(bytes < PART_BYTES)
             })
             .map_err(io::Error::other)?;
             if part.is_empty() {
@@ -133,13 +134,13 @@ impl Copier {
     }
 
     /// Opens the files for appending. Any lines they have lost are rewritten if still in the store.
-    fn open_writes(&self, log: &AuditLog, last: u64, now: Timestamp) -> io::Result<ChainFiles> {
+    fn open_writes(&self, shared: &Shared, log: &AuditLog, last: u64) -> io::Result<ChainFiles> {
         let mut found = last_line(&self.dir, WRITES)?.unwrap_or_default().n;
         if found > last {
-            set_aside(&self.dir, last, now)?;
+            set_aside(&self.dir, last, shared.now())?;
             found = 0;
         }
-        log.copied.fetch_min(found.max(log.queue().first - 1), Ordering::Relaxed);
+        log.copied.fetch_min(found.max(shared.bookkeeping().audit.first - 1), Ordering::Relaxed);
         ChainFiles::open(&self.dir, WRITES, log.bytes_max, log.copied() + 1)
     }
 
@@ -167,8 +168,8 @@ impl Copier {
     }
 
     /// Logs the heads hourly and on rotation. Truncation can't be detected from the files alone.
-    fn log_heads(&mut self, log: &AuditLog, rotated: bool, now: Instant) {
-        let heads = [Some(log.queue().head), self.refusals_head];
+    fn log_heads(&mut self, shared: &Shared, rotated: bool, now: Instant) {
+        let heads = [Some(shared.bookkeeping().audit_head), self.refusals_head];
         let [head, refusals_head] = heads.map(|head| head.filter(|head| head.n > 0).map(display));
         let is_due = self.logged_at.is_none_or(|logged_at| now - logged_at >= LOG_HEADS_EVERY);
         if rotated || is_due && (head.is_some() || refusals_head.is_some()) {
@@ -245,7 +246,7 @@ mod tests {
                 opened.store.clone().keep_audited(dir.clone(), stopped.clone()).await;
             }
             assert_eq!(found(&dir, opened.store.audit_head()), (1, writes));
-            let queue = opened.store.shared.audit.as_ref().unwrap().queue();
+            let queue = opened.store.shared.bookkeeping().audit;
             assert_eq!(queue.first, writes, "flushed lines are freed");
             opened.close();
         }

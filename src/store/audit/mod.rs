@@ -1,16 +1,13 @@
-//! The audit log: who wrote which key, and whom this node has refused.
+//! The audit log: who wrote which key, and who was denied access.
 //!
-//! The line of an accepted write is made in the transaction of that write, so that none is missing
-//! whatever ends the node. Each line names the hash of the line before ([`chain`]). The store holds
-//! the latest lines (`queue`); `copy` appends them to `files` about each second, and the
-//! writer frees what these surely have. Refused accesses (`refusals`) have a chain of their own,
-//! and go to their files alone: losing the last second of them with the power is no harm.
+//! Each line contains the hash of the previous one ([`chain`]). Lines for accepted writes are
+//! queued in the database together with the write (`families::audit`), and `copy` appends them to
+//! `files` about once a second. Denied requests (`refusals`) have their own chain and go straight
+//! to files, since losing the last second of them in a power cut is acceptable.
 
 pub mod chain;
 mod copy;
 mod files;
-pub(super) mod lines;
-pub(super) mod queue;
 mod refusals;
 pub mod verify;
 
@@ -20,53 +17,38 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use serde::Serialize;
 
-use super::engine::Engine;
-use super::{ReadError, Store, layout};
+use super::Store;
 use chain::AuditHead;
-use queue::AuditQueue;
 use refusals::RefusalWindow;
 pub use refusals::RefusedAccess;
 
-/// Who asked for something. What the node does by itself has no author: all is `null`.
+/// The client behind a request. All fields are `null` for the node's own writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Author {
-    /// The subject of the token.
+    /// The token's subject.
     pub sub: Option<String>,
-    /// The id of the token.
+    /// The token's id.
     pub jti: Option<String>,
-    /// The address of the client.
+    /// The client's address.
     pub address: Option<IpAddr>,
-    /// The method of the request.
+    /// The HTTP method.
     pub method: Option<&'static str>,
-    /// The template of its path.
+    /// The route template.
     pub route: Option<&'static str>,
 }
 
-/// What the handles of a store share of its audit log.
+/// Audit state shared by all handles of a store.
 pub(in crate::store) struct AuditLog {
-    /// What the files may take, and the lines in the store as much again.
+    /// The size limit, which applies separately to the files and to the queue.
     pub bytes_max: u64,
-    queue: Mutex<AuditQueue>,
-    /// All lines up to this one are surely in the files.
+    /// The last line that is known to be in the files.
     copied: AtomicU64,
     refusals: Mutex<RefusalWindow>,
 }
 
 impl AuditLog {
-    pub fn open(engine: &dyn Engine, bytes_max: u64) -> Result<Self, ReadError> {
-        let queue: AuditQueue = super::meta(engine, layout::AUDIT)?.unwrap_or_default();
-        let (copied, refusals) = ((queue.first - 1).into(), Mutex::default());
-        Ok(Self { bytes_max, queue: Mutex::new(queue), copied, refusals })
-    }
-
-    /// What the store holds, as it is durable.
-    pub fn queue(&self) -> AuditQueue {
-        *self.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Follows a commit.
-    pub fn set_queue(&self, queue: AuditQueue) {
-        *self.queue.lock().unwrap_or_else(PoisonError::into_inner) = queue;
+    pub fn new(bytes_max: u64, copied: u64) -> Self {
+        Self { bytes_max, copied: copied.into(), refusals: Mutex::default() }
     }
 
     pub fn copied(&self) -> u64 {
@@ -75,7 +57,7 @@ impl AuditLog {
 }
 
 impl Store {
-    /// This store for what `author` asks: the audit log names them.
+    /// Returns a handle whose writes are attributed to `author` in the audit log.
     #[must_use]
     pub fn by(&self, author: Arc<Author>) -> Self {
         Self { author: Some(author), ..self.clone() }
@@ -87,20 +69,20 @@ impl Store {
         self.shared.audit.is_some()
     }
 
-    /// Number and hash of the last line, where there is an audit log.
+    /// The number and hash of the last line, if auditing is enabled.
     #[must_use]
     pub fn audit_head(&self) -> Option<AuditHead> {
-        self.shared.audit.as_ref().map(|log| log.queue().head)
+        self.is_audited().then(|| self.shared.bookkeeping().audit_head)
     }
 
-    /// How many lines are not in the files yet.
+    /// The number of lines that have not been copied to the files yet.
     #[must_use]
     pub fn uncopied_lines(&self) -> Option<u64> {
         let log = self.shared.audit.as_ref()?;
-        Some(log.queue().head.n.saturating_sub(log.copied()))
+        Some(self.shared.bookkeeping().audit_head.n.saturating_sub(log.copied()))
     }
 
-    /// Notes a refused access from `address`. `refusal` is asked for only where it gets a line.
+    /// Records a denied request from `address`. `refusal` is only called if it gets its own line.
     pub fn note_refusal(&self, address: Option<IpAddr>, refusal: impl FnOnce() -> RefusedAccess) {
         if let Some(log) = &self.shared.audit {
             let mut window = log.refusals.lock().unwrap_or_else(PoisonError::into_inner);

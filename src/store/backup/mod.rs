@@ -22,8 +22,8 @@ use uuid::Uuid;
 pub use restore::restore;
 
 use super::Store;
-use super::disk::identity::OpenError;
 use super::engine::EngineError;
+use super::identity::OpenError;
 use super::rocks::{DATABASE_DIR, Rocks, RocksSettings};
 use super::verify::{VerifyNews, verify};
 use crate::clock::Clock;

@@ -13,10 +13,9 @@ use uuid::Uuid;
 use super::{Backup, BackupError, COPY, FileSum, MANIFEST, PARTIAL, at, sync_and_hash, sync_dir};
 use crate::clock::Clock;
 use crate::proto::system::{GossipKeys, SystemSet};
-use crate::store::disk::identity::{Identity, OpenError, change_meta};
-use crate::store::disk::layout::{self, encode_meta};
 use crate::store::engine::Engine;
-use crate::store::meta;
+use crate::store::families::meta;
+use crate::store::identity::{Identity, OpenError};
 use crate::store::rocks::{DATABASE_DIR, Rocks, database_dir};
 
 /// Restores the backup in `from` into `data_dir`. The node rejoins its old cluster unless
@@ -80,13 +79,13 @@ fn copy(from: &Path, to: &Path, sum: &FileSum) -> Result<(), BackupError> {
 /// Resets the metadata that is no longer valid after a restore.
 fn prepare(engine: &dyn Engine, new_cluster: Option<Uuid>, clock: &Clock) -> Result<(), OpenError> {
     // Start a new feed epoch, since watchers may have seen positions newer than the backup.
-    let mut entries = vec![(layout::FEED_EPOCH, None)];
+    let mut entries = vec![(meta::FEED_EPOCH, None)];
     if new_cluster.is_some() {
         entries.extend(Identity::draw(clock, new_cluster).entries(engine)?);
-        let system: Option<SystemSet> = meta(engine, layout::SYSTEM)?;
-        let keyless = |set| encode_meta(&SystemSet { gossip_keys: GossipKeys::default(), ..set });
-        entries.push((layout::SYSTEM, system.map(keyless)));
-        entries.extend([(layout::MEMBERS, None), (layout::NAME, None)]);
+        let system: Option<SystemSet> = meta::get(engine, meta::SYSTEM)?;
+        let keyless = |set| meta::encode(&SystemSet { gossip_keys: GossipKeys::default(), ..set });
+        entries.push((meta::SYSTEM, system.map(keyless)));
+        entries.extend([(meta::MEMBERS, None), (meta::NAME, None)]);
     }
-    Ok(change_meta(engine, entries)?)
+    Ok(meta::commit(engine, entries)?)
 }

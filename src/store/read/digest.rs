@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::proto::digest::{Delta, Digest, Element, ElementKey, Piece, ShortId, Sum, Total};
-use crate::store::disk::layout::{self, Summary};
 use crate::store::engine::{Engine, Family};
+use crate::store::families::stored::{self, Summary};
 use crate::store::{Counts, ReadError};
 
 /// Larger digests are not saved. At this size, serializing one takes about 130 MB of memory.
@@ -82,7 +82,7 @@ pub fn visit_headers(
     to: Option<&[u8]>,
     mut visit: impl FnMut(&[u8], &Summary) -> ControlFlow<()>,
 ) -> Result<(), ReadError> {
-    try_scan(engine, from, to, |key, bytes| Ok(visit(key, &layout::decode_summary(key, bytes)?)))
+    try_scan(engine, from, to, |key, bytes| Ok(visit(key, &stored::decode_summary(key, bytes)?)))
 }
 
 /// Scans the encoded records in `[from, to)` until `visit` breaks or fails.

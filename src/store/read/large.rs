@@ -18,7 +18,7 @@ pub(in crate::store) struct LargeReads {
 
 impl LargeReads {
     /// Runs `read` for a value of size `bytes`, blocking until a slot is free. Not reentrant.
-    pub(super) fn run<T>(&self, bytes: u64, read: impl FnOnce() -> T) -> T {
+    pub fn run<T>(&self, bytes: u64, read: impl FnOnce() -> T) -> T {
         if bytes < LARGE_BYTES_MIN {
             return read();
         }

@@ -9,7 +9,7 @@ use super::digest::{self, RangeSums};
 use crate::model::{Header, Key, Prefix, Record, Timestamp};
 use crate::proto::digest::{Piece, Place, ShortId, Sum};
 use crate::proto::reconcile::{Listed, Replica};
-use crate::store::disk::layout::{Body, Stored};
+use crate::store::families::stored::{Body, Stored};
 use crate::store::{Entry, Page, ReadError, Store, WriteError, checked_key};
 
 impl Store {
@@ -54,7 +54,7 @@ impl Store {
     /// Waits until the digest reflects every visible write and every expiry so far.
     async fn settle(&self) -> Result<(), WriteError> {
         // The empty job is a barrier: once it completes, all earlier commits have been published.
-        self.chore(|_| Ok(())).await?;
+        self.run(None, |_| Ok(())).await?;
         while self.shared.is_due() {
             if !self.sweep().await?.more {
                 break;

@@ -63,7 +63,7 @@ async fn too_many_tombstones_go_oldest_first_in_bounded_steps() {
     let store = &opened.store;
     let tombstone = |n| (key(&format!("{n:03}")), foreign(START - n, 1, None));
     store.apply((0..700).map(tombstone).collect()).await.unwrap();
-    let step = expiry::SWEEP_MAX as u64;
+    let step = families::expiry::SWEEP_MAX as u64;
     assert_eq!(store.sweep().await.unwrap(), Swept { expired: 0, dropped: step, more: true });
     assert_eq!(dropped(store).await, 600 - step);
     for n in 0..100 {

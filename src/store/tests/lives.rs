@@ -91,7 +91,7 @@ async fn keep_keeps_the_expiry_and_a_plain_put_clears_it() {
 async fn a_sweep_marks_a_bounded_number_and_goes_on_where_it_stopped() {
     on_both(|opened, clock| async move {
         let store = &opened.store;
-        let many = u64::try_from(expiry::SWEEP_MAX).unwrap() + 10;
+        let many = u64::try_from(families::expiry::SWEEP_MAX).unwrap() + 10;
         for n in 0..many {
             store.write(lasting(&format!("k/{n}"), b"x", seconds(1))).await.unwrap();
         }
@@ -215,7 +215,7 @@ async fn remembers(store: &Store, n: u64) -> bool {
 fn check_requests(store: &Store) {
     let (_, found) = verified(store.shared.engine.as_ref());
     assert_eq!(found, []);
-    assert!(store.shared.requests().bytes <= settings().idempotency_bytes_max);
+    assert!(store.shared.bookkeeping().requests.bytes <= settings().idempotency_bytes_max);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -223,7 +223,7 @@ async fn the_oldest_requests_are_forgotten_first_whatever_the_clock_shows() {
     on_both(|opened, clock| async move {
         let store = &opened.store;
         let mut last = 0;
-        while store.shared.requests().first < 300 {
+        while store.shared.bookkeeping().requests.first < 300 {
             last += 1;
             // Jump back and forth by years.
             clock.set(START + (last % 7) * YEAR);
@@ -231,7 +231,7 @@ async fn the_oldest_requests_are_forgotten_first_whatever_the_clock_shows() {
             assert!(last < 10_000, "no bound");
         }
         check_requests(store);
-        let first = store.shared.requests().first;
+        let first = store.shared.bookkeeping().requests.first;
         assert!(last > 1000 && first < 310, "{first} to {last}");
         for n in first..=last {
             assert!(remembers(store, n).await, "{n} of {first} to {last}");
@@ -259,7 +259,7 @@ async fn requests_in_one_group_make_room_for_each_other() {
         for one in all.collect::<Vec<_>>() {
             soon(one).await.unwrap();
         }
-        assert!(store.shared.requests().first > 1);
+        assert!(store.shared.bookkeeping().requests.first > 1);
         check_requests(store);
         opened.close();
     }
@@ -295,7 +295,7 @@ async fn a_retried_transaction_shows_what_it_read_as_long_as_that_is_kept() {
             ..txn(vec![], vec![gets("large"), gets("small"), gets("none")], vec![])
         };
         let first = store.txn(ask(1)).await.unwrap();
-        let (alone, mut all) = (store.shared.requests().bytes, 1);
+        let (alone, mut all) = (store.shared.bookkeeping().requests.bytes, 1);
         assert!(alone < 2000, "{alone} bytes for an answer of 60 kB");
         while all < 30 {
             all += 1;
@@ -467,13 +467,14 @@ async fn what_is_remembered_swept_and_kept_outlives_the_process() {
     opened.store.write(lasting("c", b"1", seconds(40))).await.unwrap();
     clock.set(START + 50 * SECOND);
     opened.store.sweep().await.unwrap();
-    let (requests, fingerprint) = (*opened.store.shared.requests(), opened.store.fingerprint());
+    let (requests, fingerprint) =
+        (opened.store.shared.bookkeeping().requests, opened.store.fingerprint());
     assert!(requests.bytes > 0);
     opened.close();
     let opened = open();
     let store = &opened.store;
     assert_eq!(store.fingerprint(), fingerprint);
-    assert_eq!(*store.shared.requests(), requests);
+    assert_eq!(store.shared.bookkeeping().requests, requests);
     assert_eq!(store.write(named(put("a", &[1; 100]), 5)).await.unwrap(), first);
     assert!(value(store, "b").await.is_none() && value(store, "c").await.is_none());
     assert_eq!(store.sweep().await.unwrap().expired, 0, "both are marked already");

@@ -21,10 +21,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::disk::layout::{Marks, Stored, Touched};
 use super::engine::EngineError;
 use super::engine::memory::Memory;
 use super::engine::rocks::Rocks;
+use super::families::stored::{Marks, Stored, Touched};
 use super::*;
 use crate::clock::Fixed;
 use crate::model::Record;

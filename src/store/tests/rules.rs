@@ -564,7 +564,11 @@ async fn a_record_that_cannot_be_read_ends_the_session() {
     let node = &world.nodes[0];
     node.store.write(put("large", &[7; 5000])).await.unwrap();
     let at = layout::blob_key(&key("large"), &node.header("large").unwrap().hash());
-    node.store.chore(move |group| group.delete(Family::Values, &at)).await.unwrap();
+    let delete = node.store.run(None, move |group| {
+        group.batch.delete(Family::Values, &at);
+        Ok(())
+    });
+    delete.await.unwrap();
     for (a, b) in [(0, 1), (1, 0)] {
         assert!(world.sync(a, b).await.unwrap_err().to_string().contains("damaged"));
     }

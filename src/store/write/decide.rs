@@ -1,354 +1,238 @@
-//! Deciding on what clients ask: reads a view, returns the answer and its effects, changes nothing.
+//! The pure decision: given a key's current record, a request and the time, return the new record
+//! or a rejection. Nothing in this file touches storage or reads a clock.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::compare::{Comparison, Comparisons, ContentBudget};
-use super::effects::Effects;
-use super::patch::{self, PatchBudget};
-use super::replace::{NewValue, Replacement};
-use super::replay::{self, RememberedAnswer, charge};
-use super::requests::{self, RequestId};
-use super::view::{CurrentEntry, View};
 use crate::model::condition::Current;
-use crate::model::{Condition, Content, Key, Timestamp};
-use crate::store::disk::layout::{Marks, Stored};
-use crate::store::feed::Cause;
-use crate::store::{
-    Change, Entry, Lifetime, Operation, OperationResult, ReadError, Txn, TxnDone, Write,
-    WriteError, Written,
-};
+use crate::model::patch::{Allowance, Patch, PatchError};
+use crate::model::record::RecordHash;
+use crate::model::{Ancestry, Condition, Content, ContentType, Dot, Header, Timestamp, Version};
+use crate::store::families::identity::Identity;
+use crate::store::families::records::{Draft, NewValue};
+use crate::store::families::stored::{Marks, Stored};
+use crate::store::{Change, Entry, Lifetime, PatchChange, Write, WriteError};
 
-/// The answer to a request; `None`: a record that was compared before is no longer the current one,
-/// so its conditions must be compared again.
-pub(super) type Decision<T> = Result<Option<T>, WriteError>;
+/// How much JSON the writer scans for one request's patches: about a millisecond of work. Patching
+/// small values in the writer means that concurrent increments never have to retry.
+const WRITER_WORK_BYTES: usize = 256 << 10;
 
-/// The uuid that a write's version gets, whether the client gave it, and whether all writes of a
-/// transaction get it.
+/// The current time, and everything else that goes into a new version.
 #[derive(Clone, Copy)]
-pub(super) struct VersionUuid {
-    uuid: Uuid,
-    is_named: bool,
-    in_txn: bool,
+pub struct Stamp {
+    /// The clock, which determines whether a value has expired.
+    pub now: Timestamp,
+    /// The time of the write. It equals `now` unless the clock is obviously wrong.
+    pub write_time: Timestamp,
+    pub high: Timestamp,
+    pub clock_drift_max: Duration,
+    /// Whether a peer has confirmed the clock.
+    pub is_confirmed: bool,
+    pub identity: Identity,
+    pub dot: Dot,
+    pub uuid: Uuid,
+    pub marks: Marks,
 }
 
-impl VersionUuid {
-    pub fn new(view: &View<'_>, id: Option<&RequestId>, in_txn: bool) -> Self {
-        let uuid = id.map_or_else(|| view.new_uuid(), RequestId::uuid);
-        Self { uuid, is_named: id.is_some(), in_txn }
+impl Stamp {
+    /// Builds the header of a write that replaces `current`. Its version is greater than any that
+    /// this node has seen and another node may have.
+    pub fn header(
+        &self,
+        current: Option<&Stored>,
+        content: Content,
+        expires_at: Option<Timestamp>,
+    ) -> Header {
+        let Identity { node, joined_at, .. } = self.identity;
+        let old = current.map(|stored| &stored.header);
+        // A timestamp further ahead is either covered by *high* or was never sent to a peer.
+        let replaced = old
+            .map(|old| old.version.timestamp)
+            .filter(|at| at.since(self.write_time) <= self.clock_drift_max);
+        let timestamp = self.write_time.max(replaced.unwrap_or_default().max(self.high).next());
+        Header {
+            version: Version { timestamp, origin_joined_at: joined_at, uuid: self.uuid },
+            dot: self.dot,
+            revision: 0,
+            origin: node,
+            parent: old.map(|old| old.version.uuid),
+            ancestry: Ancestry::after_write(old.map(|old| &old.ancestry), node, timestamp),
+            expires_at,
+            content,
+        }
+    }
+
+    pub fn draft(&self, header: Header, value: NewValue) -> Draft {
+        // A timestamp directly after *high* does not depend on the clock.
+        let unconfirmed = !self.is_confirmed && header.version.timestamp > self.high.next();
+        Draft { header, value, marks: Marks { unconfirmed, ..self.marks } }
     }
 }
 
-/// The comparisons that are left to be used, or else the budget for making them.
-pub(super) struct Contents<'a> {
+/// The result of evaluating a condition ahead of time, outside the writer.
+#[derive(Clone, Copy, Debug)]
+pub struct Comparison {
+    /// The live record it was evaluated against, if there was one.
+    pub with: Option<RecordHash>,
+    pub holds: bool,
+}
+
+/// Limits how much work one request may spend on inspecting values.
+pub struct Budget<'a> {
+    /// Precomputed results for the conditions that inspect values, in order.
     comparisons: Option<std::slice::Iter<'a, Comparison>>,
-    budget: ContentBudget,
+    compare_bytes: usize,
+    has_compared: bool,
+    patch_bytes: usize,
 }
 
-impl<'a> Contents<'a> {
-    pub fn new(view: &View<'_>, comparisons: &'a Comparisons) -> Self {
-        let comparisons = match comparisons {
-            Comparisons::Done(done) => Some(done.iter()),
-            Comparisons::Open => None,
-        };
-        Self { comparisons, budget: ContentBudget::new(view.rules.compared_bytes_max) }
+impl<'a> Budget<'a> {
+    pub fn new(compare_bytes: usize, comparisons: Option<&'a [Comparison]>) -> Self {
+        let comparisons = comparisons.map(<[_]>::iter);
+        Self { comparisons, compare_bytes, has_compared: false, patch_bytes: WRITER_WORK_BYTES }
+    }
+
+    /// Whether [`holds`] needs the value itself to evaluate `condition`.
+    pub fn needs_value(&self, condition: &Condition) -> bool {
+        self.comparisons.is_none() && condition.needs_body()
+    }
+
+    /// The first value is always allowed, so a single comparison never fails because of its size.
+    fn charge(&mut self, bytes: usize) -> Result<(), WriteError> {
+        if std::mem::replace(&mut self.has_compared, true) && bytes > self.compare_bytes {
+            return Err(WriteError::ContentTooLarge);
+        }
+        self.compare_bytes = self.compare_bytes.saturating_sub(bytes);
+        Ok(())
     }
 }
 
-/// Decides a client's write.
-pub(super) fn write(
-    view: &mut View<'_>,
+/// Decides a write. Returns `None` if its conditions have to be compared again; see [`holds`].
+///
+/// If a condition or patch needs the current value, `current` must have it inline. A rejection
+/// includes the current header but not the value.
+pub fn decide(
+    current: Option<&Stored>,
     write: &Write,
-    id: Option<&RequestId>,
-    comparisons: &Comparisons,
-) -> Result<(Option<Written>, Effects), WriteError> {
-    let (key, mut effects) = (&write.key, Effects::default());
-    if let Some(id) = id
-        && let Some(answer) = requests::recall(view, id, key.as_bytes())?
-    {
-        return Ok((Some(replay::replay_write(view, key, answer)?), effects));
-    }
-    view.admit_write(write)?;
-    let current = view.current(key).map_err(WriteError::Failed)?;
-    if let Some(id) = id {
-        if write.conditions.iter().any(|condition| condition.expects(id.uuid())) {
-            return Err(WriteError::OtherRequest);
-        }
-        refuse_own_uuid(view, key, current.as_ref(), id)?;
-    }
-    let mut contents = Contents::new(view, comparisons);
+    stamp: &Stamp,
+    budget: &mut Budget<'_>,
+) -> Result<Option<Draft>, WriteError> {
+    let live = current.filter(|stored| stored.is_live(stamp.now));
     for condition in &write.conditions {
-        match holds(view, key, condition, current.as_ref(), &mut contents)? {
+        match holds(live, condition, budget)? {
             Some(true) => {}
-            // the patch says which test
+            // Applying the patch will report which test failed.
             Some(false) if matches!(condition, Condition::Tests(..)) => {}
-            Some(false) => return Err(view.precondition_failed(key, current.as_ref())),
-            None => return Ok((None, effects)),
-        }
-    }
-    let live = view.live(current.as_ref());
-    if live.is_none() && matches!(write.change, Change::Delete | Change::Touch(_)) {
-        return Err(WriteError::NotFound);
-    }
-    let previous = live.map(|entry| entry.stored.header.version);
-    let previous = previous.map(|version| (version.uuid, version.timestamp));
-    let uuid = VersionUuid::new(view, id, false);
-    let mut budget = PatchBudget::new();
-    let change = patch::made(view, key, current.as_ref(), &write.change, &mut budget)?;
-    let mut replacement = replacement(view, key, current, &change, uuid)?;
-    replacement.kind = write.kind();
-    let patched = patch::shown(&write.change, &replacement);
-    let header = replacement.header.clone();
-    let written = Written { header, previous, patched };
-    replacement.decide(view, &mut effects).map_err(WriteError::Failed)?;
-    if let Some(id) = id {
-        let answer = RememberedAnswer::of_write(&written);
-        let answers = vec![(key.as_bytes(), answer)];
-        requests::remember(view, id, answers, &mut effects).map_err(WriteError::Failed)?;
-    }
-    Ok((Some(written), effects))
-}
-
-/// Decides a transaction.
-pub(super) fn txn(
-    view: &mut View<'_>,
-    txn: &Txn,
-    id: Option<&RequestId>,
-    comparisons: &Comparisons,
-) -> Result<(Option<TxnDone>, Effects), WriteError> {
-    let mut effects = Effects::default();
-    if let Some(id) = id
-        && let Some(answer) = requests::recall(view, id, &[])?
-    {
-        return Ok((Some(replay::replay(view, txn, answer)?), effects));
-    }
-    view.admit_txn(txn)?;
-    if let Some(id) = id
-        && txn.compare.iter().any(|(_, condition)| condition.expects(id.uuid()))
-    {
-        return Err(WriteError::OtherRequest);
-    }
-    let mut failed = Vec::new();
-    let mut contents = Contents::new(view, comparisons);
-    for (at, (key, condition)) in (0_u32..).zip(&txn.compare) {
-        let current = view.current(key).map_err(WriteError::Failed)?;
-        match holds(view, key, condition, current.as_ref(), &mut contents)? {
-            Some(true) => {}
-            Some(false) => failed.push(at),
-            None => return Ok((None, effects)),
-        }
-    }
-    let operations = if failed.is_empty() { &txn.success } else { &txn.failure };
-    let (writes, results) = operate(view, operations, txn.content_bytes_max, id)?;
-    let done = TxnDone { failed, results };
-    let keys: Vec<Key> = writes.iter().map(|write| write.key.clone()).collect();
-    for write in writes {
-        write.decide(view, &mut effects).map_err(WriteError::Failed)?;
-    }
-    if let Some(id) = id {
-        let parts = keys.iter().map(|key| (key.as_bytes(), RememberedAnswer::PartOfTxn));
-        let whole = ([].as_slice(), RememberedAnswer::of_txn(&done));
-        let answers = parts.chain([whole]).collect();
-        requests::remember(view, id, answers, &mut effects).map_err(WriteError::Failed)?;
-    }
-    Ok((Some(done), effects))
-}
-
-/// Decides the operations of a transaction in their order: what each gives, and all that they
-/// write.
-fn operate(
-    view: &mut View<'_>,
-    operations: &[Operation],
-    mut content_bytes_left: usize,
-    id: Option<&RequestId>,
-) -> Result<(Vec<Replacement>, Vec<OperationResult>), WriteError> {
-    let uuid = VersionUuid::new(view, id, true);
-    let mut writes: Vec<Replacement> = Vec::new();
-    let mut places = BTreeMap::new();
-    let mut results = Vec::with_capacity(operations.len());
-    let mut budget = PatchBudget::new();
-    for operation in operations {
-        let key = operation.key();
-        let written = places.get(key).and_then(|at: &usize| writes.get(*at));
-        let change = match operation {
-            Operation::Get(_) => {
-                let entry = read(view, key, written, &mut content_bytes_left)?;
-                results.push(OperationResult::Got(entry.map(Box::new)));
-                continue;
-            }
-            Operation::Write(_, change) => change,
-        };
-        assert!(written.is_none(), "{key} is written twice in one transaction");
-        let current = view.current(key).map_err(WriteError::Failed)?;
-        if let Some(id) = id {
-            if requests::recall(view, id, key.as_bytes())?.is_some() {
-                return Err(WriteError::OtherRequest);
-            }
-            refuse_own_uuid(view, key, current.as_ref(), id)?;
-        }
-        if view.live(current.as_ref()).is_none() {
-            match change {
-                Change::Delete => {
-                    results.push(OperationResult::Deleted(false));
-                    continue;
-                }
-                Change::Touch(_) => {
-                    return Err(in_operation(results.len(), key, WriteError::NotFound));
-                }
-                Change::Put { .. } | Change::Patch(_) => {}
-            }
-        }
-        let made = patch::made(view, key, current.as_ref(), change, &mut budget);
-        let made = made.map_err(|why| in_operation(results.len(), key, why))?;
-        let mut write = replacement(view, key, current, &made, uuid)?;
-        write.kind = change.kind();
-        let timestamp = write.header.version.timestamp;
-        results.push(match change {
-            Change::Put { .. } | Change::Touch(_) => OperationResult::Put(uuid.uuid, timestamp),
-            Change::Patch(_) => {
-                charge(&write.header, &mut content_bytes_left)?;
-                let (header, body) = (write.header.clone(), patch::shown(change, &write));
-                OperationResult::Patched(Box::new(Entry { header, body }))
-            }
-            Change::Delete => OperationResult::Deleted(true),
-        });
-        places.insert(key, writes.len());
-        writes.push(write);
-    }
-    assert_eq!(results.len(), operations.len(), "each operation has one result");
-    Ok((writes, results))
-}
-
-/// What a read in a transaction gives: what the transaction itself has `written`, else the live
-/// value.
-fn read(
-    view: &mut View<'_>,
-    key: &Key,
-    written: Option<&Replacement>,
-    content_bytes_left: &mut usize,
-) -> Result<Option<Entry>, WriteError> {
-    let current = view.current(key).map_err(WriteError::Failed)?;
-    let live = view.live(current.as_ref()).map(|entry| &entry.stored);
-    let header = match written {
-        Some(write) if write.header.content == Content::Tombstone => return Ok(None),
-        Some(write) => write.header.clone(),
-        None => match live {
-            Some(stored) => stored.header.clone(),
+            Some(false) => return Err(WriteError::PreconditionFailed { current: entry(live) }),
             None => return Ok(None),
-        },
-    };
-    // the size is checked before the bytes are read
-    charge(&header, content_bytes_left)?;
-    let body = match (written.map(|write| &write.value), live) {
-        (Some(NewValue::Bytes(body)), _) => body.clone(),
-        (_, Some(stored)) => view.body(key, stored).map_err(WriteError::Failed)?,
-        (_, None) => Bytes::new(),
-    };
-    Ok(Some(Entry { header, body: Some(body) }))
-}
-
-/// Says which operation refuses a transaction, unless that is to be tried again.
-fn in_operation(operation: usize, key: &Key, why: WriteError) -> WriteError {
-    match why {
-        WriteError::PatchNeedsWork | WriteError::Failed(_) => why,
-        _ => WriteError::InOperation { operation, key: key.clone(), why: Box::new(why) },
+        }
     }
+    apply(current, &write.change, stamp, budget).map(Some)
 }
 
-/// Whether a condition holds for the live value of `key`.
-pub(super) fn holds(
-    view: &mut View<'_>,
-    key: &Key,
+/// Evaluates a condition. Returns `None` if it inspects the value, but neither the value nor a
+/// precomputed result for this record is available.
+pub fn holds(
+    live: Option<&Stored>,
     condition: &Condition,
-    current: Option<&CurrentEntry>,
-    contents: &mut Contents<'_>,
-) -> Decision<bool> {
-    let live = view.live(current);
-    let mut body = None;
+    budget: &mut Budget<'_>,
+) -> Result<Option<bool>, WriteError> {
     if condition.needs_body() {
-        if let Some(comparisons) = &mut contents.comparisons {
-            let with = live.map(|entry| entry.stored.hash);
-            let done = comparisons.next().filter(|comparison| comparison.with == with);
-            return Ok(done.map(|comparison| comparison.holds));
+        if let Some(comparisons) = &mut budget.comparisons {
+            let with = live.map(|stored| stored.hash);
+            return Ok(comparisons.next().filter(|done| done.with == with).map(|done| done.holds));
         }
-        if let Some(entry) = live {
-            let bytes = view.body(key, &entry.stored).map_err(WriteError::Failed)?;
-            contents.budget.take(bytes.len())?;
-            body = Some(bytes);
+        if let Some(stored) = live {
+            let Some(value) = stored.inline() else { return Ok(None) };
+            budget.charge(value.len())?;
         }
     }
-    let current = live.map(|entry| Current {
-        header: &entry.stored.header,
-        displaced_twin: entry.stored.marks.displaced_twin,
-        body: body.as_deref(),
-    });
-    Ok(Some(condition.holds(current)))
+    Ok(Some(condition.holds(live.map(|stored| Current {
+        header: &stored.header,
+        displaced_twin: stored.marks.displaced_twin,
+        body: stored.inline(),
+    }))))
 }
 
-/// Refuses a client's uuid that this node itself gave to a version of `key` which it still holds:
-/// two versions of one uuid could not be told apart by a client that expects one of them.
-fn refuse_own_uuid(
-    view: &mut View<'_>,
-    key: &Key,
-    current: Option<&CurrentEntry>,
-    id: &RequestId,
-) -> Result<(), WriteError> {
-    let Some(CurrentEntry { stored, .. }) = current else { return Ok(()) };
-    let is_own = |stored: &Stored| stored.header.version.uuid == id.uuid() && !stored.marks.named;
-    if is_own(stored) {
-        return Err(WriteError::OtherRequest);
-    }
-    // the uuids that nodes give hold the time of the write, so most others need no search
-    let (secs, nanos) = match id.uuid().get_timestamp() {
-        Some(at) if id.uuid().get_version_num() == 7 => at.to_unix(),
-        _ => return Ok(()),
-    };
-    let given_at = Timestamp::ZERO.plus(Duration::new(secs, nanos));
-    if given_at > stored.header.version.timestamp {
-        return Ok(());
-    }
-    let (first, next) = stored.revisions;
-    for number in first..next {
-        match view.revision(key, number) {
-            Ok(Some(revision)) if is_own(&revision) => return Err(WriteError::OtherRequest),
-            Ok(_) | Err(ReadError::Damaged { .. }) => {}
-            Err(error) => return Err(WriteError::Failed(error)),
-        }
-    }
-    Ok(())
-}
-
-/// The record that a client's change of `key` leaves in the place of `current`, dead or alive.
-pub(super) fn replacement(
-    view: &mut View<'_>,
-    key: &Key,
-    current: Option<CurrentEntry>,
+/// Like [`decide`], for a change without conditions.
+pub fn apply(
+    current: Option<&Stored>,
     change: &Change,
-    VersionUuid { uuid, is_named, in_txn }: VersionUuid,
-) -> Result<Replacement, WriteError> {
-    let before = current.as_ref().map(|entry| &entry.stored.header);
-    let live = view.live(current.as_ref()).map(|entry| &entry.stored.header);
-    let end = |lifetime: &Lifetime| match lifetime {
+    stamp: &Stamp,
+    budget: &mut Budget<'_>,
+) -> Result<Draft, WriteError> {
+    let live = current.filter(|stored| stored.is_live(stamp.now));
+    let (content, value, lifetime) = match (change, live) {
+        (Change::Put { content, body, lifetime }, _) => {
+            (content.clone(), NewValue::Bytes(body.clone()), *lifetime)
+        }
+        (Change::Patch(change), _) => {
+            let (content, body) = patch(live, change, budget)?;
+            (content, NewValue::Bytes(body), change.lifetime)
+        }
+        (Change::Delete, Some(_)) => {
+            (Content::Tombstone, NewValue::Bytes(Bytes::new()), Lifetime::Unbounded)
+        }
+        (Change::Touch(lifetime), Some(live)) => {
+            (live.header.content.clone(), NewValue::Touched, *lifetime)
+        }
+        (Change::Delete | Change::Touch(_), None) => return Err(WriteError::NotFound),
+    };
+    let expires_at = match lifetime {
         Lifetime::Unbounded => None,
-        Lifetime::Keep => live.and_then(|live| live.expires_at),
-        Lifetime::For(span) => Some(view.write_time().plus(*span)),
+        Lifetime::Keep => live.and_then(|live| live.header.expires_at),
+        Lifetime::For(span) => Some(stamp.write_time.plus(span)),
     };
-    let (content, value, expires_at) = match change {
-        Change::Delete => (Content::Tombstone, NewValue::Bytes(Bytes::new()), None),
-        Change::Patch(_) => unreachable!("a patch was made into a put before"),
-        Change::Put { content, body, lifetime } => {
-            (content.clone(), NewValue::Bytes(body.clone()), end(lifetime))
+    Ok(stamp.draft(stamp.header(current, content, expires_at), value))
+}
+
+fn patch(
+    live: Option<&Stored>,
+    change: &PatchChange,
+    budget: &mut Budget<'_>,
+) -> Result<(Content, Bytes), WriteError> {
+    let result = if let Some(prepared) = change.prepared_for(live.map(|live| live.hash)) {
+        prepared.clone()
+    } else {
+        let old = match live {
+            Some(live) => {
+                Some((&live.header.content, live.inline().ok_or(WriteError::PatchNeedsWork)?))
+            }
+            None => None,
+        };
+        let mut allowance = Allowance { work_bytes: budget.patch_bytes, ..change.allowance() };
+        let result = patched(&change.patch, old, &mut allowance);
+        budget.patch_bytes = allowance.work_bytes;
+        if let Err(PatchError::TooMuchWork(_)) = result {
+            return Err(WriteError::PatchNeedsWork);
         }
-        Change::Touch(lifetime) => {
-            let live = live.ok_or(WriteError::NotFound)?;
-            (live.content.clone(), NewValue::Kept, end(lifetime))
-        }
+        result
     };
-    let header = view.header_over(before, uuid, content, expires_at);
-    let marks = Marks { named: is_named, in_txn, ..Marks::default() };
-    let (key, cause, kind) = (key.clone(), Cause::Client, change.kind());
-    Ok(Replacement { key, current, header, value, marks, cause, kind })
+    result.map_err(|error| match error {
+        PatchError::TooLarge => WriteError::ValueTooLarge(change.value_bytes_max),
+        PatchError::Test(operation) => WriteError::TestFailed { operation, current: entry(live) },
+        error => WriteError::Patch(error),
+    })
+}
+
+/// Applies a patch. The result keeps the old content type if that is a JSON type.
+pub fn patched(
+    patch: &Patch,
+    old: Option<(&Content, &[u8])>,
+    allowance: &mut Allowance,
+) -> Result<(Content, Bytes), PatchError> {
+    let body = Bytes::from(patch.apply(old.map(|(_, body)| body), allowance)?);
+    let content_type = match old {
+        Some((Content::Value { content_type, .. }, _)) if content_type.is_json() => {
+            content_type.clone()
+        }
+        _ => ContentType::json(),
+    };
+    Ok((Content::value(content_type, &body), body))
+}
+
+fn entry(live: Option<&Stored>) -> Option<Box<Entry>> {
+    live.map(|stored| Box::new(Entry { header: stored.header.clone(), body: None }))
 }

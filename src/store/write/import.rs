@@ -1,36 +1,100 @@
-//! Decides on the records of an export.
+//! Imports records from an export.
 //!
-//! The version of a record only decides whether it wins here. A winner becomes a new write under
-//! the same uuid, so repeating an import changes nothing.
+//! A record's version only determines whether it wins. A winner becomes a new write with the same
+//! uuid, so repeating an import changes nothing.
 
-use super::effects::Effects;
-use super::replace::{NewValue, Replacement};
-use super::view::View;
-use crate::model::Header;
-use crate::store::disk::layout::Marks;
-use crate::store::feed::Cause;
-use crate::store::{ImportFate, ImportedRecord, WriteError};
+use bytes::Bytes;
 
-pub(super) fn decide(
-    view: &mut View<'_>,
-    record: ImportedRecord,
-) -> Result<(ImportFate, Effects), WriteError> {
-    let mut effects = Effects::default();
-    view.admit_import()?;
-    let ImportedRecord { key, version, content, expires_at, body } = record;
-    let current = view.current(&key).map_err(WriteError::Failed)?;
-    let before = current.as_ref().map(|current| &current.stored.header);
-    let is_it = |held: &Header| held.version.uuid == version.uuid && held.content == content;
-    if before.is_some_and(|held| held.version >= version || is_it(held)) {
-        return Ok((ImportFate::Lost, effects));
+use crate::model::{Content, Key, Timestamp, Version};
+use crate::store::families::Group;
+use crate::store::families::records::NewValue;
+use crate::store::{Change, Store, WriteError};
+
+/// Limits on a single job, so that an import never delays other writes for long.
+const PART_BYTES_MAX: usize = 1 << 20;
+const PART_RECORDS_MAX: usize = 256;
+/// The approximate size of a record without its value.
+const RECORD_BYTES: usize = 256;
+
+/// A record from an export.
+#[derive(Clone, Debug)]
+pub struct ImportedRecord {
+    /// The key to write.
+    pub key: Key,
+    /// The original version, which is compared with the key's current one.
+    pub version: Version,
+    /// The type, size and hash of `body`.
+    pub content: Content,
+    /// When the value expires.
+    pub expires_at: Option<Timestamp>,
+    /// The value.
+    pub body: Bytes,
+}
+
+/// The number of imported records, by outcome.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Imported {
+    /// Stored as new writes.
+    pub written: u64,
+    /// Skipped because the key already has the same record or a newer one.
+    pub lost: u64,
+    /// Skipped because they have expired.
+    pub expired: u64,
+}
+
+impl Imported {
+    /// Adds the counts from another batch.
+    pub fn add(&mut self, more: Self) {
+        self.written += more.written;
+        self.lost += more.lost;
+        self.expired += more.expired;
     }
-    if expires_at.is_some_and(|at| at <= view.now) {
-        return Ok((ImportFate::Expired, effects));
+}
+
+impl Store {
+    /// Imports records one by one, in order. They are durable when this returns `Ok`.
+    ///
+    /// # Errors
+    /// Fails on a storage error or if the node is not accepting writes. Earlier records may already
+    /// have been stored.
+    pub async fn import(&self, records: Vec<ImportedRecord>) -> Result<Imported, WriteError> {
+        let (mut imported, mut records) = (Imported::default(), records.into_iter());
+        while records.len() > 0 {
+            let (mut part, mut bytes) = (Vec::new(), 0);
+            while bytes < PART_BYTES_MAX
+                && part.len() < PART_RECORDS_MAX
+                && let Some(record) = records.next()
+            {
+                bytes += record.body.len() + RECORD_BYTES;
+                part.push(record);
+            }
+            imported.add(self.run(Some("import"), |group| import(group, part)).await?);
+        }
+        Ok(imported)
     }
-    let header = view.header_over(before, version.uuid, content, expires_at);
-    let (value, marks) = (NewValue::Bytes(body), Marks { named: true, ..Marks::default() });
-    let (cause, kind) = (Cause::Client, "import");
-    let replacement = Replacement { key, current, header, value, marks, cause, kind };
-    replacement.decide(view, &mut effects).map_err(WriteError::Failed)?;
-    Ok((ImportFate::Written, effects))
+}
+
+fn import(group: &mut Group<'_>, records: Vec<ImportedRecord>) -> Result<Imported, WriteError> {
+    // Together, these two checks are the ones that apply to a put.
+    group.admit([&Change::Delete])?;
+    group.shared.require_space()?;
+    let mut imported = Imported::default();
+    for ImportedRecord { key, version, content, expires_at, body } in records {
+        let current = group.current(&key)?;
+        let loses = current.as_ref().map(|current| &current.header).is_some_and(|ours| {
+            ours.version >= version
+                || (ours.version.uuid == version.uuid && ours.content == content)
+        });
+        if loses {
+            imported.lost += 1;
+        } else if expires_at.is_some_and(|at| at <= group.now) {
+            imported.expired += 1;
+        } else {
+            let stamp = group.stamp(Some(version.uuid), false);
+            let header = stamp.header(current.as_deref(), content, expires_at);
+            group.put_local(&key, stamp.draft(header, NewValue::Bytes(body)), "import");
+            imported.written += 1;
+        }
+    }
+    Ok(imported)
 }

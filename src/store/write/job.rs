@@ -1,339 +1,166 @@
-//! What the writer can be asked, and how each request is answered.
+//! Jobs for the writer. Most are closures; client requests are data, because the writer may have to
+//! park them until their conditions hold.
 
-use std::fmt;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
 use tokio::time::Instant;
-use uuid::Uuid;
 
-use super::compare::Comparisons;
-use super::counts::AnswerCounts;
-use super::durable::CommitError;
-use super::group::Group;
-use super::requests::RequestId;
-use crate::model::{Condition, Dot, Key, Prefix, Record, Tags};
-use crate::proto::context::Context;
-use crate::proto::wire::Outline;
+use super::decide::{Budget, Comparison};
+use crate::model::{Condition, Key};
 use crate::store::audit::Author;
-use crate::store::{
-    Applied, Imported, ImportedRecord, Operation, Swept, Txn, TxnDone, Write, WriteError, Written,
-};
+use crate::store::families::requests::RequestId;
+use crate::store::families::{CommitError, Group};
+use crate::store::{Operation, Store, Txn, TxnDone, Write, WriteError, Written};
 
-/// Where an answer goes. A receiver that is gone belongs to a client that left.
-pub(in crate::store) type Reply<T> = oneshot::Sender<Result<T, WriteError>>;
+pub type Reply<T> = oneshot::Sender<Result<T, WriteError>>;
+/// Counts a finished job by kind and outcome.
+type Count<'a> = dyn FnMut(&'static str, &'static str) + 'a;
+/// Sends a job's result. The writer calls it after the commit, with the error if that failed.
+pub type Response = Box<dyn FnOnce(Option<&CommitError>, &mut Count<'_>) + Send>;
+/// Receives either the group to work in or the reason why the job is rejected.
+type Work = Box<dyn FnOnce(Result<&mut Group<'_>, WriteError>) -> Option<Response> + Send>;
 
-/// What a peer holds for some keys.
-#[derive(Debug)]
-pub struct Batch {
-    pub(in crate::store) records: Vec<(Key, Record)>,
-    pub(in crate::store) outlines: Vec<Outline>,
-    pub(in crate::store) via: Via,
-}
-
-#[derive(Debug)]
-pub(in crate::store) enum Via {
-    /// A push of writes that replaced these.
-    Push(Vec<Dot>),
-    Session {
-        /// The peer's context, copied before it read any of the batch.
-        seen: Arc<Context>,
-        /// Whether a live value stays for now if nothing would take its place.
-        spares: bool,
-    },
-}
-
-/// A request to the writer.
-#[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "boxing would cost an allocation per write")]
 pub enum Job {
-    /// A client's write. Answered with `None` when its comparisons must be made again.
-    Write {
-        /// What to write, and on which conditions.
-        write: Write,
-        /// Identifies the request, where the client gave it a uuid.
-        id: Option<RequestId>,
-        /// Its conditions that look into values.
-        comparisons: Comparisons,
-        /// Who asks.
-        author: Option<Arc<Author>>,
-        /// Where its conditions may be waited for.
-        patience: Option<Patience>,
-        /// When the writer was asked.
-        asked_at: Instant,
-        /// Where the answer goes.
-        reply: Reply<Option<Written>>,
-    },
-    /// A client's transaction. Answered with `None` when its comparisons must be made again.
-    Txn {
-        /// What to do, and on which conditions.
-        txn: Arc<Txn>,
-        /// Identifies the request, where the client gave it a uuid.
-        id: Option<RequestId>,
-        /// Its conditions that look into values.
-        comparisons: Comparisons,
-        /// Who asks.
-        author: Option<Arc<Author>>,
-        /// Where its conditions may be waited for.
-        patience: Option<Patience>,
-        /// When the writer was asked.
-        asked_at: Instant,
-        /// Where the answer goes.
-        reply: Reply<Option<TxnDone>>,
-    },
-    /// The request with this ticket waits no longer. Its own answer says what came of it.
+    Request(Request),
+    /// Ends a parked request's wait. It is rejected if `cancel` is set, and decided otherwise.
     EndWait {
-        /// Its ticket.
         ticket: u64,
-        /// Whether it is refused, as the node stops; else it is decided as if it had not waited.
-        stops: bool,
+        cancel: bool,
     },
-    /// Deletes values below a prefix.
-    DeleteRange {
-        /// Which.
-        delete: RangeDelete,
-        /// Who asks.
-        author: Option<Arc<Author>>,
-        /// Where the answer goes.
-        reply: Reply<u64>,
-    },
-    /// A sweep of what is due.
-    Sweep {
-        /// Where the answer goes.
-        reply: Reply<Swept>,
-    },
-    /// Records from a peer, to be merged.
-    Apply {
-        /// The records.
-        batch: Batch,
-        /// Where the answer goes.
-        reply: Reply<Applied>,
-    },
-    /// Imports records of an export.
-    Import {
-        /// The records, under the versions that they had.
-        records: Vec<ImportedRecord>,
-        /// Who asks.
-        author: Option<Arc<Author>>,
-        /// Where the answer goes.
-        reply: Reply<Imported>,
-    },
-    /// Any other work.
-    Chore {
-        /// The work.
-        chore: Chore,
-        /// Where the answer goes.
-        reply: Reply<()>,
-    },
+    Run(Work),
 }
 
-/// The conditions of a request, each with its key.
-pub(super) type Conditions = Arc<Vec<(Key, Condition)>>;
-
-/// What the writer needs to know of a request that may wait.
-#[derive(Clone, Debug)]
-pub struct Patience {
-    /// The order of arrival.
-    pub(super) ticket: u64,
-    /// All of its conditions.
-    pub(super) conditions: Conditions,
-    /// The same for equal conditions.
-    pub(super) class: [u8; 32],
+pub struct Request {
+    pub action: Action,
+    /// Set if the client supplied a uuid.
+    pub id: Option<RequestId>,
+    /// If `None`, the writer compares values itself.
+    pub comparisons: Option<Vec<Comparison>>,
+    pub author: Option<Arc<Author>>,
+    /// Set if the request may wait for its conditions.
+    pub ticket: Option<Arc<Ticket>>,
+    pub arrived_at: Instant,
 }
 
-/// What to delete in one step.
-#[derive(Debug)]
-pub enum RangeDelete {
-    /// These values, where they are still the live ones of their keys.
-    These(Vec<(Key, Uuid)>),
-    /// All live values below a prefix, if one of the tags is that of the range.
-    All {
-        /// The prefix.
-        prefix: Prefix,
-        /// The tags.
-        tags: Tags,
-        /// How many values there may be.
-        most: usize,
-    },
+/// A reply of `None` asks the caller to redo its comparisons and resubmit.
+pub enum Action {
+    Write(Write, Reply<Option<Written>>),
+    Txn(Arc<Txn>, Reply<Option<TxnDone>>),
 }
 
-type ChoreWork = dyn FnOnce(&mut Group<'_>) + Send;
-
-/// Work that runs as a part of a group.
-pub struct Chore(pub(super) Box<ChoreWork>);
-
-impl fmt::Debug for Chore {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Chore")
-    }
+/// A request's place among those that wait.
+pub struct Ticket {
+    /// Increases in order of arrival.
+    pub number: u64,
+    pub conditions: Vec<(Key, Condition)>,
+    /// A hash of `conditions`.
+    pub class: [u8; 32],
 }
 
-impl Job {
-    /// The keys that a client's request is about.
-    pub(super) fn keys(&self) -> impl Iterator<Item = &Key> {
-        let (key, txn) = match self {
-            Self::Write { write, .. } => (Some(&write.key), None),
-            Self::Txn { txn, .. } => (None, Some(txn.as_ref())),
-            _ => (None, None),
-        };
-        let compared = txn.into_iter().flat_map(|txn| txn.compare.iter().map(|(key, _)| key));
-        let operations = txn.into_iter().flat_map(|txn| txn.success.iter().chain(&txn.failure));
-        key.into_iter().chain(compared).chain(operations.map(Operation::key))
-    }
-
-    /// The uuid that the client gave its request.
-    pub(super) fn request(&self) -> Option<Uuid> {
-        match self {
-            Self::Write { id, .. } | Self::Txn { id, .. } => id.as_ref().map(RequestId::uuid),
-            _ => None,
-        }
-    }
-
-    /// What is known of the conditions of a client's request.
-    pub(super) fn comparisons(&self) -> &Comparisons {
-        match self {
-            Self::Write { comparisons, .. } | Self::Txn { comparisons, .. } => comparisons,
-            _ => &Comparisons::Open,
-        }
-    }
-
-    /// Forgets what was compared before: the value is another one, and small.
-    pub(super) fn compare_anew(&mut self) {
-        if let Self::Write { comparisons, .. } | Self::Txn { comparisons, .. } = self {
-            *comparisons = Comparisons::Open;
-        }
-    }
-
-    /// When a client asked; `None` for a request that may wait, and for all that is no client's.
-    pub(super) fn asked_at(&self) -> Option<Instant> {
-        match self {
-            Self::Write { patience: None, asked_at, .. }
-            | Self::Txn { patience: None, asked_at, .. } => Some(*asked_at),
-            _ => None,
-        }
-    }
-
-    /// Whether the conditions may be waited for, and how. They no longer may afterwards.
-    pub(super) fn take_patience(&mut self) -> Option<Patience> {
-        match self {
-            Self::Write { patience, .. } | Self::Txn { patience, .. } => patience.take(),
-            _ => None,
-        }
-    }
-
-    /// Whether nobody waits for the answer to a client's request any more.
-    pub(super) fn is_abandoned(&self) -> bool {
-        match self {
-            Self::Write { reply, .. } => reply.is_closed(),
-            Self::Txn { reply, .. } => reply.is_closed(),
-            _ => false,
-        }
-    }
-
-    /// Asks for the comparisons of a client's request again.
-    pub(super) fn ask_again(self) -> Option<Decided> {
-        match self {
-            Self::Write { reply, .. } => Some(Decided::Write(Answer { reply, result: Ok(None) })),
-            Self::Txn { reply, .. } => Some(Decided::Txn(Answer { reply, result: Ok(None) })),
-            _ => None,
-        }
-    }
-
-    /// Answers with `why`; nothing was done.
-    pub(super) fn refuse(self, why: WriteError) {
-        let _ = match self {
-            Self::EndWait { .. } => Ok(()),
-            Self::Write { reply, .. } => reply.send(Err(why)).map_err(drop),
-            Self::Txn { reply, .. } => reply.send(Err(why)).map_err(drop),
-            Self::DeleteRange { reply, .. } => reply.send(Err(why)).map_err(drop),
-            Self::Sweep { reply } => reply.send(Err(why)).map_err(drop),
-            Self::Apply { reply, .. } => reply.send(Err(why)).map_err(drop),
-            Self::Import { reply, .. } => reply.send(Err(why)).map_err(drop),
-            Self::Chore { reply, .. } => reply.send(Err(why)).map_err(drop),
-        };
-    }
-}
-
-/// An answer that waits for the commit of its group.
-pub(super) enum Decided {
-    Write(Answer<Option<Written>>),
-    /// To a write with conditions.
-    Swap(Answer<Option<Written>>),
-    Txn(Answer<Option<TxnDone>>),
-    DeleteRange(Answer<u64>),
-    Sweep(Answer<Swept>),
-    Apply(Answer<Applied>),
-    Import(Answer<Imported>),
-    Chore(Answer<()>),
-}
-
-pub(super) struct Answer<T> {
-    pub reply: Reply<T>,
-    pub result: Result<T, WriteError>,
-}
-
-impl Decided {
-    /// Whether a client's request was accepted.
-    pub fn is_accepted(&self) -> bool {
-        match self {
-            Self::Write(answer) | Self::Swap(answer) => matches!(answer.result, Ok(Some(_))),
-            Self::Txn(answer) => matches!(answer.result, Ok(Some(_))),
-            _ => false,
-        }
-    }
-
-    /// Answers, after the group was committed or `failure` kept it from that.
-    pub fn send(self, failure: Option<&CommitError>, counts: &mut AnswerCounts) {
-        match self {
-            Self::Write(answer) => answer.send(failure, Some(("write", counts))),
-            Self::Swap(answer) => answer.send(failure, Some(("swap", counts))),
-            Self::Txn(answer) => answer.send(failure, Some(("txn", counts))),
-            Self::DeleteRange(answer) => answer.send(failure, Some(("delete_range", counts))),
-            Self::Sweep(answer) => {
-                let records = answer.done(failure).map_or(0, |swept| swept.dropped);
-                counts.metrics.store_collected.inc_by(records);
-                answer.send(failure, Some(("sweep", counts)));
+impl Request {
+    /// Executes the request and returns whether it was accepted.
+    pub fn execute(self, group: &mut Group<'_>, responses: &mut Vec<Response>) -> bool {
+        group.author = self.author;
+        let limit = group.shared.settings.compared_bytes_max;
+        let budget = &mut Budget::new(limit, self.comparisons.as_deref());
+        let (is_accepted, response) = match self.action {
+            Action::Write(write, reply) => {
+                let result = group.write(&write, self.id.as_ref(), budget);
+                let kind = if write.conditions.is_empty() { "write" } else { "swap" };
+                (matches!(result, Ok(Some(_))), respond(Some(kind), reply, result))
             }
-            Self::Apply(answer) => {
-                let let_go = answer.done(failure).map_or(0, |applied| applied.let_go);
-                counts.metrics.let_go.inc_by(let_go);
-                answer.send(failure, Some(("merge", counts)));
+            Action::Txn(txn, reply) => {
+                let result = group.txn(&txn, self.id.as_ref(), budget);
+                (matches!(result, Ok(Some(_))), respond(Some("txn"), reply, result))
             }
-            Self::Import(answer) => answer.send(failure, Some(("import", counts))),
-            Self::Chore(answer) => answer.send(failure, None),
+        };
+        responses.push(response);
+        is_accepted
+    }
+
+    pub fn compare_again(self) -> Response {
+        match self.action {
+            Action::Write(_, reply) => respond(Some("write"), reply, Ok(None)),
+            Action::Txn(_, reply) => respond(Some("txn"), reply, Ok(None)),
+        }
+    }
+
+    pub fn reject(self, why: WriteError) {
+        match self.action {
+            Action::Write(_, reply) => drop(reply.send(Err(why))),
+            Action::Txn(_, reply) => drop(reply.send(Err(why))),
+        }
+    }
+
+    /// Whether the client has stopped waiting for the response.
+    pub fn is_abandoned(&self) -> bool {
+        match &self.action {
+            Action::Write(_, reply) => reply.is_closed(),
+            Action::Txn(_, reply) => reply.is_closed(),
+        }
+    }
+
+    pub fn keys(&self) -> Vec<&Key> {
+        match &self.action {
+            Action::Write(write, _) => vec![&write.key],
+            Action::Txn(txn, _) => {
+                let operations = txn.success.iter().chain(&txn.failure).map(Operation::key);
+                txn.compare.iter().map(|(key, _)| key).chain(operations).collect()
+            }
         }
     }
 }
 
-impl<T> Answer<T> {
-    /// What was done, if it was.
-    fn done(&self, failure: Option<&CommitError>) -> Option<&T> {
-        self.result.as_ref().ok().filter(|_| failure.is_none())
-    }
-
-    fn send(
-        self,
-        failure: Option<&CommitError>,
-        counted: Option<(&'static str, &mut AnswerCounts)>,
-    ) {
-        let result = settle(self.result, failure);
-        if let Some((kind, counts)) = counted {
-            counts.count(kind, result.as_ref().map_or_else(WriteError::label, |_| "done"));
-        }
-        let _ = self.reply.send(result);
-    }
-}
-
-/// What an answer becomes when its group was not committed. A refusal does not stand either: it may
-/// rest on a write before it in the group.
-fn settle<T>(
+fn respond<T: Send + 'static>(
+    kind: Option<&'static str>,
+    reply: Reply<T>,
     result: Result<T, WriteError>,
-    failure: Option<&CommitError>,
-) -> Result<T, WriteError> {
-    match failure {
-        None => result,
-        Some(CommitError::Nothing(error)) => Err(WriteError::Failed(error.clone())),
-        Some(CommitError::Unknown(error) | CommitError::NoDescriptor { error, .. }) => {
-            Err(WriteError::OutcomeUnknown(error.to_string()))
+) -> Response {
+    Box::new(move |failure, count| {
+        // A failed commit overrides rejections too, since they may depend on an earlier write in
+        // the group.
+        let result = match failure {
+            None => result,
+            Some(CommitError::Nothing(error)) => Err(WriteError::Failed(error.clone())),
+            Some(CommitError::Unknown(error) | CommitError::NoDescriptor { error, .. }) => {
+                Err(WriteError::OutcomeUnknown(error.to_string()))
+            }
+        };
+        if let Some(kind) = kind {
+            count(kind, result.as_ref().map_or_else(WriteError::label, |_| "done"));
         }
+        let _ = reply.send(result);
+    })
+}
+
+impl Store {
+    /// Runs `work` in the writer and returns its result once its changes are durable and published.
+    /// If `kind` is set, the job is counted in the writes metric under that label.
+    pub(in crate::store) async fn run<T: Send + 'static>(
+        &self,
+        kind: Option<&'static str>,
+        work: impl FnOnce(&mut Group<'_>) -> Result<T, WriteError> + Send + 'static,
+    ) -> Result<T, WriteError> {
+        let (reply, response) = oneshot::channel();
+        let author = self.author.clone();
+        let job = Job::Run(Box::new(move |group| match group {
+            Ok(group) => {
+                group.author = author;
+                Some(respond(kind, reply, work(group)))
+            }
+            Err(why) => {
+                let _ = reply.send(Err(why));
+                None
+            }
+        }));
+        self.jobs.send(job).await.map_err(|_| WriteError::ShuttingDown)?;
+        response.await.map_err(writer_failed)?
     }
+}
+
+/// The writer replies to every job unless it panics.
+pub fn writer_failed(_: oneshot::error::RecvError) -> WriteError {
+    WriteError::OutcomeUnknown("the writer has failed".to_owned())
 }

@@ -1,39 +1,77 @@
-//! Merges what a peer holds for a key with what this node holds.
+//! Merges a peer's records with the local ones.
 //!
-//! What a node has seen and does not hold, it let go on purpose. So each key takes two steps:
-//! the own record goes if the peer has let it go; then the peer's record merges by version, unless
-//! this node has let it go.
+//! If a node has seen a write and no longer has it, it let that write go on purpose. Each key
+//! therefore takes two steps. First, the local record is discarded if the peer has let it go. Then
+//! the peer's record is merged by version, unless this node has let it go.
+//!
+//! A local write that loses to a write made without knowledge of it is reported as superseded.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::effects::Effects;
-use super::group::Group;
-use super::job::{Batch, Job, Via};
-use super::replace::{self, NewValue, Replacement};
-use super::superseded;
-use super::view::{CurrentEntry, View};
+use crate::model::ancestry::Knew;
 use crate::model::{Dot, Header, Key, Record};
-use crate::store::disk::layout::Marks;
-use crate::store::feed::Cause;
-use crate::store::{Applied, ReadError, Store, WriteError};
+use crate::proto::context::Context;
+use crate::proto::wire::Outline;
+use crate::store::families::Group;
+use crate::store::families::feed::Cause;
+use crate::store::families::records::{Draft, NewValue};
+use crate::store::families::stored::{Marks, Stored};
+use crate::store::{Applied, Causal, ReadError, Store, WriteError};
 
-/// Values that go are copied into reports. Beyond this size a group spares them for the next one.
+/// Removed values are copied into reports. Once a group is this large, it leaves further removals
+/// to the next one.
 const LET_GO_BYTES_MAX: usize = 8 << 20;
 
+/// How the records arrived.
+pub enum Via {
+    Push {
+        /// The writes that the pushed ones replaced.
+        replaced: Vec<Dot>,
+    },
+    Session {
+        /// The peer's context, copied before it read any of the records.
+        seen: Arc<Context>,
+        /// Whether to postpone removing live values that have no replacement.
+        spares: bool,
+    },
+}
+
+/// The outcome for one key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reception {
+    /// The peer's record was stored.
+    Taken,
+    /// The peer's record wins, but arrived without its value.
+    Lacking,
+    /// Nothing changed.
+    Kept,
+    /// The key has no record now, and had no live value before.
+    Empty,
+    /// A live value was removed without a replacement.
+    LetGo,
+    /// The removal of a live value was postponed.
+    Spared,
+}
+
+/// A peer's header, and its value if that was sent too.
+type Sent = (Header, Option<Bytes>);
+
 impl Store {
-    /// Merges whole records ([`Record::is_whole`]) as if a peer had pushed them.
+    /// Merges complete records ([`Record::is_whole`]) as if a peer had pushed them.
     ///
     /// # Errors
-    /// When the node is stopping or storage failed; some may have been merged.
+    /// See [`Self::apply_pushed`].
     pub async fn apply(&self, records: Vec<(Key, Record)>) -> Result<Applied, WriteError> {
         self.apply_pushed(records, Vec::new(), Vec::new()).await
     }
 
-    /// Merges a push: whole records, then touches, which come without their values
-    /// ([`Applied::lacking`]). These writes, and those that they `replaced`, enter the context.
+    /// Merges a push: first complete records, then touches, which carry no values. These writes and
+    /// the ones they `replaced` are added to the context.
     ///
     /// # Errors
-    /// As [`Self::apply`].
+    /// Fails on shutdown or a storage error. Some records may already have been merged.
     pub async fn apply_pushed(
         &self,
         records: Vec<(Key, Record)>,
@@ -41,141 +79,146 @@ impl Store {
         replaced: Vec<Dot>,
     ) -> Result<Applied, WriteError> {
         let outlines = touches.into_iter().map(|(key, header)| (key, Some(header))).collect();
-        let batch = Batch { records, outlines, via: Via::Push(replaced) };
-        self.submit(|reply| Job::Apply { batch, reply }).await
+        let via = Via::Push { replaced };
+        self.run(Some("merge"), move |group| group.merge(records, outlines, &via)).await
     }
 }
 
-/// What a merge did with a key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Reception {
-    /// The peer's record is stored.
-    Taken,
-    /// It would be, but its value is missing.
-    Lacking,
-    /// Nothing changes.
-    Kept,
-    /// The key holds nothing, and held no live value.
-    Empty,
-    /// A live value went with nothing in its place.
-    LetGo,
-    /// It would have.
-    Spared,
-}
-
-/// A peer's record, with the value if that came along.
-type Sent = (Header, Option<Bytes>);
-
-pub(super) fn merge_all(group: &mut Group<'_>, batch: Batch) -> Result<Applied, WriteError> {
-    let Batch { records, outlines, via } = batch;
-    let records = records.into_iter().map(|(key, r)| (key, Some((r.header, Some(r.body)))));
-    let outlines = outlines.into_iter().map(|(key, header)| (key, header.map(|h| (h, None))));
-    let mut applied = Applied::default();
-    for (key, sent) in records.chain(outlines) {
-        let write = sent.as_ref().map(|(header, _)| (header.dot, header.version.timestamp));
-        let is_seen = write.is_some_and(|(dot, _)| group.has_seen(dot));
-        let reception = group.run(|view| {
-            let mut effects = Effects::default();
-            let reception = decide(view, &key, sent, is_seen, &via, &mut effects);
-            Ok((reception.map_err(WriteError::Failed)?, effects))
-        })?;
-        let is_merged = matches!(reception, Reception::Taken | Reception::Kept);
-        if let Some((dot, timestamp)) = write.filter(|_| is_merged) {
-            group.stamps().totals.raise(timestamp);
-            // What a session brings enters when it leaves, or with the peer's context at the end.
-            // It comes in key order, which would break the context into millions of runs.
-            if matches!(via, Via::Push(_)) {
-                group.see(dot);
+impl Group<'_> {
+    pub fn merge(
+        &mut self,
+        records: Vec<(Key, Record)>,
+        outlines: Vec<Outline>,
+        via: &Via,
+    ) -> Result<Applied, WriteError> {
+        self.shared.require_space()?;
+        let records = records.into_iter().map(|(key, r)| (key, Some((r.header, Some(r.body)))));
+        let outlines = outlines.into_iter().map(|(key, header)| (key, header.map(|h| (h, None))));
+        let mut applied = Applied::default();
+        for (key, sent) in records.chain(outlines) {
+            let write = sent.as_ref().map(|(header, _)| (header.dot, header.version.timestamp));
+            let reception = self.merge_key(&key, sent, via)?;
+            let is_merged = matches!(reception, Reception::Taken | Reception::Kept);
+            if let Some((dot, timestamp)) = write.filter(|_| is_merged) {
+                self.totals().raise(timestamp);
+                // A session delivers records in key order, which would fragment the context into
+                // millions of runs. Their dots are added when they are replaced, or with the peer's
+                // context at the end.
+                if matches!(via, Via::Push { .. }) {
+                    self.see(dot);
+                }
+            }
+            applied.let_go += u64::from(reception == Reception::LetGo);
+            match reception {
+                Reception::Taken => applied.replaced += 1,
+                Reception::Kept => applied.kept += 1,
+                Reception::Lacking => applied.lacking.push(key),
+                Reception::Spared => applied.spared.push(key),
+                Reception::Empty | Reception::LetGo => applied.absent.extend(write.map(|_| key)),
             }
         }
-        applied.let_go += u64::from(reception == Reception::LetGo);
-        match reception {
-            Reception::Taken => applied.replaced += 1,
-            Reception::Kept => applied.kept += 1,
-            Reception::Lacking => applied.lacking.push(key),
-            Reception::Spared => applied.spared.push(key),
-            Reception::Empty | Reception::LetGo => applied.absent.extend(write.map(|_| key)),
-        }
-    }
-    if let Via::Push(replaced) = via
-        && applied.lacking.is_empty()
-    {
-        for dot in replaced {
-            group.see(dot);
-        }
-    }
-    Ok(applied)
-}
-
-fn decide(
-    view: &mut View<'_>,
-    key: &Key,
-    sent: Option<Sent>,
-    is_seen: bool,
-    via: &Via,
-    effects: &mut Effects,
-) -> Result<Reception, ReadError> {
-    let current = view.current(key)?;
-    let own = current.as_ref().map(|current| &current.stored.header);
-    let theirs = sent.as_ref().map(|(header, _)| header);
-    if own == theirs {
-        return Ok(Reception::Kept);
-    }
-    // a resumed snapshot, or a copy that restamps, may use one dot twice: versions decide then
-    let is_twin = own.map(|own| own.dot) == theirs.map(|theirs| theirs.dot);
-    let is_let_go =
-        |own: &Header| matches!(via, Via::Session { seen, .. } if seen.contains(own.dot));
-    let own = own.filter(|own| is_twin || !is_let_go(own));
-    let sent = sent.filter(|_| is_twin || !is_seen);
-    if let Some(sent) = sent.filter(|(header, _)| header.beats(own)) {
-        return take(view, key, current, sent, effects);
-    }
-    if own.is_some() {
-        return Ok(Reception::Kept);
-    }
-    let Some(mut current) = current else { return Ok(Reception::Empty) };
-    let is_live = current.stored.is_live(view.now);
-    if is_live {
-        if matches!(via, Via::Session { spares: true, .. }) || view.entries.bytes > LET_GO_BYTES_MAX
+        if let Via::Push { replaced } = via
+            && applied.lacking.is_empty()
         {
+            for dot in replaced {
+                self.see(*dot);
+            }
+        }
+        Ok(applied)
+    }
+
+    fn merge_key(
+        &mut self,
+        key: &Key,
+        sent: Option<Sent>,
+        via: &Via,
+    ) -> Result<Reception, ReadError> {
+        let current = self.current(key)?;
+        let ours = current.as_ref().map(|current| &current.header);
+        let theirs = sent.as_ref().map(|(header, _)| header);
+        if ours == theirs {
+            return Ok(Reception::Kept);
+        }
+        // A resumed snapshot or a restamped copy can use one dot twice. The versions then decide.
+        let is_twin = ours.map(|ours| ours.dot) == theirs.map(|theirs| theirs.dot);
+        let peer_has_seen = |dot| matches!(via, Via::Session { seen, .. } if seen.contains(dot));
+        let ours = ours.filter(|ours| is_twin || !peer_has_seen(ours.dot));
+        let sent = sent.filter(|(theirs, _)| is_twin || !self.has_seen(theirs.dot));
+        if let Some(sent) = sent.filter(|(theirs, _)| theirs.beats(ours)) {
+            return Ok(self.take(key, current.as_deref(), sent));
+        }
+        if ours.is_some() {
+            return Ok(Reception::Kept);
+        }
+        let Some(current) = current else { return Ok(Reception::Empty) };
+        if !current.is_live(self.now) {
+            self.remove(key, &current);
+            return Ok(Reception::Empty);
+        }
+        if matches!(via, Via::Session { spares: true, .. }) || self.batch.bytes > LET_GO_BYTES_MAX {
             return Ok(Reception::Spared);
         }
-        superseded::let_go(view, key, &mut current, effects)?;
-        effects.announce(key, &current.stored.header, Cause::LetGo);
+        let causal = if self.is_local(&current.header) { Causal::Unknown } else { Causal::LetGo };
+        self.report(key, &current, None, causal);
+        self.announce(key, &current.header, Cause::LetGo);
+        self.remove(key, &current);
+        self.pending.let_go += 1;
+        Ok(Reception::LetGo)
     }
-    replace::drop_record(view, key, &current.stored, effects)?;
-    Ok(if is_live { Reception::LetGo } else { Reception::Empty })
+
+    /// Replaces `current` with the peer's record.
+    fn take(&mut self, key: &Key, current: Option<&Stored>, (header, body): Sent) -> Reception {
+        let value = match body {
+            _ if current.is_some_and(|old| is_touch(&header, &old.header)) => NewValue::Touched,
+            Some(body) => NewValue::Bytes(body),
+            None => return Reception::Lacking,
+        };
+        let mut marks = Marks { named: true, ..Marks::default() };
+        if let Some(old) = current {
+            marks.displaced_twin = old.header.version.timestamp == header.version.timestamp;
+            if let Some(causal) = self.conflict(&old.header, &header) {
+                self.report(key, old, Some(&header), causal);
+            }
+        }
+        self.put(key, Draft { header, value, marks }, Cause::Peer);
+        Reception::Taken
+    }
+
+    /// Returns how `lost` relates to `winner`, or `None` if replacing it needs no report.
+    fn conflict(&self, lost: &Header, winner: &Header) -> Option<Causal> {
+        // A request that was sent to two nodes counts as one write.
+        let is_same = lost.version.uuid == winner.version.uuid && lost.content == winner.content;
+        if is_same || !self.is_local(lost) || lost.expires_at.is_some_and(|at| at <= self.now) {
+            return None;
+        }
+        let knew = |timestamp| winner.ancestry.knew(lost.origin, timestamp);
+        // The winner may know of a local write with a later timestamp. Usually that write followed
+        // the lost one, and this disk has since been restored from a backup. But it came first if
+        // this process made the lost write, and it may have come first if the clock was set back
+        // past it.
+        let stamps = &self.pending.stamps;
+        let is_from_this_process = stamps.last.is_some_and(|last| last.actor == lost.dot.actor);
+        let is_retracted = knew(stamps.totals.retracted.next()) != Knew::Yes;
+        let knew_later = knew(lost.version.timestamp.next()) == Knew::Yes;
+        if (is_from_this_process || is_retracted) && knew_later {
+            return Some(Causal::Concurrent);
+        }
+        match knew(lost.version.timestamp) {
+            Knew::Yes => None,
+            Knew::No => Some(Causal::Concurrent),
+            Knew::Unknown => Some(Causal::Unknown),
+        }
+    }
+
+    /// Whether this node made the write, under its current id or an earlier one.
+    fn is_local(&self, write: &Header) -> bool {
+        write.origin == self.shared.identity.node || self.shared.former_ids.contains(&write.origin)
+    }
 }
 
-/// Puts a peer's record in the place of `current`.
-fn take(
-    view: &mut View<'_>,
-    key: &Key,
-    mut current: Option<CurrentEntry>,
-    (header, body): Sent,
-    effects: &mut Effects,
-) -> Result<Reception, ReadError> {
-    let before = current.as_ref().map(|current| &current.stored.header);
-    let value = match body {
-        _ if before.is_some_and(|before| touches(&header, before)) => NewValue::Kept,
-        Some(body) => NewValue::Bytes(body),
-        None => return Ok(Reception::Lacking),
-    };
-    let displaced_twin =
-        before.is_some_and(|before| before.version.timestamp == header.version.timestamp);
-    if let Some(current) = &mut current {
-        superseded::decide(view, key, current, &header, effects)?;
-    }
-    let marks = Marks { displaced_twin, named: true, ..Marks::default() };
-    let (key, cause, kind) = (key.clone(), Cause::Peer, "merge");
-    Replacement { key, current, header, value, marks, cause, kind }.decide(view, effects)?;
-    Ok(Reception::Taken)
-}
-
-/// Whether `header` replaced the live value `before` with the same bytes: a touch, or a put that
-/// looks like one.
-fn touches(header: &Header, before: &Header) -> bool {
-    header.parent == Some(before.version.uuid)
-        && header.content == before.content
-        && before.is_live(header.version.timestamp)
+/// Whether `new` replaced the live value `old` with the same bytes. A put that does so counts too.
+fn is_touch(new: &Header, old: &Header) -> bool {
+    new.parent == Some(old.version.uuid)
+        && new.content == old.content
+        && old.is_live(new.version.timestamp)
 }

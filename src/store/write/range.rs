@@ -1,71 +1,93 @@
-//! Deleting what lies below a prefix: all of it in one step, if it is still what a client knows, or
-//! in many small ones.
+//! Deletes all keys under a prefix, either atomically or in small steps.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashSet};
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
-use super::decide::{self, VersionUuid};
-use super::effects::Effects;
-use super::job::{Job, RangeDelete};
-use super::view::View;
-use crate::model::{Key, Prefix, Tags};
+use bytes::Bytes;
+
+use crate::model::{Content, Key, Prefix, Tags};
 use crate::proto::digest::Sum;
+use crate::store::families::Group;
+use crate::store::families::records::NewValue;
+use crate::store::families::stored::Stored;
 use crate::store::read::digest::{tag_of, visit_headers};
 use crate::store::{Change, ReadError, Store, WriteError, checked_key};
 
-/// How many values one step deletes.
 const STEP_KEYS: usize = 256;
 
 impl Store {
-    /// Deletes all live values below `prefix` in one step, if one of `tags` is that of the range
-    /// ([`Self::range_tag`]); answers how many. This holds up all other writes, by about 20 µs for
-    /// each value.
+    /// Atomically deletes all live values under `prefix` if one of `tags` matches
+    /// [`Self::range_tag`], and returns their number. This blocks other writes for about 20 µs per
+    /// value.
     ///
     /// # Errors
-    /// [`WriteError::RangeTooLarge`] when there are more than `most`; otherwise as for a write.
+    /// Returns [`WriteError::RangeTooLarge`] if there are more than `limit` values. Otherwise fails
+    /// like [`Self::write`].
     pub async fn delete_range(
         &self,
         prefix: Prefix,
         tags: Tags,
-        most: usize,
+        limit: usize,
     ) -> Result<u64, WriteError> {
-        let (delete, author) = (RangeDelete::All { prefix, tags, most }, self.author.clone());
-        self.submit(|reply| Job::DeleteRange { delete, author, reply }).await
+        self.run(Some("delete_range"), move |group| {
+            group.admit([&Change::Delete])?;
+            let element_key = group.shared.tree().element_key();
+            let (mut sum, mut live) = (Sum::default(), Vec::new());
+            for key in candidates(group, &prefix, limit)? {
+                if let Some(stored) = group.live(&key)? {
+                    sum.add(&element_key.element(key.as_bytes(), &stored.hash));
+                    live.push((key, stored));
+                }
+            }
+            if live.len() > limit {
+                return Err(WriteError::RangeTooLarge);
+            }
+            if matches!(tags, Tags::These(tags) if !tags.contains(&tag_of(&sum))) {
+                return Err(WriteError::PreconditionFailed { current: None });
+            }
+            Ok(delete_all(group, &live))
+        })
+        .await
     }
 
-    /// Deletes all live values that lie below `prefix` now, in small steps; answers how many.
-    /// Values that are written meanwhile stay.
+    /// Deletes the live values under `prefix` in small steps and returns their number. Values
+    /// written in the meantime are kept.
     ///
     /// # Errors
-    /// As for a write; some may be deleted then.
+    /// Fails like [`Self::write`]. Some values may already have been deleted.
     pub async fn delete_below(&self, prefix: &Prefix) -> Result<u64, WriteError> {
-        let begin = self.shared.clock.now();
-        // what clocks that are ahead have written looks as if it came later
-        let below = prefix.clone();
+        let (start, from, to) = (self.shared.now(), prefix.first(), prefix.end());
+        // Existing values with future timestamps would otherwise be mistaken for new writes.
         let ahead = self.blocking(move |store| {
             let mut ahead = HashSet::new();
-            let (from, to) = (below.first(), below.end());
-            let engine = store.shared.engine.as_ref();
-            visit_headers(engine, &from, to.as_deref(), |_, summary| {
-                let version = &summary.header.version;
-                if !summary.is_dead && version.timestamp > begin {
-                    ahead.insert(version.uuid);
+            visit_headers(store.shared.engine.as_ref(), &from, to.as_deref(), |_, summary| {
+                if !summary.is_dead && summary.header.version.timestamp > start {
+                    ahead.insert(summary.header.version.uuid);
                 }
                 ControlFlow::Continue(())
-            })?;
-            Ok(ahead)
+            })
+            .map(|()| ahead)
         });
-        let ahead = ahead.await.map_err(WriteError::Failed)?;
+        let ahead = ahead.await?;
         let (mut deleted, mut after) = (0, None);
         loop {
-            let page = self.scan(prefix, after.as_ref(), STEP_KEYS, None).await;
-            let page = page.map_err(WriteError::Failed)?;
-            let versions = page.items.into_iter().map(|(key, e)| (key, e.header.version));
-            let old = versions.filter(|(_, v)| v.timestamp <= begin || ahead.contains(&v.uuid));
-            let these: Vec<_> = old.map(|(key, version)| (key, version.uuid)).collect();
-            if !these.is_empty() {
-                let (delete, author) = (RangeDelete::These(these), self.author.clone());
-                deleted += self.submit(|reply| Job::DeleteRange { delete, author, reply }).await?;
+            let page = self.scan(prefix, after.as_ref(), STEP_KEYS, None).await?;
+            let versions = page.items.into_iter().map(|(key, entry)| (key, entry.header.version));
+            let old: Vec<_> =
+                versions.filter(|(_, v)| v.timestamp <= start || ahead.contains(&v.uuid)).collect();
+            if !old.is_empty() {
+                let step = self.run(Some("delete_range"), |group| {
+                    group.admit([&Change::Delete])?;
+                    let mut unchanged = Vec::new();
+                    for (key, old) in old {
+                        let live =
+                            group.live(&key)?.filter(|it| it.header.version.uuid == old.uuid);
+                        unchanged.extend(live.map(|stored| (key, stored)));
+                    }
+                    Ok(delete_all(group, &unchanged))
+                });
+                deleted += step.await?;
             }
             after = page.next;
             if after.is_none() {
@@ -75,80 +97,32 @@ impl Store {
     }
 }
 
-/// Deletes in one step; answers how many values.
-pub(super) fn decide(
-    view: &mut View<'_>,
-    delete: &RangeDelete,
-) -> Result<(u64, Effects), WriteError> {
-    view.admit(std::iter::once(&Change::Delete))?;
-    let keys = match delete {
-        RangeDelete::These(these) => {
-            let mut keys = Vec::new();
-            for (key, uuid) in these {
-                let current = view.current(key).map_err(WriteError::Failed)?;
-                let live = view.live(current.as_ref());
-                if live.is_some_and(|entry| entry.stored.header.version.uuid == *uuid) {
-                    keys.push(key.clone());
-                }
-            }
-            keys
-        }
-        RangeDelete::All { prefix, tags, most } => all_of(view, prefix, tags, *most)?,
-    };
-    assert!(keys.is_sorted_by(|a, b| a < b), "each key is deleted once");
-    let (mut effects, uuid) = (Effects::default(), VersionUuid::new(view, None, true));
-    for key in &keys {
-        let current = view.current(key).map_err(WriteError::Failed)?;
-        let replacement = decide::replacement(view, key, current, &Change::Delete, uuid)?;
-        replacement.decide(view, &mut effects).map_err(WriteError::Failed)?;
+/// Writes tombstones that share one uuid, like the writes of a transaction.
+fn delete_all(group: &mut Group<'_>, live: &[(Key, Arc<Stored>)]) -> u64 {
+    let mut stamp = group.stamp(None, true);
+    for (key, stored) in live {
+        let header = stamp.header(Some(stored), Content::Tombstone, None);
+        group.put_local(key, stamp.draft(header, NewValue::Bytes(Bytes::new())), "delete");
+        stamp.dot = stamp.dot.next();
     }
-    Ok((keys.len() as u64, effects))
+    live.len() as u64
 }
 
-/// The keys with a live value below `prefix`, if one of `tags` is theirs.
-fn all_of(
-    view: &mut View<'_>,
+/// Returns the keys under `prefix` that may be live, on disk or in this group. Stops once more than
+/// `limit` are certain to be.
+fn candidates(
+    group: &Group<'_>,
     prefix: &Prefix,
-    tags: &Tags,
-    most: usize,
-) -> Result<Vec<Key>, WriteError> {
-    let element_key = view.shared.tree().element_key();
-    let (mut sum, mut live) = (Sum::default(), Vec::new());
-    for key in candidates(view, prefix, most).map_err(WriteError::Failed)? {
-        let current = view.current(&key).map_err(WriteError::Failed)?;
-        if let Some(entry) = view.live(current.as_ref()) {
-            sum.add(&element_key.element(key.as_bytes(), &entry.stored.hash));
-            live.push(key);
+    limit: usize,
+) -> Result<BTreeSet<Key>, ReadError> {
+    let (from, to, in_group) = (prefix.first(), prefix.end(), &group.pending.records);
+    let mut found = Vec::new();
+    visit_headers(group.shared.engine.as_ref(), &from, to.as_deref(), |key, summary| {
+        if !summary.is_dead && summary.header.is_live(group.now) {
+            found.push(checked_key(key));
         }
-    }
-    if live.len() > most {
-        return Err(WriteError::RangeTooLarge);
-    }
-    match tags {
-        Tags::These(tags) if !tags.contains(&tag_of(&sum)) => {
-            Err(WriteError::PreconditionFailed { current: None })
-        }
-        Tags::These(_) | Tags::Any => Ok(live),
-    }
-}
-
-/// The keys below `prefix` that may have a live value, on the disk or by this group; not many more
-/// than `most`.
-fn candidates(view: &View<'_>, prefix: &Prefix, most: usize) -> Result<BTreeSet<Key>, ReadError> {
-    let (from, to) = (prefix.first(), prefix.end());
-    let changed: &BTreeMap<Key, _> = &view.entries.slots;
-    let mut found: BTreeSet<_> = changed.keys().filter(|key| prefix.covers(key)).cloned().collect();
-    let (now, mut damaged) = (view.now, Ok(()));
-    visit_headers(view.shared.engine.as_ref(), &from, to.as_deref(), |key, summary| {
-        let expired = summary.header.expires_at.is_some_and(|at| at <= now);
-        if !summary.is_dead && !expired {
-            match checked_key(key) {
-                Ok(key) => drop(found.insert(key)),
-                Err(error) => damaged = Err(error),
-            }
-        }
-        let is_enough = damaged.is_err() || found.len() > most + changed.len();
+        let is_enough = found.len() > limit + in_group.len();
         if is_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     })?;
-    damaged.map(|()| found)
+    in_group.keys().filter(|key| prefix.covers(key)).cloned().map(Ok).chain(found).collect()
 }

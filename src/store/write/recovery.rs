@@ -1,176 +1,421 @@
-//! Recovery after storage has failed: the writer opens the store again, as often as it takes, and
-//! refuses all jobs until that succeeds.
+//! Recovery from a storage failure. The writer keeps trying to reopen storage and rejects all jobs
+//! until it succeeds.
 //!
-//! The clients of a group whose commit failed are told that its outcome is unknown. If it turns out
-//! to be on the disk, it is readable, in the digest and in the feed's window, and a session brings
-//! it to the peers.
+//! Clients whose commit failed are told that the outcome is unknown. If their writes did reach the
+//! disk, they become visible after recovery, and the next session replicates them.
 
 use std::sync::PoisonError;
 use std::time::Duration;
 
 use tokio::sync::mpsc::error::TryRecvError;
+use tokio::time::Instant;
 
-use super::durable::CommitError;
 use super::writer::Writer;
-use crate::store::context::Knowledge;
-use crate::store::disk::layout;
-use crate::store::due::Due;
+use crate::store::families::context::Knowledge;
+use crate::store::families::feed::Window;
+use crate::store::families::{Bookkeeping, CommitError};
 use crate::store::read::digest::Tree;
-use crate::store::{ReadError, WriteError, meta};
+use crate::store::{ReadError, WriteError};
 
-/// How many changes a group of unknown outcome is looked for. Readers find further ones themselves.
-const UNHEARD_MAX: usize = 1024;
-/// The pause after the first failed attempt, and the longest. Each is twice the one before.
+/// The most recovered changes to broadcast. Readers fetch any others from disk.
+const BROADCAST_MAX: usize = 1024;
+/// The bounds of the exponential backoff between attempts.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// The pause while a record is damaged: opening the store again mends nothing.
+/// The pause if a record is damaged, which reopening is unlikely to fix.
 const PAUSE_DAMAGED: Duration = Duration::from_secs(60);
-/// How long a job waits at most for its refusal while the writer's thread pauses.
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+/// How often the paused writer thread checks for jobs to reject.
+const POLL_EVERY: Duration = Duration::from_millis(10);
 
-/// A lasting failure of storage.
-struct Trouble {
-    /// The reason of the latest attempt.
-    why: ReadError,
-    /// The pause after the next failed attempt.
-    pause: Duration,
+fn is_full(why: &ReadError) -> bool {
+    matches!(why, ReadError::Full(_))
 }
 
-impl Trouble {
-    /// Logs it once.
-    fn new(why: ReadError) -> Self {
-        let trouble = Self { why, pause: PAUSE_MIN };
-        trouble.log();
-        trouble
+fn log_failure(why: &ReadError) {
+    if is_full(why) {
+        tracing::error!(%why, "the disk is full; rejecting writes until you free some space");
+    } else {
+        tracing::error!(%why, "storage failed; rejecting writes until it has been reopened");
     }
+}
 
-    fn log(&self) {
-        let why = &self.why;
-        if self.is_full() {
-            tracing::error!(%why, "the disk is full: free space; writes are refused until then");
-        } else {
-            tracing::error!(%why, "storage failed: reopening it; writes are refused until then");
-        }
-    }
-
-    fn is_full(&self) -> bool {
-        matches!(self.why, ReadError::Full(_))
-    }
-
-    /// Takes the reason of a failed attempt; gives the pause until the next.
-    fn attempt_failed(&mut self, why: ReadError) -> Duration {
-        let was_full = self.is_full();
-        self.why = why;
-        if self.is_full() != was_full {
-            self.log();
-        }
-        if matches!(self.why, ReadError::Damaged { .. }) {
-            return PAUSE_DAMAGED;
-        }
-        let pause = self.pause;
-        self.pause = (pause * 2).min(PAUSE_MAX);
-        pause
-    }
-
-    /// What jobs are answered.
-    fn refusal(&self) -> WriteError {
-        match &self.why {
-            ReadError::Full(why) => WriteError::StorageFull(why.clone()),
-            why => WriteError::Failed(why.clone()),
-        }
+fn rejection(why: &ReadError) -> WriteError {
+    match why {
+        ReadError::Full(why) => WriteError::StorageFull(why.clone()),
+        why => WriteError::Failed(why.clone()),
     }
 }
 
 impl Writer {
-    /// Returns when the store is open again, or no handle to it is left. Blocks the thread.
-    pub(super) fn recover_blocking(&mut self, why: ReadError) {
-        let mut trouble = Trouble::new(why);
-        while let Some(pause) = self.attempt(&mut trouble) {
-            let until = self.shared.clock.instant() + pause;
+    /// Blocks until storage has been reopened or every store handle has been dropped.
+    pub(super) fn recover_blocking(&mut self, mut why: ReadError) {
+        log_failure(&why);
+        let mut pause = Duration::ZERO;
+        while let Some(until) = self.attempt(&mut why, &mut pause) {
             loop {
                 match self.queue.try_recv() {
-                    Ok(job) => self.parked.refuse(job, trouble.refusal()),
+                    Ok(job) => self.parked.reject(job, rejection(&why)),
                     Err(TryRecvError::Disconnected) => return,
                     Err(TryRecvError::Empty) if self.shared.clock.instant() >= until => break,
-                    Err(TryRecvError::Empty) => std::thread::sleep(LOOK_AGAIN),
+                    Err(TryRecvError::Empty) => std::thread::sleep(POLL_EVERY),
                 }
             }
         }
     }
 
-    /// As [`Self::recover_blocking`], for a task.
-    pub(super) async fn recover(&mut self, why: ReadError) {
-        let mut trouble = Trouble::new(why);
-        while let Some(pause) = self.attempt(&mut trouble) {
-            let until = self.shared.clock.instant() + pause;
-            while let Ok(asked) = tokio::time::timeout_at(until, self.queue.recv()).await {
-                match asked {
-                    Some(job) => self.parked.refuse(job, trouble.refusal()),
-                    None => return,
-                }
+    /// The async version of [`Self::recover_blocking`].
+    pub(super) async fn recover(&mut self, mut why: ReadError) {
+        log_failure(&why);
+        let mut pause = Duration::ZERO;
+        while let Some(until) = self.attempt(&mut why, &mut pause) {
+            while let Ok(job) = tokio::time::timeout_at(until, self.queue.recv()).await {
+                let Some(job) = job else { return };
+                self.parked.reject(job, rejection(&why));
             }
         }
     }
 
-    /// Tries to open the store again; gives the pause until the next attempt where that fails.
-    fn attempt(&self, trouble: &mut Trouble) -> Option<Duration> {
-        self.shared.disk.set_recovering(Some(&trouble.why));
-        match self.reopen() {
-            Ok(()) => {
-                self.shared.disk.set_recovering(None);
-                tracing::info!("storage is open again; writes are accepted");
-                None
-            }
-            Err(why) => {
-                self.shared.disk.set_recovering(Some(&why));
-                Some(trouble.attempt_failed(why))
-            }
+    /// Tries to reopen storage. On failure, updates `why` and `pause` and returns when to try
+    /// again.
+    fn attempt(&self, why: &mut ReadError, pause: &mut Duration) -> Option<Instant> {
+        self.shared.disk().set_recovering(Some(why));
+        let failure = self.reopen().err();
+        self.shared.disk().set_recovering(failure.as_ref());
+        let Some(failure) = failure else {
+            tracing::info!("storage is open again; accepting writes");
+            return None;
+        };
+        if is_full(&failure) != is_full(why) {
+            log_failure(&failure);
         }
+        *pause = match failure {
+            ReadError::Damaged { .. } => PAUSE_DAMAGED,
+            _ => (*pause * 2).clamp(PAUSE_MIN, PAUSE_MAX),
+        };
+        *why = failure;
+        Some(self.shared.clock.instant() + *pause)
     }
 
-    /// Finds out whether a group was written for which no file descriptor was left: opens the store
-    /// again, once. Only what stays unknown calls for a recovery.
-    pub(super) fn find_out(&self, error: CommitError) -> CommitError {
+    /// If a commit ran out of file descriptors, reopens storage once to learn whether anything was
+    /// written.
+    pub(super) fn resolve(&self, error: CommitError) -> CommitError {
         let CommitError::NoDescriptor { error, at } = error else { return error };
-        match self.reopen() {
-            Ok(()) if self.shared.feed.window().next_position() <= at => {
-                tracing::warn!(%error, "a group of writes was refused, and nothing was written");
-                CommitError::Nothing(error)
-            }
-            // it is written, or the disk cannot tell yet
-            Ok(()) | Err(_) => CommitError::Unknown(error),
+        if self.reopen().is_ok() && self.shared.window().log.next <= at {
+            tracing::warn!(%error, "rejected a group of writes; nothing was written");
+            return CommitError::Nothing(error);
         }
+        CommitError::Unknown(error)
     }
 
-    /// Opens the engine again and rebuilds from it what memory holds. A damaged or unreadable
-    /// record counts as a failure of storage: data that is not known to be whole takes no writes.
+    /// Reopens the engine and reloads all in-memory state. An unreadable record counts as a
+    /// failure, because writing on top of damaged data is unsafe.
     fn reopen(&self) -> Result<(), ReadError> {
-        let engine = self.shared.engine.as_ref();
+        let (shared, engine) = (&self.shared, self.shared.engine.as_ref());
         engine.reopen()?;
-        self.shared.recent.forget();
-        self.shared.look_at_disk()?;
-        let key = self.shared.tree().element_key();
+        shared.recent.forget();
+        shared.check_disk()?;
+        let key = shared.tree().element_key();
         let tree = Tree::build(engine, &key)?;
-        self.shared.mode.load(engine)?;
-        self.shared.load_audit()?;
-        *self.shared.requests() = meta(engine, layout::REMEMBERED)?.unwrap_or_default();
-        *self.shared.reports() = meta(engine, layout::REPORTS)?.unwrap_or_default();
-        let knowledge = Knowledge::load(engine)?;
-        // the group of unknown outcome may have added entries to the indexes and to the feed
-        self.shared.set_due(Due::default());
-        let told = self.shared.feed_position();
-        self.shared.feed.window().load(engine)?;
-        // readers would hear of those only with the next change
-        let unheard = self.shared.read_feed(told, UNHEARD_MAX)?;
-        *self.shared.tree.write().unwrap_or_else(PoisonError::into_inner) = tree;
-        // after the digest, which must never be older than the context
-        *self.shared.knowledge() = knowledge;
+        shared.publish_bookkeeping(Bookkeeping::load(engine)?);
+        let (knowledge, window) = (Knowledge::load(engine)?, Window::load(engine)?);
+        let published = std::mem::replace(&mut *shared.window(), window).latest();
+        // Without a broadcast, readers would not notice these changes until the next write.
+        let recovered = shared.read_feed(published, BROADCAST_MAX)?;
+        *shared.tree.write().unwrap_or_else(PoisonError::into_inner) = tree;
+        // The digest must never be older than the context, so it goes first.
+        *shared.knowledge() = knowledge;
         self.count_records();
-        self.shared.feed.tell(unheard.unwrap_or_default());
+        shared.broadcast(recovered.unwrap_or_default());
         Ok(())
     }
 }
 
 #[cfg(test)]
-#[path = "recovery_tests.rs"]
-mod tests;
+mod tests {
+    use std::sync::{Arc, Mutex};
+
+    use bytes::Bytes;
+    use tokio::task::JoinHandle;
+
+    use crate::clock::{Clock, Fixed};
+    use crate::model::{ContentType, Key};
+    use crate::store::engine::memory::Memory;
+    use crate::store::engine::{Engine, EngineError, Family, Opened, Transaction, Visit};
+    use crate::store::{Change, Lifetime, ReadError, Store, Write, WriteError};
+    use crate::telemetry::Metrics;
+
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    enum Fault {
+        /// The next commit fails, but is still written if `applied` is set.
+        Commit { applied: bool },
+        /// Like `Commit`, with an error about file descriptors.
+        NoDescriptor { applied: bool },
+        /// Reopening fails.
+        Reopen { full: bool },
+        /// The writer cannot read earlier revisions.
+        History,
+    }
+
+    #[derive(Debug, Default)]
+    struct Failing {
+        memory: Memory,
+        faults: Mutex<Vec<Fault>>,
+        reopened: Mutex<u32>,
+    }
+
+    impl Failing {
+        fn set(&self, faults: &[Fault]) {
+            *self.faults.lock().unwrap() = faults.to_vec();
+        }
+
+        /// Finds the fault that `which` matches, and clears it if `once` is set.
+        fn has<T>(&self, once: bool, which: impl Fn(Fault) -> Option<T>) -> Option<T> {
+            let mut faults = self.faults.lock().unwrap();
+            let at = faults.iter().position(|fault| which(*fault).is_some())?;
+            let found = which(faults[at]);
+            if once {
+                faults.remove(at);
+            }
+            found
+        }
+
+        fn times_opened(&self) -> u32 {
+            *self.reopened.lock().unwrap()
+        }
+    }
+
+    impl Engine for Failing {
+        fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+            self.memory.get(family, key)
+        }
+
+        fn scan(
+            &self,
+            family: Family,
+            from: &[u8],
+            to: Option<&[u8]>,
+            visit: &mut Visit<'_>,
+        ) -> Result<(), EngineError> {
+            self.memory.scan(family, from, to, visit)
+        }
+
+        fn opened(&self) -> Result<Box<dyn Opened + '_>, EngineError> {
+            Ok(Box::new(OpenedFailing { engine: self, memory: self.memory.opened()? }))
+        }
+
+        fn reopen(&self) -> Result<(), EngineError> {
+            *self.reopened.lock().unwrap() += 1;
+            let full = self.has(false, |fault| match fault {
+                Fault::Reopen { full } => Some(full),
+                Fault::Commit { .. } | Fault::NoDescriptor { .. } | Fault::History => None,
+            });
+            match full {
+                Some(true) => Err(EngineError::Full("a test".to_owned())),
+                Some(false) => Err(EngineError::Failed("a test".to_owned())),
+                None => Ok(()),
+            }
+        }
+
+        fn leave_note(&self, note: &[u8]) -> Result<(), EngineError> {
+            self.memory.leave_note(note)
+        }
+
+        fn take_note(&self) -> Option<Vec<u8>> {
+            self.memory.take_note()
+        }
+    }
+
+    struct OpenedFailing<'a> {
+        engine: &'a Failing,
+        memory: Box<dyn Opened + 'a>,
+    }
+
+    impl Opened for OpenedFailing<'_> {
+        fn begin(&self) -> Box<dyn Transaction + '_> {
+            Box::new(FailingTransaction { engine: self.engine, inner: self.memory.begin() })
+        }
+    }
+
+    struct FailingTransaction<'a> {
+        engine: &'a Failing,
+        inner: Box<dyn Transaction + 'a>,
+    }
+
+    impl Transaction for FailingTransaction<'_> {
+        fn get_for_update(
+            &mut self,
+            family: Family,
+            key: &[u8],
+        ) -> Result<Option<Bytes>, EngineError> {
+            if family == Family::History
+                && self.engine.faults.lock().unwrap().contains(&Fault::History)
+            {
+                return Err(EngineError::Failed("a test".to_owned()));
+            }
+            self.inner.get_for_update(family, key)
+        }
+
+        fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
+            self.inner.put(family, key, value)
+        }
+
+        fn delete(&mut self, family: Family, key: &[u8]) -> Result<(), EngineError> {
+            self.inner.delete(family, key)
+        }
+
+        fn commit(self: Box<Self>) -> Result<(), EngineError> {
+            let fails = self.engine.has(true, |fault| match fault {
+                Fault::Commit { applied } => {
+                    Some((applied, EngineError::Failed("a test".to_owned())))
+                }
+                Fault::NoDescriptor { applied } => {
+                    Some((applied, EngineError::NoDescriptor("a test".to_owned())))
+                }
+                Fault::Reopen { .. } | Fault::History => None,
+            });
+            if fails.as_ref().is_none_or(|(applied, _)| *applied) {
+                self.inner.commit()?;
+            }
+            fails.map_or(Ok(()), |(_, error)| Err(error))
+        }
+    }
+
+    fn open() -> (Arc<Failing>, Store, JoinHandle<()>) {
+        let engine = Arc::new(Failing::default());
+        let settings = crate::store::tests::settings();
+        let clock = Clock::from_source(Fixed::new(1_800_000_000_000_000, 1));
+        let (store, writer) =
+            Store::open(engine.clone(), clock, Metrics::new(), &settings).expect("it opens");
+        (engine, store, tokio::spawn(writer.run(async |_| {})))
+    }
+
+    async fn put(store: &Store, at: &str) -> Result<(), WriteError> {
+        let body = Bytes::from_static(b"value");
+        let change = Change::put(ContentType::octet_stream(), body, Lifetime::Unbounded);
+        let key = Key::parse(at).unwrap();
+        let write = Write { key, change, conditions: Vec::new(), uuid: None };
+        store.write(write).await.map(drop)
+    }
+
+    async fn is_there(store: &Store, at: &str) -> bool {
+        store.get(&Key::parse(at).unwrap()).await.unwrap().is_some()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_store_recovers_from_a_failed_commit() {
+        for applied in [false, true] {
+            let (engine, store, writer) = open();
+            put(&store, "before").await.unwrap();
+            let mut feed = store.read_feed_from_now();
+            engine.set(&[Fault::Commit { applied }]);
+            let unknown = put(&store, "unknown").await.unwrap_err();
+            assert!(matches!(unknown, WriteError::OutcomeUnknown(_)), "{unknown}");
+            put(&store, "after").await.unwrap();
+            assert_eq!(engine.times_opened(), 1);
+            assert_eq!(is_there(&store, "unknown").await, applied);
+            assert_eq!(store.counts().keys, 2 + u64::from(applied));
+            assert_eq!(store.context().count(), store.counts().keys, "one dot for each write");
+            assert_eq!(store.fingerprint(), store.recomputed_fingerprint().unwrap());
+            if applied {
+                // The write reached the disk even though its commit failed.
+                assert_eq!(feed.next().await.unwrap().key.as_bytes(), b"unknown");
+            }
+            assert_eq!(feed.next().await.unwrap().key.as_bytes(), b"after");
+            store.check_invariants(true);
+            drop((store, feed));
+            writer.await.unwrap();
+            assert!(engine.take_note().is_some(), "the digest is saved after recovery");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reopening_resolves_a_commit_that_ran_out_of_descriptors() {
+        let (engine, store, writer) = open();
+        put(&store, "before").await.unwrap();
+        engine.set(&[Fault::NoDescriptor { applied: false }]);
+        let refused = put(&store, "refused").await.unwrap_err();
+        let nothing = WriteError::Failed(ReadError::NoDescriptor(String::new()));
+        assert_eq!(std::mem::discriminant(&refused), std::mem::discriminant(&nothing), "{refused}");
+        assert!(refused.to_string().contains("nothing was written"), "{refused}");
+        assert!(!is_there(&store, "refused").await);
+        assert_eq!(engine.times_opened(), 1);
+        put(&store, "after").await.unwrap();
+        engine.set(&[Fault::NoDescriptor { applied: true }]);
+        let unknown = put(&store, "applied").await.unwrap_err();
+        assert!(matches!(unknown, WriteError::OutcomeUnknown(_)), "{unknown}");
+        engine.set(&[Fault::NoDescriptor { applied: false }, Fault::Reopen { full: false }]);
+        let unknown = put(&store, "unknown").await.unwrap_err();
+        assert!(matches!(unknown, WriteError::OutcomeUnknown(_)), "{unknown}");
+        engine.set(&[]);
+        tokio::time::sleep(super::PAUSE_MAX * 2).await;
+        put(&store, "last").await.unwrap();
+        assert!(is_there(&store, "applied").await && !is_there(&store, "unknown").await);
+        store.check_invariants(true);
+        drop(store);
+        writer.await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reads_work_and_writes_are_rejected_until_storage_reopens() {
+        let (engine, store, writer) = open();
+        put(&store, "before").await.unwrap();
+        engine.set(&[Fault::Commit { applied: false }, Fault::Reopen { full: true }]);
+        put(&store, "unknown").await.unwrap_err();
+        for _ in 0..3 {
+            let refused = put(&store, "refused").await.unwrap_err();
+            assert!(matches!(refused, WriteError::StorageFull(_)), "{refused}");
+        }
+        assert!(is_there(&store, "before").await);
+        let attempts = engine.times_opened();
+        tokio::time::sleep(super::PAUSE_MAX * 3).await;
+        assert!(engine.times_opened() > attempts, "reopening is retried");
+        engine.set(&[Fault::Reopen { full: false }]);
+        tokio::time::sleep(super::PAUSE_MAX * 2).await;
+        let refused = put(&store, "refused").await.unwrap_err();
+        assert!(matches!(refused, WriteError::Failed(_)), "{refused}");
+        engine.set(&[]);
+        tokio::time::sleep(super::PAUSE_MAX * 2).await;
+        put(&store, "after").await.unwrap();
+        assert!(!is_there(&store, "refused").await && !is_there(&store, "unknown").await);
+        drop(store);
+        writer.await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_store_that_cannot_be_opened_lets_the_node_stop_and_leaves_no_digest() {
+        let (engine, store, writer) = open();
+        engine.set(&[Fault::Commit { applied: true }, Fault::Reopen { full: false }]);
+        put(&store, "unknown").await.unwrap_err();
+        drop(store);
+        writer.await.unwrap();
+        assert!(engine.take_note().is_none(), "the digest may be incomplete");
+    }
+
+    #[tokio::test]
+    async fn a_read_error_in_the_middle_of_a_write_leaves_nothing_behind() {
+        let (engine, store, _writer) = open();
+        for _ in 0..=crate::store::tests::settings().history_depth {
+            put(&store, "full").await.unwrap();
+        }
+        engine.set(&[Fault::History]);
+        let (failed, next) = tokio::join!(biased; put(&store, "full"), put(&store, "next"));
+        assert!(matches!(failed, Err(WriteError::Failed(_))), "{failed:?}");
+        next.unwrap();
+        assert_eq!((store.context().count(), store.feed_position().position), (5, 5));
+        assert_eq!(crate::store::verify::tests::verified(engine.as_ref()).1, []);
+        store.check_invariants(true);
+    }
+
+    #[tokio::test]
+    async fn a_recovered_change_is_broadcast_without_another_write() {
+        let (engine, store, writer) = open();
+        put(&store, "a").await.unwrap();
+        let mut reader = store.read_feed_from_now();
+        engine.set(&[Fault::Commit { applied: true }]);
+        assert!(put(&store, "b").await.is_err(), "the outcome is unknown");
+        let change = tokio::time::timeout(std::time::Duration::from_secs(30), reader.next()).await;
+        assert_eq!(change.expect("the change is broadcast").unwrap().key, Key::parse("b").unwrap());
+        drop((store, reader));
+        writer.await.unwrap();
+    }
+}

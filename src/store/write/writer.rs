@@ -1,207 +1,185 @@
-//! The one writer: gathers jobs into groups, decides them in order, commits each group with one
-//! sync, then publishes it.
+//! The single writer. It collects jobs into a group, runs them in order, commits the group with one
+//! sync, and then publishes it.
 //!
-//! Jobs of all connections and peers come through one queue. Since a group is one transaction,
-//! durability costs one sync a group, and writes of one key are decided in order instead of by a
-//! storm of retries. Digest, feed and answers follow the commit: nothing is readable, nor sent to
-//! anybody, before it is durable.
+//! All clients and peers share one queue, so writes to the same key are serialized instead of
+//! conflicting and retrying. The digest, the feed and the responses all wait for the commit:
+//! nothing is visible before it is durable.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::counts::AnswerCounts;
 use super::crowding::Crowding;
-use super::durable::{CommitError, Durable, RecordDelta};
-use super::group::Group;
-use super::job::{Decided, Job};
-use super::parked::Parked;
-use super::view::Leaf;
+use super::job::{Job, Response};
+use super::waiting::Parked;
+use crate::model::Key;
 use crate::proto::digest::Delta;
 use crate::store::engine::Engine;
+use crate::store::families::records::Slot;
+use crate::store::families::stored::Stored;
+use crate::store::families::{CommitError, Group, Pending};
 use crate::store::read::digest::{Summand, Tree};
-use crate::store::state::{LOOK_AFTER_BYTES, LOOK_EVERY};
+use crate::store::state::{CHECK_AFTER_BYTES, CHECK_EVERY};
 use crate::store::{ReadError, Shared, WriteError};
-use crate::telemetry::Metrics;
 
-/// A group takes no further job once it has read and written this many bytes (or one larger job).
+/// A group stops taking jobs once it has read and written this many bytes.
 const GROUP_BYTES_MAX: usize = 1 << 20;
-/// Nor more than this many jobs.
 const GROUP_JOBS_MAX: usize = 1024;
-/// Nor, in a crowd, once it has decided for so long: all who wait for the next one wait for it.
+/// Under overload, a group also stops taking jobs after this long, to keep latency down.
 const GROUP_TIME_MAX: Duration = Duration::from_millis(10);
 
-/// A group after its commit, which may have failed, and the answers that wait for it.
-struct Committed {
-    decided: Vec<Decided>,
-    result: Result<Durable, CommitError>,
-}
-
-/// Where [`Writer::run`] can hold up a group.
+/// A point at which [`Writer::run`] can pause a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Moment {
-    /// Its first job has come; nothing is decided yet.
+    /// The first job has arrived, but nothing has been decided.
     BeforeCommit,
-    /// It is durable, or failed to become so; neither the digest nor any client knows.
+    /// The commit has finished or failed, but nothing has been published.
     AfterCommit,
-    /// It is published.
+    /// The digest is updated and the responses are sent.
     Published,
 }
 
-/// Owns every change of the data. There is one for each store.
+/// Makes every change to the data. Each store has exactly one.
 pub struct Writer {
     pub(super) shared: Arc<Shared>,
     pub(super) queue: mpsc::Receiver<Job>,
-    metrics: Arc<Metrics>,
-    counts: AnswerCounts,
-    /// How many records are live, and how many dead.
-    records: [Gauge; 2],
-    /// How much was written since the writer last looked at the disk.
-    unlooked_bytes: usize,
-    looked_at: Option<Instant>,
-    /// Requests whose conditions do not hold yet.
     pub(super) parked: Parked,
+    /// Responses that are waiting for the current group's commit.
+    responses: Vec<Response>,
     crowding: Crowding,
+    /// Counters by kind and outcome, cached because registry lookups are slow.
+    counters: BTreeMap<[&'static str; 2], Counter>,
+    /// The gauges for live and dead records.
+    records: [Gauge; 2],
+    bytes_since_check: usize,
+    disk_checked_at: Option<Instant>,
 }
 
 impl Writer {
-    pub(in crate::store) fn new(
-        shared: Arc<Shared>,
-        queue: mpsc::Receiver<Job>,
-        metrics: Arc<Metrics>,
-    ) -> Self {
-        let (unlooked_bytes, looked_at, parked) = (0, None, Parked::default());
-        let crowding = Crowding::default();
-        let counts = AnswerCounts::new(Arc::clone(&metrics));
-        let gauge = |state| metrics.store_records.get_or_create_owned(&[("state", state)]);
-        let records = ["live", "dead"].map(gauge);
+    pub(in crate::store) fn new(shared: Arc<Shared>, queue: mpsc::Receiver<Job>) -> Self {
+        let gauge = |state| shared.metrics.store_records.get_or_create_owned(&[("state", state)]);
         let writer = Self {
+            records: ["live", "dead"].map(gauge),
             shared,
             queue,
-            metrics,
-            counts,
-            records,
-            unlooked_bytes,
-            looked_at,
-            parked,
-            crowding,
+            parked: Parked::default(),
+            responses: Vec::new(),
+            crowding: Crowding::default(),
+            counters: BTreeMap::new(),
+            bytes_since_check: 0,
+            disk_checked_at: None,
         };
         writer.count_records();
         writer
     }
 
-    /// Serves jobs on this thread until every store handle is gone.
+    /// Runs jobs on this thread until every store handle has been dropped.
     pub fn run_blocking(mut self) {
         while let Some(first) = self.queue.blocking_recv() {
-            let group = self.commit(first);
-            if let Err(error) = self.publish(group) {
+            let committed = self.commit(first);
+            if let Err(error) = self.publish(committed) {
                 self.recover_blocking(error);
             }
         }
-        self.leave_note();
+        self.save_digest();
     }
 
-    /// Serves jobs as a task, for a runtime of one thread (the simulator's). `hold` can delay each
-    /// group at each [`Moment`], as a slow disk or a busy machine would.
-    pub async fn run(mut self, mut hold: impl AsyncFnMut(Moment)) {
+    /// Runs jobs as an async task, for the single-threaded simulator. `pause` can delay a group at
+    /// each [`Moment`] to imitate a slow disk or a busy machine.
+    pub async fn run(mut self, mut pause: impl AsyncFnMut(Moment)) {
         while let Some(first) = self.queue.recv().await {
-            hold(Moment::BeforeCommit).await;
-            let group = self.commit(first);
-            hold(Moment::AfterCommit).await;
-            if let Err(error) = self.publish(group) {
+            pause(Moment::BeforeCommit).await;
+            let committed = self.commit(first);
+            pause(Moment::AfterCommit).await;
+            if let Err(error) = self.publish(committed) {
                 self.recover(error).await;
             }
-            hold(Moment::Published).await;
+            pause(Moment::Published).await;
         }
-        self.leave_note();
+        self.save_digest();
     }
 
-    /// Leaves the digest to the next start. While storage takes no writes there may be no room, and
-    /// after a commit of unknown outcome it may not be that of the data.
-    fn leave_note(&self) {
-        if self.shared.disk.obstacle().is_some() {
+    /// Saves the digest so that the next start does not have to rebuild it.
+    fn save_digest(&self) {
+        // The disk may be full, or a failed commit may have left the digest out of date.
+        if self.shared.disk().obstacle().is_some() {
             return;
         }
-        let left = self.shared.tree().to_note().map(|note| self.shared.engine.leave_note(&note));
-        if let Some(Err(error)) = left {
-            tracing::warn!(%error, "the digest was not kept; the next start reads all records");
+        let saved = self.shared.tree().to_note().map(|note| self.shared.engine.leave_note(&note));
+        if let Some(Err(error)) = saved {
+            tracing::warn!(%error, "cannot save the digest; the next start will read all records");
         }
     }
 
-    /// Gathers `first` and the jobs that wait behind it, decides them, and commits.
-    fn commit(&mut self, first: Job) -> Committed {
-        if let Err(error) = self.look_at_disk() {
-            return self.refused(first, error);
-        }
+    /// Runs `first` and the jobs queued behind it as one group, and commits it.
+    fn commit(&mut self, first: Job) -> Result<Pending, CommitError> {
         let shared = Arc::clone(&self.shared);
-        let opened = match shared.engine.opened() {
+        let (metrics, clock) = (&shared.metrics, &shared.clock);
+        let opened = match self.check_disk().and_then(|()| Ok(shared.engine.opened()?)) {
             Ok(opened) => opened,
-            Err(error) => return self.refused(first, error.into()),
+            Err(error) => {
+                self.parked.reject(first, WriteError::Failed(error.clone()));
+                return Err(CommitError::Unknown(error));
+            }
         };
         let mut group = Group::new(&shared, opened.as_ref());
-        let (mut decided, mut taken) = (Vec::new(), 0);
-        let (mut next, now) = (Some(first), shared.clock.instant());
+        let (mut next, mut taken, now) = (Some(first), 0, clock.instant());
         while let Some(job) = next {
-            if self.crowding.refuses(job.asked_at(), now) {
-                self.metrics.store_crowded.inc();
-                job.refuse(WriteError::Crowded);
+            let arrived_at = match &job {
+                Job::Request(request) if request.ticket.is_none() => Some(request.arrived_at),
+                Job::Request(_) | Job::EndWait { .. } | Job::Run(_) => None,
+            };
+            if self.crowding.refuses(arrived_at, now) {
+                metrics.store_crowded.inc();
+                self.parked.reject(job, WriteError::Crowded);
             } else {
                 taken += 1;
-                self.parked.decide(&mut group, &shared, job, &mut decided);
+                self.parked.run(&mut group, job, &mut self.responses);
             }
-            let has_time =
-                !self.crowding.is_lasting(now) || shared.clock.instant() - now < GROUP_TIME_MAX;
-            let has_room = group.bytes() < GROUP_BYTES_MAX && taken < GROUP_JOBS_MAX;
-            next = if has_room && has_time { self.queue.try_recv().ok() } else { None };
+            let has_time = !self.crowding.is_lasting(now) || clock.instant() - now < GROUP_TIME_MAX;
+            let has_room = group.batch.bytes < GROUP_BYTES_MAX && taken < GROUP_JOBS_MAX;
+            let is_open = has_room && has_time && group.batch.failure.is_none();
+            next = if is_open { self.queue.try_recv().ok() } else { None };
         }
         let left = self.queue.len();
-        self.unlooked_bytes += group.bytes();
-        let parked = i64::try_from(self.parked.len()).unwrap_or(i64::MAX);
-        self.metrics.store_parked.set(parked);
-        let size = u32::try_from(decided.len()).unwrap_or(u32::MAX);
-        self.metrics.store_group_writes.observe(f64::from(size));
-        let (began, has_changes) = (shared.clock.instant(), group.has_changes());
+        self.bytes_since_check += group.batch.bytes;
+        metrics.store_parked.set(i64::try_from(self.parked.len()).unwrap_or(i64::MAX));
+        let size = u32::try_from(self.responses.len()).unwrap_or(u32::MAX);
+        metrics.store_group_writes.observe(f64::from(size));
+        let (began, has_changes) = (clock.instant(), group.has_changes());
         let result = group.commit();
+        let ended = clock.instant();
         if has_changes {
-            self.metrics.store_commit_seconds.observe(began.elapsed().as_secs_f64());
+            metrics.store_commit_seconds.observe((ended - began).as_secs_f64());
         }
-        let ended = shared.clock.instant();
         if self.crowding.end_group((taken, left), now, ended) {
-            shared.rest.begin(ended);
+            shared.cooldown.begin(ended);
         }
-        Committed { decided, result }
+        result
     }
 
-    /// The group of a job with which none could begin.
-    fn refused(&mut self, job: Job, why: ReadError) -> Committed {
-        self.parked.refuse(job, WriteError::Failed(why.clone()));
-        Committed { decided: Vec::new(), result: Err(CommitError::Unknown(why)) }
-    }
-
-    /// Looks at the disk after a while, and after much was written.
-    fn look_at_disk(&mut self) -> Result<(), ReadError> {
+    fn check_disk(&mut self) -> Result<(), ReadError> {
         let now = self.shared.clock.instant();
-        let is_due = self.looked_at.is_none_or(|at| now - at >= LOOK_EVERY);
-        if is_due || self.unlooked_bytes >= LOOK_AFTER_BYTES {
-            (self.unlooked_bytes, self.looked_at) = (0, Some(now));
-            self.shared.look_at_disk()?;
+        let is_due = self.disk_checked_at.is_none_or(|at| now - at >= CHECK_EVERY);
+        if is_due || self.bytes_since_check >= CHECK_AFTER_BYTES {
+            (self.bytes_since_check, self.disk_checked_at) = (0, Some(now));
+            self.shared.check_disk()?;
         }
         Ok(())
     }
 
-    /// Brings memory to what was committed, and answers. After an error nobody knows what the disk
-    /// holds until the store is opened again.
-    fn publish(&mut self, group: Committed) -> Result<(), ReadError> {
-        let durable = match group.result.map_err(|error| self.find_out(error)) {
-            Ok(durable) => durable,
+    /// Updates in-memory state and sends the responses. After an error, storage must be reopened.
+    fn publish(&mut self, committed: Result<Pending, CommitError>) -> Result<(), ReadError> {
+        let mut group = match committed.map_err(|error| self.resolve(error)) {
+            Ok(group) => group,
             Err(failure) => {
-                for decided in group.decided {
-                    decided.send(Some(&failure), &mut self.counts);
-                }
-                self.parked.forget_state();
+                self.respond(Some(&failure));
+                self.parked.is_stale = true;
                 return match failure {
                     CommitError::Nothing(_) => Ok(()),
                     CommitError::Unknown(error) | CommitError::NoDescriptor { error, .. } => {
@@ -211,27 +189,37 @@ impl Writer {
             }
         };
         let shared = Arc::clone(&self.shared);
-        shared.follow(&durable);
-        for causal in &durable.superseded {
-            self.metrics.superseded.get_or_create(&[("causal", causal.name())]).inc();
+        shared.publish_bookkeeping(group.bookkeeping);
+        for causal in &group.reported {
+            shared.metrics.superseded.get_or_create(&[("causal", causal.name())]).inc();
         }
-        shared.recent.end_change(durable.entries.into_iter());
-        // from here on whoever asks for the digest waits for it, so that clients can have their
-        // answers while it follows
+        shared.metrics.store_collected.inc_by(group.collected);
+        shared.metrics.let_go.inc_by(group.let_go);
+        let entries = group.records.iter_mut().map(|(key, slot)| (key.clone(), slot.raw.take()));
+        shared.recent.end_change(entries);
+        // Readers of the digest block from here on, so it is safe to respond before updating it.
         let mut tree = shared.tree.write().unwrap_or_else(PoisonError::into_inner);
-        // under that lock, so that no session sees sums that are older than its copy of the context
-        shared.knowledge().follow(durable.learnt);
-        shared.feed.publish(durable.feed);
-        for decided in group.decided {
-            decided.send(None, &mut self.counts);
-        }
-        let followed = follow_digest(&mut tree, shared.engine.as_ref(), durable.deltas);
+        // This must happen under the lock: a session must never see sums that are older than its
+        // copy of the context.
+        shared.knowledge().publish(&group);
+        shared.window().publish(&group);
+        shared.broadcast(group.feed);
+        self.respond(None);
+        let updated = update_digest(&mut tree, shared.engine.as_ref(), &group.records);
         drop(tree);
-        if followed.is_err() {
-            self.parked.forget_state();
-        }
+        self.parked.is_stale |= updated.is_err();
         self.count_records();
-        followed
+        updated
+    }
+
+    fn respond(&mut self, failure: Option<&CommitError>) {
+        let writes = &self.shared.metrics.store_writes;
+        for response in self.responses.drain(..) {
+            response(failure, &mut |kind, outcome| {
+                let create = || writes.get_or_create_owned(&[("kind", kind), ("outcome", outcome)]);
+                self.counters.entry([kind, outcome]).or_insert_with(create).inc();
+            });
+        }
     }
 
     pub(super) fn count_records(&self) {
@@ -242,26 +230,28 @@ impl Writer {
     }
 }
 
-/// Brings digest and counts to what was committed.
-fn follow_digest(
+fn update_digest(
     tree: &mut Tree,
     engine: &dyn Engine,
-    changes: Vec<RecordDelta>,
+    records: &BTreeMap<Key, Slot>,
 ) -> Result<(), ReadError> {
-    let mut deltas = Vec::with_capacity(changes.len());
-    for RecordDelta { key, old, new } in changes {
+    let mut deltas = Vec::with_capacity(records.len());
+    for (key, slot) in records {
+        let summand = |stored: &Stored| Summand {
+            element: tree.digest.element(key.as_bytes(), &stored.hash),
+            is_dead: stored.is_dead(),
+        };
+        let (old, new) = (slot.before.as_deref().map(summand), slot.now.as_deref().map(summand));
         if let Some(old) = old {
             tree.counts.remove(old.is_dead);
         }
         if let Some(new) = new {
             tree.counts.add(new.is_dead);
         }
-        let key = key.as_bytes();
-        let summand = |leaf: Leaf| {
-            let element = tree.digest.element(key, &leaf.hash);
-            Summand { element, is_dead: leaf.is_dead }
-        };
-        deltas.push(Delta { key: key.into(), old: old.map(summand), new: new.map(summand) });
+        // A record that was added and removed within the group never reaches the digest.
+        if old.is_some() || new.is_some() {
+            deltas.push(Delta { key: key.as_bytes().into(), old, new });
+        }
     }
     tree.follow(engine, &deltas)
 }

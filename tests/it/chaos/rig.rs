@@ -260,7 +260,7 @@ impl Rig {
         // A wiped node returns `syncing` instead of `storage_full` until it has its initial data.
         node.serves().await;
         node.place.bear("No space left on device");
-        node.place.bear("the disk is full but for a reserve");
+        node.place.bear("the disk is almost full");
         let filler = disk.join("filler");
         // Large values make the node hit the full disk sooner.
         let large = vec![7; 1 << 20];

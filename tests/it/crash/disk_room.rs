@@ -61,7 +61,7 @@ async fn below_the_reserve_deletes_are_the_only_writes() {
     node.stop().await;
     // Reserve more space than any disk has.
     node.place.set("storage.free_bytes_min", 1_i64 << 50);
-    node.place.bear("the disk is full but for a reserve");
+    node.place.bear("the disk is almost full");
     let mut node = node.restart().await;
     is_full_and_readable(&node, "storage.free_bytes_min").await;
     node.client.put("/kv/a", "x").await.refused(503, "storage_full");
@@ -79,8 +79,8 @@ async fn below_the_reserve_deletes_are_the_only_writes() {
     for (key, status) in [("a", 404), ("b", 404), ("c", 200)] {
         assert_eq!(node.client.get(&format!("/kv/{key}")).await.status, status, "{key}");
     }
-    node.logs(&["the disk is full but for a reserve"]).await;
-    let told = node.log().matches("the disk is full but for a reserve").count();
+    node.logs(&["the disk is almost full"]).await;
+    let told = node.log().matches("the disk is almost full").count();
     assert_eq!(told, 1, "each look is logged: {}", node.log());
     node.stop().await;
     node.place.set("storage.free_bytes_min", 0);
@@ -103,7 +103,7 @@ async fn a_member_below_its_reserve_pauses_merges_and_catches_up() {
     };
     place.set("node.data_dir", disk.0.join("data").to_str().expect("text"));
     place.set("storage.free_bytes_min", 128_i64 << 20);
-    place.bear("the disk is full but for a reserve");
+    place.bear("the disk is almost full");
     place.bear("cannot sync with");
     let second = place.start().await;
     crate::support::cluster::converged(&[&first, &second], SOON).await;
@@ -158,7 +158,7 @@ async fn a_directory_that_is_deleted_under_a_node_takes_no_writes() {
         let [ready, readable] = health(&node).await;
         let told = |(status, body): &(u16, Value)| {
             let detail = body["detail"].as_str().unwrap_or_default();
-            *status == 503 && detail.contains("directory of this node is gone")
+            *status == 503 && detail.contains("data directory is gone")
         };
         ensure(told(&ready) && told(&readable), || format!("{ready:?} {readable:?}"))
     })

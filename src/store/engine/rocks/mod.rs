@@ -20,8 +20,8 @@ use rocksdb::{
     SingleThreaded, WriteBufferManager, WriteOptions,
 };
 
-use crate::store::disk::identity::OpenError;
 use crate::store::engine::{Engine, EngineError, Family, Opened, Transaction, Visit};
+use crate::store::identity::OpenError;
 use crate::telemetry::EngineFigures;
 pub use open::RocksSettings;
 

@@ -660,7 +660,10 @@ fn compare_families(store: &Store, model: &Model) -> Result<(), String> {
 
 /// The on-disk size of a remembered request.
 fn cost(store: &Store, uuid: Uuid, key: Option<&Key>) -> u64 {
-    let at = layout::request_key(uuid, key.map(Key::as_bytes).unwrap_or_default());
+    let at = crate::store::families::requests::request_key(
+        uuid,
+        key.map(Key::as_bytes).unwrap_or_default(),
+    );
     let value = store.shared.engine.get(Family::Requests, &at).unwrap();
     let value = value.expect("remembered requests are on disk");
     (2 * at.len() + 9 + value.len()) as u64
@@ -672,7 +675,7 @@ fn compare_requests(store: &Store, model: &Model, bytes_max: u64) -> Result<(), 
     if bytes > bytes_max {
         return Err(format!("{bytes} bytes of requests, {bytes_max} at most"));
     }
-    same("total size", store.shared.requests().bytes, bytes)?;
+    same("total size", store.shared.bookkeeping().requests.bytes, bytes)?;
     // Each request has a response and an index entry.
     same("request entries", found.len(), 2 * model.remembered_count())
 }

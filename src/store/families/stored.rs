@@ -1,43 +1,42 @@
-//! The entries of `records` and `history`: a record, what only this node knows of it, and where its
-//! value lies.
+//! The stored form of a record, used by both `records` and `history`: its header, local marks, and
+//! the value or its location.
+
+use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::codec::{DECODE_BYTES_MAX, encode_plain_into};
-use super::front::{Addition, BodyPlace, RecordFront, StoredFront, Touched, ValueName};
+use super::codec::{DECODE_BYTES_MAX, FORMAT, encode_native};
+use super::front::{Addition, BodyPlace, RecordFront, StoredFront};
+pub use super::front::{Touched, ValueName};
 use crate::model::record::RecordHash;
 use crate::model::{Content, Header, Timestamp};
 use crate::proto::wire::record_bytes;
 use crate::store::ReadError;
-use crate::store::engine::Family;
 
-/// The format byte of an entry of `records` and `history`.
-const RECORD_V1: u8 = 1;
-
-/// Where the value of a record lies.
+/// Where a record's value is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Body {
-    /// Behind its header; empty for a tombstone.
+    /// Directly after the header. Empty for a tombstone.
     Inline(Bytes),
-    /// In the family `values`, under this name.
+    /// In the `values` family, under this name.
     Apart(ValueName),
 }
 
-/// Facts about a record that only this node knows: neither hashed nor replicated.
-#[expect(clippy::struct_excessive_bools, reason = "they are independent, and a byte on the disk")]
+/// Local flags on a record. They are neither hashed nor replicated.
+#[expect(clippy::struct_excessive_bools, reason = "independent flags, stored as one byte")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Marks {
-    /// It displaced a record of equal timestamp on this node.
+    /// It replaced a record with the same timestamp on this node.
     pub displaced_twin: bool,
-    /// A client may have chosen its uuid: one did on this node, or the record came from a peer.
+    /// Its uuid may have been chosen by a client. Always set on records from peers.
     pub named: bool,
-    /// A transaction of this node wrote it.
+    /// It was written by a local transaction.
     pub in_txn: bool,
-    /// It lost a merge against a write that did not know it, which was reported. Said of revisions.
+    /// It lost a merge and was reported. Only set on revisions.
     pub superseded: bool,
-    /// The feed has announced that it expired. Reads ignore this and ask the clock.
+    /// The feed has announced its expiry. Reads ignore this flag and check the clock.
     pub expired: bool,
-    /// It was written here by a clock that no peer had confirmed, so it did not raise *high*.
+    /// It was written before a peer confirmed the local clock, so it did not raise *high*.
     pub unconfirmed: bool,
 }
 
@@ -69,18 +68,19 @@ impl Marks {
     }
 }
 
-/// An entry of `records` or `history`.
+/// A current record or an earlier revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stored {
-    /// The header of the record.
+    /// The replicated header.
     pub header: Header,
     /// The hash of the header.
     pub hash: RecordHash,
-    /// What only this node knows of the record.
+    /// Local flags.
     pub marks: Marks,
-    /// The numbers of the key's earlier revisions, `[first, next)`. Meaningful in `records` alone.
+    /// The numbers of the key's earlier revisions, as `[first, next)`. Only valid on the current
+    /// record.
     pub revisions: (u64, u64),
-    /// Whether its value got new lifetimes.
+    /// Set if the value's lifetime has been changed by a touch.
     pub touched: Option<Touched>,
     /// The value.
     pub body: Body,
@@ -91,14 +91,14 @@ fn config() -> impl bincode::config::Config {
 }
 
 impl Stored {
-    /// The entry of a record that nothing else is known of.
+    /// Creates a record with no marks or history.
     #[must_use]
     pub fn new(header: Header, body: Body) -> Self {
         let (hash, marks) = (header.hash(), Marks::default());
         Self { header, hash, marks, revisions: (0, 0), touched: None, body }
     }
 
-    /// Encodes the entry: format byte, front, and the value where it lies inline.
+    /// Encodes the format byte, the metadata and any inline value.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let (place, inline): (_, &[u8]) = match &self.body {
@@ -116,17 +116,16 @@ impl Stored {
             revisions: self.revisions,
             header: &self.header,
         };
-        let mut bytes = Vec::with_capacity(256 + inline.len());
         let addition = Addition { touched: self.touched, name };
-        encode_plain_into(&mut bytes, RECORD_V1, &(front, addition));
+        let mut bytes = encode_native(&(front, addition), 256 + inline.len());
         bytes.extend_from_slice(inline);
         Bytes::from(bytes)
     }
 
-    /// Decodes an entry. `key` goes into the error alone.
+    /// Decodes an entry. `key` is only used in errors.
     ///
     /// # Errors
-    /// [`ReadError::Damaged`] for bytes that are no entry.
+    /// Returns [`ReadError::Damaged`] if the bytes are malformed.
     pub fn decode_for(key: &[u8], bytes: &Bytes) -> Result<Self, ReadError> {
         let (front, Addition { touched, name }, rest) = decode_front(key, bytes)?;
         let body = match front.place {
@@ -143,7 +142,22 @@ impl Stored {
         })
     }
 
-    /// When the value was written: a touch leaves that as it is.
+    pub(in crate::store) fn inline(&self) -> Option<&[u8]> {
+        match &self.body {
+            Body::Inline(value) => Some(value),
+            Body::Apart(_) => None,
+        }
+    }
+
+    pub(super) fn revision_numbers(&self) -> Range<u64> {
+        self.revisions.0..self.revisions.1
+    }
+
+    pub(super) fn revision_count(&self) -> u64 {
+        self.revisions.1 - self.revisions.0
+    }
+
+    /// When the value was written, ignoring later touches.
     #[must_use]
     pub fn written_at(&self) -> Timestamp {
         self.touched.map_or(self.header.version.timestamp, |touched| touched.written_at)
@@ -155,46 +169,30 @@ impl Stored {
         self.header.is_live(now)
     }
 
-    /// When it expired, if it has by `now` and is not marked yet.
-    #[must_use]
-    pub fn expired_at(&self, now: Timestamp) -> Option<Timestamp> {
-        self.header.expires_at.filter(|at| *at <= now && !self.marks.expired)
-    }
-
     /// Whether it is a tombstone, or marked as expired.
     #[must_use]
     pub fn is_dead(&self) -> bool {
         self.marks.expired || self.header.content == Content::Tombstone
     }
 
-    /// The index by time that lists it, if any, and under which time.
-    #[must_use]
-    pub fn index(&self) -> Option<(Family, Timestamp)> {
-        if self.header.content == Content::Tombstone {
-            return Some((Family::Tombstones, self.header.version.timestamp));
-        }
-        let family = if self.marks.expired { Family::Expired } else { Family::Expiry };
-        Some((family, self.header.expires_at?))
-    }
-
-    /// What it counts towards `storage.dead_bytes_max`.
+    /// The size that counts towards `storage.dead_bytes_max`.
     #[must_use]
     pub fn dead_bytes(&self, key: &[u8]) -> u64 {
         if self.is_dead() { record_bytes(key.len(), self.header.content.size()) as u64 } else { 0 }
     }
 }
 
-/// More revisions or touches of one key than there can ever be.
+/// A revision or touch count this high can only come from corruption.
 const COUNTED_MAX: u64 = 1 << 62;
 
-/// The parts before the value, and the length of the rest.
+/// Returns the metadata and the length of the inline value.
 fn decode_front(key: &[u8], bytes: &[u8]) -> Result<(RecordFront, Addition, usize), ReadError> {
     let damaged = |problem: String| ReadError::Damaged {
         key: String::from_utf8_lossy(key).into_owned(),
         problem,
     };
     let decoded = match bytes.split_first() {
-        Some((&RECORD_V1, rest)) => bincode::borrow_decode_from_slice(rest, config())
+        Some((&FORMAT, rest)) => bincode::borrow_decode_from_slice(rest, config())
             .map(|((front, addition), used)| (front, addition, rest.len() - used)),
         _ => return Err(damaged(format!("unknown format {:?}", bytes.first()))),
     };
@@ -211,9 +209,9 @@ fn decode_front(key: &[u8], bytes: &[u8]) -> Result<(RecordFront, Addition, usiz
     Ok((front, addition, rest))
 }
 
-/// The part of an entry of `records` that digests, counts and listings need: all but the value.
+/// A record without its value, as needed for digests, counts and listings.
 pub struct Summary {
-    /// The header of the record.
+    /// The replicated header.
     pub header: Header,
     /// The hash of the header.
     pub hash: RecordHash,
@@ -224,11 +222,21 @@ pub struct Summary {
 /// Decodes an entry of `records` without its value.
 ///
 /// # Errors
-/// [`ReadError::Damaged`] for bytes that are no entry.
+/// Returns [`ReadError::Damaged`] if the bytes are malformed.
 pub fn decode_summary(key: &[u8], bytes: &[u8]) -> Result<Summary, ReadError> {
     let (front, ..) = decode_front(key, bytes)?;
     let header = front.header;
     let is_dead = Marks::of_bits(front.marks).is_some_and(|marks| marks.expired)
         || header.content == Content::Tombstone;
     Ok(Summary { header, hash: front.hash, is_dead })
+}
+
+/// Whether `value` has the size and hash given in `content`.
+pub fn matches_content(content: &Content, value: &[u8]) -> bool {
+    match content {
+        Content::Tombstone => value.is_empty(),
+        Content::Value { size, hash, .. } => {
+            *size == value.len() as u64 && blake3::hash(value) == *hash
+        }
+    }
 }

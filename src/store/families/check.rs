@@ -1,0 +1,130 @@
+//! The state that the families share during `kvs verify`, and the types of its results.
+
+use std::sync::Arc;
+
+use super::scan_while;
+use crate::proto::context::Context;
+use crate::proto::digest::ElementKey;
+use crate::store::engine::{Engine, Family};
+use crate::store::{Counts, ReadError};
+
+/// The number of entries between progress reports.
+const PROGRESS_ENTRIES: u64 = 1000;
+
+/// Advice for damage that prevents the node from starting or serving.
+pub const RESTORE: &str = "restore the data directory from a backup, or, in a cluster, start the \
+                           node with an empty one so that it copies the data from its peers";
+/// Advice for an entry that nothing refers to.
+pub const HARMLESS: &str = "it wastes disk space but is otherwise harmless";
+
+/// An inconsistency in the stored data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Disagreement {
+    /// The affected family.
+    pub family: Family,
+    /// The record's key or the entry's name. Empty if the whole family is affected.
+    pub key: String,
+    /// A description of the problem.
+    pub problem: String,
+    /// Its impact, or how to fix it.
+    pub advice: &'static str,
+}
+
+/// An event during verification.
+#[derive(Debug)]
+pub enum VerifyNews {
+    /// The number of entries read so far.
+    Progress(u64),
+    /// An inconsistency was found.
+    Found(Disagreement),
+}
+
+/// A summary of the verified data.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Verified {
+    /// Live and dead records.
+    pub counts: Counts,
+    /// Earlier revisions.
+    pub revisions: u64,
+    /// Values stored separately from their records.
+    pub values: u64,
+    /// Values that have a lifetime and are not yet marked as expired.
+    pub expiring: u64,
+    /// Remembered requests.
+    pub requests: u64,
+    /// Changes in the feed.
+    pub changes: u64,
+    /// Reports of superseded writes.
+    pub reports: u64,
+    /// The fingerprint of all records, or `None` if the cluster's keys were not supplied.
+    pub fingerprint: Option<[u8; 32]>,
+    /// The number of inconsistencies.
+    pub found: u64,
+}
+
+/// A verification in progress.
+pub struct Check<'a> {
+    pub engine: &'a dyn Engine,
+    notify: &'a mut dyn FnMut(VerifyNews),
+    pub digest_key: Option<ElementKey>,
+    /// The stored context, once it has been read successfully.
+    pub context: Option<Arc<Context>>,
+    entries_read: u64,
+    pub done: Verified,
+}
+
+impl<'a> Check<'a> {
+    pub fn new(engine: &'a dyn Engine, notify: &'a mut dyn FnMut(VerifyNews)) -> Self {
+        let done = Verified::default();
+        Self { engine, notify, digest_key: None, context: None, entries_read: 0, done }
+    }
+
+    /// Visits the entries in `[from, to)` and counts them as progress.
+    pub fn each(
+        &mut self,
+        family: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+        mut visit: impl FnMut(&mut Self, &[u8], &[u8]) -> Result<(), ReadError>,
+    ) -> Result<(), ReadError> {
+        scan_while(self.engine, family, from, to, |key, value| {
+            self.count();
+            visit(self, key, value).map(|()| true)
+        })
+    }
+
+    pub fn count(&mut self) {
+        self.entries_read += 1;
+        if self.entries_read.is_multiple_of(PROGRESS_ENTRIES) {
+            (self.notify)(VerifyNews::Progress(self.entries_read));
+        }
+    }
+
+    pub fn found(&mut self, family: Family, key: &[u8], problem: &str, advice: &'static str) {
+        self.done.found += 1;
+        let (key, problem) = (String::from_utf8_lossy(key).into_owned(), problem.to_owned());
+        (self.notify)(VerifyNews::Found(Disagreement { family, key, problem, advice }));
+    }
+
+    /// Unwraps `result`, or reports its error.
+    pub fn decoded<T>(
+        &mut self,
+        family: Family,
+        key: &[u8],
+        result: Result<T, ReadError>,
+        advice: &'static str,
+    ) -> Option<T> {
+        let problem = match result {
+            Ok(value) => return Some(value),
+            Err(ReadError::Damaged { problem, .. }) => format!("cannot be decoded: {problem}"),
+            Err(other) => other.to_string(),
+        };
+        self.found(family, key, &problem, advice);
+        None
+    }
+
+    pub fn finish(self) -> Verified {
+        (self.notify)(VerifyNews::Progress(self.entries_read));
+        self.done
+    }
+}

@@ -1,0 +1,280 @@
+//! The context (the writes this node has seen) and the totals that new timestamps are based on.
+//! Both are stored in the same transaction as the records they describe.
+//!
+//! | key | value |
+//! |---|---|
+//! | actor, first counter | the last counter of a run of dots |
+//! | actor | empty; this data directory has written under that actor |
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::check::{Check, RESTORE};
+use super::stored::Stored;
+use super::{Group, Pending, meta, scan_while};
+use crate::model::{Dot, Key, Timestamp};
+use crate::proto::context::{Context, Run};
+use crate::store::engine::{Engine, Family};
+use crate::store::{ReadError, Shared, Store};
+
+/// A wall-clock time and the local monotonic instant at which it was read.
+pub type ClockReading = (Timestamp, Instant);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Totals {
+    /// See [`Store::high`].
+    pub high: Timestamp,
+    /// An upper bound on the timestamps of all records.
+    pub latest: Timestamp,
+    /// The greatest timestamp that a local write replaced with a lower one after the clock went
+    /// back. A copy of this disk may still have the replaced write.
+    pub retracted: Timestamp,
+    pub dead_bytes: u64,
+}
+
+impl Totals {
+    pub fn raise(&mut self, high: Timestamp) {
+        self.high = self.high.max(high);
+    }
+
+    pub fn add(&mut self, key: &Key, stored: &Stored) {
+        let timestamp = stored.header.version.timestamp;
+        if !stored.marks.unconfirmed {
+            self.raise(timestamp);
+        }
+        self.latest = self.latest.max(timestamp);
+        self.dead_bytes = self.dead_bytes.saturating_add(stored.dead_bytes(key.as_bytes()));
+    }
+}
+
+/// The inputs for the dot and timestamp of the next write.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Stamps {
+    pub totals: Totals,
+    /// This process's last write. If `None`, the next write picks a new actor.
+    pub last: Option<Dot>,
+    /// The value of `last` when a peer's context last ruled out a resumed snapshot.
+    pub sure: Option<Dot>,
+    /// The most recent peer clock that agreed with the local one.
+    pub peer_clock: Option<ClockReading>,
+}
+
+/// The in-memory copy of this family, as of the last commit.
+#[derive(Debug, Default)]
+pub struct Knowledge {
+    pub context: Arc<Context>,
+    /// The actors this data directory has written under.
+    pub actors: Vec<u64>,
+    pub stamps: Stamps,
+    /// The totals on disk. They can lag, because raising *high* from clocks alone is not worth a
+    /// sync.
+    pub stored: Totals,
+}
+
+impl Knowledge {
+    pub fn load(engine: &dyn Engine) -> Result<Self, ReadError> {
+        let totals = meta::get(engine, meta::TOTALS)?.unwrap_or_default();
+        let stamps = Stamps { totals, ..Stamps::default() };
+        Ok(Self { stamps, stored: totals, ..Self::load_context(engine)? })
+    }
+
+    fn load_context(engine: &dyn Engine) -> Result<Self, ReadError> {
+        let (mut context, mut actors) = (Context::default(), Vec::new());
+        scan_while(engine, Family::Context, &[], None, |key, value| {
+            match (key.as_chunks(), value.as_chunks()) {
+                (([actor], []), ([], [])) => actors.push(u64::from_be_bytes(*actor)),
+                (([actor, first], []), ([last], [])) if first <= last => {
+                    let [actor, first, last] = [*actor, *first, *last].map(u64::from_be_bytes);
+                    context.extend([Run(Dot::new(actor, first), last)]);
+                }
+                _ => return Err(ReadError::damaged("context", "malformed run of counters")),
+            }
+            Ok(true)
+        })?;
+        Ok(Self { context: Arc::new(context), actors, ..Self::default() })
+    }
+
+    pub fn publish(&mut self, committed: &Pending) {
+        if committed.stores_context() {
+            committed.change_context(Arc::make_mut(&mut self.context));
+            self.stored = committed.stamps.totals;
+        }
+        self.actors.extend(&committed.new_actors);
+        self.stamps = committed.stamps;
+    }
+}
+
+impl Pending {
+    pub(super) fn stores_context(&self) -> bool {
+        self.stores_totals || self.seen.runs().chain(self.forgotten.runs()).next().is_some()
+    }
+
+    fn change_context(&self, context: &mut Context) {
+        context.unite(&self.seen);
+        context.remove(&self.forgotten);
+    }
+}
+
+impl Group<'_> {
+    pub fn totals(&mut self) -> &mut Totals {
+        &mut self.pending.stamps.totals
+    }
+
+    pub fn has_seen(&self, dot: Dot) -> bool {
+        self.context.contains(dot) || self.pending.seen.contains(dot)
+    }
+
+    /// Adds a write to the context.
+    pub fn see(&mut self, dot: Dot) {
+        if !self.context.contains(dot) {
+            self.pending.seen.insert(dot);
+        }
+    }
+
+    /// The dot for the next local write. It stays available until that write is stored.
+    pub fn next_dot(&self) -> Dot {
+        let first = || Dot::new(self.shared.clock.actor(self.shared.opened_at), 1);
+        self.pending.stamps.last.map_or_else(first, Dot::next)
+    }
+
+    pub(super) fn use_dot(&mut self, dot: Dot) {
+        if dot.counter.get() == 1 && !self.has_seen(dot) {
+            self.batch.put(Family::Context, &dot.actor.to_be_bytes(), &[]);
+            self.pending.new_actors.push(dot.actor);
+        }
+        self.pending.stamps.last = Some(dot);
+        self.see(dot);
+    }
+
+    /// Updates the context and totals when a key's record changes from `old` to `new`.
+    pub(super) fn update_context(&mut self, key: &Key, old: Option<&Stored>, new: Option<&Stored>) {
+        self.pending.stores_totals = true;
+        if let Some(old) = old {
+            let (version, new) = (old.header.version, new.map(|new| &new.header));
+            // Keeping the dot of a removed record stops peers from bringing it back.
+            if new.is_none_or(|new| new.dot != old.header.dot) {
+                self.see(old.header.dot);
+            }
+            let (node, totals) = (self.shared.identity.node, self.totals());
+            if new.is_some_and(|new| new.origin == node && new.version < version) {
+                totals.retracted = totals.retracted.max(version.timestamp);
+            }
+            totals.dead_bytes = totals.dead_bytes.saturating_sub(old.dead_bytes(key.as_bytes()));
+        }
+        if let Some(new) = new {
+            self.totals().add(key, new);
+        }
+    }
+
+    /// Writes the totals and the runs that changed.
+    pub(super) fn finish_context(&mut self) {
+        if !self.pending.stores_context() {
+            return;
+        }
+        let mut runs = self.context.touching(&self.pending.seen);
+        runs.unite(&self.context.touching(&self.pending.forgotten));
+        let mut stale: BTreeSet<Dot> = runs.runs().map(|Run(first, _)| first).collect();
+        self.pending.change_context(&mut runs);
+        let key = |first: Dot| [first.actor, first.counter.get()].map(u64::to_be_bytes);
+        for Run(first, last) in runs.runs() {
+            stale.remove(&first);
+            self.batch.put(Family::Context, key(first).as_flattened(), &last.to_be_bytes());
+        }
+        for first in stale {
+            self.batch.delete(Family::Context, key(first).as_flattened());
+        }
+        let totals = *self.totals();
+        self.put_meta(meta::TOTALS, &totals);
+    }
+}
+
+impl Shared {
+    /// Whether a peer's clock agrees with `now`, allowing for the time since it was read.
+    pub fn confirms(&self, (shown, at): ClockReading, now: Timestamp) -> bool {
+        self.settings.clocks_agree(now, shown.plus(self.clock.instant() - at))
+    }
+}
+
+impl Store {
+    /// The writes this node has seen. Records that it still stores may not be listed yet.
+    #[must_use]
+    pub fn context(&self) -> Arc<Context> {
+        self.shared.knowledge().context.clone()
+    }
+
+    /// The greatest timestamp this node has received from a peer or may have sent to one.
+    #[must_use]
+    pub fn high(&self) -> Timestamp {
+        self.shared.knowledge().stamps.totals.high
+    }
+
+    /// Whether a peer whose clock now reads `peer` is close enough to exchange data with.
+    #[must_use]
+    pub fn agrees_with(&self, peer: Timestamp) -> bool {
+        self.shared.settings.clocks_agree(self.shared.now(), peer)
+    }
+}
+
+/// Checks that the context is readable, and keeps it for [`verify_record`].
+pub fn verify(check: &mut Check<'_>) -> Result<(), ReadError> {
+    check.context = Some(Knowledge::load_context(check.engine)?.context);
+    Ok(())
+}
+
+/// Checks that a local write is in the context. Records from peers, which are always marked
+/// `named`, may be added later.
+pub fn verify_record(check: &mut Check<'_>, key: &Key, stored: &Stored) {
+    let Some(context) = &check.context else { return };
+    if !stored.marks.named && !context.contains(stored.header.dot) {
+        let problem = "this local write is missing from the context";
+        check.found(Family::Context, key.as_bytes(), problem, RESTORE);
+    }
+}
+
+/// Compares the stored totals with the `actual` ones, computed from all records.
+pub fn verify_totals(check: &mut Check<'_>, actual: Totals) {
+    const ADVICE: &str = "dead records may be dropped too early or too late; live values are safe";
+    let (name, stored) = (meta::TOTALS.as_bytes(), meta::get(check.engine, meta::TOTALS));
+    let Some(stored) = check.decoded(Family::Meta, name, stored, RESTORE) else { return };
+    let Totals { high, latest, dead_bytes, .. } = stored.unwrap_or_default();
+    for (field, bound, at) in [("high", high, actual.high), ("latest", latest, actual.latest)] {
+        if bound < at {
+            let problem = format!("`{field}` is earlier than a record written at {}", at.rfc3339());
+            check.found(Family::Meta, name, &problem, RESTORE);
+        }
+    }
+    if dead_bytes != actual.dead_bytes {
+        let problem = format!("dead records use {} bytes, not {dead_bytes}", actual.dead_bytes);
+        check.found(Family::Meta, name, &problem, ADVICE);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::tests::START;
+    use crate::store::verify::tests::{filled, plant, stored};
+
+    #[tokio::test]
+    async fn verify_finds_wrong_runs_and_totals() {
+        let (engine, _) = filled().await;
+        plant(&engine, Family::Context, b"?", Some(b""), &[("context", "")]);
+        // Cut the run of local writes short.
+        let dot = stored(&engine, "swept").header.dot;
+        let (run, last) = ([dot.actor, 1].map(u64::to_be_bytes), dot.counter.get().to_be_bytes());
+        plant(&engine, Family::Context, run.as_flattened(), Some(&last), &[("context", "expires")]);
+        let totals: Totals = meta::get(engine.as_ref(), meta::TOTALS).unwrap().unwrap();
+        let early = Timestamp::saturating(START + 50_000_000 - 1);
+        for wrong in [
+            Totals { high: early, ..totals },
+            Totals { latest: early, ..totals },
+            Totals { dead_bytes: totals.dead_bytes + 1, ..totals },
+        ] {
+            let (name, wrong) = (meta::TOTALS, meta::encode(&wrong));
+            plant(&engine, Family::Meta, name.as_bytes(), Some(&wrong), &[("meta", name)]);
+        }
+    }
+}

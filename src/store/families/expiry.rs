@@ -1,0 +1,361 @@
+//! Three indexes by time, and the sweep that announces expiry and drops old dead records.
+//!
+//! | family | lists | ordered by |
+//! |---|---|---|
+//! | `expiry` | values with a lifetime that are not marked as expired | `expires_at` |
+//! | `expired` | values marked as expired | `expires_at` |
+//! | `tombstones` | deleted keys | time of deletion |
+//!
+//! Whether a value has expired depends only on its header and the clock. The sweep marks it for the
+//! feed, the counts and range tags, and clears the mark if the clock goes back. A fast clock
+//! therefore hides values but never loses them. Dropping a record is permanent, so it never relies
+//! on a single reading of one clock.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use super::check::Check;
+use super::context::ClockReading;
+use super::feed::Cause;
+use super::stored::Stored;
+use super::{Group, scan_while};
+use crate::model::{Content, Key, Timestamp};
+use crate::store::engine::Family;
+use crate::store::{ReadError, Shared, Store, WriteError};
+
+/// The most values that one sweep marks, and roughly the most records and revisions it drops.
+pub const SWEEP_MAX: usize = 256;
+/// The pause between sweeps. Together with [`SWEEP_MAX`], it limits their share of the writer's
+/// time.
+const PAUSE: Duration = Duration::from_millis(10);
+const PAUSE_FAILED: Duration = Duration::from_secs(5);
+/// The longest interval between sweeps.
+const SWEEP_EVERY: Duration = Duration::from_secs(1);
+const DUE_COUNTED_MAX: usize = 10_000;
+/// The age cutoff advances in steps of this length, so that all nodes drop the same records.
+const DROP_STEP: Duration = Duration::from_secs(60);
+/// A node with no peers trusts the earlier of two clock readings taken this far apart.
+const READINGS_APART: Duration = Duration::from_secs(300);
+
+/// Returns the key of an entry in any of the three indexes.
+#[must_use]
+pub fn expiry_key(at: Timestamp, key: &Key) -> Vec<u8> {
+    [&at.micros().to_be_bytes(), key.as_bytes()].concat()
+}
+
+fn split_key(entry: &[u8]) -> Option<(Timestamp, &[u8])> {
+    let (at, key) = entry.split_first_chunk()?;
+    Some((Timestamp::new(u64::from_be_bytes(*at)).ok()?, key))
+}
+
+type IndexEntry = (Timestamp, Key, Family);
+
+impl Stored {
+    /// The index that lists this record, if any, and the time it is listed under.
+    pub(super) fn index(&self) -> Option<(Family, Timestamp)> {
+        if self.header.content == Content::Tombstone {
+            return Some((Family::Tombstones, self.header.version.timestamp));
+        }
+        let family = if self.marks.expired { Family::Expired } else { Family::Expiry };
+        Some((family, self.header.expires_at?))
+    }
+
+    /// Whether the value has expired but the sweep has not marked it yet.
+    pub(in crate::store) fn is_due(&self, now: Timestamp) -> bool {
+        !self.marks.expired && self.header.expires_at.is_some_and(|at| at <= now)
+    }
+}
+
+/// The sweep's position in each index. Scanning from the start would have to skip the engine's
+/// deletion markers every time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Due {
+    // Lower bounds for the entries of each index.
+    pub expiry: Timestamp,
+    expired: Timestamp,
+    tombstones: Timestamp,
+    /// An upper bound for the expiry times of marked values, if known.
+    marked_to: Option<Timestamp>,
+    reading: Option<ClockReading>,
+    /// The earlier of the last two clock readings.
+    trusted: Timestamp,
+}
+
+impl Due {
+    fn start(&mut self, family: Family) -> &mut Timestamp {
+        match family {
+            Family::Expiry => &mut self.expiry,
+            Family::Expired => &mut self.expired,
+            _ => &mut self.tombstones,
+        }
+    }
+
+    /// Moves the position back, if necessary, to include an entry.
+    pub fn add(&mut self, family: Family, at: Timestamp) {
+        let start = self.start(family);
+        *start = at.min(*start);
+    }
+}
+
+/// The result of one sweep.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Swept {
+    /// Values marked as expired.
+    pub expired: u64,
+    /// Dead records dropped.
+    pub dropped: u64,
+    /// Whether there is more to do right away.
+    pub more: bool,
+}
+
+impl Store {
+    /// Runs one bounded step of the sweep.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn sweep(&self) -> Result<Swept, WriteError> {
+        self.run(Some("sweep"), |group| {
+            let mut swept = Swept::default();
+            group.mark_expired(&mut swept)?;
+            group.drop_dead(&mut swept)?;
+            Ok(swept)
+        })
+        .await
+    }
+
+    /// Sweeps whenever something is due, until `stop` is cancelled.
+    pub async fn keep_swept(self, stop: CancellationToken) {
+        let sweeps = async {
+            loop {
+                tokio::time::sleep(PAUSE).await;
+                match self.sweep().await {
+                    Ok(Swept { more: true, .. }) => {}
+                    Ok(_) => {
+                        let wait = self.shared.bookkeeping().due.expiry.since(self.shared.now());
+                        let earlier = self.shared.due_earlier.notified();
+                        let _ = tokio::time::timeout(wait.min(SWEEP_EVERY), earlier).await;
+                    }
+                    Err(WriteError::ShuttingDown) => return,
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot sweep dead records; trying again in 5 s");
+                        tokio::time::sleep(PAUSE_FAILED).await;
+                    }
+                }
+            }
+        };
+        stop.run_until_cancelled(sweeps).await;
+    }
+}
+
+impl Shared {
+    /// Whether any expiry marks may be out of date.
+    pub fn is_due(&self) -> bool {
+        let (due, now) = (self.bookkeeping().due, self.now());
+        due.expiry <= now || due.marked_to.is_none_or(|to| to > now)
+    }
+
+    /// Counts expired values that are not marked yet, up to [`DUE_COUNTED_MAX`].
+    pub fn count_due(&self) -> Result<u64, ReadError> {
+        let from = self.bookkeeping().due.expiry;
+        Ok(self.read_index(Family::Expiry, from, self.now(), DUE_COUNTED_MAX)?.len() as u64)
+    }
+
+    /// Returns the first `limit` committed entries in `from..=to`.
+    fn read_index(
+        &self,
+        family: Family,
+        from: Timestamp,
+        to: Timestamp,
+        limit: usize,
+    ) -> Result<Vec<IndexEntry>, ReadError> {
+        let mut entries = Vec::new();
+        if from <= to {
+            let [from, to] = [from.micros(), to.micros() + 1].map(u64::to_be_bytes);
+            scan_while(self.engine.as_ref(), family, &from, Some(&to), |entry, _| {
+                if let Some((at, key)) = split_key(entry) {
+                    entries.extend(Key::from_bytes(key).map(|key| (at, key, family)));
+                }
+                Ok(entries.len() < limit)
+            })?;
+        }
+        Ok(entries)
+    }
+}
+
+impl Group<'_> {
+    pub(super) fn update_indexes(&mut self, key: &Key, old: Option<&Stored>, new: Option<&Stored>) {
+        if let Some((family, at)) = old.and_then(Stored::index) {
+            self.batch.delete(family, &expiry_key(at, key));
+        }
+        if let Some((family, at)) = new.and_then(Stored::index) {
+            self.batch.put(family, &expiry_key(at, key), &[]);
+        }
+    }
+
+    /// Announces the expiry of a value that is being replaced before the sweep reached it, so that
+    /// watchers still see both events.
+    pub(super) fn announce_missed_expiry(&mut self, key: &Key, stored: &Stored) {
+        if stored.is_due(self.now) {
+            self.announce(key, &stored.header, Cause::Expiry);
+        }
+    }
+
+    fn due(&mut self) -> &mut Due {
+        &mut self.pending.bookkeeping.due
+    }
+
+    /// Sets and clears expiry marks to match the clock.
+    fn mark_expired(&mut self, swept: &mut Swept) -> Result<(), ReadError> {
+        let (shared, now, from) = (self.shared, self.now, self.due().expiry);
+        let soon = now.plus(SWEEP_EVERY);
+        let mut expired = shared.read_index(Family::Expiry, from, soon, SWEEP_MAX + 1)?;
+        let count = expired.partition_point(|(at, ..)| *at <= now).min(SWEEP_MAX);
+        let next = expired.split_off(count).first().map(|(at, ..)| *at);
+        let marked_to = self.due().marked_to.take().unwrap_or(Timestamp::MAX);
+        let mut revived = shared.read_index(Family::Expired, now.next(), marked_to, SWEEP_MAX)?;
+        // `next()` saturates at the maximum timestamp.
+        revived.retain(|(at, ..)| *at > now);
+        for entry @ (_, key, family) in expired.iter().chain(&revived) {
+            let Some(mut stored) = self.listed(entry)?.map(Arc::unwrap_or_clone) else { continue };
+            stored.marks.expired = *family == Family::Expiry;
+            swept.expired += u64::from(stored.marks.expired);
+            let cause = if stored.marks.expired { Cause::Expiry } else { Cause::Revival };
+            self.announce(key, &stored.header, cause);
+            self.set_record(key, Some(stored));
+        }
+        self.due().expiry = next.unwrap_or(soon);
+        self.due().marked_to = (revived.len() < SWEEP_MAX).then_some(now);
+        swept.more = revived.len() == SWEEP_MAX || next.is_some_and(|at| at <= now);
+        Ok(())
+    }
+
+    /// Drops the oldest dead records if they are old enough or use too much space.
+    fn drop_dead(&mut self, swept: &mut Swept) -> Result<(), ReadError> {
+        let settings = &self.shared.settings;
+        if !settings.is_plausible(self.now) {
+            return Ok(());
+        }
+        let (age, kept) = (self.age_clock(), settings.tombstones_kept);
+        let step = Timestamp::ZERO.plus(kept.min(DROP_STEP)).micros().max(1);
+        let cutoff = Timestamp::saturating(age.minus(kept).micros() / step * step);
+        let is_over_limit = |group: &mut Self| group.totals().dead_bytes > settings.dead_bytes_max;
+        let to = if is_over_limit(self) { Timestamp::MAX } else { cutoff };
+        // A value that expired more recently may still be live by a peer's clock.
+        let expired_to = to.min(age.minus(settings.clock_drift_max));
+        let (mut dead, mut due) = (Vec::new(), *self.due());
+        for (family, to) in [(Family::Tombstones, to), (Family::Expired, expired_to)] {
+            let start = due.start(family);
+            let found = self.shared.read_index(family, *start, to, SWEEP_MAX + 1)?;
+            *start = found.last().map_or(to.next().max(*start), |(at, ..)| *at);
+            dead.extend(found);
+        }
+        dead.sort_unstable();
+        let mut work = 0;
+        for entry @ (at, key, family) in &dead {
+            let should_drop = *at <= cutoff || is_over_limit(self);
+            if !should_drop || work >= SWEEP_MAX as u64 {
+                swept.more |= should_drop;
+                due.add(*family, *at);
+            } else if let Some(stored) = self.listed(entry)? {
+                // Read the history first. An error during `remove` would fail the whole group, so
+                // one bad disk block could stop values from ever being marked.
+                self.find_version(key, &stored, |_| false)?;
+                self.remove(key, &stored);
+                work += 1 + stored.revision_count();
+                swept.dropped += 1;
+                self.pending.collected += 1;
+            }
+        }
+        *self.due() = due;
+        Ok(())
+    }
+
+    /// The time against which the age of dead records is measured.
+    fn age_clock(&mut self) -> Timestamp {
+        let (now, instant, high) = (self.now, self.shared.clock.instant(), self.totals().high);
+        let due = &mut self.pending.bookkeeping.due;
+        let (shown, at) = *due.reading.get_or_insert((now, instant));
+        if instant - at >= READINGS_APART {
+            (due.trusted, due.reading) = (shown.min(now), Some((now, instant)));
+        }
+        now.min(if self.shared.others.load(Ordering::Relaxed) { high } else { due.trusted })
+    }
+
+    /// Returns the record that an index entry points to, or deletes the entry if it is stale.
+    fn listed(&mut self, (at, key, family): &IndexEntry) -> Result<Option<Arc<Stored>>, ReadError> {
+        match self.current(key) {
+            Ok(Some(stored)) if stored.index() == Some((*family, *at)) => return Ok(Some(stored)),
+            Ok(_) => self.batch.delete(*family, &expiry_key(*at, key)),
+            // One damaged record must not block the sweep.
+            Err(error @ ReadError::Damaged { .. }) => {
+                tracing::error!(%error, "cannot sweep a record; run `kvs verify`");
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(None)
+    }
+}
+
+/// Checks that every entry of an index points to a matching record.
+pub fn verify(check: &mut Check<'_>, family: Family) -> Result<(), ReadError> {
+    const ADVICE: &str = "no action is needed; the node drops the entry when it becomes due";
+    check.each(family, &[], None, |check, entry, _| {
+        let Some((at, key)) = split_key(entry) else {
+            check.found(family, entry, "malformed index key", ADVICE);
+            return Ok(());
+        };
+        match check.engine.get(Family::Records, key)?.map(|raw| Stored::decode_for(key, &raw)) {
+            // The records pass reports this.
+            Some(Err(_)) => {}
+            Some(Ok(stored)) if stored.index() == Some((family, at)) => {
+                check.done.expiring += u64::from(family == Family::Expiry);
+            }
+            _ => check.found(family, key, &format!("stale entry for {}", at.rfc3339()), ADVICE),
+        }
+        Ok(())
+    })
+}
+
+/// Checks that a record is listed in its index.
+pub fn verify_record(check: &mut Check<'_>, key: &Key, stored: &Stored) {
+    const ADVICE: &str = "reads are correct, but the sweep skips the key until it is written again";
+    let Some((family, at)) = stored.index() else { return };
+    let problem = match check.engine.get(family, &expiry_key(at, key)) {
+        Ok(Some(_)) => return,
+        Ok(None) => format!("the index entry for {} is missing", at.rfc3339()),
+        Err(error) => error.to_string(),
+    };
+    check.found(family, key.as_bytes(), &problem, ADVICE);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::tests::key;
+    use crate::store::verify::tests::{filled, plant, stored};
+
+    #[tokio::test]
+    async fn verify_finds_missing_and_stale_index_entries() {
+        let (engine, _) = filled().await;
+        for (family, name) in
+            [(Family::Expiry, "expires"), (Family::Expired, "swept"), (Family::Tombstones, "a/b")]
+        {
+            let (_, at) = stored(&engine, name).index().unwrap();
+            let expected = [(family.name(), name)];
+            plant(&engine, family, &expiry_key(at, &key(name)), None, &expected);
+            plant(&engine, family, &expiry_key(at.next(), &key(name)), Some(b""), &expected);
+        }
+        let mut marked = stored(&engine, "expires");
+        marked.marks.expired = true;
+        let expected = [
+            ("expiry", "expires"),
+            ("expired", "expires"),
+            ("feed", "expires"),
+            ("meta", "totals"),
+        ];
+        plant(&engine, Family::Records, b"expires", Some(&marked.encode()), &expected);
+    }
+}

@@ -1,0 +1,364 @@
+//! The feed: a [`log`] of every record change on this node, in commit order.
+//!
+//! Changes are stored in blocks, in the transaction that makes them, so a reader can resume after a
+//! restart. The blocks still on disk are called the window. Recent changes are also broadcast
+//! through an in-memory ring.
+
+use std::collections::{HashMap, VecDeque};
+use std::fmt;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::sync::{Arc, MutexGuard};
+
+use bincode::serde::Compat;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::check::Check;
+use super::codec::{self, DECODE_BYTES_MAX};
+use super::log::{self, Log};
+use super::stored::Stored;
+use super::{Group, Pending, meta};
+use crate::clock::Clock;
+use crate::model::{Content, Dot, Header, Key};
+use crate::store::engine::{Engine, Family};
+use crate::store::{ReadError, Shared, Store, lock};
+
+/// The most changes in one block, which bounds the cost of decoding it.
+const BLOCK_ENTRIES_MAX: usize = 256;
+
+/// Why a record changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Cause {
+    /// A client wrote it on this node.
+    Client,
+    /// It came from a peer and won the merge.
+    Peer,
+    /// It expired. The header is unchanged.
+    Expiry,
+    /// It had expired, but is live again because the clock was set back.
+    Revival,
+    /// It was removed while live, because a peer had seen it and no longer has it.
+    LetGo,
+    /// It lost a merge to the next change in the feed. The header belongs to the lost write.
+    Superseded {
+        /// The number of the report.
+        report: u64,
+    },
+}
+
+/// One committed change to a record. `body`, `is_touch` and `replaced` are not stored, so they are
+/// only set on entries that come from the ring.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FeedEntry {
+    /// Its position in the feed.
+    pub position: u64,
+    /// The key that changed.
+    pub key: Key,
+    /// The record's header after the change.
+    pub header: Header,
+    /// Why the record changed.
+    pub cause: Cause,
+    /// The value, for small local writes. Read other values from the store.
+    pub body: Option<Bytes>,
+    /// Whether the value is known to be the same as in the previous version.
+    pub is_touch: bool,
+    /// The write that this one replaced.
+    pub replaced: Option<Dot>,
+}
+
+impl FeedEntry {
+    /// Creates an entry from its stored fields.
+    #[must_use]
+    pub fn new(position: u64, key: Key, header: Header, cause: Cause) -> Self {
+        Self { position, key, header, cause, body: None, is_touch: false, replaced: None }
+    }
+}
+
+/// A reader's place in the feed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FeedPosition {
+    /// Positions are only comparable within an epoch. A new one starts when the node's id changes,
+    /// or when changes that a reader has seen may have been lost.
+    pub epoch: u64,
+    /// The position of the last change read, or zero at the start.
+    pub position: u64,
+}
+
+impl FeedPosition {
+    /// Parses the [`fmt::Display`] format.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let (epoch, number) = text.split_once('-')?;
+        let is_hex = |b: u8| b.is_ascii_digit() || (b'a'..=b'f').contains(&b);
+        let is_number = number.bytes().all(|b| b.is_ascii_digit());
+        if epoch.len() != 16 || !epoch.bytes().all(is_hex) || !is_number {
+            return None;
+        }
+        Some(Self { epoch: u64::from_str_radix(epoch, 16).ok()?, position: number.parse().ok()? })
+    }
+}
+
+impl fmt::Display for FeedPosition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}-{}", self.epoch, self.position)
+    }
+}
+
+/// Encodes consecutive changes as one block.
+#[must_use]
+pub fn encode_feed(entries: &[FeedEntry]) -> Vec<u8> {
+    let items = entries.iter().map(|e| (Compat(e.cause), e.key.as_str(), &e.header));
+    codec::encode_native(&items.collect::<Vec<_>>(), 256 * entries.len())
+}
+
+fn decode(first: u64, block: &[u8]) -> Result<Vec<FeedEntry>, ReadError> {
+    let items: Vec<_> = codec::decode::<_, DECODE_BYTES_MAX>("feed", block)?;
+    let end = first.checked_add(items.len() as u64);
+    let end = end.ok_or_else(|| ReadError::damaged("feed", "position out of range"))?;
+    let entry = |(position, (cause, key, header))| FeedEntry::new(position, key, header, cause);
+    Ok((first..end).zip(items).map(entry).collect())
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Block {
+    /// The position of its first change.
+    first: u64,
+    /// Its encoded size in bytes.
+    size: u64,
+}
+
+/// An in-memory index of the blocks on disk. It lets readers find a position, and lets the writer
+/// drop old blocks without reading them.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Window {
+    epoch: u64,
+    /// The epoch's first position. Earlier changes are not served.
+    begin: u64,
+    pub log: Log,
+    blocks: VecDeque<Block>,
+}
+
+/// See [`meta::FEED_EPOCH`].
+type StoredEpoch = (u64, u64, Option<String>);
+
+impl Window {
+    /// Loads the window, and starts a new epoch if there is none or `boot` has changed. `boot` is
+    /// only set when commits are not synced, in which case a reboot may have lost changes.
+    pub fn open(engine: &dyn Engine, clock: &Clock, boot: Option<&str>) -> Result<Self, ReadError> {
+        let mut window = Self::load(engine)?;
+        let stored: Option<StoredEpoch> = meta::get(engine, meta::FEED_EPOCH)?;
+        if stored.is_none_or(|(.., old_boot)| boot.is_some() && boot != old_boot.as_deref()) {
+            (window.epoch, window.begin) = (u64::from_be_bytes(clock.random()), window.log.next);
+            let entry = meta::encode(&(window.epoch, window.begin, boot));
+            meta::commit(engine, vec![(meta::FEED_EPOCH, Some(entry))])?;
+        }
+        Ok(window)
+    }
+
+    pub fn load(engine: &dyn Engine) -> Result<Self, ReadError> {
+        let stored: Option<StoredEpoch> = meta::get(engine, meta::FEED_EPOCH)?;
+        let (epoch, begin, _) = stored.unwrap_or((0, 1, None));
+        let (mut blocks, mut log) = (VecDeque::new(), Log { first: begin, next: begin, bytes: 0 });
+        log::read(engine, Family::Feed, 0, |first, block| {
+            blocks.push_back(Block { first, size: block.len() as u64 });
+            log.bytes += log::KEY_BYTES + block.len() as u64;
+            Ok(true)
+        })?;
+        if let Some((oldest, newest)) = blocks.front().zip(blocks.back()) {
+            let block = engine.get(Family::Feed, &log::entry_key(newest.first))?;
+            log.first = oldest.first;
+            log.next =
+                newest.first + decode(newest.first, &block.unwrap_or_default())?.len() as u64;
+        }
+        Ok(Self { epoch, begin, log, blocks })
+    }
+
+    pub fn publish(&mut self, committed: &Pending) {
+        self.log = committed.feed_log;
+        self.blocks.extend(&committed.feed_blocks);
+        while self.blocks.front().is_some_and(|block| block.first < self.log.first) {
+            self.blocks.pop_front();
+        }
+    }
+
+    pub fn latest(&self) -> FeedPosition {
+        FeedPosition { epoch: self.epoch, position: self.log.next - 1 }
+    }
+
+    /// Finds the block with the first change after `after`, or `None` if it is outside the window.
+    fn block_after(&self, after: FeedPosition) -> Option<u64> {
+        let wanted = after.position.checked_add(1)?;
+        if after.epoch != self.epoch || wanted < self.begin || wanted > self.log.next {
+            return None;
+        }
+        if wanted == self.log.next {
+            return Some(wanted);
+        }
+        let later = self.blocks.partition_point(|block| block.first <= wanted);
+        self.blocks.get(later.checked_sub(1)?).map(|block| block.first)
+    }
+}
+
+impl Group<'_> {
+    /// Adds a change to the feed.
+    pub fn announce(&mut self, key: &Key, header: &Header, cause: Cause) {
+        self.pending.feed.push(self.next_change(key, header, cause));
+    }
+
+    pub(super) fn next_change(&self, key: &Key, header: &Header, cause: Cause) -> FeedEntry {
+        let position = self.pending.feed_log.next + self.pending.feed.len() as u64;
+        FeedEntry::new(position, key.clone(), header.clone(), cause)
+    }
+
+    /// Writes the group's changes and drops older blocks that exceed the size limit.
+    pub(super) fn finish_feed(&mut self) {
+        let Pending { feed, feed_blocks, feed_log: log, .. } = &mut self.pending;
+        // The newest block always stays, because the next position is recovered from it.
+        if feed.is_empty() {
+            return;
+        }
+        for entries in feed.chunks(BLOCK_ENTRIES_MAX) {
+            let block = encode_feed(entries);
+            feed_blocks.push(Block { first: log.next, size: block.len() as u64 });
+            log.append(&mut self.batch, Family::Feed, entries.len() as u64, &block);
+        }
+        let window = self.shared.window();
+        let successors = window.blocks.iter().chain(&*feed_blocks).skip(1);
+        for (block, next) in window.blocks.iter().zip(successors) {
+            if log.bytes <= self.shared.settings.feed_bytes_max {
+                break;
+            }
+            log.pop(&mut self.batch, Family::Feed, next.first - block.first, block.size);
+        }
+    }
+}
+
+impl Store {
+    /// The number of changes in the window and their size in bytes.
+    #[must_use]
+    pub fn feed_size(&self) -> (u64, u64) {
+        let log = self.shared.window().log;
+        (log.len(), log.bytes)
+    }
+
+    /// The position of the latest change. All changes up to it are visible to reads.
+    #[must_use]
+    pub fn feed_position(&self) -> FeedPosition {
+        self.shared.window().latest()
+    }
+
+    /// Reads the changes that follow `after`, up to `entries_max` rounded up to a whole block. May
+    /// block.
+    ///
+    /// Returns `None` if `after` is outside the window or from another epoch. The caller must then
+    /// reread the records and continue from [`Self::feed_position`].
+    ///
+    /// # Errors
+    /// Fails on a storage error or damaged data.
+    pub fn read_feed(
+        &self,
+        after: FeedPosition,
+        entries_max: usize,
+    ) -> Result<Option<Vec<FeedEntry>>, ReadError> {
+        self.shared.read_feed(after, entries_max)
+    }
+}
+
+impl Shared {
+    pub fn window(&self) -> MutexGuard<'_, Window> {
+        lock(&self.window)
+    }
+
+    pub fn broadcast(&self, entries: Vec<FeedEntry>) {
+        for entry in entries {
+            // Sending only fails if there are no subscribers.
+            let _ = self.feed.send(Arc::new(entry));
+        }
+    }
+
+    pub fn read_feed(
+        &self,
+        after: FeedPosition,
+        entries_max: usize,
+    ) -> Result<Option<Vec<FeedEntry>>, ReadError> {
+        let Some(from) = self.window().block_after(after) else { return Ok(None) };
+        let mut found = Vec::new();
+        log::read(self.engine.as_ref(), Family::Feed, from, |first, block| {
+            found.extend(decode(first, block)?.into_iter().filter(|e| e.position > after.position));
+            Ok(found.len() < entries_max)
+        })?;
+        // The writer may have dropped the block since we looked it up.
+        let is_complete = found.first().is_none_or(|first| first.position == after.position + 1);
+        Ok(is_complete.then_some(found))
+    }
+}
+
+const ADVICE: &str = "records are not affected, but clients watching this node must reread them";
+
+/// Checks that the feed has no gaps and that each key's last change matches its record.
+pub fn verify(check: &mut Check<'_>) -> Result<(), ReadError> {
+    let (_, begin, _) = check.meta::<StoredEpoch>(meta::FEED_EPOCH).unwrap_or_default();
+    // Hashing the keys saves memory. A collision only skips one comparison.
+    let hash = |key: &Key| BuildHasherDefault::<DefaultHasher>::new().hash_one(key);
+    let (mut last_changes, mut next) = (HashMap::new(), None);
+    log::verify(check, Family::Feed, None, ADVICE, |check, first, block| {
+        let name = first.to_string();
+        let entries = check.decoded(Family::Feed, name.as_bytes(), decode(first, block), ADVICE);
+        for entry in entries.iter().flatten() {
+            check.done.changes += 1;
+            if !matches!(entry.cause, Cause::Superseded { .. }) {
+                last_changes.insert(hash(&entry.key), entry.position);
+            }
+        }
+        let count = entries.map(|entries| entries.len() as u64);
+        next = count.map(|count| first + count);
+        Ok(count)
+    })?;
+    if next.is_some_and(|next| next < begin) {
+        let problem = format!("the epoch starts at {begin}, after the last change");
+        check.found(Family::Feed, b"", &problem, ADVICE);
+    }
+    log::read(check.engine, Family::Feed, begin, |first, block| {
+        for entry in decode(first, block).unwrap_or_default() {
+            if last_changes.get(&hash(&entry.key)) == Some(&entry.position) {
+                verify_last_change(check, &entry)?;
+            }
+        }
+        Ok(true)
+    })
+}
+
+fn verify_last_change(check: &mut Check<'_>, entry: &FeedEntry) -> Result<(), ReadError> {
+    let FeedEntry { key, header, cause, position, .. } = entry;
+    let raw = check.engine.get(Family::Records, key.as_bytes())?;
+    let problem = match raw.map(|raw| Stored::decode_for(key.as_bytes(), &raw)) {
+        // Dead records are dropped without a feed entry.
+        None if header.content == Content::Tombstone => return Ok(()),
+        None if matches!(cause, Cause::Expiry | Cause::LetGo) => return Ok(()),
+        None => "refers to a missing record",
+        Some(Ok(stored)) if stored.header != *header || *cause == Cause::LetGo => {
+            "does not match the record"
+        }
+        Some(Ok(stored)) if stored.marks.expired != (*cause == Cause::Expiry) => {
+            "does not match the record's expiry mark"
+        }
+        // The records pass reports records that cannot be decoded.
+        Some(_) => return Ok(()),
+    };
+    let problem = format!("the key's last change ({position}) {problem}");
+    check.found(Family::Feed, key.as_bytes(), &problem, ADVICE);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::verify::tests::{filled, plant};
+
+    #[tokio::test]
+    async fn verify_finds_missing_and_damaged_blocks() {
+        let (engine, _) = filled().await;
+        plant(&engine, Family::Feed, &log::entry_key(2), None, &[("feed", "")]);
+        plant(&engine, Family::Feed, &log::entry_key(2), Some(b"?"), &[("feed", "2")]);
+    }
+}

@@ -1,0 +1,138 @@
+//! A node's identity, which is created with its data directory and stored in the meta family.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::meta::{self, FEED_EPOCH, FORMER_IDS, IDENTITY, MetaChanges, NAME};
+use crate::clock::Clock;
+use crate::model::{NodeId, Timestamp};
+use crate::store::ReadError;
+use crate::store::engine::{Engine, EngineError};
+
+/// The persistent identity of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    /// The id of the node.
+    pub node: NodeId,
+    /// When the id was created. Breaks ties between equal timestamps.
+    pub joined_at: Timestamp,
+    /// The cluster that the data belongs to, once the node has been part of one.
+    pub cluster: Option<Uuid>,
+}
+
+/// An error opening a data directory. The directory is left unchanged.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// The engine failed.
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+    /// An entry is damaged.
+    #[error(transparent)]
+    Damaged(#[from] ReadError),
+    /// The directory is in a format that this version of kvs cannot read.
+    #[error(
+        "{} was written by another version of kvs; to migrate it, run `kvs export > data.ndjson` \
+         against that version, start this one with an empty directory, and run `kvs import \
+         data.ndjson`",
+        .0.display()
+    )]
+    OtherFormat(PathBuf),
+    /// The directory belongs to a different cluster.
+    #[error(
+        "the data directory belongs to cluster {found}, but gossip.key_file is for cluster \
+         {configured}; use the matching secret or an empty node.data_dir"
+    )]
+    OtherCluster {
+        /// The cluster recorded in the directory.
+        found: Uuid,
+        /// The cluster that the configured secret belongs to.
+        configured: Uuid,
+    },
+}
+
+/// Reads or creates the identity, and checks that the cluster matches.
+///
+/// A directory last used under a different `name` gets a new id, because it may be a copy of a node
+/// that is still running. An empty `name` is ignored.
+///
+/// # Errors
+/// See [`OpenError`].
+pub fn open(
+    engine: &dyn Engine,
+    clock: &Clock,
+    cluster: Option<Uuid>,
+    name: &str,
+) -> Result<Identity, OpenError> {
+    let stored: Option<Identity> = meta::get(engine, IDENTITY)?;
+    let found = stored.and_then(|stored| stored.cluster);
+    if let (Some(found), Some(configured)) = (found, cluster)
+        && found != configured
+    {
+        return Err(OpenError::OtherCluster { found, configured });
+    }
+    let cluster = cluster.or(found);
+    let named: Option<String> = meta::get(engine, NAME)?;
+    let is_new_name = !name.is_empty() && named.as_deref() != Some(name);
+    let old_name = named.filter(|_| is_new_name);
+    let identity = match stored {
+        Some(stored) if old_name.is_none() => Identity { cluster, ..stored },
+        _ => Identity::draw(clock, cluster),
+    };
+    if stored == Some(identity) && !is_new_name {
+        return Ok(identity);
+    }
+    let mut entries = identity.entries(engine)?;
+    entries.extend(is_new_name.then(|| (NAME, Some(meta::encode(&name)))));
+    meta::commit(engine, entries)?;
+    if let Some(old_name) = old_name {
+        tracing::info!("this data directory belonged to {old_name}; {name} takes a new id");
+    }
+    Ok(identity)
+}
+
+impl Identity {
+    /// Generates a new identity.
+    pub(in crate::store) fn draw(clock: &Clock, cluster: Option<Uuid>) -> Self {
+        Self { node: NodeId::from_bytes(*clock.uuid().as_bytes()), joined_at: clock.now(), cluster }
+    }
+
+    /// Returns the changes that store this identity. The previous id is remembered, so that its
+    /// writes are still reported if they lose a merge.
+    pub(in crate::store) fn entries(&self, engine: &dyn Engine) -> Result<MetaChanges, ReadError> {
+        let mut entries = vec![(IDENTITY, Some(meta::encode(self)))];
+        if let Some(stored) =
+            meta::get::<Self>(engine, IDENTITY)?.filter(|stored| stored.node != self.node)
+        {
+            let mut former_ids: Vec<NodeId> = meta::get(engine, FORMER_IDS)?.unwrap_or_default();
+            former_ids.push(stored.node);
+            // Feed positions from the original node are not valid here.
+            entries.extend([(FORMER_IDS, Some(meta::encode(&former_ids))), (FEED_EPOCH, None)]);
+        }
+        Ok(entries)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clock::Fixed;
+    use crate::store::memory::Memory;
+
+    #[test]
+    fn another_name_takes_a_new_id_and_remembers_the_former_ones() {
+        let (engine, clock) = (Memory::default(), Clock::from_source(Fixed::new(1 << 50, 1)));
+        let cluster = Some(Uuid::from_u128(1));
+        let first = open(&engine, &clock, cluster, "a").unwrap();
+        let foreign = open(&engine, &clock, Some(Uuid::from_u128(2)), "b");
+        assert!(matches!(foreign, Err(OpenError::OtherCluster { .. })));
+        let served_as = |name| open(&engine, &clock, None, name).unwrap();
+        assert_eq!([served_as(""), served_as("a")], [first, first]);
+        let second = served_as("b");
+        assert_eq!((served_as("b"), second.cluster), (second, cluster));
+        assert_ne!(second.node, first.node);
+        assert_ne!(served_as("a").node, first.node);
+        assert_eq!(meta::get(&engine, FORMER_IDS).unwrap(), Some(vec![first.node, second.node]));
+    }
+}

@@ -1,0 +1,276 @@
+//! Single values stored by name, such as the member list, the node's mode and the system set.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use super::Group;
+use super::check::{Check, RESTORE};
+pub use super::codec::encode;
+use super::codec::{self, DECODE_BYTES_MAX};
+use crate::model::member::KnownMember;
+use crate::model::{NodeId, Timestamp};
+use crate::proto::system::{SystemSet, TokenId, TooManyRevocations};
+use crate::store::engine::{Engine, EngineError, Family};
+use crate::store::{ReadError, Store, WriteError};
+use crate::telemetry::Metrics;
+
+pub const IDENTITY: &str = "identity";
+/// The `node.name` that last used this data directory.
+pub const NAME: &str = "name";
+/// The ids this node had before it was restored or renamed, oldest first.
+pub const FORMER_IDS: &str = "former_ids";
+/// The known members, so that the node can find them after a restart.
+pub const MEMBERS: &str = "members";
+pub const TOTALS: &str = "totals";
+/// Present once the node has started serving. It then never waits for initial data again.
+pub const FILLED: &str = "filled";
+pub const SESSIONS: &str = "sessions";
+pub const SYSTEM: &str = "system";
+pub const MODE: &str = "mode";
+/// The feed's epoch, its first position, and the boot id at its start.
+pub const FEED_EPOCH: &str = "feed_epoch";
+// The extents of three logs.
+pub const REQUESTS: &str = "requests";
+pub const REPORTS: &str = "superseded";
+pub const AUDIT: &str = "audit";
+
+/// The allocation limit for decoding the system set. It fits the maximum number of revocations and
+/// gossip keys.
+const SYSTEM_BYTES_MAX: usize = 8 << 20;
+
+/// The approximate time of the last complete session with each peer.
+pub type LastSessions = BTreeMap<NodeId, Timestamp>;
+/// New values by name. `None` deletes the entry.
+pub type MetaChanges = Vec<(&'static str, Option<Vec<u8>>)>;
+
+/// Whether a node accepts client writes. Merges, sweeps and retries of remembered requests work in
+/// either mode.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NodeMode {
+    /// Writes are accepted.
+    #[default]
+    Normal,
+    /// Writes are rejected.
+    ReadOnly,
+}
+
+impl NodeMode {
+    /// Logs a switch to this mode and updates the metric.
+    pub(super) fn report(self, metrics: &Metrics) {
+        metrics.read_only.set((self == Self::ReadOnly).into());
+        match self {
+            Self::Normal => tracing::info!("the mode is normal: accepting client writes"),
+            Self::ReadOnly => tracing::info!(
+                "the mode is read_only: rejecting client writes until you run `kvs mode normal`"
+            ),
+        }
+    }
+}
+
+/// Decodes the meta entry called `name`.
+///
+/// # Errors
+/// Returns [`ReadError::Damaged`] if the bytes are malformed.
+pub fn decode<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> Result<T, ReadError> {
+    let path = format!("meta/{name}");
+    if name == SYSTEM {
+        return codec::decode::<T, SYSTEM_BYTES_MAX>(&path, bytes);
+    }
+    codec::decode::<T, DECODE_BYTES_MAX>(&path, bytes)
+}
+
+pub fn get<T: DeserializeOwned>(engine: &dyn Engine, name: &str) -> Result<Option<T>, ReadError> {
+    engine.get(Family::Meta, name.as_bytes())?.map(|bytes| decode(name, &bytes)).transpose()
+}
+
+/// Commits `entries` directly. Use this only before the writer has started.
+pub fn commit(engine: &dyn Engine, entries: MetaChanges) -> Result<(), EngineError> {
+    let opened = engine.opened()?;
+    let mut transaction = opened.begin();
+    for (name, value) in entries {
+        match value {
+            Some(value) => transaction.put(Family::Meta, name.as_bytes(), &value)?,
+            None => transaction.delete(Family::Meta, name.as_bytes())?,
+        }
+    }
+    transaction.commit()
+}
+
+impl Group<'_> {
+    pub fn meta<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, ReadError> {
+        self.batch.get(Family::Meta, name.as_bytes())?.map(|bytes| decode(name, &bytes)).transpose()
+    }
+
+    pub fn put_meta(&mut self, name: &str, value: &impl Serialize) {
+        self.batch.put(Family::Meta, name.as_bytes(), &encode(value));
+    }
+}
+
+impl Store {
+    pub(in crate::store) async fn put_meta(
+        &self,
+        name: &'static str,
+        value: Vec<u8>,
+    ) -> Result<(), WriteError> {
+        self.run(None, move |group| {
+            group.batch.put(Family::Meta, name.as_bytes(), &value);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Stores the list of known members.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn put_members(&self, members: &[KnownMember]) -> Result<(), WriteError> {
+        self.put_meta(MEMBERS, encode(&members)).await
+    }
+
+    /// Returns the list saved by [`Self::put_members`].
+    ///
+    /// # Errors
+    /// Fails on a storage error or damaged data.
+    pub fn members(&self) -> Result<Vec<KnownMember>, ReadError> {
+        Ok(get(self.shared.engine.as_ref(), MEMBERS)?.unwrap_or_default())
+    }
+
+    /// Whether the node has ever served from this data directory.
+    #[must_use]
+    pub fn is_filled(&self) -> bool {
+        self.shared.is_filled.load(Ordering::Relaxed)
+    }
+
+    /// Records on disk that the node has started serving.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn set_filled(&self) -> Result<(), WriteError> {
+        if !self.is_filled() {
+            self.put_meta(FILLED, encode(&())).await?;
+            self.shared.is_filled.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// The mode as of the last commit.
+    #[must_use]
+    pub fn mode(&self) -> NodeMode {
+        self.shared.bookkeeping().mode
+    }
+
+    /// Changes the mode durably. It applies to all later writes.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn set_mode(&self, mode: NodeMode) -> Result<(), WriteError> {
+        self.run(None, move |group| {
+            group.pending.bookkeeping.mode = mode;
+            group.put_meta(MODE, &mode);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Applies the configured mode on the first start. After that, the stored mode takes
+    /// precedence.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn start_in(&self, configured: NodeMode) -> Result<(), WriteError> {
+        match get::<NodeMode>(self.shared.engine.as_ref(), MODE)? {
+            Some(_) => Ok(()),
+            None => self.set_mode(configured).await,
+        }
+    }
+
+    /// The system set as of the last commit.
+    #[must_use]
+    pub fn system(&self) -> Arc<SystemSet> {
+        self.shared.system.borrow().clone()
+    }
+
+    /// Subscribes to committed changes of the system set.
+    #[must_use]
+    pub fn watch_system(&self) -> watch::Receiver<Arc<SystemSet>> {
+        self.shared.system.subscribe()
+    }
+
+    /// Calls `change` with the system set and the current time, and returns its result once the new
+    /// set is durable. Dropping the future may lose the change.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn change_system<T>(
+        &self,
+        change: impl FnOnce(&mut SystemSet, Timestamp) -> T,
+    ) -> Result<T, WriteError> {
+        let _turn = self.shared.system_turn.lock().await;
+        let old = self.system();
+        let mut set = (*old).clone();
+        let result = change(&mut set, self.shared.now());
+        if set != *old {
+            let value = encode(&set);
+            // Peers contribute to the set, so make sure the next start can read it.
+            decode::<SystemSet>(SYSTEM, &value)?;
+            self.put_meta(SYSTEM, value).await?;
+            self.shared.system.send_replace(Arc::new(set));
+        }
+        Ok(result)
+    }
+
+    /// Revokes a token unless `limit` others are already revoked. Returns the time of revocation.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn revoke(
+        &self,
+        id: TokenId,
+        limit: usize,
+    ) -> Result<Result<Timestamp, TooManyRevocations>, WriteError> {
+        self.change_system(|set, now| set.revocations.add(id, now, limit)).await
+    }
+}
+
+impl Check<'_> {
+    /// Reads a meta entry, and reports it if it is unreadable.
+    pub fn meta<T: DeserializeOwned>(&mut self, name: &str) -> Option<T> {
+        self.count();
+        self.decoded(Family::Meta, name.as_bytes(), get(self.engine, name), RESTORE)?
+    }
+}
+
+/// Checks the entries that belong to no other family.
+pub fn verify(check: &mut Check<'_>) -> Result<(), ReadError> {
+    check.meta::<Vec<KnownMember>>(MEMBERS);
+    check.meta::<SystemSet>(SYSTEM);
+    check.meta::<String>(NAME);
+    check.meta::<()>(FILLED);
+    check.meta::<LastSessions>(SESSIONS);
+    check.meta::<Vec<NodeId>>(FORMER_IDS);
+    check.meta::<NodeMode>(MODE);
+    if check.engine.get(Family::Meta, IDENTITY.as_bytes())?.is_none() {
+        check.found(Family::Meta, IDENTITY.as_bytes(), "the node's identity is missing", RESTORE);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::verify::tests::{filled, plant};
+
+    #[tokio::test]
+    async fn verify_finds_damaged_entries() {
+        let (engine, _) = filled().await;
+        for name in [IDENTITY, FEED_EPOCH, TOTALS, SESSIONS, MODE] {
+            plant(&engine, Family::Meta, name.as_bytes(), Some(b"?"), &[("meta", name)]);
+        }
+    }
+}

@@ -1,0 +1,215 @@
+//! Everything the store keeps on disk, one file per family. Each file defines its family's keys,
+//! writes and checks for `kvs verify`.
+//!
+//! | file | contents |
+//! |---|---|
+//! | [`records`] | the current record of each key, and large values |
+//! | [`history`] | earlier revisions |
+//! | [`expiry`] | indexes by time, and the sweep that uses them |
+//! | [`context`] | the writes this node has seen |
+//! | [`requests`] | responses kept for retries |
+//! | [`reports`] | writes that lost a merge |
+//! | [`feed`] | recent changes, in commit order |
+//! | [`audit`] | audit lines waiting to be copied to files |
+//! | [`meta`] | single values, including the node's [`identity`] |
+//!
+//! Requests, reports, the feed and the audit queue are all built on [`log`]. Every write goes
+//! through a [`Group`], to which each family adds its own methods.
+
+pub mod audit;
+mod batch;
+pub mod check;
+mod codec;
+pub mod context;
+pub mod expiry;
+pub mod feed;
+mod front;
+pub mod history;
+pub mod identity;
+pub mod log;
+pub mod meta;
+pub mod records;
+pub mod reports;
+pub mod requests;
+pub mod stored;
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use super::audit::Author;
+use super::audit::chain::AuditHead;
+use super::engine::{Engine, Family, Opened};
+use super::{Causal, ReadError, Shared, lock};
+use crate::model::{Key, Timestamp};
+use crate::proto::context::Context;
+use batch::Batch;
+use context::Stamps;
+use expiry::Due;
+use feed::{Block, FeedEntry};
+use log::Log;
+use meta::NodeMode;
+use records::Slot;
+
+/// A sequence of jobs that commit as one transaction. Each job sees the changes of earlier ones.
+///
+/// A job reads and decides first, which can fail, and writes afterwards. Methods that write return
+/// no errors: if storage fails during one, the whole group fails at its commit. A rejected job
+/// therefore changes nothing, and a half-finished write never reaches the disk.
+pub struct Group<'a> {
+    pub shared: &'a Shared,
+    pub batch: Batch<'a>,
+    pub pending: Pending,
+    /// The time at which the group started.
+    pub now: Timestamp,
+    /// Whether the local clock agrees with that of the most recent peer.
+    pub is_confirmed: bool,
+    /// The context as of the previous commit.
+    pub context: Arc<Context>,
+    /// The client behind the current job, for the audit log.
+    pub author: Option<Arc<Author>>,
+    audit_lines: Vec<u8>,
+}
+
+/// A group's changes to in-memory state. The writer publishes them after the commit.
+#[derive(Default)]
+pub struct Pending {
+    /// Every record the group has read. The commit keeps only those it changed.
+    pub records: BTreeMap<Key, Slot>,
+    pub bookkeeping: Bookkeeping,
+    pub stamps: Stamps,
+    /// Forces the totals to disk even if the context is unchanged.
+    pub stores_totals: bool,
+    /// Dots to add to the context.
+    pub seen: Context,
+    /// Dots to remove from the context.
+    pub forgotten: Context,
+    new_actors: Vec<u64>,
+    pub feed: Vec<FeedEntry>,
+    feed_blocks: Vec<Block>,
+    feed_log: Log,
+    // The remaining fields only feed metrics.
+    pub reported: Vec<Causal>,
+    pub collected: u64,
+    pub let_go: u64,
+}
+
+/// Small values that are cached in memory. Each group works on a copy.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Bookkeeping {
+    pub requests: Log,
+    pub reports: Log,
+    pub audit: Log,
+    /// The last audit line, even if it has already left the queue.
+    pub audit_head: AuditHead,
+    pub mode: NodeMode,
+    /// Not stored: after a restart the sweep starts from the beginning.
+    pub due: Due,
+}
+
+impl Bookkeeping {
+    pub fn load(engine: &dyn Engine) -> Result<Self, ReadError> {
+        let (audit, audit_head) = meta::get(engine, meta::AUDIT)?.unwrap_or_default();
+        Ok(Self {
+            requests: meta::get(engine, meta::REQUESTS)?.unwrap_or_default(),
+            reports: meta::get(engine, meta::REPORTS)?.unwrap_or_default(),
+            audit,
+            audit_head,
+            mode: meta::get(engine, meta::MODE)?.unwrap_or_default(),
+            due: Due::default(),
+        })
+    }
+}
+
+impl Shared {
+    pub fn bookkeeping(&self) -> Bookkeeping {
+        *lock(&self.bookkeeping)
+    }
+
+    pub fn publish_bookkeeping(&self, new: Bookkeeping) {
+        let old = std::mem::replace(&mut *lock(&self.bookkeeping), new);
+        if new.due.expiry < old.due.expiry {
+            self.due_earlier.notify_one();
+        }
+        if new.mode != old.mode {
+            new.mode.report(&self.metrics);
+        }
+    }
+}
+
+pub enum CommitError {
+    /// Nothing was written.
+    Nothing(ReadError),
+    /// The outcome is unknown until storage is reopened.
+    Unknown(ReadError),
+    /// The process ran out of file descriptors. Reopening storage frees some; the group was written
+    /// if the feed then contains position `at`.
+    NoDescriptor { error: ReadError, at: u64 },
+}
+
+impl<'a> Group<'a> {
+    pub fn new(shared: &'a Shared, opened: &'a dyn Opened) -> Self {
+        let (now, bookkeeping, feed_log) =
+            (shared.now(), shared.bookkeeping(), shared.window().log);
+        let knowledge = shared.knowledge();
+        let stamps = knowledge.stamps;
+        Self {
+            shared,
+            batch: Batch::new(opened.begin()),
+            pending: Pending { bookkeeping, stamps, feed_log, ..Pending::default() },
+            now,
+            is_confirmed: stamps.peer_clock.is_some_and(|peer| shared.confirms(peer, now)),
+            context: knowledge.context.clone(),
+            author: None,
+            audit_lines: Vec::new(),
+        }
+    }
+
+    pub fn has_changes(&self) -> bool {
+        self.batch.has_changes || self.pending.stores_context()
+    }
+
+    /// Makes the group's changes durable.
+    pub fn commit(mut self) -> Result<Pending, CommitError> {
+        let (old, new) = (self.shared.bookkeeping(), self.pending.bookkeeping);
+        if new.requests != old.requests {
+            self.put_meta(meta::REQUESTS, &new.requests);
+        }
+        if new.reports != old.reports {
+            self.put_meta(meta::REPORTS, &new.reports);
+        }
+        self.finish_records();
+        self.finish_audit(old.audit);
+        self.finish_context();
+        self.finish_feed();
+        if let Some(error) = self.batch.failure {
+            return Err(CommitError::Nothing(error));
+        }
+        if self.batch.has_changes {
+            self.shared.recent.begin_change(self.pending.records.keys());
+            self.batch.commit().map_err(|error| match (&error, self.pending.feed.first()) {
+                (ReadError::NoDescriptor(_), Some(first)) => {
+                    CommitError::NoDescriptor { error, at: first.position }
+                }
+                _ => CommitError::Unknown(error),
+            })?;
+        }
+        Ok(self.pending)
+    }
+}
+
+/// Like [`Engine::scan`], for a visitor that can fail. Continues while `visit` returns `true`.
+fn scan_while(
+    engine: &dyn Engine,
+    family: Family,
+    from: &[u8],
+    to: Option<&[u8]>,
+    mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool, ReadError>,
+) -> Result<(), ReadError> {
+    let mut last = Ok(true);
+    engine.scan(family, from, to, &mut |key, value| {
+        last = visit(key, value);
+        if matches!(last, Ok(true)) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    })?;
+    last.map(drop)
+}

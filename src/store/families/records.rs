@@ -1,0 +1,334 @@
+//! The current record of each key, and values too large to store inline.
+//!
+//! | family | key | value |
+//! |---|---|---|
+//! | `records` | key | a [`Stored`] record |
+//! | `values` | key, NUL, name | the value of exactly one record or revision |
+//!
+//! Callers only say which record to store. History, indexes, the context and the feed are all
+//! derived from it here.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::check::{Check, HARMLESS, RESTORE};
+use super::context::{self, Totals};
+use super::feed::Cause;
+use super::stored::{Body, Marks, Stored, Touched, ValueName, matches_content};
+use super::{Group, expiry, history, scan_while};
+use crate::model::{Content, Header, Key};
+use crate::proto::digest::{Digest, Sum};
+use crate::store::engine::Family;
+use crate::store::{ReadError, checked_key, missing_value};
+
+/// Returns the key of a large value. NUL is a safe separator because keys cannot contain it.
+#[must_use]
+pub fn blob_key(key: &Key, name: &ValueName) -> Vec<u8> {
+    [key.as_bytes(), &[0], name].concat()
+}
+
+/// A key's record at the start of a group and now.
+pub struct Slot {
+    pub before: Option<Arc<Stored>>,
+    pub now: Option<Arc<Stored>>,
+    /// The encoding of `now`, reused for the history and the cache.
+    pub raw: Option<Bytes>,
+    is_written: bool,
+}
+
+/// A record that has been accepted but not yet stored.
+pub struct Draft {
+    pub header: Header,
+    pub value: NewValue,
+    pub marks: Marks,
+}
+
+pub enum NewValue {
+    /// Empty for a tombstone.
+    Bytes(Bytes),
+    /// Keep the current value; only its lifetime changes.
+    Touched,
+    /// Keep the current value; this is the same write with a corrected dot or timestamp.
+    Restamped,
+}
+
+impl Group<'_> {
+    /// Returns the record of `key`, live or dead. A key must be read before it is written.
+    pub fn current(&mut self, key: &Key) -> Result<Option<Arc<Stored>>, ReadError> {
+        if let Some(slot) = self.pending.records.get(key) {
+            return Ok(slot.now.clone());
+        }
+        let raw = match self.shared.recent.get(key) {
+            Some(raw) => Some(raw),
+            None => self.batch.get(Family::Records, key.as_bytes())?,
+        };
+        self.batch.bytes += raw.as_ref().map_or(0, Bytes::len);
+        let decode = |raw| Stored::decode_for(key.as_bytes(), raw).map(Arc::new);
+        let now = raw.as_ref().map(decode).transpose()?;
+        let slot = Slot { before: now.clone(), now: now.clone(), raw, is_written: false };
+        self.pending.records.insert(key.clone(), slot);
+        Ok(now)
+    }
+
+    pub fn live(&mut self, key: &Key) -> Result<Option<Arc<Stored>>, ReadError> {
+        Ok(self.current(key)?.filter(|stored| stored.is_live(self.now)))
+    }
+
+    pub fn value(&mut self, key: &Key, stored: &Stored) -> Result<Bytes, ReadError> {
+        match &stored.body {
+            Body::Inline(value) => Ok(value.clone()),
+            Body::Apart(name) => {
+                let value = self.batch.get(Family::Values, &blob_key(key, name))?;
+                self.batch.bytes += value.as_ref().map_or(0, Bytes::len);
+                value.ok_or_else(|| missing_value(key))
+            }
+        }
+    }
+
+    /// Stores a write made on this node. `kind` is its name in the audit log.
+    pub fn put_local(&mut self, key: &Key, draft: Draft, kind: &'static str) {
+        self.audit(kind, key, draft.header.version);
+        self.use_dot(draft.header.dot);
+        self.put(key, draft, Cause::Client);
+    }
+
+    /// Replaces the record of `key` and announces the change.
+    pub fn put(&mut self, key: &Key, Draft { header, value, marks }: Draft, cause: Cause) {
+        let slot = self.slot(key);
+        let (old, old_raw) = (slot.now.clone(), slot.raw.take());
+        // The old dot of a restamped write may also belong to another write, which peers must not
+        // skip.
+        let replaced = old.as_ref().filter(|_| !matches!(value, NewValue::Restamped));
+        let is_touch = matches!(value, NewValue::Touched);
+        let hash = header.hash();
+        let (revisions, touched, body) = match (value, old.as_deref()) {
+            (NewValue::Bytes(value), old) => {
+                // Pick the name first, so that it never reuses that of a revision dropped below.
+                let body = self.put_value(key, hash, value);
+                let kept = old.zip(old_raw).map(|(old, raw)| self.push_revision(key, old, &raw));
+                (kept.unwrap_or_default(), None, body)
+            }
+            (NewValue::Touched, Some(old)) => {
+                assert_eq!(old.header.content, header.content, "a touch must keep the value");
+                let times = 1 + old.touched.map_or(0, |touched| touched.times);
+                let touched = Touched { times, written_at: old.written_at() };
+                (old.revisions, Some(touched), old.body.clone())
+            }
+            (NewValue::Restamped, Some(old)) => (old.revisions, old.touched, old.body.clone()),
+            (NewValue::Touched | NewValue::Restamped, None) => unreachable!("{key} has no value"),
+        };
+        if let Some(old) = &old {
+            self.announce_missed_expiry(key, old);
+        }
+        let mut change = self.next_change(key, &header, cause);
+        change.replaced = replaced.map(|old| old.header.dot);
+        // To push an unconfirmed write, replication has to read it from the store, which checks it
+        // against *high*.
+        if !marks.unconfirmed {
+            change.is_touch = is_touch;
+            if let (Body::Inline(value), Cause::Client) = (&body, cause) {
+                // Copy, or the feed would keep the entire request buffer alive.
+                change.body = Some(Bytes::copy_from_slice(value));
+            }
+        }
+        self.pending.feed.push(change);
+        self.set_record(key, Some(Stored { header, hash, marks, revisions, touched, body }));
+    }
+
+    /// Removes the current record with its value and history, leaving no tombstone.
+    pub fn remove(&mut self, key: &Key, current: &Stored) {
+        self.announce_missed_expiry(key, current);
+        self.drop_value(key, current);
+        for number in current.revision_numbers() {
+            self.drop_revision(key, number);
+        }
+        self.set_record(key, None);
+    }
+
+    /// Marks a record that is about to be replaced, so that the history shows it as superseded.
+    pub(super) fn mark_superseded(&mut self, key: &Key, current: &Stored) {
+        let marks = Marks { superseded: true, ..current.marks };
+        self.slot(key).raw = Some(Stored { marks, ..current.clone() }.encode());
+    }
+
+    /// Writes or deletes the entry itself, and updates everything derived from it.
+    pub(super) fn set_record(&mut self, key: &Key, new: Option<Stored>) {
+        let (raw, new) = (new.as_ref().map(Stored::encode), new.map(Arc::new));
+        match &raw {
+            Some(raw) => self.batch.put(Family::Records, key.as_bytes(), raw),
+            None => self.batch.delete(Family::Records, key.as_bytes()),
+        }
+        let slot = self.slot(key);
+        (slot.raw, slot.is_written) = (raw, true);
+        let old = std::mem::replace(&mut slot.now, new.clone());
+        self.update_context(key, old.as_deref(), new.as_deref());
+        self.update_indexes(key, old.as_deref(), new.as_deref());
+    }
+
+    fn slot(&mut self, key: &Key) -> &mut Slot {
+        let slot = self.pending.records.get_mut(key);
+        slot.unwrap_or_else(|| unreachable!("{key} must be read before it is written"))
+    }
+
+    fn put_value(&mut self, key: &Key, mut name: ValueName, value: Bytes) -> Body {
+        if value.len() < self.shared.settings.blob_threshold_bytes {
+            return Body::Inline(value);
+        }
+        // A machine resumed from a snapshot can receive a record twice, and the first copy may
+        // still be in the history.
+        if self.batch.get_or_fail(Family::Values, &blob_key(key, &name)).is_some() {
+            name = self.shared.clock.random();
+        }
+        self.batch.put(Family::Values, &blob_key(key, &name), &value);
+        Body::Apart(name)
+    }
+
+    pub(super) fn drop_value(&mut self, key: &Key, stored: &Stored) {
+        if let Body::Apart(name) = &stored.body {
+            self.batch.delete(Family::Values, &blob_key(key, name));
+        }
+    }
+
+    pub(super) fn finish_records(&mut self) {
+        self.pending.records.retain(|_, slot| slot.is_written);
+        for stored in self.pending.records.values().filter_map(|slot| slot.now.as_ref()) {
+            assert!(!self.pending.feed.is_empty(), "a record changed without a feed entry");
+            // This comes last because a sweep in the same group cannot see new index entries and
+            // may have moved past them.
+            if let Some((family, at)) = stored.index() {
+                self.pending.bookkeeping.due.add(family, at);
+            }
+        }
+    }
+}
+
+/// Limits on one chunk of [`verify`], which bound its memory use.
+const CHUNK_RECORDS_MAX: usize = 1024;
+const CHUNK_REVISIONS_MAX: u64 = 16 << 10;
+
+const REWRITE: &str = "write the key again with `kvs put`, using the value from another member or \
+                       a backup";
+
+/// The large values that a chunk refers to, by [`blob_key`].
+type ExpectedValues = BTreeMap<Vec<u8>, Content>;
+
+/// Checks every record and all that is derived from it. Records, revisions and values sort in the
+/// same key order, so they are scanned side by side in chunks.
+pub fn verify(check: &mut Check<'_>) -> Result<(), ReadError> {
+    let mut digest = check.digest_key.clone().map(Digest::new);
+    let (mut recomputed, mut totals) = (Sum::default(), Totals::default());
+    let mut next = Some(Vec::new());
+    while let Some(from) = next.take() {
+        let (mut histories, mut values, mut revisions) = (BTreeMap::new(), BTreeMap::new(), 0);
+        scan_while(check.engine, Family::Records, &from, None, |key, raw| {
+            if histories.len() >= CHUNK_RECORDS_MAX || revisions >= CHUNK_REVISIONS_MAX {
+                next = Some(key.to_vec());
+                return Ok(false);
+            }
+            check.count();
+            let stored = verify_entry(check, Family::Records, key, raw, &mut values);
+            histories.insert(key.to_vec(), stored.as_ref().map(Stored::revision_numbers));
+            let Some(stored) = stored else { return Ok(true) };
+            revisions += stored.revision_count();
+            check.done.counts.add(stored.is_dead());
+            if let Some(digest) = &mut digest {
+                digest.append(key, &digest.element(key, &stored.hash));
+                recomputed.add(&digest.element(key, &stored.header.hash()));
+            }
+            let key = checked_key(key)?;
+            context::verify_record(check, &key, &stored);
+            expiry::verify_record(check, &key, &stored);
+            totals.add(&key, &stored);
+            Ok(true)
+        })?;
+        history::verify(check, &from, next.as_deref(), histories, |check, key, raw| {
+            verify_entry(check, Family::History, key, raw, &mut values);
+        })?;
+        verify_values(check, &from, next.as_deref(), values)?;
+    }
+    if let Some(digest) = digest {
+        check.done.fingerprint = Some(digest.root().fingerprint());
+        if digest.root() != recomputed {
+            check.found(Family::Records, b"", "the digest does not match the records", RESTORE);
+        }
+    }
+    context::verify_totals(check, totals);
+    Ok(())
+}
+
+/// Checks a record or revision. A large value is added to `values` to be checked later.
+fn verify_entry(
+    check: &mut Check<'_>,
+    family: Family,
+    key: &[u8],
+    raw: &[u8],
+    values: &mut ExpectedValues,
+) -> Option<Stored> {
+    let advice = |for_record| if family == Family::History { history::ADVICE } else { for_record };
+    let parsed_key = check.decoded(family, key, checked_key(key), advice(RESTORE))?;
+    let stored = Stored::decode_for(key, &Bytes::copy_from_slice(raw));
+    let stored = check.decoded(family, key, stored, advice(RESTORE))?;
+    if stored.header.hash() != stored.hash {
+        check.found(family, key, "the hash does not match the header", advice(RESTORE));
+    }
+    let content = &stored.header.content;
+    match &stored.body {
+        Body::Inline(value) if matches_content(content, value) => {}
+        Body::Inline(_) => check.found(family, key, "the value is corrupt", advice(REWRITE)),
+        Body::Apart(name) => drop(values.insert(blob_key(&parsed_key, name), content.clone())),
+    }
+    Some(stored)
+}
+
+fn verify_values(
+    check: &mut Check<'_>,
+    from: &[u8],
+    to: Option<&[u8]>,
+    mut expected: ExpectedValues,
+) -> Result<(), ReadError> {
+    let report = |check: &mut Check<'_>, entry: &[u8], problem, advice| {
+        let key = entry.split_last_chunk::<32>().and_then(|(rest, _)| rest.strip_suffix(&[0]));
+        check.found(Family::Values, key.unwrap_or(entry), problem, advice);
+    };
+    check.each(Family::Values, from, to, |check, entry, value| {
+        match expected.remove(entry) {
+            Some(content) if matches_content(&content, value) => check.done.values += 1,
+            Some(_) => report(check, entry, "the value is corrupt", REWRITE),
+            None => report(check, entry, "no record or revision refers to this value", HARMLESS),
+        }
+        Ok(())
+    })?;
+    for entry in expected.keys() {
+        report(check, entry, "the value of the record or of a revision is missing", REWRITE);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::tests::key;
+    use crate::store::verify::tests::{filled, plant, stored};
+
+    #[tokio::test]
+    async fn verify_finds_damaged_records_and_values() {
+        let (engine, records) = (&filled().await.0, Family::Records);
+        plant(engine, records, b"a", Some(b"?"), &[("records", "a")]);
+        plant(engine, records, b"a", None, &[("feed", "a")]);
+        let orphans = [("feed", "large"), ("history", "large"), ("values", "large")];
+        plant(engine, records, b"large", None, &orphans);
+        let mut other = stored(engine, "a");
+        plant(engine, records, b"no//key", Some(&other.encode()), &[("records", "no//key")]);
+        other.hash[0] ^= 1;
+        plant(engine, records, b"a", Some(&other.encode()), &[("records", "a"), ("records", "")]);
+        let other = Stored { body: Body::Inline("smalL".into()), ..stored(engine, "a") };
+        plant(engine, records, b"a", Some(&other.encode()), &[("records", "a")]);
+        let name = stored(engine, "large").hash;
+        let at = blob_key(&key("large"), &name);
+        plant(engine, Family::Values, &at, None, &[("values", "large")]);
+        plant(engine, Family::Values, &at, Some(&[4; 9000]), &[("values", "large")]);
+        plant(engine, Family::Values, &blob_key(&key("a"), &name), Some(b"x"), &[("values", "a")]);
+    }
+}

@@ -1,0 +1,290 @@
+//! Reports of superseded writes: a [`log`] of the writes that lost a merge.
+//!
+//! A report is stored in the same transaction as its merge. The lost value is an attachment, so
+//! listing reports only reads the values on the requested page.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::check::{Check, HARMLESS};
+use super::codec::{self, DECODE_BYTES_MAX};
+use super::feed::{Cause, FeedPosition};
+use super::log::{self, KEY_BYTES};
+use super::stored::{Stored, matches_content};
+use super::{Group, meta, scan_while};
+use crate::model::{Content, Header, Key, Prefix, Timestamp};
+use crate::store::engine::Family;
+use crate::store::{
+    CURRENT_BYTES_MAX, Causal, Entry, ReadError, Shared, Store, Superseded, SupersededPage,
+};
+
+const FAMILY: Family = Family::Superseded;
+
+fn value_key(number: u64) -> Vec<u8> {
+    [[log::ATTACHMENT].as_slice(), &number.to_be_bytes()].concat()
+}
+
+/// The stored form of [`Superseded`].
+#[derive(Debug, Serialize, Deserialize)]
+struct StoredReport {
+    key: Key,
+    at: Timestamp,
+    causal: Causal,
+    in_txn: bool,
+    lost: Header,
+    winner: Option<Header>,
+    /// False if the lost value was empty or damaged.
+    has_value: bool,
+}
+
+impl StoredReport {
+    fn decode(raw: &[u8]) -> Result<Self, ReadError> {
+        codec::decode::<_, DECODE_BYTES_MAX>("a report", raw)
+    }
+
+    fn value_size(&self) -> Option<u64> {
+        self.has_value.then(|| self.lost.content.size())
+    }
+
+    /// An upper bound on the value bytes that this report adds to a page.
+    fn page_bytes(&self) -> u64 {
+        let winner = self.winner.as_ref().map(|winner| winner.content.size());
+        let winner = winner.filter(|size| *size <= CURRENT_BYTES_MAX);
+        winner.unwrap_or(0) + self.value_size().unwrap_or(0)
+    }
+}
+
+fn disk_bytes(entry_size: u64, value_size: Option<u64>) -> u64 {
+    KEY_BYTES + entry_size + value_size.map_or(0, |size| KEY_BYTES + size)
+}
+
+impl Group<'_> {
+    /// Reports the current record of `key` as lost. The caller must then replace or remove it.
+    pub fn report(&mut self, key: &Key, lost: &Stored, winner: Option<&Header>, causal: Causal) {
+        let value = match self.value(key, lost) {
+            Ok(value) => value,
+            // A damaged value must not block merging.
+            Err(error @ ReadError::Damaged { .. }) => {
+                tracing::error!(%error, "reporting a superseded write without its value");
+                Bytes::new()
+            }
+            Err(error) => return self.batch.fail(error),
+        };
+        let report = StoredReport {
+            key: key.clone(),
+            at: self.now,
+            causal,
+            in_txn: lost.marks.in_txn,
+            lost: lost.header.clone(),
+            winner: winner.cloned(),
+            has_value: !value.is_empty(),
+        };
+        let raw = codec::encode(&report);
+        if !self.make_room(disk_bytes(raw.len() as u64, report.value_size()), causal) {
+            return;
+        }
+        let log = &mut self.pending.bookkeeping.reports;
+        let number = log.next;
+        log.append(&mut self.batch, FAMILY, 1, &raw);
+        if report.has_value {
+            log.attach(&mut self.batch, FAMILY, &value_key(number), &value);
+        }
+        self.pending.reported.push(causal);
+        self.announce(key, &lost.header, Cause::Superseded { report: number });
+        self.mark_superseded(key, lost);
+    }
+
+    /// Drops old reports to make room for `needed` bytes. Returns `false` and drops nothing if a
+    /// safety copy of a deleted value would evict a recent report of a lost write.
+    fn make_room(&mut self, needed: u64, new: Causal) -> bool {
+        let (settings, log) = (&self.shared.settings, &mut self.pending.bookkeeping.reports);
+        let mut excess = (log.bytes + needed).saturating_sub(settings.superseded_bytes_max);
+        let mut evicted = Vec::new();
+        for number in log.first..log.first + log.len().min(log::POPPED_MAX) {
+            if excess == 0 {
+                break;
+            }
+            let raw = self.batch.get_or_fail(FAMILY, &log::entry_key(number));
+            let value_size = match raw.as_deref().map(StoredReport::decode) {
+                Some(Ok(old)) => {
+                    let is_recent = self.now.since(old.at) < settings.tombstones_kept;
+                    if new == Causal::LetGo && old.causal != Causal::LetGo && is_recent {
+                        return false;
+                    }
+                    old.value_size()
+                }
+                // It may have a value, but we cannot tell how large.
+                Some(Err(error)) => {
+                    tracing::error!(%error, number, "dropping a damaged report");
+                    Some(0)
+                }
+                None => None,
+            };
+            let size = raw.map_or(0, |raw| raw.len() as u64);
+            excess = excess.saturating_sub(disk_bytes(size, value_size));
+            evicted.push((size, value_size));
+        }
+        for (size, value_size) in evicted {
+            if let Some(value_size) = value_size {
+                log.detach(&mut self.batch, FAMILY, &value_key(log.first), value_size);
+            }
+            log.pop(&mut self.batch, FAMILY, 1, size);
+        }
+        true
+    }
+}
+
+impl Store {
+    /// Returns up to `limit` reports for keys under `prefix`, starting after `since`. A position
+    /// from another epoch starts at the oldest report.
+    ///
+    /// The page ends early once its values reach `content_bytes_max`, but it is only empty if there
+    /// are no more reports.
+    ///
+    /// # Errors
+    /// Fails on a storage error or damaged data.
+    pub async fn superseded(
+        &self,
+        prefix: &Prefix,
+        since: Option<FeedPosition>,
+        limit: usize,
+        content_bytes_max: usize,
+    ) -> Result<SupersededPage, ReadError> {
+        let prefix = prefix.clone();
+        self.blocking(move |store| store.superseded_now(&prefix, since, limit, content_bytes_max))
+            .await
+    }
+
+    /// The number of stored reports.
+    #[must_use]
+    pub fn superseded_count(&self) -> u64 {
+        self.shared.bookkeeping().reports.len()
+    }
+
+    /// The blocking version of [`Self::superseded`].
+    ///
+    /// # Errors
+    /// Fails on a storage error or damaged data.
+    pub fn superseded_now(
+        &self,
+        prefix: &Prefix,
+        since: Option<FeedPosition>,
+        limit: usize,
+        content_bytes_max: usize,
+    ) -> Result<SupersededPage, ReadError> {
+        let (epoch, next) = (self.feed_position().epoch, self.shared.bookkeeping().reports.next);
+        // Numbers from another epoch may have been reused.
+        let valid = since.filter(|since| since.epoch == epoch && since.position < next);
+        let (mut position, mut truncated) = (valid.map_or(0, |at| at.position), valid != since);
+        let (mut reports, mut content_bytes) = (Vec::new(), 0);
+        log::read(self.shared.engine.as_ref(), FAMILY, position + 1, |number, raw| {
+            let report = StoredReport::decode(raw)?;
+            if prefix.covers(&report.key) {
+                content_bytes += report.page_bytes();
+                let is_full = !reports.is_empty() && content_bytes > content_bytes_max as u64;
+                if reports.len() >= limit || is_full {
+                    return Ok(false);
+                }
+                reports.push((number, report));
+            }
+            truncated |= number != position + 1;
+            position = number;
+            Ok(true)
+        })?;
+        let mut items = Vec::with_capacity(reports.len());
+        for (number, report) in reports {
+            match self.shared.load_report(number, report)? {
+                Some(item) => items.push(item),
+                None => truncated = true,
+            }
+        }
+        Ok(SupersededPage { items, next: FeedPosition { epoch, position }, truncated })
+    }
+}
+
+impl Shared {
+    /// Loads a report's values. Returns `None` if the report was dropped in the meantime.
+    fn load_report(
+        &self,
+        number: u64,
+        report: StoredReport,
+    ) -> Result<Option<Superseded>, ReadError> {
+        let StoredReport { key, at, causal, in_txn, lost, winner, has_value } = report;
+        let mut body = (lost.content.size() == 0).then(Bytes::new);
+        if has_value {
+            let read = || self.engine.get(FAMILY, &value_key(number));
+            body = self.large_reads.run(lost.content.size(), read)?;
+            if body.is_none() {
+                return Ok(None);
+            }
+        }
+        let txn = in_txn.then_some(lost.version.uuid);
+        let winner = match winner {
+            Some(header) => Some(Entry { body: self.winning_value(&key, &header)?, header }),
+            None => None,
+        };
+        Ok(Some(Superseded { key, at, causal, txn, lost: Entry { header: lost, body }, winner }))
+    }
+
+    /// Returns the winner's value if it is small and still in the history.
+    fn winning_value(&self, key: &Key, winner: &Header) -> Result<Option<Bytes>, ReadError> {
+        if winner.content == Content::Tombstone {
+            return Ok(Some(Bytes::new()));
+        }
+        if winner.content.size() > CURRENT_BYTES_MAX {
+            return Ok(None);
+        }
+        // Match by content, because a touch may have replaced the winning version.
+        match self.history(key, usize::MAX, |stored| stored.header.content == winner.content) {
+            Ok(revisions) => Ok(revisions.into_iter().find_map(|revision| revision.body)),
+            Err(error @ ReadError::Damaged { .. }) => {
+                tracing::error!(%error, "listing a superseded write without the winner's value");
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Checks that reports and their values match one to one.
+pub fn verify(check: &mut Check<'_>) -> Result<(), ReadError> {
+    const ADVICE: &str = "records are not affected, but `kvs superseded` may be incomplete";
+    let name = |number: u64| format!("report {number}").into_bytes();
+    let log = check.meta(meta::REPORTS).unwrap_or_default();
+    log::verify(check, FAMILY, Some(log), ADVICE, |check, number, raw| {
+        check.done.reports += 1;
+        let report = check.decoded(FAMILY, &name(number), StoredReport::decode(raw), ADVICE);
+        if let Some(report) = report.filter(|report| report.has_value) {
+            let value = check.engine.get(FAMILY, &value_key(number))?;
+            if !value.is_some_and(|value| matches_content(&report.lost.content, &value)) {
+                check.found(FAMILY, &name(number), "the lost value is missing or corrupt", ADVICE);
+            }
+        }
+        Ok(Some(1))
+    })?;
+    scan_while(check.engine, FAMILY, &[log::ATTACHMENT], None, |at, _| {
+        let number = at.last_chunk().map_or(0, |number| u64::from_be_bytes(*number));
+        let raw = check.engine.get(FAMILY, &log::entry_key(number))?.unwrap_or_default();
+        if !StoredReport::decode(&raw).is_ok_and(|report| report.has_value) {
+            check.found(FAMILY, &name(number), "no report refers to this value", HARMLESS);
+        }
+        Ok(true)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::verify::tests::{filled, plant};
+
+    #[tokio::test]
+    async fn verify_finds_missing_and_damaged_reports() {
+        let (engine, _) = filled().await;
+        let both = [("superseded", ""), ("superseded", "report 1")];
+        plant(&engine, FAMILY, &log::entry_key(1), None, &both);
+        plant(&engine, FAMILY, &log::entry_key(1), Some(b"?"), &both);
+        plant(&engine, FAMILY, &value_key(1), None, &both);
+        plant(&engine, FAMILY, &value_key(1), Some(&[8; 900]), &both[1..]);
+        plant(&engine, FAMILY, &value_key(2), Some(b"x"), &[both[0], ("superseded", "report 2")]);
+    }
+}

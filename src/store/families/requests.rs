@@ -1,0 +1,226 @@
+//! Remembered requests. A client that retries with the same uuid gets the original response.
+//!
+//! An accepted request is stored in the same transaction as its writes; rejections are not stored.
+//! The response is a [`log`] attachment named `uuid, key`, and the log entry points to it so that
+//! the oldest requests can be forgotten first. A transaction's response uses an empty key.
+
+use std::io::Write as _;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::check::Check;
+use super::stored::Stored;
+use super::{Group, codec, log, meta, scan_while};
+use crate::model::{Header, Key};
+use crate::store::ask::charge;
+use crate::store::engine::Family;
+use crate::store::{
+    CURRENT_BYTES_MAX, Change, OperationResult, ReadError, Txn, TxnDone, Write, WriteError, Written,
+};
+
+/// The most value bytes stored with one response. A retry reads the rest from the history.
+const CONTENT_BYTES_MAX: usize = 1024;
+/// The allocation limit for decoding a response.
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
+
+pub fn request_key(uuid: Uuid, key: &[u8]) -> Vec<u8> {
+    [&[log::ATTACHMENT], uuid.as_bytes().as_slice(), key].concat()
+}
+
+/// The client's uuid, plus a hash of the request that detects reuse of the uuid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RequestId {
+    pub uuid: Uuid,
+    fingerprint: [u8; 32],
+}
+
+impl RequestId {
+    pub fn of_write(write: &Write) -> Option<Self> {
+        let request = (&write.key, &write.change, &write.conditions);
+        Some(Self { uuid: write.uuid?, fingerprint: hash_of("kvs 2026-12 write v1", &request) })
+    }
+
+    pub fn of_txn(txn: &Txn) -> Option<Self> {
+        let request = (&txn.compare, &txn.success, &txn.failure);
+        Some(Self { uuid: txn.uuid?, fingerprint: hash_of("kvs 2026-12 txn v1", &request) })
+    }
+}
+
+/// Hashes `value`, using `context` for domain separation.
+#[expect(clippy::expect_used, reason = "encoding plain data into a hasher cannot fail")]
+pub fn hash_of(context: &str, value: &impl Serialize) -> [u8; 32] {
+    let mut hasher = std::io::BufWriter::new(blake3::Hasher::new_derive_key(context));
+    let config = bincode::config::standard();
+    bincode::serde::encode_into_std_write(value, &mut hasher, config).expect("plain data");
+    hasher.flush().expect("hashing cannot fail");
+    hasher.get_ref().finalize().into()
+}
+
+/// A response, stored after the fingerprint of its request.
+#[derive(Serialize, Deserialize)]
+enum Remembered {
+    /// Includes the patched value if it is small.
+    Write(Written, Option<Bytes>),
+    Txn(TxnDone),
+    /// Reserves the uuid for a key that a transaction wrote.
+    PartOfTxn,
+}
+
+fn decode(raw: &[u8]) -> Result<([u8; 32], Remembered), ReadError> {
+    codec::decode::<_, RESPONSE_BYTES_MAX>("a remembered request", raw)
+}
+
+impl Group<'_> {
+    /// Fails with [`WriteError::OtherRequest`] if the uuid was used for a different request.
+    fn recall(&mut self, id: &RequestId, key: &[u8]) -> Result<Option<Remembered>, WriteError> {
+        let raw = self.batch.get(Family::Requests, &request_key(id.uuid, key))?;
+        let Some(raw) = raw else { return Ok(None) };
+        let (fingerprint, response) = decode(&raw)?;
+        if fingerprint == id.fingerprint {
+            Ok(Some(response))
+        } else {
+            Err(WriteError::OtherRequest)
+        }
+    }
+
+    /// Whether the request has already written `key` or, without a key, run as a transaction.
+    pub fn remembers(&mut self, id: &RequestId, key: Option<&Key>) -> Result<bool, WriteError> {
+        Ok(self.recall(id, key.map(Key::as_bytes).unwrap_or_default())?.is_some())
+    }
+
+    /// Returns the original response if `write` is a retry.
+    pub fn replay_write(
+        &mut self,
+        id: &RequestId,
+        write: &Write,
+    ) -> Result<Option<Written>, WriteError> {
+        let Some(response) = self.recall(id, write.key.as_bytes())? else { return Ok(None) };
+        let Remembered::Write(written, mut patched) = response else {
+            return Err(WriteError::OtherRequest);
+        };
+        if matches!(write.change, Change::Patch(_))
+            && patched.is_none()
+            && written.header.content.size() <= CURRENT_BYTES_MAX
+            && let Some(version) = self.find_content(&write.key, &written.header)?
+        {
+            patched = Some(self.value(&write.key, &version)?);
+        }
+        Ok(Some(Written { patched, ..written }))
+    }
+
+    /// Returns the original response if `txn` is a retry, without values that have since left the
+    /// history.
+    pub fn replay_txn(&mut self, id: &RequestId, txn: &Txn) -> Result<Option<TxnDone>, WriteError> {
+        let Some(response) = self.recall(id, &[])? else { return Ok(None) };
+        let Remembered::Txn(mut done) = response else { return Err(WriteError::OtherRequest) };
+        let operations = if done.failed.is_empty() { &txn.success } else { &txn.failure };
+        let mut bytes_left = txn.content_bytes_max;
+        for (operation, result) in operations.iter().zip(&mut done.results) {
+            let Some(entry) = result.entry_mut() else { continue };
+            if entry.body.is_some() {
+                charge(&entry.header, &mut bytes_left)?;
+            } else if let Some(version) = self.find_content(operation.key(), &entry.header)? {
+                charge(&entry.header, &mut bytes_left)?;
+                entry.body = Some(self.value(operation.key(), &version)?);
+            }
+        }
+        Ok(Some(done))
+    }
+
+    /// Matches by content, because a touch replaces the version but keeps the value.
+    fn find_content(&mut self, key: &Key, header: &Header) -> Result<Option<Stored>, ReadError> {
+        let Some(current) = self.current(key)? else { return Ok(None) };
+        self.find_version(key, &current, |stored| stored.header.content == header.content)
+    }
+
+    pub fn remember_write(&mut self, id: &RequestId, key: &Key, written: &Written) {
+        let patched = written.patched.clone().filter(|value| value.len() <= CONTENT_BYTES_MAX);
+        self.remember(id, [(key.as_bytes(), Remembered::Write(written.clone(), patched))]);
+    }
+
+    pub fn remember_txn<'k>(
+        &mut self,
+        id: &RequestId,
+        written: impl Iterator<Item = &'k Key>,
+        mut done: TxnDone,
+    ) {
+        let mut bytes_left = CONTENT_BYTES_MAX;
+        for entry in done.results.iter_mut().filter_map(OperationResult::entry_mut) {
+            match bytes_left.checked_sub(entry.content_bytes()) {
+                Some(rest) => bytes_left = rest,
+                None => entry.body = None,
+            }
+        }
+        let parts = written.map(|key| (key.as_bytes(), Remembered::PartOfTxn));
+        self.remember(id, parts.chain([([].as_slice(), Remembered::Txn(done))]));
+    }
+
+    /// Stores a request and forgets old ones to make room. The new one stays even if it exceeds the
+    /// limit on its own.
+    fn remember<'k>(
+        &mut self,
+        id: &RequestId,
+        responses: impl IntoIterator<Item = (&'k [u8], Remembered)>,
+    ) {
+        let (batch, log) = (&mut self.batch, &mut self.pending.bookkeeping.requests);
+        let before = *log;
+        for (key, response) in responses {
+            let at = request_key(id.uuid, key);
+            log.append(batch, Family::Requests, 1, &at);
+            log.attach(batch, Family::Requests, &at, &codec::encode(&(id.fingerprint, response)));
+        }
+        while log.bytes > self.shared.settings.idempotency_bytes_max
+            && log.first < before.next
+            && (log.bytes > before.bytes || log.first - before.first < log::POPPED_MAX)
+        {
+            let at = batch.get_or_fail(Family::Requests, &log::entry_key(log.first));
+            let at = at.unwrap_or_default();
+            if let Some(response) = batch.get_or_fail(Family::Requests, &at) {
+                log.detach(batch, Family::Requests, &at, response.len() as u64);
+            }
+            log.pop(batch, Family::Requests, 1, at.len() as u64);
+        }
+    }
+}
+
+/// Checks that every log entry has a response and that every response can be decoded.
+pub fn verify(check: &mut Check<'_>) -> Result<(), ReadError> {
+    const ADVICE: &str = "a retried request may be rejected or applied a second time";
+    let log = check.meta(meta::REQUESTS).unwrap_or_default();
+    log::verify(check, Family::Requests, Some(log), ADVICE, |check, _, at| {
+        if check.engine.get(Family::Requests, at)?.is_none() {
+            check.found(Family::Requests, &describe(at), "the response is missing", ADVICE);
+        }
+        Ok(Some(1))
+    })?;
+    scan_while(check.engine, Family::Requests, &[log::ATTACHMENT], None, |at, raw| {
+        check.done.requests += 1;
+        check.decoded(Family::Requests, &describe(at), decode(raw), ADVICE);
+        Ok(true)
+    })
+}
+
+/// Formats a [`request_key`] for display.
+fn describe(at: &[u8]) -> Vec<u8> {
+    let Some(([_, uuid @ ..], key)) = at.split_first_chunk::<17>() else { return at.to_vec() };
+    format!("{} {}", Uuid::from_bytes(*uuid), String::from_utf8_lossy(key)).trim_end().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::verify::tests::{filled, plant};
+
+    #[tokio::test]
+    async fn verify_finds_missing_and_damaged_requests() {
+        let (engine, _) = filled().await;
+        let both = [("requests", "00000000-0000-0000-0000-000000000007 once"), ("requests", "")];
+        let response = request_key(Uuid::from_u128(7), b"once");
+        plant(&engine, Family::Requests, &response, None, &both);
+        plant(&engine, Family::Requests, &response, Some(b"?"), &both);
+        plant(&engine, Family::Requests, &log::entry_key(1), None, &both[1..]);
+        plant(&engine, Family::Meta, meta::REQUESTS.as_bytes(), None, &both[1..]);
+    }
+}

@@ -1,0 +1,306 @@
+//! Executes client writes and transactions in a group: read the records, [`decide`], then store the
+//! result. All checks come before the first write, so a rejected request changes nothing.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use uuid::Uuid;
+
+use super::decide::{self, Budget, Stamp};
+use crate::model::{Condition, Content, Key, Timestamp};
+use crate::store::ask::charge;
+use crate::store::families::Group;
+use crate::store::families::records::{Draft, NewValue};
+use crate::store::families::requests::RequestId;
+use crate::store::families::stored::{Body, Marks, Stored};
+use crate::store::{
+    CURRENT_BYTES_MAX, Change, Entry, NodeMode, Operation, OperationResult, ReadError, Txn,
+    TxnDone, Write, WriteError, Written,
+};
+
+impl Group<'_> {
+    /// Executes a write. Returns `None` if its precomputed comparisons are stale.
+    pub(super) fn write(
+        &mut self,
+        write: &Write,
+        id: Option<&RequestId>,
+        budget: &mut Budget<'_>,
+    ) -> Result<Option<Written>, WriteError> {
+        let Write { key, change, conditions, .. } = write;
+        // A retry changes nothing, so it succeeds even while new writes are rejected.
+        if let Some(id) = id
+            && let Some(written) = self.replay_write(id, write)?
+        {
+            return Ok(Some(written));
+        }
+        self.admit([change])?;
+        if let Some(id) = id {
+            if conditions.iter().any(|condition| condition.expects(id.uuid)) {
+                return Err(WriteError::OtherRequest);
+            }
+            self.reject_generated_uuid(key, id.uuid)?;
+        }
+        let compares = conditions.iter().any(|condition| budget.needs_value(condition));
+        let current = self.load(key, |live| compares || change.needs_value(live.hash))?;
+        let stamp = self.stamp(write.uuid, false);
+        let decision = decide::decide(current.as_deref(), write, &stamp, budget);
+        let Some(draft) = self.attach_value(key, decision)? else { return Ok(None) };
+        let previous = current.filter(|old| old.is_live(self.now)).map(|old| old.header.version);
+        let written = Written {
+            header: draft.header.clone(),
+            previous: previous.map(|version| (version.uuid, version.timestamp)),
+            patched: patched_value(change, &draft),
+        };
+        self.put_local(key, draft, write.kind());
+        if let Some(id) = id {
+            self.remember_write(id, key, &written);
+        }
+        Ok(Some(written))
+    }
+
+    /// Executes a transaction. Returns `None` if its precomputed comparisons are stale.
+    pub(super) fn txn(
+        &mut self,
+        txn: &Txn,
+        id: Option<&RequestId>,
+        budget: &mut Budget<'_>,
+    ) -> Result<Option<TxnDone>, WriteError> {
+        if let Some(id) = id
+            && let Some(done) = self.replay_txn(id, txn)?
+        {
+            return Ok(Some(done));
+        }
+        self.admit(txn.changes())?;
+        if id.is_some_and(|id| txn.compare.iter().any(|(_, condition)| condition.expects(id.uuid)))
+        {
+            return Err(WriteError::OtherRequest);
+        }
+        let mut failed = Vec::new();
+        for (index, (key, condition)) in (0_u32..).zip(&txn.compare) {
+            match self.holds(key, condition, budget)? {
+                Some(true) => {}
+                Some(false) => failed.push(index),
+                None => return Ok(None),
+            }
+        }
+
+        let operations = if failed.is_empty() { &txn.success } else { &txn.failure };
+        let (mut stamp, mut bytes_left) = (self.stamp(txn.uuid, true), txn.content_bytes_max);
+        let (mut drafts, mut order, mut results) = (BTreeMap::new(), Vec::new(), Vec::new());
+        for (index, operation) in operations.iter().enumerate() {
+            let key = operation.key();
+            let Operation::Write(_, change) = operation else {
+                let entry = self.read_in_txn(key, drafts.get(key), &mut bytes_left)?;
+                results.push(OperationResult::Got(entry.map(Box::new)));
+                continue;
+            };
+            assert!(!drafts.contains_key(key), "{key} is written twice in one transaction");
+            if let Some(id) = id {
+                if self.remembers(id, Some(key))? {
+                    return Err(WriteError::OtherRequest);
+                }
+                self.reject_generated_uuid(key, id.uuid)?;
+            }
+            let current = self.load(key, |live| change.needs_value(live.hash))?;
+            let decision = decide::apply(current.as_deref(), change, &stamp, budget);
+            let draft = match self.attach_value(key, decision) {
+                Ok(draft) => draft,
+                Err(WriteError::NotFound) if matches!(change, Change::Delete) => {
+                    results.push(OperationResult::Deleted(false));
+                    continue;
+                }
+                Err(why @ (WriteError::PatchNeedsWork | WriteError::Failed(_))) => return Err(why),
+                Err(why) => {
+                    let (key, why) = (key.clone(), Box::new(why));
+                    return Err(WriteError::InOperation { operation: index, key, why });
+                }
+            };
+            results.push(match change {
+                Change::Put { .. } | Change::Touch(_) => {
+                    OperationResult::Put(stamp.uuid, draft.header.version.timestamp)
+                }
+                Change::Patch(_) => {
+                    charge(&draft.header, &mut bytes_left)?;
+                    let (header, body) = (draft.header.clone(), patched_value(change, &draft));
+                    OperationResult::Patched(Box::new(Entry { header, body }))
+                }
+                Change::Delete => OperationResult::Deleted(true),
+            });
+            stamp.dot = stamp.dot.next();
+            drafts.insert(key, draft);
+            order.push((key, change.kind()));
+        }
+
+        for (key, kind) in &order {
+            if let Some(draft) = drafts.remove(key) {
+                self.put_local(key, draft, kind);
+            }
+        }
+        let done = TxnDone { failed, results };
+        if let Some(id) = id {
+            self.remember_txn(id, order.iter().map(|(key, _)| *key), done.clone());
+        }
+        Ok(Some(done))
+    }
+
+    /// Reads the transaction's own `draft` for `key`, or else the live value.
+    fn read_in_txn(
+        &mut self,
+        key: &Key,
+        draft: Option<&Draft>,
+        bytes_left: &mut usize,
+    ) -> Result<Option<Entry>, WriteError> {
+        let live = self.live(key)?;
+        let header = match (draft, &live) {
+            (Some(draft), _) if draft.header.content != Content::Tombstone => draft.header.clone(),
+            (None, Some(stored)) => stored.header.clone(),
+            (Some(_), _) | (None, None) => return Ok(None),
+        };
+        // Check the size before loading the value.
+        charge(&header, bytes_left)?;
+        let body = match draft.map(|draft| &draft.value) {
+            Some(NewValue::Bytes(body)) => Some(body.clone()),
+            _ => live.map(|stored| self.value(key, &stored)).transpose()?,
+        };
+        Ok(Some(Entry { header, body }))
+    }
+
+    /// Rejects changes while the node is leaving or read-only. When disk space is low, only deletes
+    /// are allowed.
+    pub(super) fn admit<'c>(
+        &self,
+        changes: impl IntoIterator<Item = &'c Change>,
+    ) -> Result<(), WriteError> {
+        for change in changes {
+            if self.shared.is_leaving.load(Ordering::Relaxed) {
+                return Err(WriteError::ShuttingDown);
+            }
+            if self.pending.bookkeeping.mode == NodeMode::ReadOnly {
+                return Err(WriteError::ReadOnly);
+            }
+            if !matches!(change, Change::Delete) {
+                return self.shared.require_space();
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the stamp for the next local write, generating a uuid if the client supplied none.
+    pub(super) fn stamp(&self, uuid: Option<Uuid>, in_txn: bool) -> Stamp {
+        let (settings, totals) = (&self.shared.settings, self.pending.stamps.totals);
+        let after_all_records = totals.latest.max(totals.high).next();
+        Stamp {
+            now: self.now,
+            write_time: if settings.is_plausible(self.now) { self.now } else { after_all_records },
+            high: totals.high,
+            clock_drift_max: settings.clock_drift_max,
+            is_confirmed: self.is_confirmed,
+            identity: self.shared.identity,
+            uuid: uuid.unwrap_or_else(|| self.shared.clock.uuid()),
+            dot: self.next_dot(),
+            marks: Marks { named: uuid.is_some(), in_txn, ..Marks::default() },
+        }
+    }
+
+    /// Calls [`decide::holds`] with the live record of `key`.
+    pub(super) fn holds(
+        &mut self,
+        key: &Key,
+        condition: &Condition,
+        budget: &mut Budget<'_>,
+    ) -> Result<Option<bool>, WriteError> {
+        let current = self.load(key, |_| budget.needs_value(condition))?;
+        decide::holds(current.as_deref().filter(|it| it.is_live(self.now)), condition, budget)
+    }
+
+    /// Returns the current record, with a large live value inlined if the decision needs it.
+    fn load(
+        &mut self,
+        key: &Key,
+        needs_value: impl FnOnce(&Stored) -> bool,
+    ) -> Result<Option<Arc<Stored>>, ReadError> {
+        let Some(mut stored) = self.current(key)? else { return Ok(None) };
+        if stored.inline().is_none() && stored.is_live(self.now) && needs_value(&stored) {
+            Arc::make_mut(&mut stored).body = Body::Inline(self.value(key, &stored)?);
+        }
+        Ok(Some(stored))
+    }
+
+    /// Adds the current value to a failed condition, which saves the client a read.
+    fn attach_value<T>(
+        &mut self,
+        key: &Key,
+        mut decision: Result<T, WriteError>,
+    ) -> Result<T, WriteError> {
+        use WriteError::{PreconditionFailed, TestFailed};
+        if let Err(PreconditionFailed { current } | TestFailed { current, .. }) = &mut decision
+            && let Some(entry) = current
+            && entry.header.content.size() <= CURRENT_BYTES_MAX
+            && let Some(stored) = self.current(key)?
+        {
+            entry.body = Some(self.value(key, &stored)?);
+        }
+        decision
+    }
+
+    /// Rejects a client's uuid if this node generated it for a version of `key` that it still
+    /// stores. A swap could not tell the two versions apart.
+    fn reject_generated_uuid(&mut self, key: &Key, uuid: Uuid) -> Result<(), WriteError> {
+        let Some(current) = self.current(key)? else { return Ok(()) };
+        let clashes = |stored: &Stored| stored.header.version.uuid == uuid && !stored.marks.named;
+        // Generated uuids are version 7 and contain the time of the write, so most client uuids
+        // need no history search.
+        let time = uuid.get_timestamp().filter(|_| uuid.get_version_num() == 7);
+        let may_be_older = time.map(|time| time.to_unix()).is_some_and(|(secs, nanos)| {
+            Timestamp::ZERO.plus(Duration::new(secs, nanos)) <= current.header.version.timestamp
+        });
+        if clashes(&current)
+            || (may_be_older && self.find_version(key, &current, clashes)?.is_some())
+        {
+            return Err(WriteError::OtherRequest);
+        }
+        Ok(())
+    }
+}
+
+fn patched_value(change: &Change, draft: &Draft) -> Option<Bytes> {
+    match (change, &draft.value) {
+        (Change::Patch(_), NewValue::Bytes(body)) => Some(body.clone()),
+        _ => None,
+    }
+}
+
+impl Change {
+    /// Its name in the audit log.
+    fn kind(&self) -> &'static str {
+        match self {
+            Self::Put { .. } => "put",
+            Self::Delete => "delete",
+            Self::Patch(_) => "patch",
+            Self::Touch(_) => "touch",
+        }
+    }
+}
+
+impl Write {
+    /// Its name in the audit log.
+    fn kind(&self) -> &'static str {
+        let is_swap = self.conditions.iter().any(|c| matches!(c, Condition::Expect(_)));
+        if is_swap && !matches!(self.change, Change::Delete) { "swap" } else { self.change.kind() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::model::Expected;
+    use crate::store::tests::{delete, expecting, put};
+
+    #[test]
+    fn a_swap_that_deletes_is_a_delete() {
+        assert_eq!(expecting(put("a", b"x"), Expected::Exists).kind(), "swap");
+        assert_eq!(expecting(delete("a"), Expected::Exists).kind(), "delete");
+    }
+}
