@@ -30,16 +30,12 @@ impl Config {
             fault(key, &problem);
         }
         match (&self.http.tls.cert, &self.http.tls.key) {
-            (Some(_), None) => {
-                fault("http.tls.key", "is missing; it is required with http.tls.cert")
-            }
-            (None, Some(_)) => {
-                fault("http.tls.cert", "is missing; it is required with http.tls.key")
-            }
+            (Some(_), None) => fault("http.tls.key", "is required with http.tls.cert"),
+            (None, Some(_)) => fault("http.tls.cert", "is required with http.tls.key"),
             _ => {}
         }
         if self.backup.every.is_some() && self.backup.dir.is_none() {
-            fault("backup.dir", "is missing; it is required with backup.every");
+            fault("backup.dir", "is required with backup.every");
         }
         if self.clustering_enabled {
             self.check_cluster(&mut fault);

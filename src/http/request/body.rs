@@ -3,7 +3,7 @@
 //! An oversized body is rejected up front if it has a `Content-Length`, and otherwise as soon as it
 //! exceeds the limit. Memory is reserved as bytes arrive, never based on the declared length.
 
-use axum::body::{Body, HttpBody};
+use axum::body::HttpBody;
 use axum::extract::Request;
 use bytes::Bytes;
 use http_body_util::BodyExt;
@@ -108,6 +108,8 @@ async fn read(
 mod tests {
     use std::sync::Arc;
     use std::time::Duration;
+
+    use axum::body::Body;
 
     use super::*;
     use crate::http::tests::rig;

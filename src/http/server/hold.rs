@@ -153,21 +153,17 @@ pub(crate) async fn submit(
     permit: Option<BodyPermit>,
     waiting: Option<Waiting>,
 ) -> Result<Result<Written, WriteError>, Error> {
-    match waiting {
-        Some(waiting) => {
-            // The body now counts against the budget for waiting requests.
-            drop(permit);
-            waiting.decide(|wait| store.write_within(write, Some(wait))).await
-        }
-        None => {
-            let work = async move {
-                let written = store.write(write).await;
-                drop(permit);
-                written
-            };
-            Ok(detached::to_its_end(app, work).await)
-        }
+    if let Some(waiting) = waiting {
+        // The body now counts against the budget for waiting requests.
+        drop(permit);
+        return waiting.decide(|wait| store.write_within(write, Some(wait))).await;
     }
+    let work = async move {
+        let written = store.write(write).await;
+        drop(permit);
+        written
+    };
+    Ok(detached::to_its_end(app, work).await)
 }
 
 /// Delays the response to a read until the data changes.

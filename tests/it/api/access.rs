@@ -130,7 +130,7 @@ async fn a_request_that_waits_and_a_watch_end_with_their_token() {
         door.ask_with(&short, Method::GET, "/watch/", &[], ""),
     );
     let waits = waits.refused(401, "unauthenticated");
-    assert!(waits.text().contains("expired while the request waited"), "{}", waits.text());
+    assert!(waits.text().contains("expired while the request was waiting"), "{}", waits.text());
     assert!(watches.expect(200).text().starts_with("id: "), "the stream has an end");
 }
 
@@ -158,7 +158,7 @@ async fn a_revoked_token_opens_nothing_any_more() {
     );
     assert!(said.starts_with("revoked "), "{said}");
     let waits = waits.refused(401, "unauthenticated").text();
-    assert!(waits.contains("revoked while the request waited"), "{waits}");
+    assert!(waits.contains("revoked while the request was waiting"), "{waits}");
     assert!(watches.expect(200).text().starts_with("id: "), "the stream has an end");
     let refused = door.ask_with(&worker, Method::GET, "/scan/", &[], "").await;
     let refused = refused.refused(401, "unauthenticated").text();

@@ -111,7 +111,7 @@ fn mistakes_in_a_configuration_are_named_with_their_cure() {
         ("[htpp]", &["unknown key `htpp`", "`[http]`"]),
         ("listen = \"127.0.0.1:1\"", &["`listen`", "`http.listen`", "`peer.listen`"]),
         ("http = \"127.0.0.1:1\"", &["`http` is a table", "`[http]`"]),
-        ("[http]\nlisten = 8080", &["http.listen", "`8080` is no text", "quotes"]),
+        ("[http]\nlisten = 8080", &["http.listen", "`8080` is not a string", "quotes"]),
         ("[http]\nlisten = \"8080\"", &["http.listen", "no host", "127.0.0.1:8080"]),
         ("[http]\nlisten = \":8080\"", &["no host", "0.0.0.0:8080 for all"]),
         ("[http]\nlisten = \"localhost\"", &["no port", "localhost:PORT"]),
@@ -120,7 +120,10 @@ fn mistakes_in_a_configuration_are_named_with_their_cure() {
         ("[http]\nlisten = \"127.0.0.1:99999\"", &["`99999`", "up to 65535"]),
         ("[http]\nlisten = \"10.0.0.256:1\"", &["`10.0.0.256`", "not an IPv4 address"]),
         ("[http]\nlisten = \"0.0.0.0:8080\"", &["http.listen", "http.insecure = true"]),
-        ("[http]\ninsecure = \"yes\"", &["http.insecure", "`yes` is no bool", "true or false"]),
+        (
+            "[http]\ninsecure = \"yes\"",
+            &["http.insecure", "`yes` is not a boolean", "true or false"],
+        ),
         ("[node]\nname = 12e3", &["node.name", "put it in quotes"]),
         ("[node]\nname = \"a b\"", &["node.name", "letters, digits"]),
         ("[node]\ndata_dir = \"/dev/null\"", &["/dev/null", "is not a directory"]),
@@ -156,7 +159,11 @@ fn mistakes_in_a_configuration_are_named_with_their_cure() {
     }
     for (name, value, words) in [
         ("KVS_HTTP__LISTN", "x", "`http.listn` in the environment (KVS_HTTP__LISTN)"),
-        ("KVS_SYNC__PUSH", "1", "sync.push in the environment (KVS_SYNC__PUSH): `1` is no bool"),
+        (
+            "KVS_SYNC__PUSH",
+            "1",
+            "sync.push in the environment (KVS_SYNC__PUSH): `1` is not a boolean",
+        ),
     ] {
         let said = check(alone, &[(name, value)]);
         println!("{name}={value}\n{said}");
