@@ -149,7 +149,7 @@ fn mistakes_in_a_configuration_are_named_with_their_cure() {
         ("udp://a:1", "leave out `udp://`: `a:1`"),
         (" a:1", "contains a space"),
         ("::1:7946", "in brackets"),
-        ("a", "write a:PORT"),
+        ("a", "use a:PORT"),
         ("a:0", "port 0"),
     ] {
         let said = check(cluster, &[("KVS_GOSSIP__SEEDS", &format!("[\"{seed}\"]"))]);

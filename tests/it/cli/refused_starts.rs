@@ -99,7 +99,7 @@ async fn unusable_cluster_files() {
         ("peer.ca", none.clone(), ["cannot read", "none", "kvs cert ca"]),
         ("peer.cert", none.clone(), ["cannot read", "none", "kvs cert node n1"]),
         ("peer.key", none.clone(), ["cannot read", "none", "kvs cert node n1"]),
-        ("peer.ca", site.file("empty"), ["empty", "no certificate", "kvs cert ca"]),
+        ("peer.ca", site.file("empty"), ["empty", "no PEM certificate", "kvs cert ca"]),
         ("peer.ca", site.file("n2.pem"), ["n2.pem", "not a CA certificate", "ca.pem"]),
         ("peer.ca", others.file("ca.pem"), ["n1.pem", "not signed by", "kvs cert node n1"]),
         ("peer.cert", others.file("n1.pem"), ["n1-key.pem", "does not match", "kvs cert node n1"]),
