@@ -1,99 +1,76 @@
 //! kvs: a masterless key-value store.
 //!
-//! ```text
-//!     client --HTTP--> http --> store --feed--> replication --QUIC--> peer ==> another node
-//!                                                    ^
-//!                             gossip (SWIM over UDP) +  who is alive
-//! ```
+//! New here? `src/TOUR.md` follows a write, a conflict and a delete through the source.
 //!
 //! # Modules, in reading order
-//! - [`model`]: what the data is, and the rules that decide between writes. Pure.
-//! - [`proto`]: how nodes talk. Machines without input and output.
-//! - [`store`]: the one door to the data. Its wings: `write` (a view is read, effects are decided,
-//!   a group applies them), `read`, `expiry`, `feed`, and `disk` (the engines and the bytes).
-//! - [`certificate`]: makes certificates, and reads their files for both doors, again when they
-//!   change.
-//! - [`peer`]: QUIC and mutual TLS: streams of frames between nodes of one cluster.
-//! - [`gossip`]: sealed datagrams that carry the membership.
-//! - [`replication`]: pushes clients' writes, and compares and merges with peers in sessions.
-//! - [`http`]: the API: `server`, `request`, `resources`, `answer`.
-//! - [`node`]: the composition root: opens, wires, owns the tasks, shuts down in order.
-//! - [`cli`]: the commands of the binary.
-//! - [`config`], [`clock`], [`telemetry`]: settings, time and entropy, logs and metrics.
+//! - [`model`]: keys, records, versions and the conflict rule.
+//! - [`proto`]: the protocols between nodes, as state machines without I/O.
+//! - [`store`]: all access to this node's data.
+//! - [`certificate`]: creates, loads and reloads TLS certificates.
+//! - [`peer`]: framed streams between nodes, over QUIC with mutual TLS.
+//! - [`gossip`]: membership, over encrypted UDP.
+//! - [`replication`]: pushes new writes to peers and runs sessions with them.
+//! - [`http`]: the API.
+//! - [`node`]: connects the parts, owns their tasks and shuts them down in order.
+//! - [`cli`]: the command line.
+//! - [`config`], [`clock`], [`telemetry`]: settings, time and randomness, logs and metrics.
 //!
 //! # Architecture invariants
-//! - Direction: `model <- proto <- shells <- node <- cli, main`. Shells import each other only as
-//!   the table in `tests/tidy` allows, above all `http -> store` and `replication -> {store,
-//!   peer}`; the rest crosses as a value over a bounded channel or a watch that `node` wires.
-//! - Every change of a record passes the one writer, and nothing is readable, nor sent to a peer,
-//!   before it is durable.
-//! - Decisions read a view and return effects; one place applies them.
-//! - `model` and `proto` never see a clock, entropy, a socket or tokio. `clock` is the only reader
-//!   of time and entropy.
-//! - axum stays in `http`, rocksdb in `store/engine/rocks`, quinn in `peer`, foca in
-//!   `proto/membership`, rustls in `certificate`, `peer`, `http/server` and `cli/trust`.
-//! - There is no leader, no quorum and no lock between nodes. A feature that needs one is not here.
-//! - Bytes from outside give an error, never a panic; a panic is a bug.
+//! - Imports point one way: `model <- proto <- the I/O modules <- node <- cli`. `tests/tidy` lists
+//!   the few allowed between I/O modules; otherwise they use channels that `node` sets up.
+//! - A single writer makes every change, and nobody sees a change before it is durable.
+//! - Only `clock` reads the time or generates randomness. `model` and `proto` are pure.
+//! - Each large dependency has one home: axum in `http`, rocksdb in `store/engine/rocks`, quinn in
+//!   `peer` and foca in `proto/membership`.
+//! - There is no leader, quorum or distributed lock.
+//! - Bad input causes an error. A panic is always a bug.
 //!
 //! # Glossary
-//! One word has one meaning, in code, comments and documents. First those that users meet:
+//! Terms that users see:
 //!
-//! | word | meaning |
+//! | term | meaning |
 //! |---|---|
-//! | node | one running `kvs serve`, with a persistent id and `joined_at` |
-//! | member | a node as gossip knows it: `alive`, `suspect`, `down` or `stopped` |
-//! | peer | a node that this node talks to over QUIC |
-//! | key, prefix | a path of segments; a range of keys that begin with whole segments |
-//! | value | the bytes that a client stores, with a content type |
-//! | record | what is stored for a key: a value or a tombstone, with its header |
-//! | header | all of a record but the bytes of its value |
-//! | version | timestamp, `joined_at` of the origin, uuid: the order among the writes of a key |
+//! | node | a running `kvs serve`, with a persistent id and `joined_at` time |
+//! | member | a node as seen by gossip: `alive`, `suspect`, `down` or `stopped` |
+//! | peer | another node, reached over QUIC |
+//! | key, prefix | a slash-separated path; the leading segments of one |
+//! | value | the bytes that a client stores, with their content type |
+//! | record | a value or tombstone, with its metadata (the *header*) |
+//! | version | orders a key's writes by timestamp, then the origin's `joined_at`, then uuid |
 //! | origin | the node that accepted a write from a client |
-//! | parent, ancestry | the uuid that a write replaced; what its line of writes knew of each origin |
-//! | tombstone | the record of a delete |
-//! | dead | said of a tombstone and of an expired value |
-//! | expired | said of a value whose `expires_at` has passed |
-//! | revision | a record that a key has or had, in this node's history |
-//! | outcome | what became of a revision: current, replaced, superseded, expired |
-//! | superseded | said of an acknowledged write that lost a merge to one that did not know it |
-//! | condition | what a write expects of the current record; a failed one refuses it |
-//! | request id | the uuid that a client gives a request, and a hash of all that it asks |
-//! | fingerprint | a hash of a range of records or of all; equal sets, equal fingerprints |
-//! | converged | every other alive member last showed this node's fingerprint |
+//! | parent, ancestry | the write that this one replaced; a summary of all it descends from |
+//! | tombstone | the record left by a delete |
+//! | dead record | a tombstone or an expired value |
+//! | revision | an entry in a key's history on this node |
+//! | superseded write | an acknowledged write that lost to one made without knowledge of it |
+//! | report | the saved copy of a superseded write |
+//! | condition | a requirement that the current record must meet for a write to succeed |
+//! | request id | a client-chosen uuid plus a hash of the request, used to detect retries |
+//! | fingerprint | a hash of a set of records |
+//! | converged | the other members last reported the same fingerprint as this node |
 //!
-//! Then those of the inside:
+//! Internal terms:
 //!
-//! | word | meaning |
+//! | term | meaning |
 //! |---|---|
-//! | job | a request to the writer |
-//! | writer | the one task that changes data |
-//! | group | jobs that are decided in order and committed as one transaction, with one sync |
-//! | view | what a decision reads: the store as its group has changed it so far |
-//! | effect | one named change, returned by a decision and applied by its group |
-//! | current entry | what a key has now, as it is stored, dead or alive |
-//! | feed | all changes of records in the order in which they became durable |
-//! | position, epoch | the place of a change in the feed; positions of one epoch are comparable |
-//! | ring, window | the feed's recent changes in memory; those on the disk |
-//! | digest | the tree of sums over key order that sessions compare |
-//! | element, sum, block | what a record adds to the digest; their total; a range of the tree |
-//! | sketch, symbol | a few bytes that tell in which elements two sets differ; one of its parts |
-//! | report | what tells of one superseded write, which it keeps whole |
-//! | session | a comparison of two nodes' records, and the exchange of those that differ |
-//! | initiator, responder | the two sides of a session |
-//! | push | sending a client's write to the peers at once |
-//! | merge | deciding between the current record and one from a peer |
-//! | dot | the name of one write: an actor, which a process draws at random, and a counter |
-//! | context | the dots that a node has seen |
-//! | let go | said of a write that a node has seen and does not hold: it is gone on purpose |
-//! | whole | said of a session that compared all keys; only then are the contexts united |
-//! | high | the greatest timestamp that a node has taken from a peer, or may have given to one |
-//! | restamp | giving an own write the present time if it lay in the future, or a new dot after a resumed snapshot |
-//! | sweep | announcing that values have expired, and dropping records that are long dead |
-//! | permit | a part of a memory budget |
-//! | share | how much of a memory budget one address, or one peer, may hold |
-//! | system set | what every node knows besides the data: revoked tokens, gossip keys |
-//! | mode | whether a node takes writes of its clients: `normal` or `read_only` |
-//! | lag | the age of the oldest write that was pushed to a peer and that it has not confirmed |
+//! | writer, job | the thread that changes data; one piece of work for it |
+//! | group | jobs that commit as one transaction, with one sync |
+//! | family | one kind of stored data, such as records or history |
+//! | feed | the log of record changes, in commit order |
+//! | position, epoch | a place in the feed; positions are comparable only within an epoch |
+//! | digest | the tree of hash sums over key ranges that sessions compare |
+//! | sketch | a short summary from which two sets' difference can be decoded |
+//! | push | sending a new write to peers immediately |
+//! | session | two nodes, *initiator* and *responder*, comparing and exchanging their records |
+//! | whole session | one that compared every key, after which the contexts are united |
+//! | merge | choosing between the local record and a peer's |
+//! | dot | a write's id: the random *actor* id of a process, and a counter |
+//! | context | the set of dots that a node has seen |
+//! | let go | to discard a write while keeping its dot in the context |
+//! | high | the greatest timestamp that a node has received from a peer or may have sent to one |
+//! | restamp | to correct the timestamp or dot of a local write |
+//! | sweep | the job that announces expiries and removes old dead records |
+//! | system set | cluster-wide metadata: revoked tokens and gossip keys |
 
 #![deny(missing_docs, unsafe_code, unused_must_use)]
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
