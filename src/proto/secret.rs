@@ -60,7 +60,7 @@ impl Secret {
             Some(Ok(FORMAT)) if table.len() == 3 => {}
             Some(Ok(other)) if other != FORMAT => {
                 return Err(format!(
-                    "unsupported secret file format {other} (expected {FORMAT}); upgrade kvs"
+                    "unsupported secret file format {other} (expected {FORMAT}); use a newer version"
                 ));
             }
             _ => return Err(UNREADABLE.into()),
