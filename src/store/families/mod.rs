@@ -23,7 +23,7 @@ mod codec;
 pub mod context;
 pub mod expiry;
 pub mod feed;
-mod front;
+mod header;
 pub mod history;
 pub mod identity;
 pub mod log;

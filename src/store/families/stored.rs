@@ -3,15 +3,29 @@
 
 use std::ops::Range;
 
+use bincode::de::{BorrowDecode, BorrowDecoder};
+use bincode::error::DecodeError;
 use bytes::Bytes;
 
 use super::codec::{DECODE_BYTES_MAX, FORMAT, encode_native};
-use super::front::{Addition, BodyPlace, RecordFront, StoredFront};
-pub use super::front::{Touched, ValueName};
+use super::header::{take, timestamp};
 use crate::model::record::RecordHash;
 use crate::model::{Content, Header, Timestamp};
 use crate::proto::wire::record_bytes;
 use crate::store::ReadError;
+
+/// Identifies a large value within its key. This is the hash of the record that first stored it,
+/// unless that name was already taken. A touch keeps the name.
+pub type ValueName = RecordHash;
+
+/// A summary of the touches applied to a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Touched {
+    /// The number of touches.
+    pub times: u64,
+    /// When the value was originally written.
+    pub written_at: Timestamp,
+}
 
 /// Where a record's value is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -101,23 +115,15 @@ impl Stored {
     /// Encodes the format byte, the metadata and any inline value.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let (place, inline): (_, &[u8]) = match &self.body {
-            Body::Inline(bytes) => (BodyPlace::Inline, bytes),
-            Body::Apart(_) => (BodyPlace::Apart, &[]),
+        let (is_apart, name, inline): (_, _, &[u8]) = match &self.body {
+            Body::Inline(bytes) => (false, None, bytes),
+            // The name usually equals the hash and can be omitted.
+            Body::Apart(name) => (true, (*name != self.hash).then_some(name), &[]),
         };
-        let name = match &self.body {
-            Body::Apart(name) if *name != self.hash => Some(*name),
-            _ => None,
-        };
-        let front = StoredFront {
-            hash: self.hash,
-            marks: self.marks.bits(),
-            place,
-            revisions: self.revisions,
-            header: &self.header,
-        };
-        let addition = Addition { touched: self.touched, name };
-        let mut bytes = encode_native(&(front, addition), 256 + inline.len());
+        let touched = self.touched.map(|touched| (touched.times, touched.written_at.micros()));
+        let fields =
+            (self.hash, self.marks.bits(), is_apart, self.revisions, &self.header, touched, name);
+        let mut bytes = encode_native(&fields, 256 + inline.len());
         bytes.extend_from_slice(inline);
         Bytes::from(bytes)
     }
@@ -127,19 +133,11 @@ impl Stored {
     /// # Errors
     /// Returns [`ReadError::Damaged`] if the bytes are malformed.
     pub fn decode_for(key: &[u8], bytes: &Bytes) -> Result<Self, ReadError> {
-        let (front, Addition { touched, name }, rest) = decode_front(key, bytes)?;
-        let body = match front.place {
-            BodyPlace::Inline => Body::Inline(bytes.slice(bytes.len() - rest..)),
-            BodyPlace::Apart => Body::Apart(name.unwrap_or(front.hash)),
-        };
-        Ok(Self {
-            header: front.header,
-            hash: front.hash,
-            marks: Marks::of_bits(front.marks).unwrap_or_default(),
-            revisions: front.revisions,
-            touched,
-            body,
-        })
+        let (mut stored, used) = decode_metadata(key, bytes)?;
+        if let Body::Inline(value) = &mut stored.body {
+            *value = bytes.slice(used..);
+        }
+        Ok(stored)
     }
 
     pub(in crate::store) fn inline(&self) -> Option<&[u8]> {
@@ -185,28 +183,37 @@ impl Stored {
 /// A revision or touch count this high can only come from corruption.
 const COUNTED_MAX: u64 = 1 << 62;
 
-/// Returns the metadata and the length of the inline value.
-fn decode_front(key: &[u8], bytes: &[u8]) -> Result<(RecordFront, Addition, usize), ReadError> {
-    let damaged = |problem: String| ReadError::Damaged {
-        key: String::from_utf8_lossy(key).into_owned(),
-        problem,
-    };
-    let decoded = match bytes.split_first() {
-        Some((&FORMAT, rest)) => bincode::borrow_decode_from_slice(rest, config())
-            .map(|((front, addition), used)| (front, addition, rest.len() - used)),
-        _ => return Err(damaged(format!("unknown format {:?}", bytes.first()))),
-    };
-    let (front, addition, rest): (RecordFront, Addition, _) =
-        decoded.map_err(|error| damaged(error.to_string()))?;
-    if Marks::of_bits(front.marks).is_none() {
-        return Err(damaged(format!("unknown marks {}", front.marks)));
+/// Decodes the metadata only. An inline value is left empty for [`Stored::decode_for`] to fill in.
+impl<'de, C> BorrowDecode<'de, C> for Stored {
+    fn borrow_decode<D: BorrowDecoder<'de, Context = C>>(
+        from: &mut D,
+    ) -> Result<Self, DecodeError> {
+        let hash = take(from)?;
+        let marks = Marks::of_bits(take(from)?).ok_or(DecodeError::Other("unknown marks"))?;
+        let (is_apart, first, next): (bool, u64, u64) = take(from)?;
+        let header = take(from)?;
+        let touched = match take(from)? {
+            Some(times) => Some(Touched { times, written_at: timestamp(from)? }),
+            None => None,
+        };
+        if first > next || next.max(touched.map_or(0, |touched| touched.times)) >= COUNTED_MAX {
+            return Err(DecodeError::Other("invalid revision or touch count"));
+        }
+        let name = take::<Option<ValueName>, _>(from)?.unwrap_or(hash);
+        let body = if is_apart { Body::Apart(name) } else { Body::Inline(Bytes::new()) };
+        Ok(Self { header, hash, marks, revisions: (first, next), touched, body })
     }
-    let (first, next) = front.revisions;
-    let touches = addition.touched.map_or(0, |touched| touched.times);
-    if first > next || next.max(touches) >= COUNTED_MAX {
-        return Err(damaged(format!("revisions {first} to {next}, touched {touches} times")));
+}
+
+/// Returns the metadata and the offset of the inline value.
+fn decode_metadata(key: &[u8], bytes: &[u8]) -> Result<(Stored, usize), ReadError> {
+    let damaged = |problem| ReadError::damaged(&String::from_utf8_lossy(key), problem);
+    match bytes.first() {
+        Some(&FORMAT) => bincode::borrow_decode_from_slice::<(u8, Stored), _>(bytes, config())
+            .map(|((_, stored), used)| (stored, used))
+            .map_err(|error| damaged(error.to_string())),
+        format => Err(damaged(format!("unknown format {format:?}"))),
     }
-    Ok((front, addition, rest))
 }
 
 /// A record without its value, as needed for digests, counts and listings.
@@ -224,11 +231,8 @@ pub struct Summary {
 /// # Errors
 /// Returns [`ReadError::Damaged`] if the bytes are malformed.
 pub fn decode_summary(key: &[u8], bytes: &[u8]) -> Result<Summary, ReadError> {
-    let (front, ..) = decode_front(key, bytes)?;
-    let header = front.header;
-    let is_dead = Marks::of_bits(front.marks).is_some_and(|marks| marks.expired)
-        || header.content == Content::Tombstone;
-    Ok(Summary { header, hash: front.hash, is_dead })
+    let (stored, _) = decode_metadata(key, bytes)?;
+    Ok(Summary { is_dead: stored.is_dead(), header: stored.header, hash: stored.hash })
 }
 
 /// Whether `value` has the size and hash given in `content`.
