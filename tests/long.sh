@@ -32,7 +32,7 @@
 #   model       Checks the replication rules on KVS_RULES_RUNS (50000) random schedules and on every
 #               two-node schedule of up to KVS_RULES_DEPTH (6) actions.
 #   mutants [OPTION | NAME ...]
-#               Checks that the tests catch each planted bug. See tests/mutants/run.sh --help.
+#               Checks that the tests catch each planted bug. See tests/mutants/run.py --help.
 #   fuzz [TARGET ...]
 #               Runs libFuzzer on all or the named targets for KVS_FUZZ_SECONDS (600) each. Requires
 #               nightly Rust and cargo-fuzz.
@@ -263,7 +263,10 @@ bench_table() {
         }' tests/bench/aims.tsv "$1"
 }
 
-run_mutants() { tests/mutants/run.sh "$@"; }
+# A separate target directory keeps faulty binaries away from ordinary builds.
+run_mutants() {
+    CARGO_TARGET_DIR=${KVS_MUTANTS_TARGET:-$HOME/.cache/kvs/mutants} tests/mutants/run.py "$@"
+}
 
 case ${1:-} in
     sim | machine | kill | faults | limits | chaos | members | outside | containers | hosts | bench | api | model | mutants | fuzz)
