@@ -5,6 +5,7 @@
 //! when serializing, and own everything when deserialized.
 
 #![allow(clippy::option_option, reason = "an absent field differs from a `null` one")]
+#![allow(clippy::struct_field_names, reason = "field names are part of the API")]
 
 use std::borrow::Cow;
 use std::ops::Not;

@@ -92,7 +92,7 @@ pub(crate) static READ: Endpoint = Endpoint {
     ..endpoint("read", Right::ReadKey, |app, request| Box::pin(read(app, request)))
 };
 
-/// A read's preconditions. ETags take precedence over dates (RFC 9110, section 13.2.2).
+/// A read's preconditions. Tags take precedence over dates (RFC 9110, section 13.2.2).
 #[derive(Default)]
 struct ReadConditions {
     matches: Option<Tags>,
