@@ -783,3 +783,24 @@ const KINDS: usize = 26;
 fn one_history() {
     println!("{:?}", play_seed(number("KVS_MACHINE_SEED").unwrap_or(1)));
 }
+
+/// Random histories rarely reach this case.
+#[test]
+fn a_write_that_loses_to_a_retracted_timestamp_is_reported() {
+    use steps::{Knows, Move, Name, Remote, Shape, When};
+    let lifetime = crate::store::Lifetime::Unbounded;
+    let (shape, name) = (Shape::Put { text: 0, size: 1, json: true, lifetime }, Name::Shared(0));
+    let write = Step::Write { key: 0, shape: shape.clone(), conditions: vec![], name: Name::None };
+    let (when, knows) = (When::FromNow(1_000_000), Knows::All);
+    let winner = Remote::New { key: 0, when, node: 0, name, shape, knows };
+    for retraction in [write.clone(), Step::Session { skew: 0, gone: None }] {
+        let steps = [
+            write.clone(),
+            Step::Clock(Move::By(-7_200_000_000)),
+            retraction,
+            Step::Reopen { history_depth: 3, blob_threshold_bytes: 64 },
+            Step::Remote(vec![winner.clone()]),
+        ];
+        assert!(played(&steps, Bounds::of_seed(1)).unwrap().contains_key("superseded"));
+    }
+}

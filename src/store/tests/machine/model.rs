@@ -130,6 +130,8 @@ pub(super) struct Model {
     pub shared_to: Timestamp,
     /// An upper bound on the timestamps of local writes.
     latest: Timestamp,
+    /// The greatest timestamp that a local write has replaced with a lower one.
+    retracted: Timestamp,
     /// The current time according to the most recent peer.
     peer_clock: Option<Timestamp>,
     /// The sweep's latest clock reading, and the earlier of its last two readings.
@@ -158,6 +160,7 @@ impl Model {
             high: Timestamp::ZERO,
             shared_to: Timestamp::ZERO,
             latest: Timestamp::ZERO,
+            retracted: Timestamp::ZERO,
             peer_clock: None,
             readings: (None, Timestamp::ZERO),
             actor: 0,
@@ -496,6 +499,9 @@ impl Model {
         held.apart = is_large.then(|| header.hash());
         let touched = held.touched;
         let Some(old) = self.records.insert(key.clone(), held) else { return };
+        if by < old.record.header.version {
+            self.retracted = self.retracted.max(old.record.header.version.timestamp);
+        }
         let history = self.history.entry(key.clone()).or_default();
         if touched > 0 {
             // The stored value is reused.
@@ -551,6 +557,10 @@ impl Model {
         let causal = match entry {
             // A later local timestamp can only date from before the disk was rolled back.
             Some((_, at)) if is_fresh && *at > header.version.timestamp => Causal::Concurrent,
+            // It may also date from before the clock was set back.
+            Some((_, at)) if *at <= self.retracted && *at > header.version.timestamp => {
+                Causal::Concurrent
+            }
             Some((_, timestamp)) if *timestamp >= header.version.timestamp => return,
             None if header.version.timestamp <= winner.ancestry.cut_through() => Causal::Unknown,
             _ => Causal::Concurrent,
@@ -656,6 +666,7 @@ impl Model {
         self.share(at);
         let held = self.records.get_mut(key).unwrap();
         let header = &mut held.record.header;
+        self.retracted = self.retracted.max(header.version.timestamp);
         let ahead = header.version.timestamp.since(at);
         header.expires_at = header.expires_at.map(|end| end.minus(ahead));
         header.ancestry = Ancestry::after_write(Some(&header.ancestry), header.origin, at);
