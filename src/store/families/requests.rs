@@ -60,6 +60,10 @@ pub fn hash_of(context: &str, value: &impl Serialize) -> [u8; 32] {
 
 /// A response, stored after the fingerprint of its request.
 #[derive(Serialize, Deserialize)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "short-lived, and the large variant is the usual one"
+)]
 enum Remembered {
     /// Includes the patched value if it is small.
     Write(Written, Option<Bytes>),

@@ -118,7 +118,7 @@ impl Store {
             let action = |reply| Action::Txn(txn.clone(), reply);
             match self.submit(action, id, &on_values, &mut waiter, arrived_at).await {
                 Err(WriteError::PatchNeedsWork) => {
-                    self.prepare_patches(Arc::make_mut(&mut txn)).await?
+                    self.prepare_patches(Arc::make_mut(&mut txn)).await?;
                 }
                 result => return result,
             }
