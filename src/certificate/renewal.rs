@@ -91,7 +91,7 @@ impl<T: Send + 'static> Renewal<T> {
     ) -> Result<(T, Self), CertificateError> {
         let hash = files.hash();
         let Loaded { tls, validity, authorities } = load()?;
-        let (door, expires_at) = (files.door, validity.1);
+        let (door, expires_at) = (files.door.to_owned(), validity.1.rfc3339());
         let life = CertificateLife { door, expires_at, authorities, error: None };
         let (status, life) = watch::channel(life);
         let view = DoorView { life, reload: Arc::default() };
@@ -158,10 +158,13 @@ impl<T: Send + 'static> Renewal<T> {
             return Err(format!("{file}: is only valid from {from} to {until}"));
         }
         (self.validity, self.warned_at) = (validity, None);
-        let (door, expires_at) = (self.files.door, validity.1);
+        let (door, expires_at) = (self.files.door.to_owned(), validity.1.rfc3339());
         let life = CertificateLife { door, expires_at, authorities, error: None };
         self.status.send_replace(life);
-        tracing::info!(door, "reloaded certificates; this node's expires {until}");
+        tracing::info!(
+            door = self.files.door,
+            "reloaded certificates; this node's expires {until}"
+        );
         Ok(tls)
     }
 

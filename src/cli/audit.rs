@@ -9,7 +9,7 @@ use serde_json::json;
 use super::error::{CliError, Result};
 use super::output::{Counter, Output, printable};
 use crate::store::audit::chain::AuditHead;
-use crate::store::audit::verify::{AuditChain, VerifiedChain, verify};
+use crate::store::audit::verify::{REFUSALS, VerifiedChain, WRITES, verify};
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -45,7 +45,7 @@ pub enum Audit {
 pub fn audit(command: &Audit, out: &mut Output<'_>) -> Result {
     let Audit::Verify { dir, head, refusals_head } = command;
     let counter = Counter::of("verified", "lines");
-    let chains = [(AuditChain::Writes, *head), (AuditChain::Refusals, *refusals_head)];
+    let chains = [(WRITES, *head), (REFUSALS, *refusals_head)];
     let read = |(chain, noted)| -> io::Result<_> {
         Ok((chain, verify(dir, chain, noted, &mut |lines| counter.set(lines))?))
     };
@@ -64,7 +64,7 @@ pub fn audit(command: &Audit, out: &mut Output<'_>) -> Result {
     let mut faults = 0;
     for (chain, found) in &chains {
         faults += u64::from(found.fault.is_some());
-        show(*chain, found, out)?;
+        show(chain, found, out)?;
     }
     if faults > 0 {
         return Err(CliError::verification(faults));
@@ -77,8 +77,8 @@ pub fn audit(command: &Audit, out: &mut Output<'_>) -> Result {
 }
 
 /// Prints a chain's line range and the problem found in it, if any.
-fn show(chain: AuditChain, found: &VerifiedChain, out: &mut Output<'_>) -> Result {
-    let (name, VerifiedChain { first, last, fault }) = (chain.name(), found);
+fn show(name: &str, found: &VerifiedChain, out: &mut Output<'_>) -> Result {
+    let VerifiedChain { first, last, fault } = found;
     if out.is_json() {
         let last = (last.n > 0).then(|| json!({ "n": last.n, "hash": last.hex() }));
         let line = json!({ "chain": name, "first": first, "last": last, "problem": fault });

@@ -30,15 +30,6 @@ Examples:
 It is safe to rejoin from a backup of any age. Keys deleted since the backup stay deleted.";
 
 #[derive(Debug, Args)]
-pub struct Backup {
-    /// Directory to create under the node's `backup.dir`. Defaults to a timestamped name
-    path: Option<String>,
-    /// List existing backups instead of creating one
-    #[arg(long, conflicts_with = "path")]
-    list: bool,
-}
-
-#[derive(Debug, Args)]
 #[command(after_help = RESTORE_HELP)]
 pub struct Restore {
     /// Backup directory to restore from
@@ -54,8 +45,13 @@ pub struct Restore {
     key_file: Option<PathBuf>,
 }
 
-pub async fn backup(client: &Client, command: &Backup, out: &mut Output<'_>) -> Result {
-    let (method, body) = match (&command.path, command.list) {
+pub async fn backup(
+    client: &Client,
+    path: Option<&str>,
+    list: bool,
+    out: &mut Output<'_>,
+) -> Result {
+    let (method, body) = match (path, list) {
         (_, true) => (Method::GET, String::new()),
         (Some(path), false) => (Method::POST, json!({ "path": path }).to_string()),
         (None, false) => (Method::POST, "{}".to_owned()),
@@ -65,7 +61,7 @@ pub async fn backup(client: &Client, command: &Backup, out: &mut Output<'_>) -> 
     if out.is_json() {
         return out.json(&body);
     }
-    let made = if command.list {
+    let made = if list {
         client.parse::<bodies::Backups>(&body)?.backups
     } else {
         vec![client.parse(&body)?]

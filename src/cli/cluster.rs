@@ -13,8 +13,9 @@ use super::error::{CliError, Result};
 use super::note;
 use super::output::{Grid, Output, printable, size};
 use super::words::{count, span};
-use crate::http::bodies::{self, Certificate, Cluster, Member, Seed, Session, Sessions};
+use crate::http::bodies::{self, Cluster, Member, Sessions};
 use crate::model::member::RENEW_BEFORE;
+use crate::model::member::{CertificateLife, SeedAnswer, SyncReport};
 use crate::model::{MemberState, Timestamp};
 use crate::store::NodeMode;
 
@@ -165,7 +166,7 @@ fn warnings(cluster: &Cluster) -> Vec<(&'static str, String)> {
         lines.extend(error.as_ref().map(|error| ("no sync with", format!("{name}: {error}"))));
     }
     if running().next().is_none() && !node.seeds.is_empty() {
-        let failure = |seed: &Seed| Some(format!("{} ({})", seed.seed, seed.error.as_ref()?));
+        let failure = |seed: &SeedAnswer| Some(format!("{} ({})", seed.seed, seed.error.as_ref()?));
         let failures: Vec<_> = node.seeds.iter().filter_map(failure).collect();
         let text = match node.seeds.len() - failures.len() {
             0 => format!("alone; no seed is responding: {}", failures.join(", ")),
@@ -174,7 +175,7 @@ fn warnings(cluster: &Cluster) -> Vec<(&'static str, String)> {
         lines.push(("seeds", text));
     }
     lines.push(("gossip key", node.gossip_key.clone()));
-    for Certificate { door, expires_at, authorities, error } in &node.certificates {
+    for CertificateLife { door, expires_at, authorities, error } in &node.certificates {
         // during a CA rotation, operators wait for the new CA to show up here on every node
         if authorities.len() > 1 {
             lines.push(("authorities", authorities.join(", ")));
@@ -265,9 +266,9 @@ pub async fn sync(client: &Client, let_go: bool, out: &mut Output<'_>) -> Result
     }
 }
 
-fn session_row(session: &Session, members: &[Member], wide: bool) -> Vec<String> {
+fn session_row(session: &SyncReport, members: &[Member], wide: bool) -> Vec<String> {
     let id = session.id.to_string();
-    let name = match members.iter().find(|member| member.id == session.id) {
+    let name = match members.iter().find(|member| member.id == session.id.uuid()) {
         Some(member) => member.name.clone(),
         None => format!("..{}", id.split_at(id.len() - ID_CHARS_MAX).1),
     };

@@ -6,7 +6,6 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use clap::Args;
 use reqwest::Method;
 use reqwest::header::{CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
 
@@ -16,7 +15,7 @@ use super::output::Output;
 use super::write::{WaitOption, send_write, type_of};
 use crate::model::{ContentType, Key, json};
 
-const AFTER_HELP: &str = "\
+pub const AFTER_HELP: &str = "\
 Examples:
   kvs edit app/limits
   EDITOR='code --wait' kvs edit app/limits
@@ -28,14 +27,6 @@ the error message tells you where to find the edited file.";
 /// Keeps the temporary file's name within file system limits.
 const NAME_BYTES_MAX: usize = 200;
 
-#[derive(Debug, Args)]
-#[command(after_help = AFTER_HELP)]
-pub struct Edit {
-    /// Key, e.g. `app/name`. If it does not exist, the editor starts empty
-    #[arg(value_parser = Key::parse)]
-    key: Key,
-}
-
 /// The value as it was before editing.
 struct Opened {
     value: Vec<u8>,
@@ -44,19 +35,17 @@ struct Opened {
     tag: Option<String>,
 }
 
-pub async fn edit(client: &Client, args: &Edit, out: &mut Output<'_>) -> Result {
-    let opened = open(client, &args.key).await?;
+pub async fn edit(client: &Client, key: &Key, out: &mut Output<'_>) -> Result {
+    let opened = open(client, key).await?;
     if std::str::from_utf8(&opened.value).is_err() {
-        let why = format!(
-            "the value of {} is not text; save it to a file with `kvs get` instead",
-            args.key
-        );
+        let why =
+            format!("the value of {key} is not text; save it to a file with `kvs get` instead");
         return Err(CliError::Usage(why));
     }
     let is_json = opened.content_type.as_ref().is_some_and(ContentType::is_json);
     let dir = tempfile::Builder::new().prefix("kvs-edit-").tempdir();
     let dir = dir.map_err(CliError::file("create a directory in", &std::env::temp_dir()))?;
-    let file = dir.path().join(file_name(&args.key, is_json));
+    let file = dir.path().join(file_name(key, is_json));
     fs::write(&file, &opened.value).map_err(CliError::file("write", &file))?;
     run_editor(&file)?;
     let mut edited = fs::read(&file).map_err(CliError::file("read", &file))?;
@@ -65,9 +54,9 @@ pub async fn edit(client: &Client, args: &Edit, out: &mut Output<'_>) -> Result 
         edited.pop();
     }
     if edited == opened.value {
-        return out.line(&format!("{} is unchanged", args.key));
+        return out.line(&format!("{key} is unchanged"));
     }
-    write(client, &args.key, &opened, edited, is_json, out).await.map_err(|error| {
+    write(client, key, &opened, edited, is_json, out).await.map_err(|error| {
         let _ = dir.keep();
         error.context(|error| {
             format!(

@@ -161,45 +161,22 @@ fn explain(error: &serde_json::Error) -> String {
     format!("{words} at column {}", error.column())
 }
 
-/// Reads a stream line by line.
-pub struct Lines<R> {
-    from: R,
-    buffer: Vec<u8>,
-    number: u64,
-}
-
-impl<R: BufRead> Lines<R> {
-    /// Reads lines from `from`.
-    pub fn new(from: R) -> Self {
-        Self { from, buffer: Vec::new(), number: 0 }
-    }
-
-    /// Returns the number of the last line read, starting at 1 and counting blank lines.
-    pub fn number(&self) -> u64 {
-        self.number
-    }
-
-    /// Returns the next non-blank line, trimmed, or `None` at the end of the stream.
-    ///
-    /// # Errors
-    /// Fails if reading fails, or with `InvalidData` if a line exceeds [`LINE_BYTES_MAX`].
-    pub fn next_line(&mut self) -> io::Result<Option<&[u8]>> {
-        loop {
-            self.buffer.clear();
-            self.number += 1;
-            let mut bounded = (&mut self.from).take(LINE_BYTES_MAX as u64 + 1);
-            if bounded.read_until(b'\n', &mut self.buffer)? == 0 {
-                return Ok(None);
-            }
-            if self.buffer.len() > LINE_BYTES_MAX {
+/// Yields each non-blank line, trimmed, with its number. Numbers start at 1 and count blank lines.
+/// A line that exceeds [`LINE_BYTES_MAX`] is an `InvalidData` error.
+pub fn numbered_lines(mut from: impl BufRead) -> impl Iterator<Item = (u64, io::Result<Vec<u8>>)> {
+    let mut buffer = Vec::new();
+    let lines = std::iter::from_fn(move || {
+        buffer.clear();
+        match (&mut from).take(LINE_BYTES_MAX as u64 + 1).read_until(b'\n', &mut buffer) {
+            Ok(0) => None,
+            Ok(bytes) if bytes > LINE_BYTES_MAX => {
                 let text = format!("the line is longer than {} MiB", LINE_BYTES_MAX >> 20);
-                return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+                Some(Err(io::Error::new(io::ErrorKind::InvalidData, text)))
             }
-            if !self.buffer.trim_ascii().is_empty() {
-                return Ok(Some(self.buffer.trim_ascii()));
-            }
+            read => Some(read.map(|_| buffer.trim_ascii().to_vec())),
         }
-    }
+    });
+    (1..).zip(lines).filter(|(_, line)| !line.as_ref().is_ok_and(Vec::is_empty))
 }
 
 #[cfg(test)]
@@ -293,18 +270,18 @@ mod tests {
 
     #[test]
     fn lines_are_counted_and_blank_ones_skipped() {
-        let mut lines = Lines::new(b"a\n\n \r\nb\r\nlast".as_slice());
+        let mut lines = numbered_lines(b"a\n\n \r\nb\r\nlast".as_slice());
         for expected in [(b"a".as_slice(), 1), (b"b", 4), (b"last", 5)] {
-            let line = lines.next_line().unwrap().map(<[u8]>::to_vec);
-            assert_eq!((line.as_deref(), lines.number()), (Some(expected.0), expected.1));
+            let (number, line) = lines.next().unwrap();
+            assert_eq!((line.unwrap().as_slice(), number), expected);
         }
-        assert!(lines.next_line().unwrap().is_none());
+        assert!(lines.next().is_none());
     }
 
     #[test]
     fn a_line_without_end_does_not_fill_the_memory() {
-        let mut lines = Lines::new(io::BufReader::new(io::repeat(b'x')));
-        let error = lines.next_line().expect_err("too long");
+        let mut lines = numbered_lines(io::BufReader::new(io::repeat(b'x')));
+        let error = lines.next().unwrap().1.expect_err("too long");
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
     }
 }

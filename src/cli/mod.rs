@@ -44,6 +44,7 @@ mod tests;
 
 use std::future::Future;
 use std::io::{self, BufWriter, Write};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::builder::PossibleValue;
@@ -135,7 +136,12 @@ enum Command {
     /// Change a key's expiry without rewriting its value
     Touch(values::Touch),
     /// Edit a value in your text editor
-    Edit(edit::Edit),
+    #[command(after_help = edit::AFTER_HELP)]
+    Edit {
+        /// Key, e.g. `app/name`. If it does not exist, the editor starts empty
+        #[arg(value_parser = Key::parse)]
+        key: Key,
+    },
     /// Compare and swap: write a key only if it is in the expected state
     Cas(cas::Cas),
     /// List, print or restore earlier values of a key
@@ -143,14 +149,29 @@ enum Command {
     /// List and resolve writes that lost a merge conflict
     Superseded(superseded::Superseded),
     /// Check, write and read several keys in one atomic transaction
-    Txn(txn::Txn),
+    #[command(after_help = txn::AFTER_HELP)]
+    Txn {
+        /// JSON file containing the transaction, or `-` for standard input
+        #[arg(value_name = "FILE|-")]
+        from: PathBuf,
+        #[command(flatten)]
+        wait: WaitOption,
+    },
     /// List the direct children of a prefix, like a directory
     Ls(Under),
     /// List all keys under a prefix in sorted order
     #[command(visible_alias = "list")]
     Scan(listing::Scan),
     /// Stream changes under a prefix
-    Watch(watch::Watch),
+    #[command(after_help = watch::AFTER_HELP)]
+    Watch {
+        #[command(flatten)]
+        under: Under,
+        /// Resume after this position, taken from earlier output or a `Kvs-Position` response
+        /// header
+        #[arg(long, value_name = "POSITION")]
+        since: Option<String>,
+    },
     /// Wait until a key exists, changes or is removed
     Wait(wait::WaitFor),
     /// Run a command while holding a lock
@@ -208,11 +229,25 @@ enum Command {
     #[command(subcommand)]
     GossipKey(identity::GossipKey),
     /// Create a verified backup of a running node, stored on that node's machine
-    Backup(backup::Backup),
+    Backup {
+        /// Directory to create under the node's `backup.dir`. Defaults to a timestamped name
+        path: Option<String>,
+        /// List existing backups instead of creating one
+        #[arg(long, conflicts_with = "path")]
+        list: bool,
+    },
     /// Restore a node or a whole cluster from a backup
     Restore(backup::Restore),
     /// Check a stopped node's records, indexes and digest for corruption
-    Verify(verify::Verify),
+    #[command(after_help = verify::AFTER_HELP)]
+    Verify {
+        /// The node's data directory (`node.data_dir`)
+        #[arg(long, value_name = "DIR")]
+        data_dir: PathBuf,
+        /// The cluster secret (`gossip.key_file`), needed to compute a cluster node's fingerprint
+        #[arg(long, value_name = "FILE")]
+        key_file: Option<PathBuf>,
+    },
     /// Verify the audit log
     #[command(subcommand)]
     Audit(audit::Audit),
@@ -327,14 +362,16 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         Command::Del(command) => block_on(values::del(&open()?, &command, out)),
         Command::Patch(command) => block_on(values::patch(&open()?, command, out)),
         Command::Touch(command) => block_on(values::touch(&open()?, &command, out)),
-        Command::Edit(command) => block_on(edit::edit(&open()?, &command, out)),
+        Command::Edit { key } => block_on(edit::edit(&open()?, &key, out)),
         Command::Cas(command) => block_on(cas::cas(&open()?, command, out)),
         Command::History(command) => block_on(history::history(&open()?, &command, out)),
         Command::Superseded(command) => block_on(superseded::superseded(&open()?, command, out)),
-        Command::Txn(command) => block_on(txn::txn(&open()?, &command, out)),
+        Command::Txn { from, wait } => block_on(txn::txn(&open()?, &from, wait, out)),
         Command::Scan(command) => block_on(listing::scan(&open()?, &command, out)),
         Command::Ls(under) => block_on(listing::ls(&open()?, &under.prefix, out)),
-        Command::Watch(command) => block_on(watch::watch(&open()?, &command, out)),
+        Command::Watch { under, since } => {
+            block_on(watch::watch(&open()?, &under.prefix, since, out))
+        }
         Command::Wait(command) => block_on(wait::wait(&open()?, &command)),
         Command::Lock(command) => block_on(lock::lock(&open()?, &command)),
         Command::Status { health: None } => block_on(cluster::status(&open()?, out)),
@@ -352,9 +389,13 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         Command::Cert(command) => identity::cert(command, out),
         Command::Token(command) => token::token(&command, open, out),
         Command::GossipKey(command) => identity::gossip_key(&command, out),
-        Command::Backup(command) => block_on(backup::backup(&open()?, &command, out)),
+        Command::Backup { path, list } => {
+            block_on(backup::backup(&open()?, path.as_deref(), list, out))
+        }
         Command::Restore(command) => backup::restore(&command, out),
-        Command::Verify(command) => verify::verify(&command, out),
+        Command::Verify { data_dir, key_file } => {
+            verify::verify(&data_dir, key_file.as_deref(), out)
+        }
         Command::Audit(command) => audit::audit(&command, out),
         Command::Config(command) => check::config(&command, out),
         Command::Completions { shell } => manual::completions(shell, out),

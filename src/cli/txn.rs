@@ -6,10 +6,9 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use bytes::Bytes;
-use clap::Args;
 use reqwest::Method;
 use reqwest::header::CONTENT_TYPE;
 use serde::Deserialize;
@@ -29,7 +28,7 @@ const TXN_BYTES_MAX: usize = 64 << 20;
 /// How much of a value to show in the table.
 const PREVIEW_CHARS_MAX: usize = 40;
 
-const AFTER_HELP: &str = r#"Example file:
+pub const AFTER_HELP: &str = r#"Example file:
   {
     "compare": [
       {"key": "app/stage", "expected": {"data_base64": "Z3JlZW4="}},
@@ -55,23 +54,13 @@ nodes receive the writes individually and may briefly show only some of them.
 
 The exit status is 0 whichever branch runs. In scripts, use `-o json` and check `succeeded`."#;
 
-#[derive(Debug, Args)]
-#[command(after_help = AFTER_HELP)]
-pub struct Txn {
-    /// JSON file containing the transaction, or `-` for standard input
-    #[arg(value_name = "FILE|-")]
-    from: PathBuf,
-    #[command(flatten)]
-    wait: WaitOption,
-}
-
-pub async fn txn(client: &Client, args: &Txn, out: &mut Output<'_>) -> Result {
-    let text = Bytes::from(read(&args.from)?);
+pub async fn txn(client: &Client, from: &Path, wait: WaitOption, out: &mut Output<'_>) -> Result {
+    let text = Bytes::from(read(from)?);
     let request = client
-        .request(Method::POST, &args.wait.on("/txn".to_owned()))
+        .request(Method::POST, &wait.on("/txn".to_owned()))
         .header(CONTENT_TYPE, ContentType::json().as_str())
         .body(text.clone());
-    let body = client.fetch(request, args.wait.timeout()).await?;
+    let body = client.fetch(request, wait.timeout()).await?;
     let outcome: TxnOutcome<'_> = client.parse(&body)?;
     if out.is_json() {
         return out.json(&body);
@@ -189,8 +178,8 @@ mod tests {
         let node = Canned::new(move |_| answer("200 OK", "", &said));
         let mut file = tempfile::NamedTempFile::new().unwrap();
         file.write_all(text.as_bytes()).unwrap();
-        let args = Txn { from: file.path().to_owned(), wait: WaitOption::default() };
-        let (text, ended) = run(format, async |out| txn(&node.client(), &args, out).await);
+        let (from, wait) = (file.path(), WaitOption::default());
+        let (text, ended) = run(format, async |out| txn(&node.client(), from, wait, out).await);
         let requests = node.requests().into_iter();
         (
             text,
@@ -258,8 +247,8 @@ mod tests {
             assert!(error.to_string().contains("not valid JSON"), "{error}");
         }
         let node = Canned::new(|_| answer("200 OK", "", ""));
-        let args = Txn { from: "no/such/file".into(), wait: WaitOption::default() };
-        let (_, ended) = run(Format::Text, async |out| txn(&node.client(), &args, out).await);
+        let (from, wait) = (Path::new("no/such/file"), WaitOption::default());
+        let (_, ended) = run(Format::Text, async |out| txn(&node.client(), from, wait, out).await);
         assert_eq!(ended.map_err(|e| e.exit_code()), Err(2));
     }
 }

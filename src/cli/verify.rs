@@ -1,8 +1,7 @@
 //! The `verify` command, which checks a stopped node's data directory without modifying it.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use clap::Args;
 use serde_json::json;
 
 use super::error::{CliError, Result};
@@ -10,14 +9,14 @@ use super::identity::read_secret;
 use super::output::{Counter, Output};
 use super::words::count;
 use crate::store::rocks::{Rocks, RocksSettings, database_dir};
-use crate::store::verify::{ClusterKeys, Disagreement, Verified, VerifyNews, verify as verify_all};
+use crate::store::verify::{ClusterKeys, Disagreement, Verified, verify as verify_all};
 
 /// Size of the block cache.
 const CACHE_BYTES: usize = 64 << 20;
 /// Maximum number of open data files.
 const DATA_FILES_MAX: u32 = 256;
 
-const AFTER_HELP: &str = "\
+pub const AFTER_HELP: &str = "\
 Examples:
   kvs verify --data-dir /var/lib/kvs
   kvs verify --data-dir /var/lib/kvs --key-file cluster.key   also print the fingerprint, to compare
@@ -28,29 +27,17 @@ problem is reported with its location and a suggested fix.
 
 Exit status: 0 if the data is consistent, 1 if problems were found, 2 if it cannot be read.";
 
-#[derive(Debug, Args)]
-#[command(after_help = AFTER_HELP)]
-pub struct Verify {
-    /// The node's data directory (`node.data_dir`)
-    #[arg(long, value_name = "DIR")]
-    data_dir: PathBuf,
-    /// The cluster secret (`gossip.key_file`), needed to compute a cluster node's fingerprint
-    #[arg(long, value_name = "FILE")]
-    key_file: Option<PathBuf>,
-}
-
-pub fn verify(command: &Verify, out: &mut Output<'_>) -> Result {
-    let keys = command.key_file.as_deref().map(cluster_keys).transpose()?;
-    let engine = open(&command.data_dir)?;
+pub fn verify(data_dir: &Path, key_file: Option<&Path>, out: &mut Output<'_>) -> Result {
+    let keys = key_file.map(cluster_keys).transpose()?;
+    let engine = open(data_dir)?;
     let counter = Counter::of("verified", "entries");
     let mut printed = Ok(());
-    let verified = verify_all(&engine, keys.as_ref(), &mut |news| match news {
-        VerifyNews::Progress(entries) => counter.set(entries),
-        VerifyNews::Found(found) if printed.is_ok() => {
-            printed = counter.suspended(|| show(&found, out));
-        }
-        VerifyNews::Found(_) => {}
-    });
+    let verified =
+        verify_all(&engine, keys.as_ref(), &|entries| counter.set(entries), &mut |found| {
+            if printed.is_ok() {
+                printed = counter.suspended(|| show(&found, out));
+            }
+        });
     counter.end();
     printed?;
     let verified = verified.map_err(CliError::usage)?;

@@ -1,6 +1,5 @@
 //! The `watch` command, which streams changes as Server-Sent Events and reconnects automatically.
 
-use clap::Args;
 use reqwest::Method;
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -8,7 +7,6 @@ use serde_json::value::RawValue;
 use super::client::{Client, prefix_path};
 use super::envelope::{Keyed, preview_chars};
 use super::error::Result;
-use super::listing::Under;
 use super::note;
 use super::output::{Output, printable};
 use super::retry::{RETRY_WAIT, RETRY_WAIT_MAX, retry_after};
@@ -18,7 +16,7 @@ use crate::model::Prefix;
 /// How much of a value to show in a line.
 const PREVIEW_CHARS_MAX: usize = 60;
 
-const AFTER_HELP: &str = "\
+pub const AFTER_HELP: &str = "\
 Examples:
   kvs watch app
   kvs -o json watch flags | while read -r event; do ./reload; done
@@ -26,16 +24,6 @@ Examples:
 If the connection drops or the node restarts, the watch resumes where it left off. If it has
 missed changes, it prints `reset`, and you should read the keys again with `kvs scan`. With -o
 json, each line includes a `position` that you can pass to --since.";
-
-#[derive(Debug, Args)]
-#[command(after_help = AFTER_HELP)]
-pub struct Watch {
-    #[command(flatten)]
-    under: Under,
-    /// Resume after this position, taken from earlier output or a `Kvs-Position` response header
-    #[arg(long, value_name = "POSITION")]
-    since: Option<String>,
-}
 
 /// One line of `-o json` output.
 #[derive(Serialize)]
@@ -46,12 +34,16 @@ struct EventLine<'a> {
 }
 
 /// Prints changes until interrupted. Connection errors are only retried once the watch has started.
-pub async fn watch(client: &Client, args: &Watch, out: &mut Output<'_>) -> Result {
-    let mut position = args.since.clone();
+pub async fn watch(
+    client: &Client,
+    prefix: &Prefix,
+    mut position: Option<String>,
+    out: &mut Output<'_>,
+) -> Result {
     let (mut reached, mut wait) = (false, RETRY_WAIT);
     loop {
         let before = position.clone();
-        let ended = follow(client, &args.under.prefix, &mut position, out).await;
+        let ended = follow(client, prefix, &mut position, out).await;
         if position != before {
             (reached, wait) = (true, RETRY_WAIT);
         }

@@ -6,32 +6,21 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::model::member::{Absence, KnownMember};
+use crate::model::member::KnownMember;
 use crate::model::{Member, MemberState, NodeId, Timestamp};
 
 pub(super) struct Roster {
-    rows: BTreeMap<NodeId, RosterRow>,
+    rows: BTreeMap<NodeId, KnownMember>,
     /// The monotonic time of the latest update.
     updated: Duration,
-}
-
-struct RosterRow {
-    member: Member,
-    state: MemberState,
-    since: Timestamp,
-    /// Zero while the member is up.
-    away: Duration,
 }
 
 impl Roster {
     /// Restores the absences saved by the previous run.
     pub(super) fn new(known: &[KnownMember]) -> Self {
-        let row = |known: &KnownMember| {
-            let Absence { state, since, lasted } = known.absence?;
-            let member = known.member.clone();
-            Some((member.id, RosterRow { member, state, since, away: lasted }))
-        };
-        Self { rows: known.iter().filter_map(row).collect(), updated: Duration::ZERO }
+        let away = known.iter().filter(|row| !row.state.is_up());
+        let rows = away.map(|row| (row.member.id, row.clone())).collect();
+        Self { rows, updated: Duration::ZERO }
     }
 
     /// Records the current `members`. `now` is the monotonic time since startup.
@@ -43,7 +32,7 @@ impl Roster {
     ) {
         let passed = now.saturating_sub(std::mem::replace(&mut self.updated, now));
         let row = |(member, state): (Member, MemberState)| {
-            let mut row = RosterRow { member, state, since: wall, away: Duration::ZERO };
+            let mut row = KnownMember { member, state, since: wall, away: Duration::ZERO };
             let before = self.rows.get(&row.member.id);
             match before.filter(|before| before.member.started_at == row.member.started_at) {
                 Some(before) if !before.state.is_up() && !state.is_up() => {
@@ -80,12 +69,12 @@ impl Roster {
 
     /// Returns the state to pass to [`Self::new`] after a restart.
     pub(super) fn known(&self) -> Vec<KnownMember> {
-        let known = |row: &RosterRow| {
-            let absence = Absence { state: row.state, since: row.since, lasted: row.away };
-            let absence = (!row.state.is_up()).then_some(absence);
-            KnownMember { member: row.member.clone(), absence }
-        };
-        self.rows.values().map(known).collect()
+        let mut known: Vec<_> = self.rows.values().cloned().collect();
+        // A passing suspicion is not worth a write to disk.
+        for row in known.iter_mut().filter(|row| row.state.is_up()) {
+            (row.state, row.since) = (MemberState::Alive, Timestamp::ZERO);
+        }
+        known
     }
 }
 

@@ -19,8 +19,9 @@ use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use super::answer::schema::{AnySchema, Base64Schema, FingerprintSchema, MomentSchema};
+use crate::model::member::{CertificateLife, SeedAnswer, SyncReport};
 use crate::model::{Key, MemberState, Timestamp};
-use crate::store::NodeMode;
+use crate::store::{NodeMode, StorageRoom};
 
 /// Bytes that appear in JSON as a base64 string.
 #[derive(Debug)]
@@ -367,13 +368,13 @@ pub struct Node {
     #[schemars(with = "String")]
     pub clock_error: Option<String>,
     /// The configured seeds, excluding this node.
-    pub seeds: Vec<Seed>,
+    pub seeds: Vec<SeedAnswer>,
     /// The progress of a gossip key rotation, or a problem with the secret file.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub gossip_key: String,
-    pub certificates: Vec<Certificate>,
+    pub certificates: Vec<CertificateLife>,
     pub mode: NodeMode,
-    pub storage: Storage,
+    pub storage: StorageRoom,
     /// Present if the audit log is enabled and the token has the `admin` scope.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "AuditHead")]
@@ -387,41 +388,6 @@ pub struct AuditHead {
     pub n: u64,
     #[schemars(with = "FingerprintSchema")]
     pub hash: String,
-}
-
-#[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub struct Storage {
-    /// Whether storage accepts all writes. If not, `/health/readable` explains why.
-    pub writable: bool,
-    /// Free disk space, or `null` if unknown.
-    pub free_bytes: Option<u64>,
-    /// The total size of the data files, or `null` if unknown.
-    pub used_bytes: Option<u64>,
-}
-
-#[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub struct Seed {
-    /// The address as configured.
-    pub seed: String,
-    /// Why the seed has not responded recently.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "String")]
-    pub error: Option<String>,
-}
-
-#[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub struct Certificate {
-    /// `http` for `http.tls.cert`, or `peer` for `peer.cert`.
-    pub door: String,
-    #[schemars(with = "MomentSchema")]
-    pub expires_at: String,
-    /// The subjects of the CAs in `peer.ca`. A peer's certificate must be signed by one of them.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub authorities: Vec<String>,
-    /// Why the files could not be reloaded. The previous certificate stays in use.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "String")]
-    pub error: Option<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -458,23 +424,7 @@ pub struct Member {
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Sessions {
-    pub peers: Vec<Session>,
-}
-
-/// The result of syncing with one peer.
-#[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub struct Session {
-    pub id: Uuid,
-    pub rounds: u64,
-    pub bytes_sent: u64,
-    pub bytes_received: u64,
-    pub records_sent: u64,
-    pub records_received: u64,
-    pub duration_ms: u64,
-    /// Why the session ended early.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "String")]
-    pub error: Option<String>,
+    pub peers: Vec<SyncReport>,
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -487,16 +437,6 @@ pub struct Left {
     /// The number of reports of superseded writes on this node. They are not replicated, so they
     /// are unavailable once it stops.
     pub superseded: u64,
-}
-
-#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
-pub struct Imported {
-    /// Lines stored as new writes with their original uuids.
-    pub written: u64,
-    /// Lines skipped because the key already has the same or a newer version.
-    pub lost: u64,
-    /// Lines skipped because they have expired.
-    pub expired: u64,
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

@@ -31,9 +31,9 @@ pub use access::{PublicKeys, SigningKey};
 pub use resources::reference::reference;
 pub(crate) use server::crowd::SURPLUS_MAX;
 pub use server::front::HeadCheck;
-pub use server::https::{Https, HttpsRenewal, check_https_files};
+pub use server::https::{Https, check_https_files};
 pub use server::listener::serve;
-pub use state::{LeaveRequest, Outlook, State};
+pub use state::{LeaveRequest, State};
 
 /// Returns the API as an in-process service. Unlike [`serve`], it does not check access, add node
 /// and request ids, count requests or catch panics.

@@ -19,7 +19,7 @@ use super::server::limits::{
 };
 use crate::clock::Clock;
 use crate::config::{Config, LimitsConfig};
-use crate::model::member::{CertificateLife, ClockOff, PeerStatus, SeedAnswer, SyncReport};
+use crate::model::member::{CertificateLife, PeerStatus, SeedAnswer, SyncReport, clock_warning};
 use crate::model::{Member, MemberState, NodeId, Timestamp};
 use crate::store::{Store, WriteError};
 use crate::telemetry::Metrics;
@@ -76,8 +76,16 @@ pub struct State {
     pub syncing: watch::Receiver<bool>,
     /// Asks the node to leave the cluster.
     pub leave: mpsc::Sender<LeaveRequest>,
-    /// Additional status for `/cluster`.
-    pub outlook: Outlook,
+    /// Describes what the initial sync is waiting for. May be empty.
+    pub waits_for: watch::Receiver<String>,
+    /// When each member entered its current state.
+    pub since: watch::Receiver<BTreeMap<NodeId, Timestamp>>,
+    /// The status of each seed.
+    pub seeds: watch::Receiver<Vec<SeedAnswer>>,
+    /// Describes a gossip key rotation or problem. Empty while all members use the same key.
+    pub gossip_key: watch::Receiver<String>,
+    /// The HTTPS and peer certificates, if configured.
+    pub certificates: Vec<watch::Receiver<CertificateLife>>,
     /// The TLS setup, or `None` for plain HTTP.
     pub https: Option<Https>,
     /// The keys that verify tokens, or `None` if authentication is disabled.
@@ -90,33 +98,6 @@ pub struct LeaveRequest {
     pub force: bool,
     /// Receives the outcome. The inner error explains why the writes are not replicated.
     pub answer: oneshot::Sender<Result<Result<(), String>, WriteError>>,
-}
-
-/// Status published by other parts of the node.
-pub struct Outlook {
-    /// Describes what the initial sync is waiting for. May be empty.
-    pub waits_for: watch::Receiver<String>,
-    /// When each member entered its current state.
-    pub since: watch::Receiver<BTreeMap<NodeId, Timestamp>>,
-    /// The status of each seed.
-    pub seeds: watch::Receiver<Vec<SeedAnswer>>,
-    /// Describes a gossip key rotation or problem. Empty while all members use the same key.
-    pub gossip_key: watch::Receiver<String>,
-    /// The HTTPS and peer certificates, if configured.
-    pub certificates: Vec<watch::Receiver<CertificateLife>>,
-}
-
-impl Default for Outlook {
-    /// The status of a standalone node.
-    fn default() -> Self {
-        Self {
-            waits_for: watch::channel(String::new()).1,
-            gossip_key: watch::channel(String::new()).1,
-            since: watch::channel(BTreeMap::new()).1,
-            seeds: watch::channel(Vec::new()).1,
-            certificates: Vec::new(),
-        }
-    }
 }
 
 impl fmt::Debug for State {
@@ -145,13 +126,44 @@ pub(crate) struct App {
 }
 
 impl State {
-    /// Returns the clock skew if this node disagrees with most of its alive peers.
-    pub(crate) fn clock_off(&self) -> Option<ClockOff> {
+    /// Creates the state of a node without a cluster, TLS or authentication.
+    #[must_use]
+    pub fn standalone(
+        store: Store,
+        config: Arc<Config>,
+        metrics: Arc<Metrics>,
+        clock: Clock,
+        me: Member,
+    ) -> Self {
+        Self {
+            store,
+            config,
+            metrics,
+            clock,
+            me,
+            cluster_id: None,
+            members: watch::channel(Vec::new()).1,
+            peers: watch::channel(BTreeMap::new()).1,
+            sync: mpsc::channel(1).0,
+            syncing: watch::channel(false).1,
+            leave: mpsc::channel(1).0,
+            waits_for: watch::channel(String::new()).1,
+            since: watch::channel(BTreeMap::new()).1,
+            seeds: watch::channel(Vec::new()).1,
+            gossip_key: watch::channel(String::new()).1,
+            certificates: Vec::new(),
+            https: None,
+            keys: None,
+        }
+    }
+
+    /// Returns a warning if this node's clock disagrees with most of its alive peers.
+    pub(crate) fn clock_off(&self) -> Option<String> {
         let (members, peers) = (self.members.borrow(), self.peers.borrow());
         let alive = members.iter().filter(|(_, state)| *state == MemberState::Alive);
         let others = alive.map(|(member, _)| member.id).filter(|id| *id != self.me.id);
         let most = self.config.sync.clock_drift_max;
-        ClockOff::judge(others.map(|id| peers.get(&id)), most)
+        clock_warning(others.map(|id| peers.get(&id)), most)
     }
 }
 
@@ -191,7 +203,7 @@ impl App {
         if !*self.state.syncing.borrow() {
             return Ok(());
         }
-        Err(Error::Syncing(self.state.outlook.waits_for.borrow().clone()))
+        Err(Error::Syncing(self.state.waits_for.borrow().clone()))
     }
 
     /// Fails with `feature_disabled` if a write is conditional and `cas_enabled` is off.

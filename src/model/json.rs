@@ -41,6 +41,19 @@ pub fn fits_into(text: &str, levels: usize) -> bool {
     Cursor { text, at: 0 }.check(DEPTH_MAX.saturating_sub(levels)).is_ok()
 }
 
+/// Iterates over the member names in valid JSON. Yields nothing unless it is an object.
+pub fn member_names(text: &str) -> impl Iterator<Item = Cow<'_, str>> {
+    let mut cursor = Cursor::new(text);
+    let is_object = cursor.take(b'{');
+    std::iter::from_fn(move || {
+        (is_object && cursor.more(b'}')).then(|| {
+            let name = decoded(cursor.name());
+            cursor.skip(&[]);
+            name
+        })
+    })
+}
+
 /// JSON that has passed [`check`]. `==` compares bytes; use [`Text::equals`] to compare values.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Text(Bytes);

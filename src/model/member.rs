@@ -7,7 +7,8 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use serde::{Deserialize, Serialize};
+use schemars::JsonSchema;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use uuid::Uuid;
 
 use super::{Invalid, Timestamp};
@@ -115,19 +116,12 @@ pub struct Member {
 pub struct KnownMember {
     /// The member as it was last seen.
     pub member: Member,
-    /// `None` while it is up.
-    pub absence: Option<Absence>,
-}
-
-/// How and for how long a member has been away.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Absence {
-    /// Down or stopped.
+    /// Its last known state.
     pub state: MemberState,
-    /// The wall-clock time when this node noticed. For display only.
+    /// The wall-clock time when this node noticed that state. For display only.
     pub since: Timestamp,
-    /// How long this node has run since then, in monotonic time.
-    pub lasted: Duration,
+    /// How long this node has run without the member, in monotonic time. Zero while it is up.
+    pub away: Duration,
 }
 
 impl Member {
@@ -244,58 +238,43 @@ impl PeerStatus {
     }
 }
 
-/// The local clock disagrees with a majority of the live peers. Requires at least two peers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ClockOff {
-    /// The number of peers that disagree.
-    pub disagree: usize,
-    /// The number of live peers.
-    pub alive: usize,
-    /// How far the local clock is ahead of the closest peer that disagrees.
-    pub ahead_ms: i64,
-}
-
-impl ClockOff {
-    /// Compares the local clock with the live peers, tolerating a skew of up to `limit`. Returns
-    /// `None` if the clock looks right or there are too few peers to tell.
-    #[must_use]
-    pub fn judge<'a>(
-        alive: impl IntoIterator<Item = Option<&'a PeerStatus>>,
-        limit: Duration,
-    ) -> Option<Self> {
-        let skews = alive.into_iter().map(|status| status.and_then(|s| s.skew_beyond(limit)));
-        let skews: Vec<_> = skews.collect();
-        let beyond = skews.iter().flatten();
-        let nearest = beyond.clone().min_by_key(|ms| ms.unsigned_abs())?;
-        let (disagree, alive) = (beyond.count(), skews.len());
-        let is_off = alive >= 2 && disagree > alive / 2;
-        is_off.then_some(Self { disagree, alive, ahead_ms: nearest.saturating_neg() })
-    }
-}
-
-impl fmt::Display for ClockOff {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let way = if self.ahead_ms > 0 { "ahead of" } else { "behind" };
-        let seconds = self.ahead_ms.unsigned_abs() / 1000;
-        let Self { disagree, alive, .. } = self;
-        write!(
-            f,
+/// Returns a warning if the local clock differs from a majority of the live peers by more than
+/// `limit`. Requires at least two peers.
+#[must_use]
+pub fn clock_warning<'a>(
+    alive: impl IntoIterator<Item = Option<&'a PeerStatus>>,
+    limit: Duration,
+) -> Option<String> {
+    let skews = alive.into_iter().map(|status| status.and_then(|s| s.skew_beyond(limit)));
+    let skews: Vec<_> = skews.collect();
+    let beyond = skews.iter().flatten();
+    let nearest = *beyond.clone().min_by_key(|ms| ms.unsigned_abs())?;
+    let (disagree, alive) = (beyond.count(), skews.len());
+    let way = if nearest < 0 { "ahead of" } else { "behind" };
+    let seconds = nearest.unsigned_abs() / 1000;
+    (alive >= 2 && disagree > alive / 2).then(|| {
+        format!(
             "this node's clock is {seconds} s or more {way} {disagree} of its {alive} live peers; \
              check NTP"
         )
-    }
+    })
 }
 
 /// The status of a seed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Seed")]
 pub struct SeedAnswer {
-    /// The seed as written in the configuration.
+    /// The address as configured.
     pub seed: String,
     /// The resolved addresses, excluding this node's. Empty until the name resolves.
+    #[serde(skip)]
     pub addresses: Vec<SocketAddr>,
-    /// Why the seed is not responding, or `None` if it responded recently.
+    /// Why the seed has not responded recently.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
     pub error: Option<String>,
     /// Whether the seed sends datagrams that this node cannot decrypt.
+    #[serde(skip)]
     pub is_locked: bool,
 }
 
@@ -303,22 +282,30 @@ pub struct SeedAnswer {
 pub const RENEW_BEFORE: Duration = Duration::from_secs(30 * 86_400);
 
 /// The status of one of this node's certificates.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Certificate")]
 pub struct CertificateLife {
-    /// The listener that presents the certificate: `http` or `peer`.
-    pub door: &'static str,
+    /// `http` for `http.tls.cert`, or `peer` for `peer.cert`.
+    pub door: String,
     /// The end of the validity period.
-    pub expires_at: Timestamp,
-    /// The subjects of the CAs that the listener trusts. Empty for `http`.
+    #[schemars(extend("format" = "date-time"))]
+    pub expires_at: String,
+    /// The subjects of the CAs in `peer.ca`. A peer's certificate must be signed by one of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub authorities: Vec<String>,
-    /// Why the latest reload failed, or `None` if the current files are in use.
+    /// Why the files could not be reloaded. The previous certificate stays in use.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
     pub error: Option<String>,
 }
 
-/// The outcome of a sync session, as seen by the initiator.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The result of syncing with one peer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Session")]
 pub struct SyncReport {
     /// The id of the peer.
+    #[serde(serialize_with = "id_to_text", deserialize_with = "id_from_text")]
+    #[schemars(with = "Uuid")]
     pub id: NodeId,
     /// The number of round trips.
     pub rounds: u64,
@@ -332,9 +319,18 @@ pub struct SyncReport {
     pub records_received: u64,
     /// How long the session took, in milliseconds.
     pub duration_ms: u64,
-    /// Why the session failed. Omitted on success.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
+    /// Why the session ended early.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
     pub error: Option<String>,
+}
+
+fn id_to_text<S: Serializer>(id: &NodeId, to: S) -> Result<S::Ok, S::Error> {
+    id.0.serialize(to)
+}
+
+fn id_from_text<'de, D: Deserializer<'de>>(from: D) -> Result<NodeId, D::Error> {
+    Uuid::deserialize(from).map(NodeId)
 }
 
 #[cfg(test)]
@@ -362,18 +358,18 @@ mod tests {
             let peer =
                 |ms: &Option<i64>| PeerStatus { clock_skew_ms: *ms, ..PeerStatus::default() };
             let peers: Vec<_> = skews.iter().map(peer).collect();
-            ClockOff::judge(peers.iter().map(Some), limit).map(|off| (off.disagree, off.ahead_ms))
+            clock_warning(peers.iter().map(Some), limit)
         };
         let (far, farther, near) = (Some(-61_000), Some(-90_000), Some(60_000));
+        let warning =
+            |how| Some(format!("this node's clock is 61 s or more {how} live peers; check NTP"));
         assert_eq!(off(&[far]), None, "with two clocks, either could be wrong");
-        assert_eq!(off(&[far, farther]), Some((2, 61_000)));
+        assert_eq!(off(&[far, farther]), warning("ahead of 2 of its 2"));
         assert_eq!(off(&[far, near]), None);
-        assert_eq!(off(&[far, farther, near]), Some((2, 61_000)));
+        assert_eq!(off(&[far, farther, near]), warning("ahead of 2 of its 3"));
         assert_eq!(off(&[far, None, None]), None, "unreachable peers do not disagree");
-        assert_eq!(off(&[Some(61_000); 3]), Some((3, -61_000)));
-        assert!(ClockOff::judge([None, None], limit).is_none());
-        let words = ClockOff { disagree: 2, alive: 3, ahead_ms: -61_000 }.to_string();
-        assert!(words.starts_with("this node's clock is 61 s or more behind 2 of its 3"));
+        assert_eq!(off(&[Some(61_000); 3]), warning("behind 3 of its 3"));
+        assert!(clock_warning([None, None], limit).is_none());
     }
 
     #[test]

@@ -15,6 +15,8 @@ pub mod record;
 pub mod timestamp;
 pub mod version;
 
+use bytes::Bytes;
+
 pub use ancestry::Ancestry;
 pub use condition::{Condition, Expected, Tags};
 pub use key::{Key, KeyError, Prefix};
@@ -33,4 +35,18 @@ pub struct Invalid(&'static str);
 #[must_use]
 pub fn shown(text: &str) -> String {
     text.chars().take(64).collect()
+}
+
+/// Attaches `guard` to `bytes`, so that it is dropped along with their last clone.
+pub(crate) fn with_guard(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
+    struct Owner<G> {
+        bytes: Bytes,
+        _guard: G,
+    }
+    impl<G> AsRef<[u8]> for Owner<G> {
+        fn as_ref(&self) -> &[u8] {
+            &self.bytes
+        }
+    }
+    Bytes::from_owner(Owner { bytes, _guard: guard })
 }

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::http::State;
 use crate::model::MemberState::{self, Alive, Down, Stopped, Suspect};
-use crate::model::member::{ClockOff, KnownMember, SeedAnswer};
+use crate::model::member::{KnownMember, SeedAnswer, clock_warning};
 use crate::model::{Member, NodeId, Timestamp};
 use crate::store::{Store, WriteError};
 
@@ -37,7 +37,7 @@ pub(super) fn known(store: &Store) -> Vec<KnownMember> {
 #[must_use]
 pub fn at_start(me: &Member, known: &[KnownMember]) -> Vec<(Member, MemberState)> {
     let others = known.iter().filter(|known| known.member.id != me.id);
-    let state = |known: &KnownMember| known.absence.map_or(Down, |away| away.state);
+    let state = |known: &KnownMember| if known.state.is_up() { Down } else { known.state };
     let others = others.map(|known| (known.member.clone(), state(known)));
     others.chain([(me.clone(), Alive)]).collect()
 }
@@ -104,7 +104,7 @@ pub(super) fn log_changes(
     let (config, clock, metrics) =
         (state.config.clone(), state.clock.clone(), state.metrics.clone());
     let (members, peers) = (state.members.clone(), state.peers.clone());
-    let (me, seeds) = (state.me.id, state.outlook.seeds.clone());
+    let (me, seeds) = (state.me.id, state.seeds.clone());
     async move {
         let mut logged = Logged::default();
         while stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
@@ -114,7 +114,7 @@ pub(super) fn log_changes(
             logged.members.retain(|id, _| others.iter().any(|(member, _)| member.id == *id));
 
             let alive = others.iter().filter(|(_, state)| *state == Alive);
-            let off = ClockOff::judge(alive.map(|(member, _)| peers.get(&member.id)), drift_max);
+            let off = clock_warning(alive.map(|(member, _)| peers.get(&member.id)), drift_max);
             metrics.clock_skewed.set(i64::from(off.is_some()));
             let mut lines = Vec::from_iter(logged.disagrees(off));
             for (member, state) in &others {
@@ -183,7 +183,7 @@ impl Logged {
     }
 
     /// Returns a line when the local clock starts or stops disagreeing with the majority.
-    fn disagrees(&mut self, off: Option<ClockOff>) -> Option<LogLine> {
+    fn disagrees(&mut self, off: Option<String>) -> Option<LogLine> {
         if std::mem::replace(&mut self.clock_off, off.is_some()) == off.is_some() {
             return None;
         }

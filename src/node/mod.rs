@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use crate::clock::{Clock, EARLIEST};
 use crate::config::{Config, Durability, listen_advice};
 use crate::gossip::Gossip;
-use crate::http::{self, Https, HttpsRenewal, PublicKeys};
+use crate::http::{self, Https, PublicKeys};
 use crate::model::{Member, MemberState, Timestamp};
 use crate::peer::{Bound, Endpoint};
 use crate::proto::reconcile::SessionLimits;
@@ -80,7 +80,8 @@ pub async fn run(mut config: Config) -> Result<(), NodeError> {
     let mut signals = Signals::new()?;
     let config = &Arc::new(config);
     let (clock, metrics) = (Clock::system(), Metrics::new());
-    let https = open_https(config, &clock)?;
+    let https = Https::open(config, &clock)
+        .map_err(|error| NodeError::Start(format!("http.tls: {error}")))?;
     let sockets = bind_cluster(config, &clock).await?;
     let listener = TcpListener::bind(config.http.listen).await;
     let listener =
@@ -99,7 +100,7 @@ pub async fn run(mut config: Config) -> Result<(), NodeError> {
     let https = https.map(|(https, renewal)| {
         certificates.push(renewal.view());
         start(&mut parts, "the HTTPS certificate watcher", |stop| {
-            renewal.run(metrics.clone(), stop)
+            https.clone().keep_renewed(renewal, metrics.clone(), stop)
         });
         https
     });
@@ -112,27 +113,20 @@ pub async fn run(mut config: Config) -> Result<(), NodeError> {
     let left = Arc::new(Notify::new());
     // This describes a standalone node until `start_cluster` connects the remaining channels.
     let mut state = http::State {
-        store,
-        config: config.clone(),
-        metrics,
-        clock,
-        me: me.clone(),
         cluster_id: sockets.as_ref().map(|sockets| sockets.secret.cluster_id()),
         members: members.subscribe(),
-        peers: watch::Sender::default().subscribe(),
         sync,
-        syncing: watch::channel(false).1,
-        leave: mpsc::channel(1).0,
-        outlook: http::Outlook { certificates, ..Default::default() },
+        certificates,
         https,
         keys: watch_token_keys(config, &mut parts)?,
+        ..http::State::standalone(store, config.clone(), metrics, clock, me.clone())
     };
     if let Some(sockets) = sockets {
         start_cluster(&mut state, sockets, members.clone(), requests, left.clone(), &mut parts)?;
     } else {
         tokio::spawn(sync_without_peers(requests));
     }
-    let (syncing, waits_for) = (state.syncing.clone(), state.outlook.waits_for.clone());
+    let (syncing, waits_for) = (state.syncing.clone(), state.waits_for.clone());
     start(&mut parts, "the HTTP server", |stop| http::serve(listener, state, stop));
     start(&mut parts, "the systemd notifier", |stop| {
         process::report_status(syncing.clone(), waits_for, stop)
@@ -321,10 +315,10 @@ fn start_cluster(
     state.leave = leave;
     state.peers = replication.peers.subscribe();
     state.syncing = replication.syncing.subscribe();
-    state.outlook.waits_for = replication.waits_for.subscribe();
-    state.outlook.since = gossip.since.subscribe();
-    state.outlook.seeds = gossip.seeds.subscribe();
-    state.outlook.gossip_key = keys.news();
+    state.waits_for = replication.waits_for.subscribe();
+    state.since = gossip.since.subscribe();
+    state.seeds = gossip.seeds.subscribe();
+    state.gossip_key = keys.news();
 
     start(parts, GOSSIP, |stop| gossip.run(stop));
     start(parts, "gossip key rotation", |stop| keys.run(stop));
@@ -363,15 +357,6 @@ async fn bind_cluster(config: &Config, clock: &Clock) -> Result<Option<ClusterSo
 fn cannot_listen(key: &str, address: SocketAddr, error: &std::io::Error) -> NodeError {
     let advice = listen_advice(error);
     NodeError::Start(format!("{key}: cannot listen on {address}: {error}; {advice} {key}"))
-}
-
-/// Loads the HTTPS certificate, if one is configured.
-fn open_https(config: &Config, clock: &Clock) -> Result<Option<(Https, HttpsRenewal)>, NodeError> {
-    let tls = &config.http.tls;
-    let Some((cert, key)) = tls.cert.as_deref().zip(tls.key.as_deref()) else { return Ok(None) };
-    Https::open(cert, key, &config.node.name, clock)
-        .map(Some)
-        .map_err(|error| NodeError::Start(format!("http.tls: {error}")))
 }
 
 /// Stores the configured mode on first start, and marks a standalone node as filled. A full disk

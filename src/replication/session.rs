@@ -14,7 +14,7 @@ use crate::model::member::{Report, SyncReport};
 use crate::model::{Key, Member, NodeId, Record, Timestamp};
 use crate::peer::{Link, Stream, StreamKind, printable};
 use crate::proto::context::{Run, Sums};
-use crate::proto::reconcile::{Initiator, Reply, Responder, SessionError, SessionLimits, Step};
+use crate::proto::reconcile::{Initiator, Responder, SessionError, SessionLimits, Step};
 use crate::proto::secret::Side;
 use crate::proto::wire::{self, Outline, RUNS_MAX, Request, Response, Stop};
 use crate::store::{Exchange, Opening, Store};
@@ -243,12 +243,12 @@ pub(super) async fn respond(
         let responder = Responder { report, busy, limits: shared.limits };
         let reply = shared.store.blocking(move |store| responder.respond(request, store)).await?;
         let response = match reply {
-            Reply::Answer(response) => response,
-            Reply::Apply(records) => accept(shared, &mut exchange, records, Vec::new()).await?,
-            Reply::ApplyOutlines(outlines) => {
+            Step::Send(response) => response,
+            Step::Apply(records) => accept(shared, &mut exchange, records, Vec::new()).await?,
+            Step::ApplyOutlines(outlines) => {
                 accept(shared, &mut exchange, Vec::new(), outlines).await?
             }
-            Reply::Finish(report) => break report,
+            Step::Done(report) => break report,
         };
         if matches!(response, Response::Busy | Response::Paused(_)) {
             first = None;

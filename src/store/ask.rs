@@ -388,14 +388,14 @@ pub struct Applied {
 /// The size of the largest value that is included in a rejection, in bytes.
 pub const CURRENT_BYTES_MAX: u64 = 64 << 10;
 
-/// A page of a scan.
+/// A page of a listing. By default, the items are the live values of a scan.
 #[derive(Clone, Debug)]
-pub struct Page {
-    /// Live values in key order.
-    pub items: Vec<(Key, Entry)>,
-    /// The key to continue after, or `None` at the end. Values that expire during the scan are
+pub struct Page<Item = (Key, Entry), Cursor = Key> {
+    /// The items, in key order.
+    pub items: Vec<Item>,
+    /// The place to continue after, or `None` at the end. Values that expire during the scan are
     /// skipped, so a short or empty page is not necessarily the last.
-    pub next: Option<Key>,
+    pub next: Option<Cursor>,
 }
 
 /// The number of records, by state.

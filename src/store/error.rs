@@ -1,7 +1,7 @@
 //! The store's error types.
 
 use super::ask::Entry;
-use super::engine::EngineError;
+use super::engine::ReadError;
 use crate::model::Key;
 use crate::model::patch::PatchError;
 
@@ -93,52 +93,6 @@ impl WriteError {
             Self::ReadOnly => "read_only",
             Self::ShuttingDown | Self::StorageFull(_) | Self::Failed(_) => "failed",
             Self::OutcomeUnknown(_) => "unknown",
-        }
-    }
-}
-
-/// Why a read failed.
-#[derive(Debug, Clone, thiserror::Error)]
-pub enum ReadError {
-    /// The engine failed.
-    #[error("storage failed: {0}")]
-    Engine(String),
-    /// The process has run out of file descriptors.
-    #[error("out of file descriptors: {0}")]
-    NoDescriptor(String),
-    /// Storage is being reopened after a failure.
-    #[error("storage is reopening")]
-    Reopening,
-    /// Storage cannot be opened until disk space is freed.
-    #[error("the disk is full: {0}")]
-    Full(String),
-    /// The record cannot be sent to a peer until the next session confirms the clock.
-    #[error("no peer has confirmed the clock since the record was written")]
-    Unconfirmed,
-    /// The stored data is corrupt.
-    #[error("the record for key {key:?} is damaged: {problem}")]
-    Damaged {
-        /// The record's key, or the name of the damaged entry.
-        key: String,
-        /// A description of the damage.
-        problem: String,
-    },
-}
-
-impl ReadError {
-    pub(super) fn damaged(name: &str, problem: impl Into<String>) -> Self {
-        Self::Damaged { key: name.to_owned(), problem: problem.into() }
-    }
-}
-
-impl From<EngineError> for ReadError {
-    fn from(e: EngineError) -> Self {
-        match e {
-            EngineError::Full(error) => Self::Full(error),
-            EngineError::NoDescriptor(error) => Self::NoDescriptor(error),
-            EngineError::Reopening => Self::Reopening,
-            EngineError::Failed(error) => Self::Engine(error),
-            EngineError::Locked { .. } => Self::Engine(e.to_string()),
         }
     }
 }

@@ -49,9 +49,9 @@ pub use ask::{
 };
 use audit::{AuditLog, Author};
 use engine::{Engine, Family};
-pub use engine::{memory, rocks};
-pub use error::{ReadError, WriteError};
-use families::check::{Check, VerifyNews};
+pub use engine::{ReadError, memory, rocks};
+pub use error::WriteError;
+use families::check::Check;
 use families::context::Knowledge;
 pub use families::expiry::Swept;
 use families::feed::{FeedEntry, Window};
@@ -60,7 +60,7 @@ pub use families::meta::NodeMode;
 use families::{Bookkeeping, meta};
 use feed::Watchers;
 use identity::{Identity, OpenError};
-pub use read::children::{ChildEntry, ChildPlace, Children};
+pub use read::children::{ChildEntry, ChildPlace};
 use read::digest::Tree;
 use read::large::LargeReads;
 use read::recent::Recent;
@@ -102,7 +102,7 @@ struct Shared {
 
     /// The feed's in-memory ring.
     feed: broadcast::Sender<Arc<FeedEntry>>,
-    watchers: Watchers,
+    watchers: Mutex<Watchers>,
     witnesses: Mutex<Witnesses>,
     audit: Option<AuditLog>,
     disk: Mutex<DiskState>,
@@ -169,7 +169,7 @@ impl Store {
             is_filled: (has_served || !knowledge.actors.is_empty()).into(),
             knowledge: knowledge.into(),
             bookkeeping: Mutex::default(),
-            watchers: Watchers::new(window.latest()),
+            watchers: Mutex::new(Watchers::new(window.latest())),
             window: window.into(),
             recent: Recent::new(settings.recent_bytes_max, &clock),
             system: tokio::sync::watch::Sender::new(Arc::new(system)),
@@ -268,10 +268,12 @@ impl Store {
             let cached = self.shared.bookkeeping();
             let stored = Bookkeeping::load(engine).expect("the meta entries can be read");
             assert_eq!(Bookkeeping { due: cached.due, ..stored }, cached);
-            let mut fail = |news| assert!(matches!(news, VerifyNews::Progress(_)), "{news:?}");
-            let mut check = Check::new(engine, &mut fail);
+            let mut problems = Vec::new();
+            let mut report = |found| problems.push(found);
+            let mut check = Check::new(engine, &|_| {}, &mut report);
             families::reports::verify(&mut check).expect("the reports can be read");
             families::audit::verify(&mut check).expect("the audit queue can be read");
+            assert_eq!(problems, []);
             let stored = Knowledge::load(engine).expect("the context can be read");
             assert_eq!(stored.context, self.context(), "the cached context differs from the disk");
             self.shared.recent.check_invariants(engine).expect("the records can be read");

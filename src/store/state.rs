@@ -8,9 +8,10 @@ use std::fmt;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use super::engine::EngineError;
 use super::{ReadError, Shared, Store, WriteError, lock};
 use crate::telemetry::{EngineFigures, Metrics};
 
@@ -59,13 +60,14 @@ impl fmt::Display for Obstacle {
 }
 
 /// Disk usage of the data directory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "Storage")]
 pub struct StorageRoom {
-    /// Whether storage accepts all writes.
+    /// Whether storage accepts all writes. If not, `/health/readable` explains why.
     pub writable: bool,
-    /// Free space, if the operating system reports it.
+    /// Free disk space, or `null` if unknown.
     pub free_bytes: Option<u64>,
-    /// The size of the data files, if the engine has any.
+    /// The total size of the data files, or `null` if unknown.
     pub used_bytes: Option<u64>,
 }
 
@@ -139,14 +141,14 @@ impl Shared {
     pub(super) fn init_disk_state(&self) {
         // Any error will surface again on the first write.
         let _ = self.check_disk();
-        if let Some(full @ EngineError::Full(_)) = self.engine.opened().err() {
-            self.disk().set_recovering(Some(&full.into()));
+        if let Some(full @ ReadError::Full(_)) = self.engine.opened().err() {
+            self.disk().set_recovering(Some(&full));
         }
     }
 
     /// Checks free space. Fails if the data directory is missing or inaccessible.
     pub(super) fn check_disk(&self) -> Result<(), ReadError> {
-        let free_bytes = self.engine.free_bytes().map_err(ReadError::from);
+        let free_bytes = self.engine.free_bytes();
         self.disk().update(free_bytes.as_ref().copied());
         free_bytes.map(drop)
     }

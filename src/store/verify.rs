@@ -6,7 +6,7 @@ use uuid::Uuid;
 use super::ReadError;
 use super::engine::{Engine, Family};
 use super::families::check::{Check, RESTORE};
-pub use super::families::check::{Disagreement, Verified, VerifyNews};
+pub use super::families::check::{Disagreement, Verified};
 use super::families::identity::{Identity, OpenError};
 use super::families::{audit, context, expiry, feed, meta, records, reports, requests};
 use crate::proto::digest::ElementKey;
@@ -36,16 +36,18 @@ pub struct ClusterKeys {
     pub digest_key: [u8; 32],
 }
 
-/// Verifies everything in `engine`, passing progress and problems to `notify`.
+/// Verifies everything in `engine`. `progress` receives the number of entries read so far, and
+/// `report` receives each problem.
 ///
 /// # Errors
 /// Fails if `keys` belong to a different cluster than the data.
 pub fn verify(
     engine: &dyn Engine,
     keys: Option<&ClusterKeys>,
-    notify: &mut dyn FnMut(VerifyNews),
+    progress: &dyn Fn(u64),
+    report: &mut dyn FnMut(Disagreement),
 ) -> Result<Verified, OpenError> {
-    let mut check = Check::new(engine, notify);
+    let mut check = Check::new(engine, progress, report);
     let cluster = check.meta::<Identity>(meta::IDENTITY).and_then(|identity| identity.cluster);
     check.digest_key = match (cluster, keys) {
         (Some(found), Some(keys)) if found != keys.cluster => {
@@ -83,11 +85,7 @@ pub(super) mod tests {
     pub fn verified(engine: &dyn Engine) -> (Verified, Vec<Disagreement>) {
         let mut found = Vec::new();
         let keys = ClusterKeys { cluster: Uuid::nil(), digest_key: [5; 32] };
-        let done = verify(engine, Some(&keys), &mut |news| {
-            if let VerifyNews::Found(disagreement) = news {
-                found.push(disagreement);
-            }
-        });
+        let done = verify(engine, Some(&keys), &|_| {}, &mut |problem| found.push(problem));
         (done.unwrap(), found)
     }
 
@@ -175,7 +173,7 @@ pub(super) mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn keys_from_another_cluster_are_rejected() {
         let (engine, _) = filled().await;
-        let run = |keys: Option<&ClusterKeys>| verify(engine.as_ref(), keys, &mut |_| {});
+        let run = |keys: Option<&ClusterKeys>| verify(engine.as_ref(), keys, &|_| {}, &mut |_| {});
         assert!(run(None).unwrap().fingerprint.is_some());
         let raw = engine.get(Family::Meta, meta::IDENTITY.as_bytes()).unwrap().unwrap();
         let identity: Identity = meta::decode(meta::IDENTITY, &raw).unwrap();

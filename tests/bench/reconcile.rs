@@ -27,7 +27,7 @@ use kvs::model::{
 };
 use kvs::proto::context::{Context, Run};
 use kvs::proto::digest::{Delta, Digest, ElementKey, Piece, Place, ShortId, Sum};
-use kvs::proto::reconcile::{Initiator, Listed, Replica, Reply, Responder, SessionLimits, Step};
+use kvs::proto::reconcile::{Initiator, Listed, Replica, Responder, SessionLimits, Step};
 use kvs::proto::wire::{self, Request, Response};
 use settings::number;
 use uuid::Uuid;
@@ -141,14 +141,14 @@ fn session(ours: &mut Side, theirs: &mut Side, limits: SessionLimits, cost: &mut
         let responder = Responder { report: theirs.report(), busy: false, limits };
         let request = wire::decode(&frame).expect("what was encoded");
         let response = match responder.respond(request, theirs).expect("memory does not fail") {
-            Reply::Answer(response) => response,
-            Reply::Finish(_) => Response::Ended(theirs.report()),
-            Reply::Apply(records) => {
+            Step::Send(response) => response,
+            Step::Done(_) => Response::Ended(theirs.report()),
+            Step::Apply(records) => {
                 let records = records.into_iter().map(|(key, record)| (key, record.header));
                 theirs.apply(records.collect());
                 Response::Taken
             }
-            Reply::ApplyOutlines(_) => unreachable!("values are small"),
+            Step::ApplyOutlines(_) => unreachable!("values are small"),
         };
         let frame = wire::encode(&response);
         cost.their_ms += cpu_ms() - began;

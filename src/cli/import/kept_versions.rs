@@ -17,7 +17,7 @@ use crate::cli::lines::NDJSON;
 use crate::cli::output::{Counter, Output};
 use crate::cli::retry::with_retries;
 use crate::cli::words::count;
-use crate::http::bodies::Imported;
+use crate::store::Imported;
 
 /// Maximum number of lines per batch.
 const LINES_MAX: usize = 1000;

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use super::Import;
 use super::tree::walk;
 use crate::cli::error::{CliError, Result};
-use crate::cli::lines::{Line, Lines, end_of_export};
+use crate::cli::lines::{Line, end_of_export, numbered_lines};
 use crate::cli::words::count;
 use crate::model::{Key, Prefix};
 
@@ -103,11 +103,9 @@ pub fn for_each_record(
     first: u64,
     mut each: impl FnMut(u64, &[u8]) -> Result<(), String>,
 ) -> Result<(), (u64, String)> {
-    let (mut lines, mut records) = (Lines::new(BufReader::new(input)), 0);
-    loop {
-        let text = lines.next_line().map(|text| text.map(<[u8]>::to_vec));
-        let line = lines.number();
-        let Some(text) = text.map_err(|error| (line, error.to_string()))? else { return Ok(()) };
+    let mut records = 0;
+    for (line, text) in numbered_lines(BufReader::new(input)) {
+        let text = text.map_err(|error| (line, error.to_string()))?;
         match end_of_export(&text) {
             // several exports may be concatenated
             Some(items) if items == records => records = 0,
@@ -123,6 +121,7 @@ pub fn for_each_record(
             }
         }
     }
+    Ok(())
 }
 
 fn with_prefix(prefix: &Prefix, mut record: Line) -> Result<Line, String> {

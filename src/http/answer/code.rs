@@ -114,6 +114,13 @@ codes! {
         "An internal error occurred. Search the node's log for the `X-Request-Id`.";
 }
 
+impl Code {
+    /// Whether the request was denied access, which the audit log records.
+    pub(crate) fn is_denial(self) -> bool {
+        matches!(self, Self::Unauthenticated | Self::Forbidden | Self::Misdirected)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;

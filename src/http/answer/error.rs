@@ -4,6 +4,7 @@
 //! a [`Cause`], which the server logs with the request id.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -92,17 +93,6 @@ pub(crate) struct RefusalForm {
     pub(crate) weak: Vec<Uuid>,
     /// The index of the patch's failed `test` operation.
     pub(crate) failed: Option<usize>,
-}
-
-/// A response extension that carries the cause of an internal error to the log.
-#[derive(Clone, Debug)]
-pub(crate) struct Cause(pub(crate) String);
-
-/// A response extension that tells the audit log why access was denied.
-#[derive(Clone, Debug)]
-pub(crate) struct RefusalReason {
-    pub(crate) code: &'static str,
-    pub(crate) missing_scope: Option<String>,
 }
 
 impl Error {
@@ -446,9 +436,10 @@ impl From<ReadError> for Error {
             ReadError::NoDescriptor(_) => {
                 Self::new(Code::Overloaded, "this node has run out of file descriptors; try again")
             }
-            ReadError::Engine(_) | ReadError::Unconfirmed | ReadError::Damaged { .. } => {
-                Self::internal(error.to_string())
-            }
+            ReadError::Engine(_)
+            | ReadError::Locked { .. }
+            | ReadError::Unconfirmed
+            | ReadError::Damaged { .. } => Self::internal(error.to_string()),
         }
     }
 }
@@ -475,18 +466,32 @@ impl IntoResponse for Error {
         *response.status_mut() = code.info().status;
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(PROBLEM_JSON));
         response.headers_mut().extend(self.header());
-        if matches!(code, Code::Unauthenticated | Code::Forbidden | Code::Misdirected) {
-            let missing_scope = match self.innermost() {
-                Self::LacksScope(scope) | Self::OnlySwaps(scope) => Some(scope.clone()),
-                _ => None,
-            };
-            let reason = RefusalReason { code: code.info().name, missing_scope };
-            response.extensions_mut().insert(reason);
-        }
-        if let Self::Internal { cause, .. } = self {
-            response.extensions_mut().insert(Cause(cause));
+        if code.is_denial() || matches!(self, Self::Internal { .. }) {
+            response.extensions_mut().insert(Arc::new(self));
         }
         response
+    }
+}
+
+impl Error {
+    /// Returns the error behind a response, for logging. Only denials and internal errors are kept.
+    pub(crate) fn behind(response: &Response) -> Option<&Self> {
+        response.extensions().get::<Arc<Self>>().map(Arc::as_ref)
+    }
+
+    /// The cause of an internal error, which must not be sent to the client.
+    pub(crate) fn internal_cause(&self) -> Option<&str> {
+        match self {
+            Self::Internal { cause, .. } => Some(cause),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn missing_scope(&self) -> Option<String> {
+        match self.innermost() {
+            Self::LacksScope(scope) | Self::OnlySwaps(scope) => Some(scope.clone()),
+            _ => None,
+        }
     }
 }
 
@@ -532,7 +537,7 @@ mod tests {
         assert!(!body.to_string().contains("secret"));
         assert!(body.get("current").is_none() && body.get("swapped").is_none());
         let response = Error::internal("secret path").into_response();
-        assert_eq!(response.extensions().get::<Cause>().unwrap().0, "secret path");
+        assert_eq!(Error::behind(&response).unwrap().internal_cause(), Some("secret path"));
     }
 
     #[test]

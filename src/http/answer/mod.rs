@@ -19,7 +19,7 @@ use uuid::Uuid;
 
 use super::request::etag;
 use super::server::limits::{AnswerBudget, AnswerPermit};
-use crate::model::{Content, Header, Timestamp};
+use crate::model::{Content, Header, Timestamp, with_guard};
 use crate::store::feed::FeedPosition;
 use error::Error;
 
@@ -86,17 +86,8 @@ pub(crate) fn write_line(value: &impl Serialize, to: &mut Vec<u8>) -> Result<(),
 
 /// Attaches `permit` to `bytes`, so that it is released when the last clone is dropped.
 pub(crate) fn with_permit(bytes: Bytes, permit: Option<AnswerPermit>) -> Bytes {
-    struct Owner {
-        bytes: Bytes,
-        _permit: AnswerPermit,
-    }
-    impl AsRef<[u8]> for Owner {
-        fn as_ref(&self) -> &[u8] {
-            &self.bytes
-        }
-    }
     match permit {
-        Some(permit) => Bytes::from_owner(Owner { bytes, _permit: permit }),
+        Some(permit) => with_guard(bytes, permit),
         None => bytes,
     }
 }

@@ -13,7 +13,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::Deserialize;
-use serde::de::{Deserializer, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::de::{Deserializer, Error as _, IgnoredAny, SeqAccess, Visitor};
 use serde::forward_to_deserialize_any;
 use serde_json::value::RawValue;
 
@@ -111,30 +111,10 @@ fn first_unknown<'a, T: Deserialize<'a>>(text: &[u8]) -> Error {
 
 /// Fails with `unknown_field` if the object `text` has a member that is not in `known`.
 pub(super) fn check_members(text: &[u8], known: &'static [&'static str]) -> Result<(), Error> {
-    match serde_json::Deserializer::from_slice(text).deserialize_map(FirstUnknown(known)) {
-        Ok(Some(name)) => Err(unknown_field(&name, known.iter().copied())),
-        Ok(None) | Err(_) => Ok(()),
-    }
-}
-
-/// Finds the first member whose name is not in the list.
-struct FirstUnknown(&'static [&'static str]);
-
-impl<'de> Visitor<'de> for FirstUnknown {
-    type Value = Option<String>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-        let mut unknown = None;
-        while let Some((name, _)) = map.next_entry::<String, IgnoredAny>()? {
-            if unknown.is_none() && !self.0.contains(&name.as_str()) {
-                unknown = Some(name);
-            }
-        }
-        Ok(unknown)
+    let text = std::str::from_utf8(text).unwrap_or_default();
+    match json::member_names(text).find(|name| !known.contains(&name.as_ref())) {
+        Some(name) => Err(unknown_field(&name, known.iter().copied())),
+        None => Ok(()),
     }
 }
 

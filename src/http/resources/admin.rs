@@ -17,9 +17,7 @@ use crate::http::access::Right;
 use crate::http::answer::code::Code;
 use crate::http::answer::error::Error;
 use crate::http::answer::{self, NDJSON};
-use crate::http::bodies::{
-    Backup, Backups, Imported, Left, Mode, Revocation, Revocations, Session, Sessions,
-};
+use crate::http::bodies::{Backup, Backups, Left, Mode, Revocation, Revocations, Sessions};
 use crate::http::request::import_lines::{self, ImportLine};
 use crate::http::request::json::{self, JsonMember};
 use crate::http::request::{body, headers};
@@ -29,8 +27,8 @@ use crate::model::Timestamp;
 use crate::proto::system::TokenId;
 use crate::proto::system::revocations::kept_for;
 use crate::store::backup::{self, BackupError};
-use crate::store::engine::EngineError;
-use crate::store::{self, NodeMode};
+use crate::store::engine::ReadError;
+use crate::store::{Imported, NodeMode};
 
 const BACKUP_PATH_BYTES_MAX: usize = 255;
 const BACKUPS_LISTED_MAX: usize = 100;
@@ -87,17 +85,7 @@ async fn sync(app: &Arc<App>, request: Request) -> Result<Response, Error> {
     if !app.state.config.clustering_enabled {
         return answer::json(&Sessions { peers: Vec::new() });
     }
-    let peers = ask(&app.state.sync, |reply| reply).await?.into_iter().map(|report| Session {
-        id: report.id.uuid(),
-        rounds: report.rounds,
-        bytes_sent: report.bytes_sent,
-        bytes_received: report.bytes_received,
-        records_sent: report.records_sent,
-        records_received: report.records_received,
-        duration_ms: report.duration_ms,
-        error: report.error,
-    });
-    answer::json(&Sessions { peers: peers.collect() })
+    answer::json(&Sessions { peers: ask(&app.state.sync, |reply| reply).await? })
 }
 
 pub(crate) static MODE: Endpoint = Endpoint {
@@ -228,9 +216,7 @@ async fn import(app: &Arc<App>, request: Request) -> Result<Response, Error> {
         drop(permit);
         imported
     };
-    let imported = detached::to_its_end(app, submitted).await?;
-    let store::Imported { written, lost, expired } = imported;
-    answer::json(&Imported { written, lost, expired })
+    answer::json(&detached::to_its_end(app, submitted).await?)
 }
 
 pub(crate) static BACKUPS: Endpoint = Endpoint {
@@ -278,7 +264,7 @@ async fn back_up(app: &Arc<App>, request: Request) -> Result<Response, Error> {
         BackupError::Exists(_) => {
             Error::bad("a backup already exists at `path`; choose another one")
         }
-        BackupError::Engine(EngineError::Full(_)) => Error::STORAGE_FULL,
+        BackupError::Engine(ReadError::Full(_)) => Error::STORAGE_FULL,
         BackupError::File(error) if error.kind() == ErrorKind::StorageFull => Error::STORAGE_FULL,
         other => Error::internal(format!("backup failed: {other}")),
     })?;
@@ -356,12 +342,12 @@ async fn revoke(app: &Arc<App>, request: Request) -> Result<Response, Error> {
     let id = arguments(app, request, parse).await?;
     if let Some(skew) = app.state.clock_off() {
         // With a slow clock, the entry could be dropped before the token expires.
-        return Err(Error::new(Code::Syncing, skew.to_string()));
+        return Err(Error::new(Code::Syncing, skew));
     }
     let (jti, max) = (String::from(id.clone()), app.state.config.auth.revocations_max);
     let store = app.state.store.clone();
     let revoked = detached::to_its_end(app, async move { store.revoke(id, max).await }).await?;
-    let at = revoked.map_err(|full| Error::new(Code::Overloaded, full.to_string()))?;
+    let at = revoked.map_err(|full| Error::new(Code::Overloaded, full))?;
     answer::json(&revocation(&app.state, jti, at))
 }
 

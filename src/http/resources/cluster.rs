@@ -17,11 +17,9 @@ use crate::http::access::{Grant, Right};
 use crate::http::answer;
 use crate::http::answer::code::Code;
 use crate::http::answer::error::Error;
-use crate::http::bodies::{
-    self, AuditHead, Certificate, Cluster, Health, Node, Seed, Storage, Unready,
-};
-use crate::http::state::{App, Outlook, State};
-use crate::model::member::{CertificateLife, PeerStatus, Reach};
+use crate::http::bodies::{self, AuditHead, Cluster, Health, Node, Unready};
+use crate::http::state::{App, State};
+use crate::model::member::{PeerStatus, Reach};
 use crate::model::{Member, MemberState, NodeId, Timestamp};
 use crate::store::backup;
 use crate::store::{NodeMode, Obstacle, StorageRoom, Store};
@@ -81,7 +79,7 @@ async fn status(state: &State) -> Cluster {
                 ..member_body(me, MemberState::Alive, me.started_at, None)
             };
         }
-        let since = state.outlook.since.borrow().get(&member.id).copied().unwrap_or(now);
+        let since = state.since.borrow().get(&member.id).copied().unwrap_or(now);
         let body = member_body(member, member_state, since, peers.get(&member.id));
         bodies::Member { unseen: store.unseen(member.id), ..body }
     };
@@ -129,25 +127,19 @@ fn converged(
     converged
 }
 
-fn node_body(state: &State, member: bodies::Member, room: StorageRoom) -> Node {
-    let Outlook { waits_for, seeds, gossip_key, certificates, .. } = &state.outlook;
-    let StorageRoom { writable, free_bytes, used_bytes } = room;
-    let seeds = seeds.borrow().clone().into_iter().map(|s| Seed { seed: s.seed, error: s.error });
-    let certificates = certificates.iter().map(|life| {
-        let CertificateLife { door, expires_at, authorities, error } = life.borrow().clone();
-        Certificate { door: door.to_owned(), expires_at: expires_at.rfc3339(), authorities, error }
-    });
+fn node_body(state: &State, member: bodies::Member, storage: StorageRoom) -> Node {
+    let State { waits_for, seeds, gossip_key, certificates, .. } = state;
     let syncing = *state.syncing.borrow();
     Node {
         member,
         syncing,
         waits_for: if syncing { waits_for.borrow().clone() } else { String::new() },
-        clock_error: state.clock_off().map(|skew| skew.to_string()),
-        seeds: seeds.collect(),
+        clock_error: state.clock_off(),
+        seeds: seeds.borrow().clone(),
         gossip_key: gossip_key.borrow().clone(),
-        certificates: certificates.collect(),
+        certificates: certificates.iter().map(|life| life.borrow().clone()).collect(),
         mode: state.store.mode(),
-        storage: Storage { writable, free_bytes, used_bytes },
+        storage,
         audit: None,
     }
 }
@@ -247,7 +239,7 @@ fn check_writable(state: &State, obstacle: Option<Obstacle>) -> Result<(), Error
         };
         return Err(Error::new(code, obstacle.to_string()));
     }
-    state.clock_off().map_or(Ok(()), |skew| Err(Error::new(Code::Syncing, skew.to_string())))
+    state.clock_off().map_or(Ok(()), |skew| Err(Error::new(Code::Syncing, skew)))
 }
 
 fn healthy(status: &str, unready: Option<Unready>, mode: NodeMode) -> Result<Response, Error> {

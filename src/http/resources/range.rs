@@ -130,11 +130,10 @@ async fn list(app: &Arc<App>, request: Request) -> Result<Response, Error> {
     app.check_serving()?;
     let page = async {
         let page = app.state.store.children(&prefix, after.as_ref(), limit).await?;
-        let last = page.items.last().filter(|_| page.more);
         let body = Children {
             prefix: prefix.as_str().to_owned(),
             children: page.items.iter().map(child).collect(),
-            next: last.map(|child| child_cursor(&child.place)),
+            next: page.next.as_ref().map(child_cursor),
         };
         answer::json(&body)
     };

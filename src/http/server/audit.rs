@@ -9,7 +9,7 @@ use axum::response::Response;
 use super::counts::{method_name, template};
 use crate::http::access::address::ClientAddress;
 use crate::http::access::{Claims, Grant};
-use crate::http::answer::error::RefusalReason;
+use crate::http::answer::error::Error;
 use crate::http::resources;
 use crate::http::state::App;
 use crate::store::Store;
@@ -42,10 +42,11 @@ impl App {
         let authorization = request.headers().get(AUTHORIZATION).cloned();
         let path = request.uri().path().chars().take(PATH_CHARS_MAX).collect();
         Some(move |response: &Response| {
-            let Some(reason) = response.extensions().get::<RefusalReason>() else { return };
+            let denial = Error::behind(response).filter(|error| error.code().is_denial());
+            let Some(error) = denial else { return };
             self.state.store.note_refusal(author.address, || {
                 let claims = authorization.and_then(|value| self.access.claims(&value));
-                let RefusalReason { code, missing_scope } = reason.clone();
+                let (code, missing_scope) = (error.code().info().name, error.missing_scope());
                 let (status, author) = (response.status().as_u16(), author.with(claims.as_ref()));
                 RefusedAccess { status, code, missing_scope, author, path }
             });

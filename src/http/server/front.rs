@@ -28,7 +28,7 @@ use crate::clock::Clock;
 use crate::config::Config;
 use crate::http::access::address::ClientAddress;
 use crate::http::access::{AccessControl, PublicKeys, Right};
-use crate::http::answer::error::{Cause, Error, PROBLEM_JSON};
+use crate::http::answer::error::{Error, PROBLEM_JSON};
 use crate::http::answer::uuid_header;
 use crate::http::request::path;
 use crate::http::resources;
@@ -219,7 +219,7 @@ fn request_id(headers: &HeaderMap, clock: &Clock) -> HeaderValue {
 }
 
 fn log_failure(response: &Response, id: &HeaderValue, method: &Method, route: Option<usize>) {
-    let cause = response.extensions().get::<Cause>().map_or("", |cause| cause.0.as_str());
+    let cause = Error::behind(response).and_then(Error::internal_cause).unwrap_or_default();
     let (route, status) = (template(route), response.status().as_u16());
     if response.status() == StatusCode::INTERNAL_SERVER_ERROR {
         tracing::error!(?id, %method, route, status, cause, "request failed");

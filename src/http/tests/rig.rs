@@ -1,6 +1,5 @@
 //! A test harness that runs the API on a real store without a listener.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use axum::http::Request;
 use axum::response::Response;
 use bytes::Bytes;
 use http_body_util::BodyExt;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::Clock;
@@ -55,22 +54,7 @@ pub(crate) fn app(engine: Arc<dyn Engine>, change: impl FnOnce(&mut Config)) -> 
     });
     let at = config.http.listen;
     let me = Member { id: store.identity().node, gossip: at, peer: at, http: at, ..member(1) };
-    let state = State {
-        store,
-        config: Arc::new(config),
-        metrics,
-        clock,
-        me,
-        cluster_id: None,
-        members: watch::channel(Vec::new()).1,
-        peers: watch::channel(BTreeMap::new()).1,
-        sync: mpsc::channel(1).0,
-        syncing: watch::channel(false).1,
-        leave,
-        outlook: crate::http::Outlook::default(),
-        https: None,
-        keys: None,
-    };
+    let state = State { leave, ..State::standalone(store, Arc::new(config), metrics, clock, me) };
     resources::describe();
     Arc::new(App::new(state, CancellationToken::new()))
 }

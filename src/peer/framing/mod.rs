@@ -14,6 +14,7 @@ use tokio::time::{Sleep, sleep, timeout};
 
 use super::PeerError;
 use super::limits::{FrameBudget, FramePermit};
+use crate::model::with_guard;
 use crate::proto::wire;
 pub use crate::proto::wire::FRAME_BYTES_MAX;
 use crate::telemetry::Metrics;
@@ -316,7 +317,7 @@ impl Stream {
             wire::unpack(&sent, plain_bytes).map_err(|error| FrameError::Damaged(error.0))?
         };
         Ok(match room {
-            Some(room) => Bytes::from_owner(ReservedFrame { plain, _room: room }),
+            Some(room) => with_guard(plain.into(), room),
             None => Bytes::from(plain),
         })
     }
@@ -336,18 +337,6 @@ struct PartialFrame {
     /// The part of the body received so far.
     sent: Vec<u8>,
     room: Option<FramePermit>,
-}
-
-/// A large frame that releases its memory reservation when dropped.
-struct ReservedFrame {
-    plain: Vec<u8>,
-    _room: FramePermit,
-}
-
-impl AsRef<[u8]> for ReservedFrame {
-    fn as_ref(&self) -> &[u8] {
-        &self.plain
-    }
 }
 
 /// Enforces the idle timeout and the minimum rate for one frame.

@@ -22,9 +22,9 @@ mod initiator;
 mod replica;
 mod responder;
 
-pub use initiator::{Initiator, Step, Tally};
-pub use replica::{Listed, Replica, SessionError, SessionLimits};
-pub use responder::{Reply, Responder};
+pub use initiator::{Initiator, Tally};
+pub use replica::{Listed, Replica, SessionError, SessionLimits, Step};
+pub use responder::Responder;
 
 #[cfg(test)]
 mod tests;

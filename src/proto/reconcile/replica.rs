@@ -3,11 +3,25 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use crate::model::member::Report;
 use crate::model::{Header, Key, KeyError, Record};
 use crate::proto::digest::{Piece, Place, ShortId, Sum};
 use crate::proto::list::LIST_ITEMS_MAX;
 use crate::proto::sketch::Sketch;
-use crate::proto::wire::{Range, WireError};
+use crate::proto::wire::{Outline, Range, WireError};
+
+/// The next action for the side of a session that sends messages of type `M`.
+#[derive(Debug)]
+pub enum Step<M> {
+    /// Send this message.
+    Send(M),
+    /// Merge these records.
+    Apply(Vec<(Key, Record)>),
+    /// Merge these outlines.
+    ApplyOutlines(Vec<Outline>),
+    /// The comparison is complete. Contains the peer's final report.
+    Done(Report),
+}
 
 /// A record in a listing.
 #[derive(Clone, Copy, Debug)]

@@ -6,41 +6,28 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::replica::{
-    Fallible, Listed, ListedRecords, Replica, SessionError, SessionLimits, block_ids, sketch_of,
+    Fallible, Listed, ListedRecords, Replica, SessionError, SessionLimits, Step, block_ids,
+    sketch_of,
 };
+use crate::model::Key;
 use crate::model::member::Report;
-use crate::model::{Key, Record};
 use crate::proto::digest::{Piece, ShortId, Sum};
 use crate::proto::list::LIST_ITEMS_MAX;
 use crate::proto::sketch::{Difference, SYMBOLS_MAX, Sketch};
 use crate::proto::wire::{
-    self, Child, CutRange, Given, Mode, Outline, Range, Request, Response, Wanted, WireRecord,
+    self, Child, CutRange, Given, Mode, Range, Request, Response, Wanted, WireRecord,
 };
 
 /// The maximum number of adjacent blocks combined into one child. Beyond that, the range is cut at
 /// a higher level.
 const JOINED_MAX: usize = 8;
 
-/// The action needed to answer a request.
-#[derive(Debug)]
-pub enum Reply {
-    /// Send this response.
-    Answer(Response),
-    /// Merge these records, and send [`Response::Taken`] once they are durable.
-    Apply(Vec<(Key, Record)>),
-    /// Merge these outlines, and send [`Response::Accepted`] once they are durable.
-    ApplyOutlines(Vec<Outline>),
-    /// The initiator has finished and sent this report. Unite the contexts, then send
-    /// [`Response::Ended`].
-    Finish(Report),
-}
-
 /// Answers the comparison requests of a session.
 ///
 /// Requests are self-contained, so create a new responder with a fresh report for each one. After
 /// an error, send [`Response::Failed`] and close the stream.
 ///
-/// Finish each [`Reply`] before reading the next request. This backpressure stops a peer from
+/// Finish each [`Step`] before reading the next request. This backpressure stops a peer from
 /// exhausting memory.
 #[derive(Clone, Copy, Debug)]
 pub struct Responder {
@@ -56,9 +43,16 @@ pub struct Responder {
 impl Responder {
     /// Answers one request without changing the store.
     ///
+    /// Once merged records are durable, send [`Response::Taken`], or [`Response::Accepted`] for
+    /// outlines. After [`Step::Done`], unite the contexts and send [`Response::Ended`].
+    ///
     /// # Errors
     /// Fails if the request is invalid or the store cannot be read.
-    pub fn respond<R: Replica>(&self, request: Request, replica: &R) -> Fallible<Reply, R> {
+    pub fn respond<R: Replica>(
+        &self,
+        request: Request,
+        replica: &R,
+    ) -> Fallible<Step<Response>, R> {
         let (report, limits) = (self.report, &self.limits);
         let answer = match request {
             Request::Begin { root, .. } if self.busy && root != replica.root() => Response::Busy,
@@ -79,18 +73,18 @@ impl Responder {
             Request::WantKeys(keys) => self.give_keys(replica, keys, Vec::new())?,
             Request::Give(records) => {
                 let records = records.into_iter().map(WireRecord::checked);
-                return Ok(Reply::Apply(records.collect::<Result<_, _>>()?));
+                return Ok(Step::Apply(records.collect::<Result<_, _>>()?));
             }
             Request::Offer(outlines) => {
                 wire::check_outlines(&outlines)?;
-                return Ok(Reply::ApplyOutlines(outlines));
+                return Ok(Step::ApplyOutlines(outlines));
             }
-            Request::End { report } => return Ok(Reply::Finish(report)),
+            Request::End { report } => return Ok(Step::Done(report)),
             Request::Open(_) | Request::Sums(..) | Request::Runs(_) => {
                 return Err(SessionError::unexpected());
             }
         };
-        Ok(Reply::Answer(answer))
+        Ok(Step::Send(answer))
     }
 
     /// Compares the local records in `ranges` with the initiator's sketch.

@@ -9,7 +9,7 @@ pub mod revocations;
 use serde::{Deserialize, Serialize};
 
 pub use gossip_keys::{GossipKey, GossipKeys, KeysInUse};
-pub use revocations::{Revocations, TokenId, TooManyRevocations};
+pub use revocations::{Revocations, TokenId};
 
 /// Metadata that is replicated to every node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

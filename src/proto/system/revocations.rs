@@ -46,14 +46,6 @@ impl Borrow<str> for TokenId {
     }
 }
 
-/// The revocation list is full.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "the limit of {0} revoked tokens (auth.revocations_max) has been reached; to invalidate many \
-     tokens at once, delete their public key from auth.keys_dir on every node"
-)]
-pub struct TooManyRevocations(pub usize);
-
 /// Revocation times by token id. Copies can be merged in any order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revocations(#[serde(deserialize_with = "map")] BTreeMap<TokenId, Timestamp>);
@@ -75,14 +67,14 @@ impl Revocations {
     ///
     /// # Errors
     /// Fails if `most` other tokens are already revoked.
-    pub fn add(
-        &mut self,
-        id: TokenId,
-        now: Timestamp,
-        most: usize,
-    ) -> Result<Timestamp, TooManyRevocations> {
+    pub fn add(&mut self, id: TokenId, now: Timestamp, most: usize) -> Result<Timestamp, String> {
         if self.0.len() >= most && !self.0.contains_key(&id) {
-            return Err(TooManyRevocations(self.0.len()));
+            return Err(format!(
+                "the limit of {} revoked tokens (auth.revocations_max) has been reached; to \
+                 invalidate many tokens at once, delete their public key from auth.keys_dir on \
+                 every node",
+                self.0.len()
+            ));
         }
         let at = self.0.entry(id).or_default();
         *at = now.max(*at);
@@ -179,7 +171,7 @@ mod tests {
     #[test]
     fn a_full_set_takes_no_other_token_and_drops_none() {
         let mut full = set(&[("a", 1), ("b", 2)]);
-        assert_eq!(full.add(id("c"), at(3), 2), Err(TooManyRevocations(2)));
+        assert!(full.add(id("c"), at(3), 2).unwrap_err().starts_with("the limit of 2 revoked"));
         assert_eq!(full.add(id("a"), at(3), 2), Ok(at(3)));
         assert_eq!(full, set(&[("a", 3), ("b", 2)]));
     }

@@ -222,12 +222,12 @@ mod tests {
     use super::*;
     use crate::clock::Fixed;
     use crate::store::audit::RefusedAccess;
-    use crate::store::audit::verify::{AuditChain, verify};
+    use crate::store::audit::verify::verify;
     use crate::store::engine::memory::Memory;
     use crate::store::tests::{Opened, START, put};
 
     fn found(dir: &Path, head: Option<AuditHead>) -> (u64, u64) {
-        let found = verify(dir, AuditChain::Writes, head, &mut |_| {}).unwrap();
+        let found = verify(dir, WRITES, head, &mut |_| {}).unwrap();
         assert_eq!(found.fault, None);
         (found.first, found.last.n)
     }

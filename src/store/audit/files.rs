@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 
 use super::chain::AuditHead;
 
-/// The chain of accepted writes.
-pub(super) const WRITES: &str = "writes";
-/// The chain of denied requests.
-pub(super) const REFUSALS: &str = "refusals";
+/// The file name prefix for the chain of accepted writes.
+pub const WRITES: &str = "writes";
+/// The file name prefix for the chain of denied requests.
+pub const REFUSALS: &str = "refusals";
 
 /// A full log has about this many files. Space is reclaimed by deleting the oldest one.
 const FILES: u64 = 8;

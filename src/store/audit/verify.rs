@@ -4,7 +4,8 @@ use std::io;
 use std::path::Path;
 
 use super::chain::{AuditHead, ChainFault, lines_are};
-use super::files::{self, REFUSALS, WRITES, visit_lines};
+use super::files::{self, visit_lines};
+pub use super::files::{REFUSALS, WRITES};
 
 /// The number of lines between progress reports.
 const PROGRESS_LINES: u64 = 10_000;
@@ -13,26 +14,6 @@ const CHANGED: &str = "the files were modified or the disk is damaged; compare w
 const CUT: &str =
     "the file was truncated, unless the node has yet to flush (every second and at startup)";
 const GONE: &str = "old lines are rotated out; use a more recent head";
-
-/// One of the chains of an audit log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AuditChain {
-    /// Accepted writes.
-    Writes,
-    /// Denied requests.
-    Refusals,
-}
-
-impl AuditChain {
-    /// The chain's file name prefix.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Writes => WRITES,
-            Self::Refusals => REFUSALS,
-        }
-    }
-}
 
 /// The result of verifying a chain.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,19 +26,19 @@ pub struct VerifiedChain {
     pub fault: Option<String>,
 }
 
-/// Verifies the files of `chain` in `dir`, optionally against a previously `noted` head. `progress`
-/// receives the number of lines read so far.
+/// Verifies the files of `chain` ([`WRITES`] or [`REFUSALS`]) in `dir`, optionally against a
+/// previously `noted` head. `progress` receives the number of lines read so far.
 ///
 /// # Errors
 /// Fails if a file cannot be read.
 pub fn verify(
     dir: &Path,
-    chain: AuditChain,
+    chain: &str,
     noted: Option<AuditHead>,
     progress: &mut dyn FnMut(u64),
 ) -> io::Result<VerifiedChain> {
     let (mut done, mut read, mut latest) = (VerifiedChain::default(), 0_u64, dir.to_owned());
-    let files = files::list(dir, chain.name())?;
+    let files = files::list(dir, chain)?;
     let (begin, mut before) = (files.first().map_or(0, |file| file.first), AuditHead::default());
     for file in files {
         latest = file.path;
@@ -154,7 +135,7 @@ mod tests {
     }
 
     fn found(dir: &Path, noted: Option<AuditHead>) -> (u64, u64, String) {
-        let found = verify(dir, AuditChain::Writes, noted, &mut |_| {}).unwrap();
+        let found = verify(dir, WRITES, noted, &mut |_| {}).unwrap();
         let problem = |fault: String| Some(fault.split_once(": ")?.1.split_once(';')?.0.to_owned());
         let fault = found.fault.map_or(String::new(), |fault| problem(fault).unwrap());
         (found.first, found.last.n, fault)

@@ -22,10 +22,10 @@ use uuid::Uuid;
 pub use restore::restore;
 
 use super::Store;
-use super::engine::EngineError;
+use super::engine::ReadError;
 use super::identity::OpenError;
 use super::rocks::{DATABASE_DIR, Rocks, RocksSettings};
-use super::verify::{VerifyNews, verify};
+use super::verify::verify;
 use crate::clock::Clock;
 use crate::model::Timestamp;
 
@@ -93,7 +93,7 @@ pub enum BackupError {
     Exists(PathBuf),
     /// The database cannot be copied, or its copy cannot be read.
     #[error("the database cannot be copied: {0}")]
-    Engine(#[from] EngineError),
+    Engine(#[from] ReadError),
     /// A file or directory cannot be read or written.
     #[error(transparent)]
     File(#[from] io::Error),
@@ -244,11 +244,9 @@ impl Store {
 fn verified(database: &Path) -> Result<u64, BackupError> {
     let engine = Rocks::open_unchanged(database, COPY)?;
     let mut first = None;
-    let done = verify(&engine, None, &mut |news| {
-        if let VerifyNews::Found(found) = news {
-            let family = found.family.name();
-            first.get_or_insert(format!("{family} {}: {}", found.key, found.problem));
-        }
+    let done = verify(&engine, None, &|_| {}, &mut |found| {
+        let family = found.family.name();
+        first.get_or_insert(format!("{family} {}: {}", found.key, found.problem));
     })?;
     match first {
         Some(first) => Err(BackupError::Disagrees { found: done.found, first }),

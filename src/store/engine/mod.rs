@@ -79,28 +79,45 @@ impl Family {
     }
 }
 
-/// Why an engine failed.
-#[derive(Clone, Debug, thiserror::Error)]
-pub enum EngineError {
+/// Why stored data could not be accessed. If a commit fails, its outcome is unknown until
+/// [`Engine::reopen`] succeeds.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum ReadError {
+    /// The engine failed.
+    #[error("storage failed: {0}")]
+    Engine(String),
     /// Another process is using the directory. Nothing was changed.
     #[error("{path} is in use by another process; stop it, or use a different node.data_dir")]
     Locked {
         /// The directory.
         path: String,
     },
-    /// The disk is full. If a commit fails this way, its outcome is unknown until a reopen.
-    #[error("the disk is full: {0}")]
-    Full(String),
-    /// The process is out of file descriptors. Nothing was changed unless this was a commit.
+    /// The process has run out of file descriptors.
     #[error("out of file descriptors: {0}")]
     NoDescriptor(String),
-    /// The engine is reopening. Nothing was read or changed.
+    /// Storage is being reopened after a failure.
     #[error("storage is reopening")]
     Reopening,
-    /// Any other error. If a commit fails this way, its outcome is unknown until [`Engine::reopen`]
-    /// succeeds.
-    #[error("storage failed: {0}")]
-    Failed(String),
+    /// The disk is full.
+    #[error("the disk is full: {0}")]
+    Full(String),
+    /// The record cannot be sent to a peer until the next session confirms the clock.
+    #[error("no peer has confirmed the clock since the record was written")]
+    Unconfirmed,
+    /// The stored data is corrupt.
+    #[error("the record for key {key:?} is damaged: {problem}")]
+    Damaged {
+        /// The record's key, or the name of the damaged entry.
+        key: String,
+        /// A description of the damage.
+        problem: String,
+    },
+}
+
+impl ReadError {
+    pub(super) fn damaged(name: &str, problem: impl Into<String>) -> Self {
+        Self::Damaged { key: name.to_owned(), problem: problem.into() }
+    }
 }
 
 /// A scan callback, which receives each key and value.
@@ -112,7 +129,7 @@ pub trait Engine: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails on a storage error.
-    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, ReadError>;
 
     /// Visits a snapshot of `[from, to)` in key order. If `to` is `None`, the range is unbounded.
     ///
@@ -124,7 +141,7 @@ pub trait Engine: Send + Sync + 'static {
         from: &[u8],
         to: Option<&[u8]>,
         visit: &mut Visit<'_>,
-    ) -> Result<(), EngineError>;
+    ) -> Result<(), ReadError>;
 
     /// Returns keys that split a family into roughly equal parts for a parallel scan. The list is
     /// empty if the family is small or the engine cannot estimate sizes.
@@ -136,30 +153,30 @@ pub trait Engine: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if the engine is not open for writing.
-    fn opened(&self) -> Result<Box<dyn Opened + '_>, EngineError>;
+    fn opened(&self) -> Result<Box<dyn Opened + '_>, ReadError>;
 
     /// Closes and reopens the engine, which resolves the outcome of a failed commit. Concurrent
-    /// reads fail immediately with [`EngineError::Reopening`] or [`EngineError::Full`].
+    /// reads fail immediately with [`ReadError::Reopening`] or [`ReadError::Full`].
     ///
     /// # Errors
     /// Fails on a full disk or a storage error. Reads may then still return the previous state, but
     /// writes fail until a reopen succeeds.
-    fn reopen(&self) -> Result<(), EngineError>;
+    fn reopen(&self) -> Result<(), ReadError>;
 
     /// Creates a point-in-time copy of the database in the new directory `dir`, using hard links
     /// where possible. Does not block writes.
     ///
     /// # Errors
     /// Fails on a full disk or a storage error, or if the engine is not backed by files.
-    fn copy_to(&self, dir: &Path) -> Result<(), EngineError> {
-        Err(EngineError::Failed(format!("there are no files to copy to {}", dir.display())))
+    fn copy_to(&self, dir: &Path) -> Result<(), ReadError> {
+        Err(ReadError::Engine(format!("there are no files to copy to {}", dir.display())))
     }
 
     /// Saves a note for the next startup. The engine is allowed to discard it.
     ///
     /// # Errors
     /// Fails if the note cannot be written.
-    fn leave_note(&self, _note: &[u8]) -> Result<(), EngineError> {
+    fn leave_note(&self, _note: &[u8]) -> Result<(), ReadError> {
         Ok(())
     }
 
@@ -172,7 +189,7 @@ pub trait Engine: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if the data directory has been removed or replaced.
-    fn free_bytes(&self) -> Result<Option<u64>, EngineError> {
+    fn free_bytes(&self) -> Result<Option<u64>, ReadError> {
         Ok(None)
     }
 
@@ -180,7 +197,7 @@ pub trait Engine: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if the data directory cannot be read.
-    fn used_bytes(&self) -> Result<Option<u64>, EngineError> {
+    fn used_bytes(&self) -> Result<Option<u64>, ReadError> {
         Ok(None)
     }
 
@@ -203,23 +220,23 @@ pub trait Transaction {
     ///
     /// # Errors
     /// Fails on a storage error.
-    fn get_for_update(&mut self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
+    fn get_for_update(&mut self, family: Family, key: &[u8]) -> Result<Option<Bytes>, ReadError>;
 
     /// Writes one entry.
     ///
     /// # Errors
     /// Fails on a storage error.
-    fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), EngineError>;
+    fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), ReadError>;
 
     /// Removes one entry.
     ///
     /// # Errors
     /// Fails on a storage error.
-    fn delete(&mut self, family: Family, key: &[u8]) -> Result<(), EngineError>;
+    fn delete(&mut self, family: Family, key: &[u8]) -> Result<(), ReadError>;
 
     /// Makes all changes durable and visible.
     ///
     /// # Errors
     /// Fails on a storage error, in which case the changes may or may not have been applied.
-    fn commit(self: Box<Self>) -> Result<(), EngineError>;
+    fn commit(self: Box<Self>) -> Result<(), ReadError>;
 }

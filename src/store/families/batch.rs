@@ -22,7 +22,7 @@ impl<'a> Batch<'a> {
 
     /// Reads an entry, taking the batch's own changes into account.
     pub fn get(&mut self, family: Family, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
-        Ok(self.transaction.get_for_update(family, key)?)
+        self.transaction.get_for_update(family, key)
     }
 
     /// Reads an entry in the middle of a write. An error fails the batch and returns `None`.
@@ -34,14 +34,14 @@ impl<'a> Batch<'a> {
         self.bytes += key.len() + value.len();
         self.has_changes = true;
         if let Err(error) = self.transaction.put(family, key, value) {
-            self.fail(error.into());
+            self.fail(error);
         }
     }
 
     pub fn delete(&mut self, family: Family, key: &[u8]) {
         self.has_changes = true;
         if let Err(error) = self.transaction.delete(family, key) {
-            self.fail(error.into());
+            self.fail(error);
         }
     }
 
@@ -50,6 +50,6 @@ impl<'a> Batch<'a> {
     }
 
     pub fn commit(self) -> Result<(), ReadError> {
-        Ok(self.transaction.commit()?)
+        self.transaction.commit()
     }
 }

@@ -30,15 +30,6 @@ pub struct Disagreement {
     pub advice: &'static str,
 }
 
-/// An event during verification.
-#[derive(Debug)]
-pub enum VerifyNews {
-    /// The number of entries read so far.
-    Progress(u64),
-    /// An inconsistency was found.
-    Found(Disagreement),
-}
-
 /// A summary of the verified data.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Verified {
@@ -65,7 +56,8 @@ pub struct Verified {
 /// A verification in progress.
 pub struct Check<'a> {
     pub engine: &'a dyn Engine,
-    notify: &'a mut dyn FnMut(VerifyNews),
+    progress: &'a dyn Fn(u64),
+    report: &'a mut dyn FnMut(Disagreement),
     pub digest_key: Option<ElementKey>,
     /// The stored context, once it has been read successfully.
     pub context: Option<Arc<Context>>,
@@ -74,9 +66,13 @@ pub struct Check<'a> {
 }
 
 impl<'a> Check<'a> {
-    pub fn new(engine: &'a dyn Engine, notify: &'a mut dyn FnMut(VerifyNews)) -> Self {
+    pub fn new(
+        engine: &'a dyn Engine,
+        progress: &'a dyn Fn(u64),
+        report: &'a mut dyn FnMut(Disagreement),
+    ) -> Self {
         let done = Verified::default();
-        Self { engine, notify, digest_key: None, context: None, entries_read: 0, done }
+        Self { engine, progress, report, digest_key: None, context: None, entries_read: 0, done }
     }
 
     /// Visits the entries in `[from, to)` and counts them as progress.
@@ -96,14 +92,14 @@ impl<'a> Check<'a> {
     pub fn count(&mut self) {
         self.entries_read += 1;
         if self.entries_read.is_multiple_of(PROGRESS_ENTRIES) {
-            (self.notify)(VerifyNews::Progress(self.entries_read));
+            (self.progress)(self.entries_read);
         }
     }
 
     pub fn found(&mut self, family: Family, key: &[u8], problem: &str, advice: &'static str) {
         self.done.found += 1;
         let (key, problem) = (String::from_utf8_lossy(key).into_owned(), problem.to_owned());
-        (self.notify)(VerifyNews::Found(Disagreement { family, key, problem, advice }));
+        (self.report)(Disagreement { family, key, problem, advice });
     }
 
     /// Unwraps `result`, or reports its error.
@@ -124,7 +120,7 @@ impl<'a> Check<'a> {
     }
 
     pub fn finish(self) -> Verified {
-        (self.notify)(VerifyNews::Progress(self.entries_read));
+        (self.progress)(self.entries_read);
         self.done
     }
 }

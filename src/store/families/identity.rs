@@ -9,7 +9,7 @@ use super::meta::{self, FEED_EPOCH, FORMER_IDS, IDENTITY, MetaChanges, NAME};
 use crate::clock::Clock;
 use crate::model::{NodeId, Timestamp};
 use crate::store::ReadError;
-use crate::store::engine::{Engine, EngineError};
+use crate::store::engine::Engine;
 
 /// The persistent identity of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,12 +25,9 @@ pub struct Identity {
 /// An error opening a data directory. The directory is left unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The engine failed.
+    /// The engine failed, or an entry is damaged.
     #[error(transparent)]
-    Engine(#[from] EngineError),
-    /// An entry is damaged.
-    #[error(transparent)]
-    Damaged(#[from] ReadError),
+    Storage(#[from] ReadError),
     /// The directory is in a format that this version of kvs cannot read.
     #[error(
         "{} was written by another version of kvs; to migrate it, run `kvs export > data.ndjson` \

@@ -14,8 +14,8 @@ pub use super::codec::encode;
 use super::codec::{self, DECODE_BYTES_MAX};
 use crate::model::member::KnownMember;
 use crate::model::{NodeId, Timestamp};
-use crate::proto::system::{SystemSet, TokenId, TooManyRevocations};
-use crate::store::engine::{Engine, EngineError, Family};
+use crate::proto::system::{SystemSet, TokenId};
+use crate::store::engine::{Engine, Family};
 use crate::store::{ReadError, Store, WriteError};
 use crate::telemetry::Metrics;
 
@@ -90,7 +90,7 @@ pub fn get<T: DeserializeOwned>(engine: &dyn Engine, name: &str) -> Result<Optio
 }
 
 /// Commits `entries` directly. Use this only before the writer has started.
-pub fn commit(engine: &dyn Engine, entries: MetaChanges) -> Result<(), EngineError> {
+pub fn commit(engine: &dyn Engine, entries: MetaChanges) -> Result<(), ReadError> {
     let opened = engine.opened()?;
     let mut transaction = opened.begin();
     for (name, value) in entries {
@@ -233,7 +233,7 @@ impl Store {
         &self,
         id: TokenId,
         limit: usize,
-    ) -> Result<Result<Timestamp, TooManyRevocations>, WriteError> {
+    ) -> Result<Result<Timestamp, String>, WriteError> {
         self.change_system(|set, now| set.revocations.add(id, now, limit)).await
     }
 }

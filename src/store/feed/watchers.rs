@@ -5,7 +5,7 @@
 //! up from disk, so a slow watcher never blocks the writer or other watchers.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::{OnceCell, mpsc};
@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{FeedEntry, FeedPosition, FeedReader, Missed};
 use crate::model::{Key, Prefix};
-use crate::store::Store;
+use crate::store::{Store, lock};
 
 /// The capacity of a watcher's queue.
 const QUEUE_CHANGES_MAX: usize = 256;
@@ -45,10 +45,6 @@ impl WatchedChange {
 
 type Queue = mpsc::Sender<Arc<WatchedChange>>;
 
-/// The current subscribers.
-#[derive(Debug)]
-pub(in crate::store) struct Watchers(Mutex<Registry>);
-
 /// The keys that a subscription covers.
 #[derive(Clone, Debug)]
 pub enum Scope {
@@ -58,23 +54,14 @@ pub enum Scope {
     Below(Prefix),
 }
 
+/// The current subscribers.
 #[derive(Debug)]
-struct Registry {
+pub(in crate::store) struct Watchers {
     of_key: HashMap<Arc<str>, Vec<Queue>>,
     /// Indexed by prefix.
     below: HashMap<Arc<str>, Vec<Queue>>,
     /// The position of the last change dispatched.
     dispatched: FeedPosition,
-}
-
-impl Registry {
-    /// Returns the map for `scope` and the name to look up in it.
-    fn at<'a>(&mut self, scope: &'a Scope) -> (&mut HashMap<Arc<str>, Vec<Queue>>, &'a str) {
-        match scope {
-            Scope::Key(key) => (&mut self.of_key, key.as_str()),
-            Scope::Below(prefix) => (&mut self.below, prefix.as_str()),
-        }
-    }
 }
 
 /// Filters the queues for `name`, and removes the entry if none remain.
@@ -94,41 +81,38 @@ fn retain(
 impl Watchers {
     /// Dispatching starts after `latest`.
     pub fn new(latest: FeedPosition) -> Self {
-        let (of_key, below) = (HashMap::new(), HashMap::new());
-        Self(Mutex::new(Registry { of_key, below, dispatched: latest }))
+        Self { of_key: HashMap::new(), below: HashMap::new(), dispatched: latest }
     }
 
-    fn registry(&self) -> MutexGuard<'_, Registry> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn dispatched(&self) -> FeedPosition {
-        self.registry().dispatched
+    /// Returns the map for `scope` and the name to look up in it.
+    fn at<'a>(&mut self, scope: &'a Scope) -> (&mut HashMap<Arc<str>, Vec<Queue>>, &'a str) {
+        match scope {
+            Scope::Key(key) => (&mut self.of_key, key.as_str()),
+            Scope::Below(prefix) => (&mut self.below, prefix.as_str()),
+        }
     }
 
     /// Queues a change for every matching subscriber, dropping those whose queue is full.
-    fn dispatch(&self, entry: Arc<FeedEntry>) {
-        let mut registry = self.registry();
-        assert!(entry.position > registry.dispatched.position, "changes are dispatched in order");
-        registry.dispatched.position = entry.position;
-        if registry.below.is_empty() && registry.of_key.is_empty() {
+    fn dispatch(&mut self, entry: Arc<FeedEntry>) {
+        assert!(entry.position > self.dispatched.position, "changes are dispatched in order");
+        self.dispatched.position = entry.position;
+        if self.below.is_empty() && self.of_key.is_empty() {
             return;
         }
         let key = entry.key.clone();
-        let change = WatchedChange::new(entry, registry.dispatched.epoch);
+        let change = WatchedChange::new(entry, self.dispatched.epoch);
         let has_room = |queue: &Queue| queue.try_send(Arc::clone(&change)).is_ok();
-        retain(&mut registry.of_key, key.as_str(), has_room);
+        retain(&mut self.of_key, key.as_str(), has_room);
         for prefix in prefixes(&key) {
-            retain(&mut registry.below, prefix, has_room);
+            retain(&mut self.below, prefix, has_room);
         }
     }
 
     /// Drops all subscribers after the dispatcher has missed changes, so they catch up from disk.
-    fn clear(&self, latest: FeedPosition) {
-        let mut registry = self.registry();
-        registry.below.clear();
-        registry.of_key.clear();
-        registry.dispatched = latest;
+    fn clear(&mut self, latest: FeedPosition) {
+        self.below.clear();
+        self.of_key.clear();
+        self.dispatched = latest;
     }
 }
 
@@ -152,7 +136,7 @@ pub struct Changes {
 impl Changes {
     fn subscribe(store: &Store, scope: Scope, capacity: usize) -> Self {
         let (sender, queue) = mpsc::channel(capacity);
-        let mut registry = store.shared.watchers.registry();
+        let mut registry = lock(&store.shared.watchers);
         let (queues, name) = registry.at(&scope);
         queues.entry(Arc::from(name)).or_default().push(sender);
         Self { store: store.clone(), scope, queue, after: registry.dispatched.position }
@@ -174,7 +158,7 @@ impl Drop for Changes {
             return;
         }
         self.queue.close();
-        let mut registry = self.store.shared.watchers.registry();
+        let mut registry = lock(&self.store.shared.watchers);
         let (queues, name) = registry.at(&self.scope);
         retain(queues, name, |queue| !queue.is_closed());
     }
@@ -209,14 +193,14 @@ impl Store {
     /// Runs the dispatcher until `stop` is cancelled.
     pub async fn keep_watched(self, stop: CancellationToken) {
         let watchers = &self.shared.watchers;
-        let mut reader = FeedReader::after(&self, watchers.dispatched());
+        let mut reader = FeedReader::after(&self, lock(watchers).dispatched);
         while let Some(next) = stop.run_until_cancelled(reader.next()).await {
             match next {
-                Ok(entry) => watchers.dispatch(entry),
-                Err(Missed { .. }) => watchers.clear(reader.position()),
+                Ok(entry) => lock(watchers).dispatch(entry),
+                Err(Missed { .. }) => lock(watchers).clear(reader.position()),
             }
             while let Some(entry) = reader.try_next() {
-                watchers.dispatch(entry);
+                lock(watchers).dispatch(entry);
             }
         }
     }
@@ -253,7 +237,7 @@ impl Watcher {
     /// The position to resume from. It advances with the feed even if nothing changes under the
     /// prefix.
     pub fn position(&mut self) -> FeedPosition {
-        let dispatched = self.store.shared.watchers.dispatched();
+        let dispatched = lock(&self.store.shared.watchers).dispatched;
         // A closed queue may have missed changes, even if it is empty.
         let is_drained = |live: &Changes| {
             live.after <= self.read.position && live.queue.is_empty() && !live.queue.is_closed()

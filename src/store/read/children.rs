@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use crate::model::{Key, Prefix, Version};
-use crate::store::{ReadError, Store};
+use crate::store::{Page, ReadError, Store};
 
 /// A child's position in a listing. Keys sort as `name` and directories as `name/`. The same name
 /// can appear as both.
@@ -42,15 +42,6 @@ pub struct ChildEntry {
     pub version: Option<Version>,
 }
 
-/// A page of children.
-#[derive(Clone, Debug)]
-pub struct Children {
-    /// The children, in listing order.
-    pub items: Vec<ChildEntry>,
-    /// Whether more follow.
-    pub more: bool,
-}
-
 impl Store {
     /// Lists up to `limit` direct children of `prefix`, resuming from the cursor `after`. A
     /// directory is only listed if it contains a live value.
@@ -62,7 +53,7 @@ impl Store {
         prefix: &Prefix,
         after: Option<&ChildPlace>,
         limit: usize,
-    ) -> Result<Children, ReadError> {
+    ) -> Result<Page<ChildEntry, ChildPlace>, ReadError> {
         let from = after.map(ChildPlace::end).unwrap_or_default().max(prefix.first());
         let prefix = prefix.clone();
         let list = move |store: &Self| store.children_now(&prefix, from, limit);
@@ -74,7 +65,7 @@ impl Store {
         prefix: &Prefix,
         from: Vec<u8>,
         limit: usize,
-    ) -> Result<Children, ReadError> {
+    ) -> Result<Page<ChildEntry, ChildPlace>, ReadError> {
         let (mut items, mut more) = (Vec::new(), false);
         let mut next = Some(from);
         while let Some(from) = next.take() {
@@ -95,6 +86,7 @@ impl Store {
                 ControlFlow::Break(())
             })?;
         }
-        Ok(Children { items, more })
+        let next = items.last().filter(|_| more).map(|child| child.place.clone());
+        Ok(Page { items, next })
     }
 }

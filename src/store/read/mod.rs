@@ -123,7 +123,7 @@ impl Shared {
             Body::Inline(body) => Ok(Some(body.clone())),
             Body::Apart(name) => {
                 let read = || self.engine.get(Family::Values, &blob_key(key, name));
-                Ok(self.large_reads.run(stored.header.content.size(), read)?)
+                self.large_reads.run(stored.header.content.size(), read)
             }
         }
     }

@@ -21,7 +21,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::engine::EngineError;
 use super::engine::memory::Memory;
 use super::engine::rocks::Rocks;
 use super::families::stored::{Marks, Stored, Touched};
@@ -311,7 +310,7 @@ async fn another_process_and_another_cluster_are_refused_by_name() {
     let opened = Opened::new(rocks(dir.path()), &clock);
     let identity = opened.store.identity();
     let second = Rocks::open(dir.path(), 1 << 20, false).unwrap_err();
-    assert!(matches!(second, EngineError::Locked { .. }), "{second}");
+    assert!(matches!(second, ReadError::Locked { .. }), "{second}");
     opened.close();
 
     let clock = Clock::from_source(clock);

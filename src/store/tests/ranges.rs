@@ -102,10 +102,10 @@ async fn children_are_the_names_below_a_prefix_whatever_the_pages() {
                 let (mut all, mut after) = (Vec::new(), None);
                 loop {
                     let page = store.children(&prefix, after.as_ref(), limit).await.unwrap();
-                    assert!(page.items.len() == limit || !page.more);
+                    assert!(page.items.len() == limit || page.next.is_none());
                     all.extend(page.items.iter().map(found));
-                    after = page.items.last().map(|child| child.place.clone());
-                    if !page.more {
+                    after = page.next;
+                    if after.is_none() {
                         break;
                     }
                 }

@@ -15,7 +15,7 @@ use rand::{RngExt, SeedableRng};
 use super::*;
 use crate::model::member::Report;
 use crate::model::{Dot, Prefix};
-use crate::proto::reconcile::{Initiator, Replica, Reply, Responder, SessionLimits, Step};
+use crate::proto::reconcile::{Initiator, Replica, Responder, SessionLimits, Step};
 use crate::proto::wire::{Request, Response};
 
 const DRIFT: u64 = 6;
@@ -300,12 +300,12 @@ impl World {
                 let responder = Responder { report: REPORT, busy: false, limits: self.limits };
                 let side = at_b.as_mut().unwrap();
                 let response = match responder.respond(request, b)? {
-                    Reply::Answer(response) => response,
-                    Reply::Finish(_) => Response::Ended(REPORT),
-                    Reply::Apply(records) => {
+                    Step::Send(response) => response,
+                    Step::Done(_) => Response::Ended(REPORT),
+                    Step::Apply(records) => {
                         side.apply(records, Vec::new()).await.map(|_| Response::Taken)?
                     }
-                    Reply::ApplyOutlines(outlines) => Response::Accepted {
+                    Step::ApplyOutlines(outlines) => Response::Accepted {
                         lacking: side.apply(Vec::new(), outlines).await?.lacking,
                     },
                 };

@@ -4,6 +4,8 @@
 //! uuid, so repeating an import changes nothing.
 
 use bytes::Bytes;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::model::{Content, Key, Timestamp, Version};
 use crate::store::families::Group;
@@ -32,9 +34,9 @@ pub struct ImportedRecord {
 }
 
 /// The number of imported records, by outcome.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Imported {
-    /// Stored as new writes.
+    /// Stored as new writes with their original uuids.
     pub written: u64,
     /// Skipped because the key already has the same record or a newer one.
     pub lost: u64,

@@ -140,7 +140,7 @@ mod tests {
     use crate::clock::{Clock, Fixed};
     use crate::model::{ContentType, Key};
     use crate::store::engine::memory::Memory;
-    use crate::store::engine::{Engine, EngineError, Family, Opened, Transaction, Visit};
+    use crate::store::engine::{Engine, Family, Opened, Transaction, Visit};
     use crate::store::{Change, Lifetime, ReadError, Store, Write, WriteError};
     use crate::telemetry::Metrics;
 
@@ -185,7 +185,7 @@ mod tests {
     }
 
     impl Engine for Failing {
-        fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
             self.memory.get(family, key)
         }
 
@@ -195,28 +195,28 @@ mod tests {
             from: &[u8],
             to: Option<&[u8]>,
             visit: &mut Visit<'_>,
-        ) -> Result<(), EngineError> {
+        ) -> Result<(), ReadError> {
             self.memory.scan(family, from, to, visit)
         }
 
-        fn opened(&self) -> Result<Box<dyn Opened + '_>, EngineError> {
+        fn opened(&self) -> Result<Box<dyn Opened + '_>, ReadError> {
             Ok(Box::new(OpenedFailing { engine: self, memory: self.memory.opened()? }))
         }
 
-        fn reopen(&self) -> Result<(), EngineError> {
+        fn reopen(&self) -> Result<(), ReadError> {
             *self.reopened.lock().unwrap() += 1;
             let full = self.has(false, |fault| match fault {
                 Fault::Reopen { full } => Some(full),
                 Fault::Commit { .. } | Fault::NoDescriptor { .. } | Fault::History => None,
             });
             match full {
-                Some(true) => Err(EngineError::Full("a test".to_owned())),
-                Some(false) => Err(EngineError::Failed("a test".to_owned())),
+                Some(true) => Err(ReadError::Full("a test".to_owned())),
+                Some(false) => Err(ReadError::Engine("a test".to_owned())),
                 None => Ok(()),
             }
         }
 
-        fn leave_note(&self, note: &[u8]) -> Result<(), EngineError> {
+        fn leave_note(&self, note: &[u8]) -> Result<(), ReadError> {
             self.memory.leave_note(note)
         }
 
@@ -246,30 +246,30 @@ mod tests {
             &mut self,
             family: Family,
             key: &[u8],
-        ) -> Result<Option<Bytes>, EngineError> {
+        ) -> Result<Option<Bytes>, ReadError> {
             if family == Family::History
                 && self.engine.faults.lock().unwrap().contains(&Fault::History)
             {
-                return Err(EngineError::Failed("a test".to_owned()));
+                return Err(ReadError::Engine("a test".to_owned()));
             }
             self.inner.get_for_update(family, key)
         }
 
-        fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
+        fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), ReadError> {
             self.inner.put(family, key, value)
         }
 
-        fn delete(&mut self, family: Family, key: &[u8]) -> Result<(), EngineError> {
+        fn delete(&mut self, family: Family, key: &[u8]) -> Result<(), ReadError> {
             self.inner.delete(family, key)
         }
 
-        fn commit(self: Box<Self>) -> Result<(), EngineError> {
+        fn commit(self: Box<Self>) -> Result<(), ReadError> {
             let fails = self.engine.has(true, |fault| match fault {
                 Fault::Commit { applied } => {
-                    Some((applied, EngineError::Failed("a test".to_owned())))
+                    Some((applied, ReadError::Engine("a test".to_owned())))
                 }
                 Fault::NoDescriptor { applied } => {
-                    Some((applied, EngineError::NoDescriptor("a test".to_owned())))
+                    Some((applied, ReadError::NoDescriptor("a test".to_owned())))
                 }
                 Fault::Reopen { .. } | Fault::History => None,
             });

@@ -120,7 +120,7 @@ impl Writer {
     fn commit(&mut self, first: Job) -> Result<Pending, CommitError> {
         let shared = Arc::clone(&self.shared);
         let (metrics, clock) = (&shared.metrics, &shared.clock);
-        let opened = match self.check_disk().and_then(|()| Ok(shared.engine.opened()?)) {
+        let opened = match self.check_disk().and_then(|()| shared.engine.opened()) {
             Ok(opened) => opened,
             Err(error) => {
                 self.parked.reject(first, WriteError::Failed(error.clone()));

@@ -16,12 +16,11 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use kvs::cli::lines::Line;
 use kvs::config::Config;
-use kvs::http::{Outlook, State};
+use kvs::http::State;
 use kvs::model::{Key, Member};
 use kvs::store::Store;
 use kvs::telemetry::Metrics;
 use serde_json::{Value, json};
-use tokio::sync::{mpsc, watch};
 use tower::ServiceExt;
 
 use super::json::Reader;
@@ -136,22 +135,7 @@ impl Node {
         let (side, config) = (Side::new(1), config());
         let store = side.store.clone();
         let me = Member { id: store.identity().node, ..super::frame::member() };
-        let state = State {
-            store: store.clone(),
-            config,
-            metrics: Metrics::new(),
-            clock: Still::clock(2),
-            me,
-            cluster_id: None,
-            members: watch::channel(Vec::new()).1,
-            peers: watch::channel(BTreeMap::new()).1,
-            sync: mpsc::channel(1).0,
-            syncing: watch::channel(false).1,
-            leave: mpsc::channel(1).0,
-            outlook: Outlook::default(),
-            https: None,
-            keys: None,
-        };
+        let state = State::standalone(store.clone(), config, Metrics::new(), Still::clock(2), me);
         let router = kvs::http::router(state);
         let (map, last, names) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         Self { router, store, side, map, last, names }

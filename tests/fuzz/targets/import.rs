@@ -4,7 +4,7 @@ use std::io::BufReader;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use kvs::cli::lines::{Lifetime, Line, Lines};
+use kvs::cli::lines::{Lifetime, Line, numbered_lines};
 use kvs::model::{ContentType, Key, Timestamp};
 use serde_json::Value;
 
@@ -26,11 +26,8 @@ pub fn run(data: &[u8]) {
 }
 
 fn read(text: &[u8], piece: usize) -> Vec<(u64, Vec<u8>)> {
-    let (mut lines, mut found) = (Lines::new(BufReader::with_capacity(piece, text)), Vec::new());
-    while let Some(line) = lines.next_line().expect("memory is readable").map(<[u8]>::to_vec) {
-        found.push((lines.number(), line));
-    }
-    found
+    let lines = numbered_lines(BufReader::with_capacity(piece, text));
+    lines.map(|(number, line)| (number, line.expect("memory is readable"))).collect()
 }
 
 fn parse(bytes: &[u8]) {

@@ -199,7 +199,12 @@ pub fn seeds() -> Vec<Vec<u8>> {
         let stored = Stored { revisions: (0, 2), ..Stored::new(header.clone(), body) };
         [&[DISK], &*stored.encode()].concat()
     };
-    let member = KnownMember { member: super::frame::member(), absence: None };
+    let member = KnownMember {
+        member: super::frame::member(),
+        state: kvs::model::MemberState::Alive,
+        since: Timestamp::ZERO,
+        away: std::time::Duration::ZERO,
+    };
     let made = |bytes: &[u8]| Pen::default().byte(3).raw(bytes).done();
     vec![
         on_disk(&header, Body::Inline(body)),

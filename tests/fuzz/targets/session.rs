@@ -11,9 +11,7 @@ use kvs::clock::{Clock, Source};
 use kvs::model::member::Report;
 use kvs::model::{Ancestry, Content, Dot, Header, Key, NodeId, Record, Timestamp};
 use kvs::proto::digest::Sum;
-use kvs::proto::reconcile::{
-    Initiator, Replica, Reply, Responder, SessionError, SessionLimits, Step,
-};
+use kvs::proto::reconcile::{Initiator, Replica, Responder, SessionError, SessionLimits, Step};
 use kvs::proto::sketch::Sketch;
 use kvs::proto::wire::{
     self, Child, CutRange, FRAME_BYTES_MAX, Given, Mode, Outline, Range, Request, Response, Wanted,
@@ -319,13 +317,13 @@ impl Session<'_> {
             limits: self.responder_limits,
         };
         match responder.respond(request, &self.responder.store) {
-            Ok(Reply::Answer(response)) => Some(response),
-            Ok(Reply::Finish(_)) => Some(Response::Ended(self.responder.report())),
-            Ok(Reply::Apply(records)) => {
+            Ok(Step::Send(response)) => Some(response),
+            Ok(Step::Done(_)) => Some(Response::Ended(self.responder.report())),
+            Ok(Step::Apply(records)) => {
                 merge(side, records, Vec::new()).await;
                 Some(Response::Taken)
             }
-            Ok(Reply::ApplyOutlines(outlines)) => {
+            Ok(Step::ApplyOutlines(outlines)) => {
                 let Applied { lacking, .. } = merge(side, Vec::new(), outlines).await;
                 Some(Response::Accepted { lacking })
             }

@@ -27,7 +27,7 @@ use crate::http::server::limits::{AnswerPermit, BodyPermit};
 use crate::http::state::{App, LISTS_MAX};
 use crate::model::{Key, Version};
 use crate::store::{Change, Operation, OperationResult, Store, Txn, TxnDone, WriteError};
-use request::{TxnBody, TxnLimits};
+use request::TxnBody;
 
 /// Read limits for a transaction's first attempts. Most transactions read little, and reserving
 /// the maximum for each would make them queue for memory. An attempt that exceeds its limit has no
@@ -75,13 +75,9 @@ async fn txn(app: &Arc<App>, request: Request) -> Result<Response, Error> {
     headers::check_encoding(request.headers())?;
     app.check_serving()?;
     let store = app.store_for(&request);
-    let config = &app.state.config.limits;
-    let limits = TxnLimits {
-        entries_max: config.txn_operations_max,
-        value_bytes_max: config.value_bytes_max,
-    };
-    let parse = move |body: &Bytes| request::parse(body, limits);
-    let entries_max = LISTS_MAX * limits.entries_max;
+    let config = Arc::clone(&app.state.config);
+    let entries_max = LISTS_MAX * config.limits.txn_operations_max;
+    let parse = move |body: &Bytes| request::parse(body, &config.limits);
     let (mut txn, permit) = body::parsed(app, request, entries_max, parse).await?;
     app.check_cas(!txn.compare.is_empty() || tests(&txn))?;
     grant.check_txn(&txn)?;

@@ -8,6 +8,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use uuid::Uuid;
 
+use crate::config::LimitsConfig;
 use crate::http::answer::error::Error;
 use crate::http::answer::schema::{AnySchema, Base64Schema, LifetimeSchema};
 use crate::http::request::intent::{self, ExpectedBody, ValueMembers};
@@ -15,13 +16,6 @@ use crate::http::request::json::{self, JsonMember, ObjectText};
 use crate::http::request::patch;
 use crate::model::{Condition, Key};
 use crate::store::{Change, Lifetime, Operation, PatchChange, Txn};
-
-#[derive(Clone, Copy)]
-pub(crate) struct TxnLimits {
-    /// Applies to each list separately.
-    pub(crate) entries_max: usize,
-    pub(crate) value_bytes_max: usize,
-}
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields, bound = "'de: 'a")]
@@ -98,7 +92,7 @@ struct KeyBody<'a> {
 }
 
 /// Parses a transaction. The caller must set `content_bytes_max`.
-pub(crate) fn parse(body: &Bytes, limits: TxnLimits) -> Result<Txn, Error> {
+pub(crate) fn parse(body: &Bytes, limits: &LimitsConfig) -> Result<Txn, Error> {
     let members: TxnBody<'_> = json::body(body)?;
     let compare = entries(members.compare.text(), "compare", limits);
     let success = entries(members.success.text(), "success", limits);
@@ -116,11 +110,11 @@ pub(crate) fn parse(body: &Bytes, limits: TxnLimits) -> Result<Txn, Error> {
 fn entries<'a>(
     raw: Option<&'a RawValue>,
     name: &'static str,
-    limits: TxnLimits,
+    limits: &LimitsConfig,
 ) -> Result<Vec<&'a RawValue>, Error> {
     let Some(raw) = raw else { return Ok(Vec::new()) };
-    let too_many = Error::TooManyOperations { list: name, max: limits.entries_max };
-    json::list(raw, name, limits.entries_max)?.ok_or(too_many)
+    let too_many = Error::TooManyOperations { list: name, max: limits.txn_operations_max };
+    json::list(raw, name, limits.txn_operations_max)?.ok_or(too_many)
 }
 
 fn compares(raw: &[&RawValue], body: &Bytes) -> Result<Vec<(Key, Condition)>, Error> {
@@ -144,7 +138,7 @@ fn operations(
     list: &'static str,
     raw: &[&RawValue],
     body: &Bytes,
-    limits: TxnLimits,
+    limits: &LimitsConfig,
 ) -> Result<Vec<Operation>, Error> {
     let mut written = BTreeMap::new();
     let one = |(at, raw): (usize, &&RawValue)| {
@@ -163,7 +157,11 @@ fn operations(
     raw.iter().enumerate().map(one).collect()
 }
 
-fn operation(object: ObjectText<'_>, body: &Bytes, limits: TxnLimits) -> Result<Operation, Error> {
+fn operation(
+    object: ObjectText<'_>,
+    body: &Bytes,
+    limits: &LimitsConfig,
+) -> Result<Operation, Error> {
     let members: OperationBody<'_> = object.members()?;
     let one_of = || Error::bad("specify exactly one of `put`, `patch`, `delete` and `get`");
     let given = [
@@ -184,11 +182,11 @@ fn operation(object: ObjectText<'_>, body: &Bytes, limits: TxnLimits) -> Result<
     operation.map_err(|error| error.at(name))
 }
 
-fn patch(object: ObjectText<'_>, body: &Bytes, limits: TxnLimits) -> Result<Operation, Error> {
+fn patch(object: ObjectText<'_>, body: &Bytes, limits: &LimitsConfig) -> Result<Operation, Error> {
     let members: PatchBody<'_> = object.members()?;
     let patch = match (members.merge.text(), members.patch.text()) {
         (Some(raw), None) => patch::merge(raw, body),
-        (None, Some(raw)) => patch::operations(raw, body, "patch", limits.entries_max),
+        (None, Some(raw)) => patch::operations(raw, body, "patch", limits.txn_operations_max),
         _ => Err(Error::bad("specify exactly one of `merge` and `patch`")),
     };
     let change = PatchChange::new(patch?, Lifetime::Keep, limits.value_bytes_max);

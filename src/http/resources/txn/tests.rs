@@ -10,10 +10,11 @@ use crate::store::memory::Memory;
 use crate::store::{Change, Lifetime};
 
 const U: &str = "00000000-0000-0000-0000-00000000000a";
-const LIMITS: TxnLimits = TxnLimits { entries_max: 3, value_bytes_max: 8 };
 
 fn parse(body: &str) -> Result<Txn, Error> {
-    request::parse(&Bytes::copy_from_slice(body.as_bytes()), LIMITS)
+    let mut limits = crate::config::Config::defaults().unwrap().limits;
+    (limits.txn_operations_max, limits.value_bytes_max) = (3, 8);
+    request::parse(&Bytes::copy_from_slice(body.as_bytes()), &limits)
 }
 
 /// Returns the error code and location for an invalid body.

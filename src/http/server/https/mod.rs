@@ -18,9 +18,10 @@ use tokio_util::sync::CancellationToken;
 use super::activity::ConnectionState;
 use super::connection::{STOP_GRACE, Transport, Wire};
 use crate::certificate::files::{CertifiedFiles, provider, unusable};
-use crate::certificate::renewal::{DoorFiles, DoorView, Loaded, Renewal};
+use crate::certificate::renewal::{DoorFiles, Loaded, Renewal};
 use crate::certificate::{CertificateError, FileFindings};
 use crate::clock::Clock;
+use crate::config::Config;
 use crate::telemetry::Metrics;
 
 /// ALPN protocols in order of preference.
@@ -36,37 +37,41 @@ pub(crate) fn is_handshake(bytes: &[u8]) -> bool {
 
 /// The listener's current TLS configuration.
 #[derive(Clone)]
-pub struct Https(watch::Receiver<Arc<ServerConfig>>);
-
-/// Updates [`Https`] when the certificate files change.
-pub struct HttpsRenewal {
-    renewal: Renewal<Arc<ServerConfig>>,
-    shown: watch::Sender<Arc<ServerConfig>>,
-}
+pub struct Https(watch::Sender<Arc<ServerConfig>>);
 
 impl Https {
-    /// Loads the certificate and key of the node `name`.
+    /// Loads the certificate and key, or returns `None` if HTTPS is not configured.
     ///
     /// # Errors
     /// Fails if either is unusable. The error names the file and suggests a fix.
     pub fn open(
-        cert: &Path,
-        key: &Path,
-        name: &str,
+        config: &Config,
         clock: &Clock,
-    ) -> Result<(Self, HttpsRenewal), CertificateError> {
+    ) -> Result<Option<(Self, Renewal<ServerConfig>)>, CertificateError> {
+        let (tls, name) = (&config.http.tls, config.node.name.clone());
+        let Some((cert, key)) = tls.cert.clone().zip(tls.key.clone()) else { return Ok(None) };
         let files = DoorFiles {
             door: "http",
-            cert: cert.to_owned(),
-            others: vec![key.to_owned()],
+            cert: cert.clone(),
+            others: vec![key.clone()],
             harm: "clients will refuse to connect",
-            name: name.to_owned(),
+            name: name.clone(),
         };
-        let (cert, key, name) = (cert.to_owned(), key.to_owned(), name.to_owned());
         let load = move || load(&CertifiedFiles { cert: &cert, key: &key, name: &name });
         let (config, renewal) = Renewal::open(files, clock, load)?;
-        let (shown, conn) = watch::channel(config);
-        Ok((Self(conn), HttpsRenewal { renewal, shown }))
+        Ok(Some((Self(watch::Sender::new(Arc::new(config))), renewal)))
+    }
+
+    /// Reloads the certificate whenever its files change, until `stop` is cancelled.
+    pub async fn keep_renewed(
+        self,
+        mut renewal: Renewal<ServerConfig>,
+        metrics: Arc<Metrics>,
+        stop: CancellationToken,
+    ) {
+        while let Some(config) = stop.run_until_cancelled(renewal.renewed(&metrics)).await {
+            self.0.send_replace(Arc::new(config));
+        }
     }
 
     /// Performs the handshake. Returns a plain transport if the client is not using TLS, and `None`
@@ -120,22 +125,7 @@ impl Https {
     }
 }
 
-impl HttpsRenewal {
-    /// Returns a handle for inspecting and reloading the certificate.
-    #[must_use]
-    pub fn view(&self) -> DoorView {
-        self.renewal.view()
-    }
-
-    /// Watches the files until `stop` is cancelled.
-    pub async fn run(mut self, metrics: Arc<Metrics>, stop: CancellationToken) {
-        while let Some(config) = stop.run_until_cancelled(self.renewal.renewed(&metrics)).await {
-            self.shown.send_replace(config);
-        }
-    }
-}
-
-fn load(files: &CertifiedFiles<'_>) -> Result<Loaded<Arc<ServerConfig>>, CertificateError> {
+fn load(files: &CertifiedFiles<'_>) -> Result<Loaded<ServerConfig>, CertificateError> {
     let (chain, key) = (files.chain()?, files.private_key()?);
     files.warn_if_readable();
     files.certified(&chain, &key)?;
@@ -149,7 +139,7 @@ fn load(files: &CertifiedFiles<'_>) -> Result<Loaded<Arc<ServerConfig>>, Certifi
         .with_single_cert(chain, key)
         .map_err(failed)?;
     config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).into();
-    Ok(Loaded { tls: Arc::new(config), validity, authorities: Vec::new() })
+    Ok(Loaded { tls: config, validity, authorities: Vec::new() })
 }
 
 /// Lists every problem with the HTTPS certificate and key of the node `name`.

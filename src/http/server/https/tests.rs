@@ -102,7 +102,7 @@ async fn connects(
     version: &'static SupportedProtocolVersion,
 ) {
     let loaded = files.with(|cert, key| load(&CertifiedFiles { cert, key, name: "n1" }));
-    let acceptor = TlsAcceptor::from(loaded.unwrap().tls);
+    let acceptor = TlsAcceptor::from(Arc::new(loaded.unwrap().tls));
     let mut roots = RootCertStore::empty();
     let root = rustls::pki_types::CertificateDer::from_pem_slice(root.as_bytes()).unwrap();
     roots.add(root).unwrap();

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use self::task::{Task, rest_of};
-use super::replica::{Fallible, Listed, Replica, SessionError, SessionLimits};
+use super::replica::{Fallible, Listed, Replica, SessionError, SessionLimits, Step};
 use crate::model::member::Report;
 use crate::model::{Dot, Key, Record};
 use crate::proto::context::Context;
@@ -21,19 +21,6 @@ use crate::proto::digest::{Piece, ShortId, Sum};
 use crate::proto::wire::{
     self, Child, CutRange, Given, Mode, Outline, Range, Request, Response, Wanted,
 };
-
-/// The next action for the caller of [`Initiator::poll`].
-#[derive(Debug)]
-pub enum Step {
-    /// Send this request and pass the response to [`Initiator::handle`].
-    Send(Request),
-    /// Merge these records, and pass any keys that end up absent to [`Initiator::tell_absent`].
-    Apply(Vec<(Key, Record)>),
-    /// Like `Apply`, but also pass the keys whose values are missing to [`Initiator::lack`].
-    ApplyOutlines(Vec<Outline>),
-    /// The session is complete. Contains the responder's final report.
-    Done(Report),
-}
 
 /// Session statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -61,6 +48,9 @@ enum Phase {
 /// Call [`Initiator::poll`] and carry out each [`Step`] before polling again. Only one request is
 /// in flight at a time, although [`Initiator::ask_ahead`] lets it overlap with a merge. Pass the
 /// same store to every call, and expect these calls to block on it.
+///
+/// Pass each response to [`Self::handle`]. After a merge, pass the keys that ended up absent to
+/// [`Self::tell_absent`] and those whose values are missing to [`Self::lack`].
 ///
 /// Drop the initiator after [`Step::Done`] or any error. Timeouts are the caller's responsibility.
 #[derive(Debug)]
@@ -143,7 +133,7 @@ impl Initiator {
     ///
     /// # Panics
     /// Panics if a request is still in flight.
-    pub fn poll<R: Replica>(&mut self, replica: &R, report: Report) -> Fallible<Step, R> {
+    pub fn poll<R: Replica>(&mut self, replica: &R, report: Report) -> Fallible<Step<Request>, R> {
         assert!(!self.waiting, "polled while a request is in flight");
         if !self.to_apply.is_empty() {
             return Ok(Step::Apply(std::mem::take(&mut self.to_apply)));

@@ -11,9 +11,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use uuid::Uuid;
 
-use super::{
-    Initiator, Listed, Replica, Reply, Responder, SessionError, SessionLimits, Step, Tally,
-};
+use super::{Initiator, Listed, Replica, Responder, SessionError, SessionLimits, Step, Tally};
 use crate::model::member::Report;
 use crate::model::{
     Ancestry, Content, ContentType, Dot, Header, Key, NodeId, Record, Timestamp, Version,
@@ -270,15 +268,15 @@ fn session_among(
 }
 
 /// Carries out a reply and returns the response.
-fn carry_out(side: &mut Map, reply: Reply) -> Response {
+fn carry_out(side: &mut Map, reply: Step<Response>) -> Response {
     match reply {
-        Reply::Finish(_) => Response::Ended(side.report()),
-        Reply::Answer(response) => response,
-        Reply::Apply(records) => {
+        Step::Done(_) => Response::Ended(side.report()),
+        Step::Send(response) => response,
+        Step::Apply(records) => {
             side.apply(records);
             Response::Taken
         }
-        Reply::ApplyOutlines(outlines) => {
+        Step::ApplyOutlines(outlines) => {
             let lacking = side.apply_outlines(outlines);
             Response::Accepted { lacking }
         }
@@ -556,8 +554,8 @@ fn a_busy_side_is_left_alone_unless_nothing_differs() {
         let request = Request::Begin { report: map.report(), root: map.root() };
         responder(&none, true).respond(request, &none).unwrap()
     };
-    assert!(matches!(begin(&none), Reply::Answer(Response::Begun { .. })));
-    assert!(matches!(begin(&some), Reply::Answer(Response::Busy)));
+    assert!(matches!(begin(&none), Step::Send(Response::Begun { .. })));
+    assert!(matches!(begin(&some), Step::Send(Response::Busy)));
     let mut initiator = initiator_with(TINY);
     initiator.poll(&some, some.report()).unwrap();
     assert!(matches!(initiator.handle(&some, Response::Busy), Err(SessionError::Busy)));
@@ -582,9 +580,9 @@ fn a_side_that_takes_no_records_gives_all_of_its_own_and_the_session_does_not_en
             Err(error) => break error,
         };
         let response = match responder(&paused, false).respond(request, &paused).unwrap() {
-            Reply::Answer(response) => response,
-            Reply::Finish(_) => panic!("the responder lacks records"),
-            Reply::Apply(_) | Reply::ApplyOutlines(_) => {
+            Step::Send(response) => response,
+            Step::Done(_) => panic!("the responder lacks records"),
+            Step::Apply(_) | Step::ApplyOutlines(_) => {
                 gave += 1;
                 Response::Paused("no room".to_owned())
             }

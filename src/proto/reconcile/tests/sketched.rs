@@ -104,7 +104,7 @@ fn until(initiator: &mut Initiator, (a, b): (&Map, &Map), is_it: fn(&Request) ->
             return request;
         }
         let response = Responder { limits: SKETCHED, ..responder(b, false) }.respond(request, b);
-        let Ok(Reply::Answer(response)) = response else { panic!("no answer") };
+        let Ok(Step::Send(response)) = response else { panic!("no answer") };
         initiator.handle(a, response).unwrap();
     }
 }
@@ -137,7 +137,7 @@ fn a_sketch_of_other_ranges_does_not_decode() {
     let ranges = vec![wire::Range { from: Bytes::new(), to: None }];
     let request = Request::WantSketched { ranges, sketch };
     let response = responder(&b, false).respond(request, &b);
-    assert!(matches!(response, Ok(Reply::Answer(Response::Undecoded(100..)))), "{response:?}");
+    assert!(matches!(response, Ok(Step::Send(Response::Undecoded(100..)))), "{response:?}");
     let request = Request::WantSketched { ranges: Vec::new(), sketch: Bytes::from_static(&[0]) };
     assert!(matches!(responder(&b, false).respond(request, &b), Err(SessionError::Malformed(_))));
 }

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use super::EngineError;
+use super::ReadError;
 
 const PROBE_FILE: &str = "room";
 const NOTE_FILE: &str = "note";
@@ -22,7 +22,7 @@ const LOCK_TRIES: usize = 100;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
 /// Creates `dir` if necessary and locks it until the returned file is dropped.
-pub(super) fn lock(dir: &Path) -> Result<File, EngineError> {
+pub(super) fn lock(dir: &Path) -> Result<File, ReadError> {
     fs::create_dir_all(dir).map_err(failed(dir))?;
     let file = File::open(dir).map_err(failed(dir))?;
     for _ in 0..LOCK_TRIES {
@@ -32,32 +32,32 @@ pub(super) fn lock(dir: &Path) -> Result<File, EngineError> {
             Ok(()) | Err(TryLockError::Error(_)) => return Ok(file),
         }
     }
-    Err(EngineError::Locked { path: dir.display().to_string() })
+    Err(ReadError::Locked { path: dir.display().to_string() })
 }
 
-fn failed(dir: &Path) -> impl Fn(io::Error) -> EngineError {
-    move |error| EngineError::Failed(format!("{}: {error}", dir.display()))
+fn failed(dir: &Path) -> impl Fn(io::Error) -> ReadError {
+    move |error| ReadError::Engine(format!("{}: {error}", dir.display()))
 }
 
 /// Checks that there is space to flush the write-ahead logs by writing a temporary file. The
 /// reported free space isn't reliable, since it may be reserved or exceed a quota.
-pub(super) fn probe_space(dir: &Path) -> Result<(), EngineError> {
+pub(super) fn probe_space(dir: &Path) -> Result<(), ReadError> {
     let tried = file_bytes(dir, ".log").and_then(|logs| write_probe(dir, logs + SPARE_BYTES));
     remove_probe(dir);
     tried.map_err(|error| {
         let text = format!("checking free space in {}: {error}", dir.display());
         match error.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => EngineError::Full(text),
-            _ => EngineError::Failed(text),
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ReadError::Full(text),
+            _ => ReadError::Engine(text),
         }
     })
 }
 
 /// A cheap estimate of whether there is space to open the database. Used at startup.
-pub(super) fn check_space(dir: &Path) -> Result<(), EngineError> {
+pub(super) fn check_space(dir: &Path) -> Result<(), ReadError> {
     let needed = file_bytes(dir, ".log").unwrap_or_default() + OPENING_BYTES;
     match free_bytes(dir) {
-        Some(free) if free < needed => Err(EngineError::Full(format!(
+        Some(free) if free < needed => Err(ReadError::Full(format!(
             "{}: opening the database needs up to {needed} bytes, but only {free} are free",
             dir.display()
         ))),
@@ -75,12 +75,12 @@ pub(super) fn free_bytes(dir: &Path) -> Option<u64> {
     Some(found.f_bavail.saturating_mul(found.f_frsize))
 }
 
-pub(super) fn used_bytes(dir: &Path) -> Result<u64, EngineError> {
+pub(super) fn used_bytes(dir: &Path) -> Result<u64, ReadError> {
     file_bytes(dir, "").map_err(failed(dir))
 }
 
 /// Returns the device and inode numbers.
-pub(super) fn inode(dir: &Path) -> Result<(u64, u64), EngineError> {
+pub(super) fn inode(dir: &Path) -> Result<(u64, u64), ReadError> {
     let found = fs::metadata(dir).map_err(failed(dir))?;
     Ok((found.dev(), found.ino()))
 }

@@ -10,7 +10,7 @@ use rocksdb::{
 };
 
 use super::{Database, Rocks, dir};
-use crate::store::engine::{EngineError, Family};
+use crate::store::engine::{Family, ReadError};
 use crate::telemetry::EngineFigures;
 
 /// The memtable size for each family.
@@ -54,7 +54,7 @@ pub struct RocksSettings {
 
 impl Rocks {
     /// Locks `dir` and sets up the caches, without opening the database yet.
-    pub(super) fn closed(dir: &Path, settings: RocksSettings) -> Result<Self, EngineError> {
+    pub(super) fn closed(dir: &Path, settings: RocksSettings) -> Result<Self, ReadError> {
         let (lock, inode) = (dir::lock(dir)?, dir::inode(dir)?.into());
         // An LRU cache has many small shards. A filter or index that doesn't fit in one would be
         // read and decompressed on every lookup.
@@ -66,11 +66,11 @@ impl Rocks {
         statistics.enable_statistics();
         // Timers would add two clock reads to every lookup.
         statistics.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
-        let (database, dir) = (Err(EngineError::Reopening).into(), dir.to_owned());
+        let (database, dir) = (Err(ReadError::Reopening).into(), dir.to_owned());
         Ok(Self { database, dir, settings, statistics, cache, buffers, _lock: lock, inode })
     }
 
-    pub(super) fn open_writable(&self, create: bool) -> Result<Database, EngineError> {
+    pub(super) fn open_writable(&self, create: bool) -> Result<Database, ReadError> {
         tolerating_torn_log(|mode| {
             let options = self.options(create, mode);
             let mut write = WriteOptions::default();
@@ -82,7 +82,7 @@ impl Rocks {
     }
 
     /// This works on a full disk, because the write-ahead logs are only replayed into memory.
-    pub(super) fn open_read_only(&self) -> Result<Database, EngineError> {
+    pub(super) fn open_read_only(&self) -> Result<Database, ReadError> {
         tolerating_torn_log(|mode| {
             let options = self.options(false, mode);
             DB::open_cf_descriptors_read_only(&options, &self.dir, self.families(), false)
@@ -139,10 +139,10 @@ impl Rocks {
 /// A failed write can leave a torn record at the end of a log. If a later open flushes that log
 /// and then fails, the next attempt wrongly reports data loss. Retry in a more tolerant mode.
 fn tolerating_torn_log(
-    open: impl Fn(DBRecoveryMode) -> Result<Database, EngineError>,
-) -> Result<Database, EngineError> {
+    open: impl Fn(DBRecoveryMode) -> Result<Database, ReadError>,
+) -> Result<Database, ReadError> {
     match open(DBRecoveryMode::PointInTime) {
-        Err(EngineError::Failed(error)) if error.contains("Column family inconsistency") => {
+        Err(ReadError::Engine(error)) if error.contains("Column family inconsistency") => {
             tracing::warn!(error, "a write-ahead log ends with a partial write; retrying");
             open(DBRecoveryMode::TolerateCorruptedTailRecords)
         }
@@ -180,9 +180,9 @@ fn family_options(family: Family, cache: &Cache) -> Options {
     options
 }
 
-fn locked_or_failed(dir: &Path, error: rocksdb::Error) -> EngineError {
+fn locked_or_failed(dir: &Path, error: rocksdb::Error) -> ReadError {
     let text = error.to_string();
     let locked = error.kind() == ErrorKind::IOError
         && (text.contains("lock hold by current process") || text.contains("While lock file"));
-    if locked { EngineError::Locked { path: dir.display().to_string() } } else { error.into() }
+    if locked { ReadError::Locked { path: dir.display().to_string() } } else { error.into() }
 }
