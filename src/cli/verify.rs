@@ -96,7 +96,7 @@ fn sum_up(verified: &Verified, out: &mut Output<'_>) -> Result {
     }
     let parts = [
         count(counts.keys, "live record"),
-        count(counts.tombstones, "tombstone"),
+        count(counts.tombstones, "dead record"),
         count(revisions, "revision"),
         count(values, "large value"),
         count(expiring, "expiring value"),

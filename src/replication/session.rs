@@ -253,6 +253,7 @@ pub(super) async fn respond(
         if matches!(response, Response::Busy | Response::Paused(_)) {
             first = None;
         }
+        drop(frame);
         send(stream, &response).await?;
     };
     let first = first.ok_or_else(StreamError::unexpected)?;

@@ -290,7 +290,8 @@ impl Error {
     }
 
     pub(crate) fn code(&self) -> Code {
-        self.describe().0
+        // Misses are frequent, so avoid formatting their message again.
+        if let Self::KeyNotFound(_) = self { Code::KeyNotFound } else { self.describe().0 }
     }
 
     /// Returns the `Retry-After` value in seconds, if retrying can help.

@@ -108,7 +108,8 @@ pub fn verify(
                 check.found(family, b"", &format!("expected entry {next}, found {number}"), advice);
             }
             next = verify_entry(check, number, value)?.map(|items| number.saturating_add(items));
-        } else if !key.starts_with(&[ATTACHMENT]) {
+        } else if !key.starts_with(&[ATTACHMENT]) || recorded.is_none() {
+            // Without a recorded size, nothing else would detect a stray attachment.
             check.found(family, key, "malformed log key", advice);
         }
         Ok(())

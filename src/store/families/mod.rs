@@ -109,7 +109,11 @@ pub struct Bookkeeping {
 
 impl Bookkeeping {
     pub fn load(engine: &dyn Engine) -> Result<Self, ReadError> {
-        let (audit, audit_head) = meta::get(engine, meta::AUDIT)?.unwrap_or_default();
+        let (audit, audit_head): (Log, AuditHead) =
+            meta::get(engine, meta::AUDIT)?.unwrap_or_default();
+        if !(1..=audit.next).contains(&audit.first) || audit.next - 1 != audit_head.n {
+            return Err(ReadError::damaged(meta::AUDIT, "the queue does not end at the last line"));
+        }
         Ok(Self {
             requests: meta::get(engine, meta::REQUESTS)?.unwrap_or_default(),
             reports: meta::get(engine, meta::REPORTS)?.unwrap_or_default(),
