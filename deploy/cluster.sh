@@ -406,7 +406,7 @@ rotate_gossip_key() {
         sleep 1
     done
     for name in "${names[@]}"; do put_files "$name" >/dev/null; done
-    say "all nodes use the new gossip key"
+    say "all nodes are now using the new gossip key"
 }
 
 backup() {

@@ -12,7 +12,7 @@
 #   pause I   freeze node I (SIGSTOP)
 #   resume I  unfreeze node I (SIGCONT)
 #   kill I    kill node I immediately (SIGKILL)
-#   start I   start node I again
+#   start I   restart stopped node I
 #
 # Node I serves HTTP on port http-base + I - 1. Each node also uses two UDP ports, starting at
 # http-base + 1000. All ports are bound to 127.0.0.1.
@@ -110,7 +110,7 @@ wait_for() {
     done
 }
 
-# port_taken tcp|udp PORT: succeeds if a process listens on the port.
+# port_taken tcp|udp PORT: succeeds if a process is listening on the port.
 port_taken() {
     local hex tables=("/proc/net/$1")
     hex=$(printf ':%04X' "$2")
@@ -133,7 +133,7 @@ it (perhaps another cluster: deploy/local.sh status --dir DIR), or choose other 
 }
 
 show_log() {
-    printf -- '--- the last lines of %s:\n' "$(node_dir "$1")/log" >&2
+    printf -- '--- last lines of %s:\n' "$(node_dir "$1")/log" >&2
     tail -n 15 "$(node_dir "$1")/log" >&2 || true
     printf -- '---\n' >&2
 }

@@ -90,7 +90,7 @@ can_compile() {
     return "$status"
 }
 
-# Generating RocksDB's bindings at build time needs libclang and clang's own headers.
+# Generating RocksDB's bindings at build time requires libclang and clang's own headers.
 has_libclang() {
     compgen -G "${LIBCLANG_PATH:-/nonexistent}/libclang*.so*" >/dev/null ||
         [[ -f ${LIBCLANG_PATH:-/nonexistent} ]] ||
@@ -287,7 +287,7 @@ prepare_cargo_deb() {
     local install="cargo install cargo-deb --version $version --locked --root $tools"
     if command -v cargo-deb >/dev/null || [[ -x $tools/bin/cargo-deb ]]; then return 0; fi
     ((prepare_install)) || prepare_stop "missing: cargo-deb" "$install"
-    install_tool cargo-deb "$version" || prepare_stop "cargo-deb cannot be installed" "$install"
+    install_tool cargo-deb "$version" || prepare_stop "could not install cargo-deb" "$install"
 }
 
 # Succeeds if the active toolchain is at least version $1.
@@ -314,7 +314,7 @@ prepare_rust() {
         prepare_say "installing Rust (stable; kvs needs $wanted or newer) with rustup"
         bash -o pipefail -c "$install" </dev/null ||
             prepare_stop "installing Rust failed; see above (no network?). Install Rust $wanted or newer, \
-with rustup (https://rustup.rs) or otherwise, so that \`cargo\` is on the PATH" "$install"
+with rustup (https://rustup.rs) or another way, so that \`cargo\` is on the PATH" "$install"
         build_environment
         # A rustup override or default may still select an older toolchain.
         if ! rust_is_new_enough "$wanted"; then export RUSTUP_TOOLCHAIN=stable; fi

@@ -1,10 +1,10 @@
-//! The binary `kvs`: names the allocator. No other logic lives here.
+//! The `kvs` binary. It sets the global allocator and leaves the rest to the library.
 
 use std::process::ExitCode;
 
 use tikv_jemallocator::Jemalloc;
 
-/// Serves `malloc` as well, and so RocksDB.
+/// Also replaces `malloc`, so RocksDB uses it too.
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 

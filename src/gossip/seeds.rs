@@ -47,7 +47,7 @@ struct Seed {
     /// gone.
     locked_for: u32,
     has_answered: bool,
-    /// Attempts since the last answer.
+    /// Attempts since the last response.
     attempts: u32,
 }
 
@@ -164,7 +164,7 @@ async fn look_up(at: usize, name: String) -> (usize, LookedUp) {
     let looked_up = match timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host(&name)).await {
         Ok(Ok(found)) => Ok(found.collect()),
         Ok(Err(error)) => Err(format!("its name cannot be resolved: {error}")),
-        Err(_) => Err(format!("its name cannot be resolved within {LOOKUP_TIMEOUT:?}")),
+        Err(_) => Err(format!("its name did not resolve within {LOOKUP_TIMEOUT:?}")),
     };
     (at, looked_up)
 }

@@ -97,7 +97,7 @@ impl Node {
         assert!(found, "{last:?} instead of {expected:?}");
     }
 
-    /// Waits until `count` datagrams were dropped for `reason`.
+    /// Waits until `count` datagrams have been dropped for `reason`.
     async fn drops(&self, reason: &'static str, count: u64) {
         let dropped = || self.metrics.gossip_dropped.get_or_create(&[("reason", reason)]).get();
         let wait = async {

@@ -31,7 +31,7 @@ pub enum Expected {
     },
     /// An equivalent JSON value, as defined by [`json::Text::equals`].
     Json(json::Text),
-    /// A value of exactly these bytes.
+    /// A value with exactly these bytes.
     Bytes(Bytes),
     /// No live value.
     Absent,

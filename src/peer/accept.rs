@@ -89,11 +89,11 @@ fn refusal_of(error: &ConnectionError) -> Option<Refusal> {
             Some(Refusal::new(Reason::Malformed, tls::OTHER_RELEASE))
         }
         ConnectionError::TransportError(e) if is_crypto(e.code) => {
-            Some(tls(format!("this node rejects the peer's certificate ({e})")))
+            Some(tls(format!("this node rejected the peer's certificate ({e})")))
         }
         ConnectionError::ConnectionClosed(e) if is_crypto(e.error_code) => {
             let why = alert(e.error_code);
-            Some(tls(format!("the peer rejects this node's certificate ({why})")))
+            Some(tls(format!("the peer rejected this node's certificate ({why})")))
         }
         ConnectionError::TransportError(_) | ConnectionError::VersionMismatch => {
             let detail = format!("the peer's QUIC implementation is incompatible: {error}");
@@ -228,7 +228,7 @@ async fn take_stream(
     let mut code = [0];
     let kind = match timeout(KIND_MAX, reader.read_exact(&mut code)).await {
         Ok(Ok(())) => StreamKind::from_code(code[0]).ok_or_else(|| {
-            let detail = format!("{:?} opened a stream of an unknown kind {code:?}", from.name);
+            let detail = format!("{:?} opened a stream of unknown kind {code:?}", from.name);
             Refusal::new(Reason::Malformed, detail)
         }),
         Ok(Err(quinn::ReadExactError::FinishedEarly(_))) => {

@@ -16,7 +16,7 @@ const QUOTED_CHARS_MAX: usize = 400;
 /// The `reason` label of the `peer_refused` metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reason {
-    /// One side rejects the other's certificate.
+    /// One side rejected the other's certificate.
     Tls,
     /// The peer does not know the cluster's secret.
     Secret,
@@ -24,7 +24,7 @@ pub(super) enum Reason {
     Name,
     /// The peer violated the protocol.
     Malformed,
-    /// The peer announced a frame above the limit.
+    /// The peer announced a frame that exceeds the size limit.
     Oversized,
     /// The peer missed a deadline.
     Timeout,
@@ -96,7 +96,7 @@ impl From<Refusal> for Failure {
 
 impl From<FrameError> for Failure {
     fn from(error: FrameError) -> Self {
-        let detail = format!("the hello cannot be read: {error}");
+        let detail = format!("cannot read the hello: {error}");
         match error {
             FrameError::Truncated | FrameError::Damaged(_) => {
                 Refusal::new(Reason::Malformed, detail).into()

@@ -12,7 +12,7 @@ use crate::store::{Store, WriteError};
 
 /// How long to keep syncing if sessions succeed but some writes are still unreplicated.
 const HAND_OVER_MAX: Duration = Duration::from_secs(20);
-/// The pause between two rounds of sessions.
+/// The pause between rounds of sessions.
 const NEXT_ROUND: Duration = Duration::from_millis(50);
 
 /// The reason a node could not leave.

@@ -83,7 +83,7 @@ impl StreamError {
 /// How a session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SessionEnd {
-    /// The session was whole.
+    /// The session compared every key.
     Done,
     /// The peer asked this node to try again later.
     Busy,
@@ -91,7 +91,7 @@ pub(super) enum SessionEnd {
     Paused,
     /// Syncing is blocked until a clock is corrected or an operator intervenes.
     Stopped(Stop),
-    /// The session broke, or the peer violated the protocol.
+    /// The session failed, or the peer violated the protocol.
     Failed,
 }
 

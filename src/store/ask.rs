@@ -30,7 +30,7 @@ pub enum Lifetime {
 pub enum Change {
     /// Creates or replaces the value.
     Put {
-        /// Type, size and hash of the value.
+        /// The value's type, size and hash.
         content: Content,
         /// The value.
         #[serde(skip)]

@@ -41,7 +41,7 @@ pub enum WriteError {
     #[error("the patched value would be larger than {0} bytes")]
     ValueTooLarge(usize),
     /// Internal: the patch is too expensive for the writer and must be prepared first.
-    #[error("the value is too large to be patched now")]
+    #[error("the value is too large to patch right now")]
     PatchNeedsWork,
     /// One operation failed, so the whole transaction was rejected.
     #[error("operation {operation}: {why}")]

@@ -306,7 +306,7 @@ impl Drop for Exchange {
     fn drop(&mut self) {
         if self.let_go > 0 {
             let (peer, count) = (self.peer, self.let_go);
-            tracing::info!(%peer, count, "let go of values that the peer had deleted");
+            tracing::info!(%peer, count, "removed values that the peer had deleted");
         }
     }
 }

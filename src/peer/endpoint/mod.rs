@@ -329,7 +329,7 @@ fn failure_of(error: &ConnectionError, to: &Member) -> Failure {
             Refusal::new(Reason::Tls, detail).into()
         }
         ConnectionError::ConnectionClosed(e) if e.error_code == out_of_date => {
-            let why = "it rejects this node's certificate, which has expired or is not valid yet \
+            let why = "it rejected this node's certificate, which has expired or is not valid yet \
                  according to its clock; correct that clock, or renew the certificate (`kvs cert \
                  node NAME`)";
             Failure::RefusedByPeer(why.to_owned())
@@ -344,7 +344,7 @@ fn failure_of(error: &ConnectionError, to: &Member) -> Failure {
         }
         ConnectionError::ConnectionClosed(e) if is_crypto(e.error_code) => {
             Failure::RefusedByPeer(format!(
-                "it rejects this node's certificate ({}); issue one from that cluster's CA (`kvs \
+                "it rejected this node's certificate ({}); issue one from that cluster's CA (`kvs \
                  cert node NAME`)",
                 e.error_code,
             ))

@@ -269,7 +269,7 @@ async fn certificates_of_another_authority_are_refused_on_both_sides() {
 
     let credulous = Node::start(foreign.tls("n4", &ca), "n4", 4, 1);
     let why = credulous.refused(&n1.me).await;
-    assert!(why.contains("rejects this node's certificate"), "{why}");
+    assert!(why.contains("rejected this node's certificate"), "{why}");
     n1.counted("tls", 2).await;
     n1.serves(&n2).await;
 }

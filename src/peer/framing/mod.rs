@@ -405,7 +405,7 @@ async fn read(
 pub(super) enum FrameError {
     #[error("the stream broke: {0}")]
     Lost(#[from] std::io::Error),
-    #[error("the stream ended inside a frame")]
+    #[error("the stream ended in the middle of a frame")]
     Truncated,
     #[error("corrupt frame: {0}")]
     Damaged(String),

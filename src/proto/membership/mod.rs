@@ -65,7 +65,7 @@ pub struct Membership {
     reached: Option<NodeId>,
     /// The round-robin cursor for [`Self::learn`].
     asked: Option<NodeId>,
-    /// Probe periods since the start.
+    /// Probe periods since startup.
     periods: u64,
     /// The number of other active members in the previous period.
     active: usize,
@@ -497,7 +497,7 @@ fn foca_config(period: Duration) -> foca::Config {
         // suspicions crowd out refutations and healthy nodes are declared down. Eight helpers cut
         // this to 0.5% and use less traffic overall.
         num_indirect_probes: at_least_one(8),
-        // Enough for a refutation to reach all nodes at 20 % loss.
+        // Enough for a refutation to reach all nodes at 20% packet loss.
         max_transmissions: NonZeroU8::MIN.saturating_add(19),
         suspect_to_down_after: period * 5,
         remove_down_after: Some(REMOVE_DOWN_AFTER),

@@ -243,7 +243,7 @@ fn a_suspicion_shows_before_the_death() {
 
 #[test]
 fn a_restarted_node_comes_back_quickly_and_shows_once() {
-    // Before, while and after the others notice.
+    // Before, during and after failure detection.
     for away in [0, 3, 30] {
         let mut net = Net::cluster(5, away, 0.0);
         net.nodes.remove(&2);

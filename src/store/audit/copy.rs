@@ -124,7 +124,7 @@ impl Copier {
         }
         if next > log.copied() + 1 {
             files.sync()?;
-            // If the file was replaced meanwhile, the next flush has to write these lines again.
+            // If the file has since been replaced, the next flush has to rewrite these lines.
             if files.is_intact() {
                 log.copied.store(next - 1, Ordering::Relaxed);
             }

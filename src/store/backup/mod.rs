@@ -92,7 +92,7 @@ pub enum BackupError {
     #[error("{0} already exists; choose another name")]
     Exists(PathBuf),
     /// The database cannot be copied, or its copy cannot be read.
-    #[error("the database cannot be copied: {0}")]
+    #[error("cannot copy the database: {0}")]
     Engine(#[from] ReadError),
     /// A file or directory cannot be read or written.
     #[error(transparent)]

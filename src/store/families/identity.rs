@@ -84,7 +84,7 @@ pub fn open(
     entries.extend(is_new_name.then(|| (NAME, Some(meta::encode(&name)))));
     meta::commit(engine, entries)?;
     if let Some(old_name) = old_name {
-        tracing::info!("this data directory belonged to {old_name}; {name} takes a new id");
+        tracing::info!("this data directory belonged to {old_name}; {name} gets a new id");
     }
     Ok(identity)
 }

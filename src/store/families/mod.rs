@@ -62,7 +62,7 @@ pub struct Group<'a> {
     pub pending: Pending,
     /// The time at which the group started.
     pub now: Timestamp,
-    /// Whether the local clock agrees with that of the most recent peer.
+    /// Whether the local clock agrees with the most recent peer's clock.
     pub is_confirmed: bool,
     /// The context as of the previous commit.
     pub context: Arc<Context>,

@@ -105,7 +105,7 @@ impl Group<'_> {
         let hash = header.hash();
         let (revisions, touched, body) = match (value, old.as_deref()) {
             (NewValue::Bytes(value), old) => {
-                // Pick the name first, so that it never reuses that of a revision dropped below.
+                // Pick the name first, so that it can't collide with a revision dropped below.
                 let body = self.put_value(key, hash, value);
                 let kept = old.zip(old_raw).map(|(old, raw)| self.push_revision(key, old, &raw));
                 (kept.unwrap_or_default(), None, body)
@@ -214,7 +214,7 @@ const REWRITE: &str = "write the key again with `kvs put`, using the value from 
 /// The large values that a chunk refers to, by [`blob_key`].
 type ExpectedValues = BTreeMap<Vec<u8>, Content>;
 
-/// Checks every record and all that is derived from it. Records, revisions and values sort in the
+/// Checks every record and everything derived from it. Records, revisions and values sort in the
 /// same key order, so they are scanned side by side in chunks.
 pub fn verify(check: &mut Check<'_>) -> Result<(), ReadError> {
     let mut digest = check.digest_key.clone().map(Digest::new);

@@ -82,7 +82,7 @@ impl Recent {
             GuardResult::Guard(place) if !self.changes() => {
                 let found = read()?;
                 if let Some(found) = &found {
-                    // This fails harmlessly if the writer has evicted the key meanwhile.
+                    // This fails harmlessly if the writer has since evicted the key.
                     let _ = place.insert(found.clone());
                 }
                 Ok(found)

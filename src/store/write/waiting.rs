@@ -50,7 +50,7 @@ impl Waiter {
         Self { jobs: store.jobs.clone(), wait, ticket, is_over: false, is_submitted: false }
     }
 
-    /// Waits for the writer's response, and tells the writer when the wait is over.
+    /// Waits for the writer's response, and tells the writer when the wait ends.
     pub async fn receive<T>(&mut self, mut response: oneshot::Receiver<T>) -> Result<T, RecvError> {
         self.is_submitted = true;
         let cancel = tokio::select! {

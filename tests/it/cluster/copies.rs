@@ -18,7 +18,7 @@ async fn a_copy_under_another_name_takes_a_new_id_once_and_reports_what_its_form
     let copy = place.start().await;
     let id = copy.id.clone();
     assert_ne!(id, original.id);
-    copy.logs(&["INFO", "belonged to n2; n3 takes a new id"]).await;
+    copy.logs(&["INFO", "belonged to n2; n3 gets a new id"]).await;
     converged(&[first, &copy], SOON).await;
     let reports = copy.client.get("/superseded/").await.expect(200).json();
     assert_eq!(reports["items"][0]["lost"]["uuid"], lost, "{reports}");

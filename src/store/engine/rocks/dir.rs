@@ -100,7 +100,7 @@ fn write_probe(dir: &Path, bytes: u64) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Sums the sizes of the files whose names end in `suffix`, skipping any that vanish meanwhile.
+/// Sums the sizes of the files whose names end in `suffix`, skipping any that vanish mid-scan.
 fn file_bytes(dir: &Path, suffix: &str) -> io::Result<u64> {
     let files = fs::read_dir(dir)?.flatten();
     let files = files.filter(|file| file.file_name().to_string_lossy().ends_with(suffix));
