@@ -4,6 +4,7 @@
 //! [`AccessControl::admit`](super::AccessControl::admit) by mistake fails closed.
 
 use std::future::pending;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::http::Extensions;
@@ -79,6 +80,8 @@ pub(crate) struct Grant {
     ends: Option<Arc<TokenEnds>>,
     /// The client id to charge for body bytes, if the request is rate limited.
     pub(crate) rate_client: Option<u64>,
+    /// The key for per-address limits, unless the client is exempt.
+    pub(crate) address: Option<IpAddr>,
 }
 
 /// The state that can invalidate a token: the time, the public keys and the revocation list.
@@ -113,6 +116,10 @@ impl Grant {
 
     pub(crate) fn claims(&self) -> Option<&Claims> {
         self.token.as_ref().map(|token| &token.claims)
+    }
+
+    pub(crate) fn token_id(&self) -> Option<&str> {
+        self.claims().map(|claims| claims.jti.as_str())
     }
 
     pub(crate) fn is_admin(&self) -> bool {

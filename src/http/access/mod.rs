@@ -97,6 +97,7 @@ impl AccessControl {
         if !path::is_health(parts.uri.path()) {
             grant.rate_client = self.rates.count(grant.token.as_deref(), address)?;
         }
+        grant.address = address;
         grant.check(right, base, parts)?;
         Ok(grant)
     }

@@ -141,8 +141,13 @@ impl Error {
     );
     pub(crate) const TOO_MANY_WAITERS: Self = Self::fixed(
         Code::Overloaded,
-        "too many requests are waiting (limits.waiting_max or waiting_bytes_max); try again, or \
-         omit `wait`",
+        "too many requests are waiting or watching (limits.waiting_max, waiting_bytes_max or \
+         connections_max); try again, or omit `wait`",
+    );
+    pub(crate) const WAITING_SHARE_USED: Self = Self::fixed(
+        Code::Overloaded,
+        "too many requests are waiting or watching for this address or token (its share of \
+         limits.waiting_max, waiting_bytes_max or connections_max); try again, or omit `wait`",
     );
 
     const fn fixed(code: Code, detail: &'static str) -> Self {

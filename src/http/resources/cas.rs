@@ -98,7 +98,7 @@ async fn swap(app: &Arc<App>, request: Request) -> Result<Response, Error> {
     let (swap, permit) = body::parsed(app, request, 0, parse).await?;
     let condition = Condition::Expect(swap.expected);
     grant.check_swap(&key, &condition)?;
-    let waiting = app.may_wait(asked, true, swap.size).await?;
+    let waiting = app.may_wait(asked, true, swap.size)?;
     let uuid = retry::agreed(request_id, swap.uuid)?;
     let conditions = vec![condition];
     let write = Write { key: key.clone(), change: swap.change, conditions, uuid };

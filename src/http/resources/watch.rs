@@ -78,8 +78,9 @@ fn watch(app: &Arc<App>, request: &Request) -> Result<Response, Error> {
     let last = request.headers().get(LAST_EVENT_ID.name).map(|id| id.to_str().unwrap_or_default());
     let since = last.map(|id| FeedPosition::parse(id).unwrap_or(NOWHERE)).or(since);
     app.check_serving()?;
-    let place = (app.waits.connection()?, Counted::new(&app.state.metrics.watchers));
     let grant = Grant::of(request.extensions());
+    let permits = app.waits.place(grant.address, grant.token_id(), None)?;
+    let place = (permits, Counted::new(&app.state.metrics.watchers));
     let app = Arc::clone(app);
     let since = since.unwrap_or_else(|| app.state.store.feed_position());
     let watcher = app.state.store.watch(prefix, Some(since));
@@ -99,7 +100,7 @@ struct EventStream {
     begin: Option<Bytes>,
     grant: Grant,
     /// Counts this stream against the connection limit for watches.
-    _place: (OwnedSemaphorePermit, Counted),
+    _place: (Vec<OwnedSemaphorePermit>, Counted),
 }
 
 impl EventStream {

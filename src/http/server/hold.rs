@@ -90,19 +90,15 @@ const LEFT: &str = "the waiting request was cancelled because the client closed 
 pub(crate) struct Waiting {
     wait: Wait,
     asked: AskedWait,
-    _permits: [OwnedSemaphorePermit; 3],
+    _permits: Vec<OwnedSemaphorePermit>,
     _counted: Counted,
 }
 
 impl App {
     /// Reserves capacity for a request with a body of `bytes`, or fails with `overloaded`.
-    async fn waiting(
-        &self,
-        asked: AskedWait,
-        until: Instant,
-        bytes: usize,
-    ) -> Result<Waiting, Error> {
-        let permits = self.waits.place(REQUEST_BYTES + bytes).await?;
+    fn waiting(&self, asked: AskedWait, until: Instant, bytes: usize) -> Result<Waiting, Error> {
+        let (grant, bytes) = (&asked.grant, Some(REQUEST_BYTES + bytes));
+        let permits = self.waits.place(grant.address, grant.token_id(), bytes)?;
         let wait = Wait { until, stop: self.stop.clone() };
         let counted = Counted::new(&self.state.metrics.http_waiting);
         Ok(Waiting { wait, asked, _permits: permits, _counted: counted })
@@ -110,7 +106,7 @@ impl App {
 
     /// Reserves capacity for a conditional write with `?wait=`, or fails with `overloaded`. Returns
     /// `None` for writes that will not wait.
-    pub(crate) async fn may_wait(
+    pub(crate) fn may_wait(
         &self,
         asked: Option<AskedWait>,
         has_conditions: bool,
@@ -120,7 +116,7 @@ impl App {
             return Ok(None);
         };
         let until = self.state.clock.instant() + asked.wait;
-        self.waiting(asked, until, bytes).await.map(Some)
+        self.waiting(asked, until, bytes).map(Some)
     }
 }
 
@@ -189,7 +185,7 @@ impl<'a> Hold<'a> {
     pub(crate) async fn may_change(&mut self) -> Result<bool, Error> {
         let Some((until, changes, asked)) = &mut self.held else { return Ok(false) };
         if self.waiting.is_none() {
-            self.waiting = Some(self.app.waiting(asked.clone(), *until, 0).await?);
+            self.waiting = Some(self.app.waiting(asked.clone(), *until, 0)?);
         }
         tokio::select! {
             biased;

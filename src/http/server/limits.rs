@@ -315,35 +315,70 @@ impl Drop for Held {
 }
 
 /// Limits on waiting requests and watches.
+///
+/// No client may take all the places: an address gets a quarter of each limit, and a token, which
+/// many hosts may share, gets half. Large requests together get three quarters, so that even exempt
+/// clients cannot use up the memory with a few connections.
 pub(crate) struct Waits {
-    count: Arc<Semaphore>,
-    bytes: Budget,
-    /// Set below the connection limit to leave room for ordinary requests.
-    connections: Arc<Semaphore>,
+    /// The number of connections, waiting requests and bytes, in this order.
+    limits: [usize; 3],
+    /// What is left of each share that is in use, by owner and index into `limits`.
+    shares: Mutex<HashMap<(String, usize), Weak<Semaphore>>>,
 }
 
 impl Waits {
     pub(crate) fn new(limits: &LimitsConfig) -> Self {
-        Self {
-            count: Arc::new(Semaphore::new(limits.waiting_max)),
-            bytes: Budget::new(limits.waiting_bytes_max, Duration::ZERO),
-            connections: Arc::new(Semaphore::new((limits.connections_max / 4 * 3).max(1))),
+        // Leave some connections for ordinary requests.
+        let connections = limits.connections_max / 4 * 3;
+        let limits = [connections, limits.waiting_max, limits.waiting_bytes_max];
+        Self { limits, shares: Mutex::default() }
+    }
+
+    /// Reserves a place for a waiting request of `bytes`, or with `None`, for a watch. Fails with
+    /// `overloaded`.
+    pub(crate) fn place(
+        &self,
+        address: Option<IpAddr>,
+        token_id: Option<&str>,
+        bytes: Option<usize>,
+    ) -> Result<Vec<Permit>, Error> {
+        let needs = [Some(1), bytes.and(Some(1)), bytes];
+        let is_large = bytes.is_some_and(|bytes| bytes >= LARGE_BYTES_MIN);
+        let owners = [
+            address.map(|address| (address.to_string(), 1, Error::WAITING_SHARE_USED)),
+            token_id.map(|id| (format!("token {id}"), 2, Error::WAITING_SHARE_USED)),
+            is_large.then(|| ("large".to_owned(), 3, Error::TOO_MANY_WAITERS)),
+            Some(("all".to_owned(), 4, Error::TOO_MANY_WAITERS)),
+        ];
+        let mut permits = Vec::new();
+        for (owner, quarters, refusal) in owners.into_iter().flatten() {
+            for (index, (limit, need)) in self.limits.into_iter().zip(needs).enumerate() {
+                let Some(need) = need else { continue };
+                let size = (limit * quarters / 4).max(1);
+                // A request larger than a share takes all of it.
+                let need = u32::try_from(need.min(size)).unwrap_or(u32::MAX);
+                let share = self.share((owner.clone(), index), size);
+                let Ok(permit) = share.try_acquire_many_owned(need) else { return Err(refusal) };
+                permits.push(permit);
+            }
         }
+        Ok(permits)
     }
 
-    /// Reserves a connection for a wait or a watch, or fails with `overloaded`.
-    pub(crate) fn connection(&self) -> Result<Permit, Error> {
-        let taken = Arc::clone(&self.connections).try_acquire_owned();
-        taken.map_err(|_| Error::TOO_MANY_CONNECTIONS)
-    }
-
-    /// Reserves a waiting slot, a connection and `bytes` of memory, or fails with `overloaded`.
-    pub(crate) async fn place(&self, bytes: usize) -> Result<[Permit; 3], Error> {
-        let count = Arc::clone(&self.count).try_acquire_owned();
-        let count = count.map_err(|_| Error::TOO_MANY_WAITERS)?;
-        let connection = self.connection()?;
-        let bytes = self.bytes.permit(bytes).await.map_err(|_| Error::TOO_MANY_WAITERS)?;
-        Ok([count, connection, bytes])
+    fn share(&self, name: (String, usize), size: usize) -> Arc<Semaphore> {
+        let mut shares = self.shares.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(share) = shares.get(&name).and_then(Weak::upgrade) {
+            return share;
+        }
+        if shares.len() == shares.capacity() {
+            shares.retain(|_, share| share.strong_count() > 0);
+            // Make sure that the next sweep is far away.
+            let in_use = shares.len();
+            shares.reserve(in_use);
+        }
+        let share = Arc::new(Semaphore::new(size));
+        shares.insert(name, Arc::downgrade(&share));
+        share
     }
 }
 
@@ -498,5 +533,27 @@ mod tests {
         drop(third.await.unwrap());
         drop(shares.hold(Some(client("192.0.2.1")), 9).await.unwrap());
         assert_eq!(shares.open.lock().unwrap().len(), 1);
+    }
+
+    #[test]
+    fn each_limit_on_waiting_is_shared_out_and_unused_shares_are_forgotten() {
+        let waits = Waits { limits: [80, 40, 16 * MIB], shares: Mutex::default() };
+        let address = Some(client("192.0.2.1").0);
+        for (bytes, expected) in
+            [(None, [20, 40, 80]), (Some(1), [10, 20, 40]), (Some(MIB), [4, 8, 12])]
+        {
+            let places = [(address, None), (None, Some("a")), (None, None)].map(|(address, id)| {
+                let mut held = Vec::new();
+                while let Ok(place) = waits.place(address, id, bytes) {
+                    held.push(place);
+                }
+                held.len()
+            });
+            assert_eq!(places, expected, "{bytes:?}");
+        }
+        for id in 0..1000 {
+            waits.place(None, Some(&id.to_string()), None).unwrap();
+        }
+        assert!(waits.shares.lock().unwrap().len() < 100);
     }
 }

@@ -8,6 +8,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
+use super::access::Guarded;
 use crate::support::{Answer, Client, SOON, Site, ensure, eventually, raw};
 
 /// Sends a request and returns once the node reports it as waiting.
@@ -197,4 +198,22 @@ async fn a_transaction_waits_for_the_tests_of_its_patches() {
     client.put_json("/kv/door", r#"{"open":false}"#).await.expect(200);
     let late = client.post("/txn?wait=10ms", enter).await.refused(412, "precondition_failed");
     assert_eq!(late.json()["operation"], 0);
+}
+
+#[tokio::test]
+async fn no_address_or_token_takes_all_places_for_waiting() {
+    const FIRST: &[(&str, &str)] = &[("x-forwarded-for", "192.0.2.1")];
+    const SECOND: &[(&str, &str)] = &[("x-forwarded-for", "192.0.2.2")];
+    let site = Site::alone().set("limits.waiting_max", 4);
+    let door = Guarded::at(site.set("http.trusted_proxies", vec!["127.0.0.0/8"])).await;
+    let client = || door.node.client.clone().with_token(&door.token(&["admin"], "1h"));
+    let (greedy, other) = (client(), client());
+    let (long, short) = ("/kv/k?wait=5m", "/kv/k?wait=1ms");
+    let first = waiting(&greedy, Method::GET, long, FIRST, "").await;
+    other.send(Method::GET, short, FIRST, "").await.refused(503, "overloaded");
+    let second = waiting(&greedy, Method::GET, long, SECOND, "").await;
+    greedy.get(short).await.refused(503, "overloaded");
+    other.post("/cas/k?wait=1m", r#"{"expected":{"absent":true},"data":1}"#).await.expect(200);
+    first.await.unwrap().expect(200);
+    second.await.unwrap().expect(200);
 }

@@ -82,7 +82,7 @@ impl KeyWrite {
         let (is_patch, deleted) =
             (matches!(change, Change::Patch(_)), matches!(change, Change::Delete));
         let is_conditional = !conditions.is_empty() || self.has_test;
-        let waiting = app.may_wait(wait, is_conditional, size).await?;
+        let waiting = app.may_wait(wait, is_conditional, size)?;
         let write = Write { key: key.clone(), change, conditions, uuid };
         let written = hold::submit(app, store, write, permit, waiting).await?;
         let written = written.map_err(|error| Error::of_write(error, &key, form.clone()))?;

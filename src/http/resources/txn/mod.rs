@@ -84,7 +84,7 @@ async fn txn(app: &Arc<App>, request: Request) -> Result<Response, Error> {
     txn.uuid = retry::agreed(request_id, txn.uuid)?;
     let size = txn.content_bytes() + if reads(&txn) { WAITING_CONTENT_BYTES } else { 0 };
     let has_conditions = !txn.compare.is_empty() || txn.success.iter().any(Operation::has_test);
-    let (keys, done, permit) = match app.may_wait(asked, has_conditions, size).await? {
+    let (keys, done, permit) = match app.may_wait(asked, has_conditions, size)? {
         Some(waiting) => {
             drop(permit);
             submit_waiting(&store, txn, &waiting).await
