@@ -33,9 +33,13 @@ pub fn or_dash(cell: Option<impl ToString>) -> String {
     cell.map_or_else(|| "-".to_owned(), |cell| cell.to_string())
 }
 
-/// Returns the bytes in a response's `data` or `data_base64` field.
-pub fn value<'a>(data: Option<&'a RawValue>, base64: Option<&'a Base64<'_>>) -> Option<&'a [u8]> {
-    data.map(|json| json.get().as_bytes()).or(base64.map(|bytes| &*bytes.0))
+/// Returns the bytes in a response's `data`, `text` or `data_base64` field.
+pub fn value<'a>(
+    data: Option<&'a RawValue>,
+    text: Option<&'a str>,
+    base64: Option<&'a Base64<'_>>,
+) -> Option<&'a [u8]> {
+    data.map(RawValue::get).or(text).map(str::as_bytes).or(base64.map(|bytes| &*bytes.0))
 }
 
 /// Returns up to `chars_max` characters of a value, or a placeholder if it cannot be shown.
@@ -50,7 +54,7 @@ pub fn preview(value: Option<&[u8]>, deleted: bool, chars_max: usize) -> String 
 
 impl Envelope<'_> {
     pub(super) fn bytes(&self) -> Option<&[u8]> {
-        value(self.data.as_deref(), self.data_base64.as_ref())
+        value(self.data.as_deref(), self.text.as_deref(), self.data_base64.as_ref())
     }
 
     pub(super) fn media_type(&self) -> Option<ContentType> {
@@ -100,6 +104,7 @@ mod tests {
             (r#","data_base64":"G1szMW0=""#, "\\u{1b}[31m"),
             (r#","data": {"a" : [1.0e0]}"#, r#"{"a" : [1.0e0]}"#),
             (r#","data":null"#, "null"),
+            (r#","text":"hello""#, "hello"),
             (r#","omitted":true"#, "(omitted)"),
             (r#","deleted":true,"data_base64":"""#, "(deleted)"),
         ] {

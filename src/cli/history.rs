@@ -103,7 +103,11 @@ fn table(revisions: &[Revision<'_>], out: &mut Output<'_>) -> Result {
             Some(1) => ", touched once".to_owned(),
             Some(times) => format!(", touched {times} times"),
         };
-        let bytes = value(revision.data.as_deref(), revision.data_base64.as_ref());
+        let bytes = value(
+            revision.data.as_deref(),
+            revision.text.as_deref(),
+            revision.data_base64.as_ref(),
+        );
         vec![
             revision.uuid.to_string(),
             short_time(&revision.timestamp.rfc3339(), wide),

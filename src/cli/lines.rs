@@ -28,7 +28,7 @@ const END_BYTES_MAX: usize = 64;
 pub struct Line {
     /// The key to write.
     pub key: Key,
-    /// Defaults to JSON for `data` and to `application/octet-stream` for `data_base64`.
+    /// Defaults to JSON for `data`, plain text for `text` and raw bytes otherwise.
     pub content_type: ContentType,
     /// The exact bytes to store.
     pub value: Vec<u8>,
@@ -55,6 +55,7 @@ struct Fields<'a> {
     key: Key,
     #[serde(borrow, default, deserialize_with = "present")]
     data: Option<&'a RawValue>,
+    text: Option<String>,
     data_base64: Option<String>,
     content_type: Option<ContentType>,
     expires_at: Option<String>,
@@ -76,9 +77,10 @@ struct Fields<'a> {
 }
 
 /// Field names and their common synonyms, for "did you mean" suggestions.
-const MEMBERS: [(&str, &[&str]); 6] = [
+const MEMBERS: [(&str, &[&str]); 7] = [
     ("key", &["name", "path", "id", "k"]),
-    ("data", &["value", "val", "v", "json", "content", "body", "text"]),
+    ("data", &["value", "val", "v", "json", "content", "body"]),
+    ("text", &["string"]),
     ("data_base64", &["base64", "value_base64", "bytes"]),
     ("content_type", &["type", "mime", "media_type", "flags"]),
     ("expires_at", &["expires", "expiry", "expiration", "until"]),
@@ -105,20 +107,18 @@ impl Line {
             );
         }
         let envelope: Fields<'_> = serde_json::from_slice(line).map_err(|e| explain(&e))?;
-        let (value, default_type) = match (envelope.data, envelope.data_base64) {
-            (Some(json), None) => (json.get().as_bytes().to_vec(), ContentType::json()),
-            (None, Some(text)) => {
+        let (value, default_type) = match (envelope.data, envelope.text, envelope.data_base64) {
+            (Some(json), None, None) => (json.get().as_bytes().to_vec(), ContentType::json()),
+            (None, Some(text), None) => (text.into_bytes(), ContentType::text()),
+            (None, None, Some(text)) => {
                 let bytes =
                     BASE64_STANDARD.decode(text).map_err(|e| format!("bad data_base64: {e}"))?;
                 (bytes, ContentType::octet_stream())
             }
-            (Some(_), Some(_)) => {
-                return Err("both data and data_base64 are set; remove one".to_owned());
-            }
-            (None, None) if envelope.omitted == Some(true) => {
+            (None, None, None) if envelope.omitted == Some(true) => {
                 return Err("the value was left out of this record; use `kvs export`".to_owned());
             }
-            (None, None) => return Err("neither data nor data_base64 is set; add one".to_owned()),
+            _ => return Err("set exactly one of data, text and data_base64".to_owned()),
         };
         let content_type = envelope.content_type.unwrap_or(default_type);
         let lifetime = lifetime(envelope.expires_at.as_deref(), envelope.ttl)?;
@@ -246,8 +246,9 @@ mod tests {
             (r#"["k",1]"#, "one JSON object"),
             (r#"{"data":1}"#, "missing field `key`"),
             (r#"{"key":"a//b","data":1}"#, "empty segment"),
-            (r#"{"key":"k"}"#, "neither data nor data_base64"),
-            (r#"{"key":"k","data":null,"data_base64":""}"#, "both data and data_base64"),
+            (r#"{"key":"k"}"#, "exactly one of data, text"),
+            (r#"{"key":"k","data":null,"data_base64":""}"#, "exactly one of data, text"),
+            (r#"{"key":"k","data":1,"text":""}"#, "exactly one of data, text"),
             (r#"{"key":"k","data_base64":"a"}"#, "bad data_base64"),
             (r#"{"key":"k","data":1,"content_type":""}"#, "content type"),
             (r#"{"key":"k","data":1,"expires_at":"tomorrow"}"#, "bad expires_at"),

@@ -78,7 +78,11 @@ pub struct Envelope<'a> {
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "AnySchema")]
     pub data: Option<Cow<'a, RawValue>>,
-    /// The value, if it is not returned as JSON.
+    /// The value, if its type is `text/*` and it is UTF-8 text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub text: Option<Cow<'a, str>>,
+    /// The value, if it is not returned as JSON or text.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Base64Schema")]
     pub data_base64: Option<Base64<'a>>,
@@ -293,7 +297,11 @@ pub struct Revision<'a> {
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "AnySchema")]
     pub data: Option<Cow<'a, RawValue>>,
-    /// The value, if it is not returned as JSON.
+    /// The value, if its type is `text/*` and it is UTF-8 text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub text: Option<Cow<'a, str>>,
+    /// The value, if it is not returned as JSON or text.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Base64Schema")]
     pub data_base64: Option<Base64<'a>>,

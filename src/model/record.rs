@@ -66,6 +66,18 @@ impl ContentType {
         let essence = self.0.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
         essence == "application/json" || essence.ends_with("+json")
     }
+
+    /// `text/plain; charset=utf-8`.
+    #[must_use]
+    pub fn text() -> Self {
+        Self(Arc::from("text/plain; charset=utf-8"))
+    }
+
+    /// Whether the type is `text/*`.
+    #[must_use]
+    pub fn is_text(&self) -> bool {
+        self.0.split_once('/').is_some_and(|(kind, _)| kind.eq_ignore_ascii_case("text"))
+    }
 }
 
 impl TryFrom<String> for ContentType {

@@ -47,7 +47,7 @@ When importing a directory, each regular file becomes a key, with a content type
 extension. Symlinks to files inside the directory are followed. Other symlinks and names starting
 with `..` are skipped, as is anything that is not world-readable unless you pass --private.
 
-When importing a file, each line needs `key` and either `data` or `data_base64`. It can also have
+In a file, each line needs `key` and one of `data`, `text` and `data_base64`. It can also have
 `content_type` and either `expires_at` or `ttl`. Version fields (`uuid`, `timestamp`, `origin`)
 are required with --keep-versions and ignored otherwise. Unknown fields are an error.
 `expires_at` is converted to a TTL using this machine's clock, and expired records are skipped.

@@ -156,7 +156,7 @@ fn a_bad_line_stops_with_its_number() {
     let (text, ended) = import_text(&node, "{\"key\":\"a\",\"data\":1}\n\n{\"key\":\"b\"}\n", "");
     let error = ended.expect_err("a bad line");
     assert_eq!((text.as_str(), error.exit_code()), ("", 2));
-    let words = "import stopped at line 3, 1 record stored: neither data";
+    let words = "import stopped at line 3, 1 record stored: set exactly one of data";
     assert!(error.to_string().starts_with(words), "{error}");
 }
 

@@ -1,8 +1,9 @@
 //! Converts stored records to response bodies.
 //!
-//! A value is embedded as JSON if its content type is JSON and its bytes are valid. Otherwise it
-//! is encoded as base64. Embedding drops surrounding whitespace, and NDJSON also turns line breaks
-//! into spaces, so [`ContentForm::Exact`] falls back to base64 in those cases.
+//! A value is embedded as JSON if its content type is JSON and its bytes are valid. It is a string
+//! if its type is `text/*` and it is UTF-8. Otherwise it is encoded as base64. Embedding drops
+//! surrounding whitespace, and NDJSON also turns line breaks into spaces, so [`ContentForm::Exact`]
+//! falls back to base64 in those cases.
 
 use std::borrow::Cow;
 
@@ -15,6 +16,8 @@ use crate::store::{self, CURRENT_BYTES_MAX, Entry};
 
 /// The maximum number of arrays and objects that enclose a value in a response.
 const NESTING_MAX: usize = 8;
+/// How many bytes of escapes even the shortest text may need.
+const ESCAPE_BYTES_FREE: usize = 512;
 
 /// How values appear in a JSON response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,6 +45,7 @@ impl<'a> Envelope<'a> {
             content_type: None,
             size: None,
             data: None,
+            text: None,
             data_base64: None,
             omitted: false,
             deleted: true,
@@ -67,7 +71,8 @@ impl<'a> Envelope<'a> {
             if form == ContentForm::Hidden {
                 envelope.omitted = true;
             } else if let Some(body) = &entry.body {
-                (envelope.data, envelope.data_base64) = content(content_type, body, form);
+                (envelope.data, envelope.text, envelope.data_base64) =
+                    content(content_type, body, form);
             }
         }
         envelope
@@ -120,14 +125,36 @@ impl Written<'_> {
     }
 }
 
-/// Returns the `data` and `data_base64` fields for a value. Exactly one is `Some`.
+/// Returns the `data`, `text` and `data_base64` fields for a value. Exactly one is `Some`.
 pub(crate) fn content<'a>(
     content_type: &ContentType,
     body: &'a [u8],
     form: ContentForm,
-) -> (Option<Cow<'a, RawValue>>, Option<Base64<'a>>) {
-    let json = if content_type.is_json() { json_text(body, form) } else { None };
-    (json.map(Cow::Borrowed), json.is_none().then_some(Base64(body.into())))
+) -> (Option<Cow<'a, RawValue>>, Option<Cow<'a, str>>, Option<Base64<'a>>) {
+    if content_type.is_json()
+        && let Some(json) = json_text(body, form)
+    {
+        (Some(Cow::Borrowed(json)), None, None)
+    } else if content_type.is_text()
+        && let Some(text) = plain_text(body, form)
+    {
+        (None, Some(text.into()), None)
+    } else {
+        (None, None, Some(Base64(body.into())))
+    }
+}
+
+/// Returns `None` if `body` is not UTF-8 or if escaping would bloat it. A response has memory for
+/// twice the value's size, and an exported line must fit wherever its base64 would.
+fn plain_text(body: &[u8], form: ContentForm) -> Option<&str> {
+    let text = str::from_utf8(body).ok()?;
+    let growth = body.iter().map(|byte| match byte {
+        b'"' | b'\\' | b'\n' | b'\r' | b'\t' => 1,
+        _ if *byte < b' ' => 5,
+        _ => 0,
+    });
+    let growth_max = if form == ContentForm::Exact { body.len() / 3 } else { body.len() };
+    (growth.sum::<usize>() <= growth_max + ESCAPE_BYTES_FREE).then_some(text)
 }
 
 fn json_text(body: &[u8], form: ContentForm) -> Option<&RawValue> {
@@ -201,9 +228,10 @@ mod tests {
     }
 
     #[test]
-    fn content_that_is_not_json_is_shown_in_base64() {
+    fn content_that_is_neither_json_nor_text_is_shown_in_base64() {
         for (content_type, body) in [
-            ("text/plain", &b"1"[..]),
+            ("text/plain", &b"\xff"[..]),
+            ("text/plain", &[0; 1000]),
             ("application/json", b"{"),
             ("application/json", b""),
             ("application/json", br#"{"a":1,"a":2}"#),
@@ -212,7 +240,7 @@ mod tests {
             let text = text(&entry(content_type, body));
             assert!(text.contains("data_base64") && !text.contains("\"data\""), "{text}");
         }
-        assert!(text(&entry("text/plain", b"hi")).ends_with(r#""data_base64":"aGk="}"#));
+        assert!(text(&entry("a/b", b"hi")).ends_with(r#""data_base64":"aGk="}"#));
     }
 
     #[test]
@@ -295,5 +323,12 @@ mod tests {
             };
             assert_eq!(back, body);
         }
+    }
+
+    #[test]
+    fn exact_text_is_never_much_longer_than_base64() {
+        let breaks = entry("text/plain", &[b'\n'; 1000]);
+        assert!(text(&breaks).contains(r#""text":"\n\n"#));
+        assert!(shown_as(&breaks, ContentForm::Exact).contains("data_base64"));
     }
 }

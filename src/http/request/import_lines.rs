@@ -10,7 +10,7 @@ use super::intent::{ValueMembers, timestamp, uuid};
 use super::json::{self, JsonMember};
 use crate::http::answer::error::Error;
 use crate::http::answer::schema::{AnySchema, Base64Schema, MomentSchema};
-use crate::model::{Content, Key, Timestamp, Version};
+use crate::model::{Content, ContentType, Key, Timestamp, Version};
 use crate::store::ImportedRecord;
 
 /// A live value with its version, on one line.
@@ -28,12 +28,15 @@ pub(crate) struct ImportLine<'a> {
     /// The version that the write replaced on its origin.
     parent: JsonMember<'a, Option<Uuid>>,
     expires_at: JsonMember<'a, Option<MomentSchema>>,
-    /// Defaults to `application/json` for `data` and `application/octet-stream` otherwise.
+    /// Defaults to `application/json` for `data`, `text/plain` for `text`, and
+    /// `application/octet-stream` otherwise.
     content_type: JsonMember<'a, String>,
     /// The size of the value in bytes. Verified if present.
     size: JsonMember<'a, u64>,
     /// The value as JSON.
     data: JsonMember<'a, AnySchema>,
+    /// The value as text.
+    text: JsonMember<'a, String>,
     /// The value as bytes.
     data_base64: JsonMember<'a, Base64Schema>,
 }
@@ -83,7 +86,16 @@ fn record(line: &Bytes, value_bytes_max: usize) -> Result<ImportedRecord, Error>
         content_type: members.content_type.text(),
         ttl: None,
     };
-    let (content_type, body) = value.content(line, value_bytes_max)?;
+    let (content_type, body) = match (members.text.text(), value.has_content()) {
+        (None, true) => value.content(line, value_bytes_max)?,
+        (Some(text), false) => {
+            (value.type_or(ContentType::text())?, json::text(text, "text")?.into())
+        }
+        _ => return Err(Error::bad("specify exactly one of `data`, `text` and `data_base64`")),
+    };
+    if body.len() > value_bytes_max {
+        return Err(Error::ValueTooLarge(value_bytes_max));
+    }
     if members.size.text().is_some_and(|size| size.get() != body.len().to_string()) {
         return Err(Error::bad("`size` does not match the value; export with `exact=true`"));
     }

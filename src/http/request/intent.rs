@@ -117,11 +117,14 @@ impl ValueMembers<'_> {
             }
             _ => return Err(Error::bad("specify exactly one of `data` and `data_base64`")),
         };
-        let content_type = match self.content_type {
-            Some(raw) => headers::parse_content_type(&json::text(raw, "content_type")?)?,
-            None => default,
-        };
-        Ok((content_type, bytes))
+        Ok((self.type_or(default)?, bytes))
+    }
+
+    pub(super) fn type_or(&self, default: ContentType) -> Result<ContentType, Error> {
+        match self.content_type {
+            Some(raw) => headers::parse_content_type(&json::text(raw, "content_type")?),
+            None => Ok(default),
+        }
     }
 }
 

@@ -25,8 +25,8 @@ pub(crate) const LIMIT: Param<usize> = Param {
 
 pub(crate) const EXACT: Param<ContentForm> = Param {
     name: "exact",
-    doc: "If `true`, returns a value as `data_base64` whenever `data` would not preserve its \
-          exact bytes. Also applies to error responses.",
+    doc: "If `true`, returns a value as `data_base64` unless `data` or `text` can be sent back \
+          unchanged. Also applies to error responses.",
     schema: |_| json_schema!({ "const": "true" }),
     read: |text| match text {
         "true" => Ok(ContentForm::Exact),

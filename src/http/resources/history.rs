@@ -180,7 +180,7 @@ fn revision_body(revision: &Revision, form: ContentForm) -> bodies::Revision<'_>
         Content::Tombstone => None,
     };
     let value = content_type.zip(revision.body.as_ref());
-    let (data, data_base64) =
+    let (data, text, data_base64) =
         value.map(|(kind, body)| envelope::content(kind, body, form)).unwrap_or_default();
     bodies::Revision {
         uuid: header.version.uuid,
@@ -200,6 +200,7 @@ fn revision_body(revision: &Revision, form: ContentForm) -> bodies::Revision<'_>
         content_type: content_type.map(|kind| kind.as_str().into()),
         size: content_type.map(|_| header.content.size()),
         data,
+        text,
         data_base64,
         omitted: content_type.is_some() && value.is_none(),
     }

@@ -53,6 +53,9 @@ fn parse(bytes: &[u8]) {
             (None, Some(Value::String(text))) => {
                 assert_eq!(BASE64_STANDARD.encode(&line.value), *text);
             }
+            (None, None | Some(Value::Null)) => {
+                assert_eq!(members["text"].as_str().map(str::as_bytes), Some(&*line.value));
+            }
             other => panic!("a value from {other:?}"),
         }
         let type_given = members.get("content_type").and_then(Value::as_str);
@@ -96,9 +99,10 @@ fn is_sane(line: &[u8]) -> bool {
         Some(_) => text("expires_at").is_some_and(|at| Timestamp::from_rfc3339(at).is_some()),
     };
     let base64 = text("data_base64").is_some_and(|text| BASE64_STANDARD.decode(text).is_ok());
-    const MEMBERS: [&str; 11] = [
+    const MEMBERS: [&str; 12] = [
         "key",
         "data",
+        "text",
         "data_base64",
         "content_type",
         "expires_at",
@@ -110,9 +114,11 @@ fn is_sane(line: &[u8]) -> bool {
         "size",
     ];
     let known = members.keys().all(|name| MEMBERS.contains(&name.as_str()));
-    let valued = match (members.contains_key("data"), given("data_base64")) {
-        (false, Some(_)) => base64,
-        (data, given) => data && given.is_none(),
+    let valued = match (members.contains_key("data"), given("text"), given("data_base64")) {
+        (true, None, None) => true,
+        (false, Some(_), None) => text("text").is_some(),
+        (false, None, Some(_)) => base64,
+        _ => false,
     };
     known && text("key").is_some_and(|key| Key::parse(key).is_ok()) && typed && expiring && valued
 }
@@ -127,6 +133,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         r#"{"key":"k","data":1,"expires_at":"tomorrow"}"#,
         r#"{"key":"k","data":1,"ttl":"15m"}"#,
         r#"{"key":"k","data":1,"ttl":90}"#,
+        r#"{"key":"k","text":"a\nü"}"#,
         r#"{"key":"k","data":1,"tll":"1s"}"#,
         r#"{"key":"a//b","data":1}"#,
         r#"{"key":"k","data":1,"data":2}"#,

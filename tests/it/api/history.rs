@@ -92,7 +92,8 @@ async fn the_bytes_of_a_revision_come_with_the_headers_of_a_value() {
     let shown = revisions(client, "/history/k").await;
     let omitted: Vec<_> = shown.iter().map(|revision| revision.get("omitted").is_some()).collect();
     assert_eq!(omitted, [false, true, true, false, false], "above 64 KiB");
-    let content = shown.iter().map(|revision| revision.get("data_base64").is_some());
+    let has_content = |shown: &Value| shown.get("data_base64").or(shown.get("text")).is_some();
+    let content = shown.iter().map(has_content);
     assert_eq!(content.collect::<Vec<_>>(), [true, false, false, true, true]);
     for (at, value) in [(0, bytes::Bytes::new()), (1, small), (3, large)] {
         let (uuid, timestamp, expires) = &uuids[at];

@@ -187,7 +187,7 @@ async fn values_come_in_every_form_with_type_and_lifetime() {
         let lives = matches!(key, "typed" | "seconds");
         assert_eq!(read.header("kvs-expires-at").is_some(), lives, "{key}");
     }
-    assert_eq!(told["results"][4]["get"]["data_base64"], "aGk=");
+    assert_eq!(told["results"][4]["get"]["text"], "hi");
     let expires = told["results"][4]["get"]["expires_at"].clone();
     assert!(expires.is_string());
     // `keep` preserves the TTL, and a plain put clears it.

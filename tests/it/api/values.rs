@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
-use crate::support::{Node, SOON, Site, client::text, ensure, eventually, raw};
+use crate::support::{Events, Node, SOON, Site, client::text, ensure, eventually, raw};
 
 const VALUE_BYTES_MAX: usize = 16 << 20;
 const ASK: &str = "Expect: 100-continue";
@@ -272,7 +272,7 @@ async fn an_envelope_shows_every_field_and_loses_no_byte() {
         joined = joined,
     );
     assert_eq!(shown, expected);
-    // Non-JSON values are returned as base64.
+    // Values that are neither JSON nor text are returned as base64.
     for (content_type, value, data) in [
         ("application/json", " 1", Some("1")),
         ("application/json", "1\n", Some("1")),
@@ -280,7 +280,7 @@ async fn an_envelope_shows_every_field_and_loses_no_byte() {
         ("application/json", "{\"a\":1,\"a\":2}", None),
         ("application/json", "{", None),
         ("application/json", "", None),
-        ("text/plain", "1", None),
+        ("image/png", "1", None),
         ("application/json", "[1,\n 2]", Some("[1,\n 2]")),
         ("application/merge-patch+json", "null", Some("null")),
         ("application/json; charset=utf-8", "18446744073709551617", Some("18446744073709551617")),
@@ -477,4 +477,32 @@ async fn a_large_value_can_be_read_in_ranges() {
     assert!(parts == value);
     let last = client.send(Method::GET, "/kv/large", &[("range", "bytes=-1")], "").await;
     assert_eq!(last.expect(206).body[..], value[VALUE_BYTES_MAX - 1..]);
+}
+
+#[tokio::test]
+async fn text_is_shown_as_text_everywhere_and_can_be_imported() {
+    const TEXT: &str = " \"grün\"\r\n";
+    let node = Site::alone().node("n1", &[]).await;
+    let client = &node.client;
+    let mut events = Events::open(node.http, "/watch", None).await;
+    client.send(Method::PUT, "/kv/t", &[("content-type", "text/csv")], TEXT).await.expect(201);
+    let mut line = client.get("/kv/t?format=envelope&exact=true").await.json();
+    let swap = r#"{"expected":{"absent":true},"data":1}"#;
+    let read = r#"{"success":[{"get":{"key":"t"}}]}"#;
+    for shown in [
+        &line,
+        &events.next().await.unwrap().data,
+        &client.get("/scan?values=true").await.json()["items"][0],
+        &client.get("/history/t").await.json()["revisions"][0],
+        &client.post("/cas/t", swap).await.json()["current"],
+        &client.post("/txn", read).await.json()["results"][0]["get"],
+    ] {
+        assert_eq!((shown["text"].as_str(), shown.get("data_base64")), (Some(TEXT), None));
+    }
+    line["key"] = json!("copy");
+    client.post_json("/admin/import", &line).await.expect(200);
+    let copy = client.get("/kv/copy").await;
+    assert_eq!((&*copy.text(), copy.header("content-type")), (TEXT, Some("text/csv")));
+    line["data"] = json!(1);
+    client.post_json("/admin/import", &line).await.refused(400, "bad_request");
 }

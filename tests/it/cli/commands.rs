@@ -203,7 +203,7 @@ async fn an_export_that_is_imported_again_has_the_same_bytes_and_types() {
     // After a second import only the versions differ.
     let content = |lines: &[u8]| -> Vec<Vec<Option<String>>> {
         let lines = String::from_utf8(lines.to_vec()).expect("text");
-        let kept = ["key", "content_type", "size", "data", "data_base64"];
+        let kept = ["key", "content_type", "size", "data", "text", "data_base64"];
         let pick = |line: &str| {
             let line: BTreeMap<String, Box<RawValue>> = serde_json::from_str(line).expect("JSON");
             kept.iter().map(|name| line.get(*name).map(|raw| raw.get().to_owned())).collect()

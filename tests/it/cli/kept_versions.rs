@@ -42,7 +42,8 @@ async fn an_import_keeps_values_uuids_and_expiries_and_loses_against_later_write
     assert_eq!(import(&export).expect(0).json(), fates([0, 1203, 0]), "again");
     let same = |bytes: &[u8]| {
         let all = lines(std::str::from_utf8(bytes).expect("text"));
-        let kept = ["key", "uuid", "expires_at", "content_type", "size", "data", "data_base64"];
+        let kept =
+            ["key", "uuid", "expires_at", "content_type", "size", "data", "text", "data_base64"];
         let all = all.into_iter().filter(|line| line["key"] != "newer");
         all.map(|line| kept.map(|name| line[name].clone())).collect::<Vec<_>>()
     };

@@ -60,7 +60,7 @@ fn mistakes_at_the_command_line_are_named_with_their_cure() {
         (&["--url", "http://127.0.0.1:1", "get", "k"], "", &["cannot reach", "kvs serve", "--url"]),
         // Imports.
         (&["import", "/no/dir"], "", &["/no/dir", "cannot read"]),
-        (&["import", "-"], "{\"key\":\"a\"}", &["line 1", "neither data nor data_base64"]),
+        (&["import", "-"], "{\"key\":\"a\"}", &["line 1", "exactly one of data, text"]),
         (
             &["import", "-"],
             "{\"key\":\"a\",\"data\":1,\"tll\":1}",

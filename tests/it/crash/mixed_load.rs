@@ -276,11 +276,8 @@ impl Worker {
             return false;
         };
         let json = answer.expect(200).json();
-        let tokens = json["results"].as_array().expect("results").iter().map(|result| {
-            let data = result["get"]["data_base64"].as_str()?;
-            let bytes = BASE64_STANDARD.decode(data).expect("base64");
-            Some(token_of(std::str::from_utf8(&bytes).expect("text")))
-        });
+        let results = json["results"].as_array().expect("results");
+        let tokens = results.iter().map(|result| result["get"]["text"].as_str().map(token_of));
         let tokens: Vec<_> = tokens.collect();
         assert!(tokens.windows(2).all(|two| two[0] == two[1]), "{spot} is torn: {tokens:?}");
         if spot.starts_with("own/") {
