@@ -75,12 +75,18 @@ pub(crate) struct Query<'a> {
 }
 
 impl<'a> Query<'a> {
+    /// Treats `name=` as absent, so that a loop can start with an empty cursor.
+    ///
     /// Fails with `bad_request` on an invalid escape or a duplicate parameter.
     pub(crate) fn parse(declared: Parameters, query: Option<&'a str>) -> Result<Self, Error> {
         let mut given: Vec<(Cow<'a, str>, Cow<'a, str>)> = Vec::new();
         for pair in query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let (name, value) = (decode(name)?, decode(value)?);
+            let is_empty = value.is_empty() && pair.ends_with('=');
+            if is_empty && declared.iter().any(|param| param.name() == name) {
+                continue;
+            }
             if given.iter().any(|(other, _)| *other == name) {
                 return Err(Error::bad(format!("the query has `{name}` twice")));
             }

@@ -288,7 +288,7 @@ mod tests {
     #[tokio::test]
     async fn a_request_is_checked_before_the_store_is_read() {
         let app = rig::app(Arc::new(Memory::default()), |_| {});
-        for bad in ["limit=0", "limit=1001", "limit=x", "uuid=", "uuid=x", "uuid=5&limit=5"] {
+        for bad in ["limit=0", "limit=1001", "limit=x", "uuid", "uuid=x", "uuid=5&limit=5"] {
             let refused = get(&app, &format!("/history/k?{bad}")).await;
             assert_eq!(refused, (400, "bad_request".to_owned()), "{bad}");
         }

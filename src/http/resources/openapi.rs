@@ -104,6 +104,7 @@ fn describe_operation(
         json!({
             "name": param.name(),
             "in": "query",
+            "allowEmptyValue": true,
             "description": param.doc(),
             "schema": param.schema(schemas),
         })

@@ -165,9 +165,6 @@ pub(crate) const TIMESTAMP: Field =
 pub(crate) const ORIGIN: Field = field("Kvs-Origin", "The node that accepted the write.");
 pub(crate) const EXPIRES_AT: Field = field("Kvs-Expires-At", "When the value expires, if ever.");
 
-/// The default page size.
-pub(crate) const LIMIT_DEFAULT: usize = 100;
-
 /// The errors that any operation can return.
 pub(crate) const COMMON_ERRORS: &[Code] = &[
     Code::BadRequest,

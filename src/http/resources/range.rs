@@ -13,8 +13,7 @@ use bytes::Bytes;
 use schemars::json_schema;
 
 use super::operation::{
-    Endpoint, Field, KEY_ERRORS, LIMIT_DEFAULT, POSITION, READ_ERRORS, Reply, WRITE_ERRORS,
-    endpoint, field,
+    Endpoint, Field, KEY_ERRORS, POSITION, READ_ERRORS, Reply, WRITE_ERRORS, endpoint, field,
 };
 use crate::http::access::Right;
 use crate::http::access::address::ClientAddress;
@@ -107,7 +106,7 @@ pub(crate) static LIST: Endpoint = Endpoint {
     query: &[&LIMIT, &AFTER_CHILD, &WAIT],
     headers: &[&IF_SAME, &IF_CHANGED],
     answers: &[
-        Reply::json::<Children>("Up to `limit` children (default 100).")
+        Reply::json::<Children>("Up to `limit` children (default 1,000).")
             .with(&[&RANGE_TAG, &POSITION]),
         UNCHANGED,
     ],
@@ -120,7 +119,7 @@ pub(crate) static LIST: Endpoint = Endpoint {
 async fn list(app: &Arc<App>, request: Request) -> Result<Response, Error> {
     let prefix = path::prefix(request.uri().path(), "/ls")?;
     let mut query = Query::parse(LIST.query, request.uri().query())?;
-    let limit = query.take(&LIMIT)?.unwrap_or(LIMIT_DEFAULT);
+    let limit = query.take(&LIMIT)?.unwrap_or(LIMIT_MAX);
     let after = query.take(&AFTER_CHILD)?;
     let asked = AskedWait::take(&mut query, request.extensions())?;
     query.finish()?;
@@ -208,7 +207,7 @@ pub(crate) static SCAN: Endpoint = Endpoint {
     query: &[&LIMIT, &AFTER, &VALUES, &EXACT, &END, &WAIT],
     headers: &[&FORMAT, &IF_SAME, &IF_CHANGED],
     answers: &[
-        Reply::json::<bodies::Page<'_>>("Up to `limit` items (default 100).").with(SCAN_HEADERS),
+        Reply::json::<bodies::Page<'_>>("Up to `limit` items (default 1,000).").with(SCAN_HEADERS),
         Reply {
             media_types: &[NDJSON],
             headers: SCAN_HEADERS,
@@ -274,7 +273,7 @@ async fn scan(app: &Arc<App>, request: Request) -> Result<Response, Error> {
 }
 
 async fn page(app: &App, mut query: ScanQuery) -> Result<Response, Error> {
-    let limit = query.limit.unwrap_or(LIMIT_DEFAULT);
+    let limit = query.limit.unwrap_or(LIMIT_MAX);
     let content = query.values.then_some(app.state.config.limits.body_bytes_max);
     let (page, permit) = loop {
         let (page, permit) = read(app, &query, limit, content).await?;
@@ -518,16 +517,9 @@ mod tests {
         assert_eq!(full.after.unwrap().as_str(), "a/b");
         assert_eq!(plain.form, ContentForm::Readable);
         assert_eq!(parse("/scan", "exact=true").unwrap().form, ContentForm::Exact);
-        for bad in [
-            "limit=0",
-            "limit=1001",
-            "limit=x",
-            "limit=+1",
-            "limit=",
-            "values=1",
-            "values",
-            "end=1",
-        ] {
+        for bad in
+            ["limit=0", "limit=1001", "limit=x", "limit=+1", "limit", "values=1", "values", "end=1"]
+        {
             assert!(matches!(parse("/scan", bad), Err(Error::BadRequest(_))), "{bad}");
         }
         for bad in ["exact", "exact=1", "exact=false"] {
@@ -542,7 +534,7 @@ mod tests {
         let after = |cursor: &str| parse("/scan/a", &format!("after={cursor}")).map(|q| q.after);
         assert_eq!(after(&cursor(&key)).unwrap(), Some(key));
         let other = cursor(&Key::parse("b/c").unwrap());
-        for bad in ["", "!", "YQ", "a/b", "YS9i=", "YS8v", &other] {
+        for bad in ["!", "YQ", "a/b", "YS9i=", "YS8v", &other] {
             assert!(matches!(after(bad), Err(Error::Other(Code::BadCursor, _))), "{bad}");
         }
     }

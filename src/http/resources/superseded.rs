@@ -6,7 +6,7 @@ use axum::extract::Request;
 use axum::response::Response;
 use schemars::json_schema;
 
-use super::operation::{Endpoint, KEY_ERRORS, LIMIT_DEFAULT, READ_ERRORS, Reply, endpoint};
+use super::operation::{Endpoint, KEY_ERRORS, READ_ERRORS, Reply, endpoint};
 use crate::http::access::Right;
 use crate::http::access::address::ClientAddress;
 use crate::http::answer::code::Code;
@@ -15,7 +15,7 @@ use crate::http::answer::error::Error;
 use crate::http::answer::{self, CONTENT_FACTOR, ITEM_BYTES_MAX, envelope_text_bytes};
 use crate::http::bodies::{self, Envelope, SupersededItem};
 use crate::http::request::path;
-use crate::http::request::query::{EXACT, LIMIT, Param, Query};
+use crate::http::request::query::{EXACT, LIMIT, LIMIT_MAX, Param, Query};
 use crate::http::state::App;
 use crate::store::feed::FeedPosition;
 use crate::store::{CURRENT_BYTES_MAX, Superseded, SupersededPage};
@@ -33,7 +33,7 @@ pub(crate) static SUPERSEDED: Endpoint = Endpoint {
               listed as `let_go`.",
     query: &[&LIMIT, &SINCE, &EXACT],
     answers: &[Reply::json::<bodies::SupersededPage<'_>>(
-        "Up to `limit` reports (default 100) in merge order, or fewer if they exceed \
+        "Up to `limit` reports (default 1,000) in merge order, or fewer if they exceed \
          `limits.body_bytes_max`. An empty list means there are no more for now.",
     )],
     errors: &[KEY_ERRORS, READ_ERRORS, &[Code::BadCursor]],
@@ -67,7 +67,7 @@ impl<'a> SupersededItem<'a> {
 async fn superseded(app: &Arc<App>, request: Request) -> Result<Response, Error> {
     let prefix = path::prefix(request.uri().path(), "/superseded")?;
     let mut query = Query::parse(SUPERSEDED.query, request.uri().query())?;
-    let limit = query.take(&LIMIT)?.unwrap_or(LIMIT_DEFAULT);
+    let limit = query.take(&LIMIT)?.unwrap_or(LIMIT_MAX);
     let since = query.take(&SINCE)?;
     let form = query.take(&EXACT)?.unwrap_or_default();
     query.finish()?;
@@ -186,8 +186,7 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn an_invalid_cursor_is_rejected() {
         let app = rig::app(Arc::new(Memory::default()), |_| {});
-        for bad in ["", "1", "x-1", "0123456789abcdef-", "0123456789ABCDEF-1", "0123456789abcdef-x"]
-        {
+        for bad in ["1", "x-1", "0123456789abcdef-", "0123456789ABCDEF-1", "0123456789abcdef-x"] {
             let refused = get(&app, &format!("/superseded?since={bad}")).await;
             assert_eq!(refused["code"], "bad_cursor", "{bad}");
         }

@@ -75,7 +75,8 @@ fn watch(app: &Arc<App>, request: &Request) -> Result<Response, Error> {
     let since = query.take(&SINCE)?;
     let values = query.take(&VALUES)?.is_none();
     query.finish()?;
-    let last = request.headers().get(LAST_EVENT_ID.name).map(|id| id.to_str().unwrap_or_default());
+    let last = request.headers().get(LAST_EVENT_ID.name).filter(|id| !id.is_empty());
+    let last = last.map(|id| id.to_str().unwrap_or_default());
     let since = last.map(|id| FeedPosition::parse(id).unwrap_or(NOWHERE)).or(since);
     app.check_serving()?;
     let grant = Grant::of(request.extensions());

@@ -336,3 +336,23 @@ async fn a_single_node_is_a_cluster_of_one() {
     assert_eq!(members[0]["http"], json!(node.http.to_string()));
     assert_eq!(node.client.sync().await, json!({ "peers": [] }));
 }
+
+#[tokio::test]
+async fn an_empty_parameter_counts_as_absent() {
+    let node = Site::alone().node("n1", &[]).await;
+    let client = &node.client;
+    client.put("/kv/k?ttl=&wait=", "x").await.expect(201);
+    for (path, query) in [
+        ("/scan", "after=&limit=&values=&end="),
+        ("/ls", "after=&wait="),
+        ("/superseded", "since="),
+        ("/history/k", "uuid="),
+        ("/kv/k", "format=&exact="),
+    ] {
+        let answer = client.get(&format!("{path}?{query}")).await.expect(200);
+        assert_eq!(answer.text(), client.get(path).await.text(), "{path}");
+    }
+    client.get("/scan?aftr=").await.refused(400, "unknown_field");
+    client.delete("/scan?all=").await.refused(400, "bad_request");
+    client.post("/touch/k?ttl=", "").await.refused(400, "bad_request");
+}

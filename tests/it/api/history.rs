@@ -70,7 +70,7 @@ async fn a_limit_takes_the_newest() {
     }
     assert_eq!(shown("?limit=1").await, newest(1));
     assert_eq!(shown("?limit=3").await, newest(3));
-    for bad in ["0", "1001", "-1", "x", ""] {
+    for bad in ["0", "1001", "-1", "x"] {
         client.get(&format!("/history/k?limit={bad}")).await.refused(400, "bad_request");
     }
     let both = format!("/history/k?limit=1&uuid={}", Uuid::nil());
@@ -118,7 +118,7 @@ async fn the_bytes_of_a_revision_come_with_the_headers_of_a_value() {
     }
     let none = format!("/history/k?uuid={}", Uuid::nil());
     client.get(&none).await.refused(404, "revision_not_found");
-    for bad in ["", "x", "00000000000000000000000000000000"] {
+    for bad in ["x", "00000000000000000000000000000000"] {
         client.get(&format!("/history/k?uuid={bad}")).await.refused(400, "bad_request");
     }
     let deleted = client.delete("/kv/k").await.expect(200).uuid();

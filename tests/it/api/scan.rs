@@ -65,7 +65,7 @@ async fn pages_cover_a_prefix_once_and_in_order() {
 }
 
 #[tokio::test]
-async fn a_page_has_100_items_by_default_and_1000_at_most() {
+async fn a_page_has_1000_items_by_default_and_at_most() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     let puts = (0..1001).map(|n| {
@@ -73,10 +73,11 @@ async fn a_page_has_100_items_by_default_and_1000_at_most() {
         async move { client.put(&format!("/kv/{n:04}"), "x").await.expect(201) }
     });
     stream::iter(puts).buffer_unordered(64).collect::<Vec<_>>().await;
-    assert_eq!(keys(&client.get("/scan").await.json()).len(), 100);
+    assert_eq!(keys(&client.get("/scan").await.json()).len(), 1000);
+    assert_eq!(client.get("/ls").await.json()["children"].as_array().unwrap().len(), 1000);
     let page = client.get("/scan?limit=1000").await.json();
     assert_eq!((keys(&page).len(), page.get("next").is_some()), (1000, true));
-    for bad in ["0", "1001", "-1", "x", "", "1.0", "99999999999999999999"] {
+    for bad in ["0", "1001", "-1", "x", "1.0", "99999999999999999999"] {
         client.get(&format!("/scan?limit={bad}")).await.refused(400, "bad_request");
     }
     let lines = lines(client, "/scan").await;
@@ -94,7 +95,7 @@ async fn a_cursor_works_only_with_the_prefix_that_it_came_from() {
     let next = client.get("/scan/a?limit=1").await.json()["next"].as_str().unwrap().to_owned();
     assert_eq!(keys(&client.get(&format!("/scan/a?after={next}")).await.json()), ["a/2"]);
     client.get(&format!("/scan/b?after={next}")).await.refused(400, "bad_cursor");
-    for bad in ["", "x", "!!!!", "a/1", "YS8v"] {
+    for bad in ["x", "!!!!", "a/1", "YS8v"] {
         client.get(&format!("/scan/a?after={bad}")).await.refused(400, "bad_cursor");
     }
     // A cursor stays valid after its key is deleted.

@@ -75,10 +75,9 @@ async fn durations_are_parsed_strictly() {
         let lives = micros(&text(&put.json()["expires_at"])) - put.timestamp();
         assert_eq!(lives, millis * 1000, "{ttl}");
     }
-    for bad in [
-        "", "0", "0s", "01s", "1.5s", "-1s", "+1s", "1+s", "1w", "1H", "s", "36501d", "KEEP",
-        "never",
-    ] {
+    for bad in
+        ["0", "0s", "01s", "1.5s", "-1s", "+1s", "1+s", "1w", "1H", "s", "36501d", "KEEP", "never"]
+    {
         let refused = client.put(&format!("/kv/bad?ttl={bad}"), "x").await;
         let detail = text(&refused.refused(400, "bad_duration").json()["detail"]);
         assert!(detail.contains("keep") && detail.contains("ms"), "{detail}");

@@ -63,7 +63,7 @@ async fn a_read_waits_for_a_value_or_for_another_one() {
     client.delete("/kv/k").await.expect(200);
     gone.await.unwrap().refused(404, "key_not_found");
     client.get("/kv/k?wait=20ms").await.refused(404, "key_not_found");
-    for bad in ["0", "x", "6m", "-1s", ""] {
+    for bad in ["0", "x", "6m", "-1s"] {
         let answer = client.get(&format!("/kv/k?wait={bad}")).await.expect(400);
         assert!(["bad_duration", "bad_request"].contains(&answer.code().as_str()), "{bad}");
     }
