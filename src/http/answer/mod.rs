@@ -17,6 +17,7 @@ use httpdate::HttpDate;
 use serde::Serialize;
 use uuid::Uuid;
 
+use super::bodies::Written;
 use super::request::etag;
 use super::server::limits::{AnswerBudget, AnswerPermit};
 use crate::model::{Content, Header, Timestamp, with_guard};
@@ -82,6 +83,13 @@ pub(crate) fn write_line(value: &impl Serialize, to: &mut Vec<u8>) -> Result<(),
     serde_json::to_writer(&mut *to, value).map_err(|e| Error::internal(e.to_string()))?;
     to.push(b'\n');
     Ok(())
+}
+
+/// Responds to a write of a single key.
+pub(crate) fn written(body: &Written<'_>) -> Result<Response, Error> {
+    let mut response = json(body)?;
+    response.headers_mut().insert(header::ETAG, etag::of(body.uuid));
+    Ok(response)
 }
 
 /// Attaches `permit` to `bytes`, so that it is released when the last clone is dropped.

@@ -10,7 +10,8 @@ use serde::Deserialize;
 use uuid::Uuid;
 
 use super::operation::{
-    BODY_ERRORS, Endpoint, IDEMPOTENCY_KEY, KEY_ERRORS, Payload, Reply, WRITE_ERRORS, endpoint,
+    BODY_ERRORS, Endpoint, IDEMPOTENCY_KEY, KEY_ERRORS, Payload, Reply, VERSION_TAG, WRITE_ERRORS,
+    endpoint,
 };
 use crate::http::access::{Grant, Right};
 use crate::http::answer;
@@ -36,7 +37,9 @@ pub(crate) static SWAP: Endpoint = Endpoint {
     body: Some(Payload::json::<SwapBody<'_>>(
         r#"{"expected":{"absent":true},"data":{"node":"n1"},"ttl":"15s"}"#,
     )),
-    answers: &[Reply::json::<Written<'_>>("The swap succeeded and is durable.")],
+    answers: &[
+        Reply::json::<Written<'_>>("The swap succeeded and is durable.").with(&[&VERSION_TAG])
+    ],
     errors: &[
         KEY_ERRORS,
         BODY_ERRORS,
@@ -107,7 +110,7 @@ async fn swap(app: &Arc<App>, request: Request) -> Result<Response, Error> {
         .await?
         .map_err(|error| Error::of_write(error, &key, form))?;
     let previous = Some(written.previous.map(|(uuid, timestamp)| Previous { uuid, timestamp }));
-    answer::json(&Written { swapped: true, previous, ..Written::of(key, &written) })
+    answer::written(&Written { swapped: true, previous, ..Written::of(key, &written) })
 }
 
 /// A validated swap request.

@@ -356,3 +356,20 @@ async fn an_empty_parameter_counts_as_absent() {
     client.delete("/scan?all=").await.refused(400, "bad_request");
     client.post("/touch/k?ttl=", "").await.refused(400, "bad_request");
 }
+
+#[tokio::test]
+async fn every_write_of_one_key_returns_its_etag() {
+    let node = Site::alone().node("n1", &[]).await;
+    let merge = [("content-type", "application/merge-patch+json")];
+    for (method, path, body) in [
+        (Method::PUT, "/kv/k", "{}"),
+        (Method::PATCH, "/kv/k", "{}"),
+        (Method::POST, "/touch/k?ttl=1h", ""),
+        (Method::POST, "/cas/k", r#"{"expected":{"exists":true},"delete":true}"#),
+        (Method::POST, "/cas/k", r#"{"expected":{"absent":true},"data":1}"#),
+        (Method::DELETE, "/kv/k", ""),
+    ] {
+        let answer = node.client.send(method, path, &merge, body).await;
+        assert_eq!(answer.header("etag"), Some(&*format!("\"{}\"", answer.uuid())), "{path}");
+    }
+}

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::extract::Request;
-use axum::http::header::{CONTENT_TYPE, ETAG};
+use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
@@ -91,12 +91,9 @@ impl KeyWrite {
             body.data = envelope::patched(written.patched.as_ref(), form.content);
             body.omitted = body.data.is_none();
         }
-        let mut response = answer::json(&body)?;
-        if !deleted {
-            response.headers_mut().insert(ETAG, etag::of(body.uuid));
-            if written.previous.is_none() {
-                *response.status_mut() = StatusCode::CREATED;
-            }
+        let mut response = answer::written(&body)?;
+        if !deleted && written.previous.is_none() {
+            *response.status_mut() = StatusCode::CREATED;
         }
         Ok(response)
     }
@@ -153,7 +150,7 @@ pub(crate) static DELETE: Endpoint = Endpoint {
     summary: "Deletes a key. Conditions are checked on this node only.",
     query: &[&EXACT, &WAIT],
     headers: &[&IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY],
-    answers: &[Reply::json::<Written<'_>>("The delete is durable.")],
+    answers: &[Reply::json::<Written<'_>>("The delete is durable.").with(&[&VERSION_TAG])],
     errors: &[
         KEY_ERRORS,
         WRITE_ERRORS,
