@@ -117,8 +117,7 @@ impl AccessControl {
         let refuse = |why: TokenError| Error::BadToken(why.to_string());
         let name = *blake3::hash(text.as_bytes()).as_bytes();
         let (now, lifetime_max) = (self.clock.now(), self.settings.token_lifetime_max);
-        let check =
-            |token: &Token| token.claims.check_times(now, lifetime_max, self.clock_drift_max);
+        let check = |token: &Token| token.check_times(now, lifetime_max, self.clock_drift_max);
         let known =
             self.verified.read().unwrap_or_else(PoisonError::into_inner).get(&name).cloned();
         if let Some(token) = known.filter(|token| keys.holds(&token.key)) {

@@ -1,17 +1,21 @@
 //! Signs and verifies JSON Web Tokens (RFC 7519).
 //!
 //! Tokens are created offline and can be verified by any node that has the public key. Only Ed25519
-//! (RFC 8037) is accepted, regardless of the algorithm in the token's header.
+//! is accepted, under the name `EdDSA` (RFC 8037) or `Ed25519` (RFC 9864). We parse tokens here
+//! because `jsonwebtoken` knows only the first name and does not say which claim is wrong.
 
 use std::sync::Once;
 use std::time::Duration;
 
-use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use jsonwebtoken::crypto::{self, CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::{ErrorKind, new_error};
 use jsonwebtoken::signature::{self, Signer, Verifier};
-use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
+use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header};
 use ring::signature::{ED25519, Ed25519KeyPair, UnparsedPublicKey};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
+use serde_json::Value;
 
 use super::keys::{PublicKeys, SigningKey};
 use super::scope::TokenScope;
@@ -19,7 +23,7 @@ use crate::model::Timestamp;
 use crate::proto::system::{SystemSet, TokenId};
 
 /// The required claims of a token.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Claims {
     /// The token's owner, shown in logs.
     pub sub: String,
@@ -41,9 +45,33 @@ pub struct Token {
     pub scopes: Vec<TokenScope>,
     /// The thumbprint of the key that signed it.
     pub key: String,
+    /// The optional `nbf` claim, or 0.
+    not_before: u64,
 }
 
 impl Token {
+    pub(crate) fn check_times(
+        &self,
+        now: Timestamp,
+        lifetime_max: Duration,
+        drift_max: Duration,
+    ) -> Result<(), TokenError> {
+        let (now, drift) = (now.micros() / 1_000_000, drift_max.as_secs());
+        if self.claims.exp <= now {
+            return Err(TokenError::Expired);
+        }
+        if self.claims.iat > now.saturating_add(drift) {
+            return Err(TokenError::Future);
+        }
+        if self.claims.exp.saturating_sub(self.claims.iat) > lifetime_max.as_secs() {
+            return Err(TokenError::TooLong);
+        }
+        if self.not_before > now.saturating_add(drift) {
+            return Err(TokenError::Early);
+        }
+        Ok(())
+    }
+
     pub(super) fn is_revoked(&self, system: &SystemSet) -> bool {
         system.revocations.holds(&self.claims.jti)
     }
@@ -53,13 +81,17 @@ impl Token {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum TokenError {
-    #[error("the token is not a JSON Web Token with the claims sub, iat, exp, jti and scope")]
+    #[error("the token is not a JSON Web Token")]
     Malformed,
+    #[error("the token needs the claim `{0}` as {1}")]
+    Claim(&'static str, &'static str),
+    #[error("the token requires extensions (crit) that this node does not support")]
+    Extensions,
     #[error("the token needs an id (jti) of 1 to 128 bytes so that it can be revoked")]
     Unnamed,
     #[error("the token was revoked; ask its issuer for a new one")]
     Revoked,
-    #[error("the token is not signed with Ed25519 (alg EdDSA)")]
+    #[error("the token is not signed with Ed25519 (alg EdDSA or Ed25519)")]
     Algorithm,
     #[error(
         "this node has no public key for the token (auth.keys_dir); its `kid` must match a key's \
@@ -68,7 +100,7 @@ pub enum TokenError {
     UnknownKey,
     #[error("the token's signature is invalid")]
     Signature,
-    #[error("the token has expired; create a new one with `kvs token new`")]
+    #[error("the token has expired (exp); create a new one with `kvs token new`")]
     Expired,
     #[error("the token is not valid yet (its nbf claim is in the future)")]
     Early,
@@ -77,30 +109,25 @@ pub enum TokenError {
          claim"
     )]
     Audience,
-    #[error("the token was issued in the future; check the clocks of this node and the issuer")]
+    #[error("the token was issued in the future (iat); check the clocks of node and issuer")]
     Future,
-    #[error("the token is valid for longer than auth.token_lifetime_max allows")]
+    #[error("the token is valid for longer (exp - iat) than auth.token_lifetime_max allows")]
     TooLong,
 }
 
 impl Claims {
-    pub(crate) fn check_times(
-        &self,
-        now: Timestamp,
-        lifetime_max: Duration,
-        drift_max: Duration,
-    ) -> Result<(), TokenError> {
-        let (now, drift) = (now.micros() / 1_000_000, drift_max.as_secs());
-        if self.exp <= now {
-            return Err(TokenError::Expired);
-        }
-        if self.iat > now.saturating_add(drift) {
-            return Err(TokenError::Future);
-        }
-        if self.exp.saturating_sub(self.iat) > lifetime_max.as_secs() {
-            return Err(TokenError::TooLong);
-        }
-        Ok(())
+    fn parse(claims: &Value) -> Result<Self, TokenError> {
+        let text = |name: &'static str| {
+            let text = claims.get(name).and_then(Value::as_str);
+            text.map(str::to_owned).ok_or(TokenError::Claim(name, "a string"))
+        };
+        Ok(Self {
+            sub: text("sub")?,
+            iat: seconds(claims, "iat")?,
+            exp: seconds(claims, "exp")?,
+            jti: text("jti")?,
+            scope: text("scope")?,
+        })
     }
 }
 
@@ -115,24 +142,32 @@ pub fn sign(claims: &Claims, key: &SigningKey) -> Result<String, TokenError> {
         .map_err(|_| TokenError::Malformed)
 }
 
-/// Verifies a token's signature. The caller must still call [`Claims::check_times`].
+/// Verifies a token's signature. The caller must still call [`Token::check_times`].
 pub(crate) fn verify(text: &str, keys: &PublicKeys) -> Result<Token, TokenError> {
     provide();
-    let header = jsonwebtoken::decode_header(text).map_err(|error| explain(&error))?;
-    if header.alg != Algorithm::EdDSA {
+    let (signed, signature) = text.rsplit_once('.').ok_or(TokenError::Malformed)?;
+    let (header, payload) = decode(text)?;
+    if !matches!(header.get("alg").and_then(Value::as_str), Some("EdDSA" | "Ed25519")) {
         return Err(TokenError::Algorithm);
     }
-    let key = header.kid.ok_or(TokenError::UnknownKey)?;
-    let public = keys.get(&key).ok_or(TokenError::UnknownKey)?;
-    let mut validation = Validation::new(Algorithm::EdDSA);
-    // We check `exp` against our own clock on every request. `nbf` only needs checking once.
-    (validation.validate_exp, validation.validate_nbf) = (false, true);
-    let data = jsonwebtoken::decode::<Claims>(text, &DecodingKey::from_ed_der(public), &validation)
-        .map_err(|error| explain(&error))?;
-    TokenId::try_from(data.claims.jti.clone()).map_err(|_| TokenError::Unnamed)?;
-    let scopes = data.claims.scope.split_ascii_whitespace();
+    let key = key_id(&header).ok_or(TokenError::UnknownKey)?;
+    let public = DecodingKey::from_ed_der(keys.get(&key).ok_or(TokenError::UnknownKey)?);
+    if !crypto::verify(signature, signed.as_bytes(), &public, Algorithm::EdDSA).unwrap_or(false) {
+        return Err(TokenError::Signature);
+    }
+    if header.get("crit").is_some() {
+        return Err(TokenError::Extensions);
+    }
+    let has = |name: &str| payload.get(name).is_some_and(|claim| !claim.is_null());
+    if has("aud") {
+        return Err(TokenError::Audience);
+    }
+    let not_before = if has("nbf") { seconds(&payload, "nbf")? } else { 0 };
+    let claims = Claims::parse(&payload)?;
+    TokenId::try_from(claims.jti.clone()).map_err(|_| TokenError::Unnamed)?;
+    let scopes = claims.scope.split_ascii_whitespace();
     let scopes = scopes.filter_map(|word| TokenScope::parse(word).ok()).collect();
-    Ok(Token { claims: data.claims, scopes, key })
+    Ok(Token { claims, scopes, key, not_before })
 }
 
 /// Returns a token's claims and key id without verifying its signature.
@@ -140,21 +175,30 @@ pub(crate) fn verify(text: &str, keys: &PublicKeys) -> Result<Token, TokenError>
 /// # Errors
 /// Fails if the token is malformed.
 pub fn read(text: &str) -> Result<(Claims, Option<String>), TokenError> {
-    let header = jsonwebtoken::decode_header(text).map_err(|error| explain(&error))?;
-    let data = jsonwebtoken::dangerous::insecure_decode::<Claims>(text);
-    data.map(|data| (data.claims, header.kid)).map_err(|_| TokenError::Malformed)
+    let (header, payload) = decode(text)?;
+    Ok((Claims::parse(&payload)?, key_id(&header)))
 }
 
-fn explain(error: &jsonwebtoken::errors::Error) -> TokenError {
-    match error.kind() {
-        ErrorKind::InvalidSignature => TokenError::Signature,
-        ErrorKind::ImmatureSignature => TokenError::Early,
-        ErrorKind::InvalidAudience => TokenError::Audience,
-        ErrorKind::InvalidAlgorithm
-        | ErrorKind::InvalidAlgorithmName
-        | ErrorKind::UnsupportedAlgorithm => TokenError::Algorithm,
-        _ => TokenError::Malformed,
-    }
+/// Returns a token's header and payload.
+fn decode(text: &str) -> Result<(Value, Value), TokenError> {
+    let object = |part: &str| {
+        let bytes = BASE64_URL_SAFE_NO_PAD.decode(part).ok()?;
+        serde_json::from_slice(&bytes).ok().filter(Value::is_object)
+    };
+    let parts: Vec<_> = text.splitn(4, '.').collect();
+    let [header, payload, _] = *parts.as_slice() else { return Err(TokenError::Malformed) };
+    object(header).zip(object(payload)).ok_or(TokenError::Malformed)
+}
+
+fn key_id(header: &Value) -> Option<String> {
+    header.get("kid")?.as_str().map(str::to_owned)
+}
+
+/// Reads a time claim, dropping the fraction that RFC 7519 allows.
+fn seconds(claims: &Value, name: &'static str) -> Result<u64, TokenError> {
+    let number = claims.get(name).and_then(Value::as_f64);
+    let time = number.and_then(|number| Duration::try_from_secs_f64(number).ok());
+    time.map(|time| time.as_secs()).ok_or(TokenError::Claim(name, "a number of seconds since 1970"))
 }
 
 /// Installs a ring-based crypto provider that supports only Ed25519.

@@ -8,6 +8,7 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use kvs::http::{Claims, SigningKey, sign_token};
 use reqwest::Method;
 use ring::hmac;
+use ring::signature::Ed25519KeyPair;
 use serde_json::{Value, json};
 
 use super::access::{Guarded, make_key};
@@ -270,4 +271,46 @@ async fn a_transaction_needs_a_right_for_each_of_its_keys() {
     assert_eq!(found["items"], json!([]), "nothing was written");
     let txn = json!({ "compare": [compare("app/a")], "success": [put("app/a"), get("app/a")] });
     door.ask(&token, Method::POST, "/txn", &txn).await.expect(200);
+}
+
+#[tokio::test]
+async fn tokens_from_other_libraries_work_and_a_refusal_names_the_claim() {
+    let door = Guarded::new().await;
+    let file = door.dir.path().join("ops.key");
+    let kid = SigningKey::read(&file).unwrap().thumbprint();
+    let pem = std::fs::read_to_string(file).unwrap();
+    let der = base64::prelude::BASE64_STANDARD.decode(pem.lines().nth(1).unwrap()).unwrap();
+    let key = Ed25519KeyPair::from_pkcs8_maybe_unchecked(&der).unwrap();
+    let now = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap();
+    let (iat, exp, exact) = (now.as_secs(), now.as_secs() + 3600, now.as_secs_f64());
+    for (name, value, status) in [
+        ("iat", json!(exact), 200),
+        ("exp", json!(exact + 3600.0), 200),
+        ("nbf", json!(exact), 200),
+        ("alg", json!("Ed25519"), 200),
+        ("alg", json!("Ed448"), 401),
+        ("crit", json!(["x"]), 401),
+        ("sub", json!(null), 401),
+        ("jti", json!(7), 401),
+        ("scope", json!(["admin"]), 401),
+        ("iat", json!("now"), 401),
+        ("iat", json!(exp), 401),
+        ("exp", json!(-1), 401),
+        ("nbf", json!(exp), 401),
+        ("nbf", json!("soon"), 401),
+        ("aud", json!("other"), 401),
+    ] {
+        let mut header = json!({ "alg": "EdDSA", "kid": kid });
+        let mut claims = json!({ "sub": "s", "iat": iat, "exp": exp, "jti": "j" });
+        claims["scope"] = json!("admin");
+        let part = if matches!(name, "alg" | "crit") { &mut header } else { &mut claims };
+        part[name] = value;
+        let parts = [header, claims].map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string()));
+        let signed = parts.join(".");
+        let signature = BASE64_URL_SAFE_NO_PAD.encode(key.sign(signed.as_bytes()));
+        let token = format!("{signed}.{signature}");
+        let text = door.ask_with(&token, Method::GET, "/ls", &[], "").await.expect(status).text();
+        assert_eq!(text.contains(name), status == 401, "{name}: {text}");
+        assert_eq!(text.contains("jti"), name == "jti", "only the wrong claim is named: {text}");
+    }
 }
