@@ -50,7 +50,7 @@ pub fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
 /// A value with its version and metadata. In `/superseded` and `/watch` it can also be a delete.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("oneOf" = [
-    { "required": ["expires_at", "content_type", "size"] },
+    { "required": ["expires_at", "content_type"] },
     { "required": ["deleted"] }
 ]))]
 pub struct Envelope<'a> {
@@ -70,7 +70,7 @@ pub struct Envelope<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
     pub content_type: Option<Cow<'a, str>>,
-    /// The size of the value in bytes.
+    /// The size of the value in bytes, unless the value is hidden from this token.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "u64")]
     pub size: Option<u64>,

@@ -19,9 +19,10 @@ use crate::config::AuthConfig;
 use crate::http::answer::envelope::ContentForm;
 use crate::http::answer::error::Error;
 use crate::http::request::{etag, path};
+use crate::model::patch::Patch;
 use crate::model::{Condition, Expected, Key, Prefix, Tags, Timestamp};
 use crate::proto::system::SystemSet;
-use crate::store::{Operation, Txn};
+use crate::store::{Change, Operation, Txn};
 
 /// The permission an operation requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -201,7 +202,7 @@ impl Grant {
         self.require(anonymous || self.has(allows), || named(kind, below.as_str()))
     }
 
-    fn check_read(&self, key: &Key) -> Result<(), Error> {
+    pub(crate) fn check_read(&self, key: &Key) -> Result<(), Error> {
         self.require(self.reads(key), || named("read", key.as_str()))
     }
 
@@ -237,8 +238,8 @@ impl Grant {
             txn.compare.iter().any(|(of, condition)| of == key && names_version(condition))
         };
         for operation in txn.success.iter().chain(&txn.failure) {
-            if let Operation::Get(key) = operation {
-                self.check_read(key)?;
+            if reveals_value(operation) {
+                self.check_read(operation.key())?;
             }
         }
         for key in txn.success.iter().filter_map(written) {
@@ -289,6 +290,16 @@ async fn expired(token: &Token, clock: &Clock) {
 }
 
 const EXPIRY_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(60);
+
+/// Every JSON Patch operation fails on some values, so a series of them can work out a value even
+/// without `test`. For example, an `increment` fails if the sum has too many digits.
+fn reveals_value(operation: &Operation) -> bool {
+    match operation {
+        Operation::Get(_) => true,
+        Operation::Write(_, Change::Patch(change)) => matches!(*change.patch, Patch::Operations(_)),
+        Operation::Write(..) => false,
+    }
+}
 
 fn written(operation: &Operation) -> Option<&Key> {
     match operation {

@@ -69,7 +69,8 @@ impl<'a> Envelope<'a> {
         let mut envelope = Self::bare(key, &entry.header);
         if let Content::Value { content_type, .. } = &entry.header.content {
             if form == ContentForm::Hidden {
-                envelope.omitted = true;
+                // Even the size would tell `true` from `false`.
+                (envelope.omitted, envelope.size) = (true, None);
             } else if let Some(body) = &entry.body {
                 (envelope.data, envelope.text, envelope.data_base64) =
                     content(content_type, body, form);
@@ -96,13 +97,17 @@ impl<'a> Envelope<'a> {
 
     /// Like [`Self::of`], but marks an unavailable value as `omitted`.
     pub(crate) fn of_read(key: &Key, entry: &'a Entry, form: ContentForm) -> Self {
-        Self::of(key, entry, if entry.body.is_some() { form } else { ContentForm::Hidden })
+        let mut envelope = Self::of(key, entry, form);
+        envelope.omitted |= entry.body.is_none() && !envelope.deleted;
+        envelope
     }
 
     /// Like [`Self::of_read`], but also omits values larger than [`CURRENT_BYTES_MAX`].
     pub(crate) fn of_current(key: &Key, entry: &'a Entry, form: ContentForm) -> Self {
-        let is_small = entry.header.content.size() <= CURRENT_BYTES_MAX;
-        Self::of_read(key, entry, if is_small { form } else { ContentForm::Hidden })
+        if entry.header.content.size() > CURRENT_BYTES_MAX && form != ContentForm::Hidden {
+            return Self { omitted: true, ..Self::bare(key, &entry.header) };
+        }
+        Self::of_read(key, entry, form)
     }
 }
 

@@ -196,31 +196,23 @@ async fn whoever_may_write_and_not_read_sees_no_value_in_any_answer() {
     let door = Guarded::new().await;
     let (admin, writer) = (door.token(&["admin"], "1h"), door.token(&["write:app"], "1h"));
     let merge = ("content-type", "application/merge-patch+json");
-    let list = ("content-type", "application/json-patch+json");
     let secret = json!({ "word": "secret" });
     let json = [("content-type", "application/json")];
     door.ask_with(&admin, Method::PUT, "/kv/app/a", &json, secret.to_string()).await.expect(201);
 
     // The error reveals the current version but not its value.
     let absent = ("if-none-match", "*");
-    let test = json!([{ "op": "test", "path": "/word", "value": "x" }]);
     let swap = json!({ "expected": { "absent": true }, "data": 1 });
     for (method, path, headers, body) in [
         ("PUT", "/kv/app/a", &[absent][..], &swap),
         ("PATCH", "/kv/app/a", &[absent, merge], &swap),
-        ("PATCH", "/kv/app/a", &[list], &test),
         ("DELETE", "/kv/app/a", &[absent], &Value::Null),
         ("POST", "/touch/app/a?ttl=1h", &[absent], &Value::Null),
         ("POST", "/cas/app/a", &[], &swap),
-        (
-            "POST",
-            "/txn",
-            &[],
-            &json!({ "success": [{ "patch": { "key": "app/a", "patch": test } }] }),
-        ),
     ] {
         let (status, told) = blind(&door, &writer, method, path, headers, body).await;
         assert_eq!((status, &told["current"]["omitted"]), (412, &json!(true)), "{path}: {told}");
+        assert_eq!(told["current"].get("size"), None, "the size tells `true` from `false`");
     }
 
     // Replaying another client's request must not reveal the values it read.
@@ -312,5 +304,31 @@ async fn tokens_from_other_libraries_work_and_a_refusal_names_the_claim() {
         let text = door.ask_with(&token, Method::GET, "/ls", &[], "").await.expect(status).text();
         assert_eq!(text.contains(name), status == 401, "{name}: {text}");
         assert_eq!(text.contains("jti"), name == "jti", "only the wrong claim is named: {text}");
+    }
+}
+
+#[tokio::test]
+async fn a_patch_whose_outcome_depends_on_the_value_needs_read() {
+    let door = Guarded::new().await;
+    let (writer, reader) = (door.token(&["write:"], "1h"), door.token(&["write:", "read:k"], "1h"));
+    let list = [("content-type", "application/json-patch+json")];
+    door.ask(&writer, Method::PUT, "/kv/k", &json!({ "n": 7, "o": {} })).await.expect(201);
+    for operation in [
+        json!({ "op": "test", "path": "/n", "value": 7 }),
+        json!({ "op": "increment", "path": "/n" }),
+        json!({ "op": "add", "path": "/o/a", "value": 1 }),
+        json!({ "op": "replace", "path": "/n", "value": 1 }),
+        json!({ "op": "copy", "from": "/n", "path": "/a" }),
+        json!({ "op": "move", "from": "/a", "path": "/b" }),
+        json!({ "op": "remove", "path": "/b" }),
+    ] {
+        let patch = json!([operation]);
+        let send = |token| door.ask_with(token, Method::PATCH, "/kv/k", &list, patch.to_string());
+        assert!(send(&writer).await.refused(403, "forbidden").text().contains("`read:k`"));
+        for branch in ["success", "failure"] {
+            let txn = json!({ branch: [{ "patch": { "key": "k", "patch": patch } }] });
+            door.ask(&writer, Method::POST, "/txn", &txn).await.refused(403, "forbidden");
+        }
+        send(&reader).await.expect(200);
     }
 }

@@ -228,7 +228,8 @@ const PATCH_TTL: Param<Lifetime> = Param {
 pub(crate) static PATCH: Endpoint = Endpoint {
     summary: "Edits a JSON value atomically, so clients of this node can change different fields \
               or increment a counter without losing updates. Untouched parts keep their exact \
-              text. A missing key is treated as `{}`.",
+              text. A missing key is treated as `{}`. A list of operations also requires the \
+              `read` scope, because whether it succeeds depends on the value.",
     query: &[&PATCH_TTL, &EXACT, &WAIT],
     headers: &[&PATCH_TYPE, &IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY],
     body: Some(Payload {
@@ -249,6 +250,9 @@ async fn patch(app: &Arc<App>, request: Request) -> Result<Response, Error> {
     let mut write = KeyWrite::parse(app, &request, "/kv", &PATCH, Some(&PATCH_TTL))?;
     headers::check_encoding(request.headers())?;
     let is_list = is_json_patch(request.headers())?;
+    if is_list {
+        Grant::of(request.extensions()).check_read(&write.key)?;
+    }
     app.check_serving()?;
     let limits = &app.state.config.limits;
     let entries_max = limits.txn_operations_max;

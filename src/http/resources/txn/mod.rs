@@ -90,8 +90,7 @@ async fn txn(app: &Arc<App>, request: Request) -> Result<Response, Error> {
             submit_waiting(&store, txn, &waiting).await
         }
         None => detached::to_its_end(app, submit(Arc::clone(app), store, txn, permit)).await,
-    }
-    .map_err(|error| hidden(error, &grant))?;
+    }?;
     let size = text_bytes(&done, &keys);
     let text = move || {
         let results = keys.iter().zip(&done.results);
@@ -147,18 +146,6 @@ async fn submit_waiting(
         error => error.into(),
     })?;
     Ok((keys(&txn, done.failed.is_empty()), done, None))
-}
-
-/// Hides the current value in an error if the client may not read it.
-fn hidden(mut error: Error, grant: &Grant) -> Error {
-    let mut inner = &mut error;
-    while let Error::InOperation(_, why) = inner {
-        inner = why;
-    }
-    if let Error::PreconditionFailed { current: Some((key, _)), form } = inner {
-        form.content = grant.shows(key, form.content);
-    }
-    error
 }
 
 /// Whether the response can contain values.
