@@ -94,7 +94,7 @@ codes! {
         "Range not satisfiable",
         "The range starts past the end of the value. `Content-Range` contains the value's size.";
     Misdirected = "misdirected", MISDIRECTED_REQUEST, None, "Misdirected request",
-        "`Host` is neither a loopback host nor listed in `http.hosts`.";
+        "`Host` is neither this node's address or name nor listed in `http.hosts`.";
     RateLimited = "rate_limited", TOO_MANY_REQUESTS, Some(1), "Rate limited",
         "The client exceeded `limits.requests_per_second` or `limits.bytes_per_second`, or sent \
          too many invalid tokens.";

@@ -222,7 +222,7 @@ impl Error {
             Self::Misdirected(host) => row(
                 Code::Misdirected,
                 format!(
-                    "this node does not serve the host `{host}`; use localhost or 127.0.0.1, \
+                    "this node does not serve the host `{host}`; use its IP address, \
                          or add the name to http.hosts"
                 ),
             ),

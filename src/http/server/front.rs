@@ -59,7 +59,7 @@ impl Front {
     pub(crate) fn new(state: State, loopback: bool, stop: CancellationToken) -> Self {
         let node = uuid_header(state.me.id.uuid());
         let counts = RequestCounts::new(&state.metrics);
-        let wall = Wall::new(&state.config.http, loopback);
+        let wall = Wall::new(&state.config, loopback);
         let seconds = state.config.limits.idle_timeout.as_secs();
         let keep_alive = HeaderValue::from_str(&format!("timeout={seconds}"))
             .unwrap_or(HeaderValue::from_static("timeout=1"));
@@ -248,7 +248,7 @@ impl HeadCheck {
         let keys = watch::channel(Arc::new(keys)).1;
         let system = watch::Sender::default().subscribe();
         let access = AccessControl::new(Some(keys), system, config, clock);
-        Self { wall: Wall::new(&config.http, true), access }
+        Self { wall: Wall::new(config, true), access }
     }
 
     /// Returns the error code for a request, or `None` if it is admitted.

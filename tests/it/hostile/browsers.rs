@@ -84,11 +84,18 @@ async fn a_name_that_was_turned_towards_loopback_reaches_nothing() {
 }
 
 #[tokio::test]
-async fn a_node_on_another_address_is_reached_by_any_name() {
+async fn a_node_without_tokens_accepts_only_addresses_and_its_own_names() {
     let site = Site::alone().set("http.listen", "0.0.0.0:0").set("http.insecure", true);
-    let node = node(site).await;
+    let node = node(site.set("http.hosts", vec!["kvs.example"])).await;
     let here = SocketAddr::from(([127, 0, 0, 1], node.http.port()));
-    with_host(here, "kvs.example", "/kv/a").await.expect(200);
+    let machine = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
+    for host in ["kvs.example", "n1:80", machine.trim(), "localhost", "10.1.2.3:80", "[fd00::1]"] {
+        with_host(here, host, "/kv/a").await.expect(200);
+    }
+    for host in ["evil.example", "n1.evil.example", "10.1.2.3.evil.example"] {
+        with_host(here, host, "/kv/a").await.refused(421, "misdirected");
+        with_host(here, host, "/health/ready").await.expect(200);
+    }
     let client = Client::new(here);
     let evil = [("origin", "https://evil.example")];
     client.send(Method::POST, "/txn", &evil, txn()).await.refused(403, "forbidden");

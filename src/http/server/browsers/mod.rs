@@ -2,19 +2,21 @@
 //!
 //! Any web page can make a browser send requests to any address, including loopback. We use
 //! `Sec-Fetch-Site` and `Origin` to reject pages that are not listed in `http.origins`, and `Host`
-//! to reject pages whose domain has been pointed at loopback.
+//! to reject pages whose domain has been pointed at this node.
+
+use std::net::IpAddr;
 
 use axum::http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
     ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE, ACCESS_CONTROL_REQUEST_HEADERS,
-    ACCESS_CONTROL_REQUEST_METHOD, HOST, HeaderMap, HeaderName, HeaderValue, ORIGIN,
+    ACCESS_CONTROL_REQUEST_METHOD, AUTHORIZATION, HOST, HeaderMap, HeaderName, HeaderValue, ORIGIN,
     TRANSFER_ENCODING, VARY,
 };
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode, Version};
 use axum::response::Response;
 
-use crate::config::HttpConfig;
+use crate::config::Config;
 use crate::config::web::{WebHost, WebOrigin, host_entry};
 use crate::http::answer::error::Error;
 use crate::http::request::path;
@@ -36,17 +38,31 @@ const PREFLIGHT_SECONDS: HeaderValue = HeaderValue::from_static("600");
 
 /// Validates the host and origin of each request.
 pub(crate) struct Wall {
-    /// Whether the node listens on loopback, which enables the `Host` allowlist.
+    /// Whether the node listens on loopback.
     loopback: bool,
+    /// Whether authentication is disabled.
+    open: bool,
+    /// Whether anonymous access is allowed over plain HTTP. With TLS, the certificate would not
+    /// match a rebound name.
+    anonymous: bool,
     hosts: Vec<WebHost>,
     origins: Vec<WebOrigin>,
 }
 
 impl Wall {
-    pub(crate) fn new(http: &HttpConfig, loopback: bool) -> Self {
+    pub(crate) fn new(config: &Config, loopback: bool) -> Self {
+        let Config { http, auth, node, .. } = config;
+        let mut hosts = http.hosts.clone();
+        if !loopback {
+            hosts.push(node.name.clone());
+            hosts.extend(std::fs::read_to_string("/proc/sys/kernel/hostname"));
+        }
+        let anonymous = auth.allow_anonymous_read || auth.allow_anonymous_write;
         Self {
             loopback,
-            hosts: http.hosts.iter().filter_map(|text| host_entry(text)).collect(),
+            open: auth.keys_dir.is_none(),
+            anonymous: anonymous && http.tls.cert.is_none(),
+            hosts: hosts.iter().filter_map(|text| host_entry(text.trim())).collect(),
             origins: http.origins.iter().filter_map(|text| WebOrigin::parse(text)).collect(),
         }
     }
@@ -71,7 +87,10 @@ impl Wall {
     /// `forbidden` for a disallowed origin, and `unsupported_media` for a transfer coding.
     pub(crate) fn check(&self, request: &Parts) -> Result<(), Error> {
         let host = request_host(request)?;
-        if self.loopback
+        // A preflight never has a token, and does nothing.
+        let is_anonymous =
+            || request.method != Method::OPTIONS && !request.headers.contains_key(AUTHORIZATION);
+        if (self.loopback || self.open || (self.anonymous && is_anonymous()))
             && !path::is_health(request.uri.path())
             && let Some((host, text)) = &host
             && !host.as_ref().is_some_and(|host| self.is_own(host))
@@ -114,7 +133,9 @@ impl Wall {
         let fits = |known: &WebHost| {
             known.name == host.name && (known.port.is_none() || known.port == host.port)
         };
-        host.is_loopback() || self.hosts.iter().any(fits)
+        // Only names can be rebound. Behind NAT, the node does not know all of its addresses.
+        let is_address = !self.loopback && host.name.parse::<IpAddr>().is_ok();
+        is_address || host.is_loopback() || self.hosts.iter().any(fits)
     }
 
     /// Whether the request is same-origin, a navigation, from an allowed origin, or not from a

@@ -3,16 +3,16 @@
 use axum::http::Request;
 
 use super::*;
-use crate::config::Config;
 
 /// Method, headers, and the expected error code or `ok`.
 type Case<'a> = (&'a str, &'a [(&'a str, &'a str)], &'a str);
 
 fn wall(loopback: bool) -> Wall {
-    let mut http = Config::defaults().unwrap().http;
-    http.hosts = vec!["kvs.example".to_owned(), "other.example:8443".to_owned()];
-    http.origins = vec!["https://app.example".to_owned()];
-    Wall::new(&http, loopback)
+    let mut config = Config::defaults().unwrap();
+    config.auth.keys_dir = Some("keys".into());
+    config.http.hosts = vec!["kvs.example".to_owned(), "other.example:8443".to_owned()];
+    config.http.origins = vec!["https://app.example".to_owned()];
+    Wall::new(&config, loopback)
 }
 
 fn parts(method: &str, path: &str, headers: &[(&str, &str)]) -> Parts {
@@ -176,9 +176,25 @@ fn an_answer_names_the_origin_that_may_read_it() {
     assert_eq!(named[ACCESS_CONTROL_EXPOSE_HEADERS], EXPOSED);
     let vary: Vec<_> = named.get_all(VARY).iter().collect();
     assert_eq!(vary, ["accept", "origin"]);
-    let plain = Wall::new(&Config::defaults().unwrap().http, true);
+    let plain = Wall::new(&Config::defaults().unwrap(), true);
     let refused = with_cors(&plain, &[("origin", "https://evil.example")]);
     assert!(!refused.contains_key(ACCESS_CONTROL_ALLOW_ORIGIN));
     assert_eq!(refused.get_all(VARY).iter().count(), 2);
     assert_eq!(with_cors(&plain, &[]).get_all(VARY).iter().count(), 1);
+}
+
+#[test]
+fn anonymous_requests_without_tls_need_a_known_host() {
+    let mut config = Config::defaults().unwrap();
+    config.auth.keys_dir = Some("keys".into());
+    config.auth.allow_anonymous_read = true;
+    let (host, token) = (("host", "any.example"), ("authorization", "Bearer x"));
+    let plain = Wall::new(&config, false);
+    assert_eq!(code(&plain, "GET", "/ls", &[host]), "misdirected");
+    assert_eq!(code(&plain, "GET", "/ls", &[host, token]), "ok");
+    assert_eq!(code(&plain, "OPTIONS", "/ls", &[host]), "ok");
+    config.http.tls.cert = Some("node.pem".into());
+    assert_eq!(code(&Wall::new(&config, false), "GET", "/ls", &[host]), "ok");
+    config.auth.keys_dir = None;
+    assert_eq!(code(&Wall::new(&config, false), "GET", "/ls", &[host, token]), "misdirected");
 }
