@@ -29,6 +29,10 @@
 #               on a large regression. Takes half an hour and needs an idle machine.
 #   api         Runs schemathesis against /openapi.json for KVS_API_SECONDS (300). Requires python3
 #               with venv, and access to PyPI.
+#   clients [BIN]
+#               Generates a Python and a TypeScript client from /openapi.json, then writes, swaps,
+#               lists and watches with each. Builds kvs unless BIN is given. Requires python3 with
+#               venv, Node 20, and access to PyPI and npm.
 #   model       Checks the replication rules on KVS_RULES_RUNS (50000) random schedules and on every
 #               two-node schedule of up to KVS_RULES_DEPTH (6) actions.
 #   mutants [OPTION | NAME ...]
@@ -133,6 +137,11 @@ run_api() {
         --seed 1 --max-examples 100000 --max-time "$seconds") || status=$?
     kill "$node"
     return "$status"
+}
+
+run_clients() {
+    (($# > 0)) || cargo test --locked --no-run --test it || return 1
+    tests/outside/generated/run.sh "${1:-$CARGO_TARGET_DIR/debug/kvs}"
 }
 
 run_chaos() {
@@ -269,7 +278,7 @@ run_mutants() {
 }
 
 case ${1:-} in
-    sim | machine | kill | faults | limits | chaos | members | outside | containers | hosts | bench | api | model | mutants | fuzz)
+    sim | machine | kill | faults | limits | chaos | members | outside | containers | hosts | bench | api | clients | model | mutants | fuzz)
         begin=$SECONDS
         if "run_$1" "${@:2}"; then
             printf 'long.sh %s: passed in %d s\n' "$1" $((SECONDS - begin))
@@ -281,6 +290,6 @@ case ${1:-} in
     -h | --help) sed -n '2,/^set /p' tests/long.sh | sed '$d; s/^# \{0,1\}//' ;;
     *)
         stop "choose a suite: tests/long.sh sim, machine, kill, faults, limits, chaos, members," \
-            "outside, containers, hosts, bench, api, model, mutants or fuzz"
+            "outside, containers, hosts, bench, api, clients, model, mutants or fuzz"
         ;;
 esac

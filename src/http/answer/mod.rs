@@ -26,7 +26,7 @@ use error::Error;
 
 pub(crate) const JSON: &str = "application/json";
 pub(crate) const NDJSON: &str = "application/x-ndjson";
-const OCTET_STREAM: &str = "application/octet-stream";
+pub(crate) const OCTET_STREAM: &str = "application/octet-stream";
 
 const KVS_TIMESTAMP: HeaderName = HeaderName::from_static("kvs-timestamp");
 const KVS_ORIGIN: HeaderName = HeaderName::from_static("kvs-origin");

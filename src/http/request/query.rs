@@ -11,7 +11,7 @@ use super::path::unescape;
 use super::unknown::unknown_field;
 use crate::http::answer::envelope::ContentForm;
 use crate::http::answer::error::Error;
-use crate::http::answer::schema::SchemaOf;
+use crate::http::answer::schema::{SchemaOf, schema_of};
 use crate::model::KeyError;
 
 pub(crate) const LIMIT_MAX: usize = 1000;
@@ -27,11 +27,8 @@ pub(crate) const EXACT: Param<ContentForm> = Param {
     name: "exact",
     doc: "If `true`, returns a value as `data_base64` unless `data` or `text` can be sent back \
           unchanged. Also applies to error responses.",
-    schema: |_| json_schema!({ "const": "true" }),
-    read: |text| match text {
-        "true" => Ok(ContentForm::Exact),
-        _ => Err(Error::bad("`exact` must be true or omitted")),
-    },
+    schema: schema_of::<bool>,
+    read: |text| Ok(if flag("exact", text)? { ContentForm::Exact } else { ContentForm::Readable }),
 };
 
 /// The definition of a query parameter that parses to a `T`.
@@ -117,6 +114,11 @@ impl<'a> Query<'a> {
             None => Ok(()),
         }
     }
+}
+
+/// Parses the boolean parameter `name`.
+pub(crate) fn flag(name: &str, text: &str) -> Result<bool, Error> {
+    text.parse().map_err(|_| Error::bad(format!("`{name}` must be true or false")))
 }
 
 fn limit(text: &str) -> Result<usize, Error> {

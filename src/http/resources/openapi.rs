@@ -10,13 +10,13 @@ use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 
-use super::operation::{Endpoint, Field, Reply, Resource, endpoint, field};
+use super::operation::{Endpoint, Field, Payload, Reply, Resource, endpoint, field};
 use super::{RESOURCES, misroutes};
 use crate::http::access::Right;
 use crate::http::answer::code::Code;
 use crate::http::answer::error::{Error, PROBLEM_JSON, RefusalForm};
 use crate::http::answer::schema::{AnySchema, schema_of};
-use crate::http::answer::{self, JSON};
+use crate::http::answer::{self, JSON, NDJSON, OCTET_STREAM};
 use crate::http::bodies::Problem;
 use crate::http::request::intent;
 use crate::model::duration::DurationError;
@@ -34,6 +34,9 @@ pub(crate) static OPENAPI: Endpoint = Endpoint {
         Box::pin(async { Ok(answer::ok(JSON, DOCUMENT.get().cloned().unwrap_or_default())) })
     })
 };
+
+/// Stands for the content type of a stored value.
+const ANY_TYPE: &str = "*/*";
 
 static DOCUMENT: OnceLock<Bytes> = OnceLock::new();
 
@@ -80,7 +83,7 @@ fn document(resources: &[&Resource]) -> Value {
         },
         "paths": paths,
         "components": {
-            "schemas": definitions,
+            "schemas": for_generators(definitions),
             "examples": error_examples(),
             "securitySchemes": {
                 "token": {
@@ -92,6 +95,42 @@ fn document(resources: &[&Resource]) -> Value {
             },
         },
     })
+}
+
+/// Rewrites each top-level `oneOf` to an equivalent form that client generators understand.
+fn for_generators(definitions: Map<String, Value>) -> Map<String, Value> {
+    let mut all = Map::new();
+    for (name, mut schema) in definitions {
+        if let Some(object) = schema.as_object_mut()
+            && object.contains_key("properties")
+            && let Some(rules) = object.remove("oneOf")
+        {
+            // Generators would mistake these rules for a union and drop the properties.
+            object.insert("if".to_owned(), json!({}));
+            object.insert("then".to_owned(), json!({ "oneOf": rules }));
+        }
+        // Name each variant of a real union after its only field.
+        for variant in schema.get_mut("oneOf").and_then(Value::as_array_mut).into_iter().flatten() {
+            let field = variant.pointer("/required/0").and_then(Value::as_str).unwrap_or_default();
+            let Some((initial, rest)) = field.split_at_checked(1) else { continue };
+            let name = format!("{}{rest}{name}", initial.to_uppercase());
+            let reference = json!({ "$ref": format!("#/components/schemas/{name}") });
+            all.insert(name, std::mem::replace(variant, reference));
+        }
+        all.insert(name, schema);
+    }
+    all
+}
+
+/// Returns the group of operations that a resource belongs to.
+fn tag(base: &str) -> &'static str {
+    match base.split('/').nth(1).unwrap_or_default() {
+        "kv" | "touch" | "cas" | "txn" | "history" => "keys",
+        "ls" | "scan" | "watch" | "superseded" => "prefixes",
+        "cluster" => "cluster",
+        "admin" | "access" => "admin",
+        _ => "node",
+    }
 }
 
 fn describe_operation(
@@ -119,26 +158,43 @@ fn describe_operation(
         };
         json!({ "name": field.name, "in": "header", "description": field.doc, "schema": schema })
     }));
-    let body = operation.body.as_ref().map(|body| {
-        let content = body.media_types.iter().map(|media_type| {
-            let schema = body.schema.map(|schema| schema(schemas));
-            let example = serde_json::from_str::<Value>(body.example).ok();
-            ((*media_type).to_owned(), media(schema.map(Value::from), example))
-        });
-        json!({ "content": content.collect::<Map<_, _>>(), "required": body.required })
-    });
     let path = operation.example_path.unwrap_or(base);
     let headers: BTreeMap<_, _> = operation.example_headers.iter().copied().collect();
     members([
         ("operationId", Some(operation.id.into())),
+        ("tags", Some(json!([tag(base)]))),
         ("summary", Some(operation.summary.into())),
         ("description", operation.right.scope().map(|scope| format!("Requires {scope}.").into())),
         ("security", operation.right.scope().map(|_| json!([{ "token": [] }, {}]))),
         ("parameters", Some(parameters.into())),
-        ("requestBody", body),
+        ("requestBody", operation.body.as_ref().map(|body| request_body(body, schemas))),
         ("responses", Some(responses)),
         ("x-example", Some(json!({ "path": path, "headers": headers }))),
     ])
+}
+
+fn request_body(body: &Payload, schemas: &mut SchemaGenerator) -> Value {
+    let (mut content, mut description) = (Map::new(), None);
+    for &media_type in body.media_types {
+        if matches!(media_type, ANY_TYPE | NDJSON) {
+            content.extend([binary()]);
+            description = Some("Any `Content-Type` is accepted.".into());
+        }
+        if let Some(schema) = body.schema {
+            let example = serde_json::from_str(body.example).ok();
+            content.insert(media_type.to_owned(), media(Some(schema(schemas).into()), example));
+        }
+    }
+    members([
+        ("description", description),
+        ("content", Some(content.into())),
+        ("required", Some(body.required.into())),
+    ])
+}
+
+/// Describes raw bytes in the only way that all client generators recognize.
+fn binary() -> (String, Value) {
+    (OCTET_STREAM.to_owned(), json!({ "schema": { "type": "string", "format": "binary" } }))
 }
 
 /// Returns the syntax of a request header, if malformed values are rejected.
@@ -173,12 +229,20 @@ fn response(operation: &Endpoint, status: u16, schemas: &mut SchemaGenerator) ->
     for reply in operation.answers.iter().filter(|reply| reply.status == status) {
         when.push(reply.when.to_owned());
         headers.extend(reply.headers.iter().map(|field| header(field)));
+        let is_raw = reply.media_types.contains(&ANY_TYPE);
+        content.extend(is_raw.then(binary));
         for &media_type in reply.media_types {
-            // OpenAPI 3.1 cannot describe individual NDJSON lines.
-            let schema = reply.schema.filter(|_| media_type == JSON).map(|of| of(schemas).into());
+            let schema = match (media_type, reply.schema) {
+                (JSON, Some(schema)) => schema(schemas).into(),
+                (ANY_TYPE, _) => json!({}),
+                // OpenAPI 3.1 cannot describe individual lines or events.
+                _ => json!({ "type": "string" }),
+            };
             let example = serde_json::from_str(operation.example).ok();
             let example = example.filter(|_| has_example && media_type == JSON);
-            content.insert(media_type.to_owned(), media(schema, example));
+            // If JSON were listed for a raw value, generated clients would parse every value.
+            let name = if is_raw { ANY_TYPE } else { media_type };
+            content.insert(name.to_owned(), media(Some(schema), example));
         }
     }
     let mut examples = Map::new();

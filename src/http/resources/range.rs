@@ -20,11 +20,12 @@ use crate::http::access::address::ClientAddress;
 use crate::http::answer::code::Code;
 use crate::http::answer::envelope::ContentForm;
 use crate::http::answer::error::Error;
+use crate::http::answer::schema::schema_of;
 use crate::http::answer::{
     self, CONTENT_FACTOR, ITEM_BYTES_MAX, JSON, NDJSON, envelope_text_bytes, positioned,
 };
 use crate::http::bodies::{self, Child, Children, EndLine, Envelope, Erased};
-use crate::http::request::query::{EXACT, LIMIT, LIMIT_MAX, Param, Query};
+use crate::http::request::query::{EXACT, LIMIT, LIMIT_MAX, Param, Query, flag};
 use crate::http::request::{etag, headers, path, retry};
 use crate::http::server::detached;
 use crate::http::server::hold::{AskedWait, Hold, WAIT};
@@ -178,25 +179,19 @@ const AFTER: Param<Key> = Param {
     read: parse_cursor,
 };
 
-const VALUES: Param<()> = Param {
+const VALUES: Param<bool> = Param {
     name: "values",
     doc: "`true` includes the values. A page then ends early at `limits.body_bytes_max`.",
-    schema: |_| json_schema!({ "const": "true" }),
-    read: |text| match text {
-        "true" => Ok(()),
-        _ => Err(Error::bad("`values` must be true or omitted")),
-    },
+    schema: schema_of::<bool>,
+    read: |text| flag("values", text),
 };
 
-const END: Param<()> = Param {
+const END: Param<bool> = Param {
     name: "end",
     doc: "`true` ends an NDJSON response with a line such as `{\"end\":true,\"items\":12}`. If \
           that line is missing, the response was truncated.",
-    schema: |_| json_schema!({ "const": "true" }),
-    read: |text| match text {
-        "true" => Ok(()),
-        _ => Err(Error::bad("`end` must be true or omitted")),
-    },
+    schema: schema_of::<bool>,
+    read: |text| flag("end", text),
 };
 
 const FORMAT: Field = field("Accept", "`application/x-ndjson` streams one envelope per line.");
@@ -248,9 +243,9 @@ impl ScanQuery {
         if after.as_ref().is_some_and(|key| !prefix.covers(key)) {
             return Err(Error::BAD_CURSOR);
         }
-        let values = query.take(&VALUES)?.is_some();
+        let values = query.take(&VALUES)?.unwrap_or(false);
         let form = query.take(&EXACT)?.unwrap_or_default();
-        let end = query.take(&END)?.is_some();
+        let end = query.take(&END)?.unwrap_or(false);
         let asked = AskedWait::take(&mut query, extensions)?;
         query.finish()?;
         let client = ClientAddress::of(extensions);
@@ -425,14 +420,11 @@ fn weighted(range: &str) -> (&str, f32) {
     (name, weight.and_then(|weight| weight.parse().ok()).unwrap_or(1.0))
 }
 
-const ALL: Param<()> = Param {
+const ALL: Param<bool> = Param {
     name: "all",
     doc: "Must be `true` to delete every key with an empty prefix.",
-    schema: |_| json_schema!({ "const": "true" }),
-    read: |text| match text {
-        "true" => Ok(()),
-        _ => Err(Error::bad("`all` must be true or omitted")),
-    },
+    schema: schema_of::<bool>,
+    read: |text| flag("all", text),
 };
 
 pub(crate) static ERASE: Endpoint = Endpoint {
@@ -454,7 +446,7 @@ pub(crate) static ERASE: Endpoint = Endpoint {
 async fn erase(app: &Arc<App>, request: Request) -> Result<Response, Error> {
     let prefix = path::prefix(request.uri().path(), "/scan")?;
     let mut query = Query::parse(ERASE.query, request.uri().query())?;
-    let all = query.take(&ALL)?.is_some();
+    let all = query.take(&ALL)?.unwrap_or(false);
     query.finish()?;
     if prefix.as_str().is_empty() && !all {
         return Err(Error::bad(
@@ -522,7 +514,7 @@ mod tests {
         {
             assert!(matches!(parse("/scan", bad), Err(Error::BadRequest(_))), "{bad}");
         }
-        for bad in ["exact", "exact=1", "exact=false"] {
+        for bad in ["exact", "exact=1", "exact=no"] {
             assert!(matches!(parse("/scan", bad), Err(Error::BadRequest(_))), "{bad}");
         }
         assert!(matches!(parse("/scan", "x=1"), Err(Error::UnknownField { .. })));

@@ -11,7 +11,6 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
 use bytes::Bytes;
-use schemars::json_schema;
 use serde::Serialize;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -21,9 +20,10 @@ use crate::http::answer;
 use crate::http::answer::code::Code;
 use crate::http::answer::envelope::ContentForm;
 use crate::http::answer::error::Error;
+use crate::http::answer::schema::schema_of;
 use crate::http::bodies::{Envelope, SupersededItem};
 use crate::http::request::path;
-use crate::http::request::query::{Param, Query};
+use crate::http::request::query::{Param, Query, flag};
 use crate::http::server::limits::Counted;
 use crate::http::state::App;
 use crate::model::{Content, Header, Key, Prefix};
@@ -40,14 +40,11 @@ const NOWHERE: FeedPosition = FeedPosition { epoch: 0, position: 0 };
 const SINCE: Param<FeedPosition> =
     Param { doc: "Starts after this event `id` or `Kvs-Position`.", ..super::superseded::SINCE };
 
-const VALUES: Param<()> = Param {
+const VALUES: Param<bool> = Param {
     name: "values",
     doc: "`false` omits the values.",
-    schema: |_| json_schema!({ "const": "false" }),
-    read: |text| match text {
-        "false" => Ok(()),
-        _ => Err(Error::bad("`values` must be false or omitted")),
-    },
+    schema: schema_of::<bool>,
+    read: |text| flag("values", text),
 };
 
 const LAST_EVENT_ID: Field =
@@ -73,7 +70,7 @@ fn watch(app: &Arc<App>, request: &Request) -> Result<Response, Error> {
     let prefix = path::prefix(request.uri().path(), "/watch")?;
     let mut query = Query::parse(WATCH.query, request.uri().query())?;
     let since = query.take(&SINCE)?;
-    let values = query.take(&VALUES)?.is_none();
+    let values = query.take(&VALUES)?.unwrap_or(true);
     query.finish()?;
     let last = request.headers().get(LAST_EVENT_ID.name).filter(|id| !id.is_empty());
     let last = last.map(|id| id.to_str().unwrap_or_default());

@@ -373,3 +373,21 @@ async fn every_write_of_one_key_returns_its_etag() {
         assert_eq!(answer.header("etag"), Some(&*format!("\"{}\"", answer.uuid())), "{path}");
     }
 }
+
+/// `tests/long.sh clients` runs real generators. This test guards what they rely on.
+#[tokio::test]
+async fn the_description_suits_client_generators() {
+    let node = Site::alone().node("n1", &[]).await;
+    let document = node.client.get("/openapi.json").await.json();
+    let key = &document["paths"]["/kv/{key}"];
+    for body in [&key["put"]["requestBody"], &key["get"]["responses"]["200"]] {
+        assert_eq!(body["content"]["application/octet-stream"]["schema"]["format"], "binary");
+        assert_eq!(body["content"].get("application/json"), None);
+    }
+    assert_eq!(key["put"]["tags"][0], "keys");
+    assert!(!document.to_string().contains(r#""const":"true""#), "booleans are not strings");
+    for (name, schema) in document["components"]["schemas"].as_object().unwrap() {
+        let mut variants = schema["oneOf"].as_array().into_iter().flatten();
+        assert!(variants.all(|variant| variant["$ref"].is_string()), "{name}");
+    }
+}

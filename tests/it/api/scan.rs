@@ -127,7 +127,7 @@ async fn content_comes_on_request_and_bounds_the_page() {
         path = format!("/scan?values=true&after={}", next.as_str().expect("a cursor"));
     }
     assert_eq!(found, 10);
-    client.get("/scan?values=false").await.refused(400, "bad_request");
+    client.get("/scan?values=no").await.refused(400, "bad_request");
     client.get("/scan?values").await.refused(400, "bad_request");
     let lines = lines(client, "/scan?values=true").await;
     assert_eq!(lines.len(), 10);
@@ -149,7 +149,10 @@ async fn lines_end_with_their_number_if_they_are_asked_to() {
     }
     assert_eq!(lines(client, "/scan").await.len(), 5);
     client.get("/scan?end=true").await.refused(400, "bad_request");
-    client.get("/scan?end=false").await.refused(400, "bad_request");
+    client.get("/scan?end=no").await.refused(400, "bad_request");
+    let plain = client.get("/scan?end=false&values=false&exact=false").await.expect(200);
+    assert_eq!(plain.text(), client.get("/scan").await.text());
+    client.delete("/scan?all=false").await.refused(400, "bad_request");
 }
 
 #[tokio::test]

@@ -97,7 +97,7 @@ async fn a_position_that_is_gone_or_foreign_gives_a_reset_and_then_goes_on() {
     let since = format!("/watch?since={INVENTED}");
     assert_eq!(Events::open(node.http, &since, None).await.next().await.unwrap().name, "reset");
     node.client.get("/watch?since=nonsense").await.refused(400, "bad_cursor");
-    node.client.get("/watch?values=true").await.refused(400, "bad_request");
+    node.client.get("/watch?values=yes").await.refused(400, "bad_request");
 }
 
 /// Mirrors the `app` prefix using a scan followed by a watch.

@@ -1,0 +1,40 @@
+#!/usr/bin/env bash
+# Generates a Python and a TypeScript client from a node's /openapi.json and uses both.
+#
+#   tests/outside/generated/run.sh BIN     BIN is the kvs binary
+#
+# Exit status: 0 passed, 2 usage error, anything else failed.
+set -euo pipefail
+[[ $# == 1 && -x $1 ]] || { printf 'usage: tests/outside/generated/run.sh BIN\n' >&2; exit 2; }
+here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+bin=$(realpath "$1")
+work=$(mktemp -d)
+cd "$work"
+cp "$here"/scenario.* .
+
+mkfifo ready
+"$bin" serve --dev --set http.listen=127.0.0.1:0 >ready 2>log &
+node=$!
+trap 'kill "$node" || cat log; rm -rf "$work"' EXIT
+exec 3<ready
+read -r -t 60 -u 3 _ address _
+url=http://${address#http=}
+curl -fsS -o openapi.json "$url/openapi.json"
+
+python3 -m venv venv
+PATH=$work/venv/bin:$work/node_modules/.bin:$PATH
+pip install --quiet --disable-pip-version-check openapi-python-client==0.29.1 ruff==0.17.8
+openapi-python-client generate --path openapi.json --meta none --output-path kvs 2>&1 | tee said
+# The generator skips NDJSON, so it sends imports as raw bytes. Any other complaint is a failure.
+if grep -E '^(WARNING|Unable)|not be generated' said | grep -vx '.*/admin/import within admin\.'; then
+    exit 1
+fi
+timeout 60 python scenario.py "$url"
+echo "Python: passed"
+
+npm install --prefix . --silent --ignore-scripts \
+    openapi-typescript@7.13.0 openapi-fetch@0.17.0 typescript@5.9.3 @types/node@20.19.43
+openapi-typescript openapi.json --output kvs.d.ts
+tsc --strict --target es2022 --module nodenext scenario.mts
+timeout 60 node scenario.mjs "$url"
+echo "TypeScript: passed"
