@@ -6,6 +6,20 @@ use std::time::Duration;
 use super::{Config, ConfigError, address, web};
 use crate::model::{Member, duration};
 
+/// Whether the check of `key` uses the value of `other`.
+pub(super) fn depends_on(key: &str, other: &str) -> bool {
+    let others: &[&str] = match key {
+        "http.listen" => &["http.insecure", "auth.keys_dir"],
+        "gossip.key_file" | "gossip.advertise" | "peer.advertise" | "peer.ca" | "peer.cert"
+        | "peer.key" => &["clustering_enabled"],
+        "limits.body_memory_bytes_max" | "limits.answer_memory_bytes_max" => {
+            &["limits.value_bytes_max", "limits.body_bytes_max"]
+        }
+        _ => &[],
+    };
+    key == other || others.contains(&other)
+}
+
 impl Config {
     /// Returns an error for every value that is out of range or conflicts with another setting.
     #[must_use]
@@ -77,7 +91,11 @@ impl Config {
         const MIB: usize = 1 << 20;
         const TIB: usize = 1 << 40;
         let limits = &self.limits;
-        let body_memory_min = limits.value_bytes_max.max(limits.body_bytes_max);
+        let (value_max, body_max) = (16 * MIB, 64 * MIB);
+        // A limit that is itself out of range must not make the memory budgets look wrong too.
+        let if_valid = |limit, max| if limit <= max { limit } else { 1 };
+        let body_memory_min = if_valid(limits.value_bytes_max, value_max)
+            .max(if_valid(limits.body_bytes_max, body_max));
         let answer_memory = limits.answer_memory_bytes_max;
         let own_connections = limits.connections_per_address_max;
         let depth = usize::try_from(self.revision_history_depth).unwrap_or(usize::MAX);
@@ -100,8 +118,8 @@ impl Config {
             ("storage.blob_threshold_bytes", self.storage.blob_threshold_bytes, 64, MIB / 16),
             ("auth.revocations_max", self.auth.revocations_max, 1, 8192),
             ("sync.push_queue_max", self.sync.push_queue_max, 1, 1_000_000),
-            ("limits.value_bytes_max", limits.value_bytes_max, 1, 16 * MIB),
-            ("limits.body_bytes_max", limits.body_bytes_max, 1024, 64 * MIB),
+            ("limits.value_bytes_max", limits.value_bytes_max, 1, value_max),
+            ("limits.body_bytes_max", limits.body_bytes_max, 1024, body_max),
             ("limits.body_memory_bytes_max", limits.body_memory_bytes_max, body_memory_min, TIB),
             ("limits.answer_memory_bytes_max", answer_memory, 3 * body_memory_min, TIB),
             ("limits.requests_per_second", limits.requests_per_second, 0, 1_000_000),

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use toml::{Table, Value};
 
+use super::faults::depends_on;
 use super::{Config, ConfigError, KeyInForce};
 use crate::model::duration;
 
@@ -79,13 +80,13 @@ pub(super) fn examine(
             if value.as_table().is_some_and(Table::is_empty) {
                 faults.extend(unknown_table(&key, &known, place));
             } else {
-                let value = known.get(&key).map(|default| from_file(default, value));
+                let value = known.get(&key).map(|default| from_file(&key, default, value));
                 given.push((key, place.to_owned(), value));
             }
         }
     }
     let mut give_text = |key: String, place: String, text: &str| {
-        let value = known.get(&key).map(|default| from_text(default, text));
+        let value = known.get(&key).map(|default| from_text(&key, default, text));
         // An empty value counts as unset.
         if !text.is_empty() || value.is_none() {
             given.push((key, place, value));
@@ -116,14 +117,19 @@ pub(super) fn examine(
             }
         }
     }
-    faults.extend(invalid.into_iter().map(|(message, _)| ConfigError::Invalid(message)));
+    let (messages, unparsed): (Vec<_>, Vec<_>) = invalid.into_iter().unzip();
+    faults.extend(messages.into_iter().map(ConfigError::Invalid));
 
     let mut values: BTreeMap<_, _> = flatten(&table).into_iter().collect();
     let in_force =
         |key| KeyInForce { value: values.remove(&key).cloned(), place: places.remove(&key), key };
     let keys = known.into_keys().map(in_force).collect();
     let config = deserialize(table).map_err(ConfigError::Invalid)?;
-    faults.extend(config.faults());
+    // A value that could not be parsed was skipped, so checks that depend on it would mislead.
+    faults.extend(config.faults().into_iter().filter(|fault| match fault {
+        ConfigError::Range { key, .. } => !unparsed.iter().any(|other| depends_on(key, other)),
+        ConfigError::Invalid(_) => true,
+    }));
     Ok(Examined { config, faults, warnings, keys })
 }
 
@@ -196,13 +202,18 @@ fn meant_variable(name: &str, known: &BTreeMap<String, Value>) -> Option<String>
 }
 
 /// Parses an environment or command-line value as the type of `default`.
-fn from_text(default: &Value, text: &str) -> Result<Value, String> {
+fn from_text(key: &str, default: &Value, text: &str) -> Result<Value, String> {
     match default {
         Value::Boolean(_) => match text.to_ascii_lowercase().as_str() {
             "true" => Ok(true.into()),
             "false" => Ok(false.into()),
             _ => Err(format!("`{text}` is not a boolean; use true or false")),
         },
+        Value::Integer(_) if key.contains("bytes") => {
+            let advice = "use a whole number of bytes, or add a unit, as in 64MiB or 2GB";
+            let size = parse_size(&unquoted(text)).map(Value::from);
+            size.ok_or_else(|| format!("`{text}` is not a size; {advice}"))
+        }
         Value::Integer(_) => {
             let number = text.replace('_', "").parse::<i64>().map(Value::from);
             number.map_err(|_| format!("`{text}` is not an integer"))
@@ -221,13 +232,32 @@ fn from_text(default: &Value, text: &str) -> Result<Value, String> {
     }
 }
 
+/// Parses a whole number with an optional binary or decimal unit.
+fn parse_size(text: &str) -> Option<i64> {
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    let factor = match unit.to_ascii_lowercase().as_str() {
+        "" | "b" => 1,
+        "kib" => 1 << 10,
+        "mib" => 1 << 20,
+        "gib" => 1 << 30,
+        "tib" => 1 << 40,
+        "pib" => 1 << 50,
+        "kb" => 1_000,
+        "mb" => 1_000_000,
+        "gb" => 1_000_000_000,
+        "tb" => 1_000_000_000_000,
+        _ => return None,
+    };
+    number.trim_end().replace('_', "").parse::<i64>().ok().filter(|n| *n >= 0)?.checked_mul(factor)
+}
+
 /// Converts a TOML value to the type of `default`. A string is accepted for any type.
-fn from_file(default: &Value, value: &Value) -> Result<Value, String> {
+fn from_file(key: &str, default: &Value, value: &Value) -> Result<Value, String> {
     let is_duration = default.as_str().is_some_and(|text| duration::parse(text).is_ok());
     match (default, value) {
         (Value::Array(_), _) if is_list_of_texts(value) => Ok(value.clone()),
         _ if default.same_type(value) && !value.is_array() => Ok(value.clone()),
-        (_, Value::String(text)) => from_text(default, text),
+        (_, Value::String(text)) => from_text(key, default, text),
         (Value::Boolean(_), _) => Err(format!("`{value}` is not a boolean; use true or false")),
         (Value::Integer(_), _) => Err(format!("`{value}` is not an integer")),
         (Value::Array(_), _) => {

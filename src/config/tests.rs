@@ -267,3 +267,34 @@ fn listen_addresses_may_be_names() {
     let error = load("", &[], &[("peer.advertise", "localhost:0")]).unwrap_err();
     assert!(error.contains("port 0"), "{error}");
 }
+
+#[test]
+fn one_mistake_causes_one_error() {
+    for (text, key, value) in [
+        ("", "limits.value_bytes_max", "1000000000"),
+        ("", "limits.body_bytes_max", "9223372036854775807"),
+        ("[limits]\nanswer_memory_bytes_max = 50331648", "limits.body_bytes_max", "small"),
+        ("[http]\nlisten = \"0.0.0.0:80\"", "http.insecure", "yes"),
+    ] {
+        let error = load(text, &[], &[(key, value)]).unwrap_err();
+        assert!(error.starts_with(key) && error.lines().count() == 1, "{error}");
+    }
+    let file = Some(("clustering_enabled = \"no\"", "kvs.toml"));
+    let faults = load::examine(file, &BTreeMap::new(), &[]).unwrap().faults;
+    assert_eq!(faults.len(), 1, "{faults:?}");
+}
+
+#[test]
+fn sizes_may_have_units() {
+    let file = "[storage]\ncache_bytes = \"32MiB\"";
+    let env = [("KVS_AUDIT__BYTES_MAX", "2 GB")];
+    let config = load(file, &env, &[("limits.bytes_per_second", "1_000kib")]).unwrap();
+    assert_eq!(config.storage.cache_bytes, 32 << 20);
+    assert_eq!(config.audit.bytes_max, 2_000_000_000);
+    assert_eq!(config.limits.bytes_per_second, 1_024_000);
+    for bad in ["MiB", "64M", "1.5GiB", "-1", "9999999PiB"] {
+        let error = load("", &[], &[("storage.cache_bytes", bad)]).unwrap_err();
+        assert!(error.contains("is not a size"), "{error}");
+    }
+    assert!(load("", &[], &[("limits.connections_max", "1KiB")]).is_err());
+}

@@ -129,7 +129,7 @@ fn mistakes_in_a_configuration_are_named_with_their_cure() {
         ("[node]\ndata_dir = \"/dev/null\"", &["/dev/null", "is not a directory"]),
         ("[sync]\ninterval = \"10 s\"", &["sync.interval", "`10 s` is not a duration"]),
         ("[sync]\ninterval = \"1ms\"", &["sync.interval: 1ms is out of range; use 100ms to 1d"]),
-        ("[storage]\ncache_bytes = \"64MiB\"", &["`64MiB` is not an integer"]),
+        ("[storage]\ncache_bytes = \"64M\"", &["`64M` is not a size", "64MiB"]),
         ("[storage]\ndurability = \"fsync\"", &["`fsync`", "use \"sync\" or \"os\""]),
         ("[limits]\nconnections_max = 0", &["limits.connections_max: 0 is out of range; use 1 to"]),
         ("[node\n", &["kvs.toml, line 2", "fix the TOML"]),
