@@ -1,6 +1,6 @@
 //! Small background tasks: scheduled backups, revocation cleanup and leave requests.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,11 +49,13 @@ pub(super) async fn back_up(
     stop.run_until_cancelled(work).await;
 }
 
-/// Returns the time until the next backup, capped at `every` in case the clock was set back.
+/// Returns the time until the next backup. If the latest one is dated in the future, its age is
+/// unknown, so the next is due immediately.
 fn until_due(dir: &Path, every: Duration, clock: &Clock) -> Duration {
     let latest = backup::list(dir).into_iter().find(|(_, backup)| backup.scheduled);
-    let due = latest.map(|(_, backup)| backup.made_at.plus(every));
-    due.map_or(Duration::ZERO, |due| due.since(clock.now())).min(every)
+    let now = clock.now();
+    let made_at = latest.map(|(_, backup)| backup.made_at).filter(|at| *at <= now);
+    made_at.map_or(Duration::ZERO, |at| at.plus(every).since(now))
 }
 
 async fn make_backup(
@@ -62,11 +64,14 @@ async fn make_backup(
     keep: usize,
     clock: &Clock,
 ) -> Result<(), BackupError> {
+    let prune = |dir: PathBuf| store.blocking(move |_| backup::delete_old(&dir, keep));
+    // If `backup.keep` was lowered because the disk is full, this makes room. An error must not
+    // prevent the backup, and is reported by the second call.
+    let _ = prune(dir.to_owned()).await;
     let name = backup::name_at(clock);
     let made = store.back_up(dir.join(&name), true).await?;
     tracing::info!(path = name, keys = made.keys, bytes = made.bytes(), "made a backup");
-    let dir = dir.to_owned();
-    store.blocking(move |_| backup::delete_old(&dir, keep)).await
+    prune(dir.to_owned()).await
 }
 
 /// Periodically drops revocations whose tokens have expired.

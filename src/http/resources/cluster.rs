@@ -259,10 +259,13 @@ pub(crate) static METRICS: Endpoint = Endpoint {
 
 async fn metrics(app: &Arc<App>, request: Request) -> Result<Response, Error> {
     let state = &app.state;
-    let backups = state.config.backup.dir.clone();
+    let (backups, now) = (state.config.backup.dir.clone(), state.clock.now());
     let read_disk = move |store: &Store| {
-        let backups = backups.map(|dir| backup::list(&dir));
-        let latest = backups.map(|all| all.first().map_or(0.0, |(_, last)| seconds(last.made_at)));
+        let latest = backups.map(|dir| {
+            // A date in the future would silence alerts about the backup's age.
+            let mut dates = backup::list(&dir).into_iter().map(|(_, backup)| backup.made_at);
+            dates.find(|at| *at <= now).map_or(0.0, seconds)
+        });
         (store.engine_figures(), latest)
     };
     let (engine, backup_at) = state.store.blocking(read_disk).await;

@@ -203,7 +203,8 @@ fn set_aside(dir: &Path, last: u64, now: Timestamp) -> io::Result<()> {
             before.push(entry.path());
         }
     }
-    before.sort_unstable();
+    // Archives dated in the future go first, or they would outlive every later one.
+    before.sort_by_cached_key(|path| (*path <= aside, path.clone()));
     let surplus = (before.len() + 1).saturating_sub(ASIDE_MAX);
     before.iter().take(surplus).try_for_each(fs::remove_dir_all)?;
     fs::rename(dir, &aside)?;

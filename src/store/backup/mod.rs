@@ -41,6 +41,9 @@ const COPY: RocksSettings = RocksSettings { cache_bytes: 8 << 20, data_files_max
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backup {
     format: u32,
+    /// Orders the backups in a directory, since the clock may have been wrong for some of them.
+    #[serde(default)]
+    sequence: u64,
     /// When the backup was taken, according to the node's clock.
     #[serde(with = "rfc3339")]
     pub made_at: Timestamp,
@@ -151,7 +154,9 @@ pub fn list(dir: &Path) -> Vec<(String, Backup)> {
         let name = entry.file_name().to_string_lossy().into_owned();
         found.extend(Backup::of(&entry.path()).map(|backup| (name, backup)));
     }
-    found.sort_by(|(a, left), (b, right)| (right.made_at, b).cmp(&(left.made_at, a)));
+    found.sort_by(|(a, left), (b, right)| {
+        (right.sequence, right.made_at, b).cmp(&(left.sequence, left.made_at, a))
+    });
     found
 }
 
@@ -219,8 +224,10 @@ impl Store {
         self.shared.engine.copy_to(&database)?;
         let keys = verified(&database)?;
         let identity = self.identity();
+        let earlier = dir.parent().map(list).unwrap_or_default();
         let backup = Backup {
             format: FORMAT,
+            sequence: earlier.first().map_or(1, |(_, latest)| latest.sequence.saturating_add(1)),
             made_at,
             node: identity.node.uuid(),
             cluster: identity.cluster,

@@ -6,6 +6,8 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::support::command::kvs;
+use crate::support::node::Surroundings;
+use crate::support::skew::Skew;
 use crate::support::{Node, SOON, Site, cluster::converged, ensure, eventually};
 
 /// A site whose nodes keep their backups in one directory.
@@ -113,4 +115,36 @@ async fn a_node_makes_backups_by_itself_and_keeps_the_last_ones() {
     let latest =
         metrics.lines().find_map(|line| line.strip_prefix("kvs_backup_timestamp_seconds "));
     assert!(latest.is_some_and(|at| at.parse::<f64>().is_ok_and(|at| at > 1e9)), "{latest:?}");
+}
+
+#[tokio::test]
+async fn a_backup_dated_in_the_future_does_not_displace_later_ones() {
+    let site = Site::alone().set("backup.every", "1d").set("backup.keep", 1);
+    let dir = site.file("backups");
+    let mut place = site.set("backup.dir", dir).place("n1", &[]);
+    let clock = match Skew::build(&place.dir) {
+        Ok(skew) => skew.clock(&place.dir.join("clock")),
+        Err(error) => return eprintln!("SKIPPED: the clock cannot be skewed: {error}"),
+    };
+    place.surround(Surroundings {
+        environment: clock.environment.clone(),
+        ..Surroundings::default()
+    });
+    let has_only_backup_of = async |node: &Node, keys: u64| {
+        eventually(SOON, "only the new backup is left", async || {
+            let listed = node.client.get("/admin/backup").await.expect(200).json();
+            let backups = listed["backups"].as_array().expect("a list");
+            ensure(backups.len() == 1 && backups[0]["keys"] == keys, || listed.to_string())
+        })
+        .await;
+    };
+    clock.set(400 * 86_400_000);
+    let mut node = place.start().await;
+    has_only_backup_of(&node, 0).await;
+    clock.set(0);
+    let metrics = node.client.get("/metrics").await.text();
+    node.client.put("/kv/a", "x").await.expect(201);
+    node.stop().await;
+    has_only_backup_of(&node.restart().await, 1).await;
+    assert!(metrics.contains("kvs_backup_timestamp_seconds 0"), "{metrics}");
 }
