@@ -31,8 +31,8 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} and another member have different records"
-          description: "Brief differences are normal under load, but this one has persisted. Run `kvs sync`."
+          summary: "{{ $labels.instance }} has not converged with the other members"
+          description: "A member is down or has different records. Run `kvs status` to see which, and `kvs sync` if it is alive."
 
       - alert: KvsReplicationLags
         expr: kvs_replication_lag_seconds > 60

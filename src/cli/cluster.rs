@@ -133,7 +133,12 @@ fn short(fingerprint: &str) -> String {
 fn convergence(cluster: &Cluster) -> String {
     let mut alive = cluster.peers().filter(|member| member.state == MemberState::Alive);
     let (verdict, separator) = match cluster.converged {
-        Some(true) if alive.next().is_none() => return "yes, but no other member is alive".into(),
+        Some(true) if alive.next().is_none() => {
+            // members that did not shut down may be accepting writes on the other side of a cut
+            let is_cut_off = cluster.peers().any(|member| member.state != MemberState::Stopped);
+            let verdict = if is_cut_off { "unknown," } else { "yes, but" };
+            return format!("{verdict} no other member is alive");
+        }
         Some(true) => return "yes, all alive members report the same fingerprint".into(),
         Some(false) => ("no", ": "),
         None => ("unknown", ", "),
@@ -378,7 +383,7 @@ mod tests {
         report["converged"] = json!(true);
         assert!(words(&report, "converged").starts_with("yes, all alive members"));
         report["members"] = json!([report["members"][0], report["members"][3]]);
-        assert_eq!(words(&report, "converged"), "yes, but no other member is alive; down: n4");
+        assert_eq!(words(&report, "converged"), "unknown, no other member is alive; down: n4");
         report["members"][1]["state"] = json!("stopped");
         report["members"][1]["unseen"] = json!(0);
         assert_eq!(words(&report, "members"), "2: 1 alive, 1 stopped");

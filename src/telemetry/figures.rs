@@ -14,7 +14,7 @@ pub struct NodeFigures {
     pub unreplicated: Option<u64>,
     /// Whether `/health/ready` would succeed.
     pub is_ready: bool,
-    /// Whether all alive members have the same data, if known.
+    /// Whether no member is down and all alive ones have the same data, if known.
     pub has_converged: Option<bool>,
     /// The other members.
     pub peers: Vec<PeerFigures>,
@@ -96,7 +96,8 @@ impl NodeFigures {
         let ready = f64::from(self.is_ready);
         gauge(registry, "ready", "1 while this node serves reads and writes", ready);
         if let Some(converged) = self.has_converged {
-            let help = "1 while all alive members have the same data; absent if unknown";
+            let help =
+                "1 if no member is down and all alive ones have the same data; absent if unknown";
             gauge(registry, "converged", help, f64::from(converged));
         }
         if let Some(writes) = self.unreplicated {

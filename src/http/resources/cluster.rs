@@ -129,13 +129,21 @@ fn converged(
 
 fn node_body(state: &State, member: bodies::Member, storage: StorageRoom) -> Node {
     let State { waits_for, seeds, gossip_key, certificates, .. } = state;
+    let mut seeds = seeds.borrow().clone();
+    // Seeds are contacted rarely, so the member list is the first to show that one is gone.
+    for seed in seeds.iter_mut().filter(|seed| seed.error.is_none()) {
+        let members = state.members.borrow();
+        let at_seed = members.iter().filter(|(member, _)| seed.addresses.contains(&member.gossip));
+        let is_gone = at_seed.map(|(_, state)| state.is_up()).max() == Some(false);
+        seed.error = is_gone.then(|| "no answer".to_owned());
+    }
     let syncing = *state.syncing.borrow();
     Node {
         member,
         syncing,
         waits_for: if syncing { waits_for.borrow().clone() } else { String::new() },
         clock_error: state.clock_off(),
-        seeds: seeds.borrow().clone(),
+        seeds,
         gossip_key: gossip_key.borrow().clone(),
         certificates: certificates.iter().map(|life| life.borrow().clone()).collect(),
         mode: state.store.mode(),
@@ -270,11 +278,13 @@ async fn metrics(app: &Arc<App>, request: Request) -> Result<Response, Error> {
     };
     let (engine, backup_at) = state.store.blocking(read_disk).await;
     let cluster = status(state).await;
+    // Without this, a node that is cut off from all the others would look healthy.
+    let any_down = cluster.members.iter().any(|member| member.state == MemberState::Down);
     let others = cluster.members.into_iter().filter(|member| member.id != state.me.id.uuid());
     let figures = NodeFigures {
         is_ready: !app.stop.is_cancelled() && ready(app).is_ok(),
         unreplicated: cluster.unreplicated,
-        has_converged: cluster.converged,
+        has_converged: if any_down { Some(false) } else { cluster.converged },
         peers: others.map(|member| peer_figures(state, member)).collect(),
         used_bytes: cluster.node.storage.used_bytes,
         feed: state.store.feed_size(),

@@ -182,3 +182,22 @@ async fn a_node_under_the_name_of_another_joins_only_when_that_one_is_gone() {
     assert_eq!(late.client.get("/kv/a").await.expect(200).text(), "x");
     converged(&[&cluster.nodes[0], &late], Duration::from_secs(60)).await;
 }
+
+#[tokio::test]
+async fn a_node_that_is_cut_off_does_not_look_healthy() {
+    let site = Site::clustered();
+    let mut seed = site.node("n1", &[]).await;
+    let node = site.node("n2", &[&seed]).await;
+    converged(&[&seed, &node], SOON).await;
+    seed.kill();
+    node.shows(&seed.id, "down").await;
+    let shown = status(&node);
+    let metrics = node.client.get("/metrics").await.text();
+    assert!(metrics.contains("\nkvs_converged 0"), "{shown}");
+    for words in
+        ["unknown, no other member is alive", "down             n1 ", "no seed is responding"]
+    {
+        assert!(shown.contains(words), "{shown}");
+    }
+    assert_eq!(node.client.metric("kvs_members", &[("state", "down")]).await, 1);
+}
