@@ -226,6 +226,7 @@ fn store_parts(config: &Arc<Config>, store: &Store, clock: &Clock) -> Vec<Runnin
     start(&mut parts, "the audit log", |stop| store.clone().keep_audited(audit_dir, stop));
     start(&mut parts, "the sweep", |stop| store.clone().keep_swept(stop));
     start(&mut parts, "the watchers", |stop| store.clone().keep_watched(stop));
+    start(&mut parts, "the space reclaimer", |stop| store.clone().keep_reclaimed(stop));
     start(&mut parts, "the disk monitor", |stop| store.clone().watch_disk(stop));
     start(&mut parts, "the revocation cleanup", |stop| {
         chores::forget_revocations(config.clone(), store.clone(), stop)

@@ -13,6 +13,7 @@ mod error;
 mod families;
 pub mod feed;
 mod read;
+mod reclaim;
 mod session;
 mod settings;
 mod state;

@@ -201,6 +201,18 @@ pub trait Engine: Send + Sync + 'static {
         Ok(None)
     }
 
+    /// Adapts background work to the free disk space. Call this regularly.
+    fn fit_to_disk(&self) {}
+
+    /// Returns the space of deleted entries to the file system. This can take a long time, so it
+    /// checks `is_cancelled` between steps. Does not block writes.
+    ///
+    /// # Errors
+    /// Fails on a storage error, or if there is not enough space to work in.
+    fn compact(&self, _is_cancelled: &dyn Fn() -> bool) -> Result<(), ReadError> {
+        Ok(())
+    }
+
     /// Engine statistics, if available.
     fn figures(&self) -> Option<EngineFigures> {
         None

@@ -126,6 +126,21 @@ impl Store {
         .await
     }
 
+    /// Drops the earlier revisions of all dead records, and returns how many keys had any.
+    pub(in crate::store) async fn drop_dead_histories(&self) -> Result<u64, WriteError> {
+        let mut dropped = 0;
+        for family in [Family::Tombstones, Family::Expired] {
+            let mut next = Some(Vec::new());
+            while let Some(from) = next {
+                let step =
+                    self.run(Some("sweep"), move |group| Ok(group.drop_histories(family, &from)?));
+                let (keys, rest) = step.await?;
+                (dropped, next) = (dropped + keys, rest);
+            }
+        }
+        Ok(dropped)
+    }
+
     /// Sweeps whenever something is due, until `stop` is cancelled.
     pub async fn keep_swept(self, stop: CancellationToken) {
         let sweeps = async {
@@ -271,6 +286,32 @@ impl Group<'_> {
         }
         *self.due() = due;
         Ok(())
+    }
+
+    /// Drops the histories of the next records in an index. Returns how many there were and where
+    /// to continue.
+    fn drop_histories(
+        &mut self,
+        family: Family,
+        from: &[u8],
+    ) -> Result<(u64, Option<Vec<u8>>), ReadError> {
+        let mut entries = Vec::new();
+        scan_while(self.shared.engine.as_ref(), family, from, None, |entry, _| {
+            entries.push(entry.to_vec());
+            Ok(entries.len() <= SWEEP_MAX)
+        })?;
+        let next = if entries.len() > SWEEP_MAX { entries.pop() } else { None };
+        let mut dropped = 0;
+        for (at, key) in entries.iter().filter_map(|entry| split_key(entry)) {
+            let Ok(key) = Key::from_bytes(key) else { continue };
+            let stored = self.listed(&(at, key.clone(), family))?;
+            if let Some(stored) = stored.filter(|stored| stored.revision_count() > 0) {
+                let revisions = self.drop_history(&key, &stored);
+                self.set_record(&key, Some(Stored { revisions, ..Arc::unwrap_or_clone(stored) }));
+                dropped += 1;
+            }
+        }
+        Ok((dropped, next))
     }
 
     /// The time against which the age of dead records is measured.

@@ -42,7 +42,16 @@ impl Group<'_> {
         (first, next)
     }
 
-    pub(super) fn drop_revision(&mut self, key: &Key, number: u64) {
+    /// Drops all earlier revisions. Returns the new value for [`Stored::revisions`].
+    pub(super) fn drop_history(&mut self, key: &Key, current: &Stored) -> (u64, u64) {
+        for number in current.revision_numbers() {
+            self.drop_revision(key, number);
+        }
+        let (_, next) = current.revisions;
+        (next, next)
+    }
+
+    fn drop_revision(&mut self, key: &Key, number: u64) {
         let at = revision_key(key, number);
         if let Some(raw) = self.batch.get_or_fail(Family::History, &at) {
             match Stored::decode_for(key.as_bytes(), &raw) {

@@ -103,7 +103,14 @@ impl Group<'_> {
         let replaced = old.as_ref().filter(|_| !matches!(value, NewValue::Restamped));
         let is_touch = matches!(value, NewValue::Touched);
         let hash = header.hash();
+        let frees_space =
+            header.content == Content::Tombstone && self.shared.require_space().is_err();
         let (revisions, touched, body) = match (value, old.as_deref()) {
+            // Copying deleted values to the history would use up what is left of the disk.
+            (NewValue::Bytes(value), Some(old)) if frees_space => {
+                self.drop_value(key, old);
+                (self.drop_history(key, old), None, Body::Inline(value))
+            }
             (NewValue::Bytes(value), old) => {
                 // Pick the name first, so that it can't collide with a revision dropped below.
                 let body = self.put_value(key, hash, value);
@@ -141,9 +148,7 @@ impl Group<'_> {
     pub fn remove(&mut self, key: &Key, current: &Stored) {
         self.announce_missed_expiry(key, current);
         self.drop_value(key, current);
-        for number in current.revision_numbers() {
-            self.drop_revision(key, number);
-        }
+        self.drop_history(key, current);
         self.set_record(key, None);
     }
 
@@ -193,8 +198,13 @@ impl Group<'_> {
 
     pub(super) fn finish_records(&mut self) {
         self.pending.records.retain(|_, slot| slot.is_written);
-        for stored in self.pending.records.values().filter_map(|slot| slot.now.as_ref()) {
-            assert!(!self.pending.feed.is_empty(), "a record changed without a feed entry");
+        for slot in self.pending.records.values() {
+            let Some(stored) = &slot.now else { continue };
+            let is_same = |old: &Stored| (old.hash, old.marks) == (stored.hash, stored.marks);
+            assert!(
+                !self.pending.feed.is_empty() || slot.before.as_deref().is_some_and(is_same),
+                "a record changed without a feed entry"
+            );
             // This comes last because a sweep in the same group cannot see new index entries and
             // may have moved past them.
             if let Some((family, at)) = stored.index() {

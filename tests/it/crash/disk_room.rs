@@ -4,11 +4,14 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::disk_faults::SmallDisk;
+use crate::api::values::noise;
 use crate::cli::kept_versions::exported;
 use crate::support::{Node, SOON, Site, ensure, eventually};
 
@@ -87,6 +90,75 @@ async fn below_the_reserve_deletes_are_the_only_writes() {
     let node = node.restart().await;
     becomes_ready(&node).await;
     node.client.put("/kv/a", "x").await.expect(201);
+}
+
+/// Stores 48 MiB and deletes three values in four, either before or after space runs low. The node
+/// must then recover by itself.
+async fn deleting_makes_room(value_bytes: usize, deletes_first: bool) {
+    let mut place = Site::alone().place("n1", &[]);
+    let disk = match SmallDisk::new(place.dir.join("disk"), 320) {
+        Ok(disk) => disk,
+        Err(error) => return eprintln!("SKIPPED: a small disk cannot be mounted: {error}"),
+    };
+    let data = disk.0.join("data").to_str().expect("text").to_owned();
+    place.set("node.data_dir", data.as_str());
+    place.set("storage.free_bytes_min", 128_i64 << 20);
+    place.bear("the disk is almost full");
+    let mut node = place.start().await;
+    for batch in 0..48 {
+        let prefix = if batch % 4 == 0 { "kept" } else { "doomed" };
+        let put = |(number, value): (usize, &[u8])| {
+            let key = format!("{prefix}/{number}/{batch}");
+            json!({"put": {"key": key, "data_base64": BASE64_STANDARD.encode(value)}})
+        };
+        let puts: Vec<_> = noise(1 << 20, batch).chunks(value_bytes).enumerate().map(put).collect();
+        node.client.post_json("/txn", &json!({"success": puts})).await.expect(200);
+    }
+    if deletes_first {
+        node.client.delete("/scan/doomed").await.expect(200);
+    }
+    // A restart flushes the logs, so that only a compaction can free any space.
+    node.stop().await;
+    let mut node = node.restart().await;
+    node.client.put("/kv/last", "x").await.expect(201);
+    let free = async || node.client.cluster().await["node"]["storage"]["free_bytes"].as_u64();
+    eventually(SOON, "the compactions after the restart finish", async || {
+        let before = free().await;
+        let metrics = node.client.get("/metrics").await.text();
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        let is_idle = metrics.contains("\nkvs_engine_pending_compaction_bytes 0");
+        ensure(is_idle && free().await == before, || format!("{before:?} bytes are free"))
+    })
+    .await;
+    let filler = usize::try_from(free().await.expect("a size")).expect("small") - (124 << 20);
+    fs::write(disk.0.join("filler"), vec![1; filler]).expect("there is room");
+    node.logs(&["the disk is almost full"]).await;
+    if !deletes_first {
+        node.client.delete("/scan/doomed").await.expect(200);
+    }
+    becomes_ready(&node).await;
+    node.client.put("/kv/last", "y").await.expect(200);
+    assert!(node.client.get("/kv/kept/0/4").await.body == noise(value_bytes, 4));
+    let history = node.client.get("/history/doomed/0/1").await.expect(200).json();
+    assert_eq!(history["revisions"][0]["deleted"], true, "the tombstone stays");
+    assert!(history["revisions"][1].is_null(), "{history}");
+    node.stop().await;
+    crate::support::command::kvs(["verify", "--data-dir", &data]).expect(0);
+}
+
+#[tokio::test]
+async fn deleting_large_values_makes_room() {
+    deleting_makes_room(1 << 20, false).await;
+}
+
+#[tokio::test]
+async fn deleting_small_values_makes_room() {
+    deleting_makes_room(4000, false).await;
+}
+
+#[tokio::test]
+async fn an_earlier_delete_makes_room_when_it_is_needed() {
+    deleting_makes_room(64 << 10, true).await;
 }
 
 /// The node defers incoming records but still replicates its own deletes.

@@ -100,11 +100,34 @@ fn write_probe(dir: &Path, bytes: u64) -> io::Result<()> {
     file.sync_all()
 }
 
+/// Lists the files whose names end in `suffix`.
+fn files(dir: &Path, suffix: &str) -> io::Result<impl Iterator<Item = fs::DirEntry>> {
+    let all = fs::read_dir(dir)?.flatten();
+    Ok(all.filter(move |file| file.file_name().to_string_lossy().ends_with(suffix)))
+}
+
 /// Sums the sizes of the files whose names end in `suffix`, skipping any that vanish mid-scan.
 fn file_bytes(dir: &Path, suffix: &str) -> io::Result<u64> {
-    let files = fs::read_dir(dir)?.flatten();
-    let files = files.filter(|file| file.file_name().to_string_lossy().ends_with(suffix));
-    Ok(files.flat_map(|file| file.metadata()).map(|file| file.len()).sum())
+    Ok(files(dir, suffix)?.flat_map(|file| file.metadata()).map(|file| file.len()).sum())
+}
+
+pub(super) fn blob_files(dir: &Path) -> usize {
+    files(dir, ".blob").map_or(0, Iterator::count)
+}
+
+/// Checks that a full compaction will not use up the remaining space. Rewriting a file that is
+/// hard-linked into a backup takes more space instead of freeing any.
+pub(super) fn check_space_to_compact(dir: &Path) -> Result<(), ReadError> {
+    let all = files(dir, "").map_err(failed(dir))?.flat_map(|file| file.metadata());
+    let shared: u64 = all.filter(|file| file.nlink() > 1).map(|file| file.len()).sum();
+    let why = if check_space(dir).is_err() {
+        "there is no room to flush the write-ahead logs"
+    } else if free_bytes(dir).is_some_and(|free| shared > free / 2) {
+        "backups on this disk share the data files; move or delete the backups"
+    } else {
+        return Ok(());
+    };
+    Err(ReadError::Full(why.to_owned()))
 }
 
 /// Writes the note, tagged with RocksDB's `latest` sequence number.

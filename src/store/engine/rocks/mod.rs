@@ -3,6 +3,7 @@
 //! Small records are stored in compressed tables. Large values are stored in blob files, so that
 //! routine compactions don't have to rewrite them.
 
+mod compact;
 mod dir;
 mod open;
 
@@ -13,9 +14,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rocksdb::checkpoint::Checkpoint;
-use rocksdb::properties::PropName;
 use rocksdb::{
-    Cache, ColumnFamily, DB, DBAccess, DBRawIteratorWithThreadMode, ErrorKind,
+    CStrLike, Cache, ColumnFamily, DB, DBAccess, DBRawIteratorWithThreadMode, ErrorKind,
     OptimisticTransactionDB, OptimisticTransactionOptions, Options, Range, ReadOptions,
     SingleThreaded, WriteBufferManager, WriteOptions,
 };
@@ -55,6 +55,8 @@ pub struct Rocks {
     _lock: File,
     /// The directory's device and inode numbers, used to detect that it has been replaced.
     inode: Mutex<(u64, u64)>,
+    /// The share of blob files that a compaction may currently rewrite.
+    blob_cutoff: Mutex<f64>,
 }
 
 impl std::fmt::Debug for Rocks {
@@ -176,7 +178,7 @@ impl Database {
     }
 
     /// Reads an integer property, defaulting to zero.
-    fn property(&self, family: Family, name: &PropName) -> u64 {
+    fn property(&self, family: Family, name: impl CStrLike) -> u64 {
         let family = self.family(family);
         let number = match self {
             Self::Writable(database, _) => database.property_int_value_cf(family, name),
@@ -308,6 +310,16 @@ impl Engine for Rocks {
 
     fn used_bytes(&self) -> Result<Option<u64>, ReadError> {
         dir::used_bytes(&self.dir).map(Some)
+    }
+
+    fn fit_to_disk(&self) {
+        if let Err(error) = self.update_blob_cutoff() {
+            tracing::debug!(%error, "cannot adapt compactions to the free space");
+        }
+    }
+
+    fn compact(&self, is_cancelled: &dyn Fn() -> bool) -> Result<(), ReadError> {
+        self.compact_all(is_cancelled)
     }
 
     fn figures(&self) -> Option<EngineFigures> {

@@ -1,6 +1,7 @@
 //! RocksDB options, including the limits on memory and open files.
 
 use std::path::Path;
+use std::sync::PoisonError;
 
 use rocksdb::properties::{self, PropName};
 use rocksdb::statistics::{StatsLevel, Ticker};
@@ -31,6 +32,13 @@ pub(super) const LOG_BYTES_MAX: u64 = 64 << 20;
 /// those files are half garbage. This reclaims space without often moving cold values.
 const BLOB_GC_AGE_CUTOFF: f64 = 0.5;
 const BLOB_GC_GARBAGE_MAX: f64 = 0.5;
+/// A compaction frees its input only after writing all its output, so it has to fit in the default
+/// `storage.free_bytes_min`. These limit the size of a file, of the level that new files are merged
+/// into, and of any other compaction.
+const FILE_BYTES: u64 = 16 << 20;
+const FIRST_LEVEL_BYTES: u64 = 32 << 20;
+const COMPACTION_BYTES_MAX: u64 = 48 << 20;
+pub(super) const BLOB_FAMILIES: [Family; 2] = [Family::Values, Family::Superseded];
 /// Superseded values of at least this size are stored in blob files.
 const REPORT_BLOB_BYTES_MIN: u64 = 4096;
 /// Limits on the number and size of RocksDB's info logs.
@@ -67,7 +75,18 @@ impl Rocks {
         // Timers would add two clock reads to every lookup.
         statistics.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
         let (database, dir) = (Err(ReadError::Reopening).into(), dir.to_owned());
-        Ok(Self { database, dir, settings, statistics, cache, buffers, _lock: lock, inode })
+        let blob_cutoff = BLOB_GC_AGE_CUTOFF.into();
+        Ok(Self {
+            database,
+            dir,
+            settings,
+            statistics,
+            cache,
+            buffers,
+            _lock: lock,
+            inode,
+            blob_cutoff,
+        })
     }
 
     pub(super) fn open_writable(&self, create: bool) -> Result<Database, ReadError> {
@@ -128,9 +147,19 @@ impl Rocks {
         }
     }
 
+    /// The share of blob files that a compaction can rewrite in about a third of the free space.
+    #[expect(clippy::cast_precision_loss, reason = "an estimate is enough")]
+    pub(super) fn affordable_blob_cutoff(&self) -> f64 {
+        let files = dir::free_bytes(&self.dir).unwrap_or(u64::MAX) / (3 * FILE_BYTES);
+        // RocksDB rounds down when it converts the share back to a number of files.
+        BLOB_GC_AGE_CUTOFF.min((files as f64 + 0.9) / dir::blob_files(&self.dir).max(1) as f64)
+    }
+
     fn families(&self) -> impl Iterator<Item = ColumnFamilyDescriptor> {
-        let described = |family: Family| {
-            ColumnFamilyDescriptor::new(family.name(), family_options(family, &self.cache))
+        let cutoff = self.affordable_blob_cutoff();
+        *self.blob_cutoff.lock().unwrap_or_else(PoisonError::into_inner) = cutoff;
+        let described = move |family: Family| {
+            ColumnFamilyDescriptor::new(family.name(), family_options(family, &self.cache, cutoff))
         };
         Family::ALL.into_iter().map(described)
     }
@@ -150,7 +179,7 @@ fn tolerating_torn_log(
     }
 }
 
-fn family_options(family: Family, cache: &Cache) -> Options {
+fn family_options(family: Family, cache: &Cache, blob_cutoff: f64) -> Options {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
     table.set_bloom_filter(10.0, false);
@@ -169,12 +198,16 @@ fn family_options(family: Family, cache: &Cache) -> Options {
     options.set_max_write_buffer_size_to_maintain(WRITTEN_BUFFER_BYTES);
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_bottommost_compression_type(DBCompressionType::Zstd);
-    if matches!(family, Family::Values | Family::Superseded) {
+    options.set_target_file_size_base(FILE_BYTES);
+    options.set_max_bytes_for_level_base(FIRST_LEVEL_BYTES);
+    options.set_max_compaction_bytes(COMPACTION_BYTES_MAX);
+    if BLOB_FAMILIES.contains(&family) {
+        options.set_blob_file_size(FILE_BYTES);
         options.set_enable_blob_files(true);
         options.set_min_blob_size(if family == Family::Values { 0 } else { REPORT_BLOB_BYTES_MIN });
         options.set_blob_compression_type(DBCompressionType::Zstd);
         options.set_enable_blob_gc(true);
-        options.set_blob_gc_age_cutoff(BLOB_GC_AGE_CUTOFF);
+        options.set_blob_gc_age_cutoff(blob_cutoff);
         options.set_blob_gc_force_threshold(BLOB_GC_GARBAGE_MAX);
     }
     options

@@ -1,0 +1,99 @@
+//! Compaction on a disk that is almost full.
+//!
+//! RocksDB only compacts in response to writes, and assumes that there is room for the output.
+//! Neither holds once the node has stopped accepting writes for lack of space.
+
+use std::sync::PoisonError;
+
+use rocksdb::{BottommostLevelCompaction, CompactOptions, FlushOptions};
+
+use super::open::BLOB_FAMILIES;
+use super::{Database, Rocks, dir};
+use crate::store::ReadError;
+use crate::store::engine::{Engine as _, Family};
+
+/// Roughly how much table data is compacted between checks for cancellation.
+const STEP_BYTES: u64 = 256 << 20;
+/// Garbage in blob files is left alone if it would add less than 1/16 to the free space.
+const GARBAGE_PART: u64 = 16;
+
+impl Rocks {
+    pub(super) fn compact_all(&self, is_cancelled: &dyn Fn() -> bool) -> Result<(), ReadError> {
+        dir::check_space_to_compact(&self.dir)?;
+        self.flush()?;
+        // Start with the families that tend to free the most space for the least work.
+        let mut families = Family::ALL;
+        families.sort_by_key(|family| !matches!(family, Family::Values | Family::History));
+        for family in families {
+            self.compact_family(family, BottommostLevelCompaction::Skip, is_cancelled)?;
+        }
+        // Blob files without live values are gone now. The others can only be rewritten oldest
+        // first, a few in each pass.
+        for family in BLOB_FAMILIES {
+            for _ in 0..dir::blob_files(&self.dir) {
+                let garbage =
+                    self.database()?.property(family, "rocksdb.live-blob-file-garbage-size");
+                let free = dir::free_bytes(&self.dir).unwrap_or(u64::MAX);
+                if garbage <= free / GARBAGE_PART || is_cancelled() {
+                    break;
+                }
+                self.compact_family(
+                    family,
+                    BottommostLevelCompaction::ForceOptimized,
+                    is_cancelled,
+                )?;
+            }
+        }
+        // Compactions return no errors, but a flush fails if one of them has stopped the database.
+        self.flush()
+    }
+
+    fn flush(&self) -> Result<(), ReadError> {
+        let database = self.database()?;
+        let Database::Writable(db, _) = &*database else {
+            return Err(ReadError::Full("the database is read-only".to_owned()));
+        };
+        let families = Family::ALL.map(|family| database.family(family));
+        Ok(db.flush_cfs_opt(&families, &FlushOptions::default())?)
+    }
+
+    fn compact_family(
+        &self,
+        family: Family,
+        last_level: BottommostLevelCompaction,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<(), ReadError> {
+        let mut options = CompactOptions::default();
+        options.set_bottommost_level_compaction(last_level);
+        let steps = self.database()?.bytes_before(family, &[u8::MAX]) / STEP_BYTES;
+        let cuts = self.cuts(family, usize::try_from(steps).unwrap_or(usize::MAX));
+        let mut from = None;
+        for to in cuts.iter().map(Some).chain([None]).take_while(|_| !is_cancelled()) {
+            dir::check_space_to_compact(&self.dir)?;
+            self.update_blob_cutoff()?;
+            let database = self.database()?;
+            if let Database::Writable(db, _) = &*database {
+                db.compact_range_cf_opt(database.family(family), from, to, &options);
+            }
+            from = to;
+        }
+        Ok(())
+    }
+
+    /// Keeps compactions from moving more large values than the disk has room for.
+    pub(super) fn update_blob_cutoff(&self) -> Result<(), ReadError> {
+        let (database, cutoff) = (self.database()?, self.affordable_blob_cutoff());
+        let mut current = self.blob_cutoff.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Database::Writable(db, _) = &*database
+            && current.total_cmp(&cutoff).is_ne()
+        {
+            let text = cutoff.to_string();
+            let options = [("blob_garbage_collection_age_cutoff", text.as_str())];
+            for family in BLOB_FAMILIES {
+                db.set_options_cf(database.family(family), &options)?;
+            }
+            *current = cutoff;
+        }
+        Ok(())
+    }
+}
