@@ -11,7 +11,7 @@ use reqwest::header::IF_MATCH;
 use uuid::Uuid;
 
 use super::cas::{Expected, Swap};
-use super::client::{Client, key_path, prefix_path, query_value};
+use super::client::{Client, RESPONSE_TIMEOUT, key_path, prefix_path, query_value};
 use super::envelope::{or_dash, preview_chars, short_time};
 use super::error::{CliError, Result};
 use super::listing::{PAGE_ITEMS_MAX, Page, Under};
@@ -31,6 +31,7 @@ Examples:
   kvs superseded --resolve app/name --get lost > mine  save the lost value to a file
   kvs superseded --resolve app/name --keep lost        restore the lost value
   kvs superseded --resolve app/name --keep @merged     store a value you merged by hand
+  kvs superseded --resolve app/name --dismiss          discard the lost write
 
 When two nodes write the same key concurrently, one of the writes loses in the merge. Only the
 node that accepted that write reports it, so check each node that your clients write to.
@@ -41,7 +42,7 @@ Values in the CAUSAL column:
   let_go      a value from another node that was deleted while this node was offline
 
 --keep only succeeds if the key is still at the winning version. If it has changed, review the
-new version and pass it with --expect-uuid. Resolving a conflict does not remove its report. The
+new version and pass it with --expect-uuid. Both --keep and --dismiss remove the report. The
 oldest reports are dropped once they exceed `storage.superseded_bytes_max`.";
 
 #[derive(Debug, Args)]
@@ -70,6 +71,9 @@ pub struct Superseded {
     /// Value to store: `lost`, `winner`, `@FILE` to read a file, or `-` to read standard input
     #[arg(long, value_name = "lost|winner|@FILE|-", requires = "resolve", value_parser = keep)]
     keep: Option<Keep>,
+    /// Remove the report and leave the key as it is
+    #[arg(long, requires = "resolve", conflicts_with_all = ["get", "keep"])]
+    dismiss: bool,
     /// Write only if the key is at this version. Defaults to the winning version
     #[arg(long, value_name = "UUID", requires = "keep", value_parser = parse_uuid)]
     expect_uuid: Option<Uuid>,
@@ -163,11 +167,25 @@ pub async fn superseded(client: &Client, args: Superseded, out: &mut Output<'_>)
         (None, Some(keep)) => {
             let swap = resolution(client, key, &report, keep, &args).await?;
             let sent = swap.send(client, key, WaitOption::default(), "resolved", out).await;
-            sent.map_err(|error| explain_conflict(key, error))
+            sent.map_err(|error| explain_conflict(key, error))?;
+            dismiss(client, &report).await.map(drop).map_err(|error| {
+                error.context(|error| {
+                    format!("the key was written, but its report remains: {error}")
+                })
+            })
+        }
+        (None, None) if args.dismiss => {
+            let text = format!("dismissed the lost write {}", report.lost.uuid);
+            out.json_or_text(dismiss(client, &report).await?, &text)
         }
         (None, None) if out.is_json() => out.json(&json),
         (None, None) => show(client, key, &report, out).await,
     }
+}
+
+async fn dismiss(client: &Client, report: &SupersededItem<'_>) -> Result<Vec<u8>> {
+    let path = format!("{}?uuid={}", key_path("superseded", &report.key), report.lost.uuid);
+    client.fetch(client.request(Method::DELETE, &path), RESPONSE_TIMEOUT).await
 }
 
 /// Calls `each` for every page of reports, up to `limit` reports. Returns how many there were.
@@ -305,7 +323,7 @@ async fn show(
     out.flush()?;
     note(&format!(
         "to resolve, run: kvs superseded --resolve '{key}' --keep lost{expect} (or keep `winner` \
-         or `@FILE`); use --get lost or --get winner to see a full value"
+         or `@FILE`, or --dismiss); use --get lost or --get winner to see a full value"
     ));
     Ok(())
 }
@@ -324,7 +342,7 @@ async fn resolution(
     match keep {
         Keep::Side(side) if report.side(*side)?.deleted => {
             if expected.absent {
-                Err(CliError::usage("nothing to do: the key is already deleted"))
+                Err(CliError::usage("the key is already deleted; use --dismiss to accept that"))
             } else if ttl.is_some() {
                 Err(CliError::usage("--ttl cannot be used when the write to keep is a delete"))
             } else {
@@ -429,6 +447,9 @@ mod tests {
                     Some(uuid) => answer("200 OK", "", &envelope(uuid, &value("9")).to_string()),
                     None => answer("404 Not Found", "", r#"{"code":"key_not_found"}"#),
                 },
+                line if line == format!("DELETE /superseded/a/b%20c?uuid={LOST}") => {
+                    answer("200 OK", "", r#"{"deleted":1}"#)
+                }
                 "GET /kv/a/b%20c" => answer("200 OK", "", "whole"),
                 "POST /cas/a/b%20c" if status.starts_with("412") => {
                     answer(status, "", &conflict("null"))
@@ -447,6 +468,7 @@ mod tests {
             lost: None,
             get: None,
             keep: None,
+            dismiss: false,
             expect_uuid: None,
             expect_absent: false,
             life: Life::default(),

@@ -253,7 +253,7 @@ pub struct EndLine {
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Erased {
-    /// The number of keys deleted.
+    /// The number of keys or reports deleted.
     pub deleted: u64,
 }
 

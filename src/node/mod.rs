@@ -225,6 +225,7 @@ fn store_parts(config: &Arc<Config>, store: &Store, clock: &Clock) -> Vec<Runnin
     let (mut parts, audit_dir) = (Vec::new(), config.node.data_dir.join("audit"));
     start(&mut parts, "the audit log", |stop| store.clone().keep_audited(audit_dir, stop));
     start(&mut parts, "the sweep", |stop| store.clone().keep_swept(stop));
+    start(&mut parts, "the conflict log", |stop| store.clone().log_lost_writes(stop));
     start(&mut parts, "the watchers", |stop| store.clone().keep_watched(stop));
     start(&mut parts, "the space reclaimer", |stop| store.clone().keep_reclaimed(stop));
     start(&mut parts, "the disk monitor", |stop| store.clone().watch_disk(stop));

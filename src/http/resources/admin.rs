@@ -170,7 +170,7 @@ async fn leave(app: &Arc<App>, request: Request) -> Result<Response, Error> {
     app.check_serving()?;
     let left = ask(&state.leave, |answer| LeaveRequest { force, answer }).await??;
     left.map_err(|why| not_replicated(&why))?;
-    answer::json(&Left { superseded: state.store.superseded_count() })
+    answer::json(&Left { superseded: state.store.superseded_count().await })
 }
 
 pub(super) fn not_replicated(why: &str) -> Error {

@@ -49,7 +49,11 @@ pub(crate) static RESOURCES: [&Resource; 21] = [
     &keyed("/ls", "/ls/{prefix}", &[("GET", &range::LIST)]),
     &keyed("/scan", "/scan/{prefix}", &[("GET", &range::SCAN), ("DELETE", &range::ERASE)]),
     &keyed("/history", "/history/{key}", &[("GET", &history::HISTORY)]),
-    &keyed("/superseded", "/superseded/{prefix}", &[("GET", &superseded::SUPERSEDED)]),
+    &keyed(
+        "/superseded",
+        "/superseded/{prefix}",
+        &[("GET", &superseded::SUPERSEDED), ("DELETE", &superseded::DISMISS)],
+    ),
     &keyed("/watch", "/watch/{prefix}", &[("GET", &watch::WATCH)]),
     &fixed("/cluster", &[("GET", &cluster::CLUSTER)]),
     &fixed("/cluster/sync", &[("POST", &admin::SYNC)]),

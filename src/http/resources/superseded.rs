@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::extract::Request;
 use axum::response::Response;
 use schemars::json_schema;
+use uuid::Uuid;
 
 use super::operation::{Endpoint, KEY_ERRORS, READ_ERRORS, Reply, endpoint};
 use crate::http::access::Right;
@@ -12,10 +13,11 @@ use crate::http::access::address::ClientAddress;
 use crate::http::answer::code::Code;
 use crate::http::answer::envelope::ContentForm;
 use crate::http::answer::error::Error;
+use crate::http::answer::schema::schema_of;
 use crate::http::answer::{self, CONTENT_FACTOR, ITEM_BYTES_MAX, envelope_text_bytes};
 use crate::http::bodies::{self, Envelope, SupersededItem};
-use crate::http::request::path;
 use crate::http::request::query::{EXACT, LIMIT, LIMIT_MAX, Param, Query};
+use crate::http::request::{path, retry};
 use crate::http::state::App;
 use crate::store::feed::FeedPosition;
 use crate::store::{CURRENT_BYTES_MAX, Superseded, SupersededPage};
@@ -50,6 +52,41 @@ pub(crate) static SUPERSEDED: Endpoint = Endpoint {
         "next":"a1b2c3d4e5f60718-1","truncated":false}"#,
     ..endpoint("superseded", Right::ReadPrefix, |app, request| Box::pin(superseded(app, request)))
 };
+
+const LOST: Param<Uuid> = Param {
+    name: "uuid",
+    doc: "The uuid of the lost write. Required.",
+    schema: schema_of::<Uuid>,
+    read: |text| {
+        retry::parse(text).ok_or_else(|| Error::bad("`uuid` must be the uuid of a lost write"))
+    },
+};
+
+pub(crate) static DISMISS: Endpoint = Endpoint {
+    summary: "Removes a resolved report and its lost value. The path is a single key, not a \
+              prefix. The key's current value is not affected.",
+    query: &[&LOST],
+    answers: &[Reply::json::<bodies::Erased>("The number of reports removed, which may be 0.")],
+    errors: &[KEY_ERRORS, READ_ERRORS],
+    example_path: Some("/superseded/lost/config?uuid=6f3c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10"),
+    example: r#"{"deleted":1}"#,
+    // `WriteKey` would also admit a `cas` token that sends a conditional header.
+    ..endpoint("dismiss_superseded", Right::WritePrefix, |app, request| {
+        Box::pin(dismiss(app, request))
+    })
+};
+
+async fn dismiss(app: &Arc<App>, request: Request) -> Result<Response, Error> {
+    let key = path::key(request.uri().path(), "/superseded")?;
+    let mut query = Query::parse(DISMISS.query, request.uri().query())?;
+    let uuid = query.take(&LOST)?;
+    query.finish()?;
+    let uuid =
+        uuid.ok_or_else(|| Error::bad("`uuid` is missing; pass the uuid of the lost write"))?;
+    app.check_serving()?;
+    let store = app.store_for(&request);
+    answer::json(&bodies::Erased { deleted: store.dismiss_superseded(key, uuid).await? })
+}
 
 impl<'a> SupersededItem<'a> {
     pub(crate) fn of(item: &'a Superseded, form: ContentForm) -> Self {

@@ -183,7 +183,7 @@ async fn lost(app: &App, report: u64, key: &Key, header: &Header, values: bool) 
     let item = page.filter(|page| page.next.position == report);
     let item = item.and_then(|page| page.items.into_iter().next());
     let mut item = item.unwrap_or_else(|| Superseded {
-        // The report was evicted to make room for newer ones.
+        // The report was dismissed, or evicted to make room for newer ones.
         key: key.clone(),
         at: app.state.clock.now(),
         causal: Causal::Unknown,

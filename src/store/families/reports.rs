@@ -1,10 +1,15 @@
 //! Reports of superseded writes: a [`log`] of the writes that lost a merge.
 //!
 //! A report is stored in the same transaction as its merge. The lost value is an attachment, so
-//! listing reports only reads the values on the requested page.
+//! listing reports only reads the values on the requested page. A log has no gaps, so a dismissed
+//! report leaves an empty entry behind.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
 
 use super::check::{Check, HARMLESS};
 use super::codec::{self, DECODE_BYTES_MAX};
@@ -16,9 +21,13 @@ use crate::model::{Content, Header, Key, Prefix, Timestamp};
 use crate::store::engine::Family;
 use crate::store::{
     CURRENT_BYTES_MAX, Causal, Entry, ReadError, Shared, Store, Superseded, SupersededPage,
+    WriteError,
 };
 
 const FAMILY: Family = Family::Superseded;
+/// How often to check for lost writes, and the pause after a warning about them.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+const WARN_EVERY: Duration = Duration::from_secs(60);
 
 fn value_key(number: u64) -> Vec<u8> {
     [[log::ATTACHMENT].as_slice(), &number.to_be_bytes()].concat()
@@ -94,6 +103,22 @@ impl Group<'_> {
         self.mark_superseded(key, lost);
     }
 
+    /// Removes a report and its value. Returns `false` if it is already gone.
+    fn dismiss(&mut self, number: u64) -> Result<bool, ReadError> {
+        let at = log::entry_key(number);
+        let Some(raw) = self.batch.get(FAMILY, &at)?.filter(|raw| !raw.is_empty()) else {
+            return Ok(false);
+        };
+        let (report, log) = (StoredReport::decode(&raw)?, &mut self.pending.bookkeeping.reports);
+        if let Some(size) = report.value_size() {
+            log.detach(&mut self.batch, FAMILY, &value_key(number), size);
+        }
+        log.detach(&mut self.batch, FAMILY, &at, raw.len() as u64);
+        log.attach(&mut self.batch, FAMILY, &at, &[]);
+        self.audit("dismiss", &report.key, report.lost.version);
+        Ok(true)
+    }
+
     /// Drops old reports to make room for `needed` bytes. Returns `false` and drops nothing if a
     /// safety copy of a deleted value would evict a recent report of a lost write.
     fn make_room(&mut self, needed: u64, new: Causal) -> bool {
@@ -105,21 +130,22 @@ impl Group<'_> {
                 break;
             }
             let raw = self.batch.get_or_fail(FAMILY, &log::entry_key(number));
-            let value_size = match raw.as_deref().map(StoredReport::decode) {
-                Some(Ok(old)) => {
-                    let is_recent = self.now.since(old.at) < settings.tombstones_kept;
-                    if new == Causal::LetGo && old.causal != Causal::LetGo && is_recent {
-                        return false;
+            let value_size =
+                match raw.as_deref().filter(|raw| !raw.is_empty()).map(StoredReport::decode) {
+                    Some(Ok(old)) => {
+                        let is_recent = self.now.since(old.at) < settings.tombstones_kept;
+                        if new == Causal::LetGo && old.causal != Causal::LetGo && is_recent {
+                            return false;
+                        }
+                        old.value_size()
                     }
-                    old.value_size()
-                }
-                // It may have a value, but we cannot tell how large.
-                Some(Err(error)) => {
-                    tracing::error!(%error, number, "dropping a damaged report");
-                    Some(0)
-                }
-                None => None,
-            };
+                    // It may have a value, but we cannot tell how large.
+                    Some(Err(error)) => {
+                        tracing::error!(%error, number, "dropping a damaged report");
+                        Some(0)
+                    }
+                    None => None,
+                };
             let size = raw.map_or(0, |raw| raw.len() as u64);
             excess = excess.saturating_sub(disk_bytes(size, value_size));
             evicted.push((size, value_size));
@@ -155,10 +181,45 @@ impl Store {
             .await
     }
 
-    /// The number of stored reports.
-    #[must_use]
-    pub fn superseded_count(&self) -> u64 {
-        self.shared.bookkeeping().reports.len()
+    /// Counts the stored reports. If storage fails, the count may include dismissed ones.
+    pub async fn superseded_count(&self) -> u64 {
+        let all = self.blocking(|store| store.shared.find_reports(|_| true)).await;
+        all.map_or_else(|_| self.shared.bookkeeping().reports.len(), |all| all.len() as u64)
+    }
+
+    /// Removes the report of the lost write `uuid` to `key`. Returns how many were removed.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn dismiss_superseded(&self, key: Key, uuid: Uuid) -> Result<u64, WriteError> {
+        let matches =
+            move |report: &StoredReport| report.key == key && report.lost.version.uuid == uuid;
+        let numbers = self.blocking(move |store| store.shared.find_reports(matches)).await?;
+        self.run(Some("dismiss"), move |group| {
+            numbers
+                .into_iter()
+                .try_fold(0, |sum, number| Ok(sum + u64::from(group.dismiss(number)?)))
+        })
+        .await
+    }
+
+    /// Warns about lost writes, at most once a minute, until `stop` is cancelled.
+    pub async fn log_lost_writes(self, stop: CancellationToken) {
+        // This also exports the counters at zero. Otherwise Prometheus would miss their first
+        // increase.
+        let [concurrent, unknown, _] =
+            [Causal::Concurrent, Causal::Unknown, Causal::LetGo].map(|causal| {
+                self.shared.metrics.superseded.get_or_create_owned(&[("causal", causal.name())])
+            });
+        let (mut logged, mut pause) = (0, CHECK_EVERY);
+        while stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
+            let writes = concurrent.get() + unknown.get() - logged;
+            if writes > 0 {
+                tracing::warn!(writes, "acknowledged writes lost a merge; see `kvs superseded`");
+            }
+            logged += writes;
+            pause = if writes > 0 { WARN_EVERY } else { CHECK_EVERY };
+        }
     }
 
     /// The blocking version of [`Self::superseded`].
@@ -178,8 +239,12 @@ impl Store {
         let (mut position, mut truncated) = (valid.map_or(0, |at| at.position), valid != since);
         let (mut reports, mut content_bytes) = (Vec::new(), 0);
         log::read(self.shared.engine.as_ref(), FAMILY, position + 1, |number, raw| {
-            let report = StoredReport::decode(raw)?;
-            if prefix.covers(&report.key) {
+            let report = (!raw.is_empty()).then(|| StoredReport::decode(raw)).transpose()?;
+            // Watches load a single report and identify it by the position where the page ends.
+            if report.is_none() && reports.len() >= limit {
+                return Ok(false);
+            }
+            if let Some(report) = report.filter(|report| prefix.covers(&report.key)) {
                 content_bytes += report.page_bytes();
                 let is_full = !reports.is_empty() && content_bytes > content_bytes_max as u64;
                 if reports.len() >= limit || is_full {
@@ -195,7 +260,10 @@ impl Store {
         for (number, report) in reports {
             match self.shared.load_report(number, report)? {
                 Some(item) => items.push(item),
-                None => truncated = true,
+                // A dismissed report leaves an entry behind, unlike an evicted one.
+                None => {
+                    truncated |= self.shared.engine.get(FAMILY, &log::entry_key(number))?.is_none()
+                }
             }
         }
         Ok(SupersededPage { items, next: FeedPosition { epoch, position }, truncated })
@@ -203,6 +271,23 @@ impl Store {
 }
 
 impl Shared {
+    /// Returns the numbers of the matching reports.
+    fn find_reports(&self, matches: impl Fn(&StoredReport) -> bool) -> Result<Vec<u64>, ReadError> {
+        let mut numbers = Vec::new();
+        log::read(
+            self.engine.as_ref(),
+            FAMILY,
+            self.bookkeeping().reports.first,
+            |number, raw| {
+                if StoredReport::decode(raw).is_ok_and(|report| matches(&report)) {
+                    numbers.push(number);
+                }
+                Ok(true)
+            },
+        )?;
+        Ok(numbers)
+    }
+
     /// Loads a report's values. Returns `None` if the report was dropped in the meantime.
     fn load_report(
         &self,
@@ -252,6 +337,9 @@ pub fn verify(check: &mut Check<'_>) -> Result<(), ReadError> {
     let name = |number: u64| format!("report {number}").into_bytes();
     let log = check.meta(meta::REPORTS).unwrap_or_default();
     log::verify(check, FAMILY, Some(log), ADVICE, |check, number, raw| {
+        if raw.is_empty() {
+            return Ok(Some(1));
+        }
         check.done.reports += 1;
         let report = check.decoded(FAMILY, &name(number), StoredReport::decode(raw), ADVICE);
         if let Some(report) = report.filter(|report| report.has_value) {

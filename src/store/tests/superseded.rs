@@ -211,3 +211,32 @@ async fn when_there_is_no_room_the_oldest_reports_go_and_that_is_told() {
         node.close();
     }
 }
+
+#[tokio::test]
+async fn a_dismissed_report_leaves_no_gap_and_frees_its_space() {
+    let settings = Settings { superseded_bytes_max: 8000, ..settings() };
+    let node = Opened::with(Arc::new(Memory::default()), &Fixed::new(START, 1), &settings);
+    let store = &node.store;
+    let lose = async |at: &str| {
+        let lost = store.write(put(at, &[7; 2000])).await.unwrap().header;
+        merge(store, at, winner(&lost, Some(b"won"))).await;
+        lost.version.uuid
+    };
+    let (first, second, other) = (lose("a").await, lose("a").await, lose("a/b").await);
+    for (uuid, removed) in [(other, 0), (second, 1), (second, 0)] {
+        assert_eq!(store.dismiss_superseded(key("a"), uuid).await.unwrap(), removed);
+    }
+    let last = lose("c").await;
+    let page = reports(store).await;
+    let listed: Vec<_> = page.items.iter().map(|item| item.lost.header.version.uuid).collect();
+    assert_eq!((listed, page.truncated), (vec![first, other, last], false));
+    assert_eq!(store.superseded(&Prefix::all(), None, 1, 0).await.unwrap().next.position, 1);
+    assert_eq!(store.dismiss_superseded(key("a"), first).await.unwrap(), 1);
+    assert_eq!(store.superseded_count().await, 2);
+    // These evict the empty entries.
+    for at in ["d", "e", "f"] {
+        lose(at).await;
+        store.check_invariants(true);
+    }
+    node.close();
+}

@@ -60,7 +60,7 @@ fn opening(
         }
         // The expected version is in the body.
         ("post", "/cas/{key}") => same(&SWAP),
-        ("delete", "/scan/{prefix}") => same(&WRITE),
+        ("delete", "/scan/{prefix}" | "/superseded/{prefix}") => same(&WRITE),
         // A transaction's keys are in the body.
         ("post", "/txn") | ("get", "/cluster" | "/cluster/mode") => same(&SCOPES),
         ("get", "/metrics") => same(&["metrics", "admin"]),

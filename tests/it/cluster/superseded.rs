@@ -91,6 +91,9 @@ async fn nodes_that_were_cut_off_meet_and_each_tells_what_it_lost() {
     assert_eq!(a.client.metric("kvs_superseded_total", &metric).await, 4);
     assert_eq!(b.client.metric("kvs_superseded_total", &metric).await, 1);
 
+    a.logs(&["WARN", "acknowledged writes lost a merge"]).await;
+    assert_eq!(a.log().matches("lost a merge").count(), 1, "four writes share one line");
+
     // Reports are durable, and further syncs do not duplicate them.
     a.client.sync().await;
     b.client.sync().await;
@@ -129,13 +132,24 @@ async fn what_was_lost_is_listed_and_resolved_on_the_command_line() {
     for (key, value) in [("app/one", "mine"), ("app/two", "merged")] {
         assert_eq!(on(&b, &["get", key]).expect(0).out, value.as_bytes());
     }
+    assert!(reports(&a).await.is_empty(), "resolved writes leave the list");
+
+    cut(&a, &b, &relays).await;
+    for key in ["app/one", "app/two"] {
+        on(&a, &["put", key, "mine"]).expect(0);
+        on(&b, &["put", key, "theirs"]).expect(0);
+    }
+    relays.iter().for_each(|relay| relay.set_open(true));
+    converged(&[&a, &b], SOON).await;
     // The key has changed since, so resolving must not overwrite a value the user has not seen.
+    let now = a.client.put("/kv/app/one", "later").await.expect(200).uuid();
     let again = ["superseded", "--resolve", "app/one", "--keep", "winner"];
     on(&a, &again).failed(1, &["precondition_failed", "--expect-uuid"]);
-    let now = on(&a, &["-o", "json", "get", "app/one"]).expect(0).json();
-    let now = text(&now["uuid"]);
     on(&a, &[&again[..], &["--expect-uuid", &now]].concat()).expect(0);
+    on(&a, &["superseded", "--resolve", "app/two", "--dismiss"]).expect(0);
     converged(&[&a, &b], SOON).await;
-    assert_eq!(on(&b, &["get", "app/one"]).expect(0).out, b"theirs");
-    assert_eq!(on(&a, &["-o", "json", "superseded"]).expect(0).text(), lines, "no new loss");
+    for key in ["app/one", "app/two"] {
+        assert_eq!(on(&b, &["get", key]).expect(0).out, b"theirs");
+    }
+    assert!(reports(&a.kill_and_restart().await).await.is_empty());
 }
