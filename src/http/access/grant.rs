@@ -19,7 +19,6 @@ use crate::config::AuthConfig;
 use crate::http::answer::envelope::ContentForm;
 use crate::http::answer::error::Error;
 use crate::http::request::{etag, path};
-use crate::model::patch::Patch;
 use crate::model::{Condition, Expected, Key, Prefix, Tags, Timestamp};
 use crate::proto::system::SystemSet;
 use crate::store::{Change, Operation, Txn};
@@ -291,12 +290,10 @@ async fn expired(token: &Token, clock: &Clock) {
 
 const EXPIRY_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(60);
 
-/// Every JSON Patch operation fails on some values, so a series of them can work out a value even
-/// without `test`. For example, an `increment` fails if the sum has too many digits.
 fn reveals_value(operation: &Operation) -> bool {
     match operation {
         Operation::Get(_) => true,
-        Operation::Write(_, Change::Patch(change)) => matches!(*change.patch, Patch::Operations(_)),
+        Operation::Write(_, Change::Patch(change)) => change.patch.reveals_value(),
         Operation::Write(..) => false,
     }
 }

@@ -91,6 +91,23 @@ impl Allowance {
 }
 
 impl Patch {
+    /// Whether a client could work out a value from the way patches like this one fail.
+    #[must_use]
+    pub fn reveals_value(&self) -> bool {
+        let Self::Operations(all) = self else { return false };
+        all.iter().any(|operation| match operation {
+            PatchOperation::Add(..) | PatchOperation::Remove(_) | PatchOperation::Replace(..) => {
+                false
+            }
+            PatchOperation::Test(..) | PatchOperation::Copy(..) | PatchOperation::Move(..) => true,
+            // A huge step, or padding added by another operation, makes the sum hit a limit
+            // only for some numbers. That allows a binary search.
+            PatchOperation::Increment(_, by) => {
+                all.len() > 1 || by.as_str().parse::<i64>().is_err()
+            }
+        })
+    }
+
     /// Whether the patch contains a `test`, which makes the write conditional.
     #[must_use]
     pub fn has_test(&self) -> bool {

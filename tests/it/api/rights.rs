@@ -313,16 +313,18 @@ async fn a_patch_whose_outcome_depends_on_the_value_needs_read() {
     let (writer, reader) = (door.token(&["write:"], "1h"), door.token(&["write:", "read:k"], "1h"));
     let list = [("content-type", "application/json-patch+json")];
     door.ask(&writer, Method::PUT, "/kv/k", &json!({ "n": 7, "o": {} })).await.expect(201);
-    for operation in [
-        json!({ "op": "test", "path": "/n", "value": 7 }),
-        json!({ "op": "increment", "path": "/n" }),
-        json!({ "op": "add", "path": "/o/a", "value": 1 }),
-        json!({ "op": "replace", "path": "/n", "value": 1 }),
-        json!({ "op": "copy", "from": "/n", "path": "/a" }),
-        json!({ "op": "move", "from": "/a", "path": "/b" }),
-        json!({ "op": "remove", "path": "/b" }),
+    let step = json!({ "op": "increment", "path": "/n" });
+    let add = json!({ "op": "add", "path": "/o/a", "value": 1 });
+    for blind in [json!([step]), json!([add, { "op": "remove", "path": "/o/a" }])] {
+        door.ask_with(&writer, Method::PATCH, "/kv/k", &list, blind.to_string()).await.expect(200);
+    }
+    for patch in [
+        json!([{ "op": "test", "path": "/n", "value": 8 }]),
+        json!([{ "op": "increment", "path": "/n", "by": u64::MAX }]),
+        json!([step, add]),
+        json!([{ "op": "copy", "from": "/n", "path": "/a" }]),
+        json!([{ "op": "move", "from": "/a", "path": "/b" }]),
     ] {
-        let patch = json!([operation]);
         let send = |token| door.ask_with(token, Method::PATCH, "/kv/k", &list, patch.to_string());
         assert!(send(&writer).await.refused(403, "forbidden").text().contains("`read:k`"));
         for branch in ["success", "failure"] {

@@ -228,8 +228,9 @@ const PATCH_TTL: Param<Lifetime> = Param {
 pub(crate) static PATCH: Endpoint = Endpoint {
     summary: "Edits a JSON value atomically, so clients of this node can change different fields \
               or increment a counter without losing updates. Untouched parts keep their exact \
-              text. A missing key is treated as `{}`. A list of operations also requires the \
-              `read` scope, because whether it succeeds depends on the value.",
+              text. A missing key is treated as `{}`. `test`, `copy` and `move` also require the \
+              `read` scope. So does `increment`, unless it is the only operation and `by` fits in \
+              64 bits.",
     query: &[&PATCH_TTL, &EXACT, &WAIT],
     headers: &[&PATCH_TYPE, &IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY],
     body: Some(Payload {
@@ -250,9 +251,7 @@ async fn patch(app: &Arc<App>, request: Request) -> Result<Response, Error> {
     let mut write = KeyWrite::parse(app, &request, "/kv", &PATCH, Some(&PATCH_TTL))?;
     headers::check_encoding(request.headers())?;
     let is_list = is_json_patch(request.headers())?;
-    if is_list {
-        Grant::of(request.extensions()).check_read(&write.key)?;
-    }
+    let grant = Grant::of(request.extensions());
     app.check_serving()?;
     let limits = &app.state.config.limits;
     let entries_max = limits.txn_operations_max;
@@ -268,6 +267,9 @@ async fn patch(app: &Arc<App>, request: Request) -> Result<Response, Error> {
     };
     let entries = if is_list { entries_max } else { 0 };
     let ((patch, size), permit) = body::parsed(app, request, entries, parse).await?;
+    if patch.reveals_value() {
+        grant.check_read(&write.key)?;
+    }
     write.has_test = patch.has_test();
     app.check_cas(write.has_test)?;
     let lifetime = write.lifetime.unwrap_or(Lifetime::Keep);
