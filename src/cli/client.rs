@@ -302,6 +302,9 @@ fn read_refusal(
     let mut message = match (&problem, challenge) {
         (Some(problem), _) => describe_problem(problem),
         (None, Some(challenge)) => format!("HTTP status {status}: {}", token_problem(challenge)),
+        (None, None) if retry_after.is_some() && body.is_empty() => {
+            format!("HTTP status {status}: the node is busy or not ready")
+        }
         (None, None) => {
             let text = String::from_utf8_lossy(&body);
             let start: String = text.trim().chars().take(RAW_BODY_CHARS_MAX).collect();
@@ -513,7 +516,8 @@ mod tests {
         let text = "x".repeat(5000);
         assert!(read(502, &text).message.len() < 300);
         for no_reason in ["", "<html><title>Bad gateway</title>"] {
-            assert!(read(404, no_reason).message.contains("is this a kvs node?"));
+            let refusal = read_refusal(404, None, None, no_reason.into());
+            assert!(refusal.message.contains("is this a kvs node?"));
         }
     }
 

@@ -4,41 +4,48 @@
 //! absent, and renews it with conditional touches. If renewal keeps failing, it stops the program.
 
 use std::ffi::OsString;
-use std::os::unix::process::ExitStatusExt;
-use std::process::ExitStatus;
 use std::time::Duration;
 
 use clap::Args;
 use reqwest::Method;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::json;
-use tokio::process::{Child, Command};
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use uuid::Uuid;
 
 use super::client::{Client, key_path};
 use super::error::{CliError, Result};
+use super::job::Job;
 use super::note;
+use super::output::Format;
 use super::retry::{PAUSE_MAX, RETRY_WAIT, retry_after};
 use super::write::{Retry, WAIT_MAX, WaitOption, with_uuids};
 use crate::clock::Clock;
-use crate::http::bodies::Written;
+use crate::http::bodies::{Problem, Written};
 use crate::model::{Key, duration};
 
 /// A shorter lease could not be renewed reliably.
 const TTL_MIN: Duration = Duration::from_secs(1);
+/// How long to wait for killed processes to disappear.
+const KILL_WAIT: Duration = Duration::from_secs(5);
 
 const AFTER_HELP: &str = "\
 Examples:
   kvs lock jobs/nightly -- ./nightly.sh
   kvs lock deploy --wait 10m --ttl 30s -- make deploy
 
-The lock only excludes clients of the same node, so they must all use the same --url. The lease
-is renewed while the command runs. If two thirds of the lease pass without a renewal, the command
-receives SIGTERM, followed by SIGKILL before another client can acquire the lock.
+The lock only excludes clients of the same node, so they must all use the same --url. Clients of
+different nodes can hold it at the same time. If the nodes sync while both commands are running,
+one client reports the other when it next renews or releases the lock, and exits with status 1.
 
-A process that is paused for longer than the lease may briefly keep running without the lock. To
+The command runs in its own process group, and the lock is held until that group is empty.
+Signals are forwarded to the group, and killing kvs kills it too. Processes that leave the group,
+such as daemons, are not covered. Ctrl-Z is ignored.
+
+The lease is renewed while the command runs. If two thirds of it pass without a renewal, the
+group receives SIGTERM, followed by SIGKILL before the lease expires.
+
+If kvs is paused for longer than the lease, the command may keep running without the lock. To
 guard against this, use $KVS_LOCK_TIMESTAMP as a fencing token. It increases with each new
 holder, so downstream systems can reject older values. $KVS_LOCK_KEY contains the key.
 
@@ -79,136 +86,135 @@ struct Lease<'a> {
     clock: Clock,
     /// The current version of the lock key.
     uuid: Uuid,
+    /// The version that the next renewal creates.
+    next: Uuid,
     /// A lower bound on when the lease started.
     began: Instant,
 }
 
-pub async fn lock(client: &Client, args: &Lock) -> Result {
+pub async fn lock(client: &Client, args: &Lock, format: Format) -> Result {
     let (mut lease, timestamp) = Lease::take(client, args).await?;
-    let (program, arguments) = args.command.split_first().unwrap_or_else(|| unreachable!("clap"));
-    let mut command = Command::new(program);
-    command.args(arguments).env("KVS_LOCK_KEY", args.key.as_str());
-    command.env("KVS_LOCK_TIMESTAMP", timestamp.to_string()).kill_on_drop(true);
-    let mut child = match command.spawn() {
-        Ok(child) => child,
+    let (key, timestamp) = (args.key.as_str(), timestamp.to_string());
+    let env = [("KVS_LOCK_KEY", key), ("KVS_LOCK_TIMESTAMP", &timestamp)];
+    let mut job = match Job::new(&args.command, &env, format) {
+        Ok(job) => job,
         Err(error) => {
-            lease.release().await;
-            let program = program.to_string_lossy();
-            return Err(CliError::Usage(format!("cannot run {program}: {error}")));
+            let _ = lease.release().await;
+            return Err(CliError::Usage(format!("cannot start the command: {error}")));
         }
     };
-    let status = lease.hold(&mut child).await?;
-    lease.release().await;
-    // follow the shell convention of 128 plus the signal number
-    let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal));
-    match code.map(u8::try_from) {
-        Some(Ok(0)) => Ok(()),
-        Some(Ok(code)) => Err(CliError::Exit(code)),
-        _ => Err(CliError::Exit(1)),
-    }
+    let lost = |why: String, outcome: &str| CliError::Failed {
+        code: "lock_lost",
+        message: format!("the lock {key} was lost ({why}); {outcome}"),
+    };
+    let status = tokio::select! {
+        biased;
+        why = lease.keep() => {
+            job.signal(Signal::TERM);
+            if timeout_at(lease.began + args.ttl * 9 / 10, job.wait()).await.is_err() {
+                job.signal(Signal::KILL);
+                let _ = timeout(KILL_WAIT, job.wait()).await;
+            }
+            return Err(lost(why, "stopped the command"));
+        }
+        status = job.wait() => status,
+    };
+    drop(job);
+    let released = lease.release().await;
+    released.map_err(|why| lost(why, &format!("the command exited with status {status}")))?;
+    if status == 0 { Ok(()) } else { Err(CliError::Exit(status)) }
 }
 
 impl<'a> Lease<'a> {
     /// Waits for the lock and acquires it. Also returns its timestamp, for use as a fencing token.
     async fn take(client: &'a Client, args: &'a Lock) -> Result<(Self, u64)> {
         let clock = Clock::system();
-        let (uuid, asked) = (clock.uuid(), clock.instant());
-        let mut lease = Self { client, args, clock, uuid, began: asked };
-        let (mut wait, mut waited) = (Duration::from_millis(1), false);
+        let (uuid, next, asked) = (clock.uuid(), clock.uuid(), clock.instant());
+        let mut lease = Self { client, args, clock: clock.clone(), uuid, next, began: asked };
+        let left =
+            || args.wait.map_or(WAIT_MAX, |most| most.saturating_sub(clock.instant() - asked));
+        let timed_out = || CliError::timed_out(&format!("the lock {}", args.key));
+        let (mut retried, mut held, mut noted) = (false, false, Vec::new());
         loop {
-            lease.began = lease.clock.instant();
-            match lease.swap(wait).await {
-                Ok(timestamp) if !waited => return Ok((lease, timestamp)),
+            // a node limits waiting requests, so only ask to wait if the lock is known to be held
+            let wait = std::mem::take(&mut held).then(|| left().min(WAIT_MAX));
+            let (why, pause, error) = match lease.swap(WaitOption { wait }).await {
+                Ok(timestamp) if !retried && clock.instant() < asked + args.ttl / 3 => {
+                    return Ok((lease, timestamp));
+                }
                 Ok(timestamp) => {
-                    // the lease could have started at any point in the wait, so renew it first
-                    lease.began = lease.clock.instant();
-                    if lease.renew().await.is_ok() {
-                        return Ok((lease, timestamp));
-                    }
-                    // reusing the UUID would only replay the swap that just succeeded
-                    lease.uuid = lease.clock.uuid();
+                    // the response may be late or a replay, so the age of the lease is unknown
+                    lease.began = clock.instant();
+                    let Err(why) = lease.renew().await else { return Ok((lease, timestamp)) };
+                    // reusing the UUIDs would only replay these requests
+                    (lease.uuid, lease.next) = (clock.uuid(), clock.uuid());
+                    (why, RETRY_WAIT, timed_out())
                 }
-                Err(CliError::Refused(refusal)) if refusal.status == 412 => {}
-                // the node may be restarting
-                Err(error) => {
-                    let pause = retry_after(&error, waited, RETRY_WAIT).ok_or(error)?;
-                    sleep(pause.clamp(RETRY_WAIT, PAUSE_MAX)).await;
+                Err(error) if error.status() == Some(412) => {
+                    held = true;
+                    let pause = if wait.is_some() { RETRY_WAIT } else { Duration::ZERO };
+                    ("held by another client".to_owned(), pause, timed_out())
                 }
+                // the node may be busy or restarting
+                Err(error) => match retry_after(&error, retried, RETRY_WAIT) {
+                    Some(pause) => (error.to_string(), pause.clamp(RETRY_WAIT, PAUSE_MAX), error),
+                    None => return Err(error),
+                },
+            };
+            if !noted.contains(&why) {
+                note(&format!("waiting for the lock {}: {why}", args.key));
+                noted.push(why);
             }
-            let gone = lease.clock.instant() - asked;
-            wait = args.wait.map_or(WAIT_MAX, |most| most.saturating_sub(gone)).min(WAIT_MAX);
-            if wait.is_zero() {
-                return Err(CliError::timed_out(&format!("the lock {}", args.key)));
+            sleep(pause.min(left())).await;
+            if left().is_zero() {
+                return Err(error);
             }
-            if !std::mem::replace(&mut waited, true) {
-                note(&format!("waiting for the lock {}, held by another client", args.key));
-            }
+            retried = true;
         }
     }
 
-    /// Renews the lease until the command exits. Stops the command if the lock is lost.
-    async fn hold(&mut self, child: &mut Child) -> Result<ExitStatus> {
-        let mut terminate = signal(SignalKind::terminate()).map_err(CliError::Output)?;
-        // ignore SIGINT, because the terminal also sends it to the command
-        let mut interrupt = signal(SignalKind::interrupt()).map_err(CliError::Output)?;
+    /// Keeps renewing the lease. Only returns, with the reason, if the lock is lost.
+    async fn keep(&mut self) -> String {
         loop {
-            tokio::select! {
-                biased;
-                ended = child.wait() => return ended.map_err(CliError::Output),
-                _ = terminate.recv() => send(child, Signal::TERM),
-                _ = interrupt.recv() => {}
-                () = sleep_until(self.began + self.args.ttl / 3) => {
-                    if let Err(why) = self.renew().await {
-                        send(child, Signal::TERM);
-                        if timeout_at(self.began + self.args.ttl, child.wait()).await.is_err() {
-                            let _ = child.kill().await;
-                        }
-                        let key = &self.args.key;
-                        let message = format!("the lock {key} was lost{why}; stopped the command");
-                        return Err(CliError::Failed { code: "lock_lost", message });
-                    }
-                }
+            sleep_until(self.began + self.args.ttl / 3).await;
+            if let Err(why) = self.renew().await {
+                return why;
             }
         }
     }
 
-    /// Renews the lease, retrying until the deadline. The error is a suffix for the "lock was lost"
-    /// message.
+    /// Renews the lease, retrying until the deadline. The error says why the lock was lost.
     async fn renew(&mut self) -> Result<(), String> {
-        let mut why = " (the node is not responding)".to_owned();
-        let (next, end) = (self.clock.uuid(), self.began + self.args.ttl * 2 / 3);
-        loop {
-            let sent = self.clock.instant();
-            match timeout_at(end, self.touch(next)).await {
-                Ok(Ok(())) => {
-                    (self.uuid, self.began) = (next, sent);
+        let mut why = "it could not be renewed in time".to_owned();
+        // a retry may only replay the first attempt, so the new lease counts from that one
+        let (sent, end) = (self.clock.instant(), self.began + self.args.ttl * 2 / 3);
+        while let Ok(touched) = timeout_at(end, self.touch()).await {
+            match touched {
+                Ok(()) => {
+                    (self.uuid, self.next, self.began) = (self.next, self.clock.uuid(), sent);
                     return Ok(());
                 }
-                Ok(Err(error)) if matches!(error.status(), Some(404 | 412)) => {
-                    return Err(String::new());
+                Err(error) if matches!(error.status(), Some(404 | 412)) => {
+                    return Err(explain_loss(&error));
                 }
-                // retrying is safe because every attempt uses the same UUID
-                Ok(Err(error)) => {
-                    why = format!(" ({error})");
-                    sleep(self.args.ttl / 20).await;
-                }
-                Err(_) => return Err(why),
+                Err(error) => why = error.to_string(),
             }
+            sleep_until(end.min(self.clock.instant() + self.args.ttl / 20)).await;
         }
+        Err(why)
     }
 
     /// Extends the lease as version `next`, provided this client still holds the lock.
-    async fn touch(&self, next: Uuid) -> Result {
+    async fn touch(&self) -> Result {
         let ttl = duration::format(self.args.ttl);
         let path = key_path("touch", &self.args.key) + "?ttl=" + &ttl;
         let request = self.client.request(Method::POST, &path);
-        let request = with_uuids(request, Some(self.uuid), &Retry { uuid: Some(next) });
+        let request = with_uuids(request, Some(self.uuid), &Retry { uuid: Some(self.next) });
         self.client.send(request).await.map(drop)
     }
 
     /// Creates the lock key, waiting up to `wait` for it to be free. Returns the write's timestamp.
-    async fn swap(&self, wait: Duration) -> Result<u64> {
-        let wait = WaitOption { wait: Some(wait) };
+    async fn swap(&self, wait: WaitOption) -> Result<u64> {
         let (ttl, holder) = (duration::format(self.args.ttl), json!({ "pid": std::process::id() }));
         let expected = json!({ "absent": true });
         let body = json!({ "expected": expected, "data": holder, "ttl": ttl, "uuid": self.uuid });
@@ -218,22 +224,105 @@ impl<'a> Lease<'a> {
         Ok(self.client.parse::<Written<'_>>(&body)?.timestamp.micros())
     }
 
-    /// Releases the lock. If this fails, the lease simply expires.
-    async fn release(&self) {
-        let path = key_path("cas", &self.args.key);
-        let body = json!({ "expected": { "uuid": self.uuid }, "delete": true });
-        let request = self.client.request(Method::POST, &path).body(body.to_string());
-        if let Err(error) = self.client.send(request).await {
-            let left = duration::format(self.args.ttl);
-            note(&format!("cannot release the lock, but it will expire within {left}: {error}"));
+    /// Releases the lock, or leaves it to expire if the node is unavailable. Fails with the reason
+    /// if the lock turns out to have been lost.
+    async fn release(&self) -> Result<(), String> {
+        let (path, expiry) = (key_path("cas", &self.args.key), self.began + self.args.ttl);
+        let finished_in_time = self.clock.instant() < expiry;
+        let mut why = String::new();
+        // a renewal may have been in flight when the command exited
+        for uuid in [self.uuid, self.next] {
+            let body = json!({ "expected": { "uuid": uuid }, "delete": true });
+            let request = self.client.request(Method::POST, &path).body(body.to_string());
+            match self.client.send(request).await {
+                Ok(_) => return Ok(()),
+                Err(error) if error.status() == Some(412) => why = explain_loss(&error),
+                Err(error) => {
+                    let left = duration::format(self.args.ttl);
+                    note(&format!("cannot release the lock, which expires within {left}: {error}"));
+                    return Ok(());
+                }
+            }
         }
+        // it does no harm if the lease ran out while we were releasing it
+        if finished_in_time && self.clock.instant() >= expiry { Ok(()) } else { Err(why) }
     }
 }
 
-fn send(child: &Child, signal: Signal) {
-    let pid = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).unwrap_or_default()));
-    if let Some(pid) = pid {
-        // the process may have exited already
-        let _ = kill_process(pid, signal);
+/// Explains why the node no longer has our version of the lock.
+fn explain_loss(error: &CliError) -> String {
+    if let CliError::Refused(refusal) = error
+        && let Ok(problem) = serde_json::from_slice::<Problem<'_>>(&refusal.body)
+        && let Some(holder) = problem.current.flatten()
+    {
+        return format!("another client took it through node {}", holder.origin);
+    }
+    "it expired or another client removed it".to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, OnceLock};
+
+    use super::*;
+    use crate::cli::tests::canned::{Canned, answer, conflict, overloaded, version};
+
+    fn args(ttl: u64, wait: Option<Duration>) -> Lock {
+        Lock {
+            key: Key::parse("l").unwrap(),
+            ttl: Duration::from_secs(ttl),
+            wait,
+            command: Vec::new(),
+        }
+    }
+
+    fn written() -> Vec<u8> {
+        answer("200 OK", "", &version("l", ""))
+    }
+
+    #[tokio::test]
+    async fn a_replayed_renewal_counts_from_the_first_attempt() {
+        let applied = Arc::new(OnceLock::new());
+        let first = applied.clone();
+        let node = Canned::new(move |request| {
+            let lost =
+                request.line.contains("/touch/") && first.set(Clock::system().instant()).is_ok();
+            if lost { Vec::new() } else { written() }
+        });
+        let (client, args) = (node.client(), args(15, None));
+        let (mut lease, _) = Lease::take(&client, &args).await.unwrap();
+        lease.renew().await.unwrap();
+        assert!(lease.began <= *applied.get().unwrap());
+    }
+
+    #[tokio::test]
+    async fn a_lock_that_is_granted_late_is_renewed_before_use() {
+        let node = Canned::new(|request| {
+            if request.line.contains("/cas/") {
+                std::thread::sleep(Duration::from_millis(400));
+            }
+            written()
+        });
+        Lease::take(&node.client(), &args(1, None)).await.unwrap();
+        assert!(node.requests().iter().any(|request| request.line.contains("/touch/")));
+    }
+
+    #[tokio::test]
+    async fn a_busy_node_is_not_mistaken_for_a_held_lock() {
+        let args = args(15, Some(Duration::from_millis(50)));
+        let full =
+            Canned::new(
+                |request| if request.line.contains("wait=") { overloaded() } else { written() },
+            );
+        Lease::take(&full.client(), &args).await.unwrap();
+        let busy = Canned::new(|_| overloaded()).client();
+        assert_eq!(Lease::take(&busy, &args).await.err().unwrap().code(), "overloaded");
+    }
+
+    #[tokio::test]
+    async fn immediate_refusals_are_retried_with_a_pause() {
+        let node = Canned::new(|_| answer("412 Precondition Failed", "", &conflict("null")));
+        assert!(Lease::take(&node.client(), &args(15, Some(RETRY_WAIT * 2))).await.is_err());
+        assert!(node.requests().len() <= 3);
     }
 }

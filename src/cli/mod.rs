@@ -21,6 +21,7 @@ mod hints;
 mod history;
 mod identity;
 mod import;
+mod job;
 pub mod lines;
 mod listing;
 mod lock;
@@ -174,7 +175,7 @@ enum Command {
     },
     /// Wait until a key exists, changes or is removed
     Wait(wait::WaitFor),
-    /// Run a command while holding a lock
+    /// Run a command while holding a lock among the clients of one node
     Lock(lock::Lock),
     /// Show the state of a node and its cluster
     Status {
@@ -279,6 +280,10 @@ enum Command {
 /// Parses the process arguments, runs the command and returns its exit status.
 #[must_use]
 pub fn main() -> ExitCode {
+    let words: Vec<_> = std::env::args_os().skip(1).collect();
+    if let Some((done, format)) = job::run_internal_step(&words) {
+        return exit_status(done, format);
+    }
     match Arguments::try_parse() {
         Ok(arguments) => {
             // keep our files private, but do not pass this umask on to the program that `lock` runs
@@ -313,11 +318,16 @@ fn run(arguments: Arguments) -> ExitCode {
     let mut out = Output::new(&mut stdout, format);
     out.set_screen(output::terminal_width(), arguments.wide);
     let done = dispatch(arguments, &mut out).and_then(|()| out.flush());
+    // print any partial output before the error
+    let _ = out.flush();
+    exit_status(done, format)
+}
+
+/// Converts a result to an exit status, reporting any failure.
+fn exit_status(done: Result, format: Format) -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // print any partial output before the error
-            let _ = out.flush();
             if !error.is_silent() {
                 report(&error, format);
             }
@@ -373,7 +383,7 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
             block_on(watch::watch(&open()?, &under.prefix, since, out))
         }
         Command::Wait(command) => block_on(wait::wait(&open()?, &command)),
-        Command::Lock(command) => block_on(lock::lock(&open()?, &command)),
+        Command::Lock(command) => block_on(lock::lock(&open()?, &command, arguments.output)),
         Command::Status { health: None } => block_on(cluster::status(&open()?, out)),
         Command::Status { health: Some(state) } => block_on(cluster::health(&open()?, &state, out)),
         Command::Members => block_on(cluster::members(&open()?, out)),

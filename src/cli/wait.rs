@@ -49,27 +49,50 @@ pub async fn wait(client: &Client, args: &WaitFor) -> Result {
     };
     let clock = Clock::system();
     let (began, mut reached) = (clock.instant(), false);
+    let left = || args.most.map_or(WAIT_MAX, |most| most.saturating_sub(clock.instant() - began));
+    let mut unmet = false;
     loop {
-        let gone = clock.instant() - began;
-        let left = args.most.map_or(WAIT_MAX, |most| most.saturating_sub(gone));
-        if left.is_zero() {
-            return Err(CliError::timed_out(&format!("key {} to {goal}", args.key)));
-        }
-        let wait = WaitOption { wait: Some(left.min(WAIT_MAX)) };
+        // a node limits waiting requests, so only ask to wait if that is known to be necessary
+        let wait = WaitOption { wait: std::mem::take(&mut unmet).then(|| left().min(WAIT_MAX)) };
         let mut request = client.request(Method::HEAD, &wait.on(key_path("kv", &args.key)));
         if let Some(known) = &known {
             request = request.header(IF_NONE_MATCH, known);
         }
-        match client.send_within(request, wait.timeout()).await {
+        let (pause, error) = match client.send_within(request, wait.timeout()).await {
             Err(error) if error.status() == Some(404) && known.is_some() => return Ok(()),
-            Err(error) if matches!(error.status(), Some(304 | 404)) => reached = true,
-            // the node may be restarting
-            Err(error) => {
-                let pause = retry_after(&error, reached, RETRY_WAIT).ok_or(error)?;
-                reached = true;
-                sleep(pause.clamp(RETRY_WAIT, PAUSE_MAX).min(left)).await;
+            Err(error) if matches!(error.status(), Some(304 | 404)) => {
+                unmet = true;
+                let pause = if wait.wait.is_some() { RETRY_WAIT } else { Duration::ZERO };
+                (pause, CliError::timed_out(&format!("key {} to {goal}", args.key)))
             }
+            // the node may be busy or restarting
+            Err(error) => match retry_after(&error, reached, RETRY_WAIT) {
+                Some(pause) => (pause.clamp(RETRY_WAIT, PAUSE_MAX), error),
+                None => return Err(error),
+            },
             Ok(_) => return Ok(()),
+        };
+        sleep(pause.min(left())).await;
+        if left().is_zero() {
+            return Err(error);
         }
+        reached = true;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::tests::canned::{Canned, answer, overloaded};
+
+    #[tokio::test]
+    async fn waiting_pauses_between_requests_and_reports_a_busy_node() {
+        let (key, most) = (Key::parse("k").unwrap(), Some(RETRY_WAIT * 2));
+        let args = WaitFor { key, exists: true, absent: false, changed: None, most };
+        let hasty = Canned::new(|_| answer("404 Not Found", "", ""));
+        assert_eq!(wait(&hasty.client(), &args).await.unwrap_err().code(), "time_is_over");
+        assert!(hasty.requests().len() <= 3);
+        let busy = Canned::new(|_| overloaded());
+        assert_eq!(wait(&busy.client(), &args).await.unwrap_err().status(), Some(503));
     }
 }

@@ -6,7 +6,7 @@ use serde_json::value::RawValue;
 
 use super::client::{Client, prefix_path};
 use super::envelope::{Keyed, preview_chars};
-use super::error::Result;
+use super::error::{CliError, Result};
 use super::note;
 use super::output::{Output, printable};
 use super::retry::{RETRY_WAIT, RETRY_WAIT_MAX, retry_after};
@@ -47,6 +47,8 @@ pub async fn watch(
         if position != before {
             (reached, wait) = (true, RETRY_WAIT);
         }
+        // a watch resumed with --since can be connected without its position moving
+        reached |= matches!(ended, Ok(()) | Err(CliError::Cut { .. }));
         let (reason, pause) = match ended {
             // the node is shutting down and may be restarted
             Ok(()) => ("the node closed the stream".to_owned(), wait),
@@ -58,7 +60,7 @@ pub async fn watch(
         if wait == RETRY_WAIT {
             note(&format!("watch interrupted, reconnecting: {reason}"));
         }
-        tokio::time::sleep(pause.min(RETRY_WAIT_MAX)).await;
+        tokio::time::sleep(pause.clamp(wait, RETRY_WAIT_MAX)).await;
         wait = (wait * 2).min(RETRY_WAIT_MAX);
     }
 }

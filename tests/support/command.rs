@@ -44,6 +44,15 @@ pub fn kvs_with<A: AsRef<OsStr>>(arguments: impl IntoIterator<Item = A>, input: 
     finish(command, input)
 }
 
+/// Creates a command that runs a shell script in an 80-column terminal, for at most a minute.
+/// In the script, `$KVS` is a client of the node at `url`.
+pub fn in_terminal(url: &str, script: &str) -> Command {
+    let mut command = clean("timeout");
+    command.args(["60", "script", "-qec", &format!("stty cols 80 rows 24; {script}"), "/dev/null"]);
+    command.env("KVS", binary()).env("KVS_URL", url);
+    command
+}
+
 /// Runs `command` to completion.
 pub fn finish(mut command: Command, input: &[u8]) -> Ended {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());

@@ -132,3 +132,7 @@ pub fn problem(code: &str, detail: &str, more: &str) -> String {
 pub fn conflict(current: &str) -> String {
     problem("precondition_failed", "no", &format!(r#","current":{current}"#))
 }
+
+pub fn overloaded() -> Vec<u8> {
+    answer("503 Service Unavailable", "Retry-After: 1\r\n", &problem("overloaded", "busy", ""))
+}

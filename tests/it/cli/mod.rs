@@ -6,6 +6,7 @@ pub mod commands;
 mod editing;
 mod follow;
 pub mod kept_versions;
+mod lock;
 mod mistakes;
 mod refused_starts;
 mod strangers;
