@@ -12,8 +12,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::Bench;
-use super::line::Target;
-use super::work::{Work, member};
+use super::line::{Line, Target};
+use super::work::{Actor, Work, member};
 use crate::cli::error::{CliError, Result};
 use crate::cli::output::Output;
 use crate::clock::Clock;
@@ -112,28 +112,37 @@ pub async fn throughput(
     for (at, target) in (0..args.connections as usize).zip(targets.iter().cycle()) {
         lines.push((work.actor(at, clock), target.connect().await?));
     }
-    let schedule = Schedule::new(args, clock);
+    run(&mut lines, work, Schedule::new(WARM_UP, args.rate, clock), clock).await?;
+    run(&mut lines, work, Schedule::new(args.span, args.rate, clock), clock).await
+}
+
+/// Sends requests until the schedule ends, and waits for all of their responses.
+async fn run(
+    lines: &mut Vec<(Actor, Line)>,
+    work: &Arc<Work>,
+    schedule: Schedule,
+    clock: &Clock,
+) -> Result<Measured> {
     let mut clients = JoinSet::new();
-    for (mut actor, mut line) in lines {
-        let (work, schedule, clock) = (Arc::clone(work), schedule.clone(), clock.clone());
-        let mut measured = Measured::new(args.span);
+    for (mut actor, mut line) in lines.drain(..) {
+        let (work, mut schedule, clock) = (Arc::clone(work), schedule.clone(), clock.clone());
+        let mut measured = Measured::new(Duration::ZERO);
         clients.spawn(async move {
             while let Some(due) = schedule.next(&clock).await {
                 let status = work.act(&mut actor, &mut line).await?;
-                if due >= schedule.counts_from {
-                    measured.note(status, clock.instant() - due);
-                }
+                measured.note(status, clock.instant() - due);
             }
-            Ok::<_, CliError>(measured)
+            Ok::<_, CliError>((measured, actor, line))
         });
     }
-    let mut all = Measured::new(args.span);
+    let mut all = Measured::new(Duration::ZERO);
     while let Some(ended) = clients.join_next().await {
-        match ended {
-            Ok(measured) => all.add(&measured?),
-            Err(error) => std::panic::resume_unwind(error.into_panic()),
-        }
+        let (measured, actor, line) =
+            ended.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))?;
+        all.add(&measured);
+        lines.push((actor, line));
     }
+    all.span = clock.instant().max(schedule.end) - schedule.begin;
     Ok(all)
 }
 
@@ -141,24 +150,29 @@ pub async fn throughput(
 #[derive(Clone)]
 struct Schedule {
     begin: Instant,
-    counts_from: Instant,
     end: Instant,
+    /// Whether this client has sent a request yet.
+    started: bool,
     /// With `--rate`, the interval between requests and the number scheduled so far.
     paced: Option<(Duration, Arc<AtomicU64>)>,
 }
 
 impl Schedule {
-    fn new(args: &Bench, clock: &Clock) -> Self {
+    fn new(span: Duration, rate: Option<u32>, clock: &Clock) -> Self {
         let begin = clock.instant();
-        let counts_from = begin + WARM_UP;
-        let paced = args.rate.map(|rate| (Duration::from_secs(1) / rate, Arc::default()));
-        Self { begin, counts_from, end: counts_from + args.span, paced }
+        let paced = rate.map(|rate| (Duration::from_secs(1) / rate, Arc::default()));
+        Self { begin, end: begin + span, started: false, paced }
     }
 
     /// Waits until the next request is due and returns its scheduled time. Measuring latency from
     /// that time avoids coordinated omission.
-    async fn next(&self, clock: &Clock) -> Option<Instant> {
+    async fn next(&mut self, clock: &Clock) -> Option<Instant> {
         let due = match &self.paced {
+            // every client sends at least one request, however late it gets to run
+            None if !self.started => {
+                self.started = true;
+                return Some(clock.instant());
+            }
             None => clock.instant(),
             Some((pause, taken)) => {
                 let taken = taken.fetch_add(1, Ordering::Relaxed);
@@ -189,7 +203,7 @@ pub async fn watch(
     }
     let (mut writer, mut measured) = (first(targets)?.connect().await?, Measured::new(args.span));
     let end = clock.instant() + args.span;
-    while clock.instant() < end {
+    while measured.times.is_empty() || clock.instant() < end {
         let began = clock.instant();
         writer.ask("PUT", &format!("/kv/{prefix}/loud"), "", b"x").await?;
         let uuid = member(writer.body(), "uuid").unwrap_or_default();
@@ -214,7 +228,7 @@ pub async fn lag(
     let (path, mut measured) = (format!("/kv/{prefix}/far"), Measured::new(args.span));
     let end = clock.instant() + args.span;
     let mut known = String::new();
-    while clock.instant() < end {
+    while measured.times.is_empty() || clock.instant() < end {
         let condition = if known.is_empty() {
             String::new()
         } else {

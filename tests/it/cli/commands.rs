@@ -342,10 +342,10 @@ async fn a_benchmark_measures_each_kind_of_work_and_leaves_nothing() {
     let paced = ["bench", "lag", "--url", &here, "--also", &there, "--rate", "5"];
     kvs(paced).failed(2, &["--rate"]);
     let works = ["get", "put", "mixed", "cas", "hot", "patch", "txn", "scan", "watch", "lag"];
-    let run = |work: &'static str| {
+    let run = |work: &'static str, span: &'static str| {
         let (here, there) = (here.clone(), there.clone());
         std::thread::spawn(move || {
-            let sizes = ["--connections", "3", "--keys", "200", "--for", "300ms"];
+            let sizes = ["--connections", "3", "--keys", "200", "--for", span];
             let said = kvs([
                 &["bench", work, "--url", &here, "--also", &there],
                 &sizes[..],
@@ -355,7 +355,9 @@ async fn a_benchmark_measures_each_kind_of_work_and_leaves_nothing() {
             (work, said.expect(0).json())
         })
     };
-    for running in works.map(run) {
+    // Even a run that is shorter than a single request must measure something.
+    let runs = works.map(|work| [run(work, "300ms"), run(work, "1ms")]);
+    for running in runs.into_iter().flatten() {
         let (work, figures) = running.join().expect("it ends");
         assert!(figures["answered_per_second"].as_f64() > Some(0.0), "{work}: {figures}");
         assert!(figures["microseconds"]["p50"].as_u64() > Some(0), "{work}: {figures}");
