@@ -14,6 +14,7 @@ use uuid::Uuid;
 
 use super::client::{Client, key_path};
 use super::error::{CliError, Result};
+use super::note;
 use super::output::Output;
 use super::write::{Life, Retry, Ttl, WaitOption, parse_uuid, read_value, send_write};
 use crate::model::{ContentType, Key, Timestamp};
@@ -77,8 +78,8 @@ pub struct Cas {
     /// Store the value as JSON, exactly as written
     #[arg(long, conflicts_with = "content_type")]
     json: bool,
-    /// Content type of the value. By default it is guessed from the file extension, falling back to
-    /// application/octet-stream
+    /// Content type of the value. By default the key keeps its type if the value fits it.
+    /// Otherwise the type comes from the file extension, or is text/plain for text
     #[arg(long, value_name = "TYPE", value_parser = ContentType::parse)]
     content_type: Option<ContentType>,
     #[command(flatten)]
@@ -98,8 +99,12 @@ pub async fn cas(client: &Client, args: Cas, out: &mut Output<'_>) -> Result {
     let key = args.key.clone();
     let verb = if args.delete { "deleted" } else { "swapped" };
     let wait = args.wait;
-    let swap = Swap::from_arguments(args, &mut io::stdin().lock())?;
-    swap.send(client, &key, wait, verb, out).await
+    let (swap, warning) = Swap::from_arguments(client, args, &mut io::stdin()).await?;
+    swap.send(client, &key, wait, verb, out).await?;
+    if let Some(warning) = warning {
+        note(&warning);
+    }
+    Ok(())
 }
 
 /// The precondition of a swap.
@@ -154,7 +159,12 @@ impl Swap {
         Self { ttl, ..self }
     }
 
-    fn from_arguments(args: Cas, stdin: &mut dyn Read) -> Result<Self> {
+    /// Builds the swap, along with a warning if it changes the type of the key.
+    async fn from_arguments(
+        client: &Client,
+        args: Cas,
+        stdin: &mut dyn Read,
+    ) -> Result<(Self, Option<String>)> {
         let expected = Expected {
             uuid: args.expect_uuid,
             timestamp: args.expect_timestamp,
@@ -162,15 +172,19 @@ impl Swap {
             absent: args.expect_absent,
             exists: args.expect_exists,
         };
-        let swap = if args.delete {
-            Self::of_delete(expected)
+        let (swap, warning) = if args.delete {
+            (Self::of_delete(expected), None)
         } else {
             let value = read_value(args.value, stdin)?;
-            let content_type = value.choose_type(args.json, args.content_type)?;
+            let (content_type, warning) = match value.explicit_type(args.json, args.content_type)? {
+                Some(explicit) => (explicit, None),
+                None if expected.absent => (value.own_type(), None),
+                None => value.inherit_type(client, &args.key, &args.retry).await?,
+            };
             // JSON is sent as base64 too, because `data` would lose surrounding whitespace
-            Self::of_bytes(expected, &value.bytes, content_type)
+            (Self::of_bytes(expected, &value.bytes, content_type), warning)
         };
-        Ok(Self { ttl: args.life.ttl, uuid: args.retry.uuid, ..swap })
+        Ok((Self { ttl: args.life.ttl, uuid: args.retry.uuid, ..swap }, warning))
     }
 
     fn body(&self) -> Result<Vec<u8>> {
@@ -221,10 +235,18 @@ mod tests {
         }
     }
 
+    fn try_body(args: Cas) -> Result<Value> {
+        let node =
+            Canned::new(|_| answer("200 OK", "Content-Type: application/octet-stream\r\n", ""));
+        let (body, ended) = run(Format::Text, async |out| {
+            let mut stdin: &[u8] = b"from stdin";
+            out.raw(&Swap::from_arguments(&node.client(), args, &mut stdin).await?.0.body()?)
+        });
+        ended.map(|()| serde_json::from_str(&body).unwrap())
+    }
+
     fn body(args: Cas) -> Value {
-        let mut stdin: &[u8] = b"from stdin";
-        serde_json::from_slice(&Swap::from_arguments(args, &mut stdin).unwrap().body().unwrap())
-            .unwrap()
+        try_body(args).unwrap()
     }
 
     #[test]
@@ -260,8 +282,7 @@ mod tests {
     fn json_is_sent_exactly_as_written() {
         let json = |text: &str| {
             let args = Cas { expect_absent: true, json: true, value: Some(text.into()), ..swap() };
-            let swap = Swap::from_arguments(args, &mut std::io::empty());
-            swap.and_then(|swap| swap.body()).map(|body| serde_json::from_slice(&body).unwrap())
+            try_body(args)
         };
         for text in ["{\"b\": 1.0e0, \"a\":18446744073709551617}\n", "null", " [ ] "] {
             let sent: Value = json(text).unwrap();

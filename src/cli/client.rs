@@ -21,7 +21,7 @@ use super::error::{CliError, Refusal, Result};
 use super::output::{self, Output};
 use super::trust;
 use crate::http::bodies::{Envelope, Problem};
-use crate::model::{Key, Prefix};
+use crate::model::{ContentType, Key, Prefix};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Shorter than the node's idle timeout, so the node never closes a connection just as we reuse it.
@@ -266,6 +266,10 @@ fn describe(response: &Response) -> String {
         Some(other) => format!("{status} with {other}"),
         None => status.to_string(),
     }
+}
+
+pub fn content_type(response: &Response) -> Option<ContentType> {
+    ContentType::parse(response.headers().get(CONTENT_TYPE)?.to_str().ok()?).ok()
 }
 
 /// Returns a header value, truncated for display.

@@ -9,7 +9,7 @@ use std::process::Command;
 use reqwest::Method;
 use reqwest::header::{CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
 
-use super::client::{Client, header_text, key_path};
+use super::client::{Client, content_type, header_text, key_path};
 use super::error::{CliError, Result};
 use super::output::Output;
 use super::write::{WaitOption, send_write, type_of};
@@ -72,8 +72,7 @@ async fn open(client: &Client, key: &Key) -> Result<Opened> {
     let request = client.request(Method::GET, &key_path("kv", key));
     match client.send(request).await {
         Ok(response) => {
-            let (tag, told) = (header_text(&response, ETAG), header_text(&response, CONTENT_TYPE));
-            let content_type = told.and_then(|text| ContentType::parse(&text).ok());
+            let (tag, content_type) = (header_text(&response, ETAG), content_type(&response));
             Ok(Opened { value: client.value(response).await?, content_type, tag })
         }
         Err(error) if error.code() == "key_not_found" => {

@@ -358,11 +358,10 @@ async fn resolution(
         Keep::Value(value) => {
             let value = read_value(Some(value.clone()), &mut io::stdin().lock())?;
             // a manual merge most likely has the same type as its inputs
-            let content_type = value
-                .content_type
-                .or_else(|| report.lost.media_type())
-                .or_else(|| report.winner.as_ref()?.media_type())
-                .unwrap_or_else(ContentType::octet_stream);
+            let inputs = [&report.lost].into_iter().chain(&report.winner);
+            let inherited =
+                inputs.filter_map(Envelope::media_type).find(|input| value.can_keep(input));
+            let content_type = inherited.unwrap_or_else(|| value.own_type());
             Ok(Swap::of_bytes(expected, &value.bytes, content_type).with_ttl(ttl))
         }
     }

@@ -10,6 +10,7 @@ use uuid::Uuid;
 
 use super::client::{Client, LONG_TIMEOUT, key_path, prefix_path};
 use super::error::{CliError, Result};
+use super::note;
 use super::output::Output;
 use super::words::count;
 use super::write::{Life, Retry, Ttl, WaitOption, parse_uuid, read_value, send_write, with_uuids};
@@ -47,8 +48,8 @@ pub struct Put {
     /// Validate the value as JSON and store it unchanged as application/json
     #[arg(long, conflicts_with = "content_type")]
     json: bool,
-    /// Content type of the value. By default it is guessed from the file extension, falling back to
-    /// application/octet-stream
+    /// Content type of the value. By default the key keeps its type if the value fits it.
+    /// Otherwise the type comes from the file extension, or is text/plain for text
     #[arg(long, value_name = "TYPE", value_parser = ContentType::parse)]
     content_type: Option<ContentType>,
     #[command(flatten)]
@@ -99,7 +100,11 @@ pub async fn get(client: &Client, key: &Key, wait: WaitOption, out: &mut Output<
 
 pub async fn put(client: &Client, args: Put, out: &mut Output<'_>) -> Result {
     let value = read_value(args.value, &mut io::stdin().lock())?;
-    let content_type = value.choose_type(args.json, args.content_type)?;
+    let (content_type, warning) = match value.explicit_type(args.json, args.content_type)? {
+        Some(explicit) => (explicit, None),
+        None if args.if_absent => (value.own_type(), None),
+        None => value.inherit_type(client, &args.key, &args.retry).await?,
+    };
     let path = key_path("kv", &args.key) + &args.life.ttl.map(Ttl::query).unwrap_or_default();
     let mut request = client
         .request(Method::PUT, &args.wait.on(path))
@@ -108,7 +113,11 @@ pub async fn put(client: &Client, args: Put, out: &mut Output<'_>) -> Result {
         request = request.header(IF_NONE_MATCH, "*");
     }
     let request = with_uuids(request, args.if_uuid, &args.retry);
-    send_write(client, request.body(value.bytes), args.wait, "put", out).await
+    send_write(client, request.body(value.bytes), args.wait, "put", out).await?;
+    if let Some(warning) = warning {
+        note(&warning);
+    }
+    Ok(())
 }
 
 pub async fn del(client: &Client, args: &Del, out: &mut Output<'_>) -> Result {
@@ -254,12 +263,12 @@ mod tests {
             run(Format::Json, async |out| put(&node.client(), args(uuid), out).await);
         assert!(ended.is_ok());
         assert_eq!(json, format!("{}\n", written()));
-        let requests = node.requests();
+        let requests = node.writes();
         assert_eq!(
             (requests[0].line.as_str(), requests[0].body.as_str()),
             ("PUT /kv/app/x%20y", "v")
         );
-        assert!(requests[0].has("content-type: application/octet-stream"));
+        assert!(requests[0].has("content-type: text/plain"));
         assert!(
             requests[0].has("if-none-match: *")
                 && requests[1].has(&format!("if-match: \"{UUID}\""))
@@ -296,7 +305,7 @@ mod tests {
         };
         let (_, ended) = run(Format::Text, async |out| del(&node.client(), &args, out).await);
         assert!(ended.is_ok());
-        let requests = node.requests();
+        let requests = node.writes();
         assert_eq!(requests[0].line, "PUT /kv/app/x%20y?ttl=15m");
         assert_eq!(requests[1].line, "DELETE /kv/app/x%20y");
         assert!(requests.iter().all(|request| request.has(&format!("idempotency-key: {UUID}"))));
@@ -371,7 +380,7 @@ mod tests {
         for bad in ["{", "no", ""] {
             assert_eq!(send(bad, true, None).map_err(|e| e.exit_code()), Err(2), "{bad}");
         }
-        let requests = node.requests();
+        let requests = node.writes();
         let arrived = |n: usize, content_type: &str, body: &str| {
             requests[n].has(&format!("content-type: {content_type}")) && requests[n].body == body
         };

@@ -9,16 +9,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use reqwest::RequestBuilder;
 use reqwest::header::IF_MATCH;
+use reqwest::{Method, RequestBuilder};
 use serde::{Serialize, Serializer};
 use uuid::Uuid;
 
-use super::client::{Client, RESPONSE_TIMEOUT};
+use super::client::{Client, RESPONSE_TIMEOUT, content_type, key_path};
 use super::error::{CliError, Result};
 use super::output::Output;
 use crate::http::bodies::Written;
-use crate::model::{ContentType, duration, json};
+use crate::model::{ContentType, Key, duration, json};
 
 /// The highest allowed setting of `limits.value_bytes_max`.
 pub const VALUE_BYTES_MAX: usize = 16 << 20;
@@ -103,17 +103,93 @@ pub fn read_value(value: Option<OsString>, stdin: &mut dyn Read) -> Result<Given
 }
 
 impl GivenValue {
-    /// Picks the content type from `--json`, `--content-type` or the file extension, in that order.
-    /// Fails if `--json` is set and the value is not JSON.
-    pub fn choose_type(&self, json: bool, explicit: Option<ContentType>) -> Result<ContentType> {
+    /// Returns the type set by `--json` or `--content-type`. Fails if `--json` is set and the value
+    /// is not JSON.
+    pub fn explicit_type(
+        &self,
+        json: bool,
+        named: Option<ContentType>,
+    ) -> Result<Option<ContentType>> {
         if !json {
-            let known = explicit.or_else(|| self.content_type.clone());
-            return Ok(known.unwrap_or_else(ContentType::octet_stream));
+            return Ok(named);
         }
         json::check(&self.bytes).map_err(|e| {
             CliError::Usage(format!("the value is not JSON: {e}; omit --json to store it anyway"))
         })?;
-        Ok(ContentType::json())
+        Ok(Some(ContentType::json()))
+    }
+
+    /// Returns the type to use for a new key.
+    pub fn own_type(&self) -> ContentType {
+        let text = || ContentType::parse("text/plain").ok().filter(|text| fits(&self.bytes, text));
+        self.content_type.clone().or_else(text).unwrap_or_else(ContentType::octet_stream)
+    }
+
+    /// Picks the type for overwriting `key`. If the current type cannot be kept, also returns a
+    /// warning to print once the write has succeeded.
+    pub async fn inherit_type(
+        &self,
+        client: &Client,
+        key: &Key,
+        retry: &Retry,
+    ) -> Result<(ContentType, Option<String>)> {
+        // a retry must repeat the original request, even if the key has changed since
+        if let Some(uuid) = retry.uuid {
+            let path = format!("{}?uuid={uuid}", key_path("history", key));
+            if let Ok(Some(original)) = stored_type(client, &path).await {
+                return Ok((original, None));
+            }
+        }
+        let own = self.own_type();
+        let why = match stored_type(client, &key_path("kv", key)).await {
+            Ok(Some(current)) if self.can_keep(&current) => return Ok((current, None)),
+            Ok(Some(current)) if current != own => {
+                format!("the value does not fit its previous type, {current}")
+            }
+            Ok(_) => return Ok((own, None)),
+            // a write-only token or a corrupt value must not prevent the write
+            Err(error) if matches!(error.status(), Some(401 | 403 | 500)) => {
+                "its previous type could not be read".to_owned()
+            }
+            Err(error) => return Err(error),
+        };
+        let warning = format!("stored {key} as {own} because {why}; use --content-type to choose");
+        Ok((own, Some(warning)))
+    }
+
+    /// Only JSON can be verified, so a file extension overrules any other type.
+    pub fn can_keep(&self, current: &ContentType) -> bool {
+        let agrees =
+            |guess: &ContentType| current.as_str().split(';').next() == Some(guess.as_str());
+        fits(&self.bytes, current)
+            && (current.is_json() || self.content_type.as_ref().is_none_or(agrees))
+    }
+}
+
+/// Returns the type of the value at `path`, or `None` if there is no value.
+async fn stored_type(client: &Client, path: &str) -> Result<Option<ContentType>> {
+    let mut response = client.send(client.request(Method::HEAD, path)).await;
+    if response.as_ref().is_err_and(|e| !matches!(e.status(), None | Some(401 | 403 | 404))) {
+        // a HEAD response has no body to explain the error
+        response = client.send(client.request(Method::GET, path)).await;
+    }
+    match response {
+        Err(error) if error.status() == Some(404) => Ok(None),
+        response => Ok(content_type(&response?)),
+    }
+}
+
+/// Returns whether `value` could be of this type. Unfamiliar types accept anything.
+fn fits(value: &[u8], content_type: &ContentType) -> bool {
+    let name = content_type.as_str().to_ascii_lowercase();
+    let mentions = |words: &[&str]| words.iter().any(|word| name.contains(word));
+    let is_text = str::from_utf8(value).is_ok_and(|text| !text.contains('\0'));
+    if content_type.is_json() {
+        json::check(value).is_ok()
+    } else if mentions(&["text/", "/xml", "+xml", "yaml", "toml", "ndjson"]) {
+        is_text || (name.contains("charset=") && !name.contains("utf-8"))
+    } else {
+        !is_text || !mentions(&["image/", "audio/", "video/", "font/", "zip"])
     }
 }
 

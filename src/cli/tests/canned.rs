@@ -51,6 +51,11 @@ impl Canned {
         open(&self.url)
     }
 
+    /// Returns the requests without the lookups that precede a write.
+    pub fn writes(&self) -> Vec<Request> {
+        self.requests().into_iter().filter(|request| !request.line.starts_with("HEAD")).collect()
+    }
+
     pub fn requests(&self) -> Vec<Request> {
         self.requests.lock().unwrap().clone()
     }

@@ -33,7 +33,8 @@ pub fn write(path: &Path, content: &[u8], mode: u32) {
 #[tokio::test]
 async fn put_get_and_delete_handle_one_key() {
     let node = Site::alone().node("n1", &[]).await;
-    let put = on(&node, &["-o", "json", "put", "a/b c", "hello"]).expect(0).json();
+    let put = ["-o", "json", "put", "a/b c", "hello", "--content-type=application/octet-stream"];
+    let put = on(&node, &put).expect(0).json();
     assert_eq!((&put["key"], &put["scope"]), (&json!("a/b c"), &json!("local")));
     assert_eq!(on(&node, &["get", "a/b c"]).expect(0).out, b"hello");
     let envelope = on(&node, &["get", "a/b c", "-o", "json"]).expect(0).json();

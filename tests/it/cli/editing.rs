@@ -76,3 +76,21 @@ fn kvs_explains_itself() {
         assert!(kvs(["completions", shell]).expect(0).text().contains("superseded"));
     }
 }
+
+#[tokio::test]
+async fn a_key_keeps_its_type_if_the_value_fits() {
+    let node = Site::alone().node("n1", &[]).await;
+    let write = async |line: &str, expected: &str| {
+        let warning = on(&node, &line.split(' ').collect::<Vec<_>>()).expect(0).err;
+        assert_eq!(node.client.get("/kv/k").await.header("content-type"), Some(expected), "{line}");
+        warning
+    };
+    let retried = "put k 1 --uuid 67e55044-10b1-426f-9247-bb680e5fe0c8";
+    assert_eq!(write(retried, "text/plain").await, "");
+    for line in ["put k true --json", "put k false", "cas k 7 --expect-value false", retried] {
+        assert_eq!(write(line, "application/json").await, "");
+    }
+    assert!(write("put k on", "text/plain").await.contains("previous type, application/json"));
+    write("put k x --content-type image/png", "image/png").await;
+    assert!(write("cas k y --expect-exists", "text/plain").await.contains("image/png"));
+}
