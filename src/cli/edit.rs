@@ -11,7 +11,7 @@ use reqwest::header::{CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
 
 use super::client::{Client, content_type, header_text, key_path};
 use super::error::{CliError, Result};
-use super::output::Output;
+use super::output::{Output, printable};
 use super::write::{WaitOption, send_write, type_of};
 use crate::model::{ContentType, Key, json};
 
@@ -54,7 +54,7 @@ pub async fn edit(client: &Client, key: &Key, out: &mut Output<'_>) -> Result {
         edited.pop();
     }
     if edited == opened.value {
-        return out.line(&format!("{key} is unchanged"));
+        return out.line(&printable(&format!("{key} is unchanged")));
     }
     write(client, key, &opened, edited, is_json, out).await.map_err(|error| {
         let _ = dir.keep();

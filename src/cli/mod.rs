@@ -302,7 +302,7 @@ fn usage(error: &clap::Error) -> ExitCode {
     if json {
         let text = error.to_string();
         let error = CliError::Usage(text.trim_start_matches("error: ").trim_end().to_owned());
-        let _ = writeln!(io::stderr(), "{}", error.json());
+        report(&error, Format::Json);
     } else {
         // the reader may have closed the pipe
         let _ = error.print();
@@ -339,7 +339,7 @@ fn exit_status(done: Result, format: Format) -> ExitCode {
 /// Prints an error to standard error in the requested format.
 fn report(error: &CliError, format: Format) {
     match (format, error) {
-        (Format::Json, _) => print_line(&error.json()),
+        (Format::Json, _) => print_line(&output::escape_invisible(&error.json())),
         (Format::Text, CliError::Config(_) | CliError::Faults(_)) => {
             error.to_string().lines().for_each(note);
         }

@@ -71,9 +71,12 @@ impl<'a> Output<'a> {
         self.format == Format::Json
     }
 
-    /// Prints bytes unchanged.
+    /// Prints bytes unchanged, except that invisible characters are escaped on a terminal.
     pub fn raw(&mut self, bytes: &[u8]) -> Result {
-        self.to.write_all(bytes).map_err(CliError::Output)
+        let escaped = self.terminal.map(|_| escape_invisible(&String::from_utf8_lossy(bytes)));
+        self.to
+            .write_all(escaped.as_ref().map_or(bytes, String::as_bytes))
+            .map_err(CliError::Output)
     }
 
     pub fn line(&mut self, text: &str) -> Result {
@@ -123,11 +126,31 @@ impl<'a> Output<'a> {
     }
 }
 
-/// Escapes control characters.
+/// Returns whether `c` can hide or reorder text, or control a terminal, and yet is allowed
+/// unescaped in JSON. Joiners are exempt, because emoji and several scripts need them.
+fn is_invisible(c: char) -> bool {
+    matches!(c, '\u{7f}'..='\u{9f}' | '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}')
+        || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
+}
+
+/// Writes invisible characters as `\uXXXX`, which does not change the meaning of JSON.
+pub fn escape_invisible(text: &str) -> String {
+    let mut safe = String::with_capacity(text.len());
+    for c in text.chars() {
+        if is_invisible(c) {
+            let _ = write!(safe, "\\u{:04x}", u32::from(c));
+        } else {
+            safe.push(c);
+        }
+    }
+    safe
+}
+
+/// Escapes control characters and invisible characters.
 pub fn printable(text: &str) -> String {
     let mut safe = String::with_capacity(text.len());
     for c in text.chars() {
-        if c.is_control() {
+        if c.is_control() || is_invisible(c) {
             let _ = write!(safe, "{}", c.escape_default());
         } else {
             safe.push(c);

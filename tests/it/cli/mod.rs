@@ -10,5 +10,6 @@ mod lock;
 mod mistakes;
 mod refused_starts;
 mod strangers;
+mod usability;
 pub mod verify;
 mod versions;

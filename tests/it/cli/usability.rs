@@ -1,0 +1,24 @@
+//! What people see on a terminal, and the shortcuts and hints they expect.
+
+use super::commands::on;
+use crate::support::command::{finish, in_terminal};
+use crate::support::{Node, Site};
+
+fn screen(node: &Node, script: &str) -> String {
+    finish(in_terminal(node.url(), script), b"").expect(0).text()
+}
+
+#[tokio::test]
+async fn invisible_characters_never_reach_a_terminal() {
+    let node = Site::alone().node("n1", &[]).await;
+    let (key, value) = ("a\u{202e}\u{9b}b", "\"c\u{202e}d\"");
+    on(&node, &["put", key, value, "--json"]).expect(0);
+    let (get, refused) = (format!("get {key}"), format!("-o json get {key}x || true"));
+    for command in ["ls", "-o json ls", "scan --values", "export", &get, &refused] {
+        let shown = screen(&node, &format!("$KVS {command}"));
+        assert!(shown.is_ascii() && shown.contains("202e"), "{command}: {shown:?}");
+    }
+    let json: serde_json::Value = serde_json::from_str(&screen(&node, "$KVS -o json ls")).unwrap();
+    assert_eq!(json["name"], key);
+    assert_eq!(on(&node, &["get", key]).text(), value);
+}
