@@ -17,6 +17,9 @@ use crate::http::bodies::Revocation;
 use crate::http::{Claims, SigningKey, TokenScope, read_token, sign_token};
 use crate::model::{Timestamp, duration};
 
+/// The default of `auth.token_lifetime_max`.
+const LIFETIME_MAX: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
 const NEW_HELP: &str = "\
 Examples:
   kvs token new --key ops.key --scope admin --expires 12h
@@ -110,6 +113,13 @@ fn new(args: &New, clock: &Clock, out: &mut Output<'_>) -> Result {
     let key = SigningKey::read(&args.key).map_err(CliError::usage)?;
     if let Some(problem) = readable_by_others(&args.key) {
         note(&problem);
+    }
+    if args.expires > LIFETIME_MAX {
+        let (default, needed) = (duration::format(LIFETIME_MAX), duration::format(args.expires));
+        note(&format!(
+            "nodes will reject this token unless auth.token_lifetime_max is raised from its \
+             default of {default} to at least {needed}"
+        ));
     }
     let now = clock.now().micros() / 1_000_000;
     let scopes: Vec<_> = args.scopes.iter().map(ToString::to_string).collect();
