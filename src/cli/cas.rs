@@ -304,7 +304,7 @@ mod tests {
         let error = ended.expect_err("refused");
         assert_eq!((text.as_str(), error.exit_code()), ("", 1));
         assert!(
-            error.to_string().ends_with(&format!("uuid={UUID} timestamp=7, value: green")),
+            error.to_string().ends_with(&format!("\"green\" (uuid={UUID} timestamp=7)")),
             "{error}"
         );
         let (json, ended) = run(Format::Json, async |out| cas(&node.client(), args(), out).await);

@@ -324,15 +324,24 @@ fn read_refusal(
     Refusal { status, code: problem.map(|problem| problem.code.into()), message, retry_after, body }
 }
 
-fn describe_problem(Problem { code, detail, current, .. }: &Problem<'_>) -> String {
-    match current {
-        None => format!("{code}: {detail}"),
-        Some(None) => format!("{code}: {detail}; the key does not exist"),
-        Some(Some(current @ Envelope { uuid, timestamp, .. })) => format!(
-            "{code}: {detail}; the current version is uuid={uuid} timestamp={timestamp}, value: {}",
-            current.preview(CURRENT_CHARS_MAX)
-        ),
-    }
+fn describe_problem(Problem { code, detail, current, swapped, .. }: &Problem<'_>) -> String {
+    let Some(current) = current else {
+        return if code == "key_not_found" {
+            detail.to_string()
+        } else {
+            format!("{code}: {detail}")
+        };
+    };
+    // the rest of the detail refers to the JSON response
+    let summary = detail.split(';').next().unwrap_or_default();
+    let summary = if swapped.is_some() { "not swapped" } else { summary };
+    let Some(current @ Envelope { uuid, timestamp, .. }) = current else {
+        return format!("{summary}: the key does not exist");
+    };
+    let is_text = current.bytes().is_some_and(|bytes| str::from_utf8(bytes).is_ok());
+    let quote = if is_text && current.data.is_none() { "\"" } else { "" };
+    let value = current.preview(CURRENT_CHARS_MAX);
+    format!("{summary}: the value is {quote}{value}{quote} (uuid={uuid} timestamp={timestamp})")
 }
 
 /// Returns the innermost error message, e.g. `Connection refused (os error 111)`.
@@ -512,10 +521,8 @@ mod tests {
         let busy = read(503, &problem("syncing", "not yet", ""));
         assert_eq!(busy.message, "syncing: not yet; try again in 1 s");
         let current = read(412, &conflict(&version("k", r#","data":1"#))).message;
-        assert!(
-            current.contains(&format!("current version is uuid={UUID} timestamp=7, value: 1;"))
-        );
-        assert!(read(412, &conflict("null")).message.contains("; the key does not exist"));
+        assert!(current.contains(&format!("the value is 1 (uuid={UUID} timestamp=7);")));
+        assert!(read(412, &conflict("null")).message.contains(": the key does not exist"));
         assert_eq!(read(412, "no").message, "HTTP status 412: no; try again in 1 s");
         let text = "x".repeat(5000);
         assert!(read(502, &text).message.len() < 300);

@@ -11,7 +11,7 @@ use super::client::{Client, LONG_TIMEOUT, RESPONSE_TIMEOUT};
 use super::envelope::{or_dash, short_time};
 use super::error::{CliError, Result};
 use super::note;
-use super::output::{Grid, Output, printable, size};
+use super::output::{Grid, Output, printable, short_id, size};
 use super::words::{count, span};
 use crate::http::bodies::{self, Cluster, Member, Sessions};
 use crate::model::member::RENEW_BEFORE;
@@ -21,9 +21,6 @@ use crate::store::NodeMode;
 
 /// Enough digits to tell two fingerprints apart.
 const FINGERPRINT_CHARS_MAX: usize = 12;
-
-/// A shortened node ID keeps its last digits, because the first ones are a timestamp.
-const ID_CHARS_MAX: usize = 8;
 
 /// Members report every few seconds, so an older fingerprint is shown with its age.
 const STALE_AFTER: Duration = Duration::from_secs(15);
@@ -76,9 +73,15 @@ pub async fn status(client: &Client, out: &mut Output<'_>) -> Result {
     if out.is_json() {
         return out.json(&body);
     }
-    status_lines(&cluster)
-        .iter()
-        .try_for_each(|(label, text)| out.line(&format!("{label:<16} {}", printable(text))))
+    status_lines(&cluster).iter().try_for_each(|(label, text)| {
+        let mut line = format!("{label:<16} {}", printable(text));
+        for word in text.split([' ', ',', ';', ')']) {
+            if let Some(relative) = out.relative_time(word) {
+                line = line.replace(&format!("at {word}"), word).replace(word, &relative);
+            }
+        }
+        out.red_if(["down", "not ready", "no sync with"].contains(label), &line)
+    })
 }
 
 fn status_lines(cluster: &Cluster) -> Vec<(&'static str, String)> {
@@ -275,7 +278,7 @@ fn session_row(session: &SyncReport, members: &[Member], wide: bool) -> Vec<Stri
     let id = session.id.to_string();
     let name = match members.iter().find(|member| member.id == session.id.uuid()) {
         Some(member) => member.name.clone(),
-        None => format!("..{}", id.split_at(id.len() - ID_CHARS_MAX).1),
+        None => format!("..{}", short_id(&id)),
     };
     let records =
         |n: u64, bytes| if wide { n.to_string() } else { format!("{n} ({})", size(bytes)) };

@@ -3,6 +3,7 @@
 //! If the edited value cannot be stored, the temporary file is kept so that no work is lost.
 
 use std::fs;
+use std::io::{self, IsTerminal};
 use std::path::Path;
 use std::process::Command;
 
@@ -36,6 +37,9 @@ struct Opened {
 }
 
 pub async fn edit(client: &Client, key: &Key, out: &mut Output<'_>) -> Result {
+    if !io::stdin().is_terminal() {
+        return Err(CliError::usage("`kvs edit` needs a terminal; use `kvs put` or `kvs patch`"));
+    }
     let opened = open(client, key).await?;
     if std::str::from_utf8(&opened.value).is_err() {
         let why =
@@ -55,6 +59,12 @@ pub async fn edit(client: &Client, key: &Key, out: &mut Output<'_>) -> Result {
     }
     if edited == opened.value {
         return out.line(&printable(&format!("{key} is unchanged")));
+    }
+    if edited.trim_ascii().is_empty() {
+        return Err(CliError::usage(
+            "nothing was written because the file is empty; use `kvs del` to delete the key, or \
+             `kvs put KEY ''` to store an empty value",
+        ));
     }
     write(client, key, &opened, edited, is_json, out).await.map_err(|error| {
         let _ = dir.keep();

@@ -13,7 +13,7 @@ const SYNONYMS: [(&str, &[&str]); 16] = [
     ("ls", &["dir", "children"]),
     ("scan", &["keys", "find", "tree"]),
     ("watch", &["follow", "tail", "subscribe", "events"]),
-    ("lock", &["flock", "with-lock", "acquire"]),
+    ("lock", &["flock", "with-lock", "acquire", "lease"]),
     ("cas", &["swap", "compare-and-swap", "compare-and-set"]),
     ("txn", &["transaction", "tx", "multi", "batch"]),
     ("history", &["log", "revisions", "versions"]),
@@ -33,6 +33,14 @@ pub fn with_hint(mut error: clap::Error) -> clap::Error {
     };
     if error.kind() != ErrorKind::InvalidSubcommand {
         return error;
+    }
+    // never steer a typo toward removing a node from its cluster
+    if let Some(ContextValue::Strings(mut similar)) = error.remove(ContextKind::SuggestedSubcommand)
+    {
+        similar.retain(|command| command != "leave");
+        if !similar.is_empty() {
+            error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(similar));
+        }
     }
     let meant = SYNONYMS.iter().find(|(_, words)| words.contains(&asked.as_str()));
     if let Some((command, _)) = meant {

@@ -14,7 +14,7 @@ use super::envelope::{or_dash, preview, preview_chars, short_time, value};
 use super::error::{CliError, Result};
 use super::note;
 use super::output::{Grid, Output, size};
-use super::write::{WaitOption, parse_uuid};
+use super::write::{WaitOption, parse_id};
 use crate::http::bodies::{self, Revision};
 use crate::model::{ContentType, Key};
 
@@ -28,6 +28,8 @@ Examples:
   kvs history app/name                     list revisions, newest first
   kvs history app/name --get UUID > old    save a revision to a file
   kvs history app/name --restore UUID      restore a revision
+
+On a terminal, UUIDs are shortened to their last 8 digits. --get and --restore accept both forms.
 
 Values in the OUTCOME column (use --wide to see BY):
   current     this is the current version
@@ -57,16 +59,17 @@ pub struct History {
     )]
     limit: Option<u64>,
     /// Print the value of this revision, byte for byte
-    #[arg(long, value_name = "UUID", conflicts_with = "restore", value_parser = parse_uuid)]
-    get: Option<Uuid>,
+    #[arg(long, value_name = "UUID", conflicts_with = "restore", value_parser = parse_id)]
+    get: Option<String>,
     /// Restore this revision, unless the key changes in the meantime
-    #[arg(long, value_name = "UUID", value_parser = parse_uuid)]
-    restore: Option<Uuid>,
+    #[arg(long, value_name = "UUID", value_parser = parse_id)]
+    restore: Option<String>,
 }
 
 pub async fn history(client: &Client, args: &History, out: &mut Output<'_>) -> Result {
     let key = &args.key;
-    if let Some(uuid) = args.get {
+    if let Some(id) = &args.get {
+        let uuid = expand(client, key, id).await?;
         let response = client.send(client.request(Method::GET, &revision_path(key, uuid))).await?;
         return client.copy(response, out).await;
     }
@@ -74,10 +77,28 @@ pub async fn history(client: &Client, args: &History, out: &mut Output<'_>) -> R
     let path = key_path("history", key) + &query.unwrap_or_default();
     let body = client.get(&path).await?;
     let bodies::History { revisions, .. } = client.parse(&body)?;
-    match args.restore {
-        Some(uuid) => restore(client, key, uuid, &revisions, out).await,
+    match &args.restore {
+        Some(id) => restore(client, key, expand(client, key, id).await?, &revisions, out).await,
         None if out.is_json() => out.json(&body),
         None => table(&revisions, out),
+    }
+}
+
+/// Returns the full UUID of the revision with this ID, which may be shortened.
+async fn expand(client: &Client, key: &Key, id: &str) -> Result<Uuid> {
+    if let Ok(uuid) = id.parse() {
+        return Ok(uuid);
+    }
+    let body = client.get(&format!("{}?limit={LIMIT_MAX}", key_path("history", key))).await?;
+    let bodies::History { revisions, .. } = client.parse(&body)?;
+    let mut found = revisions.iter().filter(|revision| revision.uuid.to_string().ends_with(id));
+    match (found.next(), found.next()) {
+        (Some(revision), None) => Ok(revision.uuid),
+        (None, _) => Err(CliError::Failed {
+            code: "revision_not_found",
+            message: format!("key {key} has no revision {id} on this node"),
+        }),
+        _ => Err(CliError::Usage(format!("{id} is ambiguous; use --wide to see full UUIDs"))),
     }
 }
 
@@ -96,7 +117,8 @@ fn table(revisions: &[Revision<'_>], out: &mut Output<'_>) -> Result {
             .only_if(wide, &["ORIGIN", "BY"])
             .only_if(revisions.iter().any(|revision| revision.expires_at.is_some()), &["EXPIRES"])
             .right(&["SIZE"])
-            .whole(&["UUID"]);
+            .ids(&["UUID"])
+            .whole(&["UUID", "TIME", "EXPIRES"]);
     let row = |revision: &Revision<'_>| {
         let touched = match revision.touched {
             None => String::new(),

@@ -19,6 +19,7 @@ use super::job::Job;
 use super::note;
 use super::output::Format;
 use super::retry::{PAUSE_MAX, RETRY_WAIT, retry_after};
+use super::words::parse_duration;
 use super::write::{Retry, WAIT_MAX, WaitOption, with_uuids};
 use crate::clock::Clock;
 use crate::http::bodies::{Problem, Written};
@@ -61,7 +62,7 @@ pub struct Lock {
     #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = parse_ttl)]
     ttl: Duration,
     /// Give up if the lock is still taken after this long. By default, wait forever
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     wait: Option<Duration>,
     /// Command to run while holding the lock
     #[arg(last = true, required = true, value_name = "COMMAND")]
@@ -69,10 +70,10 @@ pub struct Lock {
 }
 
 fn parse_ttl(text: &str) -> Result<Duration, String> {
-    match duration::parse(text) {
+    match parse_duration(text) {
         Ok(ttl) if ttl >= TTL_MIN => Ok(ttl),
         Ok(_) => Err("the lease must be at least 1s so it can be renewed in time".to_owned()),
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(error),
     }
 }
 

@@ -1,11 +1,10 @@
 //! The `help`, `man` and `completions` commands.
 
-use clap::{CommandFactory, Parser};
 use clap_complete::Shell;
 
 use super::error::{CliError, Result};
 use super::output::{Output, terminal_width};
-use super::{Arguments, hints, usage};
+use super::{command, hints, usage};
 use crate::http;
 
 /// Maximum width of the API reference.
@@ -23,14 +22,14 @@ pub fn help(topic: Vec<String>, out: &mut Output<'_>) -> Result {
         return out.raw(http::reference(width).as_bytes());
     }
     let words = ["kvs".to_owned()].into_iter().chain(topic).chain(["--help".to_owned()]);
-    let Err(explained) = Arguments::try_parse_from(words) else { return Ok(()) };
+    let Err(explained) = command().try_get_matches_from(words) else { return Ok(()) };
     let status = u8::try_from(explained.exit_code()).unwrap_or(2);
     usage(&hints::with_hint(explained));
     if status == 0 { Ok(()) } else { Err(CliError::Exit(status)) }
 }
 
 pub fn man(topic: &[String], out: &mut Output<'_>) -> Result {
-    let mut command = Arguments::command();
+    let mut command = command();
     command.build();
     let mut page = &command;
     for word in topic {
@@ -45,6 +44,6 @@ pub fn man(topic: &[String], out: &mut Output<'_>) -> Result {
 
 pub fn completions(shell: Shell, out: &mut Output<'_>) -> Result {
     let mut text = Vec::new();
-    clap_complete::generate(shell, &mut Arguments::command(), "kvs", &mut text);
+    clap_complete::generate(shell, &mut command(), "kvs", &mut text);
     out.raw(&text)
 }

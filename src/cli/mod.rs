@@ -49,7 +49,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::builder::PossibleValue;
-use clap::{Parser, Subcommand};
+use clap::{Arg, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use rustix::fs::Mode;
 use rustix::process::umask;
@@ -102,11 +102,11 @@ struct Arguments {
         value_enum,
         value_name = "FORMAT",
         default_value_t,
-        help_heading = "Client options"
+        help_heading = "Output options"
     )]
     output: Format,
-    /// Show all table columns and do not truncate them to fit the terminal
-    #[arg(long, global = true, help_heading = "Client options")]
+    /// Show all table columns, with exact times and full IDs, even if they do not fit the terminal
+    #[arg(long, global = true, help_heading = "Output options")]
     wide: bool,
     #[command(subcommand)]
     command: Command,
@@ -120,16 +120,16 @@ enum Command {
     ///
     /// With `-o json`, also print its version, expiry and content type.
     Get {
-        /// Key, e.g. `app/name`
-        #[arg(value_parser = Key::parse)]
-        key: Key,
+        /// Keys, e.g. `app/name`. If there are several, each value is followed by a newline
+        #[arg(value_name = "KEY", value_parser = Key::parse, required = true)]
+        keys: Vec<Key>,
         #[command(flatten)]
         wait: WaitOption,
     },
     /// Store a value under a key
     #[command(visible_alias = "set")]
     Put(values::Put),
-    /// Delete a key
+    /// Delete one or more keys
     #[command(visible_alias = "rm")]
     Del(values::Del),
     /// Update a JSON value atomically: set or remove fields, increment or append
@@ -277,6 +277,26 @@ enum Command {
     },
 }
 
+/// Returns the definition of the command line.
+fn command() -> clap::Command {
+    Arguments::command().mut_subcommands(|command| match command.get_name() {
+        "serve" | "cluster" | "cert" | "gossip-key" | "restore" | "verify" | "audit" | "config"
+        | "completions" | "man" | "help" => offline(command),
+        "token" => command.mut_subcommands(|inner| {
+            if inner.get_name() == "revoke" { inner } else { offline(inner) }
+        }),
+        _ => command,
+    })
+}
+
+/// Hides and rejects the client options. clap cannot exempt a command from global options, so this
+/// shadows them.
+fn offline(command: clap::Command) -> clap::Command {
+    let reject = |_: &str| Err::<String, _>("this command does not connect to a node");
+    let options = [("url", "url"), ("ca", "ca"), ("token", "token"), ("token_file", "token-file")];
+    command.args(options.map(|(id, long)| Arg::new(id).long(long).hide(true).value_parser(reject)))
+}
+
 /// Parses the process arguments, runs the command and returns its exit status.
 #[must_use]
 pub fn main() -> ExitCode {
@@ -284,7 +304,7 @@ pub fn main() -> ExitCode {
     if let Some((done, format)) = job::run_internal_step(&words) {
         return exit_status(done, format);
     }
-    match Arguments::try_parse() {
+    match command().try_get_matches().and_then(|matches| Arguments::from_arg_matches(&matches)) {
         Ok(arguments) => {
             // keep our files private, but do not pass this umask on to the program that `lock` runs
             if !matches!(arguments.command, Command::Lock(_)) {
@@ -367,7 +387,7 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
     let open = || Client::open(&connection);
     match arguments.command {
         Command::Serve(command) => serve::serve(command, out),
-        Command::Get { key, wait } => block_on(values::get(&open()?, &key, wait, out)),
+        Command::Get { keys, wait } => block_on(values::get_all(&open()?, &keys, wait, out)),
         Command::Put(command) => block_on(values::put(&open()?, command, out)),
         Command::Del(command) => block_on(values::del(&open()?, &command, out)),
         Command::Patch(command) => block_on(values::patch(&open()?, command, out)),

@@ -11,6 +11,13 @@ use indicatif::{ProgressBar, ProgressState, ProgressStyle};
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 use super::error::{CliError, Result};
+use super::words::relative_time;
+use crate::clock::Clock;
+
+/// A shortened UUID keeps its last digits, because the first ones are a timestamp.
+pub const SHORT_ID_CHARS: usize = 8;
+/// The table columns whose times are shown relative to now on a terminal.
+const TIME_COLUMNS: [&str; 4] = ["TIME", "EXPIRES", "MERGED", "LAST SYNC"];
 
 /// Longer than any key, but small enough for a `u16` column width.
 const CELL_CHARS_MAX: usize = 8192;
@@ -63,8 +70,51 @@ impl<'a> Output<'a> {
     /// Prints the next rows of a table.
     pub fn table(&mut self, grid: &mut Grid, rows: &[Vec<String>]) -> Result {
         let room = self.terminal.filter(|_| !self.wide);
-        let text = grid.page(rows, room);
-        self.line(&text)
+        let mut rows = rows.to_vec();
+        for (cell, name) in rows.iter_mut().flat_map(|row| row.iter_mut().zip(&grid.columns)) {
+            if room.is_some() && grid.ids.contains(name) {
+                *cell = short_id(cell).to_owned();
+            } else if TIME_COLUMNS.contains(name)
+                && let Some(relative) = self.relative_time(cell)
+            {
+                *cell = relative;
+            }
+        }
+        let state = grid.columns.iter().position(|name| *name == "STATE");
+        let is_down = |row: &Vec<String>| {
+            state.and_then(|at| row.get(at)).is_some_and(|state| state.starts_with("down"))
+        };
+        let header = grid.widths.is_empty().then_some(false);
+        let mut alarms = header.into_iter().chain(rows.iter().map(is_down));
+        grid.page(&rows, room)
+            .lines()
+            .try_for_each(|line| self.red_if(alarms.next() == Some(true), line))
+    }
+
+    /// Prints a line, in red if `alarming` is set and the output supports color.
+    pub fn red_if(&mut self, alarming: bool, text: &str) -> Result {
+        let variable = |name| std::env::var_os(name).unwrap_or_default();
+        if alarming
+            && self.is_terminal()
+            && variable("NO_COLOR").is_empty()
+            && variable("TERM") != "dumb"
+        {
+            return self.line(&format!("\x1b[31m{text}\x1b[0m"));
+        }
+        self.line(text)
+    }
+
+    /// Rewrites a time as e.g. `22 s ago`, but only on a terminal and without `--wide`.
+    pub fn relative_time(&self, time: &str) -> Option<String> {
+        if self.is_terminal() && !self.wide {
+            relative_time(time, Clock::system().now())
+        } else {
+            None
+        }
+    }
+
+    pub fn format(&self) -> Format {
+        self.format
     }
 
     pub fn is_json(&self) -> bool {
@@ -159,6 +209,10 @@ pub fn printable(text: &str) -> String {
     safe
 }
 
+pub fn short_id(id: &str) -> &str {
+    id.get(id.len().saturating_sub(SHORT_ID_CHARS)..).unwrap_or(id)
+}
+
 /// A table that is printed one page at a time, carrying column widths over between pages.
 pub struct Grid {
     /// All columns, including hidden ones. Every row has a cell for each.
@@ -167,13 +221,14 @@ pub struct Grid {
     header: Vec<&'static str>,
     right: &'static [&'static str],
     whole: &'static [&'static str],
+    ids: &'static [&'static str],
     widths: Vec<u16>,
 }
 
 impl Grid {
     pub fn new(columns: &[&'static str]) -> Self {
         let (columns, header) = (columns.to_vec(), columns.to_vec());
-        Self { columns, header, right: &[], whole: &[], widths: Vec::new() }
+        Self { columns, header, right: &[], whole: &[], ids: &[], widths: Vec::new() }
     }
 
     /// Right-aligns these columns.
@@ -184,6 +239,11 @@ impl Grid {
     /// Never truncates these columns, so that users can copy from them.
     pub fn whole(self, whole: &'static [&'static str]) -> Self {
         Self { whole, ..self }
+    }
+
+    /// Shortens the UUIDs in these columns on a terminal.
+    pub fn ids(self, ids: &'static [&'static str]) -> Self {
+        Self { ids, ..self }
     }
 
     /// Hides these columns unless `visible` is true.

@@ -319,7 +319,7 @@ async fn show(
         }
     };
     let grid = Grid::new(&["WHICH", "UUID", "TIME", "ORIGIN", "SIZE", "VALUE"]);
-    out.table(&mut grid.right(&["SIZE"]).whole(&["UUID"]), &rows)?;
+    out.table(&mut grid.right(&["SIZE"]).whole(&["UUID"]).ids(&["ORIGIN"]), &rows)?;
     out.flush()?;
     note(&format!(
         "to resolve, run: kvs superseded --resolve '{key}' --keep lost{expect} (or keep `winner` \

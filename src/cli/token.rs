@@ -10,6 +10,7 @@ use serde_json::json;
 use super::client::{Client, RESPONSE_TIMEOUT};
 use super::error::{CliError, Result};
 use super::output::{Output, printable};
+use super::words::parse_duration;
 use super::{block_on, files, note};
 use crate::certificate::files::readable_by_others;
 use crate::clock::Clock;
@@ -76,7 +77,7 @@ pub struct New {
     #[arg(long = "scope", value_name = "SCOPE", required = true, value_parser = TokenScope::parse)]
     scopes: Vec<TokenScope>,
     /// Lifetime of the token, e.g. `12h`
-    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     expires: Duration,
     /// Name of the token's owner, shown in logs
     #[arg(long = "sub", value_name = "NAME", default_value = "client")]

@@ -1,20 +1,24 @@
 //! The basic key commands: `get`, `put`, `del`, `patch` and `touch`.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
 
 use clap::Args;
 use reqwest::Method;
 use reqwest::header::{CONTENT_TYPE, IF_NONE_MATCH};
+use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use super::client::{Client, LONG_TIMEOUT, key_path, prefix_path};
 use super::error::{CliError, Result};
-use super::note;
 use super::output::Output;
-use super::words::count;
-use super::write::{Life, Retry, Ttl, WaitOption, parse_uuid, read_value, send_write, with_uuids};
-use crate::http::bodies::{Envelope, Erased};
+use super::words::{count, parse_duration};
+use super::write::{
+    Life, Retry, Ttl, WaitOption, parse_uuid, read_value, send_and_describe, send_write, with_uuids,
+};
+use super::{note, report};
+use crate::http::bodies::{Envelope, Erased, Written};
 use crate::model::{ContentType, Key, Prefix, duration, json};
 
 const PUT_HELP: &str = r#"Examples:
@@ -62,9 +66,9 @@ pub struct Put {
 
 #[derive(Debug, Args)]
 pub struct Del {
-    /// Key, e.g. `app/name`
-    #[arg(value_parser = Key::parse, required_unless_present = "prefix")]
-    key: Option<Key>,
+    /// Keys, e.g. `app/name`. They are deleted one by one; use `kvs txn` to do it atomically
+    #[arg(value_name = "KEY", value_parser = Key::parse, required_unless_present = "prefix")]
+    keys: Vec<Key>,
     /// Delete only if the current version has this UUID
     #[arg(long, value_name = "UUID", value_parser = parse_uuid)]
     if_uuid: Option<Uuid>,
@@ -74,7 +78,7 @@ pub struct Del {
         long,
         value_name = "PREFIX",
         value_parser = Prefix::parse,
-        conflicts_with_all = ["key", "if_uuid", "uuid", "wait"]
+        conflicts_with_all = ["keys", "if_uuid", "uuid", "wait"]
     )]
     prefix: Option<Prefix>,
     /// Confirm that you want to delete every key (with `--prefix ''`)
@@ -86,7 +90,41 @@ pub struct Del {
     wait: WaitOption,
 }
 
-pub async fn get(client: &Client, key: &Key, wait: WaitOption, out: &mut Output<'_>) -> Result {
+/// Runs `action` on each key. Like `cat` and `rm`, it continues past missing keys and then fails.
+async fn for_each_key(
+    keys: &[Key],
+    out: &mut Output<'_>,
+    action: impl AsyncFn(&Key, &mut Output<'_>) -> Result,
+) -> Result {
+    let mut outcome = Ok(());
+    for key in keys {
+        match action(key, out).await {
+            Err(error) if keys.len() > 1 && error.code() == "key_not_found" => {
+                out.flush()?;
+                report(&error, out.format());
+                outcome = Err(CliError::Exit(error.exit_code()));
+            }
+            done => done?,
+        }
+    }
+    outcome
+}
+
+pub async fn get_all(
+    client: &Client,
+    keys: &[Key],
+    wait: WaitOption,
+    out: &mut Output<'_>,
+) -> Result {
+    let needs_newline = keys.len() > 1 && !out.is_json() && !out.is_terminal();
+    for_each_key(keys, out, async |key, out| {
+        get(client, key, wait, out).await?;
+        if needs_newline { out.line("") } else { Ok(()) }
+    })
+    .await
+}
+
+async fn get(client: &Client, key: &Key, wait: WaitOption, out: &mut Output<'_>) -> Result {
     let query = if out.is_json() { "?format=envelope" } else { "" };
     let request = client.request(Method::GET, &wait.on(key_path("kv", key) + query));
     let response = client.send_within(request, wait.timeout()).await?;
@@ -121,12 +159,18 @@ pub async fn put(client: &Client, args: Put, out: &mut Output<'_>) -> Result {
 }
 
 pub async fn del(client: &Client, args: &Del, out: &mut Output<'_>) -> Result {
-    let Some(key) = &args.key else {
+    if args.keys.is_empty() {
         return del_below(client, args, out).await;
-    };
-    let request = client.request(Method::DELETE, &args.wait.on(key_path("kv", key)));
-    let request = with_uuids(request, args.if_uuid, &args.retry);
-    send_write(client, request, args.wait, "deleted", out).await
+    }
+    if args.keys.len() > 1 && args.if_uuid.is_some() {
+        return Err(CliError::usage("--if-uuid can only be used with a single key"));
+    }
+    for_each_key(&args.keys, out, async |key, out| {
+        let request = client.request(Method::DELETE, &args.wait.on(key_path("kv", key)));
+        let request = with_uuids(request, args.if_uuid, &args.retry);
+        send_write(client, request, args.wait, "deleted", out).await
+    })
+    .await
 }
 
 async fn del_below(client: &Client, args: &Del, out: &mut Output<'_>) -> Result {
@@ -179,9 +223,37 @@ pub async fn patch(client: &Client, args: Patch, out: &mut Output<'_>) -> Result
     let form = if is_list { "json-patch" } else { "merge-patch" };
     let at = key_path("kv", &args.key) + &args.ttl.map(Ttl::query).unwrap_or_default();
     let request = client.request(Method::PATCH, &at);
+    let counters = incremented_paths(&patch);
     let request = request.header(CONTENT_TYPE, format!("application/{form}+json")).body(patch);
     let request = with_uuids(request, args.if_uuid, &args.retry);
-    send_write(client, request, WaitOption::default(), "patched", out).await
+    let describe = |written: &Written<'_>| {
+        let numbers = counters.iter().filter_map(|path| {
+            let number = select(written.data.as_deref()?, path)?;
+            Some(format!("  {}={number}", if path.is_empty() { "value" } else { path }))
+        });
+        format!("patched {}{}", written.key, numbers.collect::<String>())
+    };
+    send_and_describe(client, request, WaitOption::default(), describe, out).await
+}
+
+fn incremented_paths(patch: &[u8]) -> Vec<String> {
+    let operations: Vec<&RawValue> = serde_json::from_slice(patch).unwrap_or_default();
+    let path = |operation| {
+        let field = |name| serde_json::from_str::<String>(select(operation, name)?.get()).ok();
+        if field("/op")? == "increment" { field("/path") } else { None }
+    };
+    operations.into_iter().filter_map(path).collect()
+}
+
+/// Follows a JSON Pointer without parsing numbers, which can be of any size.
+fn select<'a>(json: &'a RawValue, pointer: &str) -> Option<&'a RawValue> {
+    pointer.split('/').skip(1).try_fold(json, |json, step| {
+        if let Ok(items) = serde_json::from_str::<Vec<&RawValue>>(json.get()) {
+            return items.get(step.parse::<usize>().ok()?).copied();
+        }
+        let mut fields: BTreeMap<String, &RawValue> = serde_json::from_str(json.get()).ok()?;
+        fields.remove(&step.replace("~1", "/").replace("~0", "~"))
+    })
 }
 
 const TOUCH_HELP: &str = "\
@@ -213,7 +285,7 @@ pub struct Touch {
 fn parse_ttl(text: &str) -> Result<String, String> {
     match text {
         "none" => Ok(text.to_owned()),
-        _ => duration::parse(text)
+        _ => parse_duration(text)
             .map(duration::format)
             .map_err(|error| format!("{error}; or use `none`")),
     }
@@ -296,7 +368,7 @@ mod tests {
         assert!(ended.is_ok());
         assert_eq!(text, format!("put app/x y  uuid={UUID}  timestamp=7  expires={at}\n"));
         let args = Del {
-            key: Some(key()),
+            keys: vec![key()],
             if_uuid: None,
             prefix: None,
             all: false,
@@ -337,10 +409,10 @@ mod tests {
     #[test]
     fn a_delete_of_nothing_is_refused() {
         let node = Canned::new(|_| {
-            answer("404 Not Found", "", &problem("key_not_found", "no value under app/x y", ""))
+            answer("404 Not Found", "", &problem("key_not_found", "no such key: app/x y", ""))
         });
         let args = Del {
-            key: Some(key()),
+            keys: vec![key()],
             if_uuid: None,
             prefix: None,
             all: false,
@@ -350,7 +422,7 @@ mod tests {
         let (text, ended) = run(Format::Text, async |out| del(&node.client(), &args, out).await);
         let error = ended.expect_err("refused");
         assert_eq!((text.as_str(), error.exit_code()), ("", 1));
-        assert_eq!(error.to_string(), "key_not_found: no value under app/x y");
+        assert_eq!(error.to_string(), "no such key: app/x y");
     }
 
     #[test]

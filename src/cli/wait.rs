@@ -11,9 +11,10 @@ use uuid::Uuid;
 use super::client::{Client, key_path};
 use super::error::{CliError, Result};
 use super::retry::{PAUSE_MAX, RETRY_WAIT, retry_after};
+use super::words::parse_duration;
 use super::write::{WAIT_MAX, WaitOption, parse_uuid};
 use crate::clock::Clock;
-use crate::model::{Key, duration};
+use crate::model::Key;
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -37,7 +38,7 @@ pub struct WaitFor {
     #[arg(long, group = "until", value_name = "UUID", value_parser = parse_uuid)]
     changed: Option<Uuid>,
     /// Give up after this long and exit with status 1. By default, wait forever
-    #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse)]
+    #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration)]
     most: Option<Duration>,
 }
 

@@ -1,6 +1,9 @@
-//! Formats counts and durations for messages.
+//! Formats counts and times for messages, and parses durations.
 
 use std::time::Duration;
+
+use crate::model::Timestamp;
+use crate::model::duration::{self, DURATION_MAX};
 
 /// Formats a count with a noun, e.g. `1 record` or `2 records`.
 pub fn count(n: u64, noun: &str) -> String {
@@ -16,6 +19,31 @@ pub fn span(span: Duration) -> String {
     }
 }
 
+/// Rewrites an RFC 3339 time as e.g. `22 s ago` or `in 5 min`. Returns `None` for other text.
+pub fn relative_time(text: &str, now: Timestamp) -> Option<String> {
+    let then = text.parse::<jiff::Timestamp>().ok()?.as_microsecond();
+    let then = u64::try_from(then).ok()?;
+    let amount = match then.abs_diff(now.micros()) / 1_000_000 {
+        seconds @ 0..120 => format!("{seconds} s"),
+        seconds @ 120..7200 => format!("{} min", seconds / 60),
+        seconds @ 7200..172_800 => format!("{} h", seconds / 3600),
+        seconds => format!("{} d", seconds / 86_400),
+    };
+    Some(if then > now.micros() { format!("in {amount}") } else { format!("{amount} ago") })
+}
+
+/// Parses a duration in the API's format, or a sum such as `1h30m`.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    let sum = || {
+        let parts = text.as_bytes().chunk_by(|a, b| a.is_ascii_digit() || !b.is_ascii_digit());
+        let parse = |part| duration::parse(str::from_utf8(part).ok()?).ok();
+        let total = parts.map(parse).sum::<Option<Duration>>()?;
+        // `1h30` is ambiguous
+        (text.ends_with(char::is_alphabetic) && total <= DURATION_MAX).then_some(total)
+    };
+    duration::parse(text).or_else(|error| sum().ok_or_else(|| error.to_string()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -25,5 +53,14 @@ mod tests {
         assert_eq!([0, 1, 2].map(|n| count(n, "record")), ["0 records", "1 record", "2 records"]);
         assert_eq!(span(Duration::from_millis(7)), "7 ms");
         assert_eq!(span(Duration::from_millis(1257)), "1.25 s");
+    }
+
+    #[test]
+    fn durations_can_combine_units() {
+        assert_eq!(parse_duration("1h30m"), parse_duration("90m"));
+        assert_eq!(parse_duration("1s500ms"), Ok(Duration::from_millis(1500)));
+        for bad in ["", "h", "1h30", "1h 30m", "1.5h", "36500d1s"] {
+            assert!(parse_duration(bad).is_err(), "{bad}");
+        }
     }
 }

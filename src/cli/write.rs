@@ -16,7 +16,8 @@ use uuid::Uuid;
 
 use super::client::{Client, RESPONSE_TIMEOUT, content_type, key_path};
 use super::error::{CliError, Result};
-use super::output::Output;
+use super::output::{Output, SHORT_ID_CHARS};
+use super::words::parse_duration;
 use crate::http::bodies::Written;
 use crate::model::{ContentType, Key, duration, json};
 
@@ -26,7 +27,7 @@ pub const VALUE_BYTES_MAX: usize = 16 << 20;
 /// The `--ttl` option.
 #[derive(Debug, Default, Args)]
 pub struct Life {
-    /// Expire the value after this long, e.g. `250ms`, `90s`, `15m`, `12h` or `30d` (plain numbers
+    /// Expire the value after this long, e.g. `250ms`, `90s`, `1h30m` or `30d` (plain numbers
     /// are seconds). Use `keep` to retain the current expiry. By default the value never expires
     #[arg(long, value_name = "DURATION|keep", value_parser = Ttl::parse)]
     pub ttl: Option<Ttl>,
@@ -59,6 +60,14 @@ pub fn with_uuids(
 pub fn parse_uuid(text: &str) -> Result<Uuid, String> {
     let example = "67e55044-10b1-426f-9247-bb680e5fe0c8";
     text.parse().map_err(|_| format!("expected a UUID like {example}"))
+}
+
+/// Accepts a UUID or the short form shown in tables. Either is a suffix of the full UUID.
+pub fn parse_id(text: &str) -> Result<String, String> {
+    if text.len() == SHORT_ID_CHARS && text.bytes().all(|b| b.is_ascii_hexdigit()) {
+        return Ok(text.to_ascii_lowercase());
+    }
+    parse_uuid(text).map(String::from)
 }
 
 /// A value supplied by the user.
@@ -214,6 +223,17 @@ pub async fn send_write(
     verb: &str,
     out: &mut Output<'_>,
 ) -> Result {
+    send_and_describe(client, request, wait, |written| format!("{verb} {}", written.key), out).await
+}
+
+/// Like [`send_write`], but `describe` supplies the start of the line.
+pub async fn send_and_describe(
+    client: &Client,
+    request: RequestBuilder,
+    wait: WaitOption,
+    describe: impl FnOnce(&Written<'_>) -> String,
+    out: &mut Output<'_>,
+) -> Result {
     let response = match client.send_within(request, wait.timeout()).await {
         Err(CliError::Refused(refusal))
             if refusal.status == 412 && refusal.code.is_some() && out.is_json() =>
@@ -224,9 +244,15 @@ pub async fn send_write(
         response => response?,
     };
     let body = client.body(response).await?;
-    let Written { key, uuid, timestamp, expires_at, .. } = client.parse(&body)?;
-    let expires = expires_at.map(|at| format!("  expires={at}")).unwrap_or_default();
-    out.json_or_text(&body, &format!("{verb} {key}  uuid={uuid}  timestamp={timestamp}{expires}"))
+    let written = client.parse(&body)?;
+    let start = describe(&written);
+    let Written { uuid, timestamp, expires_at, .. } = written;
+    let expires = expires_at.map(|at| match out.relative_time(&at) {
+        Some(relative) => format!("  expires {relative}"),
+        None => format!("  expires={at}"),
+    });
+    let expires = expires.unwrap_or_default();
+    out.json_or_text(&body, &format!("{start}  uuid={uuid}  timestamp={timestamp}{expires}"))
 }
 
 /// The time to live for a write.
@@ -244,7 +270,7 @@ impl Ttl {
         if text == "keep" {
             return Ok(Self::Keep);
         }
-        duration::parse(text).map(Self::For).map_err(|e| format!("{e}; or use `keep`"))
+        parse_duration(text).map(Self::For).map_err(|e| format!("{e}; or use `keep`"))
     }
 
     /// Returns the query string, including the leading `?`.
@@ -301,10 +327,10 @@ impl WaitOption {
 }
 
 fn parse_wait(text: &str) -> Result<Duration, String> {
-    match duration::parse(text) {
+    match parse_duration(text) {
         Ok(wait) if wait <= WAIT_MAX => Ok(wait),
         Ok(_) => Err("a request can wait at most 5m; repeat the command to wait longer".to_owned()),
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(error),
     }
 }
 

@@ -18,8 +18,8 @@ use super::client::{Client, Connection, LONG_TIMEOUT};
 use super::error::{CliError, Result};
 use super::note;
 use super::output::Output;
+use super::words::parse_duration;
 use crate::clock::Clock;
-use crate::model::duration;
 use work::{Kind, Work};
 
 const AFTER_HELP: &str = "\
@@ -45,7 +45,7 @@ pub struct Bench {
     connections: u32,
     /// How long to run
     #[arg(long = "for", value_name = "DURATION", default_value = "10s")]
-    #[arg(value_parser = duration::parse)]
+    #[arg(value_parser = parse_duration)]
     span: Duration,
     /// Send a fixed total number of requests per second, measuring latency from each scheduled send
     /// time. By default, each client sends a request as soon as its previous one completes

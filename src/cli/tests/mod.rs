@@ -2,17 +2,15 @@
 
 pub mod canned;
 
-use clap::CommandFactory;
-
 use super::*;
 
 fn parse(line: &str) -> Result<Arguments, clap::Error> {
-    Arguments::try_parse_from(line.split(' '))
+    Arguments::from_arg_matches(&command().try_get_matches_from(line.split(' '))?)
 }
 
 #[test]
 fn clap_accepts_the_definition() {
-    Arguments::command().debug_assert();
+    command().debug_assert();
 }
 
 #[test]

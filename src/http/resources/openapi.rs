@@ -44,7 +44,7 @@ pub(super) fn describe(resources: &[&Resource]) {
     DOCUMENT.get_or_init(|| document(resources).to_string().into());
 }
 
-fn document(resources: &[&Resource]) -> Value {
+pub(super) fn document(resources: &[&Resource]) -> Value {
     let settings = || {
         let mut settings = SchemaSettings::draft2020_12();
         settings.definitions_path = "/components/schemas".into();

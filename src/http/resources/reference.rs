@@ -1,7 +1,9 @@
 //! Renders the API reference for `kvs help api`.
 
+use serde_json::Value;
+
 use super::RESOURCES;
-use super::openapi::ABOUT;
+use super::openapi::{ABOUT, document};
 use super::operation::COMMON_ERRORS;
 use crate::http::answer::code::Code;
 
@@ -13,13 +15,14 @@ const TEXT_MIN: usize = 30;
 const ERRORS: &str = "Errors are `application/problem+json` (RFC 9457), with a stable `code` and \
                       a `detail` that explains what to do. Any operation can return these:";
 
-/// Describes every operation's parameters, headers, responses and errors, wrapped to `width`.
+/// Describes every operation's parameters, headers, bodies and errors, wrapped to `width`.
 #[must_use]
 pub fn reference(width: usize) -> String {
     let width = width.max(INDENT + TEXT_MIN);
     let row = |name: &str, text: &str| wrap(&format!("  {name}"), INDENT, text, width);
     let about = format!("The HTTP API of kvs {}. {ABOUT}", env!("CARGO_PKG_VERSION"));
     let mut lines = vec![wrap("", 0, &about, width)];
+    let document = document(&RESOURCES);
     for resource in RESOURCES {
         for (method, operation) in resource.operations {
             lines.push(format!("\n{method} {}", resource.template));
@@ -29,9 +32,21 @@ pub fn reference(width: usize) -> String {
             }
             lines.extend(operation.query.iter().map(|p| row(&format!("?{}=", p.name()), p.doc())));
             lines.extend(operation.headers.iter().map(|h| row(&format!("{}:", h.name), h.doc)));
-            lines.extend(operation.body.iter().map(|b| row("body", &b.media_types.join(" or "))));
+            let (path, method) = (resource.template.replace('/', "~1"), method.to_lowercase());
+            let body = |part: &str| {
+                let content = document.pointer(&format!("/paths/{path}/{method}/{part}/content"));
+                let bodies = entries(content).map(|(media_type, body)| match body.get("schema") {
+                    Some(schema) => format!("{media_type} ({})", type_name(schema)),
+                    None => media_type.clone(),
+                });
+                Some(bodies.collect::<Vec<_>>().join(" or ")).filter(|text| !text.is_empty())
+            };
+            lines.extend(body("requestBody").map(|text| row("body", &text)));
             for reply in operation.answers {
                 lines.push(row(&reply.status.to_string(), reply.when));
+                lines.extend(
+                    body(&format!("responses/{}", reply.status)).map(|text| row("  body", &text)),
+                );
                 lines.extend(reply.headers.iter().map(|h| row(&format!("  {}:", h.name), h.doc)));
             }
             let errors: Vec<_> = operation.errors.concat().iter().map(|c| c.info().name).collect();
@@ -39,6 +54,15 @@ pub fn reference(width: usize) -> String {
                 lines.push(row("errors", &errors.join(", ")));
             }
         }
+    }
+    lines.push("\nJSON bodies. Fields marked with ? are optional.".to_owned());
+    for (name, schema) in entries(document.pointer("/components/schemas")) {
+        lines.push(format!("\n{name}"));
+        let fields = fields(schema, "");
+        if fields.is_empty() {
+            lines.push(wrap("", 2, &type_name(schema), width));
+        }
+        lines.extend(fields.iter().map(|(name, text)| row(name, text)));
     }
     for (title, is_common) in [(ERRORS, true), ("Errors specific to some operations:", false)] {
         lines.extend([String::new(), wrap("", 0, title, width)]);
@@ -48,6 +72,51 @@ pub fn reference(width: usize) -> String {
         }
     }
     lines.join("\n") + "\n"
+}
+
+fn entries(object: Option<&Value>) -> impl Iterator<Item = (&String, &Value)> {
+    object.and_then(Value::as_object).into_iter().flatten()
+}
+
+/// Returns the items of those `keywords` that are arrays in `schema`.
+fn items<'a>(schema: &'a Value, keywords: &[&str]) -> Vec<&'a Value> {
+    keywords.iter().filter_map(|keyword| schema.get(keyword)?.as_array()).flatten().collect()
+}
+
+/// Lists the name and description of each field, including those of variants and unnamed objects.
+fn fields(schema: &Value, prefix: &str) -> Vec<(String, String)> {
+    let (mut rows, required) = (Vec::new(), items(schema, &["required"]));
+    for (name, field) in entries(schema.get("properties")) {
+        let mark = if required.iter().any(|required| *required == name) { "" } else { "?" };
+        let about = field.get("description").and_then(Value::as_str).unwrap_or_default();
+        rows.push((format!("{prefix}{name}{mark}"), format!("({}) {about}", type_name(field))));
+        rows.extend(fields(field, &format!("{prefix}{name}.")));
+    }
+    for variant in items(schema, &["oneOf", "anyOf"]) {
+        rows.extend(fields(variant, prefix));
+    }
+    rows
+}
+
+/// Summarizes a schema, e.g. `array of Member` or `string or null`.
+fn type_name(schema: &Value) -> String {
+    let text = |keyword| schema.get(keyword).and_then(Value::as_str);
+    if let Some(item) = schema.get("items") {
+        return format!("array of {}", type_name(item));
+    }
+    let mut names: Vec<_> = items(schema, &["enum"])
+        .into_iter()
+        .chain(schema.get("const"))
+        .map(Value::to_string)
+        .collect();
+    if names.is_empty() {
+        let named = text("$ref").and_then(|path| path.rsplit('/').next());
+        if let Some(name) = named.or(text("type")).or(schema.as_str()) {
+            return name.to_owned();
+        }
+        names.extend(items(schema, &["type", "oneOf", "anyOf"]).into_iter().map(type_name));
+    }
+    if names.is_empty() { "any JSON".to_owned() } else { names.join(" or ") }
 }
 
 /// Word-wraps `text` between columns `indent` and `width`, with `label` in the left margin.

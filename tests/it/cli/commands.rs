@@ -52,10 +52,10 @@ async fn put_get_and_delete_handle_one_key() {
     assert_eq!(read.header("content-type"), Some("text/plain"));
     // Conditions.
     let uuid = text(&put["uuid"]);
-    on(&node, &["put", "a/b c", "x", "--if-absent"]).failed(1, &["precondition_failed", &uuid]);
+    on(&node, &["put", "a/b c", "x", "--if-absent"]).failed(1, &["condition was not met", &uuid]);
     on(&node, &["put", "a/b c", "two", "--if-uuid", &uuid]).expect(0);
-    on(&node, &["put", "a/b c", "x", "--if-uuid", &uuid]).failed(1, &["precondition_failed"]);
-    on(&node, &["del", "a/b c", "--if-uuid", &uuid]).failed(1, &["precondition_failed"]);
+    on(&node, &["put", "a/b c", "x", "--if-uuid", &uuid]).failed(1, &["condition was not met"]);
+    on(&node, &["del", "a/b c", "--if-uuid", &uuid]).failed(1, &["condition was not met"]);
     let refused = on(&node, &["-o", "json", "put", "a/b c", "x", "--if-absent"]);
     let refused = refused.expect(1).json();
     assert_eq!(
@@ -63,8 +63,8 @@ async fn put_get_and_delete_handle_one_key() {
         (&json!("precondition_failed"), Some("a/b c"))
     );
     on(&node, &["del", "a/b c"]).expect(0);
-    on(&node, &["del", "a/b c"]).failed(1, &["key_not_found"]);
-    on(&node, &["get", "a/b c"]).failed(1, &["key_not_found"]);
+    on(&node, &["del", "a/b c"]).failed(1, &["kvs: no such key: "]);
+    on(&node, &["get", "a/b c"]).failed(1, &["kvs: no such key: "]);
     on(&node, &["put", "a/b c", "x", "--if-absent"]).expect(0);
     // The client rejects these without sending a request.
     for bad in [&["get", "/a"][..], &["get", ""], &["put", "a//b", "x"], &["nonsense"], &["get"]] {
@@ -252,7 +252,7 @@ async fn listings_and_the_state_of_a_cluster() {
 async fn exit_codes_distinguish_refused_from_unreachable() {
     let mut node = Site::alone().node("n1", &[]).await;
     on(&node, &["put", "a", "x"]).expect(0);
-    on(&node, &["get", "b"]).failed(1, &["key_not_found"]);
+    on(&node, &["get", "b"]).failed(1, &["kvs: no such key: "]);
     kvs(["--url", "nonsense", "get", "a"]).expect(2);
     // The environment names the node; the argument takes precedence.
     let mut command = clean(binary());

@@ -6,13 +6,13 @@ use std::path::Path;
 use serde_json::json;
 
 use super::commands::on;
-use crate::support::command::{Ended, binary, clean, finish, kvs};
+use crate::support::command::{Ended, binary, finish, in_terminal, kvs};
 use crate::support::{Node, Site};
 
 #[tokio::test]
 async fn touch_gives_a_value_a_new_lifetime() {
     let node = Site::alone().node("n1", &[]).await;
-    on(&node, &["touch", "k", "--ttl", "1h"]).failed(1, &["key_not_found"]);
+    on(&node, &["touch", "k", "--ttl", "1h"]).failed(1, &["kvs: no such key: "]);
     on(&node, &["put", "k", "value"]).expect(0);
     let touched =
         String::from_utf8(on(&node, &["touch", "k", "--ttl", "1h"]).expect(0).out).unwrap();
@@ -26,10 +26,12 @@ async fn touch_gives_a_value_a_new_lifetime() {
 
 /// Runs `kvs edit` with `script` as the editor. `$1` is a temporary file under `dir`.
 fn edit((node, dir): (&Node, &Path), key: &str, script: &str) -> Ended {
-    let mut command = clean(binary());
-    command.args(["--url", node.url(), "edit", key]);
+    let line = format!("$KVS edit {key} >$TMPDIR/out 2>$TMPDIR/err");
+    let mut command = in_terminal(node.url(), &line);
     command.env("TMPDIR", dir).env("EDITOR", format!("sh -c '{script}' sh"));
-    finish(command, b"")
+    let code = finish(command, b"").code;
+    let read = |name| fs::read_to_string(dir.join(name)).unwrap();
+    Ended { code, out: read("out").into(), err: read("err") }
 }
 
 #[tokio::test]
@@ -57,6 +59,8 @@ async fn an_edit_is_written_unless_the_value_has_changed_and_is_never_lost() {
 
     edit(at, "new", "printf text > \"$1\"").expect(0);
     assert_eq!(on(&node, &["get", "new"]).expect(0).out, b"text");
+    edit(at, "new", "echo > \"$1\"").failed(2, &["nothing was written", "empty"]);
+    on(&node, &["edit", "new"]).failed(2, &["needs a terminal"]);
     edit(at, "new", "exit 3").failed(2, &["nothing was written"]);
 }
 

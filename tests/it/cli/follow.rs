@@ -89,7 +89,7 @@ async fn wait_ends_when_the_key_is_as_asked() {
     node.client.delete("/kv/k").await.expect(200);
     assert_eq!(ends(absent).await, Some(0));
     on(&node, &["wait", "k", "--for", "50ms"]).failed(1, &["timed out"]);
-    on(&node, &["get", "k", "--wait", "50ms"]).failed(1, &["key_not_found"]);
+    on(&node, &["get", "k", "--wait", "50ms"]).failed(1, &["kvs: no such key: "]);
 }
 
 #[tokio::test]

@@ -117,8 +117,8 @@ async fn a_refusal_is_json_for_programs_and_shows_the_value_to_people() {
     let node = Site::alone().node("n1", &[]).await;
     on(&node, &["put", "k", "green"]).expect(0);
     let swap = ["cas", "k", "blue", "--expect-value", "red"];
-    on(&node, &swap).failed(1, &["precondition_failed", "uuid=", "value: green"]);
-    on(&node, &["put", "k", "x", "--if-absent"]).failed(1, &["value: green"]);
+    on(&node, &swap).failed(1, &[r#"kvs: not swapped: the value is "green""#, "uuid="]);
+    on(&node, &["put", "k", "x", "--if-absent"]).failed(1, &[r#"the value is "green""#]);
     let said = on(&node, &["-o", "json", "get", "none"]).expect(1);
     let error: serde_json::Value = serde_json::from_str(&said.err).expect(&said.err);
     assert_eq!(

@@ -41,13 +41,14 @@ async fn lifetimes() {
     on(&node, &["cas", "k", "five", "--expect-exists", "--ttl", "20ms"]).expect(0);
     eventually(SOON, "the value expires", async || {
         let read = on(&node, &["get", "k"]);
-        ensure(read.code == 1 && read.err.contains("key_not_found"), || format!("{read:?}"))
+        ensure(read.code == 1 && read.err.contains("no such key"), || format!("{read:?}"))
     })
     .await;
-    on(&node, &["cas", "k", "six", "--expect-exists"]).failed(1, &["precondition_failed"]);
+    on(&node, &["cas", "k", "six", "--expect-exists"])
+        .failed(1, &["not swapped: the key does not exist"]);
     on(&node, &["cas", "k", "six", "--expect-absent"]).expect(0);
     on(&node, &["cas", "k", "--expect-exists", "--delete"]).expect(0);
-    on(&node, &["get", "k"]).failed(1, &["key_not_found"]);
+    on(&node, &["get", "k"]).failed(1, &["kvs: no such key: "]);
     for bad in ["0", "1w", "-1s", "1.5h", "36501d", "forever"] {
         let ttl = format!("--ttl={bad}");
         for command in [&["put", "k", "v"][..], &["cas", "k", "v", "--expect-absent"]] {
@@ -73,7 +74,7 @@ async fn the_same_command_with_the_same_uuid_is_done_once() {
     let gone = "67e55044-10b1-426f-9247-bb680e5fe0ca";
     let first = told(&node, &["del", "k", "--uuid", gone]);
     assert_eq!(told(&node, &["del", "k", "--uuid", gone]), first);
-    on(&node, &["del", "k"]).failed(1, &["key_not_found"]);
+    on(&node, &["del", "k"]).failed(1, &["kvs: no such key: "]);
 }
 
 /// Indexes a table's rows by their first cell, skipping the header.
@@ -216,7 +217,7 @@ async fn an_import_keeps_the_rest_of_a_lifetime() {
     assert!(said.text().contains("imported 2 records, 1 skipped"), "{said:?}");
     let words = "skipped line 4 (key p): expired at 2020-01-01T00:00:00.000000Z";
     assert!(said.err.contains(words), "{}", said.err);
-    on(&to, &["get", "p"]).failed(1, &["key_not_found"]);
+    on(&to, &["get", "p"]).failed(1, &["kvs: no such key: "]);
     assert_eq!(envelope(&to, "ever")["expires_at"], Value::Null);
     // The expiry may move later by the import's duration, or earlier by under a millisecond.
     let micros = |node: &Node| {

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use crate::support::Site;
-use crate::support::command::{binary, clean, finish, kvs};
+use crate::support::command::{binary, clean, finish, in_terminal, kvs};
 use crate::support::node::Surroundings;
 
 /// Lists `path` recursively with file modes.
@@ -29,10 +29,9 @@ fn are_private(path: &Path) {
 }
 
 /// Runs `kvs` with a permissive umask.
-fn openly(arguments: &[&str], editor: &str) -> String {
+fn openly(arguments: &[&str]) -> String {
     let mut command = clean("sh");
     command.args(["-c", "umask 022; exec \"$@\"", "sh"]).arg(binary()).args(arguments);
-    command.env("EDITOR", editor);
     finish(command, b"").expect(0).text()
 }
 
@@ -44,11 +43,12 @@ async fn commands_keep_what_they_write_from_other_users_but_not_what_a_locked_co
     node.client.put("/kv/a", "secret").await.expect(201);
     kvs(["--url", node.url(), "backup", "one"]).expect(0);
     let (backup, restored) = (format!("{dir}/one"), backups.path().join("restored"));
-    openly(&["restore", &backup, "--data-dir", restored.to_str().expect("text")], "");
+    openly(&["restore", &backup, "--data-dir", restored.to_str().expect("text")]);
     are_private(&restored);
-    let shown = openly(&["--url", node.url(), "edit", "a"], "stat -c %a");
-    assert!(shown.starts_with("600\n"), "{shown}");
-    let shown = openly(&["--url", node.url(), "lock", "l", "--", "sh", "-c", "umask"], "");
+    let edit = in_terminal(node.url(), "umask 022; EDITOR='stat -c %a' $KVS edit a");
+    let shown = finish(edit, b"").expect(0).text();
+    assert!(shown.starts_with("600\r\n"), "{shown}");
+    let shown = openly(&["--url", node.url(), "lock", "l", "--", "sh", "-c", "umask"]);
     assert_eq!(shown, "0022\n");
     node.stop().await;
 }
