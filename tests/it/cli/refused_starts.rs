@@ -95,7 +95,7 @@ async fn unusable_cluster_files() {
     for (key, file, words) in [
         ("gossip.key_file", none.clone(), ["gossip.key_file", "none", "kvs gossip-key new"]),
         ("gossip.key_file", site.file("empty"), ["gossip.key_file", "empty", "gossip-key new"]),
-        ("gossip.key_file", site.file("later"), ["gossip.key_file", "format 2", "upgrade"]),
+        ("gossip.key_file", site.file("later"), ["gossip.key_file", "format 2", "newer version"]),
         ("peer.ca", none.clone(), ["cannot read", "none", "kvs cert ca"]),
         ("peer.cert", none.clone(), ["cannot read", "none", "kvs cert node n1"]),
         ("peer.key", none.clone(), ["cannot read", "none", "kvs cert node n1"]),
