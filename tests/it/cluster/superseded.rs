@@ -144,7 +144,7 @@ async fn what_was_lost_is_listed_and_resolved_on_the_command_line() {
     // The key has changed since, so resolving must not overwrite a value the user has not seen.
     let now = a.client.put("/kv/app/one", "later").await.expect(200).uuid();
     let again = ["superseded", "--resolve", "app/one", "--keep", "winner"];
-    on(&a, &again).failed(1, &["precondition_failed", "--expect-uuid"]);
+    on(&a, &again).failed(1, &["not swapped", "--expect-uuid"]);
     on(&a, &[&again[..], &["--expect-uuid", &now]].concat()).expect(0);
     on(&a, &["superseded", "--resolve", "app/two", "--dismiss"]).expect(0);
     converged(&[&a, &b], SOON).await;
