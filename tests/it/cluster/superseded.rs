@@ -117,7 +117,7 @@ async fn what_was_lost_is_listed_and_resolved_on_the_command_line() {
     assert!(listed.contains("app/one") && listed.contains("concurrent") && listed.contains("mine"));
     let lines = on(&a, &["-o", "json", "superseded"]).expect(0).text();
     let first: Value = serde_json::from_str(lines.lines().next().expect("a line")).expect("JSON");
-    assert_eq!(first["winner"]["data_base64"], "dGhlaXJz");
+    assert_eq!(first["winner"]["text"], "theirs");
     let none = on(&b, &["superseded"]).expect(0);
     assert!(none.out.is_empty() && none.err.contains("no superseded writes"), "{none:?}");
     on(&b, &["superseded", "--resolve", "app/one"]).failed(1, &["on the others"]);
