@@ -19,7 +19,7 @@ use crate::proto::context::Context;
 use crate::proto::reconcile::Replica;
 use crate::proto::wire::{self, Push, PushAnswer, WireRecord};
 use crate::store::feed::{Cause, FeedEntry, FeedReader, Missed};
-use crate::store::{ReadError, Store};
+use crate::store::{StorageError, Store};
 
 /// The target frame size. A frame exceeds it by at most one record.
 const BATCH_BYTES_MAX: usize = 256 << 10;
@@ -131,7 +131,7 @@ async fn batch(
                     whole.push(record);
                 }
                 Ok(None) => {}
-                Err(ReadError::Unconfirmed) => {
+                Err(StorageError::Unconfirmed) => {
                     shared.lags(id, Lag::missed);
                     shared.session_due(id);
                 }
@@ -150,7 +150,7 @@ async fn batch(
 
 /// Returns the record for a feed entry. Large values are read from the store, so the result may be
 /// newer than the entry.
-async fn load(shared: &Shared, entry: &FeedEntry) -> Result<Option<WireRecord>, ReadError> {
+async fn load(shared: &Shared, entry: &FeedEntry) -> Result<Option<WireRecord>, StorageError> {
     let record = if let Some(body) = &entry.body {
         Some(Record { header: entry.header.clone(), body: body.clone() })
     } else {

@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::peer::{PeerError, Stream};
 use crate::proto::reconcile::SessionError;
 use crate::proto::wire::{self, Stop};
-use crate::store::{ExchangeError, Obstacle, ReadError, WriteError};
+use crate::store::{ExchangeError, Obstacle, StorageError, WriteError};
 
 /// How long a send may make no progress before the connection is dropped.
 const SEND_SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -32,7 +32,7 @@ pub(super) enum StreamError {
     #[error(transparent)]
     Peer(#[from] PeerError),
     #[error(transparent)]
-    Session(#[from] SessionError<ReadError>),
+    Session(#[from] SessionError<StorageError>),
     #[error(transparent)]
     Write(#[from] WriteError),
     #[error("malformed: {0}")]

@@ -1,7 +1,7 @@
 //! The store's error types.
 
 use super::ask::Entry;
-use super::engine::ReadError;
+use super::engine::StorageError;
 use crate::model::Key;
 use crate::model::patch::PatchError;
 
@@ -70,7 +70,7 @@ pub enum WriteError {
     ShuttingDown,
     /// Storage failed before the commit.
     #[error("storage failed, and nothing was written: {0}")]
-    Failed(ReadError),
+    Failed(StorageError),
     /// Storage failed during the commit: the write may or may not have happened.
     #[error("storage failed, and the outcome of the write is unknown: {0}")]
     OutcomeUnknown(String),
@@ -97,8 +97,8 @@ impl WriteError {
     }
 }
 
-impl From<ReadError> for WriteError {
-    fn from(error: ReadError) -> Self {
+impl From<StorageError> for WriteError {
+    fn from(error: StorageError) -> Self {
         Self::Failed(error)
     }
 }

@@ -50,7 +50,7 @@ pub use ask::{
 };
 use audit::{AuditLog, Author};
 use engine::{Engine, Family};
-pub use engine::{ReadError, memory, rocks};
+pub use engine::{StorageError, memory, rocks};
 pub use error::WriteError;
 use families::check::Check;
 use families::context::Knowledge;
@@ -285,7 +285,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails on a storage error or while storage is being reopened.
-    pub fn check_readable(&self) -> Result<(), ReadError> {
+    pub fn check_readable(&self) -> Result<(), StorageError> {
         self.shared.engine.get(Family::Meta, meta::IDENTITY.as_bytes())?;
         Ok(())
     }
@@ -294,7 +294,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub fn recomputed_fingerprint(&self) -> Result<[u8; 32], ReadError> {
+    pub fn recomputed_fingerprint(&self) -> Result<[u8; 32], StorageError> {
         let key = self.shared.tree().element_key();
         let tree = Tree::build(self.shared.engine.as_ref(), &key)?;
         Ok(tree.digest.root().all.fingerprint())
@@ -340,12 +340,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn missing_value(key: &Key) -> ReadError {
-    ReadError::Damaged { key: key.to_string(), problem: "its value is missing".to_owned() }
+fn missing_value(key: &Key) -> StorageError {
+    StorageError::Damaged { key: key.to_string(), problem: "its value is missing".to_owned() }
 }
 
-fn checked_key(bytes: &[u8]) -> Result<Key, ReadError> {
-    Key::from_bytes(bytes).map_err(|error| ReadError::Damaged {
+fn checked_key(bytes: &[u8]) -> Result<Key, StorageError> {
+    Key::from_bytes(bytes).map_err(|error| StorageError::Damaged {
         key: String::from_utf8_lossy(bytes).into_owned(),
         problem: error.to_string(),
     })

@@ -12,7 +12,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use super::{ReadError, Shared, Store, WriteError, lock};
+use super::{Shared, StorageError, Store, WriteError, lock};
 use crate::telemetry::{EngineFigures, Metrics};
 
 pub(super) const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -97,16 +97,16 @@ impl DiskState {
         self.checked.filter(|checked| matches!(checked, Obstacle::Low { .. }))
     }
 
-    pub fn set_recovering(&mut self, why: Option<&ReadError>) {
+    pub fn set_recovering(&mut self, why: Option<&StorageError>) {
         self.recovering = why.map(|why| match why {
-            ReadError::Full(_) => Obstacle::Full,
+            StorageError::Full(_) => Obstacle::Full,
             _ => Obstacle::Failed,
         });
         self.metrics.storage_writable.set(self.obstacle().is_none().into());
     }
 
     /// Records the result of a disk check.
-    fn update(&mut self, free_bytes: Result<Option<u64>, &ReadError>) {
+    fn update(&mut self, free_bytes: Result<Option<u64>, &StorageError>) {
         let (was_low, free_bytes_min) = (self.low().is_some(), self.free_bytes_min);
         self.checked = match free_bytes {
             Err(_) => Some(Obstacle::Gone),
@@ -141,13 +141,13 @@ impl Shared {
     pub(super) fn init_disk_state(&self) {
         // Any error will surface again on the first write.
         let _ = self.check_disk();
-        if let Some(full @ ReadError::Full(_)) = self.engine.opened().err() {
+        if let Some(full @ StorageError::Full(_)) = self.engine.opened().err() {
             self.disk().set_recovering(Some(&full));
         }
     }
 
     /// Checks free space. Fails if the data directory is missing or inaccessible.
-    pub(super) fn check_disk(&self) -> Result<(), ReadError> {
+    pub(super) fn check_disk(&self) -> Result<(), StorageError> {
         let free_bytes = self.engine.free_bytes();
         self.disk().update(free_bytes.as_ref().copied());
         free_bytes.map(drop)
@@ -219,11 +219,11 @@ mod tests {
             assert_eq!((disk.obstacle(), disk.low()), (expected, expected), "{free}");
             assert_eq!(metrics.storage_writable.get(), i64::from(expected.is_none()));
         }
-        let failed = ReadError::Engine("a test".to_owned());
+        let failed = StorageError::Engine("a test".to_owned());
         disk.set_recovering(Some(&failed));
         assert_eq!(disk.obstacle(), Some(Obstacle::Failed));
         disk.update(Ok(Some(1)));
-        disk.set_recovering(Some(&ReadError::Full("a test".to_owned())));
+        disk.set_recovering(Some(&StorageError::Full("a test".to_owned())));
         assert_eq!(disk.obstacle(), Some(Obstacle::Full));
         disk.update(Err(&failed));
         assert_eq!((disk.obstacle(), disk.low()), (Some(Obstacle::Gone), None));

@@ -3,7 +3,7 @@
 
 use uuid::Uuid;
 
-use super::ReadError;
+use super::StorageError;
 use super::engine::{Engine, Family};
 use super::families::check::{Check, RESTORE};
 pub use super::families::check::{Disagreement, Verified};
@@ -11,7 +11,7 @@ use super::families::identity::{Identity, OpenError};
 use super::families::{audit, context, expiry, feed, meta, records, reports, requests};
 use crate::proto::digest::ElementKey;
 
-type Pass = fn(&mut Check<'_>) -> Result<(), ReadError>;
+type Pass = fn(&mut Check<'_>) -> Result<(), StorageError>;
 
 /// The records pass also covers history and large values, and needs the context pass to run first.
 const PASSES: [(Family, Pass); 10] = [

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use kvs::clock::Source;
 use kvs::model::{Header, Key, Timestamp};
-use kvs::store::engine::{Engine, Family, Opened, ReadError, Transaction, Visit};
+use kvs::store::engine::{Engine, Family, Opened, StorageError, Transaction, Visit};
 use kvs::store::layout::{self, Stored};
 use kvs::store::memory::Memory;
 use tokio::time::Instant;
@@ -230,17 +230,17 @@ impl Disk {
         count
     }
 
-    fn readable(&self) -> Result<(), ReadError> {
+    fn readable(&self) -> Result<(), StorageError> {
         if self.is_readable() { Ok(()) } else { Err(broken("read")) }
     }
 }
 
-fn broken(what: &str) -> ReadError {
-    ReadError::Engine(format!("the simulated disk cannot {what}"))
+fn broken(what: &str) -> StorageError {
+    StorageError::Engine(format!("the simulated disk cannot {what}"))
 }
 
 impl Engine for Disk {
-    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.readable()?;
         self.memory.get(family, key)
     }
@@ -251,16 +251,16 @@ impl Engine for Disk {
         from: &[u8],
         to: Option<&[u8]>,
         visit: &mut Visit<'_>,
-    ) -> Result<(), ReadError> {
+    ) -> Result<(), StorageError> {
         self.readable()?;
         self.memory.scan(family, from, to, visit)
     }
 
-    fn opened(&self) -> Result<Box<dyn Opened + '_>, ReadError> {
+    fn opened(&self) -> Result<Box<dyn Opened + '_>, StorageError> {
         Ok(Box::new(OpenedDisk { disk: self, memory: self.memory.opened()? }))
     }
 
-    fn reopen(&self) -> Result<(), ReadError> {
+    fn reopen(&self) -> Result<(), StorageError> {
         self.readable()?;
         let hidden = {
             let mut state = self.state();
@@ -268,7 +268,7 @@ impl Engine for Disk {
                 state.reopen_fails -= 1;
                 let full = state.reopen_fails.is_multiple_of(2);
                 let error = "the simulated disk is full".to_owned();
-                return Err(if full { ReadError::Full(error) } else { broken("open") });
+                return Err(if full { StorageError::Full(error) } else { broken("open") });
             }
             // Reopening syncs everything.
             state.unsynced.clear();
@@ -311,7 +311,7 @@ impl Recorded<'_> {
         family: Family,
         key: &[u8],
         value: Option<&[u8]>,
-    ) -> Result<(), ReadError> {
+    ) -> Result<(), StorageError> {
         let left = self.disk.state().change_fails;
         if let Some(left) = left {
             self.disk.state().change_fails = left.checked_sub(1);
@@ -332,22 +332,26 @@ impl Recorded<'_> {
 }
 
 impl Transaction for Recorded<'_> {
-    fn get_for_update(&mut self, family: Family, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+    fn get_for_update(
+        &mut self,
+        family: Family,
+        key: &[u8],
+    ) -> Result<Option<Bytes>, StorageError> {
         self.disk.readable()?;
         self.inner.get_for_update(family, key)
     }
 
-    fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), ReadError> {
+    fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
         self.changes(family, key, Some(value))?;
         self.inner.put(family, key, value)
     }
 
-    fn delete(&mut self, family: Family, key: &[u8]) -> Result<(), ReadError> {
+    fn delete(&mut self, family: Family, key: &[u8]) -> Result<(), StorageError> {
         self.changes(family, key, None)?;
         self.inner.delete(family, key)
     }
 
-    fn commit(self: Box<Self>) -> Result<(), ReadError> {
+    fn commit(self: Box<Self>) -> Result<(), StorageError> {
         let mut state = self.disk.state();
         if state.broken {
             return Err(broken("write before it is opened again"));

@@ -20,7 +20,7 @@ use crate::http::bodies::{Envelope, Problem};
 use crate::model::duration::DurationError;
 use crate::model::patch::PatchError;
 use crate::model::{Key, KeyError};
-use crate::store::{Entry, ReadError, WriteError};
+use crate::store::{Entry, StorageError, WriteError};
 
 pub(crate) const PROBLEM_JSON: &str = "application/problem+json";
 
@@ -431,21 +431,21 @@ impl From<WriteError> for Error {
     }
 }
 
-impl From<ReadError> for Error {
-    fn from(error: ReadError) -> Self {
+impl From<StorageError> for Error {
+    fn from(error: StorageError) -> Self {
         match error {
-            ReadError::Full(_) => Self::STORAGE_FULL,
-            ReadError::Reopening => Self::new(
+            StorageError::Full(_) => Self::STORAGE_FULL,
+            StorageError::Reopening => Self::new(
                 Code::Overloaded,
                 "storage is reopening after a failure; nothing was read or written, so try again",
             ),
-            ReadError::NoDescriptor(_) => {
+            StorageError::NoDescriptor(_) => {
                 Self::new(Code::Overloaded, "this node has run out of file descriptors; try again")
             }
-            ReadError::Engine(_)
-            | ReadError::Locked { .. }
-            | ReadError::Unconfirmed
-            | ReadError::Damaged { .. } => Self::internal(error.to_string()),
+            StorageError::Engine(_)
+            | StorageError::Locked { .. }
+            | StorageError::Unconfirmed
+            | StorageError::Damaged { .. } => Self::internal(error.to_string()),
         }
     }
 }
@@ -593,7 +593,7 @@ mod tests {
             Error::SHUTTING_DOWN,
             Error::OutOfMemory,
             Error::TOO_MANY_CONNECTIONS,
-            ReadError::Reopening.into(),
+            StorageError::Reopening.into(),
         ];
         for error in reasons {
             assert!(error.code().info().retry_after.is_some(), "{error:?}");

@@ -27,7 +27,7 @@ use crate::model::Timestamp;
 use crate::proto::system::TokenId;
 use crate::proto::system::revocations::kept_for;
 use crate::store::backup::{self, BackupError};
-use crate::store::engine::ReadError;
+use crate::store::engine::StorageError;
 use crate::store::{Imported, NodeMode};
 
 const BACKUP_PATH_BYTES_MAX: usize = 255;
@@ -264,7 +264,7 @@ async fn back_up(app: &Arc<App>, request: Request) -> Result<Response, Error> {
         BackupError::Exists(_) => {
             Error::bad("a backup already exists at `path`; choose another one")
         }
-        BackupError::Engine(ReadError::Full(_)) => Error::STORAGE_FULL,
+        BackupError::Engine(StorageError::Full(_)) => Error::STORAGE_FULL,
         BackupError::File(error) if error.kind() == ErrorKind::StorageFull => Error::STORAGE_FULL,
         other => Error::internal(format!("backup failed: {other}")),
     })?;

@@ -28,7 +28,7 @@ use crate::http::server::limits::Counted;
 use crate::http::state::App;
 use crate::model::{Content, Header, Key, Prefix};
 use crate::store::feed::{Cause, FeedEntry, FeedPosition, Missed, WatchedChange, Watcher};
-use crate::store::{CURRENT_BYTES_MAX, Causal, Entry, ReadError, Superseded};
+use crate::store::{CURRENT_BYTES_MAX, Causal, Entry, StorageError, Superseded};
 
 const EVENTS: &str = "text/event-stream";
 const HEARTBEAT: Duration = Duration::from_secs(15);
@@ -199,7 +199,7 @@ async fn lost(app: &App, report: u64, key: &Key, header: &Header, values: bool) 
     item
 }
 
-fn log_unreadable(error: &ReadError) {
+fn log_unreadable(error: &StorageError) {
     tracing::warn!(%error, "cannot read a value; sending the watch event without it");
 }
 

@@ -22,7 +22,7 @@ use uuid::Uuid;
 pub use restore::restore;
 
 use super::Store;
-use super::engine::ReadError;
+use super::engine::StorageError;
 use super::identity::OpenError;
 use super::rocks::{DATABASE_DIR, Rocks, RocksSettings};
 use super::verify::verify;
@@ -96,7 +96,7 @@ pub enum BackupError {
     Exists(PathBuf),
     /// The database cannot be copied, or its copy cannot be read.
     #[error("cannot copy the database: {0}")]
-    Engine(#[from] ReadError),
+    Engine(#[from] StorageError),
     /// A file or directory cannot be read or written.
     #[error(transparent)]
     File(#[from] io::Error),

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use bytes::Bytes;
 
-use super::{Engine, Family, Opened, ReadError, Transaction, Visit};
+use super::{Engine, Family, Opened, StorageError, Transaction, Visit};
 
 type Entries = BTreeMap<(Family, Vec<u8>), Bytes>;
 
@@ -27,7 +27,7 @@ impl Memory {
 }
 
 impl Engine for Memory {
-    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         Ok(self.entries().get(&(family, key.to_vec())).cloned())
     }
 
@@ -37,7 +37,7 @@ impl Engine for Memory {
         from: &[u8],
         to: Option<&[u8]>,
         visit: &mut Visit<'_>,
-    ) -> Result<(), ReadError> {
+    ) -> Result<(), StorageError> {
         let entries = self.entries();
         let from = (family, from.to_vec());
         for ((at, key), value) in entries.range((Bound::Included(from), Bound::Unbounded)) {
@@ -49,15 +49,15 @@ impl Engine for Memory {
         Ok(())
     }
 
-    fn opened(&self) -> Result<Box<dyn Opened + '_>, ReadError> {
+    fn opened(&self) -> Result<Box<dyn Opened + '_>, StorageError> {
         Ok(Box::new(self))
     }
 
-    fn reopen(&self) -> Result<(), ReadError> {
+    fn reopen(&self) -> Result<(), StorageError> {
         Ok(())
     }
 
-    fn leave_note(&self, note: &[u8]) -> Result<(), ReadError> {
+    fn leave_note(&self, note: &[u8]) -> Result<(), StorageError> {
         *self.note.lock().unwrap_or_else(PoisonError::into_inner) = Some(note.to_vec());
         Ok(())
     }
@@ -79,24 +79,28 @@ struct MemoryTransaction<'a> {
 }
 
 impl Transaction for MemoryTransaction<'_> {
-    fn get_for_update(&mut self, family: Family, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+    fn get_for_update(
+        &mut self,
+        family: Family,
+        key: &[u8],
+    ) -> Result<Option<Bytes>, StorageError> {
         match self.changes.get(&(family, key.to_vec())) {
             Some(changed) => Ok(changed.clone()),
             None => self.engine.get(family, key),
         }
     }
 
-    fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), ReadError> {
+    fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
         self.changes.insert((family, key.to_vec()), Some(Bytes::copy_from_slice(value)));
         Ok(())
     }
 
-    fn delete(&mut self, family: Family, key: &[u8]) -> Result<(), ReadError> {
+    fn delete(&mut self, family: Family, key: &[u8]) -> Result<(), StorageError> {
         self.changes.insert((family, key.to_vec()), None);
         Ok(())
     }
 
-    fn commit(self: Box<Self>) -> Result<(), ReadError> {
+    fn commit(self: Box<Self>) -> Result<(), StorageError> {
         let mut entries = self.engine.entries.write().unwrap_or_else(PoisonError::into_inner);
         self.engine.take_note();
         // Copy on write, so that running scans keep their snapshot.

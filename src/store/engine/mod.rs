@@ -82,7 +82,7 @@ impl Family {
 /// Why stored data could not be accessed. If a commit fails, its outcome is unknown until
 /// [`Engine::reopen`] succeeds.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum ReadError {
+pub enum StorageError {
     /// The engine failed.
     #[error("storage failed: {0}")]
     Engine(String),
@@ -114,7 +114,7 @@ pub enum ReadError {
     },
 }
 
-impl ReadError {
+impl StorageError {
     pub(super) fn damaged(name: &str, problem: impl Into<String>) -> Self {
         Self::Damaged { key: name.to_owned(), problem: problem.into() }
     }
@@ -129,7 +129,7 @@ pub trait Engine: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails on a storage error.
-    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, ReadError>;
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
     /// Visits a snapshot of `[from, to)` in key order. If `to` is `None`, the range is unbounded.
     ///
@@ -141,7 +141,7 @@ pub trait Engine: Send + Sync + 'static {
         from: &[u8],
         to: Option<&[u8]>,
         visit: &mut Visit<'_>,
-    ) -> Result<(), ReadError>;
+    ) -> Result<(), StorageError>;
 
     /// Returns keys that split a family into roughly equal parts for a parallel scan. The list is
     /// empty if the family is small or the engine cannot estimate sizes.
@@ -153,30 +153,30 @@ pub trait Engine: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if the engine is not open for writing.
-    fn opened(&self) -> Result<Box<dyn Opened + '_>, ReadError>;
+    fn opened(&self) -> Result<Box<dyn Opened + '_>, StorageError>;
 
     /// Closes and reopens the engine, which resolves the outcome of a failed commit. Concurrent
-    /// reads fail immediately with [`ReadError::Reopening`] or [`ReadError::Full`].
+    /// reads fail immediately with [`StorageError::Reopening`] or [`StorageError::Full`].
     ///
     /// # Errors
     /// Fails on a full disk or a storage error. Reads may then still return the previous state, but
     /// writes fail until a reopen succeeds.
-    fn reopen(&self) -> Result<(), ReadError>;
+    fn reopen(&self) -> Result<(), StorageError>;
 
     /// Creates a point-in-time copy of the database in the new directory `dir`, using hard links
     /// where possible. Does not block writes.
     ///
     /// # Errors
     /// Fails on a full disk or a storage error, or if the engine is not backed by files.
-    fn copy_to(&self, dir: &Path) -> Result<(), ReadError> {
-        Err(ReadError::Engine(format!("there are no files to copy to {}", dir.display())))
+    fn copy_to(&self, dir: &Path) -> Result<(), StorageError> {
+        Err(StorageError::Engine(format!("there are no files to copy to {}", dir.display())))
     }
 
     /// Saves a note for the next startup. The engine is allowed to discard it.
     ///
     /// # Errors
     /// Fails if the note cannot be written.
-    fn leave_note(&self, _note: &[u8]) -> Result<(), ReadError> {
+    fn leave_note(&self, _note: &[u8]) -> Result<(), StorageError> {
         Ok(())
     }
 
@@ -189,7 +189,7 @@ pub trait Engine: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if the data directory has been removed or replaced.
-    fn free_bytes(&self) -> Result<Option<u64>, ReadError> {
+    fn free_bytes(&self) -> Result<Option<u64>, StorageError> {
         Ok(None)
     }
 
@@ -197,7 +197,7 @@ pub trait Engine: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if the data directory cannot be read.
-    fn used_bytes(&self) -> Result<Option<u64>, ReadError> {
+    fn used_bytes(&self) -> Result<Option<u64>, StorageError> {
         Ok(None)
     }
 
@@ -209,7 +209,7 @@ pub trait Engine: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails on a storage error, or if there is not enough space to work in.
-    fn compact(&self, _is_cancelled: &dyn Fn() -> bool) -> Result<(), ReadError> {
+    fn compact(&self, _is_cancelled: &dyn Fn() -> bool) -> Result<(), StorageError> {
         Ok(())
     }
 
@@ -232,23 +232,24 @@ pub trait Transaction {
     ///
     /// # Errors
     /// Fails on a storage error.
-    fn get_for_update(&mut self, family: Family, key: &[u8]) -> Result<Option<Bytes>, ReadError>;
+    fn get_for_update(&mut self, family: Family, key: &[u8])
+    -> Result<Option<Bytes>, StorageError>;
 
     /// Writes one entry.
     ///
     /// # Errors
     /// Fails on a storage error.
-    fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), ReadError>;
+    fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), StorageError>;
 
     /// Removes one entry.
     ///
     /// # Errors
     /// Fails on a storage error.
-    fn delete(&mut self, family: Family, key: &[u8]) -> Result<(), ReadError>;
+    fn delete(&mut self, family: Family, key: &[u8]) -> Result<(), StorageError>;
 
     /// Makes all changes durable and visible.
     ///
     /// # Errors
     /// Fails on a storage error, in which case the changes may or may not have been applied.
-    fn commit(self: Box<Self>) -> Result<(), ReadError>;
+    fn commit(self: Box<Self>) -> Result<(), StorageError>;
 }

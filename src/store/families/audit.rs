@@ -10,7 +10,7 @@ use super::check::Check;
 use super::log::{self, Log};
 use super::{Group, meta};
 use crate::model::{Key, Timestamp, Version};
-use crate::store::ReadError;
+use crate::store::StorageError;
 use crate::store::audit::Author;
 use crate::store::audit::chain::AuditHead;
 use crate::store::engine::Family;
@@ -81,7 +81,7 @@ impl Group<'_> {
 }
 
 /// Checks that the queued lines form a hash chain that ends at the recorded head.
-pub fn verify(check: &mut Check<'_>) -> Result<(), ReadError> {
+pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     const ADVICE: &str = "records are not affected; run `kvs audit verify` to find missing lines";
     let (queue, recorded): (Log, AuditHead) = check.meta(meta::AUDIT).unwrap_or_default();
     let mut head: Option<AuditHead> = None;

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use crate::store::ReadError;
+use crate::store::StorageError;
 use crate::store::engine::{Family, Transaction};
 
 pub struct Batch<'a> {
@@ -12,7 +12,7 @@ pub struct Batch<'a> {
     pub bytes: usize,
     pub has_changes: bool,
     /// The first error during a write. Once this is set, the batch must not be committed.
-    pub failure: Option<ReadError>,
+    pub failure: Option<StorageError>,
 }
 
 impl<'a> Batch<'a> {
@@ -21,7 +21,7 @@ impl<'a> Batch<'a> {
     }
 
     /// Reads an entry, taking the batch's own changes into account.
-    pub fn get(&mut self, family: Family, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+    pub fn get(&mut self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.transaction.get_for_update(family, key)
     }
 
@@ -45,11 +45,11 @@ impl<'a> Batch<'a> {
         }
     }
 
-    pub fn fail(&mut self, error: ReadError) {
+    pub fn fail(&mut self, error: StorageError) {
         self.failure.get_or_insert(error);
     }
 
-    pub fn commit(self) -> Result<(), ReadError> {
+    pub fn commit(self) -> Result<(), StorageError> {
         self.transaction.commit()
     }
 }

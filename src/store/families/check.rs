@@ -6,7 +6,7 @@ use super::scan_while;
 use crate::proto::context::Context;
 use crate::proto::digest::ElementKey;
 use crate::store::engine::{Engine, Family};
-use crate::store::{Counts, ReadError};
+use crate::store::{Counts, StorageError};
 
 /// The number of entries between progress reports.
 const PROGRESS_ENTRIES: u64 = 1000;
@@ -81,8 +81,8 @@ impl<'a> Check<'a> {
         family: Family,
         from: &[u8],
         to: Option<&[u8]>,
-        mut visit: impl FnMut(&mut Self, &[u8], &[u8]) -> Result<(), ReadError>,
-    ) -> Result<(), ReadError> {
+        mut visit: impl FnMut(&mut Self, &[u8], &[u8]) -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
         scan_while(self.engine, family, from, to, |key, value| {
             self.count();
             visit(self, key, value).map(|()| true)
@@ -107,12 +107,12 @@ impl<'a> Check<'a> {
         &mut self,
         family: Family,
         key: &[u8],
-        result: Result<T, ReadError>,
+        result: Result<T, StorageError>,
         advice: &'static str,
     ) -> Option<T> {
         let problem = match result {
             Ok(value) => return Some(value),
-            Err(ReadError::Damaged { problem, .. }) => format!("cannot be decoded: {problem}"),
+            Err(StorageError::Damaged { problem, .. }) => format!("cannot be decoded: {problem}"),
             Err(other) => other.to_string(),
         };
         self.found(family, key, &problem, advice);

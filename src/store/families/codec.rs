@@ -4,7 +4,7 @@ use bincode::Encode;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::store::ReadError;
+use crate::store::StorageError;
 
 pub const FORMAT: u8 = 1;
 /// The allocation limit for decoding a header, a meta entry or a feed block.
@@ -30,14 +30,14 @@ pub fn encode_native(value: &impl Encode, capacity: usize) -> Vec<u8> {
 pub fn decode<T: DeserializeOwned, const BYTES_MAX: usize>(
     name: &str,
     bytes: &[u8],
-) -> Result<T, ReadError> {
+) -> Result<T, StorageError> {
     let Some(rest) = bytes.strip_prefix(&[FORMAT]) else {
-        return Err(ReadError::damaged(name, format!("unknown format {:?}", bytes.first())));
+        return Err(StorageError::damaged(name, format!("unknown format {:?}", bytes.first())));
     };
     let config = bincode::config::standard().with_limit::<BYTES_MAX>();
     match bincode::serde::decode_from_slice(rest, config) {
         Ok((value, used)) if used == rest.len() => Ok(value),
-        Ok(_) => Err(ReadError::damaged(name, "trailing bytes")),
-        Err(error) => Err(ReadError::damaged(name, error.to_string())),
+        Ok(_) => Err(StorageError::damaged(name, "trailing bytes")),
+        Err(error) => Err(StorageError::damaged(name, error.to_string())),
     }
 }

@@ -18,7 +18,7 @@ use super::{Group, Pending, meta, scan_while};
 use crate::model::{Dot, Key, Timestamp};
 use crate::proto::context::{Context, Run};
 use crate::store::engine::{Engine, Family};
-use crate::store::{ReadError, Shared, Store};
+use crate::store::{Shared, StorageError, Store};
 
 /// A wall-clock time and the local monotonic instant at which it was read.
 pub type ClockReading = (Timestamp, Instant);
@@ -75,13 +75,13 @@ pub struct Knowledge {
 }
 
 impl Knowledge {
-    pub fn load(engine: &dyn Engine) -> Result<Self, ReadError> {
+    pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
         let totals = meta::get(engine, meta::TOTALS)?.unwrap_or_default();
         let stamps = Stamps { totals, ..Stamps::default() };
         Ok(Self { stamps, stored: totals, ..Self::load_context(engine)? })
     }
 
-    fn load_context(engine: &dyn Engine) -> Result<Self, ReadError> {
+    fn load_context(engine: &dyn Engine) -> Result<Self, StorageError> {
         let (mut context, mut actors) = (Context::default(), Vec::new());
         scan_while(engine, Family::Context, &[], None, |key, value| {
             match (key.as_chunks(), value.as_chunks()) {
@@ -90,7 +90,7 @@ impl Knowledge {
                     let [actor, first, last] = [*actor, *first, *last].map(u64::from_be_bytes);
                     context.extend([Run(Dot::new(actor, first), last)]);
                 }
-                _ => return Err(ReadError::damaged("context", "malformed run of counters")),
+                _ => return Err(StorageError::damaged("context", "malformed run of counters")),
             }
             Ok(true)
         })?;
@@ -219,7 +219,7 @@ impl Store {
 }
 
 /// Checks that the context is readable, and keeps it for [`verify_record`].
-pub fn verify(check: &mut Check<'_>) -> Result<(), ReadError> {
+pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     check.context = Some(Knowledge::load_context(check.engine)?.context);
     Ok(())
 }

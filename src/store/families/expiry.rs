@@ -24,7 +24,7 @@ use super::stored::Stored;
 use super::{Group, scan_while};
 use crate::model::{Content, Key, Timestamp};
 use crate::store::engine::Family;
-use crate::store::{ReadError, Shared, Store, WriteError};
+use crate::store::{Shared, StorageError, Store, WriteError};
 
 /// The most values that one sweep marks, and roughly the most records and revisions it drops.
 pub const SWEEP_MAX: usize = 256;
@@ -173,7 +173,7 @@ impl Shared {
     }
 
     /// Counts expired values that are not marked yet, up to [`DUE_COUNTED_MAX`].
-    pub fn count_due(&self) -> Result<u64, ReadError> {
+    pub fn count_due(&self) -> Result<u64, StorageError> {
         let from = self.bookkeeping().due.expiry;
         Ok(self.read_index(Family::Expiry, from, self.now(), DUE_COUNTED_MAX)?.len() as u64)
     }
@@ -185,7 +185,7 @@ impl Shared {
         from: Timestamp,
         to: Timestamp,
         limit: usize,
-    ) -> Result<Vec<IndexEntry>, ReadError> {
+    ) -> Result<Vec<IndexEntry>, StorageError> {
         let mut entries = Vec::new();
         if from <= to {
             let [from, to] = [from.micros(), to.micros() + 1].map(u64::to_be_bytes);
@@ -223,7 +223,7 @@ impl Group<'_> {
     }
 
     /// Sets and clears expiry marks to match the clock.
-    fn mark_expired(&mut self, swept: &mut Swept) -> Result<(), ReadError> {
+    fn mark_expired(&mut self, swept: &mut Swept) -> Result<(), StorageError> {
         let (shared, now, from) = (self.shared, self.now, self.due().expiry);
         let soon = now.plus(SWEEP_EVERY);
         let mut expired = shared.read_index(Family::Expiry, from, soon, SWEEP_MAX + 1)?;
@@ -248,7 +248,7 @@ impl Group<'_> {
     }
 
     /// Drops the oldest dead records if they are old enough or use too much space.
-    fn drop_dead(&mut self, swept: &mut Swept) -> Result<(), ReadError> {
+    fn drop_dead(&mut self, swept: &mut Swept) -> Result<(), StorageError> {
         let settings = &self.shared.settings;
         if !settings.is_plausible(self.now) {
             return Ok(());
@@ -294,7 +294,7 @@ impl Group<'_> {
         &mut self,
         family: Family,
         from: &[u8],
-    ) -> Result<(u64, Option<Vec<u8>>), ReadError> {
+    ) -> Result<(u64, Option<Vec<u8>>), StorageError> {
         let mut entries = Vec::new();
         scan_while(self.shared.engine.as_ref(), family, from, None, |entry, _| {
             entries.push(entry.to_vec());
@@ -326,12 +326,15 @@ impl Group<'_> {
     }
 
     /// Returns the record that an index entry points to, or deletes the entry if it is stale.
-    fn listed(&mut self, (at, key, family): &IndexEntry) -> Result<Option<Arc<Stored>>, ReadError> {
+    fn listed(
+        &mut self,
+        (at, key, family): &IndexEntry,
+    ) -> Result<Option<Arc<Stored>>, StorageError> {
         match self.current(key) {
             Ok(Some(stored)) if stored.index() == Some((*family, *at)) => return Ok(Some(stored)),
             Ok(_) => self.batch.delete(*family, &expiry_key(*at, key)),
             // One damaged record must not block the sweep.
-            Err(error @ ReadError::Damaged { .. }) => {
+            Err(error @ StorageError::Damaged { .. }) => {
                 tracing::error!(%error, "cannot sweep a record; run `kvs verify`");
             }
             Err(error) => return Err(error),
@@ -341,7 +344,7 @@ impl Group<'_> {
 }
 
 /// Checks that every entry of an index points to a matching record.
-pub fn verify(check: &mut Check<'_>, family: Family) -> Result<(), ReadError> {
+pub fn verify(check: &mut Check<'_>, family: Family) -> Result<(), StorageError> {
     const ADVICE: &str = "no action is needed; the node drops the entry when it becomes due";
     check.each(family, &[], None, |check, entry, _| {
         let Some((at, key)) = split_key(entry) else {

@@ -21,7 +21,7 @@ use super::{Group, Pending, meta};
 use crate::clock::Clock;
 use crate::model::{Content, Dot, Header, Key};
 use crate::store::engine::{Engine, Family};
-use crate::store::{ReadError, Shared, Store, lock};
+use crate::store::{Shared, StorageError, Store, lock};
 
 /// The most changes in one block, which bounds the cost of decoding it.
 const BLOCK_ENTRIES_MAX: usize = 256;
@@ -111,10 +111,10 @@ pub fn encode_feed(entries: &[FeedEntry]) -> Vec<u8> {
     codec::encode_native(&items.collect::<Vec<_>>(), 256 * entries.len())
 }
 
-fn decode(first: u64, block: &[u8]) -> Result<Vec<FeedEntry>, ReadError> {
+fn decode(first: u64, block: &[u8]) -> Result<Vec<FeedEntry>, StorageError> {
     let items: Vec<_> = codec::decode::<_, DECODE_BYTES_MAX>("feed", block)?;
     let end = first.checked_add(items.len() as u64);
-    let end = end.ok_or_else(|| ReadError::damaged("feed", "position out of range"))?;
+    let end = end.ok_or_else(|| StorageError::damaged("feed", "position out of range"))?;
     let entry = |(position, (cause, key, header))| FeedEntry::new(position, key, header, cause);
     Ok((first..end).zip(items).map(entry).collect())
 }
@@ -144,7 +144,11 @@ type StoredEpoch = (u64, u64, Option<String>);
 impl Window {
     /// Loads the window, and starts a new epoch if there is none or `boot` has changed. `boot` is
     /// only set when commits are not synced, in which case a reboot may have lost changes.
-    pub fn open(engine: &dyn Engine, clock: &Clock, boot: Option<&str>) -> Result<Self, ReadError> {
+    pub fn open(
+        engine: &dyn Engine,
+        clock: &Clock,
+        boot: Option<&str>,
+    ) -> Result<Self, StorageError> {
         let mut window = Self::load(engine)?;
         let stored: Option<StoredEpoch> = meta::get(engine, meta::FEED_EPOCH)?;
         if stored.is_none_or(|(.., old_boot)| boot.is_some() && boot != old_boot.as_deref()) {
@@ -155,7 +159,7 @@ impl Window {
         Ok(window)
     }
 
-    pub fn load(engine: &dyn Engine) -> Result<Self, ReadError> {
+    pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
         let stored: Option<StoredEpoch> = meta::get(engine, meta::FEED_EPOCH)?;
         let (epoch, begin, _) = stored.unwrap_or((0, 1, None));
         let (mut blocks, mut log) = (VecDeque::new(), Log { first: begin, next: begin, bytes: 0 });
@@ -259,7 +263,7 @@ impl Store {
         &self,
         after: FeedPosition,
         entries_max: usize,
-    ) -> Result<Option<Vec<FeedEntry>>, ReadError> {
+    ) -> Result<Option<Vec<FeedEntry>>, StorageError> {
         self.shared.read_feed(after, entries_max)
     }
 }
@@ -280,7 +284,7 @@ impl Shared {
         &self,
         after: FeedPosition,
         entries_max: usize,
-    ) -> Result<Option<Vec<FeedEntry>>, ReadError> {
+    ) -> Result<Option<Vec<FeedEntry>>, StorageError> {
         let Some(from) = self.window().block_after(after) else { return Ok(None) };
         let mut found = Vec::new();
         log::read(self.engine.as_ref(), Family::Feed, from, |first, block| {
@@ -296,7 +300,7 @@ impl Shared {
 const ADVICE: &str = "records are not affected, but clients watching this node must reread them";
 
 /// Checks that the feed has no gaps and that each key's last change matches its record.
-pub fn verify(check: &mut Check<'_>) -> Result<(), ReadError> {
+pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     let (_, begin, _) = check.meta::<StoredEpoch>(meta::FEED_EPOCH).unwrap_or_default();
     // Hashing the keys saves memory. A collision only skips one comparison.
     let hash = |key: &Key| BuildHasherDefault::<DefaultHasher>::new().hash_one(key);
@@ -328,7 +332,7 @@ pub fn verify(check: &mut Check<'_>) -> Result<(), ReadError> {
     })
 }
 
-fn verify_last_change(check: &mut Check<'_>, entry: &FeedEntry) -> Result<(), ReadError> {
+fn verify_last_change(check: &mut Check<'_>, entry: &FeedEntry) -> Result<(), StorageError> {
     let FeedEntry { key, header, cause, position, .. } = entry;
     let raw = check.engine.get(Family::Records, key.as_bytes())?;
     let problem = match raw.map(|raw| Stored::decode_for(key.as_bytes(), &raw)) {

@@ -14,7 +14,7 @@ use super::check::{Check, HARMLESS};
 use super::stored::Stored;
 use crate::model::Key;
 use crate::store::engine::Family;
-use crate::store::{Outcome, ReadError, Revision, Shared, Store};
+use crate::store::{Outcome, Revision, Shared, StorageError, Store};
 
 /// How many times to read a history that keeps changing during the read.
 const ATTEMPTS_MAX: u32 = 8;
@@ -70,7 +70,7 @@ impl Group<'_> {
         key: &Key,
         current: &Stored,
         matches: impl Fn(&Stored) -> bool,
-    ) -> Result<Option<Stored>, ReadError> {
+    ) -> Result<Option<Stored>, StorageError> {
         if matches(current) {
             return Ok(Some(current.clone()));
         }
@@ -97,7 +97,7 @@ impl Store {
         key: &Key,
         limit: usize,
         content_bytes_max: u64,
-    ) -> Result<Vec<Revision>, ReadError> {
+    ) -> Result<Vec<Revision>, StorageError> {
         let key = key.clone();
         let is_small = move |stored: &Stored| stored.header.content.size() <= content_bytes_max;
         self.blocking(move |store| store.shared.history(&key, limit, is_small)).await
@@ -107,7 +107,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub async fn revision(&self, key: &Key, uuid: Uuid) -> Result<Option<Revision>, ReadError> {
+    pub async fn revision(&self, key: &Key, uuid: Uuid) -> Result<Option<Revision>, StorageError> {
         let key = key.clone();
         let matches = move |stored: &Stored| stored.header.version.uuid == uuid;
         let all = self.blocking(move |store| store.shared.history(&key, usize::MAX, matches));
@@ -121,7 +121,7 @@ impl Shared {
         key: &Key,
         limit: usize,
         with_value: impl Fn(&Stored) -> bool,
-    ) -> Result<Vec<Revision>, ReadError> {
+    ) -> Result<Vec<Revision>, StorageError> {
         let mut revisions = Vec::new();
         for _ in 0..ATTEMPTS_MAX {
             let Some(current) = self.stored(key)? else { return Ok(Vec::new()) };
@@ -153,7 +153,7 @@ impl Shared {
         stored: &Stored,
         successor: Option<&Stored>,
         with_value: bool,
-    ) -> Result<Revision, ReadError> {
+    ) -> Result<Revision, StorageError> {
         let ended = successor.map_or_else(|| self.now(), Stored::written_at);
         Ok(Revision {
             header: stored.header.clone(),
@@ -180,7 +180,7 @@ pub fn verify(
     to: Option<&[u8]>,
     mut expected: BTreeMap<Vec<u8>, Option<Range<u64>>>,
     mut verify_entry: impl FnMut(&mut Check<'_>, &[u8], &[u8]),
-) -> Result<(), ReadError> {
+) -> Result<(), StorageError> {
     let report_missing = |check: &mut Check<'_>, key: &[u8], numbers: Range<u64>| {
         if !numbers.is_empty() {
             let problem = format!("revisions {} to {} are missing", numbers.start, numbers.end - 1);

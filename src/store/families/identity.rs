@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::meta::{self, FEED_EPOCH, FORMER_IDS, IDENTITY, MetaChanges, NAME};
 use crate::clock::Clock;
 use crate::model::{NodeId, Timestamp};
-use crate::store::ReadError;
+use crate::store::StorageError;
 use crate::store::engine::Engine;
 
 /// The persistent identity of a node.
@@ -27,7 +27,7 @@ pub struct Identity {
 pub enum OpenError {
     /// The engine failed, or an entry is damaged.
     #[error(transparent)]
-    Storage(#[from] ReadError),
+    Storage(#[from] StorageError),
     /// The directory is in a format that this version of kvs cannot read.
     #[error(
         "{} was written by another version of kvs; to migrate it, run `kvs export > data.ndjson` \
@@ -97,7 +97,10 @@ impl Identity {
 
     /// Returns the changes that store this identity. The previous id is remembered, so that its
     /// writes are still reported if they lose a merge.
-    pub(in crate::store) fn entries(&self, engine: &dyn Engine) -> Result<MetaChanges, ReadError> {
+    pub(in crate::store) fn entries(
+        &self,
+        engine: &dyn Engine,
+    ) -> Result<MetaChanges, StorageError> {
         let mut entries = vec![(IDENTITY, Some(meta::encode(self)))];
         if let Some(stored) =
             meta::get::<Self>(engine, IDENTITY)?.filter(|stored| stored.node != self.node)

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::batch::Batch;
 use super::check::Check;
 use super::scan_while;
-use crate::store::ReadError;
+use crate::store::StorageError;
 use crate::store::engine::{Engine, Family};
 
 const ENTRY: u8 = 0;
@@ -82,10 +82,10 @@ pub fn read(
     engine: &dyn Engine,
     family: Family,
     from: u64,
-    mut visit: impl FnMut(u64, &[u8]) -> Result<bool, ReadError>,
-) -> Result<(), ReadError> {
+    mut visit: impl FnMut(u64, &[u8]) -> Result<bool, StorageError>,
+) -> Result<(), StorageError> {
     scan_while(engine, family, &entry_key(from), Some(&[ATTACHMENT]), |key, value| {
-        let malformed = || ReadError::damaged(family.name(), "malformed log key");
+        let malformed = || StorageError::damaged(family.name(), "malformed log key");
         visit(entry_number(key).ok_or_else(malformed)?, value)
     })
 }
@@ -98,8 +98,8 @@ pub fn verify(
     family: Family,
     recorded: Option<Log>,
     advice: &'static str,
-    mut verify_entry: impl FnMut(&mut Check<'_>, u64, &[u8]) -> Result<Option<u64>, ReadError>,
-) -> Result<(), ReadError> {
+    mut verify_entry: impl FnMut(&mut Check<'_>, u64, &[u8]) -> Result<Option<u64>, StorageError>,
+) -> Result<(), StorageError> {
     let (mut next, mut bytes) = (recorded.map(|log| log.first), 0);
     check.each(family, &[], None, |check, key, value| {
         bytes += (key.len() + value.len()) as u64;

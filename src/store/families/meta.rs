@@ -16,7 +16,7 @@ use crate::model::member::KnownMember;
 use crate::model::{NodeId, Timestamp};
 use crate::proto::system::{SystemSet, TokenId};
 use crate::store::engine::{Engine, Family};
-use crate::store::{ReadError, Store, WriteError};
+use crate::store::{StorageError, Store, WriteError};
 use crate::telemetry::Metrics;
 
 pub const IDENTITY: &str = "identity";
@@ -76,8 +76,8 @@ impl NodeMode {
 /// Decodes the meta entry called `name`.
 ///
 /// # Errors
-/// Returns [`ReadError::Damaged`] if the bytes are malformed.
-pub fn decode<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> Result<T, ReadError> {
+/// Returns [`StorageError::Damaged`] if the bytes are malformed.
+pub fn decode<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> Result<T, StorageError> {
     let path = format!("meta/{name}");
     if name == SYSTEM {
         return codec::decode::<T, SYSTEM_BYTES_MAX>(&path, bytes);
@@ -85,12 +85,15 @@ pub fn decode<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> Result<T, ReadEr
     codec::decode::<T, DECODE_BYTES_MAX>(&path, bytes)
 }
 
-pub fn get<T: DeserializeOwned>(engine: &dyn Engine, name: &str) -> Result<Option<T>, ReadError> {
+pub fn get<T: DeserializeOwned>(
+    engine: &dyn Engine,
+    name: &str,
+) -> Result<Option<T>, StorageError> {
     engine.get(Family::Meta, name.as_bytes())?.map(|bytes| decode(name, &bytes)).transpose()
 }
 
 /// Commits `entries` directly. Use this only before the writer has started.
-pub fn commit(engine: &dyn Engine, entries: MetaChanges) -> Result<(), ReadError> {
+pub fn commit(engine: &dyn Engine, entries: MetaChanges) -> Result<(), StorageError> {
     let opened = engine.opened()?;
     let mut transaction = opened.begin();
     for (name, value) in entries {
@@ -103,7 +106,7 @@ pub fn commit(engine: &dyn Engine, entries: MetaChanges) -> Result<(), ReadError
 }
 
 impl Group<'_> {
-    pub fn meta<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, ReadError> {
+    pub fn meta<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, StorageError> {
         self.batch.get(Family::Meta, name.as_bytes())?.map(|bytes| decode(name, &bytes)).transpose()
     }
 
@@ -137,7 +140,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub fn members(&self) -> Result<Vec<KnownMember>, ReadError> {
+    pub fn members(&self) -> Result<Vec<KnownMember>, StorageError> {
         Ok(get(self.shared.engine.as_ref(), MEMBERS)?.unwrap_or_default())
     }
 
@@ -247,7 +250,7 @@ impl Check<'_> {
 }
 
 /// Checks the entries that belong to no other family.
-pub fn verify(check: &mut Check<'_>) -> Result<(), ReadError> {
+pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     check.meta::<Vec<KnownMember>>(MEMBERS);
     check.meta::<SystemSet>(SYSTEM);
     check.meta::<String>(NAME);

@@ -40,7 +40,7 @@ use std::sync::Arc;
 use super::audit::Author;
 use super::audit::chain::AuditHead;
 use super::engine::{Engine, Family, Opened};
-use super::{Causal, ReadError, Shared, lock};
+use super::{Causal, Shared, StorageError, lock};
 use crate::model::{Key, Timestamp};
 use crate::proto::context::Context;
 use batch::Batch;
@@ -108,11 +108,14 @@ pub struct Bookkeeping {
 }
 
 impl Bookkeeping {
-    pub fn load(engine: &dyn Engine) -> Result<Self, ReadError> {
+    pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
         let (audit, audit_head): (Log, AuditHead) =
             meta::get(engine, meta::AUDIT)?.unwrap_or_default();
         if !(1..=audit.next).contains(&audit.first) || audit.next - 1 != audit_head.n {
-            return Err(ReadError::damaged(meta::AUDIT, "the queue does not end at the last line"));
+            return Err(StorageError::damaged(
+                meta::AUDIT,
+                "the queue does not end at the last line",
+            ));
         }
         Ok(Self {
             requests: meta::get(engine, meta::REQUESTS)?.unwrap_or_default(),
@@ -143,12 +146,12 @@ impl Shared {
 
 pub enum CommitError {
     /// Nothing was written.
-    Nothing(ReadError),
+    Nothing(StorageError),
     /// The outcome is unknown until storage is reopened.
-    Unknown(ReadError),
+    Unknown(StorageError),
     /// The process ran out of file descriptors. Reopening storage frees some; the group was written
     /// if the feed then contains position `at`.
-    NoDescriptor { error: ReadError, at: u64 },
+    NoDescriptor { error: StorageError, at: u64 },
 }
 
 impl<'a> Group<'a> {
@@ -192,7 +195,7 @@ impl<'a> Group<'a> {
         if self.batch.has_changes {
             self.shared.recent.begin_change(self.pending.records.keys());
             self.batch.commit().map_err(|error| match (&error, self.pending.feed.first()) {
-                (ReadError::NoDescriptor(_), Some(first)) => {
+                (StorageError::NoDescriptor(_), Some(first)) => {
                     CommitError::NoDescriptor { error, at: first.position }
                 }
                 _ => CommitError::Unknown(error),
@@ -208,8 +211,8 @@ fn scan_while(
     family: Family,
     from: &[u8],
     to: Option<&[u8]>,
-    mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool, ReadError>,
-) -> Result<(), ReadError> {
+    mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool, StorageError>,
+) -> Result<(), StorageError> {
     let mut last = Ok(true);
     engine.scan(family, from, to, &mut |key, value| {
         last = visit(key, value);

@@ -21,7 +21,7 @@ use super::{Group, expiry, history, scan_while};
 use crate::model::{Content, Header, Key};
 use crate::proto::digest::{Digest, Sum};
 use crate::store::engine::Family;
-use crate::store::{ReadError, checked_key, missing_value};
+use crate::store::{StorageError, checked_key, missing_value};
 
 /// Returns the key of a large value. NUL is a safe separator because keys cannot contain it.
 #[must_use]
@@ -56,7 +56,7 @@ pub enum NewValue {
 
 impl Group<'_> {
     /// Returns the record of `key`, live or dead. A key must be read before it is written.
-    pub fn current(&mut self, key: &Key) -> Result<Option<Arc<Stored>>, ReadError> {
+    pub fn current(&mut self, key: &Key) -> Result<Option<Arc<Stored>>, StorageError> {
         if let Some(slot) = self.pending.records.get(key) {
             return Ok(slot.now.clone());
         }
@@ -72,11 +72,11 @@ impl Group<'_> {
         Ok(now)
     }
 
-    pub fn live(&mut self, key: &Key) -> Result<Option<Arc<Stored>>, ReadError> {
+    pub fn live(&mut self, key: &Key) -> Result<Option<Arc<Stored>>, StorageError> {
         Ok(self.current(key)?.filter(|stored| stored.is_live(self.now)))
     }
 
-    pub fn value(&mut self, key: &Key, stored: &Stored) -> Result<Bytes, ReadError> {
+    pub fn value(&mut self, key: &Key, stored: &Stored) -> Result<Bytes, StorageError> {
         match &stored.body {
             Body::Inline(value) => Ok(value.clone()),
             Body::Apart(name) => {
@@ -226,7 +226,7 @@ type ExpectedValues = BTreeMap<Vec<u8>, Content>;
 
 /// Checks every record and everything derived from it. Records, revisions and values sort in the
 /// same key order, so they are scanned side by side in chunks.
-pub fn verify(check: &mut Check<'_>) -> Result<(), ReadError> {
+pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     let mut digest = check.digest_key.clone().map(Digest::new);
     let (mut recomputed, mut totals) = (Sum::default(), Totals::default());
     let mut next = Some(Vec::new());
@@ -297,7 +297,7 @@ fn verify_values(
     from: &[u8],
     to: Option<&[u8]>,
     mut expected: ExpectedValues,
-) -> Result<(), ReadError> {
+) -> Result<(), StorageError> {
     let report = |check: &mut Check<'_>, entry: &[u8], problem, advice| {
         let key = entry.split_last_chunk::<32>().and_then(|(rest, _)| rest.strip_suffix(&[0]));
         check.found(Family::Values, key.unwrap_or(entry), problem, advice);

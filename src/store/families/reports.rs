@@ -20,7 +20,7 @@ use super::{Group, meta, scan_while};
 use crate::model::{Content, Header, Key, Prefix, Timestamp};
 use crate::store::engine::Family;
 use crate::store::{
-    CURRENT_BYTES_MAX, Causal, Entry, ReadError, Shared, Store, Superseded, SupersededPage,
+    CURRENT_BYTES_MAX, Causal, Entry, Shared, StorageError, Store, Superseded, SupersededPage,
     WriteError,
 };
 
@@ -47,7 +47,7 @@ struct StoredReport {
 }
 
 impl StoredReport {
-    fn decode(raw: &[u8]) -> Result<Self, ReadError> {
+    fn decode(raw: &[u8]) -> Result<Self, StorageError> {
         codec::decode::<_, DECODE_BYTES_MAX>("a report", raw)
     }
 
@@ -73,7 +73,7 @@ impl Group<'_> {
         let value = match self.value(key, lost) {
             Ok(value) => value,
             // A damaged value must not block merging.
-            Err(error @ ReadError::Damaged { .. }) => {
+            Err(error @ StorageError::Damaged { .. }) => {
                 tracing::error!(%error, "reporting a superseded write without its value");
                 Bytes::new()
             }
@@ -104,7 +104,7 @@ impl Group<'_> {
     }
 
     /// Removes a report and its value. Returns `false` if it is already gone.
-    fn dismiss(&mut self, number: u64) -> Result<bool, ReadError> {
+    fn dismiss(&mut self, number: u64) -> Result<bool, StorageError> {
         let at = log::entry_key(number);
         let Some(raw) = self.batch.get(FAMILY, &at)?.filter(|raw| !raw.is_empty()) else {
             return Ok(false);
@@ -175,7 +175,7 @@ impl Store {
         since: Option<FeedPosition>,
         limit: usize,
         content_bytes_max: usize,
-    ) -> Result<SupersededPage, ReadError> {
+    ) -> Result<SupersededPage, StorageError> {
         let prefix = prefix.clone();
         self.blocking(move |store| store.superseded_now(&prefix, since, limit, content_bytes_max))
             .await
@@ -232,7 +232,7 @@ impl Store {
         since: Option<FeedPosition>,
         limit: usize,
         content_bytes_max: usize,
-    ) -> Result<SupersededPage, ReadError> {
+    ) -> Result<SupersededPage, StorageError> {
         let (epoch, next) = (self.feed_position().epoch, self.shared.bookkeeping().reports.next);
         // Numbers from another epoch may have been reused.
         let valid = since.filter(|since| since.epoch == epoch && since.position < next);
@@ -272,7 +272,10 @@ impl Store {
 
 impl Shared {
     /// Returns the numbers of the matching reports.
-    fn find_reports(&self, matches: impl Fn(&StoredReport) -> bool) -> Result<Vec<u64>, ReadError> {
+    fn find_reports(
+        &self,
+        matches: impl Fn(&StoredReport) -> bool,
+    ) -> Result<Vec<u64>, StorageError> {
         let mut numbers = Vec::new();
         log::read(
             self.engine.as_ref(),
@@ -293,7 +296,7 @@ impl Shared {
         &self,
         number: u64,
         report: StoredReport,
-    ) -> Result<Option<Superseded>, ReadError> {
+    ) -> Result<Option<Superseded>, StorageError> {
         let StoredReport { key, at, causal, in_txn, lost, winner, has_value } = report;
         let mut body = (lost.content.size() == 0).then(Bytes::new);
         if has_value {
@@ -312,7 +315,7 @@ impl Shared {
     }
 
     /// Returns the winner's value if it is small and still in the history.
-    fn winning_value(&self, key: &Key, winner: &Header) -> Result<Option<Bytes>, ReadError> {
+    fn winning_value(&self, key: &Key, winner: &Header) -> Result<Option<Bytes>, StorageError> {
         if winner.content == Content::Tombstone {
             return Ok(Some(Bytes::new()));
         }
@@ -322,7 +325,7 @@ impl Shared {
         // Match by content, because a touch may have replaced the winning version.
         match self.history(key, usize::MAX, |stored| stored.header.content == winner.content) {
             Ok(revisions) => Ok(revisions.into_iter().find_map(|revision| revision.body)),
-            Err(error @ ReadError::Damaged { .. }) => {
+            Err(error @ StorageError::Damaged { .. }) => {
                 tracing::error!(%error, "listing a superseded write without the winner's value");
                 Ok(None)
             }
@@ -332,7 +335,7 @@ impl Shared {
 }
 
 /// Checks that reports and their values match one to one.
-pub fn verify(check: &mut Check<'_>) -> Result<(), ReadError> {
+pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     const ADVICE: &str = "records are not affected, but `kvs superseded` may be incomplete";
     let name = |number: u64| format!("report {number}").into_bytes();
     let log = check.meta(meta::REPORTS).unwrap_or_default();

@@ -17,7 +17,8 @@ use crate::model::{Header, Key};
 use crate::store::ask::charge;
 use crate::store::engine::Family;
 use crate::store::{
-    CURRENT_BYTES_MAX, Change, OperationResult, ReadError, Txn, TxnDone, Write, WriteError, Written,
+    CURRENT_BYTES_MAX, Change, OperationResult, StorageError, Txn, TxnDone, Write, WriteError,
+    Written,
 };
 
 /// The most value bytes stored with one response. A retry reads the rest from the history.
@@ -72,7 +73,7 @@ enum Remembered {
     PartOfTxn,
 }
 
-fn decode(raw: &[u8]) -> Result<([u8; 32], Remembered), ReadError> {
+fn decode(raw: &[u8]) -> Result<([u8; 32], Remembered), StorageError> {
     codec::decode::<_, RESPONSE_BYTES_MAX>("a remembered request", raw)
 }
 
@@ -134,7 +135,7 @@ impl Group<'_> {
     }
 
     /// Matches by content, because a touch replaces the version but keeps the value.
-    fn find_content(&mut self, key: &Key, header: &Header) -> Result<Option<Stored>, ReadError> {
+    fn find_content(&mut self, key: &Key, header: &Header) -> Result<Option<Stored>, StorageError> {
         let Some(current) = self.current(key)? else { return Ok(None) };
         self.find_version(key, &current, |stored| stored.header.content == header.content)
     }
@@ -190,7 +191,7 @@ impl Group<'_> {
 }
 
 /// Checks that every log entry has a response and that every response can be decoded.
-pub fn verify(check: &mut Check<'_>) -> Result<(), ReadError> {
+pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     const ADVICE: &str = "a retried request may be rejected or applied a second time";
     let log = check.meta(meta::REQUESTS).unwrap_or_default();
     log::verify(check, Family::Requests, Some(log), ADVICE, |check, _, at| {

@@ -12,7 +12,7 @@ use super::header::{take, timestamp};
 use crate::model::record::RecordHash;
 use crate::model::{Content, Header, Timestamp};
 use crate::proto::wire::record_bytes;
-use crate::store::ReadError;
+use crate::store::StorageError;
 
 /// Identifies a large value within its key. This is the hash of the record that first stored it,
 /// unless that name was already taken. A touch keeps the name.
@@ -131,8 +131,8 @@ impl Stored {
     /// Decodes an entry. `key` is only used in errors.
     ///
     /// # Errors
-    /// Returns [`ReadError::Damaged`] if the bytes are malformed.
-    pub fn decode_for(key: &[u8], bytes: &Bytes) -> Result<Self, ReadError> {
+    /// Returns [`StorageError::Damaged`] if the bytes are malformed.
+    pub fn decode_for(key: &[u8], bytes: &Bytes) -> Result<Self, StorageError> {
         let (mut stored, used) = decode_metadata(key, bytes)?;
         if let Body::Inline(value) = &mut stored.body {
             *value = bytes.slice(used..);
@@ -206,8 +206,8 @@ impl<'de, C> BorrowDecode<'de, C> for Stored {
 }
 
 /// Returns the metadata and the offset of the inline value.
-fn decode_metadata(key: &[u8], bytes: &[u8]) -> Result<(Stored, usize), ReadError> {
-    let damaged = |problem| ReadError::damaged(&String::from_utf8_lossy(key), problem);
+fn decode_metadata(key: &[u8], bytes: &[u8]) -> Result<(Stored, usize), StorageError> {
+    let damaged = |problem| StorageError::damaged(&String::from_utf8_lossy(key), problem);
     match bytes.first() {
         Some(&FORMAT) => bincode::borrow_decode_from_slice::<(u8, Stored), _>(bytes, config())
             .map(|((_, stored), used)| (stored, used))
@@ -229,8 +229,8 @@ pub struct Summary {
 /// Decodes an entry of `records` without its value.
 ///
 /// # Errors
-/// Returns [`ReadError::Damaged`] if the bytes are malformed.
-pub fn decode_summary(key: &[u8], bytes: &[u8]) -> Result<Summary, ReadError> {
+/// Returns [`StorageError::Damaged`] if the bytes are malformed.
+pub fn decode_summary(key: &[u8], bytes: &[u8]) -> Result<Summary, StorageError> {
     let (stored, _) = decode_metadata(key, bytes)?;
     Ok(Summary { is_dead: stored.is_dead(), header: stored.header, hash: stored.hash })
 }

@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use crate::model::{Key, Prefix, Version};
-use crate::store::{Page, ReadError, Store};
+use crate::store::{Page, StorageError, Store};
 
 /// A child's position in a listing. Keys sort as `name` and directories as `name/`. The same name
 /// can appear as both.
@@ -53,7 +53,7 @@ impl Store {
         prefix: &Prefix,
         after: Option<&ChildPlace>,
         limit: usize,
-    ) -> Result<Page<ChildEntry, ChildPlace>, ReadError> {
+    ) -> Result<Page<ChildEntry, ChildPlace>, StorageError> {
         let from = after.map(ChildPlace::end).unwrap_or_default().max(prefix.first());
         let prefix = prefix.clone();
         let list = move |store: &Self| store.children_now(&prefix, from, limit);
@@ -65,7 +65,7 @@ impl Store {
         prefix: &Prefix,
         from: Vec<u8>,
         limit: usize,
-    ) -> Result<Page<ChildEntry, ChildPlace>, ReadError> {
+    ) -> Result<Page<ChildEntry, ChildPlace>, StorageError> {
         let (mut items, mut more) = (Vec::new(), false);
         let mut next = Some(from);
         while let Some(from) = next.take() {

@@ -12,7 +12,7 @@ use uuid::Uuid;
 use crate::proto::digest::{Delta, Digest, Element, ElementKey, Piece, ShortId, Sum, Total};
 use crate::store::engine::{Engine, Family};
 use crate::store::families::stored::{self, Summary};
-use crate::store::{Counts, ReadError};
+use crate::store::{Counts, StorageError};
 
 /// Larger digests are not saved. At this size, serializing one takes about 130 MB of memory.
 const NOTE_RECORDS_MAX: u64 = 1 << 24;
@@ -81,7 +81,7 @@ pub fn visit_headers(
     from: &[u8],
     to: Option<&[u8]>,
     mut visit: impl FnMut(&[u8], &Summary) -> ControlFlow<()>,
-) -> Result<(), ReadError> {
+) -> Result<(), StorageError> {
     try_scan(engine, from, to, |key, bytes| Ok(visit(key, &stored::decode_summary(key, bytes)?)))
 }
 
@@ -90,8 +90,8 @@ pub(super) fn try_scan(
     engine: &dyn Engine,
     from: &[u8],
     to: Option<&[u8]>,
-    mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, ReadError>,
-) -> Result<(), ReadError> {
+    mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, StorageError>,
+) -> Result<(), StorageError> {
     let mut last = Ok(ControlFlow::Continue(()));
     engine.scan(Family::Records, from, to, &mut |key, bytes| {
         last = visit(key, bytes);
@@ -106,7 +106,7 @@ impl Tree {
     }
 
     /// Builds the digest with a parallel scan of all records. No writes may be in progress.
-    pub fn build(engine: &dyn Engine, key: &ElementKey) -> Result<Self, ReadError> {
+    pub fn build(engine: &dyn Engine, key: &ElementKey) -> Result<Self, StorageError> {
         let readers = thread::available_parallelism().map_or(1, usize::from);
         let cuts = engine.cuts(Family::Records, readers);
         let starts = [&[][..]].into_iter().chain(cuts.iter().map(|cut| &**cut));
@@ -139,7 +139,7 @@ impl Tree {
         &mut self,
         engine: &dyn Engine,
         deltas: &[Delta<Summand>],
-    ) -> Result<(), ReadError> {
+    ) -> Result<(), StorageError> {
         self.digest.apply(deltas, &mut |from, to| leaf_sums(engine, &self.key, from, to))
     }
 
@@ -194,7 +194,7 @@ fn read_part(
     key: &ElementKey,
     from: &[u8],
     to: Option<&[u8]>,
-) -> Result<(Vec<Piece<RangeSums>>, Counts), ReadError> {
+) -> Result<(Vec<Piece<RangeSums>>, Counts), StorageError> {
     let (mut blocks, mut counts) = (Vec::<Piece<RangeSums>>::new(), Counts::default());
     visit_headers(engine, from, to, |at, summary| {
         if blocks.is_empty() || key.place(at).level > 0 {
@@ -219,7 +219,7 @@ pub fn leaf_sums(
     key: &ElementKey,
     from: &[u8],
     to: Option<&[u8]>,
-) -> Result<RangeSums, ReadError> {
+) -> Result<RangeSums, StorageError> {
     let mut sums = RangeSums::default();
     visit_headers(engine, from, to, |at, summary| {
         sums.add(&summand(key, at, summary));

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use super::engine::Family;
 use super::families::records::blob_key;
 use super::families::stored::{Body, Stored};
-use super::{Entry, ReadError, Shared, Store, missing_value};
+use super::{Entry, Shared, StorageError, Store, missing_value};
 use crate::model::{Header, Key, Record};
 
 impl Store {
@@ -22,7 +22,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub async fn get(&self, key: &Key) -> Result<Option<Entry>, ReadError> {
+    pub async fn get(&self, key: &Key) -> Result<Option<Entry>, StorageError> {
         while let Some(stored) = self.living(key)? {
             if let Body::Inline(body) = stored.body {
                 return Ok(Some(Entry { header: stored.header, body: Some(body) }));
@@ -37,12 +37,12 @@ impl Store {
         Ok(None)
     }
 
-    fn living(&self, key: &Key) -> Result<Option<Stored>, ReadError> {
+    fn living(&self, key: &Key) -> Result<Option<Stored>, StorageError> {
         Ok(self.shared.stored(key)?.filter(|stored| stored.is_live(self.shared.now())))
     }
 
     /// The blocking version of [`Self::get`].
-    pub(super) fn get_now(&self, key: &Key) -> Result<Option<Entry>, ReadError> {
+    pub(super) fn get_now(&self, key: &Key) -> Result<Option<Entry>, StorageError> {
         let live = self.shared.live(key)?;
         Ok(live.map(|(stored, body)| Entry { header: stored.header, body: Some(body) }))
     }
@@ -51,7 +51,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub fn peek(&self, key: &Key) -> Result<Option<Entry>, ReadError> {
+    pub fn peek(&self, key: &Key) -> Result<Option<Entry>, StorageError> {
         Ok(self.living(key)?.map(|stored| {
             let body = match stored.body {
                 Body::Inline(body) => Some(body),
@@ -65,7 +65,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub fn head(&self, key: &Key) -> Result<Option<Header>, ReadError> {
+    pub fn head(&self, key: &Key) -> Result<Option<Header>, StorageError> {
         Ok(self.peek(key)?.map(|entry| entry.header))
     }
 
@@ -73,7 +73,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub async fn record(&self, key: &Key) -> Result<Option<Record>, ReadError> {
+    pub async fn record(&self, key: &Key) -> Result<Option<Record>, StorageError> {
         let Some(stored) = self.shared.stored(key)? else { return Ok(None) };
         if let Body::Inline(body) = stored.body {
             return Ok(Some(Record { header: stored.header, body }));
@@ -86,14 +86,14 @@ impl Store {
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub fn record_now(&self, key: &Key) -> Result<Option<Record>, ReadError> {
+    pub fn record_now(&self, key: &Key) -> Result<Option<Record>, StorageError> {
         let found = self.shared.whole(key)?;
         Ok(found.map(|(stored, body)| Record { header: stored.header, body }))
     }
 }
 
 impl Shared {
-    pub(super) fn stored(&self, key: &Key) -> Result<Option<Stored>, ReadError> {
+    pub(super) fn stored(&self, key: &Key) -> Result<Option<Stored>, StorageError> {
         let read = || self.engine.get(Family::Records, key.as_bytes());
         self.recent
             .or_read(key, read)?
@@ -102,7 +102,7 @@ impl Shared {
     }
 
     /// Returns the record of `key` together with its value.
-    pub(super) fn whole(&self, key: &Key) -> Result<Option<(Stored, Bytes)>, ReadError> {
+    pub(super) fn whole(&self, key: &Key) -> Result<Option<(Stored, Bytes)>, StorageError> {
         let mut found = self.stored(key)?;
         while let Some(stored) = found {
             if let Some(body) = self.value(key, &stored)? {
@@ -118,7 +118,7 @@ impl Shared {
     }
 
     /// Returns the value of `stored`, or `None` if it has since been dropped.
-    pub(super) fn value(&self, key: &Key, stored: &Stored) -> Result<Option<Bytes>, ReadError> {
+    pub(super) fn value(&self, key: &Key, stored: &Stored) -> Result<Option<Bytes>, StorageError> {
         match &stored.body {
             Body::Inline(body) => Ok(Some(body.clone())),
             Body::Apart(name) => {
@@ -129,7 +129,7 @@ impl Shared {
     }
 
     /// Like [`Self::whole`], but only for a live value.
-    pub(super) fn live(&self, key: &Key) -> Result<Option<(Stored, Bytes)>, ReadError> {
+    pub(super) fn live(&self, key: &Key) -> Result<Option<(Stored, Bytes)>, StorageError> {
         Ok(self.whole(key)?.filter(|(stored, _)| stored.is_live(self.now())))
     }
 }

@@ -14,7 +14,7 @@ use quick_cache::sync::{Cache, DefaultLifecycle, GuardResult};
 
 use crate::clock::Clock;
 use crate::model::Key;
-use crate::store::ReadError;
+use crate::store::StorageError;
 use crate::store::engine::{Engine, Family};
 
 /// The bookkeeping overhead per entry.
@@ -120,7 +120,7 @@ impl Recent {
     }
 
     /// Panics if a cached record differs from the one in `engine`.
-    pub fn check_invariants(&self, engine: &dyn Engine) -> Result<(), ReadError> {
+    pub fn check_invariants(&self, engine: &dyn Engine) -> Result<(), StorageError> {
         for (key, entry) in self.records.iter() {
             let stored = engine.get(Family::Records, key.as_bytes())?;
             assert_eq!(stored.as_ref(), Some(&entry), "{key} is stale in the cache");

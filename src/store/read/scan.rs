@@ -10,7 +10,7 @@ use crate::model::{Header, Key, Prefix, Record, Timestamp};
 use crate::proto::digest::{Piece, Place, ShortId, Sum};
 use crate::proto::reconcile::{Listed, Replica};
 use crate::store::families::stored::{Body, Stored};
-use crate::store::{Entry, Page, ReadError, Store, WriteError, checked_key};
+use crate::store::{Entry, Page, StorageError, Store, WriteError, checked_key};
 
 impl Store {
     /// Returns up to `limit` live entries under `prefix`. To get the next page, pass [`Page::next`]
@@ -27,7 +27,7 @@ impl Store {
         after: Option<&Key>,
         limit: usize,
         content_bytes_max: Option<usize>,
-    ) -> Result<Page, ReadError> {
+    ) -> Result<Page, StorageError> {
         let (prefix, after) = (prefix.clone(), after.cloned());
         let scan =
             move |store: &Self| store.scan_now(&prefix, after.as_ref(), limit, content_bytes_max);
@@ -42,7 +42,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails on a storage error or a corrupt record.
-    pub async fn range_tag(&self, prefix: &Prefix) -> Result<Option<Uuid>, ReadError> {
+    pub async fn range_tag(&self, prefix: &Prefix) -> Result<Option<Uuid>, StorageError> {
         if self.settle().await.is_err() {
             return Ok(None);
         }
@@ -63,7 +63,7 @@ impl Store {
         Ok(())
     }
 
-    fn sums(&self, from: &[u8], to: Option<&[u8]>) -> Result<RangeSums, ReadError> {
+    fn sums(&self, from: &[u8], to: Option<&[u8]>) -> Result<RangeSums, StorageError> {
         let (tree, engine) = (self.shared.tree(), self.shared.engine.as_ref());
         tree.digest.sum(from, to, &mut |from, to| digest::leaf_sums(engine, &tree.key, from, to))
     }
@@ -74,7 +74,7 @@ impl Store {
         prefix: &Prefix,
         from: &[u8],
         mut visit: impl FnMut(Key, Stored) -> ControlFlow<()>,
-    ) -> Result<(), ReadError> {
+    ) -> Result<(), StorageError> {
         let (now, end) = (self.shared.now(), prefix.end());
         digest::try_scan(self.shared.engine.as_ref(), from, end.as_deref(), |key, bytes| {
             let stored = Stored::decode_for(key, &Bytes::copy_from_slice(bytes))?;
@@ -89,7 +89,7 @@ impl Store {
         after: Option<&Key>,
         limit: usize,
         content_bytes_max: Option<usize>,
-    ) -> Result<Page, ReadError> {
+    ) -> Result<Page, StorageError> {
         let successor = after.map(|key| [key.as_bytes(), &[0]].concat());
         let from = successor.unwrap_or_default().max(prefix.first());
         let (mut found, mut size, mut more) = (Vec::new(), 0, false);
@@ -127,15 +127,15 @@ impl Store {
 
 /// An unconfirmed record above the stored `high` may still be restamped, so it must not be sent.
 /// This has to be an error, because the peer would interpret a missing record as a delete.
-fn sendable(stored: Stored, high: Timestamp) -> Result<Header, ReadError> {
+fn sendable(stored: Stored, high: Timestamp) -> Result<Header, StorageError> {
     if stored.marks.unconfirmed && stored.header.version.timestamp > high {
-        return Err(ReadError::Unconfirmed);
+        return Err(StorageError::Unconfirmed);
     }
     Ok(stored.header)
 }
 
 impl Replica for Store {
-    type Error = ReadError;
+    type Error = StorageError;
 
     fn root(&self) -> Sum {
         self.shared.tree().digest.root().all
@@ -153,11 +153,16 @@ impl Replica for Store {
         self.shared.tree().digest.boundaries(level, from, to, most)
     }
 
-    fn sum(&self, from: &[u8], to: Option<&[u8]>) -> Result<Sum, ReadError> {
+    fn sum(&self, from: &[u8], to: Option<&[u8]>) -> Result<Sum, StorageError> {
         Ok(self.sums(from, to)?.all)
     }
 
-    fn pieces(&self, level: u8, from: &[u8], to: Option<&[u8]>) -> Result<Vec<Piece>, ReadError> {
+    fn pieces(
+        &self,
+        level: u8,
+        from: &[u8],
+        to: Option<&[u8]>,
+    ) -> Result<Vec<Piece>, StorageError> {
         let tree = self.shared.tree();
         let pieces = tree.digest.pieces(level, from, to, &mut |from, to| {
             digest::leaf_sums(self.shared.engine.as_ref(), &tree.key, from, to)
@@ -170,7 +175,7 @@ impl Replica for Store {
         from: &[u8],
         to: Option<&[u8]>,
         visit: &mut dyn FnMut(Listed<'_>) -> ControlFlow<()>,
-    ) -> Result<(), ReadError> {
+    ) -> Result<(), StorageError> {
         let element_key = self.shared.tree().element_key();
         digest::visit_headers(self.shared.engine.as_ref(), from, to, |key, summary| {
             let id: ShortId = element_key.element(key, &summary.hash).short();
@@ -178,13 +183,13 @@ impl Replica for Store {
         })
     }
 
-    fn record(&self, key: &Key) -> Result<Option<Record>, ReadError> {
+    fn record(&self, key: &Key) -> Result<Option<Record>, StorageError> {
         let high = self.shared.knowledge().stored.high;
         let Some((stored, body)) = self.shared.whole(key)? else { return Ok(None) };
         Ok(Some(Record { header: sendable(stored, high)?, body }))
     }
 
-    fn outline(&self, key: &Key, bytes_min: u64) -> Result<Option<Header>, ReadError> {
+    fn outline(&self, key: &Key, bytes_min: u64) -> Result<Option<Header>, StorageError> {
         if bytes_min == u64::MAX {
             // No value is that large, so skip the lookup.
             return Ok(None);

@@ -54,8 +54,8 @@ async fn a_write_of_the_future_is_not_sent_until_it_has_the_present_time() {
         assert!(store.open_session(at(START)).await.unwrap().is_none());
         let now = START + SECOND;
         clock.set(now);
-        assert!(matches!(Replica::record(store, &key("a")), Err(ReadError::Unconfirmed)));
-        assert!(matches!(store.outline(&key("a"), 1), Err(ReadError::Unconfirmed)));
+        assert!(matches!(Replica::record(store, &key("a")), Err(StorageError::Unconfirmed)));
+        assert!(matches!(store.outline(&key("a"), 1), Err(StorageError::Unconfirmed)));
         assert_eq!(stamp(store, delete("b")).await, now, "the future does not count");
 
         let opening = store.open_session(at(now)).await.unwrap().unwrap();

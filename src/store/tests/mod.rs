@@ -310,7 +310,7 @@ async fn another_process_and_another_cluster_are_refused_by_name() {
     let opened = Opened::new(rocks(dir.path()), &clock);
     let identity = opened.store.identity();
     let second = Rocks::open(dir.path(), 1 << 20, false).unwrap_err();
-    assert!(matches!(second, ReadError::Locked { .. }), "{second}");
+    assert!(matches!(second, StorageError::Locked { .. }), "{second}");
     opened.close();
 
     let clock = Clock::from_source(clock);
@@ -345,7 +345,7 @@ fn the_disk_bytes_are_pinned_and_any_other_bytes_are_an_error() {
         assert_eq!(Stored::decode_for(b"a", &bytes).unwrap(), stored);
         for cut in 0..bytes.len() - value_bytes {
             let error = Stored::decode_for(b"a", &bytes.slice(..cut)).unwrap_err();
-            assert!(matches!(error, ReadError::Damaged { .. }), "{error}");
+            assert!(matches!(error, StorageError::Damaged { .. }), "{error}");
         }
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use bytes::Bytes;
 
 use crate::store::engine::memory::Memory;
-use crate::store::engine::{Engine, Family, Opened, ReadError, Visit};
+use crate::store::engine::{Engine, Family, Opened, StorageError, Visit};
 
 #[derive(Debug, Default)]
 pub(crate) struct Racing {
@@ -25,7 +25,7 @@ impl Racing {
 }
 
 impl Engine for Racing {
-    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.memory.get(family, key)
     }
 
@@ -35,7 +35,7 @@ impl Engine for Racing {
         from: &[u8],
         to: Option<&[u8]>,
         visit: &mut Visit<'_>,
-    ) -> Result<(), ReadError> {
+    ) -> Result<(), StorageError> {
         self.memory.scan(family, from, to, visit)?;
         if family != Family::Records {
             return Ok(());
@@ -48,11 +48,11 @@ impl Engine for Racing {
         transaction.commit()
     }
 
-    fn opened(&self) -> Result<Box<dyn Opened + '_>, ReadError> {
+    fn opened(&self) -> Result<Box<dyn Opened + '_>, StorageError> {
         self.memory.opened()
     }
 
-    fn reopen(&self) -> Result<(), ReadError> {
+    fn reopen(&self) -> Result<(), StorageError> {
         self.memory.reopen()
     }
 }

@@ -17,7 +17,7 @@ use crate::store::families::records::{Draft, NewValue};
 use crate::store::families::requests::RequestId;
 use crate::store::families::stored::{Body, Marks, Stored};
 use crate::store::{
-    CURRENT_BYTES_MAX, Change, Entry, NodeMode, Operation, OperationResult, ReadError, Txn,
+    CURRENT_BYTES_MAX, Change, Entry, NodeMode, Operation, OperationResult, StorageError, Txn,
     TxnDone, Write, WriteError, Written,
 };
 
@@ -221,7 +221,7 @@ impl Group<'_> {
         &mut self,
         key: &Key,
         needs_value: impl FnOnce(&Stored) -> bool,
-    ) -> Result<Option<Arc<Stored>>, ReadError> {
+    ) -> Result<Option<Arc<Stored>>, StorageError> {
         let Some(mut stored) = self.current(key)? else { return Ok(None) };
         if stored.inline().is_none() && stored.is_live(self.now) && needs_value(&stored) {
             Arc::make_mut(&mut stored).body = Body::Inline(self.value(key, &stored)?);

@@ -18,7 +18,7 @@ use crate::store::families::Group;
 use crate::store::families::feed::Cause;
 use crate::store::families::records::{Draft, NewValue};
 use crate::store::families::stored::{Marks, Stored};
-use crate::store::{Applied, Causal, ReadError, Store, WriteError};
+use crate::store::{Applied, Causal, StorageError, Store, WriteError};
 
 /// Removed values are copied into reports. Once a group is this large, it leaves further removals
 /// to the next one.
@@ -132,7 +132,7 @@ impl Group<'_> {
         key: &Key,
         sent: Option<Sent>,
         via: &Via,
-    ) -> Result<Reception, ReadError> {
+    ) -> Result<Reception, StorageError> {
         let current = self.current(key)?;
         let ours = current.as_ref().map(|current| &current.header);
         let theirs = sent.as_ref().map(|(header, _)| header);

@@ -32,7 +32,7 @@ use super::ask::PATCH_WORK_BYTES;
 use super::families::requests::RequestId;
 use super::families::stored::{Body, Stored};
 use super::{
-    Change, Operation, PatchChange, ReadError, Store, Txn, TxnDone, Write, WriteError, Written,
+    Change, Operation, PatchChange, StorageError, Store, Txn, TxnDone, Write, WriteError, Written,
 };
 use crate::model::patch::Allowance;
 use crate::model::{Condition, Key};
@@ -198,14 +198,14 @@ impl Store {
         key: &Key,
         change: &mut PatchChange,
         work_bytes: &mut usize,
-    ) -> Result<usize, ReadError> {
+    ) -> Result<usize, StorageError> {
         let (key, patch) = (key.clone(), change.patch.clone());
         let mut allowance = Allowance { work_bytes: *work_bytes, ..change.allowance() };
         let work = self.blocking(move |store| {
             let live = store.shared.live(&key)?;
             let old = live.as_ref().map(|(stored, body)| (&stored.header.content, &**body));
             let result = decide::patched(&patch, old, &mut allowance);
-            Ok::<_, ReadError>((live.map(|(stored, _)| stored.hash), result, allowance))
+            Ok::<_, StorageError>((live.map(|(stored, _)| stored.hash), result, allowance))
         });
         let (base, result, left) = work.await?;
         let size = result.as_ref().map_or(0, |(_, body)| body.len());

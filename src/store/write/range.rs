@@ -12,7 +12,7 @@ use crate::store::families::Group;
 use crate::store::families::records::NewValue;
 use crate::store::families::stored::Stored;
 use crate::store::read::digest::{tag_of, visit_headers};
-use crate::store::{Change, ReadError, Store, WriteError, checked_key};
+use crate::store::{Change, StorageError, Store, WriteError, checked_key};
 
 const STEP_KEYS: usize = 256;
 
@@ -114,7 +114,7 @@ fn candidates(
     group: &Group<'_>,
     prefix: &Prefix,
     limit: usize,
-) -> Result<BTreeSet<Key>, ReadError> {
+) -> Result<BTreeSet<Key>, StorageError> {
     let (from, to, in_group) = (prefix.first(), prefix.end(), &group.pending.records);
     let mut found = Vec::new();
     visit_headers(group.shared.engine.as_ref(), &from, to.as_deref(), |key, summary| {

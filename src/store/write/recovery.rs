@@ -15,7 +15,7 @@ use crate::store::families::context::Knowledge;
 use crate::store::families::feed::Window;
 use crate::store::families::{Bookkeeping, CommitError};
 use crate::store::read::digest::Tree;
-use crate::store::{ReadError, WriteError};
+use crate::store::{StorageError, WriteError};
 
 /// The most recovered changes to broadcast. Readers fetch any others from disk.
 const BROADCAST_MAX: usize = 1024;
@@ -27,11 +27,11 @@ const PAUSE_DAMAGED: Duration = Duration::from_secs(60);
 /// How often the paused writer thread checks for jobs to reject.
 const POLL_EVERY: Duration = Duration::from_millis(10);
 
-fn is_full(why: &ReadError) -> bool {
-    matches!(why, ReadError::Full(_))
+fn is_full(why: &StorageError) -> bool {
+    matches!(why, StorageError::Full(_))
 }
 
-fn log_failure(why: &ReadError) {
+fn log_failure(why: &StorageError) {
     if is_full(why) {
         tracing::error!(%why, "the disk is full; rejecting writes until you free some space");
     } else {
@@ -39,16 +39,16 @@ fn log_failure(why: &ReadError) {
     }
 }
 
-fn rejection(why: &ReadError) -> WriteError {
+fn rejection(why: &StorageError) -> WriteError {
     match why {
-        ReadError::Full(why) => WriteError::StorageFull(why.clone()),
+        StorageError::Full(why) => WriteError::StorageFull(why.clone()),
         why => WriteError::Failed(why.clone()),
     }
 }
 
 impl Writer {
     /// Blocks until storage has been reopened or every store handle has been dropped.
-    pub(super) fn recover_blocking(&mut self, mut why: ReadError) {
+    pub(super) fn recover_blocking(&mut self, mut why: StorageError) {
         log_failure(&why);
         let mut pause = Duration::ZERO;
         while let Some(until) = self.attempt(&mut why, &mut pause) {
@@ -64,7 +64,7 @@ impl Writer {
     }
 
     /// The async version of [`Self::recover_blocking`].
-    pub(super) async fn recover(&mut self, mut why: ReadError) {
+    pub(super) async fn recover(&mut self, mut why: StorageError) {
         log_failure(&why);
         let mut pause = Duration::ZERO;
         while let Some(until) = self.attempt(&mut why, &mut pause) {
@@ -77,7 +77,7 @@ impl Writer {
 
     /// Tries to reopen storage. On failure, updates `why` and `pause` and returns when to try
     /// again.
-    fn attempt(&self, why: &mut ReadError, pause: &mut Duration) -> Option<Instant> {
+    fn attempt(&self, why: &mut StorageError, pause: &mut Duration) -> Option<Instant> {
         self.shared.disk().set_recovering(Some(why));
         let failure = self.reopen().err();
         self.shared.disk().set_recovering(failure.as_ref());
@@ -89,7 +89,7 @@ impl Writer {
             log_failure(&failure);
         }
         *pause = match failure {
-            ReadError::Damaged { .. } => PAUSE_DAMAGED,
+            StorageError::Damaged { .. } => PAUSE_DAMAGED,
             _ => (*pause * 2).clamp(PAUSE_MIN, PAUSE_MAX),
         };
         *why = failure;
@@ -109,7 +109,7 @@ impl Writer {
 
     /// Reopens the engine and reloads all in-memory state. An unreadable record counts as a
     /// failure, because writing on top of damaged data is unsafe.
-    fn reopen(&self) -> Result<(), ReadError> {
+    fn reopen(&self) -> Result<(), StorageError> {
         let (shared, engine) = (&self.shared, self.shared.engine.as_ref());
         engine.reopen()?;
         shared.recent.forget();
@@ -141,7 +141,7 @@ mod tests {
     use crate::model::{ContentType, Key};
     use crate::store::engine::memory::Memory;
     use crate::store::engine::{Engine, Family, Opened, Transaction, Visit};
-    use crate::store::{Change, Lifetime, ReadError, Store, Write, WriteError};
+    use crate::store::{Change, Lifetime, StorageError, Store, Write, WriteError};
     use crate::telemetry::Metrics;
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -185,7 +185,7 @@ mod tests {
     }
 
     impl Engine for Failing {
-        fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+        fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
             self.memory.get(family, key)
         }
 
@@ -195,28 +195,28 @@ mod tests {
             from: &[u8],
             to: Option<&[u8]>,
             visit: &mut Visit<'_>,
-        ) -> Result<(), ReadError> {
+        ) -> Result<(), StorageError> {
             self.memory.scan(family, from, to, visit)
         }
 
-        fn opened(&self) -> Result<Box<dyn Opened + '_>, ReadError> {
+        fn opened(&self) -> Result<Box<dyn Opened + '_>, StorageError> {
             Ok(Box::new(OpenedFailing { engine: self, memory: self.memory.opened()? }))
         }
 
-        fn reopen(&self) -> Result<(), ReadError> {
+        fn reopen(&self) -> Result<(), StorageError> {
             *self.reopened.lock().unwrap() += 1;
             let full = self.has(false, |fault| match fault {
                 Fault::Reopen { full } => Some(full),
                 Fault::Commit { .. } | Fault::NoDescriptor { .. } | Fault::History => None,
             });
             match full {
-                Some(true) => Err(ReadError::Full("a test".to_owned())),
-                Some(false) => Err(ReadError::Engine("a test".to_owned())),
+                Some(true) => Err(StorageError::Full("a test".to_owned())),
+                Some(false) => Err(StorageError::Engine("a test".to_owned())),
                 None => Ok(()),
             }
         }
 
-        fn leave_note(&self, note: &[u8]) -> Result<(), ReadError> {
+        fn leave_note(&self, note: &[u8]) -> Result<(), StorageError> {
             self.memory.leave_note(note)
         }
 
@@ -246,30 +246,30 @@ mod tests {
             &mut self,
             family: Family,
             key: &[u8],
-        ) -> Result<Option<Bytes>, ReadError> {
+        ) -> Result<Option<Bytes>, StorageError> {
             if family == Family::History
                 && self.engine.faults.lock().unwrap().contains(&Fault::History)
             {
-                return Err(ReadError::Engine("a test".to_owned()));
+                return Err(StorageError::Engine("a test".to_owned()));
             }
             self.inner.get_for_update(family, key)
         }
 
-        fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), ReadError> {
+        fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
             self.inner.put(family, key, value)
         }
 
-        fn delete(&mut self, family: Family, key: &[u8]) -> Result<(), ReadError> {
+        fn delete(&mut self, family: Family, key: &[u8]) -> Result<(), StorageError> {
             self.inner.delete(family, key)
         }
 
-        fn commit(self: Box<Self>) -> Result<(), ReadError> {
+        fn commit(self: Box<Self>) -> Result<(), StorageError> {
             let fails = self.engine.has(true, |fault| match fault {
                 Fault::Commit { applied } => {
-                    Some((applied, ReadError::Engine("a test".to_owned())))
+                    Some((applied, StorageError::Engine("a test".to_owned())))
                 }
                 Fault::NoDescriptor { applied } => {
-                    Some((applied, ReadError::NoDescriptor("a test".to_owned())))
+                    Some((applied, StorageError::NoDescriptor("a test".to_owned())))
                 }
                 Fault::Reopen { .. } | Fault::History => None,
             });
@@ -334,7 +334,7 @@ mod tests {
         put(&store, "before").await.unwrap();
         engine.set(&[Fault::NoDescriptor { applied: false }]);
         let refused = put(&store, "refused").await.unwrap_err();
-        let nothing = WriteError::Failed(ReadError::NoDescriptor(String::new()));
+        let nothing = WriteError::Failed(StorageError::NoDescriptor(String::new()));
         assert_eq!(std::mem::discriminant(&refused), std::mem::discriminant(&nothing), "{refused}");
         assert!(refused.to_string().contains("nothing was written"), "{refused}");
         assert!(!is_there(&store, "refused").await);

@@ -11,7 +11,7 @@ use crate::store::families::Group;
 use crate::store::families::records::NewValue;
 use crate::store::families::stored::{Marks, Stored};
 use crate::store::read::digest::visit_headers;
-use crate::store::{ReadError, checked_key};
+use crate::store::{StorageError, checked_key};
 
 /// The most future-dated records to correct in one transaction.
 const RESTAMPED_MAX: usize = 32_768;
@@ -19,7 +19,7 @@ const RESTAMPED_MAX: usize = 32_768;
 impl Group<'_> {
     /// Moves future-dated records that were never sent back to the present. Call this only after a
     /// peer has confirmed the clock. Returns `true` if none are left.
-    pub fn restamp_future(&mut self) -> Result<bool, ReadError> {
+    pub fn restamp_future(&mut self) -> Result<bool, StorageError> {
         let (totals, last) = (*self.totals(), self.pending.stamps.last);
         let limit = totals.high.max(self.now.plus(self.shared.settings.clock_drift_max));
         if totals.latest <= limit {
@@ -54,7 +54,7 @@ impl Group<'_> {
 
     /// Switches to a new actor and forgets the `unsure` dots, which may each have been used twice.
     /// The records keep their versions, so the outcome of merges does not change.
-    pub fn restamp_unsure(&mut self, mut unsure: Context) -> Result<(), ReadError> {
+    pub fn restamp_unsure(&mut self, mut unsure: Context) -> Result<(), StorageError> {
         let last = self.pending.stamps.last.take();
         let cutoff = self.now.minus(self.shared.settings.tombstones_kept);
         let mut kept = Context::default();
@@ -84,7 +84,7 @@ impl Group<'_> {
         limit: usize,
         mut is_wrong: impl FnMut(&Header) -> bool,
         correct: impl Fn(&Stamp, &Stored) -> Header,
-    ) -> Result<usize, ReadError> {
+    ) -> Result<usize, StorageError> {
         let (in_group, mut keys) = (&self.pending.records, BTreeSet::new());
         visit_headers(self.shared.engine.as_ref(), &[], None, |key, summary| {
             if is_wrong(&summary.header) {

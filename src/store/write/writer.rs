@@ -25,7 +25,7 @@ use crate::store::families::stored::Stored;
 use crate::store::families::{CommitError, Group, Pending};
 use crate::store::read::digest::{Summand, Tree};
 use crate::store::state::{CHECK_AFTER_BYTES, CHECK_EVERY};
-use crate::store::{ReadError, Shared, WriteError};
+use crate::store::{Shared, StorageError, WriteError};
 
 /// A group stops taking jobs once it has read and written this many bytes.
 const GROUP_BYTES_MAX: usize = 1 << 20;
@@ -163,7 +163,7 @@ impl Writer {
         result
     }
 
-    fn check_disk(&mut self) -> Result<(), ReadError> {
+    fn check_disk(&mut self) -> Result<(), StorageError> {
         let now = self.shared.clock.instant();
         let is_due = self.disk_checked_at.is_none_or(|at| now - at >= CHECK_EVERY);
         if is_due || self.bytes_since_check >= CHECK_AFTER_BYTES {
@@ -174,7 +174,7 @@ impl Writer {
     }
 
     /// Updates in-memory state and sends the responses. After an error, storage must be reopened.
-    fn publish(&mut self, committed: Result<Pending, CommitError>) -> Result<(), ReadError> {
+    fn publish(&mut self, committed: Result<Pending, CommitError>) -> Result<(), StorageError> {
         let mut group = match committed.map_err(|error| self.resolve(error)) {
             Ok(group) => group,
             Err(failure) => {
@@ -234,7 +234,7 @@ fn update_digest(
     tree: &mut Tree,
     engine: &dyn Engine,
     records: &BTreeMap<Key, Slot>,
-) -> Result<(), ReadError> {
+) -> Result<(), StorageError> {
     let mut deltas = Vec::with_capacity(records.len());
     for (key, slot) in records {
         let summand = |stored: &Stored| Summand {

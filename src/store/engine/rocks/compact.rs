@@ -9,7 +9,7 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions, FlushOptions};
 
 use super::open::BLOB_FAMILIES;
 use super::{Database, Rocks, dir};
-use crate::store::ReadError;
+use crate::store::StorageError;
 use crate::store::engine::{Engine as _, Family};
 
 /// Roughly how much table data is compacted between checks for cancellation.
@@ -18,7 +18,7 @@ const STEP_BYTES: u64 = 256 << 20;
 const GARBAGE_PART: u64 = 16;
 
 impl Rocks {
-    pub(super) fn compact_all(&self, is_cancelled: &dyn Fn() -> bool) -> Result<(), ReadError> {
+    pub(super) fn compact_all(&self, is_cancelled: &dyn Fn() -> bool) -> Result<(), StorageError> {
         dir::check_space_to_compact(&self.dir)?;
         self.flush()?;
         // Start with the families that tend to free the most space for the least work.
@@ -48,10 +48,10 @@ impl Rocks {
         self.flush()
     }
 
-    fn flush(&self) -> Result<(), ReadError> {
+    fn flush(&self) -> Result<(), StorageError> {
         let database = self.database()?;
         let Database::Writable(db, _) = &*database else {
-            return Err(ReadError::Full("the database is read-only".to_owned()));
+            return Err(StorageError::Full("the database is read-only".to_owned()));
         };
         let families = Family::ALL.map(|family| database.family(family));
         Ok(db.flush_cfs_opt(&families, &FlushOptions::default())?)
@@ -62,7 +62,7 @@ impl Rocks {
         family: Family,
         last_level: BottommostLevelCompaction,
         is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<(), ReadError> {
+    ) -> Result<(), StorageError> {
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(last_level);
         let steps = self.database()?.bytes_before(family, &[u8::MAX]) / STEP_BYTES;
@@ -81,7 +81,7 @@ impl Rocks {
     }
 
     /// Keeps compactions from moving more large values than the disk has room for.
-    pub(super) fn update_blob_cutoff(&self) -> Result<(), ReadError> {
+    pub(super) fn update_blob_cutoff(&self) -> Result<(), StorageError> {
         let (database, cutoff) = (self.database()?, self.affordable_blob_cutoff());
         let mut current = self.blob_cutoff.lock().unwrap_or_else(PoisonError::into_inner);
         if let Database::Writable(db, _) = &*database

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use super::ReadError;
+use super::StorageError;
 
 const PROBE_FILE: &str = "room";
 const NOTE_FILE: &str = "note";
@@ -22,7 +22,7 @@ const LOCK_TRIES: usize = 100;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
 /// Creates `dir` if necessary and locks it until the returned file is dropped.
-pub(super) fn lock(dir: &Path) -> Result<File, ReadError> {
+pub(super) fn lock(dir: &Path) -> Result<File, StorageError> {
     fs::create_dir_all(dir).map_err(failed(dir))?;
     let file = File::open(dir).map_err(failed(dir))?;
     for _ in 0..LOCK_TRIES {
@@ -32,32 +32,32 @@ pub(super) fn lock(dir: &Path) -> Result<File, ReadError> {
             Ok(()) | Err(TryLockError::Error(_)) => return Ok(file),
         }
     }
-    Err(ReadError::Locked { path: dir.display().to_string() })
+    Err(StorageError::Locked { path: dir.display().to_string() })
 }
 
-fn failed(dir: &Path) -> impl Fn(io::Error) -> ReadError {
-    move |error| ReadError::Engine(format!("{}: {error}", dir.display()))
+fn failed(dir: &Path) -> impl Fn(io::Error) -> StorageError {
+    move |error| StorageError::Engine(format!("{}: {error}", dir.display()))
 }
 
 /// Checks that there is space to flush the write-ahead logs by writing a temporary file. The
 /// reported free space isn't reliable, since it may be reserved or exceed a quota.
-pub(super) fn probe_space(dir: &Path) -> Result<(), ReadError> {
+pub(super) fn probe_space(dir: &Path) -> Result<(), StorageError> {
     let tried = file_bytes(dir, ".log").and_then(|logs| write_probe(dir, logs + SPARE_BYTES));
     remove_probe(dir);
     tried.map_err(|error| {
         let text = format!("checking free space in {}: {error}", dir.display());
         match error.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ReadError::Full(text),
-            _ => ReadError::Engine(text),
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => StorageError::Full(text),
+            _ => StorageError::Engine(text),
         }
     })
 }
 
 /// A cheap estimate of whether there is space to open the database. Used at startup.
-pub(super) fn check_space(dir: &Path) -> Result<(), ReadError> {
+pub(super) fn check_space(dir: &Path) -> Result<(), StorageError> {
     let needed = file_bytes(dir, ".log").unwrap_or_default() + OPENING_BYTES;
     match free_bytes(dir) {
-        Some(free) if free < needed => Err(ReadError::Full(format!(
+        Some(free) if free < needed => Err(StorageError::Full(format!(
             "{}: opening the database needs up to {needed} bytes, but only {free} are free",
             dir.display()
         ))),
@@ -75,12 +75,12 @@ pub(super) fn free_bytes(dir: &Path) -> Option<u64> {
     Some(found.f_bavail.saturating_mul(found.f_frsize))
 }
 
-pub(super) fn used_bytes(dir: &Path) -> Result<u64, ReadError> {
+pub(super) fn used_bytes(dir: &Path) -> Result<u64, StorageError> {
     file_bytes(dir, "").map_err(failed(dir))
 }
 
 /// Returns the device and inode numbers.
-pub(super) fn inode(dir: &Path) -> Result<(u64, u64), ReadError> {
+pub(super) fn inode(dir: &Path) -> Result<(u64, u64), StorageError> {
     let found = fs::metadata(dir).map_err(failed(dir))?;
     Ok((found.dev(), found.ino()))
 }
@@ -117,7 +117,7 @@ pub(super) fn blob_files(dir: &Path) -> usize {
 
 /// Checks that a full compaction will not use up the remaining space. Rewriting a file that is
 /// hard-linked into a backup takes more space instead of freeing any.
-pub(super) fn check_space_to_compact(dir: &Path) -> Result<(), ReadError> {
+pub(super) fn check_space_to_compact(dir: &Path) -> Result<(), StorageError> {
     let all = files(dir, "").map_err(failed(dir))?.flat_map(|file| file.metadata());
     let shared: u64 = all.filter(|file| file.nlink() > 1).map(|file| file.len()).sum();
     let why = if check_space(dir).is_err() {
@@ -127,7 +127,7 @@ pub(super) fn check_space_to_compact(dir: &Path) -> Result<(), ReadError> {
     } else {
         return Ok(());
     };
-    Err(ReadError::Full(why.to_owned()))
+    Err(StorageError::Full(why.to_owned()))
 }
 
 /// Writes the note, tagged with RocksDB's `latest` sequence number.

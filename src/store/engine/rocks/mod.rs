@@ -20,7 +20,7 @@ use rocksdb::{
     SingleThreaded, WriteBufferManager, WriteOptions,
 };
 
-use crate::store::engine::{Engine, Family, Opened, ReadError, Transaction, Visit};
+use crate::store::engine::{Engine, Family, Opened, StorageError, Transaction, Visit};
 use crate::store::identity::OpenError;
 use crate::telemetry::EngineFigures;
 pub use open::RocksSettings;
@@ -44,7 +44,7 @@ enum Database {
 pub struct Rocks {
     /// The open database, or the error to return while it is closed. Readers clone the `Arc`, so
     /// the lock is only held briefly.
-    database: RwLock<Result<Arc<Database>, ReadError>>,
+    database: RwLock<Result<Arc<Database>, StorageError>>,
     dir: PathBuf,
     settings: RocksSettings,
     /// Base options. Clones share their statistics, so the counters survive a reopen.
@@ -65,7 +65,7 @@ impl std::fmt::Debug for Rocks {
     }
 }
 
-impl From<rocksdb::Error> for ReadError {
+impl From<rocksdb::Error> for StorageError {
     fn from(error: rocksdb::Error) -> Self {
         let text = error.to_string();
         // `ErrorKind` is too coarse, so match on the message. The first two come from the OS.
@@ -103,20 +103,20 @@ impl Rocks {
     ///
     /// # Errors
     /// See [`Self::open_with`].
-    pub fn open(dir: &Path, cache_bytes: usize, sync: bool) -> Result<Self, ReadError> {
+    pub fn open(dir: &Path, cache_bytes: usize, sync: bool) -> Result<Self, StorageError> {
         Self::open_with(dir, RocksSettings { cache_bytes, data_files_max: DATA_FILES_MAX, sync })
     }
 
     /// Opens or creates the database in `dir`. If the disk is full, it is opened read-only and
-    /// writes fail with [`ReadError::Full`] until [`Engine::reopen`] succeeds.
+    /// writes fail with [`StorageError::Full`] until [`Engine::reopen`] succeeds.
     ///
     /// # Errors
     /// Fails if another process is using the database or RocksDB cannot open it.
-    pub fn open_with(dir: &Path, settings: RocksSettings) -> Result<Self, ReadError> {
+    pub fn open_with(dir: &Path, settings: RocksSettings) -> Result<Self, StorageError> {
         let rocks = Self::closed(dir, settings)?;
         dir::remove_probe(dir);
         let database = match dir::check_space(dir).and_then(|()| rocks.open_writable(true)) {
-            Err(ReadError::Full(why)) if dir::has_database(dir) => {
+            Err(StorageError::Full(why)) if dir::has_database(dir) => {
                 tracing::error!(
                     why,
                     "the disk is full: this node is read-only until you free up space"
@@ -133,28 +133,28 @@ impl Rocks {
     ///
     /// # Errors
     /// Fails if the database is missing, in use or unreadable.
-    pub fn open_unchanged(dir: &Path, settings: RocksSettings) -> Result<Self, ReadError> {
+    pub fn open_unchanged(dir: &Path, settings: RocksSettings) -> Result<Self, StorageError> {
         if !dir::has_database(dir) {
             let text = format!("{} contains no node data", dir.display());
-            return Err(ReadError::Engine(text));
+            return Err(StorageError::Engine(text));
         }
         let rocks = Self::closed(dir, settings)?;
         rocks.set_database(Ok(Arc::new(rocks.open_read_only()?)));
         Ok(rocks)
     }
 
-    fn database(&self) -> Result<Arc<Database>, ReadError> {
+    fn database(&self) -> Result<Arc<Database>, StorageError> {
         self.database.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn set_database(&self, database: Result<Arc<Database>, ReadError>) {
+    fn set_database(&self, database: Result<Arc<Database>, StorageError>) {
         *self.database.write().unwrap_or_else(PoisonError::into_inner) = database;
     }
 
     /// Closes the database once running reads have finished. On timeout, it stays open.
-    fn close(&self) -> Result<(), ReadError> {
+    fn close(&self) -> Result<(), StorageError> {
         let database = self.database();
-        self.set_database(Err(ReadError::Reopening));
+        self.set_database(Err(StorageError::Reopening));
         let Ok(mut database) = database else { return Ok(()) };
         for _ in 0..CLOSE_TRIES {
             match Arc::try_unwrap(database) {
@@ -164,7 +164,7 @@ impl Rocks {
             std::thread::sleep(CLOSE_AGAIN);
         }
         self.set_database(Ok(database));
-        Err(ReadError::Engine("timed out after 5 s waiting for reads to finish".to_owned()))
+        Err(StorageError::Engine("timed out after 5 s waiting for reads to finish".to_owned()))
     }
 }
 
@@ -208,7 +208,7 @@ impl Database {
 }
 
 impl Engine for Rocks {
-    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let database = self.database()?;
         let family = database.family(family);
         let value = match &*database {
@@ -224,7 +224,7 @@ impl Engine for Rocks {
         from: &[u8],
         to: Option<&[u8]>,
         visit: &mut Visit<'_>,
-    ) -> Result<(), ReadError> {
+    ) -> Result<(), StorageError> {
         let mut options = ReadOptions::default();
         if let Some(to) = to {
             options.set_iterate_upper_bound(to);
@@ -246,10 +246,10 @@ impl Engine for Rocks {
         cuts(parts, |to| database.bytes_before(family, to))
     }
 
-    fn opened(&self) -> Result<Box<dyn Opened + '_>, ReadError> {
+    fn opened(&self) -> Result<Box<dyn Opened + '_>, StorageError> {
         let database = self.database()?;
         if matches!(*database, Database::ReadOnly(_)) {
-            return Err(ReadError::Full("the database is read-only".to_owned()));
+            return Err(StorageError::Full("the database is read-only".to_owned()));
         }
         Ok(Box::new(database))
     }
@@ -257,12 +257,12 @@ impl Engine for Rocks {
     /// After a failed write or flush, RocksDB rejects writes until it is reopened, even if the
     /// cause has been fixed. Reopening flushes the write-ahead logs, which needs disk space. If
     /// there isn't enough, the database remains available for reads.
-    fn reopen(&self) -> Result<(), ReadError> {
+    fn reopen(&self) -> Result<(), StorageError> {
         dir::probe_space(&self.dir)?;
         if !dir::has_database(&self.dir) {
             // The disk was probably unmounted. Don't create a new database in its place.
             let text = format!("{} no longer contains a database", self.dir.display());
-            return Err(ReadError::Engine(text));
+            return Err(StorageError::Engine(text));
         }
         self.close()?;
         let opened = self.open_writable(false).map(Arc::new);
@@ -271,7 +271,7 @@ impl Engine for Rocks {
                 *self.inode.lock().unwrap_or_else(PoisonError::into_inner) = dir::inode(&self.dir)?;
                 self.set_database(opened.clone());
             }
-            Err(full @ ReadError::Full(_)) => {
+            Err(full @ StorageError::Full(_)) => {
                 self.set_database(self.open_read_only().map(Arc::new).map_err(|_| full.clone()));
             }
             Err(_) => {}
@@ -279,36 +279,38 @@ impl Engine for Rocks {
         opened.map(drop)
     }
 
-    fn copy_to(&self, dir: &Path) -> Result<(), ReadError> {
+    fn copy_to(&self, dir: &Path) -> Result<(), StorageError> {
         match &*self.database()? {
             Database::Writable(db, _) => Ok(Checkpoint::new(db)?.create_checkpoint(dir)?),
             // A checkpoint has to flush the write-ahead logs first.
-            Database::ReadOnly(_) => Err(ReadError::Full("the database is read-only".to_owned())),
+            Database::ReadOnly(_) => {
+                Err(StorageError::Full("the database is read-only".to_owned()))
+            }
         }
     }
 
-    fn leave_note(&self, note: &[u8]) -> Result<(), ReadError> {
+    fn leave_note(&self, note: &[u8]) -> Result<(), StorageError> {
         let latest = self.database()?.latest_write();
         dir::leave_note(&self.dir, latest, note)
-            .map_err(|error| ReadError::Engine(error.to_string()))
+            .map_err(|error| StorageError::Engine(error.to_string()))
     }
 
     fn take_note(&self) -> Option<Vec<u8>> {
         dir::take_note(&self.dir, self.database().ok()?.latest_write())
     }
 
-    fn free_bytes(&self) -> Result<Option<u64>, ReadError> {
+    fn free_bytes(&self) -> Result<Option<u64>, StorageError> {
         let found = dir::inode(&self.dir)?;
         if found != *self.inode.lock().unwrap_or_else(PoisonError::into_inner)
             || !dir::has_database(&self.dir)
         {
             let text = format!("{} is not the directory that was opened", self.dir.display());
-            return Err(ReadError::Engine(text));
+            return Err(StorageError::Engine(text));
         }
         Ok(dir::free_bytes(&self.dir))
     }
 
-    fn used_bytes(&self) -> Result<Option<u64>, ReadError> {
+    fn used_bytes(&self) -> Result<Option<u64>, StorageError> {
         dir::used_bytes(&self.dir).map(Some)
     }
 
@@ -318,7 +320,7 @@ impl Engine for Rocks {
         }
     }
 
-    fn compact(&self, is_cancelled: &dyn Fn() -> bool) -> Result<(), ReadError> {
+    fn compact(&self, is_cancelled: &dyn Fn() -> bool) -> Result<(), StorageError> {
         self.compact_all(is_cancelled)
     }
 
@@ -344,20 +346,24 @@ struct RocksTransaction<'a> {
 }
 
 impl Transaction for RocksTransaction<'_> {
-    fn get_for_update(&mut self, family: Family, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+    fn get_for_update(
+        &mut self,
+        family: Family,
+        key: &[u8],
+    ) -> Result<Option<Bytes>, StorageError> {
         let family = self.database.family(family);
         Ok(self.transaction.get_for_update_cf(family, key, true)?.map(Bytes::from))
     }
 
-    fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), ReadError> {
+    fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
         Ok(self.transaction.put_cf(self.database.family(family), key, value)?)
     }
 
-    fn delete(&mut self, family: Family, key: &[u8]) -> Result<(), ReadError> {
+    fn delete(&mut self, family: Family, key: &[u8]) -> Result<(), StorageError> {
         Ok(self.transaction.delete_cf(self.database.family(family), key)?)
     }
 
-    fn commit(self: Box<Self>) -> Result<(), ReadError> {
+    fn commit(self: Box<Self>) -> Result<(), StorageError> {
         self.transaction.commit().map_err(|error| {
             assert!(error.kind() != ErrorKind::Busy, "conflict despite a single writer: {error}");
             error.into()
@@ -369,7 +375,7 @@ fn visit_all<D: DBAccess>(
     mut entries: DBRawIteratorWithThreadMode<'_, D>,
     from: &[u8],
     visit: &mut Visit<'_>,
-) -> Result<(), ReadError> {
+) -> Result<(), StorageError> {
     entries.seek(from);
     while let Some((key, value)) = entries.item() {
         if visit(key, value).is_break() {

@@ -11,7 +11,7 @@ use rocksdb::{
 };
 
 use super::{Database, Rocks, dir};
-use crate::store::engine::{Family, ReadError};
+use crate::store::engine::{Family, StorageError};
 use crate::telemetry::EngineFigures;
 
 /// The memtable size for each family.
@@ -62,7 +62,7 @@ pub struct RocksSettings {
 
 impl Rocks {
     /// Locks `dir` and sets up the caches, without opening the database yet.
-    pub(super) fn closed(dir: &Path, settings: RocksSettings) -> Result<Self, ReadError> {
+    pub(super) fn closed(dir: &Path, settings: RocksSettings) -> Result<Self, StorageError> {
         let (lock, inode) = (dir::lock(dir)?, dir::inode(dir)?.into());
         // An LRU cache has many small shards. A filter or index that doesn't fit in one would be
         // read and decompressed on every lookup.
@@ -74,7 +74,7 @@ impl Rocks {
         statistics.enable_statistics();
         // Timers would add two clock reads to every lookup.
         statistics.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
-        let (database, dir) = (Err(ReadError::Reopening).into(), dir.to_owned());
+        let (database, dir) = (Err(StorageError::Reopening).into(), dir.to_owned());
         let blob_cutoff = BLOB_GC_AGE_CUTOFF.into();
         Ok(Self {
             database,
@@ -89,7 +89,7 @@ impl Rocks {
         })
     }
 
-    pub(super) fn open_writable(&self, create: bool) -> Result<Database, ReadError> {
+    pub(super) fn open_writable(&self, create: bool) -> Result<Database, StorageError> {
         tolerating_torn_log(|mode| {
             let options = self.options(create, mode);
             let mut write = WriteOptions::default();
@@ -101,7 +101,7 @@ impl Rocks {
     }
 
     /// This works on a full disk, because the write-ahead logs are only replayed into memory.
-    pub(super) fn open_read_only(&self) -> Result<Database, ReadError> {
+    pub(super) fn open_read_only(&self) -> Result<Database, StorageError> {
         tolerating_torn_log(|mode| {
             let options = self.options(false, mode);
             DB::open_cf_descriptors_read_only(&options, &self.dir, self.families(), false)
@@ -168,10 +168,10 @@ impl Rocks {
 /// A failed write can leave a torn record at the end of a log. If a later open flushes that log
 /// and then fails, the next attempt wrongly reports data loss. Retry in a more tolerant mode.
 fn tolerating_torn_log(
-    open: impl Fn(DBRecoveryMode) -> Result<Database, ReadError>,
-) -> Result<Database, ReadError> {
+    open: impl Fn(DBRecoveryMode) -> Result<Database, StorageError>,
+) -> Result<Database, StorageError> {
     match open(DBRecoveryMode::PointInTime) {
-        Err(ReadError::Engine(error)) if error.contains("Column family inconsistency") => {
+        Err(StorageError::Engine(error)) if error.contains("Column family inconsistency") => {
             tracing::warn!(error, "a write-ahead log ends with a partial write; retrying");
             open(DBRecoveryMode::TolerateCorruptedTailRecords)
         }
@@ -213,9 +213,9 @@ fn family_options(family: Family, cache: &Cache, blob_cutoff: f64) -> Options {
     options
 }
 
-fn locked_or_failed(dir: &Path, error: rocksdb::Error) -> ReadError {
+fn locked_or_failed(dir: &Path, error: rocksdb::Error) -> StorageError {
     let text = error.to_string();
     let locked = error.kind() == ErrorKind::IOError
         && (text.contains("lock hold by current process") || text.contains("While lock file"));
-    if locked { ReadError::Locked { path: dir.display().to_string() } } else { error.into() }
+    if locked { StorageError::Locked { path: dir.display().to_string() } } else { error.into() }
 }

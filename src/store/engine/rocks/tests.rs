@@ -1,7 +1,7 @@
 //! RocksDB-specific tests for space reclamation, file layout and reopening.
 
 use super::open::{LOG_BYTES_MAX, WRITE_BUFFER_BYTES};
-use super::{Arc, Engine, Family, Path, ReadError, Rocks};
+use super::{Arc, Engine, Family, Path, Rocks, StorageError};
 
 /// The total size of the write-ahead logs in `dir`.
 fn log_bytes(dir: &Path) -> u64 {
@@ -106,7 +106,7 @@ fn reopening_waits_for_current_users() {
     }
     assert!(!reopening.is_finished(), "the guard must block the reopen");
     let refused = rocks.get(Family::Records, b"before");
-    assert!(matches!(refused, Err(ReadError::Reopening)), "{refused:?}");
+    assert!(matches!(refused, Err(StorageError::Reopening)), "{refused:?}");
     drop(opened);
     reopening.join().unwrap().unwrap();
     assert!(rocks.get(Family::Records, b"before").unwrap().is_some());
