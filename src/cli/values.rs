@@ -236,8 +236,8 @@ pub async fn patch(client: &Client, args: Patch, out: &mut Output<'_>) -> Result
     send_and_describe(client, request, WaitOption::default(), describe, out).await
 }
 
-fn incremented_paths(patch: &[u8]) -> Vec<String> {
-    let operations: Vec<&RawValue> = serde_json::from_slice(patch).unwrap_or_default();
+fn incremented_paths(body: &[u8]) -> Vec<String> {
+    let operations: Vec<&RawValue> = serde_json::from_slice(body).unwrap_or_default();
     let path = |operation| {
         let field = |name| serde_json::from_str::<String>(select(operation, name)?.get()).ok();
         if field("/op")? == "increment" { field("/path") } else { None }

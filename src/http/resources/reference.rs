@@ -110,8 +110,8 @@ fn type_name(schema: &Value) -> String {
         .map(Value::to_string)
         .collect();
     if names.is_empty() {
-        let named = text("$ref").and_then(|path| path.rsplit('/').next());
-        if let Some(name) = named.or(text("type")).or(schema.as_str()) {
+        let referenced = text("$ref").and_then(|path| path.rsplit('/').next());
+        if let Some(name) = referenced.or(text("type")).or(schema.as_str()) {
             return name.to_owned();
         }
         names.extend(items(schema, &["type", "oneOf", "anyOf"]).into_iter().map(type_name));

@@ -262,7 +262,7 @@ impl Store {
                 Some(item) => items.push(item),
                 // A dismissed report leaves an entry behind, unlike an evicted one.
                 None => {
-                    truncated |= self.shared.engine.get(FAMILY, &log::entry_key(number))?.is_none()
+                    truncated |= self.shared.engine.get(FAMILY, &log::entry_key(number))?.is_none();
                 }
             }
         }
