@@ -160,15 +160,22 @@ impl Driver {
                         self.machine.announce(now, seed);
                     }
                 }
-                received = self.io.socket.receive(&mut buffer) => match received {
-                    Ok((length, from)) => self.handle(buffer.get(..length), from),
-                    Err(error) => pause_after(&error).await,
-                },
+                received = self.io.socket.receive(&mut buffer) => {
+                    match received {
+                        Ok((length, from)) => self.handle(buffer.get(..length), from),
+                        Err(error) => pause_after(&error).await,
+                    }
+                    // Clear a backlog before running timers. They would suspect members whose
+                    // replies are still queued, and the resulting gossip would sustain the backlog.
+                    // The delay is limited so that a flood cannot starve them.
+                    if self.io.clock.instant() < due + self.io.settings.probe_period {
+                        continue;
+                    }
+                }
                 // A closed channel just means that the value is final.
                 Ok(()) = self.io.syncing.changed() => {}
                 () = sleep_until(due) => {}
             }
-            // Run timers on every iteration so that a flood cannot starve them.
             if let Err(error) = self.machine.handle_timeout(self.now()) {
                 tracing::warn!("{error}");
             }

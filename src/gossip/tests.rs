@@ -2,13 +2,16 @@
 
 use std::net::Ipv4Addr;
 
+use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::{
-    Arc, BTreeSet, CancellationToken, Clock, Duration, Gossip, Keyring, Member, MemberState,
-    Metrics, SEALED_BYTES_MAX, SeedAnswer, SocketAddr, UdpSocket, config, watch,
+    Arc, BTreeSet, BoxFuture, CancellationToken, Clock, Datagrams, Duration, Gossip, Keyring,
+    KnownMember, Member, MemberState, Metrics, SEALED_BYTES_MAX, SeedAnswer, SocketAddr, UdpSocket,
+    config, io, watch,
 };
+use crate::clock::Fixed;
 use crate::config::Config;
 use crate::gossip::seal::Seal;
 use crate::model::{NodeId, Timestamp};
@@ -260,4 +263,59 @@ async fn a_seed_that_starts_later_is_found() {
     stop.cancel();
     timeout(DEADLINE, task).await.unwrap().unwrap();
     assert_eq!(members.borrow().len(), 2);
+}
+
+/// A socket whose queued datagrams take 100 ms each to read.
+struct Backlog {
+    queued: Semaphore,
+    time: Arc<Fixed>,
+    /// The length of the queue at each send.
+    sends: watch::Sender<Vec<usize>>,
+}
+
+impl Datagrams for Arc<Backlog> {
+    fn send<'a>(&'a self, _: SocketAddr, _: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
+        self.sends.send_modify(|sends| sends.push(self.queued.available_permits()));
+        Box::pin(async { Ok(()) })
+    }
+
+    fn receive<'a>(&'a self, _: &'a mut [u8]) -> BoxFuture<'a, io::Result<(usize, SocketAddr)>> {
+        Box::pin(async {
+            self.queued.acquire().await.unwrap().forget();
+            self.time.pass(Duration::from_millis(100));
+            Ok((SEALED_BYTES_MAX + 1, (Ipv4Addr::LOCALHOST, 3).into()))
+        })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_delays_timers_by_one_probe_period() {
+    let (sends, mut sent) = watch::channel(vec![]);
+    let socket = Arc::new(Backlog { queued: Semaphore::new(0), time: Fixed::still(1, 1), sends });
+    let absent = KnownMember {
+        member: member(2, (Ipv4Addr::LOCALHOST, 2).into()),
+        state: MemberState::Down,
+        since: Timestamp::ZERO,
+        away: Duration::ZERO,
+    };
+    let gossip = Gossip {
+        socket: Box::new(socket.clone()),
+        me: member(1, (Ipv4Addr::LOCALHOST, 1).into()),
+        keys: ring(&secret(1)),
+        settings: Config::defaults().unwrap().gossip,
+        known: watch::Sender::new(vec![absent]),
+        since: watch::Sender::default(),
+        clock: Clock::from_source(socket.time.clone()),
+        metrics: Metrics::new(),
+        members: watch::Sender::default(),
+        syncing: watch::channel(false).1,
+        syncing_members: watch::Sender::default(),
+        seeds: watch::Sender::default(),
+    };
+    tokio::spawn(gossip.run(CancellationToken::new()));
+    // The absent member is contacted at startup, and is due again after ten datagrams.
+    timeout(DEADLINE, sent.changed()).await.unwrap().unwrap();
+    socket.queued.add_permits(25);
+    timeout(DEADLINE, sent.changed()).await.unwrap().unwrap();
+    assert_eq!(*sent.borrow(), [0, 5]);
 }

@@ -73,6 +73,8 @@ pub struct Membership {
     learned: u64,
     /// How many times a peer has reported a higher bump for this id.
     overtaken: u32,
+    /// The bump and foca incarnation in the latest datagram sent. Older suspicions are refuted.
+    announced: (u64, u16),
     left: bool,
 }
 
@@ -116,6 +118,7 @@ impl Membership {
             active: 0,
             learned: 0,
             overtaken: 0,
+            announced: (0, 0),
             left: false,
         })
     }
@@ -132,7 +135,7 @@ impl Membership {
         if bytes.len() > DATAGRAM_BYTES_MAX {
             return Err(MembershipError::Oversized);
         }
-        let (mut header, updates) = wire::decode(bytes)?;
+        let (mut header, mut updates) = wire::decode(bytes)?;
         let me = self.foca.identity();
         if header.src == *me {
             // One of the seeds is this node.
@@ -143,6 +146,11 @@ impl Membership {
         }
         self.check_room(&header.src, &updates)?;
         self.effects.now = now;
+        let refuted = |update: &Update| {
+            update.id() == me
+                && update.state() == foca::State::Suspect
+                && (me.bump, update.incarnation()) < self.announced
+        };
         let result = match header.message {
             Message::Announce if header.dst.is_anyone() => {
                 header.dst = me.clone();
@@ -152,6 +160,12 @@ impl Membership {
             }
             Message::TurnUndead { known } if header.dst == *me => {
                 self.handle_turn_undead(known, header.src.member.gossip, bytes)
+            }
+            // foca would answer every copy of an old suspicion with up to eight datagrams.
+            _ if updates.iter().any(refuted) => {
+                updates.retain(|update| !refuted(update));
+                let bytes = wire::encode(&header, &updates)?;
+                self.foca.handle_data(&bytes, &mut self.effects).map_err(Into::into)
             }
             _ => self.foca.handle_data(bytes, &mut self.effects).map_err(Into::into),
         };
@@ -376,14 +390,12 @@ impl Membership {
     }
 
     /// Corrects an outgoing datagram, or returns `None` to suppress it.
-    fn checked(&self, to: &MemberIdentity, bytes: Vec<u8>) -> Option<Vec<u8>> {
-        match wire::decode_header(&mut bytes.as_slice()) {
-            Ok(header) if matches!(header.message, Message::TurnUndead { .. }) => {
-                self.undead(to, header)
-            }
-            Ok(DatagramHeader { message: Message::Ping(_), .. }) => {
-                Some(self.with_suspicion(to, &bytes).unwrap_or(bytes))
-            }
+    fn checked(&mut self, to: &MemberIdentity, bytes: Vec<u8>) -> Option<Vec<u8>> {
+        let Ok(header) = wire::decode_header(&mut bytes.as_slice()) else { return Some(bytes) };
+        self.announced = (header.src.bump, header.src_incarnation);
+        match header.message {
+            Message::TurnUndead { .. } => self.undead(to, header),
+            Message::Ping(_) => Some(self.with_suspicion(to, &bytes).unwrap_or(bytes)),
             _ => Some(bytes),
         }
     }

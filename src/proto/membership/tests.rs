@@ -563,6 +563,19 @@ fn from_stranger(machine: &Membership, message: Message, updates: &[Update]) -> 
 }
 
 #[test]
+fn each_suspicion_is_refuted_once() {
+    let mut machine = lone();
+    let answers = [0, 0, 1, 0, 1].map(|incarnation| {
+        let me = machine.foca.identity().clone();
+        let suspicion = Update::new(me, incarnation, foca::State::Suspect);
+        let ping = from_stranger(&machine, Message::Ping(0), &[suspicion]);
+        machine.handle_datagram(Duration::ZERO, &ping).unwrap();
+        std::iter::from_fn(|| machine.poll_output()).count()
+    });
+    assert_eq!(answers, [2, 1, 2, 1, 1], "a repeat only gets the ack");
+}
+
+#[test]
 fn a_node_that_left_ignores_the_news_of_its_end() {
     let mut net = Net::cluster(2, 8, 0.0);
     net.leave(1);
