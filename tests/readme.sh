@@ -88,6 +88,8 @@ serve() {
     local end=$((SECONDS + 60)) command
     [[ -z $serving ]] || stop_serving
     command=$(with_options "${1%%&*}")
+    # Clear the previous node's ready line first; the background job may start late.
+    : >"$work/ready"
     eval "exec $command" </dev/null >"$work/ready" 2>"$work/serve.log" &
     serving=$!
     until grep -q '^ready ' "$work/ready"; do
