@@ -41,7 +41,7 @@ one client reports the other when it next renews or releases the lock, and exits
 
 The command runs in its own process group, and the lock is held until that group is empty.
 Signals are forwarded to the group, and killing kvs kills it too. Processes that leave the group,
-such as daemons, are not covered. Ctrl-Z is ignored.
+such as daemons and `timeout` without --foreground, are not covered. Ctrl-Z is ignored.
 
 The lease is renewed while the command runs. If two thirds of it pass without a renewal, the
 group receives SIGTERM, followed by SIGKILL before the lease expires.

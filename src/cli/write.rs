@@ -130,7 +130,9 @@ impl GivenValue {
 
     /// Returns the type to use for a new key.
     pub fn own_type(&self) -> ContentType {
-        let text = || ContentType::parse("text/plain").ok().filter(|text| fits(&self.bytes, text));
+        // without a charset, many clients decode text as Latin-1
+        let name = if self.bytes.is_ascii() { "text/plain" } else { "text/plain; charset=utf-8" };
+        let text = || ContentType::parse(name).ok().filter(|text| fits(&self.bytes, text));
         self.content_type.clone().or_else(text).unwrap_or_else(ContentType::octet_stream)
     }
 
@@ -197,6 +199,9 @@ fn fits(value: &[u8], content_type: &ContentType) -> bool {
         json::check(value).is_ok()
     } else if mentions(&["text/", "/xml", "+xml", "yaml", "toml", "ndjson"]) {
         is_text || (name.contains("charset=") && !name.contains("utf-8"))
+    } else if name == "application/x-www-form-urlencoded" {
+        // `curl -d` uses this type for any value
+        value.contains(&b'=')
     } else {
         !is_text || !mentions(&["image/", "audio/", "video/", "font/", "zip"])
     }

@@ -97,4 +97,7 @@ async fn a_key_keeps_its_type_if_the_value_fits() {
     assert!(write("put k on", "text/plain").await.contains("previous type, application/json"));
     write("put k x --content-type image/png", "image/png").await;
     assert!(write("cas k y --expect-exists", "text/plain").await.contains("image/png"));
+    let form = "application/x-www-form-urlencoded";
+    write(&format!("put k on --content-type {form}"), form).await;
+    assert!(write("put k é", "text/plain; charset=utf-8").await.contains(form));
 }
