@@ -95,7 +95,8 @@ impl Map {
     fn apply_outlines(&mut self, outlines: Vec<Outline>) -> Vec<Key> {
         let (mut records, mut lacking) = (Vec::new(), Vec::new());
         for (key, header) in outlines {
-            let header = header.expect("nothing is let go here");
+            // The contexts are empty, so a key that the peer lacks changes nothing.
+            let Some(header) = header else { continue };
             let held = self.records.get(&key);
             match held.filter(|held| header.parent == Some(held.header.version.uuid)) {
                 Some(Record { body, .. }) => {
