@@ -5,7 +5,7 @@
 #
 #   --no-install   list missing tools instead of installing them
 #
-# The first run compiles RocksDB; tests/README.md lists how long each phase takes.
+# The first run compiles RocksDB. Each run ends with the time of every phase.
 # Exit status: 0 passed, 1 a phase failed, 2 a required tool is missing.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
