@@ -9,6 +9,10 @@
 #   machine     Compares both storage engines with a model for KVS_MACHINE_SECONDS (1800), starting
 #               at seed KVS_MACHINE_FIRST (random). A failure prints its seed and a minimal history.
 #   kill        Runs the `kill -9` tests KVS_TEST_SCALE (5) times as long as the gate does.
+#   power [BIN [OPTION ...]]
+#               Shuts down a loaded node's file system without flushing it, KVS_POWER_ROUNDS (30)
+#               times. Builds kvs unless BIN is given, and passes the options to `kvs serve`.
+#               Requires root, python3 and loop devices.
 #   faults      Injects an I/O error or a full disk at each system call in turn.
 #   limits      Stores a million records and 300 maximum-size values under `ulimit -n 256`, opens
 #               1,100 idle connections under `ulimit -n 1024`, and scales the 512 MiB memory test by
@@ -102,6 +106,12 @@ run_tests() { KVS_TEST_SCALE=${KVS_TEST_SCALE:-5} cargo test --locked --test it 
 run_kill() {
     count_tests crash::kill_
     run_tests crash::kill_
+}
+
+run_power() {
+    ((EUID == 0)) || stop "cutting the power requires root"
+    (($# > 0)) || cargo test --locked --no-run --test it || return 1
+    tests/power.py "${1:-$CARGO_TARGET_DIR/debug/kvs}" "${@:2}"
 }
 
 run_faults() {
@@ -278,7 +288,7 @@ run_mutants() {
 }
 
 case ${1:-} in
-    sim | machine | kill | faults | limits | chaos | members | outside | containers | hosts | bench | api | clients | model | mutants | fuzz)
+    sim | machine | kill | power | faults | limits | chaos | members | outside | containers | hosts | bench | api | clients | model | mutants | fuzz)
         begin=$SECONDS
         if "run_$1" "${@:2}"; then
             printf 'long.sh %s: passed in %d s\n' "$1" $((SECONDS - begin))
@@ -289,7 +299,7 @@ case ${1:-} in
         ;;
     -h | --help) sed -n '2,/^set /p' tests/long.sh | sed '$d; s/^# \{0,1\}//' ;;
     *)
-        stop "choose a suite: tests/long.sh sim, machine, kill, faults, limits, chaos, members," \
-            "outside, containers, hosts, bench, api, clients, model, mutants or fuzz"
+        stop "choose a suite: tests/long.sh sim, machine, kill, power, faults, limits, chaos," \
+            "members, outside, containers, hosts, bench, api, clients, model, mutants or fuzz"
         ;;
 esac
