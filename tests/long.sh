@@ -30,7 +30,9 @@
 #               root.
 #   bench [NAME ...]
 #               Runs all or the named benchmarks and compares them with tests/bench/aims.tsv. Fails
-#               on a large regression. Takes half an hour and needs an idle machine.
+#               on a large regression. Takes about 20 minutes and needs an idle machine. Each file
+#               in tests/bench lists its settings. To repeat one comparison in reverse order:
+#               KVS_BENCH_REVERSE=1 KVS_BENCH_ONLY=put KVS_BENCH_STORES=redis long.sh bench peers
 #   api         Runs schemathesis against /openapi.json for KVS_API_SECONDS (300). Requires python3
 #               with venv, and access to PyPI.
 #   clients [BIN]
@@ -252,15 +254,25 @@ run_model() {
 }
 
 run_bench() {
-    local names=("$@")
-    ((${#names[@]} > 0)) || names=('*')
-    cargo bench --locked "${names[@]/#/--bench=}" | tee "$work/bench" || return 1
-    bench_table "$work/bench"
+    local names=("$@") name started failed=()
+    (($# > 0)) || names=(peers large swap reconcile collect front overload)
+    # A benchmark that does not build fails again below, without stopping the others.
+    cargo bench --locked --no-run "${names[@]/#/--bench=}" || true
+    for name in "${names[@]}"; do
+        started=$SECONDS
+        cargo bench --locked --quiet --bench "$name" | tee -a "$work/bench" || failed+=("$name")
+        printf '%s took %d s\n\n' "$name" $((SECONDS - started))
+    done
+    bench_table "$work/bench" $(($# == 0)) || failed+=("a regression")
+    ((${#failed[@]} == 0)) && return
+    printf 'FAILED: %s\n' "${failed[@]}" >&2
+    return 1
 }
 
-# Compares the results in file $1 with their targets. Fails if any is worse than its guard.
+# Compares the results in file $1 with their targets, listing missing ones too if $2 is 1. Fails if
+# any is worse than its guard.
 bench_table() {
-    awk -F '\t' '
+    awk -v all="$2" -F '\t' '
         function holds(value, bound) {
             if (bound == "-") return 1
             return bound ~ /^>=/ ? value >= substr(bound, 3) + 0 : value <= substr(bound, 3) + 0
@@ -273,7 +285,10 @@ bench_table() {
             print "\n| measurement | target | median | range, runs | |\n|---|---|---|---|---|"
             for (at = 1; at <= count; at++) {
                 name = names[at]
-                if (!(name in median)) continue
+                if (!(name in median)) {
+                    if (all) printf "| %s | %s | | | NOT MEASURED |\n", name, aims[name]
+                    continue
+                }
                 word = holds(median[name], aims[name]) ? "met" : "missed"
                 if (!holds(median[name], guards[name])) { word = "WORSE THAN BEFORE"; worse = 1 }
                 printf "| %s | %s | %s | %s | %s |\n", name, aims[name], shown(median[name]), runs[name], word

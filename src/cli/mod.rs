@@ -7,7 +7,7 @@
 
 mod audit;
 mod backup;
-mod bench;
+pub mod bench;
 mod cas;
 mod check;
 mod client;

@@ -21,9 +21,6 @@ use kvs::clock::Clock;
 use kvs::model::{
     Ancestry, Content, ContentType, Dot, Header, Key, NodeId, Prefix, Record, Timestamp, Version,
 };
-use kvs::store::engine::{Engine, Family};
-use kvs::store::feed::{Cause, FeedEntry};
-use kvs::store::layout::{self, Body, Stored};
 use kvs::store::rocks::Rocks;
 use kvs::store::{Change, Lifetime, Settings, Store, Write};
 use kvs::telemetry::Metrics;
@@ -42,35 +39,7 @@ fn row(what: &str, value: impl std::fmt::Display) {
 fn main() {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let dead = number("KVS_BENCH_DEAD", 1_000_000_u64);
-    costs();
-    row("bytes of the index of the dead for each, on the disk", index_bytes(dead));
     runtime.block_on(collection(dead));
-}
-
-/// Prints the uncompressed size of a record's causal metadata.
-fn costs() {
-    let now = Clock::system().now();
-    let seen_by = |origins: u128| {
-        let ids = (0..origins).map(|n| NodeId::from_u128(u128::MAX / 3 + n));
-        ids.fold(None, |ancestry, id| Some(Ancestry::after_write(ancestry.as_ref(), id, now)))
-    };
-    let header = |origins| {
-        let Record { header, .. } = record(now, Some(b""));
-        Header { ancestry: seen_by(origins).unwrap_or_default(), ..header }
-    };
-    let stored = |header: Header| Stored::new(header, Body::Inline(Bytes::new())).encode().len();
-    for origins in [1, 2, 3, 16] {
-        let bytes = stored(header(origins)) - stored(header(0));
-        row(&format!("bytes of `ancestry` in a record that {origins} nodes wrote"), bytes);
-    }
-    row("bytes of all else of a record, key and value apart", stored(header(0)));
-    let item = FeedEntry::new(
-        1,
-        Key::parse("sessions/000000000001").expect("a key"),
-        header(1),
-        Cause::Client,
-    );
-    row("bytes of a change in the feed", layout::encode_feed(&[item]).len());
 }
 
 fn key(n: u64) -> Key {
@@ -151,6 +120,7 @@ async fn collection(dead: u64) {
     let end = CancellationToken::new();
     let sweeping = tokio::spawn(store.clone().keep_swept(end.clone()));
     while store.counts().tombstones > 0 {
+        assert!(began.elapsed() < Duration::from_secs(300), "the collection does not finish");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     end.cancel();
@@ -160,9 +130,9 @@ async fn collection(dead: u64) {
     let beside = puts.await.expect("no panic");
     row("  puts during it", described(&beside));
     let ratio = part(&beside, 999).as_secs_f64() / part(&quiet, 999).as_secs_f64();
-    figure("put during a collection, p99.9, of a quiet one", [ratio]);
+    figure("Put p99.9 during tombstone collection / baseline", [ratio]);
     row("  dead records left", store.counts().tombstones);
-    for wait in [0, 2, 10] {
+    for wait in [0, 2] {
         tokio::time::sleep(Duration::from_secs(wait)).await;
         row(&format!("  a page behind the dead, ms, after {wait} s more"), page(&store).await);
     }
@@ -214,28 +184,6 @@ async fn page(store: &Store) -> String {
     let page = store.scan(&prefix, None, 100, None).await.expect("scanned");
     assert_eq!(page.items.len(), 100, "the live ones lie behind the dead");
     format!("{:.1}", began.elapsed().as_secs_f64() * 1000.0)
-}
-
-/// Measures the compressed size of an entry in the dead-record index.
-fn index_bytes(dead: u64) -> u64 {
-    let dir = tempfile::tempdir().expect("a directory");
-    let fill = |engine: &Rocks, family| {
-        for begin in (0..dead).step_by(usize::try_from(BATCH).expect("it fits")) {
-            let opened = engine.opened().expect("open");
-            let mut transaction = opened.begin();
-            for n in begin..dead.min(begin + BATCH) {
-                let at = Timestamp::saturating(1_800_000_000_000_000 + 10 * n);
-                transaction.put(family, &layout::expiry_key(at, &key(n)), &[]).expect("put");
-            }
-            transaction.commit().expect("committed");
-        }
-    };
-    let engine = Rocks::open(dir.path(), CACHE_BYTES, false).expect("a database");
-    fill(&engine, Family::Tombstones);
-    // Reopening flushes the WAL to tables.
-    engine.reopen().expect("open again");
-    drop(engine);
-    bytes(dir.path()) / dead.max(1)
 }
 
 fn bytes(dir: &Path) -> u64 {

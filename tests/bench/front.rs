@@ -1,104 +1,68 @@
-//! Measures the overhead of scans, counters, watches, HTTPS, tokens and the audit log.
+//! Measures the overhead of scans, watches, HTTPS, tokens and the audit log.
 //!
 //! Run with `cargo bench --bench front`.
 //!
-//! - `KVS_BENCH_SECONDS` (3): duration of each measurement
+//! - `KVS_BENCH_SECONDS` (2): duration of each measurement
 //! - `KVS_BENCH_KEYS` (1000000): size of the largest prefix
 //! - `KVS_BENCH_WATCHERS` (5000): number of watchers
 
 #![allow(clippy::disallowed_methods, reason = "time is real here")]
 
-mod line;
+mod load;
 mod settings;
 #[path = "../support/mod.rs"]
 #[allow(dead_code, unused_imports, reason = "the integration tests use the rest")]
 mod support;
 
-use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
-use line::Line;
+use futures_util::future::{join_all, try_join_all};
+use kvs::cli::bench::Target;
+use load::{Request, rate};
 use settings::number;
 use support::Site;
 use support::command::kvs;
 
-/// How many keys one transaction writes.
-const TXN: usize = 1000;
+/// Few enough keys for their histories to be full almost at once.
+const KEYS: u64 = 64;
 
-fn request(method: &str, path: &str, headers: &str, body: &str) -> Vec<u8> {
-    let length = body.len();
-    format!(
-        "{method} {path} HTTP/1.1\r\nhost: 127.0.0.1\r\ncontent-length: {length}\r\n{headers}\r\n\
-         {body}"
-    )
-    .into_bytes()
+#[tokio::main]
+async fn main() {
+    let span = load::span(2.0);
+    ranges(number("KVS_BENCH_KEYS", 1_000_000), span).await;
+    secure(span).await;
+    guarded(span).await;
+    audited(span).await;
+    watchers(number("KVS_BENCH_WATCHERS", 5000), span).await;
 }
 
-fn main() {
-    let span = Duration::from_secs(number("KVS_BENCH_SECONDS", 3));
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    runtime.block_on(async {
-        ranges(number("KVS_BENCH_KEYS", 1_000_000), span).await;
-        counters(span).await;
-        secure(span).await;
-        guarded(span).await;
-        audited(span).await;
-        watchers(number("KVS_BENCH_WATCHERS", 5000), span).await;
-    });
+fn put(n: u64) -> Request {
+    load::put(format!("/kv/k/{}", n % KEYS))
 }
 
-/// Returns the throughput of 64 clients that repeat the request built by `make`.
-async fn rate(node: SocketAddr, span: Duration, make: impl Fn(usize) -> Vec<u8>) -> f64 {
-    rate_of(open(node).await, span, make).await
-}
-
-async fn open(node: SocketAddr) -> Vec<Line> {
-    join_all((0..64).map(|_| Line::open(node))).await
-}
-
-async fn rate_of(lines: Vec<Line>, span: Duration, make: impl Fn(usize) -> Vec<u8>) -> f64 {
-    let end = Instant::now() + span;
-    let clients = lines.into_iter().enumerate().map(|(at, mut line)| {
-        let request = make(at);
-        tokio::spawn(async move {
-            let mut done = 0_u32;
-            while Instant::now() < end {
-                let status = line.ask(&request).await;
-                assert!(status < 400, "{}", String::from_utf8_lossy(line.answer()));
-                done += 1;
-            }
-            done
-        })
-    });
-    let done: u32 = join_all(clients).await.into_iter().map(|done| done.expect("it ends")).sum();
-    f64::from(done) / span.as_secs_f64()
+fn get(n: u64) -> Request {
+    load::get(format!("/kv/k/{}", n % KEYS))
 }
 
 /// Compares a conditional scan of an unchanged prefix with a single read and a full scan.
-async fn ranges(most: usize, span: Duration) {
+async fn ranges(most: u64, span: Duration) {
     let node = Site::alone().node("n1", &[]).await;
-    let (mut line, mut filled) = (Line::open(node.http).await, 0);
+    let mut filled = 0;
     for keys in [1000, 100_000, 1_000_000].into_iter().filter(|keys| *keys <= most) {
-        while filled < keys {
-            let put = |at| format!(r#"{{"put":{{"key":"p/{at:08}","data":{at}}}}}"#);
-            let puts: Vec<_> = (filled..filled + TXN).map(put).collect();
-            let txn = format!(r#"{{"success":[{}]}}"#, puts.join(","));
-            assert_eq!(line.ask(&request("POST", "/txn", "", &txn)).await, 200);
-            filled += TXN;
-        }
-        line.ask(&request("GET", "/scan/p?limit=1", "", "")).await;
-        let answer = String::from_utf8_lossy(line.answer()).into_owned();
-        let tag = answer.lines().find_map(|line| line.strip_prefix("etag: ")).expect("a tag");
-        let known = request("GET", "/scan/p", &format!("if-none-match: {tag}\r\n"), "");
-        assert_eq!(line.ask(&known).await, 304);
-        let unchanged = rate(node.http, span, |_| known.clone()).await;
-        let get = rate(node.http, span, |_| request("GET", "/kv/p/00000007", "", "")).await;
+        load::preload(node.http, filled..keys).await;
+        filled = keys;
+        load::settle(&[node.pid()]).await;
+        let page = node.client.get("/scan/k?limit=1").await;
+        let known = format!("if-none-match: {}\r\n", page.header("etag").expect("a tag"));
+        let status = load::connect(node.http).await.ask("GET", "/scan/k", &known, b"").await;
+        assert_eq!(status.expect("an answer"), 304);
+        let scan = move |_| ("GET", "/scan/k".into(), known.clone(), Vec::new());
+        let unchanged = rate(node.http, span, scan).await;
+        let get = rate(node.http, span, get).await;
         let began = Instant::now();
         let scan = node.client.send(
             reqwest::Method::GET,
-            "/scan/p",
+            "/scan/k",
             &[("accept", "application/x-ndjson")],
             "",
         );
@@ -112,39 +76,21 @@ async fn ranges(most: usize, span: Duration) {
     }
 }
 
-/// Compares increments with puts on a single key.
-async fn counters(span: Duration) {
-    let node = Site::alone().node("n1", &[]).await;
-    let puts = rate(node.http, span, |_| request("PUT", "/kv/one", "", "7")).await;
-    let add = r#"[{"op":"increment","path":""}]"#;
-    let typed = "content-type: application/json-patch+json\r\n";
-    let added = rate(node.http, span, |_| request("PATCH", "/kv/count", typed, add)).await;
-    let read = node.client.get("/kv/count").await.expect(200).text();
-    println!(
-        "puts of one key: {puts:.0}/s; increments of one number: {added:.0}/s ({:.2})",
-        added / puts
-    );
-    println!("  the number is {read}, after {:.0} increments", added * span.as_secs_f64());
-}
-
 /// Compares HTTPS with plain HTTP.
 async fn secure(span: Duration) {
     let plain = Site::alone().node("n1", &[]).await;
     let site = Site::alone().secure();
     let node = site.node("n1", &[]).await;
-    let ca = std::fs::read_to_string(site.file("ca.pem")).expect("an authority");
-    let tls = Arc::new(support::client::trusting(&ca, rustls::ALL_VERSIONS));
-    for (what, method, body) in [("puts", "PUT", "7".repeat(100)), ("reads", "GET", String::new())]
-    {
-        let make = |at| request(method, &format!("/kv/{at}"), "", &body);
+    let tls = Target::new(node.url(), Some(site.file("ca.pem").as_ref())).expect("an authority");
+    for (what, make) in [("puts", put as fn(u64) -> Request), ("reads", get)] {
         let clear = rate(plain.http, span, make).await;
-        let lines = open(node.http).await.into_iter().map(|line| line.secure(&tls));
-        let secure = rate_of(join_all(lines).await, span, make).await;
+        let mut lines = load::repeaters(&tls, load::clients(), make).await;
+        let secure = load::run(&mut lines, span, None).await.rate();
         println!("{what}: {clear:.0}/s; over HTTPS: {secure:.0}/s ({:.2})", secure / clear);
     }
     let (began, count) = (Instant::now(), 500_u32);
     for _ in 0..count {
-        Line::open(node.http).await.secure(&tls).await;
+        tls.connect().await.expect("a handshake");
     }
     println!(
         "  a new connection takes {:.1} ms",
@@ -163,18 +109,20 @@ async fn guarded(span: Duration) {
     let token = format!("authorization: Bearer {}\r\n", token.trim());
     let keys = site.file("keys");
     let node = site.set("auth.keys_dir", keys).node("n1", &[]).await;
-    for (what, method, body) in [("puts", "PUT", "7".repeat(100)), ("reads", "GET", String::new())]
-    {
-        let make = |token: &str, at| request(method, &format!("/kv/{at}"), token, &body);
-        let open = rate(plain.http, span, |at| make("", at)).await;
-        let with = rate(node.http, span, |at| make(&token, at)).await;
+    for (what, make) in [("puts", put as fn(u64) -> Request), ("reads", get)] {
+        let token = token.clone();
+        let signed = move |n| {
+            let (method, path, _, body) = make(n);
+            (method, path, token.clone(), body)
+        };
+        let open = rate(plain.http, span, make).await;
+        let with = rate(node.http, span, signed).await;
         println!("{what}: {open:.0}/s; with a token: {with:.0}/s ({:.2})", with / open);
     }
 }
 
 /// Compares puts with and without the audit log.
 async fn audited(span: Duration) {
-    let put = |at| request("PUT", &format!("/kv/quiet/{at}"), "", "7");
     let (plain, keeping) = (Site::alone(), Site::alone().set("audit.enabled", true));
     let (plain, keeping) = (plain.node("n1", &[]).await, keeping.node("n1", &[]).await);
     let without = rate(plain.http, span, put).await;
@@ -184,12 +132,12 @@ async fn audited(span: Duration) {
 
 /// Measures put throughput and fan-out latency for a key with many watchers.
 async fn watchers(count: u32, span: Duration) {
-    let node = Site::alone().node("n1", &[]).await;
-    let put = |at| request("PUT", &format!("/kv/quiet/{at}"), "", "7");
+    let site = Site::alone().set("limits.connections_per_address_max", 16_384);
+    let node = site.node("n1", &[]).await;
     let alone = rate(node.http, span, put).await;
     let mut lines = join_all((0..count).map(async |_| {
-        let mut line = Line::open(node.http).await;
-        line.begin(&request("GET", "/watch/loud", "", "")).await;
+        let mut line = load::connect(node.http).await;
+        line.begin("/watch/loud").await.expect("a watch");
         line
     }))
     .await;
@@ -202,7 +150,8 @@ async fn watchers(count: u32, span: Duration) {
     for round in 0..10 {
         let (key, began) = (format!("loud/{round}"), Instant::now());
         node.client.put(&format!("/kv/{key}"), "x").await.expect(201);
-        join_all(lines.iter_mut().map(|line| line.until(&key))).await;
+        let seen = lines.iter_mut().map(|line| line.until(key.as_bytes()));
+        try_join_all(seen).await.expect("an event");
         times.push(began.elapsed());
     }
     times.sort_unstable();

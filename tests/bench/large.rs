@@ -4,12 +4,15 @@
 //! `cargo bench --bench large` uses release nodes with default settings.
 //!
 //! - `KVS_BENCH_RECORDS` (1000000): number of records
-//! - `KVS_BENCH_SECONDS` (5): duration of each measurement
+//! - `KVS_BENCH_KEYS` (100000): additional keys that the puts overwrite, all with full histories
+//! - `KVS_BENCH_WARM_UP` (60): minimum seconds of load before puts are measured
+//! - `KVS_BENCH_SECONDS` (4): duration of each measurement
 //! - `KVS_BENCH_ROUNDS` (5): repetitions of the short measurements
 
 #![allow(clippy::disallowed_methods, reason = "time is real here")]
 
 mod figure;
+mod load;
 mod raw;
 mod settings;
 #[path = "../support/mod.rs"]
@@ -19,13 +22,14 @@ mod support;
 use std::time::{Duration, Instant};
 
 use figure::figure;
+use kvs::cli::bench::Measured;
+use load::{Repeater, VALUE, settle};
 use serde_json::Value;
 use settings::number;
 use support::cluster::converged;
 use support::command::kvs;
-use support::{Node, Site};
+use support::{Node, Site, ensure, eventually};
 
-const VALUE_BYTES: usize = 100;
 /// How many records raw RocksDB commits at once.
 const GROUP: u32 = 1000;
 /// Number of samples of the disk's commit latency.
@@ -33,73 +37,107 @@ const COMMITS: usize = 1000;
 /// Rounds of puts to run while waiting for compactions.
 const COMPACTION_ROUNDS: u32 = 12;
 /// Timeout for the initial sync.
-const FILLED_WITHIN: Duration = Duration::from_secs(1800);
+const FILLED_WITHIN: Duration = Duration::from_secs(600);
 
-fn main() {
-    let records = number("KVS_BENCH_RECORDS", 1_000_000_u32);
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    runtime.block_on(async {
-        // Restore the defaults, which the test helpers shorten.
-        let site = Site::clustered().set("gossip.probe_period", "1s").set("sync.interval", "10s");
-        let node = site.node("n1", &[]).await;
-        reads(&node, records);
-        busy(&node);
-        compactions(&node).await;
-        let node = restarts(node).await;
-        let second = fill(&site, &node, records).await;
-        let second = catch_up(&node, second).await;
-        let third = serve_bootstrap(&site, &node).await;
-        lag(&node, &second);
-        idle(&third).await;
-    });
+#[tokio::main(flavor = "current_thread")]
+async fn main() {
+    let (records, site) = (number("KVS_BENCH_RECORDS", 1_000_000_u32), load::clustered());
+    let node = site.node("n1", &[]).await;
+    let read = bench(&node, span(), &["get", "--keys", &records.to_string(), "--keep"]).await;
+    let reads = read["answered_per_second"].as_f64().expect("a rate");
+    row(&format!("reads a second among {records} keys"), format!("{reads:.0}"));
+    figure("Memory with 1M records, MB", [node.memory_now() as f64 / 1e6]);
+    let node = restarts(node).await;
+    let mut second = fill(&site, &node, records).await;
+    second.stop().await;
+    load::warm_up(&mut writers(&node).await, load::warm_up_span(), keys() * load::VERSIONS).await;
+    busy(&node).await;
+    let node = restarts_under_load(node).await;
+    let second = beside(&node, "a peer catches up", second.restart()).await;
+    let third = beside(&node, "a new node syncs", site.node("n3", &[&node])).await;
+    idle(&[&node, &second, &third]).await;
+    lag(&node, &second).await;
+}
+
+fn span() -> Duration {
+    load::span(4.0)
+}
+
+fn keys() -> u64 {
+    number("KVS_BENCH_KEYS", 100_000)
 }
 
 fn row(what: &str, value: impl std::fmt::Display) {
     println!("{what:<58} {value}");
 }
 
-/// Runs `kvs bench` against `url` and parses its report.
-fn bench(url: &str, arguments: &[&str]) -> Value {
-    let span = format!("{}s", number("KVS_BENCH_SECONDS", 5));
-    let common = ["--url", url, "-o", "json", "bench", "--for", &span];
-    let ended = kvs(common.iter().chain(arguments)).expect(0);
-    serde_json::from_slice(&ended.out).expect("JSON")
+/// Runs `kvs bench` and parses its report.
+async fn bench(node: &Node, span: Duration, arguments: &[&str]) -> Value {
+    let span = format!("{}ms", span.as_millis());
+    let common = ["--url", node.url(), "-o", "json", "bench", "--for", &span];
+    let words: Vec<_> = common.iter().chain(arguments).map(ToString::to_string).collect();
+    tokio::task::spawn_blocking(|| kvs(words).expect(0).json()).await.expect("it ends")
 }
 
-fn rate(told: &Value) -> f64 {
-    told["answered_per_second"].as_f64().expect("a rate")
+async fn writers(node: &Node) -> Vec<Repeater> {
+    let (keys, first) = (keys(), u64::from(rand::random::<u32>()));
+    let put = move |n| load::put(format!("/kv/k/{}", load::scattered(first + n, keys)));
+    load::repeaters(&load::target(node.http), load::clients(), put).await
 }
 
-fn percentile(told: &Value, name: &str) -> Duration {
-    Duration::from_micros(told["microseconds"][name].as_u64().expect("a time"))
+async fn puts(node: &Node, span: Duration, rate: Option<u32>) -> Measured {
+    let mut writers = writers(node).await;
+    // One request each, so that accepting the connections is not measured.
+    load::run(&mut writers, Duration::ZERO, None).await;
+    let puts = load::run(&mut writers, span, rate).await;
+    if puts.refused() > 0.0 {
+        row("REFUSED puts a second", format!("{:.0}", puts.refused()));
+    }
+    puts
 }
 
-fn reads(node: &Node, records: u32) {
-    let few = rate(&bench(node.url(), &["get", "--keys", "1000"]));
-    row("reads of 1,000 keys a second", format!("{few:.0}"));
-    let many = rate(&bench(node.url(), &["get", "--keys", &records.to_string(), "--keep"]));
-    row(&format!("reads of {records} keys"), format!("{many:.0} ({:.2} of these)", many / few));
-    figure("memory with many records, MB", [node.memory_now() as f64 / 1e6]);
+/// Returns half of the sustained put rate.
+async fn half_of_the_peak(node: &Node) -> u32 {
+    let peak = puts(node, 2 * span(), None).await.rate();
+    row("peak puts a second", format!("{peak:.0}"));
+    (peak / 2.0) as u32
 }
 
-/// Returns half of the sustained put rate. Uses the slowest of three rounds, because background
-/// work only affects some of them.
-fn half_of_the_peak(node: &Node) -> String {
-    let rounds = (0..3).map(|_| rate(&bench(node.url(), &["put"])));
-    let peak = rounds.fold(f64::INFINITY, f64::min);
-    row("puts a second, for a while", format!("{peak:.0}"));
-    format!("{:.0}", peak / 2.0)
-}
-
-/// Compares write latency at half load with the disk's commit latency.
-fn busy(node: &Node) {
-    let half = half_of_the_peak(node);
-    let ratios = rounds().map(|_| {
-        let alone = slow_commit();
-        let put = percentile(&bench(node.url(), &["put", "--rate", &half]), "p99");
-        put.as_secs_f64() / alone.as_secs_f64()
-    });
-    figure("put at half of the peak, p99, of a commit's p99", ratios);
+/// Runs puts at half load through several compactions, and compares their latency with a commit's.
+async fn busy(node: &Node) {
+    let unmerged = async || {
+        let text = node.client.get("/metrics").await.expect(200).text();
+        let line = text.lines().find_map(|line| line.strip_prefix("kvs_engine_level0_files "));
+        line.expect("their number").parse::<f64>().expect("a number")
+    };
+    let half = half_of_the_peak(node).await;
+    let (mut ratios, mut with, mut without) = (Vec::new(), Vec::new(), Vec::new());
+    for _ in 0..COMPACTION_ROUNDS {
+        // The node's background work must neither slow the baseline nor finish unmeasured.
+        node.pause();
+        let commit = slow_commit();
+        node.resume();
+        let before = unmerged().await;
+        let puts = puts(node, span(), Some(half)).await;
+        let [p50, p99, p999] = [50.0, 99.0, 99.9].map(|part| puts.percentile(part));
+        row("put p50, p99, p99.9; commit p99", format!("{p50:?}, {p99:?}, {p999:?}; {commit:.0?}"));
+        ratios.push(p99.div_duration_f64(commit));
+        // Puts add few files per round, so the count falls if a compaction ran.
+        let rounds = if unmerged().await < before { &mut with } else { &mut without };
+        rounds.push(p999.as_secs_f64());
+    }
+    figure("Put p99 at half of peak load / commit p99", ratios);
+    if !with.is_empty() && !without.is_empty() {
+        let quiet = figure::spread(&without).0;
+        figure("Put p99.9 during compaction / baseline", with.iter().map(|took| took / quiet));
+    }
+    // This bounds the share of the latency that the client and the network cause.
+    settle(&[node.pid()]).await;
+    let get = |_| load::get("/kv/k/0".into());
+    let mut readers = load::repeaters(&load::target(node.http), load::clients(), get).await;
+    let gets = load::run(&mut readers, span(), Some(half)).await;
+    let [p50, p99] = [50.0, 99.0].map(|part| gets.percentile(part));
+    row("get p50, p99 at the same rate", format!("{p50:?}, {p99:?}"));
 }
 
 fn rounds() -> std::ops::Range<u32> {
@@ -116,7 +154,7 @@ fn slow_commit() -> Duration {
     let (_dir, engine) = raw::open();
     let commit = |n: usize| {
         let began = Instant::now();
-        raw::put_all(&engine, std::iter::once(key(n)), &[b'v'; VALUE_BYTES]);
+        raw::put_all(&engine, std::iter::once(key(n)), VALUE);
         began.elapsed()
     };
     let mut times: Vec<_> = (0..COMMITS).map(commit).collect();
@@ -138,125 +176,100 @@ async fn restarts(mut node: Node) -> Node {
         node = node.restart().await;
         stopped.push(began.elapsed().as_secs_f64());
     }
-    figure("restart after kill -9, s", killed);
-    figure("restart after an orderly stop, s", stopped);
+    figure("Restart after kill -9, s", killed);
+    figure("Restart after a graceful shutdown, s", stopped);
+    node
+}
+
+async fn restarts_under_load(mut node: Node) -> Node {
+    let mut times = Vec::new();
+    for _ in rounds() {
+        puts(&node, span() / 2, None).await;
+        node.kill();
+        let began = Instant::now();
+        node = node.restart().await;
+        times.push(began.elapsed().as_secs_f64());
+    }
+    figure("Restart after kill -9 at peak load, s", times);
     node
 }
 
 /// Adds an empty node and waits for its initial sync.
 async fn fill(site: &Site, full: &Node, records: u32) -> Node {
+    settle(&[full.pid()]).await;
     let (_dir, engine) = raw::open();
     let began = Instant::now();
     for group in 0..records / GROUP {
         let first = (group * GROUP) as usize;
         let keys = (first..first + GROUP as usize).map(key);
-        raw::put_all(&engine, keys, &[b'v'; VALUE_BYTES]);
+        raw::put_all(&engine, keys, VALUE);
     }
     let raw = f64::from(records) / began.elapsed().as_secs_f64();
     drop(engine);
+    let (place, fingerprint) = (site.place("n2", &[full]), full.client.fingerprint().await);
     let began = Instant::now();
-    let empty = site.node("n2", &[full]).await;
-    converged(&[full, &empty], FILLED_WITHIN).await;
+    let empty = place.start().await;
+    eventually(FILLED_WITHIN, "the new node serves all records", async || {
+        let ready = empty.client.get("/health/ready").await;
+        let done = ready.status == 200 && empty.client.fingerprint().await == fingerprint;
+        ensure(done, || ready.text())
+    })
+    .await;
     let filled = f64::from(records) / began.elapsed().as_secs_f64();
-    row("an empty node is filled, records a second", format!("{filled:.0}"));
-    figure("filling an empty node, of loading raw RocksDB", [filled / raw]);
+    row("records a second: initial sync, raw RocksDB", format!("{filled:.0}, {raw:.0}"));
+    figure("Initial sync / loading raw RocksDB", [filled / raw]);
     empty
 }
 
-/// Returns the p99.9 put latency in seconds at the rate `half`.
-fn slow_put(url: &str, half: &str) -> f64 {
-    percentile(&bench(url, &["put", "--rate", half]), "p99.9").as_secs_f64()
-}
-
-/// Runs puts at half load through several compactions.
-async fn compactions(node: &Node) {
-    let unmerged = async || {
-        let text = node.client.get("/metrics").await.expect(200).text();
-        let line = text.lines().find_map(|line| line.strip_prefix("kvs_engine_level0_files "));
-        line.expect("their number").parse::<f64>().expect("a number")
-    };
-    let half = half_of_the_peak(node);
-    let (mut with, mut without) = (Vec::new(), Vec::new());
-    for _ in 0..COMPACTION_ROUNDS {
-        let before = unmerged().await;
-        let took = slow_put(node.url(), &half);
-        // Puts add at most two files per round, so the count falls if a compaction ran.
-        if unmerged().await < before { with.push(took) } else { without.push(took) }
-    }
-    row(
-        "rounds of puts with a compaction, and without",
-        format!("{} {}", with.len(), without.len()),
-    );
-    if !with.is_empty() && !without.is_empty() {
-        let quiet = figure::spread(&without).0;
-        let ratios = with.into_iter().map(|took| took / quiet);
-        figure("put during a compaction, p99.9, of a quiet one", ratios);
-    }
-}
-
-/// Compares put latency at half load before and during `other`.
-async fn beside<T>(full: &Node, what: &str, other: impl AsyncFnOnce() -> T) -> T {
-    let (url, half) = (full.url().to_owned(), half_of_the_peak(full));
-    let quiet = slow_put(&url, &half);
-    let puts = tokio::task::spawn_blocking(move || slow_put(&url, &half));
-    let done = other().await;
-    let beside = puts.await.expect("it ends");
-    figure(&format!("put while {what}, p99.9, of a quiet one"), [beside / quiet]);
-    done
-}
-
-/// Measures puts on `full` while another node catches up.
-async fn catch_up(full: &Node, mut other: Node) -> Node {
-    other.stop().await;
-    bench(full.url(), &["put", "--keep"]);
-    let back = async || other.restart().await;
-    let other = beside(full, "a session brings what another node missed", back).await;
+/// Compares put latency at half load before and after `other` starts.
+async fn beside(full: &Node, what: &str, other: impl Future<Output = Node>) -> Node {
+    let half = Some(half_of_the_peak(full).await);
+    let quiet = puts(full, span(), half).await.percentile(99.9);
+    let (busy, other) = tokio::join!(puts(full, span(), half), other);
+    let ratio = busy.percentile(99.9).div_duration_f64(quiet);
+    figure(&format!("Put p99.9 while {what} / baseline"), [ratio]);
     converged(&[full, &other], FILLED_WITHIN).await;
     other
 }
 
-/// Measures puts on `full` during another node's initial sync.
-async fn serve_bootstrap(site: &Site, full: &Node) -> Node {
-    let join = async || site.node("n3", &[full]).await;
-    let empty = beside(full, "a newcomer is filled", join).await;
-    converged(&[full, &empty], FILLED_WITHIN).await;
-    empty
-}
-
 /// Measures the replication delay when idle and at half load.
-fn lag(node: &Node, other: &Node) {
-    let lag = || {
-        let told = percentile(&bench(node.url(), &["lag", "--also", other.url()]), "p99");
-        told.as_secs_f64() * 1000.0
+async fn lag(node: &Node, other: &Node) {
+    let lag = async || {
+        let told = bench(node, span() / 2, &["lag", "--also", other.url()]).await;
+        told["microseconds"]["p99"].as_f64().expect("a time") / 1000.0
     };
-    let above = rounds().map(|_| lag() - slow_commit().as_secs_f64() * 1000.0);
-    figure("a write shows on an idle node, p99, ms above a commit", above);
-    let half = half_of_the_peak(node);
-    let busy = rounds().map(|_| {
-        std::thread::scope(|scope| {
-            scope.spawn(|| bench(node.url(), &["put", "--rate", &half]));
-            lag()
-        })
-    });
-    figure("a write shows at half of the peak, p99, ms", busy);
+    let (mut idle, mut busy) = (Vec::new(), Vec::new());
+    for _ in rounds() {
+        idle.push(lag().await - slow_commit().as_secs_f64() * 1000.0);
+    }
+    figure("Replication delay when idle, p99, ms beyond a commit", idle);
+    let half = Some(half_of_the_peak(node).await);
+    // `kvs bench` syncs first, which takes a varying time, so keep up the load until it ends.
+    for _ in rounds() {
+        node.client.post("/cluster/sync", "").await;
+        let load = async {
+            loop {
+                puts(node, span(), half).await;
+            }
+        };
+        busy.push(tokio::select! { biased; lag = lag() => lag, never = load => never });
+    }
+    figure("Replication delay at half of peak load, p99, ms", busy);
 }
 
-async fn idle(node: &Node) {
-    let cpu = async || {
-        let text = node.client.get("/metrics").await.expect(200).text();
-        let line = text.lines().find_map(|line| line.strip_prefix("process_cpu_seconds_total "));
-        line.expect("its time").parse::<f64>().expect("a number")
-    };
+async fn idle(nodes: &[&Node; 3]) {
+    converged(nodes, FILLED_WITHIN).await;
+    let processes = nodes.map(Node::pid);
+    settle(&processes).await;
     let sent = async || {
-        let direction = [("direction", "sent")];
-        let gossip = node.client.metric("kvs_gossip_bytes_total", &direction).await;
-        gossip + node.client.metric("kvs_peer_bytes_total", &direction).await
+        let (client, direction) = (&nodes[2].client, [("direction", "sent")]);
+        let gossip = client.metric("kvs_gossip_bytes_total", &direction).await;
+        gossip + client.metric("kvs_peer_bytes_total", &direction).await
     };
-    let (began, busy, bytes) = (Instant::now(), cpu().await, sent().await);
-    tokio::time::sleep(Duration::from_secs(60)).await;
-    let seconds = began.elapsed().as_secs_f64();
-    let part = (cpu().await - busy) / seconds * 100.0;
-    let bytes = u32::try_from(sent().await - bytes).expect("few");
-    figure("an idle node sends, B/s", [f64::from(bytes) / seconds]);
-    figure("an idle node takes, % of a processor", [part]);
+    let cpu = || processes.map(|process| load::cpu(&[process]));
+    let (span, bytes, before) = (10 * span(), sent().await, cpu());
+    tokio::time::sleep(span).await;
+    let used = cpu().into_iter().zip(before).map(|(after, before)| after - before);
+    figure("Idle CPU per node, % of a core", used.map(|used| used / span.as_secs_f64() * 100.0));
+    figure("Idle traffic per node, B/s", [(sent().await - bytes) as f64 / span.as_secs_f64()]);
 }

@@ -80,9 +80,9 @@ fn main() {
                         all.context_bytes as f64 / runs
                     );
                     if (place, kind, way) == ("spread", "replaced", "sketches") {
-                        let name = |what| format!("{what} to find replaced records: {differences}");
-                        figure(&name("bytes"), [all.bytes as f64 / runs]);
-                        figure(&name("rounds"), [all.rounds_to_find as f64 / runs]);
+                        let name = |what| format!("{what} to find changed records: {differences}");
+                        figure(&name("Bytes"), [all.bytes as f64 / runs]);
+                        figure(&name("Round trips"), [all.rounds_to_find as f64 / runs]);
                     }
                 }
             }

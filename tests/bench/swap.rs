@@ -7,18 +7,21 @@
 //! - `KVS_BENCH_SECONDS` (2): duration of each measurement
 //! - `KVS_BENCH_ROUNDS` (5): rounds of the store and RocksDB comparison
 //! - `KVS_BENCH_CLIENTS` (64): number of clients
-//! - `KVS_BENCH_RECORDS` (50000): records for the size measurements
+//! - `KVS_BENCH_RECORDS` (50000): records in the in-process store
 
 #![allow(clippy::disallowed_methods, reason = "time is real here")]
 
 mod figure;
+mod load;
 mod raw;
 mod settings;
 #[path = "../support/mod.rs"]
 #[allow(dead_code, unused_imports, reason = "the integration tests use the rest")]
 mod support;
 
-use std::path::Path;
+use std::cell::Cell;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -30,10 +33,9 @@ use kvs::model::{ContentType, Key};
 use kvs::store::rocks::{DATABASE_DIR, Rocks};
 use kvs::store::{Change, Lifetime, Settings, Store, Write};
 use kvs::telemetry::Metrics;
-use reqwest::Method;
-use serde_json::{Value, json};
+use serde_json::json;
 use settings::number;
-use support::{Client, Node, Site};
+use support::{Node, Site};
 
 const DEPTH: u32 = 8;
 /// Concurrent writers that fill a store.
@@ -41,22 +43,18 @@ const FILLERS: usize = 256;
 /// Overwrites that fill a history of [`DEPTH`] and drop its oldest revision.
 const OVERWRITES: usize = 9;
 
-fn main() {
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    runtime.block_on(async {
-        let span = Duration::from_secs(number("KVS_BENCH_SECONDS", 2));
-        for depth in [DEPTH, 0] {
-            println!("\n{}", if depth > 0 { "history on (depth 8)" } else { "history off" });
-            store_rates(span, depth).await;
-            let (one, slowest) = node_rates(span, depth > 0).await;
-            if depth > 0 {
-                figure("swap of one key that expects any value, of put", [one]);
-                figure("slowest client that swaps one key, of the median client", [slowest]);
-            }
-        }
-        println!();
-        sizes().await;
-    });
+/// The number of keys that the HTTP clients cycle through.
+const KEYS: u64 = 4000;
+
+#[tokio::main]
+async fn main() {
+    let span = load::span(2.0);
+    log_bytes("k").await;
+    // This is as long as the prefix that `kvs bench` uses.
+    log_bytes(&format!("bench/{:032}", 0)).await;
+    node_rates(span).await;
+    store_rates(span).await;
+    sizes().await;
 }
 
 fn row(what: &str, value: impl std::fmt::Display) {
@@ -76,20 +74,16 @@ fn noise(n: usize) -> Bytes {
     bytes.into()
 }
 
-/// Returns the operations per second of clients that repeat `act(client, iteration)`.
-async fn rate(span: Duration, act: impl AsyncFn(usize, usize)) -> f64 {
-    let act = &act;
-    let began = Instant::now();
-    let clients = (0..number("KVS_BENCH_CLIENTS", 64_usize)).map(|client| async move {
-        let mut done = 0_usize;
+/// Returns the operations per second of clients that together run `act(0)`, `act(1)` and so on.
+async fn rate(span: Duration, act: impl AsyncFn(usize)) -> f64 {
+    let (began, done) = (Instant::now(), Cell::new(0));
+    let client = async |_| {
         while began.elapsed() < span {
-            act(client, done).await;
-            done += 1;
+            act(done.replace(done.get() + 1)).await;
         }
-        done
-    });
-    let done: usize = join_all(clients).await.into_iter().sum();
-    f64::from(u32::try_from(done).expect("few")) / began.elapsed().as_secs_f64()
+    };
+    join_all((0..load::clients()).map(client)).await;
+    done.get() as f64 / began.elapsed().as_secs_f64()
 }
 
 // --- the in-process store ------------------------------------------------------------------------
@@ -134,15 +128,18 @@ fn put(key: &str, n: usize, lifetime: Lifetime, named: bool) -> Write {
     }
 }
 
-async fn store_rates(span: Duration, depth: u32) {
+async fn store_rates(span: Duration) {
     let dir = tempfile::tempdir().expect("a directory");
-    let opened = Opened::new(dir.path(), true, depth);
-    let store = &opened.store;
+    let opened = Opened::new(dir.path(), true, DEPTH);
+    let (store, records) = (&opened.store, number("KVS_BENCH_RECORDS", 50_000));
+    for time in 0..OVERWRITES {
+        fill(store, records, time, Lifetime::Unbounded, false).await;
+    }
     let hour = Lifetime::For(Duration::from_secs(3600));
     let puts = async |lifetime, named| {
-        rate(span, async |client, n| {
-            // Each client cycles through a thousand keys so that it overwrites records.
-            let write = put(&format!("k/{client}/{}", n % 1000), n, lifetime, named);
+        rate(span, async |n| {
+            let key = load::scattered(n as u64, records as u64);
+            let write = put(&format!("bytes/{key:08}"), n, lifetime, named);
             store.write(write).await.expect("it is written");
         })
         .await
@@ -155,7 +152,7 @@ async fn store_rates(span: Duration, depth: u32) {
         row("store alone, in this process: puts of 100 B/s", format!("{plain:.0}"));
         ratios.push(plain / raw);
     }
-    figure(&format!("put in the process, history of {depth}, of raw RocksDB"), ratios);
+    figure("In-process put / raw RocksDB", ratios);
     ratio_row("  with a uuid", puts(Lifetime::Unbounded, true).await, plain);
     ratio_row("  with a lifetime", puts(hour, false).await, plain);
     opened.close();
@@ -163,116 +160,73 @@ async fn store_rates(span: Duration, depth: u32) {
 
 // --- a node over HTTP ----------------------------------------------------------------------------
 
-/// Returns the throughput of `exists` swaps relative to puts, and the fairness ratio from [`hot`].
-async fn node_rates(span: Duration, history: bool) -> (f64, f64) {
-    let site = Site::alone().set("revision_history_enabled", history);
-    let node = site.node("n1", &[]).await;
-    let client = &node.client;
-    let key = |client: usize, n: usize| format!("k/{client}/{}", n % 1000);
-    let puts = async |query: &'static str, named: bool| {
-        rate(span, async |number, n| {
-            let path = format!("/kv/{}{query}", key(number, n));
-            let uuid = Clock::system().uuid().to_string();
-            let headers: &[_] = if named { &[("idempotency-key", uuid.as_str())] } else { &[] };
-            let answer = client.send(Method::PUT, &path, headers, noise(n)).await;
-            assert!(answer.status < 300, "{}", answer.text());
-        })
-        .await
+/// Starts a node and fills the histories of [`KEYS`] keys under `prefix`.
+async fn warm_node(prefix: &str) -> (Node, Vec<load::Repeater>) {
+    let (node, prefix) = (Site::alone().node("n1", &[]).await, prefix.to_owned());
+    let put = move |n| {
+        let path = format!("/kv/{prefix}/{:08}", load::scattered(n, KEYS));
+        ("PUT", path, String::new(), noise(n as usize).to_vec())
     };
-    let plain = puts("", false).await;
-    row("a node over HTTP: puts of 100 B/s", format!("{plain:.0}"));
-    ratio_row("  with a uuid", puts("", true).await, plain);
-    ratio_row("  with ?ttl=1h", puts("?ttl=1h", false).await, plain);
-    let swaps = async |key: &dyn Fn(usize, usize) -> String| {
-        rate(span, async |number, n| {
-            let body = json!({"expected": {"exists": true}, "data": n}).to_string();
-            client.post(&format!("/cas/{}", key(number, n)), body).await.expect(200);
-        })
-        .await
-    };
-    let many = swaps(&|number, n| key(number, n % 100)).await;
-    ratio_row("  swaps of many keys/s (expecting a value)", many, plain);
-    let one = swaps(&|_, _| key(0, 0)).await;
-    ratio_row("  swaps of one key/s (expecting a value)", one, plain);
-    let txns = rate(span, async |number, n| {
-        let put = |part: &str| {
-            let key = format!("t/{number}/{}/{part}", n % 500);
-            json!({"put": {"key": key, "data": n}})
-        };
-        let compare = json!([{"key": key(number, n), "expected": {"exists": true}}]);
-        let success = [put("a"), put("b"), put("c")];
-        let body = json!({"compare": compare, "success": success, "failure": []}).to_string();
-        client.post("/txn", body).await.expect(200);
-    });
-    ratio_row("  transactions of one compare and three puts/s", txns.await, plain);
-    (one / plain, hot(client, span, plain).await)
+    let mut writers = load::repeaters(&load::target(node.http), load::clients(), put).await;
+    load::warm_up(&mut writers, Duration::ZERO, KEYS * load::VERSIONS).await;
+    (node, writers)
 }
 
-/// One client's successes, failures and wait times on the hot key.
-struct Contender {
-    tries: usize,
-    waits: Vec<Duration>,
-    total: Duration,
-}
-
-/// Has all clients swap one key, timing each from its first attempt to its success. Returns the
-/// slowest client's mean wait divided by the median client's.
-async fn hot(client: &Client, span: Duration, puts: f64) -> f64 {
-    let first = client.put("/kv/hot", "0").await;
-    assert!(first.status < 300, "{}", first.text());
-    let uuid = first.uuid();
-    let clients = number("KVS_BENCH_CLIENTS", 64_usize);
-    let began = Instant::now();
-    let contend = async || {
-        let (mut uuid, mut wanted) = (uuid.clone(), Instant::now());
-        let mut contender = Contender { tries: 0, waits: Vec::new(), total: Duration::ZERO };
-        while began.elapsed() < span {
-            let body = json!({"expected": {"uuid": uuid}, "data": contender.tries}).to_string();
-            let answer = client.post("/cas/hot", body).await;
-            contender.tries += 1;
-            let json: Value = answer.json();
-            uuid = match answer.status {
-                200 => json["uuid"].as_str(),
-                _ => json["current"]["uuid"].as_str(),
-            }
-            .expect("a uuid")
-            .to_owned();
-            if answer.status == 200 {
-                contender.waits.push(wanted.elapsed());
-                wanted = Instant::now();
-            }
+async fn log_bytes(prefix: &str) {
+    let (node, mut writers) = warm_node(prefix).await;
+    let mut each = Vec::new();
+    for _ in 0..20 {
+        let (log, before) = log_position(&node);
+        let puts = load::run(&mut writers, Duration::from_millis(100), None).await.count();
+        let (later_log, after) = log_position(&node);
+        if later_log == log {
+            each.push((after - before) as f64 / puts as f64);
         }
-        // Include the unfinished wait.
-        contender.total = wanted.elapsed();
-        contender
-    };
-    let contenders = join_all((0..clients).map(|_| contend())).await;
-    let took = began.elapsed().as_secs_f64();
-    let done: usize = contenders.iter().map(|c| c.waits.len()).sum();
-    let tries: usize = contenders.iter().map(|c| c.tries).sum();
-    let rate = f64::from(u32::try_from(done).expect("few")) / took;
-    ratio_row("  swaps of one hot key/s (each expects the uuid it read last)", rate, puts);
-    let tried = f64::from(u32::try_from(tries).expect("few")) / took;
-    row("    answers/s on it, refusals included", format!("{tried:.0}"));
-    let mean = |c: &Contender| {
-        let (waits, count) = (&c.waits, u32::try_from(c.waits.len()).expect("few"));
-        // A client that never succeeded has waited for the whole run.
-        if count == 0 { c.total } else { waits.iter().sum::<Duration>() / count }
-    };
-    let slowest =
-        shown("    mean wait of a client for a swap", contenders.iter().map(mean).collect());
-    let longest = |c: &Contender| c.waits.iter().copied().max().unwrap_or(c.total).max(c.total);
-    shown("    longest wait of a client for a swap", contenders.iter().map(longest).collect());
-    slowest
+    }
+    let name = "Bytes written to the write-ahead log per put of 100 bytes with full history";
+    figure(&format!("{name}, {}-byte keys", prefix.len() + 9), each);
 }
 
-/// Prints the median and slowest times, and returns their ratio.
-fn shown(what: &str, mut times: Vec<Duration>) -> f64 {
-    times.sort();
-    let (median, slowest) = (times[times.len() / 2], times[times.len() - 1]);
-    let ratio = slowest.as_secs_f64() / median.as_secs_f64();
-    row(what, format!("median {median:.1?}, slowest {slowest:.1?} ({ratio:.1} times)"));
-    ratio
+/// Returns the node's newest write-ahead log and its write offset. The file's size would not do for
+/// a preallocated or recycled log.
+fn log_position(node: &Node) -> (PathBuf, u64) {
+    let process = PathBuf::from(format!("/proc/{}", node.pid()));
+    let position = |file: fs::DirEntry| {
+        let path = fs::read_link(file.path()).ok()?;
+        let info = fs::read_to_string(process.join("fdinfo").join(file.file_name())).ok()?;
+        let offset = info.split_whitespace().nth(1)?.parse().ok()?;
+        (path.extension()? == "log").then_some((path, offset))
+    };
+    let files = fs::read_dir(process.join("fd")).expect("its files");
+    files.flatten().filter_map(position).max().expect("an open log")
+}
+
+async fn node_rates(span: Duration) {
+    fn key(n: u64) -> String {
+        format!("k/{:08}", load::scattered(n, KEYS))
+    }
+    let (node, _) = warm_node("k").await;
+    let plain = load::rate(node.http, span, |n| load::put(format!("/kv/{}", key(n)))).await;
+    row("a node over HTTP: puts of 100 B/s", format!("{plain:.0}"));
+    let swap = br#"{"expected":{"exists":true},"data":1}"#;
+    let swap = |_| ("POST", format!("/cas/{}", key(0)), String::new(), swap.to_vec());
+    let one = load::rate(node.http, span, swap).await;
+    figure("Swap of one key expecting any value / put", [one / plain]);
+    let named = |n| {
+        let header = format!("idempotency-key: {}\r\n", Clock::system().uuid());
+        ("PUT", format!("/kv/{}", key(n)), header, load::VALUE.to_vec())
+    };
+    ratio_row("  with a uuid", load::rate(node.http, span, named).await, plain);
+    let txn = |n| {
+        let success = [0, 1, 2].map(|at| json!({"put": {"key": key(3 * n + at), "data": n}}));
+        let compare = json!([{"key": key(3 * n), "expected": {"exists": true}}]);
+        let body = json!({"compare": compare, "success": success}).to_string();
+        ("POST", "/txn".into(), String::new(), body.into_bytes())
+    };
+    let txns = load::rate(node.http, span, txn).await;
+    ratio_row("  transactions of one compare and three puts/s", txns, plain);
+    let expiring = |n| load::put(format!("/kv/{}?ttl=1h", key(n)));
+    ratio_row("  with ?ttl=1h", load::rate(node.http, span, expiring).await, plain);
 }
 
 // --- sizes ---------------------------------------------------------------------------------------
@@ -298,8 +252,7 @@ async fn sizes() {
     let kept = (times, DEPTH);
     let disk = sized("overwritten 9 times, history of 8", records, (forever, false), kept, empty);
     // The payload is a 14-byte key plus nine 100-byte revisions.
-    figure("disk with a history of 8, of keys and values", [disk.await as f64 / 914.0]);
-    sized("  with a lifetime", records, (hour, false), kept, empty).await;
+    figure("Disk use with full histories / size of keys and values", [disk.await as f64 / 914.0]);
 }
 
 async fn sized(
@@ -314,7 +267,7 @@ async fn sized(
         .set("limits.idempotency_bytes_max", 4_i64 << 30);
     let place = site.place("n1", &[]);
     let dir = place.data_dir().join(DATABASE_DIR);
-    std::fs::create_dir_all(&dir).expect("a directory");
+    fs::create_dir_all(&dir).expect("a directory");
     let opened = Opened::new(&dir, false, depth);
     for time in 0..times {
         fill(&opened.store, records, time, lifetime, named).await;
@@ -345,7 +298,7 @@ async fn fill(store: &Store, records: usize, time: usize, lifetime: Lifetime, na
 /// Returns the size of the tables and blobs, and the size of the WAL.
 fn disk(dir: &Path) -> (u64, u64) {
     let (mut tables, mut logs) = (0, 0);
-    for file in std::fs::read_dir(dir).expect("a directory").map(|file| file.expect("a file")) {
+    for file in fs::read_dir(dir).expect("a directory").map(|file| file.expect("a file")) {
         let bytes = file.metadata().map_or(0, |found| found.len());
         let path = file.path();
         match path.extension().and_then(|end| end.to_str()) {

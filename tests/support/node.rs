@@ -299,13 +299,17 @@ impl Node {
         }
     }
 
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
     pub fn url(&self) -> &str {
         self.client.url()
     }
 
     /// Sends a signal by name, such as `TERM`.
     pub fn signal(&self, name: &str) {
-        let line = format!("kill -{name} {}", self.child.id());
+        let line = format!("kill -{name} {}", self.pid());
         let status = Command::new("sh").args(["-c", &line]).status().expect("a shell");
         assert!(status.success(), "{line}");
     }
@@ -398,7 +402,7 @@ impl Node {
     }
 
     fn memory(&self, field: &str) -> u64 {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.child.id()));
+        let status = fs::read_to_string(format!("/proc/{}/status", self.pid()));
         let status = status.expect("its status");
         let line = status.lines().find_map(|line| line.strip_prefix(field)).expect("a field");
         let kib = line.trim().strip_suffix(" kB").expect("in kB").trim();
@@ -407,7 +411,7 @@ impl Node {
 
     /// Counts the open files whose path satisfies `counts`.
     pub fn open_files(&self, counts: impl Fn(&str) -> bool) -> usize {
-        let files = fs::read_dir(format!("/proc/{}/fd", self.child.id())).expect("its files");
+        let files = fs::read_dir(format!("/proc/{}/fd", self.pid())).expect("its files");
         let paths = files.filter_map(|file| fs::read_link(file.ok()?.path()).ok());
         paths.filter(|path| path.to_str().is_some_and(&counts)).count()
     }

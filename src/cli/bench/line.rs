@@ -1,6 +1,7 @@
 //! A minimal HTTP/1.1 client for benchmarks.
 
-use std::io;
+use std::io::{self, BufRead as _, Write as _};
+use std::path::Path;
 
 use reqwest::Url;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -33,22 +34,35 @@ pub struct Line {
 }
 
 impl Target {
-    pub fn of(url: &str, connection: &Connection) -> Result<Self> {
+    pub(super) fn of(url: &str, connection: &Connection) -> Result<Self> {
+        let mut target = Self::new(url, connection.ca.as_deref())?;
+        if let Some((name, value)) = connection.authorization()? {
+            let value = value.to_str().unwrap_or_default();
+            target.headers.extend([name.as_str(), ": ", value, "\r\n"]);
+        }
+        Ok(target)
+    }
+
+    /// Describes the server at `url`. For HTTPS, `ca` replaces the system's CAs.
+    ///
+    /// # Errors
+    /// If the URL has no host or the CAs cannot be loaded.
+    pub fn new(url: &str, ca: Option<&Path>) -> Result<Self> {
         let bad = || CliError::Usage(format!("`{url}` has no host"));
         let parsed = Url::parse(url).map_err(|_| bad())?;
         let host = parsed.host_str().ok_or_else(bad)?.trim_matches(['[', ']']).to_owned();
         let port = parsed.port_or_known_default().ok_or_else(bad)?;
         let is_secure = parsed.scheme() == "https";
-        let trust = trust::client(url, connection.ca.as_deref())?;
-        let mut headers = format!("host: {}\r\n", parsed.authority());
-        if let Some((name, value)) = connection.authorization()? {
-            let value = value.to_str().unwrap_or_default();
-            headers.extend([name.as_str(), ": ", value, "\r\n"]);
-        }
+        let trust = trust::client(url, ca)?;
+        let headers = format!("host: {}\r\n", parsed.authority());
         let trust = is_secure.then(|| Trust::from(trust));
         Ok(Self { url: url.to_owned(), host, port, trust, headers })
     }
 
+    /// Opens a connection.
+    ///
+    /// # Errors
+    /// If the connection fails.
     pub async fn connect(&self) -> Result<Line> {
         let connected = async {
             let stream = TcpStream::connect((self.host.as_str(), self.port)).await?;
@@ -72,6 +86,9 @@ impl Target {
 impl Line {
     /// Sends a request, reads the response and returns its status. Each line in `headers` must end
     /// in CRLF.
+    ///
+    /// # Errors
+    /// If the connection fails.
     pub async fn ask(
         &mut self,
         method: &str,
@@ -95,17 +112,31 @@ impl Line {
         }
     }
 
+    /// Returns the body of the last response.
+    #[must_use]
     pub fn body(&self) -> &[u8] {
         self.response.get(self.body..).unwrap_or_default()
     }
 
+    /// Returns the first string field called `name` in the last response.
+    #[must_use]
+    pub fn field(&self, name: &str) -> Option<String> {
+        member(self.body(), name)
+    }
+
     /// Starts a streaming request and waits for the response headers.
+    ///
+    /// # Errors
+    /// If the connection fails.
     pub async fn begin(&mut self, path: &str) -> Result {
         self.send("GET", path, "", b"").await?;
         self.until(b"\r\n\r\n").await
     }
 
     /// Reads and discards data until `text` appears.
+    ///
+    /// # Errors
+    /// If the connection fails.
     pub async fn until(&mut self, text: &[u8]) -> Result {
         while !self.response.windows(text.len()).any(|part| part == text) {
             self.read().await?;
@@ -115,11 +146,15 @@ impl Line {
     }
 
     async fn send(&mut self, method: &str, path: &str, headers: &str, body: &[u8]) -> Result {
-        let (length, own) = (body.len(), &self.target.headers);
         self.request.clear();
-        let head =
-            format!("{method} {path} HTTP/1.1\r\n{own}{headers}content-length: {length}\r\n\r\n");
-        self.request.extend_from_slice(head.as_bytes());
+        for part in [method, " ", path, " HTTP/1.1\r\n", &self.target.headers, headers] {
+            self.request.extend_from_slice(part.as_bytes());
+        }
+        if !body.is_empty() {
+            // writing to a vector cannot fail
+            let _ = write!(self.request, "content-length: {}\r\n", body.len());
+        }
+        self.request.extend_from_slice(b"\r\n");
         self.request.extend_from_slice(body);
         self.response.clear();
         let sent = self.stream.write_all(&self.request).await;
@@ -142,18 +177,40 @@ impl Line {
 
 /// Returns the body offset, status and content length, or `None` if the headers are incomplete.
 fn parse(response: &[u8]) -> Option<(usize, u16, Option<usize>)> {
-    let head = response.windows(4).position(|part| part == b"\r\n\r\n")?;
-    let text = std::str::from_utf8(response.get(..head)?).ok()?;
-    let status = text.get(9..12)?.parse().ok()?;
-    let length = text.lines().find_map(|line| line.strip_prefix("content-length: "));
-    let no_body = status == 204 || status == 304;
-    let length = if no_body { Some(0) } else { length.and_then(|length| length.parse().ok()) };
-    Some((head + 4, status, length))
+    let status = str::from_utf8(response.get(9..12)?).ok()?.parse().ok()?;
+    let (mut rest, mut length) = (response, None);
+    while !rest.starts_with(b"\r\n") {
+        let start = rest;
+        let line = start.get(..rest.skip_until(b'\n').ok()?)?.strip_suffix(b"\r\n")?;
+        if let Some(digits) = line.strip_prefix(b"content-length: ") {
+            length = str::from_utf8(digits).ok()?.parse().ok();
+        }
+    }
+    let length = if status == 204 || status == 304 { Some(0) } else { length };
+    Some((response.len() - rest.len() + 2, status, length))
+}
+
+/// Extracts the first string field called `name`. This ignores escapes, which never occur in the
+/// fields we need, and is much cheaper than parsing the JSON.
+fn member(response: &[u8], name: &str) -> Option<String> {
+    let begin = format!("\"{name}\":\"").into_bytes();
+    let at = response.windows(begin.len()).position(|part| part == begin)? + begin.len();
+    let rest = response.get(at..)?;
+    let end = rest.iter().position(|byte| *byte == b'"')?;
+    std::str::from_utf8(rest.get(..end)?).ok().map(str::to_owned)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_member_is_found_by_its_name() {
+        let answer = br#"{"key":"a","uuid":"0f8f","next":"YQ"}"#;
+        assert_eq!(member(answer, "uuid").as_deref(), Some("0f8f"));
+        assert_eq!(member(answer, "next").as_deref(), Some("YQ"));
+        assert_eq!(member(answer, "current"), None);
+    }
 
     #[test]
     fn status_and_length_are_parsed() {

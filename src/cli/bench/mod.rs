@@ -1,8 +1,9 @@
 //! The `bench` command, which measures a node's throughput and latency.
 //!
 //! It uses a minimal HTTP client so that the node is the bottleneck. All keys are written under a
-//! unique prefix, which is deleted afterwards.
+//! unique prefix, which is deleted afterwards. The benchmarks in `tests/bench` use the same client.
 
+mod drive;
 mod line;
 mod measure;
 mod work;
@@ -20,6 +21,8 @@ use super::note;
 use super::output::Output;
 use super::words::parse_duration;
 use crate::clock::Clock;
+pub use drive::{Caller, Measured, drive};
+pub use line::{Line, Target};
 use work::{Kind, Work};
 
 const AFTER_HELP: &str = "\
@@ -33,7 +36,7 @@ Run the benchmark on a separate machine so that it does not compete with the nod
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
-pub struct Bench {
+pub(super) struct Bench {
     /// Workload to run
     #[arg(value_enum, default_value = "mixed")]
     work: Kind,
@@ -47,8 +50,8 @@ pub struct Bench {
     #[arg(long = "for", value_name = "DURATION", default_value = "10s")]
     #[arg(value_parser = parse_duration)]
     span: Duration,
-    /// Send a fixed total number of requests per second, measuring latency from each scheduled send
-    /// time. By default, each client sends a request as soon as its previous one completes
+    /// Send a fixed total number of requests per second, counting any wait for a free connection as
+    /// latency. By default, each client sends a request as soon as its previous one completes
     #[arg(long, value_name = "N", value_parser = number(10_000_000))]
     rate: Option<u32>,
     /// Number of distinct keys
@@ -69,7 +72,7 @@ fn number(most: i64) -> RangedI64ValueParser<u32> {
     value_parser!(u32).range(1..=most)
 }
 
-pub async fn bench(args: &Bench, connection: &Connection, out: &mut Output<'_>) -> Result {
+pub(super) async fn bench(args: &Bench, connection: &Connection, out: &mut Output<'_>) -> Result {
     if !(0.0..=10.0).contains(&args.zipf) {
         return Err(CliError::usage("--zipf must be between 0 and 10"));
     }
@@ -84,7 +87,7 @@ pub async fn bench(args: &Bench, connection: &Connection, out: &mut Output<'_>) 
     let other = |url: &String| Client::open(&Connection { url: url.clone(), ..connection.clone() });
     let others: Vec<_> = args.also.iter().map(other).collect::<Result<_, _>>()?;
     let clients = || std::iter::once(&first).chain(&others);
-    let targets = clients().map(|client| line::Target::of(client.url(), connection));
+    let targets = clients().map(|client| Target::of(client.url(), connection));
     let targets: Vec<_> = targets.collect::<Result<_, _>>()?;
 
     let prefix = format!("bench/{}", clock.uuid().simple());

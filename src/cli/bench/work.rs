@@ -137,7 +137,7 @@ impl Work {
                 let after = after.unwrap_or_default();
                 let path = format!("/scan/{}?limit={PAGE}{after}", self.prefix);
                 let status = line.ask("GET", &path, "", b"").await?;
-                who.next = member(line.body(), "next");
+                who.next = line.field("next");
                 Ok(status)
             }
             Kind::Patch => {
@@ -172,30 +172,7 @@ impl Work {
         let body = format!(r#"{{"expected":{expected},"data":"{}"}}"#, self.value);
         let status = line.ask("POST", &format!("/cas/{}", who.own), "", body.as_bytes()).await?;
         // the response includes the current version even if the swap failed
-        who.uuid = member(line.body(), "uuid");
+        who.uuid = line.field("uuid");
         Ok(status)
-    }
-}
-
-/// Extracts the first string field called `name`. This ignores escapes, which never occur in the
-/// fields we need, and is much cheaper than parsing the JSON.
-pub fn member(response: &[u8], name: &str) -> Option<String> {
-    let begin = format!("\"{name}\":\"").into_bytes();
-    let at = response.windows(begin.len()).position(|part| part == begin)? + begin.len();
-    let rest = response.get(at..)?;
-    let end = rest.iter().position(|byte| *byte == b'"')?;
-    std::str::from_utf8(rest.get(..end)?).ok().map(str::to_owned)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_member_is_found_by_its_name() {
-        let answer = br#"{"key":"a","uuid":"0f8f","next":"YQ"}"#;
-        assert_eq!(member(answer, "uuid").as_deref(), Some("0f8f"));
-        assert_eq!(member(answer, "next").as_deref(), Some("YQ"));
-        assert_eq!(member(answer, "current"), None);
     }
 }

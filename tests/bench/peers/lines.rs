@@ -1,15 +1,15 @@
-//! Minimal hand-written clients for each protocol.
+//! The client of `kvs bench` for HTTP, and equally minimal clients for the other protocols.
 
-use std::fmt::Write as _;
+use std::io::Write as _;
 
 use axum::http::Request;
 use bytes::Bytes;
 use h2::client::SendRequest;
+use kvs::cli::bench::Line;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::VALUE_BYTES;
-use super::line::Line;
+use super::load::{self, VALUE};
 use super::servers::{Protocol, Server};
 
 /// A NATS bucket that keeps as many versions per key as kvs does.
@@ -25,7 +25,7 @@ pub type Seen = String;
 
 /// A connection using one of the protocols.
 pub enum Speaker {
-    Http(Line),
+    Http(Box<Line>),
     Redis(Text),
     Nats(Text),
     Etcd(SendRequest<Bytes>),
@@ -42,8 +42,7 @@ pub struct Text {
 }
 
 fn value() -> &'static str {
-    const VALUE: [u8; VALUE_BYTES] = [b'v'; VALUE_BYTES];
-    std::str::from_utf8(&VALUE).expect("a text")
+    std::str::from_utf8(VALUE).expect("a text")
 }
 
 /// Creates the NATS bucket.
@@ -59,7 +58,7 @@ impl Speaker {
     pub async fn open(server: &Server, client: u32) -> Self {
         let at = server.addresses[client as usize % server.addresses.len()];
         if matches!(server.protocol, Protocol::Kvs | Protocol::Bare) {
-            return Self::Http(Line::open(at).await);
+            return Self::Http(Box::new(load::connect(at).await));
         }
         let mut stream = TcpStream::connect(at).await.expect("the server listens");
         stream.set_nodelay(true).expect("an option");
@@ -85,10 +84,7 @@ impl Speaker {
 
     pub async fn get(&mut self, key: &str) -> bool {
         match self {
-            Self::Http(line) => {
-                let request = format!("GET /kv/{key} HTTP/1.1\r\nhost: 127.0.0.1\r\n\r\n");
-                assert_eq!(line.ask(request.as_bytes()).await, 200);
-            }
+            Self::Http(line) => assert_eq!(ask(line, "GET", key, "", b"").await, 200),
             Self::Redis(text) => assert_eq!(text.ask_redis(&["GET", key]).await, value()),
             Self::Nats(text) => {
                 let subject = format!("$JS.API.DIRECT.GET.KV_b.$KV.b.{}", subject(key));
@@ -98,7 +94,7 @@ impl Speaker {
                 // RangeRequest: key = 1, serializable = 7
                 let message = [&field(1, key.as_bytes())[..], &[7 << 3, 1]].concat();
                 let answer = ask_etcd(send, "Range", &message).await;
-                assert!(answer > VALUE_BYTES, "the key has a value");
+                assert!(answer > VALUE.len(), "the key has a value");
             }
         }
         true
@@ -106,7 +102,11 @@ impl Speaker {
 
     pub async fn put(&mut self, key: &str) -> bool {
         match self {
-            Self::Http(line) => assert!(line.ask(&put(key, "", value())).await < 300),
+            Self::Http(line) => {
+                let status = ask(line, "PUT", key, "", VALUE).await;
+                assert!(status < 300 || status == 503, "{status}");
+                return status < 300;
+            }
             Self::Redis(text) => assert_eq!(text.ask_redis(&["SET", key, value()]).await, "OK"),
             Self::Nats(text) => {
                 let answer = text.ask_nats(&format!("$KV.b.{}", subject(key)), "", value()).await;
@@ -129,16 +129,14 @@ impl Speaker {
                     "" => String::new(),
                     seen => format!("if-match: \"{seen}\"\r\n"),
                 };
-                let status = line.ask(&put(key, &condition, value())).await;
+                let status = ask(line, "PUT", key, &condition, VALUE).await;
                 assert!(status < 300 || status == 412, "{status}");
-                let answer = std::str::from_utf8(line.answer()).expect("a text");
-                let (_, uuid) = answer.split_once("\"uuid\":\"").expect("a version");
-                *seen = uuid[..36].to_owned();
+                *seen = line.field("uuid").expect("a version");
                 status < 300
             }
             Self::Redis(text) => {
                 text.writes += 1;
-                let new = format!("{:0VALUE_BYTES$}", text.writes * 1000 + text.client);
+                let new = format!("{:01$}", text.writes * 1000 + text.client, VALUE.len());
                 let now = text.ask_redis(&["EVAL", REDIS_SWAP, "1", key, seen, &new]).await;
                 let done = now == new;
                 *seen = now;
@@ -169,22 +167,17 @@ impl Speaker {
     pub async fn increment(&mut self, key: &str, seen: &mut Seen) -> bool {
         let Self::Http(line) = self else { return self.swap(key, seen).await };
         let add = r#"[{"op":"increment","path":""}]"#;
-        let length = add.len();
-        let request = format!(
-            "PATCH /kv/{key} HTTP/1.1\r\nhost: 127.0.0.1\r\ncontent-length: {length}\r\n\
-             content-type: application/json-patch+json\r\n\r\n{add}"
-        );
-        assert!(line.ask(request.as_bytes()).await < 300);
+        let typed = "content-type: application/json-patch+json\r\n";
+        assert!(ask(line, "PATCH", key, typed, add.as_bytes()).await < 300);
         true
     }
 
     /// Acquires and releases a lock, or swaps if the server has no blocking requests.
     pub async fn lock(&mut self, key: &str, seen: &mut Seen) -> bool {
         let Self::Http(line) = self else { return self.swap(key, seen).await };
-        let take = put(&format!("{key}?wait=30s"), "if-none-match: *\r\n", "held");
-        assert_eq!(line.ask(&take).await, 201);
-        let free = format!("DELETE /kv/{key} HTTP/1.1\r\nhost: 127.0.0.1\r\n\r\n");
-        assert!(line.ask(free.as_bytes()).await < 300);
+        let waiting = format!("{key}?wait=30s");
+        assert_eq!(ask(line, "PUT", &waiting, "if-none-match: *\r\n", b"held").await, 201);
+        assert!(ask(line, "DELETE", key, "", b"").await < 300);
         true
     }
 }
@@ -194,10 +187,8 @@ fn subject(key: &str) -> String {
     key.replace('/', ".")
 }
 
-fn put(key: &str, headers: &str, value: &str) -> Vec<u8> {
-    let length = value.len();
-    let head = format!("PUT /kv/{key} HTTP/1.1\r\nhost: 127.0.0.1\r\n{headers}");
-    format!("{head}content-length: {length}\r\n\r\n{value}").into_bytes()
+async fn ask(line: &mut Line, method: &str, key: &str, headers: &str, body: &[u8]) -> u16 {
+    line.ask(method, &["/kv/", key].concat(), headers, body).await.expect("an answer")
 }
 
 impl Text {
@@ -214,11 +205,12 @@ impl Text {
     }
 
     async fn ask_redis(&mut self, words: &[&str]) -> String {
-        let mut text = format!("*{}\r\n", words.len());
+        self.request.clear();
+        let _ = write!(self.request, "*{}\r\n", words.len());
         for word in words {
-            let _ = write!(text, "${}\r\n{word}\r\n", word.len());
+            let _ = write!(self.request, "${}\r\n{word}\r\n", word.len());
         }
-        self.stream.write_all(text.as_bytes()).await.expect("the server reads");
+        self.stream.write_all(&self.request).await.expect("the server reads");
         self.until(|answer| {
             let text = std::str::from_utf8(answer).expect("a text");
             let (head, rest) = text.split_once("\r\n")?;

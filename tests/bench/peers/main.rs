@@ -3,11 +3,18 @@
 //! `cargo bench --bench peers` looks for the servers on the `PATH` (Debian packages `redis-server`,
 //! `nats-server` and `etcd-server`) and reports any that are missing.
 //!
-//! - `KVS_BENCH_SECONDS` (2): duration of each measurement
+//! - `KVS_BENCH_SECONDS` (2): duration of a round of gets; other workloads are scaled from it
+//! - `KVS_BENCH_WARM_UP` (60): minimum seconds of puts before kvs is measured
 //! - `KVS_BENCH_ROUNDS` (5): rounds from which the median and range are taken
 //! - `KVS_BENCH_CLIENTS` (64): number of connections
 //! - `KVS_BENCH_KEYS` (100000): number of keys
 //! - `KVS_BENCH_MANY` (1000000): number of keys for a second read test
+//! - `KVS_BENCH_REVERSE` (0): 1 reverses the order in which the servers take their turns
+//! - `KVS_BENCH_ONLY` (all): any of `get,put,uncontended,contended,increment,lock,many,cluster`
+//! - `KVS_BENCH_STORES` (all): for single nodes, any of `bare,redis,nats,etcd,history`
+//!
+//! kvs is warmed up until every key has a full history. The other stores get a sixth of the time
+//! and at least one write per key, so they are measured with less accumulated data.
 //!
 //! kvs, etcd and Redis (`appendfsync always`) sync every write, while NATS syncs every two minutes.
 //! Redis and NATS run only as single nodes. The clients share the CPU with the servers.
@@ -16,10 +23,9 @@
 
 #[path = "../figure.rs"]
 mod figure;
-#[path = "../line.rs"]
-#[allow(dead_code, reason = "other benchmarks use the rest")]
-mod line;
 mod lines;
+#[path = "../load.rs"]
+mod load;
 mod servers;
 #[path = "../settings.rs"]
 mod settings;
@@ -27,21 +33,22 @@ mod settings;
 #[allow(dead_code, unused_imports, reason = "the integration tests use the rest")]
 mod support;
 
-use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use figure::figure;
 use futures_util::future::join_all;
+use kvs::cli::bench::Caller;
 use lines::{Seen, Speaker};
-use servers::{Protocol, Server};
+use servers::{KVS, Protocol, Server};
 use settings::number;
-
-/// Value size. kvs stores the values as opaque bytes, not JSON.
-const VALUE_BYTES: usize = 100;
 
 /// The workload to measure.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Work {
+    /// Puts all keys equally often.
+    Fill,
     Get,
     Put,
     /// Each client swaps its own keys, without contention.
@@ -54,16 +61,14 @@ enum Work {
     Lock,
 }
 
-impl Work {
-    const ALL: [(Self, &'static str); 6] = [
-        (Self::Get, "get"),
-        (Self::Put, "put"),
-        (Self::Swap, "swap of own keys"),
-        (Self::Hot, "swap of one key by all"),
-        (Self::Increment, "increment of one number by all"),
-        (Self::Lock, "lock handed over among all"),
-    ];
-}
+const WORKS: [(Work, &str); 6] = [
+    (Work::Get, "Get"),
+    (Work::Put, "Put"),
+    (Work::Swap, "Uncontended swap"),
+    (Work::Hot, "Contended swap"),
+    (Work::Increment, "Increment of one counter"),
+    (Work::Lock, "Lock handover"),
+];
 
 fn main() {
     if let Ok(address) = std::env::var(servers::BARE) {
@@ -72,117 +77,194 @@ fn main() {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
         let keys = number("KVS_BENCH_KEYS", 100_000);
-        let mut servers = servers::single().await;
-        compare("", &servers, &Work::ALL, keys).await;
-        // Alternate the two so that background noise affects both equally.
-        let mut swaps = Vec::new();
-        for _ in 0..rounds() {
-            let put = measure(&servers[0], Work::Put, keys).await;
-            swaps.push(measure(&servers[0], Work::Swap, keys).await / put);
+        if wanted("many") || WORKS.iter().any(|(_, name)| wanted(name)) {
+            single_nodes(keys).await;
         }
-        figure("swap of own keys, of put", swaps);
-        let many = number("KVS_BENCH_MANY", 1_000_000);
-        println!("\n{many} keys");
-        let is_read =
-            |server: &Server| server.protocol == Protocol::Bare || server.name == servers::KVS;
-        servers.retain(is_read);
-        compare("among many keys: ", &servers, &Work::ALL[..1], many).await;
-        drop(servers);
-        println!("\nthree nodes on this machine");
-        compare("three nodes: ", &servers::clusters().await, &Work::ALL[..2], keys).await;
+        if wanted("cluster") {
+            let servers = servers::clusters().await;
+            warm_up(&servers, keys).await;
+            compare("Put on three nodes", &servers, Work::Put, keys).await;
+            compare("Get on three nodes", &servers, Work::Get, keys).await;
+        }
     });
+}
+
+async fn single_nodes(keys: u64) {
+    let mut servers = servers::single().await;
+    warm_up(&servers, keys).await;
+    for (work, name) in WORKS.into_iter().filter(|(_, name)| wanted(name)) {
+        compare(name, &servers, work, keys).await;
+    }
+    if wanted("uncontended") {
+        // Alternate the two on the same number of keys.
+        let (own, mut swaps) = (u64::from(load::clients()) * OWN_KEYS, Vec::new());
+        for _ in 0..rounds() {
+            let put = measure(&servers[0], Work::Put, own).await.rate;
+            swaps.push(measure(&servers[0], Work::Swap, own).await.rate / put);
+        }
+        figure("Uncontended swap / put", swaps);
+    }
+    if wanted("many") {
+        let many = number("KVS_BENCH_MANY", 1_000_000);
+        servers.retain(|server| server.protocol == Protocol::Bare || server.name == KVS);
+        servers[0].turn(load::preload(servers[0].addresses[0], keys..many)).await;
+        compare("Get among 1M keys", &servers, Work::Get, many).await;
+    }
+}
+
+/// Returns whether `variable` is unset or lists a word of `name`.
+fn chosen(variable: &str, name: &str) -> bool {
+    let Ok(list) = std::env::var(variable) else { return true };
+    name.split(' ').any(|word| list.split(',').any(|listed| listed.eq_ignore_ascii_case(word)))
+}
+
+fn wanted(name: &str) -> bool {
+    chosen("KVS_BENCH_ONLY", name)
 }
 
 fn rounds() -> u32 {
     number("KVS_BENCH_ROUNDS", 5)
 }
 
-/// Measures the servers in turn and prints their results relative to the first. Result names are
-/// prefixed with `scene`.
-async fn compare(scene: &str, servers: &[Server], works: &[(Work, &str)], keys: u32) {
-    for server in servers.iter().filter(|server| server.protocol != Protocol::Bare) {
-        fill(server, keys).await;
+fn in_order(servers: &[Server]) -> Vec<&Server> {
+    let mut all: Vec<_> = servers.iter().collect();
+    if number("KVS_BENCH_REVERSE", 0) == 1 {
+        all.reverse();
     }
-    for &(work, name) in works {
-        let mut all: BTreeMap<&str, Vec<f64>> = BTreeMap::new();
-        let able: Vec<_> = servers.iter().filter(|server| server.does(work)).collect();
-        for _ in 0..rounds() {
-            for server in &able {
-                let rate = measure(server, work, keys).await;
-                all.entry(server.name).or_default().push(rate);
-            }
-        }
-        println!("{name}");
-        let first = &all[able[0].name];
-        for server in &able {
-            let rates = &all[server.name];
-            let (median, least, most) = figure::spread(rates);
-            println!(
-                "  {:<34} {median:>8.0}/s  {:>5.2}   ({least:.0} to {most:.0})",
-                server.name,
-                median / figure::spread(first).0,
-            );
-            if server.name != able[0].name {
-                let ratios = first.iter().zip(rates).map(|(first, other)| first / other);
-                figure(&format!("{scene}{name}, of {}", server.name), ratios);
-            }
-        }
+    all
+}
+
+async fn warm_up(servers: &[Server], keys: u64) {
+    for server in in_order(servers).into_iter().filter(|server| server.protocol != Protocol::Bare) {
+        let (part, versions) = if server.name == KVS { (1, load::VERSIONS) } else { (6, 1) };
+        let (began, span) = (Instant::now(), load::warm_up_span() / part);
+        let fill = async {
+            let mut clients = connect(server, Work::Fill, keys).await;
+            load::warm_up(&mut clients, span, keys * versions).await;
+        };
+        server.turn(fill).await;
+        println!("warmed up {} for {:.0?}", server.name, began.elapsed());
     }
 }
 
-/// Puts every key once.
-async fn fill(server: &Server, keys: u32) {
-    let clients = number("KVS_BENCH_CLIENTS", 64);
-    let fill = |client: u32| async move {
-        let mut speaker = Speaker::open(server, client).await;
-        for key in (client..keys).step_by(clients as usize) {
-            speaker.put(&format!("k/{key}")).await;
+/// Measures the servers in turn and prints how kvs compares with each.
+async fn compare(name: &str, servers: &[Server], work: Work, keys: u64) {
+    let able = in_order(servers).into_iter().filter(|server| server.does(work));
+    let mut all: Vec<_> = able.map(|server| (server, Vec::new())).collect();
+    for (server, _) in &all {
+        server.turn(load::settle(&server.processes)).await;
+    }
+    for _ in 0..rounds() {
+        for (server, rounds) in &mut all {
+            rounds.push(measure(server, work, keys).await);
         }
+    }
+    println!("{name}");
+    let (_, ours) = all.iter().find(|(server, _)| server.name == KVS).expect("kvs does everything");
+    for (server, rounds) in &all {
+        let spread = |of: fn(&Round) -> f64| figure::spread(&Vec::from_iter(rounds.iter().map(of)));
+        let (median, least, most) = spread(|round| round.rate);
+        println!(
+            "  {:<20} {median:>7.0}/s ({least:.0} to {most:.0}); CPU per success: server {:.1} µs, \
+             client {:.1} µs",
+            server.name,
+            spread(|round| round.server_micros).0,
+            spread(|round| round.client_micros).0
+        );
+        if server.name != KVS {
+            let ratios = ours.iter().zip(rounds).map(|(ours, theirs)| ours.rate / theirs.rate);
+            figure(&format!("{name} / {}", server.name), ratios);
+        }
+    }
+    if work == Work::Hot {
+        let ratios = ours.iter().map(|round| round.unfairness);
+        figure("Contended swap: wait of the slowest client / median client", ratios);
+    }
+}
+
+struct Round {
+    /// Successful operations per second.
+    rate: f64,
+    /// CPU time per success, including what a cluster needs to catch up afterwards.
+    server_micros: f64,
+    client_micros: f64,
+    /// The slowest client's mean time per success, divided by the median client's.
+    unfairness: f64,
+}
+
+async fn measure(server: &Server, work: Work, keys: u64) -> Round {
+    let span = load::span(2.0).mul_f64(match work {
+        // Long enough to include flushes and compactions.
+        Work::Put => 1.5,
+        Work::Get | Work::Hot => 1.0,
+        _ => 0.5,
+    });
+    let cpu = || [load::cpu(&server.processes), load::cpu(&[std::process::id()])];
+    let run = async {
+        let mut clients = connect(server, work, keys).await;
+        // A client's first swap of a key is unconditional, so it must not count.
+        for _ in 0..if work == Work::Swap { OWN_KEYS } else { 1 } {
+            load::run(&mut clients, Duration::ZERO, None).await;
+        }
+        clients.iter_mut().for_each(|client| client.successes = 0);
+        (cpu(), load::run(&mut clients, span, None).await, clients)
     };
-    join_all((0..clients).map(fill)).await;
+    let (before, measured, clients) = server.turn(run).await;
+    let micros = |at: usize| (cpu()[at] - before[at]) * 1e6 / measured.count() as f64;
+    let successes: Vec<_> = clients.iter().map(|client| client.successes.max(1) as f64).collect();
+    let (median, least, _) = figure::spread(&successes);
+    Round {
+        rate: measured.rate(),
+        server_micros: micros(0),
+        client_micros: micros(1),
+        unfairness: median / least,
+    }
 }
 
-/// Returns successful operations per second.
-async fn measure(server: &Server, work: Work, keys: u32) -> f64 {
-    let span = Duration::from_secs(number("KVS_BENCH_SECONDS", 2));
-    let clients = number("KVS_BENCH_CLIENTS", 64);
-    let speakers = join_all((0..clients).map(|at| Speaker::open(server, at))).await;
-    let (began, end) = (Instant::now(), Instant::now() + span);
-    let tasks = speakers
-        .into_iter()
-        .zip(0..)
-        .map(|(speaker, client)| tokio::spawn(repeat(speaker, work, (client, clients), keys, end)));
-    let done: u32 = join_all(tasks).await.into_iter().map(|done| done.expect("it ends")).sum();
-    f64::from(done) / began.elapsed().as_secs_f64()
-}
+/// The number of keys that each client swaps without contention.
+const OWN_KEYS: u64 = 16;
 
-async fn repeat(
-    mut speaker: Speaker,
+struct Client {
+    speaker: Speaker,
     work: Work,
-    (client, clients): (u32, u32),
-    keys: u32,
-    end: Instant,
-) -> u32 {
-    let (mut done, mut at) = (0, client);
-    let mut seen = vec![Seen::default(); 16];
-    while Instant::now() < end {
-        // The linear congruential generator from Numerical Recipes.
-        at = at.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-        let key = (u64::from(at) * u64::from(keys)) >> 32;
-        let is_done = match work {
-            Work::Get => speaker.get(&format!("k/{key}")).await,
-            Work::Put => speaker.put(&format!("k/{key}")).await,
+    keys: u64,
+    number: u32,
+    successes: u64,
+    seen: [Seen; OWN_KEYS as usize],
+}
+
+async fn connect(server: &Server, work: Work, keys: u64) -> Vec<Client> {
+    let client = async |number| {
+        let speaker = Speaker::open(server, number).await;
+        Client { speaker, work, keys, number, successes: 0, seen: Default::default() }
+    };
+    join_all((0..load::clients()).map(client)).await
+}
+
+impl Caller for Client {
+    type Error = Infallible;
+
+    async fn call(&mut self) -> Result<u16, Infallible> {
+        static FILLED: AtomicU64 = AtomicU64::new(0);
+        let Self { speaker, seen, keys, .. } = self;
+        let any_key = || format!("k/{}", rand::random_range(0..*keys));
+        let done = match self.work {
+            Work::Fill => {
+                let key = load::scattered(FILLED.fetch_add(1, Ordering::Relaxed), *keys);
+                while !speaker.put(&format!("k/{key}")).await {}
+                true
+            }
+            Work::Get => speaker.get(&any_key()).await,
+            Work::Put => speaker.put(&any_key()).await,
             Work::Swap => {
-                // Use keys that belong to this client.
-                let own = key as usize % seen.len();
-                let key = format!("own/{}", client + clients * u32::try_from(own).expect("few"));
-                speaker.swap(&key, &mut seen[own]).await
+                let own = (self.successes % OWN_KEYS) as usize;
+                speaker.swap(&format!("own/{}/{own}", self.number), &mut seen[own]).await
             }
             Work::Hot => speaker.swap("hot", &mut seen[0]).await,
             Work::Increment => speaker.increment("count", &mut seen[0]).await,
             Work::Lock => speaker.lock("lock", &mut seen[0]).await,
         };
-        done += u32::from(is_done);
+        self.successes += u64::from(done);
+        Ok(if done { 200 } else { 412 })
     }
-    done
 }

@@ -7,11 +7,13 @@ use std::process::{Child, Command, Stdio};
 use axum::Router;
 use axum::body::Bytes;
 use axum::routing::get;
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::net::TcpStream;
 
+use super::load::{self, VALUE};
 use super::support::relay::free_port;
-use super::support::{SOON, Site, eventually};
-use super::{VALUE_BYTES, Work};
+use super::support::{Cluster, Node, SOON, Site, eventually};
+use super::{Work, chosen};
 
 /// The server that all others are compared with.
 pub const KVS: &str = "kvs";
@@ -33,8 +35,9 @@ pub struct Server {
     pub protocol: Protocol,
     /// Clients are spread over these.
     pub addresses: Vec<SocketAddr>,
-    /// Its processes and directories.
-    _runs: Box<dyn Any>,
+    pub processes: Vec<u32>,
+    /// Owns the processes and their directories.
+    runs: Box<dyn Any>,
 }
 
 struct Killed(Child);
@@ -48,10 +51,33 @@ impl Drop for Killed {
 }
 
 impl Server {
+    /// Lets the server run during `work`. Its background work must not slow down the next server,
+    /// so a single node is frozen afterwards and continues that work in its next turn. Freezing
+    /// would break up a cluster, which gets time to finish instead.
+    pub async fn turn<T>(&self, work: impl Future<Output = T>) -> T {
+        let signal = |signal| {
+            let process = Pid::from_raw(self.processes[0].cast_signed()).expect("a process");
+            kill_process(process, signal).expect("the server runs");
+        };
+        signal(Signal::CONT);
+        let done = work.await;
+        if self.processes.len() == 1 {
+            signal(Signal::STOP);
+            return done;
+        }
+        if let Some(cluster) = self.runs.downcast_ref::<Cluster>() {
+            for node in &cluster.nodes {
+                node.client.post("/cluster/sync", "").await;
+            }
+        }
+        load::settle(&self.processes).await;
+        done
+    }
+
     /// Returns whether this workload is measured on this server.
     pub fn does(&self, work: Work) -> bool {
         match self.protocol {
-            Protocol::Kvs => self.addresses.len() == 1 || matches!(work, Work::Get | Work::Put),
+            Protocol::Kvs => self.name == KVS || work == Work::Put,
             Protocol::Bare | Protocol::Etcd => matches!(work, Work::Get | Work::Put),
             Protocol::Redis => matches!(work, Work::Get | Work::Put | Work::Swap),
             // NATS emulates increments and locks with swaps.
@@ -67,20 +93,21 @@ pub async fn single() -> Vec<Server> {
     all.push(node("kvs without history", plain).await);
     let bare = std::env::current_exe().expect("this program has a path");
     let bare = bare.to_str().expect("a path of text").to_owned();
-    all.extend(start("HTTP server without a store", Protocol::Bare, &bare, |at, _| {
+    all.extend(start("bare HTTP server", Protocol::Bare, &bare, |at, _| {
         (vec![], vec![(BARE, at.to_string())])
     }));
-    all.extend(start("Redis, syncs every write", Protocol::Redis, "redis-server", |at, dir| {
+    all.extend(start("Redis", Protocol::Redis, "redis-server", |at, dir| {
         let port = at.port().to_string();
         let words = ["--port", &port, "--dir", dir, "--save", "", "--appendonly", "yes"];
         (owned(&[&words[..], &["--appendfsync", "always"]].concat()), vec![])
     }));
-    all.extend(start("NATS KV, syncs seldom", Protocol::Nats, "nats-server", |at, dir| {
+    all.extend(start("NATS KV", Protocol::Nats, "nats-server", |at, dir| {
         let port = at.port().to_string();
         (owned(&["-a", "127.0.0.1", "-p", &port, "-js", "-sd", dir]), vec![])
     }));
     all.extend(etcd("etcd", 1));
     ready(&all).await;
+    all.retain(|server| server.name == KVS || chosen("KVS_BENCH_STORES", server.name));
     for server in all.iter().filter(|server| server.protocol == Protocol::Nats) {
         super::lines::make_bucket(server).await;
     }
@@ -89,10 +116,11 @@ pub async fn single() -> Vec<Server> {
 
 /// Starts the three-node clusters.
 pub async fn clusters() -> Vec<Server> {
-    let cluster = Site::clustered().cluster(3).await;
+    let cluster = load::clustered().cluster(3).await;
     let addresses = cluster.nodes.iter().map(|node| node.http).collect();
+    let processes = cluster.nodes.iter().map(Node::pid).collect();
     let runs = Box::new(cluster);
-    let mut all = vec![Server { name: KVS, protocol: Protocol::Kvs, addresses, _runs: runs }];
+    let mut all = vec![Server { name: KVS, protocol: Protocol::Kvs, addresses, processes, runs }];
     all.extend(etcd("etcd", 3));
     ready(&all).await;
     all
@@ -100,8 +128,8 @@ pub async fn clusters() -> Vec<Server> {
 
 async fn node(name: &'static str, site: Site) -> Server {
     let node = site.node("n1", &[]).await;
-    let addresses = vec![node.http];
-    Server { name, protocol: Protocol::Kvs, addresses, _runs: Box::new(node) }
+    let (addresses, processes) = (vec![node.http], vec![node.pid()]);
+    Server { name, protocol: Protocol::Kvs, addresses, processes, runs: Box::new(node) }
 }
 
 fn owned(words: &[&str]) -> Vec<String> {
@@ -121,8 +149,9 @@ fn start(
     let (at, dir) = (free_port(), tempfile::tempdir().expect("a directory"));
     let (words, environment) = arguments(at, dir.path().to_str().expect("a path of text"));
     let child = spawn(program, &words, environment)?;
+    let processes = vec![child.0.id()];
     let runs = Box::new((child, dir));
-    Some(Server { name, protocol, addresses: vec![at], _runs: runs })
+    Some(Server { name, protocol, addresses: vec![at], processes, runs })
 }
 
 fn spawn(
@@ -164,8 +193,9 @@ fn etcd(name: &'static str, count: usize) -> Option<Server> {
         Some((spawn("etcd", &words, Vec::new())?, dir))
     };
     let runs = at.iter().enumerate().map(member).collect::<Option<Vec<_>>>()?;
+    let processes = runs.iter().map(|(child, _)| child.0.id()).collect();
     let addresses = at.into_iter().map(|(client, _)| client).collect();
-    Some(Server { name, protocol: Protocol::Etcd, addresses, _runs: Box::new(runs) })
+    Some(Server { name, protocol: Protocol::Etcd, addresses, processes, runs: Box::new(runs) })
 }
 
 /// Waits until all servers accept connections.
@@ -184,8 +214,8 @@ async fn ready(servers: &[Server]) {
 pub fn serve_bare(address: &str) {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
-        let value = Bytes::from(vec![b'v'; VALUE_BYTES]);
-        let put = async |body: Bytes| if body.len() == VALUE_BYTES { "written" } else { "what?" };
+        let value = Bytes::from_static(VALUE);
+        let put = async |body: Bytes| if body.len() == VALUE.len() { "written" } else { "what?" };
         let router = Router::new().route("/kv/{*key}", get(async || value).put(put));
         let listener = tokio::net::TcpListener::bind(address).await.expect("a free port");
         axum::serve(listener, router).await.expect("it serves");
