@@ -141,7 +141,7 @@ impl Shared {
     pub(super) fn init_disk_state(&self) {
         // Any error will surface again on the first write.
         let _ = self.check_disk();
-        if let Some(full @ StorageError::Full(_)) = self.engine.opened().err() {
+        if let Some(full @ StorageError::Full(_)) = self.engine.check_writable().err() {
             self.disk().set_recovering(Some(&full));
         }
     }

@@ -124,13 +124,12 @@ pub(super) mod tests {
 
     fn change(engine: &Memory, family: Family, at: &[u8], value: Option<&[u8]>) -> Option<Bytes> {
         let before = engine.get(family, at).unwrap();
-        let opened = engine.opened().unwrap();
-        let mut transaction = opened.begin();
+        let mut changes = crate::store::engine::Changes::default();
         match value {
-            Some(value) => transaction.put(family, at, value).unwrap(),
-            None => transaction.delete(family, at).unwrap(),
+            Some(value) => changes.put(family, at, value),
+            None => changes.delete(family, at),
         }
-        transaction.commit().unwrap();
+        engine.commit(&changes).unwrap();
         before
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use kvs::store::engine::{Engine, Family};
+use kvs::store::engine::{Changes, Engine, Family};
 use kvs::store::rocks::Rocks;
 use tempfile::TempDir;
 
@@ -15,12 +15,11 @@ pub fn open() -> (TempDir, Rocks) {
 
 /// Puts `value` at all of `keys` in one commit.
 pub fn put_all(engine: &Rocks, keys: impl Iterator<Item = String>, value: &[u8]) {
-    let opened = engine.opened().expect("it is open");
-    let mut transaction = opened.begin();
+    let mut changes = Changes::default();
     for key in keys {
-        transaction.put(Family::Records, key.as_bytes(), value).expect("it is put");
+        changes.put(Family::Records, key.as_bytes(), value);
     }
-    transaction.commit().expect("it is durable");
+    engine.commit(&changes).expect("it is durable");
 }
 
 /// Returns puts per second, in batches of 64.

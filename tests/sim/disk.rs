@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use kvs::clock::Source;
 use kvs::model::{Header, Key, Timestamp};
-use kvs::store::engine::{Engine, Family, Opened, StorageError, Transaction, Visit};
+use kvs::store::engine::{Changes, Engine, Family, Item, StorageError, Visit};
 use kvs::store::layout::{self, Stored};
 use kvs::store::memory::Memory;
 use tokio::time::Instant;
@@ -20,12 +20,6 @@ use crate::clock::SimClock;
 
 /// Maximum number of unsynced commits when syncing is disabled.
 const UNSYNCED_MAX: usize = 32;
-
-/// The previous value of each entry that a transaction changed.
-type Undo = Vec<(Family, Vec<u8>, Option<Bytes>)>;
-
-/// The changes of a transaction, in order.
-type Changes = Vec<(Family, Vec<u8>, Option<Bytes>)>;
 
 /// The parts of a commit that the auditor checks.
 #[derive(Clone, Debug)]
@@ -70,22 +64,19 @@ struct State {
     opened: u32,
     /// If set, the next commit fails. `true` means that it is applied anyway.
     commit_fails: Option<bool>,
-    /// How many more changes within transactions succeed before one fails.
-    change_fails: Option<u32>,
     unreadable: bool,
     /// Set after a failed commit until the disk is opened again.
     broken: bool,
-    /// How many commits and changes have failed.
+    /// How many commits have failed.
     failures: u32,
-    failed_changes: u32,
     /// Number of reopen attempts that will still fail.
     reopen_fails: u32,
     /// Changes from a commit that failed but was applied. They appear after reopening.
-    hidden: Changes,
+    hidden: Vec<Item>,
     /// The auditor's record of that commit.
     hidden_commit: Option<Commit>,
     /// How to undo the latest commits; empty when each commit is synced.
-    unsynced: VecDeque<Undo>,
+    unsynced: VecDeque<Vec<Item>>,
 }
 
 pub struct Disk {
@@ -106,7 +97,7 @@ impl Disk {
     /// Describes the next commit for the auditor.
     fn commit_of(&self, state: &State, changes: &Changes) -> Commit {
         let (mut records, mut reports) = (Vec::new(), 0);
-        for (family, key, value) in changes {
+        for (family, key, value) in &changes.writes {
             if *family == Family::Records {
                 let header = |value| Stored::decode_for(key, value).expect("an entry").header;
                 records.push((Key::from_bytes(key).expect("a key"), value.as_ref().map(header)));
@@ -140,11 +131,6 @@ impl Disk {
         self.state().commit_fails = Some(applied);
     }
 
-    /// Makes one change within a transaction fail, after `after` others.
-    pub fn fail_change(&self, after: u32) {
-        self.state().change_fails = Some(after);
-    }
-
     pub fn set_readable(&self, readable: bool) {
         self.state().unreadable = !readable;
     }
@@ -156,19 +142,19 @@ impl Disk {
     /// Returns the number of write failures so far, or `None` if the disk is currently unwritable.
     pub fn failures(&self) -> Option<u32> {
         let state = self.state();
-        (!state.broken).then_some(state.failures + state.failed_changes)
+        (!state.broken).then_some(state.failures)
     }
 
     /// Clears all faults.
     pub fn heal(&self) {
         let mut state = self.state();
-        (state.commit_fails, state.change_fails, state.unreadable) = (None, None, false);
+        (state.commit_fails, state.unreadable) = (None, false);
         state.reopen_fails = 0;
     }
 
     /// Copies the visible contents to a healthy disk.
     pub fn copy(&self, host: Host) -> Self {
-        let mut held = Changes::new();
+        let mut held = Vec::new();
         for family in Family::ALL {
             let scanned = self.memory.scan(family, &[], None, &mut |key, value| {
                 held.push((family, key.to_vec(), Some(Bytes::copy_from_slice(value))));
@@ -201,17 +187,8 @@ impl Disk {
         lost
     }
 
-    fn change(&self, changes: Changes) {
-        let opened = self.memory.opened().expect("memory does not fail");
-        let mut transaction = opened.begin();
-        for (family, key, value) in changes {
-            let changed = match value {
-                Some(value) => transaction.put(family, &key, &value),
-                None => transaction.delete(family, &key),
-            };
-            changed.expect("memory does not fail");
-        }
-        transaction.commit().expect("memory does not fail");
+    fn change(&self, writes: Vec<Item>) {
+        self.memory.commit(&Changes::from_iter(writes)).expect("memory does not fail");
     }
 
     /// Whether a sweep has marked the value of a key as expired.
@@ -256,8 +233,35 @@ impl Engine for Disk {
         self.memory.scan(family, from, to, visit)
     }
 
-    fn opened(&self) -> Result<Box<dyn Opened + '_>, StorageError> {
-        Ok(Box::new(OpenedDisk { disk: self, memory: self.memory.opened()? }))
+    fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
+        let mut state = self.state();
+        if state.broken {
+            return Err(broken("write before it is opened again"));
+        }
+        let commit = self.commit_of(&state, changes);
+        if let Some(applied) = state.commit_fails.take() {
+            state.broken = true;
+            state.failures += 1;
+            state.reopen_fails = state.failures % 4;
+            if applied {
+                // Date the commit now, not when it becomes visible.
+                state.hidden_commit = Some(commit);
+                state.hidden.clone_from(&changes.writes);
+            }
+            return Err(broken("say whether it has written"));
+        }
+        if !self.host.synced {
+            let before = |(family, key, _): &Item| {
+                (*family, key.clone(), self.memory.get(*family, key).expect("memory does not fail"))
+            };
+            state.unsynced.push_back(changes.writes.iter().map(before).collect());
+            if state.unsynced.len() > UNSYNCED_MAX {
+                state.unsynced.pop_front();
+            }
+        }
+        self.memory.commit(changes).expect("no swap is decided on a stale record");
+        self.publish(&mut state, commit);
+        Ok(())
     }
 
     fn reopen(&self) -> Result<(), StorageError> {
@@ -280,102 +284,6 @@ impl Engine for Disk {
             std::mem::take(&mut state.hidden)
         };
         self.change(hidden);
-        Ok(())
-    }
-}
-
-struct OpenedDisk<'a> {
-    disk: &'a Disk,
-    memory: Box<dyn Opened + 'a>,
-}
-
-impl Opened for OpenedDisk<'_> {
-    fn begin(&self) -> Box<dyn Transaction + '_> {
-        let (inner, undo, changes) = (self.memory.begin(), Undo::new(), Changes::new());
-        Box::new(Recorded { disk: self.disk, inner, undo, changes })
-    }
-}
-
-/// A transaction that records its changes and how to undo them.
-struct Recorded<'a> {
-    disk: &'a Disk,
-    inner: Box<dyn Transaction + 'a>,
-    undo: Undo,
-    changes: Changes,
-}
-
-impl Recorded<'_> {
-    /// Saves an entry's value before it is changed.
-    fn changes(
-        &mut self,
-        family: Family,
-        key: &[u8],
-        value: Option<&[u8]>,
-    ) -> Result<(), StorageError> {
-        let left = self.disk.state().change_fails;
-        if let Some(left) = left {
-            self.disk.state().change_fails = left.checked_sub(1);
-            if left == 0 {
-                self.disk.state().failed_changes += 1;
-                return Err(broken("change"));
-            }
-        }
-        if !self.disk.host.synced
-            && !self.undo.iter().any(|(f, k, _)| (*f, &k[..]) == (family, key))
-        {
-            let before = self.disk.memory.get(family, key)?;
-            self.undo.push((family, key.to_vec(), before));
-        }
-        self.changes.push((family, key.to_vec(), value.map(Bytes::copy_from_slice)));
-        Ok(())
-    }
-}
-
-impl Transaction for Recorded<'_> {
-    fn get_for_update(
-        &mut self,
-        family: Family,
-        key: &[u8],
-    ) -> Result<Option<Bytes>, StorageError> {
-        self.disk.readable()?;
-        self.inner.get_for_update(family, key)
-    }
-
-    fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
-        self.changes(family, key, Some(value))?;
-        self.inner.put(family, key, value)
-    }
-
-    fn delete(&mut self, family: Family, key: &[u8]) -> Result<(), StorageError> {
-        self.changes(family, key, None)?;
-        self.inner.delete(family, key)
-    }
-
-    fn commit(self: Box<Self>) -> Result<(), StorageError> {
-        let mut state = self.disk.state();
-        if state.broken {
-            return Err(broken("write before it is opened again"));
-        }
-        let commit = self.disk.commit_of(&state, &self.changes);
-        if let Some(applied) = state.commit_fails.take() {
-            state.broken = true;
-            state.failures += 1;
-            state.reopen_fails = state.failures % 4;
-            if applied {
-                // Date the commit now, not when it becomes visible.
-                state.hidden_commit = Some(commit);
-                state.hidden = self.changes;
-            }
-            return Err(broken("say whether it has written"));
-        }
-        self.inner.commit()?;
-        self.disk.publish(&mut state, commit);
-        if !self.disk.host.synced {
-            state.unsynced.push_back(self.undo);
-            if state.unsynced.len() > UNSYNCED_MAX {
-                state.unsynced.pop_front();
-            }
-        }
         Ok(())
     }
 }

@@ -109,7 +109,6 @@ impl World {
             Event::DaysPass => ("days pass", true),
             Event::Left { at, .. } => ("left", self.nodes[at].up.as_ref().is_some_and(Up::serves)),
             Event::CommitFails { at, .. } => ("commit fails", here(at)),
-            Event::ChangeFails { at, .. } => ("change fails", here(at)),
             Event::Unreadable { at, .. } => ("unreadable", here(at)),
             Event::Slow { at, .. } => ("slow", here(at)),
             Event::ClockStep { .. } => ("clock step", true),
@@ -166,7 +165,6 @@ impl World {
             Event::DaysPass => self.pass_days(),
             Event::Left { at, absent } => self.leave(at, absent),
             Event::CommitFails { at, applied } => self.nodes[at].disk.fail_commit(applied),
-            Event::ChangeFails { at, after } => self.nodes[at].disk.fail_change(after),
             Event::Unreadable { at, lasting } => {
                 self.nodes[at].disk.set_readable(false);
                 self.plan_after(lasting, Action::Readable(at));

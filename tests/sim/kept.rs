@@ -84,14 +84,6 @@ fn a_write_that_loses_to_a_forgotten_one_of_its_own_node_is_reported() {
     assert!(count(&outcome, "set back") == 1 && outcome.lost_merges > 0);
 }
 
-/// Replacing a large value takes several changes. If one failed, the rest used to be committed
-/// anyway, leaving a record that pointed to a missing value.
-#[test]
-fn a_group_is_not_committed_without_one_of_its_changes() {
-    let outcome = run(plan(2, often(|i| Event::ChangeFails { at: 0, after: i % 5 })));
-    assert!(count(&outcome, "change fails") > 100);
-}
-
 /// After a failed commit, a node determines the outcome and recovers, even if reopening takes
 /// several attempts.
 #[test]

@@ -139,8 +139,6 @@ pub enum Event {
     Left { at: usize, absent: Duration },
     /// The next commit fails, but still takes effect if `applied` is set.
     CommitFails { at: usize, applied: bool },
-    /// One change within a transaction fails, after `after` others.
-    ChangeFails { at: usize, after: u32 },
     /// The disk cannot be read.
     Unreadable { at: usize, lasting: Duration },
     /// Commits take up to `ms_max`.
@@ -284,10 +282,9 @@ impl Plan {
             7 => Event::PowerLost { at, absent },
             8 => Event::Stopped { at, absent },
             9 => Event::Emptied { at, absent },
-            10 => Event::CommitFails { at, applied: rng.random() },
+            10 | 13 => Event::CommitFails { at, applied: rng.random() },
             11 => Event::Unreadable { at, lasting: lasting / 2 },
             12 => Event::Slow { at, lasting, ms_max: rng.random_range(10..2_000) },
-            13 => Event::ChangeFails { at, after: rng.random_range(0..10) },
             14 => Event::Left { at, absent },
             15 | 16 => Event::Synced { at },
             17 if rng.random_bool(0.3) => Event::DaysPass,

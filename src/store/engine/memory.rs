@@ -1,6 +1,6 @@
 //! An in-memory engine for tests and the simulator.
 //!
-//! Transactions are atomic and scans see a snapshot, as with RocksDB. To simulate a restart, open a
+//! Commits are atomic and scans see a snapshot, as with RocksDB. To simulate a restart, open a
 //! new store on the same engine.
 
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use bytes::Bytes;
 
-use super::{Engine, Family, Opened, StorageError, Transaction, Visit};
+use super::{Changes, Engine, Family, StorageError, Visit};
 
 type Entries = BTreeMap<(Family, Vec<u8>), Bytes>;
 
@@ -49,8 +49,19 @@ impl Engine for Memory {
         Ok(())
     }
 
-    fn opened(&self) -> Result<Box<dyn Opened + '_>, StorageError> {
-        Ok(Box::new(self))
+    fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
+        let mut entries = self.entries.write().unwrap_or_else(PoisonError::into_inner);
+        changes.check(|family, key| Ok(entries.get(&(family, key.to_vec()))))?;
+        self.take_note();
+        // Copy on write, so that running scans keep their snapshot.
+        let entries = Arc::make_mut(&mut entries);
+        for (family, key, value) in changes.writes.iter().cloned() {
+            match value {
+                Some(value) => entries.insert((family, key), value),
+                None => entries.remove(&(family, key)),
+            };
+        }
+        Ok(())
     }
 
     fn reopen(&self) -> Result<(), StorageError> {
@@ -64,53 +75,5 @@ impl Engine for Memory {
 
     fn take_note(&self) -> Option<Vec<u8>> {
         self.note.lock().unwrap_or_else(PoisonError::into_inner).take()
-    }
-}
-
-impl Opened for &Memory {
-    fn begin(&self) -> Box<dyn Transaction + '_> {
-        Box::new(MemoryTransaction { engine: self, changes: BTreeMap::new() })
-    }
-}
-
-struct MemoryTransaction<'a> {
-    engine: &'a Memory,
-    changes: BTreeMap<(Family, Vec<u8>), Option<Bytes>>,
-}
-
-impl Transaction for MemoryTransaction<'_> {
-    fn get_for_update(
-        &mut self,
-        family: Family,
-        key: &[u8],
-    ) -> Result<Option<Bytes>, StorageError> {
-        match self.changes.get(&(family, key.to_vec())) {
-            Some(changed) => Ok(changed.clone()),
-            None => self.engine.get(family, key),
-        }
-    }
-
-    fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
-        self.changes.insert((family, key.to_vec()), Some(Bytes::copy_from_slice(value)));
-        Ok(())
-    }
-
-    fn delete(&mut self, family: Family, key: &[u8]) -> Result<(), StorageError> {
-        self.changes.insert((family, key.to_vec()), None);
-        Ok(())
-    }
-
-    fn commit(self: Box<Self>) -> Result<(), StorageError> {
-        let mut entries = self.engine.entries.write().unwrap_or_else(PoisonError::into_inner);
-        self.engine.take_note();
-        // Copy on write, so that running scans keep their snapshot.
-        let entries = Arc::make_mut(&mut entries);
-        for (at, change) in self.changes {
-            match change {
-                Some(value) => entries.insert(at, value),
-                None => entries.remove(&at),
-            };
-        }
-        Ok(())
     }
 }

@@ -1,7 +1,7 @@
 //! The storage engine interface.
 //!
 //! Nodes use [`rocks`], while the simulator and many tests use [`memory`]. All writes come from a
-//! single writer, one transaction at a time.
+//! single writer, one commit at a time.
 
 pub mod memory;
 pub mod rocks;
@@ -123,6 +123,50 @@ impl StorageError {
 /// A scan callback, which receives each key and value.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
+/// An entry's family and key, and its value unless it is absent.
+pub type Item = (Family, Vec<u8>, Option<Bytes>);
+
+/// The contents of one commit.
+#[derive(Clone, Debug, Default)]
+pub struct Changes {
+    /// The entries to write or remove, in order.
+    pub writes: Vec<Item>,
+    /// The entries that a decision was based on. The commit fails unless they still match.
+    pub expected: Vec<Item>,
+}
+
+impl Changes {
+    /// Adds an entry to write.
+    pub fn put(&mut self, family: Family, key: &[u8], value: &[u8]) {
+        self.writes.push((family, key.to_vec(), Some(Bytes::copy_from_slice(value))));
+    }
+
+    /// Adds an entry to remove.
+    pub fn delete(&mut self, family: Family, key: &[u8]) {
+        self.writes.push((family, key.to_vec(), None));
+    }
+
+    /// Compares the expected entries with those that `get` returns.
+    fn check<V: AsRef<[u8]>>(
+        &self,
+        get: impl Fn(Family, &[u8]) -> Result<Option<V>, StorageError>,
+    ) -> Result<(), StorageError> {
+        for (family, key, expected) in &self.expected {
+            if get(*family, key)?.as_ref().map(V::as_ref) != expected.as_deref() {
+                let text = "a record changed between a swap's decision and its commit";
+                return Err(StorageError::Engine(text.to_owned()));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl FromIterator<Item> for Changes {
+    fn from_iter<I: IntoIterator<Item = Item>>(writes: I) -> Self {
+        Self { writes: writes.into_iter().collect(), expected: Vec::new() }
+    }
+}
+
 /// A transactional, ordered key-value engine.
 pub trait Engine: Send + Sync + 'static {
     /// Reads one entry.
@@ -149,11 +193,20 @@ pub trait Engine: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Returns a guard for starting transactions. The engine cannot reopen while the guard exists.
+    /// Checks that the engine is open for writing.
     ///
     /// # Errors
-    /// Fails if the engine is not open for writing.
-    fn opened(&self) -> Result<Box<dyn Opened + '_>, StorageError>;
+    /// Fails if it is closed or read-only.
+    fn check_writable(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    /// Makes all `changes` durable and visible, or none of them.
+    ///
+    /// # Errors
+    /// Fails if an expectation does not hold, or on a storage error. After a storage error, the
+    /// changes may or may not have been applied.
+    fn commit(&self, changes: &Changes) -> Result<(), StorageError>;
 
     /// Closes and reopens the engine, which resolves the outcome of a failed commit. Concurrent
     /// reads fail immediately with [`StorageError::Reopening`] or [`StorageError::Full`].
@@ -217,39 +270,4 @@ pub trait Engine: Send + Sync + 'static {
     fn figures(&self) -> Option<EngineFigures> {
         None
     }
-}
-
-/// A guard that keeps the engine open.
-pub trait Opened {
-    /// Begins a transaction.
-    fn begin(&self) -> Box<dyn Transaction + '_>;
-}
-
-/// An atomic set of reads and writes. Dropping it without committing rolls it back.
-pub trait Transaction {
-    /// Reads one entry, taking this transaction's writes into account. The commit fails if another
-    /// transaction changes the entry first.
-    ///
-    /// # Errors
-    /// Fails on a storage error.
-    fn get_for_update(&mut self, family: Family, key: &[u8])
-    -> Result<Option<Bytes>, StorageError>;
-
-    /// Writes one entry.
-    ///
-    /// # Errors
-    /// Fails on a storage error.
-    fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), StorageError>;
-
-    /// Removes one entry.
-    ///
-    /// # Errors
-    /// Fails on a storage error.
-    fn delete(&mut self, family: Family, key: &[u8]) -> Result<(), StorageError>;
-
-    /// Makes all changes durable and visible.
-    ///
-    /// # Errors
-    /// Fails on a storage error, in which case the changes may or may not have been applied.
-    fn commit(self: Box<Self>) -> Result<(), StorageError>;
 }

@@ -1,28 +1,41 @@
-//! The raw gets, puts and deletes of a group. Families reach the engine's transaction only through
-//! this type.
+//! The raw gets, puts and deletes of a group. They stay in memory until the group commits.
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
 use crate::store::StorageError;
-use crate::store::engine::{Family, Transaction};
+use crate::store::engine::{Changes, Engine, Family};
 
 pub struct Batch<'a> {
-    transaction: Box<dyn Transaction + 'a>,
+    engine: &'a dyn Engine,
+    pub changes: Changes,
+    /// The result of the first `indexed` writes. Most groups never read from their batch, so
+    /// [`Self::get`] builds this on demand.
+    index: BTreeMap<(Family, Vec<u8>), Option<Bytes>>,
+    indexed: usize,
     /// Approximate number of bytes read and written so far.
     pub bytes: usize,
-    pub has_changes: bool,
     /// The first error during a write. Once this is set, the batch must not be committed.
     pub failure: Option<StorageError>,
 }
 
 impl<'a> Batch<'a> {
-    pub fn new(transaction: Box<dyn Transaction + 'a>) -> Self {
-        Self { transaction, bytes: 0, has_changes: false, failure: None }
+    pub fn new(engine: &'a dyn Engine) -> Self {
+        let (changes, index) = Default::default();
+        Self { engine, changes, index, indexed: 0, bytes: 0, failure: None }
     }
 
     /// Reads an entry, taking the batch's own changes into account.
     pub fn get(&mut self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.transaction.get_for_update(family, key)
+        for (family, key, value) in self.changes.writes.iter().skip(self.indexed).cloned() {
+            self.index.insert((family, key), value);
+        }
+        self.indexed = self.changes.writes.len();
+        match self.index.get(&(family, key.to_vec())) {
+            Some(written) => Ok(written.clone()),
+            None => self.engine.get(family, key),
+        }
     }
 
     /// Reads an entry in the middle of a write. An error fails the batch and returns `None`.
@@ -30,26 +43,29 @@ impl<'a> Batch<'a> {
         self.get(family, key).map_err(|error| self.fail(error)).ok()?
     }
 
+    /// Writes or removes an entry without copying it.
+    pub fn set(&mut self, family: Family, key: Vec<u8>, value: Option<Bytes>) {
+        self.bytes += value.as_ref().map_or(0, |value| key.len() + value.len());
+        self.changes.writes.push((family, key, value));
+    }
+
     pub fn put(&mut self, family: Family, key: &[u8], value: &[u8]) {
-        self.bytes += key.len() + value.len();
-        self.has_changes = true;
-        if let Err(error) = self.transaction.put(family, key, value) {
-            self.fail(error);
-        }
+        self.set(family, key.to_vec(), Some(Bytes::copy_from_slice(value)));
     }
 
     pub fn delete(&mut self, family: Family, key: &[u8]) {
-        self.has_changes = true;
-        if let Err(error) = self.transaction.delete(family, key) {
-            self.fail(error);
-        }
+        self.changes.delete(family, key);
     }
 
     pub fn fail(&mut self, error: StorageError) {
         self.failure.get_or_insert(error);
     }
 
+    pub fn has_changes(&self) -> bool {
+        !self.changes.writes.is_empty()
+    }
+
     pub fn commit(self) -> Result<(), StorageError> {
-        self.transaction.commit()
+        self.engine.commit(&self.changes)
     }
 }

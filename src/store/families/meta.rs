@@ -94,15 +94,9 @@ pub fn get<T: DeserializeOwned>(
 
 /// Commits `entries` directly. Use this only before the writer has started.
 pub fn commit(engine: &dyn Engine, entries: MetaChanges) -> Result<(), StorageError> {
-    let opened = engine.opened()?;
-    let mut transaction = opened.begin();
-    for (name, value) in entries {
-        match value {
-            Some(value) => transaction.put(Family::Meta, name.as_bytes(), &value)?,
-            None => transaction.delete(Family::Meta, name.as_bytes())?,
-        }
-    }
-    transaction.commit()
+    let item =
+        |(name, value): (&str, Option<Vec<u8>>)| (Family::Meta, name.into(), value.map(Into::into));
+    engine.commit(&entries.into_iter().map(item).collect())
 }
 
 impl Group<'_> {

@@ -39,7 +39,7 @@ use std::sync::Arc;
 
 use super::audit::Author;
 use super::audit::chain::AuditHead;
-use super::engine::{Engine, Family, Opened};
+use super::engine::{Engine, Family};
 use super::{Causal, Shared, StorageError, lock};
 use crate::model::{Key, Timestamp};
 use crate::proto::context::Context;
@@ -51,7 +51,7 @@ use log::Log;
 use meta::NodeMode;
 use records::Slot;
 
-/// A sequence of jobs that commit as one transaction. Each job sees the changes of earlier ones.
+/// A sequence of jobs that commit atomically. Each job sees the changes of earlier ones.
 ///
 /// A job reads and decides first, which can fail, and writes afterwards. Methods that write return
 /// no errors: if storage fails during one, the whole group fails at its commit. A rejected job
@@ -155,14 +155,14 @@ pub enum CommitError {
 }
 
 impl<'a> Group<'a> {
-    pub fn new(shared: &'a Shared, opened: &'a dyn Opened) -> Self {
+    pub fn new(shared: &'a Shared) -> Self {
         let (now, bookkeeping, feed_log) =
             (shared.now(), shared.bookkeeping(), shared.window().log);
         let knowledge = shared.knowledge();
         let stamps = knowledge.stamps;
         Self {
             shared,
-            batch: Batch::new(opened.begin()),
+            batch: Batch::new(shared.engine.as_ref()),
             pending: Pending { bookkeeping, stamps, feed_log, ..Pending::default() },
             now,
             is_confirmed: stamps.peer_clock.is_some_and(|peer| shared.confirms(peer, now)),
@@ -173,7 +173,7 @@ impl<'a> Group<'a> {
     }
 
     pub fn has_changes(&self) -> bool {
-        self.batch.has_changes || self.pending.stores_context()
+        self.batch.has_changes() || self.pending.stores_context()
     }
 
     /// Makes the group's changes durable.
@@ -192,7 +192,7 @@ impl<'a> Group<'a> {
         if let Some(error) = self.batch.failure {
             return Err(CommitError::Nothing(error));
         }
-        if self.batch.has_changes {
+        if self.batch.has_changes() {
             self.shared.recent.begin_change(self.pending.records.keys());
             self.batch.commit().map_err(|error| match (&error, self.pending.feed.first()) {
                 (StorageError::NoDescriptor(_), Some(first)) => {

@@ -36,6 +36,7 @@ pub struct Slot {
     /// The encoding of `now`, reused for the history and the cache.
     pub raw: Option<Bytes>,
     is_written: bool,
+    is_expected: bool,
 }
 
 /// A record that has been accepted but not yet stored.
@@ -62,14 +63,30 @@ impl Group<'_> {
         }
         let raw = match self.shared.recent.get(key) {
             Some(raw) => Some(raw),
-            None => self.batch.get(Family::Records, key.as_bytes())?,
+            None => self.shared.engine.get(Family::Records, key.as_bytes())?,
         };
         self.batch.bytes += raw.as_ref().map_or(0, Bytes::len);
         let decode = |raw| Stored::decode_for(key.as_bytes(), raw).map(Arc::new);
         let now = raw.as_ref().map(decode).transpose()?;
-        let slot = Slot { before: now.clone(), now: now.clone(), raw, is_written: false };
+        let slot = Slot {
+            before: now.clone(),
+            now: now.clone(),
+            raw,
+            is_written: false,
+            is_expected: false,
+        };
         self.pending.records.insert(key.clone(), slot);
         Ok(now)
+    }
+
+    /// Has the engine check at the commit that `key` still has the record that was read. A swap then
+    /// does not have to trust the cache.
+    pub fn expect_unchanged(&mut self, key: &Key) {
+        let slot = self.slot(key);
+        if !slot.is_written && !std::mem::replace(&mut slot.is_expected, true) {
+            let expected = (Family::Records, key.as_bytes().to_vec(), slot.raw.clone());
+            self.batch.changes.expected.push(expected);
+        }
     }
 
     pub fn live(&mut self, key: &Key) -> Result<Option<Arc<Stored>>, StorageError> {
@@ -161,10 +178,7 @@ impl Group<'_> {
     /// Writes or deletes the entry itself, and updates everything derived from it.
     pub(super) fn set_record(&mut self, key: &Key, new: Option<Stored>) {
         let (raw, new) = (new.as_ref().map(Stored::encode), new.map(Arc::new));
-        match &raw {
-            Some(raw) => self.batch.put(Family::Records, key.as_bytes(), raw),
-            None => self.batch.delete(Family::Records, key.as_bytes()),
-        }
+        self.batch.set(Family::Records, key.as_bytes().to_vec(), raw.clone());
         let slot = self.slot(key);
         (slot.raw, slot.is_written) = (raw, true);
         let old = std::mem::replace(&mut slot.now, new.clone());
@@ -186,7 +200,7 @@ impl Group<'_> {
         if self.batch.get_or_fail(Family::Values, &blob_key(key, &name)).is_some() {
             name = self.shared.clock.random();
         }
-        self.batch.put(Family::Values, &blob_key(key, &name), &value);
+        self.batch.set(Family::Values, blob_key(key, &name), Some(value));
         Body::Apart(name)
     }
 

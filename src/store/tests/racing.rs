@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use bytes::Bytes;
 
 use crate::store::engine::memory::Memory;
-use crate::store::engine::{Engine, Family, Opened, StorageError, Visit};
+use crate::store::engine::{Changes, Engine, Family, StorageError, Visit};
 
 #[derive(Debug, Default)]
 pub(crate) struct Racing {
@@ -40,16 +40,12 @@ impl Engine for Racing {
         if family != Family::Records {
             return Ok(());
         }
-        let opened = self.memory.opened()?;
-        let mut transaction = opened.begin();
-        for key in self.dying.lock().unwrap().pop_front().unwrap_or_default() {
-            transaction.delete(Family::Records, key.as_bytes())?;
-        }
-        transaction.commit()
+        let keys = self.dying.lock().unwrap().pop_front().unwrap_or_default();
+        self.commit(&keys.into_iter().map(|key| (family, key.into(), None)).collect())
     }
 
-    fn opened(&self) -> Result<Box<dyn Opened + '_>, StorageError> {
-        self.memory.opened()
+    fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
+        self.memory.commit(changes)
     }
 
     fn reopen(&self) -> Result<(), StorageError> {

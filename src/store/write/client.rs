@@ -45,6 +45,9 @@ impl Group<'_> {
         }
         let compares = conditions.iter().any(|condition| budget.needs_value(condition));
         let current = self.load(key, |live| compares || change.needs_value(live.hash))?;
+        if !conditions.is_empty() {
+            self.expect_unchanged(key);
+        }
         let stamp = self.stamp(write.uuid, false);
         let decision = decide::decide(current.as_deref(), write, &stamp, budget);
         let Some(draft) = self.attach_value(key, decision)? else { return Ok(None) };
@@ -213,6 +216,7 @@ impl Group<'_> {
         budget: &mut Budget<'_>,
     ) -> Result<Option<bool>, WriteError> {
         let current = self.load(key, |_| budget.needs_value(condition))?;
+        self.expect_unchanged(key);
         decide::holds(current.as_deref().filter(|it| it.is_live(self.now)), condition, budget)
     }
 

@@ -140,7 +140,7 @@ mod tests {
     use crate::clock::{Clock, Fixed};
     use crate::model::{ContentType, Key};
     use crate::store::engine::memory::Memory;
-    use crate::store::engine::{Engine, Family, Opened, Transaction, Visit};
+    use crate::store::engine::{Changes, Engine, Family, Visit};
     use crate::store::{Change, Lifetime, StorageError, Store, Write, WriteError};
     use crate::telemetry::Metrics;
 
@@ -186,6 +186,9 @@ mod tests {
 
     impl Engine for Failing {
         fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+            if family == Family::History && self.faults.lock().unwrap().contains(&Fault::History) {
+                return Err(StorageError::Engine("a test".to_owned()));
+            }
             self.memory.get(family, key)
         }
 
@@ -199,8 +202,20 @@ mod tests {
             self.memory.scan(family, from, to, visit)
         }
 
-        fn opened(&self) -> Result<Box<dyn Opened + '_>, StorageError> {
-            Ok(Box::new(OpenedFailing { engine: self, memory: self.memory.opened()? }))
+        fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
+            let fails = self.has(true, |fault| match fault {
+                Fault::Commit { applied } => {
+                    Some((applied, StorageError::Engine("a test".to_owned())))
+                }
+                Fault::NoDescriptor { applied } => {
+                    Some((applied, StorageError::NoDescriptor("a test".to_owned())))
+                }
+                Fault::Reopen { .. } | Fault::History => None,
+            });
+            if fails.as_ref().is_none_or(|(applied, _)| *applied) {
+                self.memory.commit(changes)?;
+            }
+            fails.map_or(Ok(()), |(_, error)| Err(error))
         }
 
         fn reopen(&self) -> Result<(), StorageError> {
@@ -222,61 +237,6 @@ mod tests {
 
         fn take_note(&self) -> Option<Vec<u8>> {
             self.memory.take_note()
-        }
-    }
-
-    struct OpenedFailing<'a> {
-        engine: &'a Failing,
-        memory: Box<dyn Opened + 'a>,
-    }
-
-    impl Opened for OpenedFailing<'_> {
-        fn begin(&self) -> Box<dyn Transaction + '_> {
-            Box::new(FailingTransaction { engine: self.engine, inner: self.memory.begin() })
-        }
-    }
-
-    struct FailingTransaction<'a> {
-        engine: &'a Failing,
-        inner: Box<dyn Transaction + 'a>,
-    }
-
-    impl Transaction for FailingTransaction<'_> {
-        fn get_for_update(
-            &mut self,
-            family: Family,
-            key: &[u8],
-        ) -> Result<Option<Bytes>, StorageError> {
-            if family == Family::History
-                && self.engine.faults.lock().unwrap().contains(&Fault::History)
-            {
-                return Err(StorageError::Engine("a test".to_owned()));
-            }
-            self.inner.get_for_update(family, key)
-        }
-
-        fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
-            self.inner.put(family, key, value)
-        }
-
-        fn delete(&mut self, family: Family, key: &[u8]) -> Result<(), StorageError> {
-            self.inner.delete(family, key)
-        }
-
-        fn commit(self: Box<Self>) -> Result<(), StorageError> {
-            let fails = self.engine.has(true, |fault| match fault {
-                Fault::Commit { applied } => {
-                    Some((applied, StorageError::Engine("a test".to_owned())))
-                }
-                Fault::NoDescriptor { applied } => {
-                    Some((applied, StorageError::NoDescriptor("a test".to_owned())))
-                }
-                Fault::Reopen { .. } | Fault::History => None,
-            });
-            if fails.as_ref().is_none_or(|(applied, _)| *applied) {
-                self.inner.commit()?;
-            }
-            fails.map_or(Ok(()), |(_, error)| Err(error))
         }
     }
 
@@ -401,9 +361,22 @@ mod tests {
         let (failed, next) = tokio::join!(biased; put(&store, "full"), put(&store, "next"));
         assert!(matches!(failed, Err(WriteError::Failed(_))), "{failed:?}");
         next.unwrap();
+        engine.set(&[]);
         assert_eq!((store.context().count(), store.feed_position().position), (5, 5));
         assert_eq!(crate::store::verify::tests::verified(engine.as_ref()).1, []);
         store.check_invariants(true);
+    }
+
+    #[tokio::test]
+    async fn the_engine_rejects_a_swap_that_was_decided_on_a_stale_record() {
+        use crate::store::tests::{self, expecting};
+        let (engine, store, _writer) = open();
+        put(&store, "a").await.unwrap();
+        // The record stays in the cache.
+        engine.commit(&Changes::from_iter([(Family::Records, b"a".into(), None)])).unwrap();
+        let swap = expecting(tests::put("a", b"new"), crate::model::Expected::Exists);
+        store.write(swap).await.unwrap_err();
+        assert_eq!(engine.get(Family::Records, b"a").unwrap(), None);
     }
 
     #[tokio::test]

@@ -120,14 +120,14 @@ impl Writer {
     fn commit(&mut self, first: Job) -> Result<Pending, CommitError> {
         let shared = Arc::clone(&self.shared);
         let (metrics, clock) = (&shared.metrics, &shared.clock);
-        let opened = match self.check_disk().and_then(|()| shared.engine.opened()) {
-            Ok(opened) => opened,
-            Err(error) => {
-                self.parked.reject(first, WriteError::Failed(error.clone()));
-                return Err(CommitError::Unknown(error));
-            }
-        };
-        let mut group = Group::new(&shared, opened.as_ref());
+        if let Err(error) = self.check_disk().and_then(|()| shared.engine.check_writable()) {
+            self.parked.reject(first, WriteError::Failed(error.clone()));
+            return Err(CommitError::Unknown(error));
+        }
+        let mut group = Group::new(&shared);
+        // Later jobs go into the next group. Taking them too would delay this one, and leave the
+        // other threads with nothing to do during the sync.
+        let jobs_max = GROUP_JOBS_MAX.min(1 + self.queue.len());
         let (mut next, mut taken, now) = (Some(first), 0, clock.instant());
         while let Some(job) = next {
             let arrived_at = match &job {
@@ -142,7 +142,7 @@ impl Writer {
                 self.parked.run(&mut group, job, &mut self.responses);
             }
             let has_time = !self.crowding.is_lasting(now) || clock.instant() - now < GROUP_TIME_MAX;
-            let has_room = group.batch.bytes < GROUP_BYTES_MAX && taken < GROUP_JOBS_MAX;
+            let has_room = group.batch.bytes < GROUP_BYTES_MAX && taken < jobs_max;
             let is_open = has_room && has_time && group.batch.failure.is_none();
             next = if is_open { self.queue.try_recv().ok() } else { None };
         }

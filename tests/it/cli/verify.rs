@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use kvs::store::engine::{Engine, Family};
+use kvs::store::engine::{Changes, Engine, Family};
 use kvs::store::rocks::{DATABASE_DIR, Rocks};
 
 use crate::api::values::noise;
@@ -27,13 +27,12 @@ fn copy(from: &Path, to: &Path) {
 /// Changes one entry of a stopped node's data.
 pub fn plant(data_dir: &Path, family: Family, key: &[u8], value: Option<&[u8]>) {
     let engine = Rocks::open(&data_dir.join(DATABASE_DIR), 1 << 20, true).expect("opened");
-    let opened = engine.opened().expect("for writes");
-    let mut transaction = opened.begin();
+    let mut changes = Changes::default();
     match value {
-        Some(value) => transaction.put(family, key, value).expect("put"),
-        None => transaction.delete(family, key).expect("deleted"),
+        Some(value) => changes.put(family, key, value),
+        None => changes.delete(family, key),
     }
-    transaction.commit().expect("committed");
+    engine.commit(&changes).expect("committed");
 }
 
 async fn fill(node: &Node) {

@@ -5,7 +5,7 @@ use std::fs;
 
 use kvs::clock::Clock;
 use kvs::model::Dot;
-use kvs::store::engine::{Engine, Family};
+use kvs::store::engine::{Changes, Engine, Family};
 use kvs::store::rocks::{DATABASE_DIR, Rocks};
 use rand::RngExt;
 use serde_json::{Value, json};
@@ -238,12 +238,11 @@ async fn damaged(count: usize) -> Cluster {
     {
         let engine = Rocks::open(&node.place.data_dir().join(DATABASE_DIR), 8 << 20, true);
         let engine = engine.expect("the database opens");
-        let opened = engine.opened().expect("it is open");
-        let mut fault = opened.begin();
+        let mut changes = Changes::default();
         for n in (0..VALUES).step_by(2) {
-            fault.delete(Family::Records, format!("v/{n}").as_bytes()).expect("it is deleted");
+            changes.delete(Family::Records, format!("v/{n}").as_bytes());
         }
-        fault.commit().expect("it is committed");
+        engine.commit(&changes).expect("it is committed");
     }
     let node = node.restart().await;
     assert_eq!(node.client.cluster().await["keys"], VALUES / 2);

@@ -15,12 +15,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
-    CStrLike, Cache, ColumnFamily, DB, DBAccess, DBRawIteratorWithThreadMode, ErrorKind,
+    CStrLike, Cache, ColumnFamily, DB, DBAccess, DBRawIteratorWithThreadMode,
     OptimisticTransactionDB, OptimisticTransactionOptions, Options, Range, ReadOptions,
-    SingleThreaded, WriteBufferManager, WriteOptions,
+    SingleThreaded, WriteBatchWithTransaction, WriteBufferManager, WriteOptions,
 };
 
-use crate::store::engine::{Engine, Family, Opened, StorageError, Transaction, Visit};
+use crate::store::engine::{Changes, Engine, Family, StorageError, Visit};
 use crate::store::identity::OpenError;
 use crate::telemetry::EngineFigures;
 pub use open::RocksSettings;
@@ -169,6 +169,13 @@ impl Rocks {
 }
 
 impl Database {
+    fn writable(&self) -> Result<(&OptimisticTransactionDB, &WriteOptions), StorageError> {
+        match self {
+            Self::Writable(database, options) => Ok((database, options)),
+            Self::ReadOnly(_) => Err(StorageError::Full("the database is read-only".to_owned())),
+        }
+    }
+
     fn family(&self, family: Family) -> &ColumnFamily {
         let handle = match self {
             Self::Writable(database, _) => database.cf_handle(family.name()),
@@ -246,12 +253,36 @@ impl Engine for Rocks {
         cuts(parts, |to| database.bytes_before(family, to))
     }
 
-    fn opened(&self) -> Result<Box<dyn Opened + '_>, StorageError> {
+    fn check_writable(&self) -> Result<(), StorageError> {
+        self.database()?.writable().map(drop)
+    }
+
+    fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
         let database = self.database()?;
-        if matches!(*database, Database::ReadOnly(_)) {
-            return Err(StorageError::Full("the database is read-only".to_owned()));
+        let (db, options) = database.writable()?;
+        // A transaction indexes and tracks every write, so use one only if it has something to
+        // check. Plain writes can race with transactions, but there is only one writer.
+        if changes.expected.is_empty() {
+            let mut batch = WriteBatchWithTransaction::default();
+            for (family, key, value) in &changes.writes {
+                match value {
+                    Some(value) => batch.put_cf(database.family(*family), key, value),
+                    None => batch.delete_cf(database.family(*family), key),
+                }
+            }
+            return Ok(db.write_opt(batch, options)?);
         }
-        Ok(Box::new(database))
+        let transaction = db.transaction_opt(options, &OptimisticTransactionOptions::default());
+        changes.check(|family, key| {
+            Ok(transaction.get_for_update_cf(database.family(family), key, true)?)
+        })?;
+        for (family, key, value) in &changes.writes {
+            match value {
+                Some(value) => transaction.put_cf(database.family(*family), key, value)?,
+                None => transaction.delete_cf(database.family(*family), key)?,
+            }
+        }
+        Ok(transaction.commit()?)
     }
 
     /// After a failed write or flush, RocksDB rejects writes until it is reopened, even if the
@@ -280,13 +311,10 @@ impl Engine for Rocks {
     }
 
     fn copy_to(&self, dir: &Path) -> Result<(), StorageError> {
-        match &*self.database()? {
-            Database::Writable(db, _) => Ok(Checkpoint::new(db)?.create_checkpoint(dir)?),
-            // A checkpoint has to flush the write-ahead logs first.
-            Database::ReadOnly(_) => {
-                Err(StorageError::Full("the database is read-only".to_owned()))
-            }
-        }
+        let database = self.database()?;
+        // A checkpoint has to flush the write-ahead logs first.
+        let (db, _) = database.writable()?;
+        Ok(Checkpoint::new(db)?.create_checkpoint(dir)?)
     }
 
     fn leave_note(&self, note: &[u8]) -> Result<(), StorageError> {
@@ -326,48 +354,6 @@ impl Engine for Rocks {
 
     fn figures(&self) -> Option<EngineFigures> {
         self.database().ok().map(|database| self.figures_of(&database))
-    }
-}
-
-impl Opened for Arc<Database> {
-    fn begin(&self) -> Box<dyn Transaction + '_> {
-        let options = OptimisticTransactionOptions::default();
-        let Database::Writable(open, write) = &**self else {
-            unreachable!("`opened` rejects read-only databases")
-        };
-        let transaction = open.transaction_opt(write, &options);
-        Box::new(RocksTransaction { database: self, transaction })
-    }
-}
-
-struct RocksTransaction<'a> {
-    database: &'a Database,
-    transaction: rocksdb::Transaction<'a, OptimisticTransactionDB<SingleThreaded>>,
-}
-
-impl Transaction for RocksTransaction<'_> {
-    fn get_for_update(
-        &mut self,
-        family: Family,
-        key: &[u8],
-    ) -> Result<Option<Bytes>, StorageError> {
-        let family = self.database.family(family);
-        Ok(self.transaction.get_for_update_cf(family, key, true)?.map(Bytes::from))
-    }
-
-    fn put(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
-        Ok(self.transaction.put_cf(self.database.family(family), key, value)?)
-    }
-
-    fn delete(&mut self, family: Family, key: &[u8]) -> Result<(), StorageError> {
-        Ok(self.transaction.delete_cf(self.database.family(family), key)?)
-    }
-
-    fn commit(self: Box<Self>) -> Result<(), StorageError> {
-        self.transaction.commit().map_err(|error| {
-            assert!(error.kind() != ErrorKind::Busy, "conflict despite a single writer: {error}");
-            error.into()
-        })
     }
 }
 

@@ -1,7 +1,7 @@
 //! RocksDB-specific tests for space reclamation, file layout and reopening.
 
 use super::open::{LOG_BYTES_MAX, WRITE_BUFFER_BYTES};
-use super::{Arc, Engine, Family, Path, Rocks, StorageError};
+use super::{Arc, Changes, Engine, Family, Path, Rocks, StorageError};
 
 /// The total size of the write-ahead logs in `dir`.
 fn log_bytes(dir: &Path) -> u64 {
@@ -20,10 +20,23 @@ fn noise() -> Vec<u8> {
 
 /// Commits one record.
 fn put(rocks: &Rocks, key: &[u8]) {
-    let opened = rocks.opened().unwrap();
-    let mut transaction = opened.begin();
-    transaction.put(Family::Records, key, b"value").unwrap();
-    transaction.commit().unwrap();
+    let mut changes = Changes::default();
+    changes.put(Family::Records, key, b"value");
+    rocks.commit(&changes).unwrap();
+}
+
+#[test]
+fn a_commit_writes_nothing_unless_its_expectations_hold() {
+    let dir = tempfile::tempdir().unwrap();
+    let rocks = Rocks::open(dir.path(), 1 << 20, false).unwrap();
+    put(&rocks, b"a");
+    for (value, holds) in [(None, false), (Some("other"), false), (Some("value"), true)] {
+        let expected = vec![(Family::Records, b"a".into(), value.map(Into::into))];
+        let mut changes = Changes { expected, ..Changes::default() };
+        changes.put(Family::Meta, b"b", b"");
+        assert_eq!(rocks.commit(&changes).is_ok(), holds);
+        assert_eq!(rocks.get(Family::Meta, b"b").unwrap().is_some(), holds);
+    }
 }
 
 /// Mimics a key that is overwritten repeatedly while its history is trimmed.
@@ -33,13 +46,12 @@ fn dropped_values_are_freed() {
     let rocks = Rocks::open(dir.path(), 1 << 20, false).unwrap();
     let megabyte = noise();
     for number in 0..512_u32 {
-        let opened = rocks.opened().unwrap();
-        let mut transaction = opened.begin();
-        transaction.put(Family::Values, &number.to_be_bytes(), &megabyte).unwrap();
+        let mut changes = Changes::default();
+        changes.put(Family::Values, &number.to_be_bytes(), &megabyte);
         if let Some(dropped) = number.checked_sub(8) {
-            transaction.delete(Family::Values, &dropped.to_be_bytes()).unwrap();
+            changes.delete(Family::Values, &dropped.to_be_bytes());
         }
-        transaction.commit().unwrap();
+        rocks.commit(&changes).unwrap();
     }
     // Only 8 MiB is live, and the garbage awaiting compaction must stay bounded.
     let files = std::fs::read_dir(dir.path()).unwrap().map(Result::unwrap);
@@ -52,13 +64,11 @@ fn large_values_are_stored_in_compressed_blob_files() {
     let bytes_of = |body: &[u8]| {
         let dir = tempfile::tempdir().unwrap();
         let rocks = Rocks::open(dir.path(), 1 << 20, false).unwrap();
-        let opened = rocks.opened().unwrap();
-        let mut transaction = opened.begin();
+        let mut changes = Changes::default();
         for number in 0..16_u32 {
-            transaction.put(Family::Values, &number.to_be_bytes(), body).unwrap();
+            changes.put(Family::Values, &number.to_be_bytes(), body);
         }
-        transaction.commit().unwrap();
-        drop(opened);
+        rocks.commit(&changes).unwrap();
         // Reopening flushes the write-ahead log.
         rocks.reopen().unwrap();
         let files = std::fs::read_dir(dir.path()).unwrap().map(Result::unwrap);
@@ -78,13 +88,12 @@ fn write_ahead_logs_stay_bounded_together() {
     let megabyte = noise();
     let mut largest = 0;
     for number in 0..224_u32 {
-        let opened = rocks.opened().unwrap();
-        let mut transaction = opened.begin();
+        let mut changes = Changes::default();
         let key = number.to_be_bytes();
         let family = if number % 2 == 0 { Family::Records } else { Family::Values };
-        transaction.put(family, &key, &megabyte).unwrap();
-        transaction.put(Family::Meta, b"last", &key).unwrap();
-        transaction.commit().unwrap();
+        changes.put(family, &key, &megabyte);
+        changes.put(Family::Meta, b"last", &key);
+        rocks.commit(&changes).unwrap();
         largest = largest.max(log_bytes(dir.path()));
     }
     assert!(largest > 2 * WRITE_BUFFER_BYTES as u64, "{largest} bytes: the logs never grew");
@@ -96,7 +105,7 @@ fn reopening_waits_for_current_users() {
     let dir = tempfile::tempdir().unwrap();
     let rocks = Arc::new(Rocks::open(dir.path(), 1 << 20, true).unwrap());
     put(&rocks, b"before");
-    let opened = rocks.opened().unwrap();
+    let opened = rocks.database().unwrap();
     let reopening = std::thread::spawn({
         let rocks = Arc::clone(&rocks);
         move || rocks.reopen()
@@ -137,13 +146,12 @@ fn a_family_is_cut_into_about_equal_parts() {
     assert_eq!(rocks.cuts(Family::Records, 4), Vec::<Vec<u8>>::new(), "there is nothing to cut");
     let noise = noise();
     for group in 0..16 {
-        let opened = rocks.opened().unwrap();
-        let mut transaction = opened.begin();
+        let mut changes = Changes::default();
         for (n, value) in noise.chunks(4096).enumerate() {
             let key = format!("a beginning that all have/{group:02}{n:04}");
-            transaction.put(Family::Records, key.as_bytes(), value).unwrap();
+            changes.put(Family::Records, key.as_bytes(), value);
         }
-        transaction.commit().unwrap();
+        rocks.commit(&changes).unwrap();
     }
     // Size estimates only cover tables, so reopen to flush the log.
     rocks.reopen().unwrap();
