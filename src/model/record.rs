@@ -4,8 +4,9 @@
 //! hash, so hashing, merging and updating the digest never have to load the value itself.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
+use blake3::hazmat::{ContextKey, HasherExt, hash_derive_key_context};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -17,6 +18,10 @@ pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
 
 /// Enough for the hash input of a typical header. A long ancestry needs more.
 const HASHED_BYTES_USUAL: usize = 256;
+
+/// Saves `blake3::derive_key` from hashing the same context for every record.
+static HASH_CONTEXT: LazyLock<ContextKey> =
+    LazyLock::new(|| hash_derive_key_context("kvs 2026-11 record hash v1"));
 
 /// The hash of a record. It breaks ties between equal versions and identifies the record in the
 /// digest.
@@ -228,7 +233,7 @@ impl Header {
                 fields.extend_from_slice(hash);
             }
         }
-        blake3::derive_key("kvs 2026-11 record hash v1", &fields)
+        blake3::Hasher::new_from_context_key(&HASH_CONTEXT).update(&fields).finalize().into()
     }
 }
 

@@ -96,8 +96,8 @@ impl Change {
     }
 
     /// Whether applying this change requires the value of the `live` record.
-    pub(super) fn needs_value(&self, live: RecordHash) -> bool {
-        matches!(self, Self::Patch(change) if change.prepared_for(Some(live)).is_none())
+    pub(super) fn needs_value(&self, live: &Header) -> bool {
+        matches!(self, Self::Patch(change) if change.prepared_for(Some(live.hash())).is_none())
     }
 }
 

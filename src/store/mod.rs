@@ -30,7 +30,7 @@ pub mod layout {
     pub use super::families::log::entry_number as report_number;
     pub use super::families::meta::{decode as decode_meta, encode as encode_meta};
     pub use super::families::records::blob_key;
-    pub use super::families::stored::{Body, Marks, Stored, Touched, decode_summary};
+    pub use super::families::stored::{Body, Marks, Revisions, Stored, Touched, decode_summary};
 }
 
 use std::sync::atomic::{AtomicBool, Ordering};

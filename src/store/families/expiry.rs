@@ -275,11 +275,13 @@ impl Group<'_> {
                 swept.more |= should_drop;
                 due.add(*family, *at);
             } else if let Some(stored) = self.listed(entry)? {
-                // Read the history first. An error during `remove` would fail the whole group, so
-                // one bad disk block could stop values from ever being marked.
-                self.find_version(key, &stored, |_| false)?;
+                // `remove` reads revisions that may have large values, and an error there would fail
+                // the whole group. One bad disk block must not stop values from ever being marked.
+                if stored.revisions.large > 0 {
+                    self.find_version(key, &stored, |_| false)?;
+                }
                 self.remove(key, &stored);
-                work += 1 + stored.revision_count();
+                work += 1 + u64::from(stored.revisions.count);
                 swept.dropped += 1;
                 self.pending.collected += 1;
             }
@@ -305,7 +307,7 @@ impl Group<'_> {
         for (at, key) in entries.iter().filter_map(|entry| split_key(entry)) {
             let Ok(key) = Key::from_bytes(key) else { continue };
             let stored = self.listed(&(at, key.clone(), family))?;
-            if let Some(stored) = stored.filter(|stored| stored.revision_count() > 0) {
+            if let Some(stored) = stored.filter(|stored| stored.revisions.count > 0) {
                 let revisions = self.drop_history(&key, &stored);
                 self.set_record(&key, Some(Stored { revisions, ..Arc::unwrap_or_clone(stored) }));
                 dropped += 1;

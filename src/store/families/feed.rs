@@ -9,15 +9,13 @@ use std::fmt;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::{Arc, MutexGuard};
 
-use bincode::serde::Compat;
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 
 use super::check::Check;
-use super::codec::{self, DECODE_BYTES_MAX};
+use super::codec::{FORMAT, Reader, put_number, put_slice};
 use super::log::{self, Log};
 use super::stored::Stored;
-use super::{Group, Pending, meta};
+use super::{Group, Pending, header, meta};
 use crate::clock::Clock;
 use crate::model::{Content, Dot, Header, Key};
 use crate::store::engine::{Engine, Family};
@@ -27,7 +25,7 @@ use crate::store::{Shared, StorageError, Store, lock};
 const BLOCK_ENTRIES_MAX: usize = 256;
 
 /// Why a record changed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cause {
     /// A client wrote it on this node.
     Client,
@@ -104,19 +102,61 @@ impl fmt::Display for FeedPosition {
     }
 }
 
-/// Encodes consecutive changes as one block.
+/// Encodes consecutive changes as one block. Each one omits the key prefix and the header fields
+/// that it shares with its predecessor.
 #[must_use]
 pub fn encode_feed(entries: &[FeedEntry]) -> Vec<u8> {
-    let items = entries.iter().map(|e| (Compat(e.cause), e.key.as_str(), &e.header));
-    codec::encode_native(&items.collect::<Vec<_>>(), 256 * entries.len())
+    let mut block = Vec::with_capacity(128 * entries.len());
+    block.push(FORMAT);
+    let (mut last_key, mut last_header) = (&[][..], None);
+    for FeedEntry { key, header, cause, .. } in entries {
+        match *cause {
+            Cause::Client => block.push(0),
+            Cause::Peer => block.push(1),
+            Cause::Expiry => block.push(2),
+            Cause::Revival => block.push(3),
+            Cause::LetGo => block.push(4),
+            Cause::Superseded { report } => {
+                block.push(5);
+                put_number(&mut block, report);
+            }
+        }
+        let key = key.as_bytes();
+        let shared = key.iter().zip(last_key).take_while(|(a, b)| a == b).count();
+        put_number(&mut block, shared as u64);
+        put_slice(&mut block, key.split_at(shared).1);
+        header::encode(&mut block, header, last_header);
+        (last_key, last_header) = (key, Some(header));
+    }
+    block
 }
 
 fn decode(first: u64, block: &[u8]) -> Result<Vec<FeedEntry>, StorageError> {
-    let items: Vec<_> = codec::decode::<_, DECODE_BYTES_MAX>("feed", block)?;
-    let end = first.checked_add(items.len() as u64);
-    let end = end.ok_or_else(|| StorageError::damaged("feed", "position out of range"))?;
-    let entry = |(position, (cause, key, header))| FeedEntry::new(position, key, header, cause);
-    Ok((first..end).zip(items).map(entry).collect())
+    decode_entries(first, block).ok_or_else(|| StorageError::damaged("feed", "malformed block"))
+}
+
+fn decode_entries(first: u64, block: &[u8]) -> Option<Vec<FeedEntry>> {
+    let mut from = Reader(block.strip_prefix(&[FORMAT])?);
+    let (mut entries, mut key) = (Vec::<FeedEntry>::new(), Vec::new());
+    for position in first..first.checked_add(BLOCK_ENTRIES_MAX as u64)? {
+        let cause = match from.array()? {
+            [0] => Cause::Client,
+            [1] => Cause::Peer,
+            [2] => Cause::Expiry,
+            [3] => Cause::Revival,
+            [4] => Cause::LetGo,
+            [5] => Cause::Superseded { report: from.number()? },
+            _ => return None,
+        };
+        key.truncate(from.number()?.try_into().ok()?);
+        key.extend_from_slice(from.slice()?);
+        let header = header::decode(&mut from, entries.last().map(|last| &last.header))?;
+        entries.push(FeedEntry::new(position, Key::from_bytes(&key).ok()?, header, cause));
+        if from.0.is_empty() {
+            return Some(entries);
+        }
+    }
+    None
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,102 +1,127 @@
-//! A hand-written codec for [`Header`].
+//! The compact disk encoding of a [`Header`].
 //!
-//! It produces the same bytes as serde, which is too slow here because it handles uuids one byte at
-//! a time. Every read decodes a header and every write encodes two.
+//! Every write stores three headers: in the record, the history and the feed. The first byte
+//! therefore says which fields have their usual values, and those are left out.
 
-use bincode::Encode;
-use bincode::de::{BorrowDecode, BorrowDecoder};
-use bincode::enc::Encoder;
-use bincode::error::{DecodeError, EncodeError};
+use bytes::BufMut;
 use uuid::Uuid;
 
-use crate::model::ancestry::ANCESTRY_ENTRIES_MAX;
+use super::codec::{Reader, put_number, put_slice, put_timestamp};
 use crate::model::{Ancestry, Content, ContentType, Dot, Header, NodeId, Timestamp, Version};
 
-impl Encode for Header {
-    fn encode<E: Encoder>(&self, to: &mut E) -> Result<(), EncodeError> {
-        let Version { timestamp, origin_joined_at, uuid } = self.version;
-        (timestamp.micros(), origin_joined_at.micros(), uuid.as_bytes()).encode(to)?;
-        (self.dot.actor, self.dot.counter, self.revision).encode(to)?;
-        (self.origin.as_bytes(), self.parent.as_ref().map(Uuid::as_bytes)).encode(to)?;
-        self.ancestry.entries().len().encode(to)?;
-        for (origin, at) in self.ancestry.entries() {
-            (origin.as_bytes(), at.micros()).encode(to)?;
+/// The origin, its join time and the actor are present. Otherwise they match the previous header.
+const SOURCE: u8 = 1;
+const PARENT: u8 = 1 << 1;
+const EXPIRY: u8 = 1 << 2;
+const REVISION: u8 = 1 << 3;
+/// The ancestry is present. Otherwise it contains only this write.
+const ANCESTRY: u8 = 1 << 4;
+/// The remaining bits hold an index into [`TYPES`], or one of the two values below.
+const CONTENT_SHIFT: u8 = 5;
+const OTHER_TYPE: u8 = 6;
+const TOMBSTONE: u8 = 7;
+const TYPES: [&str; 5] = [
+    "application/octet-stream",
+    "application/json",
+    "text/plain; charset=utf-8",
+    "text/plain",
+    "application/x-www-form-urlencoded",
+];
+
+fn source(header: &Header) -> (NodeId, Timestamp, u64) {
+    (header.origin, header.version.origin_joined_at, header.dot.actor)
+}
+
+/// Appends `header`. Decoding it requires the same `previous` header.
+pub fn encode(to: &mut Vec<u8>, header: &Header, previous: Option<&Header>) {
+    let Header { version, dot, revision, origin, parent, ancestry, expires_at, content } = header;
+    let has_source = previous.map(source) != Some(source(header));
+    let has_ancestry = ancestry.entries() != [(*origin, version.timestamp)]
+        || ancestry.cut_through() != Timestamp::ZERO;
+    let kind = match content {
+        Content::Tombstone => TOMBSTONE,
+        Content::Value { content_type, .. } => {
+            let common = (0..).zip(TYPES).find(|(_, name)| *name == content_type.as_str());
+            common.map_or(OTHER_TYPE, |(index, _)| index)
         }
-        (self.ancestry.cut_through().micros(), self.expires_at.map(Timestamp::micros))
-            .encode(to)?;
-        match &self.content {
-            Content::Tombstone => 0_u32.encode(to),
-            Content::Value { content_type, size, hash } => {
-                (1_u32, content_type.as_str(), size, hash).encode(to)
-            }
+    };
+    let flags = SOURCE * u8::from(has_source)
+        + PARENT * u8::from(parent.is_some())
+        + EXPIRY * u8::from(expires_at.is_some())
+        + REVISION * u8::from(*revision != 0)
+        + ANCESTRY * u8::from(has_ancestry);
+    to.push(flags | kind << CONTENT_SHIFT);
+    if has_source {
+        to.put_slice(origin.as_bytes());
+        put_timestamp(to, version.origin_joined_at);
+        to.put_u64_le(dot.actor);
+    }
+    put_timestamp(to, version.timestamp);
+    to.put_slice(version.uuid.as_bytes());
+    put_number(to, dot.counter.get());
+    if let Some(parent) = parent {
+        to.put_slice(parent.as_bytes());
+    }
+    if let Some(at) = expires_at {
+        put_timestamp(to, *at);
+    }
+    if *revision != 0 {
+        put_number(to, *revision);
+    }
+    if has_ancestry {
+        put_number(to, ancestry.entries().len() as u64);
+        for (origin, at) in ancestry.entries() {
+            to.put_slice(origin.as_bytes());
+            put_timestamp(to, *at);
         }
+        put_number(to, ancestry.cut_through().micros());
+    }
+    if let Content::Value { content_type, size, hash } = content {
+        if kind == OTHER_TYPE {
+            put_slice(to, content_type.as_str().as_bytes());
+        }
+        put_number(to, *size);
+        to.put_slice(hash);
     }
 }
 
-pub(super) fn take<'de, T, D>(from: &mut D) -> Result<T, DecodeError>
-where
-    T: BorrowDecode<'de, D::Context>,
-    D: BorrowDecoder<'de>,
-{
-    T::borrow_decode(from)
+/// Reads a header, or returns `None` if it is malformed.
+pub fn decode(from: &mut Reader<'_>, previous: Option<&Header>) -> Option<Header> {
+    let [flags] = from.array()?;
+    let has = |flag| flags & flag != 0;
+    let (origin, origin_joined_at, actor) = if has(SOURCE) {
+        (NodeId::from_bytes(from.array()?), from.timestamp()?, u64::from_le_bytes(from.array()?))
+    } else {
+        source(previous?)
+    };
+    let timestamp = from.timestamp()?;
+    Some(Header {
+        origin,
+        version: Version { timestamp, origin_joined_at, uuid: Uuid::from_bytes(from.array()?) },
+        dot: Dot { actor, counter: from.number()?.try_into().ok()? },
+        parent: if has(PARENT) { Some(Uuid::from_bytes(from.array()?)) } else { None },
+        expires_at: if has(EXPIRY) { Some(from.timestamp()?) } else { None },
+        revision: if has(REVISION) { from.number()? } else { 0 },
+        ancestry: if has(ANCESTRY) {
+            let count = from.number()?;
+            let entry = |_| Some((NodeId::from_bytes(from.array()?), from.timestamp()?));
+            let entries = (0..count).map(entry).collect::<Option<_>>()?;
+            Ancestry::from_parts(entries, Timestamp::new(from.number()?).ok()?).ok()?
+        } else {
+            Ancestry::from_parts(vec![(origin, timestamp)], Timestamp::ZERO).ok()?
+        },
+        content: content(from, flags >> CONTENT_SHIFT)?,
+    })
 }
 
-impl<'de, C> BorrowDecode<'de, C> for Header {
-    fn borrow_decode<D: BorrowDecoder<'de, Context = C>>(
-        from: &mut D,
-    ) -> Result<Self, DecodeError> {
-        Ok(Self {
-            version: Version {
-                timestamp: timestamp(from)?,
-                origin_joined_at: timestamp(from)?,
-                uuid: Uuid::from_bytes(take(from)?),
-            },
-            dot: Dot { actor: take(from)?, counter: take(from)? },
-            revision: take(from)?,
-            origin: node(from)?,
-            parent: take::<Option<[u8; 16]>, _>(from)?.map(Uuid::from_bytes),
-            ancestry: ancestry(from)?,
-            expires_at: take::<Option<u64>, _>(from)?.map(checked).transpose()?,
-            content: match take::<u32, _>(from)? {
-                0 => Content::Tombstone,
-                1 => Content::Value {
-                    content_type: ContentType::parse(take(from)?).map_err(other)?,
-                    size: take(from)?,
-                    hash: take(from)?,
-                },
-                _ => return Err(DecodeError::Other("unknown content")),
-            },
-        })
-    }
-}
-
-fn ancestry<'de, D: BorrowDecoder<'de>>(from: &mut D) -> Result<Ancestry, DecodeError> {
-    let count = take::<u64, _>(from)?;
-    if count > ANCESTRY_ENTRIES_MAX as u64 {
-        return Err(DecodeError::Other("`ancestry` is too long"));
-    }
-    let entries = (0..count).map(|_| Ok((node(from)?, timestamp(from)?)));
-    let entries = entries.collect::<Result<_, DecodeError>>()?;
-    Ancestry::from_parts(entries, timestamp(from)?).map_err(other)
-}
-
-fn node<'de, D: BorrowDecoder<'de>>(from: &mut D) -> Result<NodeId, DecodeError> {
-    take(from).map(NodeId::from_bytes)
-}
-
-pub(super) fn timestamp<'de, D: BorrowDecoder<'de>>(
-    from: &mut D,
-) -> Result<Timestamp, DecodeError> {
-    checked(take(from)?)
-}
-
-fn checked(micros: u64) -> Result<Timestamp, DecodeError> {
-    Timestamp::new(micros).map_err(other)
-}
-
-#[expect(clippy::needless_pass_by_value, reason = "passed to map_err")]
-fn other(error: impl ToString) -> DecodeError {
-    DecodeError::OtherString(error.to_string())
+fn content(from: &mut Reader<'_>, kind: u8) -> Option<Content> {
+    let name = match kind {
+        TOMBSTONE => return Some(Content::Tombstone),
+        OTHER_TYPE => str::from_utf8(from.slice()?).ok()?,
+        index => TYPES.get(usize::from(index))?,
+    };
+    let content_type = ContentType::parse(name).ok()?;
+    Some(Content::Value { content_type, size: from.number()?, hash: from.array()? })
 }
 
 #[cfg(test)]
@@ -106,42 +131,39 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::model::ancestry::ANCESTRY_ENTRIES_MAX;
     use crate::model::record::tests::any_header;
-
-    fn encoded(header: &Header) -> Vec<u8> {
-        bincode::serde::encode_to_vec(header, bincode::config::standard()).unwrap()
-    }
-
-    fn decoded(bytes: &[u8]) -> Result<(Header, usize), DecodeError> {
-        bincode::borrow_decode_from_slice(bytes, bincode::config::standard())
-    }
 
     proptest! {
         #[test]
         fn headers_round_trip_and_truncated_ones_are_rejected(
             header in any_header(),
             parent: Option<u128>,
+            revision: u64,
             line in prop::collection::btree_map(0..99_u128, 0..1_u64 << 53, 0..ANCESTRY_ENTRIES_MAX),
         ) {
             let line: BTreeMap<_, _> = line;
             let entry = |(o, at)| (NodeId::from_u128(o), Timestamp::saturating(at));
             let line = line.into_iter().map(entry);
             let ancestry = Ancestry::from_parts(line.collect(), Timestamp::MAX).unwrap();
-            let header = Header { parent: parent.map(Uuid::from_u128), ancestry, ..header };
-            let bytes = encoded(&header);
-            let plain = bincode::encode_to_vec(&header, bincode::config::standard()).unwrap();
-            prop_assert_eq!(&plain, &bytes);
-            let (again, used) = decoded(&bytes).unwrap();
-            prop_assert_eq!(used, bytes.len());
-            prop_assert_eq!(again, header);
-            for end in 0..bytes.len() {
-                prop_assert!(decoded(&bytes[..end]).is_err());
+            let (parent, name) = (parent.map(Uuid::from_u128), ContentType::parse("a/b").unwrap());
+            let content = Content::value(name, b"");
+            let unusual = Header { revision, parent, ancestry, content, ..header.clone() };
+            for (header, previous) in [(&header, None), (&unusual, None), (&unusual, Some(&header))] {
+                let mut bytes = Vec::new();
+                encode(&mut bytes, header, previous);
+                let mut from = Reader(&bytes);
+                prop_assert_eq!(&decode(&mut from, previous).unwrap(), header);
+                prop_assert!(from.0.is_empty());
+                for end in 0..bytes.len() {
+                    prop_assert!(decode(&mut Reader(&bytes[..end]), previous).is_none());
+                }
             }
         }
 
         #[test]
         fn any_bytes_give_an_error_and_no_panic(bytes: Vec<u8>) {
-            let _ = decoded(&bytes);
+            let _ = decode(&mut Reader(&bytes), None);
         }
     }
 }

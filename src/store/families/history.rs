@@ -1,17 +1,17 @@
-//! Earlier revisions of each key, stored under `key, NUL, number`.
+//! Earlier revisions of each key, stored under `key, NUL, slot`.
 //!
-//! A replaced record is copied here unchanged. The current record lists the numbers in use, so
-//! adding, dropping and reading revisions never needs a scan. Removing the current record removes
-//! its history too.
+//! A replaced record is copied here unchanged. The slots form a ring, so once the history is full,
+//! a new revision simply overwrites the oldest. The current record says which slots are in use, so
+//! nothing needs a scan. Removing the current record removes its history too.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 
+use bytes::Bytes;
 use uuid::Uuid;
 
 use super::Group;
 use super::check::{Check, HARMLESS};
-use super::stored::Stored;
+use super::stored::{Revisions, Stored};
 use crate::model::Key;
 use crate::store::engine::Family;
 use crate::store::{Outcome, Revision, Shared, StorageError, Store};
@@ -19,48 +19,79 @@ use crate::store::{Outcome, Revision, Shared, StorageError, Store};
 /// How many times to read a history that keeps changing during the read.
 const ATTEMPTS_MAX: u32 = 8;
 
-fn revision_key(key: &Key, number: u64) -> Vec<u8> {
-    [key.as_bytes(), &[0], &number.to_be_bytes()].concat()
+fn slot(ring: Revisions, number: u64) -> u8 {
+    (number % u64::from(ring.slots)).to_le_bytes()[0]
+}
+
+fn revision_key(key: &Key, ring: Revisions, number: u64) -> Vec<u8> {
+    [key.as_bytes(), &[0, slot(ring, number)]].concat()
 }
 
 impl Group<'_> {
     /// Adds `old`, encoded as `raw`, to the history and trims the history to its configured depth.
     /// Returns the new value for [`Stored::revisions`].
-    pub(super) fn push_revision(&mut self, key: &Key, old: &Stored, raw: &[u8]) -> (u64, u64) {
-        let depth = u64::from(self.shared.settings.history_depth);
-        let (mut first, mut next) = old.revisions;
+    pub(super) fn push_revision(&mut self, key: &Key, old: &Stored, raw: Bytes) -> Revisions {
+        let depth = u8::try_from(self.shared.settings.history_depth).unwrap_or(u8::MAX);
+        let mut ring = self.resize_history(key, old.revisions, depth);
         if depth == 0 {
             self.drop_value(key, old);
-        } else {
-            self.batch.put(Family::History, &revision_key(key, next), raw);
-            next += 1;
+            return ring;
         }
-        while next - first > depth {
-            self.drop_revision(key, first);
-            first += 1;
+        if ring.count == depth {
+            self.forget_oldest(key, &mut ring);
         }
-        (first, next)
+        self.batch.set(Family::History, revision_key(key, ring, ring.next), Some(raw));
+        ring.next += 1;
+        ring.count += 1;
+        if old.inline().is_none() {
+            ring.large = ring.count;
+        }
+        ring
     }
 
     /// Drops all earlier revisions. Returns the new value for [`Stored::revisions`].
-    pub(super) fn drop_history(&mut self, key: &Key, current: &Stored) -> (u64, u64) {
-        for number in current.revision_numbers() {
-            self.drop_revision(key, number);
-        }
-        let (_, next) = current.revisions;
-        (next, next)
+    pub(super) fn drop_history(&mut self, key: &Key, current: &Stored) -> Revisions {
+        self.resize_history(key, current.revisions, 0)
     }
 
-    fn drop_revision(&mut self, key: &Key, number: u64) {
-        let at = revision_key(key, number);
-        if let Some(raw) = self.batch.get_or_fail(Family::History, &at) {
+    /// Moves the newest revisions to a ring of the given size, and drops those that don't fit.
+    fn resize_history(&mut self, key: &Key, old: Revisions, slots: u8) -> Revisions {
+        if old.slots == slots {
+            return old;
+        }
+        let (mut ring, mut kept) = (old, Vec::new());
+        for number in old.numbers() {
+            let at = revision_key(key, old, number);
+            if ring.count > slots {
+                self.forget_oldest(key, &mut ring);
+            } else {
+                kept.push((number, self.batch.get_or_fail(Family::History, &at)));
+            }
+            self.batch.delete(Family::History, &at);
+        }
+        ring.slots = slots;
+        for (number, raw) in kept {
+            self.batch.set(Family::History, revision_key(key, ring, number), raw);
+        }
+        ring
+    }
+
+    /// Takes the oldest revision out of `ring` and drops its large value, if it has one. The caller
+    /// must overwrite or delete the slot.
+    fn forget_oldest(&mut self, key: &Key, ring: &mut Revisions) {
+        let number = ring.numbers().start;
+        if ring.large > 0
+            && let Some(raw) =
+                self.batch.get_or_fail(Family::History, &revision_key(key, *ring, number))
+        {
             match Stored::decode_for(key.as_bytes(), &raw) {
                 Ok(stored) => self.drop_value(key, &stored),
                 // Leaking a large value is better than making the key unwritable.
                 Err(error) => tracing::error!(%error, number, "dropping a damaged revision"),
             }
         }
-        self.batch.delete(Family::History, &at);
+        ring.large = ring.large.saturating_sub(1);
+        ring.count -= 1;
     }
 
     /// Returns the newest matching version of `key`, starting with `current`. Skips damaged
@@ -74,8 +105,9 @@ impl Group<'_> {
         if matches(current) {
             return Ok(Some(current.clone()));
         }
-        for number in current.revision_numbers().rev() {
-            if let Some(raw) = self.batch.get(Family::History, &revision_key(key, number))?
+        for number in current.revisions.numbers().rev() {
+            if let Some(raw) =
+                self.batch.get(Family::History, &revision_key(key, current.revisions, number))?
                 && let Ok(stored) = Stored::decode_for(key.as_bytes(), &raw)
                 && matches(&stored)
             {
@@ -127,10 +159,16 @@ impl Shared {
             let Some(current) = self.stored(key)? else { return Ok(Vec::new()) };
             revisions = vec![self.revision(key, &current, None, with_value(&current))?];
             let mut successor = current.clone();
-            for number in current.revision_numbers().rev().take(limit.saturating_sub(1)) {
-                let raw = self.engine.get(Family::History, &revision_key(key, number))?;
+            for number in current.revisions.numbers().rev().take(limit.saturating_sub(1)) {
+                let raw = self
+                    .engine
+                    .get(Family::History, &revision_key(key, current.revisions, number))?;
                 let Some(raw) = raw else { break };
                 let stored = Stored::decode_for(key.as_bytes(), &raw)?;
+                // A concurrent write may have reused the slot.
+                if stored.revisions.next != number {
+                    break;
+                }
                 revisions.push(self.revision(
                     key,
                     &stored,
@@ -178,38 +216,32 @@ pub fn verify(
     check: &mut Check<'_>,
     from: &[u8],
     to: Option<&[u8]>,
-    mut expected: BTreeMap<Vec<u8>, Option<Range<u64>>>,
-    mut verify_entry: impl FnMut(&mut Check<'_>, &[u8], &[u8]),
+    expected: &BTreeMap<Vec<u8>, Option<Revisions>>,
+    mut verify_entry: impl FnMut(&mut Check<'_>, &[u8], &[u8]) -> Option<Stored>,
 ) -> Result<(), StorageError> {
-    let report_missing = |check: &mut Check<'_>, key: &[u8], numbers: Range<u64>| {
-        if !numbers.is_empty() {
-            let problem = format!("revisions {} to {} are missing", numbers.start, numbers.end - 1);
-            check.found(Family::History, key, &problem, ADVICE);
-        }
-    };
+    let mut missing = BTreeMap::new();
+    for (key, ring) in expected.iter().filter_map(|(key, ring)| Some((key, (*ring)?))) {
+        missing.extend(ring.numbers().map(|number| ((key.clone(), slot(ring, number)), number)));
+    }
     check.each(Family::History, from, to, |check, entry, raw| {
-        let Some(([key @ .., 0], number)) = entry.split_last_chunk() else {
+        let [key @ .., 0, slot] = entry else {
             check.found(Family::History, entry, "malformed revision key", HARMLESS);
             return Ok(());
         };
-        let number = u64::from_be_bytes(*number);
-        match expected.get_mut(key) {
-            Some(None) => {}
-            Some(Some(remaining)) if remaining.contains(&number) => {
-                report_missing(check, key, remaining.start..number);
-                remaining.start = number + 1;
-                check.done.revisions += 1;
-                verify_entry(check, key, raw);
+        if let Some(number) = missing.remove(&(key.to_vec(), *slot)) {
+            check.done.revisions += 1;
+            if verify_entry(check, key, raw).is_some_and(|it| it.revisions.next != number) {
+                let problem = format!("revision {number} has been replaced by another one");
+                check.found(Family::History, key, &problem, ADVICE);
             }
-            Some(Some(_)) | None => {
-                let problem = format!("no record refers to revision {number}");
-                check.found(Family::History, key, &problem, HARMLESS);
-            }
+        } else if expected.get(key) != Some(&None) {
+            let problem = format!("no record refers to the revision in slot {slot}");
+            check.found(Family::History, key, &problem, HARMLESS);
         }
         Ok(())
     })?;
-    for (key, remaining) in expected {
-        report_missing(check, &key, remaining.unwrap_or_default());
+    for ((key, _), number) in missing {
+        check.found(Family::History, &key, &format!("revision {number} is missing"), ADVICE);
     }
     Ok(())
 }
@@ -217,18 +249,21 @@ pub fn verify(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::tests::key;
     use crate::store::verify::tests::{filled, plant, stored};
 
     #[tokio::test]
     async fn verify_finds_missing_extra_and_damaged_revisions() {
         let (engine, _) = filled().await;
-        let (first, next) = stored(&engine, "often").revisions;
-        let valid = stored(&engine, "a").encode();
-        for (number, value) in
-            [(first, None), (next - 1, None), (next, Some(&*valid)), (first, Some(b"?"))]
-        {
-            let at = revision_key(&key("often"), number);
+        let depth = stored(&engine, "often").revisions.slots;
+        let newest = stored(&engine, "often").encode();
+        for (slot, value) in [
+            (0, None),
+            (depth - 1, None),
+            (depth, Some(&*newest)),
+            (0, Some(&*newest)),
+            (0, Some(b"?")),
+        ] {
+            let at = [b"often\0".as_slice(), &[slot]].concat();
             plant(&engine, Family::History, &at, value, &[("history", "often")]);
         }
     }

@@ -19,7 +19,7 @@ use super::feed::Cause;
 use super::stored::{Body, Marks, Stored, Touched, ValueName, matches_content};
 use super::{Group, expiry, history, scan_while};
 use crate::model::{Content, Header, Key};
-use crate::proto::digest::{Digest, Sum};
+use crate::proto::digest::Sum;
 use crate::store::engine::Family;
 use crate::store::{StorageError, checked_key, missing_value};
 
@@ -119,7 +119,6 @@ impl Group<'_> {
         // skip.
         let replaced = old.as_ref().filter(|_| !matches!(value, NewValue::Restamped));
         let is_touch = matches!(value, NewValue::Touched);
-        let hash = header.hash();
         let frees_space =
             header.content == Content::Tombstone && self.shared.require_space().is_err();
         let (revisions, touched, body) = match (value, old.as_deref()) {
@@ -130,8 +129,8 @@ impl Group<'_> {
             }
             (NewValue::Bytes(value), old) => {
                 // Pick the name first, so that it can't collide with a revision dropped below.
-                let body = self.put_value(key, hash, value);
-                let kept = old.zip(old_raw).map(|(old, raw)| self.push_revision(key, old, &raw));
+                let body = self.put_value(key, &header, value);
+                let kept = old.zip(old_raw).map(|(old, raw)| self.push_revision(key, old, raw));
                 (kept.unwrap_or_default(), None, body)
             }
             (NewValue::Touched, Some(old)) => {
@@ -158,7 +157,7 @@ impl Group<'_> {
             }
         }
         self.pending.feed.push(change);
-        self.set_record(key, Some(Stored { header, hash, marks, revisions, touched, body }));
+        self.set_record(key, Some(Stored { header, marks, revisions, touched, body }));
     }
 
     /// Removes the current record with its value and history, leaving no tombstone.
@@ -191,10 +190,11 @@ impl Group<'_> {
         slot.unwrap_or_else(|| unreachable!("{key} must be read before it is written"))
     }
 
-    fn put_value(&mut self, key: &Key, mut name: ValueName, value: Bytes) -> Body {
+    fn put_value(&mut self, key: &Key, header: &Header, value: Bytes) -> Body {
         if value.len() < self.shared.settings.blob_threshold_bytes {
             return Body::Inline(value);
         }
+        let mut name = header.hash();
         // A machine resumed from a snapshot can receive a record twice, and the first copy may
         // still be in the history.
         if self.batch.get_or_fail(Family::Values, &blob_key(key, &name)).is_some() {
@@ -214,7 +214,7 @@ impl Group<'_> {
         self.pending.records.retain(|_, slot| slot.is_written);
         for slot in self.pending.records.values() {
             let Some(stored) = &slot.now else { continue };
-            let is_same = |old: &Stored| (old.hash, old.marks) == (stored.hash, stored.marks);
+            let is_same = |old: &Stored| (&old.header, old.marks) == (&stored.header, stored.marks);
             assert!(
                 !self.pending.feed.is_empty() || slot.before.as_deref().is_some_and(is_same),
                 "a record changed without a feed entry"
@@ -241,8 +241,8 @@ type ExpectedValues = BTreeMap<Vec<u8>, Content>;
 /// Checks every record and everything derived from it. Records, revisions and values sort in the
 /// same key order, so they are scanned side by side in chunks.
 pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
-    let mut digest = check.digest_key.clone().map(Digest::new);
-    let (mut recomputed, mut totals) = (Sum::default(), Totals::default());
+    let mut sum = Sum::default();
+    let mut totals = Totals::default();
     let mut next = Some(Vec::new());
     while let Some(from) = next.take() {
         let (mut histories, mut values, mut revisions) = (BTreeMap::new(), BTreeMap::new(), 0);
@@ -253,13 +253,12 @@ pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
             }
             check.count();
             let stored = verify_entry(check, Family::Records, key, raw, &mut values);
-            histories.insert(key.to_vec(), stored.as_ref().map(Stored::revision_numbers));
+            histories.insert(key.to_vec(), stored.as_ref().map(|stored| stored.revisions));
             let Some(stored) = stored else { return Ok(true) };
-            revisions += stored.revision_count();
+            revisions += u64::from(stored.revisions.count);
             check.done.counts.add(stored.is_dead());
-            if let Some(digest) = &mut digest {
-                digest.append(key, &digest.element(key, &stored.hash));
-                recomputed.add(&digest.element(key, &stored.header.hash()));
+            if let Some(digest_key) = &check.digest_key {
+                sum.add(&digest_key.element(key, &stored.header.hash()));
             }
             let key = checked_key(key)?;
             context::verify_record(check, &key, &stored);
@@ -267,17 +266,12 @@ pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
             totals.add(&key, &stored);
             Ok(true)
         })?;
-        history::verify(check, &from, next.as_deref(), histories, |check, key, raw| {
-            verify_entry(check, Family::History, key, raw, &mut values);
+        history::verify(check, &from, next.as_deref(), &histories, |check, key, raw| {
+            verify_entry(check, Family::History, key, raw, &mut values)
         })?;
         verify_values(check, &from, next.as_deref(), values)?;
     }
-    if let Some(digest) = digest {
-        check.done.fingerprint = Some(digest.root().fingerprint());
-        if digest.root() != recomputed {
-            check.found(Family::Records, b"", "the digest does not match the records", RESTORE);
-        }
-    }
+    check.done.fingerprint = check.digest_key.is_some().then(|| sum.fingerprint());
     context::verify_totals(check, totals);
     Ok(())
 }
@@ -294,9 +288,6 @@ fn verify_entry(
     let parsed_key = check.decoded(family, key, checked_key(key), advice(RESTORE))?;
     let stored = Stored::decode_for(key, &Bytes::copy_from_slice(raw));
     let stored = check.decoded(family, key, stored, advice(RESTORE))?;
-    if stored.header.hash() != stored.hash {
-        check.found(family, key, "the hash does not match the header", advice(RESTORE));
-    }
     let content = &stored.header.content;
     match &stored.body {
         Body::Inline(value) if matches_content(content, value) => {}
@@ -343,13 +334,11 @@ mod tests {
         plant(engine, records, b"a", None, &[("feed", "a")]);
         let orphans = [("feed", "large"), ("history", "large"), ("values", "large")];
         plant(engine, records, b"large", None, &orphans);
-        let mut other = stored(engine, "a");
+        let other = stored(engine, "a");
         plant(engine, records, b"no//key", Some(&other.encode()), &[("records", "no//key")]);
-        other.hash[0] ^= 1;
-        plant(engine, records, b"a", Some(&other.encode()), &[("records", "a"), ("records", "")]);
         let other = Stored { body: Body::Inline("smalL".into()), ..stored(engine, "a") };
         plant(engine, records, b"a", Some(&other.encode()), &[("records", "a")]);
-        let name = stored(engine, "large").hash;
+        let name = stored(engine, "large").header.hash();
         let at = blob_key(&key("large"), &name);
         plant(engine, Family::Values, &at, None, &[("values", "large")]);
         plant(engine, Family::Values, &at, Some(&[4; 9000]), &[("values", "large")]);

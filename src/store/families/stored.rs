@@ -3,12 +3,10 @@
 
 use std::ops::Range;
 
-use bincode::de::{BorrowDecode, BorrowDecoder};
-use bincode::error::DecodeError;
 use bytes::Bytes;
 
-use super::codec::{DECODE_BYTES_MAX, FORMAT, encode_native};
-use super::header::{take, timestamp};
+use super::codec::{FORMAT, Reader, put_number, put_timestamp};
+use super::header;
 use crate::model::record::RecordHash;
 use crate::model::{Content, Header, Timestamp};
 use crate::proto::wire::record_bytes;
@@ -67,18 +65,35 @@ impl Marks {
         (0..).zip(all).map(|(place, mark)| u8::from(mark) << place).sum()
     }
 
-    fn of_bits(bits: u8) -> Option<Self> {
+    fn of_bits(bits: u8) -> Self {
         let mark = |place: u8| bits >> place & 1 != 0;
         let [displaced_twin, named, in_txn, superseded, expired, unconfirmed] =
             [0, 1, 2, 3, 4, 5].map(mark);
-        (bits < 64).then_some(Self {
-            displaced_twin,
-            named,
-            in_txn,
-            superseded,
-            expired,
-            unconfirmed,
-        })
+        Self { displaced_twin, named, in_txn, superseded, expired, unconfirmed }
+    }
+}
+
+/// Describes the history of a key, which is a ring of revisions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Revisions {
+    /// The number that the next revision will get.
+    pub next: u64,
+    /// How many revisions there are.
+    pub count: u8,
+    /// The size of the ring.
+    pub slots: u8,
+    /// How many of the oldest revisions may have a large value. The others can be dropped unread.
+    pub large: u8,
+}
+
+impl Revisions {
+    pub(super) fn numbers(self) -> Range<u64> {
+        self.next - u64::from(self.count)..self.next
+    }
+
+    fn is_valid(self) -> bool {
+        (self.large..=self.slots).contains(&self.count)
+            && (u64::from(self.count)..COUNTED_MAX).contains(&self.next)
     }
 }
 
@@ -87,44 +102,53 @@ impl Marks {
 pub struct Stored {
     /// The replicated header.
     pub header: Header,
-    /// The hash of the header.
-    pub hash: RecordHash,
     /// Local flags.
     pub marks: Marks,
-    /// The numbers of the key's earlier revisions, as `[first, next)`. Only valid on the current
-    /// record.
-    pub revisions: (u64, u64),
+    /// The key's earlier revisions. If this record is itself a revision, `next` is its number.
+    pub revisions: Revisions,
     /// Set if the value's lifetime has been changed by a touch.
     pub touched: Option<Touched>,
     /// The value.
     pub body: Body,
 }
 
-fn config() -> impl bincode::config::Config {
-    bincode::config::standard().with_limit::<DECODE_BYTES_MAX>()
-}
+/// These flags share a byte with the marks.
+const TOUCHED: u8 = 1 << 6;
+const APART: u8 = 1 << 7;
+/// The encoded size of a typical record without its value.
+const METADATA_BYTES: usize = 120;
 
 impl Stored {
     /// Creates a record with no marks or history.
     #[must_use]
     pub fn new(header: Header, body: Body) -> Self {
-        let (hash, marks) = (header.hash(), Marks::default());
-        Self { header, hash, marks, revisions: (0, 0), touched: None, body }
+        Self {
+            header,
+            marks: Marks::default(),
+            revisions: Revisions::default(),
+            touched: None,
+            body,
+        }
     }
 
     /// Encodes the format byte, the metadata and any inline value.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let (is_apart, name, inline): (_, _, &[u8]) = match &self.body {
-            Body::Inline(bytes) => (false, None, bytes),
-            // The name usually equals the hash and can be omitted.
-            Body::Apart(name) => (true, (*name != self.hash).then_some(name), &[]),
+        let (apart, body): (_, &[u8]) = match &self.body {
+            Body::Inline(value) => (0, value),
+            Body::Apart(name) => (APART, name),
         };
-        let touched = self.touched.map(|touched| (touched.times, touched.written_at.micros()));
-        let fields =
-            (self.hash, self.marks.bits(), is_apart, self.revisions, &self.header, touched, name);
-        let mut bytes = encode_native(&fields, 256 + inline.len());
-        bytes.extend_from_slice(inline);
+        let flags = self.marks.bits() | apart | self.touched.map_or(0, |_| TOUCHED);
+        let Revisions { next, count, slots, large } = self.revisions;
+        let mut bytes = Vec::with_capacity(METADATA_BYTES + body.len());
+        bytes.extend_from_slice(&[FORMAT, flags, count, slots, large]);
+        put_number(&mut bytes, next);
+        header::encode(&mut bytes, &self.header, None);
+        if let Some(Touched { times, written_at }) = self.touched {
+            put_number(&mut bytes, times);
+            put_timestamp(&mut bytes, written_at);
+        }
+        bytes.extend_from_slice(body);
         Bytes::from(bytes)
     }
 
@@ -145,14 +169,6 @@ impl Stored {
             Body::Inline(value) => Some(value),
             Body::Apart(_) => None,
         }
-    }
-
-    pub(super) fn revision_numbers(&self) -> Range<u64> {
-        self.revisions.0..self.revisions.1
-    }
-
-    pub(super) fn revision_count(&self) -> u64 {
-        self.revisions.1 - self.revisions.0
     }
 
     /// When the value was written, ignoring later touches.
@@ -183,45 +199,39 @@ impl Stored {
 /// A revision or touch count this high can only come from corruption.
 const COUNTED_MAX: u64 = 1 << 62;
 
-/// Decodes the metadata only. An inline value is left empty for [`Stored::decode_for`] to fill in.
-impl<'de, C> BorrowDecode<'de, C> for Stored {
-    fn borrow_decode<D: BorrowDecoder<'de, Context = C>>(
-        from: &mut D,
-    ) -> Result<Self, DecodeError> {
-        let hash = take(from)?;
-        let marks = Marks::of_bits(take(from)?).ok_or(DecodeError::Other("unknown marks"))?;
-        let (is_apart, first, next): (bool, u64, u64) = take(from)?;
-        let header = take(from)?;
-        let touched = match take(from)? {
-            Some(times) => Some(Touched { times, written_at: timestamp(from)? }),
-            None => None,
-        };
-        if first > next || next.max(touched.map_or(0, |touched| touched.times)) >= COUNTED_MAX {
-            return Err(DecodeError::Other("invalid revision or touch count"));
-        }
-        let name = take::<Option<ValueName>, _>(from)?.unwrap_or(hash);
-        let body = if is_apart { Body::Apart(name) } else { Body::Inline(Bytes::new()) };
-        Ok(Self { header, hash, marks, revisions: (first, next), touched, body })
+/// Reads the metadata only. An inline value is left empty for [`Stored::decode_for`] to fill in.
+fn read_metadata(from: &mut Reader<'_>) -> Option<Stored> {
+    let [FORMAT, flags, count, slots, large] = from.array()? else { return None };
+    let revisions = Revisions { next: from.number()?, count, slots, large };
+    let header = header::decode(from, None)?;
+    let mut touched = None;
+    if flags & TOUCHED != 0 {
+        let times = from.number().filter(|times| *times < COUNTED_MAX)?;
+        touched = Some(Touched { times, written_at: from.timestamp()? });
     }
+    let body =
+        if flags & APART == 0 { Body::Inline(Bytes::new()) } else { Body::Apart(from.array()?) };
+    revisions.is_valid().then_some(Stored {
+        header,
+        marks: Marks::of_bits(flags),
+        revisions,
+        touched,
+        body,
+    })
 }
 
 /// Returns the metadata and the offset of the inline value.
 fn decode_metadata(key: &[u8], bytes: &[u8]) -> Result<(Stored, usize), StorageError> {
-    let damaged = |problem| StorageError::damaged(&String::from_utf8_lossy(key), problem);
-    match bytes.first() {
-        Some(&FORMAT) => bincode::borrow_decode_from_slice::<(u8, Stored), _>(bytes, config())
-            .map(|((_, stored), used)| (stored, used))
-            .map_err(|error| damaged(error.to_string())),
-        format => Err(damaged(format!("unknown format {format:?}"))),
-    }
+    let mut from = Reader(bytes);
+    let damaged = || StorageError::damaged(&String::from_utf8_lossy(key), "it cannot be decoded");
+    let stored = read_metadata(&mut from).ok_or_else(damaged)?;
+    Ok((stored, bytes.len() - from.0.len()))
 }
 
 /// A record without its value, as needed for digests, counts and listings.
 pub struct Summary {
     /// The replicated header.
     pub header: Header,
-    /// The hash of the header.
-    pub hash: RecordHash,
     /// See [`Stored::is_dead`].
     pub is_dead: bool,
 }
@@ -232,7 +242,7 @@ pub struct Summary {
 /// Returns [`StorageError::Damaged`] if the bytes are malformed.
 pub fn decode_summary(key: &[u8], bytes: &[u8]) -> Result<Summary, StorageError> {
     let (stored, _) = decode_metadata(key, bytes)?;
-    Ok(Summary { is_dead: stored.is_dead(), header: stored.header, hash: stored.hash })
+    Ok(Summary { is_dead: stored.is_dead(), header: stored.header })
 }
 
 /// Whether `value` has the size and hash given in `content`.

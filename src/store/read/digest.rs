@@ -210,7 +210,7 @@ fn read_part(
 }
 
 fn summand(key: &ElementKey, at: &[u8], summary: &Summary) -> Summand {
-    Summand { element: key.element(at, &summary.hash), is_dead: summary.is_dead }
+    Summand { element: key.element(at, &summary.header.hash()), is_dead: summary.is_dead }
 }
 
 /// Computes the sums for `[from, to)` by scanning the engine.

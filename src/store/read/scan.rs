@@ -178,7 +178,7 @@ impl Replica for Store {
     ) -> Result<(), StorageError> {
         let element_key = self.shared.tree().element_key();
         digest::visit_headers(self.shared.engine.as_ref(), from, to, |key, summary| {
-            let id: ShortId = element_key.element(key, &summary.hash).short();
+            let id: ShortId = element_key.element(key, &summary.header.hash()).short();
             visit(Listed { key, id, bytes: summary.header.content.size() })
         })
     }

@@ -329,19 +329,18 @@ fn the_disk_bytes_are_pinned_and_any_other_bytes_are_an_error() {
     let header = Header { dot: Dot::new(3, 4), ..foreign(START, 9, Some(b"{}")).header };
     let body = layout::Body::Inline(Bytes::from_static(b"{}"));
     let marks = Marks { displaced_twin: true, unconfirmed: true, ..Marks::default() };
-    let plain = Stored { marks, revisions: (3, 9), ..Stored::new(header, body) };
+    let plain = Stored {
+        marks,
+        revisions: layout::Revisions { next: 9, count: 6, slots: 8, large: 1 },
+        ..Stored::new(header, body)
+    };
     let touched = Touched { times: 7, written_at: Timestamp::saturating(START - 5) };
     let touched = Stored { touched: Some(touched), ..plain.clone() };
     let renamed = Stored { body: layout::Body::Apart([6; 32]), ..plain.clone() };
-    for (stored, value_bytes, golden) in
-        [(plain, 2, PLAIN), (touched, 2, TOUCHED), (renamed, 0, RENAMED)]
-    {
+    let pinned = blake3::hash(&[plain.encode(), touched.encode(), renamed.encode()].concat());
+    assert_eq!(pinned.to_hex().as_str(), PINNED, "give `DATABASE_DIR` the next number");
+    for (stored, value_bytes) in [(plain, 2), (touched, 2), (renamed, 0)] {
         let bytes = stored.encode();
-        assert_eq!(
-            blake3::hash(&bytes).to_hex().as_str(),
-            golden,
-            "give `DATABASE_DIR` the next number"
-        );
         assert_eq!(Stored::decode_for(b"a", &bytes).unwrap(), stored);
         for cut in 0..bytes.len() - value_bytes {
             let error = Stored::decode_for(b"a", &bytes.slice(..cut)).unwrap_err();
@@ -350,6 +349,4 @@ fn the_disk_bytes_are_pinned_and_any_other_bytes_are_an_error() {
     }
 }
 
-const TOUCHED: &str = "211ca9c11109749838cf91c6475fd3ae7860d3afacb768d0451d9f43036677de";
-const RENAMED: &str = "533762ecc253f8c41d115ddfe06c51015f048b704caff77672a9e711f3ce4577";
-const PLAIN: &str = "fae1c304ccca30a1e107b1aecfe87a71a111a2e29268e0384ecf1ce5f98cf118";
+const PINNED: &str = "7a698c317b59fdb1b2e02c48ab22add7e6244115098b6027af38e482e07eb47e";

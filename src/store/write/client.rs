@@ -44,7 +44,7 @@ impl Group<'_> {
             self.reject_generated_uuid(key, id.uuid)?;
         }
         let compares = conditions.iter().any(|condition| budget.needs_value(condition));
-        let current = self.load(key, |live| compares || change.needs_value(live.hash))?;
+        let current = self.load(key, |live| compares || change.needs_value(&live.header))?;
         if !conditions.is_empty() {
             self.expect_unchanged(key);
         }
@@ -107,7 +107,7 @@ impl Group<'_> {
                 }
                 self.reject_generated_uuid(key, id.uuid)?;
             }
-            let current = self.load(key, |live| change.needs_value(live.hash))?;
+            let current = self.load(key, |live| change.needs_value(&live.header))?;
             let decision = decide::apply(current.as_deref(), change, &stamp, budget);
             let draft = match self.attach_value(key, decision) {
                 Ok(draft) => draft,

@@ -141,7 +141,7 @@ pub fn holds(
 ) -> Result<Option<bool>, WriteError> {
     if condition.needs_body() {
         if let Some(comparisons) = &mut budget.comparisons {
-            let with = live.map(|stored| stored.hash);
+            let with = live.map(|stored| stored.header.hash());
             return Ok(comparisons.next().filter(|done| done.with == with).map(|done| done.holds));
         }
         if let Some(stored) = live {
@@ -193,7 +193,7 @@ fn patch(
     change: &PatchChange,
     budget: &mut Budget<'_>,
 ) -> Result<(Content, Bytes), WriteError> {
-    let result = if let Some(prepared) = change.prepared_for(live.map(|live| live.hash)) {
+    let result = if let Some(prepared) = change.prepared_for(live.map(|live| live.header.hash())) {
         prepared.clone()
     } else {
         let old = match live {

@@ -170,7 +170,7 @@ impl Store {
                 let live = store.shared.live(key)?;
                 let live = live.map(|(stored, body)| Stored { body: Body::Inline(body), ..stored });
                 let holds = decide::holds(live.as_ref(), condition, &mut budget)? == Some(true);
-                Ok(Comparison { with: live.map(|stored| stored.hash), holds })
+                Ok(Comparison { with: live.map(|stored| stored.header.hash()), holds })
             };
             conditions.iter().map(compare).collect()
         })
@@ -205,7 +205,7 @@ impl Store {
             let live = store.shared.live(&key)?;
             let old = live.as_ref().map(|(stored, body)| (&stored.header.content, &**body));
             let result = decide::patched(&patch, old, &mut allowance);
-            Ok::<_, StorageError>((live.map(|(stored, _)| stored.hash), result, allowance))
+            Ok::<_, StorageError>((live.map(|(stored, _)| stored.header.hash()), result, allowance))
         });
         let (base, result, left) = work.await?;
         let size = result.as_ref().map_or(0, |(_, body)| body.len());

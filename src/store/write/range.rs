@@ -36,7 +36,7 @@ impl Store {
             let (mut sum, mut live) = (Sum::default(), Vec::new());
             for key in candidates(group, &prefix, limit)? {
                 if let Some(stored) = group.live(&key)? {
-                    sum.add(&element_key.element(key.as_bytes(), &stored.hash));
+                    sum.add(&element_key.element(key.as_bytes(), &stored.header.hash()));
                     live.push((key, stored));
                 }
             }

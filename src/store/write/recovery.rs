@@ -355,7 +355,8 @@ mod tests {
     async fn a_read_error_in_the_middle_of_a_write_leaves_nothing_behind() {
         let (engine, store, _writer) = open();
         for _ in 0..=crate::store::tests::settings().history_depth {
-            put(&store, "full").await.unwrap();
+            // Only revisions with large values are read when they are dropped.
+            store.write(crate::store::tests::put("full", &[0; 100])).await.unwrap();
         }
         engine.set(&[Fault::History]);
         let (failed, next) = tokio::join!(biased; put(&store, "full"), put(&store, "next"));

@@ -238,7 +238,7 @@ fn update_digest(
     let mut deltas = Vec::with_capacity(records.len());
     for (key, slot) in records {
         let summand = |stored: &Stored| Summand {
-            element: tree.digest.element(key.as_bytes(), &stored.hash),
+            element: tree.digest.element(key.as_bytes(), &stored.header.hash()),
             is_dead: stored.is_dead(),
         };
         let (old, new) = (slot.before.as_deref().map(summand), slot.now.as_deref().map(summand));

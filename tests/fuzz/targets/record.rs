@@ -58,6 +58,8 @@ pub fn run(data: &[u8]) {
     }
 }
 
+const REVISIONS: layout::Revisions = layout::Revisions { next: 5, count: 4, slots: 8, large: 1 };
+
 /// Checks that a decoded entry round-trips without growing.
 fn disk(bytes: &[u8]) {
     let (decoded, taken) = peak(|| Stored::decode_for(b"k", &Bytes::copy_from_slice(bytes)));
@@ -68,7 +70,7 @@ fn disk(bytes: &[u8]) {
         return;
     };
     let summary = summary.expect("it was decoded");
-    assert_eq!((&summary.header, summary.hash), (&stored.header, stored.hash));
+    assert_eq!(summary.header, stored.header);
     assert_eq!(summary.is_dead, stored.is_dead());
     let again = stored.encode();
     assert!(again.len() <= bytes.len());
@@ -96,7 +98,7 @@ pub fn laws(key: &Key, record: &Record) {
         let written_at = record.header.version.timestamp;
         let touched = named.then_some(Touched { times: 3, written_at });
         let plain = Stored::new(record.header.clone(), body);
-        let stored = Stored { marks, revisions: (1, 5), touched, ..plain };
+        let stored = Stored { marks, revisions: REVISIONS, touched, ..plain };
         let bytes = stored.encode();
         let decoded = Stored::decode_for(key.as_bytes(), &bytes).expect("just encoded");
         assert_eq!(decoded, stored);
@@ -196,7 +198,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let dead = Header { content: Content::Tombstone, ..header.clone() };
     let expiring = Header { expires_at: Some(Timestamp::MAX), ..header.clone() };
     let on_disk = |header: &Header, body: Body| {
-        let stored = Stored { revisions: (0, 2), ..Stored::new(header.clone(), body) };
+        let stored = Stored { revisions: REVISIONS, ..Stored::new(header.clone(), body) };
         [&[DISK], &*stored.encode()].concat()
     };
     let member = KnownMember {

@@ -117,9 +117,7 @@ impl Side {
         let recomputed = self.store.recomputed_fingerprint().expect("readable");
         assert_eq!(self.store.fingerprint(), recomputed, "the digest agrees with the records");
         let mut count = 0;
-        let visit = &mut |key: &[u8], bytes: &[u8]| {
-            let entry = layout::decode_summary(key, bytes).expect("an entry");
-            assert_eq!(entry.header.hash(), entry.hash, "the hash is that of the header");
+        let visit = &mut |key: &[u8], _: &[u8]| {
             let key = Key::from_bytes(key).expect("a key");
             let record = self.store.record_now(&key).expect("readable").expect("it is there");
             assert!(record.is_whole(), "the bytes of {key} match their hash");
@@ -132,7 +130,7 @@ impl Side {
         assert_eq!(self.store.root().count, count);
         // Every blob must belong to a record or a revision.
         let mut owned = BTreeSet::new();
-        for (family, behind_key) in [(Family::Records, 0), (Family::History, 9)] {
+        for (family, behind_key) in [(Family::Records, 0), (Family::History, 2)] {
             let visit = &mut |at: &[u8], bytes: &[u8]| {
                 let key = Key::from_bytes(&at[..at.len() - behind_key]).expect("a key");
                 let entry = Stored::decode_for(at, &Bytes::copy_from_slice(bytes));
