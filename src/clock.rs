@@ -5,11 +5,11 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng, TryRng};
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep};
 use uuid::Uuid;
 
 use crate::model::Timestamp;
@@ -36,7 +36,11 @@ pub trait Source: Send + Sync {
 
 /// Wall time, monotonic time and entropy. Cheap to clone.
 #[derive(Clone)]
-pub struct Clock(Arc<dyn Source>);
+pub struct Clock {
+    source: Arc<dyn Source>,
+    /// The instant that ticks are counted from.
+    origin: Instant,
+}
 
 impl fmt::Debug for Clock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -68,32 +72,45 @@ impl Clock {
     /// Returns the real system clock.
     #[must_use]
     pub fn system() -> Self {
-        Self(Arc::new(System))
+        Self::from_source(Arc::new(System))
     }
 
     /// Returns a clock backed by `source`, for the simulator and tests.
     #[must_use]
     pub fn from_source(source: Arc<dyn Source>) -> Self {
-        Self(source)
+        Self { origin: source.instant(), source }
     }
 
     /// Returns wall time, which may jump in either direction.
     #[must_use]
     pub fn now(&self) -> Timestamp {
-        self.0.now()
+        self.source.now()
     }
 
     /// Returns monotonic time. This is tokio's clock, so it is virtual in a paused runtime.
     #[must_use]
     pub fn instant(&self) -> Instant {
-        self.0.instant()
+        self.source.instant()
+    }
+
+    /// Returns the time until the next multiple of `period`, which is at most `period`.
+    #[must_use]
+    pub fn until_tick(&self, period: Duration) -> Duration {
+        let passed = (self.instant() - self.origin).as_nanos() % period.as_nanos().max(1);
+        period.saturating_sub(Duration::from_nanos(u64::try_from(passed).unwrap_or_default()))
+    }
+
+    /// Sleeps until the next multiple of `period`. Periodic tasks use this to wake up together,
+    /// because waking up costs an idle node more than the work itself.
+    pub fn tick(&self, period: Duration) -> Sleep {
+        tokio::time::sleep(self.until_tick(period))
     }
 
     /// Returns `N` cryptographically secure random bytes.
     #[must_use]
     pub fn random<const N: usize>(&self) -> [u8; N] {
         let mut bytes = [0; N];
-        self.0.fill(&mut bytes);
+        self.source.fill(&mut bytes);
         bytes
     }
 
@@ -115,7 +132,7 @@ impl Clock {
     #[must_use]
     pub fn uuid(&self) -> Uuid {
         let (millis, mut random) = (self.now().micros() / 1000, [0; 10]);
-        self.0.fill_id(&mut random);
+        self.source.fill_id(&mut random);
         uuid::Builder::from_unix_timestamp_millis(millis, &random).into_uuid()
     }
 }
@@ -158,7 +175,7 @@ impl Fixed {
     }
 
     /// Advances both clocks.
-    pub fn pass(&self, span: std::time::Duration) {
+    pub fn pass(&self, span: Duration) {
         let micros = u64::try_from(span.as_micros()).expect("a short span");
         self.now.fetch_add(micros, std::sync::atomic::Ordering::SeqCst);
         self.passed.fetch_add(micros, std::sync::atomic::Ordering::SeqCst);
@@ -176,6 +193,6 @@ impl Source for Fixed {
     #[expect(clippy::disallowed_methods, reason = "the only place that reads monotonic time")]
     fn instant(&self) -> Instant {
         let passed = self.passed.load(std::sync::atomic::Ordering::SeqCst);
-        self.stands.unwrap_or_else(Instant::now) + std::time::Duration::from_micros(passed)
+        self.stands.unwrap_or_else(Instant::now) + Duration::from_micros(passed)
     }
 }

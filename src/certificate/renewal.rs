@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::CertificateError;
 use crate::clock::Clock;
@@ -121,7 +121,7 @@ impl<T: Send + 'static> Renewal<T> {
             let asked = tokio::select! {
                 biased;
                 () = self.view.reload.notified() => true,
-                () = sleep(POLL_INTERVAL) => false,
+                () = self.clock.tick(POLL_INTERVAL) => false,
             };
             let (files, load) = (self.files.clone(), Arc::clone(&self.load));
             let (attempted, seen) = (self.attempted, self.seen);

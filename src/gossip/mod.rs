@@ -113,7 +113,12 @@ impl Gossip {
             start: self.clock.instant(),
             roster,
             save_at: Duration::ZERO,
-            seeds: Seeds::new(self.settings.seeds.clone(), self.me.gossip, period),
+            seeds: Seeds::new(
+                self.settings.seeds.clone(),
+                self.me.gossip,
+                period,
+                self.clock.clone(),
+            ),
             locked_out: None,
             drops_logged_at: None,
             dropped: 0,
@@ -148,7 +153,7 @@ impl Driver {
             self.machine.set_syncing(self.now(), syncing);
             self.flush().await;
             self.publish();
-            let due = self.start + self.machine.next_timeout().unwrap_or_default();
+            let due = self.start + self.machine.next_wakeup().unwrap_or_default();
             let eager = syncing || self.machine.is_alone();
             tokio::select! { biased;
                 () = stop.cancelled() => break,

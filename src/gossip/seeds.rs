@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, OptionFuture, join_all};
 use tokio::time::{sleep, timeout};
 
+use crate::clock::Clock;
 use crate::model::member::SeedAnswer;
 
 /// The number of probe periods between attempts once another member is alive. Attempts never stop,
@@ -24,6 +25,7 @@ pub(super) struct Seeds {
     all: Vec<Seed>,
     own: SocketAddr,
     period: Duration,
+    clock: Clock,
     /// Fires at the end of the probe period. It is stored here, like `lookup`, because every
     /// incoming datagram cancels [`Seeds::next`].
     tick: BoxFuture<'static, ()>,
@@ -62,7 +64,7 @@ impl Seed {
 
 impl Seeds {
     /// Takes seeds in `host:port` form and skips this node's `own` address.
-    pub(super) fn new(seeds: Vec<String>, own: SocketAddr, period: Duration) -> Self {
+    pub(super) fn new(seeds: Vec<String>, own: SocketAddr, period: Duration, clock: Clock) -> Self {
         let seed = |text: String| {
             let address = text.parse::<SocketAddr>().ok();
             let addresses = address.into_iter().collect();
@@ -70,7 +72,7 @@ impl Seeds {
         };
         let seeds = seeds.into_iter().map(seed).filter(|seed| !seed.addresses.contains(&own));
         let tick = Box::pin(sleep(Duration::ZERO));
-        Self { all: seeds.collect(), own, period, tick, ticks: 0, lookup: None }
+        Self { all: seeds.collect(), own, period, clock, tick, ticks: 0, lookup: None }
     }
 
     /// Waits until an announcement is due and returns the addresses to send it to. Cancel-safe.
@@ -85,7 +87,7 @@ impl Seeds {
                     return self.take(found);
                 }
                 () = &mut self.tick => {
-                    self.tick = Box::pin(sleep(self.period));
+                    self.tick = Box::pin(self.clock.tick(self.period));
                     let due = eager || self.ticks.is_multiple_of(PERIODS_BETWEEN);
                     self.ticks = self.ticks.wrapping_add(1);
                     if due {
@@ -180,7 +182,7 @@ mod tests {
     #[tokio::test]
     async fn a_seed_answers_until_it_leaves_three_attempts_without_one() {
         let list = ["10.0.0.1:1", "10.0.0.1:2", "10.0.0.1:3"].map(str::to_owned).to_vec();
-        let mut seeds = Seeds::new(list, address(1), Duration::from_secs(1));
+        let mut seeds = Seeds::new(list, address(1), Duration::from_secs(1), Clock::system());
         let errors = |seeds: &Seeds| -> Vec<_> {
             seeds.answers().into_iter().map(|answer| answer.error).collect()
         };

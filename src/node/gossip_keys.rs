@@ -86,7 +86,7 @@ impl KeyRotation {
                 // These channels only close during shutdown.
                 Ok(()) = system.changed() => {}
                 Ok(()) = self.members.changed() => {}
-                () = tokio::time::sleep(POLL_INTERVAL) => self.read_file(),
+                () = self.clock.tick(POLL_INTERVAL) => self.read_file(),
             }
         }
     }

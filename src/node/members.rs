@@ -15,8 +15,9 @@ use crate::store::{Store, WriteError};
 
 /// The delay before retrying a failed save.
 const RETRY: Duration = Duration::from_secs(5);
-/// How often to check for changes to log.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Changes are checked once per probe period, within these bounds.
+const POLL_MIN: Duration = Duration::from_millis(500);
+const POLL_MAX: Duration = Duration::from_secs(1);
 /// The minimum interval between log lines about the same member.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of lines per check. The rest are summarized.
@@ -107,7 +108,8 @@ pub(super) fn log_changes(
     let (me, seeds) = (state.me.id, state.seeds.clone());
     async move {
         let mut logged = Logged::default();
-        while stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
+        let period = config.gossip.probe_period.clamp(POLL_MIN, POLL_MAX);
+        while stop.run_until_cancelled(clock.tick(period)).await.is_some() {
             let (now, drift_max) = (clock.instant(), config.sync.clock_drift_max);
             let (mut others, peers) = (members.borrow().clone(), peers.borrow().clone());
             others.retain(|(member, _)| member.id != me);

@@ -79,8 +79,8 @@ pub(super) async fn push(
             () = tokio::time::sleep_until(report_at) => {
                 let report = shared.report();
                 let now = shared.clock.instant();
-                let again = now >= reported_at + report_again;
-                report_at = now + POLL_INTERVAL.min(report_again);
+                report_at = now + shared.clock.until_tick(POLL_INTERVAL.min(report_again));
+                let again = report_at > reported_at + report_again;
                 if report.fingerprint != reported || again {
                     (reported, reported_at) = (report.fingerprint, now);
                     message = Some(Push::Report(report));

@@ -20,8 +20,7 @@ impl Store {
         let work = async {
             let (mut reclaimed, mut pause) = (None, CHECK_EVERY);
             loop {
-                tokio::time::sleep(pause).await;
-                self.blocking(|store| store.shared.engine.fit_to_disk()).await;
+                self.shared.clock.tick(pause).await;
                 let is_low = matches!(self.obstacle(), Some(Obstacle::Low { .. }));
                 // Expiry only changes the feed, and dropping a dead record only the fingerprint.
                 let state = Some((self.feed_position(), self.fingerprint()));

@@ -191,8 +191,12 @@ impl Store {
 
     /// Checks the disk periodically until `stop` is cancelled.
     pub async fn watch_disk(self, stop: CancellationToken) {
-        while stop.run_until_cancelled(tokio::time::sleep(CHECK_EVERY)).await.is_some() {
-            let checked = self.blocking(|store| store.shared.check_disk()).await;
+        while stop.run_until_cancelled(self.shared.clock.tick(CHECK_EVERY)).await.is_some() {
+            let check = |store: &Self| {
+                store.shared.engine.fit_to_disk();
+                store.shared.check_disk()
+            };
+            let checked = self.blocking(check).await;
             if checked.is_err() && self.shared.disk().recovering.is_none() {
                 // Any job makes the writer notice the problem and start recovery.
                 if let Err(WriteError::ShuttingDown) = self.sweep().await {

@@ -34,6 +34,14 @@ impl Effects {
         self.timers.first().map(|(due, ..)| *due)
     }
 
+    /// The next deadline other than that for spreading updates.
+    pub(super) fn next_urgent(&self) -> Option<Duration> {
+        let mut timers = self.timers.iter();
+        timers
+            .find(|(_, timer, _)| !matches!(timer, Timer::PeriodicGossip(_)))
+            .map(|(due, ..)| *due)
+    }
+
     /// Removes and returns the next timer if it is due by `now`.
     pub(super) fn pop_due(&mut self, now: Duration) -> Option<Timer<MemberIdentity>> {
         self.next_due().filter(|due| *due <= now)?;

@@ -305,6 +305,15 @@ impl Membership {
         (!self.left).then_some(due)
     }
 
+    /// Like [`Self::next_timeout`], but while there are no updates to spread, routine work waits
+    /// for the next step of a probe. This spares an idle node most of its wake-ups.
+    #[must_use]
+    pub fn next_wakeup(&self) -> Option<Duration> {
+        let due = self.next_timeout()?;
+        let is_quiet = self.effects.connected && self.foca.updates_backlog() == 0;
+        Some(self.effects.next_urgent().filter(|_| is_quiet).unwrap_or(due))
+    }
+
     /// Returns the current incarnation, which increases whenever the node renews its identity.
     #[must_use]
     pub fn incarnation(&self) -> u64 {

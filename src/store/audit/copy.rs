@@ -59,7 +59,7 @@ impl Store {
             if is_last {
                 return;
             }
-            stop.run_until_cancelled(tokio::time::sleep(COPY_EVERY)).await;
+            stop.run_until_cancelled(self.shared.clock.tick(COPY_EVERY)).await;
         }
         stop.cancelled().await;
     }

@@ -144,14 +144,19 @@ impl Store {
     /// Sweeps whenever something is due, until `stop` is cancelled.
     pub async fn keep_swept(self, stop: CancellationToken) {
         let sweeps = async {
+            tokio::time::sleep(PAUSE).await;
             loop {
-                tokio::time::sleep(PAUSE).await;
                 match self.sweep().await {
-                    Ok(Swept { more: true, .. }) => {}
+                    Ok(Swept { more: true, .. }) => tokio::time::sleep(PAUSE).await,
                     Ok(_) => {
                         let wait = self.shared.bookkeeping().due.expiry.since(self.shared.now());
-                        let earlier = self.shared.due_earlier.notified();
-                        let _ = tokio::time::timeout(wait.min(SWEEP_EVERY), earlier).await;
+                        let due = async {
+                            let earlier = self.shared.due_earlier.notified();
+                            let _ = tokio::time::timeout(wait, earlier).await;
+                            tokio::time::sleep(PAUSE).await;
+                        };
+                        let tick = self.shared.clock.until_tick(SWEEP_EVERY);
+                        let _ = tokio::time::timeout(tick, due).await;
                     }
                     Err(WriteError::ShuttingDown) => return,
                     Err(error) => {

@@ -211,14 +211,14 @@ impl Store {
             [Causal::Concurrent, Causal::Unknown, Causal::LetGo].map(|causal| {
                 self.shared.metrics.superseded.get_or_create_owned(&[("causal", causal.name())])
             });
-        let (mut logged, mut pause) = (0, CHECK_EVERY);
-        while stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
+        let mut logged = 0;
+        while stop.run_until_cancelled(self.shared.clock.tick(CHECK_EVERY)).await.is_some() {
             let writes = concurrent.get() + unknown.get() - logged;
             if writes > 0 {
                 tracing::warn!(writes, "acknowledged writes lost a merge; see `kvs superseded`");
+                stop.run_until_cancelled(tokio::time::sleep(WARN_EVERY)).await;
             }
             logged += writes;
-            pause = if writes > 0 { WARN_EVERY } else { CHECK_EVERY };
         }
     }
 
