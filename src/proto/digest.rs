@@ -93,7 +93,7 @@ impl<S: Total> Digest<S> {
             if level <= own {
                 blocks.insert(start.into(), *sum);
             } else {
-                block_of(blocks, start).add_all(sum);
+                block_of(blocks, start).1.add_all(sum);
             }
         }
     }
@@ -125,35 +125,46 @@ impl<S: Total> Digest<S> {
         read_leaf: &mut ReadLeaf<'_, S, E>,
     ) -> Result<(), E> {
         let mut deltas: Vec<_> = deltas.iter().collect();
-        deltas.sort_unstable_by(|a, b| b.key.cmp(&a.key));
-        assert!(deltas.is_sorted_by(|a, b| a.key > b.key), "duplicate key in deltas");
+        deltas.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+        assert!(deltas.is_sorted_by(|a, b| a.key < b.key), "duplicate key in deltas");
         // Update the sums first so that they match the records read during splits.
-        for delta in &deltas {
-            self.change_sums(delta);
-        }
+        self.change_sums(&deltas);
         for delta in deltas.iter().filter(|delta| delta.new.is_none()) {
             self.merge(&delta.key);
         }
-        // Split in descending order so that no record is read twice.
+        deltas.retain(|delta| delta.new.is_some());
+        // Split in ascending order so that no record is read twice.
         let mut joined = deltas.iter().filter(|delta| delta.old.is_none());
-        let split = joined.try_for_each(|delta| self.split(&delta.key, read_leaf));
+        let split = joined.try_for_each(|delta| self.split(&delta.key, &deltas, read_leaf));
         while self.levels.last().is_some_and(|blocks| blocks.len() == 1) {
             self.levels.pop();
         }
         split
     }
 
-    /// Updates the root and the key's block at each level.
-    fn change_sums(&mut self, delta: &Delta<S::Item>) {
-        assert!(!delta.key.is_empty(), "keys must not be empty");
-        assert!(delta.old.is_some() || delta.new.is_some(), "a delta changes nothing");
-        let blocks = self.levels.iter_mut().map(|blocks| block_of(blocks, &delta.key));
-        for sum in blocks.chain([&mut self.root]) {
+    /// Updates the root and each key's block at every level. `deltas` must be sorted.
+    fn change_sums(&mut self, deltas: &[&Delta<S::Item>]) {
+        let change = |sum: &mut S, delta: &Delta<S::Item>| {
             if let Some(old) = &delta.old {
                 sum.remove(old);
             }
             if let Some(new) = &delta.new {
                 sum.add(new);
+            }
+        };
+        for delta in deltas {
+            assert!(!delta.key.is_empty(), "keys must not be empty");
+            assert!(delta.old.is_some() || delta.new.is_some(), "a delta changes nothing");
+            change(&mut self.root, delta);
+        }
+        for blocks in &mut self.levels {
+            // Neighbouring keys share a lookup.
+            let mut rest = deltas.iter().rev().peekable();
+            while let Some(last) = rest.peek() {
+                let (start, sum) = block_of(blocks, &last.key);
+                while let Some(delta) = rest.next_if(|delta| *delta.key >= *start) {
+                    change(sum, delta);
+                }
             }
         }
     }
@@ -165,20 +176,37 @@ impl<S: Total> Digest<S> {
         assert!(level <= self.levels.len(), "the removed key is not in the digest");
         for blocks in self.levels.iter_mut().take(level) {
             let rest = blocks.remove(key).expect("the removed key is not in the digest");
-            block_of(blocks, key).add_all(&rest);
+            block_of(blocks, key).1.add_all(&rest);
         }
     }
 
-    /// Splits the blocks at the new `key` on each of its levels.
-    fn split<E>(&mut self, key: &[u8], read_leaf: &mut ReadLeaf<'_, S, E>) -> Result<(), E> {
+    /// Splits the blocks at the new `key` on each of its levels. `written` has the records that were
+    /// just stored, in key order.
+    fn split<E>(
+        &mut self,
+        key: &[u8],
+        written: &[&Delta<S::Item>],
+        read_leaf: &mut ReadLeaf<'_, S, E>,
+    ) -> Result<(), E> {
         let level = self.key.place(key).level;
         self.grow(level);
+        let index = |key: &[u8]| written.partition_point(|delta| *delta.key < *key);
         for level in 1..=level {
-            let end = self.next_boundary(level, key);
-            // The level below is already split at `key`, so only level 1 needs to read records.
-            let right = self.sum_from(level - 1, key, end.as_deref(), read_leaf)?;
+            let end = self.next_boundary(level, key).map_or(written.len(), index);
+            let (start, whole) = block_of(self.blocks_of_mut(level), key);
+            let (first, start, mut right) = (index(start), start.to_vec(), *whole);
+            let mut left = S::default();
+            if level == 1 && right.count() == (end - first) as u64 {
+                // The whole leaf was just written, as during an initial sync, so skip the read.
+                let before = written.iter().take(index(key)).skip(first);
+                before.flat_map(|delta| &delta.new).for_each(|item| left.add(item));
+            } else {
+                // The level below is already split at `key`, so only level 1 reads records.
+                left = self.sum_from(level - 1, &start, Some(key), read_leaf)?;
+            }
+            right.remove_all(&left);
             let blocks = self.blocks_of_mut(level);
-            block_of(blocks, key).remove_all(&right);
+            *block_of(blocks, key).1 = left;
             let twin = blocks.insert(key.into(), right);
             assert_eq!(twin, None, "the inserted key is already in the digest");
         }
@@ -194,9 +222,9 @@ impl<S: Total> Digest<S> {
         self.levels.get(usize::from(level).checked_sub(1)?)
     }
 
-    fn next_boundary(&self, level: u8, key: &[u8]) -> Option<Box<[u8]>> {
+    fn next_boundary(&self, level: u8, key: &[u8]) -> Option<&[u8]> {
         let above = (Bound::Excluded(key), Bound::Unbounded);
-        self.blocks_of(level)?.range::<[u8], _>(above).next().map(|(start, _)| start.clone())
+        self.blocks_of(level)?.range::<[u8], _>(above).next().map(|(start, _)| &**start)
     }
 
     /// Returns the sum of all records.
@@ -375,11 +403,12 @@ fn check_inner_sums<S: Total>(level: u8, blocks: &Blocks<S>, below: &Blocks<S>) 
     }
 }
 
-/// Returns the block that contains `key`.
+/// Returns the start and sum of the block that contains `key`.
 #[expect(clippy::expect_used, reason = "each level has a block that starts at the empty key")]
-fn block_of<'a, S>(blocks: &'a mut Blocks<S>, key: &[u8]) -> &'a mut S {
+fn block_of<'a, S>(blocks: &'a mut Blocks<S>, key: &[u8]) -> (&'a [u8], &'a mut S) {
     let up_to_key = (Bound::Unbounded, Bound::Included(key));
-    blocks.range_mut::<[u8], _>(up_to_key).next_back().expect("a level has no first block").1
+    let found = blocks.range_mut::<[u8], _>(up_to_key).next_back();
+    found.map(|(start, sum)| (&**start, sum)).expect("a level has no first block")
 }
 
 #[cfg(test)]
@@ -526,7 +555,7 @@ mod tests {
         let mut digest = sixty();
         let start = digest.levels[1].keys().nth(1).unwrap().clone();
         let rest = digest.levels[0].remove(&start).unwrap();
-        block_of(&mut digest.levels[0], &start).add_sum(&rest);
+        block_of(&mut digest.levels[0], &start).1.add_sum(&rest);
         digest.check_invariants();
     }
 
@@ -538,7 +567,7 @@ mod tests {
         let start = digest.levels[0].keys().find(|start| !higher.contains_key(*start));
         let start = start.unwrap().clone();
         let rest = digest.levels[0].remove(&start).unwrap();
-        block_of(&mut digest.levels[0], &start).add_sum(&rest);
+        block_of(&mut digest.levels[0], &start).1.add_sum(&rest);
         digest.check_invariants();
         digest.check_against(&sixty());
     }

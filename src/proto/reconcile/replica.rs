@@ -72,6 +72,20 @@ pub trait Replica {
         to: Option<&[u8]>,
         visit: &mut dyn FnMut(Listed<'_>) -> ControlFlow<()>,
     ) -> Result<(), Self::Error>;
+    /// Passes the first records of a range to `take`, for as long as it accepts them and they are
+    /// cheaper to read this way than by key. Returns where the rest of the range starts, if
+    /// anything is left.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
+    fn read_ahead(
+        &self,
+        from: &[u8],
+        _to: Option<&[u8]>,
+        _take: &mut dyn FnMut(Key, Record) -> bool,
+    ) -> Result<Option<Vec<u8>>, Self::Error> {
+        Ok(Some(from.to_vec()))
+    }
     /// Returns the record for `key`, even if it is a tombstone or has expired.
     ///
     /// # Errors

@@ -204,7 +204,11 @@ fn give<R: Replica>(
 ) -> Fallible<Vec<Given>, R> {
     let (mut answers, mut room) = (Vec::new(), limits.records_bytes_max);
     for wanted in wanted {
-        let given = give_range(replica, wanted, &mut room, limits)?;
+        let given = if wanted.mode == Mode::AllBut && wanted.ids.is_empty() {
+            give_all(replica, &wanted.range, &mut room, limits)?
+        } else {
+            give_range(replica, wanted, &mut room, limits)?
+        };
         let is_empty = given.records.is_empty() && given.outlines.is_empty();
         if given.resume.is_some() && is_empty && !answers.is_empty() {
             // Nothing from this range fits. The initiator will request it again.
@@ -217,6 +221,31 @@ fn give<R: Replica>(
         }
     }
     Ok(answers)
+}
+
+/// Like [`give_range`] for all records of a range, which mostly need no listing.
+fn give_all<R: Replica>(
+    replica: &R,
+    Range { from, to }: &Range,
+    room: &mut usize,
+    limits: &SessionLimits,
+) -> Fallible<Given, R> {
+    let mut records = Vec::new();
+    let rest = replica.read_ahead(from, to.as_deref(), &mut |key, record| {
+        let record = WireRecord::new(key, record);
+        let Some(left) = room.checked_sub(record.size()) else { return false };
+        *room = left;
+        records.push(record);
+        true
+    });
+    let mut given = Given::default();
+    if let Some(from) = rest.map_err(SessionError::Store)? {
+        let range = Range { from: from.into(), to: to.clone() };
+        let wanted = Wanted { range, ids: Vec::new(), mode: Mode::AllBut };
+        given = give_range(replica, &wanted, room, limits)?;
+    }
+    records.append(&mut given.records);
+    Ok(Given { records, ..given })
 }
 
 /// Collects the requested records from one range, deducting their size from `room`.

@@ -76,6 +76,8 @@ pub struct Group<'a> {
 pub struct Pending {
     /// Every record the group has read. The commit keeps only those it changed.
     pub records: BTreeMap<Key, Slot>,
+    /// Keeps the changed records out of the cache.
+    pub skips_cache: bool,
     pub bookkeeping: Bookkeeping,
     pub stamps: Stamps,
     /// Forces the totals to disk even if the context is unchanged.

@@ -183,6 +183,26 @@ impl Replica for Store {
         })
     }
 
+    fn read_ahead(
+        &self,
+        from: &[u8],
+        to: Option<&[u8]>,
+        take: &mut dyn FnMut(Key, Record) -> bool,
+    ) -> Result<Option<Vec<u8>>, StorageError> {
+        let (high, mut rest) = (self.shared.knowledge().stored.high, None);
+        digest::try_scan(self.shared.engine.as_ref(), from, to, |key, bytes| {
+            let stored = Stored::decode_for(key, &Bytes::copy_from_slice(bytes))?;
+            if let Body::Inline(body) = stored.body.clone()
+                && take(checked_key(key)?, Record { header: sendable(stored, high)?, body })
+            {
+                return Ok(ControlFlow::Continue(()));
+            }
+            rest = Some(key.to_vec());
+            Ok(ControlFlow::Break(()))
+        })?;
+        Ok(rest)
+    }
+
     fn record(&self, key: &Key) -> Result<Option<Record>, StorageError> {
         let high = self.shared.knowledge().stored.high;
         let Some((stored, body)) = self.shared.whole(key)? else { return Ok(None) };

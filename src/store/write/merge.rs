@@ -23,6 +23,8 @@ use crate::store::{Applied, Causal, StorageError, Store, WriteError};
 /// Removed values are copied into reports. Once a group is this large, it leaves further removals
 /// to the next one.
 const LET_GO_BYTES_MAX: usize = 8 << 20;
+/// Larger batches from a session would only push more useful records out of the cache.
+const CACHED_MAX: usize = 256;
 
 /// How the records arrived.
 pub enum Via {
@@ -92,6 +94,8 @@ impl Group<'_> {
         via: &Via,
     ) -> Result<Applied, WriteError> {
         self.shared.require_space()?;
+        self.pending.skips_cache |=
+            records.len() > CACHED_MAX && matches!(via, Via::Session { .. });
         let records = records.into_iter().map(|(key, r)| (key, Some((r.header, Some(r.body)))));
         let outlines = outlines.into_iter().map(|(key, header)| (key, header.map(|h| (h, None))));
         let mut applied = Applied::default();

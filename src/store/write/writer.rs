@@ -196,7 +196,7 @@ impl Writer {
         shared.metrics.store_collected.inc_by(group.collected);
         shared.metrics.let_go.inc_by(group.let_go);
         let entries = group.records.iter_mut().map(|(key, slot)| (key.clone(), slot.raw.take()));
-        shared.recent.end_change(entries);
+        shared.recent.end_change(entries.take_while(|_| !group.skips_cache));
         // Readers of the digest block from here on, so it is safe to respond before updating it.
         let mut tree = shared.tree.write().unwrap_or_else(PoisonError::into_inner);
         // This must happen under the lock: a session must never see sums that are older than its

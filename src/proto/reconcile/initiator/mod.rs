@@ -332,7 +332,9 @@ impl Initiator {
             return Err(SessionError::unexpected());
         }
         let (unknown, resume) = (given.unknown.clone(), given.resume.clone());
-        let theirs = self.take(replica, given)?;
+        // The ids only serve to filter local records, and computing them is expensive.
+        let theirs = if mine.is_empty() { BTreeSet::new() } else { ids_of(replica, &given) };
+        self.take(replica, given)?;
         if wanted.mode == Mode::Only && (resume.is_some() || !unknown.is_empty()) {
             // A requested record may have been replaced anywhere in the range. Asking by id again
             // could keep missing a key that changes constantly.
@@ -355,16 +357,12 @@ impl Initiator {
         Ok(())
     }
 
-    /// Validates records, queues them for merging, and returns their short ids.
-    fn take<R: Replica>(&mut self, replica: &R, given: Given) -> Fallible<BTreeSet<ShortId>, R> {
+    /// Validates records and queues them for merging.
+    fn take<R: Replica>(&mut self, replica: &R, given: Given) -> Fallible<(), R> {
         let Given { records, outlines, .. } = given;
         wire::check_outlines(&outlines)?;
-        let mut ids: BTreeSet<ShortId> = outlines
-            .iter()
-            .filter_map(|(key, header)| Some(replica.id(key, header.as_ref()?)))
-            .collect();
-        self.tally.records_received += (records.len() + ids.len()) as u64;
         let headers = outlines.iter().filter_map(|(key, header)| Some((key, header.as_ref()?)));
+        self.tally.records_received += (records.len() + headers.clone().count()) as u64;
         let (mut keys, mut theirs) = (Vec::new(), BTreeSet::new());
         for (key, header) in records.iter().map(|r| (&r.key, &r.header)).chain(headers) {
             if self.doubted.remove(&header.dot) {
@@ -378,11 +376,9 @@ impl Initiator {
         }
         self.outlines.extend(outlines);
         for record in records {
-            let (key, record) = record.checked()?;
-            ids.insert(replica.id(&key, &record.header));
-            self.to_apply.push((key, record));
+            self.to_apply.push(record.checked()?);
         }
-        Ok(ids)
+        Ok(())
     }
 
     /// Queues a notice that these keys are absent locally, because this node has already let go of
@@ -443,6 +439,13 @@ impl Initiator {
         assert!(is_alike, "a request mixes kinds of tasks");
         tasks.iter().chain(asked).for_each(|task| task.check_invariants(limits));
     }
+}
+
+/// Computes the short ids of the records and outlines in a response.
+fn ids_of<R: Replica>(replica: &R, given: &Given) -> BTreeSet<ShortId> {
+    let outlined = given.outlines.iter().filter_map(|(key, header)| Some((key, header.as_ref()?)));
+    let whole = given.records.iter().map(|record| (&record.key, &record.header));
+    whole.chain(outlined).map(|(key, header)| replica.id(key, header)).collect()
 }
 
 fn all_keys() -> Range {

@@ -232,7 +232,8 @@ impl Initiator {
         rest: Vec<Key>,
         mine: Vec<Key>,
     ) -> Fallible<(), R> {
-        let theirs = self.take(replica, given)?;
+        let theirs = super::ids_of(replica, &given);
+        self.take(replica, given)?;
         // Don't send a record until the responder's version of the same key has arrived.
         let (later, now) = mine.into_iter().partition(|key| rest.binary_search(key).is_ok());
         if !rest.is_empty() {
