@@ -23,6 +23,10 @@ use crate::store::{StorageError, Store};
 
 /// The target frame size. A frame exceeds it by at most one record.
 const BATCH_BYTES_MAX: usize = 256 << 10;
+/// A frame with this many records is a sign of load. Unless it was large, the next one waits for
+/// [`GATHER_FOR`], because each frame costs the peer a sync and several wake-ups.
+const GATHER_RECORDS_MIN: usize = 8;
+const GATHER_FOR: Duration = Duration::from_millis(4);
 /// Pushing pauses while this many frames are unacknowledged.
 const UNANSWERED_MAX: usize = 4096;
 /// The delay between a commit and the next report, so that one report covers a burst.
@@ -87,7 +91,10 @@ pub(super) async fn push(
                 }
             }
         }
+        let mut gathers = false;
         if let Some(Push::Records { whole, touched, replaced, .. }) = &message {
+            let bytes = size(whole) + touched.len() * wire::record_bytes(0, 0);
+            gathers = whole.len() >= GATHER_RECORDS_MIN && bytes < BATCH_BYTES_MAX / 2;
             let headers = whole.iter().map(|r| &r.header).chain(touched.iter().map(|(_, h)| h));
             let mut writes = Context::default();
             headers
@@ -102,7 +109,14 @@ pub(super) async fn push(
         if let Some(message) = message {
             send(&mut stream, &message).await?;
         }
+        if gathers {
+            tokio::time::sleep(GATHER_FOR).await;
+        }
     }
+}
+
+fn size(records: &[WireRecord]) -> usize {
+    records.iter().map(WireRecord::size).sum()
 }
 
 /// Collects up to one frame of client writes, starting at `first`. Fails if the feed has overflowed
@@ -195,9 +209,11 @@ async fn take_pushed(
     let is_taken = if shared.store.agrees_with(now) {
         touched.iter().try_for_each(|(_, header)| wire::check_time(header.version.timestamp))?;
         // Hashing large values would block the runtime.
+        let is_large = size(&whole) > BATCH_BYTES_MAX;
         let check =
             |_: &Store| whole.into_iter().map(WireRecord::checked).collect::<Result<_, _>>();
-        let records = shared.store.blocking(check).await?;
+        let records =
+            if is_large { shared.store.blocking(check).await? } else { check(&shared.store)? };
         match shared.store.apply_pushed(records, touched, replaced).await {
             Ok(applied) => applied.lacking.is_empty(),
             Err(_) if shared.store.merge_pause().is_some() => {
