@@ -185,6 +185,7 @@ fn open_store(
             idempotency_bytes_max: config.limits.idempotency_bytes_max,
             audit_bytes_max: config.audit.enabled.then_some(config.audit.bytes_max),
             compared_bytes_max: config.limits.body_bytes_max,
+            ..store::Settings::default()
         };
         Store::open(Arc::new(engine), clock.clone(), metrics.clone(), &settings)
     };
@@ -225,6 +226,7 @@ fn store_parts(config: &Arc<Config>, store: &Store, clock: &Clock) -> Vec<Runnin
     let (mut parts, audit_dir) = (Vec::new(), config.node.data_dir.join("audit"));
     start(&mut parts, "the audit log", |stop| store.clone().keep_audited(audit_dir, stop));
     start(&mut parts, "the sweep", |stop| store.clone().keep_swept(stop));
+    start(&mut parts, "the digest saver", |stop| store.clone().keep_digest_saved(stop));
     start(&mut parts, "the conflict log", |stop| store.clone().log_lost_writes(stop));
     start(&mut parts, "the watchers", |stop| store.clone().keep_watched(stop));
     start(&mut parts, "the space reclaimer", |stop| store.clone().keep_reclaimed(stop));

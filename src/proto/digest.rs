@@ -79,7 +79,7 @@ impl<S: Total> Digest<S> {
     }
 
     /// Appends a group of records that begins at `start` and contains no other boundary. The first
-    /// block from [`Self::blocks`] begins at the empty key.
+    /// block from [`Self::leaves`] begins at the empty key.
     ///
     /// # Panics
     /// Panics if `start` is not greater than the last boundary.
@@ -92,17 +92,22 @@ impl<S: Total> Digest<S> {
             assert!(last < Some(start), "keys must be appended in ascending order");
             if level <= own {
                 blocks.insert(start.into(), *sum);
-            } else {
-                block_of(blocks, start).1.add_all(sum);
+            } else if let Some(mut last) = blocks.last_entry() {
+                last.get_mut().add_all(sum);
             }
         }
     }
 
-    /// Iterates over the leaf blocks in key order, in the form that [`Self::append_block`] accepts.
-    pub fn blocks(&self) -> impl Iterator<Item = (&[u8], &S)> {
-        let whole = self.levels.is_empty().then_some((&[][..], &self.root));
-        let smallest = self.levels.first().into_iter().flatten();
-        smallest.map(|(start, sum)| (&**start, sum)).chain(whole)
+    /// Iterates over the leaf blocks that start at or after `from`, in the form that
+    /// [`Self::append_block`] accepts.
+    pub fn leaves<'a>(
+        &'a self,
+        from: &[u8],
+    ) -> impl Iterator<Item = (&'a [u8], &'a S)> + use<'a, S> {
+        let whole = (self.levels.is_empty() && from.is_empty()).then_some((&[][..], &self.root));
+        let onward = (Bound::Included(from), Bound::Unbounded);
+        let leaves = self.levels.first().map(|blocks| blocks.range::<[u8], _>(onward));
+        leaves.into_iter().flatten().map(|(start, sum)| (&**start, sum)).chain(whole)
     }
 
     /// Adds any missing levels up to `level`, each as a single block.
@@ -484,7 +489,7 @@ mod tests {
                 digest.check_invariants();
             }
             let mut again = Digest::new(element_key());
-            digest.blocks().for_each(|(start, sum)| again.append_block(start, sum));
+            digest.leaves(&[]).for_each(|(start, sum)| again.append_block(start, sum));
             again.check_against(&digest);
             let from = [b'k', from];
             let to = to.map(|to| [b'k', to]);

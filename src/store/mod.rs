@@ -54,6 +54,7 @@ pub use engine::{StorageError, memory, rocks};
 pub use error::WriteError;
 use families::check::Check;
 use families::context::Knowledge;
+use families::digest::SavedDigest;
 pub use families::expiry::Swept;
 use families::feed::{FeedEntry, Window};
 pub use families::identity;
@@ -94,6 +95,7 @@ struct Shared {
 
     // These mirror the disk and are updated after each commit.
     tree: RwLock<Tree>,
+    saved_digest: Mutex<SavedDigest>,
     knowledge: Mutex<Knowledge>,
     bookkeeping: Mutex<Bookkeeping>,
     window: Mutex<Window>,
@@ -137,8 +139,8 @@ impl std::fmt::Debug for Store {
 }
 
 impl Store {
-    /// Opens the store. Unless the last shutdown saved the digest, this reads all records to
-    /// rebuild it. The caller must run the returned writer, or writes will never complete.
+    /// Opens the store, reading the records that the saved digest does not cover. The caller must
+    /// run the returned writer, or writes will never complete.
     ///
     /// # Errors
     /// Fails if the data is damaged or belongs to a different cluster.
@@ -148,13 +150,10 @@ impl Store {
         metrics: Arc<Metrics>,
         settings: &Settings,
     ) -> Result<(Self, Writer), OpenError> {
-        let note = engine.take_note();
         let identity = identity::open(engine.as_ref(), &clock, settings.cluster, &settings.name)?;
         let digest_key = ElementKey::new(&settings.digest_key);
-        let tree = match note.and_then(|note| Tree::of_note(&note, &digest_key)) {
-            Some(tree) => tree,
-            None => Tree::build(engine.as_ref(), &digest_key)?,
-        };
+        let (saved_digest, leaves) = SavedDigest::load(engine.as_ref(), &digest_key)?;
+        let tree = Tree::complete(engine.as_ref(), &digest_key, leaves, &saved_digest.gaps())?;
         let bookkeeping = Bookkeeping::load(engine.as_ref())?;
         let window = Window::open(engine.as_ref(), &clock, settings.boot.as_deref())?;
         let knowledge = Knowledge::load(engine.as_ref())?;
@@ -167,6 +166,7 @@ impl Store {
             former_ids: meta::get(engine.as_ref(), meta::FORMER_IDS)?.unwrap_or_default(),
             opened_at,
             tree: tree.into(),
+            saved_digest: saved_digest.into(),
             is_filled: (has_served || !knowledge.actors.is_empty()).into(),
             knowledge: knowledge.into(),
             bookkeeping: Mutex::default(),
@@ -266,6 +266,8 @@ impl Store {
             tree.digest.check_against(&scanned.digest);
             assert_eq!(tree.counts, scanned.counts, "the counts do not match the records");
             assert_eq!(Window::load(engine).expect("the feed can be read"), *self.shared.window());
+            let saved = lock(&self.shared.saved_digest).check_invariants(engine, &tree);
+            saved.expect("the saved digest can be read");
             let cached = self.shared.bookkeeping();
             let stored = Bookkeeping::load(engine).expect("the meta entries can be read");
             assert_eq!(Bookkeeping { due: cached.due, ..stored }, cached);

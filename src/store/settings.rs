@@ -33,6 +33,8 @@ pub struct Settings {
     pub recent_bytes_max: usize,
     /// The secret digest key shared by the cluster.
     pub digest_key: [u8; 32],
+    /// Parts of the digest are saved while a start would have to read more records than this.
+    pub unsaved_records_max: u64,
     /// The cluster that the data must belong to, if any.
     pub cluster: Option<Uuid>,
     /// How many earlier revisions to keep per key.
@@ -64,6 +66,7 @@ impl Default for Settings {
             boot: None,
             recent_bytes_max: 1 << 20,
             digest_key: [0; 32],
+            unsaved_records_max: 100_000,
             cluster: None,
             history_depth: 8,
             idempotency_bytes_max: 256 << 20,

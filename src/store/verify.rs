@@ -8,13 +8,13 @@ use super::engine::{Engine, Family};
 use super::families::check::{Check, RESTORE};
 pub use super::families::check::{Disagreement, Verified};
 use super::families::identity::{Identity, OpenError};
-use super::families::{audit, context, expiry, feed, meta, records, reports, requests};
+use super::families::{audit, context, digest, expiry, feed, meta, records, reports, requests};
 use crate::proto::digest::ElementKey;
 
 type Pass = fn(&mut Check<'_>) -> Result<(), StorageError>;
 
 /// The records pass also covers history and large values, and needs the context pass to run first.
-const PASSES: [(Family, Pass); 10] = [
+const PASSES: [(Family, Pass); 11] = [
     (Family::Meta, meta::verify),
     (Family::Context, context::verify),
     (Family::Audit, audit::verify),
@@ -24,6 +24,7 @@ const PASSES: [(Family, Pass); 10] = [
     (Family::Tombstones, |check| expiry::verify(check, Family::Tombstones)),
     (Family::Requests, requests::verify),
     (Family::Feed, feed::verify),
+    (Family::Digest, digest::verify),
     (Family::Superseded, reports::verify),
 ];
 

@@ -240,6 +240,7 @@ impl Node {
             free_bytes_min: 0,
             boot: (!self.disk.host.synced).then(|| self.power_losses.to_string()),
             recent_bytes_max: 8192,
+            unsaved_records_max: 0,
             digest_key: common.secret.digest_key(),
             cluster: Some(common.secret.cluster_id()),
             history_depth: common.config.revision_history_depth,
@@ -396,6 +397,7 @@ impl Parts<'_> {
         };
         tasks.spawn(gossip.run(stop.clone()));
         tasks.spawn(store.clone().keep_swept(stop.clone()));
+        tasks.spawn(store.clone().keep_digest_saved(stop.clone()));
         tasks.spawn(members::persist(store.clone(), to_store, stop.clone()));
         tasks.spawn(replication.run(stop.clone()));
         let full = Arc::default();

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
 
@@ -17,7 +17,6 @@ type Entries = BTreeMap<(Family, Vec<u8>), Bytes>;
 #[derive(Debug, Default)]
 pub struct Memory {
     entries: RwLock<Arc<Entries>>,
-    note: Mutex<Option<Vec<u8>>>,
 }
 
 impl Memory {
@@ -52,7 +51,6 @@ impl Engine for Memory {
     fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
         let mut entries = self.entries.write().unwrap_or_else(PoisonError::into_inner);
         changes.check(|family, key| Ok(entries.get(&(family, key.to_vec()))))?;
-        self.take_note();
         // Copy on write, so that running scans keep their snapshot.
         let entries = Arc::make_mut(&mut entries);
         for (family, key, value) in changes.writes.iter().cloned() {
@@ -66,14 +64,5 @@ impl Engine for Memory {
 
     fn reopen(&self) -> Result<(), StorageError> {
         Ok(())
-    }
-
-    fn leave_note(&self, note: &[u8]) -> Result<(), StorageError> {
-        *self.note.lock().unwrap_or_else(PoisonError::into_inner) = Some(note.to_vec());
-        Ok(())
-    }
-
-    fn take_note(&self) -> Option<Vec<u8>> {
-        self.note.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 }

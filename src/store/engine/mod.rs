@@ -38,13 +38,15 @@ pub enum Family {
     Superseded,
     /// Audit lines that may not have reached the log files yet.
     Audit,
+    /// Saved parts of the digest, by their first key.
+    Digest,
     /// The node's identity, member list and other metadata.
     Meta,
 }
 
 impl Family {
     /// All families.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::Records,
         Self::Values,
         Self::History,
@@ -56,6 +58,7 @@ impl Family {
         Self::Feed,
         Self::Superseded,
         Self::Audit,
+        Self::Digest,
         Self::Meta,
     ];
 
@@ -74,6 +77,7 @@ impl Family {
             Self::Feed => "feed",
             Self::Superseded => "superseded",
             Self::Audit => "audit",
+            Self::Digest => "digest",
             Self::Meta => "meta",
         }
     }
@@ -223,19 +227,6 @@ pub trait Engine: Send + Sync + 'static {
     /// Fails on a full disk or a storage error, or if the engine is not backed by files.
     fn copy_to(&self, dir: &Path) -> Result<(), StorageError> {
         Err(StorageError::Engine(format!("there are no files to copy to {}", dir.display())))
-    }
-
-    /// Saves a note for the next startup. The engine is allowed to discard it.
-    ///
-    /// # Errors
-    /// Fails if the note cannot be written.
-    fn leave_note(&self, _note: &[u8]) -> Result<(), StorageError> {
-        Ok(())
-    }
-
-    /// Removes and returns the saved note, provided nothing has been committed since it was saved.
-    fn take_note(&self) -> Option<Vec<u8>> {
-        None
     }
 
     /// The free disk space, if known.

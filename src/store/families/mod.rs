@@ -11,6 +11,7 @@
 //! | [`reports`] | writes that lost a merge |
 //! | [`feed`] | recent changes, in commit order |
 //! | [`audit`] | audit lines waiting to be copied to files |
+//! | [`digest`] | saved parts of the digest, for a quick start |
 //! | [`meta`] | single values, including the node's [`identity`] |
 //!
 //! Requests, reports, the feed and the audit queue are all built on [`log`]. Every write goes
@@ -21,6 +22,7 @@ mod batch;
 pub mod check;
 mod codec;
 pub mod context;
+pub mod digest;
 pub mod expiry;
 pub mod feed;
 mod header;
@@ -90,6 +92,7 @@ pub struct Pending {
     pub feed: Vec<FeedEntry>,
     feed_blocks: Vec<Block>,
     feed_log: Log,
+    pub spans: digest::SpanChanges,
     // The remaining fields only feed metrics.
     pub reported: Vec<Causal>,
     pub collected: u64,
@@ -188,6 +191,7 @@ impl<'a> Group<'a> {
             self.put_meta(meta::REPORTS, &new.reports);
         }
         self.finish_records();
+        self.finish_digest();
         self.finish_audit(old.audit);
         self.finish_context();
         self.finish_feed();

@@ -12,10 +12,11 @@ use tokio::time::Instant;
 
 use super::writer::Writer;
 use crate::store::families::context::Knowledge;
+use crate::store::families::digest::SavedDigest;
 use crate::store::families::feed::Window;
 use crate::store::families::{Bookkeeping, CommitError};
 use crate::store::read::digest::Tree;
-use crate::store::{StorageError, WriteError};
+use crate::store::{StorageError, WriteError, lock};
 
 /// The most recovered changes to broadcast. Readers fetch any others from disk.
 const BROADCAST_MAX: usize = 1024;
@@ -116,6 +117,7 @@ impl Writer {
         shared.check_disk()?;
         let key = shared.tree().element_key();
         let tree = Tree::build(engine, &key)?;
+        *lock(&shared.saved_digest) = SavedDigest::load(engine, &key)?.0;
         shared.publish_bookkeeping(Bookkeeping::load(engine)?);
         let (knowledge, window) = (Knowledge::load(engine)?, Window::load(engine)?);
         let published = std::mem::replace(&mut *shared.window(), window).latest();
@@ -179,6 +181,10 @@ mod tests {
             found
         }
 
+        fn has_digest(&self) -> bool {
+            self.get(Family::Digest, b"").unwrap().is_some()
+        }
+
         fn times_opened(&self) -> u32 {
             *self.reopened.lock().unwrap()
         }
@@ -230,19 +236,12 @@ mod tests {
                 None => Ok(()),
             }
         }
-
-        fn leave_note(&self, note: &[u8]) -> Result<(), StorageError> {
-            self.memory.leave_note(note)
-        }
-
-        fn take_note(&self) -> Option<Vec<u8>> {
-            self.memory.take_note()
-        }
     }
 
     fn open() -> (Arc<Failing>, Store, JoinHandle<()>) {
         let engine = Arc::new(Failing::default());
-        let settings = crate::store::tests::settings();
+        let mut settings = crate::store::tests::settings();
+        settings.unsaved_records_max = 0;
         let clock = Clock::from_source(Fixed::new(1_800_000_000_000_000, 1));
         let (store, writer) =
             Store::open(engine.clone(), clock, Metrics::new(), &settings).expect("it opens");
@@ -284,7 +283,7 @@ mod tests {
             store.check_invariants(true);
             drop((store, feed));
             writer.await.unwrap();
-            assert!(engine.take_note().is_some(), "the digest is saved after recovery");
+            assert!(engine.has_digest(), "the digest is saved after recovery");
         }
     }
 
@@ -344,11 +343,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_store_that_cannot_be_opened_lets_the_node_stop_and_leaves_no_digest() {
         let (engine, store, writer) = open();
+        put(&store, "before").await.unwrap();
         engine.set(&[Fault::Commit { applied: true }, Fault::Reopen { full: false }]);
         put(&store, "unknown").await.unwrap_err();
         drop(store);
         writer.await.unwrap();
-        assert!(engine.take_note().is_none(), "the digest may be incomplete");
+        assert!(!engine.has_digest(), "the digest may be incomplete");
     }
 
     #[tokio::test]

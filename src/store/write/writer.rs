@@ -25,13 +25,15 @@ use crate::store::families::stored::Stored;
 use crate::store::families::{CommitError, Group, Pending};
 use crate::store::read::digest::{Summand, Tree};
 use crate::store::state::{CHECK_AFTER_BYTES, CHECK_EVERY};
-use crate::store::{Shared, StorageError, WriteError};
+use crate::store::{Shared, StorageError, WriteError, lock};
 
 /// A group stops taking jobs once it has read and written this many bytes.
 const GROUP_BYTES_MAX: usize = 1 << 20;
 const GROUP_JOBS_MAX: usize = 1024;
 /// Under overload, a group also stops taking jobs after this long, to keep latency down.
 const GROUP_TIME_MAX: Duration = Duration::from_millis(10);
+/// How long a shutdown may spend on saving the digest.
+const SAVE_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// A point at which [`Writer::run`] can pause a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,15 +106,18 @@ impl Writer {
         self.save_digest();
     }
 
-    /// Saves the digest so that the next start does not have to rebuild it.
-    fn save_digest(&self) {
-        // The disk may be full, or a failed commit may have left the digest out of date.
-        if self.shared.disk().obstacle().is_some() {
-            return;
-        }
-        let saved = self.shared.tree().to_note().map(|note| self.shared.engine.leave_note(&note));
-        if let Some(Err(error)) = saved {
-            tracing::warn!(%error, "cannot save the digest; the next start will read all records");
+    /// Saves the rest of the digest, so that the next start does not have to read any records.
+    fn save_digest(&mut self) {
+        let until = self.shared.clock.instant() + SAVE_TIME_MAX;
+        while self.shared.should_save_digest(0) && self.shared.clock.instant() < until {
+            let committed = self.commit(Job::Run(Box::new(|group| {
+                group.ok()?.save_spans();
+                None
+            })));
+            if committed.is_err() || self.publish(committed).is_err() {
+                tracing::warn!("cannot save the digest; the next start will be slower");
+                return;
+            }
         }
     }
 
@@ -203,6 +208,7 @@ impl Writer {
         // copy of the context.
         shared.knowledge().publish(&group);
         shared.window().publish(&group);
+        lock(&shared.saved_digest).publish(&mut group.spans);
         shared.broadcast(group.feed);
         self.respond(None);
         let updated = update_digest(&mut tree, shared.engine.as_ref(), &group.records);

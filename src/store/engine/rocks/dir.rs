@@ -1,4 +1,4 @@
-//! File system helpers for the database directory: locking, free space and the shutdown note.
+//! File system helpers for the database directory: locking and free space.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write as _};
@@ -9,7 +9,6 @@ use std::time::Duration;
 use super::StorageError;
 
 const PROBE_FILE: &str = "room";
-const NOTE_FILE: &str = "note";
 /// Every RocksDB database has this file.
 const DATABASE_FILE: &str = "CURRENT";
 /// The space needed to open a database, in addition to the size of its write-ahead logs.
@@ -128,27 +127,4 @@ pub(super) fn check_space_to_compact(dir: &Path) -> Result<(), StorageError> {
         return Ok(());
     };
     Err(StorageError::Full(why.to_owned()))
-}
-
-/// Writes the note, tagged with RocksDB's `latest` sequence number.
-pub(super) fn leave_note(dir: &Path, latest: u64, note: &[u8]) -> io::Result<()> {
-    let path = dir.join(NOTE_FILE);
-    let write = || {
-        let mut file = File::create(&path)?;
-        file.write_all(&latest.to_le_bytes())?;
-        file.write_all(note)
-    };
-    write().inspect_err(|_| {
-        // A partial note only wastes space, and the disk may be full.
-        let _ = fs::remove_file(&path);
-    })
-}
-
-/// Removes the note and returns it, unless its sequence number shows that it is stale.
-pub(super) fn take_note(dir: &Path, latest: u64) -> Option<Vec<u8>> {
-    let path = dir.join(NOTE_FILE);
-    let bytes = fs::read(&path).ok()?;
-    fs::remove_file(&path).ok()?;
-    let (left_at, note) = bytes.split_first_chunk::<8>()?;
-    (u64::from_le_bytes(*left_at) == latest).then(|| note.to_vec())
 }

@@ -194,14 +194,6 @@ impl Database {
         number.ok().flatten().unwrap_or_default()
     }
 
-    /// The sequence number of the latest write.
-    fn latest_write(&self) -> u64 {
-        match self {
-            Self::Writable(database, _) => database.latest_sequence_number(),
-            Self::ReadOnly(database) => database.latest_sequence_number(),
-        }
-    }
-
     /// Estimates the on-disk size of the entries before `to`.
     fn bytes_before(&self, family: Family, to: &[u8]) -> u64 {
         let family = self.family(family);
@@ -315,16 +307,6 @@ impl Engine for Rocks {
         // A checkpoint has to flush the write-ahead logs first.
         let (db, _) = database.writable()?;
         Ok(Checkpoint::new(db)?.create_checkpoint(dir)?)
-    }
-
-    fn leave_note(&self, note: &[u8]) -> Result<(), StorageError> {
-        let latest = self.database()?.latest_write();
-        dir::leave_note(&self.dir, latest, note)
-            .map_err(|error| StorageError::Engine(error.to_string()))
-    }
-
-    fn take_note(&self) -> Option<Vec<u8>> {
-        dir::take_note(&self.dir, self.database().ok()?.latest_write())
     }
 
     fn free_bytes(&self) -> Result<Option<u64>, StorageError> {

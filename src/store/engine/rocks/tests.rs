@@ -123,23 +123,6 @@ fn reopening_waits_for_current_users() {
 }
 
 #[test]
-fn a_note_is_given_once_and_only_while_nothing_was_written_since() {
-    let dir = tempfile::tempdir().unwrap();
-    let open = || Rocks::open(dir.path(), 1 << 20, true).unwrap();
-    let rocks = open();
-    put(&rocks, b"key");
-    rocks.leave_note(b"first").unwrap();
-    drop(rocks);
-    let rocks = open();
-    assert_eq!(rocks.take_note().unwrap(), b"first");
-    assert_eq!(rocks.take_note(), None);
-    rocks.leave_note(b"second").unwrap();
-    put(&rocks, b"key");
-    drop(rocks);
-    assert_eq!(open().take_note(), None);
-}
-
-#[test]
 fn a_family_is_cut_into_about_equal_parts() {
     let dir = tempfile::tempdir().unwrap();
     let rocks = Rocks::open(dir.path(), 1 << 20, false).unwrap();

@@ -1,0 +1,368 @@
+//! Saved parts of the digest, so that a start does not have to read every record.
+//!
+//! | key | value |
+//! |---|---|
+//! | the start of a span | the sum and end of each leaf in it, and a checksum |
+//!
+//! A span is a few adjacent leaves. The commit that changes a record also deletes the span around
+//! it, so every stored span is correct, even after a crash or in a copy of the directory. A start
+//! reads the records in the gaps between spans, and a background task keeps filling these gaps.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Included, Unbounded};
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use super::check::{Check, RESTORE};
+use super::codec::{self, DECODE_BYTES_MAX};
+use super::{Group, scan_while};
+use crate::proto::digest::{ElementKey, Piece, ShortId, Sum};
+use crate::store::engine::{Engine, Family};
+use crate::store::read::digest::{KeyRange, RangeSums, Tree, read_leaves};
+use crate::store::{Shared, StorageError, Store, WriteError, lock};
+
+/// About 64 records. Longer spans need less memory, but each write discards more.
+const SPAN_LEAVES: usize = 4;
+/// How many spans one step may save and visit, which keeps it to a few milliseconds.
+const SAVED_MAX: usize = 512;
+const VISITED_MAX: usize = 4096;
+const SAVE_EVERY: Duration = Duration::from_secs(1);
+
+type Boundary = Box<[u8]>;
+
+#[derive(Debug, PartialEq, Eq)]
+struct Span {
+    end: Option<Boundary>,
+    records: u64,
+}
+
+/// Disjoint spans by their start.
+type Spans = BTreeMap<Boundary, Span>;
+
+/// Finds the spans that depend on `key`. That includes one that ends there, because a boundary
+/// exists only as long as its record.
+fn around<'a>(spans: &'a Spans, key: &'a [u8]) -> impl Iterator<Item = (&'a Boundary, &'a Span)> {
+    let before = spans.range::<[u8], _>((Unbounded, Included(key))).rev();
+    before.take_while(move |(_, span)| span.end.as_deref().is_none_or(|end| key <= end))
+}
+
+/// An in-memory index of this family, as of the last commit.
+#[derive(Default)]
+pub struct SavedDigest {
+    spans: Spans,
+    /// The number of records in all spans.
+    records: u64,
+    /// Entries that are damaged or were saved under another digest key. That key could come back,
+    /// so they must not survive a change.
+    unusable: Vec<Boundary>,
+    /// Where the next step continues, so that busy ranges cannot starve the others.
+    cursor: Boundary,
+}
+
+/// A group's changes to [`SavedDigest`].
+#[derive(Default)]
+pub struct SpanChanges {
+    added: Spans,
+    removed: Vec<Boundary>,
+    drops_unusable: bool,
+}
+
+impl SavedDigest {
+    /// Returns the index and all saved leaves.
+    pub fn load(
+        engine: &dyn Engine,
+        key: &ElementKey,
+    ) -> Result<(Self, Vec<Piece<RangeSums>>), StorageError> {
+        let (mut saved, mut spans, mut all) = (Self::default(), Vec::new(), Vec::new());
+        scan_while(engine, Family::Digest, &[], None, |start, value| {
+            if let Some((span, leaves)) = decode(key, start, value) {
+                saved.records += span.records;
+                spans.push((start.into(), span));
+                all.extend(leaves);
+            } else {
+                saved.unusable.push(start.into());
+            }
+            Ok(true)
+        })?;
+        saved.spans = Spans::from_iter(spans);
+        Ok((saved, all))
+    }
+
+    /// The ranges that no span covers, in key order.
+    pub fn gaps(&self) -> Vec<KeyRange<'_>> {
+        let ends = self.spans.values().filter_map(|span| span.end.as_deref());
+        let starts = self.spans.keys().map(|start| Some(&**start));
+        let between = [&[][..]].into_iter().chain(ends).zip(starts.chain([None]));
+        between.filter(|(from, to)| Some(*from) != *to).collect()
+    }
+
+    pub fn publish(&mut self, committed: &mut SpanChanges) {
+        if committed.drops_unusable {
+            self.unusable = Vec::new();
+        }
+        for start in &committed.removed {
+            self.records -= self.spans.remove(start).map_or(0, |span| span.records);
+        }
+        for (start, span) in std::mem::take(&mut committed.added) {
+            self.records += span.records;
+            self.spans.insert(start, span);
+        }
+    }
+
+    /// Panics unless the index matches the disk and every saved leaf matches `tree`.
+    pub fn check_invariants(&self, engine: &dyn Engine, tree: &Tree) -> Result<(), StorageError> {
+        let (stored, leaves) = Self::load(engine, &tree.element_key())?;
+        assert_eq!((&stored.spans, stored.records), (&self.spans, self.records));
+        assert!(leaves.is_sorted_by(|a, b| a.0 < b.0), "saved spans overlap");
+        for (start, sums) in &leaves {
+            let actual = tree.digest.leaves(start).next();
+            assert_eq!(actual, Some((&**start, sums)), "a saved leaf is stale");
+        }
+        Ok(())
+    }
+}
+
+/// A leaf's two sums and its end. The sum of live records is omitted if all of them are live.
+type StoredLeaf<K> = (Sum, Option<Sum>, Option<K>);
+
+fn checksum(key: &ElementKey, start: &[u8], body: &[u8]) -> ShortId {
+    key.element(start, blake3::hash(body).as_bytes()).short()
+}
+
+fn decode(key: &ElementKey, start: &[u8], value: &[u8]) -> Option<(Span, Vec<Piece<RangeSums>>)> {
+    let (body, _) =
+        value.split_last_chunk().filter(|(body, sum)| **sum == checksum(key, start, body))?;
+    let stored: Vec<StoredLeaf<bytes::Bytes>> =
+        codec::decode::<_, DECODE_BYTES_MAX>("digest", body).ok()?;
+    let (mut span, mut leaves) = (Span { end: Some(start.into()), records: 0 }, Vec::new());
+    for (all, live, end) in stored {
+        leaves.push((span.end?, RangeSums { all, live: live.unwrap_or(all) }));
+        span = Span { end: end.as_deref().map(Box::from), records: span.records + all.count };
+    }
+    Some((span, leaves))
+}
+
+impl Group<'_> {
+    /// Saves the next missing spans as they were before this group.
+    pub fn save_spans(&mut self) {
+        self.drop_unusable_spans();
+        let (tree, mut saved) = (self.shared.tree(), lock(&self.shared.saved_digest));
+        let (key, added) = (tree.element_key(), &mut self.pending.spans.added);
+        // A second step could wrap around and overlap the first.
+        if !added.is_empty() {
+            return;
+        }
+        let mut leaves = tree.digest.leaves(&saved.cursor).peekable();
+        for _ in 0..VISITED_MAX {
+            let Some(&(start, _)) = leaves.peek().filter(|_| added.len() < SAVED_MAX) else {
+                break;
+            };
+            let end = around(&saved.spans, start).next().map(|(_, span)| span.end.as_deref());
+            if let Some(end) = end.filter(|end| *end != Some(start)) {
+                while leaves.next_if(|(at, _)| end.is_none_or(|end| *at < end)).is_some() {}
+                continue;
+            }
+            let mut stored: Vec<StoredLeaf<&[u8]>> = Vec::new();
+            while stored.len() < SPAN_LEAVES
+                && let Some((_, sums)) = leaves.next_if(|(at, _)| !saved.spans.contains_key(*at))
+            {
+                let live = (sums.live != sums.all).then_some(sums.live);
+                stored.push((sums.all, live, leaves.peek().map(|(end, _)| *end)));
+            }
+            let mut value = codec::encode(&stored);
+            value.extend(checksum(&key, start, &value));
+            self.batch.put(Family::Digest, start, &value);
+            let end = leaves.peek().map(|(end, _)| Box::from(*end));
+            let records = stored.iter().map(|(all, ..)| all.count).sum();
+            added.insert(start.into(), Span { end, records });
+        }
+        saved.cursor = leaves.next().map(|(start, _)| start.into()).unwrap_or_default();
+    }
+
+    /// Deletes the spans around the changed records, including any that this group saved.
+    pub(super) fn finish_digest(&mut self) {
+        if self.pending.records.is_empty() {
+            return;
+        }
+        self.drop_unusable_spans();
+        let (saved, changes) = (lock(&self.shared.saved_digest), &mut self.pending.spans);
+        for key in self.pending.records.keys() {
+            for spans in [&saved.spans, &changes.added] {
+                let stale = around(spans, key.as_bytes());
+                changes.removed.extend(stale.map(|(start, _)| start.clone()));
+            }
+        }
+        changes.removed.dedup();
+        for start in &changes.removed {
+            changes.added.remove(start);
+            self.batch.delete(Family::Digest, start);
+        }
+    }
+
+    fn drop_unusable_spans(&mut self) {
+        if !std::mem::replace(&mut self.pending.spans.drops_unusable, true) {
+            for start in &lock(&self.shared.saved_digest).unusable {
+                self.batch.delete(Family::Digest, start);
+            }
+        }
+    }
+}
+
+impl Shared {
+    /// Whether a start would read more than `limit` records, and storage can accept spans.
+    pub fn should_save_digest(&self, limit: u64) -> bool {
+        let records = self.tree().digest.root().all.count;
+        let unsaved = records.saturating_sub(lock(&self.saved_digest).records);
+        records > self.settings.unsaved_records_max
+            && unsaved > limit
+            && self.disk().obstacle().is_none()
+    }
+}
+
+impl Store {
+    /// Saves part of the digest whenever a start would be slow, until `stop` is cancelled.
+    pub async fn keep_digest_saved(self, stop: CancellationToken) {
+        while stop.run_until_cancelled(self.shared.clock.tick(SAVE_EVERY)).await.is_some() {
+            if self.shared.should_save_digest(self.shared.settings.unsaved_records_max) {
+                // The writer reports storage failures.
+                stop.run_until_cancelled(self.save_digest()).await;
+            }
+        }
+    }
+
+    async fn save_digest(&self) -> Result<(), WriteError> {
+        self.run(None, |group| {
+            group.save_spans();
+            Ok(())
+        })
+        .await
+    }
+}
+
+/// Checks every span that a start would use against the records.
+pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
+    let Some(key) = check.digest_key.clone() else { return Ok(()) };
+    check.each(Family::Digest, &[], None, |check, start, value| {
+        let Some((span, mut leaves)) = decode(&key, start, value) else { return Ok(()) };
+        // The records pass reports records that cannot be read.
+        let Ok(actual) = read_leaves(check.engine, &key, (start, span.end.as_deref())) else {
+            return Ok(());
+        };
+        // The very first leaf starts before its records, and may have none.
+        leaves.retain(|(_, sums)| sums.all.count > 0);
+        if !leaves.iter().map(|leaf| leaf.1).eq(actual.iter().map(|leaf| leaf.1)) {
+            check.found(Family::Digest, start, "the saved sums do not match the records", RESTORE);
+        }
+        Ok(())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use rand::{RngExt, SeedableRng, rngs::StdRng};
+
+    use super::*;
+    use crate::clock::{Clock, Fixed};
+    use crate::store::Settings;
+    use crate::store::memory::Memory;
+    use crate::store::tests::{Opened, START, foreign, key, put, rocks, settings};
+    use crate::store::verify::tests::{plant, verified};
+    use crate::telemetry::Metrics;
+
+    const KEYS: u64 = 300;
+
+    /// Fills a store and stops it, which saves the whole digest.
+    async fn fill(engine: Arc<dyn Engine>, clock: &Arc<Fixed>) {
+        let opened =
+            Opened::with(engine, clock, &Settings { unsaved_records_max: 0, ..settings() });
+        let records = (0..KEYS).map(|n| (key(&n.to_string()), foreign(START, 1, Some(b"x"))));
+        opened.store.apply(records.collect()).await.unwrap();
+        opened.close();
+    }
+
+    /// Opens the engine as if its store had been killed, and returns how many records were saved.
+    fn restart(engine: Arc<dyn Engine>, clock: &Arc<Fixed>) -> u64 {
+        let clock = Clock::from_source(clock.clone());
+        let (store, _) = Store::open(engine, clock, Metrics::new(), &settings()).unwrap();
+        store.check_invariants(true);
+        lock(&store.shared.saved_digest).records
+    }
+
+    #[tokio::test]
+    async fn a_stop_saves_everything_and_a_write_discards_little() {
+        let (dir, clock) = (tempfile::tempdir().unwrap(), Fixed::new(START, 1));
+        fill(rocks(dir.path()), &clock).await;
+        let engine = rocks(dir.path());
+        assert_eq!(restart(engine.clone(), &clock), KEYS);
+        let opened = Opened::new(engine.clone(), &clock);
+        opened.store.write(put("150", b"y")).await.unwrap();
+        assert!((KEYS / 2..KEYS).contains(&restart(engine.clone(), &clock)));
+        opened.store.save_digest().await.unwrap();
+        assert_eq!(restart(engine.clone(), &clock), KEYS);
+        assert_eq!(verified(engine.as_ref()).1, []);
+        opened.close();
+    }
+
+    #[tokio::test]
+    async fn a_crash_after_any_commit_leaves_the_digest_that_a_scan_gives() {
+        let (engine, clock) = (Arc::new(Memory::default()), Fixed::new(START, 1));
+        fill(engine.clone(), &clock).await;
+        let (opened, mut rng) = (Opened::new(engine.clone(), &clock), StdRng::seed_from_u64(1));
+        let (store, element_key) = (&opened.store, ElementKey::new(&settings().digest_key));
+        // Mostly change boundaries, so that leaves split and merge.
+        let mut keys: Vec<_> = (0..KEYS).map(|n| key(&n.to_string())).collect();
+        keys.retain(|key| element_key.place(key.as_bytes()).level > 0 || rng.random_bool(0.03));
+        for round in 1..100 {
+            let key = keys[rng.random_range(0..keys.len())].clone();
+            let [removes, saves, is_live]: [bool; 3] = rng.random();
+            lock(&store.shared.saved_digest).cursor = [rng.random_range(b'0'..b'3')].into();
+            if removes {
+                let remove = store.run(None, move |group| {
+                    if let Some(stored) = group.current(&key)? {
+                        group.remove(&key, &stored);
+                    }
+                    if saves {
+                        group.save_spans();
+                    }
+                    Ok(())
+                });
+                remove.await.unwrap();
+            } else {
+                store.save_digest().await.unwrap();
+                let record = foreign(START + round, 1, is_live.then_some(b"y"));
+                store.apply(vec![(key, record)]).await.unwrap();
+            }
+            restart(engine.clone(), &clock);
+        }
+        store.check_invariants(true);
+        opened.close();
+    }
+
+    #[tokio::test]
+    async fn spans_do_not_survive_a_write_under_another_digest_key() {
+        let (engine, clock) = (Arc::new(Memory::default()), Fixed::new(START, 1));
+        fill(engine.clone(), &clock).await;
+        let other = Settings { digest_key: [6; 32], ..settings() };
+        let opened = Opened::with(engine.clone(), &clock, &other);
+        opened.store.check_invariants(true);
+        opened.store.write(put("150", b"y")).await.unwrap();
+        opened.close();
+        assert_eq!(restart(engine, &clock), 0);
+    }
+
+    #[tokio::test]
+    async fn damaged_spans_are_ignored_and_verify_finds_stale_ones() {
+        let (engine, clock) = (Arc::new(Memory::default()), Fixed::new(START, 1));
+        fill(engine.clone(), &clock).await;
+        let first = engine.get(Family::Digest, b"").unwrap().unwrap();
+        for at in 0..first.len() {
+            let mut damaged = first.to_vec();
+            damaged[at] ^= 1;
+            assert!(decode(&ElementKey::new(&settings().digest_key), b"", &damaged).is_none());
+        }
+        plant(&engine, Family::Records, b"0", None, &[("digest", ""), ("feed", "0")]);
+    }
+}
