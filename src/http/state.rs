@@ -17,6 +17,7 @@ use super::server::https::Https;
 use super::server::limits::{
     AnswerBudget, AnswerPermit, BodyBudget, Budget, LARGE_BYTES_MIN, PERMIT_WAIT, Waits,
 };
+use super::server::turns::Turns;
 use crate::clock::Clock;
 use crate::config::{Config, LimitsConfig};
 use crate::model::member::{CertificateLife, PeerStatus, SeedAnswer, SyncReport, clock_warning};
@@ -121,6 +122,7 @@ pub(crate) struct App {
     pub(crate) access: AccessControl,
     /// Limits on watches and blocking requests.
     pub(crate) waits: Waits,
+    pub(crate) turns: Turns,
     /// Cancels watches and blocking requests on shutdown.
     pub(crate) stop: CancellationToken,
 }
@@ -183,6 +185,7 @@ impl App {
                 &state.clock,
             ),
             waits: Waits::new(limits),
+            turns: Turns::new(state.clock.clone()),
             stop,
             state,
         }

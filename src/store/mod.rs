@@ -71,6 +71,7 @@ pub use session::{Exchange, ExchangeError, Opening};
 pub use settings::Settings;
 use state::DiskState;
 pub use state::{Obstacle, StorageRoom};
+pub(crate) use write::Queued;
 use write::crowding::Cooldown;
 pub(crate) use write::crowding::Overrun;
 pub use write::import::{Imported, ImportedRecord};

@@ -102,6 +102,12 @@ impl AccessControl {
         Ok(grant)
     }
 
+    /// Whether requests from `client` need no token and have no rate limit.
+    pub(crate) fn is_unrestricted(&self, client: IpAddr) -> bool {
+        let is_exempt = ClientAddress(client.to_canonical()).limited(&self.proxies).is_none();
+        self.ends.is_none() && (is_exempt || self.rates.is_unlimited())
+    }
+
     /// Returns the claims of a correctly signed token, even if it is expired or revoked.
     pub(crate) fn claims(&self, authorization: &HeaderValue) -> Option<Claims> {
         let keys = Arc::clone(&self.ends.as_ref()?.keys.borrow());

@@ -43,6 +43,10 @@ impl ClientRates {
         }
     }
 
+    pub(super) fn is_unlimited(&self) -> bool {
+        self.requests.is_none() && self.bytes.is_none()
+    }
+
     /// Counts a request against its token or address, failing with `rate_limited` if it is over a
     /// limit. Returns the client id, or `None` if no limit applies.
     pub(super) fn count(
@@ -50,7 +54,7 @@ impl ClientRates {
         token: Option<&Token>,
         address: Option<IpAddr>,
     ) -> Result<Option<u64>, Error> {
-        if self.requests.is_none() && self.bytes.is_none() {
+        if self.is_unlimited() {
             return Ok(None);
         }
         let client = match (token, address) {

@@ -18,6 +18,11 @@ pub(crate) fn of(uuid: Uuid) -> HeaderValue {
     HeaderValue::from_bytes(&tag).unwrap_or_else(|_| HeaderValue::from_static("\"\""))
 }
 
+/// The inverse of [`of`].
+pub(crate) fn single(tag: &[u8]) -> Option<Uuid> {
+    uuid_of(tag.strip_prefix(b"\"")?.strip_suffix(b"\"")?)
+}
+
 /// Parses `If-Match`, dropping weak tags (strong comparison).
 pub(crate) fn if_match(headers: &HeaderMap) -> Result<Option<Tags>, Error> {
     list(headers, IF_MATCH, "If-Match", |weak| !weak)

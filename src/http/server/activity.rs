@@ -104,6 +104,11 @@ impl ConnectionState {
         matches!(self.activity(), Activity::Handling | Activity::Sending | Activity::Flushing)
     }
 
+    /// Whether the last request was read and answered in full, and no other has begun.
+    pub(crate) fn is_between_requests(&self) -> bool {
+        matches!(self.activity(), Activity::Idle | Activity::Leaving) && !self.has_unread_body()
+    }
+
     /// Whether closing now would truncate a response.
     pub(crate) fn is_mid_response(&self) -> bool {
         matches!(self.activity(), Activity::Sending | Activity::Flushing)
@@ -113,7 +118,7 @@ impl ConnectionState {
         self.has_unread_body.load(SeqCst)
     }
 
-    fn enter(&self, activity: Activity) {
+    pub(super) fn enter(&self, activity: Activity) {
         if matches!(activity, Activity::Idle | Activity::Head) {
             let since = self.clock.instant() - self.opened;
             self.since_ms.store(u64::try_from(since.as_millis()).unwrap_or(u64::MAX), SeqCst);

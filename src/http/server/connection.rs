@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bytes::{Buf as _, BytesMut};
 use socket2::SockRef;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
 use tokio_rustls::server::TlsStream;
@@ -137,7 +138,15 @@ impl AsyncRead for Wire {
     ) -> Poll<io::Result<()>> {
         loop {
             ready!(self.stream.poll_read_ready(cx))?;
-            match self.stream.try_read_buf(buffer) {
+            let mut read = Err(io::ErrorKind::WouldBlock.into());
+            // A read that leaves room has emptied the socket. Reporting that as `WouldBlock` saves
+            // a second system call, which would find nothing.
+            let _ = self.stream.try_io(Interest::READABLE, || {
+                read = self.stream.try_read_buf(buffer);
+                let is_emptied = matches!(read, Ok(1..)) && buffer.remaining() > 0;
+                if is_emptied { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
+            });
+            match read {
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
                 read => return Poll::Ready(read.map(drop)),
             }
@@ -182,10 +191,19 @@ pub(crate) type Transport = Either<Wire, Box<TlsStream<Wire>>>;
 /// A connection as hyper sees it.
 pub(crate) struct Socket {
     pub(crate) transport: Transport,
-    pub(crate) conn: Arc<ConnectionState>,
+    conn: Arc<ConnectionState>,
+    /// Input that the short way has received but not consumed. hyper reads it first.
+    pub(crate) unread: BytesMut,
+    /// While the short way lends the connection to hyper, the number of responses left. After them,
+    /// when hyper asks for input between two requests, it is told that there is none and finishes.
+    pub(crate) loan: Option<u32>,
 }
 
 impl Socket {
+    pub(crate) fn new(transport: Transport, conn: Arc<ConnectionState>) -> Self {
+        Self { transport, conn, unread: BytesMut::new(), loan: None }
+    }
+
     /// Whether hyper is writing its own error response. That lacks our headers, so we discard it
     /// and send ours instead.
     fn is_hyper_error(&self) -> bool {
@@ -200,7 +218,15 @@ impl AsyncRead for Socket {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        ready!(Pin::new(&mut self.transport).poll_read(cx, buffer))?;
+        if !self.unread.is_empty() {
+            let size = self.unread.len().min(buffer.remaining());
+            self.unread.copy_to_slice(buffer.initialize_unfilled_to(size));
+            buffer.advance(size);
+        } else if self.loan == Some(0) && self.conn.is_between_requests() {
+            self.loan = None;
+        } else {
+            ready!(Pin::new(&mut self.transport).poll_read(cx, buffer))?;
+        }
         if buffer.filled().len() > before {
             self.conn.on_read();
         }
@@ -237,6 +263,9 @@ impl AsyncWrite for Socket {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.transport).poll_flush(cx))?;
+        if self.conn.activity() == Activity::Flushing {
+            self.loan = self.loan.map(|left| left.saturating_sub(1));
+        }
         self.conn.on_flush();
         Poll::Ready(Ok(()))
     }

@@ -2,6 +2,7 @@
 //!
 //! This layer sheds load, checks access, catches panics, adds the common response headers, and
 //! records logs and metrics. The cause of an internal error is logged but never sent to the client.
+//! A new step must also be added to `short`, or keep the requests that need it off the short way.
 
 use std::any::Any;
 use std::panic::AssertUnwindSafe;
@@ -39,19 +40,19 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const REQUEST_ID_BYTES_MAX: usize = 128;
 /// `no-transform` stops proxies from compressing responses, which weakens tags and breaks
 /// `If-Match`.
-const NO_CACHE: HeaderValue = HeaderValue::from_static("no-cache, no-transform");
+pub(super) const NO_CACHE: HeaderValue = HeaderValue::from_static("no-cache, no-transform");
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 const CLOSE: HeaderValue = HeaderValue::from_static("close");
 
 /// The request handler shared by all connections.
 pub(crate) struct Front {
     pub(crate) app: Arc<App>,
-    node: HeaderValue,
-    counts: RequestCounts,
-    wall: Wall,
-    pressure: Pressure,
+    pub(super) node: HeaderValue,
+    pub(super) counts: RequestCounts,
+    pub(super) wall: Wall,
+    pub(super) pressure: Pressure,
     /// The `Keep-Alive` header that advertises the idle timeout.
-    keep_alive: HeaderValue,
+    pub(super) keep_alive: HeaderValue,
 }
 
 impl Front {
@@ -69,6 +70,10 @@ impl Front {
         Self { app, node, counts, wall, pressure, keep_alive }
     }
 
+    pub(super) fn logs_requests() -> bool {
+        tracing::enabled!(tracing::Level::DEBUG)
+    }
+
     pub(crate) async fn answer(
         &self,
         mut request: Request<Incoming>,
@@ -79,7 +84,7 @@ impl Front {
         let id = request_id(request.headers(), &self.app.state.clock);
         let route = resources::find(request.uri().path());
         let method = request.method().clone();
-        let debug = tracing::enabled!(tracing::Level::DEBUG);
+        let debug = Self::logs_requests();
         let path = if debug { request.uri().path().to_owned() } else { String::new() };
         let proxies = &self.app.state.config.http.trusted_proxies;
         let client = ClientAddress::new(conn.peer, request.headers(), proxies);
@@ -218,7 +223,12 @@ fn request_id(headers: &HeaderMap, clock: &Clock) -> HeaderValue {
     headers.get(REQUEST_ID).filter(sane).cloned().unwrap_or_else(|| uuid_header(clock.uuid()))
 }
 
-fn log_failure(response: &Response, id: &HeaderValue, method: &Method, route: Option<usize>) {
+pub(super) fn log_failure(
+    response: &Response,
+    id: &HeaderValue,
+    method: &Method,
+    route: Option<usize>,
+) {
     let cause = Error::behind(response).and_then(Error::internal_cause).unwrap_or_default();
     let (route, status) = (template(route), response.status().as_u16());
     if response.status() == StatusCode::INTERNAL_SERVER_ERROR {

@@ -154,8 +154,13 @@ pub(crate) async fn submit(
         drop(permit);
         return waiting.decide(|wait| store.write_within(write, Some(wait))).await;
     }
+    let shared = Arc::clone(app);
     let work = async move {
-        let written = store.write(write).await;
+        let contender = shared.turns.enter(&write);
+        let mut written = store.write(write).await;
+        if let Some(contender) = contender {
+            written = contender.settle(&store, written).await;
+        }
         drop(permit);
         written
     };

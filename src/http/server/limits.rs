@@ -166,6 +166,11 @@ impl BodyBudget {
         }
     }
 
+    /// Reserves memory for a complete small body, if it is available immediately.
+    pub(crate) fn small_now(&self, bytes: usize) -> Option<Permit> {
+        self.small.permit_now(bytes)
+    }
+
     /// Grows `permit` to cover `bytes`, failing with `overloaded` after [`PERMIT_WAIT`].
     pub(crate) async fn grow(&self, permit: &mut BodyPermit, bytes: usize) -> Result<(), Error> {
         if bytes <= LARGE_BYTES_MIN && permit.large.is_none() && permit.turn.is_none() {

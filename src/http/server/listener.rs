@@ -5,14 +5,14 @@
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::pin::Pin;
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use axum::http::Request;
 use hyper::body::Incoming;
-use hyper::server::conn::http1::{self, Parts};
+use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::net::{TcpListener, TcpStream};
@@ -29,6 +29,7 @@ use super::connection::{
 use super::crowd::{Crowd, Seat};
 use super::front::Front;
 use super::https;
+use super::short::Short;
 use crate::clock::Clock;
 use crate::config::LimitsConfig;
 use crate::http::answer::code::Code;
@@ -67,7 +68,8 @@ pub async fn serve(listener: TcpListener, state: State, stop: CancellationToken)
     let mut connections = JoinSet::new();
     let mut warned_at = None;
     let open = |(stream, peer): (TcpStream, SocketAddr)| {
-        connection(stream, crowd.enter(peer.ip()), Arc::clone(&front), stop.clone())
+        // Checking a token takes its lock, so each connection gets its own.
+        connection(stream, crowd.enter(peer.ip()), Arc::clone(&front), stop.child_token())
     };
     loop {
         let has_room = connections.len() < crowd.capacity();
@@ -180,44 +182,73 @@ async fn serve_requests(
     stop: &CancellationToken,
 ) -> (Option<Error>, Transport) {
     let (idle_max, head_max) = silence_max(&front.app.state.config.limits, conn);
-    let service = service_fn(move |mut request: Request<Incoming>| async move {
-        request.extensions_mut().insert(ClientEnd(Arc::clone(stream)));
-        Ok::<_, Infallible>(front.answer(request, conn).await)
-    });
-    let mut serving = http1::Builder::new()
-        .max_buf_size(HEAD_BYTES_MAX)
-        // A client may close its sending side and still expect a response.
-        .half_close(true)
-        .serve_connection(TokioIo::new(Socket { transport, conn: Arc::clone(conn) }), service);
-    // `Ok` if hyper finished with the connection, `Err` if we interrupted it.
-    let ending = async {
+    let mut socket = Socket::new(transport, Arc::clone(conn));
+    // Only a client that has started a request expects a response.
+    let interrupt = |error| (conn.activity() == Activity::Head).then_some(error);
+    let refused = async {
+        let mut serving = pin!(serve_both_ways(&mut socket, stream, conn, front, stop));
         tokio::select! {
             biased;
-            ended = &mut serving => return Ok(ended),
-            () = silence(conn, idle_max, head_max) => return Err(Error::REQUEST_TIMEOUT),
-            () = conn.evicted(stream) => return Err(Error::TOO_MANY_CONNECTIONS),
+            refused = &mut serving => return refused,
+            () = silence(conn, idle_max, head_max) => return interrupt(Error::REQUEST_TIMEOUT),
+            () = conn.evicted(stream) => return interrupt(Error::TOO_MANY_CONNECTIONS),
             () = stop.cancelled() => {}
         }
         tokio::select! {
             biased;
-            ended = &mut serving => return Ok(ended),
-            () = busy(conn) => {}
-            () = sleep(STOP_GRACE) => return Err(Error::SHUTTING_DOWN),
+            refused = &mut serving => return refused,
+            () = until(|| conn.is_busy()) => {}
+            () = sleep(STOP_GRACE) => return interrupt(Error::SHUTTING_DOWN),
         }
-        Pin::new(&mut serving).graceful_shutdown();
-        Ok((&mut serving).await)
+        tokio::select! {
+            biased;
+            refused = &mut serving => refused,
+            () = until(|| !conn.is_busy()) => None,
+        }
     }
     .await;
-    let Parts { io, read_buf, .. } = serving.into_parts();
-    let refused = match ending {
-        Ok(Err(error)) if error.is_parse() => {
-            Some(Error::bad(if https::is_handshake(&read_buf) { SPEAKS_HTTP } else { MALFORMED }))
+    (refused, socket.transport)
+}
+
+/// Alternates between the short way and hyper. Returns an error if a request is malformed.
+async fn serve_both_ways(
+    socket: &mut Socket,
+    stream: &Arc<TcpStream>,
+    conn: &Arc<ConnectionState>,
+    front: &Front,
+    stop: &CancellationToken,
+) -> Option<Error> {
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        // hyper reads the body of a pipelined request before it polls the future. That must not
+        // look like a read between two requests.
+        conn.on_read();
+        request.extensions_mut().insert(ClientEnd(Arc::clone(stream)));
+        async move { Ok::<_, Infallible>(front.answer(request, conn).await) }
+    });
+    let mut short = Short::new(front, conn, stop);
+    loop {
+        if let Some(short) = &mut short {
+            socket.loan = Some(short.serve(socket).await?);
         }
-        Ok(_) => None,
-        // Only a client that has started a request expects a response.
-        Err(error) => (conn.activity() == Activity::Head).then_some(error),
-    };
-    (refused, io.into_inner().transport)
+        let mut long = http1::Builder::new()
+            .max_buf_size(HEAD_BYTES_MAX)
+            // A client may close its sending side and still expect a response.
+            .half_close(true)
+            .serve_connection(TokioIo::new(&mut *socket), service);
+        let ended = (&mut long).await;
+        let rest = long.into_parts().read_buf;
+        if ended.is_err_and(|error| error.is_parse()) {
+            return Some(Error::bad(if https::is_handshake(&rest) {
+                SPEAKS_HTTP
+            } else {
+                MALFORMED
+            }));
+        }
+        if short.is_none() || socket.loan.is_some() {
+            return None;
+        }
+        socket.unread.extend_from_slice(&rest);
+    }
 }
 
 /// Returns the idle timeout and the timeout for a request head.
@@ -226,7 +257,7 @@ fn silence_max(limits: &LimitsConfig, conn: &ConnectionState) -> (Duration, Dura
     if conn.is_surplus() { (SURPLUS_SILENCE, head.min(SURPLUS_SILENCE)) } else { (idle, head) }
 }
 
-/// Completes when a request is in progress. The same task must poll the connection first.
-async fn busy(conn: &ConnectionState) {
-    poll_fn(|_| if conn.is_busy() { Poll::Ready(()) } else { Poll::Pending }).await;
+/// Completes when the connection reaches a state. The same task must poll the connection first.
+async fn until(is_reached: impl Fn() -> bool) {
+    poll_fn(|_| if is_reached() { Poll::Ready(()) } else { Poll::Pending }).await;
 }

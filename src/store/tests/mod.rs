@@ -86,7 +86,7 @@ pub(super) fn key(text: &str) -> Key {
     Key::parse(text).unwrap()
 }
 
-pub(super) fn put(at: &str, body: &[u8]) -> Write {
+pub(crate) fn put(at: &str, body: &[u8]) -> Write {
     let content_type = ContentType::octet_stream();
     let body = Bytes::copy_from_slice(body);
     plain(at, Change::put(content_type, body, Lifetime::Unbounded))
@@ -100,7 +100,7 @@ pub(super) fn delete(at: &str) -> Write {
     plain(at, Change::Delete)
 }
 
-pub(super) fn expecting(mut write: Write, expected: Expected) -> Write {
+pub(crate) fn expecting(mut write: Write, expected: Expected) -> Write {
     write.conditions.push(Condition::Expect(expected));
     write
 }

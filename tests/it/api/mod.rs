@@ -24,3 +24,4 @@ mod txn;
 pub mod values;
 mod waits;
 mod watch;
+mod ways;

@@ -129,6 +129,12 @@ impl Wall {
         Some(response)
     }
 
+    /// Whether [`Self::check`] is sure to accept this `Host`.
+    pub(crate) fn accepts(&self, host: &[u8]) -> bool {
+        let text = str::from_utf8(host).ok().filter(|text| text.is_ascii());
+        text.and_then(WebHost::parse).is_some_and(|host| self.is_own(&host))
+    }
+
     fn is_own(&self, host: &WebHost) -> bool {
         let fits = |known: &WebHost| {
             known.name == host.name && (known.port.is_none() || known.port == host.port)
