@@ -23,10 +23,9 @@ mod write;
 #[cfg(test)]
 pub(crate) mod tests;
 
-/// The parts of the disk format that the simulator, fuzzers and benchmarks inspect.
+/// The parts of the disk format that the simulator and fuzzers inspect.
 pub mod layout {
     pub use super::families::expiry::expiry_key;
-    pub use super::families::feed::encode_feed;
     pub use super::families::log::entry_number as report_number;
     pub use super::families::meta::{decode as decode_meta, encode as encode_meta};
     pub use super::families::records::blob_key;
