@@ -3,18 +3,23 @@
 //! The kernel's parent-death signal only reaches the command itself. A small shell script, the
 //! guard, therefore waits on a pipe and kills the whole group if this process disappears.
 //!
+//! Descendants that leave the group are found through `/proc`. They are signaled and awaited too,
+//! but the guard does not know about them.
+//!
 //! Two steps must happen in another process. Running code between `fork` and `exec` is unsafe, so
 //! they start `kvs` again with an internal argument instead. See [`run_internal_step`].
 
 use std::ffi::OsString;
-use std::fs::File;
+use std::fs::{self, File};
 use std::future::poll_fn;
 use std::io::{self, IsTerminal, Write};
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::task::Poll;
 use std::time::Duration;
 
+use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::process::{
     Pid, Signal, WaitOptions, WaitStatus, getpgrp, getpid, getppid, kill_process,
@@ -52,11 +57,14 @@ const ABSORBED: [Signal; 4] = [Signal::CHILD, Signal::TSTP, Signal::TTIN, Signal
 /// How often to check for changes that raise no signal, such as being moved to the foreground.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A running command and its process group. Dropping it kills whatever is left of the group.
+/// A running command and its descendants. Dropping it kills whatever is left of its group.
 pub struct Job {
     /// Also the command's process ID.
     group: Pid,
-    guard: Child,
+    /// `None` once the group is empty, because its ID may then be reused.
+    guard: Option<Child>,
+    /// Processes that were our descendants before the command started, such as `> >(tee log)`.
+    inherited: Vec<Pid>,
     signals: Vec<(Signal, unix::Signal)>,
     terminal: Option<File>,
     wants_terminal: bool,
@@ -71,7 +79,8 @@ impl Job {
     /// executed, it prints an error in `format` and exits with status 2.
     pub fn new(command: &[OsString], env: &[(&str, &str)], format: Format) -> io::Result<Self> {
         let number = |pid: Pid| pid.as_raw_nonzero().to_string();
-        // adopt orphans, because a zombie that nobody reaps would stay in the group forever
+        let inherited = descendants(&[]).iter().map(|process| process.id).collect();
+        // adopt orphans, so that we can find and reap them
         set_child_subreaper(Some(getpid()))?;
         let format = if format == Format::Json { "json" } else { "text" };
         let mut launcher = Command::new("/proc/self/exe");
@@ -88,17 +97,20 @@ impl Job {
         let terminal = File::open("/dev/tty").ok();
         let mut guard = Command::new("/bin/sh");
         guard.args(["-c", GUARD, "guard", &number(group)]).process_group(0);
+        guard.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         if terminal.is_some() {
-            guard.arg(std::env::current_exe()?);
-            guard.args([RETURN_TERMINAL, &number(group), &number(getpgrp())]);
+            // pass the binary as a descriptor, since an upgrade may have replaced the file
+            let flags = OFlags::PATH | OFlags::CLOEXEC;
+            guard.stdout(rustix::fs::open("/proc/self/exe", flags, Mode::empty())?);
+            guard.args(["/proc/self/fd/1", RETURN_TERMINAL, &number(group), &number(getpgrp())]);
         }
-        let guard =
-            guard.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        let guard = Some(guard.spawn()?);
         // in a pipeline, leave the terminal to the other commands until this one tries to use it
         let wants_terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
         Ok(Self {
             group,
             guard,
+            inherited,
             signals,
             terminal,
             wants_terminal,
@@ -107,22 +119,27 @@ impl Job {
         })
     }
 
-    /// Forwards signals until the group is empty, then returns the command's exit status as a shell
-    /// would report it. Safe to cancel and call again.
+    /// Forwards signals until the command and all of its descendants have exited, then returns its
+    /// exit status as a shell would report it. Safe to cancel and call again.
     pub async fn wait(&mut self) -> u8 {
         self.offer_terminal();
         self.signal(Signal::CONT);
         loop {
             self.reap();
-            if let Some(status) = self.status.filter(|_| self.is_empty()) {
-                let signal = status.terminating_signal();
-                if signal == Some(Signal::INT.as_raw())
-                    && !self.interrupted
-                    && self.terminal_of(self.group).is_some()
-                {
-                    // Ctrl-C only reached the command, but is also meant for a calling script
+            if self.guard.is_some() && self.status.is_some() && self.is_empty() {
+                let had_terminal = self.terminal_of(self.group).is_some();
+                self.dismiss_guard();
+                if had_terminal && self.died_of_interrupt() && !self.interrupted {
+                    // Ctrl-C only reached the group. It is also meant for a calling script, and for
+                    // the strays, to which we will forward it.
                     let _ = kill_process_group(getpgrp(), Signal::INT);
                 }
+            }
+            if let Some(status) = self.status
+                && self.guard.is_none()
+                && self.strays().is_empty()
+            {
+                let signal = status.terminating_signal();
                 let code = status.exit_status().or(signal.map(|signal| 128 + signal));
                 return code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1);
             }
@@ -148,10 +165,49 @@ impl Job {
         }
     }
 
-    /// Sends a signal to every process in the group.
+    /// Kills the command and its descendants, and waits for them to disappear.
+    pub async fn kill(&mut self) {
+        self.signal(Signal::KILL);
+        // a stray may have forked just before the signal reached it
+        while timeout(POLL_INTERVAL, self.wait()).await.is_err() {
+            self.signal(Signal::KILL);
+        }
+    }
+
+    /// Sends a signal to the command and its descendants.
     pub fn signal(&self, signal: Signal) {
-        // the group may be empty already
-        let _ = kill_process_group(self.group, signal);
+        // any of them may have exited already
+        if self.guard.is_some() {
+            let _ = kill_process_group(self.group, signal);
+        }
+        for stray in self.strays() {
+            let _ = kill_process(stray.id, signal);
+        }
+    }
+
+    /// Whether the command was killed by SIGINT.
+    pub fn died_of_interrupt(&self) -> bool {
+        self.status.and_then(WaitStatus::terminating_signal) == Some(Signal::INT.as_raw())
+    }
+
+    /// Returns the descendants that have left the group, for example under `timeout` or `setsid`.
+    fn strays(&self) -> Vec<Process> {
+        let mut unrelated = self.inherited.clone();
+        unrelated.extend(self.guard.as_ref().map(Pid::from_child));
+        let mut found = descendants(&unrelated);
+        found.retain(|process| process.group != Some(self.group));
+        found
+    }
+
+    /// Has the guard kill whatever is left of the group and return the terminal.
+    fn dismiss_guard(&mut self) {
+        let Some(mut guard) = self.guard.take() else { return };
+        if let Some(mut pipe) = guard.stdin.take()
+            && self.is_empty()
+        {
+            let _ = pipe.write_all(b"\n");
+        }
+        let _ = guard.wait();
     }
 
     fn is_empty(&self) -> bool {
@@ -187,6 +243,7 @@ impl Job {
     /// Moves the command to the foreground if it needs the terminal and we have it.
     fn offer_terminal(&self) {
         if self.wants_terminal
+            && self.guard.is_some()
             && let Some(terminal) = self.terminal_of(getpgrp())
             && tcsetpgrp(terminal, self.group).is_ok()
         {
@@ -197,19 +254,60 @@ impl Job {
 
 impl Drop for Job {
     fn drop(&mut self) {
-        if let Some(mut pipe) = self.guard.stdin.take()
-            && self.is_empty()
-        {
-            let _ = pipe.write_all(b"\n");
-        }
-        let _ = self.guard.wait();
+        self.dismiss_guard();
     }
+}
+
+struct Process {
+    id: Pid,
+    parent: Pid,
+    /// `None` if the group belongs to an outer PID namespace.
+    group: Option<Pid>,
+}
+
+impl Process {
+    fn read(dir: &Path) -> Option<Self> {
+        let stat = fs::read(dir.join("stat")).ok()?;
+        let stat = String::from_utf8_lossy(&stat);
+        // the format is `id (name) state parent group ...`, and the name may contain anything
+        let mut ids = stat.rsplit_once(") ")?.1.split(' ').skip(1).map(parse_pid);
+        let id = parse_pid(dir.file_name()?.to_str()?)?;
+        Some(Self { id, parent: ids.next()??, group: ids.next()? })
+    }
+}
+
+fn parse_pid(text: &str) -> Option<Pid> {
+    Pid::from_raw(text.parse().ok().filter(|number| *number > 0)?)
+}
+
+/// Lists this process's descendants, including zombies, but not `skipped` or their descendants.
+fn descendants(skipped: &[Pid]) -> Vec<Process> {
+    // the IDs are meaningless if `/proc` belongs to another PID namespace
+    let own = fs::read_link("/proc/self").ok().and_then(|id| parse_pid(id.to_str()?));
+    let mut parents = Vec::from_iter(own.filter(|own| *own == getpid()));
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let mut all: Vec<_> = entries.filter_map(|entry| Process::read(&entry.path())).collect();
+    let mut found = Vec::new();
+    while let Some(parent) = parents.pop() {
+        for child in all.extract_if(.., |it| it.parent == parent && !skipped.contains(&it.id)) {
+            parents.push(child.id);
+            found.push(child);
+        }
+    }
+    found
+}
+
+/// Ends this process with SIGINT, and only returns if that fails. If it exited normally, bash would
+/// assume that Ctrl-C had been handled and continue the calling script.
+pub fn die_of_interrupt() {
+    // `exec` is the only safe way to remove our signal handler
+    let _ = Command::new("/bin/sh").args(["-c", "kill -s INT $$; exit 130"]).exec();
 }
 
 /// Runs the step that a [`Job`] started this process for, and returns its result with the format
 /// for errors. Returns `None` for ordinary arguments.
 pub fn run_internal_step(arguments: &[OsString]) -> Option<(Result, Format)> {
-    let pid = |text: &OsString| Pid::from_raw(text.to_str()?.parse().ok().filter(|n| *n > 0)?);
+    let pid = |text: &OsString| parse_pid(text.to_str()?);
     match arguments {
         [step, parent, format, program, arguments @ ..] if step == LAUNCH => {
             let launched = launch(pid(parent)?, Command::new(program).args(arguments));

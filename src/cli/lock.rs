@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 use super::client::{Client, key_path};
 use super::error::{CliError, Result};
-use super::job::Job;
+use super::job::{Job, die_of_interrupt};
 use super::note;
 use super::output::Format;
 use super::retry::{PAUSE_MAX, RETRY_WAIT, retry_after};
@@ -39,12 +39,12 @@ The lock only excludes clients of the same node, so they must all use the same -
 different nodes can hold it at the same time. If the nodes sync while both commands are running,
 one client reports the other when it next renews or releases the lock, and exits with status 1.
 
-The command runs in its own process group, and the lock is held until that group is empty.
-Signals are forwarded to the group, and killing kvs kills it too. Processes that leave the group,
-such as daemons and `timeout` without --foreground, are not covered. Ctrl-Z is ignored.
+The lock is held until the command and every process it started have exited, including daemons.
+Signals are forwarded to all of them, and Ctrl-Z is ignored. If kvs receives SIGKILL, so does the
+command's process group, but not processes that left it, e.g. under `setsid` or `timeout`.
 
 The lease is renewed while the command runs. If two thirds of it pass without a renewal, the
-group receives SIGTERM, followed by SIGKILL before the lease expires.
+processes receive SIGTERM, followed by SIGKILL before the lease expires.
 
 If kvs is paused for longer than the lease, the command may keep running without the lock. To
 guard against this, use $KVS_LOCK_TIMESTAMP as a fencing token. It increases with each new
@@ -113,16 +113,17 @@ pub async fn lock(client: &Client, args: &Lock, format: Format) -> Result {
         why = lease.keep() => {
             job.signal(Signal::TERM);
             if timeout_at(lease.began + args.ttl * 9 / 10, job.wait()).await.is_err() {
-                job.signal(Signal::KILL);
-                let _ = timeout(KILL_WAIT, job.wait()).await;
+                let _ = timeout(KILL_WAIT, job.kill()).await;
             }
             return Err(lost(why, "stopped the command"));
         }
         status = job.wait() => status,
     };
-    drop(job);
     let released = lease.release().await;
     released.map_err(|why| lost(why, &format!("the command exited with status {status}")))?;
+    if job.died_of_interrupt() {
+        die_of_interrupt();
+    }
     if status == 0 { Ok(()) } else { Err(CliError::Exit(status)) }
 }
 

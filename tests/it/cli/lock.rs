@@ -1,5 +1,7 @@
 //! How `kvs lock` handles processes, signals, terminals and competing holders.
 
+use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::process::Stdio;
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -13,6 +15,9 @@ use crate::support::{Node, SOON, Site};
 
 /// A shell with a child that runs for longer than any test waits.
 const NESTED: &str = "ulimit -c 0; sh -c 'echo started; exec sleep 100'; true";
+
+/// Like [`NESTED`], but the child leaves the process group and ignores SIGTERM.
+const STRAY: &str = r#"setsid sh -c 'trap "" TERM; echo started; exec sleep 100'; true"#;
 
 /// Runs `script` under the lock `key` and waits for its first line of output.
 async fn hold(node: &Node, key: &str, ttl: &str, script: &str) -> Child {
@@ -30,7 +35,8 @@ async fn hold(node: &Node, key: &str, ttl: &str, script: &str) -> Child {
 /// Returns the exit status and messages once every process that inherited the pipes has exited.
 async fn ended(child: Child) -> (Option<i32>, String) {
     let output = timeout(SOON, child.wait_with_output()).await.expect("the group ends").unwrap();
-    (output.status.code(), String::from_utf8(output.stderr).unwrap())
+    let interrupted = (output.status.signal() == Some(Signal::INT.as_raw())).then_some(130);
+    (output.status.code().or(interrupted), String::from_utf8(output.stderr).unwrap())
 }
 
 #[tokio::test]
@@ -100,4 +106,47 @@ async fn ctrl_z_does_not_suspend_the_holder() {
     let mut keyboard = child.stdin.take().unwrap();
     keyboard.write_all(b"\x1a7\n").await.unwrap();
     assert_eq!(ended(child).await.0, Some(7));
+}
+
+#[tokio::test]
+async fn ctrl_c_stops_a_calling_script_after_the_release() {
+    let node = Site::alone().node("n1", &[]).await;
+    let script = r#"exec env --default-signal bash -c '$KVS lock l -- sh -c "$JOB"; exit 7'"#;
+    let mut command = Command::from(in_terminal(node.url(), script));
+    // Ctrl-C has to reach both the command and a child outside its group.
+    command.env("JOB", "exec setsid --wait sh -c 'echo; exec sleep 100'");
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    child.stdout.as_mut().unwrap().read_u8().await.unwrap();
+    let mut keyboard = child.stdin.take().unwrap();
+    keyboard.write_all(b"\x03").await.unwrap();
+    assert_eq!(ended(child).await.0, Some(130));
+    node.client.get("/kv/l").await.expect(404);
+}
+
+#[tokio::test]
+async fn a_child_that_leaves_the_group_does_not_outlive_the_lock() {
+    let node = Site::alone().node("n1", &[]).await;
+    let kvs = format!("{} --url {}", binary().display(), node.url());
+    let script = format!("{kvs} wait l --absent --for 300ms; echo $?");
+    assert_eq!(on(&node, &["lock", "l", "--", "setsid", "sh", "-c", &script]).text(), "1\n");
+    let child = hold(&node, "l", "3s", STRAY).await;
+    node.client.put("/kv/l", "mine").await;
+    assert_eq!(ended(child).await.0, Some(1));
+}
+
+#[tokio::test]
+async fn a_child_inherited_from_the_shell_is_not_awaited() {
+    let node = Site::alone().node("n1", &[]).await;
+    let script = "bash -c 'exec $KVS lock l -- true > >(cat)'";
+    finish(in_terminal(node.url(), script), b"").expect(0);
+}
+
+#[tokio::test]
+async fn the_terminal_is_returned_even_if_the_binary_is_gone() {
+    let node = Site::alone().node("n1", &[]).await;
+    let dir = tempfile::tempdir_in(Path::new(&binary()).parent().unwrap()).unwrap();
+    let script = "ln $KVS $OLD; exec 3<$OLD; rm $OLD; /dev/fd/3 lock l -- true && read a; exit $a";
+    let mut command = in_terminal(node.url(), script);
+    command.env("OLD", dir.path().join("kvs"));
+    finish(command, b"7\n").expect(7);
 }
