@@ -61,6 +61,9 @@ pub struct PatchChange {
     /// The size limit for the new value, in bytes.
     #[serde(skip)]
     pub value_bytes_max: usize,
+    /// Whether the client may not read the value, so no outcome may depend on its exact size.
+    #[serde(skip)]
+    pub is_blind: bool,
     /// The live record that the patch was applied to ahead of time, and the result.
     #[serde(skip)]
     pub(super) prepared: Option<(Option<RecordHash>, PatchResult)>,
@@ -70,11 +73,20 @@ impl PatchChange {
     /// Creates a change that applies `patch`.
     #[must_use]
     pub fn new(patch: Patch, lifetime: Lifetime, value_bytes_max: usize) -> Self {
-        Self { patch: Arc::new(patch), lifetime, value_bytes_max, prepared: None }
+        Self { patch: Arc::new(patch), lifetime, value_bytes_max, is_blind: false, prepared: None }
     }
 
     pub(super) fn allowance(&self) -> Allowance {
-        Allowance { value_bytes_max: self.value_bytes_max, work_bytes: PATCH_WORK_BYTES }
+        Allowance {
+            value_bytes_max: self.value_bytes_max,
+            work_bytes: PATCH_WORK_BYTES,
+            is_blind: self.is_blind,
+        }
+    }
+
+    /// Returns how much of [`Txn::content_bytes_max`] the `patched` value uses.
+    pub(super) fn size_of(&self, patched: &[u8]) -> usize {
+        str::from_utf8(patched).map_or(patched.len(), |text| self.allowance().size_of(text))
     }
 
     pub(super) fn prepared_for(&self, live: Option<RecordHash>) -> Option<&PatchResult> {

@@ -132,7 +132,7 @@ impl Grant {
         self.everything || scopes.into_iter().any(allows)
     }
 
-    fn reads(&self, key: &Key) -> bool {
+    pub(crate) fn reads(&self, key: &Key) -> bool {
         let allows =
             |scope: &TokenScope| matches!(scope, TokenScope::Read(prefix) if covers(prefix, key));
         self.anonymous_read || self.has(allows)

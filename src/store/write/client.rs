@@ -125,9 +125,12 @@ impl Group<'_> {
                 Change::Put { .. } | Change::Touch(_) => {
                     OperationResult::Put(stamp.uuid, draft.header.version.timestamp)
                 }
-                Change::Patch(_) => {
-                    charge(&draft.header, &mut bytes_left)?;
-                    let (header, body) = (draft.header.clone(), patched_value(change, &draft));
+                Change::Patch(patch) => {
+                    let body = patched_value(change, &draft);
+                    let size = patch.size_of(body.as_deref().unwrap_or_default());
+                    bytes_left = bytes_left.checked_sub(size).ok_or(WriteError::ContentTooLarge)?;
+                    // The size of a hidden result must not affect what is kept for a retry.
+                    let (header, body) = (draft.header.clone(), body.filter(|_| !patch.is_blind));
                     OperationResult::Patched(Box::new(Entry { header, body }))
                 }
                 Change::Delete => OperationResult::Deleted(true),

@@ -228,7 +228,7 @@ impl Store {
             Ok::<_, StorageError>((live.map(|(stored, _)| stored.header.hash()), result, allowance))
         });
         let (base, result, left) = work.await?;
-        let size = result.as_ref().map_or(0, |(_, body)| body.len());
+        let size = result.as_ref().map_or(0, |(_, body)| change.size_of(body));
         (change.prepared, *work_bytes) = (Some((base, result)), left.work_bytes);
         Ok(size)
     }

@@ -12,6 +12,7 @@ use ring::signature::Ed25519KeyPair;
 use serde_json::{Value, json};
 
 use super::access::{Guarded, make_key};
+use crate::support::Site;
 
 /// The key, prefix or member used in every request.
 const PLACE: &str = "apple/x";
@@ -315,13 +316,14 @@ async fn a_patch_whose_outcome_depends_on_the_value_needs_read() {
     door.ask(&writer, Method::PUT, "/kv/k", &json!({ "n": 7, "o": {} })).await.expect(201);
     let step = json!({ "op": "increment", "path": "/n" });
     let add = json!({ "op": "add", "path": "/o/a", "value": 1 });
-    for blind in [json!([step]), json!([add, { "op": "remove", "path": "/o/a" }])] {
+    for blind in
+        [json!([step]), json!([step, add]), json!([add, { "op": "remove", "path": "/o/a" }])]
+    {
         door.ask_with(&writer, Method::PATCH, "/kv/k", &list, blind.to_string()).await.expect(200);
     }
     for patch in [
-        json!([{ "op": "test", "path": "/n", "value": 8 }]),
+        json!([{ "op": "test", "path": "/n", "value": 9 }]),
         json!([{ "op": "increment", "path": "/n", "by": u64::MAX }]),
-        json!([step, add]),
         json!([{ "op": "copy", "from": "/n", "path": "/a" }]),
         json!([{ "op": "move", "from": "/a", "path": "/b" }]),
     ] {
@@ -332,5 +334,39 @@ async fn a_patch_whose_outcome_depends_on_the_value_needs_read() {
             door.ask(&writer, Method::POST, "/txn", &txn).await.refused(403, "forbidden");
         }
         send(&reader).await.expect(200);
+    }
+}
+
+/// Pads a value up to a limit, then checks that adding digits to a number does not exceed it.
+#[tokio::test]
+async fn size_limits_do_not_reveal_a_number_to_a_write_only_token() {
+    let door = Guarded::at(Site::alone().set("limits.value_bytes_max", 100_000)).await;
+    let writer = door.token(&["write:"], "1h");
+    let list = [("content-type", "application/json-patch+json")];
+    // A waiting transaction has a lower limit on its content, which also applies to a retry.
+    for paths in [&["/kv/k"][..], &["/txn"], &["/txn?wait=1s"], &["/txn", "/txn?wait=1s"]] {
+        let fits = async |padding: usize, by: u64| {
+            let value = json!({ "n": 7, "p": "x".repeat(padding) });
+            door.ask(&writer, Method::PUT, "/kv/k", &value).await;
+            let patch = json!([{ "op": "increment", "path": "/n", "by": by }]);
+            let txn = json!({
+                "compare": [{ "key": "k", "expected": { "exists": true } }],
+                "success": [{ "patch": { "key": "k", "patch": patch } }],
+                "uuid": kvs::clock::Clock::system().uuid(),
+            });
+            let mut status = 0;
+            for &path in paths {
+                let (method, body) =
+                    if path == "/kv/k" { (Method::PATCH, &patch) } else { (Method::POST, &txn) };
+                status = door.ask_with(&writer, method, path, &list, body.to_string()).await.status;
+            }
+            status == 200
+        };
+        let (mut low, mut high) = (0, 100_000 - r#"{"n":7,"p":""}"#.len());
+        while high - low > 8 {
+            let middle = usize::midpoint(low, high);
+            *(if fits(middle, 0).await { &mut low } else { &mut high }) = middle;
+        }
+        assert!(low > 65_000 && fits(low, 1 << 60).await, "{paths:?} with {low} bytes of padding");
     }
 }

@@ -229,8 +229,8 @@ pub(crate) static PATCH: Endpoint = Endpoint {
     summary: "Edits a JSON value atomically, so clients of this node can change different fields \
               or increment a counter without losing updates. Untouched parts keep their exact \
               text. A missing key is treated as `{}`. `test`, `copy` and `move` also require the \
-              `read` scope. So does `increment`, unless it is the only operation and `by` fits in \
-              64 bits.",
+              `read` scope. So does `increment`, unless `by` fits in 64 bits. Without that \
+              scope, size limits count each number, boolean and null as at least 40 bytes.",
     query: &[&PATCH_TTL, &EXACT, &WAIT],
     headers: &[&PATCH_TYPE, &IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY],
     body: Some(Payload {
@@ -273,7 +273,8 @@ async fn patch(app: &Arc<App>, request: Request) -> Result<Response, Error> {
     write.has_test = patch.has_test();
     app.check_cas(write.has_test)?;
     let lifetime = write.lifetime.unwrap_or(Lifetime::Keep);
-    let change = PatchChange::new(patch, lifetime, limits.value_bytes_max);
+    let mut change = PatchChange::new(patch, lifetime, limits.value_bytes_max);
+    change.is_blind = !grant.reads(&write.key);
     write.submit(app, Change::Patch(Box::new(change)), size, Some(permit)).await
 }
 

@@ -81,6 +81,11 @@ async fn txn(app: &Arc<App>, request: Request) -> Result<Response, Error> {
     let (mut txn, permit) = body::parsed(app, request, entries_max, parse).await?;
     app.check_cas(!txn.compare.is_empty() || tests(&txn))?;
     grant.check_txn(&txn)?;
+    for operation in txn.success.iter_mut().chain(&mut txn.failure) {
+        if let Operation::Write(key, Change::Patch(patch)) = operation {
+            patch.is_blind = !grant.reads(key);
+        }
+    }
     txn.uuid = retry::agreed(request_id, txn.uuid)?;
     let size = txn.content_bytes() + if reads(&txn) { WAITING_CONTENT_BYTES } else { 0 };
     let has_conditions = !txn.compare.is_empty() || txn.success.iter().any(Operation::has_test);
