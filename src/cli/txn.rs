@@ -45,9 +45,9 @@ pub const AFTER_HELP: &str = r#"Example file:
   }
 
 The node atomically runs `success` if all comparisons pass, and `failure` otherwise. All three
-lists are optional. `expected` accepts `uuid` and/or `timestamp`, or one of `data`, `data_base64`,
-`absent` and `exists`. A transaction can only write each key once. Give it a unique `uuid` to make
-it safe to retry on the same node.
+lists are optional. `expected` accepts `uuid` and/or `timestamp`, or one of `data`, `text`,
+`data_base64`, `absent` and `exists`. A transaction can only write each key once. Give it a unique
+`uuid` to make it safe to retry on the same node.
 
 Transactions are only atomic on a single node, so send all writes for a key to the same node. Other
 nodes receive the writes individually and may briefly show only some of them.

@@ -10,7 +10,7 @@ use super::intent::{ValueMembers, timestamp, uuid};
 use super::json::{self, JsonMember};
 use crate::http::answer::error::Error;
 use crate::http::answer::schema::{AnySchema, Base64Schema, MomentSchema};
-use crate::model::{Content, ContentType, Key, Timestamp, Version};
+use crate::model::{Content, Key, Timestamp, Version};
 use crate::store::ImportedRecord;
 
 /// A live value with its version, on one line.
@@ -82,20 +82,12 @@ fn record(line: &Bytes, value_bytes_max: usize) -> Result<ImportedRecord, Error>
     let expires_at = expires_at.map(|raw| moment(raw, "expires_at")).transpose()?;
     let value = ValueMembers {
         data: members.data.text(),
+        text: members.text.text(),
         data_base64: members.data_base64.text(),
         content_type: members.content_type.text(),
         ttl: None,
     };
-    let (content_type, body) = match (members.text.text(), value.has_content()) {
-        (None, true) => value.content(line, value_bytes_max)?,
-        (Some(text), false) => {
-            (value.type_or(ContentType::text())?, json::text(text, "text")?.into())
-        }
-        _ => return Err(Error::bad("specify exactly one of `data`, `text` and `data_base64`")),
-    };
-    if body.len() > value_bytes_max {
-        return Err(Error::ValueTooLarge(value_bytes_max));
-    }
+    let (content_type, body) = value.content(line, value_bytes_max)?;
     if members.size.text().is_some_and(|size| size.get() != body.len().to_string()) {
         return Err(Error::bad("`size` does not match the value; export with `exact=true`"));
     }

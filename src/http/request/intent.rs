@@ -66,6 +66,7 @@ fn text_of(raw: &RawValue, body: &Bytes) -> Bytes {
 /// The raw JSON members that describe a value.
 pub(crate) struct ValueMembers<'a> {
     pub(crate) data: Option<&'a RawValue>,
+    pub(crate) text: Option<&'a RawValue>,
     pub(crate) data_base64: Option<&'a RawValue>,
     pub(crate) content_type: Option<&'a RawValue>,
     pub(crate) ttl: Option<&'a RawValue>,
@@ -73,13 +74,14 @@ pub(crate) struct ValueMembers<'a> {
 
 impl ValueMembers<'_> {
     pub(crate) fn has_content(&self) -> bool {
-        self.data.is_some() || self.data_base64.is_some()
+        self.data.is_some() || self.text.is_some() || self.data_base64.is_some()
     }
 
     /// Returns the name of the first member present, for requests that must not include a value.
     pub(crate) fn first_given(&self) -> Option<&'static str> {
         let members = [
             ("data", self.data),
+            ("text", self.text),
             ("data_base64", self.data_base64),
             ("content_type", self.content_type),
             ("ttl", self.ttl),
@@ -93,8 +95,8 @@ impl ValueMembers<'_> {
     /// `value_too_large` if the value exceeds `bytes_max`, and `bad_request` or `bad_duration` if
     /// members are invalid or conflict.
     pub(crate) fn put(self, body: &Bytes, bytes_max: usize) -> Result<Change, Error> {
-        if self.content_type.is_some() && self.data_base64.is_none() {
-            return Err(Error::bad("`content_type` can only be used with `data_base64`"));
+        if self.content_type.is_some() && self.text.or(self.data_base64).is_none() {
+            return Err(Error::bad("`content_type` can only be used with `text` or `data_base64`"));
         }
         let lifetime = self.ttl.map(lifetime_member).transpose()?.unwrap_or_default();
         let (content_type, bytes) = self.content(body, bytes_max)?;
@@ -108,23 +110,23 @@ impl ValueMembers<'_> {
         bytes_max: usize,
     ) -> Result<(ContentType, Bytes), Error> {
         let too_large = || Error::ValueTooLarge(bytes_max);
-        let (default, bytes) = match (self.data, self.data_base64) {
-            (Some(data), None) if data.get().len() > bytes_max => return Err(too_large()),
-            (Some(data), None) => (ContentType::json(), text_of(data, body)),
-            (None, Some(base64)) => {
+        let (default, bytes) = match (self.data, self.text, self.data_base64) {
+            (Some(data), None, None) => (ContentType::json(), text_of(data, body)),
+            (None, Some(text), None) => (ContentType::text(), json::text(text, "text")?.into()),
+            (None, None, Some(base64)) => {
                 let bytes = json::bytes(base64, "data_base64", bytes_max)?.ok_or_else(too_large)?;
                 (ContentType::octet_stream(), bytes)
             }
-            _ => return Err(Error::bad("specify exactly one of `data` and `data_base64`")),
+            _ => return Err(Error::bad("specify exactly one of `data`, `text` and `data_base64`")),
         };
-        Ok((self.type_or(default)?, bytes))
-    }
-
-    pub(super) fn type_or(&self, default: ContentType) -> Result<ContentType, Error> {
-        match self.content_type {
-            Some(raw) => headers::parse_content_type(&json::text(raw, "content_type")?),
-            None => Ok(default),
+        if bytes.len() > bytes_max {
+            return Err(too_large());
         }
+        let content_type = match self.content_type {
+            Some(raw) => headers::parse_content_type(&json::text(raw, "content_type")?)?,
+            None => default,
+        };
+        Ok((content_type, bytes))
     }
 }
 
@@ -136,6 +138,7 @@ impl ValueMembers<'_> {
     { "required": ["timestamp"], "maxProperties": 1 },
     { "required": ["uuid", "timestamp"], "maxProperties": 2 },
     { "required": ["data"], "maxProperties": 1 },
+    { "required": ["text"], "maxProperties": 1 },
     { "required": ["data_base64"], "maxProperties": 1 },
     { "required": ["absent"], "maxProperties": 1 },
     { "required": ["exists"], "maxProperties": 1 }
@@ -148,6 +151,8 @@ pub(crate) struct ExpectedBody<'a> {
     timestamp: JsonMember<'a, Timestamp>,
     /// The current value is equal to this JSON.
     data: JsonMember<'a, AnySchema>,
+    /// The current value is exactly this text.
+    text: JsonMember<'a, String>,
     /// The current value has exactly these bytes.
     data_base64: JsonMember<'a, Base64Schema>,
     /// The key does not exist.
@@ -171,34 +176,37 @@ pub(crate) fn expected(raw: &RawValue, body: &Bytes) -> Result<Expected, Error> 
     let object = json::object(raw, "expected").map_err(|_| Error::bad(EXPECTED_FORM))?;
     let members: ExpectedBody<'_> = object.members()?;
     let version = (members.uuid.text(), members.timestamp.text());
-    let content = (members.data.text(), members.data_base64.text());
+    let content = (members.data.text(), members.text.text(), members.data_base64.text());
     let presence = (members.absent.text(), members.exists.text());
     Ok(match (version, content, presence) {
-        ((Some(id), None), (None, None), (None, None)) => Expected::Uuid(uuid(id)?),
-        ((None, Some(at)), (None, None), (None, None)) => Expected::Timestamp(timestamp(at)?),
-        ((Some(id), Some(at)), (None, None), (None, None)) => {
+        ((Some(id), None), (None, None, None), (None, None)) => Expected::Uuid(uuid(id)?),
+        ((None, Some(at)), (None, None, None), (None, None)) => Expected::Timestamp(timestamp(at)?),
+        ((Some(id), Some(at)), (None, None, None), (None, None)) => {
             Expected::Version { uuid: uuid(id)?, timestamp: timestamp(at)? }
         }
-        ((None, None), (Some(data), None), (None, None)) => {
+        ((None, None), (Some(data), None, None), (None, None)) => {
             Expected::Json(Text::of_checked(text_of(data, body)))
         }
-        ((None, None), (None, Some(base64)), (None, None)) => {
+        ((None, None), (None, Some(text), None), (None, None)) => {
+            Expected::Bytes(json::text(text, "expected.text")?.into())
+        }
+        ((None, None), (None, None, Some(base64)), (None, None)) => {
             // The body size limit already bounds the decoded size.
             let bytes = json::bytes(base64, "expected.data_base64", body.len())?;
             Expected::Bytes(bytes.unwrap_or_default())
         }
-        ((None, None), (None, None), (Some(absent), None)) => {
+        ((None, None), (None, None, None), (Some(absent), None)) => {
             json::only_true(absent, "expected.absent")?;
             Expected::Absent
         }
-        ((None, None), (None, None), (None, Some(exists))) => {
+        ((None, None), (None, None, None), (None, Some(exists))) => {
             json::only_true(exists, "expected.exists")?;
             Expected::Exists
         }
         _ => {
             return Err(Error::bad(
                 "`expected` must have exactly one of `uuid`, `timestamp`, both of these, `data`, \
-                 `data_base64`, `absent` and `exists`",
+                 `text`, `data_base64`, `absent` and `exists`",
             ));
         }
     })
@@ -246,6 +254,7 @@ mod tests {
         let given: OnlyValue<'_> = json::body(&body)?;
         let value = ValueMembers {
             data: given.data.text(),
+            text: None,
             data_base64: given.data_base64.text(),
             content_type: given.content_type.text(),
             ttl: given.ttl.text(),
@@ -254,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn the_seven_forms_of_an_expectation() {
+    fn the_forms_of_an_expectation() {
         let uuid = Uuid::from_u128(10);
         let timestamp = Timestamp::saturating(5);
         let forms = [

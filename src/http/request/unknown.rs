@@ -12,7 +12,6 @@ const ALIASES: &[(&[&str], &[&str])] = &[
     (&["value", "val", "v", "body", "json", "new", "object", "document"], &["data"]),
     (&["content", "contents", "payload", "include_values", "with_values"], &["data", "values"]),
     (&["base64", "bytes", "binary", "raw", "data_b64", "value_base64"], &["data_base64"]),
-    (&["text"], &["data_base64"]),
     (&["expect", "if", "old", "prev", "previous", "current", "condition"], &["expected"]),
     (&["lease", "expires", "expiry", "expires_at", "expires_in", "timeout", "lifetime"], &["ttl"]),
     (&["max_age", "ex", "px", "ttl_seconds", "ttl_ms", "duration"], &["ttl"]),
@@ -34,7 +33,7 @@ const ALIASES: &[(&[&str], &[&str])] = &[
     (&["full", "with_content", "recurse", "data"], &["values"]),
     (&["envelope", "meta", "metadata", "output", "as"], &["format"]),
     (&["verbatim", "lossless"], &["exact"]),
-    (&["uuid", "timestamp", "absent", "exists", "data", "data_base64"], &["expected"]),
+    (&["uuid", "timestamp", "absent", "exists", "data", "text", "data_base64"], &["expected"]),
 ];
 
 /// Explanations to show with a suggestion.

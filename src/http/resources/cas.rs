@@ -54,14 +54,17 @@ pub(crate) static SWAP: Endpoint = Endpoint {
     ..endpoint("swap", Right::SwapKey, |app, request| Box::pin(swap(app, request)))
 };
 
-/// Exactly one of `data`, `data_base64` and `delete`.
+/// Exactly one of `data`, `text`, `data_base64` and `delete`.
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields, bound = "'de: 'a")]
 #[schemars(extend(
     "required" = ["expected"],
-    "dependentRequired" = { "content_type": ["data_base64"] },
+    "dependentSchemas" = {
+        "content_type": { "anyOf": [{ "required": ["text"] }, { "required": ["data_base64"] }] }
+    },
     "oneOf" = [
         { "required": ["data"] },
+        { "required": ["text"] },
         { "required": ["data_base64"] },
         { "required": ["delete"], "not": { "required": ["ttl"] } }
     ]
@@ -70,11 +73,14 @@ struct SwapBody<'a> {
     expected: JsonMember<'a, ExpectedBody<'static>>,
     /// The new value as JSON; its exact text is stored.
     data: JsonMember<'a, AnySchema>,
+    /// The new value as text.
+    text: JsonMember<'a, String>,
     /// The new value as bytes.
     data_base64: JsonMember<'a, Base64Schema>,
     /// Deletes the key.
     delete: JsonMember<'a, TrueSchema>,
-    /// The content type of `data_base64`. Defaults to `application/octet-stream`.
+    /// The content type of `text` (by default `text/plain; charset=utf-8`) or `data_base64` (by
+    /// default `application/octet-stream`).
     content_type: JsonMember<'a, String>,
     /// The time to live. By default the value never expires.
     ttl: JsonMember<'a, LifetimeSchema>,
@@ -127,6 +133,7 @@ impl Swap {
         let members: SwapBody<'_> = json::body(body)?;
         let value = ValueMembers {
             data: members.data.text(),
+            text: members.text.text(),
             data_base64: members.data_base64.text(),
             content_type: members.content_type.text(),
             ttl: members.ttl.text(),
@@ -144,7 +151,7 @@ impl Swap {
             (None, _) if value.has_content() => value.put(body, value_bytes_max)?,
             _ => {
                 return Err(Error::bad(
-                    "specify exactly one of `data`, `data_base64` and `\"delete\": true`",
+                    "specify exactly one of `data`, `text`, `data_base64` and `\"delete\": true`",
                 ));
             }
         };

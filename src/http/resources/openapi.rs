@@ -282,7 +282,7 @@ fn error_examples() -> Map<String, Value> {
 
 fn sample(code: Code) -> Error {
     match code {
-        Code::BadRequest => Error::bad("specify exactly one of `data` and `data_base64`"),
+        Code::BadRequest => Error::bad("specify exactly one of `data`, `text` and `data_base64`"),
         Code::BadKey => Error::Key(KeyError::EmptySegment),
         Code::BadJson => Error::BadJson("expected `,` or `}` at line 1 column 8".to_owned()),
         Code::BadDuration => intent::bad_duration(DurationError("1w".to_owned())),

@@ -356,7 +356,7 @@ const BODIES: &[Mistake] = &[
         "",
         r#"{"expected":{"absent":true},"ttl":"3s"}"#,
         "bad_request",
-        "specify exactly one of `data`, `data_base64` and `\"delete\": true`",
+        "specify exactly one of `data`, `text`, `data_base64` and `\"delete\": true`",
     ),
     (
         "POST",

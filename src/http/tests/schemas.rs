@@ -87,12 +87,10 @@ impl Schemas {
                 let gone = |name: &&str| unknown(name) || value.get(name).is_none();
                 names.into_iter().find(gone).map(str::to_owned)
             }
-            "dependentRequired" => {
+            "dependentSchemas" => {
                 let rules = rule.as_object().expect("names").iter();
-                let given = rules.filter(|(name, _)| value.get(name).is_some());
-                let mut needed = given.flat_map(|(_, names)| names.as_array().expect("names"));
-                let gone = needed.find(|name| value.get(name.as_str().expect("a name")).is_none());
-                gone.map(|name| format!("{name} is missing"))
+                let mut given = rules.filter(|(name, _)| value.get(name).is_some());
+                given.find_map(|(_, rule)| self.check(rule, value))
             }
             "not" => all(self.check(rule, value).is_some()),
             "properties" => members?.iter().find_map(|(name, member)| match rule.get(name) {

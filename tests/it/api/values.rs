@@ -506,3 +506,19 @@ async fn text_is_shown_as_text_everywhere_and_can_be_imported() {
     line["data"] = json!(1);
     client.post_json("/admin/import", &line).await.refused(400, "bad_request");
 }
+
+#[tokio::test]
+async fn swaps_and_transactions_accept_text() {
+    let node = Site::alone().node("n1", &[]).await;
+    let client = &node.client;
+    let put = json!({"put": {"key": "t", "text": "é\n", "content_type": "text/csv"}});
+    client.post_json("/txn", &json!({"success": [put]})).await.expect(200);
+    assert_eq!(client.get("/kv/t").await.header("content-type"), Some("text/csv"));
+    let mut swap = json!({"expected": {"text": "é\n"}, "text": "ü"});
+    client.post_json("/cas/t", &swap).await.expect(200);
+    let current = &client.post_json("/cas/t", &swap).await.expect(412).json()["current"];
+    assert_eq!(current["text"], "ü");
+    assert_eq!(current["content_type"], "text/plain; charset=utf-8");
+    swap["delete"] = json!(true);
+    client.post_json("/cas/t", &swap).await.refused(400, "bad_request");
+}

@@ -49,21 +49,26 @@ struct OperationBody<'a> {
     get: JsonMember<'a, KeyBody<'static>>,
 }
 
-/// Exactly one of `data` and `data_base64`.
+/// Exactly one of `data`, `text` and `data_base64`.
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields, bound = "'de: 'a")]
 #[schemars(extend(
     "required" = ["key"],
-    "dependentRequired" = { "content_type": ["data_base64"] },
-    "oneOf" = [{ "required": ["data"] }, { "required": ["data_base64"] }]
+    "dependentSchemas" = {
+        "content_type": { "anyOf": [{ "required": ["text"] }, { "required": ["data_base64"] }] }
+    },
+    "oneOf" = [{ "required": ["data"] }, { "required": ["text"] }, { "required": ["data_base64"] }]
 ))]
 struct PutBody<'a> {
     key: JsonMember<'a, Key>,
     /// The value as JSON; its exact text is stored.
     data: JsonMember<'a, AnySchema>,
+    /// The value as text.
+    text: JsonMember<'a, String>,
     /// The value as bytes.
     data_base64: JsonMember<'a, Base64Schema>,
-    /// The content type of `data_base64`. Defaults to `application/octet-stream`.
+    /// The content type of `text` (by default `text/plain; charset=utf-8`) or `data_base64` (by
+    /// default `application/octet-stream`).
     content_type: JsonMember<'a, String>,
     /// The time to live. By default the value never expires.
     ttl: JsonMember<'a, LifetimeSchema>,
@@ -197,6 +202,7 @@ fn put(object: ObjectText<'_>, body: &Bytes, bytes_max: usize) -> Result<Operati
     let members: PutBody<'_> = object.members()?;
     let value = ValueMembers {
         data: members.data.text(),
+        text: members.text.text(),
         data_base64: members.data_base64.text(),
         content_type: members.content_type.text(),
         ttl: members.ttl.text(),
