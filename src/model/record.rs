@@ -68,7 +68,7 @@ impl ContentType {
     /// Whether it is `application/json` or a `+json` type (RFC 6839), with any parameters.
     #[must_use]
     pub fn is_json(&self) -> bool {
-        let essence = self.0.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+        let essence = self.essence();
         essence == "application/json" || essence.ends_with("+json")
     }
 
@@ -78,10 +78,16 @@ impl ContentType {
         Self(Arc::from("text/plain; charset=utf-8"))
     }
 
-    /// Whether the type is `text/*`.
+    /// Whether the type is `text/*`, or the form type that `curl -d` sends with any value.
     #[must_use]
     pub fn is_text(&self) -> bool {
-        self.0.split_once('/').is_some_and(|(kind, _)| kind.eq_ignore_ascii_case("text"))
+        let essence = self.essence();
+        essence.starts_with("text/") || essence == "application/x-www-form-urlencoded"
+    }
+
+    /// The type in lowercase, without parameters.
+    fn essence(&self) -> String {
+        self.0.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
     }
 }
 
