@@ -16,7 +16,7 @@ use super::client::{Client, key_path};
 use super::error::{CliError, Result};
 use super::note;
 use super::output::Output;
-use super::write::{Life, Retry, Ttl, WaitOption, parse_uuid, read_value, send_write};
+use super::write::{Life, Retry, Ttl, TypeOptions, WaitOption, parse_uuid, read_value, send_write};
 use crate::model::{ContentType, Key, Timestamp};
 
 const AFTER_HELP: &str = r#"Examples:
@@ -37,7 +37,6 @@ fails, its peers may not have its latest writes.
 A failed swap changes nothing, prints the current version and value, and exits with status 1."#;
 
 #[derive(Debug, Args)]
-#[expect(clippy::struct_excessive_bools, reason = "each is a command-line flag")]
 #[command(group = ArgGroup::new("expected").required(true).multiple(true), after_help = AFTER_HELP)]
 pub struct Cas {
     /// Key, e.g. `app/name`
@@ -75,13 +74,8 @@ pub struct Cas {
     /// Delete the key instead of storing a value
     #[arg(long, conflicts_with_all = ["value", "json", "content_type", "expect_absent", "ttl"])]
     delete: bool,
-    /// Store the value as JSON, exactly as written
-    #[arg(long, conflicts_with = "content_type")]
-    json: bool,
-    /// Content type of the value. By default the key keeps its type if the value fits it.
-    /// Otherwise the type comes from the file extension, or is text/plain for text
-    #[arg(long, value_name = "TYPE", value_parser = ContentType::parse)]
-    content_type: Option<ContentType>,
+    #[command(flatten)]
+    types: TypeOptions,
     #[command(flatten)]
     life: Life,
     #[command(flatten)]
@@ -176,11 +170,9 @@ impl Swap {
             (Self::of_delete(expected), None)
         } else {
             let value = read_value(args.value, stdin)?;
-            let (content_type, warning) = match value.explicit_type(args.json, args.content_type)? {
-                Some(explicit) => (explicit, None),
-                None if expected.absent => (value.own_type(), None),
-                None => value.inherit_type(client, &args.key, &args.retry).await?,
-            };
+            let (content_type, warning) = value
+                .choose_type(args.types, client, &args.key, expected.absent, &args.retry)
+                .await?;
             // JSON is sent as base64 too, because `data` would lose surrounding whitespace
             (Self::of_bytes(expected, &value.bytes, content_type), warning)
         };
@@ -227,8 +219,7 @@ mod tests {
             expect_absent: false,
             expect_exists: false,
             delete: false,
-            json: false,
-            content_type: None,
+            types: TypeOptions::default(),
             life: Life::default(),
             retry: Retry::default(),
             wait: WaitOption::default(),
@@ -265,11 +256,12 @@ mod tests {
         let delete = Cas { expect_value: Some(OsString::new()), delete: true, ..swap() };
         assert_eq!(body(delete), json!({"expected": {"data_base64": ""}, "delete": true}));
         let content_type = ContentType::parse("text/plain").ok();
-        let typed = Cas { expect_absent: true, content_type, ..swap() };
+        let types = TypeOptions { json: false, content_type };
+        let plain = Cas { expect_absent: true, types, ..swap() };
         let expected = json!({"absent": true});
         let new =
             json!({"expected": expected, "data_base64": "bmV3", "content_type": "text/plain"});
-        assert_eq!(body(typed), new);
+        assert_eq!(body(plain), new);
         let life = Life { ttl: Ttl::parse("keep").ok() };
         let exists = Cas { expect_exists: true, life, retry: Retry { uuid }, ..swap() };
         let expected = json!({"exists": true});
@@ -281,7 +273,8 @@ mod tests {
     #[test]
     fn json_is_sent_exactly_as_written() {
         let json = |text: &str| {
-            let args = Cas { expect_absent: true, json: true, value: Some(text.into()), ..swap() };
+            let types = TypeOptions { json: true, content_type: None };
+            let args = Cas { expect_absent: true, types, value: Some(text.into()), ..swap() };
             try_body(args)
         };
         for text in ["{\"b\": 1.0e0, \"a\":18446744073709551617}\n", "null", " [ ] "] {

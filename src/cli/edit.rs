@@ -13,7 +13,7 @@ use reqwest::header::{CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
 use super::client::{Client, content_type, header_text, key_path};
 use super::error::{CliError, Result};
 use super::output::{Output, printable};
-use super::write::{WaitOption, send_write, type_of};
+use super::write::{WaitOption, send_write, type_of, with_charset};
 use crate::model::{ContentType, Key, json};
 
 pub const AFTER_HELP: &str = "\
@@ -107,13 +107,14 @@ async fn write(
         return Err(CliError::Usage(why));
     }
     let fallback = if checked.is_ok() { "application/json" } else { "text/plain" };
-    let content_type = opened.content_type.as_ref().map_or(fallback, ContentType::as_str);
+    let fallback = ContentType::parse(fallback).map_err(CliError::usage)?;
+    let content_type = with_charset(opened.content_type.clone().unwrap_or(fallback), &edited);
     let request = client.request(Method::PUT, &(key_path("kv", key) + "?ttl=keep"));
     let request = match &opened.tag {
         Some(tag) => request.header(IF_MATCH, tag),
         None => request.header(IF_NONE_MATCH, "*"),
     };
-    let request = request.header(CONTENT_TYPE, content_type).body(edited);
+    let request = request.header(CONTENT_TYPE, content_type.as_str()).body(edited);
     send_write(client, request, WaitOption::default(), "put", out).await
 }
 

@@ -17,7 +17,7 @@ use super::error::{CliError, Result};
 use super::listing::{PAGE_ITEMS_MAX, Page, Under};
 use super::note;
 use super::output::{Grid, Output, size};
-use super::write::{Life, Ttl, WaitOption, parse_uuid, read_value};
+use super::write::{Life, Ttl, WaitOption, parse_uuid, read_value, with_charset};
 use crate::http::bodies::{Envelope, SupersededItem};
 use crate::model::{ContentType, Key, Prefix};
 
@@ -361,7 +361,8 @@ async fn resolution(
             let inputs = [&report.lost].into_iter().chain(&report.winner);
             let inherited =
                 inputs.filter_map(Envelope::media_type).find(|input| value.can_keep(input));
-            let content_type = inherited.unwrap_or_else(|| value.own_type());
+            let content_type =
+                inherited.map_or_else(|| value.own_type(), |kept| with_charset(kept, &value.bytes));
             Ok(Swap::of_bytes(expected, &value.bytes, content_type).with_ttl(ttl))
         }
     }

@@ -15,11 +15,12 @@ use super::error::{CliError, Result};
 use super::output::Output;
 use super::words::{count, parse_duration};
 use super::write::{
-    Life, Retry, Ttl, WaitOption, parse_uuid, read_value, send_and_describe, send_write, with_uuids,
+    Life, Retry, Ttl, TypeOptions, WaitOption, parse_uuid, read_value, send_and_describe,
+    send_write, with_uuids,
 };
 use super::{note, report};
 use crate::http::bodies::{Envelope, Erased, Written};
-use crate::model::{ContentType, Key, Prefix, duration, json};
+use crate::model::{Key, Prefix, duration, json};
 
 const PUT_HELP: &str = r#"Examples:
   kvs put app/name hello
@@ -49,13 +50,8 @@ pub struct Put {
     /// Write only if the key does not exist
     #[arg(long)]
     if_absent: bool,
-    /// Validate the value as JSON and store it unchanged as application/json
-    #[arg(long, conflicts_with = "content_type")]
-    json: bool,
-    /// Content type of the value. By default the key keeps its type if the value fits it.
-    /// Otherwise the type comes from the file extension, or is text/plain for text
-    #[arg(long, value_name = "TYPE", value_parser = ContentType::parse)]
-    content_type: Option<ContentType>,
+    #[command(flatten)]
+    types: TypeOptions,
     #[command(flatten)]
     life: Life,
     #[command(flatten)]
@@ -138,11 +134,8 @@ async fn get(client: &Client, key: &Key, wait: WaitOption, out: &mut Output<'_>)
 
 pub async fn put(client: &Client, args: Put, out: &mut Output<'_>) -> Result {
     let value = read_value(args.value, &mut io::stdin().lock())?;
-    let (content_type, warning) = match value.explicit_type(args.json, args.content_type)? {
-        Some(explicit) => (explicit, None),
-        None if args.if_absent => (value.own_type(), None),
-        None => value.inherit_type(client, &args.key, &args.retry).await?,
-    };
+    let (content_type, warning) =
+        value.choose_type(args.types, client, &args.key, args.if_absent, &args.retry).await?;
     let path = key_path("kv", &args.key) + &args.life.ttl.map(Ttl::query).unwrap_or_default();
     let mut request = client
         .request(Method::PUT, &args.wait.on(path))
@@ -303,6 +296,7 @@ mod tests {
     use super::*;
     use crate::cli::output::Format;
     use crate::cli::tests::canned::{Canned, UUID, answer, problem, run, version};
+    use crate::model::ContentType;
 
     fn key() -> Key {
         Key::parse("app/x y").unwrap()
@@ -320,8 +314,7 @@ mod tests {
             value: Some("v".into()),
             if_uuid,
             if_absent: if_uuid.is_none(),
-            json: false,
-            content_type: None,
+            types: TypeOptions::default(),
             life: Life::default(),
             retry: Retry::default(),
             wait: WaitOption::default(),
@@ -358,8 +351,7 @@ mod tests {
             value: Some("v".into()),
             if_uuid: None,
             if_absent: false,
-            json: false,
-            content_type: None,
+            types: TypeOptions::default(),
             life: Life { ttl: Ttl::parse("15m").ok() },
             retry: retry(),
             wait: WaitOption::default(),
@@ -438,8 +430,10 @@ mod tests {
                 value: Some(value.into()),
                 if_uuid: None,
                 if_absent: false,
-                json,
-                content_type: content_type.map(|text| ContentType::parse(text).unwrap()),
+                types: TypeOptions {
+                    json,
+                    content_type: content_type.map(|text| ContentType::parse(text).unwrap()),
+                },
                 life: Life::default(),
                 retry: Retry::default(),
                 wait: WaitOption::default(),

@@ -58,16 +58,35 @@ pub fn with_uuids(
 }
 
 pub fn parse_uuid(text: &str) -> Result<Uuid, String> {
+    if is_short_id(text) {
+        return Err("this is a short ID; `kvs history KEY --wide` shows the full UUID".to_owned());
+    }
     let example = "67e55044-10b1-426f-9247-bb680e5fe0c8";
     text.parse().map_err(|_| format!("expected a UUID like {example}"))
 }
 
 /// Accepts a UUID or the short form shown in tables. Either is a suffix of the full UUID.
 pub fn parse_id(text: &str) -> Result<String, String> {
-    if text.len() == SHORT_ID_CHARS && text.bytes().all(|b| b.is_ascii_hexdigit()) {
+    if is_short_id(text) {
         return Ok(text.to_ascii_lowercase());
     }
     parse_uuid(text).map(String::from)
+}
+
+fn is_short_id(text: &str) -> bool {
+    text.len() == SHORT_ID_CHARS && text.bytes().all(|b| b.is_ascii_hexdigit())
+}
+
+/// The options that set a value's content type.
+#[derive(Debug, Default, Args)]
+pub struct TypeOptions {
+    /// Validate the value as JSON and store it unchanged as application/json
+    #[arg(long, conflicts_with = "content_type")]
+    pub json: bool,
+    /// Content type of the value. By default the key keeps its type if the value fits it.
+    /// Otherwise the type comes from the file extension, or is text/plain for text
+    #[arg(long, value_name = "TYPE", value_parser = ContentType::parse)]
+    pub content_type: Option<ContentType>,
 }
 
 /// A value supplied by the user.
@@ -112,38 +131,34 @@ pub fn read_value(value: Option<OsString>, stdin: &mut dyn Read) -> Result<Given
 }
 
 impl GivenValue {
-    /// Returns the type set by `--json` or `--content-type`. Fails if `--json` is set and the value
-    /// is not JSON.
-    pub fn explicit_type(
-        &self,
-        json: bool,
-        named: Option<ContentType>,
-    ) -> Result<Option<ContentType>> {
-        if !json {
-            return Ok(named);
-        }
-        json::check(&self.bytes).map_err(|e| {
-            CliError::Usage(format!("the value is not JSON: {e}; omit --json to store it anyway"))
-        })?;
-        Ok(Some(ContentType::json()))
-    }
-
     /// Returns the type to use for a new key.
     pub fn own_type(&self) -> ContentType {
-        // without a charset, many clients decode text as Latin-1
-        let name = if self.bytes.is_ascii() { "text/plain" } else { "text/plain; charset=utf-8" };
-        let text = || ContentType::parse(name).ok().filter(|text| fits(&self.bytes, text));
-        self.content_type.clone().or_else(text).unwrap_or_else(ContentType::octet_stream)
+        let text = || ContentType::parse("text/plain").ok().filter(|text| fits(&self.bytes, text));
+        let own = self.content_type.clone().or_else(text);
+        with_charset(own.unwrap_or_else(ContentType::octet_stream), &self.bytes)
     }
 
-    /// Picks the type for overwriting `key`. If the current type cannot be kept, also returns a
+    /// Picks the type for writing `key`. If the current type cannot be kept, also returns a
     /// warning to print once the write has succeeded.
-    pub async fn inherit_type(
+    pub async fn choose_type(
         &self,
+        options: TypeOptions,
         client: &Client,
         key: &Key,
+        is_new: bool,
         retry: &Retry,
     ) -> Result<(ContentType, Option<String>)> {
+        if options.json {
+            json::check(&self.bytes).map_err(|e| {
+                CliError::Usage(format!(
+                    "the value is not JSON: {e}; omit --json to store it anyway"
+                ))
+            })?;
+            return Ok((ContentType::json(), None));
+        }
+        if let Some(chosen) = options.content_type.or_else(|| is_new.then(|| self.own_type())) {
+            return Ok((chosen, None));
+        }
         // a retry must repeat the original request, even if the key has changed since
         if let Some(uuid) = retry.uuid {
             let path = format!("{}?uuid={uuid}", key_path("history", key));
@@ -153,7 +168,9 @@ impl GivenValue {
         }
         let own = self.own_type();
         let why = match stored_type(client, &key_path("kv", key)).await {
-            Ok(Some(current)) if self.can_keep(&current) => return Ok((current, None)),
+            Ok(Some(current)) if self.can_keep(&current) => {
+                return Ok((with_charset(current, &self.bytes), None));
+            }
             Ok(Some(current)) if current != own => {
                 format!("the value does not fit its previous type, {current}")
             }
@@ -175,6 +192,13 @@ impl GivenValue {
         fits(&self.bytes, current)
             && (current.is_json() || self.content_type.as_ref().is_none_or(agrees))
     }
+}
+
+/// Marks plain text as UTF-8 unless it is ASCII. Many clients would otherwise decode it as Latin-1.
+pub fn with_charset(content_type: ContentType, value: &[u8]) -> ContentType {
+    let is_bare = content_type.as_str().eq_ignore_ascii_case("text/plain");
+    let is_needed = is_bare && !value.is_ascii() && str::from_utf8(value).is_ok();
+    if is_needed { ContentType::text() } else { content_type }
 }
 
 /// Returns the type of the value at `path`, or `None` if there is no value.

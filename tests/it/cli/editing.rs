@@ -95,6 +95,7 @@ async fn a_key_keeps_its_type_if_the_value_fits() {
         assert_eq!(write(line, "application/json").await, "");
     }
     assert!(write("put k on", "text/plain").await.contains("previous type, application/json"));
+    assert_eq!(write("put k é", "text/plain; charset=utf-8").await, "");
     write("put k x --content-type image/png", "image/png").await;
     assert!(write("cas k y --expect-exists", "text/plain").await.contains("image/png"));
     let form = "application/x-www-form-urlencoded";

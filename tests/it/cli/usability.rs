@@ -96,6 +96,7 @@ async fn history_fits_a_terminal_and_its_short_ids_can_be_used() {
         row.len() <= 80 && [" s ago", " min", value].iter().all(|s| row.contains(s)),
         "{shown}"
     );
+    assert!(on(&node, &["del", "k", "--if-uuid", &row[..8]]).expect(2).err.contains("--wide"));
     on(&node, &["history", "k", "--restore", &row[..8]]).expect(0);
     assert_eq!(on(&node, &["get", "k"]).text(), value);
 }
