@@ -87,7 +87,8 @@ impl Attempt {
         link: &dyn Link,
         id: NodeId,
     ) -> Result<(), StreamError> {
-        // We couldn't store anything we received, and peers can still fetch our records.
+        // We could store little of what we received. Sessions that peers start still fetch our
+        // records and deliver their deletes.
         if let Some(why) = shared.store.merge_pause() {
             return Err(StreamError::Paused(why));
         }

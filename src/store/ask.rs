@@ -395,6 +395,18 @@ pub struct Applied {
     pub spared: Vec<Key>,
     /// Keys that stay empty because this node had already let the peer's record go.
     pub absent: Vec<Key>,
+    /// Changes that were skipped because disk space is low.
+    pub refused: u64,
+}
+
+impl Applied {
+    /// Fails if anything was refused, so that the batch does not count as received.
+    pub(super) fn require_all(self) -> Result<Self, WriteError> {
+        if self.refused > 0 {
+            return Err(WriteError::StorageFull("only deletes are being merged".to_owned()));
+        }
+        Ok(self)
+    }
 }
 
 /// The size of the largest value that is included in a rejection, in bytes.

@@ -270,7 +270,7 @@ impl Exchange {
         let applied = self.store.run(Some("merge"), merge).await?;
         self.let_go += applied.let_go;
         self.spared.extend(applied.spared.iter().cloned());
-        Ok(applied)
+        applied.require_all()
     }
 
     async fn let_spared_go(&mut self) -> Result<(), WriteError> {

@@ -50,7 +50,7 @@ impl fmt::Display for Obstacle {
                 f,
                 "only {free_bytes} bytes of disk space are left, less than storage.free_bytes_min \
                  ({free_bytes_min}); until space is freed, this node only serves reads and \
-                 deletes, and merges are paused"
+                 deletes, and other merges are paused"
             ),
             Self::Failed => {
                 f.write_str("storage failed; writes are rejected until it has been reopened")

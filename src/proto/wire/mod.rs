@@ -193,8 +193,8 @@ pub enum Response {
     /// Rejects [`Request::Begin`] because the roots differ and the responder is already catching up
     /// with another peer.
     Busy,
-    /// Rejects all records in a [`Request::Give`] or [`Request::Offer`] because merging is paused
-    /// for the given reason.
+    /// Rejects records in a [`Request::Give`] or [`Request::Offer`] because merging is paused
+    /// for the given reason. Deletes among them may have been merged.
     Paused(String),
     /// Answers [`Request::Offer`] once the usable outlines are durable.
     Accepted {

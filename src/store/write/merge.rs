@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::model::ancestry::Knew;
-use crate::model::{Dot, Header, Key, Record};
+use crate::model::{Content, Dot, Header, Key, Record};
 use crate::proto::context::Context;
 use crate::proto::wire::Outline;
 use crate::store::families::Group;
@@ -55,6 +55,8 @@ enum Reception {
     LetGo,
     /// The removal of a live value was postponed.
     Spared,
+    /// Disk space is low, and the change would not free any.
+    Refused,
 }
 
 /// A peer's header, and its value if that was sent too.
@@ -73,7 +75,7 @@ impl Store {
     /// the ones they `replaced` are added to the context.
     ///
     /// # Errors
-    /// Fails on shutdown or a storage error. Some records may already have been merged.
+    /// Fails on shutdown, low disk space or a storage error. Some records may have been merged.
     pub async fn apply_pushed(
         &self,
         records: Vec<(Key, Record)>,
@@ -82,7 +84,9 @@ impl Store {
     ) -> Result<Applied, WriteError> {
         let outlines = touches.into_iter().map(|(key, header)| (key, Some(header))).collect();
         let via = Via::Push { replaced };
-        self.run(Some("merge"), move |group| group.merge(records, outlines, &via)).await
+        self.run(Some("merge"), move |group| group.merge(records, outlines, &via))
+            .await?
+            .require_all()
     }
 }
 
@@ -93,15 +97,15 @@ impl Group<'_> {
         outlines: Vec<Outline>,
         via: &Via,
     ) -> Result<Applied, WriteError> {
-        self.shared.require_space()?;
         self.pending.skips_cache |=
             records.len() > CACHED_MAX && matches!(via, Via::Session { .. });
+        let is_low = self.shared.require_space().is_err();
         let records = records.into_iter().map(|(key, r)| (key, Some((r.header, Some(r.body)))));
         let outlines = outlines.into_iter().map(|(key, header)| (key, header.map(|h| (h, None))));
         let mut applied = Applied::default();
         for (key, sent) in records.chain(outlines) {
             let write = sent.as_ref().map(|(header, _)| (header.dot, header.version.timestamp));
-            let reception = self.merge_key(&key, sent, via)?;
+            let reception = self.merge_key(&key, sent, via, is_low)?;
             let is_merged = matches!(reception, Reception::Taken | Reception::Kept);
             if let Some((dot, timestamp)) = write.filter(|_| is_merged) {
                 self.totals().raise(timestamp);
@@ -115,6 +119,7 @@ impl Group<'_> {
             applied.let_go += u64::from(reception == Reception::LetGo);
             match reception {
                 Reception::Taken => applied.replaced += 1,
+                Reception::Refused => applied.refused += 1,
                 Reception::Kept => applied.kept += 1,
                 Reception::Lacking => applied.lacking.push(key),
                 Reception::Spared => applied.spared.push(key),
@@ -123,6 +128,7 @@ impl Group<'_> {
         }
         if let Via::Push { replaced } = via
             && applied.lacking.is_empty()
+            && applied.refused == 0
         {
             for dot in replaced {
                 self.see(*dot);
@@ -136,6 +142,7 @@ impl Group<'_> {
         key: &Key,
         sent: Option<Sent>,
         via: &Via,
+        is_low: bool,
     ) -> Result<Reception, StorageError> {
         let current = self.current(key)?;
         let ours = current.as_ref().map(|current| &current.header);
@@ -149,6 +156,11 @@ impl Group<'_> {
         let ours = ours.filter(|ours| is_twin || !peer_has_seen(ours.dot));
         let sent = sent.filter(|(theirs, _)| is_twin || !self.has_seen(theirs.dot));
         if let Some(sent) = sent.filter(|(theirs, _)| theirs.beats(ours)) {
+            let has_value =
+                current.as_ref().is_some_and(|old| old.header.content != Content::Tombstone);
+            if is_low && !(has_value && sent.0.content == Content::Tombstone) {
+                return Ok(Reception::Refused);
+            }
             return Ok(self.take(key, current.as_deref(), sent));
         }
         if ours.is_some() {
@@ -158,6 +170,10 @@ impl Group<'_> {
         if !current.is_live(self.now) {
             self.remove(key, &current);
             return Ok(Reception::Empty);
+        }
+        if is_low {
+            // The report would need a copy of the value.
+            return Ok(Reception::Refused);
         }
         if matches!(via, Via::Session { spares: true, .. }) || self.batch.bytes > LET_GO_BYTES_MAX {
             return Ok(Reception::Spared);

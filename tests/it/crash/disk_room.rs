@@ -309,3 +309,40 @@ async fn a_first_start_on_a_full_disk_is_refused() {
     place.set("node.data_dir", data.to_str().expect("text"));
     place.start_in_vain().failed(2, &["node.data_dir", "the disk is full"]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_below_its_reserve_accepts_deletes_from_peers() {
+    let site = Site::clustered();
+    let first = site.node("n1", &[]).await;
+    for key in ["pushed", "z"] {
+        first.client.put(&format!("/kv/{key}"), "x").await.expect(201);
+    }
+    let mut second = site.node("n2", &[&first]).await;
+    crate::support::cluster::converged(&[&first, &second], SOON).await;
+    second.stop().await;
+    first.client.put("/kv/missed", "x").await.expect(201);
+    first.client.delete("/kv/z").await.expect(200);
+    second.place.set("storage.free_bytes_min", 1_i64 << 50);
+    second.place.bear("the disk is almost full");
+    second.place.bear("cannot sync with");
+    let mut second = second.restart().await;
+    let disappears = async |path| {
+        eventually(SOON, "the delete arrives", async || {
+            let read = second.client.get(path).await;
+            ensure(read.status == 404, || read.text())
+        })
+        .await;
+    };
+    disappears("/kv/z").await;
+    first.client.put("/kv/late", "x").await.expect(201);
+    first.client.delete("/kv/pushed").await.expect(200);
+    disappears("/kv/pushed").await;
+    assert_eq!(second.client.get("/scan").await.json()["items"], json!([]));
+    // A refused value must not count as seen, or the peer would now drop it.
+    second.stop().await;
+    second.place.set("storage.free_bytes_min", 0);
+    let second = second.restart().await;
+    crate::support::cluster::converged(&[&first, &second], SOON).await;
+    second.reads("/kv/missed", "x").await;
+    second.reads("/kv/late", "x").await;
+}

@@ -70,7 +70,7 @@ pub struct Initiator {
     tally: Tally,
     peer: Option<Report>,
     /// The responder's reason for not accepting records. Once this is set, the session only
-    /// receives.
+    /// sends tombstones.
     paused: Option<String>,
     /// The responder's context at the start of the session.
     seen: Arc<Context>,

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::Initiator;
-use crate::model::Key;
+use crate::model::{Content, Key};
 use crate::proto::digest::ShortId;
 use crate::proto::reconcile::replica::{
     Fallible, Listed, ListedRecords, Replica, SessionError, SessionLimits,
@@ -125,9 +125,9 @@ impl Initiator {
     pub(super) fn next_request<R: Replica>(&mut self, replica: &R) -> Fallible<Option<Request>, R> {
         while let Some(task) = self.tasks.pop() {
             match task {
-                // A paused responder would reject these.
-                Task::Give { .. } | Task::Offer(_) | Task::GiveAllBut(..)
-                    if self.paused.is_some() => {}
+                // A paused responder only accepts tombstones for values that it has.
+                Task::Offer(_) if self.paused.is_some() => {}
+                Task::GiveAllBut(_, ids) if self.paused.is_some() && ids.is_empty() => {}
                 Task::Cut(..) => return Ok(Some(self.ask_cut(task))),
                 Task::Want { .. } => return Ok(Some(self.ask_want(task))),
                 Task::Sketch { level, symbols, .. } => {
@@ -221,6 +221,8 @@ impl Initiator {
     ) -> Fallible<Option<Request>, R> {
         let (mut records, mut outlines, mut bytes) = (Vec::new(), Vec::new(), 0);
         let outlined_min = if whole { u64::MAX } else { self.limits.outlined_bytes_min };
+        // Avoid reading values that a paused responder would reject.
+        let outlined_min = if self.paused.is_some() { 1 } else { outlined_min };
         let mut seen = Vec::new();
         keys.reverse();
         while outlines.len() + seen.len() < self.limits.ids_max
@@ -236,7 +238,8 @@ impl Initiator {
                 outlines.push((key, None));
                 continue;
             };
-            if theirs.contains(&replica.id(&key, &header)) {
+            let is_unwanted = self.paused.is_some() && header.content != Content::Tombstone;
+            if is_unwanted || theirs.contains(&replica.id(&key, &header)) {
                 continue;
             }
             if self.seen.contains(header.dot) && !self.twins.contains(&header.dot) {

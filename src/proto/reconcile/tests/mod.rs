@@ -595,6 +595,32 @@ fn a_side_that_takes_no_records_gives_all_of_its_own_and_the_session_does_not_en
 }
 
 #[test]
+fn a_paused_responder_is_still_sent_every_delete() {
+    let deleted = |n| {
+        let mut header = record(n, 2, 1).header;
+        header.content = Content::Tombstone;
+        (key(n), Record { header, body: Bytes::new() })
+    };
+    let some = Map::new((0..80).map(deleted).collect(), 4);
+    let paused = Map::new((0..80).map(|n| (key(n), record(n, 1, 1))).collect(), 4);
+    let (mut initiator, mut sent) = (initiator_with(TINY), BTreeMap::new());
+    while let Ok(step) = initiator.poll(&some, some.report()) {
+        assert!(!matches!(step, Step::Done(_)));
+        let Step::Send(request) = step else { continue };
+        let response = match responder(&paused, false).respond(request, &paused).unwrap() {
+            Step::Send(response) => response,
+            Step::Apply(records) => {
+                sent.extend(records);
+                Response::Paused("no room".to_owned())
+            }
+            Step::ApplyOutlines(_) | Step::Done(_) => panic!("expected tombstones"),
+        };
+        initiator.handle(&some, response).unwrap();
+    }
+    assert_eq!(sent.len(), 80);
+}
+
+#[test]
 fn a_response_without_a_request_is_malformed() {
     let map = Map::new(BTreeMap::new(), 4);
     let mut initiator = initiator_with(TINY);
