@@ -182,7 +182,10 @@ fn request_body(body: &Payload, schemas: &mut SchemaGenerator) -> Value {
         }
         if let Some(schema) = body.schema {
             let example = serde_json::from_str(body.example).ok();
-            content.insert(media_type.to_owned(), media(Some(schema(schemas).into()), example));
+            // Generated clients pick a media type by the body's schema, and fail if two share one.
+            let is_first = body.media_types.first() == Some(&media_type);
+            let schema = is_first.then(|| schema(schemas).into());
+            content.insert(media_type.to_owned(), media(schema, example));
         }
     }
     members([

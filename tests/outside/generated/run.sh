@@ -25,8 +25,10 @@ python3 -m venv venv
 PATH=$work/venv/bin:$work/node_modules/.bin:$PATH
 pip install --quiet --disable-pip-version-check openapi-python-client==0.29.1 ruff==0.17.8
 openapi-python-client generate --path openapi.json --meta none --output-path kvs 2>&1 | tee said
-# The generator skips NDJSON, so it sends imports as raw bytes. Any other complaint is a failure.
-if grep -E '^(WARNING|Unable)|not be generated' said | grep -vx '.*/admin/import within admin\.'; then
+# The generator skips NDJSON and JSON Patch, so it sends imports as raw bytes and patches as merge
+# patches. Any other complaint is a failure.
+expected='.*(/admin/import within admin|PATCH /kv/\{key\} within keys)\.'
+if grep -E '^(WARNING|Unable)|not be generated' said | grep -Evx "$expected"; then
     exit 1
 fi
 timeout 60 python scenario.py "$url"

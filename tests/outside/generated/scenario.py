@@ -5,7 +5,7 @@ import json
 import sys
 
 from kvs import Client, models
-from kvs.api.keys import put, read, swap, txn
+from kvs.api.keys import patch, put, read, swap, txn
 from kvs.api.prefixes import scan, watch
 from kvs.types import File
 
@@ -22,11 +22,13 @@ assert swap.sync("py/a", client=client, body=change).swapped is True
 refused = swap.sync("py/a", client=client, body=change, exact=False)
 assert (refused.code, refused.current.data) == ("precondition_failed", {"n": 1})
 
-text = models.PutBody(key="py/b", data_base64="aGk=", content_type="text/plain")
+text = models.PutBody(key="py/b", text="hi")
 count = models.PatchBody(key="py/a", patch=[{"op": "increment", "path": "/n"}])
 operations = [models.OperationBody(put=text), models.OperationBody(patch=count)]
 stored, patched = txn.sync(client=client, body=models.TxnBody(success=operations)).results
 assert isinstance(stored, models.PutTxnResult) and patched.patch.data == {"n": 2}
+
+assert patch.sync("py/a", client=client, body={"m": 3}).data == {"n": 2, "m": 3}
 
 items, after = [], ""
 while True:
