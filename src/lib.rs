@@ -54,7 +54,7 @@
 //! | term | meaning |
 //! |---|---|
 //! | writer, job | the thread that changes data; one piece of work for it |
-//! | group | jobs that commit as one transaction, with one sync |
+//! | group | jobs that commit atomically, with one sync |
 //! | family | one kind of stored data, such as records or history |
 //! | feed | the log of record changes, in commit order |
 //! | position, epoch | a place in the feed; positions are comparable only within an epoch |

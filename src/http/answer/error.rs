@@ -435,6 +435,7 @@ impl From<StorageError> for Error {
     fn from(error: StorageError) -> Self {
         match error {
             StorageError::Full(_) => Self::STORAGE_FULL,
+            StorageError::Unchecked(cause) => Self::from(*cause),
             StorageError::Reopening => Self::new(
                 Code::Overloaded,
                 "storage is reopening after a failure; nothing was read or written, so try again",

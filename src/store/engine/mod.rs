@@ -99,6 +99,9 @@ pub enum StorageError {
     /// The process has run out of file descriptors.
     #[error("out of file descriptors: {0}")]
     NoDescriptor(String),
+    /// A commit could not read an entry in [`Changes::expected`]. Nothing was written.
+    #[error(transparent)]
+    Unchecked(Box<Self>),
     /// Storage is being reopened after a failure.
     #[error("storage is reopening")]
     Reopening,
@@ -156,7 +159,8 @@ impl Changes {
         get: impl Fn(Family, &[u8]) -> Result<Option<V>, StorageError>,
     ) -> Result<(), StorageError> {
         for (family, key, expected) in &self.expected {
-            if get(*family, key)?.as_ref().map(V::as_ref) != expected.as_deref() {
+            let found = get(*family, key).map_err(|error| StorageError::Unchecked(error.into()))?;
+            if found.as_ref().map(V::as_ref) != expected.as_deref() {
                 let text = "a record changed between a swap's decision and its commit";
                 return Err(StorageError::Engine(text.to_owned()));
             }

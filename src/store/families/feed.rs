@@ -21,7 +21,8 @@ use crate::model::{Content, Dot, Header, Key};
 use crate::store::engine::{Engine, Family};
 use crate::store::{Shared, StorageError, Store, lock};
 
-/// The most changes in one block, which bounds the cost of decoding it.
+/// The most changes in one block, which bounds the cost of decoding it. This is part of the disk
+/// format.
 const BLOCK_ENTRIES_MAX: usize = 256;
 
 /// Why a record changed.
@@ -104,8 +105,7 @@ impl fmt::Display for FeedPosition {
 
 /// Encodes consecutive changes as one block. Each one omits the key prefix and the header fields
 /// that it shares with its predecessor.
-#[must_use]
-pub fn encode_feed(entries: &[FeedEntry]) -> Vec<u8> {
+fn encode(entries: &[FeedEntry]) -> Vec<u8> {
     let mut block = Vec::with_capacity(128 * entries.len());
     block.push(FORMAT);
     let (mut last_key, mut last_header) = (&[][..], None);
@@ -148,7 +148,7 @@ fn decode_entries(first: u64, block: &[u8]) -> Option<Vec<FeedEntry>> {
             [5] => Cause::Superseded { report: from.number()? },
             _ => return None,
         };
-        key.truncate(from.number()?.try_into().ok()?);
+        key.truncate(from.number()?.try_into().ok().filter(|shared| *shared <= key.len())?);
         key.extend_from_slice(from.slice()?);
         let header = header::decode(&mut from, entries.last().map(|last| &last.header))?;
         entries.push(FeedEntry::new(position, Key::from_bytes(&key).ok()?, header, cause));
@@ -262,7 +262,7 @@ impl Group<'_> {
             return;
         }
         for entries in feed.chunks(BLOCK_ENTRIES_MAX) {
-            let block = encode_feed(entries);
+            let block = encode(entries);
             feed_blocks.push(Block { first: log.next, size: block.len() as u64 });
             log.append(&mut self.batch, Family::Feed, entries.len() as u64, &block);
         }
@@ -398,6 +398,32 @@ fn verify_last_change(check: &mut Check<'_>, entry: &FeedEntry) -> Result<(), St
 mod tests {
     use super::*;
     use crate::store::verify::tests::{filled, plant};
+
+    #[test]
+    fn blocks_round_trip_and_damaged_ones_cause_no_panic() {
+        use crate::store::tests::{START, foreign, key};
+        use Cause::{Client, Expiry, LetGo, Peer, Revival, Superseded};
+        let causes = [Client, Peer, Expiry, Revival, LetGo, Superseded { report: 300 }];
+        // The third and fourth keys share half a character.
+        let keys = ["a/b", "a", "ä", "ö", "ö", "z"];
+        let mut entries = Vec::new();
+        for ((position, cause), name) in (0..).zip(causes).zip(keys) {
+            let entry = FeedEntry::new(position, key(name), foreign(START, 9, None).header, cause);
+            assert_eq!(
+                u64::from(encode(std::slice::from_ref(&entry))[1]),
+                position,
+                "the disk format"
+            );
+            entries.push(entry);
+        }
+        let block = encode(&entries);
+        assert_eq!(decode(0, &block).unwrap(), entries);
+        for (at, bit) in (0..block.len()).flat_map(|at| (0..8).map(move |bit| (at, bit))) {
+            let mut damaged = block.clone();
+            damaged[at] ^= 1 << bit;
+            let _ = (decode(0, &damaged), decode(0, &block[..at]));
+        }
+    }
 
     #[tokio::test]
     async fn verify_finds_missing_and_damaged_blocks() {

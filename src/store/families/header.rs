@@ -20,6 +20,7 @@ const ANCESTRY: u8 = 1 << 4;
 const CONTENT_SHIFT: u8 = 5;
 const OTHER_TYPE: u8 = 6;
 const TOMBSTONE: u8 = 7;
+/// The order is part of the disk format.
 const TYPES: [&str; 5] = [
     "application/octet-stream",
     "application/json",

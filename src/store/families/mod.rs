@@ -204,6 +204,10 @@ impl<'a> Group<'a> {
                 (StorageError::NoDescriptor(_), Some(first)) => {
                     CommitError::NoDescriptor { error, at: first.position }
                 }
+                (StorageError::Unchecked(cause), _) => {
+                    self.shared.recent.end_change(std::iter::empty());
+                    CommitError::Nothing((**cause).clone())
+                }
                 _ => CommitError::Unknown(error),
             })?;
         }

@@ -148,6 +148,8 @@ impl Stored {
             put_number(&mut bytes, times);
             put_timestamp(&mut bytes, written_at);
         }
+        // The cache keeps this buffer, and counts only its length.
+        bytes.reserve_exact(body.len());
         bytes.extend_from_slice(body);
         Bytes::from(bytes)
     }
@@ -223,7 +225,7 @@ fn read_metadata(from: &mut Reader<'_>) -> Option<Stored> {
 /// Returns the metadata and the offset of the inline value.
 fn decode_metadata(key: &[u8], bytes: &[u8]) -> Result<(Stored, usize), StorageError> {
     let mut from = Reader(bytes);
-    let damaged = || StorageError::damaged(&String::from_utf8_lossy(key), "it cannot be decoded");
+    let damaged = || StorageError::damaged(&String::from_utf8_lossy(key), "malformed header");
     let stored = read_metadata(&mut from).ok_or_else(damaged)?;
     Ok((stored, bytes.len() - from.0.len()))
 }

@@ -62,6 +62,11 @@ impl Crowding {
         self.overrun.is_lasting(now)
     }
 
+    /// Whether the writer may be falling behind, with `waiting` jobs in its queue.
+    pub(super) fn is_crowd(&self, waiting: usize, now: Instant) -> bool {
+        waiting >= CROWD_MIN / 2 || self.is_lasting(now)
+    }
+
     /// Whether to reject a request that has been queued since `arrived_at`. Jobs without a time are
     /// never rejected.
     pub(super) fn refuses(&mut self, arrived_at: Option<Instant>, now: Instant) -> bool {

@@ -130,10 +130,12 @@ impl Writer {
             return Err(CommitError::Unknown(error));
         }
         let mut group = Group::new(&shared);
-        // Later jobs go into the next group. Taking them too would delay this one, and leave the
-        // other threads with nothing to do during the sync.
-        let jobs_max = GROUP_JOBS_MAX.min(1 + self.queue.len());
         let (mut next, mut taken, now) = (Some(first), 0, clock.instant());
+        // Later jobs go into the next group. Taking them too would delay this one, and leave the
+        // other threads with nothing to do during the sync. A crowd is drained instead, so that
+        // only jobs the writer had no time for count as a backlog.
+        let waiting = 1 + self.queue.len();
+        let jobs_max = if self.crowding.is_crowd(waiting, now) { GROUP_JOBS_MAX } else { waiting };
         while let Some(job) = next {
             let arrived_at = match &job {
                 Job::Request(request) if request.ticket.is_none() => Some(request.arrived_at),

@@ -117,6 +117,8 @@ impl Rocks {
         options.set_keep_log_file_num(INFO_LOGS_MAX);
         options.set_max_log_file_size(INFO_LOG_BYTES_MAX);
         options.set_max_background_jobs(2);
+        // Don't recycle logs, although that makes syncs faster. After a crash, RocksDB reads on into
+        // the file's old contents, where a client's value could pose as a log record.
         options.set_wal_recovery_mode(mode);
         options.set_max_total_wal_size(LOG_BYTES_MAX);
         options.set_max_open_files(i32::try_from(self.settings.data_files_max).unwrap_or(i32::MAX));

@@ -640,7 +640,10 @@ fn compare_families(store: &Store, model: &Model) -> Result<(), String> {
             Some(_) => &mut expiry,
             None => &mut tombstones,
         };
-        index.extend(dies_at(&held.record.header).map(|at| layout::expiry_key(at, key)));
+        index.extend(
+            dies_at(&held.record.header)
+                .map(|at| crate::store::families::expiry::expiry_key(at, key)),
+        );
     }
     let shown = |keys: &BTreeSet<Vec<u8>>| -> Vec<_> {
         keys.iter().map(|key| String::from_utf8_lossy(key).escape_debug().to_string()).collect()
