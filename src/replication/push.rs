@@ -65,6 +65,17 @@ pub(super) async fn push(
                     shared.store.note_seen(id, &writes);
                 }
             }
+            // This comes before the feed, which is always ready under load.
+            () = tokio::time::sleep_until(report_at) => {
+                let report = shared.report();
+                let now = shared.clock.instant();
+                report_at = now + shared.clock.until_tick(POLL_INTERVAL.min(report_again));
+                let again = report_at > reported_at + report_again;
+                if report.fingerprint != reported || again {
+                    (reported, reported_at) = (report.fingerprint, now);
+                    message = Some(Push::Report(report));
+                }
+            }
             first = feed.next(), if shared.settings.push && unanswered.len() < UNANSWERED_MAX => {
                 match batch(&shared, id, first, &mut feed).await {
                     Ok(records) => message = records,
@@ -79,16 +90,6 @@ pub(super) async fn push(
                     }
                 }
                 report_at = report_at.min(shared.clock.instant() + REPORT_AFTER);
-            }
-            () = tokio::time::sleep_until(report_at) => {
-                let report = shared.report();
-                let now = shared.clock.instant();
-                report_at = now + shared.clock.until_tick(POLL_INTERVAL.min(report_again));
-                let again = report_at > reported_at + report_again;
-                if report.fingerprint != reported || again {
-                    (reported, reported_at) = (report.fingerprint, now);
-                    message = Some(Push::Report(report));
-                }
             }
         }
         let mut gathers = false;

@@ -28,7 +28,7 @@ impl Store {
                     pause = CHECK_EVERY;
                 } else if let Err(error) = self.reclaim(stop.clone()).await {
                     pause = PAUSE_MAX.min(pause * 2);
-                    tracing::warn!(%error, "cannot reclaim disk space; retrying in {pause:?}");
+                    tracing::warn!(%error, "cannot reclaim disk space; retrying within {pause:?}");
                 } else {
                     (reclaimed, pause) = (state, CHECK_EVERY);
                 }

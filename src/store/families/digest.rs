@@ -29,12 +29,33 @@ const SAVED_MAX: usize = 512;
 const VISITED_MAX: usize = 4096;
 const SAVE_EVERY: Duration = Duration::from_secs(1);
 
+/// About this many spans are compared with the records when they are loaded.
+const SAMPLES: usize = 64;
+
 type Boundary = Box<[u8]>;
 
 #[derive(Debug, PartialEq, Eq)]
 struct Span {
     end: Option<Boundary>,
     records: u64,
+}
+
+impl Span {
+    /// Whether the span's records add up to the first of `leaves`.
+    fn matches(
+        &self,
+        engine: &dyn Engine,
+        key: &ElementKey,
+        start: &[u8],
+        leaves: &[Piece<RangeSums>],
+    ) -> Result<bool, StorageError> {
+        let actual = read_leaves(engine, key, (start, self.end.as_deref()))?;
+        let inside =
+            leaves.iter().take_while(|(at, _)| self.end.as_ref().is_none_or(|end| at < end));
+        // The very first leaf starts before its records, and may have none.
+        let saved = inside.map(|(_, sums)| sums).filter(|sums| sums.all.count > 0);
+        Ok(saved.eq(actual.iter().map(|(_, sums)| sums)))
+    }
 }
 
 /// Disjoint spans by their start.
@@ -86,7 +107,33 @@ impl SavedDigest {
             Ok(true)
         })?;
         saved.spans = Spans::from_iter(spans);
+        if !saved.is_plausible(engine, key, &all)? {
+            tracing::error!("the database was changed outside kvs; reading all records");
+            saved.unusable.extend(std::mem::take(&mut saved.spans).into_keys());
+            (saved.records, all) = (0, Vec::new());
+        }
         Ok((saved, all))
+    }
+
+    /// Detects damage from outside, such as a repair that dropped a file. Stale spans would reveal
+    /// such a loss bit by bit, which peers could not tell from ordinary deletes.
+    fn is_plausible(
+        &self,
+        engine: &dyn Engine,
+        key: &ElementKey,
+        leaves: &[Piece<RangeSums>],
+    ) -> Result<bool, StorageError> {
+        let mut neighbours = self.spans.values().zip(self.spans.keys().skip(1));
+        if !neighbours.all(|(span, next)| span.end.as_ref().is_some_and(|end| end <= next)) {
+            return Ok(false);
+        }
+        for (start, span) in self.spans.iter().step_by(1 + self.spans.len() / SAMPLES) {
+            let (_, rest) = leaves.split_at(leaves.partition_point(|(at, _)| at < start));
+            if !span.matches(engine, key, start, rest)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// The ranges that no span covers, in key order.
@@ -244,14 +291,9 @@ impl Store {
 pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     let Some(key) = check.digest_key.clone() else { return Ok(()) };
     check.each(Family::Digest, &[], None, |check, start, value| {
-        let Some((span, mut leaves)) = decode(&key, start, value) else { return Ok(()) };
+        let Some((span, leaves)) = decode(&key, start, value) else { return Ok(()) };
         // The records pass reports records that cannot be read.
-        let Ok(actual) = read_leaves(check.engine, &key, (start, span.end.as_deref())) else {
-            return Ok(());
-        };
-        // The very first leaf starts before its records, and may have none.
-        leaves.retain(|(_, sums)| sums.all.count > 0);
-        if !leaves.iter().map(|leaf| leaf.1).eq(actual.iter().map(|leaf| leaf.1)) {
+        if let Ok(false) = span.matches(check.engine, &key, start, &leaves) {
             check.found(Family::Digest, start, "the saved sums do not match the records", RESTORE);
         }
         Ok(())
@@ -350,6 +392,15 @@ mod tests {
         opened.store.check_invariants(true);
         opened.store.write(put("150", b"y")).await.unwrap();
         opened.close();
+        assert_eq!(restart(engine, &clock), 0);
+    }
+
+    #[tokio::test]
+    async fn spans_are_discarded_if_records_were_lost_outside_kvs() {
+        let (engine, clock) = (Arc::new(Memory::default()), Fixed::new(START, 1));
+        fill(engine.clone(), &clock).await;
+        let lost = (100..120).map(|n| (Family::Records, n.to_string().into(), None));
+        engine.commit(&lost.collect()).unwrap();
         assert_eq!(restart(engine, &clock), 0);
     }
 

@@ -106,7 +106,7 @@ impl Writer {
         self.save_digest();
     }
 
-    /// Saves the rest of the digest, so that the next start does not have to read any records.
+    /// Saves the rest of the digest, as far as time allows, to speed up the next start.
     fn save_digest(&mut self) {
         let until = self.shared.clock.instant() + SAVE_TIME_MAX;
         while self.shared.should_save_digest(0) && self.shared.clock.instant() < until {
