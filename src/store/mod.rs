@@ -215,6 +215,11 @@ impl Store {
         self.shared.cooldown.is_active(self.shared.clock.instant())
     }
 
+    /// Whether more writes are queued than it takes to keep the writer busy.
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.jobs.capacity() < QUEUE_JOBS_MAX - QUEUE_JOBS_MAX / 8
+    }
+
     /// Rejects further client writes, and returns `false` if they were already stopped. A write
     /// that is being decided may still succeed, but it commits no later than any job submitted
     /// after this call.

@@ -43,8 +43,8 @@ const ACCEPT_WARNING_EVERY: Duration = Duration::from_secs(10);
 const IDLE_GRACE: Duration = Duration::from_secs(1);
 /// During shutdown, how long to wait for each connection in the accept queue.
 const STOP_ACCEPT_WAIT: Duration = Duration::from_millis(20);
-/// How long to drain a surplus connection before closing it.
-const SURPLUS_DRAIN: Duration = Duration::from_secs(1);
+/// How long to drain a connection that the node has no time or room for.
+const BRIEF_DRAIN: Duration = Duration::from_secs(1);
 /// The idle and header timeout for surplus connections.
 const SURPLUS_SILENCE: Duration = Duration::from_secs(5);
 
@@ -155,7 +155,7 @@ async fn connection(
         }
         Some(transport) => serve_requests(transport, &stream, &conn, &front, &stop).await,
         // Give the client a chance to read the TLS alert.
-        None => return close(&stream, Some(SURPLUS_DRAIN)).await,
+        None => return close(&stream, Some(BRIEF_DRAIN)).await,
     };
     if let Some(refused) = &refused
         && !conn.is_busy()
@@ -167,8 +167,10 @@ async fn connection(
     }
     if !conn.is_mid_response() {
         shutdown_tls(&mut transport).await;
-        let drain = refused.is_some() || conn.has_unread_body();
-        let drain_wait = if conn.is_surplus() { SURPLUS_DRAIN } else { DRAIN_WAIT };
+        // Closing with unread input resets the connection, which discards responses in transit.
+        let is_cut_short = stop.is_cancelled() && matches!(stream.try_read(&mut [0]), Ok(1));
+        let drain = refused.is_some() || conn.has_unread_body() || is_cut_short;
+        let drain_wait = if conn.is_surplus() || is_cut_short { BRIEF_DRAIN } else { DRAIN_WAIT };
         close(&stream, drain.then_some(drain_wait)).await;
     }
 }

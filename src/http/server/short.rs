@@ -146,6 +146,8 @@ pub(super) struct Short<'a> {
     closes: bool,
     /// How often hyper has taken over since the last plain request.
     loans: u32,
+    /// Whether the node was overloaded at the start of this batch.
+    sheds: bool,
 }
 
 impl<'a> Short<'a> {
@@ -156,13 +158,25 @@ impl<'a> Short<'a> {
         conn: &'a ConnectionState,
         stop: &'a CancellationToken,
     ) -> Option<Self> {
-        let (route, (host, puts, output, date, closes, loans)) =
+        let (route, (host, puts, output, date, closes, loans, sheds)) =
             (resources::find("/kv"), Default::default());
         (front.app.access.is_unrestricted(conn.peer)
             && front.app.state.config.http.origins.is_empty()
             && !Front::logs_requests()
             && !conn.is_surplus())
-        .then_some(Self { front, conn, stop, route, host, puts, output, date, closes, loans })
+        .then_some(Self {
+            front,
+            conn,
+            stop,
+            route,
+            host,
+            puts,
+            output,
+            date,
+            closes,
+            loans,
+            sheds,
+        })
     }
 
     /// Serves plain requests until [`Socket::unread`] starts with one for hyper. Returns how many
@@ -182,7 +196,7 @@ impl<'a> Short<'a> {
                 socket.flush().await.ok()?;
                 self.output.clear();
                 self.output.shrink_to(BYTES_MAX);
-                (has_waited, self.loans) = (false, 0);
+                has_waited = false;
             }
             let Socket { transport, unread, .. } = socket;
             unread.reserve(BYTES_MAX.saturating_sub(unread.len()));
@@ -206,11 +220,13 @@ impl<'a> Short<'a> {
     }
 
     /// Whether another request can join the batch. None can follow a swap, because its refusal may
-    /// be large and its turn may decide it again.
+    /// be large and its turn may decide it again. Pipelines must not fill the writer's queue.
     fn has_room(&self) -> bool {
         self.output.len() < BYTES_MAX
             && self.puts.len() < WRITES_MAX
-            && self.puts.last().is_none_or(|put| put.contender.is_none())
+            && self.puts.last().is_none_or(|put| {
+                put.contender.is_none() && !self.front.app.state.store.has_backlog()
+            })
     }
 
     /// Answers or queues the request at the start of `input`, and returns its size.
@@ -225,10 +241,15 @@ impl<'a> Short<'a> {
             return Err(Halt::Long);
         }
         let began = app.state.clock.instant();
+        let is_first = !self.conn.is_busy();
         self.conn.enter(Activity::Handling);
         // A long pipeline must not starve other connections.
         tokio::task::consume_budget().await;
-        let admitted = match pressure.is_overloaded(&app.state.clock).await {
+        // A batch counts once, so that one client cannot pass for a crowd.
+        if is_first {
+            self.sheds = pressure.is_overloaded(&app.state.clock).await;
+        }
+        let admitted = match self.sheds {
             true => Err(Error::TooManyRequests),
             false if head.is_put => app.check_taking_writes(),
             false => Ok(()),
@@ -363,6 +384,7 @@ impl<'a> Short<'a> {
         self.push("\r\n\r\n", body);
         counts.count(method, self.route, status, (app.state.clock.instant() - began).as_secs_f64());
         app.state.metrics.http_plain_requests.inc();
+        self.loans = 0;
     }
 
     fn push_status(&mut self, status: StatusCode) {
