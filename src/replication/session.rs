@@ -243,7 +243,12 @@ pub(super) async fn respond(
         let (report, busy) = (shared.report(), shared.is_busy());
         let responder = Responder { report, busy, limits: shared.limits };
         let reply = shared.store.blocking(move |store| responder.respond(request, store)).await?;
+        // During the initial sync, both sides may have started a session at the same moment. This
+        // node's own is fetching the same records, and does it faster.
+        let is_redundant =
+            busy && report.syncing && first.is_some_and(|peer: Report| !peer.syncing);
         let response = match reply {
+            Step::Apply(_) if is_redundant => Response::Busy,
             Step::Send(response) => response,
             Step::Apply(records) => accept(shared, &mut exchange, records, Vec::new()).await?,
             Step::ApplyOutlines(outlines) => {
@@ -350,6 +355,7 @@ async fn call(stream: &mut Stream, request: &Request) -> Result<Response, Stream
     match wire::decode(&receive(stream, RESPONSE_TIMEOUT).await?)? {
         Response::Failed(why) => Err(SessionError::Peer(printable(&why)).into()),
         Response::Paused(why) => Ok(Response::Paused(printable(&why))),
+        Response::Busy => Err(SessionError::Busy.into()),
         Response::Refused(Stop::Clocks) => Err(StreamError::Clocks),
         Response::Refused(Stop::LetGo) => Err(StreamError::PeerGuards),
         response => Ok(response),

@@ -191,7 +191,7 @@ pub enum Response {
     /// Aborts the session with a human-readable error.
     Failed(String),
     /// Rejects [`Request::Begin`] because the roots differ and the responder is already catching up
-    /// with another peer.
+    /// with another peer. A node in its initial sync may also reject [`Request::Give`].
     Busy,
     /// Rejects records in a [`Request::Give`] or [`Request::Offer`] because merging is paused
     /// for the given reason. Deletes among them may have been merged.
