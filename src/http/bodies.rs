@@ -78,7 +78,7 @@ pub struct Envelope<'a> {
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "AnySchema")]
     pub data: Option<Cow<'a, RawValue>>,
-    /// The value, if its type is `text/*` or a URL-encoded form and it is UTF-8 text.
+    /// The value, if its type is `text/*` and it is UTF-8 text.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
     pub text: Option<Cow<'a, str>>,
@@ -297,7 +297,7 @@ pub struct Revision<'a> {
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "AnySchema")]
     pub data: Option<Cow<'a, RawValue>>,
-    /// The value, if its type is `text/*` or a URL-encoded form and it is UTF-8 text.
+    /// The value, if its type is `text/*` and it is UTF-8 text.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
     pub text: Option<Cow<'a, str>>,

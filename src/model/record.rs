@@ -68,7 +68,7 @@ impl ContentType {
     /// Whether it is `application/json` or a `+json` type (RFC 6839), with any parameters.
     #[must_use]
     pub fn is_json(&self) -> bool {
-        let essence = self.essence();
+        let essence = self.0.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
         essence == "application/json" || essence.ends_with("+json")
     }
 
@@ -78,16 +78,10 @@ impl ContentType {
         Self(Arc::from("text/plain; charset=utf-8"))
     }
 
-    /// Whether the type is `text/*`, or the form type that `curl -d` sends with any value.
+    /// Whether the type is `text/*`.
     #[must_use]
     pub fn is_text(&self) -> bool {
-        let essence = self.essence();
-        essence.starts_with("text/") || essence == "application/x-www-form-urlencoded"
-    }
-
-    /// The type in lowercase, without parameters.
-    fn essence(&self) -> String {
-        self.0.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
+        self.0.split_once('/').is_some_and(|(kind, _)| kind.eq_ignore_ascii_case("text"))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Converts stored records to response bodies.
 //!
 //! A value is embedded as JSON if its content type is JSON and its bytes are valid. It is a string
-//! if its type is textual and it is UTF-8. Otherwise it is encoded as base64. Embedding drops
+//! if its type is `text/*` and it is UTF-8. Otherwise it is encoded as base64. Embedding drops
 //! surrounding whitespace, and NDJSON also turns line breaks into spaces, so [`ContentForm::Exact`]
 //! falls back to base64 in those cases.
 

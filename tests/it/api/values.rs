@@ -522,12 +522,3 @@ async fn swaps_and_transactions_accept_text() {
     swap["delete"] = json!(true);
     client.post_json("/cas/t", &swap).await.refused(400, "bad_request");
 }
-
-#[tokio::test]
-async fn a_value_from_curl_is_shown_as_text() {
-    let node = Site::alone().node("n1", &[]).await;
-    let form = "application/x-www-form-urlencoded";
-    node.client.send(Method::PUT, "/kv/t", &[("content-type", form)], "on").await.expect(201);
-    let shown = node.client.get("/kv/t?format=envelope").await.json();
-    assert_eq!((&shown["text"], &shown["content_type"]), (&json!("on"), &json!(form)));
-}
