@@ -199,7 +199,10 @@ fn family_options(family: Family, cache: &Cache, blob_cutoff: f64) -> Options {
     options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);
     options.set_max_write_buffer_size_to_maintain(WRITTEN_BUFFER_BYTES);
     options.set_compression_type(DBCompressionType::Lz4);
-    options.set_bottommost_compression_type(DBCompressionType::Zstd);
+    // The other families are rewritten or dropped too soon to repay the cost of zstd.
+    if family == Family::Records {
+        options.set_bottommost_compression_type(DBCompressionType::Zstd);
+    }
     options.set_target_file_size_base(FILE_BYTES);
     options.set_max_bytes_for_level_base(FIRST_LEVEL_BYTES);
     options.set_max_compaction_bytes(COMPACTION_BYTES_MAX);
