@@ -25,7 +25,7 @@ use crate::store::families::stored::Stored;
 use crate::store::families::{CommitError, Group, Pending};
 use crate::store::read::digest::{Summand, Tree};
 use crate::store::state::{CHECK_AFTER_BYTES, CHECK_EVERY};
-use crate::store::{Shared, StorageError, WriteError, lock};
+use crate::store::{Obstacle, Shared, StorageError, WriteError, lock};
 
 /// A group stops taking jobs once it has read and written this many bytes.
 const GROUP_BYTES_MAX: usize = 1 << 20;
@@ -173,7 +173,8 @@ impl Writer {
     fn check_disk(&mut self) -> Result<(), StorageError> {
         let now = self.shared.clock.instant();
         let is_due = self.disk_checked_at.is_none_or(|at| now - at >= CHECK_EVERY);
-        if is_due || self.bytes_since_check >= CHECK_AFTER_BYTES {
+        let is_gone = self.shared.disk().obstacle() == Some(Obstacle::Gone);
+        if is_due || is_gone || self.bytes_since_check >= CHECK_AFTER_BYTES {
             (self.bytes_since_check, self.disk_checked_at) = (0, Some(now));
             self.shared.check_disk()?;
         }
