@@ -64,9 +64,10 @@ pub struct PatchChange {
     /// Whether the client may not read the value, so no outcome may depend on its exact size.
     #[serde(skip)]
     pub is_blind: bool,
-    /// The live record that the patch was applied to ahead of time, and the result.
+    /// The live record that the patch was applied to ahead of time, the result and its
+    /// [`Self::size_of`].
     #[serde(skip)]
-    pub(super) prepared: Option<(Option<RecordHash>, PatchResult)>,
+    pub(super) prepared: Option<(Option<RecordHash>, PatchResult, usize)>,
 }
 
 impl PatchChange {
@@ -86,11 +87,17 @@ impl PatchChange {
 
     /// Returns how much of [`Txn::content_bytes_max`] the `patched` value uses.
     pub(super) fn size_of(&self, patched: &[u8]) -> usize {
-        str::from_utf8(patched).map_or(patched.len(), |text| self.allowance().size_of(text))
+        match &self.prepared {
+            // The writer has no time to scan a large value again.
+            Some((_, Ok((_, body)), size)) if std::ptr::eq(patched, &raw const **body) => *size,
+            _ => {
+                str::from_utf8(patched).map_or(patched.len(), |text| self.allowance().size_of(text))
+            }
+        }
     }
 
     pub(super) fn prepared_for(&self, live: Option<RecordHash>) -> Option<&PatchResult> {
-        self.prepared.as_ref().filter(|(base, _)| *base == live).map(|(_, result)| result)
+        self.prepared.as_ref().filter(|(base, ..)| *base == live).map(|(_, result, _)| result)
     }
 }
 

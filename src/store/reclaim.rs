@@ -24,6 +24,7 @@ impl Store {
                 let is_low = matches!(self.obstacle(), Some(Obstacle::Low { .. }));
                 // Expiry only changes the feed, and dropping a dead record only the fingerprint.
                 let state = Some((self.feed_position(), self.fingerprint()));
+                let began = self.shared.clock.instant();
                 if !is_low || state == reclaimed {
                     pause = CHECK_EVERY;
                 } else if let Err(error) = self.reclaim(stop.clone()).await {
@@ -31,6 +32,8 @@ impl Store {
                     tracing::warn!(%error, "cannot reclaim disk space; retrying within {pause:?}");
                 } else {
                     (reclaimed, pause) = (state, CHECK_EVERY);
+                    // Steady deletes must not keep the node compacting all the time.
+                    tokio::time::sleep(PAUSE_MAX.min(self.shared.clock.instant() - began)).await;
                 }
             }
         };

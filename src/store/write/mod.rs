@@ -229,7 +229,7 @@ impl Store {
         });
         let (base, result, left) = work.await?;
         let size = result.as_ref().map_or(0, |(_, body)| change.size_of(body));
-        (change.prepared, *work_bytes) = (Some((base, result)), left.work_bytes);
+        (change.prepared, *work_bytes) = (Some((base, result, size)), left.work_bytes);
         Ok(size)
     }
 }
