@@ -38,8 +38,10 @@ const RETURN_TERMINAL: &str = "--internal-return-terminal";
 
 /// Kills group `$1` unless it reads a line first, then runs its other arguments to return the
 /// terminal. A background process can only do that while it ignores SIGTTOU.
-const GUARD: &str =
-    r#"trap '' HUP INT QUIT TERM TTOU; read -r _ || kill -s KILL -- "-$1"; shift; exec "$@""#;
+const GUARD: &str = concat!(
+    "trap '' HUP INT QUIT TERM USR1 USR2 ALRM TTOU; ",
+    r#"read -r _ || kill -s KILL -- "-$1"; shift; exec "$@""#
+);
 
 const FORWARDED: [Signal; 8] = [
     Signal::HUP,
@@ -65,6 +67,8 @@ pub struct Job {
     guard: Option<Child>,
     /// Processes that were our descendants before the command started, such as `> >(tee log)`.
     inherited: Vec<Pid>,
+    /// The variables that the command was given, as `NAME=value`.
+    env: Vec<String>,
     signals: Vec<(Signal, unix::Signal)>,
     terminal: Option<File>,
     wants_terminal: bool,
@@ -111,6 +115,7 @@ impl Job {
             group,
             guard,
             inherited,
+            env: env.iter().map(|(name, value)| format!("{name}={value}")).collect(),
             signals,
             terminal,
             wants_terminal,
@@ -196,6 +201,8 @@ impl Job {
         unrelated.extend(self.guard.as_ref().map(Pid::from_child));
         let mut found = descendants(&unrelated);
         found.retain(|process| process.group != Some(self.group));
+        // we also adopt the orphans of inherited processes, and only the environment tells them apart
+        found.retain(|process| self.inherited.is_empty() || process.has_env(&self.env));
         found
     }
 
@@ -266,6 +273,14 @@ struct Process {
 }
 
 impl Process {
+    fn has_env(&self, variables: &[String]) -> bool {
+        let all =
+            fs::read(format!("/proc/{}/environ", self.id.as_raw_nonzero())).unwrap_or_default();
+        variables
+            .iter()
+            .all(|wanted| all.split(|byte| *byte == 0).any(|it| it == wanted.as_bytes()))
+    }
+
     fn read(dir: &Path) -> Option<Self> {
         let stat = fs::read(dir.join("stat")).ok()?;
         let stat = String::from_utf8_lossy(&stat);
