@@ -57,7 +57,8 @@ fn count(outcome: &Outcome, fault: &str) -> u64 {
 /// older copy of it, or with an old copy of another node's.
 #[test]
 fn what_was_deleted_meanwhile_goes_from_any_disk_that_comes_back() {
-    let (at, absent) = (Duration::from_secs, Duration::from_secs(10));
+    // Outlast the idle timeout, or the old connection could still deliver the tombstones.
+    let (at, absent) = (Duration::from_secs, Duration::from_secs(12));
     for away in [
         Event::Isolated { at: 0, lasting: absent },
         Event::SetBack { at: 0, absent },
