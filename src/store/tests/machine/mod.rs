@@ -343,7 +343,7 @@ impl Machine {
         if self.model.live(&key).is_some() {
             self.count("let go");
         }
-        let theirs = context(self.model.let_go(&key));
+        let theirs = context(self.model.records.get(&key).map(|held| held.record.header.dot));
         for (node, own) in self.nodes.iter().zip(openings) {
             let exchange =
                 node.store().exchange(NodeId::from_u128(1), &own, theirs.clone(), own.high);
@@ -353,6 +353,11 @@ impl Machine {
             exchange.apply(Vec::new(), nothing).await.map_err(text)?;
             exchange.finish().await.map_err(text)?;
         }
+        // The model does not know the size of a report, so it learns whether one did not fit.
+        let log = self.nodes[0].store().shared.bookkeeping().reports;
+        let is_full =
+            self.bounds.reports == REPORTS_BYTES[2] && log.next == self.model.lost.len() as u64 + 1;
+        self.model.let_go(&key, is_full.then(|| usize::try_from(log.len()).unwrap()));
         self.met.note(&self.model, &[]);
         Ok(())
     }
@@ -785,6 +790,11 @@ const KINDS: usize = 26;
 #[test]
 fn one_history() {
     println!("{:?}", play_seed(number("KVS_MACHINE_SEED").unwrap_or(1)));
+}
+
+#[test]
+fn a_safety_copy_does_not_evict_the_report_of_a_lost_write() {
+    play_seed(3_369_727_865);
 }
 
 /// Random histories rarely reach this case.

@@ -679,18 +679,26 @@ impl Model {
         }
     }
 
-    /// Removes a record that a peer has seen but no longer has. Returns its dot.
-    pub(super) fn let_go(&mut self, key: &Key) -> Option<Dot> {
-        let header = self.records.get(key)?.record.header.clone();
+    /// Removes a record that a peer has seen but no longer has. `full` is the number of stored
+    /// reports, if there is no room for another.
+    pub(super) fn let_go(&mut self, key: &Key, full: Option<usize>) {
+        let Some(held) = self.records.get(key) else { return };
+        let header = held.record.header.clone();
         self.announce_expiry(key);
         if self.live(key).is_some() {
             let is_own = header.origin == self.rules.node;
-            self.lose(key, if is_own { Causal::Unknown } else { Causal::LetGo }, None);
+            let is_protected = |lost: &Lost| {
+                lost.causal != Causal::LetGo && self.now.since(lost.at) < self.rules.tombstones_kept
+            };
+            if is_own {
+                self.lose(key, Causal::Unknown, None);
+            } else if !self.lost.iter().rev().take(full.unwrap_or(0)).any(is_protected) {
+                self.lose(key, Causal::LetGo, None);
+            }
             self.feed.push((key.clone(), header.clone(), Cause::LetGo));
         }
         self.records.remove(key);
         self.history.remove(key);
-        Some(header.dot)
     }
 
     /// Restarts the node with new settings.
