@@ -14,6 +14,7 @@
 #               times. Builds kvs unless BIN is given, and passes the options to `kvs serve`.
 #               Requires root, python3 and loop devices.
 #   faults      Injects an I/O error or a full disk at each system call in turn.
+#   damage      Deletes, truncates, flips a bit in and rolls back each file of a member in turn.
 #   limits      Stores a million records and 300 maximum-size values under `ulimit -n 256`, opens
 #               1,100 idle connections under `ulimit -n 1024`, and scales the 512 MiB memory test by
 #               KVS_TEST_SCALE (5).
@@ -119,6 +120,11 @@ run_power() {
 run_faults() {
     count_tests crash::disk_faults::
     run_tests crash::disk_faults::
+}
+
+run_damage() {
+    count_tests crash::damage::any_file
+    KVS_DAMAGE_EVERY=1 run_tests crash::damage::any_file
 }
 
 run_limits() {
@@ -303,7 +309,7 @@ run_mutants() {
 }
 
 case ${1:-} in
-    sim | machine | kill | power | faults | limits | chaos | members | outside | containers | hosts | bench | api | clients | model | mutants | fuzz)
+    sim | machine | kill | power | faults | damage | limits | chaos | members | outside | containers | hosts | bench | api | clients | model | mutants | fuzz)
         begin=$SECONDS
         if "run_$1" "${@:2}"; then
             printf 'long.sh %s: passed in %d s\n' "$1" $((SECONDS - begin))
@@ -314,7 +320,7 @@ case ${1:-} in
         ;;
     -h | --help) sed -n '2,/^set /p' tests/long.sh | sed '$d; s/^# \{0,1\}//' ;;
     *)
-        stop "choose a suite: tests/long.sh sim, machine, kill, power, faults, limits, chaos," \
-            "members, outside, containers, hosts, bench, api, clients, model, mutants or fuzz"
+        stop "choose a suite: tests/long.sh sim, machine, kill, power, faults, damage, limits," \
+            "chaos, members, outside, containers, hosts, bench, api, clients, model, mutants or fuzz"
         ;;
 esac

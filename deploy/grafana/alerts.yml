@@ -51,12 +51,20 @@ groups:
           summary: "{{ $labels.instance }} has writes that no other member has seen"
           description: "These writes exist only on this node's disk. Run `kvs status` to see why it cannot reach its peers."
 
+      - alert: KvsDiskDamaged
+        expr: kvs_storage_damaged == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} cannot read some of its records"
+          description: "Its log names the keys. Stop the node, run `kvs repair` and start it again."
+
       - alert: KvsSyncWouldDelete
         expr: kvs_peer_unreached{reason="let_go"} > 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} stopped a session that would delete many values"
+          summary: "{{ $labels.instance }} is keeping many values that a session would delete"
           description: "A peer may have lost records. Read the runbook before you run `kvs sync --let-go`."
 
       - alert: KvsWritesLost

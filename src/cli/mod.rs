@@ -27,6 +27,7 @@ mod listing;
 mod lock;
 mod manual;
 mod output;
+mod repair;
 mod retry;
 mod serve;
 mod superseded;
@@ -249,6 +250,13 @@ enum Command {
         #[arg(long, value_name = "FILE")]
         key_file: Option<PathBuf>,
     },
+    /// Rebuild a stopped node's damaged data directory from what can still be read
+    #[command(after_help = repair::AFTER_HELP)]
+    Repair {
+        /// The node's data directory (`node.data_dir`)
+        #[arg(long, value_name = "DIR")]
+        data_dir: PathBuf,
+    },
     /// Verify the audit log
     #[command(subcommand)]
     Audit(audit::Audit),
@@ -426,6 +434,7 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         Command::Verify { data_dir, key_file } => {
             verify::verify(&data_dir, key_file.as_deref(), out)
         }
+        Command::Repair { data_dir } => repair::repair(&data_dir, out),
         Command::Audit(command) => audit::audit(&command, out),
         Command::Config(command) => check::config(&command, out),
         Command::Completions { shell } => manual::completions(shell, out),

@@ -1,6 +1,6 @@
 //! The `verify` command, which checks a stopped node's data directory without modifying it.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
@@ -9,12 +9,11 @@ use super::identity::read_secret;
 use super::output::{Counter, Output};
 use super::words::count;
 use crate::store::rocks::{Rocks, RocksSettings, database_dir};
-use crate::store::verify::{ClusterKeys, Disagreement, Verified, verify as verify_all};
+use crate::store::verify::{ClusterKeys, Disagreement, REPAIR, Verified, verify as verify_all};
 
-/// Size of the block cache.
-const CACHE_BYTES: usize = 64 << 20;
-/// Maximum number of open data files.
-const DATA_FILES_MAX: u32 = 256;
+/// How offline commands open a database.
+pub const SETTINGS: RocksSettings =
+    RocksSettings { cache_bytes: 64 << 20, data_files_max: 256, sync: true };
 
 pub const AFTER_HELP: &str = "\
 Examples:
@@ -53,18 +52,27 @@ fn cluster_keys(file: &Path) -> Result<ClusterKeys> {
     Ok(ClusterKeys { cluster: secret.cluster_id(), digest_key: secret.digest_key() })
 }
 
-fn open(dir: &Path) -> Result<Rocks> {
-    let fail = |problem: String| CliError::Usage(format!("cannot verify: {problem}"));
-    let database = database_dir(dir).map_err(|error| fail(error.to_string()))?;
+/// Finds the database in a data directory.
+pub fn database(dir: &Path) -> Result<PathBuf, String> {
+    let database = database_dir(dir).map_err(|error| error.to_string())?;
     if !database.is_dir() {
-        return Err(fail(format!(
+        return Err(format!(
             "{} is not a kvs data directory; check the node's node.data_dir setting",
             dir.display()
-        )));
+        ));
     }
-    let (cache_bytes, data_files_max) = (CACHE_BYTES, DATA_FILES_MAX);
-    let settings = RocksSettings { cache_bytes, data_files_max, sync: true };
-    Rocks::open_unchanged(&database, settings).map_err(|error| fail(error.to_string()))
+    Ok(database)
+}
+
+fn open(dir: &Path) -> Result<Rocks> {
+    let fail = |problem: String| CliError::Usage(format!("cannot verify: {problem}"));
+    Rocks::open_unchanged(&database(dir).map_err(fail)?, SETTINGS).map_err(|error| {
+        if error.is_damage() {
+            CliError::Failed { code: "disagrees", message: format!("{error}; {REPAIR}") }
+        } else {
+            fail(error.to_string())
+        }
+    })
 }
 
 fn show(found: &Disagreement, out: &mut Output<'_>) -> Result {

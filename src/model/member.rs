@@ -169,7 +169,7 @@ impl Member {
 }
 
 /// A summary of a node's store, sent to its peers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// The fingerprint of all records, including deleted and expired ones.
     pub fingerprint: [u8; 32],
@@ -177,6 +177,10 @@ pub struct Report {
     pub records: u64,
     /// Set during the initial sync, while the node's data is still incomplete.
     pub syncing: bool,
+    /// Set while the initial sync is waiting for a member that is away.
+    pub misses_member: bool,
+    /// In a session, how many records the sender has removed since it copied its context.
+    pub removed: u64,
     /// The sender's clock at the time of the report.
     pub now: Timestamp,
 }

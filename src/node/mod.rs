@@ -27,6 +27,7 @@ use crate::proto::reconcile::SessionLimits;
 use crate::proto::secret::Secret;
 use crate::replication::{Replication, SyncRequest};
 use crate::store::identity::OpenError;
+use crate::store::repair::repair;
 use crate::store::rocks::{Rocks, RocksSettings, database_dir};
 use crate::store::writer::Writer;
 use crate::store::{self, NodeMode, Store};
@@ -160,11 +161,12 @@ fn open_store(
     std::fs::create_dir_all(dir)
         .map_err(|error| failed(format!("cannot create the directory: {error}")))?;
     let sync = config.storage.durability == Durability::Sync;
+    // Split the budget evenly between the block cache and the record cache.
+    let cache_bytes = config.storage.cache_bytes / 2;
+    let rocks = RocksSettings { cache_bytes, data_files_max, sync };
+    let database = database_dir(dir).map_err(|error| failed(error.to_string()))?;
     let open = || -> Result<_, OpenError> {
-        // Split the budget evenly between the block cache and the record cache.
-        let cache_bytes = config.storage.cache_bytes / 2;
-        let settings = RocksSettings { cache_bytes, data_files_max, sync };
-        let engine = Rocks::open_with(&database_dir(dir)?, settings)?;
+        let engine = Rocks::open_with(&database, rocks)?;
         let settings = store::Settings {
             blob_threshold_bytes: config.storage.blob_threshold_bytes,
             clock_drift_max: config.sync.clock_drift_max,
@@ -189,7 +191,25 @@ fn open_store(
         };
         Store::open(Arc::new(engine), clock.clone(), metrics.clone(), &settings)
     };
-    let opened = open().map_err(|error| failed(error.to_string()))?;
+    let opened = match open() {
+        // Nobody can send a standalone node what it lost, so a backup may be the better choice.
+        Err(OpenError::Storage(why)) if why.is_damage() && sockets.is_none() => {
+            return Err(failed(format!(
+                "{why}; run `kvs repair --data-dir {}` to keep what can be read, or restore a backup",
+                dir.display()
+            )));
+        }
+        Err(OpenError::Storage(why)) if why.is_damage() => {
+            tracing::error!(%why, "this node has lost data, so it forgets its context and id");
+            let done = Rocks::open_damaged(&database, rocks).and_then(|it| repair(&it, clock));
+            let done = done.map_err(|error| failed(format!("{why}; cannot repair it: {error}")))?;
+            let old_files = done.old_files.as_deref().unwrap_or(dir).display();
+            tracing::error!(%old_files, "repaired the database, and a peer must fill it: {done}");
+            open()
+        }
+        opened => opened,
+    };
+    let opened = opened.map_err(|error| failed(error.to_string()))?;
     process::warn_if_open(dir, "all of this node's data, including deleted values");
     Ok(opened)
 }
@@ -230,6 +250,7 @@ fn store_parts(config: &Arc<Config>, store: &Store, clock: &Clock) -> Vec<Runnin
     start(&mut parts, "the conflict log", |stop| store.clone().log_lost_writes(stop));
     start(&mut parts, "the watchers", |stop| store.clone().keep_watched(stop));
     start(&mut parts, "the space reclaimer", |stop| store.clone().keep_reclaimed(stop));
+    start(&mut parts, "the scrub", |stop| store.clone().keep_scrubbed(stop));
     start(&mut parts, "the disk monitor", |stop| store.clone().watch_disk(stop));
     start(&mut parts, "the revocation cleanup", |stop| {
         chores::forget_revocations(config.clone(), store.clone(), stop)
@@ -269,7 +290,8 @@ fn start_cluster(
     let http::State { config, clock, metrics, store, me, .. } = &*state;
     let (known_sender, known) = watch::channel(members::known(store));
     members.send_replace(members::at_start(me, &known.borrow()));
-    let syncing = watch::Sender::new(!config.gossip.seeds.is_empty() && !store.is_filled());
+    let has_sources = !config.gossip.seeds.is_empty() || store.must_sync();
+    let syncing = watch::Sender::new(has_sources && !store.is_filled());
     let keys = KeyRotation::new(state, &sockets.secret);
     let gossip = Gossip {
         socket: Box::new(sockets.gossip),

@@ -18,6 +18,9 @@ use crate::model::Dot;
 const BUCKETS: u128 = 512;
 const BUCKET_WIDTH: u128 = u128::MAX / BUCKETS + 1;
 
+/// The most runs that a node stores. Each process that ever wrote usually needs one.
+pub const RUNS_STORED_MAX: usize = 1 << 19;
+
 /// A set of dots, stored as runs of consecutive counters. Most actors need a single run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Context(
@@ -83,6 +86,24 @@ impl Context {
     /// Iterates over the runs in order.
     pub fn runs(&self) -> impl Iterator<Item = Run> {
         self.0.iter().filter_map(run)
+    }
+
+    /// Returns the number of runs.
+    #[must_use]
+    #[expect(clippy::len_without_is_empty, reason = "only limits need it")]
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Returns the `count` shortest runs, and all others that are no longer than those. Different
+    /// nodes therefore pick the same ones.
+    #[must_use]
+    pub fn shortest(&self, count: usize) -> Self {
+        let length = |run: &RangeInclusive<u128>| run.end() - run.start();
+        let mut lengths: Vec<_> = self.0.iter().map(length).collect();
+        lengths.sort_unstable();
+        let longest = lengths.into_iter().take(count).next_back();
+        Self(self.0.iter().filter(|run| Some(length(run)) <= longest).cloned().collect())
     }
 
     /// Returns the number of dots.

@@ -5,9 +5,10 @@
 //! serving and the others sync from it. It starts immediately if all of them are empty and every
 //! seed is present, and after `sync.bootstrap_wait` otherwise.
 //!
-//! A member that is serving but unreachable may have data, so the node keeps waiting for it unless
-//! `sync.serve_alone` is set.
+//! Once a node knows that the cluster has data, any member may be the one that has all of it. The
+//! node then waits for as long as one is away or unreachable, unless `sync.serve_alone` is set.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -39,20 +40,23 @@ pub(super) struct Candidate {
     pub(super) reach: Reach,
     /// Whether a session has completed and both nodes have the same records.
     pub(super) equal: bool,
+    /// Whether it is waiting for a member that is away, which this node may never have heard of.
+    pub(super) misses_member: bool,
     /// Why the latest attempt failed.
     pub(super) error: Option<String>,
 }
 
 impl Candidate {
     /// Whether the node has to wait for this member.
-    fn blocks_startup(&self, serve_alone: bool) -> bool {
+    fn blocks_startup(&self, must_sync: bool, serve_alone: bool) -> bool {
         match (self.syncing, self.reach) {
             (_, Reach::Reached) if serve_alone && self.error.is_some() => false,
             // An untried member will be dialed soon, and a session with a serving member will end
             // the wait.
             (_, Reach::Untried) | (false, Reach::Reached) => true,
-            (true, Reach::Unreached) => false,
+            (true, Reach::Unreached) => must_sync && !serve_alone,
             (false, Reach::Unreached) => !serve_alone,
+            (true, Reach::Reached) if self.misses_member => !(self.equal && serve_alone),
             (true, Reach::Reached) => !self.equal || self.is_older,
         }
     }
@@ -64,6 +68,9 @@ impl Candidate {
                 format!("{name} at {address} is not responding: {error}")
             }
             (_, Some(error)) => format!("sessions with {name} at {address} are failing: {error}"),
+            (Reach::Reached, None) if self.misses_member => {
+                format!("{name} at {address} is waiting for a member that is away")
+            }
             (Reach::Reached, None) if self.syncing && self.equal => {
                 format!(
                     "{name} at {address} is also waiting and is older, so it will be the first to \
@@ -102,20 +109,28 @@ impl Bootstrap {
         Self { began, wait, serve_alone, asked_at: began, logged_at: began }
     }
 
-    /// Decides what to do next. `candidates` are the running members that this node may sync with,
-    /// and `is_empty` is set if the local store has no records.
+    /// Decides what to do next. `candidates` are the running members that this node may sync with.
+    /// `absent` names the other members, if the cluster is known to have data.
     pub(super) fn look(
         &mut self,
         now: Instant,
         candidates: &[Candidate],
         seeds: &[SeedAnswer],
-        is_empty: bool,
+        absent: Option<&BTreeSet<String>>,
     ) -> Advice {
         let waited = now.saturating_duration_since(self.began) >= self.wait
-            || (is_empty && is_new_cluster(candidates, seeds));
-        let obstacles: Vec<_> =
-            candidates.iter().filter(|member| member.blocks_startup(self.serve_alone)).collect();
-        if waited && obstacles.is_empty() {
+            || (absent.is_none() && is_new_cluster(candidates, seeds));
+        let blocks =
+            |member: &&Candidate| member.blocks_startup(absent.is_some(), self.serve_alone);
+        let obstacles: Vec<_> = candidates.iter().filter(blocks).collect();
+        let mut words: Vec<_> = obstacles.iter().map(|member| member.describe()).collect();
+        if let Some(absent) = absent.filter(|_| !self.serve_alone) {
+            words.extend(absent.iter().map(|name| format!("{name} may have data and is away")));
+            if absent.is_empty() && candidates.is_empty() {
+                words.push("this node may lack data, and it knows no other member".to_owned());
+            }
+        }
+        if waited && words.is_empty() {
             let is_alone = candidates.is_empty() && !self.serve_alone;
             return match seeds.iter().find(|seed| seed.is_locked && is_alone) {
                 Some(seed) => self.waits_for(now, locked_out(seed)),
@@ -129,7 +144,6 @@ impl Bootstrap {
             let reached = obstacles.iter().filter(|member| member.reach == Reach::Reached);
             ask = reached.map(|member| member.id).collect();
         }
-        let mut words: Vec<_> = obstacles.iter().map(|member| member.describe()).collect();
         if !words.is_empty() {
             words.push(REMEDY.to_owned());
         }
@@ -177,17 +191,29 @@ mod tests {
         let address = SocketAddr::from(([10, 0, 0, 1], 7947));
         let id = NodeId::from_u128(1);
         let (name, is_older) = ("n1".to_owned(), false);
-        Candidate { id, name, address, gossip: address, is_older, syncing, reach, equal, error }
+        let (gossip, misses_member) = (address, false);
+        Candidate {
+            id,
+            name,
+            address,
+            gossip,
+            is_older,
+            syncing,
+            reach,
+            equal,
+            misses_member,
+            error,
+        }
     }
 
     fn after(waited: Duration, serve_alone: bool, members: &[Candidate]) -> Advice {
         let began = Clock::system().instant();
-        Bootstrap::new(began, WAIT, serve_alone).look(began + waited, members, &[], true)
+        Bootstrap::new(began, WAIT, serve_alone).look(began + waited, members, &[], None)
     }
 
     #[test]
     fn the_oldest_empty_node_serves_at_once_only_when_every_seed_is_empty_too() {
-        let at_once = |other: &Candidate, seeds: &[&[SocketAddr]], is_empty| {
+        let at_once = |other: &Candidate, seeds: &[&[SocketAddr]], is_empty: bool| {
             let seed = |addresses: &&[SocketAddr]| SeedAnswer {
                 seed: String::new(),
                 addresses: addresses.to_vec(),
@@ -196,7 +222,8 @@ mod tests {
             };
             let seeds: Vec<_> = seeds.iter().map(seed).collect();
             let (now, others) = (Clock::system().instant(), std::slice::from_ref(other));
-            Bootstrap::new(now, WAIT, false).look(now, others, &seeds, is_empty).serve
+            let absent = (!is_empty).then(BTreeSet::new);
+            Bootstrap::new(now, WAIT, false).look(now, others, &seeds, absent.as_ref()).serve
         };
         let empty = member(true, Reach::Reached, true);
         let (up, silent) = (empty.gossip, SocketAddr::from(([10, 0, 0, 9], 1)));
@@ -208,6 +235,24 @@ mod tests {
         assert!(!at_once(&empty, &[], true));
         assert!(!at_once(&member(true, Reach::Unreached, false), &[&[up]], true));
         assert!(!at_once(&Candidate { is_older: true, ..empty }, &[&[up]], true));
+    }
+
+    #[test]
+    fn a_node_that_knows_of_data_serves_only_once_every_member_is_equal() {
+        let look = |serve_alone, members: &[Candidate], absent: &[&str]| {
+            let began = Clock::system().instant();
+            let absent = absent.iter().map(|name| (*name).to_owned()).collect();
+            Bootstrap::new(began, WAIT, serve_alone).look(began + WAIT, members, &[], Some(&absent))
+        };
+        let equal = [member(true, Reach::Reached, true)];
+        assert!(look(false, &equal, &[]).serve);
+        assert!(look(false, &equal, &["n2"]).waits_for.contains("n2 may have data and is away"));
+        assert!(look(true, &equal, &["n2"]).serve);
+        assert!(look(false, &[], &[]).waits_for.contains("knows no other member"));
+        assert!(!look(false, &[member(true, Reach::Unreached, true)], &[]).serve);
+        let waiting = [Candidate { misses_member: true, ..member(true, Reach::Reached, true) }];
+        assert!(look(false, &waiting, &[]).waits_for.contains("waiting for a member"));
+        assert!(look(true, &waiting, &[]).serve);
     }
 
     #[test]

@@ -158,6 +158,7 @@ impl PeerLink {
             SessionEnd::Paused => Some("storage_full"),
             SessionEnd::Stopped(Stop::Clocks) => Some("clock"),
             SessionEnd::Stopped(Stop::LetGo) => Some("let_go"),
+            SessionEnd::Stopped(Stop::Damaged) => Some("damaged"),
         };
         let failed = end == SessionEnd::Failed;
         self.sessions_failed = if failed { self.sessions_failed.saturating_add(1) } else { 0 };
@@ -175,7 +176,9 @@ impl PeerLink {
             SessionEnd::Done | SessionEnd::Failed => None,
             SessionEnd::Busy | SessionEnd::Stopped(Stop::Clocks) => Some(BUSY_WAIT),
             SessionEnd::Paused if self.shared.store.merge_pause().is_some() => Some(PAUSED_WAIT),
-            SessionEnd::Paused | SessionEnd::Stopped(Stop::LetGo) => Some(PEER_PAUSED_WAIT),
+            SessionEnd::Paused | SessionEnd::Stopped(Stop::LetGo | Stop::Damaged) => {
+                Some(PEER_PAUSED_WAIT)
+            }
         }
     }
 

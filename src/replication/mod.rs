@@ -15,8 +15,10 @@ mod system;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
@@ -98,6 +100,7 @@ impl Replication {
             runs: Arc::new(Semaphore::new(RUNS_HELD_MAX)),
             peers: self.peers.clone(),
             syncing: self.syncing.clone(),
+            misses_member: Arc::new(self.store.must_sync().into()),
             lags: Arc::default(),
             members: self.members.clone(),
         }
@@ -331,7 +334,7 @@ impl PeerLinks {
 
     /// Applies the bootstrap rule and returns whether this node may start serving.
     fn look(
-        &self,
+        &mut self,
         rule: &mut Bootstrap,
         syncing: &BTreeSet<NodeId>,
         seeds: &[SeedAnswer],
@@ -352,11 +355,20 @@ impl PeerLinks {
                 syncing: syncing.contains(id),
                 reach: status.reach,
                 equal: equal && status.last_sync_at.is_some(),
+                misses_member: held.is_some_and(|held| held.report.misses_member),
                 error: status.error,
             }
         };
         let candidates: Vec<_> = self.running.iter().map(candidate).collect();
-        let advice = rule.look(self.shared.clock.instant(), &candidates, seeds, own.records == 0);
+        let store = &self.shared.store;
+        if !store.must_sync() && (own.records > 0 || candidates.iter().any(|it| !it.syncing)) {
+            // If this fails, the records that follow still show it after a restart.
+            self.tasks.spawn(store.require_sync().map(drop));
+        }
+        let absent = store.must_sync().then(|| self.absent());
+        let misses_member = absent.as_ref().is_some_and(|absent| !absent.is_empty());
+        self.shared.misses_member.store(misses_member, Ordering::Relaxed);
+        let advice = rule.look(self.shared.clock.instant(), &candidates, seeds, absent.as_ref());
         advice.ask.into_iter().for_each(|id| self.order(id));
         if advice.say {
             tracing::warn!("waiting for the initial sync: {}", advice.waits_for);
@@ -365,6 +377,17 @@ impl PeerLinks {
             waits_for.send_replace(advice.waits_for);
         }
         advice.serve
+    }
+
+    /// Returns the names of the other members that this node cannot sync with. A name counts, not an
+    /// id, because a member that lost its disk comes back with a new id.
+    fn absent(&self) -> BTreeSet<String> {
+        let members = self.shared.members.borrow();
+        let mut names: BTreeSet<_> = members.iter().map(|(it, _)| it.name.clone()).collect();
+        for present in self.running.values().map(|running| &running.member).chain([&self.me]) {
+            names.remove(&present.name);
+        }
+        names
     }
 
     /// Requests a session with a random peer.

@@ -216,7 +216,7 @@ async fn take_pushed(
         let records =
             if is_large { shared.store.blocking(check).await? } else { check(&shared.store)? };
         match shared.store.apply_pushed(records, touched, replaced).await {
-            Ok(applied) => applied.lacking.is_empty(),
+            Ok(applied) => applied.is_complete(),
             Err(_) if shared.store.merge_pause().is_some() => {
                 // A session will deliver these once there is disk space. Keep the stream open for
                 // reports.

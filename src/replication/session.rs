@@ -109,7 +109,7 @@ impl Attempt {
         shared.metrics.sync_context_bytes.inc_by(stream.bytes_sent() + stream.bytes_received());
         self.initiator = Initiator::new(shared.limits, exchange.theirs());
         let report = self.compare(shared, id, &mut exchange).await?;
-        exchange.finish().await?;
+        exchange.finish(report.removed).await?;
         shared.finished(id, report, began);
         if self.initiator.peer().is_some_and(|first| !first.syncing) {
             shared.serve().await?;
@@ -126,16 +126,20 @@ impl Attempt {
         exchange: &mut Exchange,
     ) -> Result<Report, StreamError> {
         loop {
-            let report = shared.report();
-            match self
-                .on_store(shared, move |initiator, store| initiator.poll(store, report))
-                .await?
-            {
+            let report = Report { removed: exchange.removed(), ..shared.report() };
+            let step = self.on_store(shared, move |initiator, store| initiator.poll(store, report));
+            let step = step.await?;
+            exchange.check()?;
+            match step {
                 Step::Apply(records) => {
                     self.merge(shared, exchange, records, Vec::new()).await?;
                 }
                 Step::ApplyOutlines(outlines) => {
                     self.merge(shared, exchange, Vec::new(), outlines).await?;
+                }
+                // The peer would take the session for a whole one. Finishing it here reports why not.
+                Step::Send(Request::End { .. }) if shared.store.damage().is_some() => {
+                    return Ok(Report::default());
                 }
                 Step::Send(request) => {
                     let first = self.initiator.peer().is_none();
@@ -243,6 +247,7 @@ pub(super) async fn respond(
         let (report, busy) = (shared.report(), shared.is_busy());
         let responder = Responder { report, busy, limits: shared.limits };
         let reply = shared.store.blocking(move |store| responder.respond(request, store)).await?;
+        exchange.check()?;
         // During the initial sync, both sides may have started a session at the same moment. This
         // node's own is fetching the same records, and does it faster.
         let is_redundant =
@@ -263,12 +268,13 @@ pub(super) async fn respond(
         send(stream, &response).await?;
     };
     let first = first.ok_or_else(StreamError::unexpected)?;
-    exchange.finish().await?;
+    exchange.finish(last.removed).await?;
     shared.finished(from.id, last, began);
     if !first.syncing {
         shared.serve().await?;
     }
-    send(stream, &Response::Ended(shared.report())).await?;
+    let report = Report { removed: exchange.removed(), ..shared.report() };
+    send(stream, &Response::Ended(report)).await?;
     // Wait for the initiator to close the stream.
     stream.receive_within(SILENCE_MAX).await?;
     Ok(())
@@ -358,6 +364,7 @@ async fn call(stream: &mut Stream, request: &Request) -> Result<Response, Stream
         Response::Busy => Err(SessionError::Busy.into()),
         Response::Refused(Stop::Clocks) => Err(StreamError::Clocks),
         Response::Refused(Stop::LetGo) => Err(StreamError::PeerGuards),
+        Response::Refused(Stop::Damaged) => Err(StreamError::PeerDamaged),
         response => Ok(response),
     }
 }

@@ -14,6 +14,7 @@ use crate::config;
 use crate::model::member::{HeldReport, PeerStatus, Reach, Report};
 use crate::model::{Member, MemberState, NodeId, Timestamp};
 use crate::peer::Dialer;
+use crate::proto::context::RUNS_STORED_MAX;
 use crate::proto::membership::MEMBERS_MAX;
 use crate::proto::reconcile::{Replica, SessionLimits};
 use crate::store::{ExchangeError, Store, WriteError};
@@ -29,7 +30,7 @@ const ROUND_TRIP_MAX: Duration = Duration::from_secs(5);
 /// Once a session has received this many records, incoming sessions are asked to wait.
 const LARGE_SESSION_RECORDS: u64 = 1000;
 /// The budget for peers' context runs across all sessions. Each run takes about 100 bytes.
-pub(super) const RUNS_HELD_MAX: usize = 1 << 20;
+pub(super) const RUNS_HELD_MAX: usize = 2 * RUNS_STORED_MAX;
 
 /// The handles that every replication task needs. Cheap to clone.
 #[derive(Clone)]
@@ -44,6 +45,8 @@ pub(super) struct Shared {
     pub(super) due: mpsc::Sender<NodeId>,
     pub(super) peers: watch::Sender<BTreeMap<NodeId, PeerStatus>>,
     pub(super) syncing: watch::Sender<bool>,
+    /// See [`Report::misses_member`].
+    pub(super) misses_member: Arc<AtomicBool>,
     pub(super) lags: Arc<Mutex<BTreeMap<NodeId, Lag>>>,
     /// Has a single permit; see [`Turn`].
     pub(super) turn: Arc<Semaphore>,
@@ -63,6 +66,8 @@ impl Shared {
             fingerprint: root.fingerprint(),
             records: root.count,
             syncing: self.is_syncing(),
+            misses_member: self.is_syncing() && self.misses_member.load(Ordering::Relaxed),
+            removed: 0,
             now,
         }
     }

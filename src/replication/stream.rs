@@ -54,10 +54,12 @@ pub(super) enum StreamError {
     Clocks,
     #[error(
         "this node is missing many live values that it once had, so the peer is keeping them; if \
-         this node lost data, restart it with an empty data directory; if they were deleted, run \
-         `kvs sync --let-go` on the peer"
+         this node lost data, stop it and run `kvs repair`; if they were deleted, run `kvs sync \
+         --let-go` on the peer"
     )]
     PeerGuards,
+    #[error("the peer is damaged, so only part of the data was exchanged; run `kvs repair` there")]
+    PeerDamaged,
     #[error("the memory budget for peer contexts is exhausted")]
     NoRoom,
 }
@@ -75,6 +77,7 @@ impl StreamError {
         match self {
             Self::Clocks => Some(Stop::Clocks),
             Self::PeerGuards | Self::Exchange(ExchangeError::Guarded(_)) => Some(Stop::LetGo),
+            Self::PeerDamaged | Self::Exchange(ExchangeError::Damaged) => Some(Stop::Damaged),
             _ => None,
         }
     }

@@ -3,17 +3,20 @@
 //! Reads go straight to the [`engine`] (`read`). Every change, whether from a client, a peer or
 //! expiry, goes through a single writer (`write`) and becomes visible only once it is durable.
 //! `families` defines what is stored, one file per kind of data. `ask` has the request and response
-//! types, and `session` is the store's part in syncing with a peer.
+//! types, and `session` is the store's part in syncing with a peer. `damage` and [`repair`] deal with
+//! a disk that has lost data.
 
 mod ask;
 pub mod audit;
 pub mod backup;
+mod damage;
 pub mod engine;
 mod error;
 mod families;
 pub mod feed;
 mod read;
 mod reclaim;
+pub mod repair;
 mod session;
 mod settings;
 mod state;
@@ -31,7 +34,7 @@ pub mod layout {
     pub use super::families::stored::{Body, Marks, Revisions, Stored, Touched, decode_summary};
 }
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use tokio::sync::{Notify, Semaphore, broadcast, mpsc};
@@ -47,6 +50,8 @@ pub use ask::{
     TxnDone, Write, Written,
 };
 use audit::{AuditLog, Author};
+pub use damage::Damage;
+use damage::Sound;
 use engine::{Engine, Family};
 pub use engine::{StorageError, memory, rocks};
 pub use error::WriteError;
@@ -68,7 +73,7 @@ use session::Witnesses;
 pub use session::{Exchange, ExchangeError, Opening};
 pub use settings::Settings;
 use state::DiskState;
-pub use state::{Obstacle, StorageRoom};
+pub use state::{Obstacle, REPAIR_ADVICE, StorageRoom};
 pub(crate) use write::Queued;
 use write::crowding::Cooldown;
 pub(crate) use write::crowding::Overrun;
@@ -84,9 +89,11 @@ const QUEUE_JOBS_MAX: usize = 1024;
 /// State shared by the writer and all handles of a [`Store`].
 struct Shared {
     engine: Arc<dyn Engine>,
+    sound: Sound,
     clock: Clock,
     metrics: Arc<Metrics>,
     settings: Settings,
+    digest_key: ElementKey,
     identity: Identity,
     /// See [`meta::FORMER_IDS`].
     former_ids: Vec<NodeId>,
@@ -101,11 +108,18 @@ struct Shared {
     recent: Recent,
     system: tokio::sync::watch::Sender<Arc<SystemSet>>,
     is_filled: AtomicBool,
+    must_sync: AtomicBool,
 
     /// The feed's in-memory ring.
     feed: broadcast::Sender<Arc<FeedEntry>>,
     watchers: Mutex<Watchers>,
     witnesses: Mutex<Witnesses>,
+    /// How often storage has been reopened. A session must not outlive one of those.
+    reopenings: AtomicU64,
+    /// How many records have been removed without a replacement.
+    removed: AtomicU64,
+    /// Sessions that open before this may remove any number of values.
+    lets_go_until: Mutex<Option<tokio::time::Instant>>,
     audit: Option<AuditLog>,
     disk: Mutex<DiskState>,
     cooldown: Cooldown,
@@ -141,9 +155,26 @@ impl Store {
     /// Opens the store, reading the records that the saved digest does not cover. The caller must
     /// run the returned writer, or writes will never complete.
     ///
+    /// Damage that has spared the records, the context and the metadata is repaired on the way.
+    ///
     /// # Errors
-    /// Fails if the data is damaged or belongs to a different cluster.
+    /// Fails if the data needs [`repair::repair`] or belongs to a different cluster.
     pub fn open(
+        engine: Arc<dyn Engine>,
+        clock: Clock,
+        metrics: Arc<Metrics>,
+        settings: &Settings,
+    ) -> Result<(Self, Writer), OpenError> {
+        match Self::load(engine.clone(), clock.clone(), metrics.clone(), settings) {
+            Err(OpenError::Storage(why)) if why.is_damage() => {
+                repair::rebuild(engine.as_ref(), &ElementKey::new(&settings.digest_key), &why)?;
+                Self::load(engine, clock, metrics, settings)
+            }
+            opened => opened,
+        }
+    }
+
+    fn load(
         engine: Arc<dyn Engine>,
         clock: Clock,
         metrics: Arc<Metrics>,
@@ -153,20 +184,25 @@ impl Store {
         let digest_key = ElementKey::new(&settings.digest_key);
         let (saved_digest, leaves) = SavedDigest::load(engine.as_ref(), &digest_key)?;
         let tree = Tree::complete(engine.as_ref(), &digest_key, leaves, &saved_digest.gaps())?;
-        let bookkeeping = Bookkeeping::load(engine.as_ref())?;
-        let window = Window::open(engine.as_ref(), &clock, settings.boot.as_deref())?;
+        let window = Window::open(engine.as_ref(), &clock, settings.boot.as_deref(), 1)?;
+        let mut bookkeeping = Bookkeeping::load(engine.as_ref())?;
+        bookkeeping.marker = bookkeeping.marker.vouch(&digest_key, tree.digest.root().all)?;
+        let must_sync = meta::get::<()>(engine.as_ref(), meta::MUST_SYNC)?.is_some();
         let knowledge = Knowledge::load(engine.as_ref())?;
         let has_served = meta::get::<()>(engine.as_ref(), meta::FILLED)?.is_some();
         let system = meta::get(engine.as_ref(), meta::SYSTEM)?.unwrap_or_default();
         let (opened_at, lines_copied) = (clock.instant(), bookkeeping.audit.first - 1);
         let shared = Arc::new(Shared {
+            sound: Sound::new(engine.clone()),
             settings: settings.clone(),
+            digest_key,
             identity,
             former_ids: meta::get(engine.as_ref(), meta::FORMER_IDS)?.unwrap_or_default(),
             opened_at,
             tree: tree.into(),
             saved_digest: saved_digest.into(),
             is_filled: (has_served || !knowledge.actors.is_empty()).into(),
+            must_sync: must_sync.into(),
             knowledge: knowledge.into(),
             bookkeeping: Mutex::default(),
             watchers: Mutex::new(Watchers::new(window.latest())),
@@ -175,6 +211,9 @@ impl Store {
             system: tokio::sync::watch::Sender::new(Arc::new(system)),
             feed: broadcast::Sender::new(settings.feed_entries_max),
             witnesses: Mutex::default(),
+            reopenings: 0.into(),
+            removed: 0.into(),
+            lets_go_until: Mutex::default(),
             audit: settings.audit_bytes_max.map(|limit| AuditLog::new(limit, lines_copied)),
             disk: DiskState::new(settings.free_bytes_min, metrics.clone()).into(),
             cooldown: Cooldown::new(opened_at),
@@ -274,7 +313,9 @@ impl Store {
             saved.expect("the saved digest can be read");
             let cached = self.shared.bookkeeping();
             let stored = Bookkeeping::load(engine).expect("the meta entries can be read");
-            assert_eq!(Bookkeeping { due: cached.due, ..stored }, cached);
+            let marker = stored.marker.vouch(&self.shared.digest_key, tree.digest.root().all);
+            let marker = marker.expect("the last commit left these records");
+            assert_eq!(Bookkeeping { due: cached.due, marker, ..stored }, cached);
             let mut problems = Vec::new();
             let mut report = |found| problems.push(found);
             let mut check = Check::new(engine, &|_| {}, &mut report);

@@ -4,28 +4,37 @@
 //! 2. [`Store::exchange`] receives the peer's copy, and [`Exchange::apply`] merges the differences.
 //! 3. [`Exchange::finish`] unites the contexts. This is only safe after a complete session, because
 //!    a write that is in the context but never arrived would look deleted.
+//!
+//! # The guard
+//! A value can only be deleted by a write to its key. So a peer cannot have deleted more of this
+//! node's values than it has seen writes that this node has not. If a session would remove many
+//! more than that, the peer has lost records in a way that it did not notice. The values then stay,
+//! everything else is still exchanged, and the session is not whole.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use super::families::Group;
-use super::families::meta::{self, LastSessions};
+use super::families::meta::{self, Suspects};
 use super::write::merge::Via;
-use super::{Applied, Store, WriteError, lock};
+use super::{Applied, REPAIR_ADVICE, Shared, Store, WriteError, lock};
 use crate::model::{Dot, Key, NodeId, Record, Timestamp};
 use crate::proto::context::{Context, Run};
 use crate::proto::membership::MEMBERS_MAX;
 use crate::proto::wire::Outline;
 
-/// A session with a recently synced peer may remove a tenth of the live values, within these
-/// bounds. The upper bound limits the number of keys a session keeps in memory.
-const LET_GO_MIN: u64 = 1000;
-const LET_GO_MAX: u64 = 250_000;
+/// The guard tolerates removals without a reason up to a tenth of the live values, within these
+/// bounds. The upper bound also limits the number of keys that a session keeps in memory.
+const TOLERATED_MIN: u64 = 16;
+const SPARED_MAX: u64 = 250_000;
 /// The number of postponed removals per job.
 const LET_GO_STEP: usize = 256;
-/// Stored as the last session time of a peer that tripped the guard, so that the guard never
-/// expires.
-const STOPPED: Timestamp = Timestamp::MAX;
+/// How long [`Store::allow_letting_go`] lifts the guard for new sessions.
+const ALLOWED_FOR: Duration = Duration::from_secs(30);
 
 /// Which of this node's writes each peer is known to have seen.
 pub(super) type Witnesses = BTreeMap<NodeId, Context>;
@@ -39,6 +48,9 @@ pub struct Opening {
     pub high: Timestamp,
     /// The actor at the time of the copy.
     actor: Option<u64>,
+    /// The store's counters from just before the copy.
+    reopenings: u64,
+    removed: u64,
 }
 
 /// Why a session was aborted. Records that were already merged are kept.
@@ -50,13 +62,19 @@ pub enum ExchangeError {
     /// The context that was sent to the peer is no longer valid.
     #[error("this node has switched to a new actor; the session will be retried")]
     NewActor,
-    /// The session would remove more than this many live values, so none were removed.
+    /// Storage was reopened, so the context that was sent may no longer be valid.
+    #[error("storage was reopened; the session will be retried")]
+    Reopened,
+    /// The session would remove this many live values, so they were kept.
     #[error(
-        "the peer lacks more than {0} live values that it once had, so this node keeps them; if \
-         the peer lost data, restart it with an empty data directory; if they were deleted, run \
-         `kvs sync --let-go` on this node"
+        "the peer lacks {0} live values that it once had, so this node keeps them; if the peer lost \
+         data, stop it and run `kvs repair` there; if they were deleted, run `kvs sync --let-go` \
+         on this node"
     )]
     Guarded(u64),
+    /// Everything sound was exchanged, but this node cannot read all of its records.
+    #[error("this node is damaged, so only part of the data was exchanged; {REPAIR_ADVICE}")]
+    Damaged,
 }
 
 /// One side of an open session.
@@ -64,13 +82,22 @@ pub enum ExchangeError {
 pub struct Exchange {
     store: Store,
     peer: NodeId,
-    own: Arc<Context>,
+    own: Opening,
+    opened_at: Instant,
     theirs: Arc<Context>,
     their_high: Timestamp,
-    /// The limit on live values that this session may remove, if any.
-    let_go_max: Option<u64>,
-    /// Keys to remove at the end of the session, unless they exceed the limit.
+    /// Whether the last session with this peer tripped the guard. Its unseen writes have piled up
+    /// since, so they no longer explain anything.
+    is_suspect: bool,
+    /// How many writes the peer has seen that this node has neither seen nor received.
+    unseen: u64,
+    /// How many more removals than that the guard tolerates.
+    tolerated: u64,
+    /// Keys to remove unless the guard trips.
     spared: BTreeSet<Key>,
+    /// How many spared keys the guard has let through, and how many it has held back.
+    passed: u64,
+    held_back: u64,
     let_go: u64,
 }
 
@@ -83,6 +110,8 @@ impl Store {
     pub async fn open_session(&self, peer_clock: Timestamp) -> Result<Option<Opening>, WriteError> {
         let reading = (peer_clock, self.shared.clock.instant());
         while self.shared.confirms(reading, self.shared.now()) {
+            let reopenings = self.shared.reopenings.load(Ordering::SeqCst);
+            let removed = self.shared.removed.load(Ordering::SeqCst);
             let is_open = self.run(None, move |group| {
                 if !group.shared.confirms(reading, group.now) {
                     return Ok(false);
@@ -97,13 +126,19 @@ impl Store {
                 Ok(true)
             });
             if is_open.await? {
-                let knowledge = self.shared.knowledge();
-                let (context, stamps) = (knowledge.context.clone(), knowledge.stamps);
-                let actor = stamps.last.map(|dot| dot.actor);
-                return Ok(Some(Opening { context, high: stamps.totals.high, actor }));
+                return Ok(Some(self.opening(reopenings, removed)));
             }
         }
         Ok(None)
+    }
+
+    fn opening(&self, reopenings: u64, removed: u64) -> Opening {
+        let knowledge = self.shared.knowledge();
+        let (stamps, is_damaged) = (knowledge.stamps, self.damage().is_some());
+        // A damaged node cannot vouch for its context.
+        let context = if is_damaged { Arc::default() } else { knowledge.context.clone() };
+        let actor = stamps.last.map(|dot| dot.actor);
+        Opening { context, high: stamps.totals.high, actor, reopenings, removed }
     }
 
     /// Starts the exchange with a peer that has received `own` and sent `theirs`.
@@ -122,15 +157,8 @@ impl Store {
         {
             return Err(ExchangeError::NewActor);
         }
-        let (now, kept) = (self.shared.now(), self.shared.settings.tombstones_kept);
-        // A peer that synced this recently would have sent tombstones for its deletes. Once one
-        // peer trips the guard, it applies to all, since others may have copied that peer's data.
-        let guards =
-            |(id, at): (NodeId, Timestamp)| at == STOPPED || (id == peer && now.since(at) < kept);
-        let sessions = meta::get::<LastSessions>(self.shared.engine.as_ref(), meta::SESSIONS);
-        let is_guarded = sessions.map_err(WriteError::Failed)?.into_iter().flatten().any(guards);
-        let let_go_max =
-            is_guarded.then(|| (self.shared.tree().counts.keys / 10).clamp(LET_GO_MIN, LET_GO_MAX));
+        let suspects = meta::get::<Suspects>(self.shared.engine.as_ref(), meta::SUSPECTS);
+        let is_suspect = suspects.map_err(WriteError::Failed)?.is_some_and(|it| it.contains(&peer));
         let (written, seen) = (self.written(&own.context), self.written(&theirs));
         let mut witnesses = self.witnesses();
         if witnesses.len() > MEMBERS_MAX {
@@ -141,8 +169,22 @@ impl Store {
         let known = witnesses.entry(peer).or_default();
         known.remove(&written);
         known.unite(&seen);
-        let (store, own, spared) = (self.clone(), own.context.clone(), BTreeSet::new());
-        Ok(Exchange { store, peer, own, theirs, their_high, let_go_max, spared, let_go: 0 })
+        drop(witnesses);
+        Ok(Exchange {
+            store: self.clone(),
+            peer,
+            own: own.clone(),
+            opened_at: self.shared.clock.instant(),
+            unseen: theirs.without(&self.context()).count(),
+            theirs,
+            their_high,
+            is_suspect,
+            tolerated: (self.shared.tree().counts.keys / 10).clamp(TOLERATED_MIN, SPARED_MAX),
+            spared: BTreeSet::new(),
+            passed: 0,
+            held_back: 0,
+            let_go: 0,
+        })
     }
 
     /// Returns whether this process can keep `actor`. If a peer has `seen` more writes than this
@@ -165,12 +207,9 @@ impl Store {
         .await
     }
 
-    /// Allows the next complete session with each peer to remove any number of live values.
-    ///
-    /// # Errors
-    /// Fails on shutdown or a storage error.
-    pub async fn allow_letting_go(&self) -> Result<(), WriteError> {
-        self.put_meta(meta::SESSIONS, meta::encode(&LastSessions::new())).await
+    /// Lifts the guard for running sessions and those that open in the next 30 seconds.
+    pub fn allow_letting_go(&self) {
+        *lock(&self.shared.lets_go_until) = Some(self.shared.clock.instant() + ALLOWED_FOR);
     }
 
     /// Records that `peer` has seen these writes.
@@ -210,25 +249,24 @@ impl Store {
     }
 }
 
-/// Stores the session time at a coarse resolution, so that most idle sessions need no disk sync.
-fn note_session(group: &mut Group<'_>, peer: NodeId, at: Timestamp) -> Result<(), WriteError> {
-    let kept = group.shared.settings.tombstones_kept;
-    let mut sessions: LastSessions = group.meta(meta::SESSIONS)?.unwrap_or_default();
-    // A session that started before the operator lifted the guard must not reinstate it.
-    let is_guarded = sessions.iter().any(|(id, last)| *id == peer || *last == STOPPED);
-    if at == STOPPED && !is_guarded {
-        return Ok(());
+/// Records whether the last session with `peer` tripped the guard.
+fn set_suspect(group: &mut Group<'_>, peer: NodeId, is_suspect: bool) -> Result<(), WriteError> {
+    let mut suspects: Suspects = group.meta(meta::SUSPECTS)?.unwrap_or_default();
+    if suspects.len() > MEMBERS_MAX {
+        suspects.pop_first();
     }
-    if sessions.get(&peer).is_some_and(|last| at.distance(*last) < kept / 24) {
-        return Ok(());
+    let has_changed = if is_suspect { suspects.insert(peer) } else { suspects.remove(&peer) };
+    if has_changed {
+        group.put_meta(meta::SUSPECTS, &suspects);
     }
-    sessions.retain(|_, last| group.now.since(*last) < kept);
-    if sessions.len() > MEMBERS_MAX {
-        sessions.pop_first();
-    }
-    sessions.insert(peer, at);
-    group.put_meta(meta::SESSIONS, &sessions);
     Ok(())
+}
+
+impl Opening {
+    fn check(&self, shared: &Shared) -> Result<(), ExchangeError> {
+        let is_current = shared.reopenings.load(Ordering::SeqCst) == self.reopenings;
+        if is_current { Ok(()) } else { Err(ExchangeError::Reopened) }
+    }
 }
 
 impl Exchange {
@@ -236,6 +274,22 @@ impl Exchange {
     #[must_use]
     pub fn theirs(&self) -> Arc<Context> {
         self.theirs.clone()
+    }
+
+    /// Checks that the context that was sent is still valid. Call this after reading from the store
+    /// and before sending what was read.
+    ///
+    /// # Errors
+    /// Fails if storage has been reopened.
+    pub fn check(&self) -> Result<(), ExchangeError> {
+        self.own.check(&self.store.shared)
+    }
+
+    /// How many records this node has removed since it copied its context. The peer needs this for
+    /// [`Self::finish`].
+    #[must_use]
+    pub fn removed(&self) -> u64 {
+        self.store.shared.removed.load(Ordering::SeqCst) - self.own.removed
     }
 
     /// Merges the peer's records for some keys. They are durable when this returns.
@@ -247,15 +301,14 @@ impl Exchange {
         records: Vec<(Key, Record)>,
         outlines: Vec<Outline>,
     ) -> Result<Applied, ExchangeError> {
-        let applied = self.merge(records, outlines).await?;
-        match self.let_go_max {
-            Some(limit) if self.spared.len() as u64 > limit => {
-                let peer = self.peer;
-                self.store.run(None, move |group| note_session(group, peer, STOPPED)).await?;
-                return Err(ExchangeError::Guarded(limit));
-            }
-            Some(_) => {}
-            None => self.let_spared_go().await?,
+        let applied = self.merge(records, outlines, true).await?;
+        self.unseen = self.unseen.saturating_sub(applied.announced);
+        self.spared.extend(applied.spared.iter().cloned());
+        let spared = self.spared.len() as u64;
+        // Removals with a reason don't wait for the end, so that brief sessions make progress.
+        let is_explained = !self.is_suspect && self.passed + spared <= self.unseen;
+        if spared > SPARED_MAX || (is_explained && self.spared.len() >= LET_GO_STEP) {
+            self.judge_spared().await?;
         }
         Ok(applied)
     }
@@ -264,40 +317,71 @@ impl Exchange {
         &mut self,
         records: Vec<(Key, Record)>,
         outlines: Vec<Outline>,
-    ) -> Result<Applied, WriteError> {
-        let via = Via::Session { seen: self.theirs(), spares: self.let_go_max.is_some() };
+        spares: bool,
+    ) -> Result<Applied, ExchangeError> {
+        let via = Via::Session { seen: self.theirs(), high: self.their_high, spares };
         let merge = move |group: &mut Group<'_>| group.merge(records, outlines, &via);
         let applied = self.store.run(Some("merge"), merge).await?;
         self.let_go += applied.let_go;
-        self.spared.extend(applied.spared.iter().cloned());
-        applied.require_all()
+        self.check()?;
+        Ok(applied.require_all()?)
     }
 
-    async fn let_spared_go(&mut self) -> Result<(), WriteError> {
-        self.let_go_max = None;
-        while !self.spared.is_empty() {
-            let keys = std::iter::from_fn(|| self.spared.pop_first()).take(LET_GO_STEP);
+    /// Removes the spared values, unless that trips the guard.
+    async fn judge_spared(&mut self) -> Result<(), ExchangeError> {
+        let mut spared = std::mem::take(&mut self.spared);
+        let count = spared.len() as u64;
+        let explained = if self.is_suspect { 0 } else { self.unseen };
+        let is_allowed = *lock(&self.store.shared.lets_go_until) >= Some(self.opened_at);
+        let is_too_many = self.passed + count > explained.saturating_add(self.tolerated);
+        if self.held_back > 0 || (count > 0 && is_too_many && !is_allowed) {
+            self.held_back += count;
+            return Ok(());
+        }
+        self.passed += count;
+        while !spared.is_empty() {
+            let keys = std::iter::from_fn(|| spared.pop_first()).take(LET_GO_STEP);
             let absent = keys.map(|key| (key, None)).collect();
-            self.merge(Vec::new(), absent).await?;
+            // A group that is full leaves some keys for the next one.
+            spared.extend(self.merge(Vec::new(), absent, false).await?.spared);
         }
         Ok(())
     }
 
     /// Completes the session. Call this only after all keys have been compared and all of the
-    /// peer's records merged.
+    /// peer's records merged. `removed` is the peer's [`Self::removed`] at that point.
     ///
     /// # Errors
-    /// Fails on shutdown or a storage error.
-    pub async fn finish(mut self) -> Result<(), ExchangeError> {
-        self.let_spared_go().await?;
-        let (peer, high, news) = (self.peer, self.their_high, self.theirs.without(&self.own));
+    /// See [`ExchangeError`]. The session is then not whole.
+    pub async fn finish(&mut self, removed: u64) -> Result<(), ExchangeError> {
+        // The writes behind those removals may be too recent for the context that the peer sent.
+        self.unseen = self.unseen.saturating_add(removed);
+        self.judge_spared().await?;
+        let peer = self.peer;
+        if self.held_back > 0 {
+            self.store.run(None, move |group| set_suspect(group, peer, true)).await?;
+            return Err(ExchangeError::Guarded(self.held_back));
+        }
+        let (own, high, was_suspect) = (self.own.clone(), self.their_high, self.is_suspect);
+        let news = self.theirs.without(&own.context);
         let unite = self.store.run(None, move |group| {
+            if let Err(error) = own.check(group.shared) {
+                return Ok(Err(error));
+            }
+            if group.shared.sound.damage().is_some() {
+                return Ok(Err(ExchangeError::Damaged));
+            }
+            if was_suspect {
+                set_suspect(group, peer, false)?;
+            }
             group.pending.seen.unite(&news.without(&group.context));
+            // The context now includes writes that the peer removed, without the reasons.
+            group.count_removals(u32::try_from(removed).unwrap_or(u32::MAX));
             group.totals().raise(high);
-            note_session(group, peer, group.now)
+            Ok(Ok(()))
         });
-        unite.await?;
-        self.store.note_seen(peer, &self.own);
+        unite.await??;
+        self.store.note_seen(peer, &self.own.context);
         Ok(())
     }
 }

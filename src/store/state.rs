@@ -19,6 +19,10 @@ pub(super) const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// The writer also checks the disk after writing this much.
 pub(super) const CHECK_AFTER_BYTES: usize = 4 << 20;
 
+/// What to do about damage that a running node cannot repair.
+pub const REPAIR_ADVICE: &str =
+    "stop this node, run `kvs repair --data-dir DIR` on its data directory and start it again";
+
 /// Why storage is not accepting writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Obstacle {
@@ -35,6 +39,8 @@ pub enum Obstacle {
     },
     /// Storage failed and is being reopened.
     Failed,
+    /// Storage is damaged. It is being checked, or cannot be reopened.
+    Damaged,
 }
 
 impl fmt::Display for Obstacle {
@@ -54,6 +60,12 @@ impl fmt::Display for Obstacle {
             ),
             Self::Failed => {
                 f.write_str("storage failed; writes are rejected until it has been reopened")
+            }
+            Self::Damaged => {
+                write!(
+                    f,
+                    "the data files are damaged; if this node does not recover, {REPAIR_ADVICE}"
+                )
             }
         }
     }
@@ -75,7 +87,7 @@ pub(super) struct DiskState {
     free_bytes_min: u64,
     /// The result of the latest disk check: `Gone` or `Low`.
     checked: Option<Obstacle>,
-    /// Set while the writer is reopening storage: `Full` or `Failed`.
+    /// Set while the writer is reopening storage: `Full`, `Failed` or `Damaged`.
     recovering: Option<Obstacle>,
     metrics: Arc<Metrics>,
 }
@@ -100,6 +112,7 @@ impl DiskState {
     pub fn set_recovering(&mut self, why: Option<&StorageError>) {
         self.recovering = why.map(|why| match why {
             StorageError::Full(_) => Obstacle::Full,
+            why if why.is_damage() => Obstacle::Damaged,
             _ => Obstacle::Failed,
         });
         self.metrics.storage_writable.set(self.obstacle().is_none().into());

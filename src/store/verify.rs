@@ -5,8 +5,8 @@ use uuid::Uuid;
 
 use super::StorageError;
 use super::engine::{Engine, Family};
-use super::families::check::{Check, RESTORE};
-pub use super::families::check::{Disagreement, Verified};
+use super::families::check::Check;
+pub use super::families::check::{Disagreement, REPAIR, Verified};
 use super::families::identity::{Identity, OpenError};
 use super::families::{audit, context, digest, expiry, feed, meta, records, reports, requests};
 use crate::proto::digest::ElementKey;
@@ -60,7 +60,7 @@ pub fn verify(
     };
     for (family, pass) in PASSES {
         if let Err(error) = pass(&mut check) {
-            check.found(family, b"", &format!("cannot be read completely: {error}"), RESTORE);
+            check.found(family, b"", &format!("cannot be read completely: {error}"), REPAIR);
         }
     }
     Ok(check.finish())

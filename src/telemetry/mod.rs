@@ -92,6 +92,8 @@ metrics! {
     storage_free_bytes: Gauge,
     /// 1 if storage accepts writes, 0 if the disk is full or failing.
     storage_writable: Gauge,
+    /// 1 if the data files are damaged and the node needs `kvs repair`.
+    storage_damaged: Gauge,
     /// 1 if the node is in read-only mode and rejects client writes.
     read_only: Gauge,
     /// Log lines dropped because stderr was blocked or closed.
@@ -123,7 +125,7 @@ metrics! {
     /// Attempts to connect to peers, by outcome: connected, unreachable, refused, malformed.
     peer_dials: Family<OneLabel, Counter>,
     /// Peers this node currently cannot sync with, by address and reason (`unreachable`, `refused`,
-    /// `malformed`, `session`, `storage_full`, `clock`, `let_go`).
+    /// `malformed`, `session`, `storage_full`, `clock`, `let_go`, `damaged`).
     peer_unreached: Family<PeerLabels, Gauge>,
     /// Seconds until the HTTPS or peer certificate expires; negative once it has expired.
     certificate_expires_seconds: Family<OneLabel, Gauge>,

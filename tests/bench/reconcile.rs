@@ -260,12 +260,7 @@ impl Side {
 
     fn report(&self) -> Report {
         let root = self.digest.root();
-        Report {
-            fingerprint: root.fingerprint(),
-            records: root.count,
-            syncing: false,
-            now: Timestamp::ZERO,
-        }
+        Report { fingerprint: root.fingerprint(), records: root.count, ..Report::default() }
     }
 }
 

@@ -3,17 +3,21 @@
 //! The disk outlives the node's process. Reads and commits can fail, and a power loss undoes
 //! unsynced commits. Like RocksDB, it rejects all commits after a failed one until it is reopened,
 //! and only then reveals whether that commit was applied. Reopening can take several attempts.
+//! While the process is down, the disk can also lose any run of commits.
 
-use std::collections::VecDeque;
-use std::ops::ControlFlow;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::{ControlFlow, Range};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use kvs::clock::Source;
-use kvs::model::{Header, Key, Timestamp};
-use kvs::store::engine::{Changes, Engine, Family, Item, StorageError, Visit};
+use kvs::model::{Header, Key, NodeId, Timestamp};
+use kvs::store::engine::{Changes, Engine, Family, Fill, Item, StorageError, Visit};
 use kvs::store::layout::{self, Stored};
 use kvs::store::memory::Memory;
+use rand::RngExt;
+use rand::rngs::StdRng;
 use tokio::time::Instant;
 
 use crate::clock::SimClock;
@@ -77,6 +81,11 @@ struct State {
     hidden_commit: Option<Commit>,
     /// How to undo the latest commits; empty when each commit is synced.
     unsynced: VecDeque<Vec<Item>>,
+    /// The numbers and changes of the commits that make up the disk. After a copy or a repair, the
+    /// first one stands for all earlier ones.
+    log: Vec<(usize, Vec<Item>)>,
+    /// The numbers of the commits that were lost, until the auditor has been told.
+    lost: Option<Range<usize>>,
 }
 
 pub struct Disk {
@@ -101,6 +110,8 @@ impl Disk {
             if *family == Family::Records {
                 let header = |value| Stored::decode_for(key, value).expect("an entry").header;
                 records.push((Key::from_bytes(key).expect("a key"), value.as_ref().map(header)));
+            } else if (*family, key.as_slice()) == (Family::Meta, b"suspects") {
+                panic!("VIOLATION: the guard of node {} has tripped", self.host.slot);
             } else if *family == Family::Superseded && value.is_some() {
                 reports += usize::from(layout::report_number(key).is_some());
             }
@@ -152,8 +163,7 @@ impl Disk {
         state.reopen_fails = 0;
     }
 
-    /// Copies the visible contents to a healthy disk.
-    pub fn copy(&self, host: Host) -> Self {
+    fn contents(&self) -> Vec<Item> {
         let mut held = Vec::new();
         for family in Family::ALL {
             let scanned = self.memory.scan(family, &[], None, &mut |key, value| {
@@ -162,10 +172,56 @@ impl Disk {
             });
             scanned.expect("memory does not fail");
         }
+        held
+    }
+
+    /// Copies the visible contents to a healthy disk.
+    pub fn copy(&self, host: Host) -> Self {
         let copy = Self::new(host);
         copy.state().commits = self.commits();
-        copy.change(held);
+        copy.state().log = vec![(0, self.contents())];
+        copy.change(self.contents());
         copy
+    }
+
+    /// Loses a random run of commits, but keeps those after it.
+    pub fn lose_commits(&self, rng: &mut StdRng) {
+        let mut state = self.state();
+        let count = state.log.len();
+        if count < 2 || state.lost.is_some() || state.broken {
+            return;
+        }
+        // Short runs near the end are the hardest to notice.
+        let first = count - 1 - rng.random_range(1..count).min(1 << rng.random_range(0..12));
+        let end = rng.random_range(first + 1..count).min(first + (1 << rng.random_range(0..12)));
+        state.lost = Some(state.log[first].0..state.log[end].0);
+        state.log.drain(first..end);
+        state.unsynced.clear();
+        let replay = &mut |new: &dyn Engine| {
+            new.commit(&state.log.iter().flat_map(|(_, writes)| writes.clone()).collect())
+        };
+        self.memory.replace(false, replay).expect("memory does not fail");
+    }
+
+    /// Whether commits were lost and no process has started since.
+    pub fn is_damaged(&self) -> bool {
+        self.state().lost.is_some()
+    }
+
+    /// Returns the commits that were lost before the last start, and what that start found.
+    pub fn take_loss(&self) -> Option<(Range<usize>, BTreeMap<Key, Header>, Vec<NodeId>)> {
+        let lost = self.state().lost.take()?;
+        let (mut records, mut ids) = (BTreeMap::new(), Vec::new());
+        for (family, key, value) in self.contents() {
+            let value = value.unwrap_or_default();
+            if family == Family::Records {
+                let header = Stored::decode_for(&key, &value).expect("an entry").header;
+                records.insert(Key::from_bytes(&key).expect("a key"), header);
+            } else if (family, key.as_slice()) == (Family::Meta, b"former_ids") {
+                ids = layout::decode_meta("former_ids", &value).expect("ids");
+            }
+        }
+        Some((lost, records, ids))
     }
 
     /// Undoes up to `count` unsynced commits and returns the number undone.
@@ -180,6 +236,7 @@ impl Disk {
             && let Some(undo) = { self.state().unsynced.pop_back() }
         {
             self.change(undo);
+            self.state().log.pop();
             self.state().commits -= 1;
             lost += 1;
         }
@@ -260,8 +317,18 @@ impl Engine for Disk {
             }
         }
         self.memory.commit(changes).expect("no swap is decided on a stale record");
+        state.log.push((commit.number, changes.writes.clone()));
         self.publish(&mut state, commit);
         Ok(())
+    }
+
+    fn replace(&self, _: bool, fill: &mut Fill<'_>) -> Result<Option<PathBuf>, StorageError> {
+        self.memory.replace(false, fill)?;
+        let contents = self.contents();
+        let mut state = self.state();
+        state.log = vec![(0, contents)];
+        state.unsynced.clear();
+        Ok(None)
     }
 
     fn reopen(&self) -> Result<(), StorageError> {
@@ -279,6 +346,8 @@ impl Engine for Disk {
             state.broken = false;
             state.opened += 1;
             if let Some(commit) = state.hidden_commit.take() {
+                let writes = state.hidden.clone();
+                state.log.push((commit.number, writes));
                 self.publish(&mut state, commit);
             }
             std::mem::take(&mut state.hidden)

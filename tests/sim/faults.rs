@@ -105,6 +105,7 @@ impl World {
             Event::Copied { at } => ("copied", here(at) && self.nodes[at].disk.is_readable()),
             Event::SetBack { at, .. } => ("set back", self.copies.contains_key(&at)),
             Event::Cloned { of, .. } => ("cloned", self.copies.contains_key(&of)),
+            Event::CommitsLost { at, .. } => ("commits lost", here(at)),
             Event::Synced { at } => ("synced", here(at)),
             Event::DaysPass => ("days pass", true),
             Event::Left { at, .. } => ("left", self.nodes[at].up.as_ref().is_some_and(Up::serves)),
@@ -161,6 +162,11 @@ impl World {
             Event::Copied { at } => self.copy(at),
             Event::SetBack { at, absent } => self.restore(at, at, absent),
             Event::Cloned { at, of, absent } => self.restore(at, of, absent),
+            Event::CommitsLost { at, absent } => {
+                self.take_down(at);
+                self.nodes[at].disk.lose_commits(&mut self.rng);
+                self.plan_after(absent, Action::Start(at));
+            }
             Event::Synced { at } => self.sync(at),
             Event::DaysPass => self.pass_days(),
             Event::Left { at, absent } => self.leave(at, absent),

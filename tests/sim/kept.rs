@@ -71,6 +71,16 @@ fn what_was_deleted_meanwhile_goes_from_any_disk_that_comes_back() {
     }
 }
 
+/// A disk that loses commits but keeps its context used to have their values deleted everywhere.
+#[test]
+fn lost_commits_delete_nothing_elsewhere() {
+    let at = Duration::from_secs;
+    let events = (1..5).map(|n| (at(4 * n), Event::CommitsLost { at: 0, absent: at(1) }));
+    let mut plan = Plan { tombstones_kept: DAY, ..plan(3, events) };
+    plan.load = Load { keys: 300, pause_ms_max: 50, ..LOAD };
+    assert_eq!(count(&run(plan), "commits lost"), 4);
+}
+
 /// A node's disk and clock are both rolled back. Its new writes used to lose silently to forgotten
 /// ones, which appeared to have seen all earlier writes from that node.
 #[test]

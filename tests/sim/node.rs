@@ -19,6 +19,7 @@ use kvs::replication::{Replication, SyncRequest};
 use kvs::store::engine::Engine;
 use kvs::store::identity::Identity;
 use kvs::store::identity::OpenError;
+use kvs::store::repair::repair;
 use kvs::store::writer::{Moment, Writer};
 use kvs::store::{Settings, Store};
 use kvs::telemetry::Metrics;
@@ -181,7 +182,14 @@ impl Node {
         }
         let (metrics, clock) = (Metrics::new(), Clock::from_source(self.clock.clone()));
         let failures = self.disk.failures();
-        let (store, writer) = match self.open(common, &metrics) {
+        let opened = match self.open(common, &metrics) {
+            Err(OpenError::Storage(why)) if why.is_damage() && self.disk.is_damaged() => {
+                repair(self.disk.as_ref(), &clock).expect("the disk can be repaired");
+                self.open(common, &metrics)
+            }
+            opened => opened,
+        };
+        let (store, writer) = match opened {
             Ok(opened) => opened,
             Err(_) if self.disk.failures() != failures => return false,
             Err(error) => panic!("the store does not open what it wrote: {error}"),

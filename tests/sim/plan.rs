@@ -131,6 +131,8 @@ pub enum Event {
     SetBack { at: usize, absent: Duration },
     /// A process is killed and restarts on a copy of another node's disk.
     Cloned { at: usize, of: usize, absent: Duration },
+    /// A process is killed, and its disk loses a run of commits but keeps the later ones.
+    CommitsLost { at: usize, absent: Duration },
     /// An operator runs `kvs sync`.
     Synced { at: usize },
     /// All clocks jump forward by two days.
@@ -283,6 +285,7 @@ impl Plan {
             8 => Event::Stopped { at, absent },
             9 => Event::Emptied { at, absent },
             10 | 13 => Event::CommitFails { at, applied: rng.random() },
+            18 => Event::CommitsLost { at, absent },
             11 => Event::Unreadable { at, lasting: lasting / 2 },
             12 => Event::Slow { at, lasting, ms_max: rng.random_range(10..2_000) },
             14 => Event::Left { at, absent },
@@ -294,7 +297,7 @@ impl Plan {
 }
 
 /// Number of random event kinds, not counting joins.
-const KINDS: u32 = 18;
+const KINDS: u32 = 19;
 
 impl Noise {
     fn draw(rng: &mut StdRng) -> Self {

@@ -404,6 +404,9 @@ impl World {
             return;
         }
         // None of its tasks has run yet.
+        if let Some((lost, records, ids)) = node.disk.take_loss() {
+            lock(&self.audit).disk_damaged(slot, &lost, &records, ids);
+        }
         self.audit_start(slot);
         let sources = self.sources(slot);
         if let Some(up) = &mut self.nodes[slot].up {

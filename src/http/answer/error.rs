@@ -446,6 +446,7 @@ impl From<StorageError> for Error {
             StorageError::Engine(_)
             | StorageError::Locked { .. }
             | StorageError::Unconfirmed
+            | StorageError::Corrupt(_)
             | StorageError::Damaged { .. } => Self::internal(error.to_string()),
         }
     }

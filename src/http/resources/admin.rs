@@ -80,7 +80,7 @@ struct SyncOptions<'a> {
 async fn sync(app: &Arc<App>, request: Request) -> Result<Response, Error> {
     let parse = |body: &Bytes| json::flag(&optional::<SyncOptions<'_>>(body)?.let_go, "let_go");
     if arguments(app, request, parse).await? {
-        app.state.store.allow_letting_go().await?;
+        app.state.store.allow_letting_go();
     }
     if !app.state.config.clustering_enabled {
         return answer::json(&Sessions { peers: Vec::new() });

@@ -22,7 +22,7 @@ use crate::http::state::{App, State};
 use crate::model::member::{PeerStatus, Reach};
 use crate::model::{Member, MemberState, NodeId, Timestamp};
 use crate::store::backup;
-use crate::store::{NodeMode, Obstacle, StorageRoom, Store};
+use crate::store::{NodeMode, Obstacle, REPAIR_ADVICE, StorageRoom, Store};
 use crate::telemetry::{NodeFigures, PeerFigures};
 
 /// A member's report is stale after this many sync intervals.
@@ -243,9 +243,19 @@ fn check_writable(state: &State, obstacle: Option<Obstacle>) -> Result<(), Error
     if let Some(obstacle) = obstacle {
         let code = match obstacle {
             Obstacle::Full | Obstacle::Low { .. } => Code::StorageFull,
-            Obstacle::Gone | Obstacle::Failed => Code::Overloaded,
+            Obstacle::Gone | Obstacle::Failed | Obstacle::Damaged => Code::Overloaded,
         };
         return Err(Error::new(code, obstacle.to_string()));
+    }
+    if let Some(damage) = state.store.damage() {
+        // Anyone may ask, so keys are only named if anyone may read them too.
+        let what = if damage.is_empty() || state.config.auth.keys_dir.is_some() {
+            "see the log for details".to_owned()
+        } else {
+            format!("this node cannot read {damage}")
+        };
+        let detail = format!("the data files are damaged: {what}; {REPAIR_ADVICE}");
+        return Err(Error::new(Code::Overloaded, detail));
     }
     state.clock_off().map_or(Ok(()), |skew| Err(Error::new(Code::Syncing, skew)))
 }
@@ -339,7 +349,7 @@ mod tests {
         let fresh = Duration::from_secs(30);
         let received = Clock::system().instant().into_std();
         let shows = |fingerprint| {
-            let report = Report { fingerprint, records: 0, syncing: false, now: Timestamp::ZERO };
+            let report = Report { fingerprint, ..Report::default() };
             let report = Some(HeldReport { report, at: Timestamp::ZERO, received });
             let known = PeerStatus { report, ..PeerStatus::default() };
             BTreeMap::from([(NodeId::from_u128(2), known)])

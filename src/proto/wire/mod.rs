@@ -229,6 +229,8 @@ pub enum Stop {
     Clocks,
     /// The session would remove too many live values.
     LetGo,
+    /// The sender cannot read all of its records.
+    Damaged,
 }
 
 /// A message on a push stream.

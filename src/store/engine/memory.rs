@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
+use std::path::PathBuf;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
 
-use super::{Changes, Engine, Family, StorageError, Visit};
+use super::{Changes, Engine, Family, Fill, StorageError, Visit};
 
 type Entries = BTreeMap<(Family, Vec<u8>), Bytes>;
 
@@ -64,5 +65,12 @@ impl Engine for Memory {
 
     fn reopen(&self) -> Result<(), StorageError> {
         Ok(())
+    }
+
+    fn replace(&self, _: bool, fill: &mut Fill<'_>) -> Result<Option<PathBuf>, StorageError> {
+        let new = Self::default();
+        fill(&new)?;
+        *self.entries.write().unwrap_or_else(PoisonError::into_inner) = new.entries();
+        Ok(None)
     }
 }

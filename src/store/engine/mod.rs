@@ -7,7 +7,7 @@ pub mod memory;
 pub mod rocks;
 
 use std::ops::ControlFlow;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
@@ -45,7 +45,7 @@ pub enum Family {
 }
 
 impl Family {
-    /// All families.
+    /// All families. The order determines their ids on disk, so add new ones at the end.
     pub const ALL: [Self; 13] = [
         Self::Records,
         Self::Values,
@@ -111,7 +111,10 @@ pub enum StorageError {
     /// The record cannot be sent to a peer until the next session confirms the clock.
     #[error("no peer has confirmed the clock since the record was written")]
     Unconfirmed,
-    /// The stored data is corrupt.
+    /// The engine's files are damaged or incomplete.
+    #[error("the data files are damaged: {0}")]
+    Corrupt(String),
+    /// An entry is malformed, or one that it refers to is missing.
     #[error("the record for key {key:?} is damaged: {problem}")]
     Damaged {
         /// The record's key, or the name of the damaged entry.
@@ -125,10 +128,19 @@ impl StorageError {
     pub(super) fn damaged(name: &str, problem: impl Into<String>) -> Self {
         Self::Damaged { key: name.to_owned(), problem: problem.into() }
     }
+
+    /// Whether stored data has been lost, so that trying again will not help.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        matches!(self, Self::Corrupt(_) | Self::Damaged { .. })
+    }
 }
 
 /// A scan callback, which receives each key and value.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
+
+/// Writes the contents of a new database; see [`Engine::replace`].
+pub type Fill<'a> = dyn FnMut(&dyn Engine) -> Result<(), StorageError> + 'a;
 
 /// An entry's family and key, and its value unless it is absent.
 pub type Item = (Family, Vec<u8>, Option<Bytes>);
@@ -223,6 +235,41 @@ pub trait Engine: Send + Sync + 'static {
     /// Fails on a full disk or a storage error. Reads may then still return the previous state, but
     /// writes fail until a reopen succeeds.
     fn reopen(&self) -> Result<(), StorageError>;
+
+    /// Moves all commits out of the write-ahead log, where one flipped bit would cost all later ones.
+    ///
+    /// # Errors
+    /// Fails on a full disk or a storage error.
+    fn flush(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    /// Returns the damage that a read or commit has run into, until [`Self::replace`] succeeds.
+    fn damage(&self) -> Option<StorageError> {
+        None
+    }
+
+    /// Replaces the whole database with the one that `fill` writes, which can still read the old
+    /// one. If `keeps_old` is set and there are files, returns where the old ones are kept.
+    ///
+    /// # Errors
+    /// Fails if `fill` does or there is no room for both databases. The old one then stays.
+    fn replace(
+        &self,
+        _keeps_old: bool,
+        _fill: &mut Fill<'_>,
+    ) -> Result<Option<PathBuf>, StorageError> {
+        Err(StorageError::Engine("this engine cannot be repaired".to_owned()))
+    }
+
+    /// Gathers the entries that damage may be hiding, if the engine has a way to do so. They can be
+    /// out of date.
+    ///
+    /// # Errors
+    /// Fails on a full disk or a storage error.
+    fn remains(&self) -> Result<Option<Box<dyn Engine>>, StorageError> {
+        Ok(None)
+    }
 
     /// Creates a point-in-time copy of the database in the new directory `dir`, using hard links
     /// where possible. Does not block writes.

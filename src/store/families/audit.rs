@@ -13,7 +13,7 @@ use crate::model::{Key, Timestamp, Version};
 use crate::store::StorageError;
 use crate::store::audit::Author;
 use crate::store::audit::chain::AuditHead;
-use crate::store::engine::Family;
+use crate::store::engine::{Engine, Family};
 
 /// A block is closed once it reaches this size.
 const BLOCK_BYTES: usize = 64 << 10;
@@ -78,6 +78,13 @@ impl Group<'_> {
         let entry = (*queue, self.pending.bookkeeping.audit_head);
         self.put_meta(meta::AUDIT, &entry);
     }
+}
+
+/// Returns the meta entry for an empty queue that continues the chain of lines in `engine`.
+pub fn empty_queue(engine: &dyn Engine) -> Vec<u8> {
+    let stored = meta::get::<(Log, AuditHead)>(engine, meta::AUDIT).ok().flatten();
+    let (_, head) = stored.unwrap_or_default();
+    meta::encode(&(Log { first: head.n + 1, next: head.n + 1, bytes: 0 }, head))
 }
 
 /// Checks that the queued lines form a hash chain that ends at the recorded head.

@@ -12,8 +12,7 @@ use crate::store::{Counts, StorageError};
 const PROGRESS_ENTRIES: u64 = 1000;
 
 /// Advice for damage that prevents the node from starting or serving.
-pub const RESTORE: &str = "restore the data directory from a backup, or, in a cluster, start the \
-                           node with an empty one so that it copies the data from its peers";
+pub const REPAIR: &str = "run `kvs repair` on the data directory, or restore a backup";
 /// Advice for an entry that nothing refers to.
 pub const HARMLESS: &str = "it wastes disk space but is otherwise harmless";
 

@@ -12,11 +12,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::check::{Check, RESTORE};
+use super::check::{Check, REPAIR};
 use super::stored::Stored;
 use super::{Group, Pending, meta, scan_while};
 use crate::model::{Dot, Key, Timestamp};
-use crate::proto::context::{Context, Run};
+use crate::proto::context::{Context, RUNS_STORED_MAX, Run};
 use crate::store::engine::{Engine, Family};
 use crate::store::{Shared, StorageError, Store};
 
@@ -56,6 +56,8 @@ pub struct Stamps {
     pub totals: Totals,
     /// This process's last write. If `None`, the next write picks a new actor.
     pub last: Option<Dot>,
+    /// The last dot that this process gave to a removal; see [`Group::count_removals`].
+    pub last_removal: Option<Dot>,
     /// The value of `last` when a peer's context last ruled out a resumed snapshot.
     pub sure: Option<Dot>,
     /// The most recent peer clock that agreed with the local one.
@@ -149,6 +151,17 @@ impl Group<'_> {
         self.see(dot);
     }
 
+    /// Adds a dot to the context for each of `count` removals. A peer that still has those values
+    /// then finds a write that it has not seen for each of them, which satisfies its guard.
+    pub fn count_removals(&mut self, count: u32) {
+        let Some(more) = u64::from(count).checked_sub(1) else { return };
+        let new_actor = || Dot::new(self.shared.clock.actor(self.shared.opened_at), 1);
+        let first = self.pending.stamps.last_removal.map_or_else(new_actor, Dot::next);
+        let last = first.counter.get().saturating_add(more);
+        self.pending.seen.extend([Run(first, last)]);
+        self.pending.stamps.last_removal = Some(Dot::new(first.actor, last));
+    }
+
     /// Updates the context and totals when a key's record changes from `old` to `new`.
     pub(super) fn update_context(&mut self, key: &Key, old: Option<&Stored>, new: Option<&Stored>) {
         self.pending.stores_totals = true;
@@ -171,13 +184,15 @@ impl Group<'_> {
 
     /// Writes the totals and the runs that changed.
     pub(super) fn finish_context(&mut self) {
-        if !self.pending.stores_context() {
+        if !self.pending.stores_context() && self.context.len() <= RUNS_STORED_MAX {
             return;
         }
-        let mut runs = self.context.touching(&self.pending.seen);
-        runs.unite(&self.context.touching(&self.pending.forgotten));
-        let mut stale: BTreeSet<Dot> = runs.runs().map(|Run(first, _)| first).collect();
-        self.pending.change_context(&mut runs);
+        let (mut old, mut runs) = self.changed_runs();
+        if self.context.len() - old.len() + runs.len() > RUNS_STORED_MAX {
+            self.forget_short_runs();
+            (old, runs) = self.changed_runs();
+        }
+        let mut stale: BTreeSet<Dot> = old.runs().map(|Run(first, _)| first).collect();
         let key = |first: Dot| [first.actor, first.counter.get()].map(u64::to_be_bytes);
         for Run(first, last) in runs.runs() {
             stale.remove(&first);
@@ -188,6 +203,29 @@ impl Group<'_> {
         }
         let totals = *self.totals();
         self.put_meta(meta::TOTALS, &totals);
+    }
+
+    /// Returns the runs that this group changes, as they were and as they will be.
+    fn changed_runs(&self) -> (Context, Context) {
+        let mut old = self.context.touching(&self.pending.seen);
+        old.unite(&self.context.touching(&self.pending.forgotten));
+        let mut new = old.clone();
+        self.pending.change_context(&mut new);
+        (old, new)
+    }
+
+    /// Halves a context that has grown too large for a new node to read. Forgetting a dot never
+    /// loses a value. At worst, it lets a deleted one return from a node that was away.
+    fn forget_short_runs(&mut self) {
+        let mut all = Context::clone(&self.context);
+        self.pending.change_context(&mut all);
+        let own = [&*self.shared.knowledge().actors, &self.pending.new_actors].concat();
+        let short = all.without(&all.of(own)).shortest(all.len() - RUNS_STORED_MAX / 2);
+        tracing::error!(
+            runs = short.len(),
+            "a faulty peer has made the context too large; forgetting its shortest runs"
+        );
+        self.pending.forgotten.unite(&short);
     }
 }
 
@@ -230,7 +268,7 @@ pub fn verify_record(check: &mut Check<'_>, key: &Key, stored: &Stored) {
     let Some(context) = &check.context else { return };
     if !stored.marks.named && !context.contains(stored.header.dot) {
         let problem = "this local write is missing from the context";
-        check.found(Family::Context, key.as_bytes(), problem, RESTORE);
+        check.found(Family::Context, key.as_bytes(), problem, REPAIR);
     }
 }
 
@@ -238,12 +276,12 @@ pub fn verify_record(check: &mut Check<'_>, key: &Key, stored: &Stored) {
 pub fn verify_totals(check: &mut Check<'_>, actual: Totals) {
     const ADVICE: &str = "dead records may be dropped too early or too late; live values are safe";
     let (name, stored) = (meta::TOTALS.as_bytes(), meta::get(check.engine, meta::TOTALS));
-    let Some(stored) = check.decoded(Family::Meta, name, stored, RESTORE) else { return };
+    let Some(stored) = check.decoded(Family::Meta, name, stored, REPAIR) else { return };
     let Totals { high, latest, dead_bytes, .. } = stored.unwrap_or_default();
     for (field, bound, at) in [("high", high, actual.high), ("latest", latest, actual.latest)] {
         if bound < at {
             let problem = format!("`{field}` is earlier than a record written at {}", at.rfc3339());
-            check.found(Family::Meta, name, &problem, RESTORE);
+            check.found(Family::Meta, name, &problem, REPAIR);
         }
     }
     if dead_bytes != actual.dead_bytes {

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use super::check::{Check, RESTORE};
+use super::check::{Check, REPAIR};
 use super::codec::{self, DECODE_BYTES_MAX};
 use super::{Group, scan_while};
 use crate::proto::digest::{ElementKey, Piece, ShortId, Sum};
@@ -115,8 +115,8 @@ impl SavedDigest {
         Ok((saved, all))
     }
 
-    /// Detects damage from outside, such as a repair that dropped a file. Stale spans would reveal
-    /// such a loss bit by bit, which peers could not tell from ordinary deletes.
+    /// Detects damage from outside, such as a tool that dropped a file. Stale spans would hide the
+    /// loss from the check of the [last commit](super::commits).
     fn is_plausible(
         &self,
         engine: &dyn Engine,
@@ -264,6 +264,7 @@ impl Shared {
         records > self.settings.unsaved_records_max
             && unsaved > limit
             && self.disk().obstacle().is_none()
+            && self.sound.damage().is_none()
     }
 }
 
@@ -294,7 +295,7 @@ pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
         let Some((span, leaves)) = decode(&key, start, value) else { return Ok(()) };
         // The records pass reports records that cannot be read.
         if let Ok(false) = span.matches(check.engine, &key, start, &leaves) {
-            check.found(Family::Digest, start, "the saved sums do not match the records", RESTORE);
+            check.found(Family::Digest, start, "the saved sums do not match the records", REPAIR);
         }
         Ok(())
     })
@@ -396,12 +397,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn spans_are_discarded_if_records_were_lost_outside_kvs() {
+    async fn spans_do_not_hide_records_that_were_lost_outside_kvs() {
         let (engine, clock) = (Arc::new(Memory::default()), Fixed::new(START, 1));
         fill(engine.clone(), &clock).await;
         let lost = (100..120).map(|n| (Family::Records, n.to_string().into(), None));
         engine.commit(&lost.collect()).unwrap();
-        assert_eq!(restart(engine, &clock), 0);
+        let opened = Store::open(engine, Clock::from_source(clock), Metrics::new(), &settings());
+        assert!(opened.err().unwrap().to_string().contains("there are 280 records"));
     }
 
     #[tokio::test]
@@ -414,6 +416,12 @@ mod tests {
             damaged[at] ^= 1;
             assert!(decode(&ElementKey::new(&settings().digest_key), b"", &damaged).is_none());
         }
-        plant(&engine, Family::Records, b"0", None, &[("digest", ""), ("feed", "0")]);
+        plant(
+            &engine,
+            Family::Records,
+            b"0",
+            None,
+            &[("digest", ""), ("feed", "0"), ("records", "")],
+        );
     }
 }

@@ -55,7 +55,7 @@ type IndexEntry = (Timestamp, Key, Family);
 
 impl Stored {
     /// The index that lists this record, if any, and the time it is listed under.
-    pub(super) fn index(&self) -> Option<(Family, Timestamp)> {
+    pub(in crate::store) fn index(&self) -> Option<(Family, Timestamp)> {
         if self.header.content == Content::Tombstone {
             return Some((Family::Tombstones, self.header.version.timestamp));
         }
@@ -341,7 +341,7 @@ impl Group<'_> {
             Ok(Some(stored)) if stored.index() == Some((*family, *at)) => return Ok(Some(stored)),
             Ok(_) => self.batch.delete(*family, &expiry_key(*at, key)),
             // One damaged record must not block the sweep.
-            Err(error @ StorageError::Damaged { .. }) => {
+            Err(error) if error.is_damage() => {
                 tracing::error!(%error, "cannot sweep a record; run `kvs verify`");
             }
             Err(error) => return Err(error),

@@ -184,14 +184,21 @@ type StoredEpoch = (u64, u64, Option<String>);
 impl Window {
     /// Loads the window, and starts a new epoch if there is none or `boot` has changed. `boot` is
     /// only set when commits are not synced, in which case a reboot may have lost changes.
+    ///
+    /// If the feed is empty, a new epoch starts no earlier than at `begin_min`.
     pub fn open(
         engine: &dyn Engine,
         clock: &Clock,
         boot: Option<&str>,
+        begin_min: u64,
     ) -> Result<Self, StorageError> {
         let mut window = Self::load(engine)?;
         let stored: Option<StoredEpoch> = meta::get(engine, meta::FEED_EPOCH)?;
         if stored.is_none_or(|(.., old_boot)| boot.is_some() && boot != old_boot.as_deref()) {
+            if window.blocks.is_empty() {
+                let next = window.log.next.max(begin_min);
+                window.log = Log { first: next, next, bytes: 0 };
+            }
             (window.epoch, window.begin) = (u64::from_be_bytes(clock.random()), window.log.next);
             let entry = meta::encode(&(window.epoch, window.begin, boot));
             meta::commit(engine, vec![(meta::FEED_EPOCH, Some(entry))])?;

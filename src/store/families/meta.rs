@@ -1,6 +1,6 @@
 //! Single values stored by name, such as the member list, the node's mode and the system set.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -9,9 +9,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::Group;
-use super::check::{Check, RESTORE};
+use super::batch::Batch;
+use super::check::{Check, REPAIR};
 pub use super::codec::encode;
 use super::codec::{self, DECODE_BYTES_MAX};
+use super::commits::Marker;
 use crate::model::member::KnownMember;
 use crate::model::{NodeId, Timestamp};
 use crate::proto::system::{SystemSet, TokenId};
@@ -29,7 +31,9 @@ pub const MEMBERS: &str = "members";
 pub const TOTALS: &str = "totals";
 /// Present once the node has started serving. It then never waits for initial data again.
 pub const FILLED: &str = "filled";
-pub const SESSIONS: &str = "sessions";
+/// Present if the cluster is known to have data, so that the node must not start serving on its own.
+pub const MUST_SYNC: &str = "must_sync";
+pub const SUSPECTS: &str = "suspects";
 pub const SYSTEM: &str = "system";
 pub const MODE: &str = "mode";
 /// The feed's epoch, its first position, and the boot id at its start.
@@ -43,8 +47,8 @@ pub const AUDIT: &str = "audit";
 /// gossip keys.
 const SYSTEM_BYTES_MAX: usize = 8 << 20;
 
-/// The approximate time of the last complete session with each peer.
-pub type LastSessions = BTreeMap<NodeId, Timestamp>;
+/// The peers whose last session would have removed too many values.
+pub type Suspects = BTreeSet<NodeId>;
 /// New values by name. `None` deletes the entry.
 pub type MetaChanges = Vec<(&'static str, Option<Vec<u8>>)>;
 
@@ -94,9 +98,12 @@ pub fn get<T: DeserializeOwned>(
 
 /// Commits `entries` directly. Use this only before the writer has started.
 pub fn commit(engine: &dyn Engine, entries: MetaChanges) -> Result<(), StorageError> {
-    let item =
-        |(name, value): (&str, Option<Vec<u8>>)| (Family::Meta, name.into(), value.map(Into::into));
-    engine.commit(&entries.into_iter().map(item).collect())
+    let mut batch = Batch::new(engine);
+    for (name, value) in entries {
+        batch.set(Family::Meta, name.into(), value.map(Into::into));
+    }
+    Marker::load(engine)?.advance(&mut batch);
+    batch.commit()
 }
 
 impl Group<'_> {
@@ -154,6 +161,23 @@ impl Store {
             self.shared.is_filled.store(true, Ordering::Relaxed);
         }
         Ok(())
+    }
+
+    /// Whether the cluster is known to have data that this node may lack. Only meaningful before
+    /// [`Self::is_filled`].
+    #[must_use]
+    pub fn must_sync(&self) -> bool {
+        self.shared.must_sync.load(Ordering::Relaxed)
+    }
+
+    /// Sets [`Self::must_sync`] at once, and then on disk.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub fn require_sync(&self) -> impl Future<Output = Result<(), WriteError>> + use<> {
+        self.shared.must_sync.store(true, Ordering::Relaxed);
+        let store = self.clone();
+        async move { store.put_meta(MUST_SYNC, encode(&())).await }
     }
 
     /// The mode as of the last commit.
@@ -239,7 +263,7 @@ impl Check<'_> {
     /// Reads a meta entry, and reports it if it is unreadable.
     pub fn meta<T: DeserializeOwned>(&mut self, name: &str) -> Option<T> {
         self.count();
-        self.decoded(Family::Meta, name.as_bytes(), get(self.engine, name), RESTORE)?
+        self.decoded(Family::Meta, name.as_bytes(), get(self.engine, name), REPAIR)?
     }
 }
 
@@ -249,11 +273,12 @@ pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     check.meta::<SystemSet>(SYSTEM);
     check.meta::<String>(NAME);
     check.meta::<()>(FILLED);
-    check.meta::<LastSessions>(SESSIONS);
+    check.meta::<()>(MUST_SYNC);
+    check.meta::<Suspects>(SUSPECTS);
     check.meta::<Vec<NodeId>>(FORMER_IDS);
     check.meta::<NodeMode>(MODE);
     if check.engine.get(Family::Meta, IDENTITY.as_bytes())?.is_none() {
-        check.found(Family::Meta, IDENTITY.as_bytes(), "the node's identity is missing", RESTORE);
+        check.found(Family::Meta, IDENTITY.as_bytes(), "the node's identity is missing", REPAIR);
     }
     Ok(())
 }
@@ -266,7 +291,7 @@ mod tests {
     #[tokio::test]
     async fn verify_finds_damaged_entries() {
         let (engine, _) = filled().await;
-        for name in [IDENTITY, FEED_EPOCH, TOTALS, SESSIONS, MODE] {
+        for name in [IDENTITY, FEED_EPOCH, TOTALS, MUST_SYNC, SUSPECTS, MODE] {
             plant(&engine, Family::Meta, name.as_bytes(), Some(b"?"), &[("meta", name)]);
         }
     }

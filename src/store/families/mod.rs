@@ -12,15 +12,17 @@
 //! | [`feed`] | recent changes, in commit order |
 //! | [`audit`] | audit lines waiting to be copied to files |
 //! | [`digest`] | saved parts of the digest, for a quick start |
+//! | [`commits`] | the marker that shows that no commit is missing |
 //! | [`meta`] | single values, including the node's [`identity`] |
 //!
 //! Requests, reports, the feed and the audit queue are all built on [`log`]. Every write goes
 //! through a [`Group`], to which each family adds its own methods.
 
 pub mod audit;
-mod batch;
+pub mod batch;
 pub mod check;
 mod codec;
+pub mod commits;
 pub mod context;
 pub mod digest;
 pub mod expiry;
@@ -42,10 +44,13 @@ use std::sync::Arc;
 use super::audit::Author;
 use super::audit::chain::AuditHead;
 use super::engine::{Engine, Family};
+use super::read::digest::Summand;
 use super::{Causal, Shared, StorageError, lock};
 use crate::model::{Key, Timestamp};
 use crate::proto::context::Context;
+use crate::proto::digest::Delta;
 use batch::Batch;
+use commits::Marker;
 use context::Stamps;
 use expiry::Due;
 use feed::{Block, FeedEntry};
@@ -93,6 +98,8 @@ pub struct Pending {
     feed_blocks: Vec<Block>,
     feed_log: Log,
     pub spans: digest::SpanChanges,
+    /// The changes to the digest, in key order.
+    pub deltas: Vec<Delta<Summand>>,
     // The remaining fields only feed metrics.
     pub reported: Vec<Causal>,
     pub collected: u64,
@@ -102,6 +109,7 @@ pub struct Pending {
 /// Small values that are cached in memory. Each group works on a copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Bookkeeping {
+    pub marker: Marker,
     pub requests: Log,
     pub reports: Log,
     pub audit: Log,
@@ -123,6 +131,7 @@ impl Bookkeeping {
             ));
         }
         Ok(Self {
+            marker: Marker::load(engine)?,
             requests: meta::get(engine, meta::REQUESTS)?.unwrap_or_default(),
             reports: meta::get(engine, meta::REPORTS)?.unwrap_or_default(),
             audit,
@@ -199,6 +208,7 @@ impl<'a> Group<'a> {
             return Err(CommitError::Nothing(error));
         }
         if self.batch.has_changes() {
+            self.finish_commit();
             self.shared.recent.begin_change(self.pending.records.keys());
             self.batch.commit().map_err(|error| match (&error, self.pending.feed.first()) {
                 (StorageError::NoDescriptor(_), Some(first)) => {
@@ -216,7 +226,7 @@ impl<'a> Group<'a> {
 }
 
 /// Like [`Engine::scan`], for a visitor that can fail. Continues while `visit` returns `true`.
-fn scan_while(
+pub fn scan_while(
     engine: &dyn Engine,
     family: Family,
     from: &[u8],

@@ -10,17 +10,20 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use super::check::{Check, HARMLESS, RESTORE};
+use super::batch::Batch;
+use super::check::{Check, HARMLESS, REPAIR};
+use super::commits::Marker;
 use super::context::{self, Totals};
 use super::feed::Cause;
 use super::stored::{Body, Marks, Stored, Touched, ValueName, matches_content};
 use super::{Group, expiry, history, scan_while};
 use crate::model::{Content, Header, Key};
 use crate::proto::digest::Sum;
-use crate::store::engine::Family;
+use crate::store::engine::{Engine, Family};
 use crate::store::{StorageError, checked_key, missing_value};
 
 /// Returns the key of a large value. NUL is a safe separator because keys cannot contain it.
@@ -162,6 +165,7 @@ impl Group<'_> {
 
     /// Removes the current record with its value and history, leaving no tombstone.
     pub fn remove(&mut self, key: &Key, current: &Stored) {
+        self.shared.removed.fetch_add(1, Ordering::SeqCst);
         self.announce_missed_expiry(key, current);
         self.drop_value(key, current);
         self.drop_history(key, current);
@@ -228,6 +232,22 @@ impl Group<'_> {
     }
 }
 
+/// Reads the value of a record or revision, and checks it against its hash.
+pub fn read_value(engine: &dyn Engine, key: &Key, stored: &Stored) -> Result<Bytes, StorageError> {
+    let value = match &stored.body {
+        Body::Inline(value) => Some(value.clone()),
+        Body::Apart(name) => engine.get(Family::Values, &blob_key(key, name))?,
+    };
+    value.filter(|it| matches_content(&stored.header.content, it)).ok_or_else(|| missing_value(key))
+}
+
+/// Writes a value from [`read_value`] to another database, unless it is part of its record.
+pub fn copy_value(to: &mut Batch<'_>, key: &Key, stored: &Stored, value: Bytes) {
+    if let Body::Apart(name) = &stored.body {
+        to.set(Family::Values, blob_key(key, name), Some(value));
+    }
+}
+
 /// Limits on one chunk of [`verify`], which bound its memory use.
 const CHUNK_RECORDS_MAX: usize = 1024;
 const CHUNK_REVISIONS_MAX: u64 = 16 << 10;
@@ -257,8 +277,9 @@ pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
             let Some(stored) = stored else { return Ok(true) };
             revisions += u64::from(stored.revisions.count);
             check.done.counts.add(stored.is_dead());
-            if let Some(digest_key) = &check.digest_key {
-                sum.add(&digest_key.element(key, &stored.header.hash()));
+            match &check.digest_key {
+                Some(digest_key) => sum.add(&digest_key.element(key, &stored.header.hash())),
+                None => sum.count += 1,
             }
             let key = checked_key(key)?;
             context::verify_record(check, &key, &stored);
@@ -273,6 +294,10 @@ pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     }
     check.done.fingerprint = check.digest_key.is_some().then(|| sum.fingerprint());
     context::verify_totals(check, totals);
+    let key = check.digest_key.as_ref();
+    if let Err(error) = Marker::load(check.engine).and_then(|marker| marker.check(key, sum)) {
+        check.found(Family::Records, b"", &error.to_string(), REPAIR);
+    }
     Ok(())
 }
 
@@ -285,9 +310,9 @@ fn verify_entry(
     values: &mut ExpectedValues,
 ) -> Option<Stored> {
     let advice = |for_record| if family == Family::History { history::ADVICE } else { for_record };
-    let parsed_key = check.decoded(family, key, checked_key(key), advice(RESTORE))?;
+    let parsed_key = check.decoded(family, key, checked_key(key), advice(REPAIR))?;
     let stored = Stored::decode_for(key, &Bytes::copy_from_slice(raw));
-    let stored = check.decoded(family, key, stored, advice(RESTORE))?;
+    let stored = check.decoded(family, key, stored, advice(REPAIR))?;
     let content = &stored.header.content;
     match &stored.body {
         Body::Inline(value) if matches_content(content, value) => {}
@@ -330,9 +355,11 @@ mod tests {
     #[tokio::test]
     async fn verify_finds_damaged_records_and_values() {
         let (engine, records) = (&filled().await.0, Family::Records);
-        plant(engine, records, b"a", Some(b"?"), &[("records", "a")]);
-        plant(engine, records, b"a", None, &[("feed", "a")]);
-        let orphans = [("feed", "large"), ("history", "large"), ("values", "large")];
+        // The records no longer add up to what the last commit left.
+        let sum = ("records", "");
+        plant(engine, records, b"a", Some(b"?"), &[("records", "a"), sum]);
+        plant(engine, records, b"a", None, &[("feed", "a"), sum]);
+        let orphans = [("feed", "large"), ("history", "large"), ("values", "large"), sum];
         plant(engine, records, b"large", None, &orphans);
         let other = stored(engine, "a");
         plant(engine, records, b"no//key", Some(&other.encode()), &[("records", "no//key")]);

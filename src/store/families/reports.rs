@@ -11,14 +11,16 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
+use super::batch::Batch;
 use super::check::{Check, HARMLESS};
 use super::codec::{self, DECODE_BYTES_MAX};
 use super::feed::{Cause, FeedPosition};
-use super::log::{self, KEY_BYTES};
+use super::log::{self, KEY_BYTES, Log};
 use super::stored::{Stored, matches_content};
 use super::{Group, meta, scan_while};
 use crate::model::{Content, Header, Key, Prefix, Timestamp};
-use crate::store::engine::Family;
+use crate::store::engine::{Engine, Family};
+use crate::store::repair::or_damage;
 use crate::store::{
     CURRENT_BYTES_MAX, Causal, Entry, Shared, StorageError, Store, Superseded, SupersededPage,
     WriteError,
@@ -73,7 +75,7 @@ impl Group<'_> {
         let value = match self.value(key, lost) {
             Ok(value) => value,
             // A damaged value must not block merging.
-            Err(error @ StorageError::Damaged { .. }) => {
+            Err(error) if error.is_damage() => {
                 tracing::error!(%error, "reporting a superseded write without its value");
                 Bytes::new()
             }
@@ -332,6 +334,36 @@ impl Shared {
             Err(error) => Err(error),
         }
     }
+}
+
+/// Copies the reports to another database, where a damaged one counts as dismissed. Returns the new
+/// log, and whether it has them all.
+pub fn copy(from: &dyn Engine, to: &mut Batch<'_>) -> Result<(Log, bool), StorageError> {
+    let Ok(old) = or_damage(meta::get::<Log>(from, meta::REPORTS))? else {
+        return Ok((Log::default(), false));
+    };
+    let read = |number| {
+        let missing = || StorageError::damaged("a report", "it is missing");
+        let raw = from.get(FAMILY, &log::entry_key(number))?.ok_or_else(missing)?;
+        let report = (!raw.is_empty()).then(|| StoredReport::decode(&raw)).transpose()?;
+        let Some(report) = report.filter(|report| report.has_value) else { return Ok((raw, None)) };
+        let value = from.get(FAMILY, &value_key(number))?;
+        let value = value.filter(|value| matches_content(&report.lost.content, value));
+        Ok((raw, Some(value.ok_or_else(missing)?)))
+    };
+    let old = old.unwrap_or_default();
+    let mut new = Log { first: old.first, next: old.first, bytes: 0 };
+    let mut is_complete = true;
+    for number in old.first..old.next {
+        let found = or_damage(read(number))?;
+        is_complete &= found.is_ok();
+        let (raw, value) = found.unwrap_or_default();
+        new.append(to, FAMILY, 1, &raw);
+        if let Some(value) = value {
+            new.attach(to, FAMILY, &value_key(number), &value);
+        }
+    }
+    Ok((new, is_complete))
 }
 
 /// Checks that reports and their values match one to one.

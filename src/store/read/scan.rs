@@ -64,7 +64,7 @@ impl Store {
     }
 
     fn sums(&self, from: &[u8], to: Option<&[u8]>) -> Result<RangeSums, StorageError> {
-        let (tree, engine) = (self.shared.tree(), self.shared.engine.as_ref());
+        let (tree, engine) = (self.shared.tree(), &self.shared.sound);
         tree.digest.sum(from, to, &mut |from, to| digest::leaf_sums(engine, &tree.key, from, to))
     }
 
@@ -165,7 +165,7 @@ impl Replica for Store {
     ) -> Result<Vec<Piece>, StorageError> {
         let tree = self.shared.tree();
         let pieces = tree.digest.pieces(level, from, to, &mut |from, to| {
-            digest::leaf_sums(self.shared.engine.as_ref(), &tree.key, from, to)
+            digest::leaf_sums(&self.shared.sound, &tree.key, from, to)
         })?;
         Ok(pieces.into_iter().map(|(start, sums)| (start, sums.all)).collect())
     }
@@ -177,7 +177,7 @@ impl Replica for Store {
         visit: &mut dyn FnMut(Listed<'_>) -> ControlFlow<()>,
     ) -> Result<(), StorageError> {
         let element_key = self.shared.tree().element_key();
-        digest::visit_headers(self.shared.engine.as_ref(), from, to, |key, summary| {
+        digest::visit_headers(&self.shared.sound, from, to, |key, summary| {
             let id: ShortId = element_key.element(key, &summary.header.hash()).short();
             visit(Listed { key, id, bytes: summary.header.content.size() })
         })
@@ -190,7 +190,7 @@ impl Replica for Store {
         take: &mut dyn FnMut(Key, Record) -> bool,
     ) -> Result<Option<Vec<u8>>, StorageError> {
         let (high, mut rest) = (self.shared.knowledge().stored.high, None);
-        digest::try_scan(self.shared.engine.as_ref(), from, to, |key, bytes| {
+        digest::try_scan(&self.shared.sound, from, to, |key, bytes| {
             let stored = Stored::decode_for(key, &Bytes::copy_from_slice(bytes))?;
             if let Body::Inline(body) = stored.body.clone()
                 && take(checked_key(key)?, Record { header: sendable(stored, high)?, body })
@@ -205,7 +205,8 @@ impl Replica for Store {
 
     fn record(&self, key: &Key) -> Result<Option<Record>, StorageError> {
         let high = self.shared.knowledge().stored.high;
-        let Some((stored, body)) = self.shared.whole(key)? else { return Ok(None) };
+        let found = self.shared.sound.or_absent(self.shared.whole(key))?;
+        let Some((stored, body)) = found else { return Ok(None) };
         Ok(Some(Record { header: sendable(stored, high)?, body }))
     }
 
@@ -215,7 +216,8 @@ impl Replica for Store {
             return Ok(None);
         }
         let high = self.shared.knowledge().stored.high;
-        let large = self.shared.stored(key)?.filter(|s| s.header.content.size() >= bytes_min);
+        let found = self.shared.sound.or_absent(self.shared.stored(key))?;
+        let large = found.filter(|s| s.header.content.size() >= bytes_min);
         large.map(|stored| sendable(stored, high)).transpose()
     }
 

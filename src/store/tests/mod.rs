@@ -1,6 +1,7 @@
 //! Shared helpers and basic store tests, run on both engines.
 
 mod clocks;
+mod damage;
 mod dead;
 mod feed;
 mod import;

@@ -21,8 +21,6 @@ use crate::proto::wire::{Request, Response};
 const DRIFT: u64 = 6;
 const KEPT: u64 = 20;
 const KEYS: [&str; 2] = ["a", "b"];
-const REPORT: Report =
-    Report { fingerprint: [0; 32], records: 0, syncing: false, now: Timestamp::ZERO };
 
 struct Node {
     engine: Arc<Memory>,
@@ -68,6 +66,10 @@ fn start(engine: &Arc<Memory>, clock: &Arc<Fixed>, settings: &Settings) -> Store
     tokio::spawn(writer.run(async |_| {}));
     store.set_others(true);
     store
+}
+
+fn report(side: &Exchange) -> Report {
+    Report { removed: side.removed(), ..Report::default() }
 }
 
 type Fallible<T> = Result<T, Box<dyn std::error::Error>>;
@@ -297,11 +299,15 @@ impl World {
         let Session { sides: [at_a, at_b], initiator, under_way, .. } = session;
         match under_way.take() {
             Some(Message::Request(request)) => {
-                let responder = Responder { report: REPORT, busy: false, limits: self.limits };
                 let side = at_b.as_mut().unwrap();
+                let responder =
+                    Responder { report: report(side), busy: false, limits: self.limits };
                 let response = match responder.respond(request, b)? {
                     Step::Send(response) => response,
-                    Step::Done(_) => Response::Ended(REPORT),
+                    Step::Done(theirs) => {
+                        side.finish(theirs.removed).await?;
+                        Response::Ended(report(side))
+                    }
                     Step::Apply(records) => {
                         side.apply(records, Vec::new()).await.map(|_| Response::Taken)?
                     }
@@ -310,7 +316,7 @@ impl World {
                     },
                 };
                 if matches!(response, Response::Ended(_)) {
-                    at_b.take().unwrap().finish().await?;
+                    *at_b = None;
                 }
                 *under_way = Some(Message::Response(response));
                 return Ok(false);
@@ -319,15 +325,15 @@ impl World {
             None => {}
         }
         loop {
-            let (records, outlines) = match initiator.poll(a, REPORT)? {
+            let (records, outlines) = match initiator.poll(a, report(at_a.as_ref().unwrap()))? {
                 Step::Apply(records) => (records, Vec::new()),
                 Step::ApplyOutlines(outlines) => (Vec::new(), outlines),
                 Step::Send(request) => {
                     *under_way = Some(Message::Request(request));
                     return Ok(false);
                 }
-                Step::Done(_) => {
-                    at_a.take().unwrap().finish().await?;
+                Step::Done(theirs) => {
+                    at_a.take().unwrap().finish(theirs.removed).await?;
                     return Ok(true);
                 }
             };
@@ -492,27 +498,90 @@ async fn half_gone(count: u64) -> World {
     world
 }
 
+/// Three nodes that share 300 values. They keep no tombstones.
+async fn three_with_values() -> World {
+    let mut world = World::new(3, 1);
+    for n in 0..300 {
+        world.nodes[0].store.write(put(&format!("k/{n}"), b"v")).await.unwrap();
+    }
+    for to in [1, 2] {
+        world.sync(0, to).await.unwrap();
+    }
+    world
+}
+
+async fn delete_for_good(store: &Store, numbers: std::ops::Range<u64>) {
+    for n in numbers {
+        store.write(delete(&format!("k/{n}"))).await.unwrap();
+    }
+    while store.sweep().await.unwrap().more {}
+}
+
+/// Node 0 deletes most values before or during a session with node 1, which may be cut at any
+/// point. Node 2 then hears of it from node 1 alone.
 #[tokio::test]
-async fn a_recent_peer_takes_many_values_away_only_when_an_operator_agrees() {
-    for is_away in [false, true] {
-        let mut world = half_gone(2100).await;
-        world.play(Event::Restart(1)).await;
-        if is_away {
-            world.play(Event::Pass(KEPT)).await;
-        } else {
-            for (a, b) in [(0, 1), (1, 0)] {
-                let error = world.sync(a, b).await.unwrap_err();
-                assert!(error.to_string().contains("--let-go"), "{error}");
-                assert_eq!(world.nodes[1].store.counts().keys, 2100);
-                // Waiting does not clear the stop.
-                world.play(Event::Pass(KEPT)).await;
+async fn the_guard_never_trips_on_deletes_that_are_passed_on() {
+    for (a, b) in [(0, 1), (1, 0)] {
+        for (steps, deletes_first) in (0..12).flat_map(|steps| [(steps, false), (steps, true)]) {
+            let mut world = three_with_values().await;
+            let store = world.nodes[0].store.clone();
+            delete_for_good(&store, 0..if deletes_first { 280 } else { 1 }).await;
+            let mut session = world.open(a, b).await.unwrap();
+            if !deletes_first {
+                delete_for_good(&store, 1..280).await;
             }
-            world.nodes[1].store.allow_letting_go().await.unwrap();
+            for _ in 0..steps {
+                if world.step(&mut session).await.unwrap() {
+                    break;
+                }
+            }
+            drop(session);
+            world.sync(1, 2).await.unwrap();
+            world.sync(2, 0).await.unwrap();
+            assert_eq!(world.nodes[2].store.counts().keys, 20);
         }
-        world.sync(usize::from(is_away), usize::from(!is_away)).await.unwrap();
-        assert_eq!(world.nodes[1].store.counts().keys, 1050);
-        let reports = world.nodes[1].reports();
-        assert_eq!(reports.iter().filter(|report| report.causal == Causal::LetGo).count(), 1050);
+    }
+}
+
+#[tokio::test]
+async fn the_guard_holds_back_only_the_removals_and_only_while_there_is_a_cause() {
+    for operator_agrees in [false, true] {
+        let mut world = three_with_values().await;
+        // Node 0 loses records, and with its markers the means to notice.
+        let engine = world.nodes[0].engine.clone();
+        let mut lost = engine::Changes::default();
+        (0..100).for_each(|n| lost.delete(Family::Records, format!("k/{n}").as_bytes()));
+        families::scan_while(engine.as_ref(), Family::Meta, b"#", Some(b"$"), |marker, _| {
+            lost.delete(Family::Meta, marker);
+            Ok(true)
+        })
+        .unwrap();
+        engine.commit(&lost).unwrap();
+        world.play(Event::Restart(0)).await;
+        for (round, (a, b)) in [(0, 1), (1, 0), (0, 1)].into_iter().enumerate() {
+            // Neither new writes, time nor a restart wear the guard down.
+            for n in 0..150 {
+                world.nodes[0].store.write(put(&format!("new/{round}/{n}"), b"v")).await.unwrap();
+            }
+            let error = world.sync(a, b).await.unwrap_err().to_string();
+            assert!(error.contains("lacks 100 live values"), "{error}");
+            assert_eq!(world.nodes[1].store.counts().keys, 450 + 150 * round as u64);
+            world.play(Event::Pass(KEPT)).await;
+            world.play(Event::Restart(1)).await;
+        }
+        world.sync(1, 2).await.unwrap();
+        if operator_agrees {
+            world.nodes[1].store.allow_letting_go();
+        } else {
+            let clock = Clock::from_source(world.nodes[0].clock.clone());
+            repair::repair(engine.as_ref(), &clock).unwrap();
+            world.play(Event::Restart(0)).await;
+        }
+        world.sync(0, 1).await.unwrap();
+        world.sync(1, 2).await.unwrap();
+        let reports = world.nodes[2].reports().len();
+        let expected = if operator_agrees { (650, 100) } else { (750, 0) };
+        assert_eq!((world.nodes[2].store.counts().keys, reports), expected);
     }
 }
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::model::ancestry::Knew;
-use crate::model::{Content, Dot, Header, Key, Record};
+use crate::model::{Content, Dot, Header, Key, Record, Timestamp};
 use crate::proto::context::Context;
 use crate::proto::wire::Outline;
 use crate::store::families::Group;
@@ -35,7 +35,9 @@ pub enum Via {
     Session {
         /// The peer's context, copied before it read any of the records.
         seen: Arc<Context>,
-        /// Whether to postpone removing live values that have no replacement.
+        /// The peer's *high*.
+        high: Timestamp,
+        /// Whether to postpone removing live values for which the peer shows no reason.
         spares: bool,
     },
 }
@@ -57,6 +59,8 @@ enum Reception {
     Spared,
     /// Disk space is low, and the change would not free any.
     Refused,
+    /// The local record cannot be read, and the node is known to be damaged.
+    Unreadable,
 }
 
 /// A peer's header, and its value if that was sent too.
@@ -116,10 +120,14 @@ impl Group<'_> {
                     self.see(dot);
                 }
             }
+            if let (Via::Session { seen, .. }, Some((dot, _))) = (via, write) {
+                applied.announced += u64::from(reception == Reception::Taken && seen.contains(dot));
+            }
             applied.let_go += u64::from(reception == Reception::LetGo);
             match reception {
                 Reception::Taken => applied.replaced += 1,
                 Reception::Refused => applied.refused += 1,
+                Reception::Unreadable => applied.unreadable += 1,
                 Reception::Kept => applied.kept += 1,
                 Reception::Lacking => applied.lacking.push(key),
                 Reception::Spared => applied.spared.push(key),
@@ -127,8 +135,7 @@ impl Group<'_> {
             }
         }
         if let Via::Push { replaced } = via
-            && applied.lacking.is_empty()
-            && applied.refused == 0
+            && applied.is_complete()
         {
             for dot in replaced {
                 self.see(*dot);
@@ -144,7 +151,9 @@ impl Group<'_> {
         via: &Via,
         is_low: bool,
     ) -> Result<Reception, StorageError> {
-        let current = self.current(key)?;
+        let Some(current) = self.shared.sound.or_absent(self.current(key).map(Some))? else {
+            return Ok(Reception::Unreadable);
+        };
         let ours = current.as_ref().map(|current| &current.header);
         let theirs = sent.as_ref().map(|(header, _)| header);
         if ours == theirs {
@@ -152,6 +161,7 @@ impl Group<'_> {
         }
         // A resumed snapshot or a restamped copy can use one dot twice. The versions then decide.
         let is_twin = ours.map(|ours| ours.dot) == theirs.map(|theirs| theirs.dot);
+        let is_outdated = theirs.is_some_and(|theirs| theirs.beats(ours));
         let peer_has_seen = |dot| matches!(via, Via::Session { seen, .. } if seen.contains(dot));
         let ours = ours.filter(|ours| is_twin || !peer_has_seen(ours.dot));
         let sent = sent.filter(|(theirs, _)| is_twin || !self.has_seen(theirs.dot));
@@ -175,13 +185,16 @@ impl Group<'_> {
             // The report would need a copy of the value.
             return Ok(Reception::Refused);
         }
-        if matches!(via, Via::Session { spares: true, .. }) || self.batch.bytes > LET_GO_BYTES_MAX {
+        let is_in_doubt = !is_outdated
+            && matches!(via, Via::Session { spares: true, high, .. } if current.is_live(*high));
+        if is_in_doubt || self.batch.bytes > LET_GO_BYTES_MAX {
             return Ok(Reception::Spared);
         }
         let causal = if self.is_local(&current.header) { Causal::Unknown } else { Causal::LetGo };
         self.report(key, &current, None, causal);
         self.announce(key, &current.header, Cause::LetGo);
         self.remove(key, &current);
+        self.count_removals(1);
         self.pending.let_go += 1;
         Ok(Reception::LetGo)
     }

@@ -3,30 +3,49 @@
 //!
 //! Clients whose commit failed are told that the outcome is unknown. If their writes did reach the
 //! disk, they become visible after recovery, and the next session replicates them.
+//!
+//! If the failure was caused by [damage](crate::store::damage), recovery also deals with that.
 
 use std::sync::PoisonError;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::time::Instant;
 
 use super::writer::Writer;
+use crate::store::damage::{self, Damage};
 use crate::store::families::context::Knowledge;
 use crate::store::families::digest::SavedDigest;
 use crate::store::families::feed::Window;
-use crate::store::families::{Bookkeeping, CommitError};
+use crate::store::families::identity::Identity;
+use crate::store::families::{Bookkeeping, CommitError, meta};
 use crate::store::read::digest::Tree;
-use crate::store::{StorageError, WriteError, lock};
+use crate::store::{REPAIR_ADVICE, StorageError, WriteError, lock, repair};
 
 /// The most recovered changes to broadcast. Readers fetch any others from disk.
 const BROADCAST_MAX: usize = 1024;
 /// The bounds of the exponential backoff between attempts.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// The pause if a record is damaged, which reopening is unlikely to fix.
+/// The backoff starts over once storage has worked for this long, or for this many commits.
+const STABLE_AFTER: Duration = Duration::from_secs(10);
+const STABLE_COMMITS: u64 = 16;
+/// The pause if the context or metadata is damaged, which reopening is unlikely to fix.
 const PAUSE_DAMAGED: Duration = Duration::from_secs(60);
+/// How often a damaged node checks its records again. Writes wait while it does.
+const SURVEY_AGAIN: Duration = Duration::from_secs(3600);
 /// How often the paused writer thread checks for jobs to reject.
 const POLL_EVERY: Duration = Duration::from_millis(10);
+
+/// What the writer remembers from one recovery to the next.
+#[derive(Default)]
+pub(super) struct Recoveries {
+    /// The pause before the next attempt.
+    pause: Duration,
+    /// When the last recovery ended, and the number of the last commit then.
+    ended: Option<(Instant, u64)>,
+}
 
 fn is_full(why: &StorageError) -> bool {
     matches!(why, StorageError::Full(_))
@@ -35,6 +54,8 @@ fn is_full(why: &StorageError) -> bool {
 fn log_failure(why: &StorageError) {
     if is_full(why) {
         tracing::error!(%why, "the disk is full; rejecting writes until you free some space");
+    } else if why.is_damage() {
+        tracing::error!(%why, "found damage; checking all records");
     } else {
         tracing::error!(%why, "storage failed; rejecting writes until it has been reopened");
     }
@@ -50,76 +71,118 @@ fn rejection(why: &StorageError) -> WriteError {
 impl Writer {
     /// Blocks until storage has been reopened or every store handle has been dropped.
     pub(super) fn recover_blocking(&mut self, mut why: StorageError) {
-        log_failure(&why);
-        let mut pause = Duration::ZERO;
-        while let Some(until) = self.attempt(&mut why, &mut pause) {
-            loop {
-                match self.queue.try_recv() {
-                    Ok(job) => self.parked.reject(job, rejection(&why)),
-                    Err(TryRecvError::Disconnected) => return,
-                    Err(TryRecvError::Empty) if self.shared.clock.instant() >= until => break,
-                    Err(TryRecvError::Empty) => std::thread::sleep(POLL_EVERY),
+        let mut next = self.first_attempt(&mut why);
+        while let Some(until) = next {
+            match self.queue.try_recv() {
+                Ok(job) => self.parked.reject(job, rejection(&why)),
+                Err(TryRecvError::Disconnected) => return,
+                Err(TryRecvError::Empty) if self.shared.clock.instant() < until => {
+                    std::thread::sleep(POLL_EVERY);
                 }
+                Err(TryRecvError::Empty) => next = self.attempt(&mut why),
             }
         }
     }
 
     /// The async version of [`Self::recover_blocking`].
     pub(super) async fn recover(&mut self, mut why: StorageError) {
-        log_failure(&why);
-        let mut pause = Duration::ZERO;
-        while let Some(until) = self.attempt(&mut why, &mut pause) {
-            while let Ok(job) = tokio::time::timeout_at(until, self.queue.recv()).await {
-                let Some(job) = job else { return };
-                self.parked.reject(job, rejection(&why));
+        let mut next = self.first_attempt(&mut why);
+        while let Some(until) = next {
+            match tokio::time::timeout_at(until, self.queue.recv()).await {
+                Ok(Some(job)) => self.parked.reject(job, rejection(&why)),
+                Ok(None) => return,
+                Err(_) => next = self.attempt(&mut why),
             }
         }
     }
 
-    /// Tries to reopen storage. On failure, updates `why` and `pause` and returns when to try
-    /// again.
-    fn attempt(&self, why: &mut StorageError, pause: &mut Duration) -> Option<Instant> {
+    /// Fails if a read has run into damage that recovery should look at.
+    pub(super) fn check_damage(&self) -> Result<(), StorageError> {
+        let Some(found) = self.shared.engine.damage() else { return Ok(()) };
+        let is_recent = |(at, _)| self.shared.clock.instant() - at < SURVEY_AGAIN;
+        let is_known =
+            self.shared.sound.damage().is_some() && self.recoveries.ended.is_some_and(is_recent);
+        if is_known { Ok(()) } else { Err(found) }
+    }
+
+    /// Like [`Self::attempt`], but first pauses if the last recovery did not last.
+    fn first_attempt(&mut self, why: &mut StorageError) -> Option<Instant> {
+        log_failure(why);
+        let now = self.shared.clock.instant();
+        let commit = self.shared.bookkeeping().marker.number;
+        let is_stable = |(at, then)| now - at >= STABLE_AFTER || commit >= then + STABLE_COMMITS;
+        if self.recoveries.ended.is_none_or(is_stable) {
+            self.recoveries.pause = Duration::ZERO;
+            return self.attempt(why);
+        }
         self.shared.disk().set_recovering(Some(why));
-        let failure = self.reopen().err();
+        Some(self.back_off())
+    }
+
+    /// Tries to reopen storage. On failure, updates `why` and returns when to try again.
+    fn attempt(&mut self, why: &mut StorageError) -> Option<Instant> {
+        self.shared.disk().set_recovering(Some(why));
+        let failure = self.reopen(why).err();
         self.shared.disk().set_recovering(failure.as_ref());
+        let now = self.shared.clock.instant();
         let Some(failure) = failure else {
             tracing::info!("storage is open again; accepting writes");
+            self.recoveries.ended = Some((now, self.shared.bookkeeping().marker.number));
             return None;
         };
-        if is_full(&failure) != is_full(why) {
+        if failure.is_damage() {
+            tracing::error!(why = %failure, "storage cannot be reopened; {REPAIR_ADVICE}");
+        } else if is_full(&failure) != is_full(why) {
             log_failure(&failure);
         }
-        *pause = match failure {
-            StorageError::Damaged { .. } => PAUSE_DAMAGED,
-            _ => (*pause * 2).clamp(PAUSE_MIN, PAUSE_MAX),
-        };
         *why = failure;
-        Some(self.shared.clock.instant() + *pause)
+        Some(if why.is_damage() { now + PAUSE_DAMAGED } else { self.back_off() })
+    }
+
+    fn back_off(&mut self) -> Instant {
+        self.recoveries.pause = (self.recoveries.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
+        self.shared.clock.instant() + self.recoveries.pause
     }
 
     /// If a commit ran out of file descriptors, reopens storage once to learn whether anything was
     /// written.
     pub(super) fn resolve(&self, error: CommitError) -> CommitError {
         let CommitError::NoDescriptor { error, at } = error else { return error };
-        if self.reopen().is_ok() && self.shared.window().log.next <= at {
+        if self.reopen(&error).is_ok() && self.shared.window().log.next <= at {
             tracing::warn!(%error, "rejected a group of writes; nothing was written");
             return CommitError::Nothing(error);
         }
         CommitError::Unknown(error)
     }
 
-    /// Reopens the engine and reloads all in-memory state. An unreadable record counts as a
-    /// failure, because writing on top of damaged data is unsafe.
-    fn reopen(&self) -> Result<(), StorageError> {
+    /// Reopens the engine after the failure `why`, and reloads all in-memory state.
+    fn reopen(&self, why: &StorageError) -> Result<(), StorageError> {
         let (shared, engine) = (&self.shared, self.shared.engine.as_ref());
+        // The records may no longer be those that the contexts of running sessions describe.
+        shared.reopenings.fetch_add(1, Ordering::SeqCst);
         engine.reopen()?;
         shared.recent.forget();
         shared.check_disk()?;
-        let key = shared.tree().element_key();
-        let tree = Tree::build(engine, &key)?;
-        *lock(&shared.saved_digest) = SavedDigest::load(engine, &key)?.0;
-        shared.publish_bookkeeping(Bookkeeping::load(engine)?);
-        let (knowledge, window) = (Knowledge::load(engine)?, Window::load(engine)?);
+        let identity: Option<Identity> = meta::get(engine, meta::IDENTITY)?;
+        if identity != Some(shared.identity) {
+            return Err(StorageError::Corrupt("they belong to another node".to_owned()));
+        }
+        if let Some(found) = engine.damage().or_else(|| why.is_damage().then(|| why.clone())) {
+            self.examine(&found)?;
+        }
+        let key = &shared.digest_key;
+        let tree = Tree::build(&shared.sound, key)?;
+        *lock(&shared.saved_digest) = SavedDigest::load(&shared.sound, key)?.0;
+        // If the feed was dropped, skipping a position tells its readers that they missed something.
+        let begin_min = shared.window().log.next + 1;
+        let window =
+            Window::open(engine, &shared.clock, shared.settings.boot.as_deref(), begin_min)?;
+        let mut bookkeeping = Bookkeeping::load(engine)?;
+        if shared.sound.damage().is_none() {
+            bookkeeping.marker = bookkeeping.marker.vouch(key, tree.digest.root().all)?;
+        }
+        shared.publish_bookkeeping(bookkeeping);
+        let knowledge = Knowledge::load(engine)?;
         let published = std::mem::replace(&mut *shared.window(), window).latest();
         // Without a broadcast, readers would not notice these changes until the next write.
         let recovered = shared.read_feed(published, BROADCAST_MAX)?;
@@ -128,6 +191,24 @@ impl Writer {
         *shared.knowledge() = knowledge;
         self.count_records();
         shared.broadcast(recovered.unwrap_or_default());
+        Ok(())
+    }
+
+    /// Rebuilds the database if all records are sound, and otherwise marks the node as damaged.
+    fn examine(&self, why: &StorageError) -> Result<(), StorageError> {
+        let (shared, engine) = (&self.shared, self.shared.engine.as_ref());
+        let mut damage = Damage::default();
+        damage::survey(engine, damage::all_keys(), &mut damage, &mut |_, _, _| Ok(()))?;
+        let mut is_damaged = !damage.is_empty();
+        if is_damaged {
+            tracing::error!("not ready: cannot read {damage}; {REPAIR_ADVICE}");
+        } else if let Err(error) = repair::rebuild(engine, &shared.digest_key, why) {
+            let StorageError::Full(_) = error else { return Err(error) };
+            tracing::error!(%error, "not ready: cannot rebuild the database; {REPAIR_ADVICE}");
+            is_damaged = true;
+        }
+        shared.metrics.storage_damaged.set(is_damaged.into());
+        shared.sound.set_damage(is_damaged.then_some(damage));
         Ok(())
     }
 }

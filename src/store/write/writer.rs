@@ -16,12 +16,10 @@ use tokio::time::Instant;
 
 use super::crowding::Crowding;
 use super::job::{Job, Response};
+use super::recovery::Recoveries;
 use super::waiting::Parked;
-use crate::model::Key;
 use crate::proto::digest::Delta;
-use crate::store::engine::Engine;
-use crate::store::families::records::Slot;
-use crate::store::families::stored::Stored;
+use crate::store::damage::Sound;
 use crate::store::families::{CommitError, Group, Pending};
 use crate::store::read::digest::{Summand, Tree};
 use crate::store::state::{CHECK_AFTER_BYTES, CHECK_EVERY};
@@ -51,6 +49,7 @@ pub struct Writer {
     pub(super) shared: Arc<Shared>,
     pub(super) queue: mpsc::Receiver<Job>,
     pub(super) parked: Parked,
+    pub(super) recoveries: Recoveries,
     /// Responses that are waiting for the current group's commit.
     responses: Vec<Response>,
     crowding: Crowding,
@@ -70,6 +69,7 @@ impl Writer {
             shared,
             queue,
             parked: Parked::default(),
+            recoveries: Recoveries::default(),
             responses: Vec::new(),
             crowding: Crowding::default(),
             counters: BTreeMap::new(),
@@ -89,6 +89,9 @@ impl Writer {
             }
         }
         self.save_digest();
+        if let Err(error) = self.shared.engine.flush() {
+            tracing::warn!(%error, "the latest writes stay in the write-ahead log");
+        }
     }
 
     /// Runs jobs as an async task, for the single-threaded simulator. `pause` can delay a group at
@@ -214,11 +217,11 @@ impl Writer {
         lock(&shared.saved_digest).publish(&mut group.spans);
         shared.broadcast(group.feed);
         self.respond(None);
-        let updated = update_digest(&mut tree, shared.engine.as_ref(), &group.records);
+        let updated = update_digest(&mut tree, &shared.sound, group.deltas);
         drop(tree);
         self.parked.is_stale |= updated.is_err();
         self.count_records();
-        updated
+        updated.and_then(|()| self.check_damage())
     }
 
     fn respond(&mut self, failure: Option<&CommitError>) {
@@ -241,26 +244,19 @@ impl Writer {
 
 fn update_digest(
     tree: &mut Tree,
-    engine: &dyn Engine,
-    records: &BTreeMap<Key, Slot>,
+    sound: &Sound,
+    mut deltas: Vec<Delta<Summand>>,
 ) -> Result<(), StorageError> {
-    let mut deltas = Vec::with_capacity(records.len());
-    for (key, slot) in records {
-        let summand = |stored: &Stored| Summand {
-            element: tree.digest.element(key.as_bytes(), &stored.header.hash()),
-            is_dead: stored.is_dead(),
-        };
-        let (old, new) = (slot.before.as_deref().map(summand), slot.now.as_deref().map(summand));
+    if let Some(damage) = sound.damage() {
+        deltas.retain(|delta| !damage.holes.contains(&delta.key.to_vec()));
+    }
+    for Delta { old, new, .. } in &deltas {
         if let Some(old) = old {
             tree.counts.remove(old.is_dead);
         }
         if let Some(new) = new {
             tree.counts.add(new.is_dead);
         }
-        // A record that was added and removed within the group never reaches the digest.
-        if old.is_some() || new.is_some() {
-            deltas.push(Delta { key: key.as_bytes().into(), old, new });
-        }
     }
-    tree.follow(engine, &deltas)
+    tree.follow(sound, &deltas)
 }

@@ -154,7 +154,7 @@ impl Side {
 }
 
 pub fn report(records: u64) -> Report {
-    Report { fingerprint: [7; 32], records, syncing: false, now: Timestamp::saturating(5) }
+    Report { fingerprint: [7; 32], records, now: Timestamp::saturating(5), ..Report::default() }
 }
 
 async fn merge(
@@ -277,8 +277,8 @@ impl Session<'_> {
                     continue;
                 }
                 Ok(Step::Done(_)) => {
-                    for side in [ours, theirs] {
-                        side.finish().await.expect("memory does not fail");
+                    for mut side in [ours, theirs] {
+                        side.finish(0).await.expect("memory does not fail");
                     }
                     return End::Done;
                 }

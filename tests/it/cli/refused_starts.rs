@@ -192,7 +192,7 @@ async fn a_path_that_is_no_directory_or_a_damaged_directory() {
     let middle = bad.len() / 2;
     bad[middle..].iter_mut().for_each(|byte| *byte ^= 0xff);
     fs::write(&manifest, bad).expect("damaged");
-    node.place.start_in_vain().failed(2, &["node.data_dir", "storage failed", "orruption"]);
+    node.place.start_in_vain().failed(2, &["node.data_dir", "damaged", "kvs repair"]);
     fs::write(&manifest, good).expect("mended");
     still_holds_its_value(node).await;
 }

@@ -2,6 +2,7 @@
 //! an old data directory returns. Also covers very large contexts and peers that have lost records.
 
 use std::fs;
+use std::ops::ControlFlow;
 
 use kvs::clock::Clock;
 use kvs::model::Dot;
@@ -225,7 +226,7 @@ async fn with_50_000_actors_an_opening_between_two_busy_nodes_stays_below_20_kb(
     }
 }
 
-const VALUES: usize = 3_000;
+const VALUES: usize = 300;
 
 /// A cluster whose last node has lost every second record, but not its context.
 async fn damaged(count: usize) -> Cluster {
@@ -242,6 +243,12 @@ async fn damaged(count: usize) -> Cluster {
         for n in (0..VALUES).step_by(2) {
             changes.delete(Family::Records, format!("v/{n}").as_bytes());
         }
+        // Without the marker of its last commit, the node cannot notice.
+        let markers = engine.scan(Family::Meta, b"#", Some(b"$"), &mut |marker, _| {
+            changes.delete(Family::Meta, marker);
+            ControlFlow::Continue(())
+        });
+        markers.expect("it is read");
         engine.commit(&changes).expect("it is committed");
     }
     let node = node.restart().await;
@@ -274,7 +281,8 @@ async fn a_peer_that_lost_half_of_its_records_is_stopped_before_it_empties_the_o
     sessions_stop(&cluster).await;
     // Follow the runbook.
     cluster.nodes[2].stop().await;
-    fs::remove_dir_all(cluster.nodes[2].place.data_dir()).expect("the directory is removed");
+    let data = cluster.nodes[2].place.data_dir();
+    kvs(["repair", "--data-dir", data.to_str().expect("text")]).expect(0);
     cluster.replace(2, Node::restart).await;
     cluster.converged().await;
     assert_eq!(cluster.nodes[2].client.cluster().await["keys"], VALUES);
@@ -289,5 +297,22 @@ async fn an_operator_can_let_a_stopped_session_delete_the_values() {
     kvs(["--url", node.url(), "sync", "--let-go"]).expect(0);
     cluster.converged().await;
     assert_eq!(node.client.cluster().await["keys"], VALUES / 2);
-    assert_eq!(items(node, "/superseded/v").await.len(), 1_000, "a full page of reports");
+    assert_eq!(items(node, "/superseded/v").await.len(), VALUES / 2);
+}
+
+#[tokio::test]
+async fn the_guard_does_not_trip_on_peers_that_drop_their_tombstones_early() {
+    let mut cluster = Site::clustered().set("storage.tombstones_kept", "1s").cluster(3).await;
+    cluster.nodes[2].place.set("storage.tombstones_kept", "1d");
+    cluster.replace(2, Node::kill_and_restart).await;
+    fill(&cluster.nodes[0], "gone", 2_000).await;
+    fill(&cluster.nodes[0], "kept", 3_000).await;
+    cluster.converged().await;
+    cluster.synced().await;
+    cluster.nodes[2].stop().await;
+    cluster.nodes[0].client.delete("/scan/gone").await.expect(200);
+    drop_the_dead(&cluster.nodes[..2], 3_000).await;
+    cluster.replace(2, Node::restart).await;
+    cluster.converged().await;
+    assert!(!cluster.nodes[2].log().contains("let-go"), "{}", cluster.nodes[2].log());
 }

@@ -81,7 +81,7 @@ async fn a_node_that_joins_shows_nothing_before_it_has_the_data() {
 #[tokio::test]
 async fn a_node_killed_during_its_first_session_does_not_serve_a_part() {
     const VALUES: u64 = 400;
-    let site = Site::clustered().set("sync.bootstrap_wait", "10m");
+    let site = Site::clustered();
     let first = site.node("n1", &[]).await;
     let mut value = vec![0; 256 << 10];
     for n in 0..VALUES {
@@ -97,7 +97,14 @@ async fn a_node_killed_during_its_first_session_does_not_serve_a_part() {
     .await;
     // Pause the only peer so that the rest cannot arrive.
     first.pause();
+    second.logs(&["waiting for the initial sync", "n1 may have data and is away"]).await;
     let second = second.kill_and_restart().await;
+    eventually(SOON, "it says so again, long after sync.bootstrap_wait", async || {
+        let log = second.log();
+        let (_, since_restart) = log.rsplit_once("listening http=").expect("it listens");
+        ensure(since_restart.contains("n1 may have data and is away"), || log.clone())
+    })
+    .await;
     let cluster = second.client.cluster().await;
     assert_eq!(cluster["node"]["syncing"], true);
     let keys = cluster["keys"].as_u64().expect("a number");

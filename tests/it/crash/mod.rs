@@ -1,7 +1,8 @@
 //! Acknowledged writes must survive crashes, power loss and disk errors. `load` and `mixed_load`
 //! generate the writes and track the expected state.
 
-pub mod disk_faults;
+pub mod damage;
+mod disk_faults;
 mod disk_room;
 mod kill_audited;
 mod kill_mixed;

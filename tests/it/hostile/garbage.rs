@@ -481,7 +481,7 @@ async fn a_peer_whose_clock_is_far_ahead_gets_no_record_in_and_drags_no_timestam
 }
 
 fn report() -> Report {
-    Report { fingerprint: [7; 32], records: 1, syncing: false, now: Clock::system().now() }
+    Report { fingerprint: [7; 32], records: 1, now: Clock::system().now(), ..Report::default() }
 }
 
 #[tokio::test]

@@ -2,6 +2,7 @@
 //! To stay independent of the implementation, it never reads a node's context.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use kvs::model::ancestry::Knew;
 use kvs::model::{Content, Dot, Header, Key, NodeId, Timestamp, Version};
@@ -51,6 +52,8 @@ pub struct Replay {
     /// Timestamps that the node lowered, with the commit that did so.
     pub(super) retracted: Vec<(usize, Timestamp)>,
     pub(super) losses: Vec<Loss>,
+    /// Whether the disk has lost commits, so that its histories may be incomplete.
+    pub(super) was_damaged: bool,
 }
 
 /// A snapshot of the writes that have been removed from a disk.
@@ -288,6 +291,36 @@ impl Audit {
         replay.retracted.retain(|(commit, _)| *commit <= commits);
         replay.losses.retain(|loss| loss.commit <= commits);
         replay
+    }
+
+    /// Records that a disk lost the commits `lost`, and then had these records and former ids. From
+    /// here on, the node must justify every removal again, and so must its peers.
+    pub fn disk_damaged(
+        &mut self,
+        slot: usize,
+        lost: &Range<usize>,
+        records: &BTreeMap<Key, Header>,
+        ids: Vec<NodeId>,
+    ) {
+        self.follow_commits();
+        self.story.add(None, format!("node {slot} has lost the commits {lost:?}"));
+        let old = self.replays[slot].clone();
+        let step =
+            |header| Step { commit: 0, at: Instant::now(), holds: Some(id(header)), falls: false };
+        let steps = records.iter().map(|(key, header)| (key.clone(), vec![step(header)])).collect();
+        let losses =
+            old.losses.iter().filter(|loss| !lost.contains(&loss.commit)).cloned().collect();
+        let replay = Replay {
+            commits: old.commits,
+            ids,
+            steps,
+            losses,
+            was_damaged: true,
+            ..Replay::default()
+        };
+        self.disk_lost(slot, replay);
+        // As on a copy of another disk, any part of a transaction may be there.
+        self.cloned(slot);
     }
 
     /// Records that a disk was lost or rolled back, leaving the history `replay`.

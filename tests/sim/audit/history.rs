@@ -26,6 +26,9 @@ impl Audit {
             let what = format!("node {slot} stores {} revisions, not {most}", revisions.len());
             self.violated(Some(key), &what);
         }
+        if self.replays[slot].was_damaged {
+            return;
+        }
         let mut newer: Option<&Revision> = None;
         for revision in revisions {
             self.attribute(key, &revision.header);

@@ -114,12 +114,7 @@ impl Map {
 
     fn report(&self) -> Report {
         let root = self.digest.root();
-        Report {
-            fingerprint: root.fingerprint(),
-            records: root.count,
-            syncing: false,
-            now: Timestamp::ZERO,
-        }
+        Report { fingerprint: root.fingerprint(), records: root.count, ..Report::default() }
     }
 
     fn inside(&self, from: &[u8], to: Option<&[u8]>) -> &[(Key, Element, u64)] {

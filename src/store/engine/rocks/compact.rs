@@ -9,8 +9,8 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions, FlushOptions};
 
 use super::open::BLOB_FAMILIES;
 use super::{Database, Rocks, dir};
-use crate::store::StorageError;
 use crate::store::engine::{Engine as _, Family};
+use crate::store::{StorageError, lock};
 
 /// Roughly how much table data is compacted between checks for cancellation.
 const STEP_BYTES: u64 = 256 << 20;
@@ -20,7 +20,7 @@ const GARBAGE_PART: u64 = 16;
 impl Rocks {
     pub(super) fn compact_all(&self, is_cancelled: &dyn Fn() -> bool) -> Result<(), StorageError> {
         dir::check_space_to_compact(&self.dir)?;
-        self.flush()?;
+        self.flush_all()?;
         // Start with the families that tend to free the most space for the least work.
         let mut families = Family::ALL;
         families.sort_by_key(|family| !matches!(family, Family::Values | Family::History));
@@ -45,16 +45,19 @@ impl Rocks {
             }
         }
         // Compactions return no errors, but a flush fails if one of them has stopped the database.
-        self.flush()
+        self.flush_all()
     }
 
-    fn flush(&self) -> Result<(), StorageError> {
+    pub(super) fn flush_all(&self) -> Result<(), StorageError> {
         let database = self.database()?;
         let Database::Writable(db, _) = &*database else {
             return Err(StorageError::Full("the database is read-only".to_owned()));
         };
         let families = Family::ALL.map(|family| database.family(family));
-        Ok(db.flush_cfs_opt(&families, &FlushOptions::default())?)
+        let sequence = database.sequence();
+        db.flush_cfs_opt(&families, &FlushOptions::default())?;
+        lock(&self.directory).witness.advance(&self.dir, sequence);
+        Ok(())
     }
 
     fn compact_family(

@@ -3,7 +3,7 @@
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write as _};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::StorageError;
@@ -34,7 +34,7 @@ pub(super) fn lock(dir: &Path) -> Result<File, StorageError> {
     Err(StorageError::Locked { path: dir.display().to_string() })
 }
 
-fn failed(dir: &Path) -> impl Fn(io::Error) -> StorageError {
+pub(super) fn failed(dir: &Path) -> impl Fn(io::Error) -> StorageError {
     move |error| StorageError::Engine(format!("{}: {error}", dir.display()))
 }
 
@@ -54,7 +54,7 @@ pub(super) fn probe_space(dir: &Path) -> Result<(), StorageError> {
 
 /// A cheap estimate of whether there is space to open the database. Used at startup.
 pub(super) fn check_space(dir: &Path) -> Result<(), StorageError> {
-    let needed = file_bytes(dir, ".log").unwrap_or_default() + OPENING_BYTES;
+    let needed = log_bytes(dir) + OPENING_BYTES;
     match free_bytes(dir) {
         Some(free) if free < needed => Err(StorageError::Full(format!(
             "{}: opening the database needs up to {needed} bytes, but only {free} are free",
@@ -66,6 +66,31 @@ pub(super) fn check_space(dir: &Path) -> Result<(), StorageError> {
 
 pub(super) fn has_database(dir: &Path) -> bool {
     dir.join(DATABASE_FILE).exists()
+}
+
+/// Whether any of the files that can contain records exist.
+pub(super) fn has_data(dir: &Path) -> bool {
+    [".sst", ".log", ".blob"].iter().any(|suffix| numbered(dir, suffix).next().is_some())
+}
+
+/// The total size of the write-ahead logs.
+pub(super) fn log_bytes(dir: &Path) -> u64 {
+    file_bytes(dir, ".log").unwrap_or_default()
+}
+
+/// Returns the path of `dir` with `.suffix` appended.
+pub(super) fn sibling(dir: &Path, suffix: &str) -> PathBuf {
+    let mut path = dir.as_os_str().to_owned();
+    path.push(format!(".{suffix}"));
+    path.into()
+}
+
+/// Lists the files that are named with a number and `suffix`, such as `000012.sst`.
+pub(super) fn numbered(dir: &Path, suffix: &str) -> impl Iterator<Item = (u64, PathBuf)> {
+    files(dir, suffix).into_iter().flatten().filter_map(|file| {
+        let path = file.path();
+        Some((path.file_stem()?.to_str()?.parse().ok()?, path))
+    })
 }
 
 /// The space available to an unprivileged process, if the file system reports it.

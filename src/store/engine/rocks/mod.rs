@@ -6,6 +6,9 @@
 mod compact;
 mod dir;
 mod open;
+mod remains;
+mod replace;
+mod witness;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -15,15 +18,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
-    CStrLike, Cache, ColumnFamily, DB, DBAccess, DBRawIteratorWithThreadMode,
+    CStrLike, Cache, ColumnFamily, DB, DBAccess, DBRawIteratorWithThreadMode, ErrorKind,
     OptimisticTransactionDB, OptimisticTransactionOptions, Options, Range, ReadOptions,
     SingleThreaded, WriteBatchWithTransaction, WriteBufferManager, WriteOptions,
 };
 
-use crate::store::engine::{Changes, Engine, Family, StorageError, Visit};
+use crate::store::engine::{Changes, Engine, Family, Fill, StorageError, Visit};
 use crate::store::identity::OpenError;
+use crate::store::lock;
 use crate::telemetry::EngineFigures;
 pub use open::RocksSettings;
+use remains::Remains;
+use witness::Witness;
 
 /// The database's subdirectory in a data directory or backup. The number is the disk format
 /// version, which keeps kvs from opening a format it doesn't support.
@@ -51,12 +57,26 @@ pub struct Rocks {
     statistics: Options,
     cache: Cache,
     buffers: WriteBufferManager,
-    /// RocksDB does not lock a read-only database, so we lock the directory ourselves.
-    _lock: File,
-    /// The directory's device and inode numbers, used to detect that it has been replaced.
-    inode: Mutex<(u64, u64)>,
+    directory: Mutex<Directory>,
+    /// While this is set, a reopen turns compactions off. One that runs into damage stops all writes.
+    damage: Mutex<Option<StorageError>>,
     /// The share of blob files that a compaction may currently rewrite.
     blob_cutoff: Mutex<f64>,
+}
+
+/// The directory that was opened, whatever is at its path now.
+struct Directory {
+    /// RocksDB does not lock a read-only database, so we lock the directory ourselves.
+    _lock: File,
+    /// Its device and inode numbers, used to detect that it has been replaced.
+    inode: (u64, u64),
+    witness: Witness,
+}
+
+impl Directory {
+    fn lock(dir: &Path) -> Result<Self, StorageError> {
+        Ok(Self { _lock: dir::lock(dir)?, inode: dir::inode(dir)?, witness: Witness::read(dir) })
+    }
 }
 
 impl std::fmt::Debug for Rocks {
@@ -70,10 +90,21 @@ impl From<rocksdb::Error> for StorageError {
         let text = error.to_string();
         // `ErrorKind` is too coarse, so match on the message. The first two come from the OS.
         let full = ["No space left on device", "Disk quota exceeded", "Space limit reached"];
-        if full.iter().any(|words| text.contains(words)) {
+        let reads = ["While pread", "While reading", "for random read", "for sequentially reading"];
+        let lost = ["No such file or directory", "Input/output error"];
+        let mentions = |any: &[&str]| any.iter().any(|words| text.contains(words));
+        if mentions(&full) {
             Self::Full(text)
-        } else if text.contains("Too many open files") {
+        } else if mentions(&["Too many open files"]) {
             Self::NoDescriptor(text)
+        } else if mentions(&["Permission denied"]) {
+            // RocksDB calls every table that it cannot open corrupt.
+            Self::Engine(text)
+        } else if matches!(error.kind(), ErrorKind::Corruption | ErrorKind::NotSupported)
+            || (mentions(&reads) && mentions(&lost))
+            || mentions(&["Column family not found"])
+        {
+            Self::Corrupt(text)
         } else {
             Self::Engine(text)
         }
@@ -111,10 +142,15 @@ impl Rocks {
     /// writes fail with [`StorageError::Full`] until [`Engine::reopen`] succeeds.
     ///
     /// # Errors
-    /// Fails if another process is using the database or RocksDB cannot open it.
+    /// Fails if another process is using the database or RocksDB cannot open it. A database that
+    /// has lost commits is [`StorageError::Corrupt`].
     pub fn open_with(dir: &Path, settings: RocksSettings) -> Result<Self, StorageError> {
         let rocks = Self::closed(dir, settings)?;
         dir::remove_probe(dir);
+        if !dir::has_database(dir) && dir::has_data(dir) {
+            // RocksDB would create a new database, and delete these files as leftovers.
+            return Err(missing_current());
+        }
         let database = match dir::check_space(dir).and_then(|()| rocks.open_writable(true)) {
             Err(StorageError::Full(why)) if dir::has_database(dir) => {
                 tracing::error!(
@@ -134,13 +170,50 @@ impl Rocks {
     /// # Errors
     /// Fails if the database is missing, in use or unreadable.
     pub fn open_unchanged(dir: &Path, settings: RocksSettings) -> Result<Self, StorageError> {
-        if !dir::has_database(dir) {
+        let rocks = Self::existing(dir, settings)?;
+        rocks.set_database(Ok(Arc::new(rocks.open_read_only()?)));
+        Ok(rocks)
+    }
+
+    /// Like [`Self::open_unchanged`], but for a repair. Damage only shows when it is read. If the
+    /// database cannot be opened at all, every read fails, and only [`Engine::remains`] is of use.
+    ///
+    /// # Errors
+    /// Fails if the database is missing, in use or inaccessible.
+    pub fn open_damaged(dir: &Path, settings: RocksSettings) -> Result<Self, StorageError> {
+        let rocks = Self::existing(dir, settings)?;
+        match rocks.open_leniently() {
+            Err(error) if !error.is_damage() => return Err(error),
+            opened => rocks.set_database(opened.map(Arc::new)),
+        }
+        Ok(rocks)
+    }
+
+    fn existing(dir: &Path, settings: RocksSettings) -> Result<Self, StorageError> {
+        if !dir::has_database(dir) && !dir::has_data(dir) {
             let text = format!("{} contains no node data", dir.display());
             return Err(StorageError::Engine(text));
         }
-        let rocks = Self::closed(dir, settings)?;
-        rocks.set_database(Ok(Arc::new(rocks.open_read_only()?)));
-        Ok(rocks)
+        Self::closed(dir, settings)
+    }
+
+    /// Fails if the path no longer leads to the directory that was opened.
+    fn check_directory(&self) -> Result<(), StorageError> {
+        if dir::inode(&self.dir)? == lock(&self.directory).inode {
+            return Ok(());
+        }
+        Err(StorageError::Engine(format!(
+            "{} is not the directory that was opened",
+            self.dir.display()
+        )))
+    }
+
+    /// Remembers it if `result` reveals damage.
+    fn noting<T>(&self, result: Result<T, StorageError>) -> Result<T, StorageError> {
+        if let Err(error @ StorageError::Corrupt(_)) = &result {
+            *lock(&self.damage) = Some(error.clone());
+        }
+        result
     }
 
     fn database(&self) -> Result<Arc<Database>, StorageError> {
@@ -168,7 +241,19 @@ impl Rocks {
     }
 }
 
+fn missing_current() -> StorageError {
+    StorageError::Corrupt("the file CURRENT is missing".to_owned())
+}
+
 impl Database {
+    /// The number of the last change.
+    fn sequence(&self) -> u64 {
+        match self {
+            Self::Writable(database, _) => database.latest_sequence_number(),
+            Self::ReadOnly(database) => database.latest_sequence_number(),
+        }
+    }
+
     fn writable(&self) -> Result<(&OptimisticTransactionDB, &WriteOptions), StorageError> {
         match self {
             Self::Writable(database, options) => Ok((database, options)),
@@ -204,15 +289,12 @@ impl Database {
         };
         sizes.iter().sum()
     }
-}
 
-impl Engine for Rocks {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        let database = self.database()?;
-        let family = database.family(family);
-        let value = match &*database {
-            Database::Writable(db, _) => db.get_cf(family, key),
-            Database::ReadOnly(db) => db.get_cf(family, key),
+        let family = self.family(family);
+        let value = match self {
+            Self::Writable(db, _) => db.get_cf(family, key),
+            Self::ReadOnly(db) => db.get_cf(family, key),
         };
         Ok(value?.map(Bytes::from))
     }
@@ -228,16 +310,56 @@ impl Engine for Rocks {
         if let Some(to) = to {
             options.set_iterate_upper_bound(to);
         }
-        let database = self.database()?;
-        let family = database.family(family);
-        match &*database {
-            Database::Writable(db, _) => {
+        let family = self.family(family);
+        match self {
+            Self::Writable(db, _) => {
                 visit_all(db.raw_iterator_cf_opt(family, options), from, visit)
             }
-            Database::ReadOnly(db) => {
-                visit_all(db.raw_iterator_cf_opt(family, options), from, visit)
+            Self::ReadOnly(db) => visit_all(db.raw_iterator_cf_opt(family, options), from, visit),
+        }
+    }
+
+    fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
+        let (db, options) = self.writable()?;
+        // A transaction indexes and tracks every write, so use one only if it has something to
+        // check. Plain writes can race with transactions, but there is only one writer.
+        if changes.expected.is_empty() {
+            let mut batch = WriteBatchWithTransaction::default();
+            for (family, key, value) in &changes.writes {
+                match value {
+                    Some(value) => batch.put_cf(self.family(*family), key, value),
+                    None => batch.delete_cf(self.family(*family), key),
+                }
+            }
+            return Ok(db.write_opt(batch, options)?);
+        }
+        let transaction = db.transaction_opt(options, &OptimisticTransactionOptions::default());
+        changes.check(|family, key| {
+            Ok(transaction.get_for_update_cf(self.family(family), key, true)?)
+        })?;
+        for (family, key, value) in &changes.writes {
+            match value {
+                Some(value) => transaction.put_cf(self.family(*family), key, value)?,
+                None => transaction.delete_cf(self.family(*family), key)?,
             }
         }
+        Ok(transaction.commit()?)
+    }
+}
+
+impl Engine for Rocks {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        self.noting(self.database()?.get(family, key))
+    }
+
+    fn scan(
+        &self,
+        family: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+        visit: &mut Visit<'_>,
+    ) -> Result<(), StorageError> {
+        self.noting(self.database()?.scan(family, from, to, visit))
     }
 
     fn cuts(&self, family: Family, parts: usize) -> Vec<Vec<u8>> {
@@ -251,47 +373,25 @@ impl Engine for Rocks {
 
     fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
         let database = self.database()?;
-        let (db, options) = database.writable()?;
-        // A transaction indexes and tracks every write, so use one only if it has something to
-        // check. Plain writes can race with transactions, but there is only one writer.
-        if changes.expected.is_empty() {
-            let mut batch = WriteBatchWithTransaction::default();
-            for (family, key, value) in &changes.writes {
-                match value {
-                    Some(value) => batch.put_cf(database.family(*family), key, value),
-                    None => batch.delete_cf(database.family(*family), key),
-                }
-            }
-            return Ok(db.write_opt(batch, options)?);
+        self.noting(database.commit(changes))?;
+        if self.settings.sync {
+            lock(&self.directory).witness.advance(&self.dir, database.sequence());
         }
-        let transaction = db.transaction_opt(options, &OptimisticTransactionOptions::default());
-        changes.check(|family, key| {
-            Ok(transaction.get_for_update_cf(database.family(family), key, true)?)
-        })?;
-        for (family, key, value) in &changes.writes {
-            match value {
-                Some(value) => transaction.put_cf(database.family(*family), key, value)?,
-                None => transaction.delete_cf(database.family(*family), key)?,
-            }
-        }
-        Ok(transaction.commit()?)
+        Ok(())
     }
 
     /// After a failed write or flush, RocksDB rejects writes until it is reopened, even if the
     /// cause has been fixed. Reopening flushes the write-ahead logs, which needs disk space. If
     /// there isn't enough, the database remains available for reads.
     fn reopen(&self) -> Result<(), StorageError> {
+        // The disk may have been unmounted, or another directory put in this one's place.
+        self.free_bytes()?;
         dir::probe_space(&self.dir)?;
-        if !dir::has_database(&self.dir) {
-            // The disk was probably unmounted. Don't create a new database in its place.
-            let text = format!("{} no longer contains a database", self.dir.display());
-            return Err(StorageError::Engine(text));
-        }
         self.close()?;
         let opened = self.open_writable(false).map(Arc::new);
         match &opened {
             Ok(_) => {
-                *self.inode.lock().unwrap_or_else(PoisonError::into_inner) = dir::inode(&self.dir)?;
+                self.check_directory()?;
                 self.set_database(opened.clone());
             }
             Err(full @ StorageError::Full(_)) => {
@@ -302,6 +402,34 @@ impl Engine for Rocks {
         opened.map(drop)
     }
 
+    fn flush(&self) -> Result<(), StorageError> {
+        self.check_directory()?;
+        self.flush_all()
+    }
+
+    fn damage(&self) -> Option<StorageError> {
+        lock(&self.damage).clone()
+    }
+
+    fn replace(
+        &self,
+        keeps_old: bool,
+        fill: &mut Fill<'_>,
+    ) -> Result<Option<PathBuf>, StorageError> {
+        let old = self.swap_in(fill)?;
+        if !keeps_old {
+            // At worst, they waste space.
+            let _ = std::fs::remove_dir_all(&old);
+        }
+        *lock(&self.damage) = None;
+        self.set_database(Ok(Arc::new(self.open_writable(false)?)));
+        Ok(keeps_old.then_some(old))
+    }
+
+    fn remains(&self) -> Result<Option<Box<dyn Engine>>, StorageError> {
+        Ok(Some(Box::new(Remains::gather(self)?)))
+    }
+
     fn copy_to(&self, dir: &Path) -> Result<(), StorageError> {
         let database = self.database()?;
         // A checkpoint has to flush the write-ahead logs first.
@@ -310,11 +438,9 @@ impl Engine for Rocks {
     }
 
     fn free_bytes(&self) -> Result<Option<u64>, StorageError> {
-        let found = dir::inode(&self.dir)?;
-        if found != *self.inode.lock().unwrap_or_else(PoisonError::into_inner)
-            || !dir::has_database(&self.dir)
-        {
-            let text = format!("{} is not the directory that was opened", self.dir.display());
+        self.check_directory()?;
+        if !dir::has_database(&self.dir) {
+            let text = format!("{} no longer contains a database", self.dir.display());
             return Err(StorageError::Engine(text));
         }
         Ok(dir::free_bytes(&self.dir))

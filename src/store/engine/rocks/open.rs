@@ -1,7 +1,7 @@
 //! RocksDB options, including the limits on memory and open files.
 
 use std::path::Path;
-use std::sync::PoisonError;
+use std::sync::{Mutex, PoisonError};
 
 use rocksdb::properties::{self, PropName};
 use rocksdb::statistics::{StatsLevel, Ticker};
@@ -10,8 +10,9 @@ use rocksdb::{
     DBRecoveryMode, ErrorKind, OptimisticTransactionDB, Options, WriteBufferManager, WriteOptions,
 };
 
-use super::{Database, Rocks, dir};
+use super::{Database, Directory, Rocks, dir, missing_current, replace};
 use crate::store::engine::{Family, StorageError};
+use crate::store::lock;
 use crate::telemetry::EngineFigures;
 
 /// The memtable size for each family.
@@ -28,6 +29,8 @@ const WRITE_BUFFERS_MAX: i32 = 2;
 const WRITTEN_BUFFER_BYTES: i64 = 1;
 /// The total write-ahead log size that triggers a flush.
 pub(super) const LOG_BYTES_MAX: u64 = 64 << 20;
+/// Logs up to this size are replayed twice at a start, first without modifying anything.
+const CHECKED_LOG_BYTES_MAX: u64 = 8 << 20;
 /// Compactions relocate live values from the oldest half of the blob files, and one is forced when
 /// those files are half garbage. This reclaims space without often moving cold values.
 const BLOB_GC_AGE_CUTOFF: f64 = 0.5;
@@ -63,7 +66,8 @@ pub struct RocksSettings {
 impl Rocks {
     /// Locks `dir` and sets up the caches, without opening the database yet.
     pub(super) fn closed(dir: &Path, settings: RocksSettings) -> Result<Self, StorageError> {
-        let (lock, inode) = (dir::lock(dir)?, dir::inode(dir)?.into());
+        replace::resume(dir)?;
+        let directory = Directory::lock(dir)?.into();
         // An LRU cache has many small shards. A filter or index that doesn't fit in one would be
         // read and decompressed on every lookup.
         let cache = Cache::new_hyper_clock_cache(settings.cache_bytes, ANY_BLOCK_BYTES);
@@ -83,18 +87,25 @@ impl Rocks {
             statistics,
             cache,
             buffers,
-            _lock: lock,
-            inode,
+            directory,
+            damage: Mutex::default(),
             blob_cutoff,
         })
     }
 
     pub(super) fn open_writable(&self, create: bool) -> Result<Database, StorageError> {
-        tolerating_torn_log(|mode| {
+        // Opening for writing deletes the files that the manifest does not list. If commits are
+        // missing, a repair needs those. After a clean stop, looking first costs next to nothing.
+        let is_witnessed = lock(&self.directory).witness.is_set();
+        if is_witnessed && dir::log_bytes(&self.dir) <= CHECKED_LOG_BYTES_MAX {
+            self.open_read_only()?;
+        }
+        self.tolerating_torn_log(|mode| {
             let options = self.options(create, mode);
+            let families = self.families(lock(&self.damage).is_some());
             let mut write = WriteOptions::default();
             write.set_sync(self.settings.sync);
-            OptimisticTransactionDB::open_cf_descriptors(&options, &self.dir, self.families())
+            OptimisticTransactionDB::open_cf_descriptors(&options, &self.dir, families)
                 .map(|db| Database::Writable(db, write))
                 .map_err(|error| locked_or_failed(&self.dir, error))
         })
@@ -102,15 +113,53 @@ impl Rocks {
 
     /// This works on a full disk, because the write-ahead logs are only replayed into memory.
     pub(super) fn open_read_only(&self) -> Result<Database, StorageError> {
-        tolerating_torn_log(|mode| {
-            let options = self.options(false, mode);
-            DB::open_cf_descriptors_read_only(&options, &self.dir, self.families(), false)
-                .map(Database::ReadOnly)
-                .map_err(|error| locked_or_failed(&self.dir, error))
-        })
+        self.tolerating_torn_log(|mode| self.replay(&self.options(false, mode)))
     }
 
-    fn options(&self, create: bool, mode: DBRecoveryMode) -> Options {
+    /// Opens the database read-only, even if some of its tables cannot be opened.
+    pub(super) fn open_leniently(&self) -> Result<Database, StorageError> {
+        let mut options = self.options(false, DBRecoveryMode::TolerateCorruptedTailRecords);
+        options.set_paranoid_checks(false);
+        self.complete(self.replay(&options)?)
+    }
+
+    fn replay(&self, options: &Options) -> Result<Database, StorageError> {
+        if !dir::has_database(&self.dir) {
+            return Err(missing_current());
+        }
+        DB::open_cf_descriptors_read_only(options, &self.dir, self.families(true), false)
+            .map(Database::ReadOnly)
+            .map_err(|error| locked_or_failed(&self.dir, error))
+    }
+
+    /// Calls `open` in a mode that accepts a torn end of the log, but no damage before it.
+    fn tolerating_torn_log(
+        &self,
+        open: impl Fn(DBRecoveryMode) -> Result<Database, StorageError>,
+    ) -> Result<Database, StorageError> {
+        // This mode only accepts a last record that is too short.
+        let damage = match open(DBRecoveryMode::TolerateCorruptedTailRecords) {
+            Err(damage @ StorageError::Corrupt(_)) => damage,
+            opened => return self.complete(opened?),
+        };
+        // A power cut can also leave garbage, but without syncs it can leave it anywhere.
+        let reach = |mode| self.replay(&self.options(false, mode)).and_then(|db| self.complete(db));
+        let before = reach(DBRecoveryMode::PointInTime).map_err(|_| damage.clone())?.sequence();
+        if !self.settings.sync {
+            tracing::error!(%damage, "the rest of the write-ahead log is lost");
+        } else if reach(DBRecoveryMode::SkipAnyCorruptedRecord)?.sequence() > before {
+            return Err(damage);
+        }
+        open(DBRecoveryMode::PointInTime)
+    }
+
+    /// Fails if `database` lacks commits that it once had.
+    fn complete(&self, database: Database) -> Result<Database, StorageError> {
+        lock(&self.directory).witness.check(database.sequence())?;
+        Ok(database)
+    }
+
+    pub(super) fn options(&self, create: bool, mode: DBRecoveryMode) -> Options {
         let mut options = self.statistics.clone();
         options.create_if_missing(create);
         options.create_missing_column_families(true);
@@ -157,27 +206,17 @@ impl Rocks {
         BLOB_GC_AGE_CUTOFF.min((files as f64 + 0.9) / dir::blob_files(&self.dir).max(1) as f64)
     }
 
-    fn families(&self) -> impl Iterator<Item = ColumnFamilyDescriptor> {
+    pub(super) fn families(
+        &self,
+        is_damaged: bool,
+    ) -> impl Iterator<Item = ColumnFamilyDescriptor> {
         let cutoff = self.affordable_blob_cutoff();
         *self.blob_cutoff.lock().unwrap_or_else(PoisonError::into_inner) = cutoff;
-        let described = move |family: Family| {
-            ColumnFamilyDescriptor::new(family.name(), family_options(family, &self.cache, cutoff))
-        };
-        Family::ALL.into_iter().map(described)
-    }
-}
-
-/// A failed write can leave a torn record at the end of a log. If a later open flushes that log
-/// and then fails, the next attempt wrongly reports data loss. Retry in a more tolerant mode.
-fn tolerating_torn_log(
-    open: impl Fn(DBRecoveryMode) -> Result<Database, StorageError>,
-) -> Result<Database, StorageError> {
-    match open(DBRecoveryMode::PointInTime) {
-        Err(StorageError::Engine(error)) if error.contains("Column family inconsistency") => {
-            tracing::warn!(error, "a write-ahead log ends with a partial write; retrying");
-            open(DBRecoveryMode::TolerateCorruptedTailRecords)
-        }
-        opened => opened,
+        Family::ALL.into_iter().map(move |family| {
+            let mut options = family_options(family, &self.cache, cutoff);
+            options.set_disable_auto_compactions(is_damaged);
+            ColumnFamilyDescriptor::new(family.name(), options)
+        })
     }
 }
 

@@ -1,0 +1,192 @@
+//! Reads what is left of a damaged database, without relying on its manifest.
+//!
+//! One bad table hides all other tables in its key range, and a bad manifest hides everything. So
+//! the logs and the sound tables are linked into a scratch directory, where RocksDB's repair tool
+//! gives them a new manifest. That tool does not know blob files, so they are read directly.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use rocksdb::{DB, DBRecoveryMode, Options};
+
+use super::{Database, Rocks, dir};
+use crate::store::engine::{Changes, Engine, Family, StorageError, Visit};
+
+/// A new database uses fewer file numbers than this.
+const FIRST_FILE_NUMBERS: u64 = 1000;
+/// The layout of a log; see `db/log_format.h` in RocksDB. A record that does not fit in its block
+/// continues at the start of the next ones, in fragments of these two kinds.
+const LOG_BLOCK_BYTES: usize = 32 << 10;
+const FRAGMENT_HEADER_BYTES: usize = 7;
+const MIDDLE: u8 = 3;
+const LAST: u8 = 4;
+/// The sizes of the headers in a blob file; see `db/blob/blob_log_format.h` in RocksDB.
+const FILE_HEADER_BYTES: u64 = 30;
+const BLOB_HEADER_BYTES: u64 = 32;
+/// Longer keys and values can only come from damage.
+const BLOB_KEY_BYTES_MAX: u64 = 2048;
+const BLOB_BYTES_MAX: usize = 32 << 20;
+
+/// A read-only view of the remains.
+pub(super) struct Remains {
+    database: Database,
+    /// By key. The two families that have blobs never use the same key.
+    blobs: BTreeMap<Vec<u8>, Blob>,
+    blob_files: Vec<PathBuf>,
+    _scratch: Scratch,
+}
+
+/// The place of a compressed value.
+struct Blob {
+    /// An index into [`Remains::blob_files`].
+    file: usize,
+    offset: u64,
+    bytes: usize,
+}
+
+/// A directory that is deleted on drop.
+struct Scratch(PathBuf);
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        // The next repair removes what is left.
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+impl Remains {
+    pub fn gather(rocks: &Rocks) -> Result<Self, StorageError> {
+        let scratch = Scratch(dir::sibling(&rocks.dir, "scratch"));
+        let (from, to) = (rocks.dir.as_path(), scratch.0.as_path());
+        let _ = fs::remove_dir_all(to);
+        let mut options = rocks.options(true, DBRecoveryMode::SkipAnyCorruptedRecord);
+        options.set_paranoid_checks(false);
+        let open = || DB::open_cf_descriptors(&options, to, rocks.families(true));
+
+        // The repair tool drops log records for families that have no table yet. So an empty
+        // database, which has all the families, first turns the logs into tables. Their numbers
+        // must come after those of the other tables.
+        drop(open()?);
+        let last = dir::numbered(from, ".sst").map(|(number, _)| number).max().unwrap_or_default();
+        let mut number = last + FIRST_FILE_NUMBERS;
+        for log in dir::numbered(from, ".log").collect::<BTreeMap<_, _>>().values() {
+            for piece in pieces(&fs::read(log).map_err(dir::failed(log))?) {
+                fs::write(to.join(format!("{number:06}.log")), piece).map_err(dir::failed(to))?;
+                number += 1;
+            }
+        }
+        drop(open()?);
+        for (number, table) in dir::numbered(from, ".sst") {
+            link(&table, &to.join(format!("{number:06}.sst")))?;
+        }
+        // Opening the repaired database deletes blob files, because its manifest lists none.
+        let from_logs = to.join("blobs");
+        fs::create_dir(&from_logs).map_err(dir::failed(to))?;
+        for (number, file) in dir::numbered(to, ".blob") {
+            link(&file, &from_logs.join(format!("{number:06}.blob")))?;
+        }
+        let mut repair = Options::default();
+        repair.set_max_open_files(i32::try_from(rocks.settings.data_files_max).unwrap_or(i32::MAX));
+        DB::repair(&repair, to)?;
+
+        let files = dir::numbered(from, ".blob").chain(dir::numbered(&from_logs, ".blob"));
+        let blob_files: Vec<_> = files.map(|(_, path)| path).collect();
+        let mut blobs = BTreeMap::new();
+        for (file, path) in blob_files.iter().enumerate() {
+            // Every file ends in an error, at its footer or where it is damaged.
+            let _ = index_blobs(path, file, &mut blobs);
+        }
+        Ok(Self { database: Database::ReadOnly(open()?), blobs, blob_files, _scratch: scratch })
+    }
+
+    /// The result is unverified. Callers compare it with the hash in its record.
+    fn blob(&self, key: &[u8]) -> Option<Bytes> {
+        let blob = self.blobs.get(key)?;
+        let mut packed = vec![0; blob.bytes];
+        let file = File::open(self.blob_files.get(blob.file)?).ok()?;
+        file.read_exact_at(&mut packed, blob.offset).ok()?;
+        // The zstd frame follows the value's size, whose last byte has the high bit clear.
+        let frame = packed.splitn(2, |byte| *byte < 0x80).nth(1)?;
+        zstd::bulk::decompress(frame, BLOB_BYTES_MAX)
+            .ok()
+            .map(|value| Bytes::copy_from_slice(&value))
+    }
+}
+
+/// Splits a log after each record that spans blocks. Once RocksDB has skipped a damaged one of those,
+/// it gives up at the next one in the same file.
+fn pieces(log: &[u8]) -> Vec<&[u8]> {
+    let mut pieces = Vec::new();
+    let mut start = 0;
+    for (number, block) in log.chunks(LOG_BLOCK_BYTES).enumerate().skip(1) {
+        let tail_bytes = match *block {
+            [_, _, _, _, _, _, MIDDLE, ..] => continue,
+            [_, _, _, _, low, high, LAST, ..] => {
+                FRAGMENT_HEADER_BYTES + usize::from(u16::from_le_bytes([low, high]))
+            }
+            _ => 0,
+        };
+        let offset = number * LOG_BLOCK_BYTES;
+        pieces.extend(log.get(start..offset + tail_bytes.min(block.len())));
+        // The next piece starts with that tail again, which RocksDB skips.
+        start = offset;
+    }
+    pieces.extend(log.get(start..));
+    pieces
+}
+
+/// Hard-links a file, or copies it if the file system has no links.
+fn link(from: &Path, to: &Path) -> Result<(), StorageError> {
+    fs::hard_link(from, to).or_else(|_| fs::copy(from, to).map(drop)).map_err(dir::failed(from))
+}
+
+fn index_blobs(path: &Path, file: usize, blobs: &mut BTreeMap<Vec<u8>, Blob>) -> io::Result<()> {
+    let opened = File::open(path)?;
+    let mut offset = FILE_HEADER_BYTES;
+    loop {
+        let mut sizes = [[0; 8]; 2];
+        opened.read_exact_at(sizes.as_flattened_mut(), offset)?;
+        let [key_bytes, value_bytes] = sizes.map(u64::from_le_bytes);
+        if !(1..=BLOB_KEY_BYTES_MAX).contains(&key_bytes) || value_bytes > BLOB_BYTES_MAX as u64 {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        let mut key = vec![0; usize::try_from(key_bytes).map_err(io::Error::other)?];
+        opened.read_exact_at(&mut key, offset + BLOB_HEADER_BYTES)?;
+        offset += BLOB_HEADER_BYTES + key_bytes;
+        let bytes = usize::try_from(value_bytes).map_err(io::Error::other)?;
+        blobs.insert(key, Blob { file, offset, bytes });
+        offset += value_bytes;
+    }
+}
+
+impl Engine for Remains {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        match self.database.get(family, key) {
+            Ok(None) | Err(_) if family == Family::Values => Ok(self.blob(key)),
+            Err(_) if family == Family::Superseded => Ok(self.blob(key)),
+            found => found,
+        }
+    }
+
+    fn scan(
+        &self,
+        family: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+        visit: &mut Visit<'_>,
+    ) -> Result<(), StorageError> {
+        self.database.scan(family, from, to, visit)
+    }
+
+    fn commit(&self, _: &Changes) -> Result<(), StorageError> {
+        self.database.writable().map(drop)
+    }
+
+    fn reopen(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
+}

@@ -1,0 +1,69 @@
+//! A small file that records how far the database has come.
+//!
+//! RocksDB cannot tell a truncated or missing log from the end of a crash, and it accepts an older
+//! manifest. It would then start without the latest commits and report nothing. The witness is only
+//! advanced to commits that are durable, so a database that is behind it has lost some.
+//!
+//! Each process uses a new file name, so that copying an old directory over this one does not
+//! overwrite it.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use super::{StorageError, dir};
+
+const SUFFIX: &str = ".witness";
+
+/// The greatest sequence number that the database is known to have reached.
+pub(super) struct Witness {
+    sequence: u64,
+    /// Created on first use, so that a read-only database modifies nothing.
+    file: Option<File>,
+}
+
+impl Witness {
+    /// Reads the witness in `dir`. One that is missing or damaged proves nothing and counts as zero.
+    pub fn read(dir: &Path) -> Self {
+        let read = |(_, path)| match fs::read(path).ok()?.as_chunks() {
+            ([number, check], []) if *number == check.map(|byte| !byte) => {
+                Some(u64::from_be_bytes(*number))
+            }
+            _ => None,
+        };
+        let sequence = dir::numbered(dir, SUFFIX).filter_map(read).max();
+        Self { sequence: sequence.unwrap_or_default(), file: None }
+    }
+
+    pub fn is_set(&self) -> bool {
+        self.sequence > 0
+    }
+
+    /// Fails if a database that ends at `sequence` has lost commits.
+    pub fn check(&self, sequence: u64) -> Result<(), StorageError> {
+        if sequence >= self.sequence {
+            return Ok(());
+        }
+        let lost = self.sequence - sequence;
+        Err(StorageError::Corrupt(format!("the latest commits are missing ({lost} changes)")))
+    }
+
+    /// Records that everything up to `sequence` is durable. A witness that lags is still right, so
+    /// this needs no sync and ignores errors.
+    pub fn advance(&mut self, dir: &Path, sequence: u64) {
+        if sequence <= self.sequence {
+            return;
+        }
+        self.sequence = sequence;
+        let mut earlier = Vec::new();
+        if self.file.is_none() {
+            earlier.extend(dir::numbered(dir, SUFFIX).filter(|(number, _)| *number != sequence));
+            self.file = File::create(dir.join(format!("{sequence}{SUFFIX}"))).ok();
+        }
+        let Some(file) = &self.file else { return };
+        let _ = file.write_all_at([sequence, !sequence].map(u64::to_be_bytes).as_flattened(), 0);
+        for (_, path) in earlier {
+            let _ = fs::remove_file(path);
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! The chain of commits, which shows that none is missing.
+//!
+//! Peers take a write that is in this node's context but not among its records for a delete. So a
+//! disk that loses records and keeps its context would have them deleted on every node. To prevent
+//! that, each commit deletes the marker of the previous one and stores its own, in the meta family:
+//!
+//! | key | value |
+//! |---|---|
+//! | `#`, number of the commit | the sum of all records after it |
+//!
+//! A missing commit leaves a second marker behind, and a missing record changes the sum.
+
+use serde::{Deserialize, Serialize};
+
+use super::batch::Batch;
+use super::stored::Stored;
+use super::{Group, codec, meta, scan_while};
+use crate::proto::digest::{Delta, ElementKey, ShortId, Sum};
+use crate::store::StorageError;
+use crate::store::engine::{Engine, Family};
+use crate::store::read::digest::Summand;
+
+const PREFIX: u8 = b'#';
+
+/// The marker of the latest commit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Marker {
+    /// Zero before the first commit.
+    pub number: u64,
+    /// `None` if the records have not been summed yet.
+    records: Option<RecordSum>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct RecordSum {
+    /// Identifies the digest key, which changes when a node joins its first cluster.
+    key: ShortId,
+    sum: Sum,
+}
+
+fn marker_key(number: u64) -> Vec<u8> {
+    [&[PREFIX], number.to_be_bytes().as_slice()].concat()
+}
+
+fn key_id(key: &ElementKey) -> ShortId {
+    key.element(&[], &[0; 32]).short()
+}
+
+impl Marker {
+    /// Reads the marker, and fails if there is a gap in the chain.
+    pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
+        let mut found: Option<Self> = None;
+        scan_while(engine, Family::Meta, &[PREFIX], Some(&[PREFIX + 1]), |key, value| {
+            let number = key.last_chunk().map_or(0, |number| u64::from_be_bytes(*number));
+            if let Some(earlier) = found {
+                let text = format!("commits are missing between {} and {number}", earlier.number);
+                return Err(StorageError::Corrupt(text));
+            }
+            found = Some(Self { number, records: meta::decode("marker", value)? });
+            Ok(true)
+        })?;
+        // The first commit stores the identity. Directories of earlier builds have no marker.
+        if engine.get(Family::Meta, meta::IDENTITY.as_bytes())?.is_none() {
+            let missing = StorageError::Corrupt("the node's identity is missing".to_owned());
+            if found.is_some() {
+                return Err(missing);
+            }
+            scan_while(engine, Family::Context, &[], None, |_, _| Err(missing.clone()))?;
+        }
+        Ok(found.unwrap_or_default())
+    }
+
+    /// Fails unless the records, which add up to `sum`, are the ones that the last commit left. If
+    /// they were summed with another key or without one, only their number is compared.
+    pub fn check(&self, key: Option<&ElementKey>, sum: Sum) -> Result<(), StorageError> {
+        let Some(left) = self.records else { return Ok(()) };
+        let (found, expected) = (sum.count, left.sum.count);
+        let text = if found != expected {
+            format!("there are {found} records, but the last commit left {expected}")
+        } else if key.map(key_id) == Some(left.key) && sum != left.sum {
+            "some records are not the ones that the last commit left".to_owned()
+        } else {
+            return Ok(());
+        };
+        Err(StorageError::Corrupt(text))
+    }
+
+    /// Calls [`Self::check`], and returns the marker that later commits build on.
+    pub fn vouch(self, key: &ElementKey, sum: Sum) -> Result<Self, StorageError> {
+        self.check(Some(key), sum)?;
+        Ok(Self { records: Some(RecordSum { key: key_id(key), sum }), ..self })
+    }
+
+    /// Makes `batch` the next commit in the chain.
+    pub fn advance(&mut self, batch: &mut Batch<'_>) {
+        batch.delete(Family::Meta, &marker_key(self.number));
+        self.number += 1;
+        batch.put(Family::Meta, &marker_key(self.number), &codec::encode(&self.records));
+    }
+}
+
+impl Group<'_> {
+    /// Works out how the digest changes, and writes the marker.
+    pub(super) fn finish_commit(&mut self) {
+        let digest_key = &self.shared.digest_key;
+        for (key, slot) in &self.pending.records {
+            let summand = |stored: &Stored| Summand {
+                element: digest_key.element(key.as_bytes(), &stored.header.hash()),
+                is_dead: stored.is_dead(),
+            };
+            let old = slot.before.as_deref().map(summand);
+            let new = slot.now.as_deref().map(summand);
+            if let Some(RecordSum { sum, .. }) = &mut self.pending.bookkeeping.marker.records {
+                old.iter().for_each(|old| sum.remove(&old.element));
+                new.iter().for_each(|new| sum.add(&new.element));
+            }
+            // A record that was added and removed within the group never reaches the digest.
+            if old.is_some() || new.is_some() {
+                self.pending.deltas.push(Delta { key: key.as_bytes().into(), old, new });
+            }
+        }
+        self.pending.bookkeeping.marker.advance(&mut self.batch);
+    }
+}

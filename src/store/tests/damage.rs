@@ -1,0 +1,232 @@
+//! Tests the chain of commits, holes and repairs on stores without a node around them.
+
+use std::os::unix::fs::FileExt as _;
+
+use super::*;
+use crate::model::{NodeId, Prefix};
+use crate::proto::context::{Context, RUNS_STORED_MAX, Run};
+use crate::store::damage::{all_keys, survey};
+use crate::store::engine::{Changes, Visit};
+use crate::store::repair::repair;
+
+/// An engine that records its commits.
+#[derive(Default)]
+struct Recording {
+    memory: Memory,
+    commits: Mutex<Vec<Changes>>,
+}
+
+impl Engine for Recording {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        self.memory.get(family, key)
+    }
+
+    fn scan(
+        &self,
+        family: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+        visit: &mut Visit<'_>,
+    ) -> Result<(), StorageError> {
+        self.memory.scan(family, from, to, visit)
+    }
+
+    fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
+        lock(&self.commits).push(changes.clone());
+        self.memory.commit(changes)
+    }
+
+    fn reopen(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
+}
+
+fn try_open(engine: Arc<dyn Engine>) -> Result<Store, OpenError> {
+    let clock = Clock::from_source(Fixed::new(START, 9));
+    Store::open(engine, clock, Metrics::new(), &settings()).map(|(store, _)| store)
+}
+
+fn problems(engine: &dyn Engine) -> Vec<String> {
+    let mut found = Vec::new();
+    let keys = verify::ClusterKeys { cluster: Uuid::nil(), digest_key: settings().digest_key };
+    verify::verify(engine, Some(&keys), &|_| {}, &mut |it| found.push(it.problem)).unwrap();
+    found
+}
+
+#[tokio::test]
+async fn every_run_of_missing_commits_is_noticed_and_can_be_repaired() {
+    let (engine, clock) = (Arc::new(Recording::default()), Fixed::new(START, 1));
+    let opened = Opened::new(engine.clone(), &clock);
+    for (at, size) in [("a", 1), ("b", 100), ("a", 100), ("c", 1), ("b", 1)] {
+        opened.store.write(put(at, &vec![7; size])).await.unwrap();
+        // Some commits change no record.
+        opened.store.set_mode(NodeMode::Normal).await.unwrap();
+    }
+    let identity = opened.store.identity();
+    opened.close();
+    let commits = lock(&engine.commits).clone();
+    for first in 0..commits.len() {
+        for end in first + 1..commits.len() {
+            let damaged = Arc::new(Memory::default());
+            for changes in commits[..first].iter().chain(&commits[end..]) {
+                damaged.commit(changes).unwrap();
+            }
+            let Err(OpenError::Storage(error)) = try_open(damaged.clone()) else {
+                panic!("commits {first}..{end} were not missed")
+            };
+            assert!(error.is_damage() && !problems(damaged.as_ref()).is_empty(), "{error}");
+            repair(damaged.as_ref(), &Clock::from_source(clock.clone())).unwrap();
+            assert_eq!(problems(damaged.as_ref()), [""; 0], "{first}..{end}");
+            let store = try_open(damaged).unwrap();
+            assert!(store.must_sync() && !store.is_filled());
+            assert_eq!(*store.context(), Context::default());
+            assert_ne!(store.identity().node, identity.node);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_record_that_is_missing_or_stale_is_noticed() {
+    for is_stale in [false, true] {
+        let engine = Arc::new(Memory::default());
+        let opened = Opened::new(engine.clone(), &Fixed::new(START, 1));
+        opened.store.write(put("a", b"old")).await.unwrap();
+        let old = engine.get(Family::Records, b"a").unwrap().filter(|_| is_stale);
+        opened.store.write(put("a", b"new")).await.unwrap();
+        opened.close();
+        engine.commit(&Changes::from_iter([(Family::Records, b"a".to_vec(), old)])).unwrap();
+        assert!(try_open(engine).unwrap_err().to_string().contains("the last commit left"));
+    }
+}
+
+/// Stores 3,000 records in one table, and the digest in another.
+async fn filled(dir: &Path) -> Settings {
+    let settings = Settings { unsaved_records_max: 0, ..settings() };
+    let opened = Opened::with(rocks(dir), &Fixed::new(START, 1), &settings);
+    for n in 0..3000 {
+        opened.store.write(put(&format!("k/{n:04}"), b"v")).await.unwrap();
+    }
+    opened.close();
+    settings
+}
+
+/// Flips a bit in the newest table of `family`, at `percent` of its length.
+fn flip(dir: &Path, family: Family, percent: u64) {
+    let options = ::rocksdb::Options::default();
+    let db = ::rocksdb::DB::open_cf_for_read_only(&options, dir, [family.name()], false).unwrap();
+    let tables = db.live_files().unwrap().into_iter();
+    let table = tables.filter(|it| it.column_family_name == family.name()).map(|it| it.name).max();
+    let path = dir.join(table.unwrap().trim_start_matches('/'));
+    let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
+    let (at, mut byte) = (file.metadata().unwrap().len() * percent / 100, [0]);
+    file.read_exact_at(&mut byte, at).unwrap();
+    file.write_all_at(&[byte[0] ^ 1], at).unwrap();
+}
+
+#[tokio::test]
+async fn a_survey_skips_exactly_the_damaged_blocks() {
+    let dir = tempfile::tempdir().unwrap();
+    filled(dir.path()).await;
+    for percent in [0, 30, 60] {
+        flip(dir.path(), Family::Records, percent);
+    }
+    let engine = rocks(dir.path());
+    let (mut damage, mut visited) = (Damage::default(), Vec::new());
+    survey(engine.as_ref(), all_keys(), &mut damage, &mut |key, _, _| {
+        visited.push(key);
+        Ok(())
+    })
+    .unwrap();
+    let keys = (0..3000).map(|n| key(&format!("k/{n:04}")));
+    let readable: Vec<_> =
+        keys.filter(|key| engine.get(Family::Records, key.as_bytes()).is_ok()).collect();
+    assert_eq!(damage.holes.len(), 3, "{damage}");
+    assert!(
+        visited == readable && readable.len() > 2800,
+        "{} of {}",
+        visited.len(),
+        readable.len()
+    );
+}
+
+#[tokio::test]
+async fn a_repair_finds_the_records_that_another_damaged_table_hides() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path().join("db");
+    let settings = filled(&dir).await;
+    // These two share a block, which therefore spans all keys.
+    let opened = Opened::with(rocks(&dir), &Fixed::new(START, 2), &settings);
+    for at in ["a", "z"] {
+        opened.store.write(put(at, b"v")).await.unwrap();
+    }
+    opened.close();
+    flip(&dir, Family::Records, 1);
+    let limits = rocks::RocksSettings { cache_bytes: 1 << 20, data_files_max: 64, sync: false };
+    let engine = Rocks::open_damaged(&dir, limits).unwrap();
+    let done = repair(&engine, &Clock::from_source(Fixed::new(START, 3))).unwrap();
+    assert_eq!((done.counts.keys, problems(&engine)), (3000, Vec::new()), "{done}");
+}
+
+#[tokio::test]
+async fn a_damaged_digest_is_rebuilt_at_the_start() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path().join("db");
+    let settings = filled(&dir).await;
+    flip(&dir, Family::Digest, 10);
+    let opened = Opened::with(rocks(&dir), &Fixed::new(START, 2), &settings);
+    assert_eq!((opened.store.counts().keys, opened.store.context().count()), (3000, 3000));
+    opened.store.check_invariants(true);
+}
+
+#[tokio::test]
+async fn a_rebuild_ends_all_sessions_and_resets_watchers() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path().join("db");
+    let settings = filled(&dir).await;
+    let opened = Opened::with(rocks(&dir), &Fixed::new(START, 2), &settings);
+    let store = &opened.store;
+    let stop = tokio_util::sync::CancellationToken::new();
+    tokio::spawn(store.clone().keep_watched(stop.clone()));
+    let mut watcher = store.watch(Prefix::all(), None);
+    store.write(put("before", b"v")).await.unwrap();
+    watcher.next().await.unwrap();
+    let own = store.open_session(store.shared.now()).await.unwrap().unwrap();
+    let theirs = Arc::new(Context::from_iter([Run(Dot::new(1, 1), 9)]));
+    let mut exchange = store.exchange(NodeId::from_u128(1), &own, theirs, own.high).await.unwrap();
+
+    // No cache has the audit queue, which nothing has read since the start.
+    flip(&dir, Family::Audit, 10);
+    let read = store
+        .shared
+        .engine
+        .scan(Family::Audit, &[], None, &mut |_, _| std::ops::ControlFlow::Continue(()));
+    assert!(read.unwrap_err().is_damage());
+    store.sweep().await.unwrap();
+    store.write(put("after", b"v")).await.unwrap();
+
+    assert!(matches!(exchange.check(), Err(ExchangeError::Reopened)));
+    assert!(matches!(exchange.finish(0).await, Err(ExchangeError::Reopened)));
+    assert!(!store.context().contains(Dot::new(1, 1)));
+    assert!(watcher.next().await.is_err(), "it is told to read its keys again");
+    assert!(store.damage().is_none() && store.counts().keys == 3002);
+    stop.cancel();
+}
+
+#[tokio::test]
+async fn a_peer_cannot_make_the_context_too_large_for_a_new_node() {
+    let engine = Arc::new(Memory::default());
+    let opened = Opened::new(engine.clone(), &Fixed::new(START, 1));
+    let store = &opened.store;
+    let written = store.write(put("own", b"v")).await.unwrap().header.dot;
+    let honest = Run(Dot::new(7, 1), 100);
+    for actor in [8, 9] {
+        let scattered = (1..=300_000).map(|n| Run(Dot::new(actor, 2 * n), 2 * n));
+        let theirs = Arc::new(scattered.chain([honest]).collect::<Context>());
+        let own = store.open_session(store.shared.now()).await.unwrap().unwrap();
+        let exchange = store.exchange(NodeId::from_u128(1), &own, theirs, own.high);
+        exchange.await.unwrap().finish(0).await.unwrap();
+        assert!(store.context().len() <= RUNS_STORED_MAX);
+    }
+    assert!(store.context().contains(written) && store.context().contains(honest.0));
+    store.check_invariants(true);
+}

@@ -1,0 +1,426 @@
+//! Damages the files of real nodes. The damage must be noticed, must never cost another node a
+//! value, and must go away by itself or with the command that the node names.
+//!
+//! `KVS_DAMAGE_EVERY=N` runs every Nth case of [`any_file_of_a_member_can_be_damaged`] (19).
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use kvs::store::rocks::DATABASE_DIR;
+use reqwest::Method;
+use serde_json::json;
+
+use crate::api::values::noise;
+use crate::support::command::{Ended, kvs};
+use crate::support::node::{Surroundings, copy_directory};
+use crate::support::{Cluster, Node, SOON, Site, ensure, eventually};
+
+/// Larger than `storage.blob_threshold_bytes`.
+const LARGE: usize = 20_000;
+
+/// Writes `count` incompressible values of `bytes` each under `prefix`.
+async fn fill(node: &Node, prefix: &str, count: usize, bytes: usize) {
+    let all = noise(count * bytes, 7);
+    let put = |(n, value)| {
+        let key = format!("{prefix}/{n:05}");
+        json!({"put": {"key": key, "data_base64": BASE64_STANDARD.encode(value)}})
+    };
+    for puts in all.chunks(bytes).enumerate().map(put).collect::<Vec<_>>().chunks(100) {
+        node.client.post_json("/txn", &json!({"success": puts})).await.expect(200);
+    }
+}
+
+/// Writes to every family.
+async fn fill_all_families(node: &Node, round: &str) {
+    fill(node, &format!("small/{round}"), 300, 100).await;
+    fill(node, &format!("large/{round}"), 5, LARGE).await;
+    for n in 0..20_u128 {
+        let id = uuid::Uuid::from_u128(rand::random()).to_string();
+        let path = format!("/kv/busy/{}?ttl=1d", n % 4);
+        let headers = [("idempotency-key", id.as_str())];
+        assert!(node.client.send(Method::PUT, &path, &headers, id.clone()).await.status < 300);
+    }
+    node.client.delete(&format!("/kv/small/{round}/00001")).await.expect(200);
+}
+
+/// Returns every value with its version, one line each.
+fn export(node: &Node) -> String {
+    kvs(["--url", node.url(), "export"]).expect(0).text()
+}
+
+fn database(node: &Node) -> PathBuf {
+    node.place.data_dir().join(DATABASE_DIR)
+}
+
+fn files(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).expect("a directory");
+    let mut files: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
+    files.sort();
+    files
+}
+
+fn size(file: &Path) -> u64 {
+    file.metadata().expect("a file").len()
+}
+
+fn largest(node: &Node, suffix: &str) -> PathBuf {
+    let named = |file: &PathBuf| file.to_string_lossy().ends_with(suffix);
+    let files = files(&database(node)).into_iter().filter(named);
+    files.max_by_key(|file| size(file)).unwrap_or_else(|| panic!("no file ends in {suffix}"))
+}
+
+/// Returns the tables of a family, oldest first.
+fn tables(node: &Node, family: &str) -> Vec<PathBuf> {
+    let (dir, options) = (database(node), rocksdb::Options::default());
+    let db = rocksdb::DB::open_cf_for_read_only(&options, &dir, [family], false);
+    let all = db.and_then(|db| db.live_files()).expect("the database opens");
+    let of_family = all.iter().filter(|file| file.column_family_name == family);
+    let mut paths: Vec<_> = of_family.map(|it| dir.join(it.name.trim_start_matches('/'))).collect();
+    paths.sort();
+    paths
+}
+
+fn flip_bit(file: &Path, at: u64) {
+    let file = File::options().read(true).write(true).open(file).expect("a file");
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, at).expect("a byte");
+    file.write_all_at(&[byte[0] ^ 0x10], at).expect("it is written");
+}
+
+fn flip_middle(file: &Path) {
+    flip_bit(file, size(file) / 2);
+}
+
+fn offline(node: &Node, command: &str) -> Ended {
+    kvs([command, "--data-dir", node.place.data_dir().to_str().expect("text")])
+}
+
+/// Lets the node log errors, and start without becoming ready.
+fn expect_damage(node: &mut Node) {
+    node.place.bear(" ERROR ");
+    node.place.surround(Surroundings { ready_in_log: true, ..Surroundings::default() });
+}
+
+/// Waits until the node is not ready and asks for a repair. Returns its message.
+async fn asks_for_repair(node: &Node) -> String {
+    eventually(SOON, "the node asks for a repair", async || {
+        let ready = node.client.get("/health/ready").await;
+        ensure(ready.status == 503 && ready.text().contains("cannot read"), || ready.text())?;
+        assert!(ready.text().contains("kvs repair"), "{}", ready.text());
+        Ok(ready.text())
+    })
+    .await
+}
+
+async fn repair_and_restart(mut node: Node) -> Node {
+    node.stop().await;
+    offline(&node, "repair").expect(0);
+    offline(&node, "verify").expect(0);
+    node.restart().await
+}
+
+async fn all_have(cluster: &Cluster, values: &str) {
+    cluster.converged().await;
+    for node in &cluster.nodes {
+        assert!(export(node) == values, "{} has other values", node.place.name);
+    }
+}
+
+#[tokio::test]
+async fn an_old_copy_laid_over_the_directory_deletes_nothing() {
+    // A clean stop empties the log, so only a crash leaves newer commits to replay.
+    for crashes in [false, true] {
+        let mut cluster = Site::clustered().cluster(3).await;
+        let (data, copy) = (cluster.nodes[0].place.data_dir(), cluster.site.file("copy"));
+        cluster.nodes[0].stop().await;
+        copy_directory(&data, Path::new(&copy));
+        cluster.replace(0, Node::restart).await;
+        fill(&cluster.nodes[1], "v", 500, 10).await;
+        cluster.converged().await;
+        cluster.nodes[0].stop().await;
+        cluster.replace(0, Node::restart).await;
+        cluster.nodes[1].client.put("/kv/one-more", "x").await.expect(201);
+        cluster.converged().await;
+        let (values, node) = (export(&cluster.nodes[1]), &mut cluster.nodes[0]);
+        let old_id = node.id.clone();
+        if crashes {
+            node.kill()
+        } else {
+            node.stop().await
+        }
+        let copied = Command::new("cp").arg("-a").arg(format!("{copy}/.")).arg(&data).status();
+        assert!(copied.expect("cp runs").success());
+
+        let verified = offline(node, "verify").expect(1);
+        let said = verified.text() + &verified.err;
+        assert!(said.contains("commits are missing") && said.contains("kvs repair"), "{said}");
+        expect_damage(node);
+        cluster.replace(0, Node::restart).await;
+        cluster.nodes[0].logs(&["ERROR", "forgets its context"]).await;
+        assert_ne!(cluster.nodes[0].id, old_id);
+        all_have(&cluster, &values).await;
+    }
+}
+
+#[tokio::test]
+async fn a_running_node_never_adopts_another_directory() {
+    let mut cluster = Site::clustered().cluster(2).await;
+    let data = cluster.nodes[1].place.data_dir();
+    let [copy, own] = ["copy", "own"].map(|name| data.with_file_name(name));
+    cluster.nodes[1].stop().await;
+    copy_directory(&data, &copy);
+    expect_damage(&mut cluster.nodes[1]);
+    cluster.replace(1, Node::restart).await;
+    fill(&cluster.nodes[0], "v", 600, 10).await;
+    cluster.converged().await;
+    let (values, node) = (export(&cluster.nodes[0]), &cluster.nodes[1]);
+
+    fs::rename(&data, &own).and_then(|()| fs::rename(&copy, &data)).expect("it is replaced");
+    node.logs(&["ERROR", "not the directory that was opened"]).await;
+    cluster.nodes[0].cannot_sync_with(node, "storage failed").await;
+    assert!(node.client.get("/health/ready").await.expect(503).text().contains("replaced"));
+    assert!(!node.log().contains("open again"), "{}", node.log());
+    fs::rename(&data, &copy).and_then(|()| fs::rename(&own, &data)).expect("it is put back");
+    node.serves().await;
+    all_have(&cluster, &values).await;
+}
+
+#[tokio::test]
+async fn a_clean_stop_leaves_nothing_in_the_log() {
+    let mut node = Site::alone().set("storage.durability", "os").node("n1", &[]).await;
+    fill(&node, "v", 500, 100).await;
+    node.stop().await;
+    assert_eq!(size(&largest(&node, ".log")), 0);
+}
+
+/// Each case names the damage, and how many of the 1,005 values a repair must keep.
+#[tokio::test]
+async fn a_standalone_node_that_lost_data_does_not_start_until_it_is_repaired() {
+    type Case = (&'static str, fn(&Node), u64);
+    let cases: [Case; 7] = [
+        ("a bit in the log", |node| flip_middle(&largest(node, ".log")), 805),
+        ("no log", |node| fs::remove_file(largest(node, ".log")).unwrap(), 505),
+        ("no CURRENT", |node| fs::remove_file(largest(node, "CURRENT")).unwrap(), 1005),
+        ("a bit in the manifest", |node| flip_middle(&manifest(node)), 1005),
+        ("half a manifest", |node| truncate(&manifest(node)), 1005),
+        ("a bit in a table", |node| flip_middle(&tables(node, "records")[0]), 960),
+        ("no table", |node| fs::remove_file(&tables(node, "records")[0]).unwrap(), 500),
+    ];
+    for (what, damage, kept) in cases {
+        let mut node = Site::alone().node("n1", &[]).await;
+        fill(&node, "in/a/table", 500, 100).await;
+        fill(&node, "in/a/blob", 5, LARGE).await;
+        node.stop().await;
+        let mut node = node.restart().await;
+        fill(&node, "in/the/log", 500, 100).await;
+        let values = export(&node);
+        node.kill();
+        damage(&node);
+
+        assert_ne!(offline(&node, "verify").code, 0, "{what}");
+        node.place.start_in_vain().failed(2, &["damaged", "kvs repair --data-dir"]);
+        let said = offline(&node, "repair").expect(0).text();
+        assert!(
+            said.contains("could not read") || said.contains("may be missing"),
+            "{what}: {said}"
+        );
+        assert!(database(&node).with_extension("damaged-1").is_dir(), "{what}");
+        offline(&node, "verify").expect(0);
+        let node = node.restart().await;
+        let left = export(&node);
+        assert!(left.lines().count() as u64 >= kept, "{what}: {} values", left.lines().count());
+        assert!(
+            left.lines().all(|line| values.contains(line) || line.contains("\"end\"")),
+            "{what}"
+        );
+    }
+}
+
+fn manifest(node: &Node) -> PathBuf {
+    let current = fs::read_to_string(database(node).join("CURRENT")).expect("a file");
+    database(node).join(current.trim())
+}
+
+fn truncate(file: &Path) {
+    let opened = File::options().write(true).open(file).expect("a file");
+    opened.set_len(size(file) / 2).expect("it is truncated");
+}
+
+/// Damages n2 while neither node pushes, so that only sessions can deliver what is sound.
+async fn sound_data_still_replicates(damage: impl AsyncFnOnce(&Node), names: &str) {
+    let site = Site::clustered().set("sync.push", false).set("storage.cache_bytes", 1 << 20);
+    let mut cluster = site.cluster(2).await;
+    fill(&cluster.nodes[0], "small", 8_000, 400).await;
+    fill(&cluster.nodes[0], "large", 100, LARGE).await;
+    cluster.converged().await;
+    cluster.nodes[1].stop().await;
+    expect_damage(&mut cluster.nodes[1]);
+    cluster.replace(1, Node::restart).await;
+    let [healthy, damaged] = &cluster.nodes[..] else { unreachable!("two nodes") };
+    damage(damaged).await;
+    assert_ne!(kvs(["--url", damaged.url(), "export"]).code, 0, "an error, not an absence");
+
+    let message = asks_for_repair(damaged).await;
+    assert!(message.contains(names), "{message}");
+    assert_eq!(damaged.client.metric("kvs_storage_damaged", &[]).await, 1);
+    for (from, to) in [(healthy, damaged), (damaged, healthy)] {
+        for key in ["a", "small/00000", "z"] {
+            let path = format!("/kv/{key}/{}", from.place.name);
+            from.client.put(&path, "x").await.expect(201);
+            to.reads(&path, "x").await;
+        }
+    }
+    healthy.cannot_sync_with(damaged, "kvs repair").await;
+    assert_eq!(healthy.client.cluster().await["keys"], 8_106);
+
+    let values = export(healthy);
+    cluster.replace(1, repair_and_restart).await;
+    all_have(&cluster, &values).await;
+}
+
+#[tokio::test]
+async fn a_damaged_table_block_stops_only_its_own_keys() {
+    let damage = async |node: &Node| flip_middle(&tables(node, "records")[0]);
+    sound_data_still_replicates(damage, "the keys from `small/0").await;
+}
+
+#[tokio::test]
+async fn a_damaged_large_value_stops_only_its_own_key() {
+    let damage = async |node: &Node| flip_middle(&largest(node, ".blob"));
+    sound_data_still_replicates(damage, "the value of `large/000").await;
+}
+
+#[tokio::test]
+async fn a_node_rebuilds_everything_but_its_records_by_itself() {
+    for family in ["feed", "history", "requests", "expiry", "tombstones"] {
+        let mut node = Site::alone().node("n1", &[]).await;
+        fill_all_families(&node, "first").await;
+        let (values, id) = (export(&node), node.id.clone());
+        node.stop().await;
+        flip_bit(&tables(&node, family)[0], 10);
+        assert_ne!(offline(&node, "verify").code, 0, "{family}");
+
+        expect_damage(&mut node);
+        let mut node = node.restart().await;
+        node.logs(&["ERROR", "rebuilt the database"]).await;
+        node.serves().await;
+        assert_eq!((&node.id, export(&node)), (&id, values), "{family}");
+        fill_all_families(&node, "second").await;
+        node.stop().await;
+        offline(&node, "verify").expect(0);
+        assert_eq!(files(&node.place.data_dir()), [database(&node)], "{family}");
+    }
+}
+
+/// Applies one kind of damage, and returns whether it was possible.
+fn damage_file(kind: &str, file: &Path, older: &Path) -> bool {
+    match kind {
+        "deleted" => fs::remove_file(file).expect("it is deleted"),
+        "truncated" if size(file) > 0 => truncate(file),
+        "flipped" if size(file) > 0 => flip_bit(file, rand::random_range(0..size(file))),
+        "older" => {
+            // RocksDB numbers most files, so the older self is the earlier one of the same kind.
+            let kind_of = |file: &Path| {
+                let name = file.file_name().unwrap_or_default().to_string_lossy();
+                name.replace(|c: char| c.is_ascii_digit(), "")
+            };
+            let same = older.join(file.file_name().unwrap_or_default());
+            let mut earlier = files(older).into_iter().filter(|it| kind_of(it) == kind_of(file));
+            let old = if same.exists() { Some(same) } else { earlier.next_back() };
+            let Some(old) = old.filter(|old| fs::read(old).ok() != fs::read(file).ok()) else {
+                return false;
+            };
+            fs::copy(old, file).expect("it is copied");
+        }
+        _ => return false,
+    }
+    true
+}
+
+/// Starts the damaged last node and follows its advice. Returns how it recovered.
+async fn recovers(cluster: &mut Cluster, values: &str) -> &'static str {
+    let logged = cluster.nodes[2].log().len();
+    cluster.replace(2, Node::restart).await;
+    let needs_command = eventually(SOON, "it has all values or asks for a repair", async || {
+        let node = &cluster.nodes[2];
+        let ready = node.client.get("/health/ready").await;
+        if ready.text().contains("cannot read") && ready.text().contains("kvs repair") {
+            return Ok(true);
+        }
+        let exported = kvs(["--url", node.url(), "export"]);
+        ensure(ready.status == 200 && exported.code == 0 && exported.text() == values, || {
+            ready.text()
+        })?;
+        Ok(false)
+    })
+    .await;
+    cluster.nodes[2].stop().await;
+    // The node may have been stopped before it came across the damage.
+    let needs_command = needs_command || offline(&cluster.nodes[2], "verify").code != 0;
+    if needs_command {
+        offline(&cluster.nodes[2], "repair").expect(0);
+        offline(&cluster.nodes[2], "verify").expect(0);
+    }
+    cluster.replace(2, Node::restart).await;
+    all_have(cluster, values).await;
+    cluster.nodes[2].stop().await;
+    match &cluster.nodes[2].log()[logged..] {
+        _ if needs_command => "kvs repair",
+        log if log.contains("forgets its context") => "forgot its context",
+        log if log.contains("rebuilt the database") => "rebuilt",
+        _ => "unharmed",
+    }
+}
+
+#[tokio::test]
+async fn any_file_of_a_member_can_be_damaged() {
+    let every = std::env::var("KVS_DAMAGE_EVERY").map_or(19, |n| n.parse().expect("a number"));
+    let mut cluster = Site::clustered().cluster(3).await;
+    expect_damage(&mut cluster.nodes[2]);
+    let dir = database(&cluster.nodes[2]);
+    let saved = ["older", "killed", "stopped"].map(|name| dir.with_file_name(name));
+    for (round, copy) in saved.iter().enumerate() {
+        fill_all_families(&cluster.nodes[2], &format!("own/{round}")).await;
+        fill_all_families(&cluster.nodes[0], &format!("other/{round}")).await;
+        cluster.converged().await;
+        let node = &mut cluster.nodes[2];
+        if copy.ends_with("stopped") {
+            node.stop().await
+        } else {
+            node.kill()
+        }
+        copy_directory(&dir, copy);
+        cluster.replace(2, Node::restart).await;
+    }
+    cluster.converged().await;
+    cluster.nodes[2].stop().await;
+    let values = export(&cluster.nodes[0]);
+
+    let mut cases = Vec::new();
+    for sound in &saved[1..] {
+        for file in files(sound) {
+            let kinds = ["deleted", "truncated", "flipped", "older"];
+            cases.extend(kinds.map(|kind| (sound, file.file_name().unwrap().to_owned(), kind)));
+        }
+    }
+    let mut outcomes = BTreeMap::<_, u32>::new();
+    for (sound, name, kind) in cases.into_iter().step_by(every) {
+        for old in files(&cluster.nodes[2].place.data_dir()).iter().filter(|it| !saved.contains(it))
+        {
+            fs::remove_dir_all(old).expect("it is removed");
+        }
+        copy_directory(sound, &dir);
+        if damage_file(kind, &dir.join(&name), &saved[0]) {
+            print!("{}, {} {kind}: ", sound.file_name().unwrap().display(), name.display());
+            let outcome = recovers(&mut cluster, &values).await;
+            println!("{outcome}");
+            *outcomes.entry(outcome).or_default() += 1;
+        }
+    }
+    println!("{} cases: {outcomes:?}", outcomes.values().sum::<u32>());
+    assert!(outcomes.contains_key("forgot its context"), "{outcomes:?}");
+}
