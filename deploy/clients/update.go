@@ -10,13 +10,13 @@ import (
 	"strconv"
 )
 
-func update(url string, change func(value any) any) error {
+func update(url string, change func(value interface{}) interface{}) error {
 	for {
 		old, err := http.Get(url)
 		if err != nil {
 			return err
 		}
-		var value any // nil if the key does not exist
+		var value interface{} // nil if the key does not exist
 		name, tag := "If-None-Match", "*"
 		if old.StatusCode == 200 {
 			name, tag = "If-Match", old.Header.Get("ETag")
@@ -47,8 +47,8 @@ func update(url string, change func(value any) any) error {
 
 func main() { // go run update.go app/hits 10
 	times, _ := strconv.Atoi(os.Args[2])
-	for range times {
-		err := update(os.Getenv("KVS_URL")+"/kv/"+os.Args[1], func(hits any) any {
+	for n := 0; n < times; n++ {
+		err := update(os.Getenv("KVS_URL")+"/kv/"+os.Args[1], func(hits interface{}) interface{} {
 			count, _ := hits.(float64)
 			return count + 1
 		})
