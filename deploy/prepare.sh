@@ -5,14 +5,15 @@
 #
 # Packages that are already installed are left alone.
 #   --no-install   list missing dependencies and exit instead of installing them
-#   --gate         also prepare for tests/gate.sh (rustfmt, clippy, shellcheck, nftables, iproute2,
-#                  and Chromium if apt has it)
+#   --gate         also prepare for tests/gate.sh (rustfmt and clippy, and if possible the tools
+#                  that run the samples and the optional checks)
 # Other scripts source this file and call `prepare` with the same options.
 #
 # Exit status: 0 ready, 2 a dependency is missing (the output shows how to install it).
 set -euo pipefail
 
 kvs_root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+kvs_tools=${HOME:-}/.cache/kvs/tools
 prepare_install=1
 prepare_gate=0
 prepare_updated=0
@@ -132,19 +133,17 @@ missing_packages() {
     command -v git >/dev/null || echo git
     command -v curl >/dev/null || echo curl
     has_ca_certificates || echo ca-certificates
-    if ((prepare_gate)); then missing_conveniences; fi
-}
-
-# Prints the missing optional packages. The gate skips the checks that need them.
-missing_conveniences() {
-    local path="$PATH:/usr/sbin:/sbin"
-    PATH=$path command -v shellcheck >/dev/null || echo shellcheck
-    PATH=$path command -v nft >/dev/null || echo nftables
-    PATH=$path command -v ip >/dev/null || echo iproute2
 }
 
 apt_get() {
     DEBIAN_FRONTEND=noninteractive as_root env DEBIAN_FRONTEND=noninteractive apt-get "$@" </dev/null
+}
+
+update_package_lists() {
+    if ((prepare_updated)); then return 0; fi
+    prepare_updated=1
+    prepare_say "updating apt's package lists (apt-get update)"
+    apt_get update -q >/dev/null || prepare_say "apt-get update failed; continuing with the existing lists"
 }
 
 # Expands `libclang` to this distribution's package names.
@@ -167,11 +166,6 @@ prepare_packages() {
         prepare_say "found compiler, libclang, ccache, git and curl"
         return
     fi
-    if ((!prepare_install && prepare_gate)) &&
-        [[ ${missing[*]} == "$(missing_conveniences | xargs)" ]]; then
-        prepare_say "continuing without ${missing[*]}, because of --no-install"
-        return
-    fi
     if ! command -v apt-get >/dev/null; then
         prepare_stop "missing: ${missing[*]}, and this system has no apt-get. Install a C and C++ \
 compiler, libclang with its headers, ccache, git and curl with your system's package manager"
@@ -186,14 +180,9 @@ compiler, libclang with its headers, ccache, git and curl with your system's pac
         prepare_stop "missing: ${missing[*]}; installing them needs root, and sudo does not work here" \
             "apt-get update$root_note" "$command_line$root_note"
     fi
-    if ((!prepare_updated)); then
-        prepare_say "updating apt's package lists (apt-get update)"
-        apt_get update -q >/dev/null ||
-            prepare_say "apt-get update failed; continuing with the existing lists"
-        prepare_updated=1
-        mapfile -t names < <(named_packages "${missing[@]}")
-        command_line="apt-get install --no-install-recommends ${names[*]}"
-    fi
+    update_package_lists
+    mapfile -t names < <(named_packages "${missing[@]}")
+    command_line="apt-get install --no-install-recommends ${names[*]}"
     prepare_say "installing ${names[*]}"
     apt_get install -q -y --no-install-recommends "${names[@]}" >/dev/null ||
         prepare_stop "apt-get install failed (no network?)" "apt-get update$root_note" \
@@ -203,59 +192,62 @@ compiler, libclang with its headers, ccache, git and curl with your system's pac
         prepare_stop "installed, but still not usable: ${missing[*]}" "$command_line"
 }
 
-has_browser() {
-    command -v chromium >/dev/null || command -v chromium-browser >/dev/null ||
-        command -v google-chrome >/dev/null
+may_use_apt() { ((prepare_install)) && command -v apt-get >/dev/null; }
+
+# install_optional PACKAGE COMMAND...: installs PACKAGE unless one of the commands exists. A failure
+# is not fatal: the gate skips the checks that need the package, and lists them.
+install_optional() {
+    local package=$1 name
+    for name in "${@:2}"; do
+        if command -v "$name" >/dev/null; then return 0; fi
+    done
+    if may_use_apt && as_root true; then
+        update_package_lists
+        prepare_say "installing $package"
+        # Only the download has a timeout, because interrupting the installation is unsafe.
+        as_root timeout 600 apt-get install -q -y --download-only --no-install-recommends "$package" \
+            >/dev/null 2>&1 </dev/null &&
+            apt_get install -q -y --no-install-recommends "$package" >/dev/null 2>&1 && return 0
+    fi
+    prepare_say "continuing without $package"
 }
 
-# Installs Chromium for the browser tests. A failure is not fatal; those tests are just skipped.
-prepare_browser() {
-    local without='continuing without Chromium: the browser tests will be skipped'
-    if has_browser || ((!prepare_install)) || ! command -v apt-get >/dev/null || ! as_root true; then
-        has_browser || prepare_say "$without"
-        return 0
-    fi
-    if ((!prepare_updated)) && ! apt-cache show chromium >/dev/null 2>&1; then
-        apt_get update -q >/dev/null 2>&1 || true
-        prepare_updated=1
-    fi
-    prepare_say "installing chromium"
-    # Only the download has a timeout, because interrupting the installation is unsafe.
-    if as_root timeout 300 apt-get install -q -y --download-only --no-install-recommends chromium \
-        >/dev/null 2>&1 </dev/null; then
-        apt_get install -q -y --no-install-recommends chromium >/dev/null 2>&1 || true
-    fi
-    has_browser || prepare_say "$without"
-}
-
-# Installs sshd for the deploy/cluster.sh tests, without starting it. Requires root.
-prepare_sshd() {
-    if [[ -x /usr/sbin/sshd || $(id -u) != 0 ]] || ((!prepare_install)); then return 0; fi
-    command -v apt-get >/dev/null || return 0
-    prepare_say "installing openssh-server"
-    apt_get install -q -y --no-install-recommends openssh-server >/dev/null 2>&1 ||
-        prepare_say "cannot install openssh-server; the deployment tests will be skipped"
-}
-
-# Installs promtool, an optional checker for metrics and alert rules. Extracts just that binary,
-# because installing the package would also start Prometheus.
-prepare_promtool() {
-    local bin="$HOME/.cache/kvs/tools/bin" work
-    if command -v promtool >/dev/null || [[ -x $bin/promtool ]]; then return 0; fi
-    if ((!prepare_install)) || ! command -v apt-get >/dev/null; then return 0; fi
-    prepare_say "extracting promtool from Debian's prometheus package"
+# extract_optional PACKAGE FILE OPTION: copies one program from a package into the gate's own tools,
+# if it runs with OPTION. Installing the package could start a server, and the gate's result must
+# not depend on another version that happens to be on the PATH.
+extract_optional() {
+    local package=$1 file=$2 option=$3 work
+    if [[ -x $kvs_tools/bin/${file##*/} ]] || ! may_use_apt; then return 0; fi
+    update_package_lists
+    prepare_say "extracting ${file##*/} from the $package package"
     work=$(mktemp -d)
     (
-        cd "$work" && timeout 120 apt-get download prometheus && dpkg -x prometheus_*.deb . &&
-            mkdir -p "$bin" && cp usr/bin/promtool "$bin/"
-    ) >/dev/null 2>&1 </dev/null || prepare_say "continuing without promtool"
+        cd "$work" && timeout 600 apt-get download "$package" && dpkg -x ./*.deb . &&
+            "./$file" "$option" && mkdir -p "$kvs_tools/bin" && cp "$file" "$kvs_tools/bin/"
+    ) >/dev/null 2>&1 </dev/null || prepare_say "cannot extract ${file##*/}; continuing"
     rm -rf "$work"
+}
+
+prepare_gate_tools() {
+    export PATH="$kvs_tools/bin:$PATH:/usr/sbin:/sbin"
+    install_optional nftables nft
+    install_optional iproute2 ip
+    install_optional chromium chromium chromium-browser google-chrome
+    install_optional golang-go go
+    install_optional nodejs node
+    install_optional python3-venv python3
+    if [[ $(id -u) == 0 ]]; then install_optional openssh-server /usr/sbin/sshd; fi
+    extract_optional shellcheck usr/bin/shellcheck --version
+    extract_optional prometheus usr/bin/promtool --version
+    extract_optional nginx usr/sbin/nginx -v
+    extract_optional caddy usr/bin/caddy version
+    prepare_schemathesis
 }
 
 # Installs schemathesis, which tests the API against its OpenAPI document. The gate skips that phase
 # if it is missing.
 prepare_schemathesis() {
-    local dir="$HOME/.cache/kvs/tools/schemathesis"
+    local dir="$kvs_tools/schemathesis"
     if [[ -x $dir/bin/schemathesis ]]; then return 0; fi
     if ((!prepare_install)) || ! command -v python3 >/dev/null; then return 0; fi
     prepare_say "installing schemathesis"
@@ -271,21 +263,21 @@ prepare_schemathesis() {
 # install_tool NAME VERSION: installs a cargo tool into the cache, using a throwaway target
 # directory.
 install_tool() {
-    local tools="$HOME/.cache/kvs/tools" build="$HOME/.cache/kvs/tools-build" status=0
-    prepare_say "installing $1 into $tools; this takes a few minutes"
+    local build="$HOME/.cache/kvs/tools-build" status=0
+    prepare_say "installing $1 into $kvs_tools; this takes a few minutes"
     # These tools run for seconds but take minutes to build, so favour build time.
     CARGO_PROFILE_RELEASE_OPT_LEVEL=1 CARGO_PROFILE_RELEASE_LTO=off \
         CARGO_PROFILE_RELEASE_CODEGEN_UNITS=16 CARGO_TARGET_DIR="$build" \
-        cargo install "$1" --version "$2" --locked --quiet --root "$tools" || status=$?
+        cargo install "$1" --version "$2" --locked --quiet --root "$kvs_tools" || status=$?
     rm -rf "$build"
     return "$status"
 }
 
 # Installs cargo-deb, which builds the Debian package.
 prepare_cargo_deb() {
-    local version=3.8.0 tools="$HOME/.cache/kvs/tools"
-    local install="cargo install cargo-deb --version $version --locked --root $tools"
-    if command -v cargo-deb >/dev/null || [[ -x $tools/bin/cargo-deb ]]; then return 0; fi
+    local version=3.8.0
+    local install="cargo install cargo-deb --version $version --locked --root $kvs_tools"
+    if command -v cargo-deb >/dev/null || [[ -x $kvs_tools/bin/cargo-deb ]]; then return 0; fi
     ((prepare_install)) || prepare_stop "missing: cargo-deb" "$install"
     install_tool cargo-deb "$version" || prepare_stop "could not install cargo-deb" "$install"
 }
@@ -355,12 +347,7 @@ prepare() {
     build_environment
     prepare_packages
     prepare_rust
-    if ((prepare_gate)); then
-        prepare_browser
-        prepare_sshd
-        prepare_promtool
-        prepare_schemathesis
-    fi
+    if ((prepare_gate)); then prepare_gate_tools; fi
     if ((${#prepare_missing[@]} > 0)); then
         local list
         printf -v list '; %s' "${prepare_missing[@]}"

@@ -5,7 +5,8 @@
 #
 #   --no-install   list missing tools instead of installing them
 #
-# The first run compiles RocksDB. Each run ends with the time of every phase.
+# The first run compiles RocksDB. Each run ends with the time of every phase and a list of the checks
+# that were skipped. A check is skipped only if a prerequisite is missing; once begun, it must pass.
 # Exit status: 0 passed, 1 a phase failed, 2 a required tool is missing.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -19,6 +20,8 @@ esac
 
 # shellcheck source=deploy/prepare.sh
 . deploy/prepare.sh
+# shellcheck source=tests/skip.sh
+. tests/skip.sh
 export CARGO_TERM_PROGRESS_WHEN=never
 colour=auto
 if [[ ! -t 1 ]]; then
@@ -27,8 +30,13 @@ if [[ ! -t 1 ]]; then
 fi
 
 deny_version=0.20.2
-tools="$HOME/.cache/kvs/tools"
 phases=()
+hosts=''
+work=$(mktemp -d)
+trap 'wait; rm -rf "$work"' EXIT
+# The scripts and tests append a line to this file for each check that they skip.
+export KVS_TEST_SKIPPED=$work/skipped
+: >"$KVS_TEST_SKIPPED"
 
 # phase NAME ADVICE COMMAND...: runs COMMAND, prints its time; on failure prints ADVICE and exits.
 phase() {
@@ -46,12 +54,6 @@ phase() {
     phases+=("$(printf '%5d s  %s' "$((SECONDS - start))" "$name")")
 }
 
-# skip NAME REASON: reports a phase that does not run.
-skip() {
-    printf '\n=== %s: SKIPPED, %s\n' "$1" "$2"
-    phases+=("$(printf 'skipped  %s (%s)' "$1" "$2")")
-}
-
 scripts() {
     git ls-files -z -- '*.sh' '.ci/run' 2>/dev/null || find deploy tests -name '*.sh' -print0
 }
@@ -60,22 +62,19 @@ check_scripts() { scripts | xargs -0 -r shellcheck -x; }
 
 check_docs() { RUSTDOCFLAGS="-D warnings" cargo doc --no-deps --lib --locked; }
 
-have_cargo_deny() {
-    PATH="$PATH:$tools/bin"
-    command -v cargo-deny >/dev/null
-}
+# Other versions read .deny.toml differently.
+have_cargo_deny() { [[ $(cargo-deny --version 2>/dev/null) == "cargo-deny $deny_version" ]]; }
 
-check_dependencies() { cargo deny --locked --log-level error check bans licenses sources; }
+check_dependencies() { cargo-deny --locked --log-level error check bans licenses sources; }
 
 # Offline: the gate has just fetched the database.
-check_advisories() { cargo deny --locked --offline --log-level error check advisories; }
+check_advisories() { cargo-deny --locked --offline --log-level error check advisories; }
 
-# Exit status 3 means that the test cannot run on this machine; its output gives the reason.
 await_hosts() {
     local status=0
     wait "$hosts" || status=$?
     cat "$work/hosts"
-    ((status == 0 || status == 3))
+    return "$status"
 }
 
 phase prepare "prepare the machine as described above, then run tests/gate.sh again" \
@@ -91,9 +90,7 @@ fi
 printf '\n(a first build takes up to 20 minutes on two cores, mostly for RocksDB, without output)\n'
 phase "build" "fix the compiler errors above" cargo test --locked --no-run
 # The hosts test mostly waits, so it runs alongside the next phases.
-hosts='' work=$(mktemp -d)
-trap 'wait; rm -rf "$work"' EXIT
-if [[ -x /usr/sbin/sshd && $(id -u) == 0 ]]; then
+if tests/hosts.sh --check; then
     # It copies and hashes the binary many times, and most of that is debug information.
     strip -o "$work/kvs" "$CARGO_TARGET_DIR/debug/kvs"
     tests/hosts.sh --bin "$work/kvs" --short >"$work/hosts" 2>&1 &
@@ -103,22 +100,23 @@ phase "clippy" "fix what clippy reports above; an exception needs #[expect(..., 
     cargo clippy --all-targets --locked -- -D warnings
 phase "docs" "fix the documentation named above" check_docs
 if ! have_cargo_deny && ((prepare_install)); then
-    phase "install cargo-deny" "run: cargo install cargo-deny --locked --root $tools" \
+    phase "install cargo-deny" "run: cargo install cargo-deny --locked --root $kvs_tools" \
         install_tool cargo-deny "$deny_version"
+    hash -r
 fi
 if have_cargo_deny; then
     phase "dependencies" "a new licence, source or wildcard must be allowed in .deny.toml" \
         check_dependencies
-    if timeout 120 cargo deny --locked fetch db >/dev/null 2>&1; then
+    if timeout 120 cargo-deny --locked fetch db >/dev/null 2>&1; then
         phase "advisories" "update the crate, or add the advisory to .deny.toml with a reason" \
             check_advisories
     else
         skip "advisories" "the advisory database cannot be reached"
     fi
 else
-    skip "dependencies" "cargo-deny is not installed, and --no-install was given"
+    skip "dependencies and advisories" "cargo-deny $deny_version is not installed, and --no-install was given"
 fi
-if [[ -x $tools/schemathesis/bin/schemathesis ]]; then
+if [[ -x $kvs_tools/schemathesis/bin/schemathesis ]]; then
     phase "api" "a response failed or does not match /openapi.json; see above" \
         env KVS_API_SECONDS=30 tests/long.sh api
 else
@@ -126,12 +124,18 @@ else
 fi
 if [[ $hosts ]]; then
     phase "hosts" "deploy/cluster.sh failed on three hosts; run: tests/hosts.sh --bin PATH" await_hosts
-else
-    skip "hosts" "it needs root and sshd"
 fi
+phase "samples" "a sample in deploy/ does not work; run: tests/outside/samples.sh BIN" \
+    tests/outside/samples.sh "$CARGO_TARGET_DIR/debug/kvs"
+phase "proxies" "a sample in deploy/proxy does not work; run: tests/outside/proxies.sh BIN" \
+    tests/outside/proxies.sh "$CARGO_TARGET_DIR/debug/kvs"
+skip "the Dockerfile, Compose file, pods and Debian package" \
+    "they need a Docker engine and a release build; run: tests/long.sh containers"
 # Most tests wait for other processes, so one thread per core would leave the cores idle.
 phase "tests" "the failing test is named above; run it alone with: cargo test NAME" \
     env RUST_TEST_THREADS="${RUST_TEST_THREADS:-$(($(nproc) + 2))}" cargo test --locked
 
 printf '\ngate: passed in %d s\n' "$SECONDS"
 printf '  %s\n' "${phases[@]}"
+printf 'skipped:\n'
+sort -u "$KVS_TEST_SKIPPED" | sed 's/^/  /'

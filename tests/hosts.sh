@@ -4,50 +4,64 @@
 # rotates the keys, then backs it up, wipes it and restores it.
 #
 #   tests/hosts.sh --bin PATH [--short]
+#   tests/hosts.sh --check
 #
 #   --bin PATH   the kvs binary to install
 #   --short      test only install, status, upgrade and backup
+#   --check      only check the prerequisites
 #
 # Requires root, sshd and iproute2. A fake systemctl runs the unit's command as its user and
 # restarts it on failure, so the unit's sandboxing is not tested here.
 # Exit status: 0 passed, 1 failed, 2 usage error, 3 missing prerequisite.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
+# shellcheck source=tests/skip.sh
+. tests/skip.sh
 
-bin='' short=''
+bin='' short='' check=''
 while (($# > 0)); do
     case $1 in
         --bin) bin=${2:-} && shift ;;
         --short) short=1 ;;
+        --check) check=1 ;;
         *) bin='' && break ;;
     esac
     shift
 done
-[[ -x $bin ]] || {
-    printf 'usage: tests/hosts.sh --bin PATH [--short]\n' >&2
+[[ -x $bin || $check ]] || {
+    printf 'usage: tests/hosts.sh --bin PATH [--short] | --check\n' >&2
     exit 2
 }
-bin=$(realpath "$bin")
 
 cannot() {
-    printf 'hosts: SKIPPED: %s\n' "$*" >&2
+    skip hosts "$*"
     exit 3
 }
 if [[ -z ${HOSTS_INSIDE:-} ]]; then
     (($(id -u) == 0)) || cannot "root is required"
-    for tool in /usr/sbin/sshd ip setpriv unshare; do
+    for tool in /usr/sbin/sshd ssh ip nsenter setpriv unshare; do
         command -v "$tool" >/dev/null || cannot "$tool is missing"
     done
-    unshare --net --mount true 2>/dev/null || cannot "namespaces are not allowed here"
+    # Once the test has begun, every problem is a failure, so try the kernel's features here.
+    probe=$(mktemp -d)
+    mkdir "$probe/upper" "$probe/work"
+    problem=$(unshare --net --mount --pid --fork --mount-proc sh -ec "
+        ip link add hosts type bridge
+        ip link add edge type veth peer name eth0
+        mount -t overlay -o 'lowerdir=/etc,upperdir=$probe/upper,workdir=$probe/work' none /etc
+    " 2>&1) && problem=''
+    rm -rf "$probe"
+    [[ -z $problem ]] || cannot "namespaces, bridges or overlay mounts do not work here: ${problem%%$'\n'*}"
+    [[ -z $check ]] || exit 0
     HOSTS_INSIDE=1 exec unshare --net --mount --pid --fork --mount-proc --kill-child \
-        "$0" --bin "$bin" ${short:+--short}
+        tests/hosts.sh --bin "$(realpath "$bin")" ${short:+--short}
 fi
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 fail() {
     printf 'hosts: FAILED: %s\n' "$*" >&2
-    tail -n 15 "$work"/edge-*/log >&2 2>/dev/null || true
+    tail -n 15 "$work"/edge-*/{sshd,log} >&2 2>/dev/null || true
     exit 1
 }
 begin=$SECONDS
@@ -97,7 +111,7 @@ start() {
     supervise </dev/null >>"$HOST_LOG" 2>&1 &
     echo $! >"$state/supervisor"
     disown
-    for _ in {1..50}; do ! runs || return 0; sleep 0.1; done
+    for _ in {1..600}; do ! runs || return 0; sleep 0.1; done
     return 1
 }
 case "$*" in
@@ -119,46 +133,48 @@ chmod 755 "$work/bin"/*
 
 cat >"$work/host.sh" <<'HOST'
 set -euo pipefail
-home=$1 address=$2
+home=$1 address=$2 port=$3
 mount --make-rprivate /
+# These whiteouts hide a kvs that is installed on this machine.
+for installed in etc/kvs etc/systemd/system/kvs.service usr/local/bin/kvs var/lib/kvs; do
+    [[ -e /$installed ]] || continue
+    mkdir -p "$(dirname "$home/upper/$installed")"
+    mknod "$home/upper/$installed" c 0 0
+done
 for dir in etc usr/local var/lib; do
     mkdir -p "$home/upper/$dir" "$home/work/$dir"
     mount -t overlay -o "lowerdir=/$dir,upperdir=$home/upper/$dir,workdir=$home/work/$dir" none "/$dir"
 done
 cp "$home/../bin"/* /usr/local/bin/
-until ip link show eth0 >/dev/null 2>&1; do sleep 0.05; done
+# The host plugs itself in, because only it knows when its namespace exists. Process 1 is the test.
+ip link add eth0 type veth peer name "$port" netns 1
+nsenter --target 1 --net ip link set "$port" master hosts up
 ip link set lo up
 ip address add "$address/24" dev eth0
 ip link set eth0 up
 touch "$home/log" && chmod 666 "$home/log"
 exec /usr/sbin/sshd -D -e -f /dev/null -h "$home/../host_key" -o "ListenAddress=$address" \
     -o "AuthorizedKeysFile=$home/../key.pub" -o StrictModes=no -o PidFile=none -o UsePAM=no \
-    -o PermitRootLogin=yes -o "SetEnv=HOST_LOG=$home/log" 2>"$home/sshd"
+    -o PermitRootLogin=yes -o "SetEnv=HOST_LOG=$home/log"
 HOST
 
 ip link set lo up
-ip link add hosts type bridge || cannot "cannot create a network bridge"
+ip link add hosts type bridge
 ip address add 10.79.0.254/24 dev hosts
 ip link set hosts up
 for number in 1 2 3; do
     home=$work/edge-$number
     mkdir "$home"
-    unshare --net --mount bash "$work/host.sh" "$home" "10.79.0.$number" &
-    pid=$!
-    # Wait until the process has entered its network namespace.
-    until [[ $(readlink "/proc/$pid/ns/net") != $(readlink /proc/self/ns/net) ]]; do sleep 0.05; done
-    ip link add "edge$number" type veth peer name eth0 netns "$pid"
-    ip link set "edge$number" master hosts up
+    unshare --net --mount bash "$work/host.sh" "$home" "10.79.0.$number" "edge$number" 2>"$home/sshd" &
 done
 
-export CLUSTER_SSH_OPTIONS="-i $work/key -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -o LogLevel=ERROR"
+export CLUSTER_SSH_OPTIONS="-F /dev/null -i $work/key -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -o LogLevel=ERROR"
 read -r -a ssh_options <<<"$CLUSTER_SSH_OPTIONS"
 # shellcheck disable=SC2029 # the arguments are commands for the host
 on() { ssh "${ssh_options[@]}" "root@10.79.0.$1" "${@:2}"; }
 for number in 1 2 3; do
-    for ((tries = 0; ; tries++)); do
-        on "$number" true 2>/dev/null && break
-        ((tries < 100)) || cannot "a host failed to start: $(cat "$work/edge-$number/sshd" 2>/dev/null)"
+    until problem=$(on "$number" true 2>&1); do
+        ((SECONDS - begin < 300)) || fail "edge-$number did not start: $problem"
         sleep 0.1
     done
 done
@@ -167,12 +183,9 @@ did "three hosts are up"
 # --- the cluster ----------------------------------------------------------------------------------
 
 cp "$bin" "$work/kvs"
-cat >"$work/cluster.conf" <<CONF
-keys keys
-program kvs
-node edge-1 10.79.0.1
-node edge-2 10.79.0.2
-node edge-3 10.79.0.3
+sed -e 's/10\.0\.0\./10.79.0./' -e 's/^program .*/program kvs/' -e '/^set /d' deploy/cluster.conf \
+    >"$work/cluster.conf"
+cat >>"$work/cluster.conf" <<CONF
 set sync.interval 1s
 set gossip.probe_period 200ms
 set sync.bootstrap_wait 2s

@@ -70,7 +70,6 @@ test_binary() {
     sed -nE "s|.*\"name\":\"$1\".*\"executable\":\"([^\"]+)\".*|\1|p" <<<"$lines" | tail -n 1
 }
 
-tools="$HOME/.cache/kvs/tools"
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
@@ -138,20 +137,24 @@ run_limits() {
 # Excludes watches (they never end), leave and mode (they disable the node) and import (schemathesis
 # cannot generate its input). Other tests cover these routes.
 run_api() {
-    local seconds=${KVS_API_SECONDS:-300} port=8199 node status=0
+    local seconds=${KVS_API_SECONDS:-300} address node status=0
     # Build the tests too, so that cargo can reuse the gate's artifacts.
-    cargo test --locked --no-run --test it
+    cargo test --locked --no-run --test it || return 1
     prepare_schemathesis
-    [[ -x $tools/schemathesis/bin/schemathesis ]] ||
+    [[ -x $kvs_tools/schemathesis/bin/schemathesis ]] ||
         stop "cannot install schemathesis; it needs python3 with venv, and PyPI"
-    "$CARGO_TARGET_DIR/debug/kvs" serve --dev --set "http.listen=127.0.0.1:$port" \
+    "$CARGO_TARGET_DIR/debug/kvs" serve --dev --set http.listen=127.0.0.1:0 \
         --set "backup.dir=$work/backups" >"$work/ready" &
     node=$!
-    until grep -q ready "$work/ready"; do sleep 0.1; done
+    until grep -qs '^ready ' "$work/ready"; do
+        kill -0 "$node" 2>/dev/null || return 1
+        sleep 0.1
+    done
+    address=$(sed -n 's/^ready http=\([^ ]*\).*/\1/p' "$work/ready")
     local config=$PWD/tests/outside/schemathesis.toml
     # schemathesis writes its findings to the working directory.
-    (cd "$work" && "$tools/schemathesis/bin/schemathesis" --config-file "$config" run \
-        "http://127.0.0.1:$port/openapi.json" --exclude-path-regex 'watch|leave|import|mode' \
+    (cd "$work" && "$kvs_tools/schemathesis/bin/schemathesis" --config-file "$config" run \
+        "http://$address/openapi.json" --exclude-path-regex 'watch|leave|import|mode' \
         --seed 1 --max-examples 100000 --max-time "$seconds") || status=$?
     kill "$node"
     return "$status"
@@ -236,6 +239,7 @@ run_fuzz() {
 }
 
 run_outside() {
+    PATH=$kvs_tools/bin:$PATH
     cargo build --locked --release --bin kvs || return 1
     tests/outside/run.sh "$CARGO_TARGET_DIR/release/kvs" &&
         tests/outside/proxies.sh "$CARGO_TARGET_DIR/release/kvs"

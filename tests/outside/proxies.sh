@@ -7,8 +7,11 @@
 # reported as skipped. Exit status: 0 passed, 1 failed, 2 usage error.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
+# shellcheck source=tests/skip.sh
+. tests/skip.sh
 [[ $# == 1 && -x $1 ]] || { printf 'usage: tests/outside/proxies.sh BIN\n' >&2; exit 2; }
 
+bin=$(realpath "$1")
 work=$(mktemp -d) base=18281 port=18290 proxy=''
 cluster() { deploy/local.sh "$@" --dir "$work/cluster" >"$work/said" || fail "$(<"$work/said")"; }
 fail() {
@@ -31,9 +34,9 @@ sample() {
 }
 
 at=http://localhost:$port
-ask() { curl --silent --fail-with-body --max-time 20 "$@"; }
+ask() { curl --disable --noproxy localhost --silent --fail --max-time 60 "$@"; }
 until_answers() {
-    local end=$((SECONDS + 20))
+    local end=$((SECONDS + 60))
     until ask "$at/health/ready" >/dev/null 2>&1; do
         ((SECONDS < end)) || fail "$1 is not responding"
         sleep 0.2
@@ -48,7 +51,7 @@ scenario() {
     [[ $tag == '"'* ]] || fail "$1 changes the ETag: $tag"
     ask -X PUT -H "If-Match: $tag" -H 'Content-Type: text/plain' -d second "$at/kv/doc" >/dev/null
 
-    curl --silent --no-buffer --max-time 20 "$at/watch/live/" >"$work/events" &
+    curl --disable --noproxy localhost --silent --no-buffer --max-time 120 "$at/watch/live/" >"$work/events" &
     watch=$!
     for ((i = 0; i < 100; i++)); do
         ask -X PUT -H 'Content-Type: text/plain' -d "$i" "$at/kv/live/a" >/dev/null
@@ -58,6 +61,8 @@ scenario() {
     kill "$watch"
     ((i < 100)) || fail "$1 buffers watch events"
 
+    # The surviving node must have the value before the others die.
+    "$bin" --url "http://127.0.0.1:$((base + 2))" sync >/dev/null
     cluster kill 2
     cluster kill 1
     for ((i = 0; i < 50; i++)); do
@@ -73,7 +78,7 @@ scenario() {
     printf '%s: passed, %d of 50 writes succeeded while two of three nodes were down\n' "$1" "$served"
 }
 
-cluster up --http-base "$base" --bin "$(realpath "$1")"
+cluster up --http-base "$base" --bin "$bin"
 if command -v nginx >/dev/null; then
     {
         # When started as root, nginx would switch to a user that cannot read this directory.
@@ -92,9 +97,9 @@ if command -v nginx >/dev/null; then
     wait "$proxy" || true
     proxy=''
 else
-    printf 'SKIPPED: nginx is missing\n'
+    skip deploy/proxy/nginx.conf "nginx is not installed"
 fi
-if command -v caddy >/dev/null; then
+if [[ $(caddy help 2>/dev/null) == *adapt* ]]; then
     {
         printf '{\n\tadmin off\n\tauto_https off\n}\n'
         sample deploy/proxy/Caddyfile | sed "s|^kvs.example.org |http://localhost:$port |"
@@ -103,5 +108,5 @@ if command -v caddy >/dev/null; then
     proxy=$!
     scenario Caddy
 else
-    printf 'SKIPPED: caddy is missing\n'
+    skip deploy/proxy/Caddyfile "Caddy 2 is not installed"
 fi

@@ -106,17 +106,17 @@ clients() {
     else
         skip "not available: Python with requests"
     fi
-    if has node; then
+    if node -e fetch 2>/dev/null; then
         node "$here/clients/node.mjs" "$1" "$2" || fail "Node through $2"
         say "Node through $2: passed"
     else
-        skip "not available: node"
+        skip "not available: Node 18 or newer"
     fi
-    if has java; then
+    if [[ $(java --list-modules 2>/dev/null) == *jdk.compiler* ]]; then
         java "$here/clients/Java.java" "$1" "$2" || fail "Java through $2"
         say "Java through $2: passed"
     else
-        skip "not available: java"
+        skip "not available: a JDK, version 11 or newer"
     fi
     if has go; then
         GOFLAGS=-mod=mod go run "$here/clients/go.go" "$1" "$2" || fail "Go through $2"

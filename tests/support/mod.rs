@@ -17,10 +17,12 @@ pub mod proxy;
 pub mod raw;
 pub mod relay;
 pub mod skew;
+mod skip;
 pub mod wait;
 
 pub use client::{Answer, Client};
 pub use cluster::{Cluster, Site};
 pub use events::Events;
 pub use node::Node;
+pub use skip::skip;
 pub use wait::{SOON, ensure, eventually, scale};

@@ -43,6 +43,22 @@ fn no_test_is_ignored() {
     enforce(check_ignored, &[("tests/a.rs", "#[test]\n#[ignore]\nfn f() {}")], &[]);
 }
 
+fn check_skips(source: &Source) -> Vec<String> {
+    let in_gate = !source.path.starts_with("tests/bench/");
+    if !in_gate || source.path == "tests/support/skip.rs" {
+        return Vec::new();
+    }
+    let lines = source.text.lines().enumerate();
+    let found = lines.filter(|(_, line)| line.contains(concat!("\"SKIP", "PED")));
+    found.map(|(line, _)| source.finding(line, "call `skip`, so that the gate lists it")).collect()
+}
+
+#[test]
+fn every_skip_reaches_the_summary_of_the_gate() {
+    let bad = [("tests/a.rs", concat!("println!(\"SKIP", "PED: no Go\");"))];
+    enforce(check_skips, &bad, &[("tests/a.rs", "skip(\"no Go\");")]);
+}
+
 fn check_globs(source: &Source) -> Vec<String> {
     // Tests may glob-import the module under test and the prelude of a test library.
     let own = |at: usize| {

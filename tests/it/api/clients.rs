@@ -3,45 +3,48 @@
 use std::process::{Command, Stdio};
 
 use crate::support::command::clean;
-use crate::support::{Node, Site};
+use crate::support::{Site, skip};
 
 const TIMES: usize = 25;
 
-/// Each example's runtime, the argument that detects it, and the command to run.
-const LOOPS: [(&str, &str, &[&str]); 3] = [
-    ("python3", "--version", &["python3", "deploy/clients/update.py"]),
-    ("node", "--version", &["node", "deploy/clients/update.mjs"]),
-    ("go", "version", &["go", "run", "deploy/clients/update.go"]),
+/// Each example's runtime, a command that succeeds if it is usable, and the command to run.
+const LOOPS: [(&str, &[&str], &[&str]); 3] = [
+    ("Python 3.6", &["python3", "-c", "f''"], &["python3", "deploy/clients/update.py"]),
+    ("Node 18", &["node", "-e", "fetch"], &["node", "deploy/clients/update.mjs"]),
+    ("Go", &["go", "list", "net/http"], &["go", "run", "deploy/clients/update.go"]),
 ];
 
-fn is_there(program: &str, ask: &str) -> bool {
-    let asked = Command::new(program).arg(ask).stdout(Stdio::null()).stderr(Stdio::null()).status();
-    asked.is_ok_and(|status| status.success())
-}
-
-fn start(node: &Node, line: &[&str]) -> std::process::Child {
+fn command(line: &[&str]) -> Command {
     let mut command = clean(line[0]);
-    command.args(&line[1..]).args(["hits", &TIMES.to_string()]).env("KVS_URL", node.url());
-    for name in ["HOME", "GOCACHE", "GOPATH"] {
+    command.args(&line[1..]);
+    for name in ["HOME", "GOCACHE", "GOPATH", "GOROOT"] {
         command.envs(std::env::var_os(name).map(|value| (name, value)));
     }
-    command.spawn().expect("it starts")
+    command
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_in_several_languages_count_together() {
     let node = Site::alone().node("n1", &[]).await;
     let mut running = Vec::new();
-    for (program, ask, line) in LOOPS {
-        if is_there(program, ask) {
-            running.extend([start(&node, line), start(&node, line)]);
-        } else {
-            println!("SKIPPED: the update loop {}, as there is no {program}", line[line.len() - 1]);
+    for (runtime, probe, line) in LOOPS {
+        let probed = command(probe).stdout(Stdio::null()).stderr(Stdio::null()).status();
+        if !probed.is_ok_and(|status| status.success()) {
+            skip(&format!("{} needs {runtime}", line[line.len() - 1]));
+            continue;
+        }
+        let mut client = command(line);
+        client.args(["hits", &TIMES.to_string()]).env("KVS_URL", node.url());
+        for _ in 0..2 {
+            running.push(client.spawn().expect("it starts"));
         }
     }
     let count = running.len();
     for mut child in running {
         assert!(child.wait().expect("it ends").success());
     }
-    assert_eq!(node.client.get("/kv/hits").await.expect(200).text(), (count * TIMES).to_string());
+    if count > 0 {
+        let hits = node.client.get("/kv/hits").await.expect(200).text();
+        assert_eq!(hits, (count * TIMES).to_string());
+    }
 }

@@ -7,17 +7,22 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::support::Site;
 use crate::support::command::finish;
+use crate::support::{Site, skip};
 
 /// Finds `promtool`, which the gate installs in its tools directory.
 fn promtool() -> Option<PathBuf> {
     let own = std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache/kvs/tools/bin"));
     let path = std::env::var_os("PATH").unwrap_or_default();
     let found = own.into_iter().chain(std::env::split_paths(&path)).map(|dir| dir.join("promtool"));
-    let found = found.into_iter().find(|tool| tool.is_file());
+    let is_recent = |tool: &PathBuf| {
+        let help = Command::new(tool).args(["check", "config", "--help"]).output();
+        let help = help.map(|help| [help.stdout, help.stderr].concat()).unwrap_or_default();
+        String::from_utf8_lossy(&help).contains("syntax-only")
+    };
+    let found = found.into_iter().find(is_recent);
     if found.is_none() {
-        println!("SKIPPED a part: no promtool (Debian's prometheus) to check metrics and rules");
+        skip("checking the samples in deploy/grafana needs promtool 2.33 or newer");
     }
     found
 }

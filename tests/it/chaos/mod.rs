@@ -3,7 +3,7 @@
 //!
 //! A failing run prints its seed. Set `KVS_CHAOS_SEED=N` to repeat the same faults and requests,
 //! although the timing will differ. If network namespaces are unavailable (see `support/netns.rs`),
-//! the run prints `SKIPPED` and relies on the proxy for network faults.
+//! the run reports the skip and relies on the proxy for network faults.
 
 mod audit;
 mod clients;
@@ -16,9 +16,9 @@ use kvs::clock::Clock;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::support::{netns, scale};
+use crate::support::{netns, scale, skip};
 use audit::Audit;
-use rig::{Rig, skipped};
+use rig::Rig;
 use schedule::{Fault, OF_LINKS, OF_NODES};
 
 fn seed() -> u64 {
@@ -32,7 +32,7 @@ fn run(name: &str, test: impl AsyncFnOnce(u64)) {
     if netns::is_inside() {
         netns::end_with_the_outside();
     } else if let Some(why) = netns::missing() {
-        skipped("namespaces, the proxy does what it can", &why);
+        skip(&format!("the faults that need network namespaces: {why}"));
     } else {
         let (status, told) = netns::rerun(&format!("chaos::{name}"));
         eprint!("{told}");

@@ -7,7 +7,8 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
 use super::clients::Crowd;
-use super::rig::{NODES, Rig, skipped};
+use super::rig::{NODES, Rig};
+use crate::support::skip;
 
 /// The duration of a fault, measured in responses.
 const HOLD: usize = 250;
@@ -160,7 +161,7 @@ impl Fault {
             Self::SetBack => rig.set_back(at, crowd, HOLD).await,
             Self::FullDisk => {
                 if !rig.fill_disk().await {
-                    skipped("a full disk", "there is no namespace to mount one in");
+                    skip("a full disk needs a mount namespace");
                 }
             }
             _ => {

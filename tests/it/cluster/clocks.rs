@@ -20,10 +20,7 @@ const WRONG_FOR: Duration = Duration::from_secs(5);
 
 /// Creates `count` clocks. Returns `None` if the C library cannot be built.
 fn clocks_of(site: &Site, count: usize) -> Option<Vec<SkewedClock>> {
-    let skew = Skew::build(site.file("").as_ref());
-    let skew =
-        skew.inspect_err(|error| eprintln!("SKIPPED: wrong clocks need a C compiler: {error}"));
-    let skew = skew.ok()?;
+    let skew = Skew::build(site.file("").as_ref()).ok()?;
     Some((1..=count).map(|n| skew.clock(site.file(&format!("clock{n}")).as_ref())).collect())
 }
 

@@ -19,7 +19,9 @@ use serde_json::json;
 use super::kill_writes::{hold_the_same, reopened};
 use crate::support::faults::{Errno, Failure, Faults};
 use crate::support::node::Surroundings;
-use crate::support::{Answer, Client, Node, SOON, Site, cluster, ensure, eventually, peer, scale};
+use crate::support::{
+    Answer, Client, Node, SOON, Site, cluster, ensure, eventually, peer, scale, skip,
+};
 
 /// How long the gate samples calls for. `long.sh faults` tries them all.
 const SAMPLE_LASTS: Duration = Duration::from_secs(50);
@@ -293,9 +295,7 @@ impl Script {
 /// Starts a node with fault injection. Returns `None` without a C compiler.
 async fn faulty(site: &Site, name: &str, seeds: &[&Node]) -> Option<(Node, Faults)> {
     let mut place = site.place(name, seeds);
-    let faults = Faults::new(&place.dir, &place.data_dir())
-        .inspect_err(|error| eprintln!("SKIPPED: failing disks need a C compiler: {error}"))
-        .ok()?;
+    let faults = Faults::new(&place.dir, &place.data_dir()).ok()?;
     let environment = faults.environment.clone();
     place.surround(Surroundings { environment, ..Surroundings::default() });
     for words in ["storage failed", "the disk is full", "request failed"] {
@@ -491,16 +491,19 @@ async fn a_member_whose_disk_fails_catches_up_by_itself() {
 pub struct SmallDisk(pub std::path::PathBuf);
 
 impl SmallDisk {
+    /// Mounts the disk, or reports the test as skipped.
     pub fn new(dir: std::path::PathBuf, megabytes: u32) -> Result<Self, String> {
         std::fs::create_dir_all(&dir).expect("a directory");
         let size = format!("size={megabytes}m");
-        let mounted = Command::new("mount")
-            .args(["-t", "tmpfs", "-o", &size, "tmpfs"])
-            .arg(&dir)
-            .output()
-            .map_err(|error| format!("mount: {error}"))?;
-        let said = String::from_utf8_lossy(&mounted.stderr).into_owned();
-        if mounted.status.success() { Ok(Self(dir)) } else { Err(said) }
+        let mounted =
+            Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(&dir).output();
+        let reason = match mounted {
+            Ok(mounted) if mounted.status.success() => return Ok(Self(dir)),
+            Ok(mounted) => String::from_utf8_lossy(&mounted.stderr).into_owned(),
+            Err(error) => error.to_string(),
+        };
+        skip(&format!("cannot mount a small disk: {reason}"));
+        Err(reason)
     }
 }
 
@@ -515,11 +518,7 @@ impl Drop for SmallDisk {
 async fn a_node_waits_for_room_on_a_full_disk() {
     let site = Site::alone();
     let mut place = site.place("n1", &[]);
-    let disk = SmallDisk::new(place.dir.join("disk"), 256);
-    let disk = match disk {
-        Ok(disk) => disk,
-        Err(error) => return eprintln!("SKIPPED: a small disk cannot be mounted: {error}"),
-    };
+    let Ok(disk) = SmallDisk::new(place.dir.join("disk"), 256) else { return };
     let filler = disk.0.join("filler");
     std::fs::write(&filler, vec![1; 160 << 20]).expect("there is room");
     place.set("node.data_dir", disk.0.join("data").to_str().expect("text"));

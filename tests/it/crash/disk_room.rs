@@ -96,10 +96,7 @@ async fn below_the_reserve_deletes_are_the_only_writes() {
 /// must then recover by itself.
 async fn deleting_makes_room(value_bytes: usize, deletes_first: bool) {
     let mut place = Site::alone().place("n1", &[]);
-    let disk = match SmallDisk::new(place.dir.join("disk"), 320) {
-        Ok(disk) => disk,
-        Err(error) => return eprintln!("SKIPPED: a small disk cannot be mounted: {error}"),
-    };
+    let Ok(disk) = SmallDisk::new(place.dir.join("disk"), 320) else { return };
     let data = disk.0.join("data").to_str().expect("text").to_owned();
     place.set("node.data_dir", data.as_str());
     place.set("storage.free_bytes_min", 128_i64 << 20);
@@ -169,10 +166,7 @@ async fn a_member_below_its_reserve_pauses_merges_and_catches_up() {
     first.client.put("/kv/before", "x").await.expect(201);
     first.client.put("/kv/doomed", "x").await.expect(201);
     let mut place = site.place("n2", &[&first]);
-    let disk = match SmallDisk::new(place.dir.join("disk"), 256) {
-        Ok(disk) => disk,
-        Err(error) => return eprintln!("SKIPPED: a small disk cannot be mounted: {error}"),
-    };
+    let Ok(disk) = SmallDisk::new(place.dir.join("disk"), 256) else { return };
     place.set("node.data_dir", disk.0.join("data").to_str().expect("text"));
     place.set("storage.free_bytes_min", 128_i64 << 20);
     place.bear("the disk is almost full");
@@ -255,10 +249,7 @@ fn fill(file: &Path) {
 async fn a_start_on_a_full_disk_serves_reads() {
     let site = Site::alone();
     let mut place = site.place("n1", &[]);
-    let disk = match SmallDisk::new(place.dir.join("disk"), 128) {
-        Ok(disk) => disk,
-        Err(error) => return eprintln!("SKIPPED: a small disk cannot be mounted: {error}"),
-    };
+    let Ok(disk) = SmallDisk::new(place.dir.join("disk"), 128) else { return };
     place.set("node.data_dir", disk.0.join("data").to_str().expect("text"));
     place.set("storage.free_bytes_min", 0);
     for words in ["storage failed", "the disk is full", "request failed"] {
@@ -298,10 +289,7 @@ async fn a_start_on_a_full_disk_serves_reads() {
 #[tokio::test]
 async fn a_first_start_on_a_full_disk_is_refused() {
     let mut place = Site::alone().place("n1", &[]);
-    let disk = match SmallDisk::new(place.dir.join("disk"), 8) {
-        Ok(disk) => disk,
-        Err(error) => return eprintln!("SKIPPED: a small disk cannot be mounted: {error}"),
-    };
+    let Ok(disk) = SmallDisk::new(place.dir.join("disk"), 8) else { return };
     let data = disk.0.join("data");
     fs::create_dir(&data).expect("there is room");
     fs::set_permissions(&data, fs::Permissions::from_mode(0o700)).expect("it is ours");

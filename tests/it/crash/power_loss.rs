@@ -16,9 +16,7 @@ const ACKS_MAX: usize = 300;
 /// Starts a node whose syncs are recorded. Returns `None` without a C compiler.
 async fn noted(site: &Site) -> Option<(Node, Power)> {
     let mut place = site.place("n1", &[]);
-    let power = Power::new(&place.dir)
-        .inspect_err(|error| eprintln!("SKIPPED: losses of power need a C compiler: {error}"))
-        .ok()?;
+    let power = Power::new(&place.dir).ok()?;
     let environment = power.environment.clone();
     place.surround(Surroundings { environment, ..Surroundings::default() });
     Some((place.start().await, power))

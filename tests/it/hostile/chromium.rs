@@ -15,7 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use crate::api::access::Guarded;
-use crate::support::{Site, command, ensure, eventually};
+use crate::support::{Site, command, ensure, eventually, skip};
 
 /// Starting a browser on a busy machine takes a while.
 const BROWSER_WAIT: Duration = Duration::from_secs(120);
@@ -70,14 +70,18 @@ function frame(attributes) {
 })();
 </script>"#;
 
-/// Finds the Chromium executable.
+/// Finds the Chromium executable, or reports the test as skipped.
 fn chromium() -> Option<&'static str> {
     let names = ["chromium", "chromium-browser", "google-chrome"];
     let runs = |name: &&str| {
         let run = Command::new(name).arg("--version").stderr(Stdio::null()).output();
         run.is_ok_and(|run| run.status.success())
     };
-    names.into_iter().find(runs)
+    let found = names.into_iter().find(runs);
+    if found.is_none() {
+        skip("Chromium is not installed");
+    }
+    found
 }
 
 /// A browser that shows one page until it is dropped.
@@ -170,10 +174,7 @@ async fn report(listener: &TcpListener, page: &str) -> Value {
 
 #[tokio::test]
 async fn a_page_in_a_browser_does_nothing_unless_its_origin_is_named() {
-    let Some(program) = chromium() else {
-        println!("SKIPPED: web pages in a browser, as there is no Chromium (chromium --headless)");
-        return;
-    };
+    let Some(program) = chromium() else { return };
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a socket");
     let port = listener.local_addr().expect("an address").port();
     let friend = format!("http://app.example:{port}");
@@ -281,12 +282,7 @@ impl Passage {
 
 #[tokio::test]
 async fn an_event_source_whose_connection_is_cut_goes_on_where_it_was() {
-    let Some(program) = chromium() else {
-        println!(
-            "SKIPPED: EventSource in a browser, as there is no Chromium (chromium --headless)"
-        );
-        return;
-    };
+    let Some(program) = chromium() else { return };
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a socket");
     let page = format!("http://127.0.0.1:{}", listener.local_addr().expect("an address").port());
     let node = Site::alone().set("http.origins", vec![page.clone()]).node("n1", &[]).await;
@@ -336,10 +332,7 @@ const BEARER: &str = r#"<!doctype html><meta charset="utf-8"><title>page</title>
 
 #[tokio::test]
 async fn a_page_with_a_token_needs_a_named_origin_and_the_right_scope() {
-    let Some(program) = chromium() else {
-        println!("SKIPPED: tokens in a browser, as there is no Chromium (chromium --headless)");
-        return;
-    };
+    let Some(program) = chromium() else { return };
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a socket");
     let port = listener.local_addr().expect("an address").port();
     let friend = format!("http://app.example:{port}");
