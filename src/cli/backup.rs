@@ -12,6 +12,7 @@ use super::client::{Client, LONG_TIMEOUT};
 use super::error::{CliError, Result};
 use super::files;
 use super::identity::{new_secret, read_secret};
+use super::note;
 use super::output::{Counter, Output, printable};
 use super::words::count;
 use crate::clock::Clock;
@@ -27,7 +28,8 @@ Examples:
       Recover from losing every node by starting a new cluster from the backup. Copy the secret
       file to the other nodes and start them with empty data directories.
 
-It is safe to rejoin from a backup of any age. Keys deleted since the backup stay deleted.";
+It is safe to rejoin from a backup of any age. Keys deleted since the backup stay deleted. To undo
+a delete, run `kvs export --from BACKUP PREFIX | kvs import -` instead.";
 
 #[derive(Debug, Args)]
 #[command(after_help = RESTORE_HELP)]
@@ -77,13 +79,13 @@ pub async fn backup(
 }
 
 pub fn restore(command: &Restore, out: &mut Output<'_>) -> Result {
-    let Restore { backup, data_dir, .. } = command;
+    let Restore { backup: backup_dir, data_dir, .. } = command;
     let cluster = match &command.key_file {
         Some(file) => Some(secret(file)?.cluster_id()),
         None => None,
     };
     let counter = Counter::of("copied", "MB");
-    let restored = restore_all(backup, data_dir, cluster, &Clock::system(), &mut |bytes| {
+    let restored = restore_all(backup_dir, data_dir, cluster, &Clock::system(), &mut |bytes| {
         counter.set(bytes / 1_000_000);
     });
     counter.end();
@@ -92,6 +94,9 @@ pub fn restore(command: &Restore, out: &mut Output<'_>) -> Result {
     let (keys, at) = (backup.keys, backup.made_at.rfc3339());
     let text = format!("restored {} into {dir} (backup taken {at})", count(keys, "live record"));
     out.json_or_text(json!({ "data_dir": dir, "keys": keys, "at": at }).to_string(), &text)?;
+    if command.key_file.is_none() {
+        warn_about_deletes(backup_dir, out)?;
+    }
     out.text_only(&match &command.key_file {
         Some(file) => format!(
             "next: start this node with gossip.key_file = {}, then start the others with the same \
@@ -100,6 +105,18 @@ pub fn restore(command: &Restore, out: &mut Output<'_>) -> Result {
         ),
         None => "next: start the node".to_owned(),
     })
+}
+
+fn warn_about_deletes(backup: &Path, out: &mut Output<'_>) -> Result {
+    let warning = format!(
+        "note: when this node rejoins, the cluster will delete again every value that was deleted \
+         after the backup; to undo a delete, run `kvs export --from {} PREFIX | kvs import -`",
+        backup.display()
+    );
+    if out.is_json() {
+        note(&warning);
+    }
+    out.text_only(&warning)
 }
 
 /// Reads the cluster secret from `file`, generating one first if the file is missing.

@@ -16,6 +16,7 @@ mod cluster_init;
 mod edit;
 mod envelope;
 mod error;
+mod export;
 mod files;
 mod hints;
 mod history;
@@ -217,7 +218,7 @@ enum Command {
     /// Import a directory tree or the output of `kvs export`
     Import(import::Import),
     /// Export keys and values as one JSON object per line
-    Export(Under),
+    Export(export::Export),
     /// Generate the files needed to deploy a cluster
     #[command(subcommand)]
     Cluster(cluster_init::ClusterCommand),
@@ -422,7 +423,10 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         Command::Import(command) => {
             block_on(import::import(&open()?, &command, &Clock::system(), out))
         }
-        Command::Export(under) => block_on(listing::export(&open()?, &under.prefix, out)),
+        Command::Export(export::Export { under, from }) => match from {
+            Some(dir) => export::export_dir(&dir, &under.prefix, Clock::system().now(), out),
+            None => block_on(listing::export(&open()?, &under.prefix, out)),
+        },
         Command::Cluster(command) => cluster_init::cluster(&command, out),
         Command::Cert(command) => identity::cert(command, out),
         Command::Token(command) => token::token(&command, open, out),

@@ -8,6 +8,7 @@ use super::error::{CliError, Result};
 use super::identity::read_secret;
 use super::output::{Counter, Output};
 use super::words::count;
+use crate::store::StorageError;
 use crate::store::rocks::{Rocks, RocksSettings, database_dir};
 use crate::store::verify::{ClusterKeys, Disagreement, REPAIR, Verified, verify as verify_all};
 
@@ -28,7 +29,7 @@ Exit status: 0 if the data is consistent, 1 if problems were found, 2 if it cann
 
 pub fn verify(data_dir: &Path, key_file: Option<&Path>, out: &mut Output<'_>) -> Result {
     let keys = key_file.map(cluster_keys).transpose()?;
-    let engine = open(data_dir)?;
+    let engine = open(data_dir, "verify")?;
     let counter = Counter::of("verified", "entries");
     let mut printed = Ok(());
     let verified =
@@ -57,21 +58,26 @@ pub fn database(dir: &Path) -> Result<PathBuf, String> {
     let database = database_dir(dir).map_err(|error| error.to_string())?;
     if !database.is_dir() {
         return Err(format!(
-            "{} is not a kvs data directory; check the node's node.data_dir setting",
+            "{} is not a kvs data directory or backup; check the path against node.data_dir or \
+             backup.dir",
             dir.display()
         ));
     }
     Ok(database)
 }
 
-fn open(dir: &Path) -> Result<Rocks> {
-    let fail = |problem: String| CliError::Usage(format!("cannot verify: {problem}"));
-    Rocks::open_unchanged(&database(dir).map_err(fail)?, SETTINGS).map_err(|error| {
-        if error.is_damage() {
+/// Opens a backup or a stopped node's directory without modifying it. `verb` is used in errors.
+/// Only damage is reported as [`CliError::Failed`].
+pub fn open(dir: &Path, verb: &str) -> Result<Rocks> {
+    let fail = |problem: String| CliError::Usage(format!("cannot {verb}: {problem}"));
+    Rocks::open_unchanged(&database(dir).map_err(fail)?, SETTINGS).map_err(|error| match error {
+        StorageError::Locked { path } => fail(format!(
+            "{path} is in use by another process; stop it, or run `kvs backup` and use the backup"
+        )),
+        error if error.is_damage() => {
             CliError::Failed { code: "disagrees", message: format!("{error}; {REPAIR}") }
-        } else {
-            fail(error.to_string())
         }
+        error => fail(error.to_string()),
     })
 }
 

@@ -28,6 +28,7 @@ use std::sync::Arc;
 pub use access::scope::TokenScope;
 pub use access::token::{Claims, TokenError, read as read_token, sign as sign_token};
 pub use access::{PublicKeys, SigningKey};
+pub(crate) use answer::envelope::ContentForm;
 pub use resources::reference::reference;
 pub(crate) use server::crowd::SURPLUS_MAX;
 pub use server::front::HeadCheck;

@@ -14,6 +14,7 @@ pub mod engine;
 mod error;
 mod families;
 pub mod feed;
+pub mod offline;
 mod read;
 mod reclaim;
 pub mod repair;

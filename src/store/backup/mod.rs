@@ -132,6 +132,23 @@ pub enum BackupError {
 }
 
 impl Backup {
+    /// Returns the files of the backup in `dir` that differ from its manifest. Data files are left
+    /// out, because their checksums are verified on every read. A damaged log merely looks shorter.
+    #[must_use]
+    pub fn damaged_logs(&self, dir: &Path) -> Vec<PathBuf> {
+        let mut damaged = Vec::new();
+        for (name, sum) in &self.files {
+            let path = dir.join(DATABASE_DIR).join(name);
+            if path.extension().is_some_and(|kind| kind == "sst" || kind == "blob") {
+                continue;
+            }
+            if hash(&path).ok().as_ref() != Some(sum) {
+                damaged.push(path);
+            }
+        }
+        damaged
+    }
+
     /// The total size of the backup's files.
     #[must_use]
     pub fn bytes(&self) -> u64 {
@@ -139,7 +156,7 @@ impl Backup {
     }
 
     /// Reads the manifest in `dir`. Returns `None` if it is missing, corrupt or unsupported.
-    fn of(dir: &Path) -> Option<Self> {
+    pub(crate) fn of(dir: &Path) -> Option<Self> {
         let text = fs::read(dir.join(MANIFEST)).ok()?;
         serde_json::from_slice(&text).ok().filter(|found: &Self| found.format == FORMAT)
     }
@@ -278,9 +295,13 @@ fn sums(database: &Path) -> io::Result<BTreeMap<String, FileSum>> {
 }
 
 fn sync_and_hash(path: &Path) -> io::Result<FileSum> {
-    let (mut file, mut hasher) = (File::open(path)?, blake3::Hasher::new());
-    let bytes = io::copy(&mut file, &mut hasher)?;
-    file.sync_all()?;
+    File::open(path)?.sync_all()?;
+    hash(path)
+}
+
+fn hash(path: &Path) -> io::Result<FileSum> {
+    let mut hasher = blake3::Hasher::new();
+    let bytes = io::copy(&mut File::open(path)?, &mut hasher)?;
     Ok(FileSum { bytes, blake3: hasher.finalize().to_string() })
 }
 

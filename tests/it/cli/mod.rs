@@ -4,6 +4,7 @@ mod absence;
 mod audit;
 pub mod commands;
 mod editing;
+mod export;
 mod follow;
 pub mod kept_versions;
 mod lock;

@@ -1,0 +1,120 @@
+//! `kvs export --from`, which reads a backup or a stopped node's directory.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use reqwest::Method;
+
+use crate::api::values::noise;
+use crate::support::command::{kvs, kvs_with};
+use crate::support::{Node, Site};
+
+/// Starts a node, and returns the path that its backup `monday` will have.
+async fn node_with_backups(site: Site) -> (Node, String) {
+    let dir = site.file("backups");
+    (site.set("backup.dir", dir.as_str()).node("n1", &[]).await, format!("{dir}/monday"))
+}
+
+/// Reads all database files in a backup or data directory.
+fn files(dir: impl AsRef<Path>) -> BTreeMap<PathBuf, Vec<u8>> {
+    let database = kvs::store::rocks::database_dir(dir.as_ref()).expect("a database");
+    let paths = fs::read_dir(database).expect("a directory").map(|file| file.unwrap().path());
+    paths.map(|path| (path.clone(), fs::read(path).expect("a file"))).collect()
+}
+
+/// Flips a bit a third of the way into the largest file with this extension.
+fn damage(dir: impl AsRef<Path>, extension: &str) {
+    let found =
+        files(dir).into_iter().filter(|(path, _)| path.extension() == Some(extension.as_ref()));
+    let (path, mut bytes) = found.max_by_key(|(_, bytes)| bytes.len()).expect("such a file");
+    let at = bytes.len() / 3;
+    bytes[at] ^= 1;
+    // The file may be a hard link into the node's own data.
+    fs::remove_file(&path).expect("removed");
+    fs::write(path, bytes).expect("written");
+}
+
+#[tokio::test]
+async fn an_export_from_a_backup_undoes_a_delete() {
+    let (mut node, backup) = node_with_backups(Site::alone()).await;
+    let url = node.url().to_owned();
+    let json = [("content-type", "application/json")];
+    node.client.send(Method::PUT, "/kv/app/json", &json, "{\n}").await.expect(201);
+    node.client.put("/kv/app/large?ttl=1h", noise(100_000, 1)).await.expect(201);
+    for key in ["app", "app/gone", "app/text", "apple/x"] {
+        kvs(["--url", &url, "put", key, "hello"]).expect(0);
+    }
+    node.client.delete("/kv/app/gone").await.expect(200);
+    kvs(["--url", &url, "backup", "monday"]).expect(0);
+    let before = files(&backup);
+    let exported = kvs(["export", "--from", &backup, "app"]).expect(0);
+    assert_eq!(exported.text(), kvs(["--url", &url, "export", "app"]).expect(0).text());
+    assert!(files(&backup) == before, "the backup was modified");
+
+    node.client.delete("/scan/app").await.expect(200);
+    let imported = kvs_with(["--url", &url, "import", "-"], &exported.out).expect(0).text();
+    assert!(imported.contains("imported 3 records"), "{imported}");
+    assert_eq!(node.client.get("/kv/app/json").await.expect(200).text(), "{\n}");
+
+    let restored = kvs(["restore", &backup, "--data-dir", &format!("{backup}-restored")]);
+    let advice = format!("kvs export --from {backup} PREFIX | kvs import -");
+    assert!(restored.expect(0).text().contains(&advice));
+
+    let data = node.place.data_dir().display().to_string();
+    kvs(["export", "--from", &data]).failed(2, &["in use", "kvs backup"]);
+    kvs(["export", "--from", &format!("{data}/none")]).failed(2, &["not a kvs data directory"]);
+    let all = kvs(["--url", &url, "export"]).expect(0).text();
+    node.stop().await;
+    assert_eq!(kvs(["export", "--from", &data]).expect(0).text(), all);
+}
+
+#[tokio::test]
+async fn an_export_continues_past_a_damaged_block_and_fails() {
+    const KEYS: usize = 300;
+    let (node, backup) = node_with_backups(Site::alone()).await;
+    for n in 0..KEYS {
+        node.client.put(&format!("/kv/k/{n:03}"), noise(1000, n as u64)).await.expect(201);
+    }
+    // A restart moves the records from the log to a table.
+    let node = node.kill_and_restart().await;
+    kvs(["--url", node.url(), "backup", "monday"]).expect(0);
+    damage(&backup, "sst");
+    let exported = kvs(["export", "--from", &backup]).expect(1);
+    assert!(exported.err.contains("cannot read some keys after \"k/"), "{}", exported.err);
+    assert!(exported.err.contains("the export is incomplete"), "{}", exported.err);
+    let text = exported.text();
+    assert!((KEYS - 10..KEYS).contains(&text.lines().count()), "{}", text.lines().count());
+    assert!(text.lines().last().is_some_and(|line| line.contains("k/299")), "no end marker");
+}
+
+#[tokio::test]
+async fn an_export_from_a_backup_with_a_missing_file_fails() {
+    let (node, backup) = node_with_backups(Site::alone()).await;
+    node.client.put("/kv/a", "x").await.expect(201);
+    kvs(["--url", node.url(), "backup", "monday"]).expect(0);
+    // RocksDB opens a database without its logs and options, and does not notice the loss.
+    for path in files(&backup).into_keys() {
+        let name = path.file_name().expect("a name").to_string_lossy();
+        if name.starts_with("OPTIONS") || path.extension() == Some("log".as_ref()) {
+            fs::remove_file(&path).expect("removed");
+        }
+    }
+    let exported = kvs(["export", "--from", &backup]).expect(1);
+    assert!(exported.err.contains("values may be missing"), "{}", exported.err);
+}
+
+#[tokio::test]
+async fn an_export_continues_past_damage_in_the_log_and_fails() {
+    let mut node = Site::alone().node("n1", &[]).await;
+    for n in 0..300 {
+        node.client.put(&format!("/kv/k/{n:03}"), noise(1000, n)).await.expect(201);
+    }
+    node.kill();
+    let data = node.place.data_dir().display().to_string();
+    damage(&data, "log");
+    let before = files(&data);
+    let exported = kvs(["export", "--from", &data]).expect(1).text();
+    assert!(exported.contains("k/000") && exported.contains("k/299"));
+    assert!(files(&data) == before, "the directory was modified");
+}
