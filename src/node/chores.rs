@@ -11,6 +11,7 @@ use crate::clock::Clock;
 use crate::config::Config;
 use crate::http::LeaveRequest;
 use crate::model::Timestamp;
+use crate::proto::system::revocations::kept_for;
 use crate::replication::{LeaveError, SyncRequest, leave};
 use crate::store::Store;
 use crate::store::backup::{self, BackupError};
@@ -76,12 +77,12 @@ async fn make_backup(
 
 /// Periodically drops revocations whose tokens have expired.
 pub(super) async fn forget_revocations(config: Arc<Config>, store: Store, stop: CancellationToken) {
-    let (life, drift) = (config.auth.token_lifetime_max, config.sync.clock_drift_max);
+    let kept = kept_for(config.auth.token_lifetime_max, config.sync.clock_drift_max);
     let mut before = Timestamp::ZERO;
     while stop.run_until_cancelled(tokio::time::sleep(FORGET_EVERY)).await.is_some() {
         // Use the earlier of two readings so that a brief clock jump cannot drop a revocation.
         let forget = store.change_system(move |set, now| {
-            set.revocations.forget(now.min(before), life, drift);
+            set.forget_revocations(now.min(before), kept);
             now
         });
         match forget.await {

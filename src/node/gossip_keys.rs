@@ -14,7 +14,7 @@ use crate::clock::Clock;
 use crate::config::Config;
 use crate::gossip::seal::Keyring;
 use crate::http::State;
-use crate::model::{Member, MemberState, NodeId};
+use crate::model::{Member, MemberState, NodeId, Timestamp};
 use crate::proto::secret::Secret;
 use crate::proto::system::{GossipKey, GossipKeys, KeysInUse};
 use crate::store::{Store, WriteError};
@@ -95,6 +95,7 @@ impl KeyRotation {
     fn turn(&mut self) -> GossipKeys {
         let mut keys = self.store.system().gossip_keys.clone();
         keys.take(self.file, self.clock.now());
+        keys.forget(self.file);
         let all = self.members_now();
         if let Some(in_use) = keys.in_use(&all).filter(|in_use| *in_use != self.in_use) {
             self.shown.send_replace(Arc::new(Keyring::new(&in_use, self.cluster_id)));
@@ -115,7 +116,12 @@ impl KeyRotation {
         if keys == self.store.system().gossip_keys {
             return Ok(());
         }
-        self.store.change_system(move |set, _| set.gossip_keys.unite(&keys)).await
+        let members = self.members_now();
+        let change = self.store.change_system(|set, _| {
+            set.gossip_keys.unite(&keys, Timestamp::MAX, &members);
+            set.gossip_keys.forget(self.file);
+        });
+        change.await
     }
 
     /// Returns the members that must confirm a rotation. Absent members are included unless a

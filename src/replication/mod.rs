@@ -459,7 +459,7 @@ async fn serve(shared: Shared, incoming: Incoming) {
     let Incoming { from, kind, mut stream } = incoming;
     let result = match kind {
         StreamKind::Push => push::merge_pushes(&shared, &from, &mut stream).await,
-        StreamKind::System => system::answer(&shared, &mut stream).await,
+        StreamKind::System => system::answer(&shared, &from, &mut stream).await,
         StreamKind::Session => {
             let result = session::respond(&shared, &from, &mut stream).await;
             let outcome = match result {

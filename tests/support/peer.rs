@@ -29,6 +29,7 @@ use super::node::Node;
 const WAIT: Duration = Duration::from_secs(30);
 const PUSH: u8 = 1;
 const SESSION: u8 = 2;
+const SYSTEM: u8 = 3;
 const FRAME_BYTES_MAX: usize = 17 << 20;
 
 /// A connection to a node.
@@ -118,6 +119,13 @@ impl Peer {
         let (mut to, mut from) = self.open_push().await;
         to.write_all(&framed(&wire::encode(push))).await.expect("it takes it");
         Some(wire::decode(&read_frame(&mut from).await?).expect("an answer to a push"))
+    }
+
+    /// Sends an encoded system set and waits until the node has merged it.
+    pub async fn send_system(&self, set: &[u8]) {
+        let (mut to, mut from) = self.open_with(&[SYSTEM]).await;
+        to.write_all(&framed(set)).await.expect("it takes it");
+        read_frame(&mut from).await.expect("an answer");
     }
 
     /// Sends `asks` on a new session stream and collects responses until the node closes it.

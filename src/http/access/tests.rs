@@ -207,7 +207,7 @@ async fn revocation_ends_requests_in_progress() {
     let grant = node.access.admit(Right::Admin, "/watch", &parts).unwrap();
     let mut system = SystemSet::default();
     let id = "a".to_owned().try_into().unwrap();
-    system.revocations.add(id, node.access.clock.now(), 1).unwrap();
+    system.revoke(id, node.access.clock.now(), 1).unwrap();
     node.system.send_replace(Arc::new(system));
     let ended = tokio::time::timeout(Duration::from_secs(20), grant.ended()).await;
     assert_eq!(ended, Ok(TokenError::Revoked));

@@ -73,7 +73,7 @@ impl Token {
     }
 
     pub(super) fn is_revoked(&self, system: &SystemSet) -> bool {
-        system.revocations.holds(&self.claims.jti)
+        system.is_revoked(&self.claims.jti)
     }
 }
 

@@ -307,7 +307,7 @@ pub(crate) static REVOCATIONS: Endpoint = Endpoint {
 
 fn revocations(state: &State) -> Result<Response, Error> {
     let system = state.store.system();
-    let all = system.revocations.iter().map(|(jti, at)| revocation(state, jti.to_owned(), at));
+    let all = system.revoked().into_iter().map(|(id, at)| revocation(state, id.clone().into(), at));
     answer::json(&Revocations { revocations: all.collect() })
 }
 

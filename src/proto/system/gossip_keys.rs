@@ -10,13 +10,15 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{NodeId, Timestamp};
-use crate::proto::list::{ITEMS_MAX, LIST_ITEMS_MAX, map, set};
+use crate::proto::list::{map, set};
 use crate::proto::membership::MEMBERS_MAX;
 
 /// The number of keys to remember, including retired ones.
-const KEYS_MAX: usize = 20;
-// The whole system set must fit in one message, even in the worst case.
-const _: () = assert!(KEYS_MAX * (2 * MEMBERS_MAX + 1) + LIST_ITEMS_MAX <= ITEMS_MAX);
+const KEYS_MAX: usize = 64;
+/// A rotation has two active keys. There are more only if several nodes start one at once.
+const ACTIVE_MAX: usize = 4;
+/// The most list items that the keys take in a message.
+pub(super) const KEY_ITEMS_MAX: usize = 2 * KEYS_MAX + ACTIVE_MAX * 2 * (2 * MEMBERS_MAX);
 const KEY_NAME_CONTEXT: &str = "kvs 2026 gossip key name, format 1";
 
 /// A key for sealing gossip. It is redacted in `Debug` output.
@@ -75,13 +77,21 @@ struct KeyState {
 }
 
 impl KeyState {
-    fn unite(&mut self, other: &Self) {
-        self.since = [self.since, other.since].into_iter().flatten().min();
-        self.holders.extend(&other.holders);
-        self.users.extend(&other.users);
-        for confirmed in [&mut self.holders, &mut self.users] {
-            while confirmed.len() > MEMBERS_MAX {
-                confirmed.pop_last();
+    fn new(since: Option<Timestamp>, key: Option<GossipKey>) -> Self {
+        Self { since, key, holders: BTreeSet::new(), users: BTreeSet::new() }
+    }
+
+    fn unite(&mut self, other: &Self, latest: Timestamp, members: &BTreeSet<NodeId>) {
+        let theirs = other.since.map(|since| since.min(latest));
+        self.since = [self.since, theirs].into_iter().flatten().min();
+        for (ours, theirs) in [(&mut self.holders, &other.holders), (&mut self.users, &other.users)]
+        {
+            for id in theirs {
+                // Made-up ids must leave room for the members that the rotation waits for.
+                let most = if members.contains(id) { 2 * MEMBERS_MAX } else { MEMBERS_MAX };
+                if ours.len() < most {
+                    ours.insert(*id);
+                }
             }
         }
         if self.key.is_none() || other.key.is_none() {
@@ -107,11 +117,12 @@ impl GossipKeys {
         if self.0.contains_key(&key.name()) || self.is_changing() {
             return;
         }
-        let newest = self.0.values().map(|state| state.since).max();
-        let since = newest.map(|newest| now.max(newest.map_or(now, Timestamp::next)));
-        let (holders, users) = <(BTreeSet<_>, BTreeSet<_>)>::default();
-        self.0.insert(key.name(), KeyState { since, key: Some(key), holders, users });
-        self.forget();
+        // The new key must be the newest, whatever dates the others have.
+        for since in self.0.values_mut().filter_map(|state| state.since.as_mut()) {
+            *since = now.min(*since);
+        }
+        let since = (!self.0.is_empty()).then(|| now.next());
+        self.0.insert(key.name(), KeyState::new(since, Some(key)));
     }
 
     /// Returns whether `key` has been replaced.
@@ -160,11 +171,9 @@ impl GossipKeys {
             }
         }
         let all = self.in_order();
-        let used = all.iter().rev().find(|(state, _)| members.is_subset(&state.users));
-        if let Some(since) = used.map(|(state, _)| state.since) {
-            let older = self.0.values_mut().filter(|state| state.since < since);
-            older.for_each(KeyState::retire);
-        }
+        let used = all.iter().rposition(|(state, _)| members.is_subset(&state.users));
+        let older = all.iter().take(used.unwrap_or(0)).map(|(_, key)| *key).collect();
+        self.retire(older);
         assert!(!self.in_order().is_empty(), "the newest key never retires");
     }
 
@@ -179,31 +188,57 @@ impl GossipKeys {
         if lacks.is_empty() { members - &newest.users } else { lacks }
     }
 
-    /// Merges another copy into this one.
-    pub fn unite(&mut self, others: &Self) {
-        for (name, theirs) in &others.0 {
-            self.0.entry(*name).or_insert_with(|| theirs.clone()).unite(theirs);
+    fn retire(&mut self, keys: Vec<GossipKey>) {
+        for key in keys {
+            self.0.entry(key.name()).and_modify(KeyState::retire);
         }
-        self.forget();
     }
 
-    /// Returns the entries that are missing or outdated in `known`.
+    /// Merges another copy into this one. Dates are capped at `latest`, as far as that preserves the
+    /// order of the keys.
+    pub fn unite(&mut self, others: &Self, latest: Timestamp, members: &BTreeSet<NodeId>) {
+        let before = self.clone();
+        let mut others: Vec<_> = others.0.iter().collect();
+        others.retain(|(name, state)| state.key.is_none_or(|key| key.name() == **name));
+        others.sort_by_key(|(name, state)| (state.since, **name));
+        for (name, theirs) in others {
+            // Retired keys must leave room for new ones.
+            let most = if theirs.key.is_some() { 2 * KEYS_MAX } else { KEYS_MAX };
+            if self.0.len() >= most && !self.0.contains_key(name) {
+                continue;
+            }
+            let active = self.0.values().filter(|state| state.key.is_some());
+            let newest = active.filter_map(|state| state.since).max().unwrap_or_default();
+            let ours = self.0.entry(*name).or_insert(KeyState::new(None, theirs.key));
+            ours.unite(theirs, latest.max(newest.next()), members);
+        }
+        let active = self.in_order();
+        // An honest member retires a key only together with the news of its successor.
+        if active.is_empty() {
+            *self = before;
+            return;
+        }
+        // Keep the oldest key, which is probably in use, and the newest ones.
+        let excess = active.len().saturating_sub(ACTIVE_MAX);
+        self.retire(active.iter().skip(1).take(excess).map(|(_, key)| *key).collect());
+    }
+
+    /// Returns the entries that have changed since `earlier`, a previous state of this copy.
     #[must_use]
-    pub fn without(&self, known: &Self) -> Self {
-        let is_news = |(name, state): &(&KeyName, &KeyState)| {
-            let Some(theirs) = known.0.get(*name) else { return true };
-            let mut united = theirs.clone();
-            united.unite(state);
-            united != *theirs
-        };
-        Self(self.0.iter().filter(is_news).map(|(name, state)| (*name, state.clone())).collect())
+    pub fn since(&self, earlier: &Self) -> Self {
+        let changed = self.0.iter().filter(|(name, state)| earlier.0.get(*name) != Some(state));
+        Self(changed.map(|(name, state)| (*name, state.clone())).collect())
     }
 
-    fn forget(&mut self) {
-        while self.0.len() > KEYS_MAX {
-            let oldest = self.0.iter().min_by_key(|(name, state)| (state.since, **name));
-            let oldest = oldest.map(|(name, _)| *name);
-            oldest.and_then(|name| self.0.remove(&name));
+    /// Forgets the oldest retired keys if there are too many. The key in this node's secret `file`
+    /// is kept, or the node would introduce it again.
+    pub fn forget(&mut self, file: GossipKey) {
+        let file = file.name();
+        let retired = self.0.iter().filter(|(name, state)| state.key.is_none() && **name != file);
+        let mut retired: Vec<_> = retired.map(|(name, state)| (state.since, *name)).collect();
+        retired.sort();
+        for (_, name) in retired.iter().take(self.0.len().saturating_sub(KEYS_MAX)) {
+            self.0.remove(name);
         }
     }
 }
@@ -265,8 +300,12 @@ mod tests {
         }
 
         fn tell(&mut self, from: usize, to: usize) {
-            let news = self.nodes[from].keys.without(&self.nodes[to].keys);
-            self.nodes[to].keys.unite(&news);
+            let keys = self.nodes[from].keys.clone();
+            self.receive(to, &keys);
+        }
+
+        fn receive(&mut self, to: usize, keys: &GossipKeys) {
+            self.nodes[to].keys.unite(keys, Timestamp::saturating(self.now + 1), &self.members);
         }
 
         fn settle(&mut self, nodes: &[usize]) {
@@ -340,9 +379,65 @@ mod tests {
         world.settle(&[0, 1]);
         let mut newcomer = GossipKeys::default();
         newcomer.take(key(1), Timestamp::saturating(1000));
-        newcomer.unite(&world.nodes[0].keys);
+        newcomer.unite(&world.nodes[0].keys, Timestamp::MAX, &world.members);
         assert_eq!(newcomer, world.nodes[0].keys, "its own timestamp is ignored");
-        assert_eq!(newcomer.without(&world.nodes[0].keys), GossipKeys::default());
+        assert_eq!(newcomer.since(&world.nodes[0].keys), GossipKeys::default());
+    }
+
+    #[test]
+    fn rotation_works_after_a_flood_of_keys() {
+        let strangers: BTreeSet<_> = (NODES..NODES + 3 * MEMBERS_MAX).map(id).collect();
+        for (since, is_active) in [(u64::MAX, false), (u64::MAX, true), (5, false), (5, true)] {
+            let mut world = World::new();
+            for at in 0..2 {
+                let mut flood = GossipKeys::default();
+                for byte in (10..=255).skip(at).step_by(2) {
+                    let since = Some(Timestamp::saturating(since));
+                    let mut state = KeyState::new(since, is_active.then_some(key(byte)));
+                    state.holders = strangers.iter().copied().take(MEMBERS_MAX + 1).collect();
+                    flood.0.insert(key(byte).name(), state);
+                }
+                world.receive(at, &flood);
+                assert!(world.nodes[at].keys.in_order().len() <= ACTIVE_MAX);
+            }
+            for byte in [2, 3] {
+                for _ in 0..2 {
+                    world.nodes.iter_mut().for_each(|node| node.keys.forget(key(1)));
+                    world.settle(&[0, 1, 2, 3]);
+                }
+                assert!(world.take(1, byte));
+                world.settle(&[0, 1, 2, 3]);
+                for node in &world.nodes {
+                    assert_eq!(node.in_use, KeysInUse::only(key(byte)));
+                    assert!(node.keys.is_retired(key(1)), "the old file must not start a rotation");
+                    assert!(node.keys.0.values().all(|state| state.since < Some(Timestamp::MAX)));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_slow_clock_does_not_change_the_order_of_keys() {
+        for byte in 3..20 {
+            let mut world = World::new();
+            world.now = 1000;
+            world.take(0, 2);
+            world.settle(&[0, 1, 2, 3]);
+            world.take(0, byte);
+            world.now = 0;
+            world.settle(&[0, 1, 2, 3]);
+            assert_eq!(world.nodes[1].in_use, KeysInUse::only(key(byte)));
+        }
+    }
+
+    #[test]
+    fn a_peer_cannot_retire_the_only_key_or_misname_one() {
+        let mut world = World::new();
+        let before = world.nodes[0].keys.clone();
+        for (name, key) in [(key(1).name(), None), (key(2).name(), Some(key(3)))] {
+            world.receive(0, &GossipKeys([(name, KeyState::new(None, key))].into()));
+            assert_eq!(world.nodes[0].keys, before);
+        }
     }
 
     #[test]

@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::model::Timestamp;
-use crate::proto::list::{LIST_ITEMS_MAX, map};
+use crate::proto::list::map;
 
 const TOKEN_ID_BYTES_MAX: usize = 128;
 
@@ -18,6 +18,14 @@ const TOKEN_ID_BYTES_MAX: usize = 128;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct TokenId(String);
+
+impl TokenId {
+    /// Returns the id as text.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
 
 impl TryFrom<String> for TokenId {
     type Error = String;
@@ -46,20 +54,25 @@ impl Borrow<str> for TokenId {
     }
 }
 
-/// Revocation times by token id. Copies can be merged in any order.
+/// Revocation times by token id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revocations(#[serde(deserialize_with = "map")] BTreeMap<TokenId, Timestamp>);
 
 impl Revocations {
-    /// Returns whether the token is revoked.
-    #[must_use]
-    pub fn holds(&self, id: &str) -> bool {
-        !self.0.is_empty() && self.0.contains_key(id)
+    pub(super) fn time_of(&self, id: &str) -> Option<Timestamp> {
+        self.0.get(id).copied()
     }
 
-    /// Iterates over the ids and revocation times, sorted by id.
-    pub fn iter(&self) -> impl Iterator<Item = (&str, Timestamp)> {
-        self.0.iter().map(|(id, at)| (id.borrow(), *at))
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&TokenId, Timestamp)> {
+        self.0.iter().map(|(id, at)| (id, *at))
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     /// Revokes a token and returns the entry's time. Revoking it again extends the entry's
@@ -70,10 +83,9 @@ impl Revocations {
     pub fn add(&mut self, id: TokenId, now: Timestamp, most: usize) -> Result<Timestamp, String> {
         if self.0.len() >= most && !self.0.contains_key(&id) {
             return Err(format!(
-                "the limit of {} revoked tokens (auth.revocations_max) has been reached; to \
-                 invalidate many tokens at once, delete their public key from auth.keys_dir on \
-                 every node",
-                self.0.len()
+                "the limit of {most} revoked tokens (auth.revocations_max) has been reached on \
+                 this node; to invalidate many tokens at once, delete their public key from \
+                 auth.keys_dir on every node"
             ));
         }
         let at = self.0.entry(id).or_default();
@@ -81,43 +93,34 @@ impl Revocations {
         Ok(*at)
     }
 
-    /// Merges another copy, keeping the later time for each id.
-    ///
-    /// The result may exceed the limit of [`Self::add`], because both sides of a partition can add
-    /// entries. Above `LIST_ITEMS_MAX`, which takes several partitions to reach, the oldest are
-    /// dropped.
-    pub fn unite(&mut self, others: &Self) {
-        for (id, theirs) in &others.0 {
-            let at = self.0.entry(id.clone()).or_default();
-            *at = (*at).max(*theirs);
-        }
-        let excess = self.0.len().saturating_sub(LIST_ITEMS_MAX);
-        if excess > 0 {
-            let mut by_age: Vec<_> = self.0.iter().map(|(id, at)| (*at, id.clone())).collect();
-            by_age.sort();
-            for (_, id) in by_age.iter().take(excess) {
-                self.0.remove(id);
-            }
+    /// Keeps the later time if `id` is known, and otherwise adds it unless the list has `most`
+    /// entries.
+    pub(super) fn insert(&mut self, id: &TokenId, at: Timestamp, most: usize) {
+        if let Some(known) = self.0.get_mut(id) {
+            *known = at.max(*known);
+        } else if self.0.len() < most {
+            self.0.insert(id.clone(), at);
         }
     }
 
-    /// Returns the entries that are missing or outdated in `known`.
-    #[must_use]
-    pub fn without(&self, known: &Self) -> Self {
-        let is_news = |(id, at): &(&TokenId, &Timestamp)| known.0.get(*id) < Some(*at);
-        let news = self.0.iter().filter(is_news);
-        Self(news.map(|(id, at)| (id.clone(), *at)).collect())
+    /// Moves every date after `limit` back to `to`.
+    pub(super) fn redate(&mut self, limit: Timestamp, to: Timestamp) {
+        self.0.values_mut().filter(|at| **at > limit).for_each(|at| *at = to);
     }
 
-    /// Drops entries whose tokens must have expired. This allows for `drift` twice, because the
-    /// issuer's clock may have been fast and the revoker's slow.
-    pub fn forget(&mut self, now: Timestamp, lifetime_max: Duration, drift: Duration) {
-        let kept = kept_for(lifetime_max, drift);
+    /// Returns the entries that are missing or older in `earlier`.
+    pub(super) fn since(&self, earlier: &Self) -> Self {
+        let news = self.iter().filter(|(id, at)| earlier.time_of(id.as_str()) < Some(*at));
+        Self(news.map(|(id, at)| (id.clone(), at)).collect())
+    }
+
+    pub(super) fn forget(&mut self, now: Timestamp, kept: Duration) {
         self.0.retain(|_, at| now.since(*at) <= kept);
     }
 }
 
-/// Returns how long a revocation is kept.
+/// Returns how long a revocation must be kept for its token to have expired. This allows for `drift`
+/// twice, because the issuer's clock may have been fast and the revoker's slow.
 #[must_use]
 pub fn kept_for(lifetime_max: Duration, drift: Duration) -> Duration {
     lifetime_max.saturating_add(drift.saturating_mul(2))
@@ -144,16 +147,10 @@ mod tests {
     }
 
     #[test]
-    fn copies_unite_in_any_order_and_tell_only_what_is_new() {
-        let (one, other) = (set(&[("a", 1), ("b", 9)]), set(&[("b", 5), ("c", 3)]));
-        let (mut left, mut right) = (one.clone(), other.clone());
-        left.unite(&other);
-        right.unite(&one);
-        assert_eq!(left, right);
-        assert_eq!(left, set(&[("a", 1), ("b", 9), ("c", 3)]));
-        assert_eq!(left.without(&other), one);
-        assert_eq!(left.without(&one), set(&[("c", 3)]));
-        assert_eq!(left.without(&left), Revocations::default());
+    fn only_new_and_extended_revocations_are_news() {
+        let (earlier, now) = (set(&[("a", 1), ("b", 5)]), set(&[("a", 1), ("b", 9), ("c", 3)]));
+        assert_eq!(now.since(&earlier), set(&[("b", 9), ("c", 3)]));
+        assert_eq!(now.since(&now), Revocations::default());
     }
 
     #[test]
@@ -162,10 +159,10 @@ mod tests {
         // The token was issued on a fast clock and revoked on a slow one.
         let mut revoked = set(&[("a", 1000)]);
         let expires = 1000 + 10 + 10 + 100;
-        revoked.forget(at(expires), life, drift);
-        assert!(revoked.holds("a"));
-        revoked.forget(at(expires + 1), life, drift);
-        assert!(!revoked.holds("a"));
+        revoked.forget(at(expires), kept_for(life, drift));
+        assert!(!revoked.is_empty());
+        revoked.forget(at(expires + 1), kept_for(life, drift));
+        assert!(revoked.is_empty());
     }
 
     #[test]

@@ -246,7 +246,7 @@ impl Store {
         Ok(result)
     }
 
-    /// Revokes a token unless `limit` others are already revoked. Returns the time of revocation.
+    /// Revokes a token unless this node has revoked `limit` others. Returns the time of revocation.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
@@ -255,7 +255,28 @@ impl Store {
         id: TokenId,
         limit: usize,
     ) -> Result<Result<Timestamp, String>, WriteError> {
-        self.change_system(|set, now| set.revocations.add(id, now, limit)).await
+        self.change_system(|set, now| set.revoke(id, now, limit)).await
+    }
+
+    /// Merges the part of the system set that the member called `peer` has sent.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn learn_system(
+        &self,
+        theirs: &SystemSet,
+        peer: &str,
+        members: &BTreeSet<NodeId>,
+    ) -> Result<(), WriteError> {
+        let settings = &self.shared.settings;
+        let now = self.shared.clock.now();
+        // A clock that shows 1970 would make real revocations expire.
+        let latest = if settings.is_plausible(now) {
+            now.plus(settings.clock_drift_max)
+        } else {
+            Timestamp::MAX
+        };
+        self.change_system(|set, _| set.learn(theirs, peer, latest, members)).await
     }
 }
 

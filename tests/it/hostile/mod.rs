@@ -6,6 +6,7 @@ mod chromium;
 mod crowds;
 mod descriptors;
 mod garbage;
+mod leftovers;
 mod memory;
 mod modes;
 mod outputs;
