@@ -2,20 +2,27 @@
 //!
 //! Log lines go into a bounded queue, and a dedicated thread writes them out. If the queue is full
 //! or a write fails, the line is dropped and counted. The count is logged once writing works again.
+//!
+//! Peers can cause many messages at will, so each message has a limit per minute.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::io::{self, IsTerminal, Write};
 use std::panic::PanicHookInfo;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
-use tracing::Dispatch;
+use tracing::callsite::Identifier;
 use tracing::level_filters::LevelFilter;
+use tracing::{Dispatch, Event, Level, Metadata, Subscriber};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
 const QUEUE_BYTES_MAX: usize = 4 << 20;
+/// How many lines one place in the code may log in each [`REPEAT_WINDOW`].
+const REPEATS_MAX: u64 = 30;
+const REPEAT_WINDOW: Duration = Duration::from_secs(60);
 /// How long to wait for queued lines on exit.
 pub(crate) const FLUSH_WAIT: Duration = Duration::from_secs(1);
 /// Used unless `KVS_LOG` sets a global level. foca and quinn are noisy at `info`.
@@ -62,17 +69,75 @@ pub fn start(format: LogFormat, level: Option<&str>) -> Result<(), String> {
             writing.write_next(&mut io::stderr(), &notice);
         }
     });
+    let repeats = Repeats::default();
+    let counted = repeats.clone();
+    let reporter =
+        std::thread::Builder::new().name("kvs-log-repeats".to_owned()).spawn(move || {
+            loop {
+                std::thread::sleep(REPEAT_WINDOW);
+                counted.end_window();
+            }
+        });
+    // Without that thread, a message would be suppressed forever.
+    let repeats = reporter.is_ok().then_some(repeats);
     // Fails only if a test has already installed a subscriber.
-    let _ = subscriber(format, coloured, filter, queue).try_init();
+    let _ = subscriber(format, coloured, filter, queue, repeats).try_init();
     std::panic::set_hook(Box::new(log_panic));
     Ok(())
 }
 
-fn subscriber(format: LogFormat, coloured: bool, filter: EnvFilter, queue: Arc<Queue>) -> Dispatch {
+fn subscriber(
+    format: LogFormat,
+    coloured: bool,
+    filter: EnvFilter,
+    queue: Arc<Queue>,
+    repeats: Option<Repeats>,
+) -> Dispatch {
     let base = tracing_subscriber::fmt().with_env_filter(filter).with_writer(queue);
     match format {
-        LogFormat::Text => base.with_ansi(coloured).with_target(false).finish().into(),
-        LogFormat::Json => base.json().finish().into(),
+        LogFormat::Text => {
+            base.with_ansi(coloured).with_target(false).finish().with(repeats).into()
+        }
+        LogFormat::Json => base.json().finish().with(repeats).into(),
+    }
+}
+
+/// Counts the lines from each place in the code, and suppresses those beyond [`REPEATS_MAX`].
+#[derive(Clone, Default)]
+struct Repeats(Arc<Mutex<RepeatCounts>>);
+
+type RepeatCounts = HashMap<Identifier, (&'static Metadata<'static>, u64)>;
+
+impl Repeats {
+    fn counts(&self) -> MutexGuard<'_, RepeatCounts> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Resets the counts, and logs what was suppressed.
+    fn end_window(&self) {
+        let counts = std::mem::take(&mut *self.counts());
+        for (place, count) in counts.into_values().filter(|(_, count)| *count > REPEATS_MAX) {
+            let (suppressed, module) = (count - REPEATS_MAX, place.target());
+            tracing::warn!(
+                suppressed,
+                module,
+                "a message was repeated too often in the last minute"
+            );
+        }
+    }
+}
+
+impl<S: Subscriber> Layer<S> for Repeats {
+    fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
+        let place = event.metadata();
+        // Debug output was asked for, and every failed request must be traceable by its id.
+        if *place.level() > Level::INFO || place.target().starts_with("kvs::http") {
+            return true;
+        }
+        let mut counts = self.counts();
+        let (_, count) = counts.entry(place.callsite()).or_insert((place, 0));
+        *count += 1;
+        *count <= REPEATS_MAX
     }
 }
 
@@ -155,7 +220,7 @@ fn is_path(text: &str) -> bool {
 fn notice(format: LogFormat, coloured: bool, lost: u64) -> Vec<u8> {
     // The real queue may be full, so format the line into a temporary one.
     let queue = Arc::new(Queue::new(Counter::default()));
-    let subscriber = subscriber(format, coloured, EnvFilter::new("warn"), Arc::clone(&queue));
+    let subscriber = subscriber(format, coloured, EnvFilter::new("warn"), Arc::clone(&queue), None);
     tracing::dispatcher::with_default(&subscriber, || {
         tracing::warn!(lost, "log lines were lost because stderr was blocked or closed");
     });
@@ -277,6 +342,26 @@ mod tests {
                 "{refused}"
             );
         }
+    }
+
+    #[test]
+    fn a_repeated_message_is_suppressed_and_counted_until_the_window_ends() {
+        let (queue, repeats) = (Arc::new(Queue::new(Counter::default())), Repeats::default());
+        let (filter, limit) = (EnvFilter::new("debug"), Some(repeats.clone()));
+        let subscriber = subscriber(LogFormat::Text, false, filter, Arc::clone(&queue), limit);
+        tracing::dispatcher::with_default(&subscriber, || {
+            for _ in 0..2 {
+                for _ in 0..100 {
+                    tracing::warn!("often");
+                    tracing::debug!("detail");
+                }
+                tracing::warn!("rarely");
+                repeats.end_window();
+            }
+        });
+        let log = String::from_utf8(queue.state().lines.make_contiguous().concat()).unwrap();
+        let counts = ["often\n", "detail", "rarely", "suppressed=70"];
+        assert_eq!(counts.map(|word| log.matches(word).count()), [60, 200, 2, 2]);
     }
 
     /// A sink that can be made to fail.

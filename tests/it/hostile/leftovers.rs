@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::support::command::kvs;
 use crate::support::node::Surroundings;
-use crate::support::peer::Peer;
+use crate::support::peer::{Peer, framed};
 use crate::support::skew::Skew;
 use crate::support::{Node, SOON, Site, ensure, eventually};
 
@@ -104,4 +104,21 @@ async fn the_gossip_key_rotates_after_a_flood_of_retired_keys() {
     kvs(["gossip-key", "rotate", "--file", &file]).expect(0);
     second.logs(&["WARN", "contains a key that was replaced"]).await;
     first.logs(&["all members use the same gossip key"]).await;
+}
+
+#[tokio::test]
+async fn a_peer_cannot_flood_the_log() {
+    let site = Site::clustered();
+    let mut node = site.node("n1", &[]).await;
+    let rogue = Peer::connect(&site, "rogue", &node).await;
+    for _ in 0..300 {
+        let (mut to, mut from) = rogue.open_push().await;
+        to.write_all(&framed(&[0xff; 9])).await.expect("it takes it");
+        // The node ends or resets the stream.
+        let _ = from.read_to_end(1 << 20).await;
+    }
+    // Stopping flushes the log.
+    node.stop().await;
+    let lines = node.log().matches("closed a stream from this peer").count();
+    assert!((1..=60).contains(&lines), "{lines} lines");
 }
