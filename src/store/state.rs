@@ -23,6 +23,14 @@ pub(super) const CHECK_AFTER_BYTES: usize = 4 << 20;
 pub const REPAIR_ADVICE: &str =
     "stop this node, run `kvs repair --data-dir DIR` on its data directory and start it again";
 
+/// Disk sizes are reported in this unit. Exact ones would show how well a write compressed, and so
+/// reveal the values next to it.
+const MIB: u64 = 1 << 20;
+
+fn whole_mib(bytes: u64) -> u64 {
+    bytes / MIB * MIB
+}
+
 /// Why storage is not accepting writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Obstacle {
@@ -32,8 +40,6 @@ pub enum Obstacle {
     Full,
     /// Free space is below the configured reserve. Deletes are still accepted.
     Low {
-        /// Free space, in bytes.
-        free_bytes: u64,
         /// The configured reserve, in bytes.
         free_bytes_min: u64,
     },
@@ -52,11 +58,12 @@ impl fmt::Display for Obstacle {
             Self::Full => {
                 f.write_str("the disk is full; this node only serves reads until space is freed")
             }
-            Self::Low { free_bytes, free_bytes_min } => write!(
+            // Anybody can read this text, and the free space would reveal the size of each write.
+            Self::Low { free_bytes_min } => write!(
                 f,
-                "only {free_bytes} bytes of disk space are left, less than storage.free_bytes_min \
-                 ({free_bytes_min}); until space is freed, this node only serves reads and \
-                 deletes, and other merges are paused"
+                "the free disk space is less than storage.free_bytes_min ({free_bytes_min}); until \
+                 space is freed, this node only serves reads and deletes, and other merges are \
+                 paused"
             ),
             Self::Failed => {
                 f.write_str("storage failed; writes are rejected until it has been reopened")
@@ -77,9 +84,11 @@ impl fmt::Display for Obstacle {
 pub struct StorageRoom {
     /// Whether storage accepts all writes. If not, `/health/readable` explains why.
     pub writable: bool,
-    /// Free disk space, or `null` if unknown.
+    /// Free disk space, rounded down to whole MiB. `null` if unknown, or without the `admin` or
+    /// `metrics` scope.
     pub free_bytes: Option<u64>,
-    /// The total size of the data files, or `null` if unknown.
+    /// The total size of the data files, rounded up to whole MiB. `null` if unknown, or without the
+    /// `admin` or `metrics` scope.
     pub used_bytes: Option<u64>,
 }
 
@@ -125,11 +134,12 @@ impl DiskState {
             Err(_) => Some(Obstacle::Gone),
             Ok(None) => None,
             Ok(Some(free_bytes)) => {
-                self.metrics.storage_free_bytes.set(i64::try_from(free_bytes).unwrap_or(i64::MAX));
+                let shown = i64::try_from(whole_mib(free_bytes)).unwrap_or(i64::MAX);
+                self.metrics.storage_free_bytes.set(shown);
                 // The margin keeps the state from flapping around the limit.
                 let margin = if was_low { free_bytes_min / 8 } else { 0 };
                 (free_bytes < free_bytes_min.saturating_add(margin))
-                    .then_some(Obstacle::Low { free_bytes, free_bytes_min })
+                    .then_some(Obstacle::Low { free_bytes_min })
             }
         };
         self.metrics.storage_writable.set(self.obstacle().is_none().into());
@@ -191,8 +201,8 @@ impl Store {
         let (free_bytes, used_bytes) = (engine.free_bytes(), engine.used_bytes());
         StorageRoom {
             writable: self.obstacle().is_none(),
-            free_bytes: free_bytes.unwrap_or_default(),
-            used_bytes: used_bytes.unwrap_or_default(),
+            free_bytes: free_bytes.unwrap_or_default().map(whole_mib),
+            used_bytes: used_bytes.unwrap_or_default().map(|used| used.next_multiple_of(MIB)),
         }
     }
 
@@ -228,10 +238,8 @@ mod tests {
     fn low_space_has_a_margin_and_a_missing_directory_takes_priority() {
         let metrics = Metrics::new();
         let mut disk = DiskState::new(800, metrics.clone());
-        let low = |free| Some(Obstacle::Low { free_bytes: free, free_bytes_min: 800 });
-        for (free, expected) in
-            [(800, None), (799, low(799)), (899, low(899)), (900, None), (800, None)]
-        {
+        let low = Some(Obstacle::Low { free_bytes_min: 800 });
+        for (free, expected) in [(800, None), (799, low), (899, low), (900, None), (800, None)] {
             disk.update(Ok(Some(free)));
             assert_eq!((disk.obstacle(), disk.low()), (expected, expected), "{free}");
             assert_eq!(metrics.storage_writable.get(), i64::from(expected.is_none()));

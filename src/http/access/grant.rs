@@ -126,6 +126,10 @@ impl Grant {
         self.has(|_| false)
     }
 
+    pub(crate) fn reads_metrics(&self) -> bool {
+        self.has(|scope| *scope == TokenScope::Metrics)
+    }
+
     fn has(&self, allows: impl Fn(&TokenScope) -> bool) -> bool {
         let scopes = self.token.iter().flat_map(|token| &token.scopes);
         let allows = |scope: &TokenScope| *scope == TokenScope::Admin || allows(scope);
@@ -168,8 +172,7 @@ impl Grant {
                 let may_be = right == Right::Body && (self.anonymous_read || self.anonymous_write);
                 self.require(self.token.is_some() || may_be, || "any scope".to_owned())
             }
-            Right::Metrics => self
-                .require(self.has(|scope| *scope == TokenScope::Metrics), || "metrics".to_owned()),
+            Right::Metrics => self.require(self.reads_metrics(), || "metrics".to_owned()),
             Right::Admin => self.require(self.is_admin(), || "admin".to_owned()),
             Right::ReadPrefix | Right::WritePrefix => {
                 path::prefix(at, base).map_or(Ok(()), |prefix| self.check_prefix(right, &prefix))

@@ -58,7 +58,12 @@ pub(crate) static CLUSTER: Endpoint = Endpoint {
 
 async fn cluster(app: &Arc<App>, request: Request) -> Result<Response, Error> {
     let mut cluster = status(&app.state).await;
-    let head = app.state.store.audit_head().filter(|_| Grant::of(request.extensions()).is_admin());
+    let grant = Grant::of(request.extensions());
+    if !grant.reads_metrics() {
+        cluster.node.storage.free_bytes = None;
+        cluster.node.storage.used_bytes = None;
+    }
+    let head = app.state.store.audit_head().filter(|_| grant.is_admin());
     cluster.node.audit = head.map(|head| AuditHead { n: head.n, hash: head.hex() });
     answer::json(&cluster)
 }

@@ -214,3 +214,23 @@ async fn the_command_line_shows_its_token() {
     assert!(said.err.contains("`all` is not a scope"), "{}", said.err);
     kvs(["token", "key", "--file", &key]).failed(2, &["--force"]);
 }
+
+#[tokio::test]
+async fn disk_sizes_are_coarse_and_need_the_admin_or_metrics_scope() {
+    let mut door = Guarded::at(Site::alone().set("storage.free_bytes_min", 1_i64 << 49)).await;
+    door.node.place.bear("the disk is almost full");
+    for (scope, is_shown) in [("admin", true), ("metrics", true), ("write:", false)] {
+        let token = door.token(&[scope], "1h");
+        let cluster = door.ask_with(&token, Method::GET, "/cluster", &[], "").await.expect(200);
+        for field in ["free_bytes", "used_bytes"] {
+            let beyond_mib =
+                cluster.json()["node"]["storage"][field].as_u64().map(|n| n % (1 << 20));
+            assert_eq!(beyond_mib, is_shown.then_some(0), "{scope} {field}");
+        }
+    }
+    for path in ["/health/ready", "/health/readable"] {
+        let text = door.node.client.get(path).await.text();
+        let numbers = text.split(|c: char| !c.is_ascii_digit()).filter(|digits| digits.len() > 6);
+        assert_eq!(numbers.collect::<Vec<_>>(), [(1_i64 << 49).to_string()], "{text}");
+    }
+}
