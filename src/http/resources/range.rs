@@ -304,9 +304,38 @@ async fn read(
     let all = limit.saturating_mul(value_bytes_max);
     let most = content.map_or(0, |max| all.min(max.max(value_bytes_max)));
     let bytes = CONTENT_FACTOR * most + limit * ITEM_BYTES_MAX;
+    if let Some(content) = content
+        && !app.answers.has_room(bytes)
+        && let Some(read) = read_measured(app, query, limit, content).await?
+    {
+        return Ok(read);
+    }
     let permit = app.answers.permit(query.client, bytes).await?;
     let page = app.state.store.scan(&query.prefix, query.after.as_ref(), limit, content).await?;
     Ok((page, permit))
+}
+
+/// Measures a page first, so that a small one does not wait for the memory of the largest. Returns
+/// `None` if its values exceed `most` bytes or have grown in the meantime.
+async fn read_measured(
+    app: &App,
+    query: &ScanQuery,
+    limit: usize,
+    most: usize,
+) -> Result<Option<(Page, Option<AnswerPermit>)>, Error> {
+    let scan = |content| app.state.store.scan(&query.prefix, query.after.as_ref(), limit, content);
+    let permit = app.answers.permit(query.client, limit * ITEM_BYTES_MAX).await?;
+    let items = scan(None).await?.items;
+    let size: usize = items.iter().map(|(_, entry)| answer::content_bytes(&entry.header)).sum();
+    drop((items, permit));
+    if size >= most {
+        return Ok(None);
+    }
+    let bytes = CONTENT_FACTOR * size + limit * ITEM_BYTES_MAX;
+    let permit = app.answers.permit(query.client, bytes).await?;
+    // A page ends as soon as it reaches its size, so allow one more byte.
+    let page = scan(Some(size + 1)).await?;
+    Ok((content_bytes(&page) <= size).then_some((page, permit)))
 }
 
 fn content_bytes(page: &Page) -> usize {

@@ -22,6 +22,12 @@ pub(crate) const BYTE_TIME: Duration = Duration::from_millis(1);
 /// Content of at least this size counts against a budget and is processed on a blocking thread.
 pub(crate) const LARGE_BYTES_MIN: usize = 64 << 10;
 
+/// Responses above each size may together use only so many sixteenths of their budget. This keeps
+/// room for smaller ones, however many clients read slowly.
+const ANSWER_CLASSES: [(usize, usize); 2] = [(12 << 20, 14), (512 << 10, 15)];
+/// Bodies that declare at most this size can fall back on memory that larger ones cannot use.
+const MEDIUM_BYTES_MAX: usize = 1 << 20;
+
 /// The granularity of a budget.
 const UNIT_BYTES: usize = 1024;
 
@@ -34,14 +40,15 @@ pub(crate) struct Budget {
 
 /// Memory for responses that have not been sent yet.
 pub(crate) struct AnswerBudget {
-    all: Budget,
+    /// Each budget applies to the responses above its size. The last one applies to all.
+    classes: Vec<(usize, Budget)>,
     shares: Shares,
 }
 
 /// Memory reserved for one response. Released on drop.
 #[derive(Debug)]
 pub(crate) struct AnswerPermit {
-    permit: Permit,
+    permits: Vec<Permit>,
     held: Option<Held>,
 }
 
@@ -91,7 +98,19 @@ impl Budget {
 impl AnswerBudget {
     pub(crate) fn new(bytes_max: usize, proxies: &TrustedProxies) -> Self {
         let shares = Shares::new(bytes_max, proxies);
-        Self { all: Budget::new(bytes_max, PERMIT_WAIT), shares }
+        let class = |(size, sixteenths): (usize, usize)| {
+            (size, Budget::new(bytes_max * sixteenths / 16, PERMIT_WAIT))
+        };
+        Self { classes: ANSWER_CLASSES.into_iter().chain([(0, 16)]).map(class).collect(), shares }
+    }
+
+    fn budgets(&self, bytes: usize) -> impl Iterator<Item = &Budget> {
+        self.classes.iter().filter(move |(size, _)| bytes > *size).map(|(_, budget)| budget)
+    }
+
+    /// Returns whether a response of this size would get its memory without waiting for others.
+    pub(crate) fn has_room(&self, bytes: usize) -> bool {
+        self.budgets(bytes).all(|budget| budget.permit_now(bytes).is_some())
     }
 
     /// Reserves memory for a response, failing with `overloaded` after [`PERMIT_WAIT`]. Small
@@ -105,12 +124,23 @@ impl AnswerBudget {
             return Ok(None);
         }
         let held = self.shares.hold(client, bytes).await?;
-        Ok(Some(AnswerPermit { permit: self.all.permit(bytes).await?, held }))
+        let mut permits = Vec::new();
+        let reserve = async {
+            for budget in self.budgets(bytes) {
+                permits.push(budget.permit(bytes).await?);
+            }
+            Ok::<(), Error>(())
+        };
+        timeout(PERMIT_WAIT, reserve).await.map_err(|_| Error::OutOfMemory)??;
+        Ok(Some(AnswerPermit { permits, held }))
     }
 
     /// Releases everything beyond `bytes`.
     pub(crate) fn shrink(&self, permit: &mut AnswerPermit, bytes: usize) {
-        self.all.shrink(&mut permit.permit, bytes);
+        for ((_, budget), permit) in self.classes.iter().rev().zip(permit.permits.iter_mut().rev())
+        {
+            budget.shrink(permit, bytes);
+        }
         if let Some(held) = &mut permit.held {
             held.shrink(bytes);
         }
@@ -119,13 +149,14 @@ impl AnswerBudget {
 
 /// Memory for request bodies, reserved as their bytes arrive.
 ///
-/// Small bodies have their own pool so that large ones cannot starve them. Large bodies could
-/// deadlock, each holding some memory while waiting for more. To prevent that, one waiting body at
-/// a time gets a turn to use the reserve until it is done.
+/// Small and medium bodies have their own pools so that large ones cannot starve them. Large bodies
+/// could deadlock, each holding some memory while waiting for more. To prevent that, one waiting
+/// body at a time gets a turn to use the reserve until it is done.
 ///
 /// For the same reason, a large body counts against its address at its maximum size from the start.
 pub(crate) struct BodyBudget {
     small: Budget,
+    medium: Budget,
     large: Budget,
     reserve: Budget,
     turn: Arc<Semaphore>,
@@ -136,6 +167,8 @@ pub(crate) struct BodyBudget {
 #[derive(Debug, Default)]
 pub(crate) struct BodyPermit {
     small: Option<Permit>,
+    /// Covers the whole body.
+    medium: Option<Permit>,
     large: Option<Permit>,
     turn: Option<Permit>,
     reserve: Option<Permit>,
@@ -155,11 +188,14 @@ impl BodyBudget {
     /// `bytes_max` is the total budget, and `body_bytes_max` is the most that one body can need.
     pub(crate) fn new(bytes_max: usize, body_bytes_max: usize, proxies: &TrustedProxies) -> Self {
         let small = bytes_max / 8;
-        let reserve = body_bytes_max.min((bytes_max - small) / 2);
-        assert!(small + reserve < bytes_max, "no memory is left for large bodies");
+        let medium = bytes_max / 16;
+        let rest = bytes_max - small - medium;
+        let reserve = body_bytes_max.min(rest / 2);
+        assert!(reserve < rest, "no memory is left for large bodies");
         Self {
             small: Budget::new(small, PERMIT_WAIT),
-            large: Budget::new(bytes_max - small - reserve, PERMIT_WAIT),
+            medium: Budget::new(medium, PERMIT_WAIT),
+            large: Budget::new(rest - reserve, PERMIT_WAIT),
             reserve: Budget::new(reserve, PERMIT_WAIT),
             turn: Arc::new(Semaphore::new(1)),
             shares: Shares::new(bytes_max, proxies),
@@ -184,15 +220,19 @@ impl BodyBudget {
             permit.held = self.shares.hold(permit.client, permit.bytes_max).await?;
         }
         let more = missing(bytes, &[permit.large.as_ref(), permit.reserve.as_ref()]);
-        if more == 0 {
+        if more == 0 || permit.medium.is_some() {
             return Ok(());
         }
         if permit.turn.is_none() {
             if let Some(more) = self.large.permit_now(more) {
                 add(&mut permit.large, more);
             } else {
+                let is_medium = (bytes..=MEDIUM_BYTES_MAX).contains(&permit.bytes_max);
                 tokio::select! {
                     biased;
+                    Ok(all) = self.medium.permit(permit.bytes_max), if is_medium => {
+                        permit.medium = Some(all);
+                    }
                     more = self.large.permit(more) => add(&mut permit.large, more?),
                     // The semaphore is never closed.
                     Ok(turn) = Arc::clone(&self.turn).acquire_owned() => permit.turn = Some(turn),
@@ -447,7 +487,7 @@ mod tests {
         while let Some(grown) = growing.join_next().await {
             grown.unwrap();
         }
-        for part in [&budget.small, &budget.large, &budget.reserve] {
+        for part in [&budget.small, &budget.medium, &budget.large, &budget.reserve] {
             assert_eq!(part.units.available_permits(), part.units_max as usize);
         }
     }
@@ -466,6 +506,9 @@ mod tests {
             let mut small = BodyPermit::default();
             budget.grow(&mut small, 2000).await.unwrap();
             budget.grow(&mut small, LARGE_BYTES_MIN).await.unwrap();
+            let mut medium = BodyPermit::new(None, MIB);
+            budget.grow(&mut medium, 70_000).await.unwrap();
+            budget.grow(&mut medium, MIB).await.unwrap();
         }
     }
 
@@ -495,9 +538,22 @@ mod tests {
             .await
             .expect("less than its share is unread");
         drop(unread);
-        let all = [(); 8].map(|()| budget.permit(Some(client("127.0.0.1")), 8 * MIB));
+        let all = [(); 7].map(|()| budget.permit(Some(client("127.0.0.1")), 8 * MIB));
         let all = futures_util::future::join_all(all).await;
         assert!(all.iter().all(Result::is_ok), "loopback has no limit of its own");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_readers_leave_memory_for_smaller_answers() {
+        let budget = AnswerBudget::new(256 * MIB, &proxies());
+        let mut unread = Vec::new();
+        for (bytes, expected) in [(16 * MIB, 14), (MIB, 16), (128 << 10, 128)] {
+            let before = unread.len();
+            while let Ok(permit) = budget.permit(None, bytes).await {
+                unread.push(permit);
+            }
+            assert_eq!(unread.len() - before, expected);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -225,3 +225,23 @@ async fn a_connection_that_asks_for_much_at_once_holds_one_answer() {
         answer.expect(200);
     }
 }
+
+#[tokio::test]
+async fn slow_readers_on_loopback_leave_room_for_small_answers() {
+    let site = Site::alone().set("limits.request_timeout", "5m");
+    let node = site.node("n1", &[]).await;
+    node.client.put("/kv/large", noise(16 << 20, 1)).await.expect(201);
+    node.client.put("/kv/app/small", noise(70_000, 2)).await.expect(201);
+    let mut slow = Vec::new();
+    for _ in 0..17 {
+        let mut stream = small_reader(&node).await;
+        stream.write_all(raw::head("GET", "/kv/large", &[]).as_bytes()).await.expect("it takes it");
+        slow.push(stream);
+    }
+    for stream in &slow {
+        stream.readable().await.expect("an answer begins");
+    }
+    for path in ["/kv/app/small", "/history/app/small", "/scan/app", "/scan/app?values=true"] {
+        node.client.get(path).await.expect(200);
+    }
+}
