@@ -134,7 +134,12 @@ async fn deleting_makes_room(value_bytes: usize, deletes_first: bool) {
         node.client.delete("/scan/doomed").await.expect(200);
     }
     becomes_ready(&node).await;
-    node.client.put("/kv/last", "y").await.expect(200);
+    // A compaction that is still running can take the room again for a moment.
+    eventually(SOON, "a write is accepted", async || {
+        let answer = node.client.put("/kv/last", "y").await;
+        ensure(answer.status == 200, || answer.text())
+    })
+    .await;
     assert!(node.client.get("/kv/kept/0/4").await.body == noise(value_bytes, 4));
     let history = node.client.get("/history/doomed/0/1").await.expect(200).json();
     assert_eq!(history["revisions"][0]["deleted"], true, "the tombstone stays");
