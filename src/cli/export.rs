@@ -1,6 +1,5 @@
 //! The options of the `export` command, and exports from a backup or a stopped node's directory.
 
-use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -15,11 +14,10 @@ use crate::http::ContentForm;
 use crate::http::bodies::{EndLine, Envelope};
 use crate::model::{Prefix, Timestamp};
 use crate::store::backup::Backup;
-use crate::store::offline::visit_values;
-use crate::store::rocks::Rocks;
+use crate::store::{StorageError, visit_values};
 
 /// Problems beyond this number are counted but not listed.
-const PROBLEM_LINES_MAX: u64 = 20;
+const PROBLEM_LINES_MAX: usize = 20;
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -43,50 +41,39 @@ pub struct Export {
 
 /// Prints the same lines as an export from a node that had this data at `now`.
 pub fn export_dir(dir: &Path, prefix: &Prefix, now: Timestamp, out: &mut Output<'_>) -> Result {
+    let engine = verify::open(dir, "export")?;
     let counter = Counter::unless_printing("exported");
-    let mut problems = 0;
-    let mut report = |problem: String| {
-        problems += 1;
-        if problems <= PROBLEM_LINES_MAX {
-            counter.suspended(|| note(&printable(&problem)));
-        }
-    };
-    let engine = match verify::open(dir, "export") {
-        Err(CliError::Failed { message: damage, .. }) => {
-            report(damage);
-            let database = verify::database(dir).map_err(CliError::Usage)?;
-            Rocks::open_damaged(&database, verify::SETTINGS).map_err(CliError::usage)?
-        }
-        opened => opened?,
-    };
-    for file in Backup::of(dir).map(|backup| backup.damaged_logs(dir)).unwrap_or_default() {
-        report(format!("{} is damaged, so values may be missing or outdated", file.display()));
-    }
     let mut items = 0;
     let mut printed = Ok(());
-    visit_values(&engine, prefix, now, |value| {
-        match value {
-            Ok((key, entry)) => {
-                printed = print(&Envelope::of_line(&key, &entry, ContentForm::Exact), out);
-                items += 1;
-                counter.set(items);
-            }
-            Err(error) => report(error.to_string()),
-        }
-        if printed.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    let read = visit_values(&engine, prefix, now, &mut |key, entry| {
+        printed = print(&Envelope::of_line(&key, &entry, ContentForm::Exact), out);
+        items += 1;
+        counter.set(items);
+        printed.as_ref().map_err(|error| StorageError::Engine(error.to_string())).copied()
     });
     counter.end();
     printed?;
-    if problems == 0 {
+    let mut problems = match read {
+        Ok(damage) => damage.parts().map(|part| format!("cannot read {part}")).collect(),
+        Err(error) => vec![error.to_string()],
+    };
+    for file in Backup::of(dir).map(|backup| backup.damaged_logs(dir)).unwrap_or_default() {
+        problems
+            .push(format!("{} is damaged, so values may be missing or outdated", file.display()));
+    }
+    if problems.is_empty() {
         return print(&EndLine { end: true, items }, out);
+    }
+    for problem in problems.iter().take(PROBLEM_LINES_MAX) {
+        note(&printable(problem));
     }
     out.flush()?;
     let message = format!(
         "{} is damaged, so the export is incomplete ({}, {}); get the missing values from another \
-         backup or node",
+         backup or node, or run `kvs repair` on a copy and export that",
         dir.display(),
         count(items, "record"),
-        count(problems, "problem"),
+        count(problems.len() as u64, "problem"),
     );
     Err(CliError::Failed { code: "damaged", message })
 }

@@ -15,11 +15,12 @@ use rangemap::RangeSet;
 use tokio_util::sync::CancellationToken;
 
 use super::engine::{Changes, Engine, Family, Visit};
+use super::families::commits::Marker;
 use super::families::records::read_value;
 use super::families::stored::Stored;
-use super::{StorageError, Store, checked_key};
-use crate::model::Key;
+use super::{Entry, StorageError, Store, checked_key};
 use crate::model::key::KEY_BYTES_MAX;
+use crate::model::{Key, Prefix, Timestamp};
 
 /// Sorts after every key, because this byte does not occur in UTF-8.
 const END: u8 = 0xff;
@@ -124,6 +125,29 @@ pub(super) fn survey(
         }
     }
     Ok(())
+}
+
+/// Visits the values under `prefix` that are live at `now`, in key order, in a database that no
+/// store is using. Returns what could not be read.
+///
+/// # Errors
+/// Fails if commits are missing, on a storage error other than damage, or if `visit` does.
+pub fn visit_values(
+    engine: &dyn Engine,
+    prefix: &Prefix,
+    now: Timestamp,
+    visit: &mut dyn FnMut(Key, Entry) -> Result<(), StorageError>,
+) -> Result<Damage, StorageError> {
+    let mut damage = Damage::default();
+    let range = prefix.first()..prefix.end().unwrap_or(vec![END]);
+    survey(engine, range, &mut damage, &mut |key, stored, value| {
+        if !stored.is_live(now) {
+            return Ok(());
+        }
+        visit(key, Entry { header: stored.header, body: Some(value) })
+    })?;
+    Marker::load(engine)?;
+    Ok(damage)
 }
 
 /// Finds the first position after `last` from which a scan can continue.

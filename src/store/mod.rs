@@ -14,7 +14,6 @@ pub mod engine;
 mod error;
 mod families;
 pub mod feed;
-pub mod offline;
 mod read;
 mod reclaim;
 pub mod repair;
@@ -51,8 +50,8 @@ pub use ask::{
     TxnDone, Write, Written,
 };
 use audit::{AuditLog, Author};
-pub use damage::Damage;
 use damage::Sound;
+pub use damage::{Damage, visit_values};
 use engine::{Engine, Family};
 pub use engine::{StorageError, memory, rocks};
 pub use error::WriteError;

@@ -81,7 +81,7 @@ async fn an_export_continues_past_a_damaged_block_and_fails() {
     kvs(["--url", node.url(), "backup", "monday"]).expect(0);
     damage(&backup, "sst");
     let exported = kvs(["export", "--from", &backup]).expect(1);
-    assert!(exported.err.contains("cannot read some keys after \"k/"), "{}", exported.err);
+    assert!(exported.err.contains("cannot read the keys from `k/"), "{}", exported.err);
     assert!(exported.err.contains("the export is incomplete"), "{}", exported.err);
     let text = exported.text();
     assert!((KEYS - 10..KEYS).contains(&text.lines().count()), "{}", text.lines().count());
@@ -105,7 +105,7 @@ async fn an_export_from_a_backup_with_a_missing_file_fails() {
 }
 
 #[tokio::test]
-async fn an_export_continues_past_damage_in_the_log_and_fails() {
+async fn an_export_from_a_damaged_log_needs_a_repair_first() {
     let mut node = Site::alone().node("n1", &[]).await;
     for n in 0..300 {
         node.client.put(&format!("/kv/k/{n:03}"), noise(1000, n)).await.expect(201);
@@ -114,7 +114,9 @@ async fn an_export_continues_past_damage_in_the_log_and_fails() {
     let data = node.place.data_dir().display().to_string();
     damage(&data, "log");
     let before = files(&data);
-    let exported = kvs(["export", "--from", &data]).expect(1).text();
-    assert!(exported.contains("k/000") && exported.contains("k/299"));
+    kvs(["export", "--from", &data]).failed(1, &["damaged", "kvs repair"]);
     assert!(files(&data) == before, "the directory was modified");
+    kvs(["repair", "--data-dir", &data]).expect(0);
+    let exported = kvs(["export", "--from", &data]).expect(0).text();
+    assert!(exported.contains("k/000") && exported.contains("k/299"));
 }
