@@ -26,6 +26,7 @@ const REMEDY: &str = "fix the problem, or set sync.serve_alone = true to serve w
 
 /// The state of another running member.
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts about the member")]
 pub(super) struct Candidate {
     pub(super) id: NodeId,
     pub(super) name: String,

@@ -17,14 +17,14 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::damage::{self, Damage, survey};
-use super::engine::{Engine, Family};
+use super::engine::{Engine, Family, or_damage};
 use super::families::batch::Batch;
 use super::families::check::Check;
-use super::families::commits::Marker;
+use super::families::commits::{Marker, commit_meta};
 use super::families::context::{Knowledge, Totals};
 use super::families::identity::Identity;
 use super::families::meta::{self, NodeMode};
-use super::families::stored::{Revisions, Stored};
+use super::families::stored::{Body, Revisions, Stored};
 use super::families::{audit, expiry, history, records, reports, requests, scan_while};
 use super::{Counts, StorageError};
 use crate::clock::Clock;
@@ -135,19 +135,9 @@ pub fn repair(engine: &dyn Engine, clock: &Clock) -> Result<Repaired, StorageErr
         copy.step()?;
         last.commit()?;
         let cluster = meta::get::<Identity>(target, meta::IDENTITY)?.and_then(|old| old.cluster);
-        meta::commit(target, Identity::draw(clock, cluster).entries(target)?)
+        commit_meta(target, Identity::draw(clock, cluster).entries(target)?)
     })?;
     Ok(done)
-}
-
-/// Separates damage, which a repair works around, from the errors that stop it.
-pub(super) fn or_damage<T>(
-    result: Result<T, StorageError>,
-) -> Result<Result<T, StorageError>, StorageError> {
-    match result {
-        Err(error) if !error.is_damage() => Err(error),
-        result => Ok(result),
-    }
 }
 
 /// A new database that is being filled.
@@ -221,18 +211,41 @@ impl<'a> Copy<'a> {
         mut stored: Stored,
         value: Bytes,
     ) -> Result<(), StorageError> {
-        if or_damage(history::copy(source, &mut self.batch, key, stored.revisions))?.is_err() {
+        if or_damage(self.history(source, key, stored.revisions))?.is_err() {
             stored.revisions = Revisions::default();
             self.done.dropped.insert(Family::History);
         }
-        records::copy_value(&mut self.batch, key, &stored, value);
-        self.batch.put(Family::Records, key.as_bytes(), &stored.encode());
+        self.put(Family::Records, key.as_bytes(), key, &stored, value);
         if let Some((family, at)) = stored.index() {
             self.batch.put(family, &expiry::expiry_key(at, key), &[]);
         }
         self.totals.add(key, &stored);
         self.done.counts.add(stored.is_dead());
         self.step_if_full()
+    }
+
+    /// Copies a key's history, or nothing if part of it is damaged.
+    fn history(
+        &mut self,
+        source: &dyn Engine,
+        key: &Key,
+        ring: Revisions,
+    ) -> Result<(), StorageError> {
+        let revisions = history::read(source, key, ring)?;
+        let values = revisions.iter().map(|(_, stored)| records::read_value(source, key, stored));
+        let values: Vec<_> = values.collect::<Result<_, _>>()?;
+        for ((at, stored), value) in revisions.iter().zip(values) {
+            self.put(Family::History, at, key, stored, value);
+        }
+        Ok(())
+    }
+
+    /// Stores a record or revision of `key` in the entry `at`, together with its value.
+    fn put(&mut self, family: Family, at: &[u8], key: &Key, stored: &Stored, value: Bytes) {
+        self.batch.set(family, at.to_vec(), Some(stored.encode()));
+        if let Body::Apart(name) = &stored.body {
+            self.batch.set(Family::Values, records::blob_key(key, name), Some(value));
+        }
     }
 
     /// Copies the reports, the remembered requests and the audit queue. Their extents go to `last`.

@@ -42,6 +42,14 @@ pub struct Commit {
     pub now: Timestamp,
 }
 
+/// What a start found on a disk that had lost commits.
+pub struct Salvage {
+    /// The numbers of those commits.
+    pub lost: Range<usize>,
+    pub records: BTreeMap<Key, Header>,
+    pub former_ids: Vec<NodeId>,
+}
+
 /// Commits from all disks that the auditor has yet to check, in order.
 #[derive(Clone, Default)]
 pub struct Journal(Arc<Mutex<Vec<Commit>>>);
@@ -209,7 +217,7 @@ impl Disk {
     }
 
     /// Returns the commits that were lost before the last start, and what that start found.
-    pub fn take_loss(&self) -> Option<(Range<usize>, BTreeMap<Key, Header>, Vec<NodeId>)> {
+    pub fn take_loss(&self) -> Option<Salvage> {
         let lost = self.state().lost.take()?;
         let (mut records, mut ids) = (BTreeMap::new(), Vec::new());
         for (family, key, value) in self.contents() {
@@ -221,7 +229,7 @@ impl Disk {
                 ids = layout::decode_meta("former_ids", &value).expect("ids");
             }
         }
-        Some((lost, records, ids))
+        Some(Salvage { lost, records, former_ids: ids })
     }
 
     /// Undoes up to `count` unsynced commits and returns the number undone.

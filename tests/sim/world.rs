@@ -404,8 +404,8 @@ impl World {
             return;
         }
         // None of its tasks has run yet.
-        if let Some((lost, records, ids)) = node.disk.take_loss() {
-            lock(&self.audit).disk_damaged(slot, &lost, &records, ids);
+        if let Some(salvage) = node.disk.take_loss() {
+            lock(&self.audit).disk_damaged(slot, salvage);
         }
         self.audit_start(slot);
         let sources = self.sources(slot);

@@ -14,6 +14,7 @@ use super::{Backup, BackupError, COPY, FileSum, MANIFEST, PARTIAL, at, sync_and_
 use crate::clock::Clock;
 use crate::proto::system::{GossipKeys, SystemSet};
 use crate::store::engine::Engine;
+use crate::store::families::commits::commit_meta;
 use crate::store::families::meta;
 use crate::store::identity::{Identity, OpenError};
 use crate::store::rocks::{DATABASE_DIR, Rocks, database_dir};
@@ -87,5 +88,5 @@ fn prepare(engine: &dyn Engine, new_cluster: Option<Uuid>, clock: &Clock) -> Res
         entries.push((meta::SYSTEM, system.map(keyless)));
         entries.extend([(meta::MEMBERS, None), (meta::NAME, None)]);
     }
-    Ok(meta::commit(engine, entries)?)
+    Ok(commit_meta(engine, entries)?)
 }

@@ -136,6 +136,16 @@ impl StorageError {
     }
 }
 
+/// Separates damage, which a repair works around, from the errors that stop it.
+pub(super) fn or_damage<T>(
+    result: Result<T, StorageError>,
+) -> Result<Result<T, StorageError>, StorageError> {
+    match result {
+        Err(error) if !error.is_damage() => Err(error),
+        result => Ok(result),
+    }
+}
+
 /// A scan callback, which receives each key and value.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 

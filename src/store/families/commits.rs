@@ -99,6 +99,16 @@ impl Marker {
     }
 }
 
+/// Commits meta `entries` directly. Use this only while no writer is running.
+pub fn commit_meta(engine: &dyn Engine, entries: meta::MetaChanges) -> Result<(), StorageError> {
+    let mut batch = Batch::new(engine);
+    for (name, value) in entries {
+        batch.set(Family::Meta, name.into(), value.map(Into::into));
+    }
+    Marker::load(engine)?.advance(&mut batch);
+    batch.commit()
+}
+
 impl Group<'_> {
     /// Works out how the digest changes, and writes the marker.
     pub(super) fn finish_commit(&mut self) {
@@ -111,8 +121,12 @@ impl Group<'_> {
             let old = slot.before.as_deref().map(summand);
             let new = slot.now.as_deref().map(summand);
             if let Some(RecordSum { sum, .. }) = &mut self.pending.bookkeeping.marker.records {
-                old.iter().for_each(|old| sum.remove(&old.element));
-                new.iter().for_each(|new| sum.add(&new.element));
+                if let Some(old) = &old {
+                    sum.remove(&old.element);
+                }
+                if let Some(new) = &new {
+                    sum.add(&new.element);
+                }
             }
             // A record that was added and removed within the group never reaches the digest.
             if old.is_some() || new.is_some() {

@@ -13,6 +13,7 @@ use bytes::Bytes;
 
 use super::check::Check;
 use super::codec::{FORMAT, Reader, put_number, put_slice};
+use super::commits::commit_meta;
 use super::log::{self, Log};
 use super::stored::Stored;
 use super::{Group, Pending, header, meta};
@@ -201,7 +202,7 @@ impl Window {
             }
             (window.epoch, window.begin) = (u64::from_be_bytes(clock.random()), window.log.next);
             let entry = meta::encode(&(window.epoch, window.begin, boot));
-            meta::commit(engine, vec![(meta::FEED_EPOCH, Some(entry))])?;
+            commit_meta(engine, vec![(meta::FEED_EPOCH, Some(entry))])?;
         }
         Ok(window)
     }

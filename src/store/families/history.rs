@@ -10,9 +10,7 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::Group;
-use super::batch::Batch;
 use super::check::{Check, HARMLESS};
-use super::records::{copy_value, read_value};
 use super::stored::{Revisions, Stored};
 use crate::model::Key;
 use crate::store::engine::{Engine, Family};
@@ -210,28 +208,23 @@ impl Shared {
     }
 }
 
-/// Copies a key's history to another database, or nothing if part of it is damaged.
-pub fn copy(
-    from: &dyn Engine,
-    to: &mut Batch<'_>,
+/// Reads all earlier revisions of `key`, each with the key of its entry. Fails if one is missing.
+pub fn read(
+    engine: &dyn Engine,
     key: &Key,
     ring: Revisions,
-) -> Result<(), StorageError> {
+) -> Result<Vec<(Vec<u8>, Stored)>, StorageError> {
     let mut revisions = Vec::new();
     for number in ring.numbers() {
         let at = revision_key(key, ring, number);
-        let raw = from.get(Family::History, &at)?.unwrap_or_default();
+        let raw = engine.get(Family::History, &at)?.unwrap_or_default();
         let stored = Stored::decode_for(key.as_bytes(), &raw)?;
         if stored.revisions.next != number {
             return Err(StorageError::damaged(key.as_str(), "a revision is missing"));
         }
-        revisions.push((at, raw, read_value(from, key, &stored)?, stored));
+        revisions.push((at, stored));
     }
-    for (at, raw, value, stored) in revisions {
-        to.set(Family::History, at, Some(raw));
-        copy_value(to, key, &stored, value);
-    }
-    Ok(())
+    Ok(revisions)
 }
 
 pub const ADVICE: &str = "the key's history is incomplete, but its current value is not affected";

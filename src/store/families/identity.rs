@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::commits::commit_meta;
 use super::meta::{self, FEED_EPOCH, FORMER_IDS, IDENTITY, MetaChanges, NAME};
 use crate::clock::Clock;
 use crate::model::{NodeId, Timestamp};
@@ -82,7 +83,7 @@ pub fn open(
     }
     let mut entries = identity.entries(engine)?;
     entries.extend(is_new_name.then(|| (NAME, Some(meta::encode(&name)))));
-    meta::commit(engine, entries)?;
+    commit_meta(engine, entries)?;
     if let Some(old_name) = old_name {
         tracing::info!("this data directory belonged to {old_name}; {name} gets a new id");
     }

@@ -9,11 +9,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::Group;
-use super::batch::Batch;
 use super::check::{Check, REPAIR};
 pub use super::codec::encode;
 use super::codec::{self, DECODE_BYTES_MAX};
-use super::commits::Marker;
 use crate::model::member::KnownMember;
 use crate::model::{NodeId, Timestamp};
 use crate::proto::system::{SystemSet, TokenId};
@@ -94,16 +92,6 @@ pub fn get<T: DeserializeOwned>(
     name: &str,
 ) -> Result<Option<T>, StorageError> {
     engine.get(Family::Meta, name.as_bytes())?.map(|bytes| decode(name, &bytes)).transpose()
-}
-
-/// Commits `entries` directly. Use this only before the writer has started.
-pub fn commit(engine: &dyn Engine, entries: MetaChanges) -> Result<(), StorageError> {
-    let mut batch = Batch::new(engine);
-    for (name, value) in entries {
-        batch.set(Family::Meta, name.into(), value.map(Into::into));
-    }
-    Marker::load(engine)?.advance(&mut batch);
-    batch.commit()
 }
 
 impl Group<'_> {

@@ -14,7 +14,6 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use super::batch::Batch;
 use super::check::{Check, HARMLESS, REPAIR};
 use super::commits::Marker;
 use super::context::{self, Totals};
@@ -239,13 +238,6 @@ pub fn read_value(engine: &dyn Engine, key: &Key, stored: &Stored) -> Result<Byt
         Body::Apart(name) => engine.get(Family::Values, &blob_key(key, name))?,
     };
     value.filter(|it| matches_content(&stored.header.content, it)).ok_or_else(|| missing_value(key))
-}
-
-/// Writes a value from [`read_value`] to another database, unless it is part of its record.
-pub fn copy_value(to: &mut Batch<'_>, key: &Key, stored: &Stored, value: Bytes) {
-    if let Body::Apart(name) = &stored.body {
-        to.set(Family::Values, blob_key(key, name), Some(value));
-    }
 }
 
 /// Limits on one chunk of [`verify`], which bound its memory use.

@@ -19,8 +19,7 @@ use super::log::{self, KEY_BYTES, Log};
 use super::stored::{Stored, matches_content};
 use super::{Group, meta, scan_while};
 use crate::model::{Content, Header, Key, Prefix, Timestamp};
-use crate::store::engine::{Engine, Family};
-use crate::store::repair::or_damage;
+use crate::store::engine::{Engine, Family, or_damage};
 use crate::store::{
     CURRENT_BYTES_MAX, Causal, Entry, Shared, StorageError, Store, Superseded, SupersededPage,
     WriteError,

@@ -161,7 +161,7 @@ impl Group<'_> {
         }
         // A resumed snapshot or a restamped copy can use one dot twice. The versions then decide.
         let is_twin = ours.map(|ours| ours.dot) == theirs.map(|theirs| theirs.dot);
-        let is_outdated = theirs.is_some_and(|theirs| theirs.beats(ours));
+        let is_outdated = theirs.is_some_and(|newer| newer.beats(ours));
         let peer_has_seen = |dot| matches!(via, Via::Session { seen, .. } if seen.contains(dot));
         let ours = ours.filter(|ours| is_twin || !peer_has_seen(ours.dot));
         let sent = sent.filter(|(theirs, _)| is_twin || !self.has_seen(theirs.dot));

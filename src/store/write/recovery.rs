@@ -38,15 +38,6 @@ const SURVEY_AGAIN: Duration = Duration::from_secs(3600);
 /// How often the paused writer thread checks for jobs to reject.
 const POLL_EVERY: Duration = Duration::from_millis(10);
 
-/// What the writer remembers from one recovery to the next.
-#[derive(Default)]
-pub(super) struct Recoveries {
-    /// The pause before the next attempt.
-    pause: Duration,
-    /// When the last recovery ended, and the number of the last commit then.
-    ended: Option<(Instant, u64)>,
-}
-
 fn is_full(why: &StorageError) -> bool {
     matches!(why, StorageError::Full(_))
 }
@@ -101,7 +92,7 @@ impl Writer {
         let Some(found) = self.shared.engine.damage() else { return Ok(()) };
         let is_recent = |(at, _)| self.shared.clock.instant() - at < SURVEY_AGAIN;
         let is_known =
-            self.shared.sound.damage().is_some() && self.recoveries.ended.is_some_and(is_recent);
+            self.shared.sound.damage().is_some() && self.recovered_at.is_some_and(is_recent);
         if is_known { Ok(()) } else { Err(found) }
     }
 
@@ -111,8 +102,8 @@ impl Writer {
         let now = self.shared.clock.instant();
         let commit = self.shared.bookkeeping().marker.number;
         let is_stable = |(at, then)| now - at >= STABLE_AFTER || commit >= then + STABLE_COMMITS;
-        if self.recoveries.ended.is_none_or(is_stable) {
-            self.recoveries.pause = Duration::ZERO;
+        if self.recovered_at.is_none_or(is_stable) {
+            self.recovery_pause = Duration::ZERO;
             return self.attempt(why);
         }
         self.shared.disk().set_recovering(Some(why));
@@ -127,7 +118,7 @@ impl Writer {
         let now = self.shared.clock.instant();
         let Some(failure) = failure else {
             tracing::info!("storage is open again; accepting writes");
-            self.recoveries.ended = Some((now, self.shared.bookkeeping().marker.number));
+            self.recovered_at = Some((now, self.shared.bookkeeping().marker.number));
             return None;
         };
         if failure.is_damage() {
@@ -140,8 +131,8 @@ impl Writer {
     }
 
     fn back_off(&mut self) -> Instant {
-        self.recoveries.pause = (self.recoveries.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
-        self.shared.clock.instant() + self.recoveries.pause
+        self.recovery_pause = (self.recovery_pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
+        self.shared.clock.instant() + self.recovery_pause
     }
 
     /// If a commit ran out of file descriptors, reopens storage once to learn whether anything was

@@ -16,7 +16,6 @@ use tokio::time::Instant;
 
 use super::crowding::Crowding;
 use super::job::{Job, Response};
-use super::recovery::Recoveries;
 use super::waiting::Parked;
 use crate::proto::digest::Delta;
 use crate::store::damage::Sound;
@@ -49,7 +48,10 @@ pub struct Writer {
     pub(super) shared: Arc<Shared>,
     pub(super) queue: mpsc::Receiver<Job>,
     pub(super) parked: Parked,
-    pub(super) recoveries: Recoveries,
+    /// The pause before the next attempt to reopen storage.
+    pub(super) recovery_pause: Duration,
+    /// When the last recovery ended, and the number of the last commit then.
+    pub(super) recovered_at: Option<(Instant, u64)>,
     /// Responses that are waiting for the current group's commit.
     responses: Vec<Response>,
     crowding: Crowding,
@@ -69,7 +71,8 @@ impl Writer {
             shared,
             queue,
             parked: Parked::default(),
-            recoveries: Recoveries::default(),
+            recovery_pause: Duration::ZERO,
+            recovered_at: None,
             responses: Vec::new(),
             crowding: Crowding::default(),
             counters: BTreeMap::new(),

@@ -2,7 +2,6 @@
 //! To stay independent of the implementation, it never reads a node's context.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 
 use kvs::model::ancestry::Knew;
 use kvs::model::{Content, Dot, Header, Key, NodeId, Timestamp, Version};
@@ -10,7 +9,7 @@ use tokio::time::Instant;
 
 use super::superseded::Loss;
 use super::{Audit, RecordId, described, id};
-use crate::disk::Commit;
+use crate::disk::{Commit, Salvage};
 
 /// A write as first committed on its origin.
 pub(super) struct Made {
@@ -293,15 +292,10 @@ impl Audit {
         replay
     }
 
-    /// Records that a disk lost the commits `lost`, and then had these records and former ids. From
-    /// here on, the node must justify every removal again, and so must its peers.
-    pub fn disk_damaged(
-        &mut self,
-        slot: usize,
-        lost: &Range<usize>,
-        records: &BTreeMap<Key, Header>,
-        ids: Vec<NodeId>,
-    ) {
+    /// Records that a disk lost commits. From here on, the node must justify every removal again,
+    /// and so must its peers.
+    pub fn disk_damaged(&mut self, slot: usize, salvage: Salvage) {
+        let Salvage { lost, records, former_ids: ids } = salvage;
         self.follow_commits();
         self.story.add(None, format!("node {slot} has lost the commits {lost:?}"));
         let old = self.replays[slot].clone();

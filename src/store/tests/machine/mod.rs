@@ -582,7 +582,8 @@ async fn compare_reads(store: &Store, model: &Model) -> Result<(), String> {
     same("high", store.high(), model.high)?;
     let writes = context(model.context.iter().copied());
     same("writes that are not in the context", writes.without(&store.context()).count(), 0)?;
-    let removals = model.feed.iter().filter(|(.., cause)| *cause == Cause::LetGo).count();
+    let removals =
+        model.feed.iter().filter(|(.., cause)| *cause == crate::store::feed::Cause::LetGo).count();
     same("dots of removals", store.context().without(&writes).count(), removals as u64)?;
     same("counts", store.counts(), model.counts())?;
     let page = store.scan(&Prefix::all(), None, 100, Some(1 << 30)).await.map_err(text)?;
