@@ -1,8 +1,8 @@
 //! Restores a backup into a new data directory.
 //!
 //! The restored node behaves like one that has been offline. Its first session fetches the writes
-//! it missed and removes the keys that were deleted in the meantime. A node that starts a new
-//! cluster also gets a new id.
+//! it missed and removes the keys that were deleted in the meantime. It gets a new id, because it
+//! has forgotten its later writes, and its next ones must not be mistaken for their ancestors.
 
 use std::fs::{self, File};
 use std::io;
@@ -79,10 +79,10 @@ fn copy(from: &Path, to: &Path, sum: &FileSum) -> Result<(), BackupError> {
 
 /// Resets the metadata that is no longer valid after a restore.
 fn prepare(engine: &dyn Engine, new_cluster: Option<Uuid>, clock: &Clock) -> Result<(), OpenError> {
-    // Start a new feed epoch, since watchers may have seen positions newer than the backup.
-    let mut entries = vec![(meta::FEED_EPOCH, None)];
+    let old: Option<Identity> = meta::get(engine, meta::IDENTITY)?;
+    let cluster = new_cluster.or(old.and_then(|old| old.cluster));
+    let mut entries = Identity::draw(clock, cluster).entries(engine)?;
     if new_cluster.is_some() {
-        entries.extend(Identity::draw(clock, new_cluster).entries(engine)?);
         let system: Option<SystemSet> = meta::get(engine, meta::SYSTEM)?;
         let keyless = |set| meta::encode(&SystemSet { gossip_keys: GossipKeys::default(), ..set });
         entries.push((meta::SYSTEM, system.map(keyless)));

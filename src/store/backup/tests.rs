@@ -26,7 +26,7 @@ fn value(store: &Store, key: &str) -> Option<Vec<u8>> {
 }
 
 #[tokio::test]
-async fn a_backup_holds_what_was_there_and_becomes_the_same_node() {
+async fn a_backup_holds_what_was_there_and_is_restored_under_a_new_id() {
     let (home, source) = (tempfile::tempdir().unwrap(), Fixed::new(1_000_000_000, 1));
     let opened = filled(&home, &source).await;
     let store = &opened.store;
@@ -49,7 +49,7 @@ async fn a_backup_holds_what_was_there_and_becomes_the_same_node() {
     assert_eq!(verified(&data.join(DATABASE_DIR)).unwrap(), 1);
     let reopened = Opened::new(rocks(&data.join(DATABASE_DIR)), &source);
     let other = &reopened.store;
-    assert_eq!(other.identity().node, store.identity().node);
+    assert_ne!(other.identity().node, store.identity().node);
     assert_eq!((value(other, "a"), value(other, "b")), (Some(b"one".to_vec()), None));
     other.write(put("a", b"two")).await.unwrap();
     assert_eq!(value(other, "a"), Some(b"two".to_vec()));

@@ -59,7 +59,7 @@ async fn a_node_that_lost_its_disk_comes_back_from_a_backup_and_brings_nothing_d
     cluster.replace(2, Node::restart).await;
     cluster.converged().await;
     let third = &cluster.nodes[2];
-    assert_eq!(third.id, before);
+    assert_ne!(third.id, before);
     assert_eq!(
         (read(third, "a").await, read(third, "b").await, read(third, "c").await),
         (404, 200, 200)
