@@ -169,6 +169,10 @@ fn warnings(cluster: &Cluster) -> Vec<(&'static str, String)> {
         lines.push(("syncing", format!("yes, waiting: {reason}")));
     }
     lines.extend(node.clock_error.clone().map(|error| ("not ready", error)));
+    if let Some(seconds) = node.high_ahead_ms.map(|ms| ms / 1000) {
+        let advice = "see \"Timestamps are in the future\" in deploy/README.md";
+        lines.push(("timestamps", format!("{seconds} s ahead of the clock; {advice}")));
+    }
     let running = || cluster.peers().filter(|member| member.state.is_up());
     for Member { name, error, .. } in running() {
         lines.extend(error.as_ref().map(|error| ("no sync with", format!("{name}: {error}"))));

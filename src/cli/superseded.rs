@@ -38,7 +38,8 @@ node that accepted that write reports it, so check each node that your clients w
 
 Values in the CAUSAL column:
   concurrent  the winning write was made without seeing the lost one
-  unknown     cannot be determined: more than 16 nodes wrote the key, or the winner is gone
+  unknown     cannot be determined: more than 16 nodes wrote the key, the winner is gone, or
+              correcting a slow clock made the value expire early
   let_go      a value from another node that was deleted while this node was offline
 
 --keep only succeeds if the key is still at the winning version. If it has changed, review the

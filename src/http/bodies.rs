@@ -371,10 +371,15 @@ pub struct Node {
     /// Which members the initial sync is waiting for, and why.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub waits_for: String,
-    /// Present if the node is not ready because its clock disagrees with most alive peers.
+    /// Present if the node is not ready because its clock is implausible or outnumbered.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
     pub clock_error: Option<String>,
+    /// How far the greatest timestamp exchanged with a peer is ahead of the clock. Present if that
+    /// is more than `sync.clock_drift_max`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
+    pub high_ahead_ms: Option<u64>,
     /// The configured seeds, excluding this node.
     pub seeds: Vec<SeedAnswer>,
     /// The progress of a gossip key rotation, or a problem with the secret file.

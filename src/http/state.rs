@@ -20,7 +20,7 @@ use super::server::limits::{
 use super::server::turns::Turns;
 use crate::clock::Clock;
 use crate::config::{Config, LimitsConfig};
-use crate::model::member::{CertificateLife, PeerStatus, SeedAnswer, SyncReport, clock_warning};
+use crate::model::member::{CertificateLife, PeerStatus, SeedAnswer, SyncReport};
 use crate::model::{Member, MemberState, NodeId, Timestamp};
 use crate::store::{Store, WriteError};
 use crate::telemetry::Metrics;
@@ -157,15 +157,6 @@ impl State {
             https: None,
             keys: None,
         }
-    }
-
-    /// Returns a warning if this node's clock disagrees with most of its alive peers.
-    pub(crate) fn clock_off(&self) -> Option<String> {
-        let (members, peers) = (self.members.borrow(), self.peers.borrow());
-        let alive = members.iter().filter(|(_, state)| *state == MemberState::Alive);
-        let others = alive.map(|(member, _)| member.id).filter(|id| *id != self.me.id);
-        let most = self.config.sync.clock_drift_max;
-        clock_warning(others.map(|id| peers.get(&id)), most)
     }
 }
 

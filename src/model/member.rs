@@ -234,34 +234,6 @@ impl PeerStatus {
         let age = |since: Instant| now.saturating_duration_since(since);
         (self.reach == Reach::Reached).then(|| self.unconfirmed_since.map_or(Duration::ZERO, age))
     }
-
-    /// Returns the clock skew in milliseconds if it exceeds `limit` in either direction.
-    #[must_use]
-    pub fn skew_beyond(&self, limit: Duration) -> Option<i64> {
-        self.clock_skew_ms.filter(|ms| Duration::from_millis(ms.unsigned_abs()) > limit)
-    }
-}
-
-/// Returns a warning if the local clock differs from a majority of the live peers by more than
-/// `limit`. Requires at least two peers.
-#[must_use]
-pub fn clock_warning<'a>(
-    alive: impl IntoIterator<Item = Option<&'a PeerStatus>>,
-    limit: Duration,
-) -> Option<String> {
-    let skews = alive.into_iter().map(|status| status.and_then(|s| s.skew_beyond(limit)));
-    let skews: Vec<_> = skews.collect();
-    let beyond = skews.iter().flatten();
-    let nearest = *beyond.clone().min_by_key(|ms| ms.unsigned_abs())?;
-    let (disagree, alive) = (beyond.count(), skews.len());
-    let way = if nearest < 0 { "ahead of" } else { "behind" };
-    let seconds = nearest.unsigned_abs() / 1000;
-    (alive >= 2 && disagree > alive / 2).then(|| {
-        format!(
-            "this node's clock is {seconds} s or more {way} {disagree} of its {alive} live peers; \
-             check NTP"
-        )
-    })
 }
 
 /// The status of a seed.
@@ -353,27 +325,6 @@ mod tests {
             http: address,
             software: software.to_owned(),
         }
-    }
-
-    #[test]
-    fn a_clock_is_off_when_it_disagrees_with_more_than_half_of_at_least_two_peers() {
-        let limit = Duration::from_secs(60);
-        let off = |skews: &[Option<i64>]| {
-            let peer =
-                |ms: &Option<i64>| PeerStatus { clock_skew_ms: *ms, ..PeerStatus::default() };
-            let peers: Vec<_> = skews.iter().map(peer).collect();
-            clock_warning(peers.iter().map(Some), limit)
-        };
-        let (far, farther, near) = (Some(-61_000), Some(-90_000), Some(60_000));
-        let warning =
-            |how| Some(format!("this node's clock is 61 s or more {how} live peers; check NTP"));
-        assert_eq!(off(&[far]), None, "with two clocks, either could be wrong");
-        assert_eq!(off(&[far, farther]), warning("ahead of 2 of its 2"));
-        assert_eq!(off(&[far, near]), None);
-        assert_eq!(off(&[far, farther, near]), warning("ahead of 2 of its 3"));
-        assert_eq!(off(&[far, None, None]), None, "unreachable peers do not disagree");
-        assert_eq!(off(&[Some(61_000); 3]), warning("behind 3 of its 3"));
-        assert!(clock_warning([None, None], limit).is_none());
     }
 
     #[test]

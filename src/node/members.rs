@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::http::State;
 use crate::model::MemberState::{self, Alive, Down, Stopped, Suspect};
-use crate::model::member::{KnownMember, SeedAnswer, clock_warning};
+use crate::model::member::{KnownMember, SeedAnswer};
 use crate::model::{Member, NodeId, Timestamp};
 use crate::store::{Store, WriteError};
 
@@ -106,6 +106,7 @@ pub(super) fn log_changes(
         (state.config.clone(), state.clock.clone(), state.metrics.clone());
     let (members, peers) = (state.members.clone(), state.peers.clone());
     let (me, seeds) = (state.me.id, state.seeds.clone());
+    let store = state.store.clone();
     async move {
         let mut logged = Logged::default();
         let period = config.gossip.probe_period.clamp(POLL_MIN, POLL_MAX);
@@ -115,8 +116,7 @@ pub(super) fn log_changes(
             others.retain(|(member, _)| member.id != me);
             logged.members.retain(|id, _| others.iter().any(|(member, _)| member.id == *id));
 
-            let alive = others.iter().filter(|(_, state)| *state == Alive);
-            let off = clock_warning(alive.map(|(member, _)| peers.get(&member.id)), drift_max);
+            let off = store.clock_error();
             metrics.clock_skewed.set(i64::from(off.is_some()));
             let mut lines = Vec::from_iter(logged.disagrees(off));
             for (member, state) in &others {
@@ -184,12 +184,12 @@ impl Logged {
         Some(line)
     }
 
-    /// Returns a line when the local clock starts or stops disagreeing with the majority.
+    /// Returns a line when the local clock turns out to be wrong, or has been corrected.
     fn disagrees(&mut self, off: Option<String>) -> Option<LogLine> {
         if std::mem::replace(&mut self.clock_off, off.is_some()) == off.is_some() {
             return None;
         }
-        let agrees = "this node's clock no longer disagrees with the majority of its peers";
+        let agrees = "this node's clock no longer looks wrong";
         Some(off.map_or_else(
             || LogLine::Info(agrees.to_owned()),
             |off| LogLine::Warn(format!("not ready (clock_skewed): {off}")),

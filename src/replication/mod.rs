@@ -103,6 +103,7 @@ impl Replication {
             misses_member: Arc::new(self.store.must_sync().into()),
             lags: Arc::default(),
             members: self.members.clone(),
+            first_opened: Arc::default(),
         }
     }
 

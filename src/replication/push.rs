@@ -159,8 +159,15 @@ async fn batch(
         }
         next = if bytes < BATCH_BYTES_MAX { feed.try_next() } else { None };
     }
-    let is_empty = whole.is_empty() && touched.is_empty();
-    Ok((!is_empty).then_some(Push::Records { now: shared.clock.now(), whole, touched, replaced }))
+    if whole.is_empty() && touched.is_empty() {
+        return Ok(None);
+    }
+    if shared.store.clock_error().is_some() {
+        shared.lags(id, Lag::missed);
+        shared.session_due(id);
+        return Ok(None);
+    }
+    Ok(Some(Push::Records { now: shared.clock.now(), whole, touched, replaced }))
 }
 
 /// Returns the record for a feed entry. Large values are read from the store, so the result may be
@@ -207,8 +214,9 @@ async fn take_pushed(
 ) -> Result<bool, StreamError> {
     let count = (whole.len() + touched.len()) as u64;
     shared.metrics.push_records.get_or_create(&[("direction", "received")]).inc_by(count);
-    let is_taken = if shared.store.agrees_with(now) {
-        touched.iter().try_for_each(|(_, header)| wire::check_time(header.version.timestamp))?;
+    let is_taken = if shared.store.accepts_push(now) {
+        let headers = whole.iter().map(|r| &r.header).chain(touched.iter().map(|(_, h)| h));
+        shared.check_time(headers.map(|h| h.version.timestamp).max().unwrap_or_default())?;
         // Hashing large values would block the runtime.
         let is_large = size(&whole) > BATCH_BYTES_MAX;
         let check =

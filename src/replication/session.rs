@@ -87,17 +87,18 @@ impl Attempt {
         link: &dyn Link,
         id: NodeId,
     ) -> Result<(), StreamError> {
+        let stream = self.stream.insert(link.open(StreamKind::Session).await?);
+        let began = shared.clock.instant().into_std();
+        let Response::Opened(clock) = call(stream, &Request::Open(shared.clock.now())).await?
+        else {
+            return Err(StreamError::unexpected());
+        };
+        shared.compared_clocks(id, clock, began);
         // We could store little of what we received. Sessions that peers start still fetch our
-        // records and deliver their deletes.
+        // records and deliver their deletes, which is why we need the peer's clock regardless.
         if let Some(why) = shared.store.merge_pause() {
             return Err(StreamError::Paused(why));
         }
-        let stream = self.stream.insert(link.open(StreamKind::Session).await?);
-        let (before, began) = (shared.clock.now(), shared.clock.instant().into_std());
-        let Response::Opened(clock) = call(stream, &Request::Open(before)).await? else {
-            return Err(StreamError::unexpected());
-        };
-        shared.compared_clocks(id, clock, before, shared.clock.now());
         let (own, own_sums) = open(shared, clock).await?;
         let Response::Sums(high, sums) =
             call(stream, &Request::Sums(own.high, own_sums.clone())).await?
@@ -168,6 +169,7 @@ impl Attempt {
         records: Vec<(Key, Record)>,
         outlines: Vec<Outline>,
     ) -> Result<(), StreamError> {
+        shared.check_time(latest(&records, &outlines))?;
         let ahead = self.initiator.ask_ahead();
         let next = async {
             let Some(request) = ahead else { return Ok(None) };
@@ -287,6 +289,7 @@ async fn accept(
     records: Vec<(Key, Record)>,
     outlines: Vec<Outline>,
 ) -> Result<Response, StreamError> {
+    shared.check_time(latest(&records, &outlines))?;
     let (count, is_offer) = ((records.len() + outlines.len()) as u64, !outlines.is_empty());
     let lacking = match exchange.apply(records, outlines).await.map_err(|e| shared.merge_error(e)) {
         Err(StreamError::Paused(why)) => {
@@ -300,11 +303,24 @@ async fn accept(
     Ok(if is_offer { Response::Accepted { lacking } } else { Response::Taken })
 }
 
+fn latest(records: &[(Key, Record)], outlines: &[Outline]) -> Timestamp {
+    let whole = records.iter().map(|(_, record)| &record.header);
+    let headers = outlines.iter().flat_map(|(_, header)| header);
+    whole.chain(headers).map(|header| header.version.timestamp).max().unwrap_or_default()
+}
+
 /// Checks the peer's `clock` and takes a snapshot of the local context.
 async fn open(shared: &Shared, clock: Timestamp) -> Result<(Opening, Sums), StreamError> {
-    let opened = shared.store.open_session(clock).await;
-    let own =
-        opened.map_err(|error| shared.merge_error(error.into()))?.ok_or(StreamError::Clocks)?;
+    let read_at = shared.clock.instant();
+    shared.await_clocks().await;
+    let opened = shared.store.open_session(clock.plus(shared.clock.instant() - read_at)).await;
+    let Some(own) = opened.map_err(|error| shared.merge_error(error.into()))? else {
+        // If several clocks were corrected at once, only old readings outnumber this one.
+        if shared.store.clock_error().is_some() {
+            shared.recheck_clocks();
+        }
+        return Err(StreamError::Clocks);
+    };
     let sums = own.context.sums();
     Ok((own, sums))
 }
@@ -319,7 +335,7 @@ async fn exchange(
     stream: &mut Stream,
     side: Side,
 ) -> Result<(Exchange, Vec<OwnedSemaphorePermit>), StreamError> {
-    wire::check_time(high)?;
+    shared.check_time(high)?;
     let (mut theirs, mut room) = (own.context.clone(), Vec::new());
     if sums != own_sums {
         let mut context = own.context.shared(&sums);

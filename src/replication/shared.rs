@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
 use super::lag::Lag;
 use super::stream::StreamError;
-use crate::clock::Clock;
+use crate::clock::{Clock, EARLIEST};
 use crate::config;
 use crate::model::member::{HeldReport, PeerStatus, Reach, Report};
 use crate::model::{Member, MemberState, NodeId, Timestamp};
@@ -27,6 +27,8 @@ const REPORTS_APART_MAX: Duration = Duration::from_secs(60);
 /// Skew samples from slower round trips are discarded, since they can be off by half the round
 /// trip.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(5);
+/// How long the first sessions after a start wait for the clocks of the other members.
+const CLOCKS_WAIT: Duration = Duration::from_secs(3);
 /// Once a session has received this many records, incoming sessions are asked to wait.
 const LARGE_SESSION_RECORDS: u64 = 1000;
 /// The budget for peers' context runs across all sessions. Each run takes about 100 bytes.
@@ -56,6 +58,8 @@ pub(super) struct Shared {
     pub(super) runs: Arc<Semaphore>,
     /// All members and their states, from gossip.
     pub(super) members: watch::Receiver<Vec<(Member, MemberState)>>,
+    /// When the first session of this process was opened.
+    pub(super) first_opened: Arc<OnceLock<tokio::time::Instant>>,
 }
 
 impl Shared {
@@ -85,6 +89,36 @@ impl Shared {
         if self.status(id).error.is_none() {
             // If the queue is full, a session is already pending.
             let _ = self.due.try_send(id);
+        }
+    }
+
+    /// Rejects a peer's timestamp if it is so late that new writes could run out of timestamps.
+    pub(super) fn check_time(&self, at: Timestamp) -> Result<(), StreamError> {
+        if at < ceiling(self.clock.now()) { Ok(()) } else { Err(StreamError::OutOfRange(at)) }
+    }
+
+    /// Waits briefly after a start, until enough clocks agree that this one cannot be outnumbered.
+    /// Otherwise two nodes with the same wrong clock could sync before they hear from the rest.
+    pub(super) async fn await_clocks(&self) {
+        let deadline = *self.first_opened.get_or_init(|| self.clock.instant()) + CLOCKS_WAIT;
+        let members = self.members.borrow().len();
+        let is_settled = |peers: &BTreeMap<NodeId, PeerStatus>| {
+            let skews = peers.values().filter_map(|status| status.clock_skew_ms);
+            let skews = skews.map(|ms| Duration::from_millis(ms.unsigned_abs()));
+            let agreeing = 1 + skews.filter(|skew| *skew <= self.settings.clock_drift_max).count();
+            2 * agreeing >= members
+        };
+        if self.clock.instant() < deadline {
+            let mut peers = self.peers.subscribe();
+            let _ = tokio::time::timeout_at(deadline, peers.wait_for(is_settled)).await;
+        }
+    }
+
+    /// Requests a session with every peer, which measures their clocks again.
+    pub(super) fn recheck_clocks(&self) {
+        let peers: Vec<_> = self.peers.borrow().keys().copied().collect();
+        for id in peers {
+            self.session_due(id);
         }
     }
 
@@ -140,6 +174,9 @@ impl Shared {
 
     /// Records the result of a connection attempt.
     pub(super) fn dialed(&self, id: NodeId, error: Option<&str>) {
+        if error.is_some() {
+            self.store.set_peer_clock(id, None);
+        }
         self.change(id, |status| match error {
             // Keep any previous error until a session succeeds.
             None => status.reach = Reach::Reached,
@@ -159,6 +196,7 @@ impl Shared {
 
     /// Resets the connection status of a peer that is no longer being dialed.
     pub(super) fn disconnected(&self, id: NodeId) {
+        self.store.set_peer_clock(id, None);
         self.change(id, |status| {
             (status.reach, status.error, status.clock_skew_ms) = (Reach::Untried, None, None);
         });
@@ -169,22 +207,17 @@ impl Shared {
         self.change(id, |status| replace_older(&mut status.report, report, &self.clock));
     }
 
-    /// Records the skew of a peer whose clock read `theirs` between the local times `before` and
-    /// `after`.
-    pub(super) fn compared_clocks(
-        &self,
-        id: NodeId,
-        theirs: Timestamp,
-        before: Timestamp,
-        after: Timestamp,
-    ) {
-        // A local pause or clock step makes the sample meaningless.
-        if after < before || after.since(before) > ROUND_TRIP_MAX {
+    /// Records that a peer's clock read `theirs` in response to a request sent at `asked`.
+    pub(super) fn compared_clocks(&self, id: NodeId, theirs: Timestamp, asked: Instant) {
+        let round_trip = self.clock.instant().into_std() - asked;
+        if round_trip > ROUND_TRIP_MAX {
             return;
         }
+        let theirs = theirs.plus(round_trip / 2);
+        self.store.set_peer_clock(id, Some(theirs));
         let millis = |t: Timestamp| i64::try_from(t.micros() / 1000).unwrap_or(i64::MAX);
-        let middle = i64::midpoint(millis(before), millis(after));
-        self.change(id, |status| status.clock_skew_ms = Some(millis(theirs) - middle));
+        let skew_ms = millis(theirs) - millis(self.clock.now());
+        self.change(id, |status| status.clock_skew_ms = Some(skew_ms));
     }
 
     /// Records a whole session. Each side has now seen everything the other had at `began`.
@@ -217,6 +250,15 @@ impl Shared {
         let permit = self.turn.clone().acquire_owned().await.expect("an open semaphore");
         Turn { _permit: permit, large: self.large.clone() }
     }
+}
+
+/// The first timestamp that is too late to accept from a peer while the clock shows `now`.
+///
+/// A peer can raise *high* to just below any limit, and this node's next writes would then exceed
+/// a fixed one. This limit rises by 250,000 timestamps a second, which is faster than a cluster
+/// writes, and slow enough to stay below [`Timestamp::MAX`] for any plausible clock.
+fn ceiling(now: Timestamp) -> Timestamp {
+    Timestamp::YEAR_2201.plus(now.since(EARLIEST) / 4)
 }
 
 /// Replaces `latest` unless `report` arrived out of order. A backward jump of [`REPORTS_APART_MAX`]

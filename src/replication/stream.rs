@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::Serialize;
 
+use crate::model::Timestamp;
 use crate::peer::{PeerError, Stream};
 use crate::proto::reconcile::SessionError;
 use crate::proto::wire::{self, Stop};
@@ -37,6 +38,8 @@ pub(super) enum StreamError {
     Write(#[from] WriteError),
     #[error("malformed: {0}")]
     Malformed(#[from] wire::WireError),
+    #[error("malformed: timestamp {} is out of range", .0.rfc3339())]
+    OutOfRange(Timestamp),
     #[error("the peer closed the stream")]
     Ended,
     #[error("another session is transferring records")]
@@ -48,8 +51,9 @@ pub(super) enum StreamError {
     #[error(transparent)]
     Exchange(#[from] ExchangeError),
     #[error(
-        "the two clocks differ by more than sync.clock_drift_max, or one shows an impossible \
-         date; syncing is suspended until the clock is corrected (check NTP)"
+        "the two clocks differ by more than sync.clock_drift_max, or one shows an impossible date \
+         or disagrees with most other nodes; syncing is suspended until the clock is corrected \
+         (check NTP)"
     )]
     Clocks,
     #[error(
@@ -70,7 +74,10 @@ impl StreamError {
     }
 
     pub(super) fn is_malformed(&self) -> bool {
-        matches!(self, Self::Malformed(_) | Self::Session(SessionError::Malformed(_)))
+        matches!(
+            self,
+            Self::Malformed(_) | Self::OutOfRange(_) | Self::Session(SessionError::Malformed(_))
+        )
     }
 
     pub(super) fn stop(&self) -> Option<Stop> {

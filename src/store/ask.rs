@@ -358,7 +358,8 @@ impl Superseded {
 pub enum Causal {
     /// Neither writer had seen the other's write.
     Concurrent,
-    /// The winner is gone or its ancestry was truncated, so the order is unknown.
+    /// The order is unknown, because the winner is gone or its ancestry was truncated. Also used
+    /// when a clock correction cut the value's lifetime short.
     Unknown,
     /// Another node's value, which a peer had deleted while this node was away.
     LetGo,

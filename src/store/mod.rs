@@ -4,11 +4,12 @@
 //! expiry, goes through a single writer (`write`) and becomes visible only once it is durable.
 //! `families` defines what is stored, one file per kind of data. `ask` has the request and response
 //! types, and `session` is the store's part in syncing with a peer. `damage` and [`repair`] deal with
-//! a disk that has lost data.
+//! a disk that has lost data, and `clocks` with a clock that is wrong.
 
 mod ask;
 pub mod audit;
 pub mod backup;
+mod clocks;
 mod damage;
 pub mod engine;
 mod error;
@@ -40,7 +41,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use tokio::sync::{Notify, Semaphore, broadcast, mpsc};
 
 use crate::clock::Clock;
-use crate::model::{Key, NodeId, Timestamp};
+use crate::model::{Key, NodeId};
 use crate::proto::digest::ElementKey;
 use crate::proto::system::SystemSet;
 use crate::telemetry::Metrics;
@@ -50,6 +51,7 @@ pub use ask::{
     TxnDone, Write, Written,
 };
 use audit::{AuditLog, Author};
+use clocks::Clocks;
 use damage::Sound;
 pub use damage::{Damage, visit_values};
 use engine::{Engine, Family};
@@ -114,6 +116,7 @@ struct Shared {
     feed: broadcast::Sender<Arc<FeedEntry>>,
     watchers: Mutex<Watchers>,
     witnesses: Mutex<Witnesses>,
+    clocks: Mutex<Clocks>,
     /// How often storage has been reopened. A session must not outlive one of those.
     reopenings: AtomicU64,
     /// How many records have been removed without a replacement.
@@ -211,6 +214,7 @@ impl Store {
             system: tokio::sync::watch::Sender::new(Arc::new(system)),
             feed: broadcast::Sender::new(settings.feed_entries_max),
             witnesses: Mutex::default(),
+            clocks: Mutex::default(),
             reopenings: 0.into(),
             removed: 0.into(),
             lets_go_until: Mutex::default(),
@@ -376,10 +380,6 @@ impl Shared {
 
     fn knowledge(&self) -> MutexGuard<'_, Knowledge> {
         lock(&self.knowledge)
-    }
-
-    fn now(&self) -> Timestamp {
-        self.clock.now()
     }
 }
 

@@ -299,6 +299,7 @@ impl<'a> Copy<'a> {
         // Writes that peers may already have must not be dated again.
         if let Some(old) = self.entry::<Totals>(source, last, meta::TOTALS)? {
             self.totals.raise(old.high);
+            self.totals.clock = old.clock;
         }
         last.put(Family::Meta, meta::TOTALS.as_bytes(), &meta::encode(&self.totals));
         last.put(Family::Meta, meta::MUST_SYNC.as_bytes(), &meta::encode(&()));

@@ -109,11 +109,11 @@ impl Store {
     /// Fails on shutdown or a storage error.
     pub async fn open_session(&self, peer_clock: Timestamp) -> Result<Option<Opening>, WriteError> {
         let reading = (peer_clock, self.shared.clock.instant());
-        while self.shared.confirms(reading, self.shared.now()) {
+        while self.shared.confirms(reading, self.shared.clock.now()) {
             let reopenings = self.shared.reopenings.load(Ordering::SeqCst);
             let removed = self.shared.removed.load(Ordering::SeqCst);
             let is_open = self.run(None, move |group| {
-                if !group.shared.confirms(reading, group.now) {
+                if !group.shared.confirms(reading, group.clock) {
                     return Ok(false);
                 }
                 (group.pending.stamps.peer_clock, group.is_confirmed) = (Some(reading), true);

@@ -1,6 +1,7 @@
 //! Metrics that are computed on each scrape, so departed peers leave no stale series behind.
 
 use std::sync::atomic::AtomicU64;
+use std::time::Duration;
 
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
@@ -20,6 +21,8 @@ pub struct NodeFigures {
     pub peers: Vec<PeerFigures>,
     /// Disk space used by the data files.
     pub used_bytes: Option<u64>,
+    /// How far *high* is ahead of the clock, or zero if that is within the tolerated drift.
+    pub high_ahead: Duration,
     /// The number of changes in the feed and their size in bytes.
     pub feed: (u64, u64),
     /// Audit lines not yet written to the log files. `None` if auditing is off.
@@ -107,6 +110,8 @@ impl NodeFigures {
         if let Some(bytes) = self.used_bytes {
             gauge(registry, "storage_used_bytes", "Disk space used by data files", number(bytes));
         }
+        let help = "How far timestamps are ahead of the clock; 0 within sync.clock_drift_max";
+        gauge(registry, "high_ahead_seconds", help, self.high_ahead.as_secs_f64());
         let (changes, bytes) = self.feed;
         gauge(registry, "feed_changes", "Changes retained for watches", number(changes));
         gauge(registry, "feed_bytes", "Disk space used by the feed", number(bytes));

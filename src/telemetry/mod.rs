@@ -151,8 +151,7 @@ metrics! {
     /// Pushed records rejected because of clock skew. A session delivers them once the clocks
     /// agree.
     pushes_untaken: Counter,
-    /// 1 if the node is not ready because its clock differs from most alive peers by more than
-    /// `sync.clock_drift_max`.
+    /// 1 if the node is not ready because its clock is implausible or outnumbered.
     clock_skewed: Gauge,
 }
 

@@ -19,7 +19,8 @@
 //! - Superseded writes (`superseded`): a node reports exactly the local writes that lost to a
 //!   concurrent one and the live values it let go, once each and in the same commit.
 //! - Clocks (`clocks`): a node whose clock agrees with no other accepts nothing. A single wrong
-//!   clock can neither spread its timestamps nor cause a record to be dropped.
+//!   clock can neither spread its timestamps nor cause a record to be dropped. A restamped write
+//!   is no later than when it was made, and a lifetime that it only kept does not move.
 //!
 //! The auditor does not check that old request ids are eventually forgotten.
 
@@ -39,12 +40,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvs::clock::Source as _;
-use kvs::model::{Content, Dot, Header, Key, Record, Version};
+use kvs::model::{Content, Dot, Header, Key, Record, Timestamp, Version};
 use kvs::store::{Change, WriteError};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use crate::clock::SimClock;
+use crate::clock::{SimClock, is_plausible};
 use crate::disk::Journal;
 use crate::story::Story;
 use asked::{Answer, Asked, Attempt, Held, Request};
@@ -110,11 +111,12 @@ impl Tally {
     }
 }
 
-/// Identifies a record. The dot alone is not enough, because restamping preserves it.
-type RecordId = (Dot, Version);
+/// Identifies a record. The dot alone is not enough, because restamping preserves it. Two copies
+/// of a disk can even arrive at the same version, but with different lifetimes.
+type RecordId = (Dot, Version, Option<Timestamp>);
 
 fn id(header: &Header) -> RecordId {
-    (header.dot, header.version)
+    (header.dot, header.version, header.expires_at)
 }
 
 /// A record that was seen or acknowledged.
@@ -270,7 +272,10 @@ impl Audit {
             let what = format!("node {slot} reads {:?}, unlike its disk", held.map(described));
             self.violated(Some(key), &what);
         }
-        let has_ended = held.and_then(|held| held.expires_at).is_some_and(|end| end <= now);
+        let has_ended = held.and_then(|held| held.expires_at).is_some_and(|end| {
+            // With an implausible clock, the node knows at least the times that it took from peers.
+            if is_plausible(now) { end <= now } else { end <= self.taken(slot) || live.is_none() }
+        });
         if live != held.filter(|held| held.content != Content::Tombstone && !has_ended) {
             let what = format!("node {slot} shows {:?} at {}", live.map(described), now.micros());
             self.violated(Some(key), &what);

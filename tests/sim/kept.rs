@@ -65,7 +65,8 @@ fn what_was_deleted_meanwhile_goes_from_any_disk_that_comes_back() {
         Event::Cloned { at: 2, of: 0, absent },
     ] {
         let mut plan = plan(3, [(at(5), Event::Copied { at: 0 }), (at(7), away)]);
-        plan.load = Load { keys: 300, pause_ms_max: 50, ..LOAD };
+        // With fewer keys, the absent node itself would overwrite almost all of them.
+        plan.load = Load { keys: 1000, pause_ms_max: 50, ..LOAD };
         let audited = run(plan).audited;
         assert!(audited.let_go > 0, "{away:?}: {audited:?}");
     }

@@ -340,7 +340,7 @@ async fn revoke(app: &Arc<App>, request: Request) -> Result<Response, Error> {
         TokenId::try_from(json::text(jti, "jti")?).map_err(Error::bad)
     };
     let id = arguments(app, request, parse).await?;
-    if let Some(skew) = app.state.clock_off() {
+    if let Some(skew) = app.state.store.clock_error() {
         // With a slow clock, the entry could be dropped before the token expires.
         return Err(Error::new(Code::Syncing, skew));
     }

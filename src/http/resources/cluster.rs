@@ -143,11 +143,15 @@ fn node_body(state: &State, member: bodies::Member, storage: StorageRoom) -> Nod
         seed.error = is_gone.then(|| "no answer".to_owned());
     }
     let syncing = *state.syncing.borrow();
+    let clock_error = state.store.clock_error();
+    // A wrong clock says nothing about the timestamps.
+    let high_ahead = state.store.high_ahead().filter(|_| clock_error.is_none());
     Node {
         member,
         syncing,
         waits_for: if syncing { waits_for.borrow().clone() } else { String::new() },
-        clock_error: state.clock_off(),
+        clock_error,
+        high_ahead_ms: high_ahead.and_then(|ahead| u64::try_from(ahead.as_millis()).ok()),
         seeds,
         gossip_key: gossip_key.borrow().clone(),
         certificates: certificates.iter().map(|life| life.borrow().clone()).collect(),
@@ -262,7 +266,7 @@ fn check_writable(state: &State, obstacle: Option<Obstacle>) -> Result<(), Error
         let detail = format!("the data files are damaged: {what}; {REPAIR_ADVICE}");
         return Err(Error::new(Code::Overloaded, detail));
     }
-    state.clock_off().map_or(Ok(()), |skew| Err(Error::new(Code::Syncing, skew)))
+    state.store.clock_error().map_or(Ok(()), |skew| Err(Error::new(Code::Syncing, skew)))
 }
 
 fn healthy(status: &str, unready: Option<Unready>, mode: NodeMode) -> Result<Response, Error> {
@@ -302,6 +306,7 @@ async fn metrics(app: &Arc<App>, request: Request) -> Result<Response, Error> {
         has_converged: if any_down { Some(false) } else { cluster.converged },
         peers: others.map(|member| peer_figures(state, member)).collect(),
         used_bytes: cluster.node.storage.used_bytes,
+        high_ahead: Duration::from_millis(cluster.node.high_ahead_ms.unwrap_or_default()),
         feed: state.store.feed_size(),
         uncopied_lines: state.store.uncopied_lines(),
         engine,

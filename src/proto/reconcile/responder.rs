@@ -75,10 +75,7 @@ impl Responder {
                 let records = records.into_iter().map(WireRecord::checked);
                 return Ok(Step::Apply(records.collect::<Result<_, _>>()?));
             }
-            Request::Offer(outlines) => {
-                wire::check_outlines(&outlines)?;
-                return Ok(Step::ApplyOutlines(outlines));
-            }
+            Request::Offer(outlines) => return Ok(Step::ApplyOutlines(outlines)),
             Request::End { report } => return Ok(Step::Done(report)),
             Request::Open(_) | Request::Sums(..) | Request::Runs(_) => {
                 return Err(SessionError::unexpected());

@@ -271,29 +271,6 @@ pub fn record_bytes(key_bytes: usize, value_bytes: u64) -> usize {
     value_bytes.saturating_add(key_bytes).saturating_add(HEADER_BYTES)
 }
 
-/// Validates a peer's timestamp before it can raise this node's *high*.
-///
-/// # Errors
-/// Fails if it is so far in the future that new writes could run out of timestamps.
-pub fn check_time(at: Timestamp) -> Result<(), WireError> {
-    if at < Timestamp::YEAR_2201 {
-        Ok(())
-    } else {
-        Err(WireError(format!("timestamp {} is out of range", at.rfc3339())))
-    }
-}
-
-/// Calls [`check_time`] for each header.
-///
-/// # Errors
-/// Returns the first failure.
-pub fn check_outlines(outlines: &[Outline]) -> Result<(), WireError> {
-    outlines
-        .iter()
-        .flat_map(|(_, header)| header)
-        .try_for_each(|header| check_time(header.version.timestamp))
-}
-
 impl WireRecord {
     /// Pairs a record with its key.
     #[must_use]
@@ -304,9 +281,8 @@ impl WireRecord {
     /// Verifies the record and returns it with its key.
     ///
     /// # Errors
-    /// Fails if the body doesn't match the header or the timestamp fails [`check_time`].
+    /// Fails if the body doesn't match the header.
     pub fn checked(self) -> Result<(Key, Record), WireError> {
-        check_time(self.header.version.timestamp)?;
         let record = Record { header: self.header, body: self.body };
         if record.is_whole() {
             Ok((self.key, record))

@@ -145,14 +145,6 @@ fn a_record_whose_body_does_not_match_its_hash_is_refused() {
     assert!(record.checked().is_err());
 }
 
-#[test]
-fn a_record_from_the_end_of_time_is_refused() {
-    let mut record = sample();
-    record.header.version.timestamp = Timestamp::MAX;
-    assert!(check_outlines(&[(record.key.clone(), Some(record.header.clone()))]).is_err());
-    assert!(record.checked().is_err());
-}
-
 proptest! {
     #[test]
     fn any_bytes_are_a_message_or_an_error(

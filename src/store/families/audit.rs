@@ -34,7 +34,7 @@ pub fn lines_in(block: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 impl Group<'_> {
     /// Adds a line for an accepted write, if auditing is enabled.
-    pub(super) fn audit(&mut self, kind: &'static str, key: &Key, version: Version) {
+    pub fn audit(&mut self, kind: &'static str, key: &Key, version: Version) {
         if self.shared.audit.is_none() {
             return;
         }

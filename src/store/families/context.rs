@@ -10,18 +10,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 
 use super::check::{Check, REPAIR};
 use super::stored::Stored;
 use super::{Group, Pending, meta, scan_while};
 use crate::model::{Dot, Key, Timestamp};
 use crate::proto::context::{Context, RUNS_STORED_MAX, Run};
+use crate::store::clocks::ClockReading;
 use crate::store::engine::{Engine, Family};
-use crate::store::{Shared, StorageError, Store};
-
-/// A wall-clock time and the local monotonic instant at which it was read.
-pub type ClockReading = (Timestamp, Instant);
+use crate::store::{Settings, StorageError, Store};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Totals {
@@ -29,15 +26,29 @@ pub struct Totals {
     pub high: Timestamp,
     /// An upper bound on the timestamps of all records.
     pub latest: Timestamp,
-    /// The greatest timestamp that a local write replaced with a lower one after the clock went
-    /// back. A copy of this disk may still have the replaced write.
-    pub retracted: Timestamp,
+    /// The greatest plausible reading of the local clock since a peer last confirmed it.
+    pub clock: Timestamp,
     pub dead_bytes: u64,
 }
 
 impl Totals {
     pub fn raise(&mut self, high: Timestamp) {
         self.high = self.high.max(high);
+    }
+
+    /// The latest time that this node knows of without reading its clock.
+    pub fn known_time(&self) -> Timestamp {
+        self.high.max(self.latest).max(self.clock)
+    }
+
+    /// A later timestamp comes from a clock that was ahead, and was never sent to a peer.
+    pub fn present_until(&self, now: Timestamp, settings: &Settings) -> Timestamp {
+        self.high.next().max(now.plus(settings.clock_drift_max))
+    }
+
+    /// Whether some records may have to be restamped.
+    pub fn has_future(&self, now: Timestamp, settings: &Settings) -> bool {
+        self.latest > self.present_until(now, settings)
     }
 
     pub fn add(&mut self, key: &Key, stored: &Stored) {
@@ -166,15 +177,11 @@ impl Group<'_> {
     pub(super) fn update_context(&mut self, key: &Key, old: Option<&Stored>, new: Option<&Stored>) {
         self.pending.stores_totals = true;
         if let Some(old) = old {
-            let (version, new) = (old.header.version, new.map(|new| &new.header));
             // Keeping the dot of a removed record stops peers from bringing it back.
-            if new.is_none_or(|new| new.dot != old.header.dot) {
+            if new.is_none_or(|new| new.header.dot != old.header.dot) {
                 self.see(old.header.dot);
             }
-            let (node, totals) = (self.shared.identity.node, self.totals());
-            if new.is_some_and(|new| new.origin == node && new.version < version) {
-                totals.retracted = totals.retracted.max(version.timestamp);
-            }
+            let totals = self.totals();
             totals.dead_bytes = totals.dead_bytes.saturating_sub(old.dead_bytes(key.as_bytes()));
         }
         if let Some(new) = new {
@@ -229,13 +236,6 @@ impl Group<'_> {
     }
 }
 
-impl Shared {
-    /// Whether a peer's clock agrees with `now`, allowing for the time since it was read.
-    pub fn confirms(&self, (shown, at): ClockReading, now: Timestamp) -> bool {
-        self.settings.clocks_agree(now, shown.plus(self.clock.instant() - at))
-    }
-}
-
 impl Store {
     /// The writes this node has seen. Records that it still stores may not be listed yet.
     #[must_use]
@@ -247,12 +247,6 @@ impl Store {
     #[must_use]
     pub fn high(&self) -> Timestamp {
         self.shared.knowledge().stamps.totals.high
-    }
-
-    /// Whether a peer whose clock now reads `peer` is close enough to exchange data with.
-    #[must_use]
-    pub fn agrees_with(&self, peer: Timestamp) -> bool {
-        self.shared.settings.clocks_agree(self.shared.now(), peer)
     }
 }
 

@@ -18,13 +18,13 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::check::Check;
-use super::context::ClockReading;
 use super::feed::Cause;
 use super::stored::Stored;
 use super::{Group, scan_while};
 use crate::model::{Content, Key, Timestamp};
+use crate::store::clocks::ClockReading;
 use crate::store::engine::Family;
-use crate::store::{Shared, StorageError, Store, WriteError};
+use crate::store::{Causal, Shared, StorageError, Store, WriteError};
 
 /// The most values that one sweep marks, and roughly the most records and revisions it drops.
 pub const SWEEP_MAX: usize = 256;
@@ -97,6 +97,9 @@ impl Due {
     pub fn add(&mut self, family: Family, at: Timestamp) {
         let start = self.start(family);
         *start = at.min(*start);
+        if family == Family::Expired {
+            self.marked_to = self.marked_to.map(|to| to.max(at));
+        }
     }
 }
 
@@ -119,6 +122,10 @@ impl Store {
     pub async fn sweep(&self) -> Result<Swept, WriteError> {
         self.run(Some("sweep"), |group| {
             let mut swept = Swept::default();
+            // This comes first, or values that expired by a fast clock would be revived.
+            if group.is_confirmed && !group.restamp_future()? {
+                return Ok(Swept { more: true, ..swept });
+            }
             group.mark_expired(&mut swept)?;
             group.drop_dead(&mut swept)?;
             Ok(swept)
@@ -219,8 +226,18 @@ impl Group<'_> {
     /// watchers still see both events.
     pub(super) fn announce_missed_expiry(&mut self, key: &Key, stored: &Stored) {
         if stored.is_due(self.now) {
-            self.announce(key, &stored.header, Cause::Expiry);
+            self.announce_expiry(key, stored);
         }
+    }
+
+    /// Announces an expiry, and reports the write as lost if a clock correction cut it short.
+    fn announce_expiry(&mut self, key: &Key, stored: &Stored) {
+        // While the clock is still behind the write, the value has had its full lifetime.
+        let behind = stored.header.version.timestamp.since(self.now);
+        if stored.marks.ends_early && behind <= self.shared.settings.clock_drift_max {
+            self.report(key, stored, None, Causal::Unknown);
+        }
+        self.announce(key, &stored.header, Cause::Expiry);
     }
 
     fn due(&mut self) -> &mut Due {
@@ -240,10 +257,14 @@ impl Group<'_> {
         revived.retain(|(at, ..)| *at > now);
         for entry @ (_, key, family) in expired.iter().chain(&revived) {
             let Some(mut stored) = self.listed(entry)?.map(Arc::unwrap_or_clone) else { continue };
+            if *family == Family::Expiry {
+                self.announce_expiry(key, &stored);
+                stored.marks.ends_early = false;
+                swept.expired += 1;
+            } else {
+                self.announce(key, &stored.header, Cause::Revival);
+            }
             stored.marks.expired = *family == Family::Expiry;
-            swept.expired += u64::from(stored.marks.expired);
-            let cause = if stored.marks.expired { Cause::Expiry } else { Cause::Revival };
-            self.announce(key, &stored.header, cause);
             self.set_record(key, Some(stored));
         }
         self.due().expiry = next.unwrap_or(soon);
@@ -255,7 +276,7 @@ impl Group<'_> {
     /// Drops the oldest dead records if they are old enough or use too much space.
     fn drop_dead(&mut self, swept: &mut Swept) -> Result<(), StorageError> {
         let settings = &self.shared.settings;
-        if !settings.is_plausible(self.now) {
+        if self.shared.clock_error(self.clock).is_some() {
             return Ok(());
         }
         let (age, kept) = (self.age_clock(), settings.tombstones_kept);

@@ -67,9 +67,11 @@ pub struct Group<'a> {
     pub shared: &'a Shared,
     pub batch: Batch<'a>,
     pub pending: Pending,
-    /// The time at which the group started.
+    /// What the clock showed when the group started.
+    pub clock: Timestamp,
+    /// The time by which expiry is judged. It equals `clock` unless that is implausible.
     pub now: Timestamp,
-    /// Whether the local clock agrees with the most recent peer's clock.
+    /// Whether the most recent peer's clock confirms the local one.
     pub is_confirmed: bool,
     /// The context as of the previous commit.
     pub context: Arc<Context>,
@@ -170,20 +172,33 @@ pub enum CommitError {
 
 impl<'a> Group<'a> {
     pub fn new(shared: &'a Shared) -> Self {
-        let (now, bookkeeping, feed_log) =
-            (shared.now(), shared.bookkeeping(), shared.window().log);
+        let clock = shared.observe_clock();
+        let bookkeeping = shared.bookkeeping();
+        let feed_log = shared.window().log;
         let knowledge = shared.knowledge();
-        let stamps = knowledge.stamps;
+        let mut stamps = knowledge.stamps;
+        let now = if shared.settings.is_plausible(clock) {
+            stamps.totals.clock = stamps.totals.clock.max(clock);
+            clock
+        } else {
+            stamps.totals.known_time()
+        };
         Self {
             shared,
             batch: Batch::new(shared.engine.as_ref()),
             pending: Pending { bookkeeping, stamps, feed_log, ..Pending::default() },
+            clock,
             now,
-            is_confirmed: stamps.peer_clock.is_some_and(|peer| shared.confirms(peer, now)),
+            is_confirmed: stamps.peer_clock.is_some_and(|peer| shared.confirms(peer, clock)),
             context: knowledge.context.clone(),
             author: None,
             audit_lines: Vec::new(),
         }
+    }
+
+    /// Whether *high* may rise: the clock is confirmed, and no write is waiting to be restamped.
+    pub fn may_share(&self) -> bool {
+        self.is_confirmed && !self.pending.stamps.totals.has_future(self.now, &self.shared.settings)
     }
 
     pub fn has_changes(&self) -> bool {

@@ -115,8 +115,11 @@ impl Group<'_> {
 
     /// Replaces the record of `key` and announces the change.
     pub fn put(&mut self, key: &Key, Draft { header, value, marks }: Draft, cause: Cause) {
-        let slot = self.slot(key);
-        let (old, old_raw) = (slot.now.clone(), slot.raw.take());
+        let old = self.slot(key).now.clone();
+        if let Some(old) = &old {
+            self.announce_missed_expiry(key, old);
+        }
+        let old_raw = self.slot(key).raw.take();
         // The old dot of a restamped write may also belong to another write, which peers must not
         // skip.
         let replaced = old.as_ref().filter(|_| !matches!(value, NewValue::Restamped));
@@ -144,9 +147,6 @@ impl Group<'_> {
             (NewValue::Restamped, Some(old)) => (old.revisions, old.touched, old.body.clone()),
             (NewValue::Touched | NewValue::Restamped, None) => unreachable!("{key} has no value"),
         };
-        if let Some(old) = &old {
-            self.announce_missed_expiry(key, old);
-        }
         let mut change = self.next_change(key, &header, cause);
         change.replaced = replaced.map(|old| old.header.dot);
         // To push an unconfirmed write, replication has to read it from the store, which checks it

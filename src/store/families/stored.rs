@@ -35,7 +35,7 @@ pub enum Body {
 }
 
 /// Local flags on a record. They are neither hashed nor replicated.
-#[expect(clippy::struct_excessive_bools, reason = "independent flags, stored as one byte")]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags, stored as bits")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Marks {
     /// It replaced a record with the same timestamp on this node.
@@ -50,6 +50,11 @@ pub struct Marks {
     pub expired: bool,
     /// It was written before a peer confirmed the local clock, so it did not raise *high*.
     pub unconfirmed: bool,
+    /// Its lifetime was set while the clock was behind, so correcting the clock cuts it short.
+    pub ends_early: bool,
+    /// The timestamp of the write that set its lifetime, if this one only kept it. Omitted if the
+    /// record can never be restamped.
+    pub lifetime_set_at: Option<Timestamp>,
 }
 
 impl Marks {
@@ -69,7 +74,7 @@ impl Marks {
         let mark = |place: u8| bits >> place & 1 != 0;
         let [displaced_twin, named, in_txn, superseded, expired, unconfirmed] =
             [0, 1, 2, 3, 4, 5].map(mark);
-        Self { displaced_twin, named, in_txn, superseded, expired, unconfirmed }
+        Self { displaced_twin, named, in_txn, superseded, expired, unconfirmed, ..Self::default() }
     }
 }
 
@@ -115,6 +120,9 @@ pub struct Stored {
 /// These flags share a byte with the marks.
 const TOUCHED: u8 = 1 << 6;
 const APART: u8 = 1 << 7;
+/// These flags share a byte with the format, because the marks' byte is full.
+const ENDS_EARLY: u8 = 1 << 6;
+const LIFETIME_SET_AT: u8 = 1 << 7;
 /// The encoded size of a typical record without its value.
 const METADATA_BYTES: usize = 120;
 
@@ -139,14 +147,20 @@ impl Stored {
             Body::Apart(name) => (APART, name),
         };
         let flags = self.marks.bits() | apart | self.touched.map_or(0, |_| TOUCHED);
+        let format = FORMAT
+            + ENDS_EARLY * u8::from(self.marks.ends_early)
+            + LIFETIME_SET_AT * u8::from(self.marks.lifetime_set_at.is_some());
         let Revisions { next, count, slots, large } = self.revisions;
         let mut bytes = Vec::with_capacity(METADATA_BYTES + body.len());
-        bytes.extend_from_slice(&[FORMAT, flags, count, slots, large]);
+        bytes.extend_from_slice(&[format, flags, count, slots, large]);
         put_number(&mut bytes, next);
         header::encode(&mut bytes, &self.header, None);
         if let Some(Touched { times, written_at }) = self.touched {
             put_number(&mut bytes, times);
             put_timestamp(&mut bytes, written_at);
+        }
+        if let Some(at) = self.marks.lifetime_set_at {
+            put_timestamp(&mut bytes, at);
         }
         // The cache keeps this buffer, and counts only its length.
         bytes.reserve_exact(body.len());
@@ -179,6 +193,12 @@ impl Stored {
         self.touched.map_or(self.header.version.timestamp, |touched| touched.written_at)
     }
 
+    /// The timestamp of the write that set the value's lifetime, as far as restamping needs it.
+    #[must_use]
+    pub fn lifetime_set_at(&self) -> Timestamp {
+        self.marks.lifetime_set_at.unwrap_or(self.header.version.timestamp)
+    }
+
     /// Whether there is a value to read at `now`.
     #[must_use]
     pub fn is_live(&self, now: Timestamp) -> bool {
@@ -203,7 +223,10 @@ const COUNTED_MAX: u64 = 1 << 62;
 
 /// Reads the metadata only. An inline value is left empty for [`Stored::decode_for`] to fill in.
 fn read_metadata(from: &mut Reader<'_>) -> Option<Stored> {
-    let [FORMAT, flags, count, slots, large] = from.array()? else { return None };
+    let [format, flags, count, slots, large] = from.array()?;
+    if format & !(ENDS_EARLY | LIFETIME_SET_AT) != FORMAT {
+        return None;
+    }
     let revisions = Revisions { next: from.number()?, count, slots, large };
     let header = header::decode(from, None)?;
     let mut touched = None;
@@ -211,15 +234,13 @@ fn read_metadata(from: &mut Reader<'_>) -> Option<Stored> {
         let times = from.number().filter(|times| *times < COUNTED_MAX)?;
         touched = Some(Touched { times, written_at: from.timestamp()? });
     }
+    let mut marks = Marks { ends_early: format & ENDS_EARLY != 0, ..Marks::of_bits(flags) };
+    if format & LIFETIME_SET_AT != 0 {
+        marks.lifetime_set_at = Some(from.timestamp()?);
+    }
     let body =
         if flags & APART == 0 { Body::Inline(Bytes::new()) } else { Body::Apart(from.array()?) };
-    revisions.is_valid().then_some(Stored {
-        header,
-        marks: Marks::of_bits(flags),
-        revisions,
-        touched,
-        body,
-    })
+    revisions.is_valid().then_some(Stored { header, marks, revisions, touched, body })
 }
 
 /// Returns the metadata and the offset of the inline value.
@@ -236,6 +257,8 @@ pub struct Summary {
     pub header: Header,
     /// See [`Stored::is_dead`].
     pub is_dead: bool,
+    /// Local flags.
+    pub marks: Marks,
 }
 
 /// Decodes an entry of `records` without its value.
@@ -244,7 +267,7 @@ pub struct Summary {
 /// Returns [`StorageError::Damaged`] if the bytes are malformed.
 pub fn decode_summary(key: &[u8], bytes: &[u8]) -> Result<Summary, StorageError> {
     let (stored, _) = decode_metadata(key, bytes)?;
-    Ok(Summary { is_dead: stored.is_dead(), header: stored.header })
+    Ok(Summary { is_dead: stored.is_dead(), marks: stored.marks, header: stored.header })
 }
 
 /// Whether `value` has the size and hash given in `content`.

@@ -503,7 +503,7 @@ async fn lives(store: &Store, way: &str) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clock_that_is_ahead_hides_a_value_and_loses_none() {
-    for ahead in [7200 * SECOND, YEAR, 300 * YEAR] {
+    for ahead in [7200 * SECOND, YEAR] {
         for others in [false, true] {
             let (engine, clock) = (Arc::new(Memory::default()), Fixed::new(START, 1));
             let opened = Opened::new(engine.clone(), &clock);

@@ -174,7 +174,7 @@ impl World {
                 };
                 let node = &self.nodes[to];
                 let before = node.store.context();
-                if node.store.agrees_with(now) {
+                if node.store.accepts_push(now) {
                     self.shared_wrong_clock |= node.is_far_off();
                     node.store
                         .apply_pushed(vec![record], Vec::new(), Vec::from_iter(replaced))
@@ -680,4 +680,28 @@ async fn a_touch_without_its_value_is_not_seen() {
         .unwrap();
     world.sync(0, 1).await.unwrap();
     assert_eq!(world.nodes[1].header("a"), Some(touch.header));
+}
+
+#[tokio::test]
+async fn after_a_rollback_only_a_write_that_the_winner_never_saw_is_reported() {
+    // With the same seed and steps, the second world acts as a snapshot of the first.
+    let [mut world, mut snapshot] = [World::new(2, 0), World::new(2, 0)];
+    for world in [&mut world, &mut snapshot] {
+        for event in [Event::Put(0, 0, None), Event::Put(0, 1, None), Event::Sync(0, 1)] {
+            world.play(event).await;
+        }
+    }
+    for event in [Event::Pass(1), Event::Put(0, 0, None), Event::Put(0, 1, None), Event::Sync(0, 1)]
+    {
+        world.play(event).await;
+    }
+    world.nodes[0] = snapshot.nodes.remove(0);
+    for event in [Event::Skew(0, -300), Event::Restart(0), Event::Put(0, 1, None)] {
+        world.play(event).await;
+    }
+    for event in [Event::Skew(0, 0), Event::Restart(0), Event::Sync(0, 1)] {
+        world.play(event).await;
+    }
+    let reported: Vec<_> = world.nodes[0].reports().into_iter().map(|report| report.key).collect();
+    assert_eq!(reported, [key("b")]);
 }

@@ -196,14 +196,18 @@ impl Group<'_> {
 
     /// Returns the stamp for the next local write, generating a uuid if the client supplied none.
     pub(super) fn stamp(&self, uuid: Option<Uuid>, in_txn: bool) -> Stamp {
-        let (settings, totals) = (&self.shared.settings, self.pending.stamps.totals);
-        let after_all_records = totals.latest.max(totals.high).next();
+        let settings = &self.shared.settings;
+        let high = self.pending.stamps.totals.high;
+        let is_plausible = settings.is_plausible(self.clock);
+        // If a peer confirms a clock that is far behind *high*, it is *high* that is wrong.
+        let is_behind = !self.is_confirmed && high.since(self.now) > settings.clock_drift_max;
         Stamp {
             now: self.now,
-            write_time: if settings.is_plausible(self.now) { self.now } else { after_all_records },
-            high: totals.high,
+            write_time: if is_plausible { self.now } else { self.now.next() },
+            high,
             clock_drift_max: settings.clock_drift_max,
-            is_confirmed: self.is_confirmed,
+            may_share: self.may_share(),
+            is_behind: is_behind || !is_plausible,
             identity: self.shared.identity,
             uuid: uuid.unwrap_or_else(|| self.shared.clock.uuid()),
             dot: self.next_dot(),

@@ -22,14 +22,16 @@ const WRITER_WORK_BYTES: usize = 256 << 10;
 /// The current time, and everything else that goes into a new version.
 #[derive(Clone, Copy)]
 pub struct Stamp {
-    /// The clock, which determines whether a value has expired.
+    /// The time that determines whether a value has expired.
     pub now: Timestamp,
     /// The time of the write. It equals `now` unless the clock is obviously wrong.
     pub write_time: Timestamp,
     pub high: Timestamp,
     pub clock_drift_max: Duration,
-    /// Whether a peer has confirmed the clock.
-    pub is_confirmed: bool,
+    /// Whether the write may be sent to peers as it is.
+    pub may_share: bool,
+    /// Whether the clock is known to be behind.
+    pub is_behind: bool,
     pub identity: Identity,
     pub dot: Dot,
     pub uuid: Uuid,
@@ -66,7 +68,7 @@ impl Stamp {
 
     pub fn draft(&self, header: Header, value: NewValue) -> Draft {
         // A timestamp directly after *high* does not depend on the clock.
-        let unconfirmed = !self.is_confirmed && header.version.timestamp > self.high.next();
+        let unconfirmed = !self.may_share && header.version.timestamp > self.high.next();
         Draft { header, value, marks: Marks { unconfirmed, ..self.marks } }
     }
 }
@@ -185,7 +187,16 @@ pub fn apply(
         Lifetime::Keep => live.and_then(|live| live.header.expires_at),
         Lifetime::For(span) => Some(stamp.write_time.plus(span)),
     };
-    Ok(stamp.draft(stamp.header(current, content, expires_at), value))
+    let mut draft = stamp.draft(stamp.header(current, content, expires_at), value);
+    match (lifetime, live) {
+        (Lifetime::For(_), _) => draft.marks.ends_early = stamp.is_behind,
+        (Lifetime::Keep, Some(live)) if expires_at.is_some() => {
+            draft.marks.ends_early = live.marks.ends_early;
+            draft.marks.lifetime_set_at = (!stamp.may_share).then(|| live.lifetime_set_at());
+        }
+        _ => {}
+    }
+    Ok(draft)
 }
 
 fn patch(

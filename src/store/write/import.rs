@@ -94,7 +94,10 @@ fn import(group: &mut Group<'_>, records: Vec<ImportedRecord>) -> Result<Importe
         } else {
             let stamp = group.stamp(Some(version.uuid), false);
             let header = stamp.header(current.as_deref(), content, expires_at);
-            group.put_local(&key, stamp.draft(header, NewValue::Bytes(body)), "import");
+            let mut draft = stamp.draft(header, NewValue::Bytes(body));
+            // The expiry does not come from this node's clock, so restamping must not move it.
+            draft.marks.lifetime_set_at = expires_at.and(Some(Timestamp::ZERO));
+            group.put_local(&key, draft, "import");
             imported.written += 1;
         }
     }

@@ -101,6 +101,10 @@ impl Group<'_> {
         outlines: Vec<Outline>,
         via: &Via,
     ) -> Result<Applied, WriteError> {
+        // The clock may have been stepped since the session was opened.
+        if matches!(via, Via::Session { .. }) && !self.may_share() {
+            return Err(StorageError::Unconfirmed.into());
+        }
         self.pending.skips_cache |=
             records.len() > CACHED_MAX && matches!(via, Via::Session { .. });
         let is_low = self.shared.require_space().is_err();
@@ -171,7 +175,7 @@ impl Group<'_> {
             if is_low && !(has_value && sent.0.content == Content::Tombstone) {
                 return Ok(Reception::Refused);
             }
-            return Ok(self.take(key, current.as_deref(), sent));
+            return Ok(self.take(key, current.as_deref(), sent, via));
         }
         if ours.is_some() {
             return Ok(Reception::Kept);
@@ -200,7 +204,8 @@ impl Group<'_> {
     }
 
     /// Replaces `current` with the peer's record.
-    fn take(&mut self, key: &Key, current: Option<&Stored>, (header, body): Sent) -> Reception {
+    fn take(&mut self, key: &Key, current: Option<&Stored>, sent: Sent, via: &Via) -> Reception {
+        let (header, body) = sent;
         let value = match body {
             _ if current.is_some_and(|old| is_touch(&header, &old.header)) => NewValue::Touched,
             Some(body) => NewValue::Bytes(body),
@@ -209,7 +214,7 @@ impl Group<'_> {
         let mut marks = Marks { named: true, ..Marks::default() };
         if let Some(old) = current {
             marks.displaced_twin = old.header.version.timestamp == header.version.timestamp;
-            if let Some(causal) = self.conflict(&old.header, &header) {
+            if let Some(causal) = self.conflict(&old.header, &header, via) {
                 self.report(key, old, Some(&header), causal);
             }
         }
@@ -218,7 +223,7 @@ impl Group<'_> {
     }
 
     /// Returns how `lost` relates to `winner`, or `None` if replacing it needs no report.
-    fn conflict(&self, lost: &Header, winner: &Header) -> Option<Causal> {
+    fn conflict(&self, lost: &Header, winner: &Header, via: &Via) -> Option<Causal> {
         // A request that was sent to two nodes counts as one write.
         let is_same = lost.version.uuid == winner.version.uuid && lost.content == winner.content;
         if is_same || !self.is_local(lost) || lost.expires_at.is_some_and(|at| at <= self.now) {
@@ -226,14 +231,11 @@ impl Group<'_> {
         }
         let knew = |timestamp| winner.ancestry.knew(lost.origin, timestamp);
         // The winner may know of a local write with a later timestamp. Usually that write followed
-        // the lost one, and this disk has since been restored from a backup. But it came first if
-        // this process made the lost write, and it may have come first if the clock was set back
-        // past it.
-        let stamps = &self.pending.stamps;
-        let is_from_this_process = stamps.last.is_some_and(|last| last.actor == lost.dot.actor);
-        let is_retracted = knew(stamps.totals.retracted.next()) != Knew::Yes;
-        let knew_later = knew(lost.version.timestamp.next()) == Knew::Yes;
-        if (is_from_this_process || is_retracted) && knew_later {
+        // the lost one, and this disk has since been rolled back. But it came first if this process
+        // made the lost write, or if the peer has never seen that.
+        let is_fresh = self.pending.stamps.last.is_some_and(|last| last.actor == lost.dot.actor);
+        let is_unseen = matches!(via, Via::Session { seen, .. } if !seen.contains(lost.dot));
+        if (is_fresh || is_unseen) && knew(lost.version.timestamp.next()) == Knew::Yes {
             return Some(Causal::Concurrent);
         }
         match knew(lost.version.timestamp) {

@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use super::decide::Stamp;
-use crate::model::{Header, Timestamp};
+use crate::model::{Ancestry, Header, Key, Timestamp, Version};
 use crate::proto::context::Context;
 use crate::store::families::Group;
-use crate::store::families::records::NewValue;
+use crate::store::families::feed::Cause;
+use crate::store::families::records::{Draft, NewValue};
 use crate::store::families::stored::{Marks, Stored};
 use crate::store::read::digest::visit_headers;
 use crate::store::{StorageError, checked_key};
@@ -17,39 +17,80 @@ use crate::store::{StorageError, checked_key};
 const RESTAMPED_MAX: usize = 32_768;
 
 impl Group<'_> {
-    /// Moves future-dated records that were never sent back to the present. Call this only after a
-    /// peer has confirmed the clock. Returns `true` if none are left.
+    /// Moves future-dated records that were never sent into the past. Call this only after a peer
+    /// has confirmed the clock. Returns `true` if none are left.
     pub fn restamp_future(&mut self) -> Result<bool, StorageError> {
-        let (totals, last) = (*self.totals(), self.pending.stamps.last);
-        let limit = totals.high.max(self.now.plus(self.shared.settings.clock_drift_max));
-        if totals.latest <= limit {
-            return Ok(true);
-        }
-        let mut latest = Timestamp::ZERO;
-        let is_future = |header: &Header| {
-            let at = header.version.timestamp;
-            if at <= limit {
-                latest = latest.max(at);
+        let totals = *self.totals();
+        let limit = totals.present_until(self.now, &self.shared.settings);
+        if totals.latest > limit {
+            let mut latest = Timestamp::ZERO;
+            let keys = self.find_keys(RESTAMPED_MAX, |header, marks| {
+                let at = header.version.timestamp;
+                if at <= limit {
+                    latest = latest.max(at);
+                }
+                at > limit || marks.lifetime_set_at.is_some_and(|at| at > limit)
+            })?;
+            for key in &keys {
+                let Some(old) = self.current(key)? else { continue };
+                let draft = self.backdate(&old, limit);
+                latest = latest.max(draft.header.version.timestamp);
+                let cause = if draft.marks.expired { Cause::Expiry } else { Cause::Client };
+                self.audit("restamp", key, draft.header.version);
+                self.put(key, draft, cause);
             }
-            at > limit
-        };
-        let count = self.restamp(RESTAMPED_MAX, is_future, |stamp, stored| {
-            let old = &stored.header;
-            let new = stamp.header(Some(stored), old.content.clone(), None);
-            let ahead = old.version.timestamp.since(new.version.timestamp);
-            let expires_at = old.expires_at.map(|at| at.minus(ahead));
-            // Keep the dot. A copy of this disk may restamp the same write much later, and peers
-            // must still recognize it as one they have replaced or deleted.
-            Header { dot: old.dot, parent: old.parent, expires_at, ..new }
-        });
-        // No new dots were used, so the counter continues where it was.
-        self.pending.stamps.last = last;
-        let count = count?;
-        tracing::warn!(count, "the clock was ahead; moving affected records to the present time");
-        if count < RESTAMPED_MAX {
-            self.totals().latest = latest.max(self.totals().high);
+            let count = keys.len();
+            tracing::warn!(count, "the clock was ahead; correcting the records written meanwhile");
+            if count >= RESTAMPED_MAX {
+                return Ok(false);
+            }
+            self.totals().latest = latest;
         }
-        Ok(count < RESTAMPED_MAX)
+        self.totals().clock = self.now;
+        self.pending.stores_totals |= totals.known_time() > limit;
+        Ok(true)
+    }
+
+    /// Corrects whichever of a record's timestamp and lifetime was set after `limit`.
+    fn backdate(&self, old: &Stored, limit: Timestamp) -> Draft {
+        let totals = self.pending.stamps.totals;
+        let written_at = old.header.version.timestamp;
+        let timestamp = if written_at <= limit {
+            // Only the lifetime moves. The version must rise, in case a peer has the old record.
+            written_at.next()
+        } else if let Some(wrong_now) = self.shared.clock_before_step(written_at) {
+            self.now.minus(wrong_now.since(written_at))
+        } else {
+            // The real time is unknown, and any later guess could beat a later write.
+            Timestamp::ZERO
+        };
+        let timestamp = timestamp.max(totals.high.next());
+
+        // The record stays unconfirmed, so that it does not raise *high* for the next one.
+        let mut marks = Marks { unconfirmed: true, ..old.marks };
+        let mut expires_at = old.header.expires_at;
+        if let Some(end) = &mut expires_at
+            && old.lifetime_set_at() > limit
+        {
+            let wrong_now = self.shared.clock_before_step(old.lifetime_set_at());
+            let left = end.since(wrong_now.unwrap_or(totals.known_time()));
+            // An expired value must also look expired to a peer whose clock is slightly behind.
+            *end = if left.is_zero() { timestamp.min(self.now) } else { self.now.plus(left) };
+            marks.lifetime_set_at = None;
+        }
+        marks.expired = expires_at.is_some_and(|end| end <= self.now);
+        marks.ends_early &= !marks.expired;
+
+        // Keep the dot and the origin. A copy of this disk may restamp the same write much later,
+        // and peers must still recognize it as one they have replaced or deleted.
+        let Header { version, origin, ancestry, .. } = &old.header;
+        let header = Header {
+            version: Version { timestamp, ..*version },
+            ancestry: Ancestry::after_write(Some(ancestry), *origin, timestamp),
+            expires_at,
+            ..old.header.clone()
+        };
+        Draft { header, value: NewValue::Restamped, marks }
     }
 
     /// Switches to a new actor and forgets the `unsure` dots, which may each have been used twice.
@@ -58,15 +99,14 @@ impl Group<'_> {
         let last = self.pending.stamps.last.take();
         let cutoff = self.now.minus(self.shared.settings.tombstones_kept);
         let mut kept = Context::default();
-        let is_wrong = |header: &Header| {
+        let is_wrong = |header: &Header, _| {
             // An old write may have been deleted since, and a new dot would bring it back.
             if unsure.contains(header.dot) && header.version.timestamp < cutoff {
                 kept.insert(header.dot);
             }
             unsure.contains(header.dot) && !kept.contains(header.dot)
         };
-        let new_dot = |stamp: &Stamp, old: &Stored| Header { dot: stamp.dot, ..old.header.clone() };
-        let count = self.restamp(usize::MAX, is_wrong, new_dot);
+        let count = self.give_new_dots(is_wrong);
         // On failure, keep the old actor so that the next session detects the problem again.
         let count = count.inspect_err(|_| self.pending.stamps.last = last)?;
         tracing::warn!(
@@ -78,32 +118,41 @@ impl Group<'_> {
         Ok(())
     }
 
-    /// Corrects the headers of up to roughly `limit` records and returns their number.
-    fn restamp(
+    /// Writes the matching records again under new dots, and returns their number.
+    fn give_new_dots(
         &mut self,
-        limit: usize,
-        mut is_wrong: impl FnMut(&Header) -> bool,
-        correct: impl Fn(&Stamp, &Stored) -> Header,
+        is_wrong: impl FnMut(&Header, Marks) -> bool,
     ) -> Result<usize, StorageError> {
+        let keys = self.find_keys(usize::MAX, is_wrong)?;
+        for key in &keys {
+            let Some(old) = self.current(key)? else { continue };
+            let mut stamp = self.stamp(Some(old.header.version.uuid), false);
+            stamp.marks = Marks { expired: false, ..old.marks };
+            let header = Header { dot: stamp.dot, ..old.header.clone() };
+            self.put_local(key, stamp.draft(header, NewValue::Restamped), "restamp");
+        }
+        Ok(keys.len())
+    }
+
+    /// Returns the keys of up to roughly `limit` matching records.
+    fn find_keys(
+        &self,
+        limit: usize,
+        mut is_wrong: impl FnMut(&Header, Marks) -> bool,
+    ) -> Result<BTreeSet<Key>, StorageError> {
         let (in_group, mut keys) = (&self.pending.records, BTreeSet::new());
         visit_headers(self.shared.engine.as_ref(), &[], None, |key, summary| {
-            if is_wrong(&summary.header) {
+            if is_wrong(&summary.header, summary.marks) {
                 keys.extend(checked_key(key).ok().filter(|key| !in_group.contains_key(key)));
             }
             if keys.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
         // The scan does not see this group's writes.
         for (key, slot) in in_group {
-            if slot.now.as_ref().is_some_and(|stored| is_wrong(&stored.header)) {
+            if slot.now.as_ref().is_some_and(|stored| is_wrong(&stored.header, stored.marks)) {
                 keys.insert(key.clone());
             }
         }
-        for key in &keys {
-            let Some(old) = self.current(key)? else { continue };
-            let marks = Marks { expired: false, ..old.marks };
-            let stamp = Stamp { marks, ..self.stamp(Some(old.header.version.uuid), false) };
-            self.put_local(key, stamp.draft(correct(&stamp, &old), NewValue::Restamped), "restamp");
-        }
-        Ok(keys.len())
+        Ok(keys)
     }
 }

@@ -94,6 +94,8 @@ pub fn laws(key: &Key, record: &Record) {
             superseded: displaced_twin,
             expired: !named,
             unconfirmed: !displaced_twin,
+            ends_early: named,
+            lifetime_set_at: record.header.expires_at.filter(|_| displaced_twin),
         };
         let written_at = record.header.version.timestamp;
         let touched = named.then_some(Touched { times: 3, written_at });
@@ -106,9 +108,6 @@ pub fn laws(key: &Key, record: &Record) {
     }
     let sent = WireRecord::new(key.clone(), record.clone());
     let came = wire::decode::<WireRecord>(&wire::encode(&sent)).expect("just encoded");
-    if record.header.version.timestamp >= Timestamp::YEAR_2201 {
-        return assert!(came.checked().is_err(), "no plausible clock gave it");
-    }
     let (came_key, came) = came.checked().expect("it was whole");
     assert!(came_key == *key && came == *record);
     assert_eq!(came.header.hash(), hash, "the hash outlives the wire");

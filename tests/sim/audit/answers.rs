@@ -7,6 +7,7 @@ use super::asked::{Answer, Attempt, Held, Request, holds};
 use super::retries::says_nothing;
 use super::{Audit, described, id};
 use crate::client::READ_BYTES_MAX;
+use crate::clock::is_plausible;
 
 /// Returns whether the write requires the key to exist.
 fn needs_value(write: &Write) -> bool {
@@ -93,6 +94,9 @@ impl Audit {
             return Some(false);
         };
         let (least, most) = self.clocks[attempt.asked.slot].range(attempt.began);
+        if value.expires_at.is_some() && !(is_plausible(least) && is_plausible(most)) {
+            return None;
+        }
         let lives = |now| value.expires_at.is_none_or(|end| end > now);
         (lives(least) == lives(most)).then(|| lives(most))
     }

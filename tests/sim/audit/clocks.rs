@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use kvs::model::Timestamp;
+use kvs::model::{Header, Timestamp};
 use tokio::time::Instant;
 
-use super::Audit;
+use super::{Audit, id};
+use crate::disk::Commit;
 
 /// Maximum delay between a clock check and the commit, allowing for a paused node.
 const UNDER_WAY_MAX: Duration = Duration::from_secs(30);
@@ -19,6 +20,40 @@ impl Audit {
         let mut times: Vec<_> = self.clocks.iter().map(|clock| clock.furthest(at)).collect();
         times.sort_unstable();
         times[times.len() - 2].plus(self.rules.clock_drift_max + BLUR)
+    }
+
+    /// Returns the write that set the lifetime of `header`, which may only have kept it.
+    pub(super) fn lifetime_setter<'a>(&'a self, header: &'a Header) -> &'a Header {
+        let line = std::iter::successors(Some(header), |write| self.replaced(write));
+        line.take_while(|write| write.expires_at == header.expires_at).last().unwrap_or(header)
+    }
+
+    /// Checks that restamping `old` as `new` gives a wrong clock no advantage.
+    pub(super) fn check_restamp(
+        &self,
+        commit: &Commit,
+        old: &Header,
+        new: &Header,
+    ) -> Result<(), &'static str> {
+        let identity =
+            |it: &Header| (it.version.uuid, it.origin, it.parent, it.expires_at.is_some());
+        if identity(old) != identity(new) || old.content != new.content {
+            return Err("changed more than its times");
+        }
+        let made_at = self.writes[&id(old)].at;
+        let really_written = commit.now.minus(commit.at - made_at).plus(2 * BLUR);
+        let known = self.shared_time(made_at).max(self.taken(commit.slot).next());
+        if new.version < old.version && new.version.timestamp > really_written.max(known) {
+            return Err("is dated later than it was written");
+        }
+        if new.expires_at > old.expires_at {
+            return Err("lives longer than it was meant to");
+        }
+        let was_set_in_time = self.lifetime_setter(old).version.timestamp <= commit.now;
+        if was_set_in_time && new.expires_at != old.expires_at {
+            return Err("moved a lifetime that it had only kept");
+        }
+        Ok(())
     }
 
     /// Returns whether a node's clock could have agreed with another shortly before `at`.

@@ -22,6 +22,9 @@ pub(super) struct Made {
     pub disk: (usize, u32),
     /// See [`Commit::opened`].
     pub opened: u32,
+    /// When it was committed, in simulated time and on the origin's clock.
+    pub at: Instant,
+    pub now: Timestamp,
     /// Whether it has reached another node.
     is_shared: bool,
 }
@@ -48,8 +51,6 @@ pub struct Replay {
     gone: BTreeMap<Dot, usize>,
     /// The highest timestamp received from a peer, by the commit that raised it.
     taken: BTreeMap<usize, Timestamp>,
-    /// Timestamps that the node lowered, with the commit that did so.
-    pub(super) retracted: Vec<(usize, Timestamp)>,
     pub(super) losses: Vec<Loss>,
     /// Whether the disk has lost commits, so that its histories may be incomplete.
     pub(super) was_damaged: bool,
@@ -76,6 +77,9 @@ impl Audit {
 
     fn follow_change(&mut self, commit: &Commit, key: &Key, new: Option<&Header>) {
         let (slot, old) = (commit.slot, self.current(commit.slot, key).cloned());
+        if let Some(old) = &old {
+            self.note_early_end(commit, key, old);
+        }
         if old.as_ref() == new {
             // Only its marks changed.
             return;
@@ -83,7 +87,9 @@ impl Audit {
         let text = format!("node {slot} stores {}", new.map_or("nothing".to_owned(), described));
         self.story.add_at(commit.at, Some(key), text);
         let falls = old.as_ref().map(|old| old.version) > new.map(|new| new.version);
-        if let Some(new) = new.filter(|new| !self.writes.contains_key(&id(new))) {
+        // A copy of a disk may restamp a write exactly as the original did.
+        let is_lowered = falls && old.as_ref().map(|old| old.dot) == new.map(|new| new.dot);
+        if let Some(new) = new.filter(|new| is_lowered || !self.writes.contains_key(&id(new))) {
             self.check_write(commit, key, old.as_ref(), new);
         } else {
             if let Some(new) = new {
@@ -97,9 +103,6 @@ impl Audit {
             }
         }
         let (replay, holds) = (&mut self.replays[slot], new.map(id));
-        if falls && new.is_some_and(|new| replay.ids.last() == Some(&new.origin)) {
-            replay.retracted.extend(old.iter().map(|old| (commit.number, old.version.timestamp)));
-        }
         let old = old.filter(|old| new.is_none_or(|new| new.dot != old.dot));
         replay.gone.extend(old.map(|old| (old.dot, commit.number)));
         let step = Step { commit: commit.number, at: commit.at, holds, falls };
@@ -115,14 +118,12 @@ impl Audit {
                 self.violated(Some(key), &format!("on node {slot}, {} {what}", described(new)));
             }
         };
-        require(replay.ids.last() == Some(&new.origin), "came before its origin had stored it");
+        let is_restamp = old.is_some_and(|old| old.dot == new.dot);
+        let is_own = is_restamp || replay.ids.last() == Some(&new.origin);
+        require(is_own, "came before its origin had stored it");
         require(new.ancestry.knew(new.origin, at) == Knew::Yes, "does not know itself");
         let taken = replay.taken.values().next_back();
         require(taken < Some(&at), "is not later than all that the node took from others");
-        let is_restamp = old.is_some_and(|old| {
-            (old.version.uuid, old.parent) == (new.version.uuid, new.parent)
-                && old.version > new.version
-        });
         let parent = old.map(|old| old.version.uuid);
         require(is_restamp || new.parent == parent, "does not name what it replaced");
         if let Some(old) = old {
@@ -135,12 +136,9 @@ impl Audit {
                 *time > at || new.ancestry.knew(*origin, *time) != Knew::No
             };
             require(old.ancestry.entries().iter().all(knows), "forgets what its parent knew");
-            let lifetime = |header: &Header| {
-                let written = header.version.timestamp.micros();
-                header.expires_at.map(|end| i128::from(end.micros()) - i128::from(written))
-            };
-            let is_same = old.content == new.content && lifetime(old) == lifetime(new);
-            require(!is_restamp || is_same, "changed its value or lifetime with its timestamp");
+            if is_restamp && let Err(what) = self.check_restamp(commit, old, new) {
+                require(false, what);
+            }
         }
         let line = std::iter::successors(old, |write| self.replaced(write));
         let lowered: Vec<_> = line.take_while(|old| old.version > new.version).map(id).collect();
@@ -153,9 +151,11 @@ impl Audit {
             is_restamp,
             disk,
             opened: commit.opened,
+            at: commit.at,
+            now: commit.now,
             is_shared: false,
         };
-        self.writes.insert(id(new), made);
+        self.writes.entry(id(new)).or_insert(made);
     }
 
     /// Checks a record that came from a peer.
@@ -209,6 +209,11 @@ impl Audit {
         header.expires_at.is_some_and(|end| end.plus(kept) <= now)
     }
 
+    /// Returns the highest timestamp that the node's disk has received from a peer.
+    pub(super) fn taken(&self, slot: usize) -> Timestamp {
+        self.replays[slot].taken.values().next_back().copied().unwrap_or_default()
+    }
+
     /// Returns the changes to a key on the node's current disk, oldest first.
     pub(super) fn steps(&self, slot: usize, key: &Key) -> &[Step] {
         self.replays[slot].steps.get(key).map_or(&[], Vec::as_slice)
@@ -217,6 +222,15 @@ impl Audit {
     /// Returns the record on the node's disk.
     pub(super) fn current(&self, slot: usize, key: &Key) -> Option<&Header> {
         Some(&self.writes[&self.steps(slot, key).last()?.holds?].header)
+    }
+
+    /// Returns a write as it was before any restamping.
+    pub(super) fn first_made(&self, header: &Header) -> &Made {
+        let mut made = &self.writes[&id(header)];
+        while let Some(earlier) = made.replaced.filter(|_| made.is_restamp) {
+            made = &self.writes[&earlier];
+        }
+        made
     }
 
     /// Returns the record that a write replaced on its origin.
@@ -233,7 +247,7 @@ impl Audit {
     /// Checks that the node stored a write before it acknowledged it.
     pub(super) fn check_durable(&self, slot: usize, key: &Key, version: Version) {
         let mut held = self.steps(slot, key).iter().rev().filter_map(|step| step.holds);
-        if !held.any(|(_, held)| held == version) {
+        if !held.any(|(_, held, _)| held == version) {
             let what = format!("node {slot} acknowledged {version:?}, which is not on its disk");
             self.violated(Some(key), &what);
         }
@@ -287,7 +301,6 @@ impl Audit {
         }
         replay.gone.retain(|_, commit| *commit <= commits);
         replay.taken.retain(|commit, _| *commit <= commits);
-        replay.retracted.retain(|(commit, _)| *commit <= commits);
         replay.losses.retain(|loss| loss.commit <= commits);
         replay
     }

@@ -5,6 +5,7 @@ use kvs::model::{Key, Record};
 use kvs::store::{Outcome, Revision};
 
 use super::{Audit, described};
+use crate::clock::is_plausible;
 
 impl Audit {
     /// Checks a key's revisions against its `current` record and the disk's history.
@@ -54,11 +55,13 @@ impl Audit {
         let ended_by = |at| header.expires_at.is_some_and(|end| end <= at);
         let is_lost = self.is_reported(slot, header);
         let outcome = match newer {
-            Some(_) if is_lost => Outcome::Superseded,
+            Some(_) if is_lost == Some(true) => Outcome::Superseded,
+            Some(_) if is_lost.is_none() => revision.outcome,
             // The outcome depends on when the newer value was first written, which a touch hides.
             Some(_) if was_touched && header.expires_at.is_some() => revision.outcome,
             Some(newer) if ended_by(newer.version.timestamp) => Outcome::Expired,
             Some(_) => Outcome::Replaced,
+            None if header.expires_at.is_some() && !is_plausible(now) => revision.outcome,
             None if ended_by(now) => Outcome::Expired,
             None => Outcome::Current,
         };

@@ -2,10 +2,11 @@
 //! checks that the node produces exactly those.
 
 use kvs::model::ancestry::Knew;
-use kvs::model::{Header, Key, Record};
+use kvs::model::{Content, Header, Key, Record};
 use kvs::store::{Causal, Superseded, SupersededPage};
 
 use super::{Audit, described, id};
+use crate::clock::is_plausible;
 use crate::disk::Commit;
 
 /// An expected report.
@@ -16,6 +17,8 @@ pub(super) struct Loss {
     lost: Header,
     winner: Option<Header>,
     causal: Causal,
+    /// Whether the report depends on state that the auditor cannot see.
+    is_optional: bool,
 }
 
 impl Audit {
@@ -28,18 +31,52 @@ impl Audit {
         winner: Option<&Header>,
     ) {
         let is_own = self.replays[commit.slot].ids.contains(&lost.origin);
-        let has_expired = lost.expires_at.is_some_and(|end| end <= commit.now);
+        let is_time_known = is_plausible(commit.now) || lost.expires_at.is_none();
+        let has_expired = is_time_known && lost.expires_at.is_some_and(|end| end <= commit.now);
+        let mut is_optional = !is_time_known;
         let causal = match winner {
-            Some(winner) if is_own && !has_expired => self.causal(commit, key, lost, winner),
-            None if lost.is_live(commit.now) => {
+            Some(winner) if is_own && !has_expired => {
+                let causal = self.causal(commit, key, lost, winner);
+                // The node also distrusts a later ancestor if the peer has not seen the lost write.
+                let later = winner.ancestry.knew(lost.origin, lost.version.timestamp.next());
+                let is_doubtful = causal.is_none() && later == Knew::Yes;
+                is_optional |= is_doubtful;
+                if is_doubtful { Some(Causal::Concurrent) } else { causal }
+            }
+            None if !has_expired && lost.content != Content::Tombstone => {
                 Some(if is_own { Causal::Unknown } else { Causal::LetGo })
             }
             _ => None,
         };
         let Some(causal) = causal else { return };
         let (key, lost, winner) = (key.clone(), lost.clone(), winner.cloned());
-        let loss = Loss { commit: commit.number, key, lost, winner, causal };
+        let loss = Loss { commit: commit.number, key, lost, winner, causal, is_optional };
         self.replays[commit.slot].losses.push(loss);
+    }
+
+    /// Allows a report for an expired local value whose lifetime was set by a slow clock.
+    pub(super) fn note_early_end(&mut self, commit: &Commit, key: &Key, old: &Header) {
+        let has_expired = |end| end <= commit.now || !is_plausible(commit.now);
+        if !old.expires_at.is_some_and(has_expired)
+            || !self.replays[commit.slot].ids.contains(&old.origin)
+        {
+            return;
+        }
+        let mut made = &self.writes[&id(self.lifetime_setter(old))];
+        while let Some(first) = made.replaced.filter(|_| made.is_restamp) {
+            made = &self.writes[&id(self.lifetime_setter(&self.writes[&first].header))];
+        }
+        let behind = made.header.version.timestamp.since(made.now);
+        if behind > self.rules.clock_drift_max || !is_plausible(made.now) {
+            self.replays[commit.slot].losses.push(Loss {
+                commit: commit.number,
+                key: key.clone(),
+                lost: old.clone(),
+                winner: None,
+                causal: Causal::Unknown,
+                is_optional: true,
+            });
+        }
     }
 
     /// Returns the causal relation to report, if any. The node relies on the winner's ancestry, so
@@ -53,18 +90,14 @@ impl Audit {
         let knew = line.any(|write| write == lost);
         // After a rollback, a node can issue timestamps below ones it has forgotten, so the winner
         // appears to have seen them. Only the process that made the writes can tell otherwise.
-        let (slot, made, at) = (commit.slot, &self.writes[&id(lost)], lost.version.timestamp);
+        let (slot, made, at) = (commit.slot, self.first_made(lost), lost.version.timestamp);
         let can_tell = (made.disk, made.opened) == ((slot, self.disk(slot)), commit.opened)
             && !winner.ancestry.entries().contains(&(lost.origin, at));
-        // After its clock went back, a node cannot tell which of two writes came first.
-        let retracted = self.replays[slot].retracted.iter().map(|(_, at)| *at).max();
-        let known = winner.ancestry.entries().iter().find(|(origin, _)| *origin == lost.origin);
-        if known.is_some_and(|(_, known)| at < *known && Some(*known) <= retracted) {
-            return Some(Causal::Concurrent);
-        }
         let wrong = match winner.ancestry.knew(lost.origin, at) {
             Knew::Yes if !knew && can_tell => return Some(Causal::Concurrent),
-            Knew::Yes if !knew && self.disk(slot) == 0 => "is lost in silence to",
+            Knew::Yes if !knew && self.disk(slot) == 0 && !self.is_forked(key) => {
+                "is lost in silence to"
+            }
             Knew::No if knew && !self.is_forked(key) => "counts as concurrent with its successor",
             Knew::Yes => return None,
             Knew::No => return Some(Causal::Concurrent),
@@ -76,32 +109,38 @@ impl Audit {
 
     /// Checks that a commit contains one report per loss, skipping the disk's first `earlier`
     /// losses.
-    pub(super) fn check_report_count(&self, commit: &Commit, earlier: usize) {
+    pub(super) fn check_report_count(&mut self, commit: &Commit, earlier: usize) {
         let Commit { slot, reports, records, .. } = commit;
-        let due = self.replays[*slot].losses.len() - earlier;
-        if *reports != due {
+        let mut losses = self.replays[*slot].losses.split_off(earlier);
+        let due = losses.iter().filter(|loss| !loss.is_optional).count();
+        if !(due..=losses.len()).contains(reports) {
             let what = format!("a commit of node {slot} holds {reports} reports, not {due}");
             self.violated(records.first().map(|(key, _)| key), &what);
         }
+        losses.retain(|loss| !loss.is_optional || *reports > due);
+        self.replays[*slot].losses.append(&mut losses);
     }
 
     /// Checks that the node reports every loss exactly once, intact and in order.
     pub fn reports(&self, slot: usize, page: &SupersededPage) {
-        let losses = &self.replays[slot].losses;
-        for (item, loss) in page.items.iter().zip(losses) {
-            if !is_report_of(item, loss) {
-                let what = format!("node {slot} reports {item:?} instead of {loss:?}");
+        let mut items = page.items.iter().peekable();
+        for loss in &self.replays[slot].losses {
+            if items.next_if(|item| is_report_of(item, loss)).is_none() && !loss.is_optional {
+                let what = format!("node {slot} reports {:?} instead of {loss:?}", items.peek());
                 self.violated(Some(&loss.key), &what);
             }
         }
-        let (shown, due) = (page.items.len(), losses.len());
-        if page.truncated || shown != due {
-            self.violated(None, &format!("node {slot} shows {shown} reports, not {due}"));
+        if page.truncated || items.peek().is_some() {
+            self.violated(None, &format!("node {slot} has no reason to report {:?}", items.peek()));
         }
     }
 
-    pub(super) fn is_reported(&self, slot: usize, header: &Header) -> bool {
-        self.replays[slot].losses.iter().any(|loss| loss.lost == *header)
+    /// Whether the node has reported a write, if that is certain.
+    pub(super) fn is_reported(&self, slot: usize, header: &Header) -> Option<bool> {
+        match self.replays[slot].losses.iter().rfind(|loss| loss.lost == *header) {
+            Some(loss) if loss.is_optional => None,
+            loss => Some(loss.is_some()),
+        }
     }
 
     /// Counts the writes that the current disks report as having lost a merge.

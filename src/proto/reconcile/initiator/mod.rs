@@ -18,9 +18,7 @@ use crate::model::member::Report;
 use crate::model::{Dot, Key, Record};
 use crate::proto::context::Context;
 use crate::proto::digest::{Piece, ShortId, Sum};
-use crate::proto::wire::{
-    self, Child, CutRange, Given, Mode, Outline, Range, Request, Response, Wanted,
-};
+use crate::proto::wire::{Child, CutRange, Given, Mode, Outline, Range, Request, Response, Wanted};
 
 /// Session statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -360,7 +358,6 @@ impl Initiator {
     /// Validates records and queues them for merging.
     fn take<R: Replica>(&mut self, replica: &R, given: Given) -> Fallible<(), R> {
         let Given { records, outlines, .. } = given;
-        wire::check_outlines(&outlines)?;
         let headers = outlines.iter().filter_map(|(key, header)| Some((key, header.as_ref()?)));
         self.tally.records_received += (records.len() + headers.clone().count()) as u64;
         let (mut keys, mut theirs) = (Vec::new(), BTreeSet::new());

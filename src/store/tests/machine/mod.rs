@@ -309,6 +309,13 @@ impl Machine {
     }
 
     async fn sweep(&mut self) -> Result<(), String> {
+        if self.model.is_confirmed() {
+            // Do the sweep's restamping separately, to see the results before any are dropped.
+            for node in &self.nodes {
+                node.store().run(None, |group| Ok(group.restamp_future()?)).await.map_err(text)?;
+            }
+            self.model.restamp_future(&self.headers()?);
+        }
         let [expired, revived, dropped] = self.model.sweep();
         for node in &self.nodes {
             // One sweep marks a record and the next one drops it.
@@ -332,7 +339,7 @@ impl Machine {
             openings.extend(node.store().open_session(clock).await.map_err(text)?);
         }
         self.learn_actor();
-        let restamped = self.model.open(clock);
+        let restamped = self.model.open(clock, &self.headers()?);
         same("sessions opened", openings.len(), restamped.map_or(0, |_| 2))?;
         self.count(match restamped {
             None => "clocks disagree",
@@ -360,6 +367,15 @@ impl Machine {
         self.model.let_go(&key, is_full.then(|| usize::try_from(log.len()).unwrap()));
         self.met.note(&self.model, &[]);
         Ok(())
+    }
+
+    fn headers(&self) -> Result<model::Headers, String> {
+        let mut headers = model::Headers::new();
+        for key in self.model.records.keys() {
+            let record = self.nodes[0].store().record_now(key).map_err(text)?;
+            headers.extend(record.map(|record| (key.clone(), record.header)));
+        }
+        Ok(headers)
     }
 
     fn learn_actor(&mut self) {
@@ -799,25 +815,4 @@ fn one_history() {
 #[test]
 fn a_safety_copy_does_not_evict_the_report_of_a_lost_write() {
     play_seed(3_369_727_865);
-}
-
-/// Random histories rarely reach this case.
-#[test]
-fn a_write_that_loses_to_a_retracted_timestamp_is_reported() {
-    use steps::{Knows, Move, Name, Remote, Shape, When};
-    let lifetime = crate::store::Lifetime::Unbounded;
-    let (shape, name) = (Shape::Put { text: 0, size: 1, json: true, lifetime }, Name::Shared(0));
-    let write = Step::Write { key: 0, shape: shape.clone(), conditions: vec![], name: Name::None };
-    let (when, knows) = (When::FromNow(1_000_000), Knows::All);
-    let winner = Remote::New { key: 0, when, node: 0, name, shape, knows };
-    for retraction in [write.clone(), Step::Session { skew: 0, gone: None }] {
-        let steps = [
-            write.clone(),
-            Step::Clock(Move::By(-7_200_000_000)),
-            retraction,
-            Step::Reopen { history_depth: 3, blob_threshold_bytes: 64 },
-            Step::Remote(vec![winner.clone()]),
-        ];
-        assert!(played(&steps, Bounds::of_seed(1)).unwrap().contains_key("superseded"));
-    }
 }

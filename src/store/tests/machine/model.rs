@@ -71,6 +71,10 @@ pub(super) struct Held {
     in_txn: bool,
     /// Lost to a concurrent write.
     superseded: bool,
+    /// Its lifetime was set while the clock was behind.
+    ends_early: bool,
+    /// The timestamp of the earlier write that set its lifetime.
+    lifetime_set_at: Option<Timestamp>,
 }
 
 /// A replaced record.
@@ -117,6 +121,9 @@ pub(super) struct Lost {
     winner: Option<Header>,
 }
 
+/// The headers that the real store has.
+pub(super) type Headers = BTreeMap<Key, Header>;
+
 /// A change in the feed.
 pub(super) type Told = (Key, Header, Cause);
 
@@ -130,8 +137,6 @@ pub(super) struct Model {
     pub shared_to: Timestamp,
     /// An upper bound on the timestamps of local writes.
     latest: Timestamp,
-    /// The greatest timestamp that a local write has replaced with a lower one.
-    retracted: Timestamp,
     /// The current time according to the most recent peer.
     peer_clock: Option<Timestamp>,
     /// The sweep's latest clock reading, and the earlier of its last two readings.
@@ -160,7 +165,6 @@ impl Model {
             high: Timestamp::ZERO,
             shared_to: Timestamp::ZERO,
             latest: Timestamp::ZERO,
-            retracted: Timestamp::ZERO,
             peer_clock: None,
             readings: (None, Timestamp::ZERO),
             actor: 0,
@@ -186,6 +190,15 @@ impl Model {
 
     fn agrees(&self, peer_clock: Timestamp) -> bool {
         self.now.distance(peer_clock) <= self.rules.clock_drift_max
+    }
+
+    pub(super) fn is_confirmed(&self) -> bool {
+        self.peer_clock.is_some_and(|clock| self.agrees(clock))
+    }
+
+    /// Later timestamps lie in the future.
+    fn limit(&self) -> Timestamp {
+        self.high.next().max(self.now.plus(self.rules.clock_drift_max))
     }
 
     /// Records a timestamp that a peer may have seen.
@@ -434,9 +447,9 @@ impl Model {
         let replaced = held.as_ref().map(|held| held.version.timestamp);
         let replaced = replaced.filter(|at| *at <= self.now.plus(self.rules.clock_drift_max));
         let timestamp = self.now.max(self.high.next()).max(replaced.unwrap_or_default().next());
+        let may_share = self.is_confirmed() && self.latest <= self.limit();
         self.latest = self.latest.max(timestamp);
-        if self.peer_clock.is_some_and(|clock| self.agrees(clock)) || timestamp == self.high.next()
-        {
+        if may_share || timestamp == self.high.next() {
             self.shared_to = self.shared_to.max(timestamp);
         }
         let end = |lifetime: &Lifetime| match lifetime {
@@ -475,6 +488,20 @@ impl Model {
         if let (Change::Touch(_), Some(before)) = (change, self.records.get(key)) {
             held.touched = before.touched + 1;
         }
+        if let Change::Put { lifetime, .. } | Change::Touch(lifetime) = change
+            && expires_at.is_some()
+        {
+            if *lifetime == Lifetime::Keep {
+                let before = &self.records[key];
+                let set_at =
+                    before.lifetime_set_at.unwrap_or(before.record.header.version.timestamp);
+                held.ends_early = before.ends_early;
+                held.lifetime_set_at = (!may_share).then_some(set_at);
+            } else {
+                let is_behind = self.high.since(self.now) > self.rules.clock_drift_max;
+                held.ends_early = is_behind && !self.is_confirmed();
+            }
+        }
         self.replace(key, held, Cause::Client);
         header
     }
@@ -485,7 +512,12 @@ impl Model {
             && self.expired(&held.record.header)
             && !held.marked
         {
-            self.feed.push((key.clone(), held.record.header.clone(), Cause::Expiry));
+            let header = held.record.header.clone();
+            let behind = header.version.timestamp.since(self.now);
+            if held.ends_early && behind <= self.rules.clock_drift_max {
+                self.lose(key, Causal::Unknown, None);
+            }
+            self.feed.push((key.clone(), header, Cause::Expiry));
         }
     }
 
@@ -499,9 +531,6 @@ impl Model {
         held.apart = is_large.then(|| header.hash());
         let touched = held.touched;
         let Some(old) = self.records.insert(key.clone(), held) else { return };
-        if by < old.record.header.version {
-            self.retracted = self.retracted.max(old.record.header.version.timestamp);
-        }
         let history = self.history.entry(key.clone()).or_default();
         if touched > 0 {
             // The stored value is reused.
@@ -557,10 +586,6 @@ impl Model {
         let causal = match entry {
             // A later local timestamp can only date from before the disk was rolled back.
             Some((_, at)) if is_fresh && *at > header.version.timestamp => Causal::Concurrent,
-            // It may also date from before the clock was set back.
-            Some((_, at)) if *at <= self.retracted && *at > header.version.timestamp => {
-                Causal::Concurrent
-            }
             Some((_, timestamp)) if *timestamp >= header.version.timestamp => return,
             None if header.version.timestamp <= winner.ancestry.cut_through() => Causal::Unknown,
             _ => Causal::Concurrent,
@@ -615,19 +640,27 @@ impl Model {
     /// Updates the expiry marks and drops old dead records. Returns the number of records expired,
     /// revived and dropped.
     pub(super) fn sweep(&mut self) -> [u64; 3] {
-        let (now, mut told) = (self.now, Vec::new());
-        for (key, held) in &mut self.records {
-            let header = &held.record.header;
-            if held.marked != header.expires_at.is_some_and(|at| at <= now) {
-                held.marked = !held.marked;
-                let cause = if held.marked { Cause::Expiry } else { Cause::Revival };
-                told.push((key.clone(), header.clone(), cause));
+        let now = self.now;
+        let mut due = Vec::new();
+        for (key, held) in &self.records {
+            if held.marked != self.expired(&held.record.header) {
+                due.push((held.record.header.expires_at, key.clone()));
             }
         }
-        told.sort_by_key(|(key, header, _)| (header.expires_at, key.clone()));
-        let expired = told.iter().filter(|(.., cause)| *cause == Cause::Expiry).count();
-        let revived = told.len() - expired;
-        self.feed.append(&mut told);
+        due.sort();
+        let mut revived = 0;
+        for (_, key) in &due {
+            self.announce_expiry(key);
+            let held = self.records.get_mut(key).unwrap();
+            if held.marked {
+                self.feed.push((key.clone(), held.record.header.clone(), Cause::Revival));
+                revived += 1;
+            }
+            held.marked = !held.marked;
+            held.ends_early = false;
+            held.superseded = false;
+        }
+        let expired = due.len() - revived;
 
         self.readings.0.get_or_insert(now);
         let age = now.min(if self.rules.others { self.high } else { self.readings.1 });
@@ -640,38 +673,56 @@ impl Model {
     }
 
     /// Opens a session, if the clocks agree. Returns how many records were restamped.
-    pub(super) fn open(&mut self, peer_clock: Timestamp) -> Option<usize> {
+    pub(super) fn open(&mut self, peer_clock: Timestamp, stored: &Headers) -> Option<usize> {
         if !self.agrees(peer_clock) {
             return None;
         }
         self.peer_clock = Some(peer_clock);
-        let limit = self.high.max(self.now.plus(self.rules.clock_drift_max));
-        let written = |held: &Held| held.record.header.version.timestamp;
-        let mut future = self.records.clone();
-        future.retain(|_, held| written(held) > limit);
-        for key in future.keys() {
-            self.restamp(key);
-        }
-        if self.latest > limit {
-            self.latest = self.records.values().map(written).max().unwrap_or_default();
-        }
+        let restamped = self.restamp_future(stored);
         self.share(self.latest);
         self.high = self.high.max(self.now.min(peer_clock));
-        Some(future.len())
+        Some(restamped)
     }
 
-    fn restamp(&mut self, key: &Key) {
+    /// Restamps what lies in the future and returns the number of records. The new times depend on
+    /// which clock steps the store noticed, so they are copied from `stored` and only bounded here.
+    pub(super) fn restamp_future(&mut self, stored: &Headers) -> usize {
+        let limit = self.limit();
+        if self.latest <= limit {
+            return 0;
+        }
+        let written = |held: &Held| held.record.header.version.timestamp;
+        let mut future = self.records.clone();
+        future.retain(|_, held| written(held) > limit || held.lifetime_set_at > Some(limit));
+        for key in future.keys() {
+            self.restamp(key, &stored[key]);
+        }
+        self.latest = self.records.values().map(written).max().unwrap_or_default();
+        future.len()
+    }
+
+    fn restamp(&mut self, key: &Key, new: &Header) {
         self.announce_expiry(key);
-        let at = self.now.max(self.high.next());
-        self.share(at);
+        let at = new.version.timestamp;
+        let limit = self.limit();
+        let is_expired = self.expired(new);
         let held = self.records.get_mut(key).unwrap();
         let header = &mut held.record.header;
-        self.retracted = self.retracted.max(header.version.timestamp);
-        let ahead = header.version.timestamp.since(at);
-        header.expires_at = header.expires_at.map(|end| end.minus(ahead));
+        let written_at = header.version.timestamp;
+        let latest = if written_at > limit { self.now } else { written_at.next() };
+        assert!(self.high < at && at <= latest.max(self.high.next()), "{key} is now dated {at}");
+        if held.lifetime_set_at.unwrap_or(written_at) > limit {
+            assert!(new.expires_at < header.expires_at || header.expires_at <= Some(limit));
+            header.expires_at = header.expires_at.and(new.expires_at);
+            held.lifetime_set_at = None;
+        }
         header.ancestry = Ancestry::after_write(Some(&header.ancestry), header.origin, at);
-        (header.version.timestamp, held.marked) = (at, false);
-        self.feed.push((key.clone(), header.clone(), Cause::Client));
+        header.version.timestamp = at;
+        held.marked = is_expired;
+        held.ends_early &= !is_expired;
+        held.superseded = false;
+        let cause = if is_expired { Cause::Expiry } else { Cause::Client };
+        self.feed.push((key.clone(), header.clone(), cause));
         if held.touched == 0
             && let Some(old) = self.history.get_mut(key).and_then(|all| all.first_mut())
         {
@@ -723,9 +774,17 @@ pub(super) fn dies_at(header: &Header) -> Option<Timestamp> {
 }
 
 fn held_as(record: Record, in_txn: bool) -> Held {
-    let (displaced_twin, marked, superseded) = (false, false, false);
-    let (apart, touched) = (None, 0);
-    Held { record, displaced_twin, marked, apart, touched, in_txn, superseded }
+    Held {
+        record,
+        displaced_twin: false,
+        marked: false,
+        apart: None,
+        touched: 0,
+        in_txn,
+        superseded: false,
+        ends_early: false,
+        lifetime_set_at: None,
+    }
 }
 
 /// Whether a peer rewrote a live record with the same value.
