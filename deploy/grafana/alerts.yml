@@ -79,8 +79,16 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "The clocks of {{ $labels.instance }} and another member disagree"
+          summary: "The clock of {{ $labels.instance }} is wrong or disagrees with another member's"
           description: "Fix the wrong clock (NTP). The nodes stop exchanging data if the skew exceeds sync.clock_drift_max."
+
+      - alert: KvsTimestampsAhead
+        expr: kvs_high_ahead_seconds > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Timestamps on {{ $labels.instance }} are far ahead of its clock"
+          description: "Conflicts are no longer decided by time. See 'Timestamps are in the future' in deploy/README.md."
 
       - alert: KvsDiskFills
         expr: kvs_storage_free_bytes < 2e9 or predict_linear(kvs_storage_free_bytes[6h], 86400) < 0
