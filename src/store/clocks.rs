@@ -78,6 +78,11 @@ impl Shared {
         Some(advanced(period.last, self.clock.instant()))
     }
 
+    /// Whether the clock has run without a step since it showed `then`.
+    pub(super) fn is_steady_since(&self, then: Timestamp) -> bool {
+        lock(&self.clocks).periods.front().is_some_and(|period| period.first <= then)
+    }
+
     /// Whether this node may exchange data with the peer that gave `reading`, while the local clock
     /// shows `clock`.
     pub(super) fn confirms(&self, reading: ClockReading, clock: Timestamp) -> bool {

@@ -2,7 +2,7 @@
 //!
 //! A delete alone frees nothing: the value moves to the key's history, and the engine keeps even
 //! removed entries until later writes cause a compaction. A node that rejects writes for lack of
-//! space would therefore never recover. Dead records themselves are kept, because merges need them.
+//! space would therefore never recover. The sweep drops the dead records themselves.
 
 use std::time::Duration;
 
@@ -22,10 +22,11 @@ impl Store {
             loop {
                 self.shared.clock.tick(pause).await;
                 let is_low = matches!(self.obstacle(), Some(Obstacle::Low { .. }));
+                let has_garbage = std::mem::take(&mut self.shared.disk().has_garbage);
                 // Expiry only changes the feed, and dropping a dead record only the fingerprint.
                 let state = Some((self.feed_position(), self.fingerprint()));
                 let began = self.shared.clock.instant();
-                if !is_low || state == reclaimed {
+                if !(is_low || has_garbage) || state == reclaimed {
                     pause = CHECK_EVERY;
                 } else if let Err(error) = self.reclaim(stop.clone()).await {
                     pause = PAUSE_MAX.min(pause * 2);

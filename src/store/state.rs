@@ -98,12 +98,23 @@ pub(super) struct DiskState {
     checked: Option<Obstacle>,
     /// Set while the writer is reopening storage: `Full`, `Failed` or `Damaged`.
     recovering: Option<Obstacle>,
+    /// How much more can be stored before the disk counts as low.
+    pub headroom: u64,
+    /// Set when dead records were dropped to make room, which takes a compaction too.
+    pub has_garbage: bool,
     metrics: Arc<Metrics>,
 }
 
 impl DiskState {
     pub fn new(free_bytes_min: u64, metrics: Arc<Metrics>) -> Self {
-        Self { free_bytes_min, checked: None, recovering: None, metrics }
+        Self {
+            free_bytes_min,
+            checked: None,
+            recovering: None,
+            headroom: u64::MAX,
+            has_garbage: false,
+            metrics,
+        }
     }
 
     pub fn obstacle(&self) -> Option<Obstacle> {
@@ -138,8 +149,9 @@ impl DiskState {
                 self.metrics.storage_free_bytes.set(shown);
                 // The margin keeps the state from flapping around the limit.
                 let margin = if was_low { free_bytes_min / 8 } else { 0 };
-                (free_bytes < free_bytes_min.saturating_add(margin))
-                    .then_some(Obstacle::Low { free_bytes_min })
+                let needed = free_bytes_min.saturating_add(margin);
+                self.headroom = free_bytes.saturating_sub(needed);
+                (free_bytes < needed).then_some(Obstacle::Low { free_bytes_min })
             }
         };
         self.metrics.storage_writable.set(self.obstacle().is_none().into());

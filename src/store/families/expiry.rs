@@ -282,10 +282,14 @@ impl Group<'_> {
         let (age, kept) = (self.age_clock(), settings.tombstones_kept);
         let step = Timestamp::ZERO.plus(kept.min(DROP_STEP)).micros().max(1);
         let cutoff = Timestamp::saturating(age.minus(kept).micros() / step * step);
+        let headroom = self.shared.disk().headroom;
         let is_over_limit = |group: &mut Self| group.totals().dead_bytes > settings.dead_bytes_max;
-        let to = if is_over_limit(self) { Timestamp::MAX } else { cutoff };
+        // Dead records make room before live ones are refused.
+        let is_in_the_way = |group: &mut Self| group.totals().dead_bytes > headroom;
+        let to = if is_over_limit(self) || is_in_the_way(self) { Timestamp::MAX } else { cutoff };
         // A value that expired more recently may still be live by a peer's clock.
-        let expired_to = to.min(age.minus(settings.clock_drift_max));
+        let expired_everywhere = age.minus(settings.clock_drift_max);
+        let expired_to = to.min(if is_in_the_way(self) { self.now } else { expired_everywhere });
         let (mut dead, mut due) = (Vec::new(), *self.due());
         for (family, to) in [(Family::Tombstones, to), (Family::Expired, expired_to)] {
             let start = due.start(family);
@@ -296,11 +300,23 @@ impl Group<'_> {
         dead.sort_unstable();
         let mut work = 0;
         for entry @ (at, key, family) in &dead {
-            let should_drop = *at <= cutoff || is_over_limit(self);
+            let is_due = *at <= cutoff || is_over_limit(self);
+            let makes_room = is_in_the_way(self);
+            let should_drop = if *family == Family::Tombstones {
+                // Give the peers a moment to receive it.
+                is_due || (makes_room && self.now.since(*at) > settings.clock_drift_max)
+            } else if *at <= expired_everywhere {
+                is_due || makes_room
+            } else {
+                makes_room && self.has_had_its_lifetime(key)
+            };
             if !should_drop || work >= SWEEP_MAX as u64 {
                 swept.more |= should_drop;
                 due.add(*family, *at);
             } else if let Some(stored) = self.listed(entry)? {
+                if makes_room {
+                    self.shared.disk().has_garbage = true;
+                }
                 // `remove` reads revisions that may have large values, and an error there would fail
                 // the whole group. One bad disk block must not stop values from ever being marked.
                 if stored.revisions.large > 0 {
@@ -314,6 +330,15 @@ impl Group<'_> {
         }
         *self.due() = due;
         Ok(())
+    }
+
+    /// Whether this process set the lifetime of an expired value and saw it run out on a steady
+    /// clock. The value is then dead even if that clock is wrong.
+    fn has_had_its_lifetime(&mut self, key: &Key) -> bool {
+        let Ok(Some(stored)) = self.current(key) else { return false };
+        let actor = self.pending.stamps.last.map(|last| last.actor);
+        Some(stored.header.dot.actor) == actor
+            && self.shared.is_steady_since(stored.lifetime_set_at())
     }
 
     /// Drops the histories of the next records in an index. Returns how many there were and where

@@ -149,6 +149,27 @@ async fn deleting_makes_room(value_bytes: usize, deletes_first: bool) {
 }
 
 #[tokio::test]
+async fn expired_values_make_room_for_new_ones() {
+    let mut place = Site::alone().place("n1", &[]);
+    let Ok(disk) = SmallDisk::new(place.dir.join("disk"), 300) else { return };
+    place.set("node.data_dir", disk.0.join("data").to_str().expect("text"));
+    place.bear("the disk is almost full");
+    let mut node = place.start().await;
+    node.client.put("/kv/kept?ttl=1h", "x").await.expect(201);
+    // This is more than the whole disk. A burst can still be refused before its values expire.
+    let value = noise(1 << 20, 1);
+    for n in 0..320 {
+        eventually(SOON, "there is room", async || {
+            let put = node.client.put(&format!("/kv/{n}?ttl=1s"), value.clone()).await;
+            ensure(put.status == 201, || put.text())
+        })
+        .await;
+    }
+    node.client.get("/kv/kept").await.expect(200);
+    node.stop().await;
+}
+
+#[tokio::test]
 async fn deleting_large_values_makes_room() {
     deleting_makes_room(1 << 20, false).await;
 }
