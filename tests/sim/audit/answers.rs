@@ -70,7 +70,9 @@ impl Audit {
         if written.previous != previous.map(|it| (it.version.uuid, it.version.timestamp)) {
             self.violated(key, "the answer and the disk name different parents");
         }
-        if self.lived(attempt, parent) == Some(previous.is_none()) {
+        // With a reused request id, the response may date from an attempt under another clock.
+        let is_sure = !self.retries.is_shared(written.header.version.uuid);
+        if is_sure && self.lived(attempt, parent) == Some(previous.is_none()) {
             self.violated(key, "a write took a live value for dead, or a dead one for live");
         }
         if previous.is_none() && needs_value(write) {
