@@ -263,6 +263,7 @@ impl PeerLinks {
             let since = self.shared.clock.instant().into_std();
             self.running.insert(id, PeerTask { member: member.clone(), since, orders, task });
         }
+        self.shared.store.set_absent(self.absent().len());
     }
 
     /// Detects duplicate names and logs each conflict once. The newer member is rejected, even if

@@ -37,6 +37,8 @@ pub(super) struct Clocks {
     periods: VecDeque<Period>,
     /// The latest reading from each connected peer.
     peers: BTreeMap<NodeId, ClockReading>,
+    /// The number of members that are away, whose clocks are unknown.
+    absent: usize,
 }
 
 impl Shared {
@@ -90,6 +92,13 @@ impl Shared {
         self.settings.clocks_agree(clock, peer) && self.clock_error(clock).is_none()
     }
 
+    /// Whether the members that are away could outnumber this node and its peers. After a power
+    /// cut, the first nodes to start may be the ones that share a wrong clock.
+    pub(super) fn may_be_outnumbered(&self) -> bool {
+        let clocks = lock(&self.clocks);
+        clocks.absent > 1 + clocks.peers.len()
+    }
+
     /// See [`Store::clock_error`].
     pub(super) fn clock_error(&self, clock: Timestamp) -> Option<String> {
         if !self.settings.is_plausible(clock) {
@@ -133,6 +142,11 @@ impl Store {
             Some(clock) => peers.insert(peer, (clock, self.shared.clock.instant())),
             None => peers.remove(&peer),
         };
+    }
+
+    /// Records how many members are away.
+    pub fn set_absent(&self, members: usize) {
+        lock(&self.shared.clocks).absent = members;
     }
 
     /// Returns an explanation if the local clock is implausible or outnumbered. The node then

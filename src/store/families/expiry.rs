@@ -37,7 +37,7 @@ const SWEEP_EVERY: Duration = Duration::from_secs(1);
 const DUE_COUNTED_MAX: usize = 10_000;
 /// The age cutoff advances in steps of this length, so that all nodes drop the same records.
 const DROP_STEP: Duration = Duration::from_secs(60);
-/// A node with no peers trusts the earlier of two clock readings taken this far apart.
+/// A node with too few peers trusts the earlier of two clock readings taken this far apart.
 const READINGS_APART: Duration = Duration::from_secs(300);
 
 /// Returns the key of an entry in any of the three indexes.
@@ -375,7 +375,13 @@ impl Group<'_> {
         if instant - at >= READINGS_APART {
             (due.trusted, due.reading) = (shown.min(now), Some((now, instant)));
         }
-        now.min(if self.shared.others.load(Ordering::Relaxed) { high } else { due.trusted })
+        if !self.shared.others.load(Ordering::Relaxed) {
+            now.min(due.trusted)
+        } else if self.shared.may_be_outnumbered() {
+            now.min(due.trusted).min(high)
+        } else {
+            now.min(high)
+        }
     }
 
     /// Returns the record that an index entry points to, or deletes the entry if it is stale.

@@ -107,3 +107,19 @@ async fn a_lone_node_needs_two_plausible_readings_five_minutes_apart() {
     assert_eq!(dropped(store).await, 1);
     opened.close();
 }
+
+#[tokio::test]
+async fn a_minority_waits_five_minutes_before_it_trusts_its_clocks() {
+    let clock = Fixed::still(START, 1);
+    let opened = Opened::new(Arc::new(Memory::default()), &clock);
+    let store = &opened.store;
+    store.write(lasting("a", b"1", seconds(3600))).await.unwrap();
+    store.set_absent(3);
+    meet_at(store, &clock, START + YEAR).await;
+    for minute in 0..5 {
+        assert_eq!(dropped(store).await, 0, "after {minute} min");
+        clock.pass(MINUTE);
+    }
+    assert_eq!(dropped(store).await, 1);
+    opened.close();
+}
