@@ -131,6 +131,13 @@ impl Shared {
     pub(super) fn check_name(&self, peer: &Member) -> Result<(), StreamError> {
         let members = self.members.borrow();
         let Some(rival) = peer.rival(&members) else { return Ok(()) };
+        if peer.shares_address(rival) {
+            let why = format!(
+                "{} has a new id; syncing resumes once its old one is marked down",
+                peer.name
+            );
+            return Err(StreamError::Refused(why));
+        }
         Err(StreamError::Refused(format!(
             "an older member named {} is running (id {}, at {}); change the newer node's \
              node.name and certificate, or stop the older one and wait until it is marked down",
