@@ -26,8 +26,8 @@ Examples:
   kvs export --from /var/backups/kvs/monday app | kvs import - --if-absent
       Undo a delete by copying the missing values from a backup. Nothing has to be stopped.
 
-With --from, the directory is never modified and may be read-only. If it is damaged, the command
-exports everything it can read, lists the problems, omits the end marker and exits with status 1.";
+With --from, the directory is never modified and may be read-only. If some values are damaged, the
+command exports the others, lists the problems, omits the end marker and exits with status 1.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
@@ -41,7 +41,13 @@ pub struct Export {
 
 /// Prints the same lines as an export from a node that had this data at `now`.
 pub fn export_dir(dir: &Path, prefix: &Prefix, now: Timestamp, out: &mut Output<'_>) -> Result {
-    let engine = verify::open(dir, "export")?;
+    let engine = verify::open(dir, "export").map_err(|error| match error {
+        CliError::Failed { .. } => error.context(|_| {
+            let dir = dir.display();
+            format!("{dir} is too damaged to open; run `kvs repair` on a copy, and export that")
+        }),
+        error => error,
+    })?;
     let counter = Counter::unless_printing("exported");
     let mut items = 0;
     let mut printed = Ok(());

@@ -27,7 +27,7 @@ use crate::proto::reconcile::SessionLimits;
 use crate::proto::secret::Secret;
 use crate::replication::{Replication, SyncRequest};
 use crate::store::identity::OpenError;
-use crate::store::repair::repair;
+use crate::store::repair::{check_commits, repair};
 use crate::store::rocks::{Rocks, RocksSettings, database_dir};
 use crate::store::writer::Writer;
 use crate::store::{self, NodeMode, Store};
@@ -166,7 +166,7 @@ fn open_store(
     let rocks = RocksSettings { cache_bytes, data_files_max, sync };
     let database = database_dir(dir).map_err(|error| failed(error.to_string()))?;
     let open = || -> Result<_, OpenError> {
-        let engine = Rocks::open_with(&database, rocks)?;
+        let engine = Rocks::open_checked(&database, rocks, check_commits)?;
         let settings = store::Settings {
             blob_threshold_bytes: config.storage.blob_threshold_bytes,
             clock_drift_max: config.sync.clock_drift_max,
@@ -204,7 +204,7 @@ fn open_store(
             let done = Rocks::open_damaged(&database, rocks).and_then(|it| repair(&it, clock));
             let done = done.map_err(|error| failed(format!("{why}; cannot repair it: {error}")))?;
             let old_files = done.old_files.as_deref().unwrap_or(dir).display();
-            tracing::error!(%old_files, "repaired the database, and a peer must fill it: {done}");
+            tracing::error!(%old_files, "repaired the database and will fetch the rest from a peer; {done}");
             open()
         }
         opened => opened,

@@ -128,7 +128,9 @@ impl Bootstrap {
         if let Some(absent) = absent.filter(|_| !self.serve_alone) {
             words.extend(absent.iter().map(|name| format!("{name} may have data and is away")));
             if absent.is_empty() && candidates.is_empty() {
-                words.push("this node may lack data, and it knows no other member".to_owned());
+                let alone = "this node may lack data and knows no other member that could send it; \
+                             if it has a backup, restore that";
+                words.push(alone.to_owned());
             }
         }
         if waited && words.is_empty() {

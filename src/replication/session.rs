@@ -138,7 +138,7 @@ impl Attempt {
                 Step::ApplyOutlines(outlines) => {
                     self.merge(shared, exchange, Vec::new(), outlines).await?;
                 }
-                // The peer would take the session for a whole one. Finishing it here reports why not.
+                // With `End`, the peer would treat the session as whole. `finish` returns the error.
                 Step::Send(Request::End { .. }) if shared.store.damage().is_some() => {
                     return Ok(Report::default());
                 }

@@ -284,8 +284,7 @@ impl Store {
     fn scrub(&self, family: Family, from: &[u8]) -> Option<Vec<u8>> {
         let mut bytes = 0;
         let mut next = None;
-        // The engine remembers any damage for the writer.
-        let _ = self.shared.engine.scan(family, from, None, &mut |key, value| {
+        let read = self.shared.engine.scan(family, from, None, &mut |key, value| {
             bytes += key.len() + value.len();
             if bytes < SCRUB_STEP_BYTES {
                 return ControlFlow::Continue(());
@@ -293,6 +292,10 @@ impl Store {
             next = Some(only(key).end);
             ControlFlow::Break(())
         });
-        next
+        match read {
+            // The engine remembers damage for the writer. Anything else is worth another try.
+            Err(error) if !error.is_damage() => Some(from.to_vec()),
+            _ => next,
+        }
     }
 }

@@ -117,7 +117,7 @@ struct Shared {
     watchers: Mutex<Watchers>,
     witnesses: Mutex<Witnesses>,
     clocks: Mutex<Clocks>,
-    /// How often storage has been reopened. A session must not outlive one of those.
+    /// The number of reopenings. Each one ends all sessions.
     reopenings: AtomicU64,
     /// How many records have been removed without a replacement.
     removed: AtomicU64,
@@ -170,7 +170,8 @@ impl Store {
     ) -> Result<(Self, Writer), OpenError> {
         match Self::load(engine.clone(), clock.clone(), metrics.clone(), settings) {
             Err(OpenError::Storage(why)) if why.is_damage() => {
-                repair::rebuild(engine.as_ref(), &ElementKey::new(&settings.digest_key), &why)?;
+                tracing::error!(%why, "found damage; checking all records");
+                repair::rebuild(engine.as_ref(), &ElementKey::new(&settings.digest_key))?;
                 Self::load(engine, clock, metrics, settings)
             }
             opened => opened,

@@ -43,7 +43,7 @@ pub struct Repaired {
     pub counts: Counts,
     /// What could not be read. Keys in these ranges may be missing or have an earlier value.
     pub damage: Damage,
-    /// Why there is no telling which records are missing, if there isn't.
+    /// Set if an unknown number of records may be missing.
     pub doubt: Option<StorageError>,
     /// The other kinds of data of which some was lost.
     pub dropped: BTreeSet<Family>,
@@ -77,19 +77,23 @@ impl fmt::Display for Repaired {
     }
 }
 
-/// Rebuilds a database whose records, context and metadata are sound. `why` is logged.
+/// Checks that there is no gap in the chain of commits.
+///
+/// # Errors
+/// Fails with [`StorageError::is_damage`] if there is, or on a storage error.
+pub fn check_commits(engine: &dyn Engine) -> Result<(), StorageError> {
+    Marker::load(engine).map(drop)
+}
+
+/// Rebuilds a database whose records, context and metadata are sound.
 ///
 /// Fails with [`StorageError::is_damage`] if they are not, and changes nothing then.
-pub(super) fn rebuild(
-    engine: &dyn Engine,
-    digest_key: &ElementKey,
-    why: &StorageError,
-) -> Result<(), StorageError> {
+pub(super) fn rebuild(engine: &dyn Engine, digest_key: &ElementKey) -> Result<(), StorageError> {
     let marker = Marker::load(engine)?;
     Knowledge::load(engine)?;
     let mut done = Repaired::default();
     engine.replace(false, &mut |target| {
-        let mut copy = Copy::new(target, &mut done);
+        let mut copy = NewDatabase::new(target, &mut done);
         let mut sum = Sum::default();
         let mut damage = Damage::default();
         survey(engine, damage::all_keys(), &mut damage, &mut |key, stored, value| {
@@ -113,7 +117,7 @@ pub(super) fn rebuild(
         copy.step()?;
         last.commit()
     })?;
-    tracing::error!(%why, "rebuilt the database, and watchers must read their keys again: {done}");
+    tracing::error!("rebuilt the database and reset its watchers; {done}");
     Ok(())
 }
 
@@ -122,12 +126,12 @@ pub(super) fn rebuild(
 /// # Errors
 /// Fails on a full disk or a storage error other than damage, and changes nothing then.
 pub fn repair(engine: &dyn Engine, clock: &Clock) -> Result<Repaired, StorageError> {
-    let mut done =
-        Repaired { doubt: or_damage(Marker::load(engine))?.err(), ..Repaired::default() };
+    let marker = or_damage(Marker::load(engine))?;
+    let mut done = Repaired { doubt: marker.clone().err(), ..Repaired::default() };
     let remains = if done.doubt.is_some() { engine.remains()? } else { None };
     let source = remains.as_deref().unwrap_or(engine);
     done.old_files = engine.replace(true, &mut |target| {
-        let mut copy = Copy::new(target, &mut done);
+        let mut copy = NewDatabase::new(target, &mut done);
         copy.records(source)?;
         let mut last = Batch::new(target);
         copy.logs(source, &mut last)?;
@@ -137,18 +141,23 @@ pub fn repair(engine: &dyn Engine, clock: &Clock) -> Result<Repaired, StorageErr
         let cluster = meta::get::<Identity>(target, meta::IDENTITY)?.and_then(|old| old.cluster);
         commit_meta(target, Identity::draw(clock, cluster).entries(target)?)
     })?;
+    if let Ok(marker) = marker
+        && done.damage.is_empty()
+    {
+        done.doubt = marker.check_count(done.counts.keys + done.counts.tombstones).err();
+    }
     Ok(done)
 }
 
 /// A new database that is being filled.
-struct Copy<'a> {
+struct NewDatabase<'a> {
     target: &'a dyn Engine,
     batch: Batch<'a>,
     totals: Totals,
     done: &'a mut Repaired,
 }
 
-impl<'a> Copy<'a> {
+impl<'a> NewDatabase<'a> {
     fn new(target: &'a dyn Engine, done: &'a mut Repaired) -> Self {
         Self { target, batch: Batch::new(target), totals: Totals::default(), done }
     }

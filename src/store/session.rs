@@ -301,13 +301,10 @@ impl Exchange {
         records: Vec<(Key, Record)>,
         outlines: Vec<Outline>,
     ) -> Result<Applied, ExchangeError> {
-        let applied = self.merge(records, outlines, true).await?;
+        let applied = self.merge(records, outlines, !self.is_guard_lifted()).await?;
         self.unseen = self.unseen.saturating_sub(applied.announced);
         self.spared.extend(applied.spared.iter().cloned());
-        let spared = self.spared.len() as u64;
-        // Removals with a reason don't wait for the end, so that brief sessions make progress.
-        let is_explained = !self.is_suspect && self.passed + spared <= self.unseen;
-        if spared > SPARED_MAX || (is_explained && self.spared.len() >= LET_GO_STEP) {
+        if self.spared.len() as u64 > SPARED_MAX {
             self.judge_spared().await?;
         }
         Ok(applied)
@@ -327,14 +324,17 @@ impl Exchange {
         Ok(applied.require_all()?)
     }
 
+    fn is_guard_lifted(&self) -> bool {
+        *lock(&self.store.shared.lets_go_until) >= Some(self.opened_at)
+    }
+
     /// Removes the spared values, unless that trips the guard.
     async fn judge_spared(&mut self) -> Result<(), ExchangeError> {
         let mut spared = std::mem::take(&mut self.spared);
         let count = spared.len() as u64;
         let explained = if self.is_suspect { 0 } else { self.unseen };
-        let is_allowed = *lock(&self.store.shared.lets_go_until) >= Some(self.opened_at);
         let is_too_many = self.passed + count > explained.saturating_add(self.tolerated);
-        if self.held_back > 0 || (count > 0 && is_too_many && !is_allowed) {
+        if self.held_back > 0 || (count > 0 && is_too_many && !self.is_guard_lifted()) {
             self.held_back += count;
             return Ok(());
         }

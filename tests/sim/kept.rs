@@ -181,7 +181,10 @@ fn nodes_that_swept_and_nodes_that_did_not_hold_the_same() {
 #[test]
 fn a_write_with_a_lower_timestamp_is_not_lost_to_a_copy_of_its_disk() {
     for seed in [915_616_756_916, 470_159_757_907] {
-        assert!(count(&run(Plan::draw(seed)), "cloned") > 0);
+        // These seeds failed before disks could lose commits.
+        let mut plan = Plan::draw(seed);
+        plan.events.retain(|(_, event)| !matches!(event, Event::CommitsLost { .. }));
+        assert!(count(&run(plan), "cloned") > 0);
     }
 }
 
@@ -189,7 +192,9 @@ fn a_write_with_a_lower_timestamp_is_not_lost_to_a_copy_of_its_disk() {
 #[test]
 fn a_retry_tells_what_became_of_a_request() {
     let fails = |i: u32| Event::CommitFails { at: i as usize % 2, applied: i % 4 < 2 };
-    let mut plan = plan(2, often(fails).skip(20));
+    // Any more often, and reopening would back off.
+    let mut plan = plan(2, (2..60).map(|i| (Duration::from_secs(1) * i, fails(i))));
+    plan.lasting = Duration::from_secs(60);
     plan.load = Load { named: 0.9, retried: 0.5, txns: 0.5, ..plan.load };
     let outcome = run(plan);
     let audited = outcome.audited;

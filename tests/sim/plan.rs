@@ -206,6 +206,7 @@ impl Plan {
         events.extend(self.draw_block());
         events.extend(self.draw_copies(rng));
         events.extend(self.draw_wrong_clocks(rng));
+        events.extend(self.draw_lost_commits(rng));
         events.sort_by_key(|(at, _)| *at);
         events
     }
@@ -241,6 +242,16 @@ impl Plan {
             events.extend([(a.min(b), Event::Copied { at: of }), (a.max(b), *pick(rng, &uses))]);
         }
         events
+    }
+
+    fn draw_lost_commits(&self, rng: &mut StdRng) -> Vec<(Duration, Event)> {
+        let count = *pick(rng, &[0, 0, 1, 1, 2, 5]);
+        let draw = |_| {
+            let at = rng.random_range(0..self.nodes);
+            let absent = Duration::from_millis(rng.random_range(10..5_000));
+            (self.draw_moment(rng), Event::CommitsLost { at, absent })
+        };
+        (0..count).map(draw).collect()
     }
 
     /// May set clocks far off for a while, sometimes two by the same amount. Their writes may
@@ -285,7 +296,6 @@ impl Plan {
             8 => Event::Stopped { at, absent },
             9 => Event::Emptied { at, absent },
             10 | 13 => Event::CommitFails { at, applied: rng.random() },
-            18 => Event::CommitsLost { at, absent },
             11 => Event::Unreadable { at, lasting: lasting / 2 },
             12 => Event::Slow { at, lasting, ms_max: rng.random_range(10..2_000) },
             14 => Event::Left { at, absent },
@@ -297,7 +307,7 @@ impl Plan {
 }
 
 /// Number of random event kinds, not counting joins.
-const KINDS: u32 = 19;
+const KINDS: u32 = 18;
 
 impl Noise {
     fn draw(rng: &mut StdRng) -> Self {

@@ -73,16 +73,22 @@ impl Marker {
     /// Fails unless the records, which add up to `sum`, are the ones that the last commit left. If
     /// they were summed with another key or without one, only their number is compared.
     pub fn check(&self, key: Option<&ElementKey>, sum: Sum) -> Result<(), StorageError> {
-        let Some(left) = self.records else { return Ok(()) };
-        let (found, expected) = (sum.count, left.sum.count);
-        let text = if found != expected {
-            format!("there are {found} records, but the last commit left {expected}")
-        } else if key.map(key_id) == Some(left.key) && sum != left.sum {
-            "some records are not the ones that the last commit left".to_owned()
-        } else {
-            return Ok(());
-        };
-        Err(StorageError::Corrupt(text))
+        self.check_count(sum.count)?;
+        if self.records.is_some_and(|left| key.map(key_id) == Some(left.key) && sum != left.sum) {
+            let text = "some records are not the ones that the last commit left";
+            return Err(StorageError::Corrupt(text.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Fails unless the last commit left `found` records.
+    pub fn check_count(&self, found: u64) -> Result<(), StorageError> {
+        match self.records.map(|left| left.sum.count) {
+            Some(left) if left != found => Err(StorageError::Corrupt(format!(
+                "there are {found} records, but the last commit left {left}"
+            ))),
+            _ => Ok(()),
+        }
     }
 
     /// Calls [`Self::check`], and returns the marker that later commits build on.

@@ -95,7 +95,9 @@ async fn a_record_that_is_missing_or_stale_is_noticed() {
         opened.store.write(put("a", b"new")).await.unwrap();
         opened.close();
         engine.commit(&Changes::from_iter([(Family::Records, b"a".to_vec(), old)])).unwrap();
-        assert!(try_open(engine).unwrap_err().to_string().contains("the last commit left"));
+        assert!(try_open(engine.clone()).unwrap_err().to_string().contains("the last commit left"));
+        let done = repair(engine.as_ref(), &Clock::from_source(Fixed::new(START, 2))).unwrap();
+        assert_eq!(done.doubt.is_none(), is_stale, "a missing record is reported");
     }
 }
 

@@ -158,8 +158,8 @@ impl Writer {
         if identity != Some(shared.identity) {
             return Err(StorageError::Corrupt("they belong to another node".to_owned()));
         }
-        if let Some(found) = engine.damage().or_else(|| why.is_damage().then(|| why.clone())) {
-            self.examine(&found)?;
+        if why.is_damage() || engine.damage().is_some() {
+            self.examine()?;
         }
         let key = &shared.digest_key;
         let tree = Tree::build(&shared.sound, key)?;
@@ -186,14 +186,14 @@ impl Writer {
     }
 
     /// Rebuilds the database if all records are sound, and otherwise marks the node as damaged.
-    fn examine(&self, why: &StorageError) -> Result<(), StorageError> {
+    fn examine(&self) -> Result<(), StorageError> {
         let (shared, engine) = (&self.shared, self.shared.engine.as_ref());
         let mut damage = Damage::default();
         damage::survey(engine, damage::all_keys(), &mut damage, &mut |_, _, _| Ok(()))?;
         let mut is_damaged = !damage.is_empty();
         if is_damaged {
             tracing::error!("not ready: cannot read {damage}; {REPAIR_ADVICE}");
-        } else if let Err(error) = repair::rebuild(engine, &shared.digest_key, why) {
+        } else if let Err(error) = repair::rebuild(engine, &shared.digest_key) {
             let StorageError::Full(_) = error else { return Err(error) };
             tracing::error!(%error, "not ready: cannot rebuild the database; {REPAIR_ADVICE}");
             is_damaged = true;
@@ -384,6 +384,17 @@ mod tests {
         store.check_invariants(true);
         drop(store);
         writer.await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reopening_backs_off_while_every_commit_fails() {
+        let (engine, store, _writer) = open();
+        for _ in 0..1000 {
+            engine.set(&[Fault::Commit { applied: false }]);
+            assert!(put(&store, "a").await.is_err());
+            tokio::time::sleep(std::time::Duration::from_millis(60)).await;
+        }
+        assert!((10..20).contains(&engine.times_opened()), "{} in a minute", engine.times_opened());
     }
 
     #[tokio::test(start_paused = true)]

@@ -103,6 +103,8 @@ impl Side {
     }
 
     async fn exchange(&self, own: &Opening, theirs: &Opening) -> Exchange {
+        // The guard postpones removals, which can take a second session.
+        self.store.allow_letting_go();
         let (peer, context) = (NodeId::from_u128(9), theirs.context.clone());
         self.store.exchange(peer, own, context, theirs.high).await.expect("memory does not fail")
     }

@@ -95,6 +95,11 @@ fn flip_middle(file: &Path) {
     flip_bit(file, size(file) / 2);
 }
 
+fn copy_over(from: &Path, to: &Path) {
+    let copied = Command::new("cp").arg("-a").arg(from.join(".")).arg(to).status();
+    assert!(copied.expect("cp runs").success());
+}
+
 fn offline(node: &Node, command: &str) -> Ended {
     kvs([command, "--data-dir", node.place.data_dir().to_str().expect("text")])
 }
@@ -152,8 +157,7 @@ async fn an_old_copy_laid_over_the_directory_deletes_nothing() {
         } else {
             node.stop().await
         }
-        let copied = Command::new("cp").arg("-a").arg(format!("{copy}/.")).arg(&data).status();
-        assert!(copied.expect("cp runs").success());
+        copy_over(Path::new(&copy), &data);
 
         let verified = offline(node, "verify").expect(1);
         let said = verified.text() + &verified.err;
@@ -164,6 +168,25 @@ async fn an_old_copy_laid_over_the_directory_deletes_nothing() {
         assert_ne!(cluster.nodes[0].id, old_id);
         all_have(&cluster, &values).await;
     }
+}
+
+#[tokio::test]
+async fn a_refused_start_leaves_the_files_that_a_repair_needs() {
+    let mut node = Site::alone().node("n1", &[]).await;
+    let (data, copy) = (node.place.data_dir(), node.place.dir.join("copy"));
+    node.stop().await;
+    copy_directory(&data, &copy);
+    let mut node = node.restart().await;
+    fill(&node, "v", 500, 10).await;
+    node.stop().await;
+    let mut node = node.restart().await;
+    node.client.put("/kv/one-more", "x").await.expect(201);
+    let values = export(&node);
+    node.kill();
+    copy_over(&copy, &data);
+    node.place.start_in_vain().failed(2, &["commits are missing", "kvs repair"]);
+    offline(&node, "repair").expect(0);
+    assert!(export(&node.restart().await) == values);
 }
 
 #[tokio::test]
@@ -197,6 +220,18 @@ async fn a_clean_stop_leaves_nothing_in_the_log() {
     assert_eq!(size(&largest(&node, ".log")), 0);
 }
 
+#[tokio::test]
+async fn a_log_that_is_deleted_under_a_running_node_is_replaced() {
+    let mut node = Site::alone().node("n1", &[]).await;
+    expect_damage(&mut node);
+    fill(&node, "v", 100, 10).await;
+    fs::remove_file(largest(&node, ".log")).expect("it is deleted");
+    node.logs(&["ERROR", "the write-ahead log was deleted"]).await;
+    node.client.put("/kv/later", "x").await.expect(201);
+    let values = export(&node);
+    assert!(export(&node.kill_and_restart().await) == values);
+}
+
 /// Each case names the damage, and how many of the 1,005 values a repair must keep.
 #[tokio::test]
 async fn a_standalone_node_that_lost_data_does_not_start_until_it_is_repaired() {
@@ -222,7 +257,8 @@ async fn a_standalone_node_that_lost_data_does_not_start_until_it_is_repaired() 
         damage(&node);
 
         assert_ne!(offline(&node, "verify").code, 0, "{what}");
-        node.place.start_in_vain().failed(2, &["damaged", "kvs repair --data-dir"]);
+        let refused = node.place.start_in_vain().expect(2).err;
+        assert!(refused.contains("kvs repair --data-dir"), "{what}: {refused}");
         let said = offline(&node, "repair").expect(0).text();
         assert!(
             said.contains("could not read") || said.contains("may be missing"),

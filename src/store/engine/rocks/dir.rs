@@ -54,7 +54,7 @@ pub(super) fn probe_space(dir: &Path) -> Result<(), StorageError> {
 
 /// A cheap estimate of whether there is space to open the database. Used at startup.
 pub(super) fn check_space(dir: &Path) -> Result<(), StorageError> {
-    let needed = log_bytes(dir) + OPENING_BYTES;
+    let needed = file_bytes(dir, ".log").unwrap_or_default() + OPENING_BYTES;
     match free_bytes(dir) {
         Some(free) if free < needed => Err(StorageError::Full(format!(
             "{}: opening the database needs up to {needed} bytes, but only {free} are free",
@@ -68,14 +68,9 @@ pub(super) fn has_database(dir: &Path) -> bool {
     dir.join(DATABASE_FILE).exists()
 }
 
-/// Whether any of the files that can contain records exist.
+/// Whether there is a file with records in it.
 pub(super) fn has_data(dir: &Path) -> bool {
-    [".sst", ".log", ".blob"].iter().any(|suffix| numbered(dir, suffix).next().is_some())
-}
-
-/// The total size of the write-ahead logs.
-pub(super) fn log_bytes(dir: &Path) -> u64 {
-    file_bytes(dir, ".log").unwrap_or_default()
+    [".sst", ".log", ".blob"].iter().any(|suffix| file_bytes(dir, suffix).is_ok_and(|all| all > 0))
 }
 
 /// Returns the path of `dir` with `.suffix` appended.

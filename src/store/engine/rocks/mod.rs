@@ -145,11 +145,26 @@ impl Rocks {
     /// Fails if another process is using the database or RocksDB cannot open it. A database that
     /// has lost commits is [`StorageError::Corrupt`].
     pub fn open_with(dir: &Path, settings: RocksSettings) -> Result<Self, StorageError> {
+        Self::open_checked(dir, settings, |_| Ok(()))
+    }
+
+    /// Like [`Self::open_with`], but modifies nothing unless `check` accepts the existing data.
+    ///
+    /// # Errors
+    /// Also fails if `check` does.
+    pub fn open_checked(
+        dir: &Path,
+        settings: RocksSettings,
+        check: impl FnOnce(&dyn Engine) -> Result<(), StorageError>,
+    ) -> Result<Self, StorageError> {
         let rocks = Self::closed(dir, settings)?;
         dir::remove_probe(dir);
-        if !dir::has_database(dir) && dir::has_data(dir) {
-            // RocksDB would create a new database, and delete these files as leftovers.
-            return Err(missing_current());
+        // Opening for writing deletes the files that the manifest does not list. If commits are
+        // missing, a repair needs those, which is worth replaying the logs twice after a crash.
+        if dir::has_data(dir) {
+            rocks.set_database(Ok(Arc::new(rocks.open_read_only()?)));
+            check(&rocks)?;
+            rocks.close()?;
         }
         let database = match dir::check_space(dir).and_then(|()| rocks.open_writable(true)) {
             Err(StorageError::Full(why)) if dir::has_database(dir) => {
@@ -239,10 +254,6 @@ impl Rocks {
         self.set_database(Ok(database));
         Err(StorageError::Engine("timed out after 5 s waiting for reads to finish".to_owned()))
     }
-}
-
-fn missing_current() -> StorageError {
-    StorageError::Corrupt("the file CURRENT is missing".to_owned())
 }
 
 impl Database {
@@ -386,7 +397,11 @@ impl Engine for Rocks {
     fn reopen(&self) -> Result<(), StorageError> {
         // The disk may have been unmounted, or another directory put in this one's place.
         self.free_bytes()?;
-        dir::probe_space(&self.dir)?;
+        // The probe asks for spare room, which must not keep a node from dealing with damage.
+        match self.damage() {
+            Some(_) => dir::check_space(&self.dir)?,
+            None => dir::probe_space(&self.dir)?,
+        }
         self.close()?;
         let opened = self.open_writable(false).map(Arc::new);
         match &opened {
@@ -396,6 +411,9 @@ impl Engine for Rocks {
             }
             Err(full @ StorageError::Full(_)) => {
                 self.set_database(self.open_read_only().map(Arc::new).map_err(|_| full.clone()));
+            }
+            Err(damage @ StorageError::Corrupt(_)) => {
+                self.set_database(self.open_leniently().map(Arc::new).map_err(|_| damage.clone()));
             }
             Err(_) => {}
         }
@@ -451,6 +469,13 @@ impl Engine for Rocks {
     }
 
     fn fit_to_disk(&self) {
+        // Commits to a deleted log would not survive a crash. A flush starts a new log.
+        let has_no_log = self.check_writable().is_ok()
+            && self.free_bytes().is_ok()
+            && dir::numbered(&self.dir, ".log").next().is_none();
+        if has_no_log && self.flush_all().is_ok() {
+            tracing::error!("the write-ahead log was deleted; saved its writes from memory");
+        }
         if let Err(error) = self.update_blob_cutoff() {
             tracing::debug!(%error, "cannot adapt compactions to the free space");
         }

@@ -10,7 +10,7 @@ use rocksdb::{
     DBRecoveryMode, ErrorKind, OptimisticTransactionDB, Options, WriteBufferManager, WriteOptions,
 };
 
-use super::{Database, Directory, Rocks, dir, missing_current, replace};
+use super::{Database, Directory, Rocks, dir, replace};
 use crate::store::engine::{Family, StorageError};
 use crate::store::lock;
 use crate::telemetry::EngineFigures;
@@ -29,8 +29,6 @@ const WRITE_BUFFERS_MAX: i32 = 2;
 const WRITTEN_BUFFER_BYTES: i64 = 1;
 /// The total write-ahead log size that triggers a flush.
 pub(super) const LOG_BYTES_MAX: u64 = 64 << 20;
-/// Logs up to this size are replayed twice at a start, first without modifying anything.
-const CHECKED_LOG_BYTES_MAX: u64 = 8 << 20;
 /// Compactions relocate live values from the oldest half of the blob files, and one is forced when
 /// those files are half garbage. This reclaims space without often moving cold values.
 const BLOB_GC_AGE_CUTOFF: f64 = 0.5;
@@ -94,12 +92,6 @@ impl Rocks {
     }
 
     pub(super) fn open_writable(&self, create: bool) -> Result<Database, StorageError> {
-        // Opening for writing deletes the files that the manifest does not list. If commits are
-        // missing, a repair needs those. After a clean stop, looking first costs next to nothing.
-        let is_witnessed = lock(&self.directory).witness.is_set();
-        if is_witnessed && dir::log_bytes(&self.dir) <= CHECKED_LOG_BYTES_MAX {
-            self.open_read_only()?;
-        }
         self.tolerating_torn_log(|mode| {
             let options = self.options(create, mode);
             let families = self.families(lock(&self.damage).is_some());
@@ -125,7 +117,7 @@ impl Rocks {
 
     fn replay(&self, options: &Options) -> Result<Database, StorageError> {
         if !dir::has_database(&self.dir) {
-            return Err(missing_current());
+            return Err(StorageError::Corrupt("the file CURRENT is missing".to_owned()));
         }
         DB::open_cf_descriptors_read_only(options, &self.dir, self.families(true), false)
             .map(Database::ReadOnly)

@@ -159,3 +159,15 @@ fn a_family_is_cut_into_about_equal_parts() {
         "{counts:?}"
     );
 }
+
+#[test]
+fn reopening_does_not_adopt_another_directory() {
+    let home = tempfile::tempdir().unwrap();
+    let [dir, other, aside] = ["db", "other", "aside"].map(|name| home.path().join(name));
+    put(&Rocks::open(&other, 1 << 20, true).unwrap(), b"other");
+    let rocks = Rocks::open(&dir, 1 << 20, true).unwrap();
+    std::fs::rename(&dir, &aside).and_then(|()| std::fs::rename(&other, &dir)).unwrap();
+    assert!(rocks.reopen().unwrap_err().to_string().contains("not the directory that was opened"));
+    std::fs::rename(&dir, &other).and_then(|()| std::fs::rename(&aside, &dir)).unwrap();
+    rocks.reopen().unwrap();
+}

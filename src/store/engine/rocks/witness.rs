@@ -1,4 +1,4 @@
-//! A small file that records how far the database has come.
+//! A small file that records the database's last durable sequence number.
 //!
 //! RocksDB cannot tell a truncated or missing log from the end of a crash, and it accepts an older
 //! manifest. It would then start without the latest commits and report nothing. The witness is only
@@ -33,10 +33,6 @@ impl Witness {
         };
         let sequence = dir::numbered(dir, SUFFIX).filter_map(read).max();
         Self { sequence: sequence.unwrap_or_default(), file: None }
-    }
-
-    pub fn is_set(&self) -> bool {
-        self.sequence > 0
     }
 
     /// Fails if a database that ends at `sequence` has lost commits.
