@@ -3,7 +3,7 @@
 //! The indexes and the digest are derived again. The feed is dropped, and so is any history, report
 //! or remembered request that cannot be read. What else happens depends on the records:
 //!
-//! - If all of them are there, [`rebuild`] keeps the node's id and context.
+//! - If all of them are there, `rebuild` keeps the node's id and context.
 //! - Otherwise [`repair`] gives the node a new id and an empty context. Its peers then send it what
 //!   it lacks, instead of deleting their own copies. That can bring back a value that only this node
 //!   knew to be deleted or replaced.
