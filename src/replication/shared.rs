@@ -29,6 +29,7 @@ const REPORTS_APART_MAX: Duration = Duration::from_secs(60);
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(5);
 /// How long the first sessions after a start wait for the clocks of the other members.
 const CLOCKS_WAIT: Duration = Duration::from_secs(3);
+const CLOCKS_POLL: Duration = Duration::from_millis(5);
 /// Once a session has received this many records, incoming sessions are asked to wait.
 const LARGE_SESSION_RECORDS: u64 = 1000;
 /// The budget for peers' context runs across all sessions. Each run takes about 100 bytes.
@@ -108,9 +109,9 @@ impl Shared {
             let agreeing = 1 + skews.filter(|skew| *skew <= self.settings.clock_drift_max).count();
             2 * agreeing >= members
         };
-        if self.clock.instant() < deadline {
-            let mut peers = self.peers.subscribe();
-            let _ = tokio::time::timeout_at(deadline, peers.wait_for(is_settled)).await;
+        // A watch channel wakes its waiters in random order, which the simulator could not replay.
+        while self.clock.instant() < deadline && !is_settled(&self.peers.borrow()) {
+            tokio::time::sleep(CLOCKS_POLL).await;
         }
     }
 
