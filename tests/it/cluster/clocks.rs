@@ -109,7 +109,9 @@ async fn a_node_whose_clock_disagrees_with_most_is_not_ready_and_says_why() {
         let readable = off.client.get("/health/readable").await.expect(200).json();
         assert_eq!(readable["unready"]["code"], "syncing");
         let shown = off.client.cluster().await;
-        assert_eq!(text(&shown["node"]["clock_error"]), detail);
+        // The number of seconds can differ from one measurement to the next.
+        let error = text(&shown["node"]["clock_error"]);
+        assert!(error.contains(way) && error.contains("2 of its 2 live peers"), "{error}");
         assert!(status(off).contains("not ready        this node's clock is"));
         off.logs(&["WARN", "not ready", way]).await;
         eventually(SOON, "the metrics show it", async || {
