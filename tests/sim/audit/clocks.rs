@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvs::model::{Header, Timestamp};
+use kvs::model::{Header, Key, Timestamp};
 use tokio::time::Instant;
 
 use super::{Audit, id};
@@ -32,6 +32,7 @@ impl Audit {
     pub(super) fn check_restamp(
         &self,
         commit: &Commit,
+        key: &Key,
         old: &Header,
         new: &Header,
     ) -> Result<(), &'static str> {
@@ -42,7 +43,9 @@ impl Audit {
         }
         let made_at = self.writes[&id(old)].at;
         let really_written = commit.now.minus(commit.at - made_at).plus(2 * BLUR);
-        let known = self.shared_time(made_at).max(self.taken(commit.slot).next());
+        // A disk that lost an earlier restamp has the old record again, beside a later *high*.
+        let held_since = self.steps(commit.slot, key).last().map_or(made_at, |step| step.at);
+        let known = self.shared_time(held_since).max(self.taken(commit.slot).next());
         if new.version < old.version && new.version.timestamp > really_written.max(known) {
             return Err("is dated later than it was written");
         }

@@ -33,7 +33,7 @@ pub(super) struct Made {
 #[derive(Clone, Copy)]
 pub(super) struct Step {
     commit: usize,
-    at: Instant,
+    pub at: Instant,
     /// The key's new record.
     pub holds: Option<RecordId>,
     /// Whether a record was removed without a newer one replacing it.
@@ -136,7 +136,7 @@ impl Audit {
                 *time > at || new.ancestry.knew(*origin, *time) != Knew::No
             };
             require(old.ancestry.entries().iter().all(knows), "forgets what its parent knew");
-            if is_restamp && let Err(what) = self.check_restamp(commit, old, new) {
+            if is_restamp && let Err(what) = self.check_restamp(commit, key, old, new) {
                 require(false, what);
             }
         }
