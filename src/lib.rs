@@ -8,12 +8,13 @@
 //! - [`store`]: all access to this node's data.
 //! - [`certificate`]: creates, loads and reloads TLS certificates.
 //! - [`peer`]: framed streams between nodes, over QUIC with mutual TLS.
-//! - [`gossip`]: membership, over encrypted UDP.
+//! - [`gossip`]: finds members and says whom to dial, over encrypted UDP.
 //! - [`replication`]: pushes new writes to peers and runs sessions with them.
 //! - [`http`]: the API.
 //! - [`node`]: connects the parts, owns their tasks and shuts them down in order.
 //! - [`cli`]: the command line.
-//! - [`config`], [`clock`], [`telemetry`]: settings, time and randomness, logs and metrics.
+//! - [`config`], [`clock`], [`net`], [`telemetry`]: settings, time and randomness, sockets, logs and
+//!   metrics.
 //!
 //! # Architecture invariants
 //! - Imports point one way: `model <- proto <- the I/O modules <- node <- cli`. `tests/tidy` lists
@@ -31,7 +32,7 @@
 //! | term | meaning |
 //! |---|---|
 //! | node | a running `kvs serve`, with a persistent id and `joined_at` time |
-//! | member | a node as seen by gossip: `alive`, `suspect`, `down` or `stopped` |
+//! | member | a node as the others know it: `alive`, `suspect`, `down` or `stopped` |
 //! | peer | another node, reached over QUIC |
 //! | key, prefix | a slash-separated path; the leading segments of one |
 //! | value | the bytes that a client stores, with their content type |
@@ -47,7 +48,7 @@
 //! | condition | a requirement that the current record must meet for a write to succeed |
 //! | request id | a client-chosen uuid plus a hash of the request, used to detect retries |
 //! | fingerprint | a hash of a set of records |
-//! | converged | the other members last reported the same fingerprint as this node |
+//! | converged | the connected members last reported the same fingerprint as this node |
 //!
 //! Internal terms:
 //!
@@ -60,6 +61,9 @@
 //! | position, epoch | a place in the feed; positions are comparable only within an epoch |
 //! | digest | the tree of hash sums over key ranges that sessions compare |
 //! | sketch | a short summary from which two sets' difference can be decoded |
+//! | knock | a datagram that asks who is at a gossip address |
+//! | neighbour, route | a connected peer; how data reaches a member, directly or via a neighbour |
+//! | outline | a record without its value |
 //! | push | sending a new write to peers immediately |
 //! | session | two nodes, *initiator* and *responder*, comparing and exchanging their records |
 //! | whole session | one that compared every key, after which the contexts are united |
@@ -89,6 +93,7 @@ pub mod config;
 pub mod gossip;
 pub mod http;
 pub mod model;
+pub mod net;
 pub mod node;
 pub mod peer;
 pub mod proto;

@@ -22,9 +22,6 @@ use crate::store::NodeMode;
 /// Enough digits to tell two fingerprints apart.
 const FINGERPRINT_CHARS_MAX: usize = 12;
 
-/// Members report every few seconds, so an older fingerprint is shown with its age.
-const STALE_AFTER: Duration = Duration::from_secs(15);
-
 /// Member states with their API names, healthiest first.
 const STATES: [(MemberState, &str); 4] = [
     (MemberState::Alive, "alive"),
@@ -55,10 +52,11 @@ impl Cluster {
         Timestamp::from_rfc3339(local.fingerprint_at.as_ref()?)
     }
 
-    /// Returns the age of a member's fingerprint if it is stale.
+    /// Returns the age of a member's fingerprint if it is stale. A connected member reports every
+    /// change, so its fingerprint is current however rare its heartbeats are.
     fn stale_for(&self, member: &Member) -> Option<Duration> {
         let age = self.now()?.since(Timestamp::from_rfc3339(member.fingerprint_at.as_ref()?)?);
-        (age >= STALE_AFTER).then_some(age)
+        (!member.connected).then_some(age)
     }
 }
 
@@ -134,13 +132,22 @@ fn short(fingerprint: &str) -> String {
 }
 
 fn convergence(cluster: &Cluster) -> String {
-    let mut alive = cluster.peers().filter(|member| member.state == MemberState::Alive);
+    let alive = cluster.peers().filter(|member| member.state == MemberState::Alive);
+    // members that are reached through another do not report to this node
+    let (relayed, compared): (Vec<_>, Vec<_>) = alive.partition(|member| member.via.is_some());
+    let alive = relayed.len() + compared.len();
     let (verdict, separator) = match cluster.converged {
-        Some(true) if alive.next().is_none() => {
+        Some(true) if alive == 0 => {
             // members that did not shut down may be accepting writes on the other side of a cut
             let is_cut_off = cluster.peers().any(|member| member.state != MemberState::Stopped);
             let verdict = if is_cut_off { "unknown," } else { "yes, but" };
             return format!("{verdict} no other member is alive");
+        }
+        Some(true) if !relayed.is_empty() => {
+            return format!(
+                "yes, with all directly connected members ({} of {alive})",
+                compared.len()
+            );
         }
         Some(true) => return "yes, all alive members report the same fingerprint".into(),
         Some(false) => ("no", ": "),
@@ -156,7 +163,7 @@ fn convergence(cluster: &Cluster) -> String {
             (Some(theirs), _) => (*theirs != cluster.fingerprint).then(|| name + " differs"),
         }
     };
-    let reasons = alive.filter_map(reason).collect::<Vec<_>>().join(", ");
+    let reasons = compared.into_iter().filter_map(reason).collect::<Vec<_>>().join(", ");
     if reasons.is_empty() { verdict.to_owned() } else { format!("{verdict}{separator}{reasons}") }
 }
 
@@ -216,9 +223,20 @@ pub async fn members(client: &Client, out: &mut Output<'_>) -> Result {
     }
     let wide = out.is_wide();
     let (data, skew) = if wide { ("FINGERPRINT", "CLOCK SKEW") } else { ("DATA", "SKEW") };
-    let columns =
-        ["NAME", "ID", "STATE", "HTTP", "GOSSIP", "PEER", data, "LAST SYNC", "UNSEEN", skew];
-    let grid = Grid::new(&columns).only_if(wide, &["ID", "GOSSIP", "PEER"]);
+    let columns = [
+        "NAME",
+        "ID",
+        "STATE",
+        "LINK",
+        "HTTP",
+        "GOSSIP",
+        "PEER",
+        data,
+        "LAST SYNC",
+        "UNSEEN",
+        skew,
+    ];
+    let grid = Grid::new(&columns).only_if(wide, &["ID", "HTTP", "GOSSIP", "PEER"]);
     let rows: Vec<_> = cluster.members.iter().map(|m| member_row(&cluster, m, wide)).collect();
     out.table(&mut grid.right(&["UNSEEN", "SKEW", "CLOCK SKEW"]), &rows)
 }
@@ -226,8 +244,17 @@ pub async fn members(client: &Client, out: &mut Output<'_>) -> Result {
 fn member_row(cluster: &Cluster, member: &Member, wide: bool) -> Vec<String> {
     let age =
         cluster.stale_for(member).map(|age| format!(", {} ago", span(age))).unwrap_or_default();
+    let is_local = member.id == cluster.node.member.id;
+    let link = match &member.via {
+        Some(neighbour) => format!("via {neighbour}"),
+        None if member.connected => "direct".to_owned(),
+        None => "-".to_owned(),
+    };
+    // a relayed member's fingerprint and `unseen` can only be left over from an earlier connection
+    let is_relayed = member.via.is_some();
     let data = match &member.fingerprint {
-        _ if member.id == cluster.node.member.id => "(this node)".to_owned(),
+        _ if is_local => "(this node)".to_owned(),
+        _ if is_relayed => "-".to_owned(),
         None => "unknown".to_owned(),
         Some(theirs) if *theirs == cluster.fingerprint => format!("equal{age}"),
         Some(theirs) if wide => format!("differs: {}{age}", short(theirs)),
@@ -237,12 +264,13 @@ fn member_row(cluster: &Cluster, member: &Member, wide: bool) -> Vec<String> {
         member.name.clone(),
         member.id.to_string(),
         state_name(member).to_owned() + if member.error.is_some() { ", no sync" } else { "" },
+        link,
         member.http.clone(),
         member.gossip.clone(),
         member.peer.clone(),
         data,
         short_time(&or_dash(member.last_sync_at.as_ref()), wide),
-        or_dash(member.unseen),
+        or_dash(member.unseen.filter(|_| !is_relayed)),
         or_dash(member.clock_skew_ms.map(|ms| format!("{ms} ms"))),
     ]
 }
@@ -358,6 +386,7 @@ mod tests {
             "members": [
                 member(1, &json!({"fingerprint": print})),
                 member(2, &json!({"fingerprint": "cd".repeat(32), "clock_skew_ms": -12,
+                    "connected": true,
                     "last_sync_at": "2026-11-23T03:12:45.000000Z", "unseen": 1500})),
                 member(3, &json!({"name": "n\u{1b}3"})),
                 member(4, &json!({"state": "down", "unseen": 4})),
@@ -420,13 +449,13 @@ mod tests {
         let (text, ended) = run(Format::Text, async |out| members(&node.client(), out).await);
         assert!(ended.is_ok());
         let lines: Vec<Vec<_>> = text.lines().map(|l| l.split_whitespace().collect()).collect();
-        assert_eq!(lines[0], ["NAME", "STATE", "HTTP", "DATA", "LAST", "SYNC", "UNSEEN", "SKEW"]);
-        assert_eq!(lines[1], ["n1", "alive", "h1:1", "(this", "node)", "-", "-", "-"]);
+        assert_eq!(lines[0], ["NAME", "STATE", "LINK", "DATA", "LAST", "SYNC", "UNSEEN", "SKEW"]);
+        assert_eq!(lines[1], ["n1", "alive", "-", "(this", "node)", "-", "-", "-"]);
         assert_eq!(
             lines[2],
-            ["n2", "alive", "h2:1", "differs", "2026-11-23T03:12:45Z", "1500", "-12", "ms"]
+            ["n2", "alive", "direct", "differs", "2026-11-23T03:12:45Z", "1500", "-12", "ms"]
         );
-        assert_eq!((lines.len(), lines[4][3]), (5, "unknown"));
+        assert_eq!((lines.len(), lines[4][2], lines[4][3]), (5, "-", "unknown"));
         assert!(text.lines().all(|line| line.len() <= 80) && !text.contains('\u{1b}'), "{text}");
         let (text, ended) = run(Format::Text, async |out| {
             out.set_screen(Some(40), true);
@@ -436,9 +465,9 @@ mod tests {
         let lines: Vec<_> = text.lines().collect();
         assert!(lines[1].contains("(this node)") && lines[4].contains("unknown"), "{text}");
         let n2: Vec<_> = lines[2].split_whitespace().collect();
-        let row = ["n2", &id(2), "alive", "h2:1", "h2:2", "h2:3", "differs:", "cdcdcdcdcdcd"];
+        let row = ["n2", &id(2), "alive", "direct", "h2:1", "h2:2", "h2:3", "differs:"];
         assert_eq!(n2[..8], row);
-        assert_eq!(n2[8..], ["2026-11-23T03:12:45.000000Z", "1500", "-12", "ms"]);
+        assert_eq!(n2[8..], ["cdcdcdcdcdcd", "2026-11-23T03:12:45.000000Z", "1500", "-12", "ms"]);
         let (json, ended) = run(Format::Json, async |out| members(&node.client(), out).await);
         assert!(ended.is_ok());
         assert_eq!(json, format!("{}\n", report()["members"]));
@@ -478,18 +507,48 @@ mod tests {
         report["members"][0]["fingerprint_at"] = at("13:30");
         report["members"][1]["fingerprint"] = report["fingerprint"].clone();
         report["members"][1]["fingerprint_at"] = at("12:45");
+        report["members"][1]["connected"] = json!(false);
         report["members"][1]["error"] = json!("unreachable: no answer within 5 s");
         let unknown = "unknown, n2 reported 45.00 s ago, n\\u{1b}3 has not reported yet; down: n4";
         assert_eq!(words(&report, "converged"), unknown);
         assert_eq!(words(&report, "no sync with"), "n2: unreachable: no answer within 5 s");
         let cluster = cluster(&report);
         let row = member_row(&cluster, &cluster.members[1], true);
-        assert_eq!((row[2].as_str(), row[6].as_str()), ("alive, no sync", "equal, 45.00 s ago"));
+        assert_eq!([&row[2], &row[3], &row[7]], ["alive, no sync", "-", "equal, 45.00 s ago"]);
         let row = member_row(&cluster, &cluster.members[1], false);
-        assert_eq!((row[2].as_str(), row[6].as_str()), ("alive, no sync", "equal, 45.00 s ago"));
+        assert_eq!([&row[2], &row[3], &row[7]], ["alive, no sync", "-", "equal, 45.00 s ago"]);
         let lines = status_lines(&cluster);
         let absent = ["syncing", "seeds", "certificate"];
         assert!(lines.iter().all(|(name, _)| !absent.contains(name)), "{lines:?}");
+    }
+
+    #[test]
+    fn a_site_is_compared_only_with_its_hub() {
+        let mut report = report();
+        let print = report["fingerprint"].clone();
+        let at = |time: &str| format!("2026-11-23T03:{time}.000000Z");
+        report["members"] = json!([
+            member(1, &json!({"fingerprint": print, "fingerprint_at": at("13:30")})),
+            member(
+                2,
+                &json!({"fingerprint": print, "fingerprint_at": at("13:01"), "connected": true})
+            ),
+            member(3, &json!({"via": "n2"})),
+            member(4, &json!({"via": "n2", "fingerprint": "cd".repeat(32), "unseen": 7})),
+        ]);
+        report["converged"] = json!(true);
+        let yes = "yes, with all directly connected members (1 of 3)";
+        assert_eq!(words(&report, "converged"), yes);
+        let cluster = cluster(&report);
+        let cells = |member| {
+            let row = member_row(&cluster, member, false);
+            format!("{}; {}; {}", row[3], row[7], row[9])
+        };
+        let rows: Vec<_> = cluster.peers().map(cells).collect();
+        assert_eq!(rows, ["direct; equal; -", "via n2; -; -", "via n2; -; -"]);
+        report["converged"] = json!(false);
+        report["members"][1]["fingerprint"] = json!("ef".repeat(32));
+        assert_eq!(words(&report, "converged"), "no: n2 differs");
     }
 
     #[test]

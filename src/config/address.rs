@@ -20,6 +20,22 @@ pub(super) fn resolve(text: &str) -> Result<SocketAddr, String> {
     first.copied().ok_or_else(|| format!("`{host}` does not resolve to any address"))
 }
 
+/// If the setting `key` is an address whose host name does not resolve, returns the address to use
+/// instead, or `None` to leave it unset, and a warning. A node has to start without its network.
+pub(super) fn stand_in(key: &str, text: &str) -> Option<(Option<SocketAddr>, String)> {
+    let (ip, instead) = match key {
+        // Peers have to authenticate, but clients may not.
+        "http.listen" => (Some(Ipv4Addr::LOCALHOST), "listening on 127.0.0.1"),
+        "gossip.listen" | "peer.listen" => (Some(Ipv4Addr::UNSPECIFIED), "listening on 0.0.0.0"),
+        "gossip.advertise" | "peer.advertise" => (None, "advertising the listen address"),
+        _ => return None,
+    };
+    let (_, port) = host_and_port(text).ok()?;
+    let problem = resolve(text).err()?;
+    let warning = format!("{key}: {problem}; {instead} until the node is restarted");
+    Some((ip.map(|ip| (ip, port).into()), warning))
+}
+
 /// Suggests a fix for a failed bind. The caller appends the name of the setting.
 #[must_use]
 pub fn listen_advice(error: &std::io::Error) -> &'static str {

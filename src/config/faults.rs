@@ -1,6 +1,5 @@
 //! Validates value ranges and dependencies between settings.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::{Config, ConfigError, address, web};
@@ -10,8 +9,7 @@ use crate::model::{Member, duration};
 pub(super) fn depends_on(key: &str, other: &str) -> bool {
     let others: &[&str] = match key {
         "http.listen" => &["http.insecure", "auth.keys_dir"],
-        "gossip.key_file" | "gossip.advertise" | "peer.advertise" | "peer.ca" | "peer.cert"
-        | "peer.key" => &["clustering_enabled"],
+        "gossip.key_file" | "peer.ca" | "peer.cert" | "peer.key" => &["clustering_enabled"],
         "limits.body_memory_bytes_max" | "limits.answer_memory_bytes_max" => {
             &["limits.value_bytes_max", "limits.body_bytes_max"]
         }
@@ -69,16 +67,6 @@ impl Config {
             if value.is_none() {
                 fault(key, missing);
             }
-        }
-        let unnamed = "is missing; set it, because other nodes cannot reach the `listen` address";
-        let unspecified = |listen: SocketAddr, advertise: Option<SocketAddr>| {
-            advertise.unwrap_or(listen).ip().is_unspecified()
-        };
-        if unspecified(self.gossip.listen, self.gossip.advertise) {
-            fault("gossip.advertise", unnamed);
-        }
-        if unspecified(self.peer.listen, self.peer.advertise) {
-            fault("peer.advertise", unnamed);
         }
         for seed in &self.gossip.seeds {
             if let Err(problem) = address::check_remote(seed) {

@@ -9,7 +9,7 @@ use std::path::Path;
 use toml::{Table, Value};
 
 use super::faults::depends_on;
-use super::{Config, ConfigError, KeyInForce};
+use super::{Config, ConfigError, KeyInForce, address};
 use crate::model::duration;
 
 /// The documented defaults, as printed by `kvs config default`.
@@ -43,7 +43,7 @@ pub struct Examined {
     pub config: Config,
     /// Unknown keys first, then malformed values, then range errors.
     pub faults: Vec<ConfigError>,
-    /// Warnings about environment variables that look like misspelt keys.
+    /// Warnings about names that do not resolve, and variables that look like misspelt keys.
     pub warnings: Vec<String>,
     /// Every key with its value and source, sorted by name.
     pub keys: Vec<KeyInForce>,
@@ -105,7 +105,14 @@ pub(super) fn examine(
 
     let (mut table, mut places) = (defaults.clone(), BTreeMap::new());
     let mut invalid = Vec::new();
-    for (key, place, value) in given {
+    for (key, place, mut value) in given {
+        if let Some(Ok(Value::String(text))) = &mut value
+            && let Some((stand_in, warning)) = address::stand_in(&key, text)
+        {
+            warnings.push(warning);
+            let Some(stand_in) = stand_in else { continue };
+            *text = stand_in.to_string();
+        }
         match value.map(|value| check_value(&defaults, &key, value?)) {
             None => faults.push(unknown(&key, &known, &place)),
             Some(Err(problem)) => invalid.push((format!("{key} in {place}: {problem}"), key)),
@@ -218,7 +225,8 @@ fn from_text(key: &str, default: &Value, text: &str) -> Result<Value, String> {
             let number = text.replace('_', "").parse::<i64>().map(Value::from);
             number.map_err(|_| format!("`{text}` is not an integer"))
         }
-        Value::Array(_) if text.starts_with('[') => {
+        // An IPv6 address starts with a bracket too, but ends with its port.
+        Value::Array(_) if text.starts_with('[') && !text.contains("]:") || is_bracketed(text) => {
             let parsed = format!("x = {text}").parse::<Table>().ok();
             let list = parsed.and_then(|mut table| table.remove("x"));
             let list = list.filter(is_list_of_texts);
@@ -271,6 +279,10 @@ fn from_file(key: &str, default: &Value, value: &Value) -> Result<Value, String>
         // Don't echo the value: the parser may have changed its spelling (12e3 becomes 12000.0).
         _ => Err("is not a string; put it in quotes, as in \"n1\"".to_owned()),
     }
+}
+
+fn is_bracketed(text: &str) -> bool {
+    text.starts_with('[') && text.trim_end().ends_with(']')
 }
 
 fn is_list_of_texts(value: &Value) -> bool {

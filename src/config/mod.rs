@@ -155,6 +155,7 @@ pub struct SyncConfig {
     #[serde(deserialize_with = "span")]
     pub interval: Duration,
     pub push: bool,
+    pub metered: bool,
     #[serde(deserialize_with = "span")]
     pub clock_drift_max: Duration,
     #[serde(deserialize_with = "span")]

@@ -146,6 +146,9 @@ fn lists_have_a_plain_form_and_an_empty_value_is_none() {
     assert_eq!(seeds("a:1"), ["a:1"]);
     assert_eq!(seeds("a:1, b:2,"), ["a:1", "b:2"]);
     assert_eq!(seeds("[\"a:1\", \"b:2\"]"), ["a:1", "b:2"]);
+    assert_eq!(seeds("[::1]:7946"), ["[::1]:7946"]);
+    assert_eq!(seeds("[::1]:1,[::2]:1"), ["[::1]:1", "[::2]:1"]);
+    assert_eq!(seeds("[\"[::1]:1\", \"a:2\"]"), ["[::1]:1", "a:2"]);
     assert!(seeds("[]").is_empty());
     let file = "[gossip]\nseeds = [\"a:1\"]\n[limits]\nconnections_max = 5";
     let empty =
@@ -266,6 +269,32 @@ fn listen_addresses_may_be_names() {
     assert!(config.http.listen.ip().is_loopback() && config.peer.advertise.is_some());
     let error = load("", &[], &[("peer.advertise", "localhost:0")]).unwrap_err();
     assert!(error.contains("port 0"), "{error}");
+}
+
+#[test]
+fn a_name_that_does_not_resolve_is_only_a_warning() {
+    let keys =
+        ["http.listen", "gossip.listen", "peer.listen", "gossip.advertise", "peer.advertise"];
+    let found = examine("", &[], &keys.map(|key| (key, "no.such.host.invalid:7")));
+    assert!(found.faults.is_empty(), "{:?}", found.faults);
+    for key in keys {
+        let names_it = |warning: &&String| warning.starts_with(key) && warning.contains(".invalid");
+        assert_eq!(found.warnings.iter().filter(names_it).count(), 1, "{:?}", found.warnings);
+    }
+    let Config { http, gossip, peer, .. } = found.config;
+    let listening = [http.listen, gossip.listen, peer.listen].map(|address| address.to_string());
+    assert_eq!(listening, ["127.0.0.1:7", "0.0.0.0:7", "0.0.0.0:7"]);
+    assert_eq!((gossip.advertise, peer.advertise), (None, None));
+}
+
+#[test]
+fn listening_on_all_interfaces_needs_no_advertised_address() {
+    let files = ["gossip.key_file", "peer.ca", "peer.cert", "peer.key"].map(|key| (key, "file"));
+    for listen in ["0.0.0.0:0", "[::]:0"] {
+        let sets =
+            [("clustering_enabled", "true"), ("gossip.listen", listen), ("peer.listen", listen)];
+        assert_eq!(load("", &[], &[&files[..], &sets].concat()).err(), None);
+    }
 }
 
 #[test]

@@ -6,25 +6,25 @@
 mod roster;
 pub mod seal;
 mod seeds;
+mod socket;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
-use tokio::net::UdpSocket;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use self::roster::Roster;
-use self::seal::{Keyring, LOCKED_OUT, SEALED_BYTES_MAX, SealError};
+use self::seal::{Keyring, LOCKED_OUT, SEALED_BYTES_MAX, Seal, SealError};
 use self::seeds::Seeds;
+pub use self::socket::{Datagrams, GossipSocket, Received};
 use crate::clock::Clock;
 use crate::config;
-use crate::model::member::{KnownMember, SeedAnswer};
+use crate::model::member::{Found, KnownMember, Routes, SeedAnswer};
 use crate::model::{Member, MemberState, NodeId, Timestamp};
 use crate::proto::membership::{Membership, MembershipError};
 use crate::telemetry::Metrics;
@@ -34,32 +34,6 @@ const DROPS_LOGGED_EVERY: Duration = Duration::from_secs(60);
 /// How many times an absence is saved during `gossip.forget_after`. That is every ten minutes by
 /// default, and at most once a second. A crash loses at most one step.
 const ABSENCE_STEPS: u32 = 1000;
-
-/// A datagram socket, implemented by UDP and by the simulator.
-pub trait Datagrams: Send + Sync + 'static {
-    /// Sends one datagram to `to`. The network may lose it.
-    fn send<'a>(&'a self, to: SocketAddr, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>>;
-
-    /// Waits for a datagram and returns its length and its sender. Truncates a datagram that is
-    /// longer than `buffer`. Cancel-safe.
-    fn receive<'a>(
-        &'a self,
-        buffer: &'a mut [u8],
-    ) -> BoxFuture<'a, io::Result<(usize, SocketAddr)>>;
-}
-
-impl Datagrams for UdpSocket {
-    fn send<'a>(&'a self, to: SocketAddr, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
-        Box::pin(async move { self.send_to(bytes, to).await.map(drop) })
-    }
-
-    fn receive<'a>(
-        &'a self,
-        buffer: &'a mut [u8],
-    ) -> BoxFuture<'a, io::Result<(usize, SocketAddr)>> {
-        Box::pin(self.recv_from(buffer))
-    }
-}
 
 /// The inputs and outputs of gossip.
 pub struct Gossip {
@@ -71,6 +45,12 @@ pub struct Gossip {
     pub keys: watch::Receiver<Arc<Keyring>>,
     /// The `[gossip]` settings.
     pub settings: config::GossipConfig,
+    /// `sync.metered`.
+    pub is_metered: bool,
+    /// What replication's connections say about the members.
+    pub routes: watch::Receiver<Routes>,
+    /// Receives the members to dial.
+    pub found: mpsc::Sender<Found>,
     /// Starts with the members saved by the previous run, and publishes the list to save for the
     /// next.
     pub known: watch::Sender<Vec<KnownMember>>,
@@ -99,7 +79,7 @@ impl Gossip {
         let roster = Roster::new(&self.known.borrow());
         let known: Vec<_> = self.known.borrow().iter().map(|known| known.member.clone()).collect();
         let (me, rng) = (self.me.clone(), self.clock.rng());
-        let machine = match Membership::new(me, incarnation, period, &known, rng) {
+        let mut machine = match Membership::new(me, incarnation, period, &known, rng) {
             Ok(machine) => machine,
             Err(error) => {
                 tracing::error!(
@@ -108,6 +88,7 @@ impl Gossip {
                 return;
             }
         };
+        machine.set_metered(self.is_metered);
         let driver = Driver {
             machine,
             start: self.clock.instant(),
@@ -117,9 +98,9 @@ impl Gossip {
                 self.settings.seeds.clone(),
                 self.me.gossip,
                 period,
+                self.is_metered,
                 self.clock.clone(),
             ),
-            locked_out: None,
             drops_logged_at: None,
             dropped: 0,
             io: self,
@@ -136,8 +117,6 @@ struct Driver {
     /// When to save the members even if none has changed.
     save_at: Duration,
     seeds: Seeds,
-    /// A sender that used an unknown key and still needs a [`LOCKED_OUT`] reply.
-    locked_out: Option<SocketAddr>,
     /// When dropped datagrams were last logged.
     drops_logged_at: Option<Instant>,
     /// Datagrams dropped since then.
@@ -146,28 +125,29 @@ struct Driver {
 
 impl Driver {
     async fn run(mut self, stop: CancellationToken) {
-        // The extra byte lets us detect oversized datagrams.
-        let mut buffer = [0; SEALED_BYTES_MAX + 1];
         loop {
             let syncing = *self.io.syncing.borrow_and_update();
             self.machine.set_syncing(self.now(), syncing);
-            self.flush().await;
+            self.flush();
             self.publish();
             let due = self.start + self.machine.next_wakeup().unwrap_or_default();
-            let eager = syncing || self.machine.is_alone();
+            let eager = syncing || !self.machine.is_connected();
             tokio::select! { biased;
                 () = stop.cancelled() => break,
-                // Poll this before the socket so that a flood cannot stop a new node from
-                // contacting its seeds.
-                seeds = self.seeds.next(eager) => {
+                // Poll these before the socket so that a flood cannot stop a node from connecting.
+                seeds = self.seeds.next(eager, |id| self.machine.is_connected_to(id)) => {
                     let now = self.now();
                     for seed in seeds {
-                        self.machine.announce(now, seed);
+                        self.machine.knock(now, seed);
                     }
                 }
-                received = self.io.socket.receive(&mut buffer) => {
+                Ok(()) = self.io.routes.changed() => {
+                    let now = self.now();
+                    self.machine.set_routes(now, &self.io.routes.borrow_and_update());
+                }
+                received = self.io.socket.receive() => {
                     match received {
-                        Ok((length, from)) => self.handle(buffer.get(..length), from),
+                        Ok(received) => self.handle(&received),
                         Err(error) => pause_after(&error).await,
                     }
                     // Clear a backlog before running timers. They would suspect members whose
@@ -186,7 +166,7 @@ impl Driver {
             }
         }
         self.machine.leave(self.now());
-        self.flush().await;
+        self.flush();
         self.publish();
     }
 
@@ -194,41 +174,63 @@ impl Driver {
         self.io.clock.instant().saturating_duration_since(self.start)
     }
 
-    fn handle(&mut self, sealed: Option<&[u8]>, from: SocketAddr) {
-        let sealed = sealed.unwrap_or_default();
+    fn handle(&mut self, received: &Received) {
+        let Received { bytes: sealed, from, at } = received;
         self.count("received", sealed.len());
         if sealed.len() > SEALED_BYTES_MAX {
             let error = MembershipError::Oversized;
-            return self.drop_datagram(error.reason(), from, &"it is too large");
+            return self.drop_datagram(error.reason(), *from, &"it is too large");
         }
-        let opened = self.io.keys.borrow().open(sealed);
-        let plain = match opened {
+        let keys = Arc::clone(&self.io.keys.borrow());
+        let plain = match keys.open(sealed) {
             Ok(plain) => plain,
             Err(error) => {
-                self.locked_out = Some(from).filter(|_| error == SealError::UnknownKey);
-                return self.drop_datagram("unsealed", from, &error);
+                if error == SealError::UnknownKey {
+                    // If this fails, the sender's next datagram triggers another reply.
+                    let _ = self.io.socket.send(*from, *at, &LOCKED_OUT);
+                }
+                return self.drop_datagram("unsealed", *from, &error);
             }
         };
         match self.machine.handle_datagram(self.now(), &plain) {
-            Ok(()) => self.seeds.heard(from, None),
-            Err(error) => self.drop_datagram(error.reason(), from, &error),
+            // A reply is sealed only once, so that it is no larger than what it answers.
+            Ok(Some(reply)) => self.send(keys.seals(false), *from, *at, &reply),
+            Ok(None) => {}
+            Err(error) => self.drop_datagram(error.reason(), *from, &error),
         }
     }
 
-    async fn flush(&mut self) {
-        if let Some(to) = self.locked_out.take() {
-            // If this fails, the sender's next datagram triggers another reply.
-            let _ = self.io.socket.send(to, &LOCKED_OUT).await;
+    fn flush(&mut self) {
+        while let Some(found) = self.machine.poll_found() {
+            let is_own = found.member.id == self.io.me.id;
+            if found.round_trip.is_some() {
+                self.seeds.answered(found.at, &found.member, is_own);
+            }
+            if !is_own {
+                // If the queue is full, the next knock finds the member again.
+                let _ = self.io.found.try_send(found);
+            }
         }
+        let keys = Arc::clone(&self.io.keys.borrow());
+        let tries_all_keys = !self.machine.is_connected();
         while let Some((to, bytes)) = self.machine.poll_output() {
-            let keys = Arc::clone(&self.io.keys.borrow());
-            for seal in keys.seals(self.machine.is_alone()) {
-                let sealed = seal.seal(self.io.clock.random(), &bytes);
-                match self.io.socket.send(to, &sealed).await {
-                    Ok(()) => self.count("sent", sealed.len()),
-                    // The protocol tolerates lost datagrams.
-                    Err(error) => tracing::debug!("cannot send gossip to {to}: {error}"),
-                }
+            self.send(keys.seals(tries_all_keys), to, None, &bytes);
+        }
+    }
+
+    fn send<'a>(
+        &mut self,
+        seals: impl Iterator<Item = &'a Seal>,
+        to: SocketAddr,
+        from: Option<IpAddr>,
+        plain: &[u8],
+    ) {
+        for seal in seals {
+            let sealed = seal.seal(self.io.clock.random(), plain);
+            match self.io.socket.send(to, from, &sealed) {
+                Ok(()) => self.count("sent", sealed.len()),
+                // The protocol tolerates lost datagrams.
+                Err(error) => tracing::debug!("cannot send gossip to {to}: {error}"),
             }
         }
     }
@@ -279,7 +281,7 @@ impl Driver {
         error: &dyn std::fmt::Display,
     ) {
         self.io.metrics.gossip_dropped.get_or_create(&[("reason", reason)]).inc();
-        self.seeds.heard(from, Some(&error.to_string()));
+        self.seeds.dropped(from, &error.to_string());
         self.dropped += 1;
         let now = self.io.clock.instant();
         if self.drops_logged_at.is_some_and(|last| now < last + DROPS_LOGGED_EVERY) {

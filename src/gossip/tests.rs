@@ -2,19 +2,15 @@
 
 use std::net::Ipv4Addr;
 
+use futures_util::future::BoxFuture;
+use tokio::net::UdpSocket;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::{
-    Arc, BTreeSet, BoxFuture, CancellationToken, Clock, Datagrams, Duration, Gossip, Keyring,
-    KnownMember, Member, MemberState, Metrics, SEALED_BYTES_MAX, SeedAnswer, SocketAddr, UdpSocket,
-    config, io, watch,
-};
+use super::*;
 use crate::clock::Fixed;
 use crate::config::Config;
-use crate::gossip::seal::Seal;
-use crate::model::{NodeId, Timestamp};
 use crate::proto::secret::Secret;
 
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -25,21 +21,22 @@ struct Node {
     syncing: watch::Sender<bool>,
     syncing_seen: watch::Receiver<BTreeSet<NodeId>>,
     seeds: watch::Receiver<Vec<SeedAnswer>>,
+    found: mpsc::Receiver<Found>,
     metrics: Arc<Metrics>,
     stop: CancellationToken,
     task: JoinHandle<()>,
 }
 
-fn secret(byte: u8) -> Arc<Secret> {
-    Arc::new(Secret::from_entropy([byte; 64]))
+fn secret(byte: u8) -> Secret {
+    Secret::from_entropy([byte; 64])
 }
 
 fn ring(secret: &Secret) -> watch::Receiver<Arc<Keyring>> {
     watch::channel(Arc::new(Keyring::first(secret))).1
 }
 
-async fn bind() -> UdpSocket {
-    UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap()
+fn bind() -> GossipSocket {
+    GossipSocket::bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap()
 }
 
 pub(super) fn member(id: u128, address: SocketAddr) -> Member {
@@ -55,9 +52,12 @@ pub(super) fn member(id: u128, address: SocketAddr) -> Member {
     }
 }
 
-async fn start(id: u128, secret: Arc<Secret>, listed: &[String]) -> Node {
-    let socket = bind().await;
-    let address = socket.local_addr().unwrap();
+fn start(id: u128, secret: &Secret, listed: &[String]) -> Node {
+    start_on(bind(), id, secret, listed)
+}
+
+fn start_on(socket: GossipSocket, id: u128, secret: &Secret, listed: &[String]) -> Node {
+    let address = socket.local_addr();
     let me = member(id, address);
     let defaults = Config::defaults().unwrap().gossip;
     let probe_period = Duration::from_millis(100);
@@ -65,14 +65,18 @@ async fn start(id: u128, secret: Arc<Secret>, listed: &[String]) -> Node {
     let (sender, members) = watch::channel(vec![]);
     let (syncing_members, syncing_seen) = watch::channel(BTreeSet::new());
     let (seed_sender, seeds) = watch::channel(vec![]);
+    let (found_sender, found) = mpsc::channel(16);
     let syncing = watch::channel(false).0;
     let metrics = Metrics::new();
     let stop = CancellationToken::new();
     let gossip = Gossip {
         socket: Box::new(socket),
         me,
-        keys: ring(&secret),
+        keys: ring(secret),
         settings,
+        is_metered: false,
+        routes: watch::Sender::default().subscribe(),
+        found: found_sender,
         known: watch::Sender::default(),
         since: watch::Sender::default(),
         clock: Clock::system(),
@@ -83,7 +87,7 @@ async fn start(id: u128, secret: Arc<Secret>, listed: &[String]) -> Node {
         seeds: seed_sender,
     };
     let task = tokio::spawn(gossip.run(stop.clone()));
-    Node { address, members, syncing, syncing_seen, seeds, metrics, stop, task }
+    Node { address, members, syncing, syncing_seen, seeds, found, metrics, stop, task }
 }
 
 impl Node {
@@ -121,10 +125,10 @@ const ALL: [(u128, MemberState); 3] =
 
 /// Starts a three-node cluster. The second node joins by host name and the third by address.
 async fn three() -> [Node; 3] {
-    let first = start(1, secret(1), &[]).await;
+    let first = start(1, &secret(1), &[]);
     let name = format!("localhost:{}", first.address.port());
-    let second = start(2, secret(1), &[name]).await;
-    let third = start(3, secret(1), &[first.address.to_string()]).await;
+    let second = start(2, &secret(1), &[name]);
+    let third = start(3, &secret(1), &[first.address.to_string()]);
     let mut nodes = [first, second, third];
     for node in &mut nodes {
         node.sees(&ALL).await;
@@ -162,18 +166,17 @@ async fn members_tell_whether_they_wait_for_data_and_stay_alive_meanwhile() {
 
 #[tokio::test]
 async fn a_seed_without_an_answer_is_shown_with_its_reason() {
-    let silent = bind().await.local_addr().unwrap().to_string();
-    let other = start(2, secret(2), &[]).await;
+    let silent = bind().local_addr().to_string();
+    let other = start(2, &secret(2), &[]);
     let known = other.address.to_string();
-    let mut node =
-        start(1, secret(1), &["no.such.host.invalid:1".into(), silent.clone(), known]).await;
+    let mut node = start(1, &secret(1), &["no.such.host.invalid:1".into(), silent.clone(), known]);
     let shown = |seeds: &Vec<SeedAnswer>| {
         let errors: Vec<_> = seeds.iter().filter_map(|seed| seed.error.as_deref()).collect();
         errors.len() == 3 && errors[0].contains("cannot be resolved") && errors[1] == "no answer"
     };
     assert!(timeout(DEADLINE, node.seeds.wait_for(shown)).await.is_ok_and(|s| s.is_ok()));
     assert_eq!(node.seeds.borrow()[1].seed, silent);
-    let third = start(3, secret(1), &[node.address.to_string()]).await;
+    let third = start(3, &secret(1), &[node.address.to_string()]);
     let mut seeds = third.seeds.clone();
     let answers = |seeds: &Vec<SeedAnswer>| seeds.iter().all(|seed| seed.error.is_none());
     assert!(timeout(DEADLINE, seeds.wait_for(answers)).await.is_ok_and(|s| s.is_ok()));
@@ -186,7 +189,7 @@ async fn a_killed_node_is_down_and_a_node_with_its_id_comes_back() {
     let rest = [(1, MemberState::Alive), (2, MemberState::Alive), (3, MemberState::Down)];
     first.sees(&rest).await;
     second.sees(&rest).await;
-    let mut third = start(3, secret(1), &[second.address.to_string()]).await;
+    let mut third = start(3, &secret(1), &[second.address.to_string()]);
     for node in [&mut first, &mut second, &mut third] {
         node.sees(&ALL).await;
     }
@@ -195,7 +198,7 @@ async fn a_killed_node_is_down_and_a_node_with_its_id_comes_back() {
 #[tokio::test]
 async fn unauthentic_datagrams_are_dropped_and_counted_and_the_cluster_stays_up() {
     let [mut first, ..] = three().await;
-    let socket = bind().await;
+    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let own = secret(1);
     let other_key = Seal::new(&[9; 32], own.cluster_id());
     let other_cluster = Seal::new(&own.gossip_key().0, secret(2).cluster_id());
@@ -217,7 +220,7 @@ async fn unauthentic_datagrams_are_dropped_and_counted_and_the_cluster_stays_up(
     first.drops("oversized", 2).await;
 
     // A node with the wrong secret keeps trying but never joins.
-    let mut stranger = start(4, secret(2), &[first.address.to_string()]).await;
+    let mut stranger = start(4, &secret(2), &[first.address.to_string()]);
     let unsealed = || first.metrics.gossip_dropped.get_or_create(&[("reason", "unsealed")]).get();
     let wait = async {
         while unsealed() < 10 {
@@ -231,38 +234,37 @@ async fn unauthentic_datagrams_are_dropped_and_counted_and_the_cluster_stays_up(
 
 #[tokio::test]
 async fn a_seed_that_starts_later_is_found() {
-    let reserved = bind().await;
-    let address = reserved.local_addr().unwrap();
-    let mut node =
-        start(1, secret(1), &["no.such.host.invalid:1".into(), address.to_string()]).await;
+    let reserved = bind();
+    let address = reserved.local_addr();
+    let mut node = start(1, &secret(1), &["no.such.host.invalid:1".into(), address.to_string()]);
     node.sees(&[(1, MemberState::Alive)]).await;
-    // Earlier announcements are still queued in the socket.
-    let me = node.members.borrow()[0].0.clone();
-    let mut later = Member { id: NodeId::from_u128(2), name: "n2".into(), ..me };
-    (later.gossip, later.peer, later.http) = (address, address, address);
-    let defaults = Config::defaults().unwrap().gossip;
-    let (sender, members) = watch::channel(vec![]);
-    let gossip = Gossip {
-        socket: Box::new(reserved),
-        me: later,
-        keys: ring(&secret(1)),
-        settings: config::GossipConfig { probe_period: Duration::from_millis(100), ..defaults },
-        known: watch::Sender::default(),
-        since: watch::Sender::default(),
-        clock: Clock::system(),
-        metrics: Metrics::new(),
-        members: sender,
-        syncing: watch::channel(false).1,
-        syncing_members: watch::channel(BTreeSet::new()).0,
-        seeds: watch::channel(vec![]).0,
-    };
-    let stop = CancellationToken::new();
-    let task = tokio::spawn(gossip.run(stop.clone()));
+    // Earlier knocks are still queued in the socket.
+    let mut later = start_on(reserved, 2, &secret(1), &[]);
     let both = [(1, MemberState::Alive), (2, MemberState::Alive)];
     node.sees(&both).await;
-    stop.cancel();
-    timeout(DEADLINE, task).await.unwrap().unwrap();
-    assert_eq!(members.borrow().len(), 2);
+    later.sees(&both).await;
+}
+
+/// Linux routes all of 127.0.0.0/8 to the loopback interface.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_seed_that_listens_everywhere_is_dialed_at_the_address_that_was_asked() {
+    let everywhere = GossipSocket::bind((Ipv4Addr::UNSPECIFIED, 0).into()).unwrap();
+    let seed = start_on(everywhere, 1, &secret(1), &[]);
+    let asked = SocketAddr::from(([127, 0, 0, 7], seed.address.port()));
+    let mut node = start(2, &secret(1), &[asked.to_string()]);
+    let found = timeout(DEADLINE, node.found.recv()).await.unwrap().unwrap();
+    assert_eq!((found.member, found.at), (member(1, asked), asked));
+
+    // Like a NAT router, a connected socket drops answers from any other address.
+    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    socket.connect(asked).await.unwrap();
+    let mut knock = [0; 201];
+    knock[0] = 3;
+    let seal = Seal::new(&secret(1).gossip_key().0, secret(1).cluster_id());
+    let sent = socket.send(&seal.seal([0; 24], &knock)).await.unwrap();
+    let received = timeout(DEADLINE, socket.recv(&mut [0; 2000])).await.unwrap().unwrap();
+    assert!(received <= sent, "{received} bytes in answer to {sent}");
 }
 
 /// A socket whose queued datagrams take 100 ms each to read.
@@ -274,16 +276,17 @@ struct Backlog {
 }
 
 impl Datagrams for Arc<Backlog> {
-    fn send<'a>(&'a self, _: SocketAddr, _: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
+    fn send(&mut self, _: SocketAddr, _: Option<IpAddr>, _: &[u8]) -> io::Result<()> {
         self.sends.send_modify(|sends| sends.push(self.queued.available_permits()));
-        Box::pin(async { Ok(()) })
+        Ok(())
     }
 
-    fn receive<'a>(&'a self, _: &'a mut [u8]) -> BoxFuture<'a, io::Result<(usize, SocketAddr)>> {
+    fn receive(&mut self) -> BoxFuture<'_, io::Result<Received>> {
         Box::pin(async {
             self.queued.acquire().await.unwrap().forget();
             self.time.pass(Duration::from_millis(100));
-            Ok((SEALED_BYTES_MAX + 1, (Ipv4Addr::LOCALHOST, 3).into()))
+            let from = (Ipv4Addr::LOCALHOST, 3).into();
+            Ok(Received { bytes: vec![0; SEALED_BYTES_MAX + 1], from, at: None })
         })
     }
 }
@@ -303,6 +306,9 @@ async fn a_backlog_delays_timers_by_one_probe_period() {
         me: member(1, (Ipv4Addr::LOCALHOST, 1).into()),
         keys: ring(&secret(1)),
         settings: Config::defaults().unwrap().gossip,
+        is_metered: false,
+        routes: watch::Sender::default().subscribe(),
+        found: mpsc::channel(1).0,
         known: watch::Sender::new(vec![absent]),
         since: watch::Sender::default(),
         clock: Clock::from_source(socket.time.clone()),

@@ -353,8 +353,8 @@ pub struct Cluster {
     pub keys: u64,
     /// The number of deleted or expired records.
     pub tombstones: u64,
-    /// Whether all other alive members last reported the same fingerprint as this node. `null` if
-    /// none differs but a report is missing or older than three times `sync.interval`.
+    /// Whether every connected member last reported the same fingerprint as this node. `null` if
+    /// none differs, but an alive member is neither connected nor reached through another.
     pub converged: Option<bool>,
     /// The number of writes this node has acknowledged that no other member has seen, or `null` if
     /// unknown.
@@ -429,6 +429,14 @@ pub struct Member {
     pub last_sync_at: Option<String>,
     /// How far the member's clock is ahead of this node's, or `null` if it is unreachable.
     pub clock_skew_ms: Option<i64>,
+    /// Whether this node has a connection of its own to the member.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub connected: bool,
+    /// The name of the member through which this one is reached, if this node has no connection of
+    /// its own to it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub via: Option<String>,
     /// Why this node cannot exchange data with the member.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]

@@ -3,8 +3,9 @@
 //! Gossip and replication populate these types. Node names are validated here, whether they come
 //! from the configuration, a certificate or a peer.
 
+use std::collections::BTreeMap;
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use schemars::JsonSchema;
@@ -150,6 +151,18 @@ impl Member {
             .min_by_key(|other| rank(other))
     }
 
+    /// Fills in `ip` for the addresses of a member that listens on all interfaces and advertises
+    /// none.
+    #[must_use]
+    pub fn seen_at(mut self, ip: IpAddr) -> Self {
+        for address in [&mut self.gossip, &mut self.peer, &mut self.http] {
+            if address.ip().is_unspecified() {
+                address.set_ip(ip);
+            }
+        }
+        self
+    }
+
     /// Whether the two members have a gossip or peer address in common and so cannot both run.
     #[must_use]
     pub fn shares_address(&self, other: &Self) -> bool {
@@ -168,6 +181,31 @@ impl Member {
     }
 }
 
+/// What this node's connections say about a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Route {
+    /// This node is connected to it.
+    Direct,
+    /// This neighbour is connected to it.
+    Via(NodeId),
+    /// It closed its connections because it was shutting down.
+    Stopped,
+}
+
+/// The route to each member that has one.
+pub type Routes = BTreeMap<NodeId, (Member, Route)>;
+
+/// A member that gossip has found, and that is worth dialing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Found {
+    /// The member. Its `peer` is the address to dial, which may not be the one it advertises.
+    pub member: Member,
+    /// The gossip address at which it was found.
+    pub at: SocketAddr,
+    /// How long it took to answer, or `None` if only other members vouch for it.
+    pub round_trip: Option<Duration>,
+}
+
 /// A summary of a node's store, sent to its peers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
@@ -177,7 +215,7 @@ pub struct Report {
     pub records: u64,
     /// Set during the initial sync, while the node's data is still incomplete.
     pub syncing: bool,
-    /// Set while the initial sync is waiting for a member that is away.
+    /// Set while the initial sync is waiting for a member that may have data.
     pub misses_member: bool,
     /// In a session, how many records the sender has removed since it copied its context.
     pub removed: u64,
@@ -185,26 +223,27 @@ pub struct Report {
     pub now: Timestamp,
 }
 
-/// A report and its arrival time.
+/// A peer's latest report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeldReport {
     /// What the peer reported.
     pub report: Report,
-    /// The wall-clock arrival time, for display.
+    /// The wall-clock time at which it was last known to be current, for display. A peer reports
+    /// every change, so its report stays current for as long as it is heard.
     pub at: Timestamp,
-    /// The monotonic arrival time, used to compute the report's age.
-    pub received: Instant,
 }
 
-/// Whether a peer is reachable on its peer port.
+/// How data reaches a member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Reach {
-    /// No connection attempt has finished yet.
+    /// There is no route, and no attempt to connect has failed since there was one.
     #[default]
     Untried,
-    /// The latest attempt succeeded.
+    /// Over a connection on which the member has been heard recently.
     Reached,
-    /// The latest attempt failed.
+    /// Through this neighbour.
+    Via(NodeId),
+    /// There is no route, and the latest attempt to connect failed.
     Unreached,
 }
 
@@ -213,7 +252,7 @@ pub enum Reach {
 pub struct PeerStatus {
     /// The latest report.
     pub report: Option<HeldReport>,
-    /// The result of the latest connection attempt.
+    /// How data reaches the peer.
     pub reach: Reach,
     /// The latest connection or session error. Cleared when a session succeeds.
     pub error: Option<String>,

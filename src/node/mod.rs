@@ -12,16 +12,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
-use tokio::net::{TcpListener, UdpSocket};
+use tokio::net::TcpListener;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::{Clock, EARLIEST};
 use crate::config::{Config, Durability, listen_advice};
-use crate::gossip::Gossip;
+use crate::gossip::{Gossip, GossipSocket};
 use crate::http::{self, Https, PublicKeys};
 use crate::model::{Member, MemberState, Timestamp};
+use crate::net;
 use crate::peer::{Bound, Endpoint};
 use crate::proto::reconcile::SessionLimits;
 use crate::proto::secret::Secret;
@@ -36,7 +37,7 @@ use gossip_keys::KeyRotation;
 pub use gossip_keys::read_secret;
 use process::Signals;
 
-/// The capacity of the queue of incoming peer streams.
+/// The capacity of the queues of accepted connections and of members to dial.
 const INCOMING_MAX: usize = 64;
 /// The capacity of the queue of sync requests.
 const SYNC_REQUESTS_MAX: usize = 16;
@@ -83,16 +84,13 @@ pub async fn run(mut config: Config) -> Result<(), NodeError> {
     let (clock, metrics) = (Clock::system(), Metrics::new());
     let https = Https::open(config, &clock)
         .map_err(|error| NodeError::Start(format!("http.tls: {error}")))?;
-    let sockets = bind_cluster(config, &clock).await?;
-    let listener = TcpListener::bind(config.http.listen).await;
+    let sockets = bind_cluster(config, &clock)?;
+    let listener = net::bind_tcp("http.listen", config.http.listen).and_then(TcpListener::from_std);
     let listener =
         listener.map_err(|error| cannot_listen("http.listen", config.http.listen, &error))?;
     let (store, writer) = open_store(config, data_files_max, &clock, &metrics, sockets.as_ref())?;
     let http_address = listener.local_addr()?;
-    let bound = match &sockets {
-        Some(sockets) => Some((sockets.gossip.local_addr()?, sockets.peer.local_addr())),
-        None => None,
-    };
+    let bound = sockets.as_ref().map(|it| (it.gossip.local_addr(), it.peer.local_addr()));
     let me = describe(config, &store, clock.now(), http_address, bound);
     let mut writer = spawn_writer(writer)?;
     store_initial_mode(config, &store).await?;
@@ -293,7 +291,12 @@ fn start_cluster(
     let has_sources = !config.gossip.seeds.is_empty() || store.must_sync();
     let syncing = watch::Sender::new(has_sources && !store.is_filled());
     let keys = KeyRotation::new(state, &sockets.secret);
+    let routes = watch::Sender::default();
+    let (found_sender, found) = mpsc::channel(INCOMING_MAX);
     let gossip = Gossip {
+        is_metered: config.sync.metered,
+        routes: routes.subscribe(),
+        found: found_sender,
         socket: Box::new(sockets.gossip),
         me: me.clone(),
         keys: keys.shown(),
@@ -307,14 +310,14 @@ fn start_cluster(
         syncing_members: watch::Sender::default(),
         seeds: watch::Sender::default(),
     };
-    let (streams, incoming) = mpsc::channel(INCOMING_MAX);
+    let (accepted, incoming) = mpsc::channel(INCOMING_MAX);
     let endpoint = Endpoint::new(
         sockets.peer,
         me.clone(),
         sockets.secret.peer_key(),
         clock.clone(),
         metrics.clone(),
-        streams,
+        accepted,
         state.members.clone(),
     );
     let endpoint = Arc::new(endpoint.map_err(NodeError::Start)?);
@@ -322,6 +325,9 @@ fn start_cluster(
         store: store.clone(),
         dialer: endpoint.clone(),
         incoming,
+        found,
+        routes,
+        probe_period: config.gossip.probe_period,
         members: state.members.clone(),
         me: me.clone(),
         settings: config.sync.clone(),
@@ -362,19 +368,18 @@ fn start_cluster(
 /// port conflict or a bad file leaves the data directory untouched.
 struct ClusterSockets {
     secret: Secret,
-    gossip: UdpSocket,
+    gossip: GossipSocket,
     peer: Bound,
 }
 
 /// Binds the addresses for gossip and peers, unless clustering is off.
-async fn bind_cluster(config: &Config, clock: &Clock) -> Result<Option<ClusterSockets>, NodeError> {
+fn bind_cluster(config: &Config, clock: &Clock) -> Result<Option<ClusterSockets>, NodeError> {
     if !config.clustering_enabled {
         return Ok(None);
     }
     let secret = read_secret(config)?;
     let address = config.gossip.listen;
-    let gossip = UdpSocket::bind(address)
-        .await
+    let gossip = GossipSocket::bind(address)
         .map_err(|error| cannot_listen("gossip.listen", address, &error))?;
     let peer = Bound::new(&config.peer, &config.node.name, clock).map_err(NodeError::Start)?;
     Ok(Some(ClusterSockets { secret, gossip, peer }))

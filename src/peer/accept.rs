@@ -1,6 +1,6 @@
-//! Authenticates incoming connections and accepts their streams.
+//! Authenticates incoming connections.
 //!
-//! No stream is passed on until the peer's certificate, secret and name have been verified. Until
+//! No connection is passed on until the peer's certificate, secret and name have been verified. Until
 //! then, every step has a deadline and the peer can send only a few kilobytes.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -8,27 +8,26 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use quinn::{Connection, ConnectionError, RecvStream, SendStream, TransportErrorCode, VarInt};
+use quinn::{Connection, ConnectionError, TransportErrorCode, VarInt};
 use rustls::AlertDescription;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
-use tokio::time::{timeout, timeout_at};
+use tokio::time::timeout;
 
 use super::framing::{Counters, HELLO_BYTES_MAX, Stream};
-use super::limits::{FrameBudget, Handshake};
+use super::limits::FrameBudget;
 use super::refusal::{Failure, LogWindow, Reason, Refusal, printable};
-use super::{Incoming, StreamKind, hello, tls};
+use super::{Link, hello, tls};
 use crate::certificate;
 use crate::clock::Clock;
 use crate::model::{Member, MemberState};
 use crate::proto::secret::{PeerKey, Side};
 use crate::telemetry::Metrics;
 
-/// The combined timeout for the handshake and the hello.
-const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
-/// The timeout for a stream's first byte, which identifies its kind.
-const KIND_MAX: Duration = Duration::from_secs(5);
+/// The timeout for the TLS handshake, which takes seconds on a slow link.
+const HANDSHAKE_MAX: Duration = Duration::from_secs(15);
+/// The timeout for the proof and the hello, besides a few round trips.
+const GREETING_MAX: Duration = Duration::from_secs(5);
 /// The QUIC error codes that carry TLS alerts (RFC 9000, section 20.1).
 const CRYPTO_ERRORS: std::ops::Range<u64> = 0x100..0x200;
 /// The TLS alert for a failed protocol negotiation.
@@ -38,36 +37,39 @@ const NO_APPLICATION_PROTOCOL: u64 = CRYPTO_ERRORS.start + 120;
 pub(super) const CONNECTIONS_PER_CERTIFICATE_MAX: usize = 2;
 /// The QUIC error code for a graceful close.
 pub(super) const GRACEFUL_CLOSE: VarInt = VarInt::from_u32(0);
+/// The QUIC error code with which a node closes its connections when it shuts down.
+pub(super) const SHUTTING_DOWN: VarInt = VarInt::from_u32(0x10);
 
-/// Serves a connection until it closes. Releases the handshake slot once the peer is authenticated.
-pub(super) async fn serve(
-    shared: Arc<EndpointShared>,
+/// Authenticates a connection. Returns `None` if it was refused or lost.
+pub(super) async fn authenticate(
+    shared: &Arc<EndpointShared>,
     arrived: quinn::Incoming,
-    under_way: Handshake,
-) {
+) -> Option<(Connection, Member, AcceptedConnection)> {
     let address = arrived.remote_address();
-    let deadline = shared.clock.instant() + HANDSHAKE_MAX;
-    let late = || Refusal::new(Reason::Timeout, "the handshake took longer than 5 s");
+    let late = || Refusal::new(Reason::Timeout, "the handshake took too long");
     let handshake = async { arrived.accept()?.await };
-    let connection = match timeout_at(deadline, handshake).await {
+    let connection = match timeout(HANDSHAKE_MAX, handshake).await {
         Ok(Ok(connection)) => connection,
         Ok(Err(error)) => {
-            return refusal_of(&error).iter().for_each(|r| shared.note_refusal(address, r));
+            shared.note_refusal(address, &refusal_of(&error)?);
+            return None;
         }
-        Err(_) => return shared.note_refusal(address, &late()),
+        Err(_) => {
+            shared.note_refusal(address, &late());
+            return None;
+        }
     };
-    let greeted = match timeout_at(deadline, greet(&shared, &connection)).await {
+    let within = GREETING_MAX + 4 * connection.rtt();
+    let greeted = match timeout(within, greet(shared, &connection)).await {
         Ok(greeted) => greeted,
         Err(_) => Err(late().into()),
     };
     match greeted {
         Ok(from) => {
-            drop(under_way);
             let certificate = chain(&connection).first().map(|der| blake3::hash(der).into());
             let open = shared.enter(certificate.unwrap_or_default(), connection.clone());
-            tls::trust(&connection);
             tracing::debug!("{} connected from {address}", from.name);
-            take_streams(&shared, &connection, &from, &open.room).await;
+            return Some((connection, from, open));
         }
         Err(Failure::Refused(refusal)) => {
             shared.note_refusal(address, &refusal);
@@ -77,6 +79,7 @@ pub(super) async fn serve(
             tracing::debug!("{address} disconnected during the hello exchange: {why}");
         }
     }
+    None
 }
 
 /// Classifies a failed handshake. Returns `None` if the connection was simply lost.
@@ -184,75 +187,6 @@ pub(super) async fn read_hello(
     Ok(hello::read(&frame, own, &certified_names(connection))?)
 }
 
-/// Forwards the peer's streams until the connection closes. QUIC limits how many are open at once.
-async fn take_streams(
-    shared: &Arc<EndpointShared>,
-    connection: &Connection,
-    from: &Member,
-    room: &FrameBudget,
-) {
-    let mut opening = JoinSet::new();
-    loop {
-        tokio::select! {
-            biased;
-            Some(_) = opening.join_next() => {}
-            opened = connection.accept_bi() => match opened {
-                Ok((writer, reader)) => {
-                    let (shared, from, room) = (shared.clone(), from.clone(), room.clone());
-                    let address = connection.remote_address();
-                    opening.spawn(async move {
-                        match take_stream(&shared, from, room, writer, reader).await {
-                            Ok(()) => {}
-                            Err(refusal) => shared.note_refusal(address, &refusal),
-                        }
-                    });
-                }
-                Err(error) => {
-                    let why = printable(&error.to_string());
-                    tracing::debug!("the connection from {} ended: {why}", from.name);
-                    return;
-                }
-            }
-        }
-    }
-}
-
-/// Reads a stream's kind and forwards the stream, waiting if the channel is full.
-async fn take_stream(
-    shared: &EndpointShared,
-    from: Member,
-    room: FrameBudget,
-    mut writer: SendStream,
-    mut reader: RecvStream,
-) -> Result<(), Refusal> {
-    let mut code = [0];
-    let kind = match timeout(KIND_MAX, reader.read_exact(&mut code)).await {
-        Ok(Ok(())) => StreamKind::from_code(code[0]).ok_or_else(|| {
-            let detail = format!("{:?} opened a stream of unknown kind {code:?}", from.name);
-            Refusal::new(Reason::Malformed, detail)
-        }),
-        Ok(Err(quinn::ReadExactError::FinishedEarly(_))) => {
-            let detail = format!("{:?} closed a stream before sending its kind", from.name);
-            Err(Refusal::new(Reason::Malformed, detail))
-        }
-        Ok(Err(quinn::ReadExactError::ReadError(_))) => return Ok(()),
-        Err(_) => {
-            let detail = format!("{:?} did not send the stream kind within 5 s", from.name);
-            Err(Refusal::new(Reason::Timeout, detail))
-        }
-    };
-    let kind = kind.inspect_err(|refusal| {
-        // These only fail if the stream is already closed.
-        let code = VarInt::from_u32(refusal.reason.code());
-        let _ = (writer.reset(code), reader.stop(code));
-    })?;
-    let counters = Counters::new(&shared.metrics, kind.label());
-    let stream = Stream::new(reader, writer, &counters).with_received(code.len()).with_room(room);
-    // This only fails during shutdown.
-    let _ = shared.incoming.send(Incoming { from, kind, stream }).await;
-    Ok(())
-}
-
 /// State shared by all connections of an endpoint.
 pub(super) struct EndpointShared {
     pub(super) own: Member,
@@ -263,7 +197,7 @@ pub(super) struct EndpointShared {
     pub(super) clock: Clock,
     pub(super) metrics: Arc<Metrics>,
     pub(super) refusals: Mutex<LogWindow>,
-    pub(super) incoming: mpsc::Sender<Incoming>,
+    pub(super) incoming: mpsc::Sender<Arc<dyn Link>>,
     /// Accepted connections, by certificate hash.
     pub(super) open: Mutex<BTreeMap<[u8; 32], SameCertificate>>,
     /// The members and their states, from gossip.
@@ -312,14 +246,13 @@ impl EndpointShared {
         {
             oldest.close(GRACEFUL_CLOSE, b"replaced by a newer connection from the same node");
         }
-        self.metrics.peer_connections.get_or_create(&[("side", "accepted")]).inc();
         let room = room.clone();
         AcceptedConnection { shared: self.clone(), certificate, id, room }
     }
 }
 
 /// A guard that unregisters an accepted connection when dropped.
-struct AcceptedConnection {
+pub(super) struct AcceptedConnection {
     shared: Arc<EndpointShared>,
     certificate: [u8; 32],
     id: usize,
@@ -328,7 +261,6 @@ struct AcceptedConnection {
 
 impl Drop for AcceptedConnection {
     fn drop(&mut self) {
-        self.shared.metrics.peer_connections.get_or_create(&[("side", "accepted")]).dec();
         let mut open = self.shared.open.lock().unwrap_or_else(PoisonError::into_inner);
         // `enter` may have evicted this connection already.
         if let Some(SameCertificate { connections, .. }) = open.get_mut(&self.certificate) {

@@ -1,21 +1,23 @@
 //! Framed streams between cluster nodes, over QUIC with mutual TLS.
 //!
-//! Replication only sees [`Dialer`] and [`Incoming`], so the simulator can substitute in-memory
+//! Replication only sees [`Dialer`] and [`Link`], so the simulator can substitute in-memory
 //! streams.
 //!
-//! Only the side that dialed a connection opens streams on it. On the first stream, both sides
-//! prove that they know the cluster secret and then identify themselves. Nothing is read before the
-//! proof, so a stolen certificate alone grants no access.
+//! On the first stream, both sides prove that they know the cluster secret and then identify
+//! themselves. Nothing is read before the proof, so a stolen certificate alone grants no access.
+//! After that, it no longer matters which side dialed.
 
 mod accept;
 mod endpoint;
 mod framing;
 mod hello;
 mod limits;
+mod link;
 mod refusal;
 mod tls;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
@@ -29,11 +31,11 @@ pub use tls::check_files;
 /// The purpose of a stream, encoded in its first byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StreamKind {
-    /// New commits and reports from the side that opened the stream.
+    /// New commits, reports, routes and heartbeats from the side that opened the stream.
     Push,
     /// One reconcile session, driven by the side that opened the stream.
     Session,
-    /// A two-way exchange of the system set.
+    /// The system set of the side that opened the stream.
     System,
 }
 
@@ -64,27 +66,39 @@ impl StreamKind {
 
 /// Opens connections to members.
 pub trait Dialer: Send + Sync + 'static {
-    /// Connects to `to` and returns once both sides have proven their identity, which takes two
-    /// round trips after the handshake.
-    fn dial<'a>(&'a self, to: &'a Member) -> BoxFuture<'a, Result<Arc<dyn Link>, PeerError>>;
+    /// Connects to `to.peer` and returns once both sides have proven their identity, which takes
+    /// one round trip after the handshake. Gives up after `within`.
+    fn dial<'a>(&'a self, to: &'a Member, within: Duration) -> BoxFuture<'a, Dialed>;
 }
 
-/// An open connection to one member. It closes when the link and all its streams are dropped.
+/// The result of [`Dialer::dial`].
+pub type Dialed = Result<Arc<dyn Link>, PeerError>;
+
+/// An open connection to one member. It sends nothing while it is idle, so its user has to send
+/// heartbeats and close it when they go unanswered.
 pub trait Link: Send + Sync + 'static {
+    /// The identity from the peer's hello.
+    fn peer(&self) -> &Member;
     /// Opens a stream. The peer doesn't see it until the first frame is sent.
     fn open(&self, kind: StreamKind) -> BoxFuture<'_, Result<Stream, PeerError>>;
-    /// Resolves when the connection has ended.
-    fn closed(&self) -> BoxFuture<'_, ()>;
+    /// Waits for the next stream that the peer opens, or for the end of the connection. Not
+    /// cancel-safe.
+    fn accept(&self) -> BoxFuture<'_, Result<(StreamKind, Stream), Closed>>;
+    /// Ends the connection and tells the peer why. Later calls have no effect.
+    fn close(&self, why: Closed);
+    /// A number that grows whenever data or an acknowledgement arrives.
+    fn received(&self) -> u64;
+    /// The recent round-trip time, including the time that packets spend in queues.
+    fn round_trip(&self) -> Duration;
 }
 
-/// A stream opened by an authenticated peer.
-pub struct Incoming {
-    /// The identity from the peer's hello.
-    pub from: Member,
-    /// The purpose of the stream.
-    pub kind: StreamKind,
-    /// The stream, positioned after the kind byte.
-    pub stream: Stream,
+/// Why a connection ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Closed {
+    /// It broke, fell silent or was replaced.
+    Lost,
+    /// The node that closed it is shutting down.
+    ShuttingDown,
 }
 
 /// An error communicating with a peer.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-use quinn::{Connection, IdleTimeout, TransportConfig, VarInt};
+use quinn::{AckFrequencyConfig, Connection, IdleTimeout, TransportConfig, VarInt};
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
@@ -26,19 +26,17 @@ use crate::config;
 use crate::model::Timestamp;
 
 /// The ALPN identifier. Increment it when a release changes the proof, the hello or the messages.
-const PROTOCOL: &[u8] = b"kvs-peer/1";
+const PROTOCOL: &[u8] = b"kvs-peer/2";
 pub(super) const OTHER_RELEASE: &str =
     "the two nodes speak different protocols; run the same release of kvs on both";
 const NOT_A_CA: &str = "is not a CA certificate; set `peer.ca` to the cluster's `ca.pem`";
-/// How often QUIC pings a silent peer.
-const KEEP_ALIVE: Duration = Duration::from_secs(3);
-/// The idle timeout, which allows for three lost pings.
-const IDLE_MS_MAX: u32 = 10_000;
+/// The idle timeout. It is only a backstop, because replication closes a silent connection sooner.
+const IDLE_MS_MAX: u32 = 600_000;
 /// The stream limit per connection: one of each kind, plus one that is closing.
 pub(super) const STREAMS_MAX: u32 = 4;
 /// The receive window per stream. It is a quarter of the connection's window so that one stalled
 /// stream cannot block the others.
-const STREAM_WINDOW_BYTES: u32 = 2 << 20;
+pub(super) const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// The send and receive windows per connection.
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 /// The receive window before authentication, large enough for a proof and a hello.
@@ -262,7 +260,7 @@ pub(super) fn configure(material: Material, clock: &Clock) -> Result<Tls, Error>
         .incoming_buffer_size_total(ATTEMPTS_BYTES_MAX);
     let client = QuicClientConfig::try_from(client).map_err(unfit)?;
     let mut client = quinn::ClientConfig::new(Arc::new(client));
-    // Only the side that dialed opens streams.
+    // The peer may open streams once it has proven itself.
     client.transport_config(Arc::new(transport(0, CONNECTION_WINDOW_BYTES)));
     Ok(Tls { server, client })
 }
@@ -274,6 +272,12 @@ pub(super) fn trust(connection: &Connection) {
 }
 
 fn transport(streams_max: u32, window_bytes: u32) -> TransportConfig {
+    // By default, a slow link acknowledges every packet, which adds a twentieth to its traffic.
+    // The delay never exceeds the round-trip time or 25 ms, whichever is longer.
+    let mut acknowledgements = AckFrequencyConfig::default();
+    acknowledgements
+        .ack_eliciting_threshold(VarInt::from_u32(3))
+        .max_ack_delay(Some(Duration::from_millis(400)));
     let mut transport = TransportConfig::default();
     transport
         .max_concurrent_uni_streams(VarInt::from_u32(0))
@@ -282,7 +286,9 @@ fn transport(streams_max: u32, window_bytes: u32) -> TransportConfig {
         .receive_window(VarInt::from_u32(window_bytes))
         .send_window(u64::from(CONNECTION_WINDOW_BYTES))
         .datagram_receive_buffer_size(None)
-        .keep_alive_interval(Some(KEEP_ALIVE))
+        // Probing for larger packets would cost more than the handshake, on every contact.
+        .mtu_discovery_config(None)
+        .ack_frequency_config(Some(acknowledgements))
         .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(IDLE_MS_MAX))));
     transport
 }

@@ -41,7 +41,7 @@ pub(super) struct Candidate {
     pub(super) reach: Reach,
     /// Whether a session has completed and both nodes have the same records.
     pub(super) equal: bool,
-    /// Whether it is waiting for a member that is away, which this node may never have heard of.
+    /// Whether it is waiting for a member that may have data, and that this node may not reach.
     pub(super) misses_member: bool,
     /// Why the latest attempt failed.
     pub(super) error: Option<String>,
@@ -54,7 +54,7 @@ impl Candidate {
             (_, Reach::Reached) if serve_alone && self.error.is_some() => false,
             // An untried member will be dialed soon, and a session with a serving member will end
             // the wait.
-            (_, Reach::Untried) | (false, Reach::Reached) => true,
+            (_, Reach::Untried | Reach::Via(_)) | (false, Reach::Reached) => true,
             (true, Reach::Unreached) => must_sync && !serve_alone,
             (false, Reach::Unreached) => !serve_alone,
             (true, Reach::Reached) if self.misses_member => !(self.equal && serve_alone),
@@ -70,7 +70,7 @@ impl Candidate {
             }
             (_, Some(error)) => format!("sessions with {name} at {address} are failing: {error}"),
             (Reach::Reached, None) if self.misses_member => {
-                format!("{name} at {address} is waiting for a member that is away")
+                format!("{name} at {address} is waiting for a member that may have data")
             }
             (Reach::Reached, None) if self.syncing && self.equal => {
                 format!(
@@ -147,7 +147,9 @@ impl Bootstrap {
             let reached = obstacles.iter().filter(|member| member.reach == Reach::Reached);
             ask = reached.map(|member| member.id).collect();
         }
-        if !words.is_empty() {
+        let is_filling =
+            |it: &&Candidate| it.reach == Reach::Reached && !it.syncing && it.error.is_none();
+        if !words.is_empty() && !obstacles.iter().any(is_filling) {
             words.push(REMEDY.to_owned());
         }
         Advice { ask, ..self.waits_for(now, words.join("; ")) }

@@ -1,47 +1,76 @@
-//! Pushes new commits to every reachable peer and runs sessions with them.
+//! Keeps one connection to every member that can be reached, and moves data over it.
 //!
-//! [`Replication::run`] owns one task per peer and one per incoming stream. Records from peers go
-//! through the store's writer like any other write, and are not pushed onward.
+//! Gossip says whom to dial, and [`Replication::run`] starts one task per connection. Records from
+//! peers go through the store's writer like any other write. They are passed on only to peers that
+//! are not connected to the sender, so in a full mesh nothing is passed on.
 
 mod bootstrap;
+mod connection;
+mod dial;
 mod lag;
 mod leave;
 mod link;
+mod neighbours;
+mod outage;
+mod outbox;
+mod partial;
 mod push;
+mod schedule;
 mod session;
 mod shared;
 mod stream;
 mod system;
+mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use rand::RngExt;
 use rand::rngs::StdRng;
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use rand::seq::IteratorRandom;
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::Clock;
 use crate::config;
-use crate::model::member::{PeerStatus, SeedAnswer, SyncReport};
+use crate::model::member::{Found, PeerStatus, Reach, Routes, SeedAnswer, SyncReport};
 use crate::model::{Member, MemberState, NodeId};
-use crate::peer::{Dialer, Incoming, PeerError, Stream, StreamKind};
+use crate::peer::{Closed, Dialer, Link};
+use crate::proto::membership::MEMBERS_MAX;
 use crate::proto::reconcile::SessionLimits;
-use crate::proto::wire::Response;
 use crate::store::Store;
 use crate::telemetry::Metrics;
 use bootstrap::{Bootstrap, Candidate};
+use connection::Connection;
+use dial::Dials;
 pub use leave::{LeaveError, leave};
-use link::{Order, PeerLink};
+use neighbours::Neighbours;
+use outage::Outages;
+use partial::Partials;
 use shared::{RUNS_HELD_MAX, Shared};
-use stream::{SessionEnd, StreamError, send};
 
-/// The capacity of each queue of session requests.
+/// The limit on sync requests that wait for one peer.
 const ORDERS_MAX: usize = 16;
+/// The number of probe periods between heartbeats.
+const PERIODS_PER_HEARTBEAT: u32 = 2;
+/// The interval on a metered link. NAT routers forget an idle flow after 30 s at the earliest.
+const METERED_HEARTBEAT: Duration = Duration::from_secs(25);
+/// The pause after computing the routes, and its share for each member. Changes come in bursts, and
+/// every neighbour is told of them.
+const ROUTES_PAUSE: Duration = Duration::from_millis(10);
+const ROUTES_PAUSE_PER_MEMBER: Duration = Duration::from_millis(2);
+/// Connections that are made in opposite directions within this time have crossed.
+const CROSSED_WITHIN: Duration = Duration::from_secs(2);
+/// While the fingerprints match, a node has one session in this many sync intervals. It still needs
+/// those to compare clocks and contexts.
+const IDLE_INTERVALS: u32 = 3;
+/// The same for each metered connection.
+const METERED_IDLE: Duration = Duration::from_secs(900);
 /// How often to reevaluate the bootstrap rule during the initial sync.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The overall timeout for a [`SyncRequest`].
@@ -56,8 +85,14 @@ pub struct Replication {
     pub store: Store,
     /// Opens connections to members.
     pub dialer: Arc<dyn Dialer>,
-    /// Streams that peers opened.
-    pub incoming: mpsc::Receiver<Incoming>,
+    /// Connections that peers opened.
+    pub incoming: mpsc::Receiver<Arc<dyn Link>>,
+    /// The members to dial, from gossip.
+    pub found: mpsc::Receiver<Found>,
+    /// Publishes what the connections say about the members.
+    pub routes: watch::Sender<Routes>,
+    /// `gossip.probe_period`, which sets the pace of heartbeats.
+    pub probe_period: Duration,
     /// All members and their states, from gossip.
     pub members: watch::Receiver<Vec<(Member, MemberState)>>,
     /// This node.
@@ -86,135 +121,137 @@ pub struct Replication {
 }
 
 impl Replication {
-    fn shared(&self, due: mpsc::Sender<NodeId>) -> Shared {
+    fn shared(&self) -> Shared {
+        let heartbeat = self.probe_period * PERIODS_PER_HEARTBEAT;
         Shared {
+            me: self.me.clone(),
             store: self.store.clone(),
-            dialer: self.dialer.clone(),
-            settings: Arc::new(self.settings.clone()),
+            settings: self.settings.clone(),
+            heartbeat: if self.settings.metered {
+                heartbeat.max(METERED_HEARTBEAT)
+            } else {
+                heartbeat
+            },
             limits: self.limits,
             clock: self.clock.clone(),
             metrics: self.metrics.clone(),
-            due,
-            turn: Arc::new(Semaphore::new(1)),
-            large: Arc::default(),
-            runs: Arc::new(Semaphore::new(RUNS_HELD_MAX)),
             peers: self.peers.clone(),
             syncing: self.syncing.clone(),
-            misses_member: Arc::new(self.store.must_sync().into()),
-            lags: Arc::default(),
+            has_absent_member: self.store.must_sync().into(),
+            neighbours: Mutex::new(Neighbours::new(self.me.id)),
+            routes_changed: Notify::new(),
+            orders: Mutex::default(),
+            outages: Mutex::new(Outages::new(self.metrics.clone())),
+            lags: Mutex::default(),
+            partials: Partials::default(),
+            runs: Arc::new(Semaphore::new(RUNS_HELD_MAX)),
             members: self.members.clone(),
-            first_opened: Arc::default(),
+            first_opened: OnceLock::new(),
         }
     }
 
     /// Runs until `stop`. Dropping the future aborts all replication tasks.
-    pub async fn run(self, stop: CancellationToken) {
-        let (due, mut due_now) = mpsc::channel(ORDERS_MAX);
-        let shared = self.shared(due);
-        let mut links = PeerLinks::new(self.me.clone(), shared.clone());
+    pub async fn run(mut self, stop: CancellationToken) {
+        let shared = Arc::new(self.shared());
+        let mut peers = Peers::new(shared.clone(), self.dialer);
+        peers.tasks.spawn(publish_routes(shared.clone(), self.routes));
         let mut waits = shared.is_syncing();
         self.metrics.syncing.set(i64::from(waits));
         if !waits && !self.store.is_filled() {
-            links.start_serving();
+            peers.start_serving();
         }
-        let wait = &self.settings;
-        let began = self.clock.instant();
-        let mut rule = Bootstrap::new(began, wait.bootstrap_wait, wait.serve_alone);
-        let (mut incoming, mut requests) = (self.incoming, self.requests);
-        let (mut members, mut syncing_members) = (self.members, self.syncing_members);
-        members.mark_changed();
+        let config::SyncConfig { interval, bootstrap_wait, serve_alone, .. } = self.settings;
+        let mut rule = Bootstrap::new(self.clock.instant(), bootstrap_wait, serve_alone);
+        self.members.mark_changed();
         let mut serves = self.syncing.subscribe();
-        let mut poll = Box::pin(tokio::time::sleep(Duration::ZERO));
-        let mut next = Box::pin(tokio::time::sleep(links.jittered(self.settings.interval)));
+        let mut poll = Box::pin(sleep(Duration::ZERO));
+        let mut next = Box::pin(sleep(peers.jittered(interval)));
         loop {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
-                changed = members.changed() => {
+                changed = self.members.changed() => {
                     if changed.is_err() {
                         break;
                     }
-                    let now = members.borrow_and_update().clone();
-                    links.follow(&now);
+                    let members = self.members.borrow_and_update().clone();
+                    peers.follow(&members);
                 }
-                Some(stream) = incoming.recv() => {
-                    links.tasks.spawn(serve(shared.clone(), stream));
-                }
-                Some(id) = due_now.recv() => links.order(id),
-                Some(request) = requests.recv() => links.sync_all(request),
-                // A member may have started serving, so try to sync from it.
-                Ok(()) = syncing_members.changed(), if shared.is_syncing() => {
-                    links.order_all();
-                }
+                Some(link) = self.incoming.recv() => peers.adopt(link, false),
+                Some(link) = peers.dials.next_link() => peers.adopt(link, true),
+                Some(found) = self.found.recv() => peers.dials.found(found),
+                Some(request) = self.requests.recv() => peers.sync_all(request),
                 () = &mut next => {
-                    links.sync_one();
-                    next.set(tokio::time::sleep(links.jittered(self.settings.interval)));
+                    peers.sync_one();
+                    next.set(sleep(peers.jittered(interval)));
                 }
                 () = &mut poll, if shared.is_syncing() => {
-                    let (syncing, seeds) = (syncing_members.borrow(), self.seeds.borrow());
-                    if links.look(&mut rule, &syncing, &seeds, &self.waits_for) {
-                        links.start_serving();
+                    let (syncing, seeds) = (self.syncing_members.borrow(), self.seeds.borrow());
+                    if peers.look(&mut rule, &syncing, &seeds, &self.waits_for) {
+                        peers.start_serving();
                     }
-                    poll.set(tokio::time::sleep(POLL_INTERVAL));
+                    poll.set(sleep(POLL_INTERVAL));
                 }
                 _ = serves.changed(), if waits => {
                     waits = false;
                     self.waits_for.send_replace(String::new());
                 }
-                Some(ended) = links.tasks.join_next() => {
-                    log_panic(ended);
-                    links.running.retain(|_, running| !running.task.is_finished());
-                    let now = members.borrow().clone();
-                    links.follow(&now);
-                }
+                Some(ended) = peers.tasks.join_next() => log_panic(ended),
             }
         }
+        shared.neighbours().connections().for_each(|it| it.link.close(Closed::ShuttingDown));
     }
 }
 
-/// A handle to a running [`PeerLink`].
-struct PeerTask {
-    /// The member entry that the task was started with. Any change restarts the task.
-    member: Member,
-    /// When the task started. Older reports may come from the peer's previous run.
-    since: std::time::Instant,
-    orders: mpsc::Sender<Order>,
-    task: tokio::task::AbortHandle,
-}
-
-impl PeerTask {
-    fn order(&self) {
-        // If the queue is full, a session is already pending.
-        let _ = self.orders.try_send(None);
+/// Tells gossip and the neighbours whenever the routes may have changed.
+async fn publish_routes(shared: Arc<Shared>, published: watch::Sender<Routes>) {
+    loop {
+        shared.routes_changed.notified().await;
+        let routes = shared.neighbours().routes();
+        let members = u32::try_from(routes.len()).unwrap_or(u32::MAX);
+        if *published.borrow() != routes {
+            shared.show_routes(&routes);
+            published.send_replace(routes);
+            shared.neighbours().connections().for_each(|connection| connection.outbox.wake());
+        }
+        sleep(ROUTES_PAUSE + ROUTES_PAUSE_PER_MEMBER * members).await;
     }
 }
 
-struct PeerLinks {
-    /// One task per reachable peer.
-    running: BTreeMap<NodeId, PeerTask>,
+/// The state of the main replication task.
+struct Peers {
+    /// The other members that are up and not refused.
+    up: BTreeMap<NodeId, Member>,
     /// Members rejected because an older member has the same name.
     refused: BTreeSet<NodeId>,
     /// An older member that has this node's name.
     rival: Option<Member>,
     /// Whether [`Self::start_serving`] was called.
     is_starting: bool,
-    /// All tasks, including those that serve streams and sync requests.
+    dials: Dials,
+    /// The tasks of the connections, and those that answer sync requests.
     tasks: JoinSet<()>,
     rng: StdRng,
-    me: Member,
-    shared: Shared,
+    shared: Arc<Shared>,
 }
 
-impl PeerLinks {
-    fn new(me: Member, shared: Shared) -> Self {
+impl Drop for Peers {
+    fn drop(&mut self) {
+        // This covers connections whose task has not started yet.
+        self.shared.neighbours().connections().for_each(|it| it.link.close(Closed::Lost));
+    }
+}
+
+impl Peers {
+    fn new(shared: Arc<Shared>, dialer: Arc<dyn Dialer>) -> Self {
         Self {
-            running: BTreeMap::new(),
+            up: BTreeMap::new(),
             refused: BTreeSet::new(),
             rival: None,
             is_starting: false,
+            dials: Dials::new(shared.clone(), dialer),
             tasks: JoinSet::new(),
             rng: shared.clock.rng(),
-            me,
             shared,
         }
     }
@@ -224,46 +261,59 @@ impl PeerLinks {
         interval.mul_f64(self.rng.random_range(0.75..1.25))
     }
 
-    /// Starts a task for each reachable peer and aborts the rest. A suspect peer keeps its task,
-    /// because it may still be alive.
+    /// Starts using a new connection. It replaces any other to the same member, unless the two have
+    /// crossed. Then both ends keep the one that the lesser id dialed.
+    fn adopt(&mut self, link: Arc<dyn Link>, is_dialed: bool) {
+        let shared = &self.shared;
+        let connection = Arc::new(shared.connection(link, is_dialed));
+        let peer = connection.peer();
+        let old = shared.neighbours().connection(peer.id).cloned();
+        let is_unwanted = match &old {
+            Some(old) => {
+                let has_crossed = old.is_dialed != is_dialed
+                    && old.peer().started_at == peer.started_at
+                    && connection.opened_at - old.opened_at < CROSSED_WITHIN + 4 * old.round_trip();
+                has_crossed && old.is_dialed == (shared.me.id < peer.id)
+            }
+            None => shared.neighbours().connections().count() >= MEMBERS_MAX,
+        };
+        if is_unwanted {
+            return connection.link.close(Closed::Lost);
+        }
+        tracing::debug!(peer = %peer.name, is_dialed, "connected");
+        shared.change_neighbours(|all| all.insert(connection.clone()));
+        old.inspect(|old| old.link.close(Closed::Lost));
+        self.tasks.spawn(link::run(shared.clone(), connection));
+    }
+
+    /// Takes note of who is up.
     fn follow(&mut self, members: &[(Member, MemberState)]) {
-        let others = || members.iter().filter(|(member, _)| member.id != self.me.id);
-        self.shared.store.set_others(others().next().is_some());
+        let shared = self.shared.clone();
+        let others = || members.iter().filter(|(member, _)| member.id != shared.me.id);
+        shared.store.set_others(others().next().is_some());
         let up: Vec<&Member> = others()
             .filter(|(_, state)| state.is_up())
             .map(|(member, _)| member)
-            // A member at this node's own address must be a stale entry.
-            .filter(|member| !member.shares_address(&self.me))
+            // Without a route, a member at this node's own address must be a stale entry.
+            .filter(|member| !member.shares_address(&shared.me) || shared.has_route(member.id))
             .collect();
         self.note_rivals(members, &up);
         let up = up.into_iter().filter(|member| !self.refused.contains(&member.id));
-        let reachable: BTreeMap<NodeId, &Member> = up.map(|member| (member.id, member)).collect();
-        self.running.retain(|id, running| {
-            let stays = reachable.get(id).is_some_and(|member| **member == running.member);
-            if !stays {
-                running.task.abort();
-                self.shared.disconnected(*id);
-            }
-            stays
-        });
-        for id in &self.refused {
-            let refused = members.iter().find(|(member, _)| member.id == *id);
-            if let Some(why) = refused.and_then(|(member, _)| self.shared.check_name(member).err())
-            {
-                self.shared.dialed(*id, Some(&format!("refused: {why}")));
+        let up: BTreeMap<_, _> = up.map(|member| (member.id, member.clone())).collect();
+        for gone in self.up.keys().filter(|id| !up.contains_key(id)) {
+            shared.fail_orders(*gone, "the peer left the cluster");
+            if !shared.has_route(*gone) {
+                shared.disconnected(*gone);
             }
         }
-        for (id, member) in reachable {
-            if self.running.contains_key(&id) {
-                continue;
+        self.up = up;
+        for (member, _) in others().filter(|(member, _)| self.refused.contains(&member.id)) {
+            if let Err(why) = shared.check_name(member) {
+                shared.set_error(member.id, &format!("refused: {why}"));
             }
-            let (orders, queue) = mpsc::channel(ORDERS_MAX);
-            let link = PeerLink::new(self.shared.clone(), member.clone(), queue);
-            let task = self.tasks.spawn(link.run());
-            let since = self.shared.clock.instant().into_std();
-            self.running.insert(id, PeerTask { member: member.clone(), since, orders, task });
         }
-        self.shared.store.set_absent(self.absent().len());
+        lock(&shared.outages).keep_only(members);
+        shared.store.set_absent(self.absent().len());
     }
 
     /// Detects duplicate names and logs each conflict once. The newer member is rejected, even if
@@ -291,10 +341,12 @@ impl PeerLinks {
             }
         }
         for gone in self.refused.difference(&refused) {
-            self.shared.disconnected(*gone);
+            self.shared.clear_error(*gone);
+            self.shared.order(*gone);
         }
         self.refused = refused;
-        let rival = self.me.rival(members).filter(|rival| !rival.shares_address(&self.me));
+        let me = &self.shared.me;
+        let rival = me.rival(members).filter(|rival| !rival.shares_address(me));
         if let Some(rival) = rival
             && self.rival.as_ref().is_none_or(|known| known.id != rival.id)
         {
@@ -319,19 +371,9 @@ impl PeerLinks {
         self.tasks.spawn(async move {
             while let Err(error) = shared.serve().await {
                 tracing::warn!(%error, "cannot finish the initial sync; retrying in 5 s");
-                tokio::time::sleep(Duration::from_secs(5)).await;
+                sleep(Duration::from_secs(5)).await;
             }
         });
-    }
-
-    fn order(&self, id: NodeId) {
-        if let Some(running) = self.running.get(&id) {
-            running.order();
-        }
-    }
-
-    fn order_all(&self) {
-        self.running.values().for_each(PeerTask::order);
     }
 
     /// Applies the bootstrap rule and returns whether this node may start serving.
@@ -344,34 +386,38 @@ impl PeerLinks {
     ) -> bool {
         let own = self.shared.report();
         let rank = |member: &Member| (member.joined_at, member.id);
-        let candidate = |(id, running): (&NodeId, &PeerTask)| {
-            let status = self.shared.status(*id);
-            let held = status.report.filter(|held| held.received >= running.since);
-            let equal = held.is_some_and(|held| held.report.fingerprint == own.fingerprint);
+        let candidate = |member: &Member| {
+            let status = self.shared.status(member.id);
+            let report = status.report.map(|held| held.report);
+            let report = report.filter(|_| status.reach == Reach::Reached);
+            let equal = report.is_some_and(|report| report.fingerprint == own.fingerprint);
             Candidate {
-                id: *id,
-                name: running.member.name.clone(),
-                address: running.member.peer,
-                gossip: running.member.gossip,
-                is_older: rank(&running.member) < rank(&self.me),
-                syncing: syncing.contains(id),
+                id: member.id,
+                name: member.name.clone(),
+                address: member.peer,
+                gossip: member.gossip,
+                is_older: rank(member) < rank(&self.shared.me),
+                syncing: report.map_or(syncing.contains(&member.id), |report| report.syncing),
                 reach: status.reach,
                 equal: equal && status.last_sync_at.is_some(),
-                misses_member: held.is_some_and(|held| held.report.misses_member),
+                misses_member: report.is_some_and(|report| report.misses_member),
                 error: status.error,
             }
         };
-        let candidates: Vec<_> = self.running.iter().map(candidate).collect();
+        let mut candidates: Vec<_> = self.up.values().map(candidate).collect();
+        // The neighbour through which a member is reached waits for it on this node's behalf.
+        candidates.retain(|candidate| !matches!(candidate.reach, Reach::Via(_)));
         let store = &self.shared.store;
         if !store.must_sync() && (own.records > 0 || candidates.iter().any(|it| !it.syncing)) {
             // If this fails, the records that follow still show it after a restart.
             self.tasks.spawn(store.require_sync().map(drop));
         }
         let absent = store.must_sync().then(|| self.absent());
-        let misses_member = absent.as_ref().is_some_and(|absent| !absent.is_empty());
-        self.shared.misses_member.store(misses_member, Ordering::Relaxed);
+        let has_absent_member = absent.as_ref().is_some_and(|absent| !absent.is_empty())
+            || candidates.iter().any(|it| !it.syncing && it.reach != Reach::Reached);
+        self.shared.has_absent_member.store(has_absent_member, Ordering::Relaxed);
         let advice = rule.look(self.shared.clock.instant(), &candidates, seeds, absent.as_ref());
-        advice.ask.into_iter().for_each(|id| self.order(id));
+        advice.ask.into_iter().for_each(|id| self.shared.order(id));
         if advice.say {
             tracing::warn!("waiting for the initial sync: {}", advice.waits_for);
         }
@@ -386,32 +432,56 @@ impl PeerLinks {
     fn absent(&self) -> BTreeSet<String> {
         let members = self.shared.members.borrow();
         let mut names: BTreeSet<_> = members.iter().map(|(it, _)| it.name.clone()).collect();
-        for present in self.running.values().map(|running| &running.member).chain([&self.me]) {
+        for present in self.up.values().chain([&self.shared.me]) {
             names.remove(&present.name);
         }
         names
     }
 
-    /// Requests a session with a random peer.
+    /// Requests a session with a random peer, unless there is nothing to learn from one.
     fn sync_one(&mut self) {
-        if self.running.is_empty() {
-            return;
-        }
-        let at = self.rng.random_range(0..self.running.len());
-        if let Some(running) = self.running.values().nth(at) {
-            running.order();
+        let shared = &self.shared;
+        let now = shared.clock.instant();
+        let live: Vec<_> = shared.neighbours().live().cloned().collect();
+        let is_recent = |connection: &Connection, within| {
+            connection.state().synced_at.is_some_and(|at| now < at + within)
+        };
+        let idle_pause = shared.settings.interval * IDLE_INTERVALS;
+        let has_synced = live.iter().any(|connection| is_recent(connection, idle_pause));
+        let is_worthwhile = |connection: &&Arc<Connection>| {
+            let is_spared = connection.state().is_metered && is_recent(connection, METERED_IDLE);
+            !shared.is_equal(connection.peer().id) || !(has_synced || is_spared)
+        };
+        if let Some(connection) = live.iter().filter(is_worthwhile).choose(&mut self.rng) {
+            connection.request_session();
         }
     }
 
     /// Requests a session with every peer, and replies when they have all finished or timed out.
     fn sync_all(&mut self, request: SyncRequest) {
-        let clock = self.shared.clock.clone();
+        let shared = self.shared.clone();
+        let mut members = self.up.clone();
+        members.retain(|id, _| !matches!(shared.status(*id).reach, Reach::Via(_)));
+        // Gossip may not have heard of the newest connections yet.
+        members.extend(shared.neighbours().live().map(|it| (it.peer().id, it.peer().clone())));
+        members.retain(|id, _| !self.refused.contains(id));
         let mut answers = Vec::new();
-        for (id, running) in &self.running {
-            let (answer, answered) = oneshot::channel();
-            let sent = running.orders.try_send(Some(answer));
-            answers.push((*id, sent.is_ok(), answered));
+        for (id, member) in members {
+            let (order, answered) = oneshot::channel();
+            let mut all = lock(&shared.orders);
+            let orders = all.entry(id).or_default();
+            let has_room = orders.len() < ORDERS_MAX;
+            if has_room {
+                orders.push(order);
+            }
+            drop(all);
+            answers.push((id, has_room, answered));
+            shared.order(id);
+            if shared.members.borrow().contains(&(member.clone(), MemberState::Alive)) {
+                self.dials.dial_now(member);
+            }
         }
+        let clock = shared.clock.clone();
         self.tasks.spawn(async move {
             let mut reports = Vec::new();
             let deadline = clock.instant() + SYNC_WAIT;
@@ -432,7 +502,12 @@ impl PeerLinks {
     }
 }
 
-fn log_panic(ended: Result<(), tokio::task::JoinError>) {
+/// Locks a mutex even if a task panicked with it, since that only ends the task.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn log_panic<T>(ended: Result<T, tokio::task::JoinError>) {
     if let Err(error) = ended
         && error.is_panic()
     {
@@ -454,61 +529,6 @@ impl SyncReport {
             error: Some(error),
         }
     }
-}
-
-/// Serves an incoming stream until it closes. If a session fails, sends the reason to the peer.
-async fn serve(shared: Shared, incoming: Incoming) {
-    let Incoming { from, kind, mut stream } = incoming;
-    let result = match kind {
-        StreamKind::Push => push::merge_pushes(&shared, &from, &mut stream).await,
-        StreamKind::System => system::answer(&shared, &from, &mut stream).await,
-        StreamKind::Session => {
-            let result = session::respond(&shared, &from, &mut stream).await;
-            let outcome = match result {
-                Err(StreamError::Ended) => SessionEnd::Busy,
-                _ => SessionEnd::from(&result),
-            };
-            let labels = [("side", "serve"), ("outcome", outcome.label())];
-            shared.metrics.sync_sessions.get_or_create(&labels).inc();
-            result
-        }
-    };
-    if let Err(error) = &result
-        && let Some(stop) = error.stop()
-    {
-        // Start an outgoing session so that the problem also appears in this node's status and log.
-        shared.session_due(from.id);
-        return end_with(&mut stream, &Response::Refused(stop)).await;
-    }
-    match result {
-        // The initiator ends a session early when it has to wait for its turn.
-        Ok(()) | Err(StreamError::Ended) => {}
-        Err(StreamError::Peer(PeerError::Unreachable(why))) => {
-            tracing::debug!(peer = %from.name, why, "a stream ended");
-        }
-        Err(StreamError::Refused(why)) => {
-            // `note_rivals` has already logged this.
-            shared.metrics.peer_refused.get_or_create(&[("reason", "name")]).inc();
-            if kind == StreamKind::Session {
-                end_with(&mut stream, &Response::Failed(why)).await;
-            }
-        }
-        Err(error) => {
-            // `peer::framing` has already counted truncated and oversized frames.
-            if error.is_malformed() {
-                shared.metrics.peer_refused.get_or_create(&[("reason", "malformed")]).inc();
-            }
-            tracing::warn!(peer = %from.name, %error, "closed a stream from this peer");
-            if kind == StreamKind::Session {
-                end_with(&mut stream, &Response::Failed(error.to_string())).await;
-            }
-        }
-    }
-}
-
-async fn end_with(stream: &mut Stream, answer: &Response) {
-    let _ = send(stream, answer).await;
-    let _ = stream.finish().await;
 }
 
 #[cfg(test)]

@@ -1,244 +1,470 @@
-//! Both ends of a push stream, which carries new commits and periodic reports.
+//! Both ends of a push stream, which carries new writes, reports, links and heartbeats.
 //!
-//! The feed's ring buffer serves as the send queue. A peer that falls behind it catches up with a
-//! session instead.
+//! The feed serves as the send queue for this node's own writes. Only a small window of them is in
+//! flight on a slow link. A peer that falls behind misses pushes and gets a session instead, so the
+//! next write reaches it at once.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, sleep_until};
 
+use super::connection::Connection;
 use super::lag::Lag;
+use super::lock;
 use super::shared::Shared;
-use super::stream::{SILENCE_MAX, StreamError, send};
-use crate::model::{Dot, Header, Key, Member, NodeId, Record, Timestamp};
-use crate::peer::{Link, Stream, StreamKind};
+use super::stream::{StreamError, send};
+use crate::model::member::Report;
+use crate::model::{Content, Dot, Member, NodeId, Timestamp};
+use crate::peer::{Stream, StreamKind};
 use crate::proto::context::Context;
 use crate::proto::reconcile::Replica;
-use crate::proto::wire::{self, Push, PushAnswer, WireRecord};
+use crate::proto::wire::{self, Push, PushAnswer, Pushed, WireRecord};
+use crate::store::StorageError;
 use crate::store::feed::{Cause, FeedEntry, FeedReader, Missed};
-use crate::store::{StorageError, Store};
 
 /// The target frame size. A frame exceeds it by at most one record.
 const BATCH_BYTES_MAX: usize = 256 << 10;
+/// The bounds on unacknowledged bytes. The upper one is below the stream's flow control window, so
+/// that a heartbeat can always be sent.
+const WINDOW_BYTES_MIN: usize = 32 << 10;
+const WINDOW_BYTES_MAX: usize = 1 << 20;
+/// The window grows while frames are acknowledged within half of this time, and shrinks if they take
+/// longer than all of it. Older writes are not pushed through a small window.
+const PUSH_WAIT: Duration = Duration::from_secs(2);
+/// When a slow peer misses pushes, it still gets this much of the latest small writes.
+const LATEST_BYTES: usize = 2 << 10;
 /// A frame with this many records is a sign of load. Unless it was large, the next one waits for
 /// [`GATHER_FOR`], because each frame costs the peer a sync and several wake-ups.
 const GATHER_RECORDS_MIN: usize = 8;
 const GATHER_FOR: Duration = Duration::from_millis(4);
-/// Pushing pauses while this many frames are unacknowledged.
-const UNANSWERED_MAX: usize = 4096;
 /// The delay between a commit and the next report, so that one report covers a burst.
 const REPORT_AFTER: Duration = Duration::from_millis(20);
+/// Every write changes every node's report to every peer. So the pause between reports is this
+/// times the square of the number of peers, which keeps them a small part of the traffic.
+const REPORT_PAUSE: Duration = Duration::from_millis(7);
+const REPORT_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// How often to poll the fingerprint. This catches changes that bypass the feed, and all changes if
 /// `sync.push` is off.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The maximum interval between reports. `sync.interval` is used instead if it is shorter.
-const REPORT_AGAIN_MAX: Duration = Duration::from_secs(5);
+/// The delay before reopening a failed stream.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Pushes commits until the stream fails. Signals `lost` whenever the peer misses some.
-pub(super) async fn push(
-    shared: Shared,
-    link: Arc<dyn Link>,
-    id: NodeId,
-    mut feed: FeedReader,
-    lost: mpsc::Sender<()>,
-) -> Result<Infallible, StreamError> {
-    let mut stream = link.open(StreamKind::Push).await?;
-    // Frames sent on an earlier stream will never be acknowledged.
-    shared.lags(id, Lag::cut);
-    let (mut reported, mut reported_at) = ([0; 32], shared.clock.instant());
-    // This tracks the writes in each unacknowledged frame.
-    let mut unanswered: VecDeque<Context> = VecDeque::new();
-    let mut report_at = reported_at;
-    let report_again = shared.settings.interval.min(REPORT_AGAIN_MAX);
+/// Keeps a push stream open until the task is aborted.
+pub(super) async fn keep_pushing(shared: Arc<Shared>, connection: Arc<Connection>) -> Infallible {
     loop {
-        let mut message = None;
-        tokio::select! {
-            biased;
-            frame = stream.receive() => {
-                let answer: PushAnswer = wire::decode(&frame?.ok_or(StreamError::Ended)?)?;
-                let is_taken = answer == PushAnswer::Durable;
-                shared.lags(id, |lag, _| lag.answered(is_taken));
-                if let Some(writes) = unanswered.pop_front().filter(|_| is_taken) {
-                    shared.store.note_seen(id, &writes);
-                }
-            }
-            // This comes before the feed, which is always ready under load.
-            () = tokio::time::sleep_until(report_at) => {
-                let report = shared.report();
-                let now = shared.clock.instant();
-                report_at = now + shared.clock.until_tick(POLL_INTERVAL.min(report_again));
-                let again = report_at > reported_at + report_again;
-                if report.fingerprint != reported || again {
-                    (reported, reported_at) = (report.fingerprint, now);
-                    message = Some(Push::Report(report));
-                }
-            }
-            first = feed.next(), if shared.settings.push && unanswered.len() < UNANSWERED_MAX => {
-                match batch(&shared, id, first, &mut feed).await {
-                    Ok(records) => message = records,
-                    Err(Missed { entries: missed }) => {
-                        shared.metrics.push_dropped.inc_by(missed);
-                        tracing::info!(
-                            peer = %id, missed, "the peer missed pushes; a session will follow"
-                        );
-                        shared.lags(id, Lag::missed);
-                        // If the queue is full, a session is already pending.
-                        let _ = lost.try_send(());
-                    }
-                }
-                report_at = report_at.min(shared.clock.instant() + REPORT_AFTER);
-            }
-        }
-        let mut gathers = false;
-        if let Some(Push::Records { whole, touched, replaced, .. }) = &message {
-            let bytes = size(whole) + touched.len() * wire::record_bytes(0, 0);
-            gathers = whole.len() >= GATHER_RECORDS_MIN && bytes < BATCH_BYTES_MAX / 2;
-            let headers = whole.iter().map(|r| &r.header).chain(touched.iter().map(|(_, h)| h));
-            let mut writes = Context::default();
-            headers
-                .map(|header| header.dot)
-                .chain(replaced.iter().copied())
-                .for_each(|dot| writes.insert(dot));
-            unanswered.push_back(writes);
-            let counter = shared.metrics.push_records.get_or_create(&[("direction", "sent")]);
-            counter.inc_by((whole.len() + touched.len()) as u64);
-            shared.lags(id, Lag::sent);
-        }
-        if let Some(message) = message {
-            send(&mut stream, &message).await?;
-        }
-        if gathers {
-            tokio::time::sleep(GATHER_FOR).await;
-        }
+        let Err(error) = Pusher::run(&shared, &connection).await;
+        tracing::debug!(peer = %connection.peer().name, %error, "cannot push; trying again");
+        sleep(RETRY_DELAY).await;
     }
 }
 
-fn size(records: &[WireRecord]) -> usize {
-    records.iter().map(WireRecord::size).sum()
+/// A frame of records that the peer has not acknowledged.
+struct InFlight {
+    /// The writes that the peer will have seen.
+    writes: Context,
+    bytes: usize,
+    sent_at: Instant,
 }
 
-/// Collects up to one frame of client writes, starting at `first`. Fails if the feed has overflowed
-/// or a record cannot be read.
-async fn batch(
-    shared: &Shared,
+/// The sending end of a push stream.
+struct Pusher<'a> {
+    shared: &'a Shared,
+    connection: &'a Connection,
     id: NodeId,
-    first: Result<Arc<FeedEntry>, Missed>,
-    feed: &mut FeedReader,
-) -> Result<Option<Push>, Missed> {
-    let mut next = Some(first?);
-    let (mut whole, mut touched, mut bytes) = (Vec::new(), Vec::new(), 0);
-    let mut replaced = Vec::new();
-    while let Some(entry) = next {
-        if entry.cause != Cause::Client {
-            // Other changes reach the peer from their origin or through a session.
-        } else if entry.is_touch {
-            bytes += wire::record_bytes(entry.key.as_bytes().len(), 0);
-            replaced.extend(entry.replaced);
-            touched.push((entry.key.clone(), entry.header.clone()));
+    stream: Stream,
+    feed: FeedReader,
+    in_flight: VecDeque<InFlight>,
+    in_flight_bytes: usize,
+    window_bytes: usize,
+    /// The links that the peer knows of.
+    told: BTreeMap<NodeId, Member>,
+    reported: Report,
+    /// The earliest time for the next report of a new fingerprint.
+    paused_until: Instant,
+}
+
+impl<'a> Pusher<'a> {
+    async fn run(
+        shared: &'a Shared,
+        connection: &'a Connection,
+    ) -> Result<Infallible, StreamError> {
+        let id = connection.peer().id;
+        let mut pusher = Self {
+            shared,
+            connection,
+            id,
+            stream: connection.link.open(StreamKind::Push).await?,
+            feed: shared.store.read_feed_from_now(),
+            in_flight: VecDeque::new(),
+            in_flight_bytes: 0,
+            window_bytes: WINDOW_BYTES_MIN,
+            told: BTreeMap::new(),
+            reported: shared.report(),
+            paused_until: shared.clock.instant(),
+        };
+        // Frames sent on an earlier stream will never be acknowledged. The session begins after the
+        // feed does, so no commit is missed by both.
+        shared.lags(id, Lag::cut);
+        connection.request_session();
+        // The peer relies on the report as soon as it has the links.
+        send(&mut pusher.stream, &Push::Report(pusher.reported)).await?;
+        pusher.send_links(true).await?;
+        pusher.keep_sending().await
+    }
+
+    async fn keep_sending(&mut self) -> Result<Infallible, StreamError> {
+        let Shared { clock, settings, .. } = self.shared;
+        let outbox = &self.connection.outbox;
+        let poll_interval = POLL_INTERVAL.min(settings.interval);
+        let mut report_at = clock.instant();
+        loop {
+            let has_room = settings.push && self.in_flight_bytes < self.window_bytes;
+            let records = tokio::select! {
+                biased;
+                frame = self.stream.receive() => {
+                    self.acknowledged(wire::decode(&frame?.ok_or(StreamError::Ended)?)?);
+                    continue;
+                }
+                () = outbox.has_news.notified() => {
+                    self.send_news().await?;
+                    continue;
+                }
+                // This comes before the writes, which are always ready under load.
+                () = sleep_until(report_at) => {
+                    self.send_report().await?;
+                    report_at = clock.instant() + clock.until_tick(poll_interval);
+                    continue;
+                }
+                // Neither kind of write may starve the other.
+                () = outbox.has_relayed.notified(), if has_room => {
+                    let own = self.feed.try_next();
+                    let mut records = self.collect_relayed();
+                    if let Some(own) = own {
+                        records.extend(self.collect(Ok(own)).await);
+                    }
+                    records
+                }
+                first = self.feed.next(), if has_room => self.collect(first).await,
+            };
+            report_at = report_at.min((clock.instant() + REPORT_AFTER).max(self.paused_until));
+            self.send_records(records).await?;
+        }
+    }
+
+    fn frame_bytes(&self) -> usize {
+        BATCH_BYTES_MAX.min(self.window_bytes / 2)
+    }
+
+    fn acknowledged(&mut self, answer: PushAnswer) {
+        let Some(frame) = self.in_flight.pop_front() else { return };
+        let is_taken = answer == PushAnswer::Durable;
+        self.shared.lags(self.id, |lag, _| lag.answered(is_taken));
+        if is_taken {
+            self.shared.store.note_seen(self.id, &frame.writes);
+        }
+        let took = self.shared.clock.instant() - frame.sent_at;
+        // A trickle of small writes says nothing about how much the link can take.
+        if took < PUSH_WAIT / 2 && self.in_flight_bytes >= self.window_bytes / 2 {
+            self.window_bytes = WINDOW_BYTES_MAX.min(self.window_bytes + frame.bytes);
+        } else if took > PUSH_WAIT {
+            self.window_bytes = WINDOW_BYTES_MIN.max(self.window_bytes / 2);
+            lock(&self.connection.state).is_fast = false;
+        }
+        self.in_flight_bytes -= frame.bytes;
+    }
+
+    async fn send_news(&mut self) -> Result<(), StreamError> {
+        if self.connection.outbox.take_heartbeat() {
+            send(&mut self.stream, &Push::Heartbeat).await?;
+        }
+        // During the initial sync, the peer has to know what a new link means before it sees it.
+        if self.reported.syncing {
+            self.send_report().await?;
+        }
+        self.send_links(false).await
+    }
+
+    async fn send_links(&mut self, is_first: bool) -> Result<(), StreamError> {
+        let changes = self.shared.neighbours().changes(self.id, &mut self.told);
+        if changes.is_empty() && !is_first {
+            return Ok(());
+        }
+        let links = Push::Links {
+            heartbeat_ms: u32::try_from(self.shared.heartbeat.as_millis()).unwrap_or(u32::MAX),
+            is_metered: self.shared.settings.metered,
+            changes,
+        };
+        Ok(send(&mut self.stream, &links).await?)
+    }
+
+    /// Sends a report if it has changed, unless it is too soon after the last one.
+    async fn send_report(&mut self) -> Result<(), StreamError> {
+        let report = self.shared.report();
+        let now = self.shared.clock.instant();
+        let has_changed = Report { now: report.now, ..self.reported } != report;
+        if !has_changed || (now < self.paused_until && !self.reported.syncing) {
+            return Ok(());
+        }
+        let peers = u32::try_from(self.told.len() + 1).unwrap_or(u32::MAX);
+        self.paused_until = now + REPORT_PAUSE_MAX.min(REPORT_PAUSE * peers.saturating_mul(peers));
+        self.reported = report;
+        Ok(send(&mut self.stream, &Push::Report(report)).await?)
+    }
+
+    async fn send_records(&mut self, records: Vec<Pushed>) -> Result<(), StreamError> {
+        let Shared { clock, store, metrics, .. } = self.shared;
+        if records.is_empty() {
+            return Ok(());
+        }
+        if store.clock_error().is_some() || self.shared.check_name(self.connection.peer()).is_err()
+        {
+            self.leave_to_session();
+            return Ok(());
+        }
+        let mut writes = Context::default();
+        for record in &records {
+            writes.insert(record.header.dot);
+            record.replaced.into_iter().for_each(|dot| writes.insert(dot));
+        }
+        let bytes = records.iter().map(Pushed::size).sum();
+        let gathers = records.len() >= GATHER_RECORDS_MIN && bytes < self.frame_bytes() / 2;
+        self.in_flight.push_back(InFlight { writes, bytes, sent_at: clock.instant() });
+        self.in_flight_bytes += bytes;
+        metrics.push_records.get_or_create(&[("direction", "sent")]).inc_by(records.len() as u64);
+        self.shared.lags(self.id, Lag::sent);
+        send(&mut self.stream, &Push::Records { now: clock.now(), records }).await?;
+        if gathers {
+            sleep(GATHER_FOR).await;
+        }
+        Ok(())
+    }
+
+    /// Whether writes that have waited for `age` are better left to a session.
+    fn is_too_late(&self, age: Duration) -> bool {
+        age > PUSH_WAIT && self.window_bytes < BATCH_BYTES_MAX && !self.in_flight.is_empty()
+    }
+
+    /// Takes up to one frame of the writes to pass on.
+    fn collect_relayed(&self) -> Vec<Pushed> {
+        let outbox = &self.connection.outbox;
+        let now = self.shared.clock.instant();
+        if outbox.relayed_since().is_some_and(|since| self.is_too_late(now - since)) {
+            self.missed(outbox.take_relayed(usize::MAX).len() as u64);
+        }
+        let size_max = self.size_max();
+        let mut records = Vec::new();
+        for record in outbox.take_relayed(self.frame_bytes()) {
+            let mut record = Arc::unwrap_or_clone(record);
+            // The link that it came over may be faster than this one.
+            record.body.take_if(|body| body.len() as u64 >= size_max);
+            records.push(record);
+        }
+        records
+    }
+
+    /// The size from which values are left to a session. A pushed value holds up the writes behind
+    /// it, and is lost if the link is cut.
+    fn size_max(&self) -> u64 {
+        if self.connection.state().is_fast {
+            WINDOW_BYTES_MAX as u64 + 1
         } else {
-            match load(shared, &entry).await {
-                Ok(Some(record)) => {
-                    bytes += record.size();
-                    replaced.extend(entry.replaced);
-                    whole.push(record);
-                }
-                Ok(None) => {}
-                Err(StorageError::Unconfirmed) => {
-                    shared.lags(id, Lag::missed);
-                    shared.session_due(id);
-                }
+            self.shared.limits.outlined_bytes_min
+        }
+    }
+
+    /// Collects up to one frame of client writes, starting at `first`.
+    async fn collect(&mut self, first: Result<Arc<FeedEntry>, Missed>) -> Vec<Pushed> {
+        let Ok(first) = first.inspect_err(|missed| self.missed(missed.entries)) else {
+            return Vec::new();
+        };
+        let size_max = self.size_max();
+        let mut records = Vec::new();
+        for entry in self.choose(first, size_max) {
+            match load(self.shared, &entry, size_max).await {
+                Ok(record) => records.extend(record),
+                Err(StorageError::Unconfirmed) => self.leave_to_session(),
                 Err(error) => {
                     tracing::warn!(key = %entry.key, %error, "cannot read a record to push it");
-                    // Drop the whole batch, since the session will deliver all of it.
-                    return Err(Missed { entries: 1 + (whole.len() + touched.len()) as u64 });
+                    self.missed(1);
                 }
             }
         }
-        next = if bytes < BATCH_BYTES_MAX { feed.try_next() } else { None };
+        records
     }
-    if whole.is_empty() && touched.is_empty() {
-        return Ok(None);
+
+    /// Takes the writes for one frame from the feed. Values of `size_max` or more are left out.
+    fn choose(&mut self, first: Arc<FeedEntry>, size_max: u64) -> VecDeque<Arc<FeedEntry>> {
+        let size = |entry: &FeedEntry| {
+            let size = entry.header.content.size();
+            let is_sent = !entry.is_touch && size < size_max;
+            wire::record_bytes(entry.key.as_bytes().len(), if is_sent { size } else { 0 })
+        };
+        let mut chosen = VecDeque::new();
+        let mut bytes = 0;
+        let mut skips = None;
+        let mut skipped = 0;
+        let mut next = Some(first);
+        while let Some(entry) = next {
+            // Other changes reach the peer from their origin, by relay or through a session.
+            if entry.cause == Cause::Client {
+                let age = || self.shared.clock.now().since(entry.header.version.timestamp);
+                let skips = *skips.get_or_insert_with(|| self.is_too_late(age()));
+                if skips && size(&entry) > LATEST_BYTES {
+                    skipped += 1;
+                } else {
+                    bytes += size(&entry);
+                    chosen.push_back(entry);
+                }
+                while skips
+                    && bytes > LATEST_BYTES
+                    && let Some(oldest) = chosen.pop_front()
+                {
+                    bytes -= size(&oldest);
+                    skipped += 1;
+                }
+            }
+            next = if bytes < self.frame_bytes() { self.feed.try_next() } else { None };
+        }
+        if skipped > 0 {
+            self.missed(skipped);
+        }
+        chosen
     }
-    if shared.store.clock_error().is_some() {
-        shared.lags(id, Lag::missed);
-        shared.session_due(id);
-        return Ok(None);
+
+    fn missed(&self, writes: u64) {
+        note_missed(self.shared, self.connection, writes);
     }
-    Ok(Some(Push::Records { now: shared.clock.now(), whole, touched, replaced }))
+
+    fn leave_to_session(&self) {
+        self.shared.lags(self.id, Lag::missed);
+        self.shared.session_due(self.id);
+    }
 }
 
-/// Returns the record for a feed entry. Large values are read from the store, so the result may be
-/// newer than the entry.
-async fn load(shared: &Shared, entry: &FeedEntry) -> Result<Option<WireRecord>, StorageError> {
-    let record = if let Some(body) = &entry.body {
-        Some(Record { header: entry.header.clone(), body: body.clone() })
+fn note_missed(shared: &Shared, connection: &Connection, missed: u64) {
+    let peer = connection.peer();
+    shared.metrics.push_dropped.inc_by(missed);
+    // This is routine on a slow link.
+    tracing::debug!(peer = %peer.name, missed, "the peer missed pushes; a session will follow");
+    shared.lags(peer.id, Lag::missed);
+    connection.request_session();
+}
+
+/// Returns what to push for a feed entry. If the value has to be read from the store, the result may
+/// be newer than the entry.
+async fn load(
+    shared: &Shared,
+    entry: &FeedEntry,
+    size_max: u64,
+) -> Result<Option<Pushed>, StorageError> {
+    let FeedEntry { key, header, replaced, .. } = entry;
+    let is_large = |content: &Content| content.size() >= size_max;
+    let (header, body) = if entry.is_touch || is_large(&header.content) {
+        (header.clone(), None)
+    } else if entry.body.is_some() {
+        (header.clone(), entry.body.clone())
     } else {
-        let key = entry.key.clone();
-        shared.store.blocking(move |store| Replica::record(store, &key)).await?
+        let key = key.clone();
+        let read = shared.store.blocking(move |store| Replica::record(store, &key));
+        let Some(record) = read.await? else { return Ok(None) };
+        let body = Some(record.body).filter(|_| !is_large(&record.header.content));
+        (record.header, body)
     };
-    Ok(record.map(|record| WireRecord::new(entry.key.clone(), record)))
+    Ok(Some(Pushed { key: key.clone(), header, body, replaced: *replaced }))
 }
 
-/// Merges pushed records. Each frame is made durable before the next is read, so a peer cannot
+/// Serves a push stream. Each frame is made durable before the next is read, so a peer cannot
 /// exhaust memory.
 pub(super) async fn merge_pushes(
     shared: &Shared,
-    from: &Member,
+    connection: &Connection,
     stream: &mut Stream,
 ) -> Result<(), StreamError> {
-    while let Some(frame) = stream.receive_within(SILENCE_MAX).await? {
-        shared.check_name(from)?;
+    let from = connection.peer();
+    let mut is_first = true;
+    while let Some(frame) = stream.receive().await? {
         match wire::decode(&frame)? {
-            Push::Records { now, whole, touched, replaced } => {
-                let taken = take_pushed(shared, from, now, whole, touched, replaced).await?;
-                let answer = if taken { PushAnswer::Durable } else { PushAnswer::NotTaken };
+            Push::Records { now, records } => {
+                let is_taken = take_pushed(shared, from, now, records).await?;
+                let answer = if is_taken { PushAnswer::Durable } else { PushAnswer::NotTaken };
                 send(stream, &answer).await?;
             }
-            Push::Report(report) => shared.reported(from.id, report),
+            Push::Report(report) => {
+                shared.reported(from.id, report);
+                if shared.is_syncing() && !report.syncing {
+                    shared.session_due(from.id);
+                }
+            }
+            Push::Links { heartbeat_ms, is_metered, changes } => {
+                shared.change_neighbours(|all| all.apply(connection, changes, is_first))?;
+                let heartbeat = Duration::from_millis(heartbeat_ms.into());
+                connection.greeted(heartbeat, is_metered || shared.settings.metered);
+                is_first = false;
+            }
+            Push::Heartbeat => {}
         }
     }
     Ok(())
 }
 
-/// Merges one frame, sent at `now` by the peer's clock. Returns whether every record was accepted.
+/// Merges one frame, sent at `now` by the peer's clock, and passes on what was new. Returns whether
+/// every record was accepted.
 async fn take_pushed(
     shared: &Shared,
     from: &Member,
     now: Timestamp,
-    whole: Vec<WireRecord>,
-    touched: Vec<(Key, Header)>,
-    replaced: Vec<Dot>,
+    records: Vec<Pushed>,
 ) -> Result<bool, StreamError> {
-    let count = (whole.len() + touched.len()) as u64;
+    let count = records.len() as u64;
     shared.metrics.push_records.get_or_create(&[("direction", "received")]).inc_by(count);
-    let is_taken = if shared.store.accepts_push(now) {
-        let headers = whole.iter().map(|r| &r.header).chain(touched.iter().map(|(_, h)| h));
-        shared.check_time(headers.map(|h| h.version.timestamp).max().unwrap_or_default())?;
-        // Hashing large values would block the runtime.
-        let is_large = size(&whole) > BATCH_BYTES_MAX;
-        let check =
-            |_: &Store| whole.into_iter().map(WireRecord::checked).collect::<Result<_, _>>();
-        let records =
-            if is_large { shared.store.blocking(check).await? } else { check(&shared.store)? };
-        match shared.store.apply_pushed(records, touched, replaced).await {
-            Ok(applied) => applied.is_complete(),
-            Err(_) if shared.store.merge_pause().is_some() => {
-                // A session will deliver these once there is disk space. Keep the stream open for
-                // reports.
-                shared.metrics.merges_paused.inc_by(count);
-                return Ok(false);
-            }
-            Err(error) => return Err(error.into()),
-        }
-    } else {
+    if !shared.store.accepts_push(now) || shared.check_name(from).is_err() {
         shared.metrics.pushes_untaken.inc_by(count);
-        false
+        shared.session_due(from.id);
+        return Ok(false);
+    }
+    shared.check_time(records.iter().map(|record| &record.header))?;
+    let targets = shared.neighbours().relayed_from(from.id);
+    let has_seen = |record: &Pushed| shared.store.context().contains(record.header.dot);
+    // Passing on only what this merge adds to the context keeps a write from going in circles.
+    let mut news = Vec::new();
+    if !targets.is_empty() {
+        news.extend(records.iter().filter(|it| !has_seen(it)).cloned().map(Arc::new));
+    }
+    let is_taken = match merge(shared, records).await {
+        Ok(is_complete) => is_complete,
+        Err(StreamError::Write(_)) if shared.store.merge_pause().is_some() => {
+            // A session will deliver these once there is disk space.
+            shared.metrics.merges_paused.inc_by(count);
+            return Ok(false);
+        }
+        Err(error) => return Err(error),
     };
+    news.retain(|record| has_seen(record));
+    for target in targets.iter().filter(|_| shared.settings.push && !news.is_empty()) {
+        if !target.outbox.relay(&news, shared.clock.instant()) {
+            note_missed(shared, target, news.len() as u64);
+        }
+    }
     if !is_taken {
         shared.session_due(from.id);
     }
     Ok(is_taken)
+}
+
+/// Merges pushed records, and returns whether all of them could be.
+async fn merge(shared: &Shared, records: Vec<Pushed>) -> Result<bool, StreamError> {
+    let replaced: Vec<Dot> = records.iter().filter_map(|record| record.replaced).collect();
+    let mut whole = Vec::new();
+    let mut outlines = Vec::new();
+    for Pushed { key, header, body, .. } in records {
+        match body {
+            Some(body) => whole.push(WireRecord { key, header, body }),
+            None => outlines.push((key, header)),
+        }
+    }
+    let whole = shared.checked(whole).await?;
+    Ok(shared.store.apply_pushed(whole, outlines, replaced).await?.is_complete())
 }

@@ -1,53 +1,53 @@
 //! Runs either side of a session over a stream.
 //!
 //! The two sides compare clocks, exchange contexts, and then reconcile their records. Each side
-//! unites the contexts only if the session was whole. The initiator reads at most one frame ahead
+//! unites the contexts only if the session was whole. The initiator reads at most one message ahead
 //! of what is durable, and the responder never reads ahead.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
 
-use super::shared::{Shared, Turn};
-use super::stream::{RESPONSE_TIMEOUT, SILENCE_MAX, SessionEnd, StreamError, receive, send};
+use super::connection::Connection;
+use super::lock;
+use super::shared::Shared;
+use super::stream::{SessionEnd, StreamError, receive, screen, send};
+use super::transfer::Transfer;
 use crate::model::member::{Report, SyncReport};
-use crate::model::{Key, Member, NodeId, Record, Timestamp};
-use crate::peer::{Link, Stream, StreamKind, printable};
+use crate::model::{Key, NodeId, Record, Timestamp};
+use crate::peer::{PeerError, Stream, StreamKind};
 use crate::proto::context::{Run, Sums};
-use crate::proto::reconcile::{Initiator, Responder, SessionError, SessionLimits, Step};
+use crate::proto::reconcile::{Initiator, Responder, SessionError, Step};
 use crate::proto::secret::Side;
-use crate::proto::wire::{self, Outline, RUNS_MAX, Request, Response, Stop};
+use crate::proto::wire::{self, Outline, RUNS_MAX, Request, Response};
 use crate::store::{Exchange, Opening, Store};
 
-/// Initiates a session with the peer `id`. Returns a report even if the session fails.
-pub(super) async fn pull(
-    shared: Shared,
-    link: Arc<dyn Link>,
-    id: NodeId,
-) -> (SyncReport, SessionEnd) {
+/// How long to wait for the reason after the responder has stopped reading.
+const LAST_WORD_WAIT: Duration = Duration::from_millis(100);
+
+/// Initiates a session. Returns a report even if it fails.
+pub(super) async fn pull(shared: &Shared, connection: &Connection) -> (SyncReport, SessionEnd) {
+    let id = connection.peer().id;
     let began = shared.clock.instant();
-    let fresh = || Attempt::new(shared.limits);
-    let mut attempt = fresh();
-    let mut result = attempt.run(&shared, link.as_ref(), id).await;
-    if matches!(result, Err(StreamError::NotMyTurn)) {
-        // The session ahead of us will resolve most differences, so start over when it finishes.
-        // Close the stream now to release the peer.
-        attempt.stream = None;
-        let turn = shared.take_turn().await;
-        attempt = Attempt { turn: Some(turn), ..fresh() };
-        result = attempt.run(&shared, link.as_ref(), id).await;
+    let initiator = Initiator::new(shared.limits, Arc::default());
+    let mut attempt = Attempt { shared, connection, initiator };
+    let mut stream = None;
+    let mut result = attempt.run(&mut stream).await;
+    if let (Err(StreamError::Peer(PeerError::Unreachable(_))), Some(stream)) =
+        (&result, &mut stream)
+        && let Some(reason) = last_word(stream).await
+    {
+        result = Err(reason);
     }
     let end = SessionEnd::from(&result);
-    let labels = [("side", "pull"), ("outcome", end.label())];
-    shared.metrics.sync_sessions.get_or_create(&labels).inc();
+    count_session(shared, "pull", end);
     let tally = attempt.initiator.tally();
     shared.metrics.sync_rounds.inc_by(tally.rounds);
-    let count = |direction, records| {
-        let counter = shared.metrics.sync_records.get_or_create(&[("direction", direction)]);
-        counter.inc_by(records);
-    };
-    count("sent", tally.records_sent);
-    count("received", tally.records_received);
+    count_records(shared, "sent", tally.records_sent);
+    count_records(shared, "received", tally.records_received);
     if let Err(error) = &result
         && error.is_malformed()
     {
@@ -59,8 +59,8 @@ pub(super) async fn pull(
     let report = SyncReport {
         id,
         rounds: tally.rounds,
-        bytes_sent: attempt.stream.as_ref().map_or(0, Stream::bytes_sent),
-        bytes_received: attempt.stream.as_ref().map_or(0, Stream::bytes_received),
+        bytes_sent: stream.as_ref().map_or(0, Stream::bytes_sent),
+        bytes_received: stream.as_ref().map_or(0, Stream::bytes_received),
         records_sent: tally.records_sent,
         records_received: tally.records_received,
         duration_ms: u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX),
@@ -69,31 +69,72 @@ pub(super) async fn pull(
     (report, end)
 }
 
-/// The initiator's state for one attempt at a session.
-struct Attempt {
-    initiator: Initiator,
-    stream: Option<Stream>,
-    turn: Option<Turn>,
+/// Returns the reason that a responder gave before it stopped reading, if it gave one.
+async fn last_word(stream: &mut Stream) -> Option<StreamError> {
+    let frame = stream.receive_within(LAST_WORD_WAIT).await.ok()??;
+    screen(wire::decode(&frame).ok()?).err()
 }
 
-impl Attempt {
-    fn new(limits: SessionLimits) -> Self {
-        Self { initiator: Initiator::new(limits, Arc::default()), stream: None, turn: None }
-    }
+fn count_session(shared: &Shared, side: &'static str, end: SessionEnd) {
+    shared.metrics.sync_sessions.get_or_create(&[("side", side), ("outcome", end.label())]).inc();
+}
 
-    async fn run(
-        &mut self,
-        shared: &Shared,
-        link: &dyn Link,
-        id: NodeId,
-    ) -> Result<(), StreamError> {
-        let stream = self.stream.insert(link.open(StreamKind::Session).await?);
-        let began = shared.clock.instant().into_std();
+fn count_records(shared: &Shared, direction: &'static str, records: u64) {
+    shared.metrics.sync_records.get_or_create(&[("direction", direction)]).inc_by(records);
+}
+
+/// Fails if the peer is refused, or a session with it would have to wait anyway. Finding that out
+/// now spares a slow link the exchange of contexts.
+fn admit(shared: &Shared, connection: &Connection) -> Result<(), StreamError> {
+    shared.check_name(connection.peer())?;
+    let id = connection.peer().id;
+    let must_wait = shared.neighbours().must_wait(id, shared.clock.instant());
+    if must_wait && !shared.is_equal(id) { Err(StreamError::busy()) } else { Ok(()) }
+}
+
+/// Records a whole session, given the peer's first and last reports, and the time and the number
+/// of requests when it began. Ends the initial sync if the peer was serving from the start.
+async fn complete(
+    shared: &Shared,
+    connection: &Connection,
+    (first, last): (Report, Report),
+    (began, requests): (Instant, u64),
+) -> Result<(), StreamError> {
+    shared.finished(connection.peer().id, last, began.into_std());
+    if !first.syncing {
+        shared.serve().await?;
+    }
+    let mut state = lock(&connection.state);
+    state.synced_at = Some(began);
+    state.requests_served = requests;
+    state.has_backlog = false;
+    Ok(())
+}
+
+/// The initiator's state for one attempt at a session.
+struct Attempt<'a> {
+    shared: &'a Shared,
+    connection: &'a Connection,
+    initiator: Initiator,
+}
+
+type Outgoing<'a> = Transfer<'a, Request, Response>;
+type Incoming<'a> = Transfer<'a, Response, Request>;
+
+impl Attempt<'_> {
+    /// Runs the session, and leaves its stream in `slot`.
+    async fn run(&mut self, slot: &mut Option<Stream>) -> Result<(), StreamError> {
+        let Self { shared, connection, .. } = *self;
+        let id = connection.peer().id;
+        admit(shared, connection)?;
+        let stream = slot.insert(connection.link.open(StreamKind::Session).await?);
+        let began = shared.clock.instant();
+        let requests = connection.state().requests;
         let Response::Opened(clock) = call(stream, &Request::Open(shared.clock.now())).await?
         else {
             return Err(StreamError::unexpected());
         };
-        shared.compared_clocks(id, clock, began);
+        shared.compared_clocks(id, clock, shared.clock.instant() - began);
         // We could store little of what we received. Sessions that peers start still fetch our
         // records and deliver their deletes, which is why we need the peer's clock regardless.
         if let Some(why) = shared.store.merge_pause() {
@@ -105,208 +146,217 @@ impl Attempt {
         else {
             return Err(StreamError::unexpected());
         };
-        let (mut exchange, _room) =
+        let opened =
             exchange(shared, id, (own, own_sums), (high, sums), stream, Side::Dialer).await?;
         shared.metrics.sync_context_bytes.inc_by(stream.bytes_sent() + stream.bytes_received());
-        self.initiator = Initiator::new(shared.limits, exchange.theirs());
-        let report = self.compare(shared, id, &mut exchange).await?;
-        exchange.finish(report.removed).await?;
-        shared.finished(id, report, began);
-        if self.initiator.peer().is_some_and(|first| !first.syncing) {
-            shared.serve().await?;
-        }
-        self.stream()?.finish().await?;
-        Ok(())
+        let mut transfer = Transfer::new(shared, connection, stream, opened);
+        self.initiator = Initiator::new(shared.limits, transfer.exchange.theirs());
+        let last = self.compare(&mut transfer).await?;
+        transfer.exchange.finish(last.removed).await?;
+        let first = self.initiator.peer().ok_or_else(StreamError::unexpected)?;
+        complete(shared, connection, (first, last), (began, requests)).await
     }
 
     /// Compares records and exchanges those that differ. Returns the peer's last report.
-    async fn compare(
-        &mut self,
-        shared: &Shared,
-        id: NodeId,
-        exchange: &mut Exchange,
-    ) -> Result<Report, StreamError> {
+    async fn compare(&mut self, transfer: &mut Outgoing<'_>) -> Result<Report, StreamError> {
+        let shared = self.shared;
         loop {
-            let report = Report { removed: exchange.removed(), ..shared.report() };
-            let step = self.on_store(shared, move |initiator, store| initiator.poll(store, report));
-            let step = step.await?;
-            exchange.check()?;
+            transfer.fetch_if_many().await?;
+            let report = transfer.report();
+            self.initiator.set_records_bytes_max(transfer.limits().records_bytes_max);
+            let step = self.on_store(move |initiator, store| initiator.poll(store, report)).await;
+            transfer.exchange.check()?;
             match step {
-                Step::Apply(records) => {
-                    self.merge(shared, exchange, records, Vec::new()).await?;
+                Ok(Step::Apply(records)) => self.merge(transfer, records, Vec::new()).await?,
+                Ok(Step::ApplyOutlines(outlines)) => {
+                    self.merge(transfer, Vec::new(), outlines).await?;
                 }
-                Step::ApplyOutlines(outlines) => {
-                    self.merge(shared, exchange, Vec::new(), outlines).await?;
+                Ok(Step::Send(Request::End { .. })) => {
+                    transfer.fetch().await?;
+                    // With `End`, the peer would treat the session as whole. `finish` returns the
+                    // error.
+                    if shared.store.damage().is_some() {
+                        return Ok(Report::default());
+                    }
+                    transfer.send(Request::End { report: transfer.report() }).await?;
+                    self.handle_response(transfer).await?;
                 }
-                // With `End`, the peer would treat the session as whole. `finish` returns the error.
-                Step::Send(Request::End { .. }) if shared.store.damage().is_some() => {
-                    return Ok(Report::default());
-                }
-                Step::Send(request) => {
-                    let first = self.initiator.peer().is_none();
-                    let response = call(self.stream()?, &request).await?;
-                    self.handle(shared, response).await?;
-                    if let (true, Some(report)) = (first, self.initiator.peer()) {
-                        shared.reported(id, report);
+                Ok(Step::Send(request)) => {
+                    let is_first = self.initiator.peer().is_none();
+                    transfer.send(request).await?;
+                    self.handle_response(transfer).await?;
+                    if let Some(report) = self.initiator.peer().filter(|_| is_first) {
+                        shared.reported(self.connection.peer().id, report);
                     }
                 }
-                Step::Done(report) => return Ok(report),
+                Ok(Step::Done(report)) => return Ok(report),
+                // A peer whose disk is full still gives its values.
+                Err(paused @ SessionError::Paused(_)) => {
+                    transfer.fetch().await?;
+                    return Err(paused.into());
+                }
+                Err(error) => return Err(error.into()),
             }
-            if self.initiator.differs() && self.turn.is_none() {
-                self.turn = Some(shared.try_take_turn().ok_or(StreamError::NotMyTurn)?);
-            }
-            if let Some(turn) = &self.turn {
-                turn.note_received(self.initiator.tally().records_received);
+            if self.initiator.differs() {
+                transfer.take_turn()?;
             }
         }
     }
 
-    /// Merges a batch while fetching the next one.
+    /// Merges a batch while the next one is on its way.
     async fn merge(
         &mut self,
-        shared: &Shared,
-        exchange: &mut Exchange,
+        transfer: &mut Outgoing<'_>,
         records: Vec<(Key, Record)>,
         outlines: Vec<Outline>,
     ) -> Result<(), StreamError> {
-        shared.check_time(latest(&records, &outlines))?;
         let ahead = self.initiator.ask_ahead();
-        let next = async {
-            let Some(request) = ahead else { return Ok(None) };
-            call(self.stream()?, &request).await.map(Some)
-        };
-        let merging = async {
-            exchange.apply(records, outlines).await.map_err(|error| shared.merge_error(error))
-        };
-        let (applied, response) = tokio::try_join!(merging, next)?;
-        if let Some(response) = response {
-            self.handle(shared, response).await?;
+        let has_asked = ahead.is_some();
+        if let Some(request) = ahead {
+            transfer.send(request).await?;
+        }
+        let applied = transfer.merge(records, outlines).await?;
+        if has_asked {
+            self.handle_response(transfer).await?;
         }
         // Push these last so that they run first and don't accumulate.
         self.initiator.tell_absent(&applied.absent);
-        self.initiator.lack(applied.lacking);
         Ok(())
     }
 
-    async fn handle(&mut self, shared: &Shared, response: Response) -> Result<(), StreamError> {
-        Ok(self.on_store(shared, |initiator, store| initiator.handle(store, response)).await?)
+    async fn handle_response(&mut self, transfer: &mut Outgoing<'_>) -> Result<(), StreamError> {
+        let response = screen(transfer.receive().await?.0)?;
+        Ok(self.on_store(|initiator, store| initiator.handle(store, response)).await?)
     }
 
     /// Runs `work` on a blocking thread, lending it the initiator.
     async fn on_store<T: Send + 'static>(
         &mut self,
-        shared: &Shared,
         work: impl FnOnce(&mut Initiator, &Store) -> T + Send + 'static,
     ) -> T {
-        let mut lent =
-            std::mem::replace(&mut self.initiator, Initiator::new(shared.limits, Arc::default()));
+        let placeholder = Initiator::new(self.shared.limits, Arc::default());
+        let mut lent = std::mem::replace(&mut self.initiator, placeholder);
         let work = move |store: &Store| {
             let result = work(&mut lent, store);
             (lent, result)
         };
-        let (back, result) = shared.store.blocking(work).await;
+        let (back, result) = self.shared.store.blocking(work).await;
         self.initiator = back;
         result
-    }
-
-    fn stream(&mut self) -> Result<&mut Stream, StreamError> {
-        self.stream.as_mut().ok_or(StreamError::Ended)
     }
 }
 
 /// Runs the responder side of a session.
 pub(super) async fn respond(
     shared: &Shared,
-    from: &Member,
+    connection: &Connection,
     stream: &mut Stream,
 ) -> Result<(), StreamError> {
-    let Request::Open(clock) = wire::decode(&receive(stream, SILENCE_MAX).await?)? else {
+    let result = serve(shared, connection, stream).await;
+    let end = match result {
+        Err(StreamError::Ended) => SessionEnd::Busy,
+        _ => SessionEnd::from(&result),
+    };
+    count_session(shared, "serve", end);
+    result
+}
+
+async fn serve(
+    shared: &Shared,
+    connection: &Connection,
+    stream: &mut Stream,
+) -> Result<(), StreamError> {
+    let id = connection.peer().id;
+    let Request::Open(clock) = wire::decode(&receive(stream).await?)? else {
         return Err(StreamError::unexpected());
     };
-    shared.check_name(from)?;
-    let began = shared.clock.instant().into_std();
+    let arrived = shared.clock.instant();
+    shared.check_name(connection.peer())?;
+    shared.compared_clocks(id, clock, connection.round_trip());
+    // If both sides have started a session, that of the lesser id goes on.
+    if connection.is_initiating.load(Ordering::Relaxed) && shared.me.id < id {
+        return Err(StreamError::busy());
+    }
+    let _running = connection.session.lock().await;
+    admit(shared, connection)?;
+    let began = shared.clock.instant();
+    let requests = connection.state().requests;
     send(stream, &Response::Opened(shared.clock.now())).await?;
-    let opened = open(shared, clock).await;
+    let opened = open(shared, clock.plus(began - arrived)).await;
     // Read the request even if opening failed, so that the peer's send succeeds and it sees the
     // reason.
-    let asked = receive(stream, SILENCE_MAX).await.and_then(|frame| Ok(wire::decode(&frame)?));
+    let asked = receive(stream).await.and_then(|frame| Ok(wire::decode(&frame)?));
     let (own, own_sums) = opened?;
     let Request::Sums(high, sums) = asked? else { return Err(StreamError::unexpected()) };
     send(stream, &Response::Sums(own.high, own_sums.clone())).await?;
-    let (mut exchange, _room) =
-        exchange(shared, from.id, (own, own_sums), (high, sums), stream, Side::Acceptor).await?;
-    // The peer's initial report is cleared if the session can no longer be whole.
+    let opened =
+        exchange(shared, id, (own, own_sums), (high, sums), stream, Side::Acceptor).await?;
+    let mut transfer = Transfer::new(shared, connection, stream, opened);
+    let (first, last) = answer_requests(shared, connection, &mut transfer).await?;
+    transfer.fetch().await?;
+    transfer.exchange.finish(last.removed).await?;
+    complete(shared, connection, (first, last), (began, requests)).await?;
+    transfer.send(Response::Ended(transfer.report())).await
+}
+
+/// Answers requests up to the last one. Returns the peer's first and last reports.
+async fn answer_requests(
+    shared: &Shared,
+    connection: &Connection,
+    transfer: &mut Incoming<'_>,
+) -> Result<(Report, Report), StreamError> {
+    // This is cleared if the session can no longer be whole.
     let mut first = None;
-    let last = loop {
-        // Keep the frame, and with it its share of the memory budget, until the request is served.
-        let frame = receive(stream, SILENCE_MAX).await?;
-        let request = wire::decode(&frame)?;
-        shared.check_name(from)?;
-        if let Request::Begin { report, .. } = request {
-            shared.reported(from.id, report);
-            first = Some(report);
-        }
-        let (report, busy) = (shared.report(), shared.is_busy());
-        let responder = Responder { report, busy, limits: shared.limits };
-        let reply = shared.store.blocking(move |store| responder.respond(request, store)).await?;
-        exchange.check()?;
-        // During the initial sync, both sides may have started a session at the same moment. This
-        // node's own is fetching the same records, and does it faster.
-        let is_redundant =
-            busy && report.syncing && first.is_some_and(|peer: Report| !peer.syncing);
-        let response = match reply {
-            Step::Apply(_) if is_redundant => Response::Busy,
-            Step::Send(response) => response,
-            Step::Apply(records) => accept(shared, &mut exchange, records, Vec::new()).await?,
-            Step::ApplyOutlines(outlines) => {
-                accept(shared, &mut exchange, Vec::new(), outlines).await?
+    loop {
+        let (request, frame) = transfer.receive().await?;
+        shared.check_name(connection.peer())?;
+        match request {
+            Request::Begin { report, .. } => {
+                shared.reported(connection.peer().id, report);
+                first = Some(report);
             }
-            Step::Done(report) => break report,
+            Request::End { .. } => {}
+            _ => transfer.take_turn()?,
+        }
+        let responder = Responder {
+            report: shared.report(),
+            seen: transfer.exchange.theirs(),
+            limits: transfer.limits(),
         };
-        if matches!(response, Response::Busy | Response::Paused(_)) {
+        let step = shared.store.blocking(move |store| responder.respond(request, store)).await?;
+        transfer.exchange.check()?;
+        let response = match step {
+            Step::Send(response) => response,
+            Step::Apply(records) => accept(shared, transfer, records, Vec::new()).await?,
+            Step::ApplyOutlines(outlines) => accept(shared, transfer, Vec::new(), outlines).await?,
+            Step::Done(last) => return Ok((first.ok_or_else(StreamError::unexpected)?, last)),
+        };
+        if matches!(response, Response::Paused(_)) {
             first = None;
         }
         drop(frame);
-        send(stream, &response).await?;
-    };
-    let first = first.ok_or_else(StreamError::unexpected)?;
-    exchange.finish(last.removed).await?;
-    shared.finished(from.id, last, began);
-    if !first.syncing {
-        shared.serve().await?;
+        transfer.send(response).await?;
     }
-    let report = Report { removed: exchange.removed(), ..shared.report() };
-    send(stream, &Response::Ended(report)).await?;
-    // Wait for the initiator to close the stream.
-    stream.receive_within(SILENCE_MAX).await?;
-    Ok(())
 }
 
 /// Merges the records or outlines that the initiator sent, and returns the response.
 async fn accept(
     shared: &Shared,
-    exchange: &mut Exchange,
+    transfer: &mut Incoming<'_>,
     records: Vec<(Key, Record)>,
     outlines: Vec<Outline>,
 ) -> Result<Response, StreamError> {
-    shared.check_time(latest(&records, &outlines))?;
-    let (count, is_offer) = ((records.len() + outlines.len()) as u64, !outlines.is_empty());
-    let lacking = match exchange.apply(records, outlines).await.map_err(|e| shared.merge_error(e)) {
+    let count = (records.len() + outlines.len()) as u64;
+    match transfer.merge(records, outlines).await {
         Err(StreamError::Paused(why)) => {
             shared.metrics.merges_paused.inc_by(count);
             return Ok(Response::Paused(why.to_string()));
         }
-        merged => merged?.lacking,
+        merged => merged?,
     };
-    let taken = count.saturating_sub(lacking.len() as u64);
-    shared.metrics.sync_records.get_or_create(&[("direction", "received")]).inc_by(taken);
-    Ok(if is_offer { Response::Accepted { lacking } } else { Response::Taken })
-}
-
-fn latest(records: &[(Key, Record)], outlines: &[Outline]) -> Timestamp {
-    let whole = records.iter().map(|(_, record)| &record.header);
-    let headers = outlines.iter().flat_map(|(_, header)| header);
-    whole.chain(headers).map(|header| header.version.timestamp).max().unwrap_or_default()
+    count_records(shared, "received", count);
+    transfer.fetch_if_many().await?;
+    Ok(Response::Taken)
 }
 
 /// Checks the peer's `clock` and takes a snapshot of the local context.
@@ -335,7 +385,7 @@ async fn exchange(
     stream: &mut Stream,
     side: Side,
 ) -> Result<(Exchange, Vec<OwnedSemaphorePermit>), StreamError> {
-    shared.check_time(high)?;
+    shared.check_timestamp(high)?;
     let (mut theirs, mut room) = (own.context.clone(), Vec::new());
     if sums != own_sums {
         let mut context = own.context.shared(&sums);
@@ -354,33 +404,27 @@ async fn exchange(
     Ok((shared.store.exchange(peer, &own, theirs, high).await?, room))
 }
 
-/// Trades one batch of context runs with the peer. The dialer is the initiator and sends first.
+/// Trades one batch of context runs with the peer. The responder sends first, right after its sums,
+/// so that this costs no round trip.
 async fn swap_runs(
     stream: &mut Stream,
     side: Side,
     runs: Vec<Run>,
 ) -> Result<Vec<Run>, StreamError> {
-    if side == Side::Dialer {
-        if let Response::Runs(theirs) = call(stream, &Request::Runs(runs)).await? {
+    if side == Side::Acceptor {
+        send(stream, &Response::Runs(runs)).await?;
+        if let Request::Runs(theirs) = wire::decode(&receive(stream).await?)? {
             return Ok(theirs);
         }
-    } else if let Request::Runs(theirs) = wire::decode(&receive(stream, SILENCE_MAX).await?)? {
-        send(stream, &Response::Runs(runs)).await?;
+    } else if let Response::Runs(theirs) = screen(wire::decode(&receive(stream).await?)?)? {
+        send(stream, &Request::Runs(runs)).await?;
         return Ok(theirs);
     }
     Err(StreamError::unexpected())
 }
 
-/// Sends a request and waits for the response. Sanitizes any text from the peer.
+/// Sends a request and waits for the response.
 async fn call(stream: &mut Stream, request: &Request) -> Result<Response, StreamError> {
     send(stream, request).await?;
-    match wire::decode(&receive(stream, RESPONSE_TIMEOUT).await?)? {
-        Response::Failed(why) => Err(SessionError::Peer(printable(&why)).into()),
-        Response::Paused(why) => Ok(Response::Paused(printable(&why))),
-        Response::Busy => Err(SessionError::Busy.into()),
-        Response::Refused(Stop::Clocks) => Err(StreamError::Clocks),
-        Response::Refused(Stop::LetGo) => Err(StreamError::PeerGuards),
-        Response::Refused(Stop::Damaged) => Err(StreamError::PeerDamaged),
-        response => Ok(response),
-    }
+    screen(wire::decode(&receive(stream).await?)?)
 }

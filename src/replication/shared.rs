@@ -1,22 +1,28 @@
-//! State shared by all replication tasks, including peer status and session admission.
+//! State shared by all replication tasks, including the status of each peer.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
+use super::connection::Connection;
 use super::lag::Lag;
+use super::lock;
+use super::neighbours::Neighbours;
+use super::outage::Outages;
+use super::partial::Partials;
 use super::stream::StreamError;
 use crate::clock::{Clock, EARLIEST};
 use crate::config;
-use crate::model::member::{HeldReport, PeerStatus, Reach, Report};
-use crate::model::{Member, MemberState, NodeId, Timestamp};
-use crate::peer::Dialer;
+use crate::model::member::{HeldReport, PeerStatus, Reach, Report, Route, Routes, SyncReport};
+use crate::model::{Header, Key, Member, MemberState, NodeId, Record, Timestamp};
+use crate::peer::Link;
 use crate::proto::context::RUNS_STORED_MAX;
 use crate::proto::membership::MEMBERS_MAX;
 use crate::proto::reconcile::{Replica, SessionLimits};
+use crate::proto::wire::{WireError, WireRecord};
 use crate::store::{ExchangeError, Store, WriteError};
 use crate::telemetry::Metrics;
 
@@ -30,84 +36,154 @@ const ROUND_TRIP_MAX: Duration = Duration::from_secs(5);
 /// How long the first sessions after a start wait for the clocks of the other members.
 const CLOCKS_WAIT: Duration = Duration::from_secs(3);
 const CLOCKS_POLL: Duration = Duration::from_millis(5);
-/// Once a session has received this many records, incoming sessions are asked to wait.
-const LARGE_SESSION_RECORDS: u64 = 1000;
+/// The most bytes that a task hashes itself.
+const HASHED_INLINE_MAX: usize = 512 << 10;
 /// The budget for peers' context runs across all sessions. Each run takes about 100 bytes.
 pub(super) const RUNS_HELD_MAX: usize = 2 * RUNS_STORED_MAX;
 
-/// The handles that every replication task needs. Cheap to clone.
-#[derive(Clone)]
+/// Receives the report of a session that an operator asked for.
+pub(super) type Order = oneshot::Sender<SyncReport>;
+
+/// What every replication task needs.
 pub(super) struct Shared {
+    pub(super) me: Member,
     pub(super) store: Store,
-    pub(super) dialer: Arc<dyn Dialer>,
-    pub(super) settings: Arc<config::SyncConfig>,
+    pub(super) settings: config::SyncConfig,
+    /// The interval between heartbeats that this node wants.
+    pub(super) heartbeat: Duration,
     pub(super) limits: SessionLimits,
     pub(super) clock: Clock,
     pub(super) metrics: Arc<Metrics>,
-    /// Queues a session with the given peer.
-    pub(super) due: mpsc::Sender<NodeId>,
     pub(super) peers: watch::Sender<BTreeMap<NodeId, PeerStatus>>,
     pub(super) syncing: watch::Sender<bool>,
-    /// See [`Report::misses_member`].
-    pub(super) misses_member: Arc<AtomicBool>,
-    pub(super) lags: Arc<Mutex<BTreeMap<NodeId, Lag>>>,
-    /// Has a single permit; see [`Turn`].
-    pub(super) turn: Arc<Semaphore>,
-    /// Set while the session that has the turn is large.
-    pub(super) large: Arc<AtomicBool>,
+    /// Whether the initial sync is waiting for a member that is not connected.
+    pub(super) has_absent_member: AtomicBool,
+    pub(super) neighbours: Mutex<Neighbours>,
+    /// Signals that the routes have to be computed again.
+    pub(super) routes_changed: Notify,
+    /// The orders for each peer, oldest first. They outlast a change of connection.
+    pub(super) orders: Mutex<BTreeMap<NodeId, Vec<Order>>>,
+    pub(super) outages: Mutex<Outages>,
+    pub(super) lags: Mutex<BTreeMap<NodeId, Lag>>,
+    pub(super) partials: Partials,
     /// Has [`RUNS_HELD_MAX`] permits.
     pub(super) runs: Arc<Semaphore>,
     /// All members and their states, from gossip.
     pub(super) members: watch::Receiver<Vec<(Member, MemberState)>>,
     /// When the first session of this process was opened.
-    pub(super) first_opened: Arc<OnceLock<tokio::time::Instant>>,
+    pub(super) first_opened: OnceLock<tokio::time::Instant>,
 }
 
 impl Shared {
     /// Summarizes the local store for peers.
     pub(super) fn report(&self) -> Report {
-        let (root, now) = (self.store.root(), self.clock.now());
+        let root = self.store.root();
+        let fingerprint = root.fingerprint();
+        let syncing = self.is_syncing();
         Report {
-            fingerprint: root.fingerprint(),
+            fingerprint,
             records: root.count,
-            syncing: self.is_syncing(),
-            misses_member: self.is_syncing() && self.misses_member.load(Ordering::Relaxed),
+            syncing,
+            misses_member: syncing && self.misses_member(fingerprint),
             removed: 0,
-            now,
+            now: self.clock.now(),
         }
+    }
+
+    /// Whether some member may have data that this node lacks. Peers that only reach it through this
+    /// node rely on that, so it has to be true from the moment that the member is connected.
+    fn misses_member(&self, fingerprint: [u8; 32]) -> bool {
+        let may_have_more = |id: NodeId| {
+            let report = self.status(id).report.map(|held| held.report);
+            !report.is_some_and(|report| report.syncing && report.fingerprint == fingerprint)
+        };
+        self.has_absent_member.load(Ordering::Relaxed)
+            || self.neighbours().live().any(|connection| may_have_more(connection.peer().id))
     }
 
     /// Permanently marks the initial sync as complete.
     pub(super) async fn serve(&self) -> Result<(), WriteError> {
         self.store.set_filled().await?;
         self.metrics.syncing.set(0);
-        self.syncing.send_if_modified(std::mem::take);
+        if self.syncing.send_if_modified(std::mem::take) {
+            // Peers in their own initial sync are waiting for this report.
+            self.neighbours().connections().for_each(|connection| connection.outbox.wake());
+        }
         Ok(())
+    }
+
+    /// Creates the state for a new link.
+    pub(super) fn connection(&self, link: Arc<dyn Link>, is_dialed: bool) -> Connection {
+        Connection::new(link, is_dialed, self.heartbeat, self.is_syncing(), self.clock.instant())
+    }
+
+    pub(super) fn neighbours(&self) -> MutexGuard<'_, Neighbours> {
+        lock(&self.neighbours)
+    }
+
+    /// Changes the neighbours in a way that may affect the routes.
+    pub(super) fn change_neighbours<T>(&self, change: impl FnOnce(&mut Neighbours) -> T) -> T {
+        let result = change(&mut self.neighbours());
+        self.routes_changed.notify_one();
+        result
+    }
+
+    /// Requests a session now, if the peer is connected.
+    pub(super) fn order(&self, id: NodeId) {
+        if let Some(connection) = self.neighbours().connection(id) {
+            connection.request_session();
+        }
+    }
+
+    /// Answers all orders for a peer with an error.
+    pub(super) fn fail_orders(&self, id: NodeId, why: &str) {
+        for order in lock(&self.orders).remove(&id).unwrap_or_default() {
+            let _ = order.send(SyncReport::failed(id, why.to_owned()));
+        }
     }
 
     /// Requests a session, unless the last one failed and a retry is already scheduled.
     pub(super) fn session_due(&self, id: NodeId) {
         if self.status(id).error.is_none() {
-            // If the queue is full, a session is already pending.
-            let _ = self.due.try_send(id);
+            self.order(id);
         }
     }
 
     /// Rejects a peer's timestamp if it is so late that new writes could run out of timestamps.
-    pub(super) fn check_time(&self, at: Timestamp) -> Result<(), StreamError> {
+    pub(super) fn check_timestamp(&self, at: Timestamp) -> Result<(), StreamError> {
         if at < ceiling(self.clock.now()) { Ok(()) } else { Err(StreamError::OutOfRange(at)) }
+    }
+
+    /// Applies [`Self::check_timestamp`] to records.
+    pub(super) fn check_time<'a>(
+        &self,
+        headers: impl Iterator<Item = &'a Header>,
+    ) -> Result<(), StreamError> {
+        self.check_timestamp(headers.map(|it| it.version.timestamp).max().unwrap_or_default())
+    }
+
+    /// Verifies that the values of a peer's records match their headers.
+    pub(super) async fn checked(
+        &self,
+        records: Vec<WireRecord>,
+    ) -> Result<Vec<(Key, Record)>, WireError> {
+        // Hashing large values would block the runtime.
+        let is_large = records.iter().map(WireRecord::size).sum::<usize>() > HASHED_INLINE_MAX;
+        let check = |_: &Store| records.into_iter().map(WireRecord::checked).collect();
+        if is_large { self.store.blocking(check).await } else { check(&self.store) }
     }
 
     /// Waits briefly after a start, until enough clocks agree that this one cannot be outnumbered.
     /// Otherwise two nodes with the same wrong clock could sync before they hear from the rest.
     pub(super) async fn await_clocks(&self) {
         let deadline = *self.first_opened.get_or_init(|| self.clock.instant()) + CLOCKS_WAIT;
-        let members = self.members.borrow().len();
         let is_settled = |peers: &BTreeMap<NodeId, PeerStatus>| {
             let skews = peers.values().filter_map(|status| status.clock_skew_ms);
             let skews = skews.map(|ms| Duration::from_millis(ms.unsigned_abs()));
             let agreeing = 1 + skews.filter(|skew| *skew <= self.settings.clock_drift_max).count();
-            2 * agreeing >= members
+            // The clocks of members that cannot be connected will never be known.
+            let relayed = peers.values().filter(|status| matches!(status.reach, Reach::Via(_)));
+            2 * agreeing + relayed.count() >= self.members.borrow().len()
         };
         // A watch channel wakes its waiters in random order, which the simulator could not replay.
         while self.clock.instant() < deadline && !is_settled(&self.peers.borrow()) {
@@ -159,7 +235,7 @@ impl Shared {
     /// Updates a peer's lag, passing the current time to `change`. This runs on every push, so it
     /// doesn't wake watchers.
     pub(super) fn lags(&self, id: NodeId, change: impl FnOnce(&mut Lag, Instant)) {
-        let mut lags = self.lags.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lags = lock(&self.lags);
         if lags.len() >= PEERS_MAX && !lags.contains_key(&id) {
             lags.retain(|_, lag| lag.since().is_some());
         }
@@ -180,33 +256,86 @@ impl Shared {
         *self.syncing.borrow()
     }
 
-    /// Records the result of a connection attempt.
-    pub(super) fn dialed(&self, id: NodeId, error: Option<&str>) {
-        if error.is_some() {
-            self.store.set_peer_clock(id, None);
-        }
-        self.change(id, |status| match error {
-            // Keep any previous error until a session succeeds.
-            None => status.reach = Reach::Reached,
-            Some(error) => {
-                status.reach = Reach::Unreached;
-                status.error = Some(error.to_owned());
-                // The last measurement may no longer be accurate.
-                status.clock_skew_ms = None;
+    /// Shows the routes in the peers' status.
+    pub(super) fn show_routes(&self, routes: &Routes) {
+        let mut ids: Vec<_> = self.peers.borrow().keys().copied().collect();
+        ids.extend(routes.keys());
+        for id in ids {
+            let before =
+                self.peers.borrow().get(&id).map(|status| status.reach).unwrap_or_default();
+            let reach = match routes.get(&id) {
+                Some((_, Route::Direct)) => Reach::Reached,
+                Some((_, Route::Via(neighbour))) => Reach::Via(*neighbour),
+                _ if before == Reach::Unreached => before,
+                _ => Reach::Untried,
+            };
+            if reach == before {
+                continue;
             }
+            // A connection alone doesn't clear an error. That takes a session.
+            if reach != Reach::Reached {
+                self.disconnected(id);
+            }
+            if let Reach::Via(neighbour) = reach {
+                if matches!(before, Reach::Reached | Reach::Via(_)) {
+                    // The old route may have swallowed writes before its loss was noticed.
+                    self.session_due(neighbour);
+                }
+                if self.neighbours().connection(id).is_none() {
+                    self.fail_orders(id, "the peer is only reached through another member");
+                }
+            }
+            self.change(id, |status| status.reach = reach);
+        }
+    }
+
+    /// Forgets what was only true of the last connection to a peer, or of the attempts to make one.
+    pub(super) fn disconnected(&self, id: NodeId) {
+        self.store.set_peer_clock(id, None);
+        lock(&self.outages).forget(id);
+        self.change(id, |status| {
+            status.reach = Reach::Untried;
+            status.error = None;
+            status.clock_skew_ms = None;
         });
     }
 
-    /// Records why the latest session failed, or `None` if it succeeded.
-    pub(super) fn set_error(&self, id: NodeId, error: Option<String>) {
-        self.change(id, |status| status.error = error);
+    /// Records why a member cannot be connected. That is no problem if it has a route anyway.
+    pub(super) fn unreached(&self, member: &Member, why: &str, reason: &'static str) {
+        if !self.has_route(member.id) {
+            self.change(member.id, |status| status.reach = Reach::Unreached);
+            self.set_error(member.id, why);
+            lock(&self.outages).begin(member, why, reason, self.clock.instant());
+        }
     }
 
-    /// Resets the connection status of a peer that is no longer being dialed.
-    pub(super) fn disconnected(&self, id: NodeId) {
-        self.store.set_peer_clock(id, None);
-        self.change(id, |status| {
-            (status.reach, status.error, status.clock_skew_ms) = (Reach::Untried, None, None);
+    /// Records why data cannot be exchanged with a peer. The next whole session clears it.
+    pub(super) fn set_error(&self, id: NodeId, error: &str) {
+        self.change(id, |status| status.error = Some(error.to_owned()));
+    }
+
+    pub(super) fn clear_error(&self, id: NodeId) {
+        self.change(id, |status| status.error = None);
+    }
+
+    /// Whether the latest report of a peer shows this node's fingerprint.
+    pub(super) fn is_equal(&self, id: NodeId) -> bool {
+        let report = self.peers.borrow().get(&id).and_then(|status| status.report);
+        report.is_some_and(|held| held.report.fingerprint == self.store.fingerprint())
+    }
+
+    pub(super) fn has_route(&self, id: NodeId) -> bool {
+        let reach = self.peers.borrow().get(&id).map(|status| status.reach);
+        matches!(reach, Some(Reach::Reached | Reach::Via(_)))
+    }
+
+    /// Records that a peer was heard, so that its latest report is still current.
+    pub(super) fn heard(&self, id: NodeId) {
+        self.peers.send_if_modified(|peers| {
+            if let Some(held) = peers.get_mut(&id).and_then(|status| status.report.as_mut()) {
+                held.at = self.clock.now();
+            }
+            false
         });
     }
 
@@ -215,9 +344,8 @@ impl Shared {
         self.change(id, |status| replace_older(&mut status.report, report, &self.clock));
     }
 
-    /// Records that a peer's clock read `theirs` in response to a request sent at `asked`.
-    pub(super) fn compared_clocks(&self, id: NodeId, theirs: Timestamp, asked: Instant) {
-        let round_trip = self.clock.instant().into_std() - asked;
+    /// Records that a peer's clock read `theirs` half a `round_trip` ago.
+    pub(super) fn compared_clocks(&self, id: NodeId, theirs: Timestamp, round_trip: Duration) {
         if round_trip > ROUND_TRIP_MAX {
             return;
         }
@@ -231,32 +359,17 @@ impl Shared {
     /// Records a whole session. Each side has now seen everything the other had at `began`.
     pub(super) fn finished(&self, id: NodeId, report: Report, began: Instant) {
         self.lags(id, |lag, _| lag.session(began));
+        lock(&self.outages).end(id, self.clock.instant());
         self.change(id, |status| {
+            status.error = None;
             replace_older(&mut status.report, report, &self.clock);
             status.last_sync_at = Some(self.clock.now());
         });
     }
 
-    /// Returns whether incoming sessions that would transfer records should wait.
-    pub(super) fn is_busy(&self) -> bool {
-        let moving = self.turn.available_permits() == 0;
-        self.large.load(Ordering::Relaxed) || (moving && self.is_syncing())
-    }
-
     /// Reserves memory for part of a peer's context, or returns `None` if the budget is exhausted.
     pub(super) fn reserve_runs(&self, runs: usize) -> Option<OwnedSemaphorePermit> {
         self.runs.clone().try_acquire_many_owned(u32::try_from(runs).ok()?).ok()
-    }
-
-    pub(super) fn try_take_turn(&self) -> Option<Turn> {
-        let permit = self.turn.clone().try_acquire_owned().ok()?;
-        Some(Turn { _permit: permit, large: self.large.clone() })
-    }
-
-    #[expect(clippy::expect_used, reason = "nothing closes the semaphore")]
-    pub(super) async fn take_turn(&self) -> Turn {
-        let permit = self.turn.clone().acquire_owned().await.expect("an open semaphore");
-        Turn { _permit: permit, large: self.large.clone() }
     }
 }
 
@@ -276,30 +389,6 @@ fn replace_older(latest: &mut Option<HeldReport>, report: Report, clock: &Clock)
         report.now < latest.now && latest.now.since(report.now) < REPORTS_APART_MAX
     };
     if !latest.is_some_and(|latest| overtaken(&latest.report)) {
-        let received = clock.instant().into_std();
-        *latest = Some(HeldReport { report, at: clock.now(), received });
-    }
-}
-
-/// Permission for an outgoing session to transfer records, released on drop. Only one exists at a
-/// time, so that a lagging node doesn't download the same records from several peers.
-pub(super) struct Turn {
-    _permit: OwnedSemaphorePermit,
-    large: Arc<AtomicBool>,
-}
-
-impl Turn {
-    /// Reports how many records the session has received so far.
-    pub(super) fn note_received(&self, records: u64) {
-        if records >= LARGE_SESSION_RECORDS {
-            self.large.store(true, Ordering::Relaxed);
-        }
-    }
-}
-
-impl Drop for Turn {
-    fn drop(&mut self) {
-        // Reset this before the permit is released to the next session.
-        self.large.store(false, Ordering::Relaxed);
+        *latest = Some(HeldReport { report, at: clock.now() });
     }
 }

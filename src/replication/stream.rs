@@ -6,25 +6,37 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use crate::model::Timestamp;
-use crate::peer::{PeerError, Stream};
+use crate::peer::{PeerError, Stream, printable};
 use crate::proto::reconcile::SessionError;
-use crate::proto::wire::{self, Stop};
+use crate::proto::wire::{self, Response, Stop};
 use crate::store::{ExchangeError, Obstacle, StorageError, WriteError};
 
-/// How long a send may make no progress before the connection is dropped.
+/// How long a send may make no progress before the stream is dropped.
 const SEND_SILENCE_MAX: Duration = Duration::from_secs(30);
-/// How long to wait for a response. The peer may have to merge a frame of records first.
-pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to wait for a request or a push. An idle push stream sends a report every few seconds.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// How long to wait for the peer's next message. It may have to merge a frame of records first.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 pub(super) async fn send(stream: &mut Stream, message: &impl Serialize) -> Result<(), PeerError> {
-    stream.send_within(&wire::encode(message), SEND_SILENCE_MAX).await
+    let frame = wire::encode(message);
+    stream.send_within(&frame, SEND_SILENCE_MAX + stream.sending_time(frame.len())).await
 }
 
-/// Receives the next frame, treating the end of the stream as an error.
-pub(super) async fn receive(stream: &mut Stream, idle: Duration) -> Result<Bytes, StreamError> {
-    stream.receive_within(idle).await?.ok_or(StreamError::Ended)
+/// Receives a frame that the peer owes, treating the end of the stream as an error. Cancel-safe.
+pub(super) async fn receive(stream: &mut Stream) -> Result<Bytes, StreamError> {
+    stream.receive_within(SILENCE_MAX + stream.sending_time(0)).await?.ok_or(StreamError::Ended)
+}
+
+/// Turns a response that ends the session into an error, and sanitizes any text from the peer.
+pub(super) fn screen(response: Response) -> Result<Response, StreamError> {
+    match response {
+        Response::Failed(why) => Err(SessionError::Peer(printable(&why)).into()),
+        Response::Paused(why) => Ok(Response::Paused(printable(&why))),
+        Response::Busy => Err(SessionError::Busy.into()),
+        Response::Refused(Stop::Clocks) => Err(StreamError::Clocks),
+        Response::Refused(Stop::LetGo) => Err(StreamError::PeerGuards),
+        Response::Refused(Stop::Damaged) => Err(StreamError::PeerDamaged),
+        response => Ok(response),
+    }
 }
 
 /// The reason a stream ended early. Records that were already merged are kept.
@@ -42,8 +54,6 @@ pub(super) enum StreamError {
     OutOfRange(Timestamp),
     #[error("the peer closed the stream")]
     Ended,
-    #[error("another session is transferring records")]
-    NotMyTurn,
     #[error("this node is not accepting records: {0}")]
     Paused(Obstacle),
     #[error("{0}")]
@@ -73,6 +83,10 @@ impl StreamError {
         Self::Session(SessionError::unexpected())
     }
 
+    pub(super) fn busy() -> Self {
+        Self::Session(SessionError::Busy)
+    }
+
     pub(super) fn is_malformed(&self) -> bool {
         matches!(
             self,
@@ -95,7 +109,7 @@ impl StreamError {
 pub(super) enum SessionEnd {
     /// The session compared every key.
     Done,
-    /// The peer asked this node to try again later.
+    /// Another session has to finish first.
     Busy,
     /// One side is low on disk space. Syncing resumes automatically.
     Paused,

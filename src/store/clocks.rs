@@ -129,7 +129,8 @@ fn outnumbered(local: Timestamp, mut peers: Vec<Timestamp>, drift: Duration) -> 
     let way = if local > time { "ahead of" } else { "behind" };
     Some(format!(
         "this node's clock is {} s {way} {count} of its {} live peers; check NTP",
-        local.distance(time).as_secs(),
+        // A clock is often off by whole hours, which must not flicker between two numbers.
+        (local.distance(time) + Duration::from_millis(500)).as_secs(),
         peers.len()
     ))
 }

@@ -292,6 +292,12 @@ impl Exchange {
         self.store.shared.removed.load(Ordering::SeqCst) - self.own.removed
     }
 
+    /// Whether this session has removed live values.
+    #[must_use]
+    pub fn has_let_go(&self) -> bool {
+        self.let_go > 0
+    }
+
     /// Merges the peer's records for some keys. They are durable when this returns.
     ///
     /// # Errors

@@ -116,6 +116,7 @@ fn session(ours: &mut Side, theirs: &mut Side, limits: SessionLimits, cost: &mut
             cost.context_bytes += travelling(&wire::encode(&message));
         }
     }
+    let seen = Arc::new(ours.context.clone());
     let mut initiator = Initiator::new(limits, Arc::new(theirs.context.clone()));
     let mut began = cpu_ms();
     loop {
@@ -138,7 +139,7 @@ fn session(ours: &mut Side, theirs: &mut Side, limits: SessionLimits, cost: &mut
         cost.own_ms += cpu_ms() - began;
         cost.bytes += bare_request(request);
         began = cpu_ms();
-        let responder = Responder { report: theirs.report(), busy: false, limits };
+        let responder = Responder { report: theirs.report(), seen: seen.clone(), limits };
         let request = wire::decode(&frame).expect("what was encoded");
         let response = match responder.respond(request, theirs).expect("memory does not fail") {
             Step::Send(response) => response,

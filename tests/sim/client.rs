@@ -1,7 +1,7 @@
 //! A simulated client that sends random requests to one node for as long as it is up.
 
 mod draw;
-pub use draw::READ_BYTES_MAX;
+pub use draw::{LARGE_BYTES, READ_BYTES_MAX};
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

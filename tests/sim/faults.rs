@@ -15,8 +15,9 @@ use crate::client::lock;
 use crate::disk::Disk;
 use crate::mirror::Mirror;
 use crate::network::Way;
-use crate::node::{Node, Up, address};
+use crate::node::{Node, Up};
 use crate::plan::{Event, HOUR_US};
+use crate::topology::Door;
 use crate::world::World;
 
 /// A scheduled step.
@@ -39,6 +40,13 @@ pub enum Action {
         a: usize,
         b: usize,
         each: Duration,
+        times: u32,
+    },
+    /// Isolates a node for a while, several times.
+    Part {
+        at: usize,
+        apart: Duration,
+        contact: Duration,
         times: u32,
     },
 }
@@ -64,7 +72,7 @@ impl World {
             }
             Action::Resume(slot) => {
                 self.report(format!("node {slot} goes on"));
-                self.network().resume(address(slot));
+                self.network().set_paused(slot, false);
             }
             Action::Uncut(cut) => {
                 self.report(format!("cut {cut} ends"));
@@ -72,7 +80,7 @@ impl World {
             }
             Action::Unblock(slot) => {
                 self.report(format!("connections of node {slot} get through again"));
-                self.network().unblock(address(slot));
+                self.network().set_blocked(slot, false);
             }
             Action::Readable(slot) => {
                 self.report(format!("the disk of node {slot} can be read again"));
@@ -85,6 +93,7 @@ impl World {
             }
             Action::Roll { next, each } => self.roll(next, each),
             Action::Flap { a, b, each, times } => self.flap(a, b, each, times),
+            Action::Part { at, apart, contact, times } => self.part(at, apart, contact, times),
         }
     }
 
@@ -96,6 +105,10 @@ impl World {
             Event::Isolated { .. } => ("isolated", true),
             Event::Rolling { .. } => ("rolling", true),
             Event::Flapping { .. } => ("flapping", true),
+            Event::Contacts { .. } => ("brief contacts", true),
+            Event::NewAddress { at } => {
+                ("new address", matches!(self.plan.topology.site(at).door, Door::Nat { .. }))
+            }
             Event::Blocked { .. } => ("blocked", true),
             Event::Paused { at, .. } => ("paused", here(at)),
             Event::Killed { at, .. } => ("killed", here(at)),
@@ -122,7 +135,7 @@ impl World {
         self.report(format!("{event:?}"));
         match event {
             Event::OneWay { from, to, lasting } => {
-                self.cut([(address(from), address(to))].into(), lasting);
+                self.cut([(from, to)].into(), lasting);
             }
             Event::Halves { mask, lasting } => {
                 let ways = self.ways(|a, b| (mask >> a) & 1 != (mask >> b) & 1);
@@ -131,12 +144,14 @@ impl World {
             Event::Isolated { at, lasting } => self.isolate(at, lasting),
             Event::Rolling { each } => self.roll(0, each),
             Event::Flapping { a, b, each, times } => self.flap(a, b, each, times),
+            Event::Contacts { at, apart, contact, times } => self.part(at, apart, contact, times),
+            Event::NewAddress { at } => self.network().change_address(at),
             Event::Blocked { at, lasting } => {
-                self.network().block(address(at));
+                self.network().set_blocked(at, true);
                 self.plan_after(lasting, Action::Unblock(at));
             }
             Event::Paused { at, lasting } => {
-                self.network().pause(address(at));
+                self.network().set_paused(at, true);
                 self.plan_after(lasting, Action::Resume(at));
             }
             Event::Killed { at, absent } => {
@@ -185,16 +200,14 @@ impl World {
     }
 
     /// Returns the directed links that match `cut`.
-    fn ways(&self, cut: impl Fn(usize, usize) -> bool) -> BTreeSet<Way> {
+    pub fn ways(&self, cut: impl Fn(usize, usize) -> bool) -> BTreeSet<Way> {
         let nodes = 0..self.plan.nodes;
         let pairs = nodes.clone().flat_map(|a| nodes.clone().map(move |b| (a, b)));
-        let cut = pairs.filter(|(a, b)| a != b && cut(*a, *b));
-        cut.map(|(a, b)| (address(a), address(b))).collect()
+        pairs.filter(|(a, b)| a != b && cut(*a, *b)).collect()
     }
 
     fn cut(&mut self, ways: BTreeSet<Way>, lasting: Duration) {
-        let at_once = self.rng.random();
-        let cut = self.network().cut(ways, at_once);
+        let cut = self.network().cut(ways);
         self.plan_after(lasting, Action::Uncut(cut));
     }
 
@@ -215,6 +228,13 @@ impl World {
             let ways = self.ways(|from, to| [(from, to), (to, from)].contains(&(a, b)));
             self.cut(ways, each);
             self.plan_after(each * 2, Action::Flap { a, b, each, times: times - 1 });
+        }
+    }
+
+    fn part(&mut self, at: usize, apart: Duration, contact: Duration, times: u32) {
+        if times > 0 {
+            self.isolate(at, apart);
+            self.plan_after(apart + contact, Action::Part { at, apart, contact, times: times - 1 });
         }
     }
 

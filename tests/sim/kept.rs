@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::plan::{DAY, Event, HOUR_US, Load, Noise, Plan, YEAR_US};
+use crate::topology::Topology;
 use crate::world::{Outcome, run};
 
 /// A light, mixed workload.
@@ -20,11 +21,12 @@ const LOAD: Load = Load {
 };
 
 /// Builds a 20-second plan with no faults other than `events`.
-fn plan(nodes: usize, events: impl IntoIterator<Item = (Duration, Event)>) -> Plan {
+pub fn plan(nodes: usize, events: impl IntoIterator<Item = (Duration, Event)>) -> Plan {
     Plan {
         seed: 1,
         nodes,
         founders: nodes,
+        topology: Topology::default(),
         noise: Noise::quiet(),
         load: LOAD,
         push: true,
@@ -57,7 +59,7 @@ fn count(outcome: &Outcome, fault: &str) -> u64 {
 /// older copy of it, or with an old copy of another node's.
 #[test]
 fn what_was_deleted_meanwhile_goes_from_any_disk_that_comes_back() {
-    // Outlast the idle timeout, or the old connection could still deliver the tombstones.
+    // Outlast the old connection, which could otherwise still deliver the tombstones.
     let (at, absent) = (Duration::from_secs, Duration::from_secs(12));
     for away in [
         Event::Isolated { at: 0, lasting: absent },
@@ -182,7 +184,7 @@ fn nodes_that_swept_and_nodes_that_did_not_hold_the_same() {
 fn a_write_with_a_lower_timestamp_is_not_lost_to_a_copy_of_its_disk() {
     for seed in [915_616_756_916, 470_159_757_907] {
         // These seeds failed before disks could lose commits.
-        let mut plan = Plan::draw(seed);
+        let mut plan = Plan::draw_for_mesh(seed);
         plan.events.retain(|(_, event)| !matches!(event, Event::CommitsLost { .. }));
         assert!(count(&run(plan), "cloned") > 0);
     }

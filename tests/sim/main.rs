@@ -20,6 +20,7 @@ mod clock;
 mod disk;
 mod faults;
 mod kept;
+mod links;
 mod many;
 mod membership;
 mod mirror;
@@ -29,7 +30,7 @@ mod operator;
 mod panics;
 mod plan;
 mod story;
-mod streams;
+mod topology;
 mod world;
 
 use std::time::Duration;
@@ -49,9 +50,17 @@ fn number(name: &str) -> Option<u64> {
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
-    let (first, second, other) = (run(Plan::draw(7)), run(Plan::draw(7)), run(Plan::draw(8)));
-    assert_eq!(first.trace, second.trace, "time or entropy leaks into the simulation");
-    assert_ne!(first.trace, other.trace);
+    let is_at_the_edge = |plan: &Plan| {
+        let features = plan.topology.features();
+        ["two hubs", "nat", "rate"].iter().all(|feature| features.contains(feature))
+    };
+    let edge = (0..).map(Plan::draw).find(is_at_the_edge).expect("some seed has it all");
+    let traces = [Plan::draw_for_mesh(7), edge].map(|plan| {
+        let (first, second) = (run(plan.clone()), run(plan));
+        assert_eq!(first.trace, second.trace, "time or entropy leaks into the simulation");
+        first.trace
+    });
+    assert_ne!(traces[0], traces[1]);
 }
 
 #[test]

@@ -89,12 +89,13 @@ fn audited(outcomes: &[Outcome]) -> Tally {
 fn summary(outcomes: &[Outcome]) -> String {
     let slowest = outcomes.iter().map(|o| o.agreed_after).max().unwrap_or_default();
     format!(
-        "{:?}, {} writes lost a merge, {} packets lost, {} twice, {} connections broken, \
-         {} ends of a wait for data judged, {} changes watched, \
+        "{:?}, {} writes lost a merge, {} packets lost, {} in full queues, {} twice, \
+         {} connections broken, {} ends of a wait for data judged, {} changes watched, \
          all agreed within {slowest:?}; {:?}",
         audited(outcomes),
         sum(outcomes, |o| o.lost_merges),
         sum(outcomes, |o| o.network.lost),
+        sum(outcomes, |o| o.network.overflowed),
         sum(outcomes, |o| o.network.duplicated),
         sum(outcomes, |o| o.network.broken),
         sum(outcomes, |o| o.waits_ended),
@@ -117,5 +118,5 @@ fn shows_enough(outcomes: &[Outcome]) -> bool {
     let lasting = waits > seeds / 20
         && all.let_go.min(all.restamped) > 0
         && sum(outcomes, |o| o.watched) > seeds;
-    is_enough && lasting && network > seeds / 2 && merges > 5 && kinds >= 22
+    is_enough && lasting && network > seeds / 2 && merges > 5 && kinds >= 30
 }

@@ -1,56 +1,140 @@
-//! The simulated network. It can delay, drop, duplicate and reorder datagrams, break connections,
-//! partition the cluster and pause nodes.
+//! The simulated network, which carries packets between nodes.
+//!
+//! It routes, filters and queues them as the [`Topology`] says. It can also delay, drop, duplicate
+//! and reorder them, partition the cluster and pause nodes. Nodes are identified by slot.
+
+mod connection;
+mod dial;
+mod pipe;
+mod socket;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
-use kvs::gossip::Datagrams;
+use kvs::gossip::{Datagrams, Received};
 use kvs::model::Member;
-use kvs::peer::{Dialer, Incoming, PeerError};
+use kvs::peer::{Dialer, Link};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use self::dial::SimDialer;
+use self::socket::Socket;
 use crate::plan::Noise;
-use crate::streams::SimLink;
+use crate::topology::{Door, GOSSIP_PORT, PEER_PORT, Rate, Topology, public_ip};
 
-/// Matches the idle timeout in `peer`.
-const IDLE_MAX: Duration = Duration::from_secs(10);
-/// Matches the connect timeout in `peer`.
-const DIAL_MAX: Duration = Duration::from_secs(5);
-/// Polling interval for a stalled transfer.
+/// Polling interval for a paused node.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
-/// Retransmission timeout for a lost chunk.
-const SENT_AGAIN: Duration = Duration::from_millis(50);
+/// A router lets replies in for this long after the last packet of a flow.
+const FLOW_KEPT: Duration = Duration::from_secs(30);
 
-/// A directed link between two gossip addresses.
-pub type Way = (SocketAddr, SocketAddr);
+/// A direction between two nodes.
+pub type Way = (usize, usize);
 
-struct Node {
+/// Which of a node's two sockets a packet belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Port {
+    Gossip,
+    Peer,
+}
+
+impl Port {
+    fn number(self) -> u16 {
+        match self {
+            Self::Gossip => GOSSIP_PORT,
+            Self::Peer => PEER_PORT,
+        }
+    }
+}
+
+/// Why a packet didn't arrive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Dropped {
+    QueueFull,
+    Lost,
+}
+
+/// The sockets of a running node.
+#[derive(Clone)]
+struct Process {
+    slot: usize,
     member: Member,
-    datagrams: mpsc::Sender<(Vec<u8>, SocketAddr)>,
-    streams: mpsc::Sender<Incoming>,
+    datagrams: mpsc::Sender<Received>,
+    accepted: mpsc::Sender<Arc<dyn Link>>,
+    ended: CancellationToken,
+}
+
+/// A node's place in the network, which outlives its processes.
+#[derive(Default)]
+struct Host {
+    process: Option<Process>,
+    is_paused: bool,
+    /// Whether only its gossip gets through.
+    is_blocked: bool,
+    /// How often its router has changed its address.
+    lease: u8,
+    /// When its router last saw a packet of each flow.
+    flows: BTreeMap<(usize, Port), Instant>,
+    uplink: Queue,
+    downlink: Queue,
+    sent: Traffic,
+    received: Traffic,
+}
+
+/// One direction of a link.
+#[derive(Default)]
+struct Queue {
+    /// When the last packet will have been transmitted.
+    free_at: Option<Instant>,
+}
+
+impl Queue {
+    /// Adds a packet, and returns when it will have been transmitted.
+    fn push(&mut self, rate: Option<Rate>, bytes: usize) -> Result<Instant, Dropped> {
+        let now = Instant::now();
+        let Some(rate) = rate else { return Ok(now) };
+        let turn = self.free_at.map_or(now, |free_at| free_at.max(now));
+        if turn - now > rate.queue {
+            return Err(Dropped::QueueFull);
+        }
+        Ok(*self.free_at.insert(turn + rate.time(bytes)))
+    }
+}
+
+/// Counts whole IP packets, so it includes headers, handshakes and acknowledgements.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Traffic {
+    pub datagram_bytes: u64,
+    pub stream_bytes: u64,
+}
+
+impl Traffic {
+    fn count(&mut self, port: Port, bytes: usize) {
+        match port {
+            Port::Gossip => self.datagram_bytes += bytes as u64,
+            Port::Peer => self.stream_bytes += bytes as u64,
+        }
+    }
+
+    pub fn and(self, other: Self) -> Self {
+        Self {
+            datagram_bytes: self.datagram_bytes + other.datagram_bytes,
+            stream_bytes: self.stream_bytes + other.stream_bytes,
+        }
+    }
 }
 
 struct State {
     rng: StdRng,
     noise: Noise,
-    /// Nodes by gossip address. The peer port is one higher.
-    nodes: BTreeMap<SocketAddr, Node>,
+    topology: Topology,
+    hosts: Vec<Host>,
     /// The severed links by cut id. Cuts can overlap.
     cuts: BTreeMap<u64, BTreeSet<Way>>,
-    paused: BTreeSet<SocketAddr>,
-    /// Nodes that can gossip but cannot open or accept connections.
-    blocked: BTreeSet<SocketAddr>,
-    /// Open connections: both ends, and the token that breaks them.
-    open: Vec<(SocketAddr, SocketAddr, CancellationToken)>,
     next_cut: u64,
     tally: Tally,
     trace: blake3::Hasher,
@@ -60,32 +144,31 @@ struct State {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     pub lost: u64,
+    /// Packets that found a queue full.
+    pub overflowed: u64,
     pub duplicated: u64,
     pub broken: u64,
+}
+
+/// What a process gets from the network.
+pub struct Sockets {
+    pub gossip: Box<dyn Datagrams>,
+    pub dialer: Arc<dyn Dialer>,
+    pub incoming: mpsc::Receiver<Arc<dyn Link>>,
 }
 
 /// Shared by all parts of one simulation.
 #[derive(Clone)]
 pub struct Network(Arc<Mutex<State>>);
 
-pub fn peer_of(gossip: SocketAddr) -> SocketAddr {
-    SocketAddr::new(gossip.ip(), gossip.port() + 1)
-}
-
-fn gossip_of(peer: SocketAddr) -> SocketAddr {
-    SocketAddr::new(peer.ip(), peer.port() - 1)
-}
-
 impl Network {
-    pub fn new(seed: u64, noise: Noise) -> Self {
+    pub fn new(seed: u64, noise: Noise, topology: Topology, nodes: usize) -> Self {
         Self(Arc::new(Mutex::new(State {
             rng: StdRng::seed_from_u64(seed),
             noise,
-            nodes: BTreeMap::new(),
+            topology,
+            hosts: (0..nodes).map(|_| Host::default()).collect(),
             cuts: BTreeMap::new(),
-            paused: BTreeSet::new(),
-            blocked: BTreeSet::new(),
-            open: Vec::new(),
             next_cut: 0,
             tally: Tally::default(),
             trace: blake3::Hasher::new(),
@@ -96,50 +179,35 @@ impl Network {
         self.0.lock().expect("one thread")
     }
 
-    /// Connects a node; returns its socket and the streams that peers open to it.
-    pub fn attach(&self, member: &Member) -> (Box<dyn Datagrams>, mpsc::Receiver<Incoming>) {
+    /// Opens the sockets of a process.
+    pub fn attach(&self, slot: usize, member: &Member) -> Sockets {
         let (datagrams, inbox) = mpsc::channel(1024);
-        let (streams, incoming) = mpsc::channel(64);
-        let own = member.gossip;
-        let node = Node { member: member.clone(), datagrams, streams };
-        self.state().nodes.insert(own, node);
-        let inbox = tokio::sync::Mutex::new(inbox);
-        (Box::new(Socket { network: self.clone(), own, inbox }), incoming)
+        let (accepted, incoming) = mpsc::channel(64);
+        let ended = CancellationToken::new();
+        let process = Process { slot, member: member.clone(), datagrams, accepted, ended };
+        self.state().hosts[slot].process = Some(process.clone());
+        Sockets {
+            gossip: Box::new(Socket { network: self.clone(), slot, inbox }),
+            dialer: Arc::new(SimDialer { network: self.clone(), process }),
+            incoming,
+        }
     }
 
-    /// Disconnects a node and breaks its connections.
-    pub fn detach(&self, gossip: SocketAddr) {
-        let mut state = self.state();
-        state.nodes.remove(&gossip);
-        state.paused.remove(&gossip);
-        state.break_open(|a, b| a == gossip || b == gossip);
+    /// Ends a process. Its peers aren't told.
+    pub fn detach(&self, slot: usize) {
+        let host = &mut self.state().hosts[slot];
+        host.is_paused = false;
+        if let Some(process) = host.process.take() {
+            process.ended.cancel();
+        }
     }
 
-    pub fn dialer(&self, me: Member) -> Arc<dyn Dialer> {
-        Arc::new(SimDialer { network: self.clone(), me })
-    }
-
-    /// Cuts these links and returns an id for [`Self::uncut`]. Connections break immediately if
-    /// `at_once` is set, and otherwise after the idle timeout.
-    pub fn cut(&self, ways: BTreeSet<Way>, at_once: bool) -> u64 {
+    /// Drops all packets on these links, and returns an id for [`Self::uncut`].
+    pub fn cut(&self, ways: BTreeSet<Way>) -> u64 {
         let mut state = self.state();
         let cut = state.next_cut;
         state.next_cut += 1;
-        state.cuts.insert(cut, ways.clone());
-        let network = self.clone();
-        drop(state);
-        let crosses = move |a, b| ways.contains(&(a, b)) || ways.contains(&(b, a));
-        if at_once {
-            self.state().break_open(crosses);
-        } else {
-            tokio::spawn(async move {
-                sleep(IDLE_MAX).await;
-                let mut state = network.state();
-                if state.cuts.contains_key(&cut) {
-                    state.break_open(crosses);
-                }
-            });
-        }
+        state.cuts.insert(cut, ways);
         cut
     }
 
@@ -147,50 +215,47 @@ impl Network {
         self.state().cuts.remove(&cut);
     }
 
-    /// Breaks a node's connections and blocks new ones until [`Self::unblock`].
-    pub fn block(&self, gossip: SocketAddr) {
-        let mut state = self.state();
-        state.blocked.insert(gossip);
-        state.break_open(|a, b| a == gossip || b == gossip);
+    /// Drops the packets of a node's connections, but not its gossip.
+    pub fn set_blocked(&self, slot: usize, is_blocked: bool) {
+        self.state().hosts[slot].is_blocked = is_blocked;
     }
 
-    pub fn unblock(&self, gossip: SocketAddr) {
-        self.state().blocked.remove(&gossip);
+    /// A paused node sends nothing, and its packets wait for it.
+    pub fn set_paused(&self, slot: usize, is_paused: bool) {
+        self.state().hosts[slot].is_paused = is_paused;
     }
 
-    /// Stalls a node's traffic until [`Self::resume`]. Nothing is lost unless a connection times
-    /// out.
-    pub fn pause(&self, gossip: SocketAddr) {
-        self.state().paused.insert(gossip);
-        let network = self.clone();
-        tokio::spawn(async move {
-            sleep(IDLE_MAX).await;
-            let mut state = network.state();
-            if state.paused.contains(&gossip) {
-                state.break_open(|a, b| a == gossip || b == gossip);
-            }
-        });
+    pub fn is_paused(&self, slot: usize) -> bool {
+        self.state().hosts[slot].is_paused
     }
 
-    pub fn resume(&self, gossip: SocketAddr) {
-        self.state().paused.remove(&gossip);
-    }
-
-    pub fn is_paused(&self, gossip: SocketAddr) -> bool {
-        self.state().paused.contains(&gossip)
+    /// Gives a NAT router a new address, and makes it forget its flows. As in QUIC, a connection
+    /// continues with the next packet from inside.
+    pub fn change_address(&self, slot: usize) {
+        let host = &mut self.state().hosts[slot];
+        host.lease = host.lease.wrapping_add(1);
+        host.flows.clear();
     }
 
     /// Clears all faults.
     pub fn heal(&self) {
         let mut state = self.state();
         state.cuts.clear();
-        state.paused.clear();
-        state.blocked.clear();
         state.noise = Noise::quiet();
+        for host in &mut state.hosts {
+            host.is_paused = false;
+            host.is_blocked = false;
+        }
     }
 
     pub fn tally(&self) -> Tally {
         self.state().tally
+    }
+
+    /// Returns what a node has sent and received since the last call.
+    pub fn take_traffic(&self, slot: usize) -> (Traffic, Traffic) {
+        let host = &mut self.state().hosts[slot];
+        (std::mem::take(&mut host.sent), std::mem::take(&mut host.received))
     }
 
     /// Appends to the trace, which must be identical for every run of a seed.
@@ -203,194 +268,126 @@ impl Network {
     }
 
     /// Waits until the node is not paused.
-    async fn running(&self, gossip: SocketAddr) {
-        while self.is_paused(gossip) {
+    async fn running(&self, slot: usize) {
+        while self.is_paused(slot) {
             sleep(LOOK_AGAIN).await;
         }
     }
 
-    /// Sends a datagram, which is delayed and may be dropped or duplicated.
-    fn send(&self, (from, to): Way, bytes: &[u8]) {
-        let delays = {
-            let mut state = self.state();
-            let delays = state.draw_datagram();
-            state.trace.update(format!("{from}>{to} {} {delays:?};", bytes.len()).as_bytes());
-            state.trace.update(bytes);
-            delays
-        };
-        for delay in delays {
-            let (network, bytes) = (self.clone(), bytes.to_vec());
-            tokio::spawn(async move {
-                network.running(from).await;
-                sleep(delay).await;
-                network.running(to).await;
-                network.state().deliver((from, to), bytes);
-            });
-        }
-    }
-
-    /// Transfers a stream chunk, retransmitting until the connection times out. Returns whether it
-    /// arrived.
-    pub async fn cross(&self, (from, to): Way, bytes: &[u8]) -> bool {
-        let mut waited = Duration::ZERO;
-        loop {
+    /// Carries one packet, and returns when it has arrived or is lost. `to` is `None` if nobody has
+    /// the address.
+    async fn cross(
+        &self,
+        (from, to): (usize, Option<usize>),
+        port: Port,
+        bytes: usize,
+    ) -> Result<(), Dropped> {
+        let crossing = async {
             self.running(from).await;
-            let (wait, crosses) = {
-                let mut state = self.state();
-                if !state.nodes.contains_key(&to) || state.draw_break() {
-                    return false;
-                }
-                let (wait, crosses) = state.draw_chunk((from, to));
-                let note = format!("{from}>>{to} {} {wait:?} {crosses};", bytes.len());
-                state.trace.update(note.as_bytes());
-                state.trace.update(bytes);
-                (wait, crosses)
-            };
-            sleep(wait).await;
-            if crosses {
-                self.running(to).await;
-                return true;
+            let (to, reaches_at) = self.state().depart((from, to), port, bytes)?;
+            sleep_until(reaches_at).await;
+            let arrives_at = self.state().pass_router((from, to), port, bytes)?;
+            if arrives_at > Instant::now() {
+                sleep_until(arrives_at).await;
             }
-            waited += wait;
-            if waited > IDLE_MAX {
-                return false;
-            }
-        }
-    }
-
-    /// Registers an open connection.
-    pub fn opened(&self, (a, b): Way) -> CancellationToken {
-        let broken = CancellationToken::new();
-        self.state().open.push((a, b, broken.clone()));
-        broken
-    }
-
-    /// Passes a stream to the node that serves it.
-    pub fn hand_over(&self, to: SocketAddr, incoming: Incoming) -> Result<(), PeerError> {
-        let streams = self.state().nodes.get(&to).map(|node| node.streams.clone());
-        let gone = || PeerError::Unreachable("the node is gone".to_owned());
-        streams.ok_or_else(gone)?.try_send(incoming).map_err(|_| gone())
+            self.state().arrive((from, to), port, bytes)?;
+            self.running(to).await;
+            Ok(())
+        };
+        crossing.await.inspect_err(|dropped| {
+            let tally = &mut self.state().tally;
+            tally.lost += 1;
+            tally.overflowed += u64::from(*dropped == Dropped::QueueFull);
+        })
     }
 }
 
 impl State {
-    fn break_open(&mut self, broken: impl Fn(SocketAddr, SocketAddr) -> bool) {
-        let mut count = 0;
-        self.open.retain(|(a, b, token)| {
-            let breaks = !token.is_cancelled() && broken(*a, *b);
-            if breaks {
-                token.cancel();
-                count += 1;
-            }
-            !token.is_cancelled()
-        });
-        self.tally.broken += count;
+    /// Returns the address that a node's packets appear to come from.
+    fn source(&self, slot: usize, port: Port) -> SocketAddr {
+        let Door::Nat { .. } = self.topology.site(slot).door else {
+            return SocketAddr::new(public_ip(slot), port.number());
+        };
+        let [high, low] = u16::try_from(slot).expect("few nodes").to_be_bytes();
+        let router = IpAddr::from([100, self.hosts[slot].lease, high, low]);
+        SocketAddr::new(router, port.number() + 30_000)
     }
 
-    fn is_cut(&self, way: Way) -> bool {
-        self.cuts.values().any(|ways| ways.contains(&way))
-    }
-
-    fn draw_delay(&mut self) -> Duration {
-        Duration::from_millis(self.rng.random_range(0..=self.noise.delay_ms_max))
-    }
-
-    fn draw_datagram(&mut self) -> Vec<Duration> {
-        if self.rng.random_bool(self.noise.loss) {
-            self.tally.lost += 1;
-            return Vec::new();
+    /// Returns the node that has the address `to`, as seen from the node `from`.
+    fn resolve(&self, from: usize, to: SocketAddr, port: Port) -> Option<usize> {
+        let is_local = to.ip() == self.topology.local_ip(from) || to.ip().is_unspecified();
+        if is_local {
+            return (to.port() == port.number()).then_some(from);
         }
-        let twice = self.rng.random_bool(self.noise.duplicated);
-        self.tally.duplicated += u64::from(twice);
-        let delays = (0..=usize::from(twice)).map(|_| {
-            let overtaken = self.rng.random_bool(self.noise.overtaken);
-            self.draw_delay() * if overtaken { 10 } else { 1 }
-        });
-        delays.collect()
+        let IpAddr::V4(ip) = to.ip() else { return None };
+        let [_, _, high, low] = ip.octets();
+        let slot = usize::from(u16::from_be_bytes([high, low]));
+        (slot < self.hosts.len() && self.source(slot, port) == to).then_some(slot)
     }
 
-    fn draw_break(&mut self) -> bool {
-        let breaks = self.rng.random_bool(self.noise.broken);
-        self.tally.broken += u64::from(breaks);
-        breaks
+    fn is_severed(&self, (from, to): Way, port: Port) -> bool {
+        let is_blocked = self.hosts[from].is_blocked || self.hosts[to].is_blocked;
+        (is_blocked && port == Port::Peer)
+            || !self.topology.has_path(from, to)
+            || self.cuts.values().any(|ways| ways.contains(&(from, to)))
     }
 
-    /// Picks a chunk's delay and whether it arrives.
-    fn draw_chunk(&mut self, way: Way) -> (Duration, bool) {
-        let delay = self.draw_delay();
-        let blocked = [way.0, way.1].iter().any(|end| self.blocked.contains(end));
-        if blocked || self.is_cut(way) || self.rng.random_bool(self.noise.loss) {
-            self.tally.lost += 1;
-            return (delay + SENT_AGAIN, false);
+    /// Sends a packet over the sender's link. Returns when it reaches the receiver's router.
+    fn depart(
+        &mut self,
+        (from, to): (usize, Option<usize>),
+        port: Port,
+        bytes: usize,
+    ) -> Result<(usize, Instant), Dropped> {
+        if to == Some(from) {
+            return Ok((from, Instant::now()));
         }
-        (delay, true)
+        let mut delay = Duration::from_millis(self.rng.random_range(0..=self.noise.delay_ms_max));
+        if port == Port::Gossip && self.rng.random_bool(self.noise.overtaken) {
+            delay *= 10;
+        }
+        let is_lost = self.rng.random_bool(self.noise.loss);
+        self.trace.update(format!("{from}>{to:?} {bytes} {delay:?} {is_lost};").as_bytes());
+
+        let host = &mut self.hosts[from];
+        let leaves_at = host.uplink.push(self.topology.site(from).rate, bytes)?;
+        host.sent.count(port, bytes);
+        let to = to.ok_or(Dropped::Lost)?;
+        host.flows.insert((to, port), leaves_at);
+        if is_lost || self.is_severed((from, to), port) {
+            return Err(Dropped::Lost);
+        }
+        Ok((to, leaves_at + delay))
     }
 
-    fn deliver(&mut self, way: Way, bytes: Vec<u8>) {
-        let inbox = self.nodes.get(&way.1).map(|node| &node.datagrams);
-        // A full inbox drops datagrams, like a socket buffer.
-        let arrived =
-            !self.is_cut(way) && inbox.is_some_and(|i| i.try_send((bytes, way.0)).is_ok());
-        self.tally.lost += u64::from(!arrived);
+    /// Lets a packet onto the receiver's link. Returns when it arrives.
+    fn pass_router(
+        &mut self,
+        (from, to): Way,
+        port: Port,
+        bytes: usize,
+    ) -> Result<Instant, Dropped> {
+        let now = Instant::now();
+        if from == to {
+            return Ok(now);
+        }
+        let (site, host) = (self.topology.site(to), &mut self.hosts[to]);
+        if site.door != Door::Open {
+            let flow = host.flows.get_mut(&(from, port)).filter(|seen| now < **seen + FLOW_KEPT);
+            let seen = flow.ok_or(Dropped::Lost)?;
+            *seen = now.max(*seen);
+        }
+        host.downlink.push(site.rate, bytes)
     }
-}
 
-struct Socket {
-    network: Network,
-    own: SocketAddr,
-    inbox: tokio::sync::Mutex<mpsc::Receiver<(Vec<u8>, SocketAddr)>>,
-}
-
-impl Datagrams for Socket {
-    fn send<'a>(&'a self, to: SocketAddr, bytes: &'a [u8]) -> BoxFuture<'a, io::Result<()>> {
-        self.network.send((self.own, to), bytes);
-        std::future::ready(Ok(())).boxed()
-    }
-
-    fn receive<'a>(
-        &'a self,
-        buffer: &'a mut [u8],
-    ) -> BoxFuture<'a, io::Result<(usize, SocketAddr)>> {
-        Box::pin(async move {
-            match self.inbox.lock().await.recv().await {
-                Some((bytes, from)) => {
-                    let length = bytes.len().min(buffer.len());
-                    buffer[..length].copy_from_slice(&bytes[..length]);
-                    Ok((length, from))
-                }
-                None => std::future::pending().await,
-            }
-        })
-    }
-}
-
-struct SimDialer {
-    network: Network,
-    me: Member,
-}
-
-impl Dialer for SimDialer {
-    fn dial<'a>(
-        &'a self,
-        to: &'a Member,
-    ) -> BoxFuture<'a, Result<Arc<dyn kvs::peer::Link>, PeerError>> {
-        Box::pin(async move {
-            let (own, target) = (self.me.gossip, gossip_of(to.peer));
-            for way in [(own, target), (target, own)] {
-                let crossing = self.network.cross(way, b"dial");
-                if !tokio::time::timeout(DIAL_MAX, crossing).await.unwrap_or(false) {
-                    return Err(PeerError::Unreachable("nobody answers".to_owned()));
-                }
-            }
-            let there = self.network.state().nodes.get(&target).map(|node| node.member.clone());
-            // Emulate the identity checks in the handshake.
-            if !there.is_some_and(|there| there.id == to.id && there.name == to.name) {
-                return Err(PeerError::Refused("another node answers".to_owned()));
-            }
-            let broken = self.network.opened((own, target));
-            let (network, me) = (self.network.clone(), self.me.clone());
-            let link: Arc<dyn kvs::peer::Link> = Arc::new(SimLink { network, me, target, broken });
-            Ok(link)
-        })
+    fn arrive(&mut self, (from, to): Way, port: Port, bytes: usize) -> Result<(), Dropped> {
+        // A cut also takes the packets that were waiting in a queue.
+        if self.is_severed((from, to), port) {
+            return Err(Dropped::Lost);
+        }
+        if from != to {
+            self.hosts[to].received.count(port, bytes);
+        }
+        Ok(())
     }
 }

@@ -1,7 +1,7 @@
 //! A simulated node: its persistent state and its running process.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -32,7 +32,8 @@ use tokio_util::sync::CancellationToken;
 use crate::clock::SimClock;
 use crate::disk::Disk;
 use crate::mirror::Mirror;
-use crate::network::{Network, peer_of};
+use crate::network::{Network, Sockets};
+use crate::topology::{GOSSIP_PORT, PEER_PORT, Topology};
 
 /// Values of at least this size are stored as blobs.
 pub const BLOB_THRESHOLD_BYTES: usize = 64;
@@ -110,12 +111,7 @@ pub struct Common {
     pub config: Config,
     pub limits: SessionLimits,
     pub secret: Arc<Secret>,
-    /// The seed list for starting nodes.
-    pub seeds: Vec<String>,
-}
-
-pub fn address(slot: usize) -> SocketAddr {
-    SocketAddr::from(([10, 0, 0, 1], 1000 + 10 * u16::try_from(slot).expect("few nodes")))
+    pub topology: Topology,
 }
 
 impl Up {
@@ -137,7 +133,8 @@ impl Up {
     /// Returns this node's view of another member.
     pub fn sees(&self, id: NodeId) -> Option<MemberState> {
         let members = self.members.borrow();
-        members.iter().find(|(member, _)| member.id == id).map(|(_, state)| *state)
+        let at = members.binary_search_by_key(&id, |(member, _)| member.id).ok()?;
+        Some(members[at].1)
     }
 
     /// Runs a task that ends with the process.
@@ -199,10 +196,10 @@ impl Node {
         assert_eq!(store.fingerprint(), recomputed, "VIOLATION: the digest after a restart");
         let (between, writer) = self.spawn_writer(writer, common.network.clone(), rng);
         let identity = store.identity();
-        let me = member(self.slot, identity, &clock);
+        let me = member(self.slot, common.topology.advertised_ip(self.slot), identity, &clock);
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
-        let parts = Parts { store: &store, me, clock, metrics: metrics.clone() };
+        let parts = Parts { slot: self.slot, store: &store, me, clock, metrics: metrics.clone() };
         let Views { syncing, waits_for, members, full, peers, sync } =
             parts.spawn(common, &stop, &mut tasks);
         if let Some(mirror) = self.mirror.clone() {
@@ -268,8 +265,7 @@ impl Node {
         rng: &mut StdRng,
     ) -> (Arc<AtomicBool>, JoinHandle<()>) {
         let between = Arc::new(AtomicBool::new(false));
-        let (settling, ms_max, own) =
-            (between.clone(), self.disk_ms_max.clone(), address(self.slot));
+        let (settling, ms_max, own) = (between.clone(), self.disk_ms_max.clone(), self.slot);
         let mut rng = StdRng::from_rng(rng);
         let hold = async move |moment| {
             settling.store(moment == Moment::AfterCommit, Ordering::Relaxed);
@@ -287,22 +283,22 @@ impl Node {
 }
 
 /// Builds the member description that the process advertises.
-fn member(slot: usize, identity: Identity, clock: &Clock) -> Member {
-    let gossip = address(slot);
+fn member(slot: usize, ip: IpAddr, identity: Identity, clock: &Clock) -> Member {
     Member {
         id: identity.node,
         name: format!("n{slot}"),
         joined_at: identity.joined_at,
         started_at: clock.now(),
-        gossip,
-        peer: peer_of(gossip),
-        http: SocketAddr::new(gossip.ip(), gossip.port() + 2),
+        gossip: SocketAddr::new(ip, GOSSIP_PORT),
+        peer: SocketAddr::new(ip, PEER_PORT),
+        http: SocketAddr::new(ip, 8080),
         software: "sim".to_owned(),
     }
 }
 
 /// The components that `node` wires together, minus sockets and HTTP.
 struct Parts<'a> {
+    slot: usize,
     store: &'a Store,
     me: Member,
     clock: Clock,
@@ -334,7 +330,7 @@ impl Views {
         let serving = || -> BTreeSet<_> {
             let (members, syncing) = (members.borrow(), syncing.borrow());
             let others = members.iter().filter(|(member, state)| {
-                member.gossip != me.gossip && state.is_up() && !syncing.contains(&member.id)
+                member.name != me.name && state.is_up() && !syncing.contains(&member.id)
             });
             others.map(|(member, _)| member.id).collect()
         };
@@ -359,11 +355,14 @@ impl Views {
 impl Parts<'_> {
     /// Starts gossip, the member table and replication.
     fn spawn(self, common: &Common, stop: &CancellationToken, tasks: &mut JoinSet<()>) -> Views {
-        let Self { store, me, clock, metrics } = self;
-        let (socket, incoming) = common.network.attach(&me);
+        let Self { slot, store, me, clock, metrics } = self;
+        let Sockets { gossip: socket, dialer, incoming } = common.network.attach(slot, &me);
+        let is_metered = common.topology.site(slot).is_metered;
+        let (routes, routes_seen) = watch::channel(BTreeMap::new());
+        let (found_sender, found) = mpsc::channel(64);
         let (peers, peers_seen) = watch::channel(BTreeMap::new());
         // The list may include this node.
-        let seeds = common.seeds.clone();
+        let seeds = common.topology.seeds();
         let (syncing_sender, syncing) = watch::channel(!store.is_filled());
         let known = store.members().expect("the disk can be read");
         let (members_sender, members) = watch::channel(members::at_start(&me, &known));
@@ -375,6 +374,9 @@ impl Parts<'_> {
             me: me.clone(),
             keys: watch::channel(Arc::new(Keyring::first(&common.secret))).1,
             settings: config::GossipConfig { seeds, ..common.config.gossip.clone() },
+            is_metered,
+            routes: routes_seen,
+            found: found_sender,
             known,
             since: watch::Sender::default(),
             clock: clock.clone(),
@@ -388,11 +390,14 @@ impl Parts<'_> {
         let (waits_for_sender, waits_for) = watch::channel(String::new());
         let replication = Replication {
             store: store.clone(),
-            dialer: common.network.dialer(me.clone()),
+            dialer,
             incoming,
+            found,
+            routes,
+            probe_period: common.config.gossip.probe_period,
             members: members.clone(),
             me: me.clone(),
-            settings: common.config.sync.clone(),
+            settings: config::SyncConfig { metered: is_metered, ..common.config.sync.clone() },
             limits: common.limits,
             clock,
             metrics,

@@ -14,6 +14,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use crate::plan::{DAY, Load, Noise, Plan};
+use crate::topology::Topology;
 use crate::world::World;
 
 const NODES: usize = 3;
@@ -25,6 +26,7 @@ fn plan(seed: u64, rng: &mut StdRng) -> Plan {
         seed,
         nodes: NODES,
         founders: NODES,
+        topology: Topology::default(),
         noise,
         load: Load {
             clients: 0,

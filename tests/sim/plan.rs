@@ -8,11 +8,15 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use crate::client::LARGE_BYTES;
 use crate::clock::EPOCH_US;
+use crate::topology::Topology;
 
 /// How long tombstones are kept by default.
 pub const DAY: Duration = Duration::from_secs(24 * 3600);
 const SECOND: Duration = Duration::from_secs(1);
+/// The approximate size of a record with a small value.
+const RECORD_BYTES: usize = 300;
 pub const YEAR_US: i64 = 365 * 24 * HOUR_US;
 pub const HOUR_US: i64 = 3600 * 1_000_000;
 
@@ -20,10 +24,11 @@ pub const HOUR_US: i64 = 3600 * 1_000_000;
 pub struct Plan {
     /// Seeds all randomness during the run.
     pub seed: u64,
-    /// The number of nodes; each joins through the first two.
+    /// The number of nodes.
     pub nodes: usize,
     /// Number of initial nodes. The rest are added by [`Event::Join`].
     pub founders: usize,
+    pub topology: Topology,
     pub noise: Noise,
     pub load: Load,
     /// Whether commits are pushed. If not, only sessions replicate records.
@@ -113,6 +118,10 @@ pub enum Event {
     Rolling { each: Duration },
     /// A link goes up and down repeatedly.
     Flapping { a: usize, b: usize, each: Duration, times: u32 },
+    /// A node is cut off from all others, except for brief contacts.
+    Contacts { at: usize, apart: Duration, contact: Duration, times: u32 },
+    /// The NAT router of a node gets a new address and forgets its mappings.
+    NewAddress { at: usize },
     /// A node's peer connections are blocked, but gossip still works.
     Blocked { at: usize, lasting: Duration },
     /// A node freezes, along with its traffic, disk and clients.
@@ -152,7 +161,20 @@ pub enum Event {
 }
 
 impl Plan {
+    /// Draws a plan. Half of them have a topology other than the full mesh.
     pub fn draw(seed: u64) -> Self {
+        let mut plan = Self::draw_for_mesh(seed);
+        // A separate generator leaves the rest of the plan as it is.
+        let mut rng = StdRng::seed_from_u64(seed.wrapping_mul(37).wrapping_add(11));
+        if rng.random_bool(0.5) {
+            plan.topology = Topology::draw(&mut rng, plan.nodes);
+            plan.events.extend(plan.draw_edge_events(&mut rng));
+            plan.events.sort_by_key(|(at, _)| *at);
+        }
+        plan
+    }
+
+    pub fn draw_for_mesh(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let nodes = *pick(&mut rng, &[2, 3, 3, 3, 4, 5, 7]);
         let founders = rng.random_range(1.max(nodes / 2)..=nodes);
@@ -163,6 +185,7 @@ impl Plan {
             seed,
             nodes,
             founders,
+            topology: Topology::default(),
             noise: Noise::draw(&mut rng),
             load: Load::draw(&mut rng, push, lasting),
             push,
@@ -224,6 +247,25 @@ impl Plan {
         let absent = Duration::from_millis(rng.random_range(10..12_000));
         let emptied = rng.random_bool(0.7).then_some((begin, Event::Emptied { at, absent }));
         [(begin, Event::Blocked { at, lasting })].into_iter().chain(emptied).collect()
+    }
+
+    /// May give routers new addresses, and leave nodes with only brief contacts.
+    fn draw_edge_events(&self, rng: &mut StdRng) -> Vec<(Duration, Event)> {
+        let mut events = Vec::new();
+        for _ in 0..*pick(rng, &[0, 2, 8]) {
+            let at = rng.random_range(0..self.nodes);
+            events.push((self.draw_moment(rng), Event::NewAddress { at }));
+        }
+        for _ in 0..*pick(rng, &[0, 0, 1, 2]) {
+            let contacts = Event::Contacts {
+                at: rng.random_range(0..self.nodes),
+                apart: Duration::from_millis(rng.random_range(500..15_000)),
+                contact: Duration::from_millis(rng.random_range(200..5_000)),
+                times: rng.random_range(2..10),
+            };
+            events.push((self.draw_moment(rng) / 2, contacts));
+        }
+        events
     }
 
     fn draw_moment(&self, rng: &mut StdRng) -> Duration {
@@ -322,6 +364,12 @@ impl Noise {
 }
 
 impl Load {
+    /// Estimates the size of all records once every key has been written.
+    pub fn stored_bytes(&self) -> usize {
+        let large = (f64::from(self.keys) * self.large).ceil() as usize;
+        self.keys as usize * RECORD_BYTES + large * LARGE_BYTES
+    }
+
     fn draw(rng: &mut StdRng, push: bool, lasting: Duration) -> Self {
         // Write less in long runs and without pushes, so that sessions can keep up.
         let calm = !push || lasting > Duration::from_secs(60);
@@ -358,6 +406,6 @@ fn draw_step(rng: &mut StdRng) -> i64 {
     }
 }
 
-fn pick<'a, T>(rng: &mut StdRng, from: &'a [T]) -> &'a T {
+pub fn pick<'a, T>(rng: &mut StdRng, from: &'a [T]) -> &'a T {
     &from[rng.random_range(0..from.len())]
 }

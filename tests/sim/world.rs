@@ -1,18 +1,17 @@
 //! Runs a plan and audits the nodes at every step.
 
+mod checks;
+
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kvs::clock::Source as _;
 use kvs::config::Config;
-use kvs::model::{Content, Header, Key, MemberState, Prefix, Timestamp, Version};
-use kvs::proto::digest::{Digest, ElementKey};
+use kvs::model::{Content, Header, Key, MemberState, Timestamp, Version};
 use kvs::proto::reconcile::SessionLimits;
 use kvs::proto::secret::Secret;
-use kvs::store::engine::Family;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 use tokio::time::Instant;
@@ -24,7 +23,7 @@ use crate::disk::{Disk, Host, Journal};
 use crate::faults::Action;
 use crate::mirror::Mirror;
 use crate::network::{Network, Tally};
-use crate::node::{BLOB_THRESHOLD_BYTES, BOOTSTRAP_WAIT, Common, Node, Source, Up, address};
+use crate::node::{BOOTSTRAP_WAIT, Common, Node, Source, Up};
 use crate::panics;
 use crate::plan::Plan;
 use crate::story::Story;
@@ -35,6 +34,10 @@ const STEP: Duration = Duration::from_millis(500);
 const THOROUGH_EVERY: u64 = 4;
 /// Virtual time allowed for convergence: a suspicion timeout, dial backoff and a few sessions.
 const AGREE: Duration = Duration::from_secs(90);
+/// The extra time if a link is metered, because its silence takes a minute to end a connection.
+const AGREE_METERED: Duration = Duration::from_secs(120);
+/// The interval between sessions on an idle metered link.
+const METERED_IDLE: Duration = Duration::from_secs(900);
 /// How long they must then stay unchanged.
 const STAY: Duration = Duration::from_secs(10);
 
@@ -59,7 +62,7 @@ pub struct Outcome {
     pub lost_merges: u64,
     /// Network statistics.
     pub network: Tally,
-    /// How many times each kind of fault took place.
+    /// How many times each kind of fault took place, and the features of the topology.
     pub faults: BTreeMap<&'static str, u64>,
     /// How long the nodes took to agree after the faults.
     pub agreed_after: Duration,
@@ -159,16 +162,22 @@ impl World {
             history_depth: plan.history_depth,
         };
         let common = Common {
-            network: Network::new(rng.random(), plan.noise.clone()),
+            network: Network::new(
+                rng.random(),
+                plan.noise.clone(),
+                plan.topology.clone(),
+                plan.nodes,
+            ),
             config,
             limits: if plan.seed.is_multiple_of(2) { SMALL } else { SessionLimits::STANDARD },
             secret: Arc::new(Secret::from_entropy(entropy)),
-            seeds: (0..2).map(|slot| address(slot).to_string()).collect(),
+            topology: plan.topology.clone(),
         };
         let mut story = Story::new(start);
         story.add(None, format!("{plan:?}"));
         let audit = Arc::new(Mutex::new(Audit::new(story, clocks, journal, rules)));
-        let (faults, agenda, copies) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let faults = plan.topology.features().into_iter().map(|feature| (feature, 1)).collect();
+        let (agenda, copies) = (BTreeMap::new(), BTreeMap::new());
         let waits_ended = RefCell::default();
         Self {
             plan,
@@ -290,6 +299,19 @@ impl World {
         self.agenda.clear();
     }
 
+    /// Returns how long the nodes may take to agree.
+    fn patience(&self) -> Duration {
+        let metered = if self.plan.topology.has_metered() { AGREE_METERED } else { Duration::ZERO };
+        AGREE + metered + self.transfer_time()
+    }
+
+    /// Returns how long the slowest link takes for what may be waiting to cross it.
+    fn transfer_time(&self) -> Duration {
+        let Some(rate) = self.plan.topology.slowest() else { return Duration::ZERO };
+        // The node may have to send all of its data to every other.
+        2 * rate.queue + rate.time(self.plan.load.stored_bytes() * (self.plan.nodes - 1))
+    }
+
     /// Waits until the nodes are `done`; returns how long that took.
     pub async fn wait_until(&mut self, what: &str, done: impl Fn(&Self) -> bool) -> Duration {
         let began = Instant::now();
@@ -297,7 +319,7 @@ impl World {
             self.check_panics();
             self.end_leavers();
             lock(&self.audit).follow_commits();
-            if began.elapsed() > AGREE {
+            if began.elapsed() > self.patience() {
                 let what = format!("waited in vain until {what}:\n{}", self.describe());
                 lock(&self.audit).violated(None, &what);
             }
@@ -316,7 +338,7 @@ impl World {
         let dropped = self.dropped();
         // Let in-flight transfers finish. Records sent by a node that then lost its disk may still
         // reach some peers and need a session to reach the rest.
-        tokio::time::sleep(STAY / 2).await;
+        tokio::time::sleep(STAY / 2 + self.transfer_time()).await;
         self.wait_until("all are reached", |it| it.all_agree() && it.all_are_reached()).await;
         let (moved, end) = (self.records_moved(), Instant::now() + STAY);
         let then = self.nodes[0].clock.now().plus(STAY);
@@ -369,6 +391,10 @@ impl World {
         let (now, keys) = (self.nodes[0].clock.now(), lock(&self.audit).keys());
         self.report("days pass".to_owned());
         self.pass_days();
+        if self.plan.topology.has_metered() {
+            // A node believes that days have passed only after a session, and those are rare here.
+            tokio::time::sleep(METERED_IDLE).await;
+        }
         // Future-dated records that two wrong clocks agreed on are not due yet.
         let is_due = |header: Header| match header.content {
             Content::Tombstone => header.version.timestamp <= now,
@@ -495,11 +521,11 @@ impl World {
     /// Kills the process; returns whether it was up.
     pub fn take_down(&mut self, slot: usize) -> bool {
         let was_up = self.nodes[slot].up.take().is_some();
-        self.common.network.detach(address(slot));
+        self.common.network.detach(slot);
         was_up
     }
 
-    fn check_panics(&self) {
+    pub fn check_panics(&self) {
         if panics::seen() {
             lock(&self.audit).violated(None, "a task of a node has panicked, see above");
         }
@@ -515,9 +541,15 @@ impl World {
 
     /// Returns whether all nodes are serving, see each other and have the same records.
     fn all_agree(&self) -> bool {
-        let seen = |id| self.up().all(|up| up.sees(id) == Some(MemberState::Alive));
-        self.up().all(|up| seen(up.identity.node) && up.serves() && up.is_settled())
+        self.up().all(|up| up.serves() && up.is_settled())
             && self.all_hold_the_same()
+            && self.all_are_alive()
+    }
+
+    /// Returns whether every running node shows every other as alive.
+    pub fn all_are_alive(&self) -> bool {
+        let is_seen = |id| self.up().all(|up| up.sees(id) == Some(MemberState::Alive));
+        self.up().all(|up| is_seen(up.identity.node))
     }
 
     fn all_hold_the_same(&self) -> bool {
@@ -563,120 +595,5 @@ impl World {
         let differ = shown.filter(|(held, _)| held.windows(2).any(|pair| pair[0] != pair[1]));
         lines.extend(differ.map(|(held, key)| format!("they differ on {key}: {held:?}")));
         lines.join("\n")
-    }
-
-    /// Checks the invariants and every key on every node.
-    fn audit_all(&mut self) {
-        self.audit_shown(true);
-    }
-
-    /// Checks all records and, if `is_thorough` is set, the other stored data too.
-    fn audit_shown(&mut self, is_thorough: bool) {
-        for node in self.nodes.iter().filter(|node| node.disk.is_readable()) {
-            let Some(up) = &node.up else { continue };
-            let check = || up.store.check_invariants(is_thorough && up.is_settled());
-            if catch_unwind(AssertUnwindSafe(check)).is_err() {
-                let what = format!("an invariant of node {} does not hold, see above", node.slot);
-                lock(&self.audit).violated(None, &what);
-            }
-            let held = self.audit_node(node.slot, up);
-            if is_thorough {
-                let page = up.store.superseded_now(&Prefix::all(), None, usize::MAX, usize::MAX);
-                lock(&self.audit).reports(node.slot, &page.expect("the disk can be read"));
-            }
-            lock(&self.audit).shows_whole(node.slot, &held);
-            if up.is_settled() && up.store.fingerprint() != self.fingerprint(&held) {
-                let what = format!("the digest of node {} is wrong", node.slot);
-                lock(&self.audit).violated(None, &what);
-            }
-        }
-        for node in self.nodes.iter().filter(|node| node.disk.is_readable()) {
-            if let Some(up) = &node.up {
-                self.audit_wait(node, up);
-            }
-        }
-    }
-
-    fn fingerprint(&self, held: &BTreeMap<Key, Header>) -> [u8; 32] {
-        let key = ElementKey::new(&self.common.secret.digest_key());
-        let mut digest = Digest::new(key.clone());
-        for (at, header) in held {
-            digest.append(at.as_bytes(), &key.element(at.as_bytes(), &header.hash()));
-        }
-        digest.root().fingerprint()
-    }
-
-    /// Checks every key on one node and returns its records.
-    fn audit_node(&self, slot: usize, up: &Up) -> BTreeMap<Key, Header> {
-        let mut audit = lock(&self.audit);
-        audit.follow_commits();
-        let (mut held, mut dead) = (BTreeMap::new(), 0);
-        for key in audit.keys() {
-            let (record, live) = look(&up.store, &key).expect("the disk can be read");
-            audit.looked(slot, &key, record.as_ref(), live.as_ref());
-            let Some(record) = record else { continue };
-            // After a clock goes back, the counts lag until the next sweep.
-            let may_lag = !self.has_rested && record.header.expires_at.is_some();
-            dead += u64::from(live.is_none() || (may_lag && self.nodes[slot].disk.is_marked(&key)));
-            held.insert(key, record.header);
-        }
-        let counts = up.store.counts();
-        let live = held.len() as u64 - dead;
-        if up.is_settled() && (counts.keys, counts.tombstones) != (live, dead) {
-            let what = format!("node {slot} counts {counts:?}, not {live} and {dead}");
-            audit.violated(None, &what);
-        }
-        held
-    }
-
-    /// Checks what a starting node has stored, before any peer sends it something.
-    fn audit_start(&self, slot: usize) {
-        let Some(up) = &self.nodes[slot].up else { return };
-        lock(&self.audit).starts(slot, up.identity.node);
-        // The auditor only knows about requests from the plan's clients.
-        if self.plan.load.clients > 0 {
-            let held = self.audit_node(slot, up);
-            lock(&self.audit).starts_whole(slot, &held);
-        }
-    }
-
-    fn held_by(&self, node: &Node, key: &Key) -> Option<Header> {
-        let up = node.up.as_ref()?;
-        Some(up.store.record_now(key).expect("the disk can be read")?.header)
-    }
-
-    async fn audit_the_end(&self) {
-        let keys = lock(&self.audit).keys();
-        for node in &self.nodes {
-            // Retry if a blob is freed while we are counting.
-            let mut attempts = 0;
-            while !self.audit_what_is_kept(node, &keys).await {
-                attempts += 1;
-                assert!(attempts < 100, "the values of node {} never rest", node.slot);
-            }
-        }
-    }
-
-    /// Checks that the node keeps the right revisions and blobs. Returns `false` if a blob was
-    /// freed during the count.
-    async fn audit_what_is_kept(&self, node: &Node, keys: &BTreeSet<Key>) -> bool {
-        let Some(up) = &node.up else { return true };
-        let (kept, mut apart) = (node.disk.count(Family::Values), 0);
-        for key in keys {
-            let current = up.store.record_now(key).expect("the disk can be read");
-            let revisions = up.store.history(key, usize::MAX, u64::MAX).await;
-            let revisions = revisions.expect("the disk can be read");
-            lock(&self.audit).recalled(node.slot, key, current.as_ref(), &revisions);
-            let bodies = revisions.iter().filter_map(|revision| revision.body.as_ref());
-            apart += bodies.filter(|body| body.len() >= BLOB_THRESHOLD_BYTES).count();
-        }
-        if kept != node.disk.count(Family::Values) {
-            return false;
-        }
-        if kept != apart {
-            let what = format!("node {} stores {kept} large values, not {apart}", node.slot);
-            lock(&self.audit).violated(None, &what);
-        }
-        true
     }
 }

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use kvs::clock::Clock;
 use kvs::config::Config;
-use kvs::gossip::Gossip;
 use kvs::gossip::seal::Keyring;
+use kvs::gossip::{Gossip, GossipSocket};
+use kvs::model::member::Report;
 use kvs::model::{Member, MemberState, NodeId};
-use kvs::peer::{Bound, Endpoint, Incoming, StreamKind};
-use kvs::proto::wire::{self, Request, Response};
+use kvs::peer::{Bound, Endpoint, Link, Stream, StreamKind};
+use kvs::proto::wire::{self, Push, Request, Response};
 use kvs::telemetry::Metrics;
-use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -40,28 +40,32 @@ impl Impostor {
         let config = Config::load(Some(&place.config_file()), &BTreeMap::new(), &[]);
         let config = config.expect("a configuration");
         let (clock, metrics, secret) = (Clock::system(), Metrics::new(), secret(site));
-        let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a socket");
+        let socket = GossipSocket::bind(([127, 0, 0, 1], 0).into()).expect("a socket");
         let bound = Bound::new(&config.peer, name, &clock).expect("a certificate");
         let me = Member {
             id: NodeId::from_bytes(*clock.uuid().as_bytes()),
             name: name.to_owned(),
             joined_at: clock.now(),
             started_at: kvs::model::Timestamp::ZERO,
-            gossip: socket.local_addr().expect("an address"),
+            gossip: socket.local_addr(),
             peer: bound.local_addr(),
-            http: socket.local_addr().expect("an address"),
+            http: socket.local_addr(),
             software: "test".to_owned(),
         };
-        let (streams, mut incoming) = mpsc::channel(16);
+        let (accepted, mut incoming) = mpsc::channel(16);
         let alone = watch::channel(Vec::new()).1;
         let (m, key) = (metrics.clone(), secret.peer_key());
-        let endpoint = Endpoint::new(bound, me.clone(), key, clock.clone(), m, streams, alone);
+        let endpoint = Endpoint::new(bound, me.clone(), key, clock.clone(), m, accepted, alone);
         let endpoint = endpoint.expect("an endpoint");
         let gossip = Gossip {
             socket: Box::new(socket),
             me: me.clone(),
             keys: watch::channel(Arc::new(Keyring::first(&secret))).1,
             settings: config.gossip.clone(),
+            is_metered: false,
+            routes: watch::Sender::default().subscribe(),
+            // It never dials.
+            found: mpsc::channel(1).0,
             known: watch::Sender::default(),
             since: watch::Sender::default(),
             clock,
@@ -76,17 +80,37 @@ impl Impostor {
         tasks.spawn(async move { endpoint.run(CancellationToken::new()).await });
         let answer = Arc::new(answer);
         tasks.spawn(async move {
-            let mut streams = JoinSet::new();
-            while let Some(stream) = incoming.recv().await {
-                streams.spawn(serve(stream, answer.clone()));
+            let mut links = JoinSet::new();
+            while let Some(link) = incoming.recv().await {
+                links.spawn(serve_link(link, answer.clone()));
             }
         });
         Self { id: me.id.to_string(), _tasks: tasks }
     }
 }
 
-async fn serve(incoming: Incoming, answer: Arc<impl Fn(Request) -> Option<Vec<u8>>>) {
-    let Incoming { kind, mut stream, .. } = incoming;
+async fn serve_link(
+    link: Arc<dyn Link>,
+    answer: Arc<impl Fn(Request) -> Option<Vec<u8>> + Send + Sync + 'static>,
+) {
+    // A node starts no session before it has this greeting.
+    let Ok(mut pushes) = link.open(StreamKind::Push).await else { return };
+    let links = Push::Links { heartbeat_ms: 0, is_metered: false, changes: Vec::new() };
+    for message in [Push::Report(Report::default()), links] {
+        // If the connection is lost, the loop below ends at once.
+        let _ = pushes.send(&wire::encode(&message)).await;
+    }
+    let mut streams = JoinSet::new();
+    while let Ok((kind, stream)) = link.accept().await {
+        streams.spawn(serve(kind, stream, answer.clone()));
+    }
+}
+
+async fn serve(
+    kind: StreamKind,
+    mut stream: Stream,
+    answer: Arc<impl Fn(Request) -> Option<Vec<u8>>>,
+) {
     while let Ok(Some(frame)) = stream.receive().await {
         if kind != StreamKind::Session {
             continue;

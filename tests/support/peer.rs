@@ -15,7 +15,8 @@ use kvs::model::{
 use kvs::peer::encode_member;
 use kvs::proto::context::Context;
 use kvs::proto::secret::{Secret, Side};
-use kvs::proto::wire::{self, Push, PushAnswer, Request, Response, WireRecord};
+use kvs::proto::wire::bulk::{self, Bulk};
+use kvs::proto::wire::{self, Push, PushAnswer, Pushed, Request, Response, WireRecord};
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream};
 use rustls::pki_types::pem::PemObject;
@@ -111,7 +112,7 @@ impl Peer {
 
     /// Pushes records and waits for a response or the end of the stream.
     pub async fn push(&self, records: Vec<WireRecord>) {
-        self.send_push(&push(records, Vec::new())).await;
+        self.send_push(&push(records)).await;
     }
 
     /// Sends a push and returns the response, unless the node closes the stream.
@@ -135,8 +136,8 @@ impl Peer {
         for ask in asks {
             // Even if the node has closed the stream, its last response may still be readable.
             let _ = to.write_all(&framed(&wire::encode(&ask))).await;
-            let Some(frame) = read_frame(&mut from).await else { break };
-            answers.push(wire::decode(&frame).expect("an answer of a session"));
+            let Some(answer) = read_response(&mut from).await else { break };
+            answers.push(answer);
         }
         answers
     }
@@ -181,9 +182,13 @@ pub fn opening(high: Timestamp) -> [Request; 2] {
     [Request::Open(Clock::system().now()), Request::Sums(high, Context::default().sums())]
 }
 
-/// Builds a push of the records in `whole`, which supersede the dots in `replaced`.
-pub fn push(whole: Vec<WireRecord>, replaced: Vec<Dot>) -> Push {
-    Push::Records { now: Clock::system().now(), whole, touched: Vec::new(), replaced }
+/// Builds a push of records that replace nothing.
+pub fn push(records: Vec<WireRecord>) -> Push {
+    Push::Records { now: Clock::system().now(), records: records.into_iter().map(pushed).collect() }
+}
+
+pub fn pushed(WireRecord { key, header, body }: WireRecord) -> Pushed {
+    Pushed { key, header, body: Some(body), replaced: None }
 }
 
 /// A valid record that no node has seen.
@@ -230,6 +235,20 @@ pub fn framed(bytes: &[u8]) -> Vec<u8> {
     [&length, &length, bytes].concat()
 }
 
+/// Reads a response, together with the parts that precede it.
+async fn read_response(from: &mut RecvStream) -> Option<Response> {
+    let mut parts = Vec::new();
+    loop {
+        match wire::decode(&read_frame(from).await?).expect("a message of a session") {
+            Response::Bulk(Bulk::Part(records)) => parts.extend(records),
+            mut response => {
+                bulk::join(&mut response, parts).expect("parts of this response");
+                return Some(response);
+            }
+        }
+    }
+}
+
 async fn read_frame(from: &mut RecvStream) -> Option<Vec<u8>> {
     let reading = async {
         let [sent, plain] = [from.read_u32_le().await.ok()?, from.read_u32_le().await.ok()?];
@@ -254,6 +273,6 @@ fn client_config(site: &Site, name: &str) -> quinn::ClientConfig {
         .with_root_certificates(roots)
         .with_client_auth_cert(vec![certificate(&format!("{name}.pem"))], key)
         .expect("a key that goes with it");
-    tls.alpn_protocols = vec![b"kvs-peer/1".to_vec()];
+    tls.alpn_protocols = vec![b"kvs-peer/2".to_vec()];
     quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).expect("QUIC")))
 }

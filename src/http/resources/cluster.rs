@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::extract::Request;
 use axum::http::HeaderValue;
@@ -24,9 +24,6 @@ use crate::model::{Member, MemberState, NodeId, Timestamp};
 use crate::store::backup;
 use crate::store::{NodeMode, Obstacle, REPAIR_ADVICE, StorageRoom, Store};
 use crate::telemetry::{NodeFigures, PeerFigures};
-
-/// A member's report is stale after this many sync intervals.
-const REPORTS_MISSED_MAX: u32 = 3;
 
 const PLAIN: &str = "text/plain; version=0.0.4; charset=utf-8";
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -86,10 +83,12 @@ async fn status(state: &State) -> Cluster {
         }
         let since = state.since.borrow().get(&member.id).copied().unwrap_or(now);
         let body = member_body(member, member_state, since, peers.get(&member.id));
-        bodies::Member { unseen: store.unseen(member.id), ..body }
+        let reach = peers.get(&member.id).map(|status| status.reach);
+        let via = members.iter().find(|(other, _)| reach == Some(Reach::Via(other.id)));
+        let via = via.map(|(neighbour, _)| neighbour.name.clone());
+        bodies::Member { unseen: store.unseen(member.id), via, ..body }
     };
     let others: Vec<_> = members.iter().filter(|(member, _)| member.id != me.id).cloned().collect();
-    let age_max = state.config.sync.interval.saturating_mul(REPORTS_MISSED_MAX);
     Cluster {
         cluster_id: state.cluster_id,
         node: node_body(state, describe(me, MemberState::Alive), room),
@@ -97,7 +96,7 @@ async fn status(state: &State) -> Cluster {
         fingerprint: hex(&fingerprint),
         keys: counts.keys,
         tombstones: counts.tombstones,
-        converged: converged(&others, &peers, fingerprint, clock.instant().into_std(), age_max),
+        converged: converged(&others, &peers, fingerprint),
         unreplicated: store.unreplicated(others.iter().map(|(member, _)| member.id)),
     }
 }
@@ -113,19 +112,18 @@ fn all_members(known: &[(Member, MemberState)], me: &Member) -> Vec<(Member, Mem
 }
 
 /// Returns whether every alive member in `others` last reported `fingerprint`, or `None` if none
-/// differs but a report is missing or stale.
+/// differs but one is not connected. Members that are reached through a neighbour don't report.
 fn converged(
     others: &[(Member, MemberState)],
     peers: &BTreeMap<NodeId, PeerStatus>,
     fingerprint: [u8; 32],
-    now: Instant,
-    age_max: Duration,
 ) -> Option<bool> {
     let mut converged = Some(true);
     for (member, _) in others.iter().filter(|(_, state)| *state == MemberState::Alive) {
-        match peers.get(&member.id).and_then(|status| status.report) {
-            Some(last) if last.report.fingerprint != fingerprint => return Some(false),
-            Some(last) if now.saturating_duration_since(last.received) <= age_max => {}
+        match peers.get(&member.id).map(|status| (status.reach, status.report)) {
+            Some((Reach::Via(_), _)) => {}
+            Some((_, Some(last))) if last.report.fingerprint != fingerprint => return Some(false),
+            Some((Reach::Reached, Some(_))) => {}
             _ => converged = None,
         }
     }
@@ -170,8 +168,8 @@ fn member_body(
     let report = peer.and_then(|peer| peer.report);
     let silence = match state {
         MemberState::Alive | MemberState::Stopped => None,
-        MemberState::Suspect => Some("no recent response to gossip".to_owned()),
-        MemberState::Down => Some("not responding to gossip".to_owned()),
+        MemberState::Suspect => Some("no recent response".to_owned()),
+        MemberState::Down => Some("not responding".to_owned()),
     };
     bodies::Member {
         id: member.id.uuid(),
@@ -188,6 +186,8 @@ fn member_body(
         unseen: None,
         last_sync_at: peer.and_then(|peer| peer.last_sync_at).map(Timestamp::rfc3339),
         clock_skew_ms: peer.and_then(|peer| peer.clock_skew_ms),
+        connected: peer.is_some_and(|peer| peer.reach == Reach::Reached),
+        via: None,
         error: peer.and_then(|peer| peer.error.clone()).or(silence),
     }
 }
@@ -326,7 +326,8 @@ fn peer_figures(state: &State, member: bodies::Member) -> PeerFigures {
     PeerFigures {
         id: member.id.to_string(),
         name: member.name,
-        is_up: member.state == MemberState::Alive && status.reach == Reach::Reached,
+        is_up: member.state == MemberState::Alive
+            && matches!(status.reach, Reach::Reached | Reach::Via(_)),
         lag: status.lag(state.clock.instant().into_std()).map(|lag| lag.as_secs_f64()),
         synced_at: status.last_sync_at.map(seconds),
         clock_skew: member.clock_skew_ms.map(|ms| SignedDuration::from_millis(ms).as_secs_f64()),
@@ -340,7 +341,6 @@ fn seconds(at: Timestamp) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock::Clock;
     use crate::http::tests::rig::member;
     use crate::model::member::{HeldReport, Report};
 
@@ -356,24 +356,18 @@ mod tests {
     fn convergence_considers_only_alive_members() {
         let states = [MemberState::Alive, MemberState::Alive, MemberState::Suspect];
         let members: Vec<_> = (1..).map(member).zip(states).collect();
-        let fresh = Duration::from_secs(30);
-        let received = Clock::system().instant().into_std();
-        let shows = |fingerprint| {
+        let check = |reach, fingerprint| {
             let report = Report { fingerprint, ..Report::default() };
-            let report = Some(HeldReport { report, at: Timestamp::ZERO, received });
-            let known = PeerStatus { report, ..PeerStatus::default() };
-            BTreeMap::from([(NodeId::from_u128(2), known)])
+            let report = Some(HeldReport { report, at: Timestamp::ZERO });
+            let peer = PeerStatus { report, reach, ..PeerStatus::default() };
+            converged(&members[1..], &[(NodeId::from_u128(2), peer)].into(), [1; 32])
         };
-        let after = |age: Duration, members: &[_], peers: &BTreeMap<_, _>| {
-            converged(&members[1..], peers, [1; 32], received + age, fresh)
-        };
-        let check = |peers: &BTreeMap<_, _>| after(fresh, &members, peers);
-        assert_eq!(check(&shows([1; 32])), Some(true), "the suspect one does not count");
-        assert_eq!(check(&shows([2; 32])), Some(false));
-        assert_eq!(check(&BTreeMap::new()), None, "no report yet");
-        assert_eq!(after(fresh, &members[..1], &BTreeMap::new()), Some(true));
-        let late = fresh + Duration::from_millis(1);
-        assert_eq!(after(late, &members, &shows([1; 32])), None, "a stale match proves nothing");
-        assert_eq!(after(late, &members, &shows([2; 32])), Some(false), "a stale mismatch counts");
+        assert_eq!(check(Reach::Reached, [1; 32]), Some(true), "the suspect one does not count");
+        assert_eq!(check(Reach::Reached, [2; 32]), Some(false));
+        assert_eq!(check(Reach::Unreached, [1; 32]), None, "a stale match proves nothing");
+        assert_eq!(check(Reach::Unreached, [2; 32]), Some(false), "a stale mismatch counts");
+        assert_eq!(check(Reach::Via(NodeId::from_u128(9)), [2; 32]), Some(true));
+        assert_eq!(converged(&members[1..], &BTreeMap::new(), [1; 32]), None, "no report yet");
+        assert_eq!(converged(&[], &BTreeMap::new(), [1; 32]), Some(true));
     }
 }

@@ -4,31 +4,33 @@
 //! certificate. A dial therefore only succeeds once the peer has answered the hello.
 
 use std::net::{SocketAddr, UdpSocket};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
-use quinn::{Connection, ConnectionError, RecvStream, SendStream, VarInt};
+use futures_util::future::{BoxFuture, join_all};
+use quinn::{Connection, ConnectionError, VarInt};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::accept::{
-    self, EndpointShared, GRACEFUL_CLOSE, is_crypto, is_protocol_mismatch, read_hello,
+    self, EndpointShared, GRACEFUL_CLOSE, SHUTTING_DOWN, is_crypto, is_protocol_mismatch,
+    read_hello,
 };
 use super::framing::{Counters, Stream};
 use super::hello::{self, encode_member};
-use super::limits::{FrameBudget, Handshakes};
+use super::limits::{FrameBudget, Handshake, Handshakes};
+use super::link::QuicLink;
 use super::refusal::{Failure, LogWindow, Reason, Refusal, printable};
 use super::tls::{self, Tls};
-use super::{Dialer, Incoming, Link, PeerError, StreamKind};
+use super::{Dialed, Dialer, Link, PeerError};
 use crate::certificate::renewal::{DoorView, Renewal};
 use crate::clock::Clock;
-use crate::config;
 use crate::model::{Member, MemberState};
 use crate::proto::secret::{PeerKey, Side};
 use crate::telemetry::Metrics;
+use crate::{config, net};
 
 /// The limit on incoming connections, including handshakes. This is twice what 1,024 members need.
 const CONNECTIONS_MAX: usize = 4096;
@@ -36,10 +38,6 @@ const CONNECTIONS_MAX: usize = 4096;
 const SOCKET_BYTES: usize = 4 << 20;
 /// How long shutdown waits for peers to acknowledge the close.
 const CLOSE_WAIT: Duration = Duration::from_secs(1);
-/// The timeout for a dial, including the hello exchange.
-const DIAL_MAX: Duration = Duration::from_secs(5);
-/// How long to wait for a free stream when the peer's limit has been reached.
-const OPEN_MAX: Duration = Duration::from_secs(5);
 
 /// A bound socket with verified certificates. This lets a node learn its address before it creates
 /// the [`Endpoint`].
@@ -71,12 +69,9 @@ impl Bound {
 
     fn with_tls(tls: Tls, listen: SocketAddr) -> Result<Self, String> {
         let failed = |error| cannot_listen(listen, &error);
-        let socket = UdpSocket::bind(listen).map_err(failed)?;
+        let socket = net::bind_udp("peer.listen", listen).map_err(failed)?;
         let address = socket.local_addr().map_err(failed)?;
-        let options = socket2::SockRef::from(&socket);
-        // Ignore failures, since smaller buffers only reduce throughput.
-        let _ = options.set_recv_buffer_size(SOCKET_BYTES);
-        let _ = options.set_send_buffer_size(SOCKET_BYTES);
+        enlarge_buffers(&socket);
         Ok(Self { tls, certificates: None, socket, address })
     }
 
@@ -87,10 +82,20 @@ impl Bound {
     }
 }
 
+fn enlarge_buffers(socket: &UdpSocket) {
+    let options = socket2::SockRef::from(socket);
+    // Ignore failures, since smaller buffers only reduce throughput.
+    let _ = options.set_recv_buffer_size(SOCKET_BYTES);
+    let _ = options.set_send_buffer_size(SOCKET_BYTES);
+}
+
 /// A node's QUIC endpoint. It can dial at any time, but only accepts connections during
 /// [`Endpoint::run`].
 pub struct Endpoint {
     quic: quinn::Endpoint,
+    listen: SocketAddr,
+    /// Dials the addresses that `listen` cannot reach, and accepts nothing.
+    outgoing: OnceLock<quinn::Endpoint>,
     client: Mutex<quinn::ClientConfig>,
     /// Taken by [`Endpoint::run`].
     certificates: Mutex<Option<Renewal<Tls>>>,
@@ -99,8 +104,8 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Creates an endpoint that identifies itself as `me` and authenticates with `key`. Streams
-    /// opened by peers are sent to `incoming`. Must be called from a tokio runtime.
+    /// Creates an endpoint that identifies itself as `me` and authenticates with `key`. Accepted
+    /// connections are sent to `incoming`. Must be called from a tokio runtime.
     ///
     /// # Errors
     /// Fails if the socket cannot be registered or `me` is invalid.
@@ -110,7 +115,7 @@ impl Endpoint {
         key: PeerKey,
         clock: Clock,
         metrics: Arc<Metrics>,
-        incoming: mpsc::Sender<Incoming>,
+        incoming: mpsc::Sender<Arc<dyn Link>>,
         members: watch::Receiver<Vec<(Member, MemberState)>>,
     ) -> Result<Self, String> {
         let own_bytes =
@@ -132,10 +137,31 @@ impl Endpoint {
             open: Mutex::default(),
             members,
         };
-        let handshakes = Handshakes::default();
-        let client = Mutex::new(bound.tls.client);
-        let certificates = Mutex::new(bound.certificates);
-        Ok(Self { quic, client, certificates, shared: Arc::new(shared), handshakes })
+        Ok(Self {
+            quic,
+            listen,
+            outgoing: OnceLock::new(),
+            client: Mutex::new(bound.tls.client),
+            certificates: Mutex::new(bound.certificates),
+            shared: Arc::new(shared),
+            handshakes: Handshakes::default(),
+        })
+    }
+
+    /// Returns the endpoint from which to dial `to`.
+    fn endpoint_for(&self, to: SocketAddr) -> std::io::Result<&quinn::Endpoint> {
+        if net::can_reach(self.listen.ip(), to) {
+            return Ok(&self.quic);
+        }
+        if let Some(outgoing) = self.outgoing.get() {
+            return Ok(outgoing);
+        }
+        let socket = net::bind_outgoing()?;
+        enlarge_buffers(&socket);
+        let runtime = Arc::new(quinn::TokioRuntime);
+        let outgoing =
+            quinn::Endpoint::new(quinn::EndpointConfig::default(), None, socket, runtime)?;
+        Ok(self.outgoing.get_or_init(|| outgoing))
     }
 
     fn client(&self) -> quinn::ClientConfig {
@@ -150,8 +176,6 @@ impl Endpoint {
 
     /// Accepts connections until `stop` or a socket failure. Then closes all connections, including
     /// dialed ones, and waits up to a second for acknowledgements.
-    ///
-    /// Dropping the future closes the accepted connections.
     pub async fn run(&self, stop: CancellationToken) {
         let mut connections = JoinSet::new();
         let mut renewing = Box::pin(self.keep_renewed());
@@ -177,10 +201,11 @@ impl Endpoint {
                 }
             }
         }
-        self.quic.close(GRACEFUL_CLOSE, b"this node is shutting down");
+        let endpoints = || [&self.quic].into_iter().chain(self.outgoing.get());
+        endpoints().for_each(|endpoint| endpoint.close(SHUTTING_DOWN, b""));
         connections.shutdown().await;
         // Peers that miss the close will time out instead.
-        let _ = tokio::time::timeout(CLOSE_WAIT, self.quic.wait_idle()).await;
+        let _ = timeout(CLOSE_WAIT, join_all(endpoints().map(quinn::Endpoint::wait_idle))).await;
     }
 
     /// Reloads the certificates whenever their files change. Never returns.
@@ -202,19 +227,18 @@ impl Endpoint {
             return;
         }
         let handshake = self.handshakes.begin(address);
-        match handshake.filter(|_| connections.len() < CONNECTIONS_MAX) {
+        match handshake.filter(|_| self.quic.open_connections() < CONNECTIONS_MAX) {
             Some(handshake) => {
-                connections.spawn(accept::serve(self.shared.clone(), arrived, handshake));
+                connections.spawn(serve(self.shared.clone(), arrived, handshake));
             }
             None => arrived.ignore(),
         }
     }
 
-    async fn reach(&self, to: &Member) -> Result<Connection, Failure> {
-        let connecting = self
-            .quic
-            .connect_with(self.client(), to.peer, &to.name)
-            .map_err(|e| unconnectable(e, to))?;
+    async fn reach(&self, to: &Member) -> Result<QuicLink, Failure> {
+        let endpoint = self.endpoint_for(to.peer).map_err(|e| Failure::Lost(e.to_string()))?;
+        let connecting = endpoint.connect_with(self.client(), to.peer, &to.name);
+        let connecting = connecting.map_err(|e| unconnectable(e, to))?;
         let connection = connecting.await.map_err(|e| failure_of(&e, to))?;
         let end = |failure| match failure {
             // The connection's close reason is more informative than the stream error.
@@ -227,39 +251,41 @@ impl Endpoint {
             }
             other @ Failure::RefusedByPeer(_) => other,
         };
-        let first = self.prove(&connection, to).await.map_err(end)?;
-        self.greet(&connection, first, to).await.map_err(end)?;
-        Ok(connection)
+        let peer = self.greet(&connection, to).await.map_err(end)?;
+        Ok(QuicLink::new(self.shared.clone(), connection, peer, None))
     }
 
-    /// Opens the first stream and exchanges proofs of the cluster secret.
-    async fn prove(
-        &self,
-        connection: &Connection,
-        to: &Member,
-    ) -> Result<(SendStream, RecvStream), Failure> {
+    /// Sends this node's proof and hello, and validates the peer's.
+    ///
+    /// The hello does not wait for the peer's proof, which would cost a round trip. It only goes to
+    /// the holder of the certificate that was asked for, and says nothing about the data.
+    async fn greet(&self, connection: &Connection, to: &Member) -> Result<Member, Failure> {
         let opened = connection.open_bi().await;
         let (mut writer, mut reader) = opened.map_err(|e| Failure::Lost(e.to_string()))?;
-        let (key, who) = (&self.shared.key, format!("{:?}", to.name));
+        let key = &self.shared.key;
         hello::send_proof(key, Side::Dialer, connection, &mut writer).await?;
-        hello::check_proof(key, Side::Acceptor, connection, &mut reader, &who).await?;
-        Ok((writer, reader))
-    }
-
-    /// Sends this node's hello and validates the peer's.
-    async fn greet(
-        &self,
-        connection: &Connection,
-        (writer, reader): (SendStream, RecvStream),
-        to: &Member,
-    ) -> Result<(), Failure> {
         let counters = Counters::new(&self.shared.metrics, "hello");
-        let mut stream = Stream::new(reader, writer, &counters);
-        stream.put(&self.shared.own_bytes, None).await?;
-        stream.finish().await.map_err(|e| Failure::Lost(e.to_string()))?;
+        let mut outgoing = Stream::new(tokio::io::empty(), writer, &counters);
+        outgoing.put(&self.shared.own_bytes, None).await?;
+        outgoing.finish().await.map_err(|e| Failure::Lost(e.to_string()))?;
+        let who = format!("{:?}", to.name);
+        hello::check_proof(key, Side::Acceptor, connection, &mut reader, &who).await?;
+        let mut stream = Stream::new(reader, tokio::io::sink(), &counters);
         let peer = read_hello(&mut stream, &self.shared.own, connection).await?;
-        Ok(hello::check_dialed(&peer, to)?)
+        hello::check_dialed(&peer, to)?;
+        Ok(peer)
     }
+}
+
+/// Passes a connection on once it is authenticated, which ends its `handshake`.
+async fn serve(shared: Arc<EndpointShared>, arrived: quinn::Incoming, handshake: Handshake) {
+    let Some((connection, peer, open)) = accept::authenticate(&shared, arrived).await else {
+        return;
+    };
+    drop(handshake);
+    let link = QuicLink::new(shared.clone(), connection, peer, Some(open));
+    // This only fails during shutdown.
+    let _ = shared.incoming.send(Arc::new(link)).await;
 }
 
 fn cannot_listen(listen: SocketAddr, error: &std::io::Error) -> String {
@@ -268,19 +294,13 @@ fn cannot_listen(listen: SocketAddr, error: &std::io::Error) -> String {
 }
 
 impl Dialer for Endpoint {
-    fn dial<'a>(&'a self, to: &'a Member) -> BoxFuture<'a, Result<Arc<dyn Link>, PeerError>> {
+    fn dial<'a>(&'a self, to: &'a Member, within: Duration) -> BoxFuture<'a, Dialed> {
         Box::pin(async move {
             let Member { name, peer, .. } = to;
-            let failure = match timeout(DIAL_MAX, self.reach(to)).await {
-                Ok(Ok(connection)) => {
-                    let metrics = self.shared.metrics.clone();
-                    metrics.peer_connections.get_or_create(&[("side", "dialed")]).inc();
-                    let room = self.shared.room.share();
-                    let link = QuicLink { connection, metrics, room };
-                    return Ok(Arc::new(link) as Arc<dyn Link>);
-                }
+            let failure = match timeout(within, self.reach(to)).await {
+                Ok(Ok(link)) => return Ok(Arc::new(link) as Arc<dyn Link>),
                 Ok(Err(failure)) => failure,
-                Err(_) => Failure::Lost("no answer within 5 s".into()),
+                Err(_) => Failure::Lost(format!("no answer within {} s", within.as_secs())),
             };
             Err(match failure {
                 Failure::Refused(refusal) => {
@@ -302,10 +322,6 @@ fn unconnectable(error: quinn::ConnectError, to: &Member) -> Failure {
             let detail = format!("{:?} is not a valid certificate name", to.name);
             Refusal::new(Reason::Name, detail).into()
         }
-        quinn::ConnectError::InvalidRemoteAddress(_) => Failure::Lost(
-            "its address is not reachable from peer.listen; use the same IP version on both nodes"
-                .into(),
-        ),
         other => Failure::Lost(other.to_string()),
     }
 }
@@ -356,43 +372,13 @@ fn failure_of(error: &ConnectionError, to: &Member) -> Failure {
                  gossip.key_file, and see its log for details";
             Failure::RefusedByPeer(why.to_owned())
         }
-        ConnectionError::ApplicationClosed(e) if e.error_code != GRACEFUL_CLOSE => {
+        ConnectionError::ApplicationClosed(e)
+            if ![GRACEFUL_CLOSE, SHUTTING_DOWN].contains(&e.error_code) =>
+        {
             let said = String::from_utf8_lossy(&e.reason);
             Failure::RefusedByPeer(printable(&said))
         }
         other => Failure::Lost(printable(&other.to_string())),
-    }
-}
-
-/// A connection that this node dialed.
-struct QuicLink {
-    connection: Connection,
-    metrics: Arc<Metrics>,
-    room: FrameBudget,
-}
-
-impl Link for QuicLink {
-    fn open(&self, kind: StreamKind) -> BoxFuture<'_, Result<Stream, PeerError>> {
-        Box::pin(async move {
-            let unreachable = |why: String| PeerError::Unreachable(why);
-            let opened = timeout(OPEN_MAX, self.connection.open_bi()).await;
-            let opened = opened
-                .map_err(|_| unreachable("the peer's stream limit has been reached".into()))?;
-            let (writer, reader) = opened.map_err(|e| unreachable(e.to_string()))?;
-            let counters = Counters::new(&self.metrics, kind.label());
-            let stream = Stream::new(reader, writer, &counters).with_room(self.room.clone());
-            Ok(stream.with_preamble(&[kind.code()]))
-        })
-    }
-
-    fn closed(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move { drop(self.connection.closed().await) })
-    }
-}
-
-impl Drop for QuicLink {
-    fn drop(&mut self) {
-        self.metrics.peer_connections.get_or_create(&[("side", "dialed")]).dec();
     }
 }
 

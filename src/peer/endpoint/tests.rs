@@ -8,8 +8,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use super::*;
 use crate::certificate;
 use crate::model::{NodeId, Timestamp};
-use crate::peer::FRAME_BYTES_MAX;
 use crate::peer::accept::CONNECTIONS_PER_CERTIFICATE_MAX;
+use crate::peer::{Closed, FRAME_BYTES_MAX, StreamKind};
 use crate::proto::secret::{Secret, Side};
 
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -38,6 +38,25 @@ impl Ca {
             key: PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap(),
         };
         tls::configure(material, &clock).unwrap()
+    }
+}
+
+/// A stream that a peer opened on a connection that it dialed.
+struct Incoming {
+    link: Arc<dyn Link>,
+    kind: StreamKind,
+    stream: Stream,
+}
+
+/// Holds each accepted connection until it ends, and passes on its streams.
+async fn accept_streams(mut links: mpsc::Receiver<Arc<dyn Link>>, streams: mpsc::Sender<Incoming>) {
+    while let Some(link) = links.recv().await {
+        let streams = streams.clone();
+        tokio::spawn(async move {
+            while let Ok((kind, stream)) = link.accept().await {
+                let _ = streams.send(Incoming { link: link.clone(), kind, stream }).await;
+            }
+        });
     }
 }
 
@@ -73,7 +92,9 @@ impl Node {
         let own = bound.local_addr();
         let me = Member { gossip: own, peer: own, http: own, ..me };
         let metrics = Metrics::new();
-        let (sender, incoming) = mpsc::channel(16);
+        let (sender, links) = mpsc::channel(16);
+        let (streams, incoming) = mpsc::channel(16);
+        tokio::spawn(accept_streams(links, streams));
         let (shown, members) = watch::channel(Vec::new());
         let key = Secret::from_entropy([cluster; 64]).peer_key();
         let (clock, own) = (Clock::system(), me.clone());
@@ -91,7 +112,7 @@ impl Node {
     }
 
     async fn dial(&self, to: &Member) -> Result<Arc<dyn Link>, PeerError> {
-        within(self.endpoint.dial(to)).await
+        within(self.endpoint.dial(to, Duration::from_secs(5))).await
     }
 
     async fn refused(&self, to: &Member) -> String {
@@ -123,7 +144,7 @@ impl Node {
         let mut there = within(link.open(StreamKind::Session)).await.unwrap();
         within(there.send(b"ping")).await.unwrap();
         let mut here = within(self.incoming.recv()).await.unwrap();
-        assert_eq!((here.kind, &here.from), (StreamKind::Session, &from.me));
+        assert_eq!((here.kind, here.link.peer()), (StreamKind::Session, &from.me));
         assert_eq!(within(here.stream.receive()).await.unwrap().unwrap(), &b"ping"[..]);
         within(here.stream.send(b"pong")).await.unwrap();
         assert_eq!(within(there.receive()).await.unwrap().unwrap(), &b"pong"[..]);
@@ -203,7 +224,7 @@ async fn two_nodes_exchange_frames_both_ways_up_to_the_longest() {
     let longest: Vec<u8> = (0..FRAME_BYTES_MAX).map(|i| i.to_le_bytes()[0]).collect();
     let echo = async {
         let incoming = n2.incoming.recv().await.unwrap();
-        assert_eq!((incoming.kind, incoming.from), (StreamKind::Push, n1.me.clone()));
+        assert_eq!((incoming.kind, incoming.link.peer()), (StreamKind::Push, &n1.me));
         let mut here = incoming.stream;
         while let Some(frame) = here.receive().await.unwrap() {
             here.send(&frame).await.unwrap();
@@ -235,23 +256,46 @@ async fn two_nodes_exchange_frames_both_ways_up_to_the_longest() {
 }
 
 #[tokio::test]
+async fn the_side_that_was_dialed_can_open_streams_and_say_why_it_closes() {
+    let (_ca, n1, mut n2) = pair();
+    for why in [Closed::Lost, Closed::ShuttingDown] {
+        let dialed = n1.dial(&n2.me).await.unwrap();
+        assert_eq!(dialed.peer(), &n2.me);
+        let mut first = dialed.open(StreamKind::Push).await.unwrap();
+        within(first.send(b"x")).await.unwrap();
+        let accepted = within(n2.incoming.recv()).await.unwrap().link;
+
+        let received = dialed.received();
+        let mut there = within(accepted.open(StreamKind::System)).await.unwrap();
+        within(there.send(b"back")).await.unwrap();
+        let (kind, mut here) = within(dialed.accept()).await.unwrap();
+        assert_eq!(kind, StreamKind::System);
+        assert_eq!(within(here.receive()).await.unwrap().unwrap(), &b"back"[..]);
+        assert!(dialed.received() > received);
+
+        accepted.close(why);
+        assert_eq!(within(dialed.accept()).await.err(), Some(why));
+    }
+}
+
+#[tokio::test]
 async fn a_stop_ends_links_and_streams_and_later_dials_are_unreachable() {
     let (ca, mut n1, mut n2) = pair();
     let link = n1.dial(&n2.me).await.unwrap();
     let mut stream = link.open(StreamKind::Session).await.unwrap();
     within(stream.send(b"x")).await.unwrap();
-    let _incoming = within(n2.incoming.recv()).await.unwrap();
-    assert!(link.closed().now_or_never().is_none());
+    let incoming = within(n2.incoming.recv()).await.unwrap();
+    assert!(link.accept().now_or_never().is_none());
     let side =
         |node: &Node, side| node.metrics.peer_connections.get_or_create(&[("side", side)]).get();
     assert_eq!((side(&n1, "dialed"), side(&n2, "accepted")), (1, 1));
     n2.stop.cancel();
     within(n2.tasks.join_next()).await.unwrap().unwrap();
-    within(link.closed()).await;
+    assert_eq!(within(link.accept()).await.err(), Some(Closed::ShuttingDown));
     assert!(matches!(within(stream.receive()).await, Err(PeerError::Unreachable(_))));
     assert!(matches!(link.open(StreamKind::Push).await, Err(PeerError::Unreachable(_))));
     assert!(matches!(n1.dial(&n2.me).await, Err(PeerError::Unreachable(_))));
-    drop(link);
+    drop((link, incoming));
     assert_eq!((side(&n1, "dialed"), side(&n2, "accepted")), (0, 0));
     let n3 = Node::good(&ca, "n3", 3);
     n1.serves(&n3).await;
@@ -285,7 +329,7 @@ async fn a_peer_without_a_certificate_is_refused() {
         .unwrap()
         .with_root_certificates(roots)
         .with_no_client_auth();
-    bare.alpn_protocols = vec![b"kvs-peer/1".to_vec()];
+    bare.alpn_protocols = vec![b"kvs-peer/2".to_vec()];
     let bare = quinn::crypto::rustls::QuicClientConfig::try_from(bare).unwrap();
     let bare = quinn::ClientConfig::new(Arc::new(bare));
     let connecting = n2.endpoint.quic.connect_with(bare, n1.me.peer, "n1").unwrap();
@@ -441,8 +485,8 @@ async fn a_further_connection_of_one_certificate_closes_the_oldest() {
     for _ in 0..CONNECTIONS_PER_CERTIFICATE_MAX {
         links.push(n2.dial(&n1.me).await.unwrap());
     }
-    within(first.closed()).await;
-    assert!(links.iter().all(|link| link.closed().now_or_never().is_none()));
+    assert_eq!(within(first.accept()).await.err(), Some(Closed::Lost));
+    assert!(links.iter().all(|link| link.accept().now_or_never().is_none()));
     n1.serves(&n2).await;
 }
 

@@ -14,6 +14,7 @@ use tokio::time::{Sleep, sleep, timeout};
 
 use super::PeerError;
 use super::limits::{FrameBudget, FramePermit};
+use super::tls::STREAM_WINDOW_BYTES;
 use crate::model::with_guard;
 use crate::proto::wire;
 pub use crate::proto::wire::FRAME_BYTES_MAX;
@@ -79,6 +80,8 @@ pub struct Stream {
     frame: Option<PartialFrame>,
     bytes_sent: u64,
     bytes_received: u64,
+    /// `bytes_sent` when the last frame arrived.
+    bytes_answered: u64,
     counters: Counters,
 }
 
@@ -101,6 +104,7 @@ impl Stream {
             frame: None,
             bytes_sent: 0,
             bytes_received: 0,
+            bytes_answered: 0,
             counters: counters.clone(),
         }
     }
@@ -133,6 +137,21 @@ impl Stream {
     #[must_use]
     pub fn bytes_received(&self) -> u64 {
         self.bytes_received
+    }
+
+    /// Returns the number of bytes that had been sent when the last frame arrived.
+    #[must_use]
+    pub fn bytes_answered(&self) -> u64 {
+        self.bytes_answered
+    }
+
+    /// Returns how long the slowest permitted link needs for what was sent since the last frame
+    /// arrived, and for `more` bytes. Those may still be in a buffer, so the peer's silence during
+    /// that time means nothing.
+    #[must_use]
+    pub fn sending_time(&self, more: usize) -> Duration {
+        let bytes = self.bytes_sent - self.bytes_answered + more as u64;
+        Duration::from_secs(bytes.min(STREAM_WINDOW_BYTES.into())) / BYTES_PER_SECOND_MIN
     }
 
     /// Sends a frame and returns once it is buffered. Not cancel-safe: if a call is cancelled, all
@@ -311,6 +330,7 @@ impl Stream {
             return Err(FrameError::Truncated);
         };
         self.count(sent_bytes + HEAD_BYTES);
+        self.bytes_answered = self.bytes_sent;
         let plain = if sent_bytes == plain_bytes {
             sent
         } else {

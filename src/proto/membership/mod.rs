@@ -4,10 +4,13 @@
 //! A node that restarts or moves therefore replaces its old entry immediately. A new node at an old
 //! address is a separate member.
 //!
-//! Announcements to seeds are addressed to whichever node is listening, so they work even if the
-//! seed advertises a different address.
+//! Gossip only says whom to dial. Once a member has a route, its connection says whether it is
+//! alive, and probes of it are answered locally. So a cluster whose members all have routes sends no
+//! datagrams.
 
 mod effects;
+mod knock;
+mod routes;
 mod wire;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -16,11 +19,17 @@ use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
 
 use foca::{Foca, NoCustomBroadcast, PeriodicParams};
+use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use self::effects::Effects;
-use self::wire::{Codec, DatagramHeader, MemberIdentity, Message, Stage, Update, from_foca};
+use self::knock::Knocks;
+use self::routes::RouteTable;
+use self::wire::{
+    Answer, Codec, Datagram, DatagramHeader, MemberIdentity, Message, Stage, Update, from_foca,
+};
 pub use self::wire::{DATAGRAM_BYTES_MAX, MembershipError};
+use crate::model::member::{Found, Route, Routes};
 use crate::model::{Member, MemberState, NodeId};
 
 /// How many times peers may report a higher bump for this id before a duplicate process is assumed.
@@ -32,12 +41,15 @@ pub const MEMBERS_MAX: usize = 1024;
 /// How long foca remembers a down identity. This must outlast any stale gossip that could revive
 /// it.
 const REMOVE_DOWN_AFTER: Duration = Duration::from_secs(24 * 3600);
-/// How many missing members to contact per probe period while this node is alone.
-const REACH_ALONE_MAX: usize = 16;
-/// How many to contact every [`REACH_EVERY`] periods otherwise. This merges two barely connected
-/// clusters within a minute, even with packet loss.
-const REACH_MAX: usize = 3;
-const REACH_EVERY: u64 = 5;
+/// The number of probe periods between routine knocks at members. A node that is alone and has
+/// seeds mostly knocks at those, and one on a metered link pays for every knock.
+const KNOCK_EVERY: u64 = 2;
+const KNOCK_ALONE_EVERY: u64 = 10;
+const KNOCK_METERED_EVERY: u64 = 60;
+/// On a slow link, a dial can take this many times as long as the knock before it.
+pub const KNOCKS_PER_DIAL: u32 = 10;
+/// A member that others vouch for is dialed anyway after this many unanswered knocks.
+const UNANSWERED_MAX: u32 = 2;
 
 /// How many members to query per period during discovery. Each reply lists about ten members, so
 /// querying one at a time would take minutes in a cluster of 200.
@@ -47,8 +59,8 @@ const LEARN_PERIODS: u64 = 6;
 
 /// A node's view of the cluster's members.
 ///
-/// After calling any method that takes `now`, drain [`Self::poll_output`], even if the call failed.
-/// Then schedule [`Self::handle_timeout`] for [`Self::next_timeout`]. Calling it late only slows
+/// After calling any method that takes `now`, drain [`Self::poll_output`] and [`Self::poll_found`],
+/// even if the call failed. Then schedule [`Self::handle_timeout`] for [`Self::next_timeout`]. Calling it late only slows
 /// the protocol down.
 ///
 /// `now` is the monotonic time since construction. After [`Self::leave`], drain the output once
@@ -61,8 +73,12 @@ pub struct Membership {
     probe_period: Duration,
     /// When [`Self::reach`] is next due.
     reach_at: Duration,
-    /// The round-robin cursor for [`Self::reach_unheard`].
-    reached: Option<NodeId>,
+    routes: RouteTable,
+    knocks: Knocks,
+    found: VecDeque<Found>,
+    is_metered: bool,
+    /// The period in which [`Self::knock`] was last called.
+    seed_knocked: Option<u64>,
     /// The round-robin cursor for [`Self::learn`].
     asked: Option<NodeId>,
     /// Probe periods since startup.
@@ -92,27 +108,29 @@ impl Membership {
         incarnation: u64,
         probe_period: Duration,
         known: &[Member],
-        rng: StdRng,
+        mut rng: StdRng,
     ) -> Result<Self, MembershipError> {
         let identity = MemberIdentity { member: me, bump: incarnation, stage: Stage::Serving };
         identity.check()?;
         let config = foca_config(probe_period);
         let mut effects = Effects::default();
-        let reachable = |m: &Member| {
-            MemberIdentity { member: m.clone(), bump: 0, stage: Stage::Serving }.check().is_ok()
-        };
-        let others = known.iter().filter(|m| m.id != identity.member.id && reachable(m));
+        let is_valid = |member: &Member| wire::check_member(member).is_ok();
+        let others = known.iter().filter(|m| m.id != identity.member.id && is_valid(m));
         for member in others {
             effects.meet(member);
         }
         Ok(Self {
+            knocks: Knocks::new(probe_period, StdRng::from_rng(&mut rng)),
             foca: Foca::new(identity, config.clone(), rng, Codec),
             config,
             effects,
             outputs: VecDeque::new(),
             probe_period,
             reach_at: Duration::ZERO,
-            reached: None,
+            routes: RouteTable::new(probe_period),
+            found: VecDeque::new(),
+            is_metered: false,
+            seed_knocked: None,
             asked: None,
             periods: 0,
             active: 0,
@@ -123,35 +141,93 @@ impl Membership {
         })
     }
 
-    /// Handles a decrypted datagram.
+    /// Makes routine knocks rare. See `sync.metered`.
+    pub fn set_metered(&mut self, is_metered: bool) {
+        self.is_metered = is_metered;
+    }
+
+    /// Handles a decrypted datagram. Returns the reply to send to its source address, if any.
     ///
     /// # Errors
     /// Fails if the datagram is rejected. The caller should count it as dropped.
-    pub fn handle_datagram(&mut self, now: Duration, bytes: &[u8]) -> Result<(), MembershipError> {
+    pub fn handle_datagram(
+        &mut self,
+        now: Duration,
+        bytes: &[u8],
+    ) -> Result<Option<Vec<u8>>, MembershipError> {
         if self.left {
             // Hearing about its own departure would make foca rejoin.
-            return Ok(());
+            return Ok(None);
         }
         if bytes.len() > DATAGRAM_BYTES_MAX {
             return Err(MembershipError::Oversized);
         }
-        let (mut header, mut updates) = wire::decode(bytes)?;
+        self.effects.now = now;
+        let result = match wire::decode_any(bytes)? {
+            Datagram::Knock(nonce) if self.knocks.admit(nonce) => {
+                let MemberIdentity { member, stage, .. } = self.foca.identity().clone();
+                let answer = Answer { nonce, member, is_syncing: stage == Stage::Syncing };
+                return wire::encode_answer(&answer).map(Some);
+            }
+            Datagram::Knock(_) => Ok(()),
+            Datagram::Answer(answer) => self.handle_answer(answer),
+            Datagram::Swim(header, updates) => self.handle_swim(*header, updates, bytes),
+        };
+        if self.effects.known.len() != self.knocks.members() {
+            self.search(0);
+        }
+        self.flush();
+        result.map(|()| None)
+    }
+
+    fn handle_answer(&mut self, answer: Answer) -> Result<(), MembershipError> {
+        let Answer { nonce, member, is_syncing } = answer;
+        let Some((at, knocked)) = self.knocks.close(nonce, member.id) else { return Ok(()) };
+        let now = self.effects.now;
+        let round_trip = now.saturating_sub(knocked);
+        let me = &self.foca.identity().member;
+        if member.id == me.id && member != *me {
+            return Err(MembershipError::SameId(at));
+        }
+        let mut member = member.seen_at(at.ip());
+        if member.id != me.id && self.routes.route(member.id).is_none() {
+            let is_new = !self.effects.known.contains_key(&member.id);
+            if is_new && self.effects.known.len() >= MEMBERS_MAX {
+                return Err(MembershipError::TooManyMembers);
+            }
+            self.routes.answered(now + round_trip * KNOCKS_PER_DIAL, &member, is_syncing, is_new);
+            self.effects.meet(&member);
+            self.foca.announce(MemberIdentity::anyone_at(at), &mut self.effects)?;
+        }
+        // It has several addresses, or ports are forwarded to it. This address is known to work.
+        if member.gossip.ip() != at.ip() {
+            member.peer.set_ip(at.ip());
+        }
+        self.found.push_back(Found { member, at, round_trip: Some(round_trip) });
+        Ok(())
+    }
+
+    fn handle_swim(
+        &mut self,
+        mut header: DatagramHeader,
+        mut updates: Vec<Update>,
+        bytes: &[u8],
+    ) -> Result<(), MembershipError> {
         let me = self.foca.identity();
         if header.src == *me {
-            // One of the seeds is this node.
+            // Another member advertises the same private address as this node.
             return Ok(());
         }
         if header.src.member.id == me.member.id {
             return Err(MembershipError::SameId(header.src.member.gossip));
         }
         self.check_room(&header.src, &updates)?;
-        self.effects.now = now;
         let refuted = |update: &Update| {
             update.id() == me
                 && update.state() == foca::State::Suspect
                 && (me.bump, update.incarnation()) < self.announced
         };
-        let result = match header.message {
+        match header.message {
             Message::Announce if header.dst.is_anyone() => {
                 header.dst = me.clone();
                 let mut bytes = Vec::new();
@@ -168,9 +244,7 @@ impl Membership {
                 self.foca.handle_data(&bytes, &mut self.effects).map_err(Into::into)
             }
             _ => self.foca.handle_data(bytes, &mut self.effects).map_err(Into::into),
-        };
-        self.flush();
-        result
+        }
     }
 
     /// Handles a report from `from` that this node is down or has been seen with a higher bump.
@@ -235,15 +309,51 @@ impl Membership {
         result
     }
 
-    /// Asks the node at `to` for its member list.
-    pub fn announce(&mut self, now: Duration, to: SocketAddr) {
-        if self.left {
-            return;
+    /// Asks who is at the seed address `to`. An answer shows up in [`Self::poll_found`], even if
+    /// it comes from this node.
+    pub fn knock(&mut self, now: Duration, to: SocketAddr) {
+        self.seed_knocked = Some(self.periods);
+        self.send_knock(now, to);
+    }
+
+    fn send_knock(&mut self, now: Duration, to: SocketAddr) {
+        if !self.left {
+            let nonce = self.knocks.open(now, to);
+            self.outputs.push_back((to, wire::encode_knock(nonce)));
         }
+    }
+
+    /// Replaces the routes. A member that loses its route becomes suspect, and then down unless it
+    /// answers a knock.
+    pub fn set_routes(&mut self, now: Duration, routes: &Routes) {
         self.effects.now = now;
-        // This cannot fail, because valid identities always fit in a datagram.
-        let _ = self.foca.announce(MemberIdentity::anyone_at(to), &mut self.effects);
-        self.flush();
+        let mut usable = Routes::new();
+        for (id, (member, route)) in routes {
+            if *id == self.foca.identity().member.id || wire::check_member(member).is_err() {
+                continue;
+            }
+            if *route != Route::Stopped {
+                self.effects.meet(member);
+            }
+            // The list of members may be full.
+            if self.effects.known.contains_key(id) {
+                usable.insert(*id, (member.clone(), *route));
+            }
+        }
+        self.routes.set(now, &usable);
+        self.search(0);
+    }
+
+    /// Returns whether this node is connected to the member `id`.
+    #[must_use]
+    pub fn is_connected_to(&self, id: NodeId) -> bool {
+        self.routes.route(id) == Some(Route::Direct)
+    }
+
+    /// Returns whether this node is connected to any member.
+    #[must_use]
+    pub fn is_connected(&self) -> bool {
+        self.routes.has_connection()
     }
 
     /// Announces whether this node is in its initial sync. The default is `false`. Each change
@@ -291,6 +401,12 @@ impl Membership {
         let forgotten = away.filter(|held| *held == id || self.effects.forgotten.contains(held));
         self.effects.forgotten = forgotten.collect();
         self.effects.known.remove(&id);
+        self.routes.forget(id);
+    }
+
+    /// Returns the next member to dial.
+    pub fn poll_found(&mut self) -> Option<Found> {
+        self.found.pop_front()
     }
 
     /// Returns the next datagram to seal and send, with its destination.
@@ -323,25 +439,41 @@ impl Membership {
     /// Returns `true` if no other member is alive or suspect.
     #[must_use]
     pub fn is_alone(&self) -> bool {
-        self.foca.num_members() == 0
+        !self.others().values().any(|(_, state)| state.is_up())
     }
 
     /// Returns all members, including this node, sorted by id. Members not heard from since startup
     /// are listed as down.
     #[must_use]
     pub fn members(&self) -> Vec<(Member, MemberState)> {
-        let known = self.effects.known.iter();
-        let mut members: BTreeMap<_, _> =
-            known.map(|(id, member)| (*id, (member.clone(), MemberState::Down))).collect();
-        members.extend(self.heard().map(|(member, state)| (member.id, (member.clone(), state))));
-        members.retain(|id, _| !self.effects.forgotten.contains(id));
-        let me = self.foca.identity().member.clone();
+        let me = &self.foca.identity().member;
         let state = if self.left { MemberState::Stopped } else { MemberState::Alive };
+        let mut members = self.others();
         members.insert(me.id, (me, state));
-        members.into_values().collect()
+        members.into_values().map(|(member, state)| (member.clone(), state)).collect()
     }
 
-    /// Iterates over the other members seen since startup, in arbitrary order.
+    /// Combines what is known about the other members. Routes take precedence over gossip.
+    fn others(&self) -> BTreeMap<NodeId, (&Member, MemberState)> {
+        let known = self.effects.known.iter();
+        let mut others: BTreeMap<_, _> =
+            known.map(|(id, member)| (*id, (member, MemberState::Down))).collect();
+        others.extend(self.heard().map(|(member, state)| (member.id, (member, state))));
+        for (member, mut state) in self.routes.states(self.effects.now) {
+            // A node announces its shutdown first, and stays connected while its requests drain.
+            if let Some((gossiped, MemberState::Stopped)) = others.get(&member.id)
+                && gossiped.started_at == member.started_at
+            {
+                state = MemberState::Stopped;
+            }
+            others.insert(member.id, (member, state));
+        }
+        others.retain(|id, _| !self.effects.forgotten.contains(id));
+        others.remove(&self.foca.identity().member.id);
+        others
+    }
+
+    /// Iterates over the other members that gossip has seen since startup, in arbitrary order.
     pub fn heard(&self) -> impl Iterator<Item = (&Member, MemberState)> {
         // foca's list may include a previous run of this node.
         let me = self.foca.identity().member.id;
@@ -360,11 +492,12 @@ impl Membership {
         let me = self.foca.identity().member.id;
         let active = self.foca.iter_members().map(foca::Member::id);
         let syncing = active.filter(|identity| identity.stage == Stage::Syncing);
-        syncing.map(|identity| identity.member.id).filter(|id| *id != me).collect()
+        let syncing = syncing.map(|identity| identity.member.id).chain(self.routes.syncing());
+        syncing.filter(|id| *id != me).collect()
     }
 
     fn flush(&mut self) {
-        if !self.effects.connected && !self.is_alone() && !self.left {
+        if !self.effects.connected && self.foca.num_members() > 0 && !self.left {
             // After a renewal foca does not probe until it hears from another node.
             let _ = self.foca.apply_many(std::iter::empty(), false, &mut self.effects);
         }
@@ -402,11 +535,34 @@ impl Membership {
     fn checked(&mut self, to: &MemberIdentity, bytes: Vec<u8>) -> Option<Vec<u8>> {
         let Ok(header) = wire::decode_header(&mut bytes.as_slice()) else { return Some(bytes) };
         self.announced = (header.src.bump, header.src_incarnation);
-        match header.message {
-            Message::TurnUndead { .. } => self.undead(to, header),
-            Message::Ping(_) => Some(self.with_suspicion(to, &bytes).unwrap_or(bytes)),
+        match (&header.message, self.routes.route(to.member.id)) {
+            (Message::Ping(probe), Some(_)) => {
+                self.acknowledge(to, *probe);
+                None
+            }
+            // Neighbours list their connections anyway, and a datagram would not reach a member
+            // that could not be dialed.
+            (Message::Announce, Some(_)) | (_, Some(Route::Via(_))) => None,
+            _ if to.member.gossip.ip().is_unspecified() => None,
+            (Message::TurnUndead { .. }, _) => self.undead(to, header),
+            (Message::Ping(_), _) => Some(self.with_suspicion(to, &bytes).unwrap_or(bytes)),
             _ => Some(bytes),
         }
+    }
+
+    /// Answers a probe on behalf of a member that has a route.
+    fn acknowledge(&mut self, member: &MemberIdentity, probe: u8) {
+        let held = self.foca.iter_members().find(|held| held.id() == member);
+        let ack = DatagramHeader {
+            src: member.clone(),
+            src_incarnation: held.map_or(0, foca::Member::incarnation),
+            dst: self.foca.identity().clone(),
+            message: Message::Ack(probe),
+        };
+        let mut bytes = Vec::new();
+        // These calls cannot fail, because both identities are valid.
+        let _ = wire::encode_header(&ack, &mut bytes);
+        let _ = self.foca.handle_data(&bytes, &mut self.effects);
     }
 
     /// Suppresses a false "you are down" message, or adds the known bump to a true one.
@@ -439,68 +595,80 @@ impl Membership {
         wire::encode(&header, &updates).ok()
     }
 
-    /// Sends extra announcements to speed up discovery and heal partitions. Runs once per probe
-    /// period.
+    /// Discovers members and heals partitions. Runs once per probe period.
+    ///
+    /// foca would stop contacting down members when it is alone and eventually forget them, so a
+    /// partition might never heal (foca issue 15).
     fn reach(&mut self) {
+        let now = self.effects.now;
         self.periods += 1;
-        self.reach_at = self.effects.now.saturating_add(self.probe_period);
+        self.reach_at = now.saturating_add(self.probe_period);
+        self.routes.expire(now);
+        self.knocks.begin_period(now);
         let active = self.foca.num_members();
         if active > self.active {
             self.learned = self.periods;
         }
         self.active = active;
-        if self.is_alone() {
-            self.reach_unheard(REACH_ALONE_MAX);
-        } else if self.periods - self.learned < LEARN_PERIODS {
+        if active > 0 && self.periods - self.learned < LEARN_PERIODS {
             self.learn();
             // After a long absence, many members are wrongly marked down and need to hear from this
             // node.
-            self.reach_unheard(LEARN_FROM);
-        } else if self.periods.is_multiple_of(REACH_EVERY) {
-            self.reach_unheard(REACH_MAX);
+            if !self.is_connected() {
+                return self.search(LEARN_FROM);
+            }
         }
+        let has_seeds = self.seed_knocked.is_some_and(|at| self.periods - at <= KNOCK_ALONE_EVERY);
+        let every = if self.is_metered {
+            KNOCK_METERED_EVERY
+        } else if has_seeds && self.is_alone() {
+            KNOCK_ALONE_EVERY
+        } else {
+            KNOCK_EVERY
+        };
+        self.search(usize::from(self.periods.is_multiple_of(every)));
     }
 
-    /// Asks active members for their member lists.
+    /// Asks the next few active members without a route for their member lists.
     fn learn(&mut self) {
         let active = self.heard().filter(|(_, state)| state.is_up());
+        let active = active.filter(|(member, _)| self.routes.route(member.id).is_none());
         let mut active: Vec<_> = active.map(|(member, _)| (member.id, member.gossip)).collect();
         active.sort_unstable();
-        self.asked = self.announce_round(&active, self.asked, LEARN_FROM);
-    }
-
-    /// Announces this node to members that are down or have not been heard from.
-    ///
-    /// foca stops contacting down members when it is alone and eventually forgets them, so a
-    /// partition might never heal (foca issue 15).
-    fn reach_unheard(&mut self, most: usize) {
-        let members = self.members();
-        // A live node may have taken over the address of a dead one.
-        let heard: BTreeSet<SocketAddr> = members
-            .iter()
-            .filter(|(_, state)| state.is_up())
-            .map(|(member, _)| member.gossip)
-            .collect();
-        let unheard = members.iter().filter(|(member, _)| !heard.contains(&member.gossip));
-        let unheard: Vec<_> = unheard.map(|(member, _)| (member.id, member.gossip)).collect();
-        self.reached = self.announce_round(&unheard, self.reached, most);
-    }
-
-    /// Announces this node to up to `most` members of the sorted list `to`, resuming after `last`.
-    /// Returns the new cursor.
-    fn announce_round(
-        &mut self,
-        to: &[(NodeId, SocketAddr)],
-        last: Option<NodeId>,
-        most: usize,
-    ) -> Option<NodeId> {
-        let (earlier, later) = to.split_at(to.partition_point(|(id, _)| Some(*id) <= last));
-        let mut turn = last;
-        for (id, address) in later.iter().chain(earlier).take(most) {
-            turn = Some(*id);
+        let (earlier, later) =
+            active.split_at(active.partition_point(|(id, _)| Some(*id) <= self.asked));
+        for (id, address) in later.iter().chain(earlier).take(LEARN_FROM) {
+            self.asked = Some(*id);
+            // This cannot fail, because valid identities always fit in a datagram.
             let _ = self.foca.announce(MemberIdentity::anyone_at(*address), &mut self.effects);
         }
-        turn
+    }
+
+    /// Knocks at the unconnected members that deserve it promptly, and at `routine` others.
+    fn search(&mut self, routine: usize) {
+        let now = self.effects.now;
+        let listed = |(id, (_, state)): (NodeId, (_, _))| (id, state, self.routes.route(id));
+        let listed: Vec<_> = self.others().into_iter().map(listed).collect();
+        let chosen = self.knocks.choose(now, &listed, routine);
+        if chosen.is_empty() {
+            return;
+        }
+        let others = self.others();
+        let chosen = chosen.into_iter().filter_map(|(id, unanswered)| {
+            let (member, state) = others.get(&id)?;
+            Some(((*member).clone(), *state, unanswered))
+        });
+        for (member, state, unanswered) in chosen.collect::<Vec<_>>() {
+            let at = member.gossip;
+            if at.ip().is_unspecified() {
+                continue;
+            }
+            self.send_knock(now, at);
+            let has_route = self.routes.route(member.id).is_some();
+            if state == MemberState::Alive && !has_route && unanswered >= UNANSWERED_MAX {
+                self.found.push_back(Found { member, at, round_trip: None });
+            }
+        }
     }
 }
 
@@ -526,7 +694,7 @@ fn foca_config(period: Duration) -> foca::Config {
         notify_down_members: true,
         // This is only a fallback for lost updates. `reach` handles discovery.
         periodic_announce: every(period * 5, 1),
-        periodic_announce_to_down_members: every(period * 5, 3),
+        periodic_announce_to_down_members: None,
         // This only sends when there are updates. With 200 nodes joining at 20% loss, a fan-out of
         // four converges in 9 periods, versus 11 for three.
         periodic_gossip: every(period / 5, 4),

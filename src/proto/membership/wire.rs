@@ -17,7 +17,12 @@ use crate::model::{Invalid, Member, MemberState, NodeId, Timestamp};
 /// IPv6 MTU (RFC 8200, section 5) minus the IPv6 and UDP headers.
 pub const DATAGRAM_BYTES_MAX: usize = 1187;
 
+/// The first byte of a datagram: a SWIM message, a [knock](super::knock) or its answer.
 const FORMAT: u8 = 2;
+const KNOCK: u8 = 3;
+const ANSWER: u8 = 4;
+/// A knock is padded to the size of the largest answer.
+const KNOCK_BYTES: usize = 201;
 const UNDECODABLE: MembershipError = MembershipError::Malformed("truncated or undecodable");
 
 /// A node's self-reported stage. Changing it increments `bump`. The variant order is part of the
@@ -68,6 +73,62 @@ pub(super) enum Message {
     },
 }
 
+/// Ties an answer to a knock.
+pub(super) type Nonce = [u8; 8];
+
+/// Tells a node that knocked who is here.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Answer {
+    pub(super) nonce: Nonce,
+    pub(super) member: Member,
+    pub(super) is_syncing: bool,
+}
+
+pub(super) enum Datagram {
+    Swim(Box<DatagramHeader>, Vec<Update>),
+    Knock(Nonce),
+    Answer(Answer),
+}
+
+/// Decodes and checks a datagram of any kind.
+pub(super) fn decode_any(bytes: &[u8]) -> Result<Datagram, MembershipError> {
+    match bytes {
+        [KNOCK, rest @ ..] if bytes.len() == KNOCK_BYTES => {
+            Ok(Datagram::Knock(*rest.first_chunk().ok_or(UNDECODABLE)?))
+        }
+        [KNOCK, ..] => Err(UNDECODABLE),
+        [ANSWER, rest @ ..] => {
+            let answer: Answer = take(&mut { rest })?;
+            check_member(&answer.member)?;
+            Ok(Datagram::Answer(answer))
+        }
+        _ => decode(bytes).map(|(header, updates)| Datagram::Swim(Box::new(header), updates)),
+    }
+}
+
+pub(super) fn encode_knock(nonce: Nonce) -> Vec<u8> {
+    let mut bytes = [&[KNOCK][..], &nonce].concat();
+    bytes.resize(KNOCK_BYTES, 0);
+    bytes
+}
+
+pub(super) fn encode_answer(answer: &Answer) -> Result<Vec<u8>, MembershipError> {
+    let mut bytes = Vec::new().limit(KNOCK_BYTES);
+    put(&(ANSWER, answer), &mut bytes)?;
+    Ok(bytes.into_inner())
+}
+
+pub(super) fn check_member(member: &Member) -> Result<(), MembershipError> {
+    if member.id == NodeId::from_u128(0) {
+        return Err(MembershipError::Malformed("a member has no id"));
+    }
+    member.check()?;
+    if member.gossip.port() == 0 {
+        return Err(MembershipError::Malformed("a member has an unusable gossip address"));
+    }
+    Ok(())
+}
+
 /// A member's identity, incarnation and state, as spread by gossip.
 pub(super) type Update = foca::Member<MemberIdentity>;
 
@@ -92,14 +153,7 @@ impl MemberIdentity {
     }
 
     pub(super) fn check(&self) -> Result<(), MembershipError> {
-        if self.is_anyone() {
-            return Err(MembershipError::Malformed("a member has no id"));
-        }
-        self.member.check()?;
-        if self.member.gossip.port() == 0 || self.member.gossip.ip().is_unspecified() {
-            return Err(MembershipError::Malformed("a member has an unusable gossip address"));
-        }
-        Ok(())
+        check_member(&self.member)
     }
 }
 

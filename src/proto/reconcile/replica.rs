@@ -8,7 +8,7 @@ use crate::model::{Header, Key, KeyError, Record};
 use crate::proto::digest::{Piece, Place, ShortId, Sum};
 use crate::proto::list::LIST_ITEMS_MAX;
 use crate::proto::sketch::Sketch;
-use crate::proto::wire::{Outline, Range, WireError};
+use crate::proto::wire::{self, Outline, Range, WireError};
 
 /// The next action for the side of a session that sends messages of type `M`.
 #[derive(Debug)]
@@ -115,8 +115,8 @@ pub struct SessionLimits {
     pub ids_max: usize,
     /// The maximum size of the records in a frame. A single record may exceed it.
     pub records_bytes_max: usize,
-    /// Values of this size or larger are offered as outlines first if the peer may already have
-    /// them. At this size, an extra round trip is cheaper than the transfer.
+    /// Values of this size or larger are only outlined. The peer may already have them, and if not,
+    /// it fetches them in pieces after the small records.
     pub outlined_bytes_min: u64,
     /// The minimum record count for using sketches. Below it, cutting is just as cheap.
     pub sketched_min: u64,
@@ -140,6 +140,13 @@ impl SessionLimits {
         sketched_max: 1 << 17,
         blocks_max: 1 << 12,
     };
+
+    /// Returns how much of a frame an outline counts for. It is more than its size, so that a brief
+    /// contact is not spent on outlines alone.
+    pub(super) fn outline_bytes(&self, key_bytes: usize) -> usize {
+        let value_bytes = self.outlined_bytes_min.min(Self::STANDARD.outlined_bytes_min) / 4;
+        wire::record_bytes(key_bytes, value_bytes)
+    }
 
     /// Returns the block limit for dropping to a lower level when too many blocks differ.
     pub(super) fn finer_blocks_max(&self) -> usize {
@@ -167,8 +174,8 @@ pub enum SessionError<E> {
     /// This node's store cannot be read.
     #[error("cannot read the store: {0}")]
     Store(E),
-    /// The peer is catching up with another node. Try again later.
-    #[error("the peer is catching up with another node")]
+    /// Another session would move the same records. Try again later.
+    #[error("another session is under way")]
     Busy,
     /// The peer sent its records but is not accepting any. Try again later.
     #[error("the peer is not accepting records: {0}")]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -11,6 +12,7 @@ use super::replica::{
 };
 use crate::model::Key;
 use crate::model::member::Report;
+use crate::proto::context::Context;
 use crate::proto::digest::{Piece, ShortId, Sum};
 use crate::proto::list::LIST_ITEMS_MAX;
 use crate::proto::sketch::{Difference, SYMBOLS_MAX, Sketch};
@@ -29,13 +31,12 @@ const JOINED_MAX: usize = 8;
 ///
 /// Finish each [`Step`] before reading the next request. This backpressure stops a peer from
 /// exhausting memory.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Responder {
     /// A summary of the local store.
     pub report: Report,
-    /// Set while this node is catching up with another peer. New sessions that would transfer
-    /// records are turned away to avoid duplicates.
-    pub busy: bool,
+    /// The initiator's context at the start of the session.
+    pub seen: Arc<Context>,
     /// Limits on the size of each response.
     pub limits: SessionLimits,
 }
@@ -43,8 +44,8 @@ pub struct Responder {
 impl Responder {
     /// Answers one request without changing the store.
     ///
-    /// Once merged records are durable, send [`Response::Taken`], or [`Response::Accepted`] for
-    /// outlines. After [`Step::Done`], unite the contexts and send [`Response::Ended`].
+    /// Once merged records are durable, send [`Response::Taken`]. After [`Step::Done`], fetch the
+    /// values that are lacking, unite the contexts and send [`Response::Ended`].
     ///
     /// # Errors
     /// Fails if the request is invalid or the store cannot be read.
@@ -55,7 +56,6 @@ impl Responder {
     ) -> Fallible<Step<Response>, R> {
         let (report, limits) = (self.report, &self.limits);
         let answer = match request {
-            Request::Begin { root, .. } if self.busy && root != replica.root() => Response::Busy,
             Request::Begin { .. } => Response::Begun { report, root: replica.root() },
             Request::Cut(ranges) => {
                 check_ranges(ranges.len())?;
@@ -64,7 +64,8 @@ impl Responder {
             }
             Request::Want(wanted) => {
                 check_ranges(wanted.len())?;
-                Response::Given(give(replica, &wanted, limits)?)
+                let given = give(replica, &wanted, limits)?;
+                Response::Given(given.into_iter().map(|it| self.outline_seen(it)).collect())
             }
             Request::Sketch { level, symbols } => sketch_blocks(replica, level, symbols, limits)?,
             Request::WantSketched { ranges, sketch } => {
@@ -77,7 +78,7 @@ impl Responder {
             }
             Request::Offer(outlines) => return Ok(Step::ApplyOutlines(outlines)),
             Request::End { report } => return Ok(Step::Done(report)),
-            Request::Open(_) | Request::Sums(..) | Request::Runs(_) => {
+            Request::Open(_) | Request::Sums(..) | Request::Runs(_) | Request::Bulk(_) => {
                 return Err(SessionError::unexpected());
             }
         };
@@ -122,7 +123,17 @@ impl Responder {
         lacking: Vec<ShortId>,
     ) -> Fallible<Response, R> {
         let (given, rest) = read(replica, keys, &self.limits)?;
-        Ok(Response::Decoded { given, rest, lacking })
+        Ok(Response::Decoded { given: self.outline_seen(given), rest, lacking })
+    }
+
+    /// Leaves out the values that the initiator has seen, because it has almost certainly replaced
+    /// them.
+    fn outline_seen(&self, mut given: Given) -> Given {
+        let is_seen =
+            |it: &mut WireRecord| !it.body.is_empty() && self.seen.contains(it.header.dot);
+        let seen = given.records.extract_if(.., is_seen);
+        given.outlines.extend(seen.map(|record| (record.key, Some(record.header))));
+        given
     }
 }
 
@@ -252,10 +263,6 @@ fn give_range<R: Replica>(
     room: &mut usize,
     limits: &SessionLimits,
 ) -> Fallible<Given, R> {
-    // An initiator that lists no ids has no values to reuse, so it gets every record in full.
-    let outlined_bytes_min =
-        if wanted.ids.is_empty() { u64::MAX } else { limits.outlined_bytes_min };
-    let limits = &SessionLimits { outlined_bytes_min, ..*limits };
     let ids: BTreeSet<ShortId> = wanted.ids.iter().copied().collect();
     let (mut seen, mut keys, mut resume) = (BTreeSet::new(), Vec::new(), None);
     let range = &wanted.range;
@@ -266,9 +273,11 @@ fn give_range<R: Replica>(
         }
         let is_wanted = is_listed == (wanted.mode == Mode::Only);
         if is_wanted && resume.is_none() {
-            let stays = listed.bytes >= limits.outlined_bytes_min;
-            let value_bytes = if stays { 0 } else { listed.bytes };
-            let size = wire::record_bytes(listed.key.len(), value_bytes);
+            let size = if listed.bytes >= limits.outlined_bytes_min {
+                limits.outline_bytes(listed.key.len())
+            } else {
+                wire::record_bytes(listed.key.len(), listed.bytes)
+            };
             // Always include the first record of a frame to guarantee progress.
             if size <= *room || *room == limits.records_bytes_max {
                 *room = room.saturating_sub(size);
@@ -281,10 +290,7 @@ fn give_range<R: Replica>(
     };
     replica.list(&range.from, range.to.as_deref(), walk).map_err(SessionError::Store)?;
     let keys = keys.into_iter().collect::<Result<_, _>>()?;
-    let (mut given, rest) = read(replica, keys, limits)?;
-    if wanted.ids.is_empty() {
-        given.outlines.clear();
-    }
+    let (given, rest) = read(replica, keys, limits)?;
     // Keys are only left over if a record grew after it was listed.
     let grown = rest.first().map(|key| Bytes::copy_from_slice(key.as_bytes()));
     let resume = grown.or(resume);
@@ -316,7 +322,7 @@ fn read<R: Replica>(
         }
         let outline = replica.outline(&key, limits.outlined_bytes_min);
         if let Some(header) = outline.map_err(SessionError::Store)? {
-            bytes += wire::record_bytes(key.as_bytes().len(), 0);
+            bytes += limits.outline_bytes(key.as_bytes().len());
             outlines.push((key, Some(header)));
             continue;
         }

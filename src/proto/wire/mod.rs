@@ -3,15 +3,18 @@
 //! Decoding never panics and uses bounded memory. Golden tests guard against accidental format
 //! changes.
 
+pub mod bulk;
+
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use self::bulk::Bulk;
 use super::context::{Run, Sums};
 use super::digest::{ShortId, Sum};
 use super::list::{counted, list};
 use crate::model::member::Report;
-use crate::model::{Dot, Header, Key, Record, Timestamp};
+use crate::model::{Dot, Header, Key, Member, NodeId, Record, Timestamp};
 
 /// The maximum number of context runs per message.
 pub const RUNS_MAX: usize = 8192;
@@ -82,7 +85,7 @@ pub enum CutRange {
 pub struct Wanted {
     /// The range to search.
     pub range: Range,
-    /// The short ids that `mode` refers to. If this is empty, the response must not use outlines.
+    /// The short ids that `mode` refers to.
     #[serde(deserialize_with = "list")]
     pub ids: Vec<ShortId>,
     /// Whether `ids` lists the records to send or to skip.
@@ -122,8 +125,7 @@ pub enum Request {
     Open(Timestamp),
     /// The initiator's *high* and the sums of its context. Always the second request.
     Sums(Timestamp, Sums),
-    /// The next runs from the buckets whose sums differ. Repeats until both sides send fewer than
-    /// [`RUNS_MAX`].
+    /// Answers [`Response::Runs`].
     Runs(#[serde(deserialize_with = "list")] Vec<Run>),
     /// Begins comparing records.
     Begin {
@@ -162,16 +164,19 @@ pub enum Request {
     },
     /// Asks for the responder's records for these keys. Large values are returned as outlines.
     WantKeys(#[serde(deserialize_with = "list")] Vec<Key>),
+    /// Gets no response.
+    Bulk(Bulk),
 }
 
-/// A message from the responder. Each request gets exactly one, in order.
+/// A message from the responder. Unless noted, each request gets exactly one, in order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
     /// Answers [`Request::Open`].
     Opened(Timestamp),
     /// Answers [`Request::Sums`].
     Sums(Timestamp, Sums),
-    /// Answers [`Request::Runs`].
+    /// The next runs from the buckets whose sums differ. Follows [`Response::Sums`] unasked, and
+    /// repeats until both sides send fewer than [`RUNS_MAX`].
     Runs(#[serde(deserialize_with = "list")] Vec<Run>),
     /// Answers [`Request::Begin`].
     Begun {
@@ -184,24 +189,17 @@ pub enum Response {
     Pieces(#[serde(deserialize_with = "list")] Vec<CutRange>),
     /// Answers [`Request::Want`] with one entry per range, stopping early if the frame is full.
     Given(#[serde(deserialize_with = "list")] Vec<Given>),
-    /// Answers [`Request::Give`] once the records are durable.
+    /// Answers [`Request::Give`] or [`Request::Offer`] once the records are durable.
     Taken,
     /// Answers [`Request::End`].
     Ended(Report),
     /// Aborts the session with a human-readable error.
     Failed(String),
-    /// Rejects [`Request::Begin`] because the roots differ and the responder is already catching up
-    /// with another peer. A node in its initial sync may also reject [`Request::Give`].
+    /// Ends the session because another one would move the same records. Try again later.
     Busy,
     /// Rejects records in a [`Request::Give`] or [`Request::Offer`] because merging is paused
     /// for the given reason. Deletes among them may have been merged.
     Paused(String),
-    /// Answers [`Request::Offer`] once the usable outlines are durable.
-    Accepted {
-        /// The keys whose full records are needed.
-        #[serde(deserialize_with = "list")]
-        lacking: Vec<Key>,
-    },
     /// Answers [`Request::Sketch`] with an encoded [`Sketch`](crate::proto::sketch::Sketch).
     Sketched(Bytes),
     /// Answers [`Request::WantKeys`], or a [`Request::WantSketched`] that decoded successfully.
@@ -220,6 +218,8 @@ pub enum Response {
     Undecoded(u64),
     /// Stops the session at any point, but keeps the connection open.
     Refused(Stop),
+    /// Precedes the response.
+    Bulk(Bulk),
 }
 
 /// A safety check that stopped a session.
@@ -240,19 +240,58 @@ pub enum Push {
     Records {
         /// The sender's clock.
         now: Timestamp,
-        /// Puts and deletes.
+        /// The writes.
         #[serde(deserialize_with = "list")]
-        whole: Vec<WireRecord>,
-        /// Writes that only changed a value's lifetime. The receiver reuses the previous version's
-        /// value.
-        #[serde(deserialize_with = "list")]
-        touched: Vec<(Key, Header)>,
-        /// The writes that these replaced.
-        #[serde(deserialize_with = "list")]
-        replaced: Vec<Dot>,
+        records: Vec<Pushed>,
     },
     /// A summary of the sender's store.
     Report(Report),
+    /// Says whom the sender is connected to. The first one on a stream lists them all.
+    Links {
+        /// The shortest interval between heartbeats that the sender wants.
+        heartbeat_ms: u32,
+        /// The sender's `sync.metered`.
+        is_metered: bool,
+        /// What has changed since the previous one.
+        #[serde(deserialize_with = "list")]
+        changes: Vec<LinkChange>,
+    },
+    /// Makes the transport send an acknowledgement.
+    Heartbeat,
+}
+
+/// A write in a [`Push::Records`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pushed {
+    /// The record's key.
+    pub key: Key,
+    /// The record's metadata.
+    pub header: Header,
+    /// The value, or empty for a tombstone. `None` if it is large or the same as in the previous
+    /// version. A receiver that doesn't have it gets it in a session.
+    pub body: Option<Bytes>,
+    /// The write that this one replaced on its origin.
+    pub replaced: Option<Dot>,
+}
+
+impl Pushed {
+    /// Estimates the encoded size.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        record_bytes(self.key.as_bytes().len(), self.body.as_ref().map_or(0, Bytes::len) as u64)
+    }
+}
+
+/// An entry in a [`Push::Links`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LinkChange {
+    /// The sender is now connected to this member.
+    Connected(Member),
+    /// The sender no longer hears this member.
+    Lost(NodeId),
+    /// This member closed its connection because it was shutting down. The time is its
+    /// [`Member::started_at`], since another neighbour may already list its next process.
+    Stopped(NodeId, Timestamp),
 }
 
 /// The acknowledgement of a [`Push::Records`]. Acknowledgements are sent in order.

@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use proptest::prelude::*;
 use uuid::Uuid;
 
+use super::bulk::{SessionMessage, WantedValue};
 use super::*;
 use crate::model::{Ancestry, Content, ContentType, NodeId, Timestamp, Version};
 use crate::proto::list::{ITEMS_MAX, LIST_ITEMS_MAX};
@@ -31,13 +32,15 @@ fn sample() -> WireRecord {
     WireRecord { key, header, body: Bytes::from_static(b"{}") }
 }
 
-fn push(whole: Vec<WireRecord>) -> Push {
-    Push::Records {
-        now: Timestamp::saturating(9),
-        whole,
-        touched: Vec::new(),
-        replaced: Vec::new(),
-    }
+fn push(records: Vec<WireRecord>) -> Push {
+    let pushed = |WireRecord { key, header, body }| Pushed {
+        key,
+        header,
+        body: Some(body),
+        replaced: Some(Dot::new(5, 4)),
+    };
+    let records = records.into_iter().map(pushed).collect();
+    Push::Records { now: Timestamp::saturating(9), records }
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -50,32 +53,47 @@ fn hex(bytes: &[u8]) -> String {
 
 #[test]
 fn the_bytes_are_pinned() {
+    let id = NodeId::from_u128(7);
+    let changes = vec![LinkChange::Lost(id), LinkChange::Stopped(id, Timestamp::ZERO)];
+    let wanted = WantedValue { key: Key::parse("a").unwrap(), hash: [8; 32], offset: 5 };
     let pinned = [
         hex(&encode(&push(vec![sample()]))),
         hex(&encode(&Request::Cut(vec![(Range { from: Bytes::from_static(b"a"), to: None }, 3)]))),
         hex(&encode(&Response::Pieces(vec![CutRange::Ids(vec![[9; 8]])]))),
         hex(&encode(&Request::Offer(Vec::new()))),
-        hex(&encode(&Response::Accepted { lacking: Vec::new() })),
+        hex(&encode(&Response::Taken)),
         hex(&encode(&Request::Sketch { level: 1, symbols: 16 })),
         hex(&encode(&Request::WantKeys(Vec::new()))),
         hex(&encode(&Response::Undecoded(7))),
+        hex(&encode(&Push::Links { heartbeat_ms: 2000, is_metered: true, changes })),
+        hex(&encode(&Push::Heartbeat)),
+        hex(&encode(&Request::Bulk(Bulk::Part(Vec::new())))),
+        hex(&encode(&Request::Bulk(Bulk::Fetch(vec![wanted])))),
+        hex(&encode(&Response::Bulk(Bulk::Value { header: None, offset: 5 }))),
+        hex(&encode(&Response::Bulk(Bulk::Piece(Bytes::from_static(b"ab"))))),
     ];
     assert_eq!(pinned, GOLDEN, "this change breaks compatibility between releases");
 }
 
-const GOLDEN: [&str; 8] = [
+const GOLDEN: [&str; 14] = [
     "000901056170702f78fd00401e18240a0600fd0000a40731af0500000000000000000001234567\
      89abcdef050600000000000000000000000000000000070100000000000000000000000000000001010000\
      0000000000000000000000000007fd00401e18240a0600000001106170706c69636174696f6e2f6a\
-     736f6e026e46dd10defc9b56c29a6ec56b508c21f54c08192194e4df25bf36f0c9c3c279027b7d\
-     0000",
+     736f6e026e46dd10defc9b56c29a6ec56b508c21f54c08192194e4df25bf36f0c9c3c27901027b7d\
+     010504",
     "040101610003",
     "040101010909090909090909",
     "0800",
-    "0b00",
+    "06",
     "090110",
     "0b00",
-    "0e07",
+    "0d07",
+    "02fbd00701020100000000000000000000000000000007020000000000000000000000000000000700",
+    "03",
+    "0c0000",
+    "0c01010161080808080808080808080808080808080808080808080808080808080808080805",
+    "0f020005",
+    "0f03026162",
 ];
 
 #[test]
@@ -145,7 +163,52 @@ fn a_record_whose_body_does_not_match_its_hash_is_refused() {
     assert!(record.checked().is_err());
 }
 
+const PART_BYTES: usize = 2000;
+
+/// Splits a message, checks the sizes of the frames, and joins what they decode to.
+fn through_parts<M: SessionMessage>(mut message: M) -> M {
+    let mut records = Vec::new();
+    for part in bulk::split(&mut message, PART_BYTES) {
+        let Ok(Bulk::Part(part)) = decode(&encode(&part)) else { panic!("not a part") };
+        let (_last, others) = part.split_last().expect("peers refuse an empty part");
+        assert!(others.iter().map(|(_, record)| record.size()).sum::<usize>() < PART_BYTES);
+        records.extend(part);
+    }
+    let mut message: M = decode(&encode(&message)).unwrap();
+    let left: usize = message.records().into_iter().flatten().map(|record| record.size()).sum();
+    assert!(left <= PART_BYTES, "{left} bytes were left in the message");
+    bulk::join(&mut message, records).unwrap();
+    message
+}
+
+#[test]
+fn a_small_message_is_not_split_and_a_part_must_fit_its_message() {
+    let mut request = Request::Give(vec![sample(); 2]);
+    assert_eq!(bulk::split(&mut request, 2 * sample().size()), []);
+    assert!(bulk::join(&mut request, vec![(1, sample())]).is_err());
+    assert!(bulk::join(&mut Response::Taken, vec![(0, sample())]).is_err());
+}
+
 proptest! {
+    #[test]
+    fn a_message_is_joined_as_it_was_split(
+        sizes in proptest::collection::vec(proptest::collection::vec(0..3000_usize, 0..6), 1..5)
+    ) {
+        let record = |size: &usize| WireRecord { body: vec![7; *size].into(), ..sample() };
+        let given = |sizes: &Vec<usize>| Given {
+            records: sizes.iter().map(record).collect(),
+            outlines: vec![(sample().key, None)],
+            ..Given::default()
+        };
+        let request = Request::Give(given(&sizes[0]).records);
+        prop_assert_eq!(through_parts(request.clone()), request);
+        let decoded =
+            Response::Decoded { given: given(&sizes[0]), rest: Vec::new(), lacking: Vec::new() };
+        for response in [decoded, Response::Given(sizes.iter().map(given).collect())] {
+            prop_assert_eq!(through_parts(response.clone()), response);
+        }
+    }
+
     #[test]
     fn any_bytes_are_a_message_or_an_error(
         bytes in proptest::collection::vec(any::<u8>(), 0..300)
@@ -161,9 +224,9 @@ proptest! {
         if let Some(byte) = frame.get_mut(at) {
             *byte ^= with;
         }
-        if let Ok(Push::Records { whole: records, .. }) = decode::<Push>(&frame) {
-            for record in records {
-                let _ = record.checked();
+        if let Ok(Push::Records { records, .. }) = decode::<Push>(&frame) {
+            for Pushed { key, header, body, .. } in records {
+                let _ = WireRecord { key, header, body: body.unwrap_or_default() }.checked();
             }
         }
     }

@@ -16,7 +16,7 @@ use super::*;
 use crate::model::member::Report;
 use crate::model::{Dot, Prefix};
 use crate::proto::reconcile::{Initiator, Replica, Responder, SessionLimits, Step};
-use crate::proto::wire::{Request, Response};
+use crate::proto::wire::{Outline, Request, Response};
 
 const DRIFT: u64 = 6;
 const KEPT: u64 = 20;
@@ -77,12 +77,18 @@ type Fallible<T> = Result<T, Box<dyn std::error::Error>>;
 enum Message {
     Request(Request),
     Response(Response),
+    /// One side asks for the values that it lacks. The report is that of the postponed `End`.
+    Fetch(usize, Report),
+    /// The records that this side asked for, and the keys that no longer have one.
+    Values(usize, Report, Vec<(Key, Record)>, Vec<Outline>),
 }
 
 /// The initiator comes first in each pair.
 struct Session {
     ends: [usize; 2],
     sides: [Option<Exchange>; 2],
+    /// The keys whose values were outlined and have to be fetched.
+    lacking: [Vec<Key>; 2],
     initiator: Initiator,
     under_way: Option<Message>,
 }
@@ -284,8 +290,13 @@ impl World {
         let at_y =
             y.store.exchange(x.store.identity().node, &of_y, of_x.context, of_x.high).await?;
         let initiator = Initiator::new(self.limits, at_x.theirs());
-        let mut session =
-            Session { ends: [a, b], sides: [Some(at_x), Some(at_y)], initiator, under_way: None };
+        let mut session = Session {
+            ends: [a, b],
+            sides: [Some(at_x), Some(at_y)],
+            lacking: Default::default(),
+            initiator,
+            under_way: None,
+        };
         self.observe();
         for _ in 0..2 {
             self.step(&mut session).await?;
@@ -296,12 +307,34 @@ impl World {
     /// Returns whether the session has ended.
     async fn step(&self, session: &mut Session) -> Fallible<bool> {
         let [a, b] = session.ends.map(|n| &self.nodes[n].store);
-        let Session { sides: [at_a, at_b], initiator, under_way, .. } = session;
+        let Session { sides: [at_a, at_b], lacking, initiator, under_way, .. } = session;
         match under_way.take() {
+            Some(Message::Request(Request::End { report })) if !lacking[1].is_empty() => {
+                *under_way = Some(Message::Fetch(1, report));
+                return Ok(false);
+            }
+            Some(Message::Fetch(side, last)) => {
+                let (mut records, mut absent) = (Vec::new(), Vec::new());
+                for key in lacking[side].drain(..) {
+                    match Replica::record([b, a][side], &key)? {
+                        Some(record) => records.push((key, record)),
+                        None => absent.push((key, None)),
+                    }
+                }
+                *under_way = Some(Message::Values(side, last, records, absent));
+                return Ok(false);
+            }
+            Some(Message::Values(side, last, records, absent)) => {
+                let exchange = if side == 0 { at_a } else { at_b }.as_mut().unwrap();
+                exchange.apply(records, absent).await?;
+                let report = if side == 0 { report(exchange) } else { last };
+                *under_way = Some(Message::Request(Request::End { report }));
+                return Ok(false);
+            }
             Some(Message::Request(request)) => {
                 let side = at_b.as_mut().unwrap();
                 let responder =
-                    Responder { report: report(side), busy: false, limits: self.limits };
+                    Responder { report: report(side), seen: side.theirs(), limits: self.limits };
                 let response = match responder.respond(request, b)? {
                     Step::Send(response) => response,
                     Step::Done(theirs) => {
@@ -311,9 +344,10 @@ impl World {
                     Step::Apply(records) => {
                         side.apply(records, Vec::new()).await.map(|_| Response::Taken)?
                     }
-                    Step::ApplyOutlines(outlines) => Response::Accepted {
-                        lacking: side.apply(Vec::new(), outlines).await?.lacking,
-                    },
+                    Step::ApplyOutlines(outlines) => {
+                        lacking[1].extend(side.apply(Vec::new(), outlines).await?.lacking);
+                        Response::Taken
+                    }
                 };
                 if matches!(response, Response::Ended(_)) {
                     *at_b = None;
@@ -328,6 +362,10 @@ impl World {
             let (records, outlines) = match initiator.poll(a, report(at_a.as_ref().unwrap()))? {
                 Step::Apply(records) => (records, Vec::new()),
                 Step::ApplyOutlines(outlines) => (Vec::new(), outlines),
+                Step::Send(Request::End { report }) if !lacking[0].is_empty() => {
+                    *under_way = Some(Message::Fetch(0, report));
+                    return Ok(false);
+                }
                 Step::Send(request) => {
                     *under_way = Some(Message::Request(request));
                     return Ok(false);
@@ -339,7 +377,7 @@ impl World {
             };
             let applied = at_a.as_mut().unwrap().apply(records, outlines).await?;
             initiator.tell_absent(&applied.absent);
-            initiator.lack(applied.lacking);
+            lacking[0].extend(applied.lacking);
         }
     }
 

@@ -11,9 +11,10 @@ use kvs::peer::{Counters, FRAME_BYTES_MAX, Stream, decode_member, encode_member}
 use kvs::proto::context::{Context, Run};
 use kvs::proto::digest::Sum;
 use kvs::proto::sketch::Sketch;
+use kvs::proto::wire::bulk::{self, Bulk, SessionMessage, WantedValue};
 use kvs::proto::wire::{
-    self, Child, CutRange, Given, Mode, Outline, Push, Range, Request, Response, Stop, Wanted,
-    WireRecord,
+    self, Child, CutRange, Given, LinkChange, Mode, Outline, Push, Pushed, Range, Request,
+    Response, Stop, Wanted, WireRecord,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -139,10 +140,18 @@ fn stream(script: &mut Script<'_>) {
 // --- frames --------------------------------------------------------------------------------------
 
 fn decode_all(message: &[u8]) {
-    if let Some(Push::Records { whole: records, .. }) = decode::<Push>(message) {
-        records.into_iter().for_each(check);
+    if let Some(Push::Records { records, .. }) = decode::<Push>(message) {
+        for Pushed { key, header, body, .. } in records {
+            check(WireRecord { key, header, body: body.unwrap_or_default() });
+        }
     }
-    match decode::<Request>(message) {
+    match decode::<Request>(message).inspect(check_parts) {
+        Some(Request::Bulk(Bulk::Part(records))) => {
+            let fits = records.iter().all(|(list, _)| *list == 0);
+            let mut request = Request::Give(Vec::new());
+            assert_eq!(bulk::join(&mut request, records).is_ok(), fits);
+            request.records().into_iter().flat_map(std::mem::take).for_each(check);
+        }
         Some(Request::Give(records)) => records.into_iter().for_each(check),
         Some(Request::Sums(_, sums)) => {
             let mut rebuilt = context().shared(&sums);
@@ -155,7 +164,7 @@ fn decode_all(message: &[u8]) {
         }
         _ => {}
     }
-    let given = match decode::<Response>(message) {
+    let given = match decode::<Response>(message).inspect(check_parts) {
         Some(Response::Given(given)) => given,
         Some(Response::Decoded { given, .. }) => vec![given],
         _ => Vec::new(),
@@ -178,6 +187,19 @@ where
     again.push(0);
     assert!(wire::decode::<T>(&again).is_err(), "something follows it");
     Some(message)
+}
+
+/// A message that is split into parts must be joined as it was.
+fn check_parts<M: SessionMessage + Clone + PartialEq + Debug>(message: &M) {
+    let mut rest = message.clone();
+    let mut records = Vec::new();
+    for part in bulk::split(&mut rest, 1) {
+        let Bulk::Part(part) = part else { panic!("{part:?} is not a part") };
+        assert_eq!(part.len(), 1, "each record fills a part");
+        records.extend(part);
+    }
+    assert_eq!(bulk::join(&mut rest, records), Ok(()));
+    assert_eq!(&rest, message);
 }
 
 /// If a record passes validation, its header must match its body.
@@ -261,10 +283,39 @@ fn responses() -> Vec<Response> {
         Response::Failed("why".to_owned()),
         Response::Busy,
         Response::Paused("why".to_owned()),
-        Response::Accepted { lacking: vec![outline().0] },
         Response::Sketched(sketch()),
         Response::Decoded { given, rest: vec![outline().0], lacking: vec![[8; 8]] },
         Response::Undecoded(300),
+    ]
+}
+
+fn bulks() -> [Bulk; 4] {
+    let (key, header) = outline();
+    [
+        Bulk::Part(vec![(0, record::sample(b"{}")), (0, record::sample(&[7; 40]))]),
+        Bulk::Fetch(vec![WantedValue { key, hash: [4; 32], offset: 1 << 14 }]),
+        Bulk::Value { header, offset: 1 << 14 },
+        Bulk::Piece(Bytes::from_static(&[7; 40])),
+    ]
+}
+
+fn pushed(WireRecord { key, header, body }: WireRecord) -> Pushed {
+    Pushed { key, header, body: Some(body), replaced: Some(Dot::new(7, 2)) }
+}
+
+fn pushes() -> [Push; 4] {
+    let outlined = Pushed { body: None, replaced: None, ..pushed(record::sample(&[7; 40])) };
+    let id = member().id;
+    let changes = vec![
+        LinkChange::Connected(member()),
+        LinkChange::Lost(id),
+        LinkChange::Stopped(id, Timestamp::ZERO),
+    ];
+    [
+        Push::Records { now: NOW, records: vec![pushed(record::sample(b"{}")), outlined] },
+        Push::Report(super::session::report(2)),
+        Push::Links { heartbeat_ms: 2000, is_metered: true, changes },
+        Push::Heartbeat,
     ]
 }
 
@@ -290,17 +341,12 @@ pub fn member() -> Member {
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
-    let push = |whole| Push::Records {
-        now: NOW,
-        whole,
-        touched: Vec::new(),
-        replaced: vec![Dot::new(7, 2)],
-    };
-    let pushes = [push(vec![record::sample(b"{}")]), Push::Report(super::session::report(2))];
-    let mut frames: Vec<Vec<u8>> = pushes.iter().map(wire::encode).collect();
+    let mut frames: Vec<Vec<u8>> = pushes().iter().map(wire::encode).collect();
     frames.extend(requests().iter().map(wire::encode));
     frames.extend(responses().iter().map(wire::encode));
-    let large = push(vec![record::sample(&[7; 2000]); 3]);
+    frames.extend(bulks().map(Request::Bulk).iter().map(wire::encode));
+    frames.extend(bulks().map(Response::Bulk).iter().map(wire::encode));
+    let large = Push::Records { now: NOW, records: vec![pushed(record::sample(&[7; 2000])); 3] };
     frames.push(wire::encode(&large));
     let mut seeds: Vec<_> = frames.iter().map(|frame| [&[MESSAGE], &**frame].concat()).collect();
     let length = |frame: &[u8]| u32::try_from(frame.len()).expect("short").to_le_bytes();
@@ -318,7 +364,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         Pen::default().byte(REPEATED).bytes(head).bytes(unit).number(3, 700).done()
     };
     seeds.push(repeated(&[4, 1, 1, 0xfb, 0xbc, 2], &[9; 8]));
-    seeds.push(repeated(&[0, 9, 0xfb, 0xbc, 2], &wire::encode(&record::sample(b"{}"))));
+    seeds.push(repeated(&[0, 9, 0xfb, 0xbc, 2], &wire::encode(&pushed(record::sample(b"{}")))));
     // Long lists of two- or three-byte items, such as ranges.
     let many = |variant: u8, unit: &[u8]| {
         let head = [variant, 0xfc, 0xff, 0xff, 0xff, 0];
@@ -326,6 +372,10 @@ pub fn seeds() -> Vec<Vec<u8>> {
     };
     seeds.extend([many(4, &[0, 0, 1]), many(4, &[1, 0]), many(5, &[0, 0, 0, 0])]);
     seeds.extend([many(5, &[0, 0, 0]), many(6, &wire::encode(&record::sample(b"")))]);
+    // A list of links that are lost.
+    let links = [2, 0, 0, 0xfc, 0xff, 0xff, 0xff, 0];
+    let lost = wire::encode(&LinkChange::Lost(member().id));
+    seeds.push(Pen::default().byte(REPEATED).bytes(&links).bytes(&lost).number(3, 50_000).done());
     let hello = encode_member(&member()).expect("a sane member");
     seeds.push([&[HELLO], &*hello].concat());
     seeds

@@ -1,12 +1,13 @@
 //! Fuzzes membership with anything an attacker who has the gossip key could send.
 //!
 //! Three state machines form an in-memory cluster. One of them also receives mutated datagrams and
-//! well-formed lies about other members.
+//! well-formed lies about other members, in gossip, in answers to its knocks and as routes.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use kvs::model::member::Route;
 use kvs::model::{Member, MemberState, NodeId, Timestamp};
 use kvs::proto::membership::{DATAGRAM_BYTES_MAX, MEMBERS_MAX, Membership, MembershipError};
 use rand::SeedableRng;
@@ -22,8 +23,18 @@ const QUEUE_MAX: usize = 64;
 /// Bounds the traffic that one datagram can trigger. A node may tell three members that they are
 /// down, reply and announce itself.
 const ANSWERS_MAX: usize = 16;
+/// It may also knock at this many members that it has just heard of.
+const KNOCKS_MAX: usize = 16;
+/// The number of members that lies are about.
+const LIED_ABOUT: u8 = 16;
 
 // --- a copy of the membership wire format --------------------------------------------------------
+
+const KNOCK: u8 = 3;
+const ANSWER: u8 = 4;
+const KNOCK_BYTES: usize = 201;
+
+type Nonce = [u8; 8];
 
 #[derive(Clone, Serialize)]
 struct Identity {
@@ -100,7 +111,10 @@ fn member(number: u16) -> Member {
 struct World {
     nodes: Vec<Membership>,
     now: Duration,
-    under_way: VecDeque<(usize, Vec<u8>)>,
+    /// The sender, receiver and payload of each datagram.
+    under_way: VecDeque<(usize, usize, Vec<u8>)>,
+    /// The nonce in the latest knock of the attacked node.
+    nonce: Nonce,
     /// The datagrams sent to the attacked node.
     heard: Vec<Vec<u8>>,
     trace: u64,
@@ -116,53 +130,78 @@ impl World {
         let nodes = (0..3).map(node).collect();
         let now = Duration::ZERO;
         let under_way = VecDeque::new();
-        let mut world = Self { nodes, now, under_way, heard: Vec::new(), trace: 0 };
+        let mut world = Self { nodes, now, under_way, nonce: [0; 8], heard: Vec::new(), trace: 0 };
         for n in 1..NODES {
-            world.nodes[n].announce(now, member(0).gossip);
+            world.nodes[n].knock(now, member(0).gossip);
             world.drain(n);
         }
         world
     }
 
-    /// Drains the output of node `n` and returns its size in bytes.
-    fn drain(&mut self, n: usize) -> usize {
-        let mut sent = 0;
-        while let Some((to, bytes)) = self.nodes[n].poll_output() {
-            sent += 1;
-            assert!(bytes.len() <= DATAGRAM_BYTES_MAX, "{} bytes", bytes.len());
-            assert!(to.port() != 0 && !to.ip().is_unspecified(), "sent to {to}");
-            for byte in to.to_string().bytes().chain(bytes.iter().copied()) {
-                self.trace = self.trace.rotate_left(5) ^ u64::from(byte);
-                self.trace = self.trace.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-            }
-            let known = (0..3).find(|n| member(*n).gossip == to);
-            let Some(target) = known.map(usize::from) else { continue };
-            if target == 0 && self.heard.len() < QUEUE_MAX {
-                self.heard.push(bytes.clone());
-            }
-            if self.under_way.len() < QUEUE_MAX {
-                self.under_way.push_back((target, bytes));
-            }
+    /// Drains the output of node `n`. Returns the numbers of knocks and of other datagrams.
+    fn drain(&mut self, n: usize) -> (usize, usize) {
+        while let Some(found) = self.nodes[n].poll_found() {
+            assert!(found.member.check().is_ok(), "{found:?}");
         }
-        sent
+        let (mut knocks, mut others) = (0, 0);
+        while let Some((to, bytes)) = self.nodes[n].poll_output() {
+            if let [KNOCK, rest @ ..] = &*bytes {
+                knocks += 1;
+                if n == 0 {
+                    self.nonce = *rest.first_chunk().expect("a nonce");
+                }
+            } else {
+                others += 1;
+            }
+            self.send(n, to, bytes);
+        }
+        (knocks, others)
     }
 
-    fn deliver(&mut self, to: usize, bytes: &[u8]) {
+    fn send(&mut self, from: usize, to: SocketAddr, bytes: Vec<u8>) {
+        assert!(bytes.len() <= DATAGRAM_BYTES_MAX, "{} bytes", bytes.len());
+        assert!(to.port() != 0 && !to.ip().is_unspecified(), "sent to {to}");
+        for byte in to.to_string().bytes().chain(bytes.iter().copied()) {
+            self.trace = self.trace.rotate_left(5) ^ u64::from(byte);
+            self.trace = self.trace.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        }
+        let known = (0..3).find(|n| member(*n).gossip == to);
+        let Some(target) = known.map(usize::from) else { return };
+        if target == 0 && self.heard.len() < QUEUE_MAX {
+            self.heard.push(bytes.clone());
+        }
+        if self.under_way.len() < QUEUE_MAX {
+            self.under_way.push_back((from, target, bytes));
+        }
+    }
+
+    /// Delivers a datagram to the attacked node, with the source address of another.
+    fn attack(&mut self, bytes: &[u8]) {
+        self.deliver(1, 0, bytes);
+    }
+
+    fn deliver(&mut self, from: usize, to: usize, bytes: &[u8]) {
         let before = self.nodes[to].incarnation();
         match self.nodes[to].handle_datagram(self.now, bytes) {
             Err(error @ MembershipError::Internal) => panic!("{error}"),
             Err(MembershipError::Oversized) => assert!(bytes.len() > DATAGRAM_BYTES_MAX),
-            Ok(()) | Err(_) => {}
+            Ok(Some(reply)) => {
+                assert!(reply.len() <= bytes.len(), "a reply must not amplify");
+                assert_eq!(self.nodes[to].handle_datagram(self.now, bytes), Ok(None), "a replay");
+                self.send(to, member(from as u16).gossip, reply);
+            }
+            Ok(None) | Err(_) => {}
         }
         assert!(self.nodes[to].incarnation() >= before, "an incarnation never falls");
-        let sent = self.drain(to);
-        assert!(sent <= ANSWERS_MAX, "{sent} datagrams for one");
+        let (knocks, others) = self.drain(to);
+        assert!(knocks <= KNOCKS_MAX, "{knocks} knocks for one datagram");
+        assert!(others <= ANSWERS_MAX, "{others} datagrams for one");
     }
 
     fn deliver_all(&mut self) {
         for _ in 0..QUEUE_MAX {
-            let Some((to, bytes)) = self.under_way.pop_front() else { break };
-            self.deliver(to, &bytes);
+            let Some((from, to, bytes)) = self.under_way.pop_front() else { break };
+            self.deliver(from, to, &bytes);
         }
     }
 
@@ -185,7 +224,9 @@ impl World {
         for (n, node) in (0..).zip(&self.nodes) {
             node.check_invariants();
             let members = node.members();
-            assert!(members.len() <= MEMBERS_MAX + 1, "{} members", members.len());
+            // Members that only answers or routes have named do not count against gossip's limit.
+            let most = MEMBERS_MAX + usize::from(LIED_ABOUT);
+            assert!(members.len() <= most, "{} members", members.len());
             assert!(members.is_sorted_by(|(a, _), (b, _)| a.id < b.id), "one member, one entry");
             let me = members.iter().find(|(m, _)| m.id == member(n).id);
             assert_eq!(me, Some(&(member(n), MemberState::Alive)), "a node knows itself");
@@ -204,7 +245,7 @@ impl World {
         self.drain(0);
         let heard = std::mem::take(&mut self.heard);
         for bytes in &heard {
-            assert_eq!(self.nodes[0].handle_datagram(self.now, bytes), Ok(()));
+            assert_eq!(self.nodes[0].handle_datagram(self.now, bytes), Ok(None));
         }
         assert_eq!(self.nodes[0].next_timeout(), None);
         assert_eq!(self.nodes[0].poll_output(), None);
@@ -215,8 +256,9 @@ impl World {
 
 fn who(script: &mut Script<'_>, world: &World) -> Identity {
     let number = script.byte();
-    let mut member = member(u16::from(number % 16));
-    let current = world.nodes.get(usize::from(number % 16)).map_or(100, Membership::incarnation);
+    let mut member = member(u16::from(number % LIED_ABOUT));
+    let current =
+        world.nodes.get(usize::from(number % LIED_ABOUT)).map_or(100, Membership::incarnation);
     let bump = match script.byte() % 8 {
         0 => 0,
         1..=3 => current,
@@ -281,6 +323,38 @@ fn lie(script: &mut Script<'_>, world: &World) -> Vec<u8> {
     datagram(&Header { src, src_incarnation, dst, message }, &updates)
 }
 
+/// Sends a knock of about the right size, answers the latest knock, or replaces the routes.
+fn knock_or_route(script: &mut Script<'_>, world: &mut World) {
+    match script.byte() % 3 {
+        0 => {
+            let mut knock = vec![KNOCK, script.byte()];
+            knock.resize(script.pick(&[KNOCK_BYTES, KNOCK_BYTES - 1, KNOCK_BYTES + 1, 9]), 0);
+            world.attack(&knock);
+        }
+        1 => {
+            world.nodes[0].knock(world.now, member(script.byte().into()).gossip);
+            world.drain(0);
+            let Identity { member, stage, .. } = who(script, world);
+            let answer = encoded(&(ANSWER, world.nonce, member, matches!(stage, Stage::Syncing)));
+            world.attack(&answer);
+            // An error is as good as ignoring it.
+            let _ = world.nodes[0].handle_datagram(world.now, &answer);
+            assert_eq!(world.nodes[0].poll_found(), None, "an answer counts only once");
+            world.drain(0);
+        }
+        _ => {
+            let routes = [Route::Direct, Route::Via(member(1).id), Route::Stopped];
+            let routes = (0..script.byte() % 4).map(|_| {
+                let member = who(script, world).member;
+                (member.id, (member, script.pick(&routes)))
+            });
+            let routes = routes.collect();
+            world.nodes[0].set_routes(world.now, &routes);
+            world.drain(0);
+        }
+    }
+}
+
 /// Announces many unknown members at once.
 fn crowd(script: &mut Script<'_>, world: &mut World) {
     let (first, packets) = (16 + script.number(2) % 40_000, script.byte() % 64);
@@ -306,7 +380,7 @@ fn crowd(script: &mut Script<'_>, world: &mut World) {
             message: Message::Gossip,
         };
         let updates: Vec<Update> = (0..8).map(update).collect();
-        world.deliver(0, &datagram(&header, &updates));
+        world.attack(&datagram(&header, &updates));
     }
 }
 
@@ -341,16 +415,17 @@ fn play(data: &[u8]) -> u64 {
             2 => world.under_way.clear(),
             3 => {
                 let bytes = changed(&mut script, &world);
-                world.deliver(0, &bytes);
+                world.attack(&bytes);
             }
             4 => {
                 let bytes = script.bytes();
-                world.deliver(0, bytes);
+                world.attack(bytes);
             }
             5 if script.byte() >= 240 => crowd(&mut script, &mut world),
+            7 => knock_or_route(&mut script, &mut world),
             _ => {
                 let bytes = lie(&mut script, &world);
-                world.deliver(0, &bytes);
+                world.attack(&bytes);
             }
         }
         world.check();
@@ -381,6 +456,14 @@ pub fn seeds() -> Vec<Vec<u8>> {
     seeds.extend([2, 3, 4, 5].map(about));
     seeds.extend([news(1, 1), news(1, 2), news(4, 2), news(5, 0)]);
     seeds.push(after(from_1(met()).byte(9).byte(0).number(8, 5000).byte(0)));
+    // A knock and its replay, an answer from a stranger, and each kind of route and its loss.
+    let knock = |pen: Pen| pen.byte(7).byte(0).byte(5).byte(0);
+    seeds.push(after(knock(knock(met()))));
+    seeds.push(after(met().byte(7).byte(1).byte(9).byte(9).byte(1).byte(0).byte(0)));
+    for route in [0, 1, 2] {
+        let routed = met().byte(7).byte(2).byte(1).byte(1).byte(1).byte(0).byte(0).byte(route);
+        seeds.push(after(routed.byte(0).byte(250).byte(7).byte(2).byte(0)));
+    }
     // Exceed the member limit.
     let crowds = (0..4).map(|n| 500 * n);
     let crowds = crowds.fold(met(), |pen, first| pen.byte(5).byte(255).number(2, first).byte(60));

@@ -13,6 +13,7 @@ use kvs::model::{Ancestry, Content, Dot, Header, Key, NodeId, Record, Timestamp}
 use kvs::proto::digest::Sum;
 use kvs::proto::reconcile::{Initiator, Replica, Responder, SessionError, SessionLimits, Step};
 use kvs::proto::sketch::Sketch;
+use kvs::proto::wire::bulk::Bulk;
 use kvs::proto::wire::{
     self, Child, CutRange, FRAME_BYTES_MAX, Given, Mode, Outline, Range, Request, Response, Wanted,
     WireRecord,
@@ -102,11 +103,12 @@ impl Side {
         opening.expect("memory does not fail").expect("the clocks agree")
     }
 
-    async fn exchange(&self, own: &Opening, theirs: &Opening) -> Exchange {
+    async fn exchange(&self, own: &Opening, theirs: &Opening) -> Merging {
         // The guard postpones removals, which can take a second session.
         self.store.allow_letting_go();
         let (peer, context) = (NodeId::from_u128(9), theirs.context.clone());
-        self.store.exchange(peer, own, context, theirs.high).await.expect("memory does not fail")
+        let exchange = self.store.exchange(peer, own, context, theirs.high).await;
+        Merging { exchange: exchange.expect("memory does not fail"), lacking: Vec::new() }
     }
 
     fn header(&self, number: usize) -> Option<Header> {
@@ -159,13 +161,32 @@ pub fn report(records: u64) -> Report {
     Report { fingerprint: [7; 32], records, now: Timestamp::saturating(5), ..Report::default() }
 }
 
-async fn merge(
-    side: &mut Exchange,
-    records: Vec<(Key, Record)>,
-    outlines: Vec<Outline>,
-) -> Applied {
-    assert!(records.iter().all(|(_, record)| record.is_whole()), "only authentic records merge");
-    side.apply(records, outlines).await.expect("memory does not fail")
+/// One side of a running session.
+struct Merging {
+    exchange: Exchange,
+    /// The keys whose values were outlined and have to be fetched.
+    lacking: Vec<Key>,
+}
+
+impl Merging {
+    async fn merge(&mut self, records: Vec<(Key, Record)>, outlines: Vec<Outline>) -> Applied {
+        assert!(records.iter().all(|(_, it)| it.is_whole()), "only authentic records merge");
+        let applied = self.exchange.apply(records, outlines).await.expect("memory does not fail");
+        self.lacking.extend(applied.lacking.iter().cloned());
+        applied
+    }
+
+    /// Merges whatever the other side now has for the keys that are lacking.
+    async fn fetch(&mut self, from: &Side) {
+        let (mut records, mut absent) = (Vec::new(), Vec::new());
+        for key in self.lacking.drain(..) {
+            match Replica::record(&from.store, &key).expect("readable") {
+                Some(record) => records.push((key, record)),
+                None => absent.push((key, None)),
+            }
+        }
+        self.merge(records, absent).await;
+    }
 }
 
 fn key(number: usize) -> Key {
@@ -264,29 +285,31 @@ impl Session<'_> {
         let (first, second) = (self.initiator.open().await, self.responder.open().await);
         let mut ours = self.initiator.exchange(&first, &second).await;
         let mut theirs = self.responder.exchange(&second, &first).await;
-        let mut initiator = Initiator::new(self.initiator_limits, ours.theirs());
+        let mut initiator = Initiator::new(self.initiator_limits, ours.exchange.theirs());
         loop {
             let step = initiator.poll(&self.initiator.store, self.initiator.report());
             let mut request = match step {
                 Ok(Step::Apply(records)) => {
-                    initiator.tell_absent(&merge(&mut ours, records, Vec::new()).await.absent);
+                    initiator.tell_absent(&ours.merge(records, Vec::new()).await.absent);
                     continue;
                 }
                 Ok(Step::ApplyOutlines(outlines)) => {
-                    let applied = merge(&mut ours, Vec::new(), outlines).await;
+                    let applied = ours.merge(Vec::new(), outlines).await;
                     initiator.tell_absent(&applied.absent);
-                    initiator.lack(applied.lacking);
                     continue;
                 }
                 Ok(Step::Done(_)) => {
                     for mut side in [ours, theirs] {
-                        side.finish(0).await.expect("memory does not fail");
+                        side.exchange.finish(0).await.expect("memory does not fail");
                     }
                     return End::Done;
                 }
                 Ok(Step::Send(request)) => request,
                 Err(error) => return refused(&error),
             };
+            if matches!(request, Request::End { .. }) {
+                ours.fetch(self.responder).await;
+            }
             let rounds = initiator.tally().rounds;
             let most = HONEST_ROUNDS_MAX + CHANGED_ROUNDS_MAX;
             assert!(rounds <= most, "the session does not end");
@@ -310,22 +333,25 @@ impl Session<'_> {
         }
     }
 
-    async fn answer(&self, side: &mut Exchange, request: Request) -> Option<Response> {
+    async fn answer(&self, side: &mut Merging, request: Request) -> Option<Response> {
         let responder = Responder {
             report: self.responder.report(),
-            busy: false,
+            seen: side.exchange.theirs(),
             limits: self.responder_limits,
         };
         match responder.respond(request, &self.responder.store) {
             Ok(Step::Send(response)) => Some(response),
-            Ok(Step::Done(_)) => Some(Response::Ended(self.responder.report())),
+            Ok(Step::Done(_)) => {
+                side.fetch(self.initiator).await;
+                Some(Response::Ended(self.responder.report()))
+            }
             Ok(Step::Apply(records)) => {
-                merge(side, records, Vec::new()).await;
+                side.merge(records, Vec::new()).await;
                 Some(Response::Taken)
             }
             Ok(Step::ApplyOutlines(outlines)) => {
-                let Applied { lacking, .. } = merge(side, Vec::new(), outlines).await;
-                Some(Response::Accepted { lacking })
+                side.merge(Vec::new(), outlines).await;
+                Some(Response::Taken)
             }
             Err(error) => {
                 refused(&error);
@@ -523,10 +549,7 @@ fn change_response(script: &mut Script<'_>, response: &mut Response) {
                     };
                     Response::Given((0..script.byte() % 4).map(|_| any(script)).collect())
                 }
-                9 => {
-                    let lacking = outlines(script).into_iter().map(|(key, _)| key).collect();
-                    Response::Accepted { lacking }
-                }
+                9 => Response::Bulk(Bulk::Part(vec![(script.byte().into(), any_record(script))])),
                 10 => Response::Sketched(any_sketch(script)),
                 11 => Response::Undecoded(script.number(8)),
                 12 => Response::Decoded {
@@ -561,7 +584,6 @@ fn change_response(script: &mut Script<'_>, response: &mut Response) {
                 _ => change_given(script, &mut given[at]),
             }
         }
-        (_, Response::Accepted { lacking, .. }) => drop(lacking.pop()),
         (7, Response::Decoded { rest, .. }) => *rest = keys(script),
         (6, Response::Decoded { lacking, .. }) => lacking.extend(ids(script)),
         (_, Response::Decoded { given, .. }) => change_given(script, given),

@@ -44,7 +44,7 @@ async fn an_invalid_configuration() {
         ("gossip.probe_period", "1y".into(), ["probe_period", "1y", "duration"]),
         ("gossip.probe_period", "1ms".into(), ["gossip.probe_period", "50ms", "range"]),
         ("gossip.seeds", vec!["host".to_owned()].into(), ["gossip.seeds", "host:port", "`host`"]),
-        ("gossip.listen", "0.0.0.0:0".into(), ["gossip.advertise", "missing", "listen"]),
+        ("gossip.advertise", "0.0.0.0:1".into(), ["gossip.advertise", "wildcard", "specific"]),
         ("limits.value_bytes_max", 0.into(), ["limits.value_bytes_max", "0", "16777216"]),
         ("storage.durability", "never".into(), ["durability", "never", "sync"]),
         ("node.name", "a b".into(), ["node.name", "63", "letters"]),

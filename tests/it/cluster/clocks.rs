@@ -109,9 +109,7 @@ async fn a_node_whose_clock_disagrees_with_most_is_not_ready_and_says_why() {
         let readable = off.client.get("/health/readable").await.expect(200).json();
         assert_eq!(readable["unready"]["code"], "syncing");
         let shown = off.client.cluster().await;
-        // The number of seconds can differ from one measurement to the next.
-        let error = text(&shown["node"]["clock_error"]);
-        assert!(error.contains(way) && error.contains("2 of its 2 live peers"), "{error}");
+        assert_eq!(text(&shown["node"]["clock_error"]), detail);
         assert!(status(off).contains("not ready        this node's clock is"));
         off.logs(&["WARN", "not ready", way]).await;
         eventually(SOON, "the metrics show it", async || {
@@ -473,7 +471,7 @@ async fn timestamps_just_below_2201_stop_nothing_show_in_the_status_and_can_be_r
         if in_record {
             let mut record = record("late", b"x");
             record.header.version.timestamp = late;
-            peer.send_push(&push(vec![record], Vec::new())).await.expect("an answer");
+            peer.send_push(&push(vec![record])).await.expect("an answer");
         } else {
             let now = Clock::system().now();
             let report = Report {

@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 
 use kvs::clock::Clock;
 use kvs::model::Dot;
+use kvs::proto::wire::{Push, Pushed};
 use kvs::store::engine::{Changes, Engine, Family};
 use kvs::store::rocks::{DATABASE_DIR, Rocks};
 use rand::RngExt;
@@ -14,7 +15,7 @@ use serde_json::{Value, json};
 use crate::support::client::text;
 use crate::support::command::kvs;
 use crate::support::node::copy_directory;
-use crate::support::peer::{Peer, push, record};
+use crate::support::peer::{Peer, pushed, record};
 use crate::support::{Cluster, Node, SOON, Site, ensure, eventually};
 
 const DELETED: usize = 1_000;
@@ -192,7 +193,11 @@ async fn with_50_000_actors_an_opening_between_two_busy_nodes_stays_below_20_kb(
     let dots: Vec<_> = (0..50_000).map(|_| Dot::new(rng.random(), 1)).collect();
     let peer = Peer::connect(&cluster.site, "n9", &cluster.nodes[0]).await;
     for (n, replaced) in dots.chunks(1_000).enumerate() {
-        peer.send_push(&push(vec![record(&format!("old/{n}"), b"x")], replaced.to_vec())).await;
+        // Each copy of the record names another write that it replaced.
+        let record = pushed(record(&format!("old/{n}"), b"x"));
+        let copy = |dot: &Dot| Pushed { replaced: Some(*dot), ..record.clone() };
+        let records = replaced.iter().map(copy).collect();
+        peer.send_push(&Push::Records { now: Clock::system().now(), records }).await;
         cluster.nodes[0].reads(&format!("/kv/old/{n}"), "x").await;
     }
     cluster.synced().await;

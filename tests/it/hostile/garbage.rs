@@ -19,7 +19,7 @@ use tokio::net::{TcpStream, UdpSocket};
 
 use crate::api::values::noise;
 use crate::support::impostor::Impostor;
-use crate::support::peer::{Peer, framed, opening, push, record, secret};
+use crate::support::peer::{Peer, framed, opening, push, pushed, record, secret};
 use crate::support::{Cluster, Node, SOON, Site, client::text, ensure, eventually, raw};
 
 /// Checks that the cluster still serves and converges, and that its data has not changed.
@@ -241,7 +241,7 @@ async fn a_stolen_certificate_alone_tells_and_changes_nothing() {
     let fingerprint = node.client.fingerprint().await;
     let refusals = async || refused(node, "secret").await;
     let wrong = Site::clustered();
-    let push = push(vec![record("stolen", b"x")], Vec::new());
+    let push = push(vec![record("stolen", b"x")]);
     let hello = Peer::dial(site, "n9", node).await.expect("the certificate is good");
     let hello = hello.proof(&secret(&wrong));
     let attempts = [
@@ -309,7 +309,7 @@ async fn a_node_starts_and_writes_again_whatever_a_peer_has_told_it() {
     assert!(matches!(answers.last(), Some(Response::Ended(_))));
     let mut last = record("last", b"x");
     last.header.version.timestamp = Timestamp::MAX;
-    assert_eq!(peer.send_push(&push(vec![last], Vec::new())).await, None);
+    assert_eq!(peer.send_push(&push(vec![last])).await, None);
     cluster.synced().await;
     for at in 0..2 {
         cluster.replace(at, Node::kill_and_restart).await;
@@ -322,7 +322,7 @@ async fn frames_that_are_cut_or_too_long_end_their_stream_and_nothing_else() {
     let cluster = pair().await;
     let (node, site) = (&cluster.nodes[0], &cluster.site);
     let peer = Peer::connect(site, "n9", node).await;
-    let whole = framed(&wire::encode(&push(vec![record("cut", b"x")], Vec::new())));
+    let whole = framed(&wire::encode(&push(vec![record("cut", b"x")])));
     for kind in ["push", "session"] {
         let open = async || match kind {
             "push" => peer.open_push().await,
@@ -462,10 +462,9 @@ async fn a_peer_whose_clock_is_far_ahead_gets_no_record_in_and_drags_no_timestam
     let node = &cluster.nodes[0];
     let peer = Peer::connect(&cluster.site, "n9", node).await;
     let push_at = async |key, now| {
-        let mut whole = vec![record(key, b"x")];
-        whole[0].header.version.timestamp = now;
-        let push = Push::Records { now, whole, touched: Vec::new(), replaced: Vec::new() };
-        peer.send_push(&push).await
+        let mut record = pushed(record(key, b"x"));
+        record.header.version.timestamp = now;
+        peer.send_push(&Push::Records { now, records: vec![record] }).await
     };
     let [near, far] = [50, 600].map(|s| Clock::system().now().plus(Duration::from_secs(s)));
     assert_eq!(push_at("near", near).await, Some(PushAnswer::Durable));
@@ -598,7 +597,7 @@ async fn a_session_with_a_silent_member_times_out() {
 async fn a_repeated_or_altered_sealed_datagram_does_no_harm() {
     let cluster = pair().await;
     let node = &cluster.nodes[0];
-    // This socket poses as the seed of a new node and receives its announcement.
+    // This socket poses as the seed of a new node and receives its knock.
     let middle = UdpSocket::bind("127.0.0.1:0").await.expect("a socket");
     let mut place = cluster.site.place("n3", &[]);
     let here = middle.local_addr().expect("an address").to_string();
@@ -606,8 +605,7 @@ async fn a_repeated_or_altered_sealed_datagram_does_no_harm() {
     let mut third = place.start().await;
     let mut buffer = [0; 2048];
     let receiving = middle.recv_from(&mut buffer);
-    let (length, _) =
-        tokio::time::timeout(SOON, receiving).await.expect("an announcement").unwrap();
+    let (length, knocker) = tokio::time::timeout(SOON, receiving).await.expect("a knock").unwrap();
     let sealed = &buffer[..length];
     let to: SocketAddr = node.gossip.expect("clustered");
     let before = node.client.metric("kvs_gossip_dropped_total", &[]).await;
@@ -619,16 +617,31 @@ async fn a_repeated_or_altered_sealed_datagram_does_no_harm() {
     let drops = before + length as u64 / 2;
     grows(node, "kvs_gossip_dropped_total", &[("reason", "unsealed")], drops).await;
     assert!(node.member(&third.id).await.is_none(), "no changed one was heard");
-    // The unmodified datagram lets the node join, even if it is replayed.
+    // However often the unmodified datagram is replayed, it gets one answer that is no larger.
+    let victim = UdpSocket::bind("127.0.0.1:0").await.expect("a socket");
+    let received = [("direction", "received")];
+    let mut answer = [0; 2048];
+    let answered = eventually(SOON, "the knock is answered", async || {
+        victim.send_to(sealed, to).await.expect("sent");
+        victim.try_recv(&mut answer).map_err(|error| error.to_string())
+    });
+    let answered = answered.await;
+    assert!(answered <= length, "{answered} bytes for {length}");
+    let before = node.client.metric("kvs_gossip_datagrams_total", &received).await;
     for _ in 0..50 {
-        middle.send_to(sealed, to).await.expect("sent");
+        victim.send_to(sealed, to).await.expect("sent");
     }
+    grows(node, "kvs_gossip_datagrams_total", &received, before + 49).await;
+    assert!(victim.try_recv(&mut [0; 2048]).is_err(), "a replay was answered");
+    assert!(node.member(&third.id).await.is_none(), "a knock makes nobody a member");
+    // The answer lets the new node join, wherever it comes from.
+    victim.send_to(&answer[..answered], knocker).await.expect("sent");
     node.shows(&third.id, "alive").await;
     third.shows(&node.id, "alive").await;
     third.stop().await;
     node.shows(&third.id, "stopped").await;
     for _ in 0..50 {
-        middle.send_to(sealed, to).await.expect("sent");
+        victim.send_to(sealed, to).await.expect("sent");
     }
     cluster.converged().await;
     node.shows(&third.id, "stopped").await;

@@ -2,6 +2,7 @@
 
 use kvs::model::{Condition, Content, Expected, Header, Key};
 use kvs::store::{Change, Entry, Write, WriteError, Written};
+use tokio::time::Instant;
 
 use super::asked::{Answer, Attempt, Held, Request, holds};
 use super::retries::says_nothing;
@@ -70,9 +71,8 @@ impl Audit {
         if written.previous != previous.map(|it| (it.version.uuid, it.version.timestamp)) {
             self.violated(key, "the answer and the disk name different parents");
         }
-        // With a reused request id, the response may date from an attempt under another clock.
-        let is_sure = !self.retries.is_shared(written.header.version.uuid);
-        if is_sure && self.lived(attempt, parent) == Some(previous.is_none()) {
+        let since = self.retries.decided_after(attempt);
+        if self.lived_since(attempt.asked.slot, since, parent) == Some(previous.is_none()) {
             self.violated(key, "a write took a live value for dead, or a dead one for live");
         }
         if previous.is_none() && needs_value(write) {
@@ -92,10 +92,15 @@ impl Audit {
 
     /// Whether a record was live when the attempt was decided, if that is certain.
     pub(super) fn lived(&self, attempt: &Attempt, record: Option<&Header>) -> Option<bool> {
+        self.lived_since(attempt.asked.slot, attempt.began, record)
+    }
+
+    /// Whether a record was live on a node, if that hasn't changed `since`.
+    fn lived_since(&self, slot: usize, since: Instant, record: Option<&Header>) -> Option<bool> {
         let Some(value) = record.filter(|it| it.content != Content::Tombstone) else {
             return Some(false);
         };
-        let (least, most) = self.clocks[attempt.asked.slot].range(attempt.began);
+        let (least, most) = self.clocks[slot].range(since);
         if value.expires_at.is_some() && !(is_plausible(least) && is_plausible(most)) {
             return None;
         }

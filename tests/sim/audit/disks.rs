@@ -60,6 +60,7 @@ pub struct Replay {
 pub struct Gone {
     disk: (usize, u32),
     dots: BTreeSet<Dot>,
+    at: Instant,
 }
 
 impl Audit {
@@ -262,12 +263,12 @@ impl Audit {
     pub fn gone(&mut self, slot: usize) -> Gone {
         self.follow_commits();
         let dots = self.replays[slot].gone.keys().copied().collect();
-        Gone { disk: (slot, self.disk(slot)), dots }
+        Gone { disk: (slot, self.disk(slot)), dots, at: Instant::now() }
     }
 
     /// Records a completed session. Writes that were `gone` on the peer must now stay gone here,
     /// even if the peer loses its disk.
-    pub fn exchanged(&mut self, slot: usize, gone: Gone) {
+    pub fn exchanged(&mut self, slot: usize, mut gone: Gone) {
         self.follow_commits();
         let (peer, disk) = gone.disk;
         if disk != self.disk(peer) {
@@ -276,6 +277,12 @@ impl Audit {
         self.story.add(None, format!("node {slot} had a whole session with node {peer}"));
         for key in self.replays[slot].steps.keys() {
             if let Some(held) = self.current(slot, key).filter(|it| gone.dots.contains(&it.dot)) {
+                // A third node may deliver it after the session has compared its key. Then it takes
+                // the next session to remove it.
+                if self.steps(slot, key).last().is_some_and(|step| step.at >= gone.at) {
+                    gone.dots.remove(&held.dot);
+                    continue;
+                }
                 let what = format!("node {slot} keeps {}, gone on node {peer}", described(held));
                 self.violated(Some(key), &what);
             }

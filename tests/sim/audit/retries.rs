@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kvs::store::WriteError;
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::Audit;
@@ -37,6 +38,8 @@ struct Named {
     answer: Option<Answer>,
     /// Every response it has received.
     answers: Vec<Answer>,
+    /// When the id was first sent to this node, whichever disk it had.
+    first_sent: Instant,
 }
 
 #[derive(Default)]
@@ -59,6 +62,14 @@ impl Retries {
         self.shared.contains(&uuid)
     }
 
+    /// Returns the earliest time at which the node can have decided its response to an attempt. A
+    /// disk that has lost some commits, or is an older copy, may still remember the first one.
+    pub fn decided_after(&self, attempt: &Attempt) -> Instant {
+        let name = attempt.request.uuid().map(|uuid| (uuid, attempt.asked.slot));
+        let named = name.and_then(|name| self.by_name.get(&name));
+        named.map_or(attempt.began, |named| named.first_sent)
+    }
+
     fn begin(&mut self, slot: usize, request: &Request, attempt: &Attempt, number: u64) {
         let Some(uuid) = request.uuid() else { return };
         let name = (uuid, slot);
@@ -74,10 +85,12 @@ impl Retries {
         if recent.len() > RECENT_MAX {
             recent.pop_front();
         }
+        let first_sent = before.as_ref().map_or(attempt.began, |before| before.first_sent);
         let (disk, answers) = (attempt.disk, before.map(|before| before.answers));
         let request = request.clone();
         let answers = answers.unwrap_or_default();
-        self.by_name.insert(name, Named { request, disk, number, answer: None, answers });
+        self.by_name
+            .insert(name, Named { request, disk, number, answer: None, answers, first_sent });
     }
 
     /// Records that an attempt went unanswered.

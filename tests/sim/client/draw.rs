@@ -14,7 +14,7 @@ use super::Client;
 use crate::audit::asked::Request;
 
 /// Large enough to span several stream chunks.
-const LARGE_BYTES: usize = 20 << 10;
+pub const LARGE_BYTES: usize = 20 << 10;
 /// A transaction's normal read limit.
 pub const READ_BYTES_MAX: usize = 1 << 20;
 

@@ -18,8 +18,10 @@ pub const PERIOD: Duration = Duration::from_secs(1);
 pub const EPOCH: u64 = 1_800_000_000_000_000;
 /// Encryption overhead per datagram.
 const SEAL_BYTES: usize = 45;
-/// Probe periods between attempts to contact the seeds while peers are alive, as in `gossip`.
-const SEEDS_SLOWLY: u32 = 30;
+/// The schedule of knocks at the seeds in probe periods, as in `gossip`.
+const SEEDS_STARTING: usize = 10;
+const SEEDS_OFTEN: usize = 2;
+const SEEDS_SLOWLY: usize = 30;
 
 /// One run of a node, from start to stop.
 struct Node {
@@ -29,13 +31,26 @@ struct Node {
     life: u64,
     started: Duration,
     seeds: Vec<u16>,
-    ticks: u32,
+    ticks: usize,
     /// The earliest scheduled wake-up.
     wake: Option<Duration>,
 }
 
+impl Node {
+    /// Returns the seeds to knock at in this period. A real node that isn't alone is connected.
+    fn due_seeds(&self) -> Vec<u16> {
+        let is_alone = self.machine.is_alone();
+        if self.seeds.is_empty() || (is_alone && self.ticks < SEEDS_STARTING) {
+            return self.seeds.clone();
+        }
+        let every = if is_alone { SEEDS_OFTEN } else { SEEDS_SLOWLY };
+        let turn = self.seeds[self.ticks / every % self.seeds.len()];
+        Vec::from_iter(self.ticks.is_multiple_of(every).then_some(turn))
+    }
+}
+
 enum Event {
-    Arrive { to: u16, bytes: Vec<u8> },
+    Arrive { from: u16, to: u16, bytes: Vec<u8> },
     Wake { port: u16, life: u64 },
     Seeds { port: u16, life: u64 },
 }
@@ -199,6 +214,8 @@ impl Net {
             self.send(port, to.port(), bytes);
         }
         let node = self.nodes.get_mut(&port).unwrap();
+        // Nobody dials here, so gossip alone has to judge the members.
+        while node.machine.poll_found().is_some() {}
         let (life, started) = (node.life, node.started);
         if let Some(due) = node.machine.next_timeout().map(|due| started + due)
             && node.wake.is_none_or(|wake| due < wake)
@@ -228,7 +245,7 @@ impl Net {
             };
             let delay = Duration::from_micros(self.rng.random_range(micros));
             if !self.rng.random_bool(self.loss) {
-                self.schedule(self.now + delay, Event::Arrive { to, bytes: bytes.clone() });
+                self.schedule(self.now + delay, Event::Arrive { from, to, bytes: bytes.clone() });
             }
         }
     }
@@ -259,19 +276,18 @@ impl Net {
         let Some(node) = self.nodes.get_mut(&port) else { return };
         let at = now.checked_sub(node.started).unwrap();
         match event {
-            Event::Arrive { bytes, .. } => match node.machine.handle_datagram(at, &bytes) {
+            Event::Arrive { from, bytes, .. } => match node.machine.handle_datagram(at, &bytes) {
+                Ok(Some(reply)) => self.send(port, from, reply),
                 // These errors come from datagrams that predate a restart.
-                Ok(()) | Err(MembershipError::SameId(_) | MembershipError::Misdirected) => {}
+                Ok(None) | Err(MembershipError::SameId(_) | MembershipError::Misdirected) => {}
                 Err(error) => panic!("{error}"),
             },
             Event::Wake { life, .. } if life != node.life || node.wake != Some(now) => return,
             Event::Wake { .. } => node.wake = None,
             Event::Seeds { life, .. } if life != node.life => return,
             Event::Seeds { life, .. } => {
-                if node.machine.is_alone() || node.ticks.is_multiple_of(SEEDS_SLOWLY) {
-                    for seed in &node.seeds {
-                        node.machine.announce(at, address(*seed));
-                    }
+                for seed in node.due_seeds() {
+                    node.machine.knock(at, address(seed));
                 }
                 node.ticks += 1;
                 self.schedule(now + PERIOD, Event::Seeds { port, life });

@@ -48,7 +48,8 @@ enum Phase {
 /// same store to every call, and expect these calls to block on it.
 ///
 /// Pass each response to [`Self::handle`]. After a merge, pass the keys that ended up absent to
-/// [`Self::tell_absent`] and those whose values are missing to [`Self::lack`].
+/// [`Self::tell_absent`]. Large values are only outlined, and each side has to fetch the ones that
+/// it lacks before the session counts as whole.
 ///
 /// Drop the initiator after [`Step::Done`] or any error. Timeouts are the caller's responsibility.
 #[derive(Debug)]
@@ -60,8 +61,6 @@ pub struct Initiator {
     to_apply: Vec<(Key, Record)>,
     /// Received outlines that are waiting to be merged.
     outlines: Vec<Outline>,
-    /// The keys in the pending offer.
-    offered: BTreeSet<Key>,
     phase: Phase,
     /// Whether a request is in flight.
     waiting: bool,
@@ -93,7 +92,6 @@ impl Initiator {
             asked: Vec::new(),
             to_apply: Vec::new(),
             outlines: Vec::new(),
-            offered: BTreeSet::new(),
             phase: Phase::Beginning,
             waiting: false,
             tally: Tally::default(),
@@ -109,6 +107,11 @@ impl Initiator {
     #[must_use]
     pub fn tally(&self) -> Tally {
         self.tally
+    }
+
+    /// Changes [`SessionLimits::records_bytes_max`] for the requests that follow.
+    pub fn set_records_bytes_max(&mut self, bytes: usize) {
+        self.limits.records_bytes_max = bytes;
     }
 
     /// Returns whether any known difference is still unresolved.
@@ -163,12 +166,12 @@ impl Initiator {
     /// Fails if the response doesn't match the request, the responder refuses to continue, or the
     /// store cannot be read.
     pub fn handle<R: Replica>(&mut self, replica: &R, response: Response) -> Fallible<(), R> {
-        let (asked, offered) = (std::mem::take(&mut self.asked), std::mem::take(&mut self.offered));
+        let asked = std::mem::take(&mut self.asked);
         if !std::mem::take(&mut self.waiting) {
             return Err(SessionError::Malformed("unsolicited response".to_owned()));
         }
         match (response, &self.phase) {
-            (Response::Busy, Phase::Beginning) => return Err(SessionError::Busy),
+            (Response::Busy, _) => return Err(SessionError::Busy),
             (Response::Failed(why), _) => return Err(SessionError::Peer(why)),
             (Response::Begun { report, root }, Phase::Beginning) => {
                 self.peer = Some(report);
@@ -179,14 +182,7 @@ impl Initiator {
             (Response::Paused(why), Phase::Working) => {
                 self.paused.get_or_insert(why);
             }
-            (Response::Taken, Phase::Working) if asked.is_empty() && offered.is_empty() => {}
-            (Response::Accepted { lacking }, Phase::Working)
-                if !offered.is_empty() && lacking.iter().all(|key| offered.contains(key)) =>
-            {
-                self.tally.records_sent += offered.len().saturating_sub(lacking.len()) as u64;
-                let theirs = BTreeSet::new();
-                self.tasks.push(Task::Give { keys: lacking, theirs, whole: true });
-            }
+            (Response::Taken, Phase::Working) if asked.is_empty() => {}
             (Response::Pieces(pieces), Phase::Working) if pieces.len() == asked.len() => {
                 for (task, piece) in asked.into_iter().zip(pieces) {
                     self.compare(replica, task, piece)?;
@@ -325,10 +321,6 @@ impl Initiator {
         let Task::Want { wanted, mine } = task else {
             return Err(SessionError::unexpected());
         };
-        if wanted.ids.is_empty() && !given.outlines.is_empty() {
-            // These records were requested in full. Accepting outlines could loop forever.
-            return Err(SessionError::unexpected());
-        }
         let (unknown, resume) = (given.unknown.clone(), given.resume.clone());
         // The ids only serve to filter local records, and computing them is expensive.
         let theirs = if mine.is_empty() { BTreeSet::new() } else { ids_of(replica, &given) };
@@ -350,7 +342,7 @@ impl Initiator {
             self.tasks.push(rest_of(&wanted, &mine, from));
         }
         if !keys.is_empty() {
-            self.tasks.push(Task::Give { keys, theirs, whole: false });
+            self.tasks.push(Task::Give { keys, theirs });
         }
         Ok(())
     }
@@ -369,7 +361,7 @@ impl Initiator {
             }
         }
         if !keys.is_empty() {
-            self.tasks.push(Task::Give { keys, theirs, whole: true });
+            self.tasks.push(Task::Give { keys, theirs });
         }
         self.outlines.extend(outlines);
         for record in records {
@@ -382,22 +374,7 @@ impl Initiator {
     /// the records that the responder sent.
     pub fn tell_absent(&mut self, keys: &[Key]) {
         for keys in keys.chunks(self.limits.ids_max) {
-            self.tasks.push(Task::Give {
-                keys: keys.to_vec(),
-                theirs: BTreeSet::new(),
-                whole: false,
-            });
-        }
-    }
-
-    /// Requests the full records for outlines whose values are not available locally.
-    pub fn lack(&mut self, keys: Vec<Key>) {
-        self.tally.records_received = self.tally.records_received.saturating_sub(keys.len() as u64);
-        for key in keys {
-            let from = Bytes::copy_from_slice(key.as_bytes());
-            let to = Some([key.as_bytes(), &[0]].concat().into());
-            let wanted = Wanted { range: Range { from, to }, ids: Vec::new(), mode: Mode::AllBut };
-            self.tasks.push(Task::Want { wanted, mine: Vec::new() });
+            self.tasks.push(Task::Give { keys: keys.to_vec(), theirs: BTreeSet::new() });
         }
     }
 
@@ -426,7 +403,6 @@ impl Initiator {
         assert!(tally.rounds > 0 || (begins && !*waiting), "a request was not counted");
         assert!(*waiting || asked.is_empty(), "pending tasks without a request");
         assert!(!*waiting || !merges, "a request was sent before merging");
-        assert!(*waiting || self.offered.is_empty(), "pending outlines without a request");
         assert!(asked.len() <= limits.ranges_max, "a request asks for too many ranges");
         let ends = matches!(phase, Phase::Ending | Phase::Done(_));
         assert!(paused.is_none() || !ends, "a paused session must not end as whole");

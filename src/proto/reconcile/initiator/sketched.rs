@@ -240,7 +240,7 @@ impl Initiator {
             self.tasks.push(Task::WantKeys { keys: rest, mine: later });
         }
         if !now.is_empty() {
-            self.tasks.push(Task::Give { keys: now, theirs, whole: false });
+            self.tasks.push(Task::Give { keys: now, theirs });
         }
         Ok(())
     }

@@ -28,8 +28,8 @@ pub(super) enum Task {
     /// Fetch every record in the range that is missing locally.
     WantOthers(Range),
     /// Send the records for `keys`, skipping the short ids in `theirs`. Large values are offered as
-    /// outlines unless `whole` is set.
-    Give { keys: Vec<Key>, theirs: BTreeSet<ShortId>, whole: bool },
+    /// outlines.
+    Give { keys: Vec<Key>, theirs: BTreeSet<ShortId> },
     /// Send outlines.
     Offer(Vec<Outline>),
     /// Send every record in the range except those with these ids.
@@ -143,13 +143,14 @@ impl Initiator {
                     self.asked.push(task);
                     return Ok(Some(request));
                 }
-                Task::Give { keys, theirs, whole } => {
-                    if let Some(request) = self.give(replica, keys, theirs, whole)? {
+                Task::Give { keys, theirs } => {
+                    if let Some(request) = self.give(replica, keys, theirs)? {
                         return Ok(Some(request));
                     }
                 }
                 Task::Offer(outlines) => {
-                    self.offered = outlines.iter().map(|(key, _)| key.clone()).collect();
+                    let headers = outlines.iter().filter(|(_, header)| header.is_some());
+                    self.tally.records_sent += headers.count() as u64;
                     return Ok(Some(Request::Offer(outlines)));
                 }
                 Task::GiveAllBut(range, ids) => self.list_to_give(replica, range, ids)?,
@@ -217,15 +218,14 @@ impl Initiator {
         replica: &R,
         mut keys: Vec<Key>,
         theirs: BTreeSet<ShortId>,
-        whole: bool,
     ) -> Fallible<Option<Request>, R> {
         let (mut records, mut outlines, mut bytes) = (Vec::new(), Vec::new(), 0);
-        let outlined_min = if whole { u64::MAX } else { self.limits.outlined_bytes_min };
         // Avoid reading values that a paused responder would reject.
-        let outlined_min = if self.paused.is_some() { 1 } else { outlined_min };
+        let outlined_min = if self.paused.is_some() { 1 } else { self.limits.outlined_bytes_min };
         let mut seen = Vec::new();
         keys.reverse();
         while outlines.len() + seen.len() < self.limits.ids_max
+            && bytes <= self.limits.records_bytes_max
             && let Some(key) = keys.pop()
         {
             let (header, body) = if let Some(header) =
@@ -249,6 +249,7 @@ impl Initiator {
                 continue;
             }
             let Some(body) = body else {
+                bytes += self.limits.outline_bytes(key.as_bytes().len());
                 outlines.push((key, Some(header)));
                 continue;
             };
@@ -264,7 +265,7 @@ impl Initiator {
         }
         keys.reverse();
         if !keys.is_empty() {
-            self.tasks.push(Task::Give { keys, theirs, whole });
+            self.tasks.push(Task::Give { keys, theirs });
         }
         if !seen.is_empty() {
             let (keys, dots) = seen.into_iter().unzip();
@@ -287,8 +288,6 @@ impl Initiator {
     ) -> Fallible<(), R> {
         let (mut keys, mut rest) = (Vec::new(), None);
         let most = self.limits.ids_max;
-        // Outlines are pointless if the responder has nothing in this range.
-        let whole = ids.is_empty();
         let walk = &mut |listed: Listed<'_>| {
             if ids.contains(&listed.id) {
                 return ControlFlow::Continue(());
@@ -305,7 +304,7 @@ impl Initiator {
             self.tasks.push(Task::GiveAllBut(Range { from, to: range.to }, ids));
         }
         let keys = keys.into_iter().collect::<Result<_, _>>()?;
-        self.tasks.push(Task::Give { keys, theirs: BTreeSet::new(), whole });
+        self.tasks.push(Task::Give { keys, theirs: BTreeSet::new() });
         Ok(())
     }
 }

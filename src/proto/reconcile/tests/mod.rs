@@ -6,6 +6,7 @@ mod sketched;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -16,8 +17,11 @@ use crate::model::member::Report;
 use crate::model::{
     Ancestry, Content, ContentType, Dot, Header, Key, NodeId, Record, Timestamp, Version,
 };
+use crate::proto::context::Context;
 use crate::proto::digest::{Digest, Element, ElementKey, Piece, Place, ShortId, Sum};
-use crate::proto::wire::{self, Given, Outline, Request, Response, WireRecord};
+use crate::proto::wire::{
+    self, Given, Mode, Outline, Range, Request, Response, Wanted, WireRecord,
+};
 
 const TINY: SessionLimits = SessionLimits {
     listed_max: 2,
@@ -39,6 +43,8 @@ struct Map {
     digest: Digest,
     /// Keys, elements and sizes, sorted for range lookups.
     sorted: Vec<(Key, Element, u64)>,
+    /// The keys whose values were outlined and have to be fetched.
+    lacking: Vec<Key>,
 }
 
 fn header(timestamp: u64, node: u8, body: &[u8]) -> Header {
@@ -66,7 +72,7 @@ impl Map {
     fn of_secret(records: BTreeMap<Key, Record>, secret: u8, level_bits: u32) -> Self {
         let key = ElementKey::with_level_bits(&[secret; 32], level_bits);
         let digest = Digest::new(key.clone());
-        let mut map = Self { records, digest, key, sorted: Vec::new() };
+        let mut map = Self { records, digest, key, sorted: Vec::new(), lacking: Vec::new() };
         map.rebuild();
         map
     }
@@ -91,9 +97,9 @@ impl Map {
         self.rebuild();
     }
 
-    /// Merges outlines and returns the keys whose values are missing.
-    fn apply_outlines(&mut self, outlines: Vec<Outline>) -> Vec<Key> {
-        let (mut records, mut lacking) = (Vec::new(), Vec::new());
+    /// Merges outlines and notes the keys whose values are missing.
+    fn apply_outlines(&mut self, outlines: Vec<Outline>) {
+        let mut records = Vec::new();
         for (key, header) in outlines {
             // The contexts are empty, so a key that the peer lacks changes nothing.
             let Some(header) = header else { continue };
@@ -105,11 +111,21 @@ impl Map {
                     records.push((key, record));
                 }
                 None if held.is_some_and(|held| held.header.version >= header.version) => {}
-                None => lacking.push(key),
+                None => self.lacking.push(key),
             }
         }
         self.apply(records);
-        lacking
+    }
+
+    /// Takes the current records for the keys that are lacking. Returns the size of their values.
+    fn fetch(&mut self, from: &Self) -> usize {
+        let current = |key: Key| Some((key.clone(), from.records.get(&key)?.clone()));
+        let records: Vec<_> = self.lacking.drain(..).filter_map(current).collect();
+        let bytes = records.iter().map(|(_, record)| record.body.len()).sum();
+        if !records.is_empty() {
+            self.apply(records);
+        }
+        bytes
     }
 
     fn report(&self) -> Report {
@@ -186,11 +202,11 @@ struct Traffic {
 
 /// Assumes that the responder has let nothing go. `store::tests::rules` covers the other case.
 fn initiator_with(limits: SessionLimits) -> Initiator {
-    Initiator::new(limits, std::sync::Arc::default())
+    Initiator::new(limits, Arc::default())
 }
 
-fn responder(map: &Map, busy: bool) -> Responder {
-    Responder { report: map.report(), busy, limits: TINY }
+fn responder(map: &Map) -> Responder {
+    Responder { report: map.report(), seen: Arc::default(), limits: TINY }
 }
 
 /// Runs a whole session over encoded frames.
@@ -232,8 +248,7 @@ fn session_among(
                 }
             }
             Step::ApplyOutlines(outlines) => {
-                let lacking = driver.apply_outlines(outlines);
-                initiator.lack(lacking);
+                driver.apply_outlines(outlines);
                 continue;
             }
             Step::Done(_) => {
@@ -246,10 +261,14 @@ fn session_among(
         if let Request::Give(records) = &request {
             assert_fits(records, &limits);
         }
+        if matches!(request, Request::End { .. }) {
+            bytes += driver.fetch(other);
+            meanwhile(driver, other);
+            bytes += other.fetch(driver);
+        }
         let frame = wire::encode(&request);
         bytes += wire::pack(&frame).map_or(frame.len(), |packed| packed.len());
-        let report = other.report();
-        let responder = Responder { report, busy: false, limits: theirs };
+        let responder = Responder { limits: theirs, ..responder(other) };
         let request = wire::decode(&frame).unwrap();
         let response = carry_out(other, responder.respond(request, other).unwrap());
         assert_fits(&given(&response), &theirs);
@@ -273,8 +292,8 @@ fn carry_out(side: &mut Map, reply: Step<Response>) -> Response {
             Response::Taken
         }
         Step::ApplyOutlines(outlines) => {
-            let lacking = side.apply_outlines(outlines);
-            Response::Accepted { lacking }
+            side.apply_outlines(outlines);
+            Response::Taken
         }
     }
 }
@@ -288,10 +307,12 @@ fn given(response: &Response) -> Vec<WireRecord> {
     given.iter().flat_map(|given| given.records.clone()).collect()
 }
 
-/// Asserts that a frame is within the limit or contains a single record.
+/// Asserts that a frame is within the limit or contains a single record, and has no large value.
 fn assert_fits(records: &[WireRecord], limits: &SessionLimits) {
     let bytes: usize = records.iter().map(WireRecord::size).sum();
     assert!(records.len() <= 1 || bytes <= limits.records_bytes_max, "{bytes} bytes in a frame");
+    let is_small = |record: &WireRecord| (record.body.len() as u64) < limits.outlined_bytes_min;
+    assert!(records.iter().all(is_small), "a large value was not outlined");
 }
 
 fn key(n: u32) -> Key {
@@ -421,7 +442,7 @@ proptest! {
     ) {
         let map = Map::new((0..50).map(|n| (key(n), record(n, 1, 1))).collect(), 1);
         if let Ok(request) = wire::decode(&bytes) {
-            let _ = responder(&map, false).respond(request, &map);
+            let _ = responder(&map).respond(request, &map);
         }
         if let Ok(response) = wire::decode(&bytes) {
             let mut initiator = initiator_with(TINY);
@@ -543,18 +564,52 @@ fn few_records_meet_many_without_listing_the_many() {
 }
 
 #[test]
-fn a_busy_side_is_left_alone_unless_nothing_differs() {
+fn a_busy_side_may_end_a_session_at_its_start_or_later() {
     let some = Map::new((0..5).map(|n| (key(n), record(n, 1, 1))).collect(), 4);
-    let none = Map::new(BTreeMap::new(), 4);
-    let begin = |map: &Map| {
-        let request = Request::Begin { report: map.report(), root: map.root() };
-        responder(&none, true).respond(request, &none).unwrap()
+    let mut none = Map::new(BTreeMap::new(), 4);
+    for answered in 0..2 {
+        let mut initiator = initiator_with(TINY);
+        for _ in 0..answered {
+            let Ok(Step::Send(request)) = initiator.poll(&some, some.report()) else { panic!() };
+            let reply = responder(&none).respond(request, &none).unwrap();
+            initiator.handle(&some, carry_out(&mut none, reply)).unwrap();
+        }
+        initiator.poll(&some, some.report()).unwrap();
+        assert!(matches!(initiator.handle(&some, Response::Busy), Err(SessionError::Busy)));
+    }
+}
+
+#[test]
+fn a_value_that_the_initiator_has_seen_is_only_outlined() {
+    let (seen, unseen) = (record(0, 1, 1), record(1, 2, 1));
+    let header = Header { content: Content::Tombstone, ..record(2, 3, 1).header };
+    let deleted = Record { header, body: Bytes::new() };
+    let mut context = Context::default();
+    context.insert(seen.header.dot);
+    context.insert(deleted.header.dot);
+    let expected = Given {
+        records: vec![
+            WireRecord::new(key(1), unseen.clone()),
+            WireRecord::new(key(2), deleted.clone()),
+        ],
+        outlines: vec![(key(0), Some(seen.header.clone()))],
+        ..Given::default()
     };
-    assert!(matches!(begin(&none), Step::Send(Response::Begun { .. })));
-    assert!(matches!(begin(&some), Step::Send(Response::Busy)));
-    let mut initiator = initiator_with(TINY);
-    initiator.poll(&some, some.report()).unwrap();
-    assert!(matches!(initiator.handle(&some, Response::Busy), Err(SessionError::Busy)));
+    let map = Map::new((0..).map(key).zip([seen, unseen, deleted]).collect(), 4);
+    let responder = Responder { seen: Arc::new(context), ..responder(&map) };
+
+    let range = Range { from: Bytes::new(), to: None };
+    let by_range = Request::Want(vec![Wanted { range, ids: Vec::new(), mode: Mode::AllBut }]);
+    let Ok(Step::Send(Response::Given(given))) = responder.respond(by_range, &map) else {
+        panic!("no records")
+    };
+    assert_eq!(given, std::slice::from_ref(&expected));
+
+    let by_key = Request::WantKeys((0..3).map(key).collect());
+    let Ok(Step::Send(Response::Decoded { given, .. })) = responder.respond(by_key, &map) else {
+        panic!("no records")
+    };
+    assert_eq!(given, expected);
 }
 
 /// A paused responder must never receive `End`.
@@ -575,7 +630,7 @@ fn a_side_that_takes_no_records_gives_all_of_its_own_and_the_session_does_not_en
             Ok(Step::Done(_)) => panic!("the responder lacks records"),
             Err(error) => break error,
         };
-        let response = match responder(&paused, false).respond(request, &paused).unwrap() {
+        let response = match responder(&paused).respond(request, &paused).unwrap() {
             Step::Send(response) => response,
             Step::Done(_) => panic!("the responder lacks records"),
             Step::Apply(_) | Step::ApplyOutlines(_) => {
@@ -602,7 +657,7 @@ fn a_paused_responder_is_still_sent_every_delete() {
     while let Ok(step) = initiator.poll(&some, some.report()) {
         assert!(!matches!(step, Step::Done(_)));
         let Step::Send(request) = step else { continue };
-        let response = match responder(&paused, false).respond(request, &paused).unwrap() {
+        let response = match responder(&paused).respond(request, &paused).unwrap() {
             Step::Send(response) => response,
             Step::Apply(records) => {
                 sent.extend(records);

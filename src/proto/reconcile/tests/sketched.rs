@@ -79,12 +79,12 @@ proptest! {
                     continue;
                 }
                 Ok(Step::ApplyOutlines(outlines)) => {
-                    initiator.lack(a.apply_outlines(outlines));
+                    a.apply_outlines(outlines);
                     continue;
                 }
                 Ok(Step::Done(_)) | Err(_) => break,
             };
-            let responder = Responder { limits, ..responder(&b, false) };
+            let responder = Responder { limits, ..responder(&b) };
             let Ok(request) = wire::decode(&changed(wire::encode(&request))) else { break };
             let Ok(reply) = responder.respond(request, &b) else { break };
             let response = wire::encode(&carry_out(&mut b, reply));
@@ -103,7 +103,7 @@ fn until(initiator: &mut Initiator, (a, b): (&Map, &Map), is_it: fn(&Request) ->
         if is_it(&request) {
             return request;
         }
-        let response = Responder { limits: SKETCHED, ..responder(b, false) }.respond(request, b);
+        let response = Responder { limits: SKETCHED, ..responder(b) }.respond(request, b);
         let Ok(Step::Send(response)) = response else { panic!("no answer") };
         initiator.handle(a, response).unwrap();
     }
@@ -134,10 +134,10 @@ fn a_sketch_of_other_ranges_does_not_decode() {
     let Request::WantSketched { sketch, .. } = until(&mut initiator, (&a, &b), is_sketch) else {
         panic!("no sketch")
     };
-    let ranges = vec![wire::Range { from: Bytes::new(), to: None }];
+    let ranges = vec![Range { from: Bytes::new(), to: None }];
     let request = Request::WantSketched { ranges, sketch };
-    let response = responder(&b, false).respond(request, &b);
+    let response = responder(&b).respond(request, &b);
     assert!(matches!(response, Ok(Step::Send(Response::Undecoded(100..)))), "{response:?}");
     let request = Request::WantSketched { ranges: Vec::new(), sketch: Bytes::from_static(&[0]) };
-    assert!(matches!(responder(&b, false).respond(request, &b), Err(SessionError::Malformed(_))));
+    assert!(matches!(responder(&b).respond(request, &b), Err(SessionError::Malformed(_))));
 }

@@ -1,9 +1,11 @@
 //! Tests membership in virtual time over a seeded, lossy network.
 
+mod knocks;
+
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use proptest::prelude::{any, proptest};
+use proptest::prelude::proptest;
 use proptest::sample::Index;
 use rand::{RngExt, SeedableRng};
 
@@ -13,6 +15,8 @@ use crate::model::Timestamp;
 const PERIOD: Duration = Duration::from_secs(1);
 /// The wall clock at the start of every test.
 const EPOCH: u64 = 1_700_000_000_000_000;
+/// The source port of replayed datagrams.
+const ATTACKER: u16 = 999;
 
 fn address(port: u16) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, 1], port))
@@ -42,8 +46,8 @@ struct Node {
     island: u8,
 }
 
-/// A datagram in flight: arrival time, sequence number, destination port and payload.
-type Flight = (Duration, u64, u16, Vec<u8>);
+/// A datagram in flight: arrival time, sequence number, source and destination ports, payload.
+type Flight = (Duration, u64, u16, u16, Vec<u8>);
 
 /// A single-threaded cluster. Nodes share one IP address and are identified by port.
 struct Net {
@@ -53,6 +57,8 @@ struct Net {
     sent: u64,
     /// Every delivered datagram, with its destination port.
     arrived: Vec<(u16, Vec<u8>)>,
+    /// The port of each node that found a member to dial, and that member.
+    found: BTreeSet<(u16, NodeId)>,
     rng: StdRng,
     loss: f64,
     trace: blake3::Hasher,
@@ -66,6 +72,7 @@ impl Net {
             wire: BinaryHeap::new(),
             sent: 0,
             arrived: Vec::new(),
+            found: BTreeSet::new(),
             rng: StdRng::seed_from_u64(seed),
             loss,
             trace: blake3::Hasher::new(),
@@ -82,7 +89,7 @@ impl Net {
         for _ in 0..20 {
             for port in 2..=count {
                 if net.nodes[&port].machine.is_alone() {
-                    net.announce(port, 1);
+                    net.knock(port, 1);
                 }
             }
             net.run(1);
@@ -102,10 +109,10 @@ impl Net {
         self.nodes.insert(port, Node { machine, started: self.now, island: 0 });
     }
 
-    fn announce(&mut self, from: u16, to: u16) {
+    fn knock(&mut self, from: u16, to: u16) {
         let now = self.now;
         let node = self.nodes.get_mut(&from).unwrap();
-        node.machine.announce(now.saturating_sub(node.started), address(to));
+        node.machine.knock(now.saturating_sub(node.started), address(to));
         self.drain(from);
     }
 
@@ -117,17 +124,24 @@ impl Net {
     }
 
     fn drain(&mut self, from: u16) {
+        while let Some(found) = self.nodes.get_mut(&from).unwrap().machine.poll_found() {
+            self.found.insert((from, found.member.id));
+        }
         while let Some((to, bytes)) = self.nodes.get_mut(&from).unwrap().machine.poll_output() {
-            assert!(bytes.len() <= DATAGRAM_BYTES_MAX);
-            self.trace.update(format!("{:?} {from} {to} ", self.now).as_bytes());
-            self.trace.update(&bytes);
-            let island = |port| self.nodes.get(&port).map(|node| node.island);
-            let lost = self.rng.random_bool(self.loss);
-            let delay = Duration::from_micros(self.rng.random_range(500..20_000));
-            if !lost && island(from) == island(to.port()) {
-                self.sent += 1;
-                self.wire.push(Reverse((self.now + delay, self.sent, to.port(), bytes)));
-            }
+            self.send(from, to.port(), bytes);
+        }
+    }
+
+    fn send(&mut self, from: u16, to: u16, bytes: Vec<u8>) {
+        assert!(bytes.len() <= DATAGRAM_BYTES_MAX);
+        self.trace.update(format!("{:?} {from} {to} ", self.now).as_bytes());
+        self.trace.update(&bytes);
+        let island = |port| self.nodes.get(&port).map(|node| node.island);
+        let lost = self.rng.random_bool(self.loss);
+        let delay = Duration::from_micros(self.rng.random_range(500..20_000));
+        if !lost && island(from) == island(to) {
+            self.sent += 1;
+            self.wire.push(Reverse((self.now + delay, self.sent, from, to, bytes)));
         }
     }
 
@@ -137,22 +151,22 @@ impl Net {
             node.machine.next_timeout().map(|due| (due + node.started, *port))
         };
         let timeout = self.nodes.iter().filter_map(due).min();
-        let arrival = self.wire.peek().map(|Reverse((at, _, to, _))| (*at, *to));
+        let arrival = self.wire.peek().map(|Reverse((at, _, _, to, _))| (*at, *to));
         let Some((at, port)) = [timeout, arrival].into_iter().flatten().min() else { return false };
         if at > end {
             return false;
         }
         self.now = self.now.max(at);
         if arrival == Some((at, port)) {
-            let Some(Reverse((.., bytes))) = self.wire.pop() else { return false };
+            let Some(Reverse((_, _, from, _, bytes))) = self.wire.pop() else { return false };
             let now = self.now;
             self.arrived.push((port, bytes.clone()));
             if let Some(node) = self.nodes.get_mut(&port) {
-                // Only another process with the same id is refused.
-                if let Err(error) =
-                    node.machine.handle_datagram(now.saturating_sub(node.started), &bytes)
-                {
-                    assert!(matches!(error, MembershipError::SameId(_)), "{error}");
+                match node.machine.handle_datagram(now.saturating_sub(node.started), &bytes) {
+                    Ok(Some(reply)) => self.send(port, from, reply),
+                    // Only another process with the same id is refused.
+                    Ok(None) | Err(MembershipError::SameId(_)) => {}
+                    Err(error) => panic!("{error}"),
                 }
             }
         } else {
@@ -211,7 +225,7 @@ fn nodes_join_by_one_seed() {
     let mut net = Net::new(1, 0.0);
     for port in 1..=10 {
         net.start(port.into(), port, &[]);
-        net.announce(port, 1);
+        net.knock(port, 1);
     }
     let took = net.run_until(5, "all nodes see each other", |net| net.all_alive(10));
     assert!(took <= Duration::from_secs(3), "{took:?}");
@@ -249,7 +263,7 @@ fn a_restarted_node_comes_back_quickly_and_shows_once() {
         net.nodes.remove(&2);
         net.run(away);
         net.start(2, 2, &[]);
-        net.announce(2, 1);
+        net.knock(2, 1);
         net.run_until(3, "all see the restarted node", |net| net.all_alive(5));
         for _ in 0..40 {
             net.run(1);
@@ -264,7 +278,7 @@ fn a_node_that_moved_shows_once_under_its_new_address() {
     let mut net = Net::cluster(5, 1, 0.0);
     net.nodes.remove(&2);
     net.start(2, 20, &[]);
-    net.announce(20, 1);
+    net.knock(20, 1);
     net.run_until(3, "all see the moved node", |net| net.all_alive(5));
     net.run(30);
     for port in [1, 3, 4, 5, 20] {
@@ -281,7 +295,7 @@ fn a_node_whose_clock_was_set_back_goes_above_its_former_life() {
         net.nodes.remove(&2);
         net.run(away);
         net.start_at(2, 2, &[], 7);
-        net.announce(2, 1);
+        net.knock(2, 1);
         net.run_until(5, "all see the restarted node", |net| net.all_alive(5));
         let incarnation = net.nodes[&2].machine.incarnation();
         assert!(incarnation > EPOCH && incarnation < EPOCH + 1000, "{incarnation}");
@@ -308,7 +322,7 @@ fn repeated_datagrams_neither_revive_nor_kill() {
         for (at, (_, bytes)) in old.iter().enumerate() {
             let to = u16::try_from(at % 3 + 1).unwrap();
             net.sent += 1;
-            net.wire.push(Reverse((net.now, net.sent, to, bytes.clone())));
+            net.wire.push(Reverse((net.now, net.sent, ATTACKER, to, bytes.clone())));
             if at % 100 == 0 {
                 net.run(1);
                 assert!(net.seen(1..=3, 4, MemberState::Stopped), "a stopped node revived");
@@ -325,7 +339,7 @@ fn a_new_node_at_an_old_address_is_alive_and_the_old_one_is_down() {
     let mut net = Net::cluster(5, 3, 0.0);
     net.nodes.remove(&2);
     net.start(22, 2, &[]);
-    net.announce(2, 1);
+    net.knock(2, 1);
     let rest = || [1, 3, 4, 5];
     net.run_until(3, "the new node is alive", |net| net.seen(rest(), 22, MemberState::Alive));
     net.run_until(20, "the old node is down", |net| net.seen(rest(), 2, MemberState::Down));
@@ -396,7 +410,7 @@ fn two_clusters_that_know_one_node_of_each_other_become_one() {
         let known = if port == 6 { vec![member(1, 1)] } else { vec![] };
         net.start(port.into(), port, &known);
         net.nodes.get_mut(&port).unwrap().island = 1;
-        net.announce(port, 4);
+        net.knock(port, 4);
     }
     net.run(20);
     assert_eq!(net.state(6, 1), Some(MemberState::Down));
@@ -530,7 +544,7 @@ fn all_learn_who_waits_for_data_and_nobody_is_suspected_for_telling_it() {
     net.drain(4);
     net.run(5);
     net.start(7, 7, &[]);
-    net.announce(7, 1);
+    net.knock(7, 1);
     net.run_until(5, "node 7 knows", |net| {
         net.nodes[&7].machine.syncing() == BTreeSet::from([id(4)])
     });
@@ -572,7 +586,8 @@ fn each_suspicion_is_refuted_once() {
         machine.handle_datagram(Duration::ZERO, &ping).unwrap();
         std::iter::from_fn(|| machine.poll_output()).count()
     });
-    assert_eq!(answers, [2, 1, 2, 1, 1], "a repeat only gets the ack");
+    // The first ping is also the first sign of its sender, which therefore gets a knock.
+    assert_eq!(answers, [3, 1, 2, 1, 1], "a repeat only gets the ack");
 }
 
 #[test]
@@ -604,7 +619,7 @@ fn a_node_that_renewed_itself_goes_on_probing_though_no_node_answers() {
 fn two_processes_with_one_id_are_noticed_and_do_not_flood() {
     let mut net = Net::cluster(3, 9, 0.0);
     net.start(2, 20, &[]);
-    net.announce(20, 1);
+    net.knock(20, 1);
     let before = net.sent;
     let mut noticed = false;
     for _ in 0..60 {
@@ -663,7 +678,6 @@ fn the_longest_names_fit_and_longer_ones_are_refused() {
         |m: &mut Member| m.software.push('1'),
         |m: &mut Member| m.software = "\n".into(),
         |m: &mut Member| m.gossip.set_port(0),
-        |m: &mut Member| m.gossip = SocketAddr::from(([0, 0, 0, 0], 1)),
         |m: &mut Member| m.id = NodeId::from_u128(0),
     ] {
         let mut header = header.clone();
@@ -732,9 +746,9 @@ fn members_beyond_the_limit_are_refused_and_known_ones_are_not() {
 
 proptest! {
     #[test]
-    fn any_bytes_give_an_error_and_no_panic(mut bytes: Vec<u8>, formed in any::<bool>()) {
-        if formed && let Some(first) = bytes.first_mut() {
-            *first = 2;
+    fn any_bytes_give_an_error_and_no_panic(mut bytes: Vec<u8>, kind in 1..=4_u8) {
+        if let Some(first) = bytes.first_mut() {
+            *first = kind;
         }
         let mut machine = lone();
         assert!(machine.handle_datagram(Duration::ZERO, &bytes).is_err());

@@ -1,0 +1,148 @@
+//! An authenticated QUIC connection. It works the same way on both ends.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use quinn::{Connection, ConnectionError, RecvStream, SendStream, VarInt};
+use tokio::time::timeout;
+
+use super::accept::{AcceptedConnection, EndpointShared, GRACEFUL_CLOSE, SHUTTING_DOWN};
+use super::framing::{Counters, Stream};
+use super::limits::FrameBudget;
+use super::refusal::{Reason, Refusal};
+use super::{Closed, Link, PeerError, StreamKind, tls};
+use crate::model::Member;
+
+/// How long to wait for a free stream or for a stream's first byte, besides a few round trips.
+const STREAM_WAIT: Duration = Duration::from_secs(5);
+
+pub(super) struct QuicLink {
+    shared: Arc<EndpointShared>,
+    connection: Connection,
+    peer: Member,
+    room: FrameBudget,
+    /// `None` if this node dialed.
+    accepted: Option<AcceptedConnection>,
+}
+
+impl QuicLink {
+    /// Wraps a connection on which `peer` has proven its identity.
+    pub(super) fn new(
+        shared: Arc<EndpointShared>,
+        connection: Connection,
+        peer: Member,
+        accepted: Option<AcceptedConnection>,
+    ) -> Self {
+        tls::trust(&connection);
+        let peer = peer.seen_at(connection.remote_address().ip().to_canonical());
+        let room = accepted.as_ref().map_or_else(|| shared.room.share(), |it| it.room.clone());
+        let link = Self { shared, connection, peer, room, accepted };
+        link.count(1);
+        link
+    }
+
+    fn count(&self, change: i64) {
+        let side = if self.accepted.is_some() { "accepted" } else { "dialed" };
+        self.shared.metrics.peer_connections.get_or_create(&[("side", side)]).inc_by(change);
+    }
+
+    fn stream_wait(&self) -> Duration {
+        STREAM_WAIT + 4 * self.round_trip()
+    }
+
+    fn framed(&self, kind: StreamKind, writer: SendStream, reader: RecvStream) -> Stream {
+        // A new write must not wait behind a session. This only fails if the stream is closed.
+        let _ = writer.set_priority(i32::from(kind != StreamKind::Session));
+        let counters = Counters::new(&self.shared.metrics, kind.label());
+        Stream::new(reader, writer, &counters).with_room(self.room.clone())
+    }
+
+    /// Reads a stream's first byte. Returns `None` if the stream was reset.
+    async fn read_kind(&self, reader: &mut RecvStream) -> Result<Option<StreamKind>, Refusal> {
+        let name = &self.peer.name;
+        let mut code = [0];
+        match timeout(self.stream_wait(), reader.read_exact(&mut code)).await {
+            Ok(Ok(())) => StreamKind::from_code(code[0]).map(Some).ok_or_else(|| {
+                let detail = format!("{name:?} opened a stream of unknown kind {code:?}");
+                Refusal::new(Reason::Malformed, detail)
+            }),
+            Ok(Err(quinn::ReadExactError::FinishedEarly(_))) => {
+                let detail = format!("{name:?} closed a stream before sending its kind");
+                Err(Refusal::new(Reason::Malformed, detail))
+            }
+            Ok(Err(quinn::ReadExactError::ReadError(_))) => Ok(None),
+            Err(_) => {
+                let detail = format!("{name:?} did not send the stream kind in time");
+                Err(Refusal::new(Reason::Timeout, detail))
+            }
+        }
+    }
+}
+
+impl Link for QuicLink {
+    fn peer(&self) -> &Member {
+        &self.peer
+    }
+
+    fn open(&self, kind: StreamKind) -> BoxFuture<'_, Result<Stream, PeerError>> {
+        Box::pin(async move {
+            let opened = timeout(self.stream_wait(), self.connection.open_bi()).await;
+            let full = || PeerError::Unreachable("timed out while opening a stream".into());
+            let opened = opened.map_err(|_| full())?;
+            let (writer, reader) = opened.map_err(|e| PeerError::Unreachable(e.to_string()))?;
+            Ok(self.framed(kind, writer, reader).with_preamble(&[kind.code()]))
+        })
+    }
+
+    fn accept(&self) -> BoxFuture<'_, Result<(StreamKind, Stream), Closed>> {
+        Box::pin(async move {
+            loop {
+                let (mut writer, mut reader) = match self.connection.accept_bi().await {
+                    Ok(halves) => halves,
+                    Err(ConnectionError::ApplicationClosed(close))
+                        if close.error_code == SHUTTING_DOWN =>
+                    {
+                        return Err(Closed::ShuttingDown);
+                    }
+                    Err(_) => return Err(Closed::Lost),
+                };
+                match self.read_kind(&mut reader).await {
+                    Ok(Some(kind)) => {
+                        return Ok((kind, self.framed(kind, writer, reader).with_received(1)));
+                    }
+                    Ok(None) => {}
+                    Err(refusal) => {
+                        // These only fail if the stream is already closed.
+                        let code = VarInt::from_u32(refusal.reason.code());
+                        let _ = (writer.reset(code), reader.stop(code));
+                        self.shared.note_refusal(self.connection.remote_address(), &refusal);
+                    }
+                }
+            }
+        })
+    }
+
+    fn close(&self, why: Closed) {
+        match why {
+            Closed::Lost => self.connection.close(GRACEFUL_CLOSE, b""),
+            Closed::ShuttingDown => self.connection.close(SHUTTING_DOWN, b""),
+        }
+    }
+
+    fn received(&self) -> u64 {
+        // The count of datagrams would include forged ones.
+        let frames = self.connection.stats().frame_rx;
+        frames.acks + frames.stream
+    }
+
+    fn round_trip(&self) -> Duration {
+        self.connection.rtt()
+    }
+}
+
+impl Drop for QuicLink {
+    fn drop(&mut self) {
+        self.count(-1);
+    }
+}

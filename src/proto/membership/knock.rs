@@ -1,0 +1,195 @@
+//! Finds out whom to dial, at the cost of one small datagram per attempt.
+//!
+//! A node *knocks* at the gossip address of seeds and of members that it is not connected to.
+//! Whoever is there answers to the source address, so this works from behind NAT. It is the only
+//! datagram that is sent to a source address, and it is safe to: the answer is no larger than the
+//! knock, a repeated knock gets none, and an answer counts only if it echoes a fresh nonce.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use rand::RngExt;
+use rand::rngs::StdRng;
+
+use super::wire::Nonce;
+use crate::model::member::Route;
+use crate::model::{MemberState, NodeId};
+
+/// How long an answer may take.
+const ANSWER_WAIT: Duration = Duration::from_secs(30);
+/// How many answered knocks are remembered.
+const ANSWERED_MAX: usize = 1024;
+/// The number of prompt knocks at a new member, and at one whose connection was lost.
+const EAGER_KNOCKS: u8 = 2;
+/// The limit on prompt knocks per probe period.
+const EAGER_MAX: usize = 16;
+/// The pause between knocks at a missing member is its absence divided by this, up to
+/// [`MISSING_PAUSE_MAX`]. So an outage of a few minutes ends within two probe periods.
+const ABSENCE_PER_PAUSE: u32 = 120;
+const MISSING_PAUSE_MAX: Duration = Duration::from_secs(20);
+/// The longest pause for a member that has only ever been reached through a neighbour.
+const RELAYED_PAUSE_MAX: Duration = Duration::from_secs(600);
+
+/// The search for one member.
+struct Search {
+    /// When the member was first listed or last connected.
+    since: Duration,
+    knocked_at: Option<Duration>,
+    /// How many prompt knocks are left.
+    eager: u8,
+    /// The number of knocks since the last answer.
+    unanswered: u32,
+    route: Option<Route>,
+    is_up: bool,
+    was_connected: bool,
+}
+
+impl Search {
+    /// Orders the searches for routine knocks. The likelier one is to succeed, the sooner its turn.
+    fn rank(&self) -> Option<Duration> {
+        let handicap = match (self.is_up, self.was_connected) {
+            (true, true) => 0,
+            (false, _) => 3,
+            (true, false) => 9,
+        };
+        Some(self.knocked_at? + MISSING_PAUSE_MAX * handicap)
+    }
+
+    fn is_due(&self, now: Duration) -> bool {
+        let absence = now.saturating_sub(self.since);
+        let pause = if self.route.is_some() && !self.was_connected {
+            (absence / 2).min(RELAYED_PAUSE_MAX)
+        } else {
+            (absence / ABSENCE_PER_PAUSE).min(MISSING_PAUSE_MAX)
+        };
+        self.knocked_at.is_none_or(|at| at + pause <= now)
+    }
+}
+
+/// A member as [`Knocks::choose`] needs it.
+pub(super) type Listed = (NodeId, MemberState, Option<Route>);
+
+pub(super) struct Knocks {
+    searches: BTreeMap<NodeId, Search>,
+    /// Where and when each unanswered knock was sent.
+    open: BTreeMap<Nonce, (SocketAddr, Duration)>,
+    answered: VecDeque<Nonce>,
+    /// How many more prompt knocks this probe period allows.
+    eager_left: usize,
+    period: Duration,
+    rng: StdRng,
+}
+
+impl Knocks {
+    pub(super) fn new(period: Duration, rng: StdRng) -> Self {
+        Self {
+            searches: BTreeMap::new(),
+            open: BTreeMap::new(),
+            answered: VecDeque::new(),
+            eager_left: EAGER_MAX,
+            period,
+            rng,
+        }
+    }
+
+    /// The number of members that [`Self::choose`] was last given.
+    pub(super) fn members(&self) -> usize {
+        self.searches.len()
+    }
+
+    pub(super) fn begin_period(&mut self, now: Duration) {
+        self.eager_left = EAGER_MAX;
+        self.open.retain(|_, (_, at)| now < *at + ANSWER_WAIT);
+    }
+
+    /// Returns the members to knock at now, each with its number of unanswered knocks. Those are
+    /// the ones that deserve a prompt knock, and up to `routine` others.
+    pub(super) fn choose(
+        &mut self,
+        now: Duration,
+        members: &[Listed],
+        routine: usize,
+    ) -> Vec<(NodeId, u32)> {
+        self.follow(now, members);
+        let unconnected =
+            self.searches.iter_mut().filter(|(_, it)| it.route != Some(Route::Direct));
+        let mut waiting: Vec<_> = unconnected.collect();
+        waiting.sort_by_key(|(_, search)| search.rank());
+        let mut routine = routine;
+        let mut chosen = Vec::new();
+        for (id, search) in waiting {
+            let has_paused = search.knocked_at.is_none_or(|at| at + self.period / 2 <= now);
+            if search.eager > 0 && self.eager_left > 0 && has_paused {
+                search.eager -= 1;
+                self.eager_left -= 1;
+            } else if routine > 0 && search.is_due(now) {
+                routine -= 1;
+            } else {
+                continue;
+            }
+            chosen.push((*id, search.unanswered));
+            search.knocked_at = Some(now);
+            search.unanswered = search.unanswered.saturating_add(1);
+        }
+        chosen
+    }
+
+    /// Keeps one search per member.
+    fn follow(&mut self, now: Duration, members: &[Listed]) {
+        let mut before = std::mem::take(&mut self.searches);
+        for &(id, state, route) in members {
+            let mut search = before.remove(&id).unwrap_or(Search {
+                since: now,
+                knocked_at: None,
+                eager: EAGER_KNOCKS,
+                unanswered: 0,
+                route,
+                is_up: false,
+                was_connected: false,
+            });
+            if search.route == Some(Route::Direct) {
+                search.since = now;
+                search.unanswered = 0;
+                search.was_connected = true;
+                search.eager = if state == MemberState::Stopped { 0 } else { EAGER_KNOCKS };
+            } else if search.was_connected && search.route.is_none() && route.is_some() {
+                // A neighbour has found it again, so the outage may be over for this node too.
+                search.since = now;
+                search.eager = EAGER_KNOCKS;
+            }
+            search.route = route;
+            search.is_up = state.is_up();
+            self.searches.insert(id, search);
+        }
+    }
+
+    /// Returns the nonce for a knock at `address`.
+    pub(super) fn open(&mut self, now: Duration, address: SocketAddr) -> Nonce {
+        let nonce = self.rng.random();
+        self.open.insert(nonce, (address, now));
+        nonce
+    }
+
+    /// Returns where and when the knock that `id` has answered was sent, or `None` if the answer is
+    /// stale or replayed.
+    pub(super) fn close(&mut self, nonce: Nonce, id: NodeId) -> Option<(SocketAddr, Duration)> {
+        let knock = self.open.remove(&nonce)?;
+        if let Some(search) = self.searches.get_mut(&id) {
+            search.unanswered = 0;
+        }
+        Some(knock)
+    }
+
+    /// Returns whether to answer a knock, which is only done once.
+    pub(super) fn admit(&mut self, nonce: Nonce) -> bool {
+        if self.answered.contains(&nonce) {
+            return false;
+        }
+        if self.answered.len() == ANSWERED_MAX {
+            self.answered.pop_front();
+        }
+        self.answered.push_back(nonce);
+        true
+    }
+}

@@ -1,0 +1,126 @@
+//! Messages that move many records or large values in small frames, so that what has arrived is
+//! kept when a contact ends. Either side of a session may send them.
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::{Request, Response, WireError, WireRecord};
+use crate::model::{Header, Key};
+use crate::proto::list::list;
+
+/// A record, and the index of the list in its message that it was taken from.
+pub type PartRecord = (u32, WireRecord);
+
+/// A message between the requests and responses of a session.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Bulk {
+    /// Some of the records of the next request or response. See [`split`].
+    Part(#[serde(deserialize_with = "list")] Vec<PartRecord>),
+    /// Asks for records that arrived as outlines. Each is answered, in order, by a
+    /// [`Bulk::Value`] and its pieces.
+    Fetch(#[serde(deserialize_with = "list")] Vec<WantedValue>),
+    /// Announces the sender's current record for a key.
+    Value {
+        /// `None` if there is no record any more.
+        header: Option<Header>,
+        /// Where in the value the pieces begin.
+        offset: u64,
+    },
+    /// The next bytes of a value.
+    Piece(Bytes),
+}
+
+/// A value that the sender of a [`Bulk::Fetch`] needs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WantedValue {
+    /// The record's key.
+    pub key: Key,
+    /// The hash of the value that was outlined.
+    pub hash: [u8; 32],
+    /// How many bytes of that value have already arrived.
+    pub offset: u64,
+}
+
+/// A request or a response.
+pub trait SessionMessage: Serialize + DeserializeOwned + Sized {
+    /// Wraps a bulk message.
+    fn from_bulk(bulk: Bulk) -> Self;
+    /// Unwraps a bulk message.
+    ///
+    /// # Errors
+    /// Gives the message back if it is of another kind.
+    fn into_bulk(self) -> Result<Bulk, Self>;
+    /// Returns the message's lists of complete records.
+    fn records(&mut self) -> Vec<&mut Vec<WireRecord>>;
+}
+
+impl SessionMessage for Request {
+    fn from_bulk(bulk: Bulk) -> Self {
+        Self::Bulk(bulk)
+    }
+
+    fn into_bulk(self) -> Result<Bulk, Self> {
+        if let Self::Bulk(bulk) = self { Ok(bulk) } else { Err(self) }
+    }
+
+    fn records(&mut self) -> Vec<&mut Vec<WireRecord>> {
+        if let Self::Give(records) = self { vec![records] } else { Vec::new() }
+    }
+}
+
+impl SessionMessage for Response {
+    fn from_bulk(bulk: Bulk) -> Self {
+        Self::Bulk(bulk)
+    }
+
+    fn into_bulk(self) -> Result<Bulk, Self> {
+        if let Self::Bulk(bulk) = self { Ok(bulk) } else { Err(self) }
+    }
+
+    fn records(&mut self) -> Vec<&mut Vec<WireRecord>> {
+        match self {
+            Self::Given(all) => all.iter_mut().map(|given| &mut given.records).collect(),
+            Self::Decoded { given, .. } => vec![&mut given.records],
+            _ => Vec::new(),
+        }
+    }
+}
+
+/// Takes the records out of `message`, in parts of about `part_bytes`, to be sent before it. Takes
+/// nothing if they would fit in one part.
+pub fn split(message: &mut impl SessionMessage, part_bytes: usize) -> Vec<Bulk> {
+    let lists = message.records();
+    let total: usize = lists.iter().flat_map(|list| list.iter()).map(WireRecord::size).sum();
+    if total <= part_bytes {
+        return Vec::new();
+    }
+    let mut parts = Vec::new();
+    let mut part = Vec::new();
+    let mut bytes = 0;
+    for (index, list) in (0..).zip(lists) {
+        for record in list.drain(..) {
+            if bytes >= part_bytes {
+                parts.push(Bulk::Part(std::mem::take(&mut part)));
+                bytes = 0;
+            }
+            bytes += record.size();
+            part.push((index, record));
+        }
+    }
+    parts.push(Bulk::Part(part));
+    parts
+}
+
+/// Puts back the `records` that [`split`] took out of `message`.
+///
+/// # Errors
+/// Fails if the message has no list for one of them.
+pub fn join(message: &mut impl SessionMessage, records: Vec<PartRecord>) -> Result<(), WireError> {
+    let mut lists = message.records();
+    for (index, record) in records {
+        let list = usize::try_from(index).ok().and_then(|index| lists.get_mut(index));
+        list.ok_or_else(|| WireError("a part does not fit its message".to_owned()))?.push(record);
+    }
+    Ok(())
+}

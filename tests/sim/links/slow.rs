@@ -1,0 +1,100 @@
+//! Links with a low rate, a long queue, or only brief contacts.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::{Cluster, SECOND, with_cluster};
+use crate::topology::{Door, Rate, Site, Topology};
+
+const CONTACT: Duration = Duration::from_secs(20);
+/// Long enough for both ends to give up the connection.
+const APART: Duration = Duration::from_secs(41);
+
+/// A mesh whose last node is behind NAT on a slow link.
+fn with_slow_site(nodes: usize, rate: Rate) -> Topology {
+    let mut sites = vec![Site::default(); nodes];
+    sites[nodes - 1] = Site { door: Door::Nat { host: 2 }, rate: Some(rate), ..Site::default() };
+    Topology { hubs: 0, sites }
+}
+
+/// Writes values on one of two nodes while they are apart. Returns how many contacts deliver them.
+fn contacts_needed(writer: usize, values: usize, bytes: usize) -> u32 {
+    let mut contacts = 0;
+    with_cluster(2, with_slow_site(2, Rate::kbit(256, SECOND)), async |cluster| {
+        let mut cut = cluster.isolate(1);
+        for _ in 0..values {
+            cluster.put(writer, bytes).await;
+        }
+        while !cluster.is_complete() && contacts < 10 {
+            sleep(APART).await;
+            cluster.world.network().uncut(cut);
+            sleep(CONTACT).await;
+            cut = cluster.isolate(1);
+            contacts += 1;
+        }
+    });
+    println!("{values} values of {bytes} B from node {writer}: {contacts} contacts");
+    contacts
+}
+
+/// A contact carries 640 kB, so three is the ideal.
+#[test]
+fn brief_contacts_deliver_many_small_values() {
+    for writer in [0, 1] {
+        assert!((3..=4).contains(&contacts_needed(writer, 400, 4_000)));
+    }
+}
+
+/// Two contacts are the ideal.
+#[test]
+fn brief_contacts_deliver_a_large_value() {
+    for writer in [0, 1] {
+        assert!((2..=3).contains(&contacts_needed(writer, 1, 1_000_000)));
+    }
+}
+
+#[test]
+fn a_small_write_overtakes_a_large_value_and_nobody_is_down() {
+    let rate = Rate::kbit(128, 8 * SECOND);
+    for (writer, reader) in [(0, 1), (1, 0)] {
+        with_cluster(2, with_slow_site(2, rate), async |cluster| {
+            let large = cluster.put(writer, 500_000).await;
+            // By now the large value fills the queue.
+            let head_start = 10 * SECOND;
+            sleep(head_start).await;
+            let small = cluster.put(writer, 1).await;
+            let has = |cluster: &Cluster, key| {
+                assert!(cluster.world.all_are_alive(), "a busy link is not a failure");
+                cluster.has(reader, key)
+            };
+            let took = cluster.until(20 * SECOND, "the small one", |it| has(it, &small)).await;
+            assert!(!cluster.has(reader, &large));
+            let left = (rate.time(500_000) * 3 / 2).saturating_sub(head_start + took);
+            cluster.until(left, "the large one", |it| has(it, &large)).await;
+        });
+    }
+}
+
+#[test]
+fn a_slow_site_that_is_behind_four_peers_receives_the_data_once() {
+    for (values, bytes) in [(200, 4_000), (2, 400_000)] {
+        with_cluster(5, with_slow_site(5, Rate::kbit(256, SECOND)), async |cluster| {
+            let cut = cluster.isolate(4);
+            sleep(APART).await;
+            for value in 0..values {
+                cluster.put(value % 4, bytes).await;
+            }
+            sleep(5 * SECOND).await;
+            cluster.take_traffic();
+            cluster.world.network().uncut(cut);
+            cluster.until(45 * SECOND, "it has caught up", Cluster::is_complete).await;
+            // Any second copy is still on its way.
+            sleep(30 * SECOND).await;
+            let (_, received) = cluster.take_traffic()[4];
+            let percent = received.stream_bytes * 100 / (values * bytes) as u64;
+            println!("{values} values of {bytes} B: received {percent}% of the data");
+            assert!((100..=125).contains(&percent));
+        });
+    }
+}

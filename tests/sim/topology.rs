@@ -1,0 +1,146 @@
+//! Who can reach whom, at which address and how fast. Unlike a fault, this lasts for the whole run.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use rand::RngExt;
+use rand::rngs::StdRng;
+
+use crate::plan::pick;
+
+pub const GOSSIP_PORT: u16 = 7946;
+pub const PEER_PORT: u16 = 7947;
+
+/// The default is a full mesh of fast links.
+#[derive(Clone, Debug, Default)]
+pub struct Topology {
+    /// If this isn't zero, the first nodes are hubs, and the others reach only those.
+    pub hubs: usize,
+    /// By slot. Nodes beyond the end have the default.
+    pub sites: Vec<Site>,
+}
+
+/// How one node is attached to the network.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Site {
+    pub door: Door,
+    /// Whether it listens on all interfaces and advertises no IP address.
+    pub is_unadvertised: bool,
+    pub rate: Option<Rate>,
+    /// `sync.metered`.
+    pub is_metered: bool,
+}
+
+/// What gets in from outside.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Door {
+    #[default]
+    Open,
+    /// Only replies get in, so the node has to dial.
+    Firewall,
+    /// Like a firewall, but the router also changes the address and the port. Each such node is on
+    /// a network of its own, where it has the address 192.168.0.`host`.
+    Nat { host: u8 },
+}
+
+/// The limit on each direction of a node's link, which its datagrams and streams share.
+#[derive(Clone, Copy, Debug)]
+pub struct Rate {
+    pub bytes_per_second: u32,
+    /// A packet that would wait longer than this is dropped.
+    pub queue: Duration,
+}
+
+impl Rate {
+    pub fn kbit(per_second: u32, queue: Duration) -> Self {
+        Self { bytes_per_second: per_second * 125, queue }
+    }
+
+    /// Returns how long it takes to transmit `bytes`.
+    pub fn time(self, bytes: usize) -> Duration {
+        Duration::from_secs(bytes as u64) / self.bytes_per_second
+    }
+}
+
+/// Returns the IP address of a node that isn't behind NAT.
+pub fn public_ip(slot: usize) -> IpAddr {
+    let [high, low] = u16::try_from(slot).expect("few nodes").to_be_bytes();
+    IpAddr::from([10, 0, high, low])
+}
+
+impl Topology {
+    pub fn site(&self, slot: usize) -> Site {
+        self.sites.get(slot).copied().unwrap_or_default()
+    }
+
+    /// Returns whether packets are routed between two nodes.
+    pub fn has_path(&self, a: usize, b: usize) -> bool {
+        self.hubs == 0 || a.min(b) < self.hubs || a == b
+    }
+
+    /// Returns the address of a node's own interface.
+    pub fn local_ip(&self, slot: usize) -> IpAddr {
+        match self.site(slot).door {
+            Door::Nat { host } => IpAddr::from([192, 168, 0, host]),
+            Door::Open | Door::Firewall => public_ip(slot),
+        }
+    }
+
+    pub fn advertised_ip(&self, slot: usize) -> IpAddr {
+        if self.site(slot).is_unadvertised {
+            return Ipv4Addr::UNSPECIFIED.into();
+        }
+        self.local_ip(slot)
+    }
+
+    /// Returns the seeds of every node: the hubs, or else the first two nodes.
+    pub fn seeds(&self) -> Vec<String> {
+        let count = if self.hubs == 0 { 2 } else { self.hubs };
+        (0..count).map(|slot| SocketAddr::new(public_ip(slot), GOSSIP_PORT).to_string()).collect()
+    }
+
+    pub fn slowest(&self) -> Option<Rate> {
+        self.sites.iter().filter_map(|site| site.rate).min_by_key(|rate| rate.bytes_per_second)
+    }
+
+    pub fn has_metered(&self) -> bool {
+        self.sites.iter().any(|site| site.is_metered)
+    }
+
+    /// Names what sets this topology apart, for the coverage tally.
+    pub fn features(&self) -> Vec<&'static str> {
+        let any = |is: fn(&Site) -> bool| self.sites.iter().any(is);
+        let features = [
+            ("one hub", self.hubs == 1),
+            ("two hubs", self.hubs == 2),
+            ("firewall", any(|site| site.door == Door::Firewall)),
+            ("nat", any(|site| matches!(site.door, Door::Nat { .. }))),
+            ("unadvertised", any(|site| site.is_unadvertised)),
+            ("rate", self.slowest().is_some()),
+            ("metered", self.has_metered()),
+        ];
+        features.into_iter().filter(|(_, is_present)| *is_present).map(|(name, _)| name).collect()
+    }
+
+    /// Draws a topology in which any two nodes reach each other or share a neighbour.
+    pub fn draw(rng: &mut StdRng, nodes: usize) -> Self {
+        let hubs = (*pick(rng, &[0, 0, 1, 2])).min(nodes - 1);
+        let closed = *pick(rng, &[0.0, 0.5, 1.0]);
+        let unadvertised = *pick(rng, &[0.0, 0.0, 0.5]);
+        let slow = *pick(rng, &[0.0, 0.3, 0.6]);
+        let metered = *pick(rng, &[0.0, 0.0, 0.4]);
+        let draw_site = |slot| {
+            let is_closed = slot >= hubs.max(1) && rng.random_bool(closed);
+            let door = *pick(rng, &[Door::Firewall, Door::Nat { host: 2 }, Door::Nat { host: 3 }]);
+            let queue = Duration::from_millis(*pick(rng, &[100, 1_000, 8_000]));
+            let rate = Rate::kbit(*pick(rng, &[128, 256, 2_000]), queue);
+            Site {
+                door: if is_closed { door } else { Door::Open },
+                is_unadvertised: rng.random_bool(unadvertised),
+                rate: rng.random_bool(slow).then_some(rate),
+                is_metered: rng.random_bool(metered),
+            }
+        };
+        Self { hubs, sites: (0..nodes).map(draw_site).collect() }
+    }
+}
