@@ -7,7 +7,7 @@
 #                        from the others
 #   status               show one line per node
 #   upgrade              install a new binary one node at a time; a node that then fails to sync
-#                        with every live member is rolled back
+#                        with its live peers is rolled back
 #   remove NODE          remove a node from the cluster and stop it
 #   rotate-certs         replace the CA and all certificates without downtime
 #   rotate-gossip-key    replace the gossip key without downtime
@@ -30,8 +30,9 @@ http_port=8080 gossip_port=7946 peer_port=7947
 
 inventory=cluster.conf dry_run='' yes=''
 keys=keys program='' login=root
-names=() settings=()
-declare -A address=() host=()
+# `names` has the `hubs`, which accept connections, followed by the `sites`, which only dial out.
+names=() hubs=() sites=() settings=()
+declare -A address=() host=() kind=() metered=()
 
 say() { printf '%s\n' "$*"; }
 fail() {
@@ -50,6 +51,26 @@ step() {
 
 # --- the inventory --------------------------------------------------------------------------------
 
+# read_node PLACE KIND NAME ADDRESS REST: adds a `node` or `site` line. PLACE is for error messages.
+read_node() {
+    local name=$3 rest
+    read -r -a rest <<<"$5"
+    [[ $name =~ ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$ && -n $4 && $4 != metered ]] ||
+        usage "$1: expected: $2 NAME ADDRESS [HOST] [metered]"
+    if ((${#rest[@]} > 0)) && [[ ${rest[-1]} == metered ]]; then
+        metered[$name]=1
+        unset 'rest[-1]'
+    fi
+    ((${#rest[@]} <= 1)) || usage "$1: expected: $2 NAME ADDRESS [HOST] [metered]"
+    [[ -z ${address[$name]:-} ]] || usage "$1: $name is listed twice"
+    address[$name]=$4 host[$name]=${rest[0]:-$4} kind[$name]=$2
+    if [[ $2 == node ]]; then hubs+=("$name") && return; fi
+    # Without this check, ssh would install the site on this machine.
+    [[ ${#rest[@]} == 1 || ! $4 =~ ^(127\.|::1$|localhost$) ]] ||
+        usage "$1: ssh cannot reach $name at $4; add a HOST after the address"
+    sites+=("$name")
+}
+
 read_inventory() {
     local word one two three number=0 base
     [[ -r $inventory ]] || usage "cannot read the inventory $inventory; see deploy/cluster.conf for a sample"
@@ -62,16 +83,13 @@ read_inventory() {
             program) program=$one ;;
             login) login=$one ;;
             set) settings+=("$one=$two${three:+ $three}") ;;
-            node)
-                [[ $one =~ ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$ && -n $two ]] ||
-                    usage "$inventory:$number: expected: node NAME ADDRESS [HOST]"
-                [[ -z ${address[$one]:-} ]] || usage "$inventory:$number: $one is listed twice"
-                names+=("$one") address[$one]=$two host[$one]=${three:-$two}
-                ;;
-            *) usage "$inventory:$number: unknown directive: $word (keys, program, login, node, set)" ;;
+            node | site) read_node "$inventory:$number" "$word" "$one" "$two" "$three" ;;
+            *) usage "$inventory:$number: unknown directive: $word (keys, program, login, node, site, set)" ;;
         esac
     done <"$inventory"
+    names=("${hubs[@]}" "${sites[@]}")
     ((${#names[@]} > 0)) || usage "$inventory lists no nodes"
+    ((${#hubs[@]} > 0)) || usage "$inventory lists only sites; add a node that they can reach"
     [[ $keys == /* ]] || keys=$base/$keys
     [[ -z $program || $program == /* ]] || program=$base/$program
     [[ -n $program ]] || program=$(command -v kvs || true)
@@ -130,8 +148,8 @@ peers_of() {
     if [[ $(line_of "$1" members) =~ ([0-9]+)\ alive ]]; then say $((BASH_REMATCH[1] - 1)); else say 0; fi
 }
 
-# ready NODE PEERS: succeeds if the node is ready, sees at least PEERS live peers and syncs with all
-# of them. We cannot compare fingerprints, because they rarely match while clients are writing.
+# ready NODE PEERS: succeeds if the node is ready, sees at least PEERS live peers and syncs with those
+# it is connected to. We cannot compare fingerprints, which rarely match while clients are writing.
 ready() {
     (($(peers_of "$1") >= $2)) && kvs_on "$1" status --health ready && kvs_on "$1" sync
 } >/dev/null 2>&1
@@ -196,7 +214,10 @@ check() {
 make_keys() {
     local name nodes=()
     [[ -d $keys ]] || step here "generate cluster keys in $keys" || return 0
-    for name in "${names[@]}"; do nodes+=(--node "$name=${address[$name]}"); done
+    for name in "${names[@]}"; do
+        nodes+=("--${kind[$name]}" "$name=${address[$name]}")
+        [[ -z ${metered[$name]:-} ]] || nodes+=(--metered "$name")
+    done
     "$program" cluster init --dir "$keys" "${nodes[@]}" >/dev/null
 }
 
@@ -315,6 +336,8 @@ up() {
         on "$name" 'systemctl restart kvs' || fail "$name failed to start"
         must_be_ready "$name" "$peers"
     done
+    # A site whose UDP traffic is blocked becomes ready too, but alone.
+    for name in "${sites[@]}"; do must_be_ready "$name" 1; done
     say "all ${#names[@]} nodes are ready and have converged"
 }
 
@@ -338,7 +361,7 @@ upgrade() {
     local name changed peers
     check "${names[@]}"
     for name in "${names[@]}"; do
-        step "$name" "install the binary, restart and sync with every live member" || continue
+        step "$name" "install the binary, restart and sync with its live peers" || continue
         # Count peers first: a freshly started node sees none and would pass without syncing.
         peers=$(peers_of "$name")
         changed=$(put_program "$name") || fail "$name: cannot install the binary"
@@ -356,6 +379,8 @@ upgrade() {
 
 remove() {
     known "$1"
+    [[ ${hubs[*]} != "$1" || ${#sites[@]} == 0 ]] ||
+        fail "$1 is the only node that the sites can reach; add another node or remove them first"
     step "$1" "leave the cluster and disable the service" || return 0
     if is_active "$1"; then kvs_on "$1" leave "$1" || fail "$1 failed to leave; see above"; fi
     on "$1" 'systemctl disable --quiet --now kvs' || true

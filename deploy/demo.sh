@@ -225,7 +225,7 @@ pause_step() {
     wait_for has_value 2 demo/while-away "$run" || fail "node 2 did not get the write"
     say "Node 1 accepted the write and node 2 already has it. Neither waited for node 3."
     if has_value 3 demo/while-away "$run"; then fail "node 3 responded while paused"; fi
-    say "Node 3 is not responding. Waiting for gossip to detect that ..."
+    say "Node 3 is not responding. Waiting for the others to notice ..."
     for i in 1 2; do
         wait_for sees_one_down "$i" || fail "node $i does not report node 3 as down within $deadline_s s"
     done

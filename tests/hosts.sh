@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# Tests deploy/cluster.sh on three simulated hosts, each with its own network namespace, /etc,
-# /usr/local, /var/lib and sshd. Installs a cluster, upgrades it under load, replaces a host,
-# rotates the keys, then backs it up, wipes it and restores it.
+# Tests deploy/cluster.sh on four simulated hosts, each with its own network namespace, /etc,
+# /usr/local, /var/lib and sshd. Two of them are sites that only dial out. Installs a cluster,
+# upgrades it under load, replaces a host, rotates the keys, then backs it up, wipes it and restores
+# it.
 #
 #   tests/hosts.sh --bin PATH [--short]
 #   tests/hosts.sh --check
@@ -162,7 +163,7 @@ ip link set lo up
 ip link add hosts type bridge
 ip address add 10.79.0.254/24 dev hosts
 ip link set hosts up
-for number in 1 2 3; do
+for number in 1 2 3 4; do
     home=$work/edge-$number
     mkdir "$home"
     unshare --net --mount bash "$work/host.sh" "$home" "10.79.0.$number" "edge$number" 2>"$home/sshd" &
@@ -172,20 +173,21 @@ export CLUSTER_SSH_OPTIONS="-F /dev/null -i $work/key -o StrictHostKeyChecking=n
 read -r -a ssh_options <<<"$CLUSTER_SSH_OPTIONS"
 # shellcheck disable=SC2029 # the arguments are commands for the host
 on() { ssh "${ssh_options[@]}" "root@10.79.0.$1" "${@:2}"; }
-for number in 1 2 3; do
+for number in 1 2 3 4; do
     until problem=$(on "$number" true 2>&1); do
         ((SECONDS - begin < 300)) || fail "edge-$number did not start: $problem"
         sleep 0.1
     done
 done
-did "three hosts are up"
+did "four hosts are up"
 
 # --- the cluster ----------------------------------------------------------------------------------
 
 cp "$bin" "$work/kvs"
-sed -e 's/10\.0\.0\./10.79.0./' -e 's/^program .*/program kvs/' -e '/^set /d' deploy/cluster.conf \
-    >"$work/cluster.conf"
+sed -e 's/10\.0\.0\./10.79.0./' -e 's/^program .*/program kvs/' -e '/^set /d' \
+    -e '/edge-3/s/^node/site/' deploy/cluster.conf >"$work/cluster.conf"
 cat >>"$work/cluster.conf" <<CONF
+site edge-4 127.0.0.1 10.79.0.4 metered
 set sync.interval 1s
 set gossip.probe_period 200ms
 set sync.bootstrap_wait 2s
@@ -211,12 +213,31 @@ all_ready() {
     fi
 }
 
+# refused INVENTORY TEXT COMMAND...: checks that the command fails and prints TEXT.
+refused() {
+    printf 'program kvs\n%b\n' "$1" >"$work/bad.conf"
+    ! deploy/cluster.sh --inventory "$work/bad.conf" "${@:3}" >"$work/said" 2>&1 || fail "accepted: $1"
+    said "$2"
+}
+
+refused 'site a 10.79.0.1' 'lists only sites' up
+refused 'node a 10.79.0.1\nsite b 127.0.0.1 metered' 'add a HOST' up
+refused 'node a 10.79.0.1\nsite b 10.79.0.2 host meterd' 'expected: site NAME' up
+refused 'node a 10.79.0.1\nsite b 10.79.0.2' 'the only node that the sites can reach' remove a
 cluster --dry-run up
 said 'edge-3 .*install or update'
 ! on 1 'test -e /etc/kvs' || fail "the dry run made changes"
 cluster up
 did "installed and converged"
-all_ready 3
+all_ready 4
+on 4 'grep -qx "metered = true" /etc/kvs/kvs.toml' || fail "edge-4 is not metered"
+for ((tries = 0; ; tries++)); do
+    client 3 members >"$work/said"
+    ! grep -q '^edge-4  *alive  *via edge-[12] ' "$work/said" || break
+    ((tries < 60)) || fail "edge-3 does not reach edge-4 through a hub: $(cat "$work/said")"
+    sleep 1
+done
+said '^edge-1  *alive  *direct '
 client 1 put a one >/dev/null
 cluster up
 ! grep -q 'start' "$work/said" || fail "the second run restarted a node: $(cat "$work/said")"
@@ -257,7 +278,7 @@ if [[ -z $short ]]; then
         fail "the upgrade accepted a broken binary"
     fi
     mv "$work/good" "$work/kvs"
-    all_ready 3
+    all_ready 4
     did "rolled back a broken binary"
 fi
 touch "$work/enough"
@@ -279,23 +300,23 @@ did "made a backup"
 if [[ -z $short ]]; then
     cluster rotate-gossip-key
     cluster rotate-certs
-    all_ready 3
+    all_ready 4
     did "replaced the gossip key, the authority and all certificates"
     on 2 'systemctl stop kvs; rm -rf /etc/kvs /var/lib/kvs /usr/local/bin/kvs'
     cluster up
-    all_ready 3
+    all_ready 4
     [[ $(client 2 get a) == one ]] || fail "the new edge-2 is missing a value"
     [[ $(client 1 members | grep -c '^edge-2  *alive') == 1 ]] || fail "the new edge-2 is not a member"
     did "replaced a lost host"
     cluster remove edge-3
     sed -i '/edge-3/d' "$work/cluster.conf"
     cluster up
-    all_ready 2
+    all_ready 3
     did "removed a node"
     cluster --yes uninstall
     ! on 1 'test -e /var/lib/kvs' || fail "uninstall left data behind"
     cluster restore "$backup"
-    all_ready 2
+    all_ready 3
     [[ $(client 2 get a) == one ]] || fail "the restored cluster is missing a value"
     did "deleted everything, and restored it"
 fi

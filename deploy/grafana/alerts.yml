@@ -1,4 +1,6 @@
 # Prometheus alert rules. Load them with `rule_files`. The scrape job must be named `kvs`.
+# KvsPeerDown and KvsNotConverged assume that all members are always on. If some sites are often
+# offline, raise their `for` to the longest absence that you expect.
 groups:
   - name: kvs
     rules:

@@ -18,12 +18,16 @@ use super::{files, token};
 use crate::certificate;
 
 const UNIT: &str = include_str!("../../deploy/systemd/kvs.service");
+/// The unit's line about the network, and its replacement for a node that has to resolve a name.
+const NETWORK_OPTIONAL: &str = "\nAfter=network.target\n";
+const NETWORK_AWAITED: &str = "\nWants=network-online.target\nAfter=network-online.target\n";
 
 const AFTER_HELP: &str = "\
-Example:
+Examples:
   kvs cluster init --node edge-1=10.0.0.1 --node edge-2=10.0.0.2 --dir prod
+  kvs cluster init --node hub=203.0.113.1 --site van=127.0.0.1 --metered van --dir fleet
 
-This creates:
+The first one creates:
   ca.pem, ca-key.pem    the certificate authority
   gossip.key            the cluster secret
   ops.key               signs tokens: kvs token new --key prod/ops.key --scope admin --expires 12h
@@ -39,9 +43,16 @@ pub enum ClusterCommand {
     #[command(after_help = AFTER_HELP)]
     Init {
         /// A node's name and the address other machines use to reach it (repeatable)
-        #[arg(long = "node", value_name = "NAME=ADDRESS", required = true)]
+        #[arg(long = "node", value_name = "NAME=ADDRESS", required_unless_present = "sites")]
         #[arg(value_parser = parse_node)]
         nodes: Vec<NodeAt>,
+        /// A node that only dials out, e.g. from behind NAT, and the address its own clients use
+        /// (repeatable)
+        #[arg(long = "site", value_name = "NAME=ADDRESS", value_parser = parse_node)]
+        sites: Vec<NodeAt>,
+        /// Reduce the idle traffic of this node or site by setting `sync.metered` (repeatable)
+        #[arg(long, value_name = "NAME")]
+        metered: Vec<String>,
         /// Extra host name or IP address to add to new certificates, e.g. for a load balancer
         /// (repeatable)
         #[arg(long = "host", value_name = "HOST")]
@@ -78,22 +89,35 @@ fn parse_node(text: &str) -> Result<NodeAt, String> {
 }
 
 pub fn cluster(command: &ClusterCommand, out: &mut Output<'_>) -> Result {
-    let ClusterCommand::Init { nodes, hosts, dir } = command;
+    let ClusterCommand::Init { nodes, sites, metered, hosts, dir } = command;
+    if nodes.is_empty() {
+        let problem = "sites only dial out, so add at least one --node that they can reach";
+        return Err(CliError::Usage(problem.to_owned()));
+    }
+    let all = || nodes.iter().chain(sites);
     let mut names = BTreeSet::new();
-    if let Some(twice) = nodes.iter().find(|node| !names.insert(&node.name)) {
+    if let Some(twice) = all().find(|node| !names.insert(&node.name)) {
         return Err(CliError::Usage(format!("node {} is listed twice", twice.name)));
     }
+    if let Some(unknown) = metered.iter().find(|name| !names.contains(name)) {
+        let name = printable(unknown);
+        return Err(CliError::Usage(format!(
+            "--metered {name}: no --node or --site has that name"
+        )));
+    }
     make_keys(dir)?;
-    for node in nodes {
-        write_host(dir, node, nodes, hosts)?;
+    for node in all() {
+        write_host(dir, node, hosts, &configuration(node, nodes, metered.contains(&node.name)))?;
     }
     let hosts = dir.join("hosts");
     if out.is_json() {
         return out.line(&json!({ "hosts": hosts, "nodes": names }).to_string());
     }
-    for node in nodes {
+    // sites may all have the same address
+    let places = nodes.iter().map(|node| &node.address).chain(sites.iter().map(|site| &site.name));
+    for (node, place) in all().zip(places) {
         let from = printable(&hosts.join(&node.name).display().to_string());
-        out.line(&format!("wrote {from}: copy it to /etc/kvs on {}", node.address))?;
+        out.line(&format!("wrote {from}: copy it to /etc/kvs on {place}"))?;
     }
     out.line("next: start kvs on each host (deploy/cluster.sh can copy and start for you)")
 }
@@ -116,7 +140,7 @@ fn make_keys(dir: &Path) -> Result {
 }
 
 /// Regenerates one host's directory from the current keys.
-fn write_host(dir: &Path, node: &NodeAt, nodes: &[NodeAt], hosts: &[String]) -> Result {
+fn write_host(dir: &Path, node: &NodeAt, hosts: &[String], configuration: &str) -> Result {
     let NodeAt { name, address } = node;
     let (cert, key) = (dir.join(format!("{name}.pem")), dir.join(format!("{name}-key.pem")));
     if !cert.exists() {
@@ -146,12 +170,19 @@ fn write_host(dir: &Path, node: &NodeAt, nodes: &[NodeAt], hosts: &[String]) -> 
         let name = key.file_name().unwrap_or_default();
         files::write(&keys.join(name), &files::read(&key)?, true)?;
     }
-    files::write(&host.join("kvs.service"), UNIT, true)?;
-    files::write(&host.join("kvs.toml"), &configuration(node, nodes), true)
+    let network =
+        if address.parse::<IpAddr>().is_ok() { NETWORK_OPTIONAL } else { NETWORK_AWAITED };
+    files::write(&host.join("kvs.service"), &UNIT.replace(NETWORK_OPTIONAL, network), true)?;
+    files::write(&host.join("kvs.toml"), configuration, true)
 }
 
-fn configuration(node: &NodeAt, all: &[NodeAt]) -> String {
-    let seeds: Vec<_> = all.iter().map(|node| format!("\"{}\"", node.at(7946))).collect();
+/// Returns a node's `kvs.toml`. One that is not among the `seeds` is a site, which keeps the default
+/// loopback addresses for gossip and peers and so only dials out.
+fn configuration(node: &NodeAt, seeds: &[NodeAt], is_metered: bool) -> String {
+    let is_seed = seeds.iter().any(|seed| seed.name == node.name);
+    let listen =
+        |port| if is_seed { format!("listen = \"{}\"\n", node.at(port)) } else { String::new() };
+    let seeds: Vec<_> = seeds.iter().map(|seed| format!("\"{}\"", seed.at(7946))).collect();
     format!(
         r#"# Written by `kvs cluster init`. `kvs config default` describes all settings.
 [node]
@@ -172,20 +203,19 @@ keys_dir = "/etc/kvs/keys"
 dir = "/var/lib/kvs/backups"
 
 [gossip]
-listen = "{gossip}"
-seeds = [{seeds}]
+{gossip}seeds = [{seeds}]
 key_file = "/etc/kvs/gossip.key"
 
 [peer]
-listen = "{peer}"
-ca = "/etc/kvs/ca.pem"
+{peer}ca = "/etc/kvs/ca.pem"
 cert = "/etc/kvs/node.pem"
 key = "/etc/kvs/node-key.pem"
-"#,
+{sync}"#,
         name = node.name,
         http = node.at(8080),
-        gossip = node.at(7946),
-        peer = node.at(7947),
+        gossip = listen(7946),
+        peer = listen(7947),
+        sync = if is_metered { "\n[sync]\nmetered = true\n" } else { "" },
         seeds = seeds.join(", "),
     )
 }
@@ -197,29 +227,61 @@ mod tests {
     use super::*;
     use crate::config::Config;
 
+    fn init(dir: &Path, nodes: &[&str], sites: &[&str], metered: &[&str]) -> Result {
+        let parse = |texts: &[&str]| texts.iter().map(|text| parse_node(text).unwrap()).collect();
+        let command = ClusterCommand::Init {
+            nodes: parse(nodes),
+            sites: parse(sites),
+            metered: metered.iter().map(|&name| name.to_owned()).collect(),
+            hosts: Vec::new(),
+            dir: dir.to_owned(),
+        };
+        cluster(&command, &mut Output::new(&mut Vec::new(), crate::cli::output::Format::Text))
+    }
+
+    fn load(dir: &Path, host: &str) -> Config {
+        let file = dir.join("hosts").join(host).join("kvs.toml");
+        Config::load(Some(&file), &BTreeMap::new(), &[]).unwrap()
+    }
+
+    #[test]
+    fn sites_dial_the_nodes_and_are_nobodys_seed() {
+        let home = tempfile::tempdir().unwrap();
+        let dir = home.path().join("fleet");
+        let (hubs, sites) = (["hub=10.0.0.1"], ["shop=192.168.1.2", "van=127.0.0.1"]);
+        let problem = |result: Result| result.unwrap_err().to_string();
+        assert!(problem(init(&dir, &[], &sites, &[])).contains("at least one --node"));
+        assert!(problem(init(&dir, &hubs, &hubs, &[])).contains("hub is listed twice"));
+        assert!(problem(init(&dir, &hubs, &sites, &["bus"])).contains("--metered bus"));
+        assert!(!dir.exists());
+        init(&dir, &hubs, &sites, &["van"]).unwrap();
+        for host in ["hub", "shop", "van"] {
+            let Config { gossip, peer, sync, .. } = load(&dir, host);
+            assert_eq!(gossip.seeds, ["10.0.0.1:7946"]);
+            let is_hidden = [gossip.listen, peer.listen].map(|listen| listen.ip().is_loopback());
+            assert_eq!((is_hidden, sync.metered), ([host != "hub"; 2], host == "van"), "{host}");
+        }
+        assert_eq!(load(&dir, "shop").http.listen.to_string(), "192.168.1.2:8080");
+    }
+
     #[test]
     fn each_host_gets_a_valid_configuration_and_keys_are_reused() {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join("prod");
-        let nodes = ["a=localhost", "b=::1"].map(|text| parse_node(text).unwrap()).to_vec();
-        let mut printed = Vec::new();
-        let run = |nodes: &[NodeAt], printed: &mut Vec<u8>| {
-            let init =
-                ClusterCommand::Init { nodes: nodes.to_vec(), hosts: Vec::new(), dir: dir.clone() };
-            let mut out = Output::new(printed, crate::cli::output::Format::Text);
-            cluster(&init, &mut out)
-        };
-        run(&nodes[..1], &mut printed).unwrap();
+        let nodes = ["a=localhost", "b=::1"];
+        let run = |nodes: &[&str]| init(&dir, nodes, &[], &[]);
+        run(&nodes[..1]).unwrap();
         let read = |path: &str| fs::read_to_string(dir.join(path)).unwrap();
         let before = ["ca.pem", "gossip.key", "a.pem", "hosts/a/keys/ops.pub.pem"].map(read);
-        run(&nodes, &mut printed).unwrap();
+        run(&nodes).unwrap();
         assert_eq!(before, ["ca.pem", "gossip.key", "a.pem", "hosts/a/keys/ops.pub.pem"].map(read));
         assert!(read("hosts/a/kvs.toml").contains(r#"seeds = ["localhost:7946", "[::1]:7946"]"#));
-        for host in ["a", "b"] {
-            let file = dir.join("hosts").join(host).join("kvs.toml");
-            Config::load(Some(&file), &BTreeMap::new(), &[]).unwrap();
+        for (host, is_name) in [("a", true), ("b", false)] {
+            load(&dir, host);
+            let unit = read(&format!("hosts/{host}/kvs.service"));
+            assert_eq!(unit.contains(NETWORK_AWAITED), is_name, "only a name needs the network");
         }
-        assert!(run(&[nodes[0].clone(), nodes[0].clone()], &mut printed).is_err(), "twice");
+        assert!(run(&[nodes[0], nodes[0]]).is_err(), "twice");
         for bad in ["a", "a=host:80", "a=", "=10.0.0.1", "ca=10.0.0.1"] {
             assert!(parse_node(bad).is_err(), "{bad}");
         }
