@@ -129,6 +129,12 @@ phase "samples" "a sample in deploy/ does not work; run: tests/outside/samples.s
     tests/outside/samples.sh "$CARGO_TARGET_DIR/debug/kvs"
 phase "proxies" "a sample in deploy/proxy does not work; run: tests/outside/proxies.sh BIN" \
     tests/outside/proxies.sh "$CARGO_TARGET_DIR/debug/kvs"
+if ! command -v python3 >/dev/null; then
+    skip "links" "python3 is not installed"
+elif tests/links.py --check; then
+    phase "links" "a site behind NAT or in a star does not work; run: tests/links.py BIN gate" \
+        tests/links.py "$CARGO_TARGET_DIR/debug/kvs" gate
+fi
 skip "the Dockerfile, Compose file, pods and Debian package" \
     "they need a Docker engine and a release build; run: tests/long.sh containers"
 # Most tests wait for other processes, so one thread per core would leave the cores idle.

@@ -21,8 +21,13 @@
 #   chaos       Runs KVS_CHAOS_ROUNDS (10) rounds of link and node failures on real processes,
 #               scaled by KVS_TEST_SCALE (5). Uses network namespaces as root or with `unshare
 #               -Urn`.
+#   links [CASE ...]
+#               Measures a release build on slow, brief and metered links, behind NAT and in stars,
+#               and prints each result next to its target. Takes about 7 minutes and needs an idle
+#               machine. Requires python3 and network namespaces. See tests/links.py --help.
 #   members     Simulates membership with KVS_SIM_MEMBERS (200) nodes for KVS_SIM_MEMBERS_SEEDS (1)
 #               seeds, starting at KVS_SIM_MEMBERS_FIRST (0).
+#   star        Simulates a hub with KVS_SIM_SITES (200) sites behind NAT, and prints their traffic.
 #   outside     Tests a release build with third-party clients, behind the sample proxies, in a
 #               container and with few file descriptors.
 #   containers  Tests a release build's image, Compose file and pods in Docker, and its Debian
@@ -176,6 +181,13 @@ run_chaos() {
     done
 }
 
+run_links() {
+    command -v python3 >/dev/null || stop "python3 is missing"
+    tests/links.py --check || return 1
+    cargo build --locked --release --bin kvs || return 1
+    tests/links.py "$CARGO_TARGET_DIR/release/kvs" "$@"
+}
+
 run_members() {
     local binary found
     binary=$(test_binary sim)
@@ -183,6 +195,15 @@ run_members() {
     found=$("$binary" membership:: --list 2>/dev/null | grep -c ': test$' || true)
     ((found > 0)) || stop "no test in tests/sim starts with membership::"
     KVS_SIM_MEMBERS=${KVS_SIM_MEMBERS:-200} "$binary" membership:: --nocapture
+}
+
+run_star() {
+    local binary
+    binary=$(test_binary sim)
+    [[ -x $binary ]] || stop "the simulation could not be built; see above"
+    KVS_SIM_SITES=${KVS_SIM_SITES:-200} "$binary" a_large_star --nocapture --test-threads 1 |
+        tee "$work/star"
+    grep -q '^test result: ok. 2 passed' "$work/star"
 }
 
 # fuzz_line NAME LOG FINDINGS: prints a target's row of the summary table.
@@ -313,7 +334,7 @@ run_mutants() {
 }
 
 case ${1:-} in
-    sim | machine | kill | power | faults | damage | limits | chaos | members | outside | containers | hosts | bench | api | clients | model | mutants | fuzz)
+    sim | machine | kill | power | faults | damage | limits | chaos | links | members | star | outside | containers | hosts | bench | api | clients | model | mutants | fuzz)
         begin=$SECONDS
         if "run_$1" "${@:2}"; then
             printf 'long.sh %s: passed in %d s\n' "$1" $((SECONDS - begin))
@@ -325,6 +346,7 @@ case ${1:-} in
     -h | --help) sed -n '2,/^set /p' tests/long.sh | sed '$d; s/^# \{0,1\}//' ;;
     *)
         stop "choose a suite: tests/long.sh sim, machine, kill, power, faults, damage, limits," \
-            "chaos, members, outside, containers, hosts, bench, api, clients, model, mutants or fuzz"
+            "chaos, links, members, star, outside, containers, hosts, bench, api, clients," \
+            "model, mutants or fuzz"
         ;;
 esac

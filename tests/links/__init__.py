@@ -1,0 +1,1 @@
+"""The networks, nodes and cases of tests/links.py."""
