@@ -17,13 +17,13 @@ use super::lock;
 use super::shared::Shared;
 use super::stream::{StreamError, send};
 use crate::model::member::Report;
-use crate::model::{Content, Dot, Member, NodeId, Timestamp};
+use crate::model::{Dot, Member, NodeId, Timestamp};
 use crate::peer::{Stream, StreamKind};
 use crate::proto::context::Context;
 use crate::proto::reconcile::Replica;
 use crate::proto::wire::{self, Push, PushAnswer, Pushed, WireRecord};
-use crate::store::StorageError;
 use crate::store::feed::{Cause, FeedEntry, FeedReader, Missed};
+use crate::store::{StorageError, Store};
 
 /// The target frame size. A frame exceeds it by at most one record.
 const BATCH_BYTES_MAX: usize = 256 << 10;
@@ -361,17 +361,21 @@ async fn load(
     size_max: u64,
 ) -> Result<Option<Pushed>, StorageError> {
     let FeedEntry { key, header, replaced, .. } = entry;
-    let is_large = |content: &Content| content.size() >= size_max;
-    let (header, body) = if entry.is_touch || is_large(&header.content) {
+    let is_at_hand = entry.body.is_some() && header.content.size() < size_max;
+    let (header, body) = if entry.is_touch {
         (header.clone(), None)
-    } else if entry.body.is_some() {
+    } else if is_at_hand {
         (header.clone(), entry.body.clone())
     } else {
+        // Even an outline is read from the store, which withholds a write that may be restamped.
         let key = key.clone();
-        let read = shared.store.blocking(move |store| Replica::record(store, &key));
-        let Some(record) = read.await? else { return Ok(None) };
-        let body = Some(record.body).filter(|_| !is_large(&record.header.content));
-        (record.header, body)
+        let read = move |store: &Store| match store.outline(&key, size_max)? {
+            Some(header) => Ok(Some((header, None))),
+            None => Ok(Replica::record(store, &key)?.map(|it| (it.header, Some(it.body)))),
+        };
+        let read: Result<_, StorageError> = shared.store.blocking(read).await;
+        let Some(record) = read? else { return Ok(None) };
+        record
     };
     Ok(Some(Pushed { key: key.clone(), header, body, replaced: *replaced }))
 }

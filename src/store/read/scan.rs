@@ -211,10 +211,6 @@ impl Replica for Store {
     }
 
     fn outline(&self, key: &Key, bytes_min: u64) -> Result<Option<Header>, StorageError> {
-        if bytes_min == u64::MAX {
-            // No value is that large, so skip the lookup.
-            return Ok(None);
-        }
         let high = self.shared.knowledge().stored.high;
         let found = self.shared.sound.or_absent(self.shared.stored(key))?;
         let large = found.filter(|s| s.header.content.size() >= bytes_min);
