@@ -67,6 +67,14 @@ impl Site {
         self
     }
 
+    /// Leaves only the sessions that a test asks for, or that follow a connect or a missed push.
+    #[must_use]
+    pub fn without_routine_sessions(self) -> Self {
+        // With a short probe period, a stall of a busy machine would count as an outage, and the
+        // end of an outage starts a session.
+        self.set("sync.interval", "1h").set("gossip.probe_period", "1s")
+    }
+
     /// The path of a file that the nodes share.
     pub fn file(&self, name: &str) -> String {
         self.path(name).to_str().expect("a path of text").to_owned()

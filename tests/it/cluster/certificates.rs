@@ -84,7 +84,15 @@ async fn a_node_whose_certificate_expired_serves_its_data_and_takes_a_new_certif
 async fn new_certificates_leave_connections_open_and_bad_ones_change_nothing() {
     let cluster = Site::clustered().cluster(2).await;
     let (node, site) = (&cluster.nodes[0], &cluster.site);
-    let dialed = || node.client.metric("kvs_peer_dials_total", &[("outcome", "connected")]);
+    // Either node may dial.
+    let dialed = async || {
+        let mut count = 0;
+        for node in &cluster.nodes {
+            count += node.client.metric("kvs_peer_dials_total", &[("outcome", "connected")]).await;
+        }
+        count
+    };
+    cluster.synced().await;
     let before = dialed().await;
     let good = fs::read(site.file("n1.pem")).expect("it is there");
     fs::write(site.file("n1.pem"), "no certificate").expect("written");
@@ -104,12 +112,8 @@ async fn new_certificates_leave_connections_open_and_bad_ones_change_nothing() {
     // A restarted peer sees the new certificate.
     let mut cluster = cluster;
     cluster.replace(1, Node::kill_and_restart).await;
-    cluster.converged().await;
-    eventually(SOON, "they are connected again", async || {
-        let connected = cluster.nodes[0].client.metric("kvs_peer_dials_total", &[]).await;
-        ensure(connected > before, || connected.to_string())
-    })
-    .await;
+    cluster.nodes[0].client.put("/kv/b", "x").await.expect(201);
+    cluster.nodes[1].reads("/kv/b", "x").await;
 }
 
 /// Waits until each node has logged `times` certificate reloads.

@@ -187,7 +187,7 @@ async fn expired_values_and_tombstones_leave_every_node_with_their_history() {
 #[tokio::test]
 async fn with_50_000_actors_an_opening_between_two_busy_nodes_stays_below_20_kb() {
     // Disable pushes so that every session starts with different contexts.
-    let site = Site::clustered().set("sync.push", false).set("sync.interval", "1h");
+    let site = Site::clustered().set("sync.push", false).without_routine_sessions();
     let mut cluster = site.cluster(2).await;
     let mut rng = Clock::system().rng();
     let dots: Vec<_> = (0..50_000).map(|_| Dot::new(rng.random(), 1)).collect();

@@ -7,7 +7,7 @@ use crate::support::{SOON, Site, client::text, cluster::converged};
 
 #[tokio::test]
 async fn a_node_leaves_with_nothing_that_others_lack_and_comes_back_as_itself() {
-    let site = Site::clustered().set("sync.push", false).set("sync.interval", "1h");
+    let site = Site::clustered().set("sync.push", false).without_routine_sessions();
     let mut cluster = site.cluster(3).await;
     cluster.synced().await;
     let mut last = cluster.nodes.remove(2);

@@ -29,7 +29,7 @@ async fn everywhere(cluster: &Cluster, from: usize, path: &str, value: Option<&B
 
 #[tokio::test]
 async fn writes_show_on_the_other_nodes_at_once() {
-    let cluster = Site::clustered().set("sync.interval", "1h").cluster(3).await;
+    let cluster = Site::clustered().without_routine_sessions().cluster(3).await;
     let sessions = async || {
         let mut count = 0;
         for node in &cluster.nodes {
@@ -62,7 +62,7 @@ async fn writes_show_on_the_other_nodes_at_once() {
 
 #[tokio::test]
 async fn a_value_of_16_mib_shows_on_the_other_nodes_at_once() {
-    let cluster = Site::clustered().set("sync.interval", "1h").cluster(3).await;
+    let cluster = Site::clustered().without_routine_sessions().cluster(3).await;
     for (at, node) in cluster.nodes.iter().enumerate() {
         let value = noise(16 << 20, at as u64);
         node.client.put("/kv/large", value.clone()).await;
@@ -73,7 +73,7 @@ async fn a_value_of_16_mib_shows_on_the_other_nodes_at_once() {
 
 #[tokio::test]
 async fn on_one_clock_a_swap_on_another_node_sees_the_pushed_version() {
-    let cluster = Site::clustered().set("sync.interval", "1h").cluster(2).await;
+    let cluster = Site::clustered().without_routine_sessions().cluster(2).await;
     let (a, b) = (&cluster.nodes[0].client, &cluster.nodes[1].client);
     let mut uuid = a.put("/kv/turn", "0").await.expect(201).uuid();
     for (turn, client) in [b, a, b, a, b].into_iter().enumerate() {

@@ -26,7 +26,7 @@ async fn lists(node: &Node, expected: &[&str]) {
 
 #[tokio::test]
 async fn a_revocation_reaches_every_member_without_a_session_and_lasts() {
-    let mut cluster = Site::clustered().set("sync.interval", "1h").cluster(3).await;
+    let mut cluster = Site::clustered().without_routine_sessions().cluster(3).await;
     cluster.nodes[2].kill();
     revoke(&cluster.nodes[0], "first").await;
     revoke(&cluster.nodes[1], "second").await;

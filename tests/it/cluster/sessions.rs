@@ -21,7 +21,7 @@ async fn session_bytes(node: &Node) -> u64 {
 
 /// Starts two nodes with the same 60,000 records and pushes disabled.
 async fn filled() -> Cluster {
-    let site = Site::clustered().set("sync.push", false).set("sync.interval", "1h");
+    let site = Site::clustered().set("sync.push", false).without_routine_sessions();
     let cluster = site.set("storage.durability", "os").cluster(2).await;
     cluster.synced().await;
     let mut lines = String::new();
@@ -91,7 +91,7 @@ async fn one_difference_among_60_000_records_costs_less_than_20_000_bytes() {
 /// Each node has records that the other lacks, scattered across the key space.
 #[tokio::test]
 async fn one_session_exchanges_records_both_ways() {
-    let site = Site::clustered().set("sync.push", false).set("sync.interval", "1h");
+    let site = Site::clustered().set("sync.push", false).without_routine_sessions();
     let cluster = site.cluster(2).await;
     cluster.synced().await;
     let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
@@ -117,7 +117,7 @@ async fn one_session_exchanges_records_both_ways() {
 /// After a missed touch, a session from either side must not resend the value.
 #[tokio::test]
 async fn a_touch_of_a_large_value_that_a_node_missed_costs_headers() {
-    let site = Site::clustered().set("sync.push", false).set("sync.interval", "1h");
+    let site = Site::clustered().set("sync.push", false).without_routine_sessions();
     let cluster = site.cluster(2).await;
     cluster.synced().await;
     let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
@@ -138,7 +138,7 @@ async fn a_touch_of_a_large_value_that_a_node_missed_costs_headers() {
 
 #[tokio::test]
 async fn large_values_go_over_sessions_too() {
-    let site = Site::clustered().set("sync.push", false).set("sync.interval", "1h");
+    let site = Site::clustered().set("sync.push", false).without_routine_sessions();
     let cluster = site.cluster(2).await;
     let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
     let large = crate::api::values::noise(16 << 20, 1);
@@ -158,7 +158,7 @@ async fn large_values_go_over_sessions_too() {
 /// A peer's last report can be stale, so matching fingerprints do not prove that it is in sync.
 #[tokio::test]
 async fn a_session_brings_what_was_written_since_the_last_report() {
-    let site = Site::clustered().set("sync.push", false).set("sync.interval", "1h");
+    let site = Site::clustered().set("sync.push", false).without_routine_sessions();
     let cluster = site.cluster(2).await;
     cluster.synced().await;
     let (a, b) = (&cluster.nodes[0].client, &cluster.nodes[1].client);

@@ -133,8 +133,7 @@ async fn a_node_without_seeds_serves_at_once() {
 /// Configures three nodes that list each other as seeds via `host`, with timeouts too long to fire
 /// during a test.
 fn three_seeds(host: &str) -> [Place; 3] {
-    let site = Site::clustered().set("sync.bootstrap_wait", "10m").set("sync.interval", "1h");
-    let site = site.set("gossip.probe_period", "1s");
+    let site = Site::clustered().set("sync.bootstrap_wait", "10m").without_routine_sessions();
     let homes = [(); 3].map(|()| free_port());
     [0, 1, 2].map(|at| {
         let mut place = site.place(&format!("n{}", at + 1), &[]);
