@@ -225,8 +225,7 @@ fn from_text(key: &str, default: &Value, text: &str) -> Result<Value, String> {
             let number = text.replace('_', "").parse::<i64>().map(Value::from);
             number.map_err(|_| format!("`{text}` is not an integer"))
         }
-        // An IPv6 address starts with a bracket too, but ends with its port.
-        Value::Array(_) if text.starts_with('[') && !text.contains("]:") || is_bracketed(text) => {
+        Value::Array(_) if is_toml_list(text) => {
             let parsed = format!("x = {text}").parse::<Table>().ok();
             let list = parsed.and_then(|mut table| table.remove("x"));
             let list = list.filter(is_list_of_texts);
@@ -281,8 +280,11 @@ fn from_file(key: &str, default: &Value, value: &Value) -> Result<Value, String>
     }
 }
 
-fn is_bracketed(text: &str) -> bool {
-    text.starts_with('[') && text.trim_end().ends_with(']')
+/// Whether `text` is meant as a TOML list. An IPv6 address starts with a bracket too, but it ends
+/// with its port.
+fn is_toml_list(text: &str) -> bool {
+    let is_address = text.contains("]:") && !text.trim_end().ends_with(']');
+    text.starts_with('[') && !is_address
 }
 
 fn is_list_of_texts(value: &Value) -> bool {

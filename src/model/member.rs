@@ -247,6 +247,14 @@ pub enum Reach {
     Unreached,
 }
 
+impl Reach {
+    /// Whether data reaches the member, directly or through a neighbour.
+    #[must_use]
+    pub fn has_route(self) -> bool {
+        matches!(self, Self::Reached | Self::Via(_))
+    }
+}
+
 /// The replication status of a peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerStatus {

@@ -1,6 +1,6 @@
 //! The state of the connection to one peer.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -32,8 +32,6 @@ pub(super) struct Connection {
     pub(super) is_initiating: AtomicBool,
     /// Signals that `state` or the peer's orders may call for a session.
     pub(super) session_due: Notify,
-    /// [`Link::received`] at the last tick.
-    received: AtomicU64,
     pub(super) state: Mutex<ConnectionState>,
 }
 
@@ -50,6 +48,8 @@ pub(super) struct ConnectionState {
     pub(super) has_backlog: bool,
     /// Whether a session has shown that the link takes large values quickly.
     pub(super) is_fast: bool,
+    /// [`Link::received`] at the last tick, and for how long it had not changed by then.
+    received: u64,
     silence: Duration,
     /// How many requests for a session there have been, and how many came before the last whole one.
     pub(super) requests: u64,
@@ -67,8 +67,13 @@ impl Connection {
         has_backlog: bool,
         now: Instant,
     ) -> Self {
+        let state = ConnectionState {
+            heartbeat,
+            has_backlog,
+            received: link.received(),
+            ..Default::default()
+        };
         Self {
-            received: link.received().into(),
             link,
             is_dialed,
             opened_at: now,
@@ -76,7 +81,7 @@ impl Connection {
             session: tokio::sync::Mutex::new(()),
             is_initiating: AtomicBool::new(false),
             session_due: Notify::new(),
-            state: Mutex::new(ConnectionState { heartbeat, has_backlog, ..Default::default() }),
+            state: Mutex::new(state),
         }
     }
 
@@ -115,17 +120,16 @@ impl Connection {
     /// Whether it has been silent for so long that a new connection would recover sooner. QUIC
     /// doubles the pause before each retransmission.
     pub(super) fn is_stale(&self) -> bool {
-        let ConnectionState { silence, heartbeat, .. } = self.state();
-        silence >= heartbeat.max(REPLACED_AFTER_MIN)
-            && self.link.received() == self.received.load(Ordering::Relaxed)
+        let ConnectionState { received, silence, heartbeat, .. } = self.state();
+        silence >= heartbeat.max(REPLACED_AFTER_MIN) && self.link.received() == received
     }
 
     /// Returns how long nothing has arrived, given that this was last called a `tick` ago. Counting
     /// ticks instead of time keeps a pause of this process from counting.
     pub(super) fn measure_silence(&self, tick: Duration) -> Duration {
         let received = self.link.received();
-        let is_heard = self.received.swap(received, Ordering::Relaxed) != received;
         let mut state = lock(&self.state);
+        let is_heard = std::mem::replace(&mut state.received, received) != received;
         state.silence = if is_heard { Duration::ZERO } else { state.silence + tick };
         state.silence
     }

@@ -65,7 +65,7 @@ async fn watch_silence(shared: &Shared, connection: &Connection) {
         // as a rule. It is also the end whose address may have changed.
         let due = if connection.is_dialed { heartbeat.saturating_sub(tick) } else { heartbeat };
         if silence >= due {
-            connection.outbox.send_heartbeat();
+            connection.outbox.heartbeat_due.notify_one();
         }
         let patience = heartbeat + tick / 2 + 2 * connection.round_trip();
         let is_silent = silence >= patience;

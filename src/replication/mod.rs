@@ -24,14 +24,14 @@ mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -43,7 +43,7 @@ use crate::model::{Member, MemberState, NodeId};
 use crate::peer::{Closed, Dialer, Link};
 use crate::proto::membership::MEMBERS_MAX;
 use crate::proto::reconcile::SessionLimits;
-use crate::store::Store;
+use crate::store::{Store, lock};
 use crate::telemetry::Metrics;
 use bootstrap::{Bootstrap, Candidate};
 use connection::Connection;
@@ -212,8 +212,9 @@ async fn publish_routes(shared: Arc<Shared>, published: watch::Sender<Routes>) {
         if *published.borrow() != routes {
             shared.show_routes(&routes);
             published.send_replace(routes);
-            shared.neighbours().connections().for_each(|connection| connection.outbox.wake());
         }
+        // A neighbour may have been told of a change that was undone before this task saw it.
+        shared.wake_pushers();
         sleep(ROUTES_PAUSE + ROUTES_PAUSE_PER_MEMBER * members).await;
     }
 }
@@ -295,14 +296,16 @@ impl Peers {
             .filter(|(_, state)| state.is_up())
             .map(|(member, _)| member)
             // Without a route, a member at this node's own address must be a stale entry.
-            .filter(|member| !member.shares_address(&shared.me) || shared.has_route(member.id))
+            .filter(|member| {
+                !member.shares_address(&shared.me) || shared.reach(member.id).has_route()
+            })
             .collect();
         self.note_rivals(members, &up);
         let up = up.into_iter().filter(|member| !self.refused.contains(&member.id));
         let up: BTreeMap<_, _> = up.map(|member| (member.id, member.clone())).collect();
         for gone in self.up.keys().filter(|id| !up.contains_key(id)) {
             shared.fail_orders(*gone, "the peer left the cluster");
-            if !shared.has_route(*gone) {
+            if !shared.reach(*gone).has_route() {
                 shared.disconnected(*gone);
             }
         }
@@ -461,7 +464,7 @@ impl Peers {
     fn sync_all(&mut self, request: SyncRequest) {
         let shared = self.shared.clone();
         let mut members = self.up.clone();
-        members.retain(|id, _| !matches!(shared.status(*id).reach, Reach::Via(_)));
+        members.retain(|id, _| !matches!(shared.reach(*id), Reach::Via(_)));
         // Gossip may not have heard of the newest connections yet.
         members.extend(shared.neighbours().live().map(|it| (it.peer().id, it.peer().clone())));
         members.retain(|id, _| !self.refused.contains(id));
@@ -502,9 +505,9 @@ impl Peers {
     }
 }
 
-/// Locks a mutex even if a task panicked with it, since that only ends the task.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+/// Takes `count` permits, or returns `None` if that would have to wait.
+fn reserve(budget: &Arc<Semaphore>, count: usize) -> Option<OwnedSemaphorePermit> {
+    budget.clone().try_acquire_many_owned(u32::try_from(count).ok()?).ok()
 }
 
 fn log_panic<T>(ended: Result<T, tokio::task::JoinError>) {

@@ -247,13 +247,17 @@ impl Neighbours {
         };
         let moving: Vec<_> =
             self.all.values().filter(|it| it.id() != id).filter(is_earlier).collect();
-        let ours = own.connection.round_trip();
-        let is_cheap = own.connection.is_cheap();
-        let blocks = |other: &&Neighbour| {
-            let theirs = other.connection.round_trip();
-            let is_slower = theirs > (ours * SLOWER_BY).max(LAN_ROUND_TRIP_MAX);
-            other.is_live() && other.is_linked_to(own) && !is_slower && !is_cheap
-        };
-        moving.len() >= MOVING_MAX || moving.iter().any(blocks)
+        if moving.len() >= MOVING_MAX {
+            return true;
+        }
+        if moving.is_empty() || own.connection.is_cheap() {
+            return false;
+        }
+        let round_trip_max = (own.connection.round_trip() * SLOWER_BY).max(LAN_ROUND_TRIP_MAX);
+        moving.iter().any(|other| {
+            other.is_live()
+                && other.is_linked_to(own)
+                && other.connection.round_trip() <= round_trip_max
+        })
     }
 }

@@ -1,7 +1,6 @@
 //! What other tasks give the push stream of one connection to send.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::Notify;
@@ -18,8 +17,9 @@ pub(super) struct Outbox {
     relayed: Mutex<Relayed>,
     /// Signals that there are writes to pass on.
     pub(super) has_relayed: Notify,
-    wants_heartbeat: AtomicBool,
-    /// Signals that a heartbeat is due, or that the links or the report may have changed.
+    /// Signals that a heartbeat is due.
+    pub(super) heartbeat_due: Notify,
+    /// Signals that the links or the report may have changed.
     pub(super) has_news: Notify,
 }
 
@@ -32,19 +32,6 @@ struct Relayed {
 }
 
 impl Outbox {
-    pub(super) fn wake(&self) {
-        self.has_news.notify_one();
-    }
-
-    pub(super) fn send_heartbeat(&self) {
-        self.wants_heartbeat.store(true, Ordering::Relaxed);
-        self.wake();
-    }
-
-    pub(super) fn take_heartbeat(&self) -> bool {
-        self.wants_heartbeat.swap(false, Ordering::Relaxed)
-    }
-
     /// Queues writes to pass on. Returns `false` if they don't fit.
     pub(super) fn relay(&self, records: &[Arc<Pushed>], now: Instant) -> bool {
         let mut relayed = lock(&self.relayed);

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, Weak};
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::lock;
+use super::{lock, reserve};
 
 /// The memory for values that are arriving or were cut off, and again for those being sent. Each
 /// reserves its full size.
@@ -41,10 +41,6 @@ pub(super) struct Leaving {
     hash: Hash,
     pub(super) bytes: Bytes,
     _room: Option<OwnedSemaphorePermit>,
-}
-
-fn reserve(room: &Arc<Semaphore>, bytes: usize) -> Option<OwnedSemaphorePermit> {
-    room.clone().try_acquire_many_owned(u32::try_from(bytes).ok()?).ok()
 }
 
 impl Default for Partials {

@@ -128,6 +128,10 @@ impl<'a> Pusher<'a> {
                     self.acknowledged(wire::decode(&frame?.ok_or(StreamError::Ended)?)?);
                     continue;
                 }
+                () = outbox.heartbeat_due.notified() => {
+                    send(&mut self.stream, &Push::Heartbeat).await?;
+                    continue;
+                }
                 () = outbox.has_news.notified() => {
                     self.send_news().await?;
                     continue;
@@ -177,9 +181,6 @@ impl<'a> Pusher<'a> {
     }
 
     async fn send_news(&mut self) -> Result<(), StreamError> {
-        if self.connection.outbox.take_heartbeat() {
-            send(&mut self.stream, &Push::Heartbeat).await?;
-        }
         // During the initial sync, the peer has to know what a new link means before it sees it.
         if self.reported.syncing {
             self.send_report().await?;

@@ -12,10 +12,10 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::connection::Connection;
-use super::lock;
 use super::shared::Shared;
 use super::stream::{SessionEnd, StreamError, receive, screen, send};
 use super::transfer::Transfer;
+use super::{lock, reserve};
 use crate::model::member::{Report, SyncReport};
 use crate::model::{Key, NodeId, Record, Timestamp};
 use crate::peer::{PeerError, Stream, StreamKind};
@@ -395,7 +395,7 @@ async fn exchange(
         while longest >= RUNS_MAX {
             let piece = pieces.next().unwrap_or_default();
             let received = swap_runs(stream, side, piece.to_vec()).await?;
-            room.push(shared.reserve_runs(received.len()).ok_or(StreamError::NoRoom)?);
+            room.push(reserve(&shared.runs, received.len()).ok_or(StreamError::NoRoom)?);
             longest = piece.len().max(received.len());
             context.extend(received);
         }

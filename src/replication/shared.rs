@@ -1,11 +1,11 @@
 //! State shared by all replication tasks, including the status of each peer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
+use tokio::sync::{Notify, Semaphore, oneshot, watch};
 
 use super::connection::Connection;
 use super::lag::Lag;
@@ -66,7 +66,7 @@ pub(super) struct Shared {
     pub(super) outages: Mutex<Outages>,
     pub(super) lags: Mutex<BTreeMap<NodeId, Lag>>,
     pub(super) partials: Partials,
-    /// Has [`RUNS_HELD_MAX`] permits.
+    /// The memory for peers' contexts. Has [`RUNS_HELD_MAX`] permits.
     pub(super) runs: Arc<Semaphore>,
     /// All members and their states, from gossip.
     pub(super) members: watch::Receiver<Vec<(Member, MemberState)>>,
@@ -107,9 +107,14 @@ impl Shared {
         self.metrics.syncing.set(0);
         if self.syncing.send_if_modified(std::mem::take) {
             // Peers in their own initial sync are waiting for this report.
-            self.neighbours().connections().for_each(|connection| connection.outbox.wake());
+            self.wake_pushers();
         }
         Ok(())
+    }
+
+    /// Has every push stream check whether its peer needs new links or a new report.
+    pub(super) fn wake_pushers(&self) {
+        self.neighbours().connections().for_each(|it| it.outbox.has_news.notify_one());
     }
 
     /// Creates the state for a new link.
@@ -258,11 +263,10 @@ impl Shared {
 
     /// Shows the routes in the peers' status.
     pub(super) fn show_routes(&self, routes: &Routes) {
-        let mut ids: Vec<_> = self.peers.borrow().keys().copied().collect();
+        let mut ids: BTreeSet<_> = self.peers.borrow().keys().copied().collect();
         ids.extend(routes.keys());
         for id in ids {
-            let before =
-                self.peers.borrow().get(&id).map(|status| status.reach).unwrap_or_default();
+            let before = self.reach(id);
             let reach = match routes.get(&id) {
                 Some((_, Route::Direct)) => Reach::Reached,
                 Some((_, Route::Via(neighbour))) => Reach::Via(*neighbour),
@@ -302,7 +306,7 @@ impl Shared {
 
     /// Records why a member cannot be connected. That is no problem if it has a route anyway.
     pub(super) fn unreached(&self, member: &Member, why: &str, reason: &'static str) {
-        if !self.has_route(member.id) {
+        if !self.reach(member.id).has_route() {
             self.change(member.id, |status| status.reach = Reach::Unreached);
             self.set_error(member.id, why);
             lock(&self.outages).begin(member, why, reason, self.clock.instant());
@@ -324,9 +328,8 @@ impl Shared {
         report.is_some_and(|held| held.report.fingerprint == self.store.fingerprint())
     }
 
-    pub(super) fn has_route(&self, id: NodeId) -> bool {
-        let reach = self.peers.borrow().get(&id).map(|status| status.reach);
-        matches!(reach, Some(Reach::Reached | Reach::Via(_)))
+    pub(super) fn reach(&self, id: NodeId) -> Reach {
+        self.peers.borrow().get(&id).map(|status| status.reach).unwrap_or_default()
     }
 
     /// Records that a peer was heard, so that its latest report is still current.
@@ -365,11 +368,6 @@ impl Shared {
             replace_older(&mut status.report, report, &self.clock);
             status.last_sync_at = Some(self.clock.now());
         });
-    }
-
-    /// Reserves memory for part of a peer's context, or returns `None` if the budget is exhausted.
-    pub(super) fn reserve_runs(&self, runs: usize) -> Option<OwnedSemaphorePermit> {
-        self.runs.clone().try_acquire_many_owned(u32::try_from(runs).ok()?).ok()
     }
 }
 

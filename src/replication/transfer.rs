@@ -2,7 +2,7 @@
 //!
 //! A message with many records is sent in parts, and on a slow link the parts are merged as they
 //! arrive. Large values are only outlined at first, and fetched in pieces after the small records.
-//! So a contact of any length makes progress, even if it never sees a session through.
+//! So a brief contact makes progress, even if it never sees a session through.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;

@@ -159,6 +159,15 @@ impl Cluster {
         converged(&all, within).await;
     }
 
+    /// Sums a metric over all nodes.
+    pub async fn metric(&self, name: &str, labels: &[(&str, &str)]) -> u64 {
+        let mut sum = 0;
+        for node in &self.nodes {
+            sum += node.client.metric(name, labels).await;
+        }
+        sum
+    }
+
     /// Waits for the startup sessions to finish so that they do not skew a test's counts.
     pub async fn synced(&self) {
         for node in &self.nodes {

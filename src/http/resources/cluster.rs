@@ -326,8 +326,7 @@ fn peer_figures(state: &State, member: bodies::Member) -> PeerFigures {
     PeerFigures {
         id: member.id.to_string(),
         name: member.name,
-        is_up: member.state == MemberState::Alive
-            && matches!(status.reach, Reach::Reached | Reach::Via(_)),
+        is_up: member.state == MemberState::Alive && status.reach.has_route(),
         lag: status.lag(state.clock.instant().into_std()).map(|lag| lag.as_secs_f64()),
         synced_at: status.last_sync_at.map(seconds),
         clock_skew: member.clock_skew_ms.map(|ms| SignedDuration::from_millis(ms).as_secs_f64()),

@@ -60,8 +60,8 @@ const LEARN_PERIODS: u64 = 6;
 /// A node's view of the cluster's members.
 ///
 /// After calling any method that takes `now`, drain [`Self::poll_output`] and [`Self::poll_found`],
-/// even if the call failed. Then schedule [`Self::handle_timeout`] for [`Self::next_timeout`]. Calling it late only slows
-/// the protocol down.
+/// even if the call failed. Then schedule [`Self::handle_timeout`] for [`Self::next_timeout`].
+/// Calling it late only slows the protocol down.
 ///
 /// `now` is the monotonic time since construction. After [`Self::leave`], drain the output once
 /// more and drop the value.

@@ -85,13 +85,7 @@ async fn new_certificates_leave_connections_open_and_bad_ones_change_nothing() {
     let cluster = Site::clustered().cluster(2).await;
     let (node, site) = (&cluster.nodes[0], &cluster.site);
     // Either node may dial.
-    let dialed = async || {
-        let mut count = 0;
-        for node in &cluster.nodes {
-            count += node.client.metric("kvs_peer_dials_total", &[("outcome", "connected")]).await;
-        }
-        count
-    };
+    let dialed = || cluster.metric("kvs_peer_dials_total", &[("outcome", "connected")]);
     cluster.synced().await;
     let before = dialed().await;
     let good = fs::read(site.file("n1.pem")).expect("it is there");

@@ -30,13 +30,7 @@ async fn everywhere(cluster: &Cluster, from: usize, path: &str, value: Option<&B
 #[tokio::test]
 async fn writes_show_on_the_other_nodes_at_once() {
     let cluster = Site::clustered().without_routine_sessions().cluster(3).await;
-    let sessions = async || {
-        let mut count = 0;
-        for node in &cluster.nodes {
-            count += node.client.metric("kvs_sync_sessions_total", &[("side", "pull")]).await;
-        }
-        count
-    };
+    let sessions = || cluster.metric("kvs_sync_sessions_total", &[("side", "pull")]);
     cluster.synced().await;
     let before = sessions().await;
     for (at, node) in cluster.nodes.iter().enumerate() {
