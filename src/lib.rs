@@ -86,6 +86,7 @@
 #![allow(clippy::module_name_repetitions, clippy::missing_panics_doc, clippy::too_many_lines)]
 #![cfg_attr(test, allow(clippy::panic))]
 
+mod api;
 pub mod certificate;
 pub mod cli;
 pub mod clock;

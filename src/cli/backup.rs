@@ -15,8 +15,8 @@ use super::identity::{new_secret, read_secret};
 use super::note;
 use super::output::{Counter, Output, printable};
 use super::words::count;
+use crate::api;
 use crate::clock::Clock;
-use crate::http::bodies;
 use crate::proto::secret::Secret;
 use crate::store::backup::restore as restore_all;
 
@@ -64,14 +64,14 @@ pub async fn backup(
         return out.json(&body);
     }
     let made = if list {
-        client.parse::<bodies::Backups>(&body)?.backups
+        client.parse::<api::Backups>(&body)?.backups
     } else {
         vec![client.parse(&body)?]
     };
     if made.is_empty() {
         return out.line("no backups yet; run `kvs backup` to create one");
     }
-    for bodies::Backup { path, at, keys, bytes, .. } in made {
+    for api::Backup { path, at, keys, bytes, .. } in made {
         let keys = count(keys, "live record");
         out.line(&printable(&format!("{path}  {at}  {keys}, {} MB", bytes.div_ceil(1_000_000))))?;
     }

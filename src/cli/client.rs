@@ -20,7 +20,7 @@ use uuid::Uuid;
 use super::error::{CliError, Refusal, Result};
 use super::output::{self, Output};
 use super::trust;
-use crate::http::bodies::{Envelope, Problem};
+use crate::api::{Envelope, Problem};
 use crate::model::{ContentType, Key, Prefix};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -13,7 +13,7 @@ use super::error::{CliError, Result};
 use super::note;
 use super::output::{Grid, Output, printable, short_id, size};
 use super::words::{count, span};
-use crate::http::bodies::{self, Cluster, Member, Sessions};
+use crate::api::{self, Cluster, Member, Sessions};
 use crate::model::member::RENEW_BEFORE;
 use crate::model::member::{CertificateLife, SeedAnswer, SyncReport};
 use crate::model::{MemberState, Timestamp};
@@ -336,7 +336,7 @@ pub async fn mode(client: &Client, new: Option<&str>, out: &mut Output<'_>) -> R
             .body(json!({ "mode": mode.replace('-', "_") }).to_string()),
     };
     let body = client.fetch(request, RESPONSE_TIMEOUT).await?;
-    let bodies::Mode { mode } = client.parse(&body)?;
+    let api::Mode { mode } = client.parse(&body)?;
     out.json_or_text(&body, mode_name(mode))
 }
 
@@ -344,7 +344,7 @@ pub async fn leave(client: &Client, name: &str, force: bool, out: &mut Output<'_
     let options = json!({ "name": name, "force": force }).to_string();
     let request = client.request(Method::POST, "/cluster/leave").body(options);
     let body = client.fetch(request, RESPONSE_TIMEOUT).await?;
-    let bodies::Left { superseded } = client.parse(&body)?;
+    let api::Left { superseded } = client.parse(&body)?;
     out.json_or_text(
         &body,
         &format!("{name} left the cluster and is stopping; restart it to rejoin"),

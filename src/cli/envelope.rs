@@ -4,7 +4,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::output::printable;
-use crate::http::bodies::{Base64, Envelope};
+use crate::api::{Base64, Envelope};
 use crate::model::ContentType;
 
 /// Maximum length of a value in a `--wide` table.

@@ -15,7 +15,7 @@ use super::error::{CliError, Result};
 use super::note;
 use super::output::{Grid, Output, size};
 use super::write::{WaitOption, parse_id};
-use crate::http::bodies::{self, Revision};
+use crate::api::{self, Revision};
 use crate::model::{ContentType, Key};
 
 /// How much of a value to show in the table.
@@ -76,7 +76,7 @@ pub async fn history(client: &Client, args: &History, out: &mut Output<'_>) -> R
     let query = args.limit.map(|limit| format!("?limit={}", limit.min(LIMIT_MAX)));
     let path = key_path("history", key) + &query.unwrap_or_default();
     let body = client.get(&path).await?;
-    let bodies::History { revisions, .. } = client.parse(&body)?;
+    let api::History { revisions, .. } = client.parse(&body)?;
     match &args.restore {
         Some(id) => restore(client, key, expand(client, key, id).await?, &revisions, out).await,
         None if out.is_json() => out.json(&body),
@@ -90,7 +90,7 @@ async fn expand(client: &Client, key: &Key, id: &str) -> Result<Uuid> {
         return Ok(uuid);
     }
     let body = client.get(&format!("{}?limit={LIMIT_MAX}", key_path("history", key))).await?;
-    let bodies::History { revisions, .. } = client.parse(&body)?;
+    let api::History { revisions, .. } = client.parse(&body)?;
     let mut found = revisions.iter().filter(|revision| revision.uuid.to_string().ends_with(id));
     match (found.next(), found.next()) {
         (Some(revision), None) => Ok(revision.uuid),

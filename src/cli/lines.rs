@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 
 use super::error::Result;
 use super::write::Ttl;
-use crate::http::bodies::{EndLine, present};
+use crate::api::{EndLine, present};
 use crate::model::{ContentType, Key, Timestamp};
 
 pub(super) const NDJSON: &str = "application/x-ndjson";

@@ -15,7 +15,7 @@ use super::lines::{LINE_BYTES_MAX, NDJSON, end_of_export};
 use super::note;
 use super::output::{Counter, Grid, Output, printable, size};
 use super::words::count;
-use crate::http::bodies::{Child, Envelope};
+use crate::api::{Child, Envelope};
 use crate::model::{Prefix, Timestamp};
 
 /// The largest page size the API accepts.

@@ -21,8 +21,8 @@ use super::output::Format;
 use super::retry::{PAUSE_MAX, RETRY_WAIT, retry_after};
 use super::words::parse_duration;
 use super::write::{Retry, WAIT_MAX, WaitOption, with_uuids};
+use crate::api::{Problem, Written};
 use crate::clock::Clock;
-use crate::http::bodies::{Problem, Written};
 use crate::model::{Key, duration};
 
 /// A shorter lease could not be renewed reliably.

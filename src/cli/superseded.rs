@@ -18,7 +18,7 @@ use super::listing::{PAGE_ITEMS_MAX, Page, Under};
 use super::note;
 use super::output::{Grid, Output, size};
 use super::write::{Life, Ttl, WaitOption, parse_uuid, read_value, with_charset};
-use crate::http::bodies::{Envelope, SupersededItem};
+use crate::api::{Envelope, SupersededItem};
 use crate::model::{ContentType, Key, Prefix};
 
 /// How much of a value to show in the table.

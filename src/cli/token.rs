@@ -12,9 +12,9 @@ use super::error::{CliError, Result};
 use super::output::{Output, printable};
 use super::words::parse_duration;
 use super::{block_on, files, note};
+use crate::api::Revocation;
 use crate::certificate::files::readable_by_others;
 use crate::clock::Clock;
-use crate::http::bodies::Revocation;
 use crate::http::{Claims, SigningKey, TokenScope, read_token, sign_token};
 use crate::model::{Timestamp, duration};
 

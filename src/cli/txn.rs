@@ -20,7 +20,7 @@ use super::envelope::{Keyed, or_dash, start};
 use super::error::{CliError, Result};
 use super::output::{Grid, Output, printable};
 use super::write::{WaitOption, read_all};
-use crate::http::bodies::{TxnOutcome, TxnResult};
+use crate::api::{TxnOutcome, TxnResult};
 use crate::model::{ContentType, Key, Timestamp, json};
 
 /// The highest allowed setting of `limits.body_bytes_max`.

@@ -19,7 +19,7 @@ use super::write::{
     send_write, with_uuids,
 };
 use super::{note, report};
-use crate::http::bodies::{Envelope, Erased, Written};
+use crate::api::{Envelope, Erased, Written};
 use crate::model::{Key, Prefix, duration, json};
 
 const PUT_HELP: &str = r#"Examples:

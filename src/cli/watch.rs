@@ -10,7 +10,7 @@ use super::error::{CliError, Result};
 use super::note;
 use super::output::{Output, printable};
 use super::retry::{RETRY_WAIT, RETRY_WAIT_MAX, retry_after};
-use crate::http::bodies::Envelope;
+use crate::api::Envelope;
 use crate::model::Prefix;
 
 /// How much of a value to show in a line.

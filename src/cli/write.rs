@@ -18,7 +18,7 @@ use super::client::{Client, RESPONSE_TIMEOUT, content_type, key_path};
 use super::error::{CliError, Result};
 use super::output::{Output, SHORT_ID_CHARS};
 use super::words::parse_duration;
-use crate::http::bodies::Written;
+use crate::api::Written;
 use crate::model::{ContentType, Key, duration, json};
 
 /// The highest allowed setting of `limits.value_bytes_max`.

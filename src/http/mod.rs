@@ -5,7 +5,6 @@
 //! - `request`: parsers for paths, queries, headers and bodies.
 //! - `resources`: the routing table, the handlers and the API description.
 //! - `answer`: responses and errors.
-//! - `bodies`: the JSON response types, shared with the command line.
 //! - `state`: state shared by all handlers.
 //!
 //! `server` reads a request, assigns it an id and asks `access` to authorize it. `resources` then
@@ -15,7 +14,6 @@
 
 mod access;
 mod answer;
-pub(crate) mod bodies;
 mod request;
 mod resources;
 mod server;

@@ -22,19 +22,20 @@ const FUNCTION_LINES_MAX: usize = 120;
 const FILE_LINES: (usize, usize) = (600, 1000);
 
 /// The allowed imports of each module: `model <- proto <- shells <- node <- cli`.
-const DIRECTION: [(&str, &[&str]); 14] = [
+const DIRECTION: [(&str, &[&str]); 15] = [
     ("model", &[]),
     ("net", &[]),
     ("clock", &["model"]),
     ("config", &["model"]),
     ("telemetry", &["model"]),
     ("proto", &["model"]),
+    ("api", &["model", "store"]),
     ("certificate", &["model", "clock", "telemetry"]),
     ("store", &["model", "proto", "clock", "config", "telemetry"]),
     ("peer", &["certificate", "net", "model", "proto", "clock", "config", "telemetry"]),
     ("gossip", &["net", "model", "proto", "clock", "config", "telemetry"]),
     ("replication", &["store", "peer", "model", "proto", "clock", "config", "telemetry"]),
-    ("http", &["store", "certificate", "model", "proto", "clock", "config", "telemetry"]),
+    ("http", &["api", "store", "certificate", "model", "proto", "clock", "config", "telemetry"]),
     (
         "node",
         &[
@@ -55,6 +56,7 @@ const DIRECTION: [(&str, &[&str]); 14] = [
     (
         "cli",
         &[
+            "api",
             "model",
             "proto",
             "clock",

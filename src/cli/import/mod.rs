@@ -26,8 +26,8 @@ use super::output::{Counter, Output, size};
 use super::retry::with_retries;
 use super::words::count;
 use super::write::Ttl;
+use crate::api::Written;
 use crate::clock::Clock;
-use crate::http::bodies::Written;
 use crate::model::duration::{DURATION_MAX, DURATION_MIN};
 use crate::model::{Key, Prefix, Timestamp};
 

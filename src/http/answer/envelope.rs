@@ -10,7 +10,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use serde_json::value::RawValue;
 
-use crate::http::bodies::{Base64, Envelope, Written};
+use crate::api::{Base64, Envelope, Written};
 use crate::model::{Content, ContentType, Header, Key, Timestamp, json};
 use crate::store::{self, CURRENT_BYTES_MAX, Entry};
 

@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::code::Code;
 use super::envelope::ContentForm;
-use crate::http::bodies::{Envelope, Problem};
+use crate::api::{Envelope, Problem};
 use crate::model::duration::DurationError;
 use crate::model::patch::PatchError;
 use crate::model::{Key, KeyError};

@@ -3,7 +3,6 @@
 pub(crate) mod code;
 pub(crate) mod envelope;
 pub(crate) mod error;
-pub(crate) mod schema;
 
 use std::fmt::Display;
 use std::io::Write as _;
@@ -17,9 +16,9 @@ use httpdate::HttpDate;
 use serde::Serialize;
 use uuid::Uuid;
 
-use super::bodies::Written;
 use super::request::etag;
 use super::server::limits::{AnswerBudget, AnswerPermit};
+use crate::api::Written;
 use crate::model::{Content, Header, Timestamp, with_guard};
 use crate::store::feed::FeedPosition;
 use error::Error;

@@ -8,8 +8,8 @@ use uuid::Uuid;
 
 use super::intent::{ValueMembers, timestamp, uuid};
 use super::json::{self, JsonMember};
+use crate::api::schema::{AnySchema, Base64Schema, MomentSchema};
 use crate::http::answer::error::Error;
-use crate::http::answer::schema::{AnySchema, Base64Schema, MomentSchema};
 use crate::model::{Content, Key, Timestamp, Version};
 use crate::store::ImportedRecord;
 

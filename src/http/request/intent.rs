@@ -11,10 +11,8 @@ use uuid::Uuid;
 use super::json::{self, JsonMember};
 use super::query::Param;
 use super::{headers, retry};
+use crate::api::schema::{AnySchema, Base64Schema, LifetimeTextSchema, TrueSchema, schema_of};
 use crate::http::answer::error::Error;
-use crate::http::answer::schema::{
-    AnySchema, Base64Schema, LifetimeTextSchema, TrueSchema, schema_of,
-};
 use crate::model::duration::DurationError;
 use crate::model::json::Text;
 use crate::model::{ContentType, Expected, Timestamp, duration};
@@ -222,7 +220,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::http::answer::schema::LifetimeSchema;
+    use crate::api::schema::LifetimeSchema;
     use crate::model::Content;
 
     const U: &str = "00000000-0000-0000-0000-00000000000a";

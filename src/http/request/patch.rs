@@ -5,8 +5,8 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::json::{self, JsonMember};
+use crate::api::schema::AnySchema;
 use crate::http::answer::error::Error;
-use crate::http::answer::schema::AnySchema;
 use crate::model::json::Text;
 use crate::model::patch::{Patch, PatchOperation, Pointer};
 

@@ -9,9 +9,9 @@ use schemars::{Schema, SchemaGenerator, json_schema};
 
 use super::path::unescape;
 use super::unknown::unknown_field;
+use crate::api::schema::{SchemaOf, schema_of};
 use crate::http::answer::envelope::ContentForm;
 use crate::http::answer::error::Error;
-use crate::http::answer::schema::{SchemaOf, schema_of};
 use crate::model::KeyError;
 
 pub(crate) const LIMIT_MAX: usize = 1000;

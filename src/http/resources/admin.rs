@@ -13,11 +13,11 @@ use serde_json::value::RawValue;
 use tokio::sync::{mpsc, oneshot};
 
 use super::operation::{BODY_ERRORS, Endpoint, KEY_ERRORS, Payload, Reply, WRITE_ERRORS, endpoint};
+use crate::api::{Backup, Backups, Left, Mode, Revocation, Revocations, Sessions};
 use crate::http::access::Right;
 use crate::http::answer::code::Code;
 use crate::http::answer::error::Error;
 use crate::http::answer::{self, NDJSON};
-use crate::http::bodies::{Backup, Backups, Left, Mode, Revocation, Revocations, Sessions};
 use crate::http::request::import_lines::{self, ImportLine};
 use crate::http::request::json::{self, JsonMember};
 use crate::http::request::{body, headers};

@@ -13,12 +13,12 @@ use super::operation::{
     BODY_ERRORS, Endpoint, IDEMPOTENCY_KEY, KEY_ERRORS, Payload, Reply, VERSION_TAG, WRITE_ERRORS,
     endpoint,
 };
+use crate::api::schema::{AnySchema, Base64Schema, LifetimeSchema, TrueSchema};
+use crate::api::{Previous, Written};
 use crate::http::access::{Grant, Right};
 use crate::http::answer;
 use crate::http::answer::code::Code;
 use crate::http::answer::error::{Error, RefusalForm};
-use crate::http::answer::schema::{AnySchema, Base64Schema, LifetimeSchema, TrueSchema};
-use crate::http::bodies::{Previous, Written};
 use crate::http::request::intent::{self, ExpectedBody, ValueMembers};
 use crate::http::request::json::{self, JsonMember};
 use crate::http::request::query::{EXACT, Query};

@@ -13,11 +13,11 @@ use axum::response::Response;
 use jiff::SignedDuration;
 
 use super::operation::{Endpoint, READ_ERRORS, Reply, endpoint, field};
+use crate::api::{self, AuditHead, Cluster, Health, Node, Unready};
 use crate::http::access::{Grant, Right};
 use crate::http::answer;
 use crate::http::answer::code::Code;
 use crate::http::answer::error::Error;
-use crate::http::bodies::{self, AuditHead, Cluster, Health, Node, Unready};
 use crate::http::state::{App, State};
 use crate::model::member::{PeerStatus, Reach};
 use crate::model::{Member, MemberState, NodeId, Timestamp};
@@ -74,7 +74,7 @@ async fn status(state: &State) -> Cluster {
     let (fingerprint, counts, now) = (store.fingerprint(), store.counts(), clock.now());
     let describe = |member: &Member, member_state| {
         if member.id == me.id {
-            return bodies::Member {
+            return api::Member {
                 fingerprint: Some(hex(&fingerprint)),
                 fingerprint_at: Some(now.rfc3339()),
                 unseen: Some(0),
@@ -86,7 +86,7 @@ async fn status(state: &State) -> Cluster {
         let reach = peers.get(&member.id).map(|status| status.reach);
         let via = members.iter().find(|(other, _)| reach == Some(Reach::Via(other.id)));
         let via = via.map(|(neighbour, _)| neighbour.name.clone());
-        bodies::Member { unseen: store.unseen(member.id), via, ..body }
+        api::Member { unseen: store.unseen(member.id), via, ..body }
     };
     let others: Vec<_> = members.iter().filter(|(member, _)| member.id != me.id).cloned().collect();
     Cluster {
@@ -130,7 +130,7 @@ fn converged(
     converged
 }
 
-fn node_body(state: &State, member: bodies::Member, storage: StorageRoom) -> Node {
+fn node_body(state: &State, member: api::Member, storage: StorageRoom) -> Node {
     let State { waits_for, seeds, gossip_key, certificates, .. } = state;
     let mut seeds = seeds.borrow().clone();
     // Seeds are contacted rarely, so the member list is the first to show that one is gone.
@@ -164,14 +164,14 @@ fn member_body(
     state: MemberState,
     since: Timestamp,
     peer: Option<&PeerStatus>,
-) -> bodies::Member {
+) -> api::Member {
     let report = peer.and_then(|peer| peer.report);
     let silence = match state {
         MemberState::Alive | MemberState::Stopped => None,
         MemberState::Suspect => Some("no recent response".to_owned()),
         MemberState::Down => Some("not responding".to_owned()),
     };
-    bodies::Member {
+    api::Member {
         id: member.id.uuid(),
         name: member.name.clone(),
         state,
@@ -320,7 +320,7 @@ async fn metrics(app: &Arc<App>, request: Request) -> Result<Response, Error> {
     })
 }
 
-fn peer_figures(state: &State, member: bodies::Member) -> PeerFigures {
+fn peer_figures(state: &State, member: api::Member) -> PeerFigures {
     let id = NodeId::from_u128(member.id.as_u128());
     let status = state.peers.borrow().get(&id).cloned().unwrap_or_default();
     PeerFigures {

@@ -11,14 +11,14 @@ use uuid::Uuid;
 use super::operation::{
     EXPIRES_AT, Endpoint, KEY_ERRORS, ORIGIN, READ_ERRORS, Reply, TIMESTAMP, endpoint,
 };
+use crate::api::schema::schema_of;
+use crate::api::{self, History};
 use crate::http::access::Right;
 use crate::http::access::address::ClientAddress;
 use crate::http::answer::code::Code;
 use crate::http::answer::envelope::{self, ContentForm};
 use crate::http::answer::error::Error;
-use crate::http::answer::schema::schema_of;
 use crate::http::answer::{self, CONTENT_FACTOR, REVISION_BYTES_MAX, envelope_text_bytes};
-use crate::http::bodies::{self, History};
 use crate::http::request::query::{EXACT, LIMIT, LIMIT_MAX, Param, Query};
 use crate::http::request::{path, retry};
 use crate::http::server::limits::AnswerPermit;
@@ -173,7 +173,7 @@ async fn metadata(app: &App, key: &Key, limit: usize) -> Result<Vec<Revision>, E
     Ok(revisions)
 }
 
-fn revision_body(revision: &Revision, form: ContentForm) -> bodies::Revision<'_> {
+fn revision_body(revision: &Revision, form: ContentForm) -> api::Revision<'_> {
     let header = &revision.header;
     let content_type = match &header.content {
         Content::Value { content_type, .. } => Some(content_type),
@@ -182,7 +182,7 @@ fn revision_body(revision: &Revision, form: ContentForm) -> bodies::Revision<'_>
     let value = content_type.zip(revision.body.as_ref());
     let (data, text, data_base64) =
         value.map(|(kind, body)| envelope::content(kind, body, form)).unwrap_or_default();
-    bodies::Revision {
+    api::Revision {
         uuid: header.version.uuid,
         timestamp: header.version.timestamp,
         origin: header.origin.uuid(),

@@ -12,12 +12,12 @@ use serde_json::{Map, Value, json};
 
 use super::operation::{Endpoint, Field, Payload, Reply, Resource, endpoint, field};
 use super::{RESOURCES, misroutes};
+use crate::api::Problem;
+use crate::api::schema::{AnySchema, schema_of};
 use crate::http::access::Right;
 use crate::http::answer::code::Code;
 use crate::http::answer::error::{Error, PROBLEM_JSON, RefusalForm};
-use crate::http::answer::schema::{AnySchema, schema_of};
 use crate::http::answer::{self, JSON, NDJSON, OCTET_STREAM};
-use crate::http::bodies::Problem;
 use crate::http::request::intent;
 use crate::model::duration::DurationError;
 use crate::model::{Key, KeyError};

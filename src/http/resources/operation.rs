@@ -9,11 +9,11 @@ use axum::response::Response;
 use futures_util::future::BoxFuture;
 use schemars::JsonSchema;
 
+use crate::api::schema::{SchemaOf, schema_of};
 use crate::http::access::Right;
 use crate::http::answer::JSON;
 use crate::http::answer::code::Code;
 use crate::http::answer::error::Error;
-use crate::http::answer::schema::{SchemaOf, schema_of};
 use crate::http::request::query::Parameters;
 use crate::http::state::App;
 

@@ -15,16 +15,16 @@ use schemars::json_schema;
 use super::operation::{
     Endpoint, Field, KEY_ERRORS, POSITION, READ_ERRORS, Reply, WRITE_ERRORS, endpoint, field,
 };
+use crate::api::schema::schema_of;
+use crate::api::{self, Child, Children, EndLine, Envelope, Erased};
 use crate::http::access::Right;
 use crate::http::access::address::ClientAddress;
 use crate::http::answer::code::Code;
 use crate::http::answer::envelope::ContentForm;
 use crate::http::answer::error::Error;
-use crate::http::answer::schema::schema_of;
 use crate::http::answer::{
     self, CONTENT_FACTOR, ITEM_BYTES_MAX, JSON, NDJSON, envelope_text_bytes, positioned,
 };
-use crate::http::bodies::{self, Child, Children, EndLine, Envelope, Erased};
 use crate::http::request::query::{EXACT, LIMIT, LIMIT_MAX, Param, Query, flag};
 use crate::http::request::{etag, headers, path, retry};
 use crate::http::server::detached;
@@ -202,7 +202,7 @@ pub(crate) static SCAN: Endpoint = Endpoint {
     query: &[&LIMIT, &AFTER, &VALUES, &EXACT, &END, &WAIT],
     headers: &[&FORMAT, &IF_SAME, &IF_CHANGED],
     answers: &[
-        Reply::json::<bodies::Page<'_>>("Up to `limit` items (default 1,000).").with(SCAN_HEADERS),
+        Reply::json::<api::Page<'_>>("Up to `limit` items (default 1,000).").with(SCAN_HEADERS),
         Reply {
             media_types: &[NDJSON],
             headers: SCAN_HEADERS,
@@ -281,7 +281,7 @@ async fn page(app: &App, mut query: ScanQuery) -> Result<Response, Error> {
     };
     let (prefix, form, size) = (query.prefix, query.form, content_bytes(&page));
     let text = move || {
-        let body = bodies::Page {
+        let body = api::Page {
             prefix: prefix.as_str().to_owned(),
             items: page.items.iter().map(|(key, e)| Envelope::of(key, e, form)).collect(),
             next: page.next.as_ref().map(cursor),

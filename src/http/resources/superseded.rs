@@ -8,14 +8,14 @@ use schemars::json_schema;
 use uuid::Uuid;
 
 use super::operation::{Endpoint, KEY_ERRORS, READ_ERRORS, Reply, endpoint};
+use crate::api::schema::schema_of;
+use crate::api::{self, Envelope, SupersededItem};
 use crate::http::access::Right;
 use crate::http::access::address::ClientAddress;
 use crate::http::answer::code::Code;
 use crate::http::answer::envelope::ContentForm;
 use crate::http::answer::error::Error;
-use crate::http::answer::schema::schema_of;
 use crate::http::answer::{self, CONTENT_FACTOR, ITEM_BYTES_MAX, envelope_text_bytes};
-use crate::http::bodies::{self, Envelope, SupersededItem};
 use crate::http::request::query::{EXACT, LIMIT, LIMIT_MAX, Param, Query};
 use crate::http::request::{path, retry};
 use crate::http::state::App;
@@ -34,7 +34,7 @@ pub(crate) static SUPERSEDED: Endpoint = Endpoint {
               concurrent write. Values that other nodes deleted while this node was away are \
               listed as `let_go`.",
     query: &[&LIMIT, &SINCE, &EXACT],
-    answers: &[Reply::json::<bodies::SupersededPage<'_>>(
+    answers: &[Reply::json::<api::SupersededPage<'_>>(
         "Up to `limit` reports (default 1,000) in merge order, or fewer if they exceed \
          `limits.body_bytes_max`. An empty list means there are no more for now.",
     )],
@@ -66,7 +66,7 @@ pub(crate) static DISMISS: Endpoint = Endpoint {
     summary: "Removes a resolved report and its lost value. The path is a single key, not a \
               prefix. The key's current value is not affected.",
     query: &[&LOST],
-    answers: &[Reply::json::<bodies::Erased>("The number of reports removed, which may be 0.")],
+    answers: &[Reply::json::<api::Erased>("The number of reports removed, which may be 0.")],
     errors: &[KEY_ERRORS, READ_ERRORS],
     example_path: Some("/superseded/lost/config?uuid=6f3c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10"),
     example: r#"{"deleted":1}"#,
@@ -85,7 +85,7 @@ async fn dismiss(app: &Arc<App>, request: Request) -> Result<Response, Error> {
         uuid.ok_or_else(|| Error::bad("`uuid` is missing; pass the uuid of the lost write"))?;
     app.check_serving()?;
     let store = app.store_for(&request);
-    answer::json(&bodies::Erased { deleted: store.dismiss_superseded(key, uuid).await? })
+    answer::json(&api::Erased { deleted: store.dismiss_superseded(key, uuid).await? })
 }
 
 impl<'a> SupersededItem<'a> {
@@ -124,7 +124,7 @@ async fn superseded(app: &Arc<App>, request: Request) -> Result<Response, Error>
     let text = move || {
         let items = page.items.iter().map(|item| SupersededItem::of(item, form)).collect();
         let (next, truncated) = (page.next.to_string(), page.truncated);
-        answer::to_json(&bodies::SupersededPage { items, next, truncated }, text_bytes(&page))
+        answer::to_json(&api::SupersededPage { items, next, truncated }, text_bytes(&page))
     };
     app.large_json(size, permit, text).await
 }

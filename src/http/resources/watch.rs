@@ -15,13 +15,13 @@ use serde::Serialize;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::operation::{Endpoint, Field, KEY_ERRORS, Reply, endpoint, field};
+use crate::api::schema::schema_of;
+use crate::api::{Envelope, SupersededItem};
 use crate::http::access::{Grant, Right};
 use crate::http::answer;
 use crate::http::answer::code::Code;
 use crate::http::answer::envelope::ContentForm;
 use crate::http::answer::error::Error;
-use crate::http::answer::schema::schema_of;
-use crate::http::bodies::{Envelope, SupersededItem};
 use crate::http::request::path;
 use crate::http::request::query::{Param, Query, flag};
 use crate::http::server::limits::Counted;

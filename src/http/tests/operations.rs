@@ -14,10 +14,10 @@ use tempfile::TempDir;
 
 use super::rig;
 use super::schemas::Schemas;
+use crate::api::Problem;
+use crate::api::schema::{SchemaOf, schema_of};
 use crate::http::answer::JSON;
 use crate::http::answer::code::Code;
-use crate::http::answer::schema::{SchemaOf, schema_of};
-use crate::http::bodies::Problem;
 use crate::http::resources::operation::{COMMON_ERRORS, Endpoint};
 use crate::http::resources::{RESOURCES, superseded};
 use crate::http::state::App;

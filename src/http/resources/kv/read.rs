@@ -14,14 +14,14 @@ use axum::response::Response;
 use schemars::json_schema;
 use uuid::Uuid;
 
+use crate::api::Envelope;
+use crate::api::schema::schema_of;
 use crate::http::access::Right;
 use crate::http::access::address::ClientAddress;
 use crate::http::answer::code::Code;
 use crate::http::answer::envelope::ContentForm;
 use crate::http::answer::error::{Error, RefusalForm};
-use crate::http::answer::schema::schema_of;
 use crate::http::answer::{self, CONTENT_FACTOR, JSON, envelope_text_bytes, positioned};
-use crate::http::bodies::Envelope;
 use crate::http::request::query::{EXACT, Param, Query};
 use crate::http::request::{date, etag, path, range};
 use crate::http::resources::operation::{

@@ -10,13 +10,13 @@ use bytes::Bytes;
 use serde_json::value::RawValue;
 use uuid::Uuid;
 
+use crate::api::Written;
+use crate::api::schema::{AnySchema, LifetimeTextSchema, TouchSchema, schema_of};
 use crate::http::access::{Grant, Right};
 use crate::http::answer;
 use crate::http::answer::code::Code;
 use crate::http::answer::envelope;
 use crate::http::answer::error::{Error, RefusalForm};
-use crate::http::answer::schema::{AnySchema, LifetimeTextSchema, TouchSchema, schema_of};
-use crate::http::bodies::Written;
 use crate::http::request::intent::TTL;
 use crate::http::request::query::{EXACT, Param, Query};
 use crate::http::request::{body, etag, headers, patch, path, retry};

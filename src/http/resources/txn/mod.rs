@@ -14,11 +14,11 @@ use super::operation::{
     BODY_ERRORS, Endpoint, IDEMPOTENCY_KEY, KEY_ERRORS, PATCH_ERRORS, Payload, Reply, WRITE_ERRORS,
     endpoint,
 };
+use crate::api::{Envelope, TxnOutcome, TxnResult};
 use crate::http::access::{Grant, Right};
 use crate::http::answer::envelope::{self, ContentForm};
 use crate::http::answer::error::Error;
 use crate::http::answer::{self, CONTENT_FACTOR, REVISION_BYTES_MAX, envelope_text_bytes};
-use crate::http::bodies::{Envelope, TxnOutcome, TxnResult};
 use crate::http::request::query::{EXACT, Query};
 use crate::http::request::{body, headers, retry};
 use crate::http::server::detached;

@@ -8,9 +8,9 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use uuid::Uuid;
 
+use crate::api::schema::{AnySchema, Base64Schema, LifetimeSchema};
 use crate::config::LimitsConfig;
 use crate::http::answer::error::Error;
-use crate::http::answer::schema::{AnySchema, Base64Schema, LifetimeSchema};
 use crate::http::request::intent::{self, ExpectedBody, ValueMembers};
 use crate::http::request::json::{self, JsonMember, ObjectText};
 use crate::http::request::patch;

@@ -7,6 +7,8 @@
 #![allow(clippy::option_option, reason = "an absent field differs from a `null` one")]
 #![allow(clippy::struct_field_names, reason = "field names are part of the API")]
 
+pub(crate) mod schema;
+
 use std::borrow::Cow;
 use std::ops::Not;
 
@@ -18,7 +20,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 use uuid::Uuid;
 
-use super::answer::schema::{AnySchema, Base64Schema, FingerprintSchema, MomentSchema};
+use self::schema::{AnySchema, Base64Schema, FingerprintSchema, MomentSchema};
 use crate::model::member::{CertificateLife, SeedAnswer, SyncReport};
 use crate::model::{Key, MemberState, Timestamp};
 use crate::store::{NodeMode, StorageRoom};
