@@ -139,8 +139,8 @@ run_limits() {
     done
 }
 
-# Excludes watches (they never end), leave and mode (they disable the node) and import (schemathesis
-# cannot generate its input). Other tests cover these routes.
+# Excludes watches (they never end), and leave and mode (they disable the node). Other tests cover
+# these routes.
 run_api() {
     local seconds=${KVS_API_SECONDS:-300} address node status=0
     # Build the tests too, so that cargo can reuse the gate's artifacts.
@@ -159,7 +159,7 @@ run_api() {
     local config=$PWD/tests/outside/schemathesis.toml
     # schemathesis writes its findings to the working directory.
     (cd "$work" && "$kvs_tools/schemathesis/bin/schemathesis" --config-file "$config" run \
-        "http://$address/openapi.json" --exclude-path-regex 'watch|leave|import|mode' \
+        "http://$address/openapi.json" --exclude-path-regex 'watch|leave|mode' \
         --seed 1 --max-examples 100000 --max-time "$seconds") || status=$?
     kill "$node"
     return "$status"

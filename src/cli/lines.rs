@@ -16,8 +16,6 @@ use super::write::Ttl;
 use crate::api::{EndLine, present};
 use crate::model::{ContentType, Key, Timestamp};
 
-pub(super) const NDJSON: &str = "application/x-ndjson";
-
 /// Maximum line length, enough for the largest value in base64 plus its key and metadata.
 pub const LINE_BYTES_MAX: usize = 24 << 20;
 /// Maximum length of an export's end marker.

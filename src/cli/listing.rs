@@ -11,13 +11,14 @@ use serde_json::value::RawValue;
 use super::client::{Client, header_text, prefix_path, query_value};
 use super::envelope::{or_dash, preview_chars, short_time};
 use super::error::{CliError, Result};
-use super::lines::{LINE_BYTES_MAX, NDJSON, end_of_export};
+use super::lines::{LINE_BYTES_MAX, end_of_export};
 use super::note;
 use super::output::{Counter, Grid, Output, printable, size};
 use super::words::count;
 use crate::api::{Child, Envelope};
 use crate::model::{Prefix, Timestamp};
 
+const NDJSON: &str = "application/x-ndjson";
 /// The largest page size the API accepts.
 pub const PAGE_ITEMS_MAX: u64 = 1000;
 /// How much of a value to show in the table.

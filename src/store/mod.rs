@@ -79,7 +79,6 @@ pub use state::{Obstacle, REPAIR_ADVICE, StorageRoom};
 pub(crate) use write::Queued;
 use write::crowding::Cooldown;
 pub(crate) use write::crowding::Overrun;
-pub use write::import::{Imported, ImportedRecord};
 use write::job::Job;
 pub use write::waiting::Wait;
 pub use write::writer;

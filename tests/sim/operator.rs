@@ -2,7 +2,6 @@
 //! test checks its own requests.
 
 mod clocks;
-mod import;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -3,7 +3,6 @@
 //! Writes run concurrently, except that writes to the same key stay in order so that the last line
 //! wins. The import stops at the first error without rolling back, and is safe to run again.
 
-mod kept_versions;
 mod source;
 mod tree;
 
@@ -49,7 +48,7 @@ with `..` are skipped, as is anything that is not world-readable unless you pass
 
 In a file, each line needs `key` and one of `data`, `text` and `data_base64`. It can also have
 `content_type` and either `expires_at` or `ttl`. Version fields (`uuid`, `timestamp`, `origin`)
-are required with --keep-versions and ignored otherwise. Unknown fields are an error.
+are ignored, because every write gets a new version. Unknown fields are an error.
 `expires_at` is converted to a TTL using this machine's clock, and expired records are skipped.
 
 Skipped entries are listed on standard error. The import stops at the first error and keeps the
@@ -84,17 +83,9 @@ pub struct Import {
     #[arg(long = "from", value_name = "LINE", default_value_t = 1, hide_default_value = true,
           value_parser = clap::value_parser!(u64).range(1..))]
     first_line: u64,
-    /// Merge by version, skipping a line if the node already has that write or a newer one.
-    /// Imported records keep their UUIDs but get new timestamps. If you have several exports,
-    /// import the newest first
-    #[arg(long, conflicts_with_all = ["prefix", "private", "if_absent", "dry_run"])]
-    keep_versions: bool,
 }
 
 pub async fn import(client: &Client, args: &Import, clock: &Clock, out: &mut Output<'_>) -> Result {
-    if args.keep_versions {
-        return kept_versions::import(client, args, out).await;
-    }
     let found = source::start(args)?;
     let tally = if args.dry_run {
         dry_run(found, clock, out).await?

@@ -27,7 +27,7 @@ pub struct Place {
 }
 
 impl Place {
-    pub fn line(line: u64) -> Self {
+    fn line(line: u64) -> Self {
         Self { name: format!("line {line}"), line: Some(line) }
     }
 
@@ -48,7 +48,7 @@ pub enum Found {
 }
 
 /// Opens a file, or standard input for `-`. Returns `None` for a directory.
-pub fn open(path: &Path) -> Result<Option<Box<dyn Read + Send>>> {
+fn open(path: &Path) -> Result<Option<Box<dyn Read + Send>>> {
     if path.as_os_str() == "-" {
         Ok(Some(Box::new(io::stdin())))
     } else if path.is_dir() {
@@ -98,7 +98,7 @@ fn read_lines(input: impl Read, prefix: &Prefix, first: u64, to: &mpsc::Sender<F
 
 /// Calls `each` with the number and text of every record line, starting at line `first`, and checks
 /// the counts in end markers. On error, returns the line number and the problem.
-pub fn for_each_record(
+fn for_each_record(
     input: impl Read,
     first: u64,
     mut each: impl FnMut(u64, &[u8]) -> Result<(), String>,

@@ -2,14 +2,13 @@
 //!
 //! - URL: [`path`], [`query`]
 //! - Headers: [`headers`], [`etag`], [`date`], [`range`], [`retry`]
-//! - Body: [`body`], [`json`], [`intent`], [`patch`], [`import_lines`]
+//! - Body: [`body`], [`json`], [`intent`], [`patch`]
 //! - Suggestions for misspelt names: [`unknown`]
 
 pub(crate) mod body;
 pub(crate) mod date;
 pub(crate) mod etag;
 pub(crate) mod headers;
-pub(crate) mod import_lines;
 pub(crate) mod intent;
 pub(crate) mod json;
 pub(crate) mod patch;

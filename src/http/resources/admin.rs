@@ -1,4 +1,4 @@
-//! Administrative operations: sync, mode, leave, import, backups and token revocation.
+//! Administrative operations: sync, mode, leave, backups and token revocation.
 
 use std::io::ErrorKind;
 use std::path::{Component, Path};
@@ -12,13 +12,12 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use tokio::sync::{mpsc, oneshot};
 
-use super::operation::{BODY_ERRORS, Endpoint, KEY_ERRORS, Payload, Reply, WRITE_ERRORS, endpoint};
+use super::operation::{Endpoint, Payload, Reply, endpoint};
 use crate::api::{Backup, Backups, Left, Mode, Revocation, Revocations, Sessions};
 use crate::http::access::Right;
+use crate::http::answer;
 use crate::http::answer::code::Code;
 use crate::http::answer::error::Error;
-use crate::http::answer::{self, NDJSON};
-use crate::http::request::import_lines::{self, ImportLine};
 use crate::http::request::json::{self, JsonMember};
 use crate::http::request::{body, headers};
 use crate::http::server::detached;
@@ -26,9 +25,9 @@ use crate::http::state::{App, LeaveRequest, State};
 use crate::model::Timestamp;
 use crate::proto::system::TokenId;
 use crate::proto::system::revocations::kept_for;
+use crate::store::NodeMode;
 use crate::store::backup::{self, BackupError};
 use crate::store::engine::StorageError;
-use crate::store::{Imported, NodeMode};
 
 const BACKUP_PATH_BYTES_MAX: usize = 255;
 const BACKUPS_LISTED_MAX: usize = 100;
@@ -180,43 +179,6 @@ pub(super) fn not_replicated(why: &str) -> Error {
                           leave NAME --force`"
     );
     Error::new(Code::NotReplicated, detail)
-}
-
-pub(crate) static IMPORT: Endpoint = Endpoint {
-    summary: "Merges an export of up to `limits.txn_operations_max` lines and \
-              `limits.body_bytes_max` bytes. A line is skipped if it has expired or its key has \
-              the same or a newer version. Other lines become new writes with their original \
-              uuids, so an import can bring back deleted values whose tombstones are gone. One \
-              invalid line fails the whole request. Repeating an import has no effect.",
-    body: Some(Payload {
-        media_types: &[NDJSON],
-        ..Payload::json::<ImportLine<'_>>(concat!(
-            r#"{"key":"app/old","uuid":"1f3c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10","#,
-            r#""timestamp":1600000000000001,"origin":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f","#,
-            r#""origin_joined_at":"2020-09-01T00:00:00.000000Z","data":{"a":1}}"#,
-        ))
-    }),
-    answers: &[Reply::json::<Imported>("All lines were processed and the writes are durable.")],
-    errors: &[KEY_ERRORS, BODY_ERRORS, WRITE_ERRORS, &[Code::TooManyOperations]],
-    example: r#"{"written":1,"lost":0,"expired":0}"#,
-    ..endpoint("import", Right::Admin, |app, request| Box::pin(import(app, request)))
-};
-
-async fn import(app: &Arc<App>, request: Request) -> Result<Response, Error> {
-    headers::check_supported(request.headers())?;
-    headers::check_encoding(request.headers())?;
-    app.check_serving()?;
-    let limits = &app.state.config.limits;
-    let (lines_max, value_bytes_max) = (limits.txn_operations_max, limits.value_bytes_max);
-    let parse = move |body: &Bytes| import_lines::parse(body, lines_max, value_bytes_max);
-    let store = app.store_for(&request);
-    let (records, permit) = body::parsed(app, request, lines_max, parse).await?;
-    let submitted = async move {
-        let imported = store.import(records).await;
-        drop(permit);
-        imported
-    };
-    answer::json(&detached::to_its_end(app, submitted).await?)
 }
 
 pub(crate) static BACKUPS: Endpoint = Endpoint {

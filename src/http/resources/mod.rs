@@ -32,7 +32,7 @@ use super::state::App;
 use kv::{read, write};
 use operation::{Methods, Resource};
 
-pub(crate) static RESOURCES: [&Resource; 21] = [
+pub(crate) static RESOURCES: [&Resource; 20] = [
     &keyed(
         "/kv",
         "/kv/{key}",
@@ -59,7 +59,6 @@ pub(crate) static RESOURCES: [&Resource; 21] = [
     &fixed("/cluster/sync", &[("POST", &admin::SYNC)]),
     &fixed("/cluster/mode", &[("GET", &admin::MODE), ("PUT", &admin::SET_MODE)]),
     &fixed("/cluster/leave", &[("POST", &admin::LEAVE)]),
-    &fixed("/admin/import", &[("POST", &admin::IMPORT)]),
     &fixed("/admin/backup", &[("GET", &admin::BACKUPS), ("POST", &admin::BACK_UP)]),
     &fixed("/access/revocations", &[("GET", &admin::REVOCATIONS), ("POST", &admin::REVOKE)]),
     &fixed("/health/live", &[("GET", &cluster::LIVE)]),

@@ -17,7 +17,7 @@ use crate::api::schema::{AnySchema, schema_of};
 use crate::http::access::Right;
 use crate::http::answer::code::Code;
 use crate::http::answer::error::{Error, PROBLEM_JSON, RefusalForm};
-use crate::http::answer::{self, JSON, NDJSON, OCTET_STREAM};
+use crate::http::answer::{self, JSON, OCTET_STREAM};
 use crate::http::request::intent;
 use crate::model::duration::DurationError;
 use crate::model::{Key, KeyError};
@@ -176,7 +176,7 @@ fn describe_operation(
 fn request_body(body: &Payload, schemas: &mut SchemaGenerator) -> Value {
     let (mut content, mut description) = (Map::new(), None);
     for &media_type in body.media_types {
-        if matches!(media_type, ANY_TYPE | NDJSON) {
+        if media_type == ANY_TYPE {
             content.extend([binary()]);
             description = Some("Any `Content-Type` is accepted.".into());
         }

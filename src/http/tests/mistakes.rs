@@ -100,7 +100,7 @@ const ROUTES: &[Mistake] = &[
         "no route matches `/`; the routes are `/kv/{key}`, `/touch/{key}`, `/cas/{key}`, \
          `/txn`, `/ls/{prefix}`, `/scan/{prefix}`, `/history/{key}`, `/superseded/{prefix}`, \
          `/watch/{prefix}`, `/cluster`, `/cluster/sync`, `/cluster/mode`, `/cluster/leave`, \
-         `/admin/import`, `/admin/backup`, `/access/revocations`, `/health/live`, `/health/ready`, \
+         `/admin/backup`, `/access/revocations`, `/health/live`, `/health/ready`, \
          `/health/readable`, `/metrics`, `/openapi.json`",
     ),
     (

@@ -4,7 +4,6 @@ mod clocks;
 mod damage;
 mod dead;
 mod feed;
-mod import;
 mod lives;
 mod machine;
 pub(crate) mod racing;

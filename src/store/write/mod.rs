@@ -3,7 +3,7 @@
 //! [`Store::write`] sends a [`job`] to the single [`writer`], which collects jobs into a group and
 //! commits them together. For each request, [`client`] reads the current record, calls the pure
 //! function in [`decide`], and stores the result. Records from peers go through [`merge`] instead;
-//! [`range`], [`import`] and [`restamp`] write many keys at once.
+//! [`range`] and [`restamp`] write many keys at once.
 //!
 //! [`waiting`] parks requests until their conditions hold, [`crowding`] sheds load, and
 //! [`recovery`] reopens storage after a failure.
@@ -14,7 +14,6 @@
 mod client;
 pub mod crowding;
 mod decide;
-pub mod import;
 pub mod job;
 pub mod merge;
 mod range;

@@ -68,14 +68,9 @@ fn opening(
         ("get", "/access/revocations" | "/admin/backup") | ("put", "/cluster/mode") => {
             same(&["admin"])
         }
-        (
-            "post",
-            "/cluster/sync"
-            | "/cluster/leave"
-            | "/admin/import"
-            | "/admin/backup"
-            | "/access/revocations",
-        ) => same(&["admin"]),
+        ("post", "/cluster/sync" | "/cluster/leave" | "/admin/backup" | "/access/revocations") => {
+            same(&["admin"])
+        }
         _ => panic!("who may {method} {route}? Add it here, as the contract says"),
     }
 }

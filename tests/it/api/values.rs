@@ -480,13 +480,13 @@ async fn a_large_value_can_be_read_in_ranges() {
 }
 
 #[tokio::test]
-async fn text_is_shown_as_text_everywhere_and_can_be_imported() {
+async fn text_is_shown_as_text_everywhere() {
     const TEXT: &str = " \"grün\"\r\n";
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     let mut events = Events::open(node.http, "/watch", None).await;
     client.send(Method::PUT, "/kv/t", &[("content-type", "text/csv")], TEXT).await.expect(201);
-    let mut line = client.get("/kv/t?format=envelope&exact=true").await.json();
+    let line = client.get("/kv/t?format=envelope&exact=true").await.json();
     let swap = r#"{"expected":{"absent":true},"data":1}"#;
     let read = r#"{"success":[{"get":{"key":"t"}}]}"#;
     for shown in [
@@ -499,12 +499,6 @@ async fn text_is_shown_as_text_everywhere_and_can_be_imported() {
     ] {
         assert_eq!((shown["text"].as_str(), shown.get("data_base64")), (Some(TEXT), None));
     }
-    line["key"] = json!("copy");
-    client.post_json("/admin/import", &line).await.expect(200);
-    let copy = client.get("/kv/copy").await;
-    assert_eq!((&*copy.text(), copy.header("content-type")), (TEXT, Some("text/csv")));
-    line["data"] = json!(1);
-    client.post_json("/admin/import", &line).await.refused(400, "bad_request");
 }
 
 #[tokio::test]

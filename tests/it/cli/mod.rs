@@ -6,7 +6,6 @@ pub mod commands;
 mod editing;
 mod export;
 mod follow;
-pub mod kept_versions;
 mod lock;
 mod mistakes;
 mod refused_starts;

@@ -12,7 +12,6 @@ use serde_json::{Value, json};
 
 use super::disk_faults::SmallDisk;
 use crate::api::values::noise;
-use crate::cli::kept_versions::exported;
 use crate::support::{Node, SOON, Site, ensure, eventually};
 
 /// Returns the status and body of both health checks.
@@ -73,7 +72,6 @@ async fn below_the_reserve_deletes_are_the_only_writes() {
     let delete = json!({"delete": {"key": "b"}});
     let txn = json!({"compare": [], "success": [delete, put], "failure": []});
     node.client.post_json("/txn", &txn).await.refused(503, "storage_full");
-    node.client.post_json("/admin/import", &exported("d")).await.refused(503, "storage_full");
     node.client.get("/kv/d").await.refused(404, "key_not_found");
     assert_eq!(node.client.get("/kv/b").await.expect(200).text(), "b");
     node.client.delete("/kv/a").await.expect(200);

@@ -25,9 +25,9 @@ python3 -m venv venv
 PATH=$work/venv/bin:$work/node_modules/.bin:$PATH
 pip install --quiet --disable-pip-version-check openapi-python-client==0.29.1 ruff==0.17.8
 openapi-python-client generate --path openapi.json --meta none --output-path kvs 2>&1 | tee said
-# The generator skips NDJSON and JSON Patch, so it sends imports as raw bytes and patches as merge
-# patches. Any other complaint is a failure.
-expected='.*(/admin/import within admin|PATCH /kv/\{key\} within keys)\.'
+# The generator skips JSON Patch, so it sends patches as merge patches. Any other complaint is a
+# failure.
+expected='.*PATCH /kv/\{key\} within keys\.'
 if grep -E '^(WARNING|Unable)|not be generated' said | grep -Evx "$expected"; then
     exit 1
 fi
