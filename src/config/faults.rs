@@ -104,8 +104,6 @@ impl Config {
             ("storage.dead_bytes_max", dead, MIB, TIB),
             ("storage.free_bytes_min", free, 0, 1024 * TIB),
             ("storage.blob_threshold_bytes", self.storage.blob_threshold_bytes, 64, MIB / 16),
-            ("auth.revocations_max", self.auth.revocations_max, 1, 8192),
-            ("sync.push_queue_max", self.sync.push_queue_max, 1, 1_000_000),
             ("limits.value_bytes_max", limits.value_bytes_max, 1, value_max),
             ("limits.body_bytes_max", limits.body_bytes_max, 1024, body_max),
             ("limits.body_memory_bytes_max", limits.body_memory_bytes_max, body_memory_min, TIB),

@@ -72,7 +72,6 @@ pub struct AuthConfig {
     pub keys_dir: Option<PathBuf>,
     #[serde(deserialize_with = "span")]
     pub token_lifetime_max: Duration,
-    pub revocations_max: usize,
     pub allow_anonymous_read: bool,
     pub allow_anonymous_write: bool,
 }
@@ -161,7 +160,6 @@ pub struct SyncConfig {
     #[serde(deserialize_with = "span")]
     pub bootstrap_wait: Duration,
     pub serve_alone: bool,
-    pub push_queue_max: usize,
 }
 
 #[derive(Clone, Debug, Deserialize)]

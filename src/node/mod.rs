@@ -172,7 +172,6 @@ fn open_store(
             name: config.node.name.clone(),
             tombstones_kept: config.storage.tombstones_kept,
             dead_bytes_max: config.storage.dead_bytes_max,
-            feed_entries_max: config.sync.push_queue_max,
             feed_bytes_max: config.storage.feed_bytes_max as u64,
             superseded_bytes_max: config.storage.superseded_bytes_max as u64,
             free_bytes_min: config.storage.free_bytes_min,

@@ -21,7 +21,7 @@ pub struct Settings {
     pub dead_bytes_max: u64,
     /// The node's name. Changing it gives the node a new id.
     pub name: String,
-    /// The capacity of the feed's in-memory ring.
+    /// The capacity of the feed's in-memory ring. A peer that falls further behind needs a session.
     pub feed_entries_max: usize,
     /// The disk limit for the feed.
     pub feed_bytes_max: u64,

@@ -107,6 +107,7 @@ impl Drop for Up {
 /// State shared by all nodes in a simulation.
 #[derive(Clone)]
 pub struct Common {
+    pub push_queue_max: usize,
     pub network: Network,
     pub config: Config,
     pub limits: SessionLimits,
@@ -239,7 +240,7 @@ impl Node {
             tombstones_kept: common.config.storage.tombstones_kept,
             dead_bytes_max: common.config.storage.dead_bytes_max,
             name: format!("n{}", self.slot),
-            feed_entries_max: common.config.sync.push_queue_max,
+            feed_entries_max: common.push_queue_max,
             feed_bytes_max: 16 << 10,
             superseded_bytes_max: 64 << 20,
             free_bytes_min: 0,

@@ -137,7 +137,6 @@ impl World {
         config.sync.interval = Duration::from_secs(2);
         config.sync.bootstrap_wait = BOOTSTRAP_WAIT;
         config.sync.push = plan.push;
-        config.sync.push_queue_max = plan.push_queue_max;
         config.sync.clock_drift_max = plan.clock_drift_max;
         config.limits.idempotency_bytes_max = plan.idempotency_bytes_max;
         config.revision_history_depth = plan.history_depth;
@@ -162,6 +161,7 @@ impl World {
             history_depth: plan.history_depth,
         };
         let common = Common {
+            push_queue_max: plan.push_queue_max,
             network: Network::new(
                 rng.random(),
                 plan.noise.clone(),

@@ -306,9 +306,9 @@ async fn revoke(app: &Arc<App>, request: Request) -> Result<Response, Error> {
         // With a slow clock, the entry could be dropped before the token expires.
         return Err(Error::new(Code::Syncing, skew));
     }
-    let (jti, max) = (String::from(id.clone()), app.state.config.auth.revocations_max);
+    let jti = String::from(id.clone());
     let store = app.state.store.clone();
-    let revoked = detached::to_its_end(app, async move { store.revoke(id, max).await }).await?;
+    let revoked = detached::to_its_end(app, async move { store.revoke(id).await }).await?;
     let at = revoked.map_err(|full| Error::new(Code::Overloaded, full))?;
     answer::json(&revocation(&app.state, jti, at))
 }

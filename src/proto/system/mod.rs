@@ -16,8 +16,8 @@ use crate::model::{NodeId, Timestamp};
 pub use gossip_keys::{GossipKey, GossipKeys, KeysInUse};
 pub use revocations::{Revocations, TokenId};
 
-/// How many revocations one member can make. This is the greatest `auth.revocations_max`.
-const MEMBER_REVOCATIONS_MAX: usize = 8192;
+/// How many revocations one member can make.
+pub const MEMBER_REVOCATIONS_MAX: usize = 8192;
 /// How many first-hand revocations are kept for all peers together.
 const PEER_REVOCATIONS_MAX: usize = 2 * MEMBER_REVOCATIONS_MAX;
 const RELAYED_MAX: usize = LIST_ITEMS_MAX;

@@ -83,9 +83,8 @@ impl Revocations {
     pub fn add(&mut self, id: TokenId, now: Timestamp, most: usize) -> Result<Timestamp, String> {
         if self.0.len() >= most && !self.0.contains_key(&id) {
             return Err(format!(
-                "the limit of {most} revoked tokens (auth.revocations_max) has been reached on \
-                 this node; to invalidate many tokens at once, delete their public key from \
-                 auth.keys_dir on every node"
+                "the limit of {most} revoked tokens has been reached on this node; to invalidate \
+                 many tokens at once, delete their public key from auth.keys_dir on every node"
             ));
         }
         let at = self.0.entry(id).or_default();

@@ -14,7 +14,7 @@ pub use super::codec::encode;
 use super::codec::{self, DECODE_BYTES_MAX};
 use crate::model::member::KnownMember;
 use crate::model::{NodeId, Timestamp};
-use crate::proto::system::{SystemSet, TokenId};
+use crate::proto::system::{MEMBER_REVOCATIONS_MAX, SystemSet, TokenId};
 use crate::store::engine::{Engine, Family};
 use crate::store::{StorageError, Store, WriteError};
 use crate::telemetry::Metrics;
@@ -234,16 +234,12 @@ impl Store {
         Ok(result)
     }
 
-    /// Revokes a token unless this node has revoked `limit` others. Returns the time of revocation.
+    /// Revokes a token unless this node has revoked too many. Returns the time of revocation.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn revoke(
-        &self,
-        id: TokenId,
-        limit: usize,
-    ) -> Result<Result<Timestamp, String>, WriteError> {
-        self.change_system(|set, now| set.revoke(id, now, limit)).await
+    pub async fn revoke(&self, id: TokenId) -> Result<Result<Timestamp, String>, WriteError> {
+        self.change_system(|set, now| set.revoke(id, now, MEMBER_REVOCATIONS_MAX)).await
     }
 
     /// Merges the part of the system set that the member called `peer` has sent.
