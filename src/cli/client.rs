@@ -404,7 +404,7 @@ pub struct Connection {
 
 impl Connection {
     /// Builds the `Authorization` header. Options take precedence over environment variables.
-    pub fn authorization(&self) -> Result<Option<(HeaderName, HeaderValue)>> {
+    fn authorization(&self) -> Result<Option<(HeaderName, HeaderValue)>> {
         let token = match (&self.token, &self.token_file) {
             (None, None) => match (variable("KVS_TOKEN"), variable("KVS_TOKEN_FILE")) {
                 (Some(token), _) => token.to_string_lossy().into_owned(),

@@ -7,7 +7,6 @@
 
 mod audit;
 mod backup;
-pub mod bench;
 mod cas;
 mod check;
 mod client;
@@ -195,8 +194,6 @@ enum Command {
         #[arg(long)]
         let_go: bool,
     },
-    /// Measure a node's throughput and latency
-    Bench(bench::Bench),
     /// Show or set a node's mode: `normal` or `read_only`
     ///
     /// A read-only node rejects client writes, but still serves reads, receives changes from its
@@ -416,7 +413,6 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         Command::Status { health: None } => block_on(cluster::status(&open()?, out)),
         Command::Status { health: Some(state) } => block_on(cluster::health(&open()?, &state, out)),
         Command::Members => block_on(cluster::members(&open()?, out)),
-        Command::Bench(command) => block_on(bench::bench(&command, &connection, out)),
         Command::Sync { let_go } => block_on(cluster::sync(&open()?, let_go, out)),
         Command::Mode { mode } => block_on(cluster::mode(&open()?, mode.as_deref(), out)),
         Command::Leave { name, force } => block_on(cluster::leave(&open()?, &name, force, out)),

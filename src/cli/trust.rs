@@ -3,28 +3,14 @@
 use std::error::Error as StdError;
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 
-use rustls::pki_types::{ServerName, UnixTime};
+use rustls::pki_types::UnixTime;
 use rustls::{CertificateError as Verdict, ClientConfig, Error, InvalidMessage, RootCertStore};
 use rustls_platform_verifier::BuilderVerifierExt as _;
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 
 use super::error::{CliError, Result};
 use crate::certificate::files::{provider, read_certificates};
 use crate::model::Timestamp;
-
-/// The TLS configuration for connections that bypass the HTTP client.
-pub type Trust = Arc<ClientConfig>;
-pub type Encrypted = TlsStream<TcpStream>;
-
-/// Performs a TLS handshake and verifies that the certificate is valid for `host`.
-pub async fn handshake(trust: &Trust, host: &str, stream: TcpStream) -> io::Result<Encrypted> {
-    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-    TlsConnector::from(Arc::clone(trust)).connect(name, stream).await
-}
 
 /// Builds a TLS configuration that trusts the CAs in `ca`, or the system's CAs by default.
 pub fn client(url: &str, ca: Option<&Path>) -> Result<ClientConfig> {

@@ -16,12 +16,10 @@ mod support;
 
 use std::time::{Duration, Instant};
 
-use futures_util::future::{join_all, try_join_all};
-use kvs::cli::bench::Target;
-use load::{Request, rate};
+use futures_util::future::join_all;
+use load::{Request, Target, rate};
 use settings::number;
 use support::Site;
-use support::command::kvs;
 
 /// Few enough keys for their histories to be full almost at once.
 const KEYS: u64 = 64;
@@ -46,19 +44,19 @@ fn get(n: u64) -> Request {
 
 /// Compares a conditional scan of an unchanged prefix with a single read and a full scan.
 async fn ranges(most: u64, span: Duration) {
-    let node = Site::alone().node("n1", &[]).await;
+    let node = load::alone().node("n1", &[]).await;
     let mut filled = 0;
     for keys in [1000, 100_000, 1_000_000].into_iter().filter(|keys| *keys <= most) {
-        load::preload(node.http, filled..keys).await;
+        load::preload(&Target::of(&node), (filled..keys).map(|n| format!("k/{n}"))).await;
         filled = keys;
         load::settle(&[node.pid()]).await;
         let page = node.client.get("/scan/k?limit=1").await;
         let known = format!("if-none-match: {}\r\n", page.header("etag").expect("a tag"));
-        let status = load::connect(node.http).await.ask("GET", "/scan/k", &known, b"").await;
-        assert_eq!(status.expect("an answer"), 304);
+        let status = Target::of(&node).connect().await.ask("GET", "/scan/k", &known, b"").await;
+        assert_eq!(status, 304);
         let scan = move |_| ("GET", "/scan/k".into(), known.clone(), Vec::new());
-        let unchanged = rate(node.http, span, scan).await;
-        let get = rate(node.http, span, get).await;
+        let unchanged = rate(&node, span, scan).await;
+        let get = rate(&node, span, get).await;
         let began = Instant::now();
         let scan = node.client.send(
             reqwest::Method::GET,
@@ -78,19 +76,20 @@ async fn ranges(most: u64, span: Duration) {
 
 /// Compares HTTPS with plain HTTP.
 async fn secure(span: Duration) {
-    let plain = Site::alone().node("n1", &[]).await;
-    let site = Site::alone().secure();
+    let plain = load::alone().node("n1", &[]).await;
+    let site = load::alone().secure();
     let node = site.node("n1", &[]).await;
-    let tls = Target::new(node.url(), Some(site.file("ca.pem").as_ref())).expect("an authority");
+    let ca = std::fs::read_to_string(site.file("ca.pem")).expect("a CA");
+    let tls = Target::of(&node).secure(&ca);
     for (what, make) in [("puts", put as fn(u64) -> Request), ("reads", get)] {
-        let clear = rate(plain.http, span, make).await;
+        let clear = rate(&plain, span, make).await;
         let mut lines = load::repeaters(&tls, load::clients(), make).await;
         let secure = load::run(&mut lines, span, None).await.rate();
         println!("{what}: {clear:.0}/s; over HTTPS: {secure:.0}/s ({:.2})", secure / clear);
     }
     let (began, count) = (Instant::now(), 500_u32);
     for _ in 0..count {
-        tls.connect().await.expect("a handshake");
+        tls.connect().await;
     }
     println!(
         "  a new connection takes {:.1} ms",
@@ -100,48 +99,36 @@ async fn secure(span: Duration) {
 
 /// Compares throughput with and without tokens.
 async fn guarded(span: Duration) {
-    let (plain, site) = (Site::alone().node("n1", &[]).await, Site::alone());
-    let key = site.file("keys/ops");
-    kvs(["token", "key", "--file", &key]).expect(0);
-    let token =
-        ["token", "new", "--key", &key, "--expires", "1h", "--scope", "write:", "--scope", "read:"];
-    let token = kvs(token).expect(0).text();
-    let token = format!("authorization: Bearer {}\r\n", token.trim());
-    let keys = site.file("keys");
-    let node = site.set("auth.keys_dir", keys).node("n1", &[]).await;
+    let plain = Site::alone().node("n1", &[]).await;
+    let node = load::alone().node("n1", &[]).await;
     for (what, make) in [("puts", put as fn(u64) -> Request), ("reads", get)] {
-        let token = token.clone();
-        let signed = move |n| {
-            let (method, path, _, body) = make(n);
-            (method, path, token.clone(), body)
-        };
-        let open = rate(plain.http, span, make).await;
-        let with = rate(node.http, span, signed).await;
+        let open = rate(&plain, span, make).await;
+        let with = rate(&node, span, make).await;
         println!("{what}: {open:.0}/s; with a token: {with:.0}/s ({:.2})", with / open);
     }
 }
 
 /// Compares puts with and without the audit log.
 async fn audited(span: Duration) {
-    let (plain, keeping) = (Site::alone(), Site::alone().set("audit.enabled", true));
-    let (plain, keeping) = (plain.node("n1", &[]).await, keeping.node("n1", &[]).await);
-    let without = rate(plain.http, span, put).await;
-    let with = rate(keeping.http, span, put).await;
+    let plain = load::alone().node("n1", &[]).await;
+    let keeping = load::alone().set("audit.enabled", true).node("n1", &[]).await;
+    let without = rate(&plain, span, put).await;
+    let with = rate(&keeping, span, put).await;
     println!("puts: {without:.0}/s; with an audit log: {with:.0}/s ({:.2})", with / without);
 }
 
 /// Measures put throughput and fan-out latency for a key with many watchers.
 async fn watchers(count: u32, span: Duration) {
-    let site = Site::alone().set("limits.connections_per_address_max", 16_384);
+    let site = load::alone().set("limits.connections_per_address_max", 16_384);
     let node = site.node("n1", &[]).await;
-    let alone = rate(node.http, span, put).await;
+    let alone = rate(&node, span, put).await;
     let mut lines = join_all((0..count).map(async |_| {
-        let mut line = load::connect(node.http).await;
-        line.begin("/watch/loud").await.expect("a watch");
+        let mut line = Target::of(&node).connect().await;
+        line.begin("/watch/loud").await;
         line
     }))
     .await;
-    let beside = rate(node.http, span, put).await;
+    let beside = rate(&node, span, put).await;
     println!(
         "puts: {alone:.0}/s; while {count} clients watch another prefix: {beside:.0}/s ({:.2})",
         beside / alone
@@ -151,7 +138,7 @@ async fn watchers(count: u32, span: Duration) {
         let (key, began) = (format!("loud/{round}"), Instant::now());
         node.client.put(&format!("/kv/{key}"), "x").await.expect(201);
         let seen = lines.iter_mut().map(|line| line.until(key.as_bytes()));
-        try_join_all(seen).await.expect("an event");
+        join_all(seen).await;
         times.push(began.elapsed());
     }
     times.sort_unstable();

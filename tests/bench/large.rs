@@ -22,12 +22,9 @@ mod support;
 use std::time::{Duration, Instant};
 
 use figure::figure;
-use kvs::cli::bench::Measured;
-use load::{Repeater, VALUE, settle};
-use serde_json::Value;
+use load::{Measured, Repeater, Target, VALUE, settle};
 use settings::number;
 use support::cluster::converged;
-use support::command::kvs;
 use support::{Node, Site, ensure, eventually};
 
 /// How many records raw RocksDB commits at once.
@@ -41,10 +38,12 @@ const FILLED_WITHIN: Duration = Duration::from_secs(600);
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
-    let (records, site) = (number("KVS_BENCH_RECORDS", 1_000_000_u32), load::clustered());
+    let records = number("KVS_BENCH_RECORDS", 1_000_000_u32);
+    let site = load::clustered();
     let node = site.node("n1", &[]).await;
-    let read = bench(&node, span(), &["get", "--keys", &records.to_string(), "--keep"]).await;
-    let reads = read["answered_per_second"].as_f64().expect("a rate");
+    load::preload(&Target::of(&node), (0..records as usize).map(key)).await;
+    let get = move |_| load::get(format!("/kv/{}", key(rand::random_range(0..records as usize))));
+    let reads = load::rate(&node, span(), get).await;
     row(&format!("reads a second among {records} keys"), format!("{reads:.0}"));
     figure("Memory with 1M records, MB", [node.memory_now() as f64 / 1e6]);
     let node = restarts(node).await;
@@ -71,18 +70,10 @@ fn row(what: &str, value: impl std::fmt::Display) {
     println!("{what:<58} {value}");
 }
 
-/// Runs `kvs bench` and parses its report.
-async fn bench(node: &Node, span: Duration, arguments: &[&str]) -> Value {
-    let span = format!("{}ms", span.as_millis());
-    let common = ["--url", node.url(), "-o", "json", "bench", "--for", &span];
-    let words: Vec<_> = common.iter().chain(arguments).map(ToString::to_string).collect();
-    tokio::task::spawn_blocking(|| kvs(words).expect(0).json()).await.expect("it ends")
-}
-
 async fn writers(node: &Node) -> Vec<Repeater> {
     let (keys, first) = (keys(), u64::from(rand::random::<u32>()));
     let put = move |n| load::put(format!("/kv/k/{}", load::scattered(first + n, keys)));
-    load::repeaters(&load::target(node.http), load::clients(), put).await
+    load::repeaters(&Target::of(node), load::clients(), put).await
 }
 
 async fn puts(node: &Node, span: Duration, rate: Option<u32>) -> Measured {
@@ -90,8 +81,8 @@ async fn puts(node: &Node, span: Duration, rate: Option<u32>) -> Measured {
     // One request each, so that accepting the connections is not measured.
     load::run(&mut writers, Duration::ZERO, None).await;
     let puts = load::run(&mut writers, span, rate).await;
-    if puts.refused() > 0.0 {
-        row("REFUSED puts a second", format!("{:.0}", puts.refused()));
+    if puts.rejected() > 0.0 {
+        row("REJECTED puts a second", format!("{:.0}", puts.rejected()));
     }
     puts
 }
@@ -134,7 +125,7 @@ async fn busy(node: &Node) {
     // This bounds the share of the latency that the client and the network cause.
     settle(&[node.pid()]).await;
     let get = |_| load::get("/kv/k/0".into());
-    let mut readers = load::repeaters(&load::target(node.http), load::clients(), get).await;
+    let mut readers = load::repeaters(&Target::of(node), load::clients(), get).await;
     let gets = load::run(&mut readers, span(), Some(half)).await;
     let [p50, p99] = [50.0, 99.0].map(|part| gets.percentile(part));
     row("get p50, p99 at the same rate", format!("{p50:?}, {p99:?}"));
@@ -144,9 +135,9 @@ fn rounds() -> std::ops::Range<u32> {
     0..number("KVS_BENCH_ROUNDS", 5)
 }
 
-/// Builds a key of the same length as `kvs bench` uses.
+/// Builds the key of a record. It has 47 bytes.
 fn key(n: usize) -> String {
-    format!("bench/{n:032}")
+    format!("bench/{n:041}")
 }
 
 /// Returns the p99 latency of a synced RocksDB commit.
@@ -232,27 +223,46 @@ async fn beside(full: &Node, what: &str, other: impl Future<Output = Node>) -> N
     other
 }
 
+/// Returns the p99 of the time from a write's response until `other` shows it, in milliseconds.
+async fn delay(node: &Node, other: &Node) -> f64 {
+    let path = format!("/kv/lag/{}", rand::random::<u64>());
+    let waiting = format!("{path}?wait=1m");
+    let mut writer = Target::of(node).connect().await;
+    let mut reader = Target::of(other).connect().await;
+    let mut condition = String::new();
+    let mut measured = Measured::new(span() / 2);
+    let end = Instant::now() + span() / 2;
+    while measured.count() == 0 || Instant::now() < end {
+        let write = async {
+            // An overloaded node may reject the write, and the reader would wait in vain.
+            while writer.ask("PUT", &path, "", b"x").await == 503 {}
+            Instant::now()
+        };
+        let read = async {
+            assert_eq!(reader.ask("GET", &waiting, &condition, b"").await, 200);
+            Instant::now()
+        };
+        let (written_at, shown_at) = tokio::join!(write, read);
+        measured.took(shown_at.saturating_duration_since(written_at));
+        condition = format!("if-none-match: \"{}\"\r\n", writer.field("uuid").expect("a version"));
+    }
+    measured.percentile(99.0).as_secs_f64() * 1000.0
+}
+
 /// Measures the replication delay when idle and at half load.
 async fn lag(node: &Node, other: &Node) {
-    let lag = async || {
-        let told = bench(node, span() / 2, &["lag", "--also", other.url()]).await;
-        told["microseconds"]["p99"].as_f64().expect("a time") / 1000.0
-    };
-    let (mut idle, mut busy) = (Vec::new(), Vec::new());
+    let mut idle = Vec::new();
     for _ in rounds() {
-        idle.push(lag().await - slow_commit().as_secs_f64() * 1000.0);
+        idle.push(delay(node, other).await - slow_commit().as_secs_f64() * 1000.0);
     }
     figure("Replication delay when idle, p99, ms beyond a commit", idle);
     let half = Some(half_of_the_peak(node).await);
-    // `kvs bench` syncs first, which takes a varying time, so keep up the load until it ends.
+    let mut busy = Vec::new();
     for _ in rounds() {
+        // Each round starts without a backlog from the previous one.
         node.client.post("/cluster/sync", "").await;
-        let load = async {
-            loop {
-                puts(node, span(), half).await;
-            }
-        };
-        busy.push(tokio::select! { biased; lag = lag() => lag, never = load => never });
+        let (_, delay) = tokio::join!(puts(node, span() / 2, half), delay(node, other));
+        busy.push(delay);
     }
     figure("Replication delay at half of peak load, p99, ms", busy);
 }

@@ -18,9 +18,8 @@ mod support;
 
 use std::time::Duration;
 
-use load::{repeaters, run};
+use load::{Target, repeaters, run};
 use settings::number;
-use support::Site;
 
 /// Warm-up time for each rate, since the node queues short bursts.
 const SETTLES: Duration = Duration::from_secs(1);
@@ -35,8 +34,8 @@ async fn main() {
         value.iter_mut().zip(n.to_le_bytes()).for_each(|(to, byte)| *to = byte);
         ("PUT", format!("/kv/k/{}", n % KEYS), String::new(), value)
     };
-    let node = Site::alone().node("n1", &[]).await;
-    let target = load::target(node.http);
+    let node = load::alone().node("n1", &[]).await;
+    let target = Target::of(&node);
     let mut few = repeaters(&target, load::clients(), put).await;
     load::warm_up(&mut few, SETTLES, KEYS * load::VERSIONS).await;
     let most = run(&mut few, span, None).await.rate();
@@ -49,14 +48,14 @@ async fn main() {
         run(&mut writers, SETTLES, Some(rate)).await;
         let (puts, health) =
             tokio::join!(run(&mut writers, span, Some(rate)), run(&mut probes, span, Some(50)));
-        assert!(health.refused() == 0.0, "the node is ready");
+        assert!(health.rejected() == 0.0, "the node is ready");
         println!(
-            "{rate}/s sent: {:.0}/s accepted, p50 {:.1?}, p99 {:.1?}; {:.0}/s refused; \
+            "{rate}/s sent: {:.0}/s accepted, p50 {:.1?}, p99 {:.1?}; {:.0}/s rejected; \
              /health/ready p99 {:.1?}",
             puts.rate(),
             puts.percentile(50.0),
             puts.percentile(99.0),
-            puts.refused(),
+            puts.rejected(),
             health.percentile(99.0)
         );
     }

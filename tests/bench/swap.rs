@@ -33,9 +33,10 @@ use kvs::model::{ContentType, Key};
 use kvs::store::rocks::{DATABASE_DIR, Rocks};
 use kvs::store::{Change, Lifetime, Settings, Store, Write};
 use kvs::telemetry::Metrics;
+use load::Target;
 use serde_json::json;
 use settings::number;
-use support::{Node, Site};
+use support::Node;
 
 const DEPTH: u32 = 8;
 /// Concurrent writers that fill a store.
@@ -50,7 +51,6 @@ const KEYS: u64 = 4000;
 async fn main() {
     let span = load::span(2.0);
     log_bytes("k").await;
-    // This is as long as the prefix that `kvs bench` uses.
     log_bytes(&format!("bench/{:032}", 0)).await;
     node_rates(span).await;
     store_rates(span).await;
@@ -162,12 +162,12 @@ async fn store_rates(span: Duration) {
 
 /// Starts a node and fills the histories of [`KEYS`] keys under `prefix`.
 async fn warm_node(prefix: &str) -> (Node, Vec<load::Repeater>) {
-    let (node, prefix) = (Site::alone().node("n1", &[]).await, prefix.to_owned());
+    let (node, prefix) = (load::alone().node("n1", &[]).await, prefix.to_owned());
     let put = move |n| {
         let path = format!("/kv/{prefix}/{:08}", load::scattered(n, KEYS));
         ("PUT", path, String::new(), noise(n as usize).to_vec())
     };
-    let mut writers = load::repeaters(&load::target(node.http), load::clients(), put).await;
+    let mut writers = load::repeaters(&Target::of(&node), load::clients(), put).await;
     load::warm_up(&mut writers, Duration::ZERO, KEYS * load::VERSIONS).await;
     (node, writers)
 }
@@ -206,27 +206,27 @@ async fn node_rates(span: Duration) {
         format!("k/{:08}", load::scattered(n, KEYS))
     }
     let (node, _) = warm_node("k").await;
-    let plain = load::rate(node.http, span, |n| load::put(format!("/kv/{}", key(n)))).await;
+    let plain = load::rate(&node, span, |n| load::put(format!("/kv/{}", key(n)))).await;
     row("a node over HTTP: puts of 100 B/s", format!("{plain:.0}"));
     let swap = br#"{"expected":{"exists":true},"data":1}"#;
     let swap = |_| ("POST", format!("/cas/{}", key(0)), String::new(), swap.to_vec());
-    let one = load::rate(node.http, span, swap).await;
+    let one = load::rate(&node, span, swap).await;
     figure("Swap of one key expecting any value / put", [one / plain]);
     let named = |n| {
         let header = format!("idempotency-key: {}\r\n", Clock::system().uuid());
         ("PUT", format!("/kv/{}", key(n)), header, load::VALUE.to_vec())
     };
-    ratio_row("  with a uuid", load::rate(node.http, span, named).await, plain);
+    ratio_row("  with a uuid", load::rate(&node, span, named).await, plain);
     let txn = |n| {
         let success = [0, 1, 2].map(|at| json!({"put": {"key": key(3 * n + at), "data": n}}));
         let compare = json!([{"key": key(3 * n), "expected": {"exists": true}}]);
         let body = json!({"compare": compare, "success": success}).to_string();
         ("POST", "/txn".into(), String::new(), body.into_bytes())
     };
-    let txns = load::rate(node.http, span, txn).await;
+    let txns = load::rate(&node, span, txn).await;
     ratio_row("  transactions of one compare and three puts/s", txns, plain);
     let expiring = |n| load::put(format!("/kv/{}?ttl=1h", key(n)));
-    ratio_row("  with ?ttl=1h", load::rate(node.http, span, expiring).await, plain);
+    ratio_row("  with ?ttl=1h", load::rate(&node, span, expiring).await, plain);
 }
 
 // --- sizes ---------------------------------------------------------------------------------------
@@ -234,7 +234,7 @@ async fn node_rates(span: Duration) {
 /// Measures disk and memory use for 100-byte records.
 async fn sizes() {
     let records = number("KVS_BENCH_RECORDS", 50_000);
-    let empty = Site::alone().node("n1", &[]).await.memory_now();
+    let empty = load::alone().node("n1", &[]).await.memory_now();
     println!(
         "{records} records of 100 B that do not compress, keys of 14 B; bytes a record, after"
     );
@@ -262,7 +262,7 @@ async fn sized(
     (times, depth): (usize, u32),
     empty: u64,
 ) -> u64 {
-    let site = Site::alone()
+    let site = load::alone()
         .set("revision_history_enabled", depth > 0)
         .set("limits.idempotency_bytes_max", 4_i64 << 30);
     let place = site.place("n1", &[]);

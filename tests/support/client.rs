@@ -81,6 +81,12 @@ impl Client {
         Self { authorization: Some(format!("Bearer {token}")), ..self }
     }
 
+    /// The value of `Authorization` in each request.
+    #[allow(dead_code, reason = "for the benchmarks")]
+    pub fn authorization(&self) -> Option<&str> {
+        self.authorization.as_deref()
+    }
+
     pub fn url(&self) -> &str {
         &self.base
     }

@@ -17,6 +17,8 @@ pub struct Site {
     settings: toml::Table,
     clustered: bool,
     secure: bool,
+    /// The token that clients send.
+    token: Option<String>,
 }
 
 impl Site {
@@ -26,7 +28,7 @@ impl Site {
         set(&mut settings, "http.listen", "127.0.0.1:0");
         set(&mut settings, "clustering_enabled", false);
         let home = Arc::new(tempfile::tempdir().expect("a temporary directory"));
-        Self { home, settings, clustered: false, secure: false }
+        Self { home, settings, clustered: false, secure: false, token: None }
     }
 
     /// Creates a site with a new CA and secret.
@@ -53,6 +55,21 @@ impl Site {
             self.found();
         }
         self
+    }
+
+    /// Makes subsequent nodes require a token, and gives their clients one with every scope.
+    #[must_use]
+    #[allow(dead_code, reason = "for the benchmarks")]
+    pub fn guarded(mut self) -> Self {
+        let key = self.file("keys/ops");
+        kvs(["token", "key", "--file", &key]).expect(0);
+        let mut arguments = vec!["token", "new", "--key", &key, "--expires", "1d"];
+        for scope in ["read:", "write:", "metrics", "admin"] {
+            arguments.extend(["--scope", scope]);
+        }
+        self.token = Some(kvs(arguments).expect(0).text().trim().to_owned());
+        let keys = self.file("keys");
+        self.set("auth.keys_dir", keys)
     }
 
     /// Creates the CA.
@@ -87,6 +104,9 @@ impl Site {
     /// Configures a node with these seeds, without starting it.
     pub fn place(&self, name: &str, seeds: &[&Node]) -> Place {
         let mut place = Place::new(self.home.clone(), name, self.settings.clone());
+        if let Some(token) = &self.token {
+            place.guard(token);
+        }
         if self.secure {
             self.certify(name);
             place.set("http.tls.cert", self.file(&format!("{name}.pem")));

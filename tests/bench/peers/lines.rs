@@ -1,15 +1,14 @@
-//! The client of `kvs bench` for HTTP, and equally minimal clients for the other protocols.
+//! Minimal clients for the protocol of each server.
 
 use std::io::Write as _;
 
 use axum::http::Request;
 use bytes::Bytes;
 use h2::client::SendRequest;
-use kvs::cli::bench::Line;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::load::{self, VALUE};
+use super::load::{Line, VALUE};
 use super::servers::{Protocol, Server};
 
 /// A NATS bucket that keeps as many versions per key as kvs does.
@@ -56,11 +55,11 @@ pub async fn make_bucket(server: &Server) {
 
 impl Speaker {
     pub async fn open(server: &Server, client: u32) -> Self {
-        let at = server.addresses[client as usize % server.addresses.len()];
+        let target = server.target(client);
         if matches!(server.protocol, Protocol::Kvs | Protocol::Bare) {
-            return Self::Http(Box::new(load::connect(at).await));
+            return Self::Http(Box::new(target.connect().await));
         }
-        let mut stream = TcpStream::connect(at).await.expect("the server listens");
+        let mut stream = TcpStream::connect(target.address).await.expect("the server listens");
         stream.set_nodelay(true).expect("an option");
         if server.protocol == Protocol::Etcd {
             let (send, connection) = h2::client::handshake(stream).await.expect("HTTP/2");
@@ -163,6 +162,15 @@ impl Speaker {
         }
     }
 
+    /// Like [`Self::swap`], but asks kvs to let the clients of a contended key take turns.
+    pub async fn swap_in_turn(&mut self, key: &str, seen: &mut Seen) -> bool {
+        // The first write has no condition, so there is nothing to queue for.
+        if matches!(self, Self::Http(_)) && !seen.is_empty() {
+            return self.swap(&format!("{key}?queue=true"), seen).await;
+        }
+        self.swap(key, seen).await
+    }
+
     /// Increments a counter, or swaps if the server has no increment. Returns whether it succeeded.
     pub async fn increment(&mut self, key: &str, seen: &mut Seen) -> bool {
         let Self::Http(line) = self else { return self.swap(key, seen).await };
@@ -188,7 +196,7 @@ fn subject(key: &str) -> String {
 }
 
 async fn ask(line: &mut Line, method: &str, key: &str, headers: &str, body: &[u8]) -> u16 {
-    line.ask(method, &["/kv/", key].concat(), headers, body).await.expect("an answer")
+    line.ask(method, &["/kv/", key].concat(), headers, body).await
 }
 
 impl Text {

@@ -12,6 +12,9 @@
 //! - `KVS_BENCH_REVERSE` (0): 1 reverses the order in which the servers take their turns
 //! - `KVS_BENCH_ONLY` (all): any of `get,put,uncontended,contended,increment,lock,many,cluster`
 //! - `KVS_BENCH_STORES` (all): for single nodes, any of `bare,redis,nats,etcd,history`
+//! - `KVS_TEST_BIN` (this build): the kvs binary to measure
+//!
+//! Only kvs checks credentials. The bare server receives the same token, and ignores it.
 //!
 //! kvs is warmed up until every key has a full history. The other stores get a sixth of the time
 //! and at least one write per key, so they are measured with less accumulated data.
@@ -24,7 +27,7 @@
 #[path = "../figure.rs"]
 mod figure;
 mod lines;
-#[path = "../load.rs"]
+#[path = "../load/mod.rs"]
 mod load;
 mod servers;
 #[path = "../settings.rs"]
@@ -33,14 +36,13 @@ mod settings;
 #[allow(dead_code, unused_imports, reason = "the integration tests use the rest")]
 mod support;
 
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use figure::figure;
 use futures_util::future::join_all;
-use kvs::cli::bench::Caller;
 use lines::{Seen, Speaker};
+use load::Caller;
 use servers::{KVS, Protocol, Server};
 use settings::number;
 
@@ -53,7 +55,7 @@ enum Work {
     Put,
     /// Each client swaps its own keys, without contention.
     Swap,
-    /// All clients swap the same key, so most attempts fail.
+    /// All clients swap the same key. With kvs, they take turns.
     Hot,
     /// All clients increment one counter. Only kvs does that in a single request here.
     Increment,
@@ -107,7 +109,8 @@ async fn single_nodes(keys: u64) {
     if wanted("many") {
         let many = number("KVS_BENCH_MANY", 1_000_000);
         servers.retain(|server| server.protocol == Protocol::Bare || server.name == KVS);
-        servers[0].turn(load::preload(servers[0].addresses[0], keys..many)).await;
+        let more = (keys..many).map(|n| format!("k/{n}"));
+        servers[0].turn(load::preload(&servers[0].target(0), more)).await;
         compare("Get among 1M keys", &servers, Work::Get, many).await;
     }
 }
@@ -242,9 +245,7 @@ async fn connect(server: &Server, work: Work, keys: u64) -> Vec<Client> {
 }
 
 impl Caller for Client {
-    type Error = Infallible;
-
-    async fn call(&mut self) -> Result<u16, Infallible> {
+    async fn call(&mut self) -> bool {
         static FILLED: AtomicU64 = AtomicU64::new(0);
         let Self { speaker, seen, keys, .. } = self;
         let any_key = || format!("k/{}", rand::random_range(0..*keys));
@@ -260,11 +261,11 @@ impl Caller for Client {
                 let own = (self.successes % OWN_KEYS) as usize;
                 speaker.swap(&format!("own/{}/{own}", self.number), &mut seen[own]).await
             }
-            Work::Hot => speaker.swap("hot", &mut seen[0]).await,
+            Work::Hot => speaker.swap_in_turn("hot", &mut seen[0]).await,
             Work::Increment => speaker.increment("count", &mut seen[0]).await,
             Work::Lock => speaker.lock("lock", &mut seen[0]).await,
         };
         self.successes += u64::from(done);
-        Ok(if done { 200 } else { 412 })
+        done
     }
 }

@@ -10,7 +10,7 @@ use axum::routing::get;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::net::TcpStream;
 
-use super::load::{self, VALUE};
+use super::load::{self, Target, VALUE};
 use super::support::relay::free_port;
 use super::support::{Cluster, Node, SOON, Site, eventually};
 use super::{Work, chosen};
@@ -36,6 +36,8 @@ pub struct Server {
     /// Clients are spread over these.
     pub addresses: Vec<SocketAddr>,
     pub processes: Vec<u32>,
+    /// The value of `Authorization` in HTTP requests.
+    authorization: Option<String>,
     /// Owns the processes and their directories.
     runs: Box<dyn Any>,
 }
@@ -51,6 +53,12 @@ impl Drop for Killed {
 }
 
 impl Server {
+    /// Returns where the client with this number connects.
+    pub fn target(&self, client: u32) -> Target {
+        let address = self.addresses[client as usize % self.addresses.len()];
+        Target { address, authorization: self.authorization.clone(), tls: None }
+    }
+
     /// Lets the server run during `work`. Its background work must not slow down the next server,
     /// so a single node is frozen afterwards and continues that work in its next turn. Freezing
     /// would break up a cluster, which gets time to finish instead.
@@ -88,14 +96,17 @@ impl Server {
 
 /// Starts a single node of each server.
 pub async fn single() -> Vec<Server> {
-    let mut all = vec![node(KVS, Site::alone()).await];
-    let plain = Site::alone().set("revision_history_enabled", false);
+    let mut all = vec![node(KVS, load::alone()).await];
+    let plain = load::alone().set("revision_history_enabled", false);
     all.push(node("kvs without history", plain).await);
     let bare = std::env::current_exe().expect("this program has a path");
     let bare = bare.to_str().expect("a path of text").to_owned();
-    all.extend(start("bare HTTP server", Protocol::Bare, &bare, |at, _| {
+    let bare = start("bare HTTP server", Protocol::Bare, &bare, |at, _| {
         (vec![], vec![(BARE, at.to_string())])
-    }));
+    });
+    // Both get the same requests, so that the client and the network cost the same.
+    let authorization = all[0].authorization.clone();
+    all.extend(bare.map(|bare| Server { authorization, ..bare }));
     all.extend(start("Redis", Protocol::Redis, "redis-server", |at, dir| {
         let port = at.port().to_string();
         let words = ["--port", &port, "--dir", dir, "--save", "", "--appendonly", "yes"];
@@ -119,8 +130,16 @@ pub async fn clusters() -> Vec<Server> {
     let cluster = load::clustered().cluster(3).await;
     let addresses = cluster.nodes.iter().map(|node| node.http).collect();
     let processes = cluster.nodes.iter().map(Node::pid).collect();
+    let authorization = Target::of(&cluster.nodes[0]).authorization;
     let runs = Box::new(cluster);
-    let mut all = vec![Server { name: KVS, protocol: Protocol::Kvs, addresses, processes, runs }];
+    let mut all = vec![Server {
+        name: KVS,
+        protocol: Protocol::Kvs,
+        addresses,
+        processes,
+        authorization,
+        runs,
+    }];
     all.extend(etcd("etcd", 3));
     ready(&all).await;
     all
@@ -128,8 +147,14 @@ pub async fn clusters() -> Vec<Server> {
 
 async fn node(name: &'static str, site: Site) -> Server {
     let node = site.node("n1", &[]).await;
-    let (addresses, processes) = (vec![node.http], vec![node.pid()]);
-    Server { name, protocol: Protocol::Kvs, addresses, processes, runs: Box::new(node) }
+    Server {
+        name,
+        protocol: Protocol::Kvs,
+        addresses: vec![node.http],
+        processes: vec![node.pid()],
+        authorization: Target::of(&node).authorization,
+        runs: Box::new(node),
+    }
 }
 
 fn owned(words: &[&str]) -> Vec<String> {
@@ -151,7 +176,7 @@ fn start(
     let child = spawn(program, &words, environment)?;
     let processes = vec![child.0.id()];
     let runs = Box::new((child, dir));
-    Some(Server { name, protocol, addresses: vec![at], processes, runs })
+    Some(Server { name, protocol, addresses: vec![at], processes, authorization: None, runs })
 }
 
 fn spawn(
@@ -195,7 +220,14 @@ fn etcd(name: &'static str, count: usize) -> Option<Server> {
     let runs = at.iter().enumerate().map(member).collect::<Option<Vec<_>>>()?;
     let processes = runs.iter().map(|(child, _)| child.0.id()).collect();
     let addresses = at.into_iter().map(|(client, _)| client).collect();
-    Some(Server { name, protocol: Protocol::Etcd, addresses, processes, runs: Box::new(runs) })
+    Some(Server {
+        name,
+        protocol: Protocol::Etcd,
+        addresses,
+        processes,
+        authorization: None,
+        runs: Box::new(runs),
+    })
 }
 
 /// Waits until all servers accept connections.

@@ -335,38 +335,3 @@ fn configurations_are_printed_and_checked() {
     }
     kvs(Vec::<&str>::new()).expect(2);
 }
-
-#[tokio::test]
-async fn a_benchmark_measures_each_kind_of_work_and_leaves_nothing() {
-    let cluster = Site::clustered().cluster(2).await;
-    let [here, there] = [0, 1].map(|at| cluster.nodes[at].url().to_owned());
-    let paced = ["bench", "lag", "--url", &here, "--also", &there, "--rate", "5"];
-    kvs(paced).failed(2, &["--rate"]);
-    let works = ["get", "put", "mixed", "cas", "hot", "patch", "txn", "scan", "watch", "lag"];
-    let run = |work: &'static str, span: &'static str| {
-        let (here, there) = (here.clone(), there.clone());
-        std::thread::spawn(move || {
-            let sizes = ["--connections", "3", "--keys", "200", "--for", span];
-            let said = kvs([
-                &["bench", work, "--url", &here, "--also", &there],
-                &sizes[..],
-                &["-o", "json"],
-            ]
-            .concat());
-            (work, said.expect(0).json())
-        })
-    };
-    // Even a run that is shorter than a single request must measure something.
-    let runs = works.map(|work| [run(work, "300ms"), run(work, "1ms")]);
-    for running in runs.into_iter().flatten() {
-        let (work, figures) = running.join().expect("it ends");
-        assert!(figures["answered_per_second"].as_f64() > Some(0.0), "{work}: {figures}");
-        assert!(figures["microseconds"]["p50"].as_u64() > Some(0), "{work}: {figures}");
-        let refused = figures["refused"].as_object().expect("an object").keys().cloned();
-        let lost = refused.filter(|status| work != "hot" || status != "412");
-        // The only acceptable errors are failed swaps on the hot key.
-        assert!(lost.count() == 0, "{work}: {figures}");
-    }
-    cluster.converged().await;
-    assert_eq!(cluster.nodes[0].client.cluster().await["keys"], json!(0));
-}

@@ -1,21 +1,21 @@
-//! Puts servers under load with the client of `kvs bench`.
+//! The load generator of the benchmarks. Nodes require a token, as they do when deployed.
 
-#![allow(dead_code, reason = "each benchmark uses a part")]
+#![allow(dead_code, unused_imports, reason = "each benchmark uses a part")]
 
-use std::convert::Infallible;
+mod drive;
+mod line;
+
 use std::ffi::{c_int, c_long};
-use std::net::SocketAddr;
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use kvs::cli::bench::{Caller, Line, Measured, Target, drive};
-use kvs::clock::Clock;
+pub use drive::{Caller, Measured, run};
+pub use line::{Line, Target};
 
 use super::settings::number;
-use super::support::{SOON, Site};
+use super::support::{Node, Site};
 
 pub const VALUE: &[u8] = &[b'v'; 100];
 /// The number of writes after which a key's history is full, at the default depth.
@@ -35,17 +35,14 @@ pub fn warm_up_span() -> Duration {
     Duration::from_secs(number("KVS_BENCH_WARM_UP", 60))
 }
 
+/// Returns a site for standalone nodes.
+pub fn alone() -> Site {
+    Site::alone().guarded()
+}
+
 /// Returns a cluster's site with the default intervals, which the test helpers shorten.
 pub fn clustered() -> Site {
-    Site::clustered().set("gossip.probe_period", "1s").set("sync.interval", "10s")
-}
-
-pub fn target(server: SocketAddr) -> Target {
-    Target::new(&format!("http://{server}"), None).expect("a URL")
-}
-
-pub async fn connect(server: SocketAddr) -> Line {
-    target(server).connect().await.expect("the server listens")
+    Site::clustered().guarded().set("gossip.probe_period", "1s").set("sync.interval", "10s")
 }
 
 /// Maps each run of `keys` consecutive numbers onto all keys, in scattered order.
@@ -72,13 +69,11 @@ pub struct Repeater {
 }
 
 impl Caller for Repeater {
-    type Error = Infallible;
-
-    async fn call(&mut self) -> Result<u16, Infallible> {
+    async fn call(&mut self) -> bool {
         let (method, path, headers, body) = (self.next)();
-        let status = self.line.ask(method, &path, &headers, &body).await.expect("an answer");
+        let status = self.line.ask(method, &path, &headers, &body).await;
         assert!(status < 400 || status == 503, "{}", String::from_utf8_lossy(self.line.body()));
-        Ok(status)
+        status < 400
     }
 }
 
@@ -92,55 +87,44 @@ pub async fn repeaters(
     let next = Arc::new(move || make(sent.fetch_add(1, Ordering::Relaxed)));
     let mut all = Vec::new();
     for _ in 0..count {
-        let line = target.connect().await.expect("the server listens");
+        let line = target.connect().await;
         all.push(Repeater { line, next: next.clone() });
     }
     all
 }
 
-/// Like [`drive`], but panics if the server hangs.
-pub async fn run(
-    callers: &mut Vec<impl Caller<Error = Infallible>>,
-    span: Duration,
-    rate: Option<u32>,
-) -> Measured {
-    let clock = Clock::system();
-    let driven = tokio::time::timeout(span + SOON, drive(callers, span, rate, &clock));
-    let Ok(measured) = driven.await.expect("the server answers");
-    measured
-}
-
 /// Returns the throughput of the requests built by `make`.
 pub async fn rate(
-    server: SocketAddr,
+    node: &Node,
     span: Duration,
     make: impl Fn(u64) -> Request + Send + Sync + 'static,
 ) -> f64 {
-    run(&mut repeaters(&target(server), clients(), make).await, span, None).await.rate()
+    run(&mut repeaters(&Target::of(node), clients(), make).await, span, None).await.rate()
 }
 
 /// Runs for at least `span`, and until `count` requests have succeeded.
-pub async fn warm_up(
-    callers: &mut Vec<impl Caller<Error = Infallible>>,
-    span: Duration,
-    count: u64,
-) {
+pub async fn warm_up(callers: &mut Vec<impl Caller>, span: Duration, count: u64) {
     let mut done = run(callers, span, None).await.count();
     while done < count {
         let more = run(callers, Duration::from_secs(1), None).await.count();
-        assert!(more > 0, "the server refuses everything");
+        assert!(more > 0, "the server rejects everything");
         done += more;
     }
 }
 
-/// Writes the keys `k/N` in large transactions.
-pub async fn preload(node: SocketAddr, keys: Range<u64>) {
-    let (mut line, value) = (connect(node).await, BASE64_STANDARD.encode(VALUE));
-    for first in keys.clone().step_by(1000) {
-        let put = |n| format!(r#"{{"put":{{"key":"k/{n}","data_base64":"{value}"}}}}"#);
-        let puts: Vec<_> = (first..keys.end.min(first + 1000)).map(put).collect();
-        let txn = format!(r#"{{"success":[{}]}}"#, puts.join(","));
-        assert_eq!(line.ask("POST", "/txn", "", txn.as_bytes()).await.expect("an answer"), 200);
+/// Writes `keys` in large transactions.
+pub async fn preload(target: &Target, keys: impl Iterator<Item = String>) {
+    let mut line = target.connect().await;
+    let value = BASE64_STANDARD.encode(VALUE);
+    let mut puts =
+        keys.map(|key| format!(r#"{{"put":{{"key":"{key}","data_base64":"{value}"}}}}"#));
+    loop {
+        let batch: Vec<_> = puts.by_ref().take(1000).collect();
+        if batch.is_empty() {
+            return;
+        }
+        let txn = format!(r#"{{"success":[{}]}}"#, batch.join(","));
+        assert_eq!(line.ask("POST", "/txn", "", txn.as_bytes()).await, 200);
     }
 }
 
