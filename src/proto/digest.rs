@@ -110,6 +110,22 @@ impl<S: Total> Digest<S> {
         leaves.into_iter().flatten().map(|(start, sum)| (&**start, sum)).chain(whole)
     }
 
+    /// Returns the first key in `[from, to)` whose leaf block has a sum that `is_wanted`.
+    pub fn seek<'a>(
+        &'a self,
+        from: &'a [u8],
+        to: Option<&[u8]>,
+        is_wanted: impl Fn(&S) -> bool,
+    ) -> Option<&'a [u8]> {
+        let up_to = (Bound::Unbounded, Bound::Included(from));
+        let own = self.levels.first().and_then(|leaves| leaves.range::<[u8], _>(up_to).next_back());
+        self.leaves(own.map_or(&[][..], |(start, _)| start))
+            .map(|(start, sum)| (start.max(from), sum))
+            .take_while(|(key, _)| to.is_none_or(|to| *key < to))
+            .find(|(_, sum)| is_wanted(sum))
+            .map(|(key, _)| key)
+    }
+
     /// Adds any missing levels up to `level`, each as a single block.
     fn grow(&mut self, level: u8) {
         while self.levels.len() < usize::from(level) {

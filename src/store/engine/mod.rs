@@ -306,7 +306,7 @@ pub trait Engine: Send + Sync + 'static {
         Ok(None)
     }
 
-    /// Adapts background work to the free disk space. Call this regularly.
+    /// Starts due background work and adapts it to the free disk space. Call this regularly.
     fn fit_to_disk(&self) {}
 
     /// Returns the space of deleted entries to the file system. This can take a long time, so it

@@ -180,8 +180,14 @@ impl Store {
 impl Shared {
     /// Whether any expiry marks may be out of date.
     pub fn is_due(&self) -> bool {
-        let (due, now) = (self.bookkeeping().due, self.now());
-        due.expiry <= now || due.marked_to.is_none_or(|to| to > now)
+        let now = self.now();
+        let next_expiry = self.bookkeeping().due.expiry;
+        next_expiry <= now || self.may_revive(now)
+    }
+
+    /// Whether a value that is marked as expired may be live at `now`.
+    pub fn may_revive(&self, now: Timestamp) -> bool {
+        self.bookkeeping().due.marked_to.is_none_or(|to| to > now)
     }
 
     /// Counts expired values that are not marked yet, up to [`DUE_COUNTED_MAX`].

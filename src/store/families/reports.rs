@@ -234,12 +234,15 @@ impl Store {
         limit: usize,
         content_bytes_max: usize,
     ) -> Result<SupersededPage, StorageError> {
-        let (epoch, next) = (self.feed_position().epoch, self.shared.bookkeeping().reports.next);
+        let epoch = self.feed_position().epoch;
+        let Log { first, next, .. } = self.shared.bookkeeping().reports;
         // Numbers from another epoch may have been reused.
         let valid = since.filter(|since| since.epoch == epoch && since.position < next);
         let (mut position, mut truncated) = (valid.map_or(0, |at| at.position), valid != since);
         let (mut reports, mut content_bytes) = (Vec::new(), 0);
-        log::read(self.shared.engine.as_ref(), FAMILY, position + 1, |number, raw| {
+        // Starting before the first report would step over a deletion marker for each evicted one.
+        let from = first.max(position + 1);
+        log::read(self.shared.engine.as_ref(), FAMILY, from, |number, raw| {
             let report = (!raw.is_empty()).then(|| StoredReport::decode(raw)).transpose()?;
             // Watches load a single report and identify it by the position where the page ends.
             if report.is_none() && reports.len() >= limit {

@@ -69,7 +69,7 @@ impl Store {
         let (mut items, mut more) = (Vec::new(), false);
         let mut next = Some(from);
         while let Some(from) = next.take() {
-            self.visit_live(prefix, &from, |key, stored| {
+            self.shared.visit_live(prefix, &from, self.shared.now(), |key, stored| {
                 more = items.len() >= limit;
                 if more {
                     return ControlFlow::Break(());

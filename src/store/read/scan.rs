@@ -10,7 +10,52 @@ use crate::model::{Header, Key, Prefix, Record, Timestamp};
 use crate::proto::digest::{Piece, Place, ShortId, Sum};
 use crate::proto::reconcile::{Listed, Replica};
 use crate::store::families::stored::{Body, Stored};
-use crate::store::{Entry, Page, StorageError, Store, WriteError, checked_key};
+use crate::store::{Entry, Page, Shared, StorageError, Store, WriteError, checked_key};
+
+/// After this many dead records in a row, a scan asks the digest where to continue.
+const DEAD_RUN_MAX: usize = 128;
+
+impl Shared {
+    /// Visits the records under `prefix` that are live at `now`, in key order, starting at `from`.
+    /// After a long run of dead records, it continues in a newer snapshot.
+    pub(in crate::store) fn visit_live(
+        &self,
+        prefix: &Prefix,
+        from: &[u8],
+        now: Timestamp,
+        mut visit: impl FnMut(Key, Stored) -> ControlFlow<()>,
+    ) -> Result<(), StorageError> {
+        let end = prefix.end();
+        // The digest leaves out damaged ranges, and counts a value as dead until the sweep notices
+        // that the clock has gone back.
+        let may_skip = self.sound.damage().is_none() && !self.may_revive(now);
+        let mut next = Some(from.to_vec());
+        while let Some(from) = next.take() {
+            let mut dead_run = 0;
+            let mut stopped_at = None;
+            digest::try_scan(self.engine.as_ref(), &from, end.as_deref(), |key, bytes| {
+                if may_skip && dead_run == DEAD_RUN_MAX {
+                    stopped_at = Some(key.to_vec());
+                    return Ok(ControlFlow::Break(()));
+                }
+                let stored = Stored::decode_for(key, &Bytes::copy_from_slice(bytes))?;
+                let key = checked_key(key)?;
+                if !stored.is_live(now) {
+                    dead_run += 1;
+                    return Ok(ControlFlow::Continue(()));
+                }
+                dead_run = 0;
+                Ok(visit(key, stored))
+            })?;
+            if let Some(key) = stopped_at {
+                let tree = self.tree();
+                let found = tree.digest.seek(&key, end.as_deref(), |sums| sums.live.count > 0);
+                next = found.map(<[u8]>::to_vec);
+            }
+        }
+        Ok(())
+    }
+}
 
 impl Store {
     /// Returns up to `limit` live entries under `prefix`. To get the next page, pass [`Page::next`]
@@ -68,21 +113,6 @@ impl Store {
         tree.digest.sum(from, to, &mut |from, to| digest::leaf_sums(engine, &tree.key, from, to))
     }
 
-    /// Visits the live records under `prefix` in key order, starting at `from`.
-    pub(super) fn visit_live(
-        &self,
-        prefix: &Prefix,
-        from: &[u8],
-        mut visit: impl FnMut(Key, Stored) -> ControlFlow<()>,
-    ) -> Result<(), StorageError> {
-        let (now, end) = (self.shared.now(), prefix.end());
-        digest::try_scan(self.shared.engine.as_ref(), from, end.as_deref(), |key, bytes| {
-            let stored = Stored::decode_for(key, &Bytes::copy_from_slice(bytes))?;
-            let key = checked_key(key)?;
-            Ok(if stored.is_live(now) { visit(key, stored) } else { ControlFlow::Continue(()) })
-        })
-    }
-
     fn scan_now(
         &self,
         prefix: &Prefix,
@@ -92,8 +122,10 @@ impl Store {
     ) -> Result<Page, StorageError> {
         let successor = after.map(|key| [key.as_bytes(), &[0]].concat());
         let from = successor.unwrap_or_default().max(prefix.first());
-        let (mut found, mut size, mut more) = (Vec::new(), 0, false);
-        self.visit_live(prefix, &from, |key, stored| {
+        let mut found = Vec::new();
+        let mut size = 0;
+        let mut more = false;
+        self.shared.visit_live(prefix, &from, self.shared.now(), |key, stored| {
             size += stored.header.content.size();
             let is_full = content_bytes_max.is_some_and(|max| size > max as u64);
             more = found.len() >= limit || (is_full && !found.is_empty());

@@ -9,11 +9,12 @@ use crate::store::damage::{all_keys, survey};
 use crate::store::engine::{Changes, Visit};
 use crate::store::repair::repair;
 
-/// An engine that records its commits.
+/// An engine that records its commits and counts the entries that scans visit.
 #[derive(Default)]
-struct Recording {
+pub(super) struct Recording {
     memory: Memory,
     commits: Mutex<Vec<Changes>>,
+    pub(super) visited: AtomicU64,
 }
 
 impl Engine for Recording {
@@ -28,7 +29,10 @@ impl Engine for Recording {
         to: Option<&[u8]>,
         visit: &mut Visit<'_>,
     ) -> Result<(), StorageError> {
-        self.memory.scan(family, from, to, visit)
+        self.memory.scan(family, from, to, &mut |key, value| {
+            self.visited.fetch_add(1, Ordering::Relaxed);
+            visit(key, value)
+        })
     }
 
     fn commit(&self, changes: &Changes) -> Result<(), StorageError> {

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use super::damage::Recording;
+use super::lives::{lasting, seconds};
 use super::*;
 use crate::model::Prefix;
 use crate::store::{ChildEntry, ChildPlace};
@@ -115,4 +117,38 @@ async fn children_are_the_names_below_a_prefix_whatever_the_pages() {
         opened.close();
     })
     .await;
+}
+
+#[tokio::test]
+async fn reads_skip_long_runs_of_dead_records_and_miss_no_live_one() {
+    const KEYS: u64 = 5000;
+    let engine = Arc::new(Recording::default());
+    let clock = Fixed::still(START, 1);
+    let opened = Opened::new(engine.clone(), &clock);
+    let store = &opened.store;
+    let name = |n: u64| format!("d/{n:04}");
+    for n in 0..KEYS {
+        store.write(lasting(&name(n), b"x", seconds(1))).await.unwrap();
+    }
+    // One value is the first after a run that is just long enough to skip.
+    let live = [0, 129, 3000, 3001].map(name);
+    for at in &live {
+        store.write(put(at, b"x")).await.unwrap();
+    }
+    clock.pass(Duration::from_secs(2));
+    while store.sweep().await.unwrap().more {}
+
+    let prefix = Prefix::parse("d").unwrap();
+    engine.visited.store(0, Ordering::Relaxed);
+    let scanned: Vec<_> =
+        shown(store, &prefix).await.iter().map(|(at, _)| at.to_string()).collect();
+    assert_eq!(scanned, live);
+    assert_eq!(store.children(&prefix, None, 10).await.unwrap().items.len(), live.len());
+    let visited = engine.visited.load(Ordering::Relaxed);
+    assert!(visited < KEYS / 2, "two reads visited {visited} entries");
+
+    // The values are live again, although no sweep has told the digest yet.
+    clock.set(START);
+    assert_eq!(shown(store, &prefix).await.len() as u64, KEYS);
+    opened.close();
 }

@@ -11,8 +11,8 @@ use crate::proto::digest::Sum;
 use crate::store::families::Group;
 use crate::store::families::records::NewValue;
 use crate::store::families::stored::Stored;
-use crate::store::read::digest::{tag_of, visit_headers};
-use crate::store::{Change, StorageError, Store, WriteError, checked_key};
+use crate::store::read::digest::tag_of;
+use crate::store::{Change, StorageError, Store, WriteError};
 
 const STEP_KEYS: usize = 256;
 
@@ -57,17 +57,18 @@ impl Store {
     /// # Errors
     /// Fails like [`Self::write`]. Some values may already have been deleted.
     pub async fn delete_below(&self, prefix: &Prefix) -> Result<u64, WriteError> {
-        let (start, from, to) = (self.shared.now(), prefix.first(), prefix.end());
+        let start = self.shared.now();
+        let range = prefix.clone();
         // Existing values with future timestamps would otherwise be mistaken for new writes.
         let ahead = self.blocking(move |store| {
             let mut ahead = HashSet::new();
-            visit_headers(store.shared.engine.as_ref(), &from, to.as_deref(), |_, summary| {
-                if !summary.is_dead && summary.header.version.timestamp > start {
-                    ahead.insert(summary.header.version.uuid);
+            store.shared.visit_live(&range, &range.first(), start, |_, stored| {
+                if stored.header.version.timestamp > start {
+                    ahead.insert(stored.header.version.uuid);
                 }
                 ControlFlow::Continue(())
-            })
-            .map(|()| ahead)
+            })?;
+            Ok::<_, StorageError>(ahead)
         });
         let ahead = ahead.await?;
         let (mut deleted, mut after) = (0, None);
@@ -115,14 +116,15 @@ fn candidates(
     prefix: &Prefix,
     limit: usize,
 ) -> Result<BTreeSet<Key>, StorageError> {
-    let (from, to, in_group) = (prefix.first(), prefix.end(), &group.pending.records);
-    let mut found = Vec::new();
-    visit_headers(group.shared.engine.as_ref(), &from, to.as_deref(), |key, summary| {
-        if !summary.is_dead && summary.header.is_live(group.now) {
-            found.push(checked_key(key));
+    let in_group = &group.pending.records;
+    let mut found = BTreeSet::new();
+    group.shared.visit_live(prefix, &prefix.first(), group.now, |key, stored| {
+        if !stored.is_dead() {
+            found.insert(key);
         }
         let is_enough = found.len() > limit + in_group.len();
         if is_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     })?;
-    in_group.keys().filter(|key| prefix.covers(key)).cloned().map(Ok).chain(found).collect()
+    found.extend(in_group.keys().filter(|key| prefix.covers(key)).cloned());
+    Ok(found)
 }

@@ -1,13 +1,14 @@
-//! Compaction on a disk that is almost full.
+//! Compaction on a disk that is almost full, and after many records were removed.
 //!
 //! RocksDB only compacts in response to writes, and assumes that there is room for the output.
 //! Neither holds once the node has stopped accepting writes for lack of space.
 
 use std::sync::PoisonError;
 
+use rocksdb::properties::NUM_DELETES_ACTIVE_MEM_TABLE;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, FlushOptions};
 
-use super::open::BLOB_FAMILIES;
+use super::open::{BLOB_FAMILIES, BUFFERED_MARKERS_MAX};
 use super::{Database, Rocks, dir};
 use crate::store::engine::{Engine as _, Family};
 use crate::store::{StorageError, lock};
@@ -58,6 +59,17 @@ impl Rocks {
         db.flush_cfs_opt(&families, &FlushOptions::default())?;
         lock(&self.directory).witness.advance(&self.dir, sequence);
         Ok(())
+    }
+
+    /// Moves a pile of deletion markers from memory into a file, which RocksDB then compacts.
+    pub(super) fn flush_markers(&self) -> Result<(), StorageError> {
+        let markers = self.database()?.property(Family::Records, NUM_DELETES_ACTIVE_MEM_TABLE);
+        if markers < BUFFERED_MARKERS_MAX {
+            return Ok(());
+        }
+        // A flush that runs out of space would stop all writes, including deletes.
+        dir::check_space_to_compact(&self.dir)?;
+        self.flush()
     }
 
     fn compact_family(

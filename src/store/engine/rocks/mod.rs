@@ -479,6 +479,9 @@ impl Engine for Rocks {
         if let Err(error) = self.update_blob_cutoff() {
             tracing::debug!(%error, "cannot adapt compactions to the free space");
         }
+        if let Err(error) = self.flush_markers() {
+            tracing::debug!(%error, "cannot flush deletion markers");
+        }
     }
 
     fn compact(&self, is_cancelled: &dyn Fn() -> bool) -> Result<(), StorageError> {

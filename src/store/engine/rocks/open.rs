@@ -40,6 +40,11 @@ const FILE_BYTES: u64 = 16 << 20;
 const FIRST_LEVEL_BYTES: u64 = 32 << 20;
 const COMPACTION_BYTES_MAX: u64 = 48 << 20;
 pub(super) const BLOB_FAMILIES: [Family; 2] = [Family::Values, Family::Superseded];
+/// A scan steps over the deletion marker of every removed record until a compaction drops it, and
+/// an idle database never compacts. This many markers in the memtable of `records` cause a flush.
+pub(super) const BUFFERED_MARKERS_MAX: u64 = 8192;
+/// A file of `records` is compacted if half of this many consecutive entries are deletion markers.
+const MARKERS_WINDOW: usize = 4096;
 /// Superseded values of at least this size are stored in blob files.
 const REPORT_BLOB_BYTES_MIN: u64 = 4096;
 /// Limits on the number and size of RocksDB's info logs.
@@ -230,9 +235,11 @@ fn family_options(family: Family, cache: &Cache, blob_cutoff: f64) -> Options {
     options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);
     options.set_max_write_buffer_size_to_maintain(WRITTEN_BUFFER_BYTES);
     options.set_compression_type(DBCompressionType::Lz4);
-    // The other families are rewritten or dropped too soon to repay the cost of zstd.
     if family == Family::Records {
+        // The other families are rewritten or dropped too soon to repay the cost of zstd.
         options.set_bottommost_compression_type(DBCompressionType::Zstd);
+        // The other families are read by key, or from a position past their markers.
+        options.add_compact_on_deletion_collector_factory(MARKERS_WINDOW, MARKERS_WINDOW / 2, 0.0);
     }
     options.set_target_file_size_base(FILE_BYTES);
     options.set_max_bytes_for_level_base(FIRST_LEVEL_BYTES);

@@ -1,6 +1,11 @@
 //! RocksDB-specific tests for space reclamation, file layout and reopening.
 
-use super::open::{LOG_BYTES_MAX, WRITE_BUFFER_BYTES};
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
+
+use super::open::{BUFFERED_MARKERS_MAX, LOG_BYTES_MAX, WRITE_BUFFER_BYTES};
 use super::{Arc, Changes, Engine, Family, Path, Rocks, StorageError};
 
 /// The total size of the write-ahead logs in `dir`.
@@ -170,4 +175,35 @@ fn reopening_does_not_adopt_another_directory() {
     assert!(rocks.reopen().unwrap_err().to_string().contains("not the directory that was opened"));
     std::fs::rename(&dir, &other).and_then(|()| std::fs::rename(&aside, &dir)).unwrap();
     rocks.reopen().unwrap();
+}
+
+#[test]
+fn an_idle_database_drops_the_deletion_markers_of_removed_records() {
+    let dir = tempfile::tempdir().unwrap();
+    let rocks = Rocks::open(dir.path(), 1 << 20, false).unwrap();
+    let commit_all = |value: Option<&'static str>| {
+        let keys = (0..BUFFERED_MARKERS_MAX).map(|n| n.to_be_bytes().to_vec());
+        let writes = keys.map(|key| (Family::Records, key, value.map(Into::into)));
+        rocks.commit(&writes.collect()).unwrap();
+    };
+    let markers_skipped = || {
+        set_perf_stats(PerfStatsLevel::EnableCount);
+        let mut counters = PerfContext::default();
+        counters.reset();
+        rocks.scan(Family::Records, &[], None, &mut |_, _| ControlFlow::Continue(())).unwrap();
+        counters.metric(PerfMetric::InternalDeleteSkippedCount)
+    };
+    commit_all(Some("value"));
+    rocks.flush().unwrap();
+    commit_all(None);
+    assert_eq!(markers_skipped(), BUFFERED_MARKERS_MAX);
+    rocks.fit_to_disk();
+    // The compaction runs in the background.
+    for _ in 0..6000 {
+        if markers_skipped() == 0 {
+            return;
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    panic!("a scan still steps over {} markers", markers_skipped());
 }
