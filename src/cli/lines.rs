@@ -7,6 +7,7 @@ use std::io::{self, BufRead, Read};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
@@ -29,7 +30,7 @@ pub struct Line {
     /// Defaults to JSON for `data`, plain text for `text` and raw bytes otherwise.
     pub content_type: ContentType,
     /// The exact bytes to store.
-    pub value: Vec<u8>,
+    pub value: Bytes,
     /// When the record expires.
     pub life: Lifetime,
 }
@@ -120,7 +121,7 @@ impl Line {
         };
         let content_type = envelope.content_type.unwrap_or(default_type);
         let lifetime = lifetime(envelope.expires_at.as_deref(), envelope.ttl)?;
-        Ok(Self { key: envelope.key, content_type, value, life: lifetime })
+        Ok(Self { key: envelope.key, content_type, value: value.into(), life: lifetime })
     }
 }
 
@@ -183,7 +184,7 @@ mod tests {
 
     fn value(line: &str) -> Result<(String, String), String> {
         let line = Line::parse(line.as_bytes())?;
-        let text = String::from_utf8(line.value).map_err(|e| e.to_string())?;
+        let text = String::from_utf8(line.value.to_vec()).map_err(|e| e.to_string())?;
         Ok((line.content_type.to_string(), text))
     }
 
@@ -204,7 +205,7 @@ mod tests {
             "data_base64":"aGk="}"#;
         let line = Line::parse(line.as_bytes()).unwrap();
         assert_eq!((line.key.as_str(), line.content_type.as_str()), ("a/ü", "text/plain"));
-        assert_eq!((line.value.as_slice(), line.life), (b"hi".as_slice(), Lifetime::Endless));
+        assert_eq!((&*line.value, line.life), (b"hi".as_slice(), Lifetime::Endless));
         let expiring = br#"{"key":"k","data":1,"expires_at":"2023-11-14T22:13:20.000001Z"}"#;
         let until = Timestamp::new(1_700_000_000_000_001).map(Lifetime::Until).unwrap();
         assert_eq!(Line::parse(expiring).unwrap().life, until);

@@ -3,19 +3,20 @@
 //! Writes run concurrently, except that writes to the same key stay in order so that the last line
 //! wins. The import stops at the first error without rolling back, and is safe to run again.
 
+mod changed;
 mod source;
 mod tree;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use bytes::Bytes;
 use clap::Args;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use reqwest::Method;
 use reqwest::header::{CONTENT_TYPE, IF_NONE_MATCH};
 use tokio::sync::mpsc;
 
+use self::changed::Difference;
 use self::source::{Found, Place};
 use super::client::{Client, RESPONSE_TIMEOUT, key_path};
 use super::error::{CliError, Result};
@@ -40,6 +41,7 @@ const SKIPPED_LINES_MAX: usize = 20;
 const AFTER_HELP: &str = r#"Examples:
   kvs import site/ --prefix www          import the files in site/ as keys under www/
   kvs import all.ndjson                  import the output of `kvs export`
+  kvs import site/ --changed             write only the files that have changed
   echo '{"key": "a", "data": 1}' | kvs import -
 
 When importing a directory, each regular file becomes a key, with a content type based on its
@@ -50,6 +52,10 @@ In a file, each line needs `key` and one of `data`, `text` and `data_base64`. It
 `content_type` and either `expires_at` or `ttl`. Version fields (`uuid`, `timestamp`, `origin`)
 are ignored, because every write gets a new version. Unknown fields are an error.
 `expires_at` is converted to a TTL using this machine's clock, and expired records are skipped.
+
+With --changed, each key is read first, so the token needs the `read` scope too. A key is written
+only if its bytes or content type differ. If only the lifetime differs, as it always does with a
+`ttl`, the key is touched and keeps its history. Keys that are not in the input are never deleted.
 
 Skipped entries are listed on standard error. The import stops at the first error and keeps the
 records stored so far. To resume, run it again with the --from value in the error message."#;
@@ -76,6 +82,9 @@ pub struct Import {
     /// Do not overwrite existing keys
     #[arg(long)]
     if_absent: bool,
+    /// Write only what differs from the current value, so that unchanged keys keep their history
+    #[arg(long, conflicts_with = "if_absent")]
+    changed: bool,
     /// Validate the input and show what would be imported, without writing anything
     #[arg(long, conflicts_with = "if_absent")]
     dry_run: bool,
@@ -88,9 +97,9 @@ pub struct Import {
 pub async fn import(client: &Client, args: &Import, clock: &Clock, out: &mut Output<'_>) -> Result {
     let found = source::start(args)?;
     let tally = if args.dry_run {
-        dry_run(found, clock, out).await?
+        dry_run(client, clock, args, found, out).await?
     } else {
-        store_all(client, clock, args.if_absent, found).await
+        store_all(client, clock, args, found).await
     };
     let Tally { stored, kept, skipped, reasons, failure } = tally;
     for reason in &reasons {
@@ -114,12 +123,16 @@ pub async fn import(client: &Client, args: &Import, clock: &Clock, out: &mut Out
         fields = format!(r#"{fields},"kept":{kept}"#);
         text = format!("{text}, {kept} already existed");
     }
+    if args.changed {
+        fields = format!(r#"{fields},"unchanged":{kept}"#);
+        text = format!("{text}, {kept} unchanged");
+    }
     out.json_or_text(format!("{{{fields}}}"), &text)
 }
 
 enum Outcome {
     Stored,
-    /// The key already exists and `--if-absent` is set.
+    /// The key was left alone because of `--if-absent` or `--changed`.
     Kept,
     Expired(Timestamp),
 }
@@ -152,6 +165,11 @@ impl Tally {
         }
     }
 
+    /// Whether the node has responded to any request.
+    fn has_reached_node(&self) -> bool {
+        self.stored + self.kept > 0
+    }
+
     fn skip(&mut self, reason: String) {
         self.skipped += 1;
         if self.reasons.len() < SKIPPED_LINES_MAX {
@@ -171,16 +189,30 @@ impl Tally {
 }
 
 async fn dry_run(
-    mut found: mpsc::Receiver<Found>,
+    client: &Client,
     clock: &Clock,
+    args: &Import,
+    mut found: mpsc::Receiver<Found>,
     out: &mut Output<'_>,
 ) -> Result<Tally> {
     let mut tally = Tally::default();
-    while let Some(entry) = found.recv().await {
+    while tally.failure.is_none()
+        && let Some(entry) = found.recv().await
+    {
         let Some((place, record)) = tally.accept(entry) else { continue };
-        if let Err(at) = ttl_query(record.life, clock) {
+        if let Err(at) = remaining_ttl(record.life, clock) {
             tally.add(place, Ok(Outcome::Expired(at)));
             continue;
+        }
+        if args.changed {
+            let compare = async || changed::compare(client, &record).await;
+            match with_retries(tally.has_reached_node(), compare).await {
+                Ok(Difference::Lifetime(_) | Difference::Value) => {}
+                result => {
+                    tally.add(place, result.map(|_| Outcome::Kept));
+                    continue;
+                }
+            }
         }
         tally.stored += 1;
         let size = size(record.value.len() as u64);
@@ -193,10 +225,11 @@ async fn dry_run(
 async fn store_all(
     client: &Client,
     clock: &Clock,
-    if_absent: bool,
+    args: &Import,
     mut found: mpsc::Receiver<Found>,
 ) -> Tally {
-    let (mut tally, counter) = (Tally::default(), Counter::new("imported"));
+    let mut tally = Tally::default();
+    let counter = Counter::new("processed");
     let mut writes = FuturesUnordered::new();
     // the key and value size of each write in flight
     let mut in_flight = BTreeMap::new();
@@ -206,10 +239,13 @@ async fn store_all(
         if running
             && let Some((place, record)) = next.take_if(|(_, record)| has_room(&in_flight, record))
         {
-            let (key, reached) = (record.key.clone(), tally.stored > 0);
+            let key = record.key.clone();
+            let reached = tally.has_reached_node();
             in_flight.insert(key.clone(), record.value.len());
             writes.push(async move {
-                (key, place, store(client, clock, record, if_absent, reached).await)
+                // Retrying is safe because it stores the same value.
+                let attempt = async || store(client, clock, args, &record).await;
+                (key, place, with_retries(reached, attempt).await)
             });
         }
         tokio::select! {
@@ -217,7 +253,7 @@ async fn store_all(
             Some((key, place, outcome)) = writes.next() => {
                 in_flight.remove(&key);
                 tally.add(place, outcome);
-                counter.set(tally.stored);
+                counter.set(tally.stored + tally.kept);
             }
             Some(entry) = found.recv(), if running && next.is_none() => next = tally.accept(entry),
             else => return tally,
@@ -232,46 +268,47 @@ fn has_room(in_flight: &BTreeMap<Key, usize>, record: &Line) -> bool {
             && !in_flight.contains_key(&record.key))
 }
 
-/// Writes one record. Retrying is safe because it stores the same value.
-async fn store(
-    client: &Client,
-    clock: &Clock,
-    record: Line,
-    if_absent: bool,
-    reached: bool,
-) -> Result<Outcome> {
-    let value = Bytes::from(record.value);
-    let attempt = async || {
-        let path = match ttl_query(record.life, clock) {
-            Ok(query) => key_path("kv", &record.key) + &query,
-            Err(at) => return Ok(Outcome::Expired(at)),
-        };
-        let mut request =
-            client.request(Method::PUT, &path).header(CONTENT_TYPE, record.content_type.as_str());
-        if if_absent {
-            request = request.header(IF_NONE_MATCH, "*");
-        }
-        let body = match client.fetch(request.body(value.clone()), RESPONSE_TIMEOUT).await {
-            Err(error) if if_absent && error.status() == Some(412) => return Ok(Outcome::Kept),
-            body => body?,
-        };
-        if client.parse::<Written<'_>>(&body)?.key != record.key {
-            return Err(client.bad_response("it acknowledges a different key"));
-        }
-        Ok(Outcome::Stored)
+/// Writes one record, unless it has expired or the options say to keep the current value.
+async fn store(client: &Client, clock: &Clock, args: &Import, record: &Line) -> Result<Outcome> {
+    let difference =
+        if args.changed { changed::compare(client, record).await? } else { Difference::Value };
+    // The time that the comparison took must not be added to the lifetime.
+    let ttl = match remaining_ttl(record.life, clock) {
+        Ok(ttl) => ttl,
+        Err(at) => return Ok(Outcome::Expired(at)),
     };
-    with_retries(reached, attempt).await
+    match difference {
+        Difference::None => return Ok(Outcome::Kept),
+        Difference::Lifetime(etag) if changed::touch(client, record, &etag, ttl).await? => {
+            return Ok(Outcome::Stored);
+        }
+        Difference::Lifetime(_) | Difference::Value => {}
+    }
+    let path = key_path("kv", &record.key) + &ttl.map(Ttl::query).unwrap_or_default();
+    let mut request =
+        client.request(Method::PUT, &path).header(CONTENT_TYPE, record.content_type.as_str());
+    if args.if_absent {
+        request = request.header(IF_NONE_MATCH, "*");
+    }
+    let body = match client.fetch(request.body(record.value.clone()), RESPONSE_TIMEOUT).await {
+        Err(error) if args.if_absent && error.status() == Some(412) => return Ok(Outcome::Kept),
+        body => body?,
+    };
+    if client.parse::<Written<'_>>(&body)?.key != record.key {
+        return Err(client.bad_response("it acknowledges a different key"));
+    }
+    Ok(Outcome::Stored)
 }
 
-/// Returns the query string for a record's remaining TTL, or the time at which it expired.
-fn ttl_query(life: Lifetime, clock: &Clock) -> Result<String, Timestamp> {
+/// Returns a record's remaining TTL, if it has one, or the time at which it expired.
+fn remaining_ttl(life: Lifetime, clock: &Clock) -> Result<Option<Ttl>, Timestamp> {
     match life {
-        Lifetime::Endless => Ok(String::new()),
-        Lifetime::Ttl(ttl) => Ok(ttl.query()),
-        // nodes only accept a TTL between these two limits
+        Lifetime::Endless => Ok(None),
+        Lifetime::Ttl(ttl) => Ok(Some(ttl)),
+        // Nodes only accept a TTL between these two limits.
         Lifetime::Until(at) => match at.since(clock.now()) {
             left if left < DURATION_MIN => Err(at),
-            left => Ok(Ttl::For(left.min(DURATION_MAX)).query()),
+            left => Ok(Some(Ttl::For(left.min(DURATION_MAX)))),
         },
     }
 }

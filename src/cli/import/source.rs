@@ -33,7 +33,8 @@ impl Place {
 
     /// Builds the error for an import that stopped here after storing `stored` records.
     pub fn stopped(&self, stored: u64, cause: CliError) -> CliError {
-        let (name, stored) = (&self.name, count(stored, "record"));
+        let name = &self.name;
+        let stored = count(stored, "record");
         let resume =
             self.line.map(|line| format!("; to resume, add --from {line}")).unwrap_or_default();
         cause.context(|cause| format!("import stopped at {name}, {stored} stored: {cause}{resume}"))

@@ -21,7 +21,15 @@ fn ok(request: &Request) -> Vec<u8> {
 
 fn args(from: std::path::PathBuf, prefix: &str) -> Import {
     let prefix = Prefix::parse(prefix).unwrap();
-    Import { from, prefix, private: false, if_absent: false, dry_run: false, first_line: 1 }
+    Import {
+        from,
+        prefix,
+        private: false,
+        if_absent: false,
+        changed: false,
+        dry_run: false,
+        first_line: 1,
+    }
 }
 
 fn import_text(node: &Canned, text: &str, prefix: &str) -> (String, Result) {

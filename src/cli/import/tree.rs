@@ -94,7 +94,7 @@ fn read(root: &Path, entry: &DirEntry, private: bool) -> Result<Line, String> {
         return Err("larger than 16 MiB".to_owned());
     }
     let content_type = type_of(entry.path()).unwrap_or_else(ContentType::octet_stream);
-    Ok(Line { key, content_type, value, life: Lifetime::Endless })
+    Ok(Line { key, content_type, value: value.into(), life: Lifetime::Endless })
 }
 
 /// Resolves a symlink, failing unless its target is a file inside the tree.

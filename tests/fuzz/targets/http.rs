@@ -283,7 +283,7 @@ impl Node {
         assert_eq!(lines.len(), self.map.len());
         for (line, (key, held)) in lines.iter().zip(&self.map) {
             let line = Line::parse(line).expect("an export can be imported");
-            assert_eq!((line.key.as_str(), &line.value), (key.as_str(), &held.body));
+            assert_eq!((line.key.as_str(), &line.value.to_vec()), (key.as_str(), &held.body));
             assert_eq!(line.content_type.as_str(), held.content_type);
         }
     }

@@ -6,6 +6,7 @@ pub mod commands;
 mod editing;
 mod export;
 mod follow;
+mod import_changed;
 mod lock;
 mod mistakes;
 mod refused_starts;
