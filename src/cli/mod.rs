@@ -4,42 +4,20 @@
 //! used in a pipeline. Exit statuses are stable: 0 for success, 1 for a rejected request, 2 for a
 //! usage or configuration error, and 3 for an unreachable node. Client commands only use the HTTP
 //! API.
+//!
+//! The commands are in `data` (keys), `cluster` (nodes) and `offline` (local files). They reach a
+//! node through `client` and print through `output`.
 
-mod audit;
-mod backup;
-mod cas;
-mod check;
 mod client;
 mod cluster;
-mod cluster_init;
-mod edit;
-mod envelope;
+mod data;
 mod error;
-mod export;
-mod files;
 mod hints;
-mod history;
-mod identity;
-mod import;
-mod job;
-pub mod lines;
-mod listing;
-mod lock;
 mod manual;
+mod offline;
 mod output;
-mod repair;
-mod retry;
 mod serve;
-mod superseded;
-mod token;
-mod trust;
-mod txn;
-mod values;
-mod verify;
-mod wait;
-mod watch;
 mod words;
-mod write;
 
 #[cfg(test)]
 mod tests;
@@ -56,10 +34,16 @@ use rustix::fs::Mode;
 use rustix::process::umask;
 
 use self::client::{Client, Connection};
+use self::cluster::{backup, init, manage};
+pub use self::data::lines;
+use self::data::listing::{self, Under};
+use self::data::write::WaitOption;
+use self::data::{
+    cas, edit, export, history, import, job, lock, superseded, txn, values, wait, watch,
+};
 use self::error::{CliError, Result};
-use self::listing::Under;
+use self::offline::{audit, config, identity, repair, token, verify};
 use self::output::{Format, Output};
-use self::write::WaitOption;
 use crate::clock::Clock;
 use crate::model::Key;
 use crate::telemetry::log;
@@ -218,7 +202,7 @@ enum Command {
     Export(export::Export),
     /// Generate the files needed to deploy a cluster
     #[command(subcommand)]
-    Cluster(cluster_init::ClusterCommand),
+    Cluster(init::ClusterCommand),
     /// Create and inspect node certificates
     #[command(subcommand)]
     Cert(identity::Cert),
@@ -260,7 +244,7 @@ enum Command {
     Audit(audit::Audit),
     /// Validate a configuration, or print the default or effective one
     #[command(subcommand)]
-    Config(check::ConfigCommand),
+    Config(config::ConfigCommand),
     /// Generate a shell completion script
     #[command(after_help = manual::COMPLETIONS_HELP)]
     Completions {
@@ -410,12 +394,12 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         }
         Command::Wait(command) => block_on(wait::wait(&open()?, &command)),
         Command::Lock(command) => block_on(lock::lock(&open()?, &command, arguments.output)),
-        Command::Status { health: None } => block_on(cluster::status(&open()?, out)),
-        Command::Status { health: Some(state) } => block_on(cluster::health(&open()?, &state, out)),
-        Command::Members => block_on(cluster::members(&open()?, out)),
-        Command::Sync { let_go } => block_on(cluster::sync(&open()?, let_go, out)),
-        Command::Mode { mode } => block_on(cluster::mode(&open()?, mode.as_deref(), out)),
-        Command::Leave { name, force } => block_on(cluster::leave(&open()?, &name, force, out)),
+        Command::Status { health: None } => block_on(manage::status(&open()?, out)),
+        Command::Status { health: Some(state) } => block_on(manage::health(&open()?, &state, out)),
+        Command::Members => block_on(manage::members(&open()?, out)),
+        Command::Sync { let_go } => block_on(manage::sync(&open()?, let_go, out)),
+        Command::Mode { mode } => block_on(manage::mode(&open()?, mode.as_deref(), out)),
+        Command::Leave { name, force } => block_on(manage::leave(&open()?, &name, force, out)),
         Command::Import(command) => {
             block_on(import::import(&open()?, &command, &Clock::system(), out))
         }
@@ -423,7 +407,7 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
             Some(dir) => export::export_dir(&dir, &under.prefix, Clock::system().now(), out),
             None => block_on(listing::export(&open()?, &under.prefix, out)),
         },
-        Command::Cluster(command) => cluster_init::cluster(&command, out),
+        Command::Cluster(command) => init::cluster(&command, out),
         Command::Cert(command) => identity::cert(command, out),
         Command::Token(command) => token::token(&command, open, out),
         Command::GossipKey(command) => identity::gossip_key(&command, out),
@@ -436,7 +420,7 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         }
         Command::Repair { data_dir } => repair::repair(&data_dir, out),
         Command::Audit(command) => audit::audit(&command, out),
-        Command::Config(command) => check::config(&command, out),
+        Command::Config(command) => config::config(&command, out),
         Command::Completions { shell } => manual::completions(shell, out),
         Command::Man { topic } => manual::man(&topic, out),
         Command::Help { topic } => manual::help(topic, out),

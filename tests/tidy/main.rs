@@ -84,7 +84,7 @@ const FENCES: [(&[&str], &[&str], &str); 8] = [
     (&["quinn::"], &["src/peer/"], "quinn stays in src/peer"),
     (
         &["rustls::", "tokio_rustls::"],
-        &["src/certificate/", "src/peer/", "src/http/server/", "src/cli/trust.rs"],
+        &["src/certificate/", "src/peer/", "src/http/server/", "src/cli/client/trust.rs"],
         "TLS stays in src/certificate, and in the doors and the client that use it",
     ),
     (&["foca::"], &["src/proto/membership"], "foca stays in src/proto/membership"),

@@ -1,0 +1,43 @@
+//! The retry policy for idempotent requests.
+
+use std::time::Duration;
+
+use crate::cli::error::{CliError, Result};
+
+const RETRIES_MAX: u32 = 6;
+/// The initial backoff, which doubles after each attempt. A longer `Retry-After` takes precedence.
+pub const RETRY_WAIT: Duration = Duration::from_millis(100);
+/// The maximum backoff, regardless of `Retry-After`.
+pub const RETRY_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// The maximum backoff for `wait` and `lock`, which need to react quickly.
+pub const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// Returns how long to wait before retrying, or `None` if the error is permanent.
+///
+/// `reached` means the node has responded before. Until then, connection errors are not retried, so
+/// that a wrong URL fails immediately.
+pub fn retry_after(error: &CliError, reached: bool, wait: Duration) -> Option<Duration> {
+    match error {
+        CliError::Refused(refusal) if matches!(refusal.status, 429 | 503) => refusal.retry_after,
+        CliError::Unreachable { connected, .. } if *connected || reached => Some(wait),
+        // a proxy is reporting that the node is temporarily down
+        CliError::NotANode { status: 502..=504, .. } if reached => Some(wait),
+        CliError::Cut { .. } => Some(wait),
+        _ => None,
+    }
+}
+
+/// Runs `attempt`, retrying with exponential backoff if the node is busy or the connection drops.
+pub async fn with_retries<T>(reached: bool, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+    for retry in 0..RETRIES_MAX {
+        let error = match attempt().await {
+            Ok(done) => return Ok(done),
+            Err(error) => error,
+        };
+        let backoff = RETRY_WAIT * 2_u32.pow(retry);
+        let pause = retry_after(&error, reached, backoff).ok_or(error)?;
+        tokio::time::sleep(pause.max(backoff).min(RETRY_WAIT_MAX)).await;
+    }
+    attempt().await
+}

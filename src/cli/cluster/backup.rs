@@ -1,0 +1,128 @@
+//! The `backup` and `restore` commands.
+//!
+//! Backups are taken by a running node. Restoring works offline, directly on the data directory.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use reqwest::Method;
+use serde_json::json;
+
+use crate::api;
+use crate::cli::client::{Client, LONG_TIMEOUT};
+use crate::cli::error::{CliError, Result};
+use crate::cli::note;
+use crate::cli::offline::files;
+use crate::cli::offline::identity::{new_secret, read_secret};
+use crate::cli::output::{Counter, Output, printable};
+use crate::cli::words::count;
+use crate::clock::Clock;
+use crate::proto::secret::Secret;
+use crate::store::backup::restore as restore_all;
+
+const RESTORE_HELP: &str = "\
+Examples:
+  kvs restore /var/backups/kvs/monday --data-dir /var/lib/kvs
+      Recover a node that lost its disk. It rejoins its cluster under a new id and catches up.
+  kvs restore monday --data-dir /var/lib/kvs --new-cluster --key-file /etc/kvs/gossip.key
+      Recover from losing every node by starting a new cluster from the backup. Copy the secret
+      file to the other nodes and start them with empty data directories.
+
+It is safe to rejoin from a backup of any age. Keys deleted since the backup stay deleted. To undo
+a delete, run `kvs export --from BACKUP PREFIX | kvs import -` instead.";
+
+#[derive(Debug, Args)]
+#[command(after_help = RESTORE_HELP)]
+pub struct Restore {
+    /// Backup directory to restore from
+    backup: PathBuf,
+    /// Data directory to restore into (`node.data_dir`). Must not contain any data
+    #[arg(long, value_name = "DIR")]
+    data_dir: PathBuf,
+    /// Start a new cluster from this backup. Members of the old cluster cannot connect to it
+    #[arg(long, requires = "key_file")]
+    new_cluster: bool,
+    /// Secret file for the new cluster, created if missing
+    #[arg(long, value_name = "FILE", requires = "new_cluster")]
+    key_file: Option<PathBuf>,
+}
+
+pub async fn backup(
+    client: &Client,
+    path: Option<&str>,
+    list: bool,
+    out: &mut Output<'_>,
+) -> Result {
+    let (method, body) = match (path, list) {
+        (_, true) => (Method::GET, String::new()),
+        (Some(path), false) => (Method::POST, json!({ "path": path }).to_string()),
+        (None, false) => (Method::POST, "{}".to_owned()),
+    };
+    let request = client.request(method, "/admin/backup").body(body);
+    let body = client.fetch(request, LONG_TIMEOUT).await?;
+    if out.is_json() {
+        return out.json(&body);
+    }
+    let made = if list {
+        client.parse::<api::Backups>(&body)?.backups
+    } else {
+        vec![client.parse(&body)?]
+    };
+    if made.is_empty() {
+        return out.line("no backups yet; run `kvs backup` to create one");
+    }
+    for api::Backup { path, at, keys, bytes, .. } in made {
+        let keys = count(keys, "live record");
+        out.line(&printable(&format!("{path}  {at}  {keys}, {} MB", bytes.div_ceil(1_000_000))))?;
+    }
+    Ok(())
+}
+
+pub fn restore(command: &Restore, out: &mut Output<'_>) -> Result {
+    let Restore { backup: backup_dir, data_dir, .. } = command;
+    let cluster = match &command.key_file {
+        Some(file) => Some(secret(file)?.cluster_id()),
+        None => None,
+    };
+    let counter = Counter::of("copied", "MB");
+    let restored = restore_all(backup_dir, data_dir, cluster, &Clock::system(), &mut |bytes| {
+        counter.set(bytes / 1_000_000);
+    });
+    counter.end();
+    let backup = restored.map_err(CliError::usage)?;
+    let dir = data_dir.display().to_string();
+    let (keys, at) = (backup.keys, backup.made_at.rfc3339());
+    let text = format!("restored {} into {dir} (backup taken {at})", count(keys, "live record"));
+    out.json_or_text(json!({ "data_dir": dir, "keys": keys, "at": at }).to_string(), &text)?;
+    if command.key_file.is_none() {
+        warn_about_deletes(backup_dir, out)?;
+    }
+    out.text_only(&match &command.key_file {
+        Some(file) => format!(
+            "next: start this node with gossip.key_file = {}, then start the others with the same \
+             file and empty data directories",
+            file.display()
+        ),
+        None => "next: start the node".to_owned(),
+    })
+}
+
+fn warn_about_deletes(backup: &Path, out: &mut Output<'_>) -> Result {
+    let warning = format!(
+        "note: when this node rejoins, the cluster will delete again every value that was deleted \
+         after the backup; to undo a delete, run `kvs export --from {} PREFIX | kvs import -`",
+        backup.display()
+    );
+    if out.is_json() {
+        note(&warning);
+    }
+    out.text_only(&warning)
+}
+
+/// Reads the cluster secret from `file`, generating one first if the file is missing.
+fn secret(file: &Path) -> Result<Secret> {
+    if !file.exists() {
+        files::write(file, &new_secret(), false)?;
+    }
+    read_secret(file)
+}

@@ -1,0 +1,290 @@
+//! The `cluster init` command, which generates the files for every host in a cluster.
+//!
+//! Existing keys are reused, so it is safe to run again after adding a node or a token key.
+//! `deploy/cluster.sh` copies the output to the hosts.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use clap::Subcommand;
+use serde_json::json;
+
+use crate::certificate;
+use crate::cli::error::{CliError, Result};
+use crate::cli::offline::files;
+use crate::cli::offline::identity::{self, new_secret};
+use crate::cli::offline::token;
+use crate::cli::output::{Output, printable};
+
+const UNIT: &str = include_str!("../../../deploy/systemd/kvs.service");
+/// The unit's line about the network, and its replacement for a node that has to resolve a name.
+const NETWORK_OPTIONAL: &str = "\nAfter=network.target\n";
+const NETWORK_AWAITED: &str = "\nWants=network-online.target\nAfter=network-online.target\n";
+
+const AFTER_HELP: &str = "\
+Examples:
+  kvs cluster init --node edge-1=10.0.0.1 --node edge-2=10.0.0.2 --dir prod
+  kvs cluster init --node hub=203.0.113.1 --site van=127.0.0.1 --metered van --dir fleet
+
+The first one creates:
+  ca.pem, ca-key.pem    the certificate authority
+  gossip.key            the cluster secret
+  ops.key               signs tokens: kvs token new --key prod/ops.key --scope admin --expires 12h
+  hosts/edge-1/         the files for edge-1: copy them to /etc/kvs, make the kvs user their
+                        owner, and install kvs.service in /etc/systemd/system
+
+Keep this directory safe, because anyone who has it has full control of the cluster. To add a
+node, run the command again with the full list of nodes.";
+
+#[derive(Debug, Subcommand)]
+pub enum ClusterCommand {
+    /// Generate the configuration, certificate, secrets and systemd unit for each host
+    #[command(after_help = AFTER_HELP)]
+    Init {
+        /// A node's name and the address other machines use to reach it (repeatable)
+        #[arg(long = "node", value_name = "NAME=ADDRESS", required_unless_present = "sites")]
+        #[arg(value_parser = parse_node)]
+        nodes: Vec<NodeAt>,
+        /// A node that only dials out, e.g. from behind NAT, and the address its own clients use
+        /// (repeatable)
+        #[arg(long = "site", value_name = "NAME=ADDRESS", value_parser = parse_node)]
+        sites: Vec<NodeAt>,
+        /// Reduce the idle traffic of this node or site by setting `sync.metered` (repeatable)
+        #[arg(long, value_name = "NAME")]
+        metered: Vec<String>,
+        /// Extra host name or IP address to add to new certificates, e.g. for a load balancer
+        /// (repeatable)
+        #[arg(long = "host", value_name = "HOST")]
+        hosts: Vec<String>,
+        /// Output directory, created if missing
+        #[arg(long)]
+        dir: PathBuf,
+    },
+}
+
+#[derive(Clone, Debug)]
+pub struct NodeAt {
+    name: String,
+    /// A host name or an IP address.
+    address: String,
+}
+
+impl NodeAt {
+    fn at(&self, port: u16) -> String {
+        let ip = self.address.parse::<IpAddr>();
+        ip.map_or_else(
+            |_| format!("{}:{port}", self.address),
+            |ip| SocketAddr::new(ip, port).to_string(),
+        )
+    }
+}
+
+fn parse_node(text: &str) -> Result<NodeAt, String> {
+    let (name, address) =
+        text.split_once('=').ok_or("expected NAME=ADDRESS, e.g. edge-1=10.0.0.1")?;
+    identity::check_name(name).map_err(|error| error.to_string())?;
+    certificate::check_host(address).map_err(|error| error.to_string())?;
+    Ok(NodeAt { name: name.to_owned(), address: address.to_owned() })
+}
+
+pub fn cluster(command: &ClusterCommand, out: &mut Output<'_>) -> Result {
+    let ClusterCommand::Init { nodes, sites, metered, hosts, dir } = command;
+    if nodes.is_empty() {
+        let problem = "sites only dial out, so add at least one --node that they can reach";
+        return Err(CliError::Usage(problem.to_owned()));
+    }
+    let all = || nodes.iter().chain(sites);
+    let mut names = BTreeSet::new();
+    if let Some(twice) = all().find(|node| !names.insert(&node.name)) {
+        return Err(CliError::Usage(format!("node {} is listed twice", twice.name)));
+    }
+    if let Some(unknown) = metered.iter().find(|name| !names.contains(name)) {
+        let name = printable(unknown);
+        return Err(CliError::Usage(format!(
+            "--metered {name}: no --node or --site has that name"
+        )));
+    }
+    make_keys(dir)?;
+    for node in all() {
+        write_host(dir, node, hosts, &configuration(node, nodes, metered.contains(&node.name)))?;
+    }
+    let hosts = dir.join("hosts");
+    if out.is_json() {
+        return out.line(&json!({ "hosts": hosts, "nodes": names }).to_string());
+    }
+    // sites may all have the same address
+    let places = nodes.iter().map(|node| &node.address).chain(sites.iter().map(|site| &site.name));
+    for (node, place) in all().zip(places) {
+        let from = printable(&hosts.join(&node.name).display().to_string());
+        out.line(&format!("wrote {from}: copy it to /etc/kvs on {place}"))?;
+    }
+    out.line("next: start kvs on each host (deploy/cluster.sh can copy and start for you)")
+}
+
+/// Creates the CA, cluster secret and token key if they do not exist yet.
+fn make_keys(dir: &Path) -> Result {
+    files::make_dir(dir)?;
+    let (ca, gossip, ops) = (dir.join("ca.pem"), dir.join("gossip.key"), dir.join("ops.key"));
+    if !ca.exists() {
+        identity::write_ca(dir, false)?;
+    }
+    if !gossip.exists() {
+        files::write(&gossip, &new_secret(), false)?;
+    }
+    if !ops.exists() {
+        // overwrite any leftover public key, which is useless without its private key
+        token::write_keys(&ops, true)?;
+    }
+    Ok(())
+}
+
+/// Regenerates one host's directory from the current keys.
+fn write_host(dir: &Path, node: &NodeAt, hosts: &[String], configuration: &str) -> Result {
+    let NodeAt { name, address } = node;
+    let (cert, key) = (dir.join(format!("{name}.pem")), dir.join(format!("{name}-key.pem")));
+    if !cert.exists() {
+        identity::write_node(dir, name, &[std::slice::from_ref(address), hosts].concat(), true)?;
+    }
+    let host = dir.join("hosts").join(name);
+    let keys = host.join("keys");
+    files::make_dir(&keys)?;
+    for (from, to) in [
+        (dir.join("ca.pem"), "ca.pem"),
+        (dir.join("gossip.key"), "gossip.key"),
+        (cert, "node.pem"),
+        (key, "node-key.pem"),
+    ] {
+        files::write(&host.join(to), &files::read(&from)?, true)?;
+    }
+    let public = |path: &PathBuf| path.to_string_lossy().ends_with(".pub.pem");
+    let listed = |dir: &Path| -> Vec<PathBuf> {
+        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+        entries.map(|entry| entry.path()).filter(public).collect()
+    };
+    // clear out old public keys, so that a deleted key no longer grants access
+    for old in listed(&keys) {
+        let _ = fs::remove_file(old);
+    }
+    for key in listed(dir) {
+        let name = key.file_name().unwrap_or_default();
+        files::write(&keys.join(name), &files::read(&key)?, true)?;
+    }
+    let network =
+        if address.parse::<IpAddr>().is_ok() { NETWORK_OPTIONAL } else { NETWORK_AWAITED };
+    files::write(&host.join("kvs.service"), &UNIT.replace(NETWORK_OPTIONAL, network), true)?;
+    files::write(&host.join("kvs.toml"), configuration, true)
+}
+
+/// Returns a node's `kvs.toml`. One that is not among the `seeds` is a site, which keeps the default
+/// loopback addresses for gossip and peers and so only dials out.
+fn configuration(node: &NodeAt, seeds: &[NodeAt], is_metered: bool) -> String {
+    let is_seed = seeds.iter().any(|seed| seed.name == node.name);
+    let listen =
+        |port| if is_seed { format!("listen = \"{}\"\n", node.at(port)) } else { String::new() };
+    let seeds: Vec<_> = seeds.iter().map(|seed| format!("\"{}\"", seed.at(7946))).collect();
+    format!(
+        r#"# Written by `kvs cluster init`. `kvs config default` describes all settings.
+[node]
+name = "{name}"
+data_dir = "/var/lib/kvs/data"
+
+[http]
+listen = "{http}"
+
+[http.tls]
+cert = "/etc/kvs/node.pem"
+key = "/etc/kvs/node-key.pem"
+
+[auth]
+keys_dir = "/etc/kvs/keys"
+
+[backup]
+dir = "/var/lib/kvs/backups"
+
+[gossip]
+{gossip}seeds = [{seeds}]
+key_file = "/etc/kvs/gossip.key"
+
+[peer]
+{peer}ca = "/etc/kvs/ca.pem"
+cert = "/etc/kvs/node.pem"
+key = "/etc/kvs/node-key.pem"
+{sync}"#,
+        name = node.name,
+        http = node.at(8080),
+        gossip = listen(7946),
+        peer = listen(7947),
+        sync = if is_metered { "\n[sync]\nmetered = true\n" } else { "" },
+        seeds = seeds.join(", "),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+    use crate::config::Config;
+
+    fn init(dir: &Path, nodes: &[&str], sites: &[&str], metered: &[&str]) -> Result {
+        let parse = |texts: &[&str]| texts.iter().map(|text| parse_node(text).unwrap()).collect();
+        let command = ClusterCommand::Init {
+            nodes: parse(nodes),
+            sites: parse(sites),
+            metered: metered.iter().map(|&name| name.to_owned()).collect(),
+            hosts: Vec::new(),
+            dir: dir.to_owned(),
+        };
+        cluster(&command, &mut Output::new(&mut Vec::new(), crate::cli::output::Format::Text))
+    }
+
+    fn load(dir: &Path, host: &str) -> Config {
+        let file = dir.join("hosts").join(host).join("kvs.toml");
+        Config::load(Some(&file), &BTreeMap::new(), &[]).unwrap()
+    }
+
+    #[test]
+    fn sites_dial_the_nodes_and_are_nobodys_seed() {
+        let home = tempfile::tempdir().unwrap();
+        let dir = home.path().join("fleet");
+        let (hubs, sites) = (["hub=10.0.0.1"], ["shop=192.168.1.2", "van=127.0.0.1"]);
+        let problem = |result: Result| result.unwrap_err().to_string();
+        assert!(problem(init(&dir, &[], &sites, &[])).contains("at least one --node"));
+        assert!(problem(init(&dir, &hubs, &hubs, &[])).contains("hub is listed twice"));
+        assert!(problem(init(&dir, &hubs, &sites, &["bus"])).contains("--metered bus"));
+        assert!(!dir.exists());
+        init(&dir, &hubs, &sites, &["van"]).unwrap();
+        for host in ["hub", "shop", "van"] {
+            let Config { gossip, peer, sync, .. } = load(&dir, host);
+            assert_eq!(gossip.seeds, ["10.0.0.1:7946"]);
+            let is_hidden = [gossip.listen, peer.listen].map(|listen| listen.ip().is_loopback());
+            assert_eq!((is_hidden, sync.metered), ([host != "hub"; 2], host == "van"), "{host}");
+        }
+        assert_eq!(load(&dir, "shop").http.listen.to_string(), "192.168.1.2:8080");
+    }
+
+    #[test]
+    fn each_host_gets_a_valid_configuration_and_keys_are_reused() {
+        let home = tempfile::tempdir().unwrap();
+        let dir = home.path().join("prod");
+        let nodes = ["a=localhost", "b=::1"];
+        let run = |nodes: &[&str]| init(&dir, nodes, &[], &[]);
+        run(&nodes[..1]).unwrap();
+        let read = |path: &str| fs::read_to_string(dir.join(path)).unwrap();
+        let before = ["ca.pem", "gossip.key", "a.pem", "hosts/a/keys/ops.pub.pem"].map(read);
+        run(&nodes).unwrap();
+        assert_eq!(before, ["ca.pem", "gossip.key", "a.pem", "hosts/a/keys/ops.pub.pem"].map(read));
+        assert!(read("hosts/a/kvs.toml").contains(r#"seeds = ["localhost:7946", "[::1]:7946"]"#));
+        for (host, is_name) in [("a", true), ("b", false)] {
+            load(&dir, host);
+            let unit = read(&format!("hosts/{host}/kvs.service"));
+            assert_eq!(unit.contains(NETWORK_AWAITED), is_name, "only a name needs the network");
+        }
+        assert!(run(&[nodes[0], nodes[0]]).is_err(), "twice");
+        for bad in ["a", "a=host:80", "a=", "=10.0.0.1", "ca=10.0.0.1"] {
+            assert!(parse_node(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,575 @@
+//! Commands that inspect or manage a running node: `status`, `members`, `sync`, `mode` and `leave`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use reqwest::Method;
+use serde_json::json;
+use serde_json::value::RawValue;
+
+use crate::api::{self, Cluster, Member, Sessions};
+use crate::cli::client::{Client, LONG_TIMEOUT, RESPONSE_TIMEOUT};
+use crate::cli::error::{CliError, Result};
+use crate::cli::note;
+use crate::cli::output::envelope::{or_dash, short_time};
+use crate::cli::output::{Grid, Output, printable, short_id, size};
+use crate::cli::words::{count, span};
+use crate::model::member::RENEW_BEFORE;
+use crate::model::member::{CertificateLife, SeedAnswer, SyncReport};
+use crate::model::{MemberState, Timestamp};
+use crate::store::NodeMode;
+
+/// Enough digits to tell two fingerprints apart.
+const FINGERPRINT_CHARS_MAX: usize = 12;
+
+/// Member states with their API names, healthiest first.
+const STATES: [(MemberState, &str); 4] = [
+    (MemberState::Alive, "alive"),
+    (MemberState::Suspect, "suspect"),
+    (MemberState::Down, "down"),
+    (MemberState::Stopped, "stopped"),
+];
+
+fn state_name(member: &Member) -> &'static str {
+    STATES.iter().find(|(state, _)| *state == member.state).map_or("", |(_, name)| name)
+}
+
+fn mode_name(mode: NodeMode) -> &'static str {
+    match mode {
+        NodeMode::Normal => "normal",
+        NodeMode::ReadOnly => "read_only",
+    }
+}
+
+impl Cluster {
+    fn peers(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| member.id != self.node.member.id)
+    }
+
+    /// Returns the time on the node's clock, which may differ from this machine's.
+    fn now(&self) -> Option<Timestamp> {
+        let local = self.members.iter().find(|member| member.id == self.node.member.id)?;
+        Timestamp::from_rfc3339(local.fingerprint_at.as_ref()?)
+    }
+
+    /// Returns the age of a member's fingerprint if it is stale. A connected member reports every
+    /// change, so its fingerprint is current however rare its heartbeats are.
+    fn stale_for(&self, member: &Member) -> Option<Duration> {
+        let age = self.now()?.since(Timestamp::from_rfc3339(member.fingerprint_at.as_ref()?)?);
+        (!member.connected).then_some(age)
+    }
+}
+
+pub async fn health(client: &Client, state: &str, out: &mut Output<'_>) -> Result {
+    out.json_or_text(client.get(&format!("/health/{state}")).await?, state)
+}
+
+/// Prints the state of the node and its cluster. Succeeds even if the cluster has not converged.
+pub async fn status(client: &Client, out: &mut Output<'_>) -> Result {
+    let body = client.get("/cluster").await?;
+    let cluster: Cluster = client.parse(&body)?;
+    if out.is_json() {
+        return out.json(&body);
+    }
+    status_lines(&cluster).iter().try_for_each(|(label, text)| {
+        let mut line = format!("{label:<16} {}", printable(text));
+        for word in text.split([' ', ',', ';', ')']) {
+            if let Some(relative) = out.relative_time(word) {
+                line = line.replace(&format!("at {word}"), word).replace(word, &relative);
+            }
+        }
+        out.red_if(["down", "not ready", "no sync with"].contains(label), &line)
+    })
+}
+
+fn status_lines(cluster: &Cluster) -> Vec<(&'static str, String)> {
+    let node = &cluster.node;
+    let (mut counts, mut converged) = (Vec::new(), convergence(cluster));
+    for (state, name) in STATES {
+        let members = cluster.members.iter().filter(|member| member.state == state);
+        let names: Vec<_> = members.map(|member| member.name.as_str()).collect();
+        if !names.is_empty() {
+            counts.push(format!("{} {name}", names.len()));
+            // convergence only covers alive members, so list the rest next to it
+            if state != MemberState::Alive {
+                converged = format!("{converged}; {name}: {}", names.join(", "));
+            }
+        }
+    }
+    let mut lines = vec![
+        ("node", format!("{}  {}", node.member.name, node.member.id)),
+        ("cluster", cluster.cluster_id.map_or("none".to_owned(), String::from)),
+        ("members", format!("{}: {}", cluster.members.len(), counts.join(", "))),
+        ("keys", cluster.keys.to_string()),
+        ("tombstones", cluster.tombstones.to_string()),
+        ("fingerprint", short(&cluster.fingerprint)),
+        ("converged", converged),
+    ];
+    if cluster.cluster_id.is_some() {
+        let writes = cluster.unreplicated.map_or("unknown".to_owned(), |n| n.to_string());
+        lines.push(("unreplicated", writes));
+    }
+    for member in cluster.peers().filter(|member| !member.state.is_up()) {
+        let mut text = format!("{} since {}", member.name, short_time(&member.since, false));
+        if let Some(writes @ 1..) = member.unseen {
+            text = format!("{text}; has not seen {} from this node", count(writes, "write"));
+        }
+        lines.push((state_name(member), text));
+    }
+    lines.push(("mode", mode_name(node.mode).to_owned()));
+    let mut storage = Vec::new();
+    storage.extend(node.storage.used_bytes.map(|bytes| size(bytes) + " used"));
+    storage.extend(node.storage.free_bytes.map(|bytes| size(bytes) + " free"));
+    storage.extend((!node.storage.writable).then(|| "not accepting writes".to_owned()));
+    lines.push(("storage", storage.join(", ")));
+    lines.extend(warnings(cluster));
+    lines.retain(|(_, text)| !text.is_empty());
+    lines
+}
+
+fn short(fingerprint: &str) -> String {
+    fingerprint.chars().take(FINGERPRINT_CHARS_MAX).collect()
+}
+
+fn convergence(cluster: &Cluster) -> String {
+    let alive = cluster.peers().filter(|member| member.state == MemberState::Alive);
+    // members that are reached through another do not report to this node
+    let (relayed, compared): (Vec<_>, Vec<_>) = alive.partition(|member| member.via.is_some());
+    let alive = relayed.len() + compared.len();
+    let (verdict, separator) = match cluster.converged {
+        Some(true) if alive == 0 => {
+            // members that did not shut down may be accepting writes on the other side of a cut
+            let is_cut_off = cluster.peers().any(|member| member.state != MemberState::Stopped);
+            let verdict = if is_cut_off { "unknown," } else { "yes, but" };
+            return format!("{verdict} no other member is alive");
+        }
+        Some(true) if !relayed.is_empty() => {
+            return format!(
+                "yes, with all directly connected members ({} of {alive})",
+                compared.len()
+            );
+        }
+        Some(true) => return "yes, all alive members report the same fingerprint".into(),
+        Some(false) => ("no", ": "),
+        None => ("unknown", ", "),
+    };
+    let reason = |member: &Member| {
+        let name = printable(&member.name);
+        match (&member.fingerprint, cluster.converged) {
+            (None, _) => Some(format!("{name} has not reported yet")),
+            (Some(_), None) => {
+                cluster.stale_for(member).map(|age| format!("{name} reported {} ago", span(age)))
+            }
+            (Some(theirs), _) => (*theirs != cluster.fingerprint).then(|| name + " differs"),
+        }
+    };
+    let reasons = compared.into_iter().filter_map(reason).collect::<Vec<_>>().join(", ");
+    if reasons.is_empty() { verdict.to_owned() } else { format!("{verdict}{separator}{reasons}") }
+}
+
+/// Returns a status line for each condition that may need an operator's attention.
+fn warnings(cluster: &Cluster) -> Vec<(&'static str, String)> {
+    let node = &cluster.node;
+    let mut lines = Vec::new();
+    if node.syncing {
+        let reason = if node.waits_for.is_empty() { "no data yet" } else { &node.waits_for };
+        lines.push(("syncing", format!("yes, waiting: {reason}")));
+    }
+    lines.extend(node.clock_error.clone().map(|error| ("not ready", error)));
+    if let Some(seconds) = node.high_ahead_ms.map(|ms| ms / 1000) {
+        let advice = "see \"Timestamps are in the future\" in deploy/README.md";
+        lines.push(("timestamps", format!("{seconds} s ahead of the clock; {advice}")));
+    }
+    let running = || cluster.peers().filter(|member| member.state.is_up());
+    for Member { name, error, .. } in running() {
+        lines.extend(error.as_ref().map(|error| ("no sync with", format!("{name}: {error}"))));
+    }
+    if running().next().is_none() && !node.seeds.is_empty() {
+        let failure = |seed: &SeedAnswer| Some(format!("{} ({})", seed.seed, seed.error.as_ref()?));
+        let failures: Vec<_> = node.seeds.iter().filter_map(failure).collect();
+        let text = match node.seeds.len() - failures.len() {
+            0 => format!("alone; no seed is responding: {}", failures.join(", ")),
+            responding => format!("alone; {responding} of {} seeds responding", node.seeds.len()),
+        };
+        lines.push(("seeds", text));
+    }
+    lines.push(("gossip key", node.gossip_key.clone()));
+    for CertificateLife { door, expires_at, authorities, error } in &node.certificates {
+        // during a CA rotation, operators wait for the new CA to show up here on every node
+        if authorities.len() > 1 {
+            lines.push(("authorities", authorities.join(", ")));
+        }
+        if let Some(error) = error {
+            lines.push(("certificate", format!("{door}: the new files are not in use: {error}")));
+        }
+        let expiry = Timestamp::from_rfc3339(expires_at);
+        let verb = match expiry.zip(cluster.now()).map(|(expiry, now)| expiry.since(now)) {
+            Some(Duration::ZERO) => "expired",
+            Some(left) if left < RENEW_BEFORE => "expires",
+            _ => continue,
+        };
+        lines.push(("certificate", format!("{door}: {verb} at {expires_at}")));
+    }
+    lines
+}
+
+pub async fn members(client: &Client, out: &mut Output<'_>) -> Result {
+    let body = client.get("/cluster").await?;
+    let cluster: Cluster = client.parse(&body)?;
+    if out.is_json() {
+        // print the node's own JSON, including any fields this version does not know about
+        let fields: BTreeMap<&str, &RawValue> = client.parse(&body)?;
+        return out.json(fields.get("members").map_or("[]", |json| json.get()).as_bytes());
+    }
+    let wide = out.is_wide();
+    let (data, skew) = if wide { ("FINGERPRINT", "CLOCK SKEW") } else { ("DATA", "SKEW") };
+    let columns = [
+        "NAME",
+        "ID",
+        "STATE",
+        "LINK",
+        "HTTP",
+        "GOSSIP",
+        "PEER",
+        data,
+        "LAST SYNC",
+        "UNSEEN",
+        skew,
+    ];
+    let grid = Grid::new(&columns).only_if(wide, &["ID", "HTTP", "GOSSIP", "PEER"]);
+    let rows: Vec<_> = cluster.members.iter().map(|m| member_row(&cluster, m, wide)).collect();
+    out.table(&mut grid.right(&["UNSEEN", "SKEW", "CLOCK SKEW"]), &rows)
+}
+
+fn member_row(cluster: &Cluster, member: &Member, wide: bool) -> Vec<String> {
+    let age =
+        cluster.stale_for(member).map(|age| format!(", {} ago", span(age))).unwrap_or_default();
+    let is_local = member.id == cluster.node.member.id;
+    let link = match &member.via {
+        Some(neighbour) => format!("via {neighbour}"),
+        None if member.connected => "direct".to_owned(),
+        None => "-".to_owned(),
+    };
+    // a relayed member's fingerprint and `unseen` can only be left over from an earlier connection
+    let is_relayed = member.via.is_some();
+    let data = match &member.fingerprint {
+        _ if is_local => "(this node)".to_owned(),
+        _ if is_relayed => "-".to_owned(),
+        None => "unknown".to_owned(),
+        Some(theirs) if *theirs == cluster.fingerprint => format!("equal{age}"),
+        Some(theirs) if wide => format!("differs: {}{age}", short(theirs)),
+        Some(_) => format!("differs{age}"),
+    };
+    vec![
+        member.name.clone(),
+        member.id.to_string(),
+        state_name(member).to_owned() + if member.error.is_some() { ", no sync" } else { "" },
+        link,
+        member.http.clone(),
+        member.gossip.clone(),
+        member.peer.clone(),
+        data,
+        short_time(&or_dash(member.last_sync_at.as_ref()), wide),
+        or_dash(member.unseen.filter(|_| !is_relayed)),
+        or_dash(member.clock_skew_ms.map(|ms| format!("{ms} ms"))),
+    ]
+}
+
+pub async fn sync(client: &Client, let_go: bool, out: &mut Output<'_>) -> Result {
+    let options = json!({ "let_go": let_go }).to_string();
+    let request = client.request(Method::POST, "/cluster/sync").body(options);
+    let body = client.fetch(request, LONG_TIMEOUT).await?;
+    let Sessions { peers } = client.parse(&body)?;
+    if out.is_json() {
+        out.json(&body)?;
+    } else if peers.is_empty() {
+        note("there are no alive peers to sync with");
+    } else {
+        // the sync has already happened, so fall back to IDs if the names cannot be fetched
+        let cluster = client.get("/cluster").await.and_then(|body| client.parse::<Cluster>(&body));
+        let members = cluster.map(|cluster| cluster.members).unwrap_or_default();
+        let wide = out.is_wide();
+        let numbers = &["ROUNDS", "SENT", "RECEIVED", "RECORDS SENT", "RECORDS RECEIVED", "TIME"];
+        let mut grid = Grid::new(&[&["PEER", "ID"][..], numbers, &["RESULT"]].concat())
+            .only_if(wide, &["ID", "ROUNDS", "SENT", "RECEIVED"])
+            .right(numbers)
+            .whole(&["RESULT"]);
+        let rows: Vec<_> = peers.iter().map(|peer| session_row(peer, &members, wide)).collect();
+        out.table(&mut grid, &rows)?;
+    }
+    match peers.iter().filter(|peer| peer.error.is_some()).count() {
+        0 => Ok(()),
+        failed => Err(CliError::Failed {
+            code: "sessions_failed",
+            message: format!("{failed} of {} sessions failed; see the RESULT column", peers.len()),
+        }),
+    }
+}
+
+fn session_row(session: &SyncReport, members: &[Member], wide: bool) -> Vec<String> {
+    let id = session.id.to_string();
+    let name = match members.iter().find(|member| member.id == session.id.uuid()) {
+        Some(member) => member.name.clone(),
+        None => format!("..{}", short_id(&id)),
+    };
+    let records =
+        |n: u64, bytes| if wide { n.to_string() } else { format!("{n} ({})", size(bytes)) };
+    vec![
+        name,
+        id,
+        session.rounds.to_string(),
+        size(session.bytes_sent),
+        size(session.bytes_received),
+        records(session.records_sent, session.bytes_sent),
+        records(session.records_received, session.bytes_received),
+        span(Duration::from_millis(session.duration_ms)),
+        session.error.clone().unwrap_or_else(|| "done".to_owned()),
+    ]
+}
+
+pub async fn mode(client: &Client, new: Option<&str>, out: &mut Output<'_>) -> Result {
+    let request = match new {
+        None => client.request(Method::GET, "/cluster/mode"),
+        // `read-only` is accepted as an alias
+        Some(mode) => client
+            .request(Method::PUT, "/cluster/mode")
+            .body(json!({ "mode": mode.replace('-', "_") }).to_string()),
+    };
+    let body = client.fetch(request, RESPONSE_TIMEOUT).await?;
+    let api::Mode { mode } = client.parse(&body)?;
+    out.json_or_text(&body, mode_name(mode))
+}
+
+pub async fn leave(client: &Client, name: &str, force: bool, out: &mut Output<'_>) -> Result {
+    let options = json!({ "name": name, "force": force }).to_string();
+    let request = client.request(Method::POST, "/cluster/leave").body(options);
+    let body = client.fetch(request, RESPONSE_TIMEOUT).await?;
+    let api::Left { superseded } = client.parse(&body)?;
+    out.json_or_text(
+        &body,
+        &format!("{name} left the cluster and is stopping; restart it to rejoin"),
+    )?;
+    if superseded > 0 {
+        let writes = count(superseded, "superseded write");
+        out.text_only(&format!("{writes} can only be recovered from that node"))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+    use uuid::Uuid;
+
+    use super::*;
+    use crate::cli::output::Format;
+    use crate::cli::tests::canned::{Canned, UUID, answer, run};
+
+    fn id(n: u128) -> String {
+        Uuid::from_u128(n).to_string()
+    }
+
+    fn member(n: u128, fields: &Value) -> Value {
+        let mut member = json!({"id": id(n), "name": format!("n{n}"), "state": "alive",
+            "since": "2026-11-23T01:00:00.000000Z", "joined_at": "", "software": "",
+            "http": format!("h{n}:1"), "gossip": format!("h{n}:2"), "peer": format!("h{n}:3")});
+        member.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+        member
+    }
+
+    fn report() -> Value {
+        let print = "ab".repeat(32);
+        json!({
+            "cluster_id": UUID,
+            "node": member(1, &json!({"syncing": false, "seeds": [], "certificates": [],
+                "mode": "normal", "storage": {"writable": true}, "something": "new"})),
+            "members": [
+                member(1, &json!({"fingerprint": print})),
+                member(2, &json!({"fingerprint": "cd".repeat(32), "clock_skew_ms": -12,
+                    "connected": true,
+                    "last_sync_at": "2026-11-23T03:12:45.000000Z", "unseen": 1500})),
+                member(3, &json!({"name": "n\u{1b}3"})),
+                member(4, &json!({"state": "down", "unseen": 4})),
+            ],
+            "fingerprint": print, "keys": 812, "tombstones": 3, "converged": false,
+            "unreplicated": 2,
+        })
+    }
+
+    fn cluster(value: &Value) -> Cluster {
+        serde_json::from_str(&value.to_string()).unwrap()
+    }
+
+    fn words(report: &Value, name: &str) -> String {
+        let lines = status_lines(&cluster(report));
+        lines.into_iter().find(|(n, _)| *n == name).unwrap().1
+    }
+
+    #[test]
+    fn status_says_what_is_missing_for_convergence() {
+        let mut report = report();
+        assert_eq!(words(&report, "node"), format!("n1  {}", id(1)));
+        assert_eq!(words(&report, "members"), "4: 3 alive, 1 down");
+        assert_eq!(words(&report, "fingerprint"), "abababababab");
+        assert_eq!(words(&report, "unreplicated"), "2");
+        let down = "n4 since 2026-11-23T01:00:00Z; has not seen 4 writes from this node";
+        assert_eq!(words(&report, "down"), down);
+        let no = "no: n2 differs, n\\u{1b}3 has not reported yet; down: n4";
+        assert_eq!(words(&report, "converged"), no);
+        report["converged"] = json!(true);
+        assert!(words(&report, "converged").starts_with("yes, all alive members"));
+        report["members"] = json!([report["members"][0], report["members"][3]]);
+        assert_eq!(words(&report, "converged"), "unknown, no other member is alive; down: n4");
+        report["members"][1]["state"] = json!("stopped");
+        report["members"][1]["unseen"] = json!(0);
+        assert_eq!(words(&report, "members"), "2: 1 alive, 1 stopped");
+        assert_eq!(words(&report, "stopped"), "n4 since 2026-11-23T01:00:00Z");
+    }
+
+    #[test]
+    fn status_succeeds_when_the_cluster_has_not_converged() {
+        let body = report().to_string();
+        let node = Canned::new(move |_| answer("200 OK", "", &body));
+        let (text, ended) = run(Format::Text, async |out| status(&node.client(), out).await);
+        assert!(ended.is_ok());
+        assert!(
+            text.contains("\nconverged        no: n2 differs") && !text.contains('\u{1b}'),
+            "{text}"
+        );
+        let (json, ended) = run(Format::Json, async |out| status(&node.client(), out).await);
+        assert!(ended.is_ok());
+        assert_eq!(json, format!("{}\n", report()));
+        assert_eq!(node.requests()[0].line, "GET /cluster");
+    }
+
+    #[test]
+    fn members_are_a_table() {
+        let body = report().to_string();
+        let node = Canned::new(move |_| answer("200 OK", "", &body));
+        let (text, ended) = run(Format::Text, async |out| members(&node.client(), out).await);
+        assert!(ended.is_ok());
+        let lines: Vec<Vec<_>> = text.lines().map(|l| l.split_whitespace().collect()).collect();
+        assert_eq!(lines[0], ["NAME", "STATE", "LINK", "DATA", "LAST", "SYNC", "UNSEEN", "SKEW"]);
+        assert_eq!(lines[1], ["n1", "alive", "-", "(this", "node)", "-", "-", "-"]);
+        assert_eq!(
+            lines[2],
+            ["n2", "alive", "direct", "differs", "2026-11-23T03:12:45Z", "1500", "-12", "ms"]
+        );
+        assert_eq!((lines.len(), lines[4][2], lines[4][3]), (5, "-", "unknown"));
+        assert!(text.lines().all(|line| line.len() <= 80) && !text.contains('\u{1b}'), "{text}");
+        let (text, ended) = run(Format::Text, async |out| {
+            out.set_screen(Some(40), true);
+            members(&node.client(), out).await
+        });
+        assert!(ended.is_ok());
+        let lines: Vec<_> = text.lines().collect();
+        assert!(lines[1].contains("(this node)") && lines[4].contains("unknown"), "{text}");
+        let n2: Vec<_> = lines[2].split_whitespace().collect();
+        let row = ["n2", &id(2), "alive", "direct", "h2:1", "h2:2", "h2:3", "differs:"];
+        assert_eq!(n2[..8], row);
+        assert_eq!(n2[8..], ["cdcdcdcdcdcd", "2026-11-23T03:12:45.000000Z", "1500", "-12", "ms"]);
+        let (json, ended) = run(Format::Json, async |out| members(&node.client(), out).await);
+        assert!(ended.is_ok());
+        assert_eq!(json, format!("{}\n", report()["members"]));
+    }
+
+    #[test]
+    fn sync_shows_each_session_and_fails_when_one_did() {
+        let body = json!({"peers": [
+            {"id": id(2), "rounds": 3, "bytes_sent": 2048, "bytes_received": 10, "records_sent": 4,
+             "records_received": 5, "duration_ms": 1200},
+            {"id": "01a20695-77a2-7363-9f57-468ec2e1b55d", "error": "unreachable", "rounds": 0,
+             "bytes_sent": 0, "bytes_received": 0, "records_sent": 0, "records_received": 0,
+             "duration_ms": 0},
+        ]})
+        .to_string();
+        let node = Canned::new(move |request| match request.line.as_str() {
+            "GET /cluster" => answer("200 OK", "", &report().to_string()),
+            _ => answer("200 OK", "", &body),
+        });
+        let (text, ended) = run(Format::Text, async |out| sync(&node.client(), true, out).await);
+        let error = ended.expect_err("one failed");
+        assert_eq!(error.to_string(), "1 of 2 sessions failed; see the RESULT column");
+        assert_eq!(error.exit_code(), 1);
+        let rows: Vec<Vec<_>> = text.lines().map(|l| l.split_whitespace().collect()).collect();
+        let numbers = ["4", "(2.0", "KiB)", "5", "(10", "B)", "1.20", "s"];
+        assert_eq!((rows[1][0], &rows[1][1..9], rows[1][9]), ("n2", &numbers[..], "done"));
+        assert_eq!((rows[2][0], rows[2].last()), ("..c2e1b55d", Some(&"unreachable")));
+        assert_eq!(node.requests()[0].line, "POST /cluster/sync");
+        assert_eq!(node.requests()[0].body, r#"{"let_go":true}"#);
+    }
+
+    #[test]
+    fn status_reports_stale_fingerprints_and_sync_errors() {
+        let mut report = report();
+        let at = |time: &str| json!(format!("2026-11-23T03:{time}.000000Z"));
+        report["converged"] = Value::Null;
+        report["members"][0]["fingerprint_at"] = at("13:30");
+        report["members"][1]["fingerprint"] = report["fingerprint"].clone();
+        report["members"][1]["fingerprint_at"] = at("12:45");
+        report["members"][1]["connected"] = json!(false);
+        report["members"][1]["error"] = json!("unreachable: no answer within 5 s");
+        let unknown = "unknown, n2 reported 45.00 s ago, n\\u{1b}3 has not reported yet; down: n4";
+        assert_eq!(words(&report, "converged"), unknown);
+        assert_eq!(words(&report, "no sync with"), "n2: unreachable: no answer within 5 s");
+        let cluster = cluster(&report);
+        let row = member_row(&cluster, &cluster.members[1], true);
+        assert_eq!([&row[2], &row[3], &row[7]], ["alive, no sync", "-", "equal, 45.00 s ago"]);
+        let row = member_row(&cluster, &cluster.members[1], false);
+        assert_eq!([&row[2], &row[3], &row[7]], ["alive, no sync", "-", "equal, 45.00 s ago"]);
+        let lines = status_lines(&cluster);
+        let absent = ["syncing", "seeds", "certificate"];
+        assert!(lines.iter().all(|(name, _)| !absent.contains(name)), "{lines:?}");
+    }
+
+    #[test]
+    fn a_site_is_compared_only_with_its_hub() {
+        let mut report = report();
+        let print = report["fingerprint"].clone();
+        let at = |time: &str| format!("2026-11-23T03:{time}.000000Z");
+        report["members"] = json!([
+            member(1, &json!({"fingerprint": print, "fingerprint_at": at("13:30")})),
+            member(
+                2,
+                &json!({"fingerprint": print, "fingerprint_at": at("13:01"), "connected": true})
+            ),
+            member(3, &json!({"via": "n2"})),
+            member(4, &json!({"via": "n2", "fingerprint": "cd".repeat(32), "unseen": 7})),
+        ]);
+        report["converged"] = json!(true);
+        let yes = "yes, with all directly connected members (1 of 3)";
+        assert_eq!(words(&report, "converged"), yes);
+        let cluster = cluster(&report);
+        let cells = |member| {
+            let row = member_row(&cluster, member, false);
+            format!("{}; {}; {}", row[3], row[7], row[9])
+        };
+        let rows: Vec<_> = cluster.peers().map(cells).collect();
+        assert_eq!(rows, ["direct; equal; -", "via n2; -; -", "via n2; -; -"]);
+        report["converged"] = json!(false);
+        report["members"][1]["fingerprint"] = json!("ef".repeat(32));
+        assert_eq!(words(&report, "converged"), "no: n2 differs");
+    }
+
+    #[test]
+    fn status_shows_a_node_that_waits_is_alone_or_has_an_old_certificate() {
+        let mut report = report();
+        report["members"] = json!([report["members"][0], report["members"][3]]);
+        report["members"][0]["fingerprint_at"] = json!("2026-11-23T03:13:30.000000Z");
+        report["node"]["syncing"] = json!(true);
+        report["node"]["waits_for"] = json!("n2 at h2:3 does not answer");
+        report["node"]["seeds"] = json!([{"seed": "a:1", "error": "no answer"}, {"seed": "b:2"}]);
+        let certificate = |day: &str| json!([{"door": "peer", "expires_at": day}]);
+        report["node"]["certificates"] = certificate("2026-12-01T00:00:00.000000Z");
+        assert_eq!(words(&report, "syncing"), "yes, waiting: n2 at h2:3 does not answer");
+        assert_eq!(words(&report, "seeds"), "alone; 1 of 2 seeds responding");
+        assert_eq!(words(&report, "certificate"), "peer: expires at 2026-12-01T00:00:00.000000Z");
+        report["node"]["seeds"][1]["error"] = json!("no answer");
+        let none = "alone; no seed is responding: a:1 (no answer), b:2 (no answer)";
+        assert_eq!(words(&report, "seeds"), none);
+        report["node"]["certificates"] = certificate("2026-11-01T00:00:00.000000Z");
+        assert!(words(&report, "certificate").starts_with("peer: expired at 2026-11-01"));
+        report["node"]["certificates"] = certificate("2027-11-01T00:00:00.000000Z");
+        assert!(status_lines(&cluster(&report)).iter().all(|(name, _)| *name != "certificate"));
+    }
+}

@@ -1,0 +1,5 @@
+//! Commands that set up, inspect, manage and back up a cluster.
+
+pub mod backup;
+pub mod init;
+pub mod manage;

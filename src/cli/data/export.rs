@@ -1,0 +1,92 @@
+//! The options of the `export` command, and exports from a backup or a stopped node's directory.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use serde::Serialize;
+
+use super::listing::Under;
+use crate::api::{EndLine, Envelope};
+use crate::cli::error::{CliError, Result};
+use crate::cli::note;
+use crate::cli::offline::verify;
+use crate::cli::output::{Counter, Output, printable};
+use crate::cli::words::count;
+use crate::http::ContentForm;
+use crate::model::{Prefix, Timestamp};
+use crate::store::backup::Backup;
+use crate::store::{StorageError, visit_values};
+
+/// Problems beyond this number are counted but not listed.
+const PROBLEM_LINES_MAX: usize = 20;
+
+const AFTER_HELP: &str = "\
+Examples:
+  kvs export app > app.ndjson
+      Save the values under app/ from a running node.
+  kvs export --from /var/backups/kvs/monday app | kvs import - --if-absent
+      Undo a delete by copying the missing values from a backup. Nothing has to be stopped.
+
+With --from, the directory is never modified and may be read-only. If some values are damaged, the
+command exports the others, lists the problems, omits the end marker and exits with status 1.";
+
+#[derive(Debug, Args)]
+#[command(after_help = AFTER_HELP)]
+pub struct Export {
+    #[command(flatten)]
+    pub under: Under,
+    /// Read from this backup, or from a stopped node's data directory, instead of a running node
+    #[arg(long, value_name = "DIR")]
+    pub from: Option<PathBuf>,
+}
+
+/// Prints the same lines as an export from a node that had this data at `now`.
+pub fn export_dir(dir: &Path, prefix: &Prefix, now: Timestamp, out: &mut Output<'_>) -> Result {
+    let engine = verify::open(dir, "export").map_err(|error| match error {
+        CliError::Failed { .. } => error.context(|_| {
+            let dir = dir.display();
+            format!("{dir} is too damaged to open; run `kvs repair` on a copy, and export that")
+        }),
+        error => error,
+    })?;
+    let counter = Counter::unless_printing("exported");
+    let mut items = 0;
+    let mut printed = Ok(());
+    let read = visit_values(&engine, prefix, now, &mut |key, entry| {
+        printed = print(&Envelope::of_line(&key, &entry, ContentForm::Exact), out);
+        items += 1;
+        counter.set(items);
+        printed.as_ref().map_err(|error| StorageError::Engine(error.to_string())).copied()
+    });
+    counter.end();
+    printed?;
+    let mut problems = match read {
+        Ok(damage) => damage.parts().map(|part| format!("cannot read {part}")).collect(),
+        Err(error) => vec![error.to_string()],
+    };
+    for file in Backup::of(dir).map(|backup| backup.damaged_logs(dir)).unwrap_or_default() {
+        problems
+            .push(format!("{} is damaged, so values may be missing or outdated", file.display()));
+    }
+    if problems.is_empty() {
+        return print(&EndLine { end: true, items }, out);
+    }
+    for problem in problems.iter().take(PROBLEM_LINES_MAX) {
+        note(&printable(problem));
+    }
+    out.flush()?;
+    let message = format!(
+        "{} is damaged, so the export is incomplete ({}, {}); get the missing values from another \
+         backup or node, or run `kvs repair` on a copy and export that",
+        dir.display(),
+        count(items, "record"),
+        count(problems.len() as u64, "problem"),
+    );
+    Err(CliError::Failed { code: "damaged", message })
+}
+
+fn print(line: &impl Serialize, out: &mut Output<'_>) -> Result {
+    let mut bytes = serde_json::to_vec(line).map_err(|error| CliError::Output(error.into()))?;
+    bytes.push(b'\n');
+    out.raw(&bytes)
+}

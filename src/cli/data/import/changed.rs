@@ -1,0 +1,87 @@
+//! Compares a record with the node's current value, for `import --changed`.
+
+use std::time::Duration;
+
+use reqwest::header::{ETAG, HeaderName, IF_MATCH};
+use reqwest::{Method, Response};
+
+use crate::cli::client::{Client, RESPONSE_TIMEOUT, content_type, header_text, key_path};
+use crate::cli::data::lines::{Lifetime, Line};
+use crate::cli::data::write::Ttl;
+use crate::cli::error::Result;
+use crate::cli::output::size;
+use crate::model::Timestamp;
+
+const KVS_EXPIRES_AT: HeaderName = HeaderName::from_static("kvs-expires-at");
+/// An import sends `expires_at` as a TTL, so the node never stores exactly the same time.
+const EXPIRY_TOLERANCE: Duration = Duration::from_secs(1);
+
+/// How a record differs from the node's value.
+pub enum Difference {
+    None,
+    /// Only the lifetime differs from that of the version with this `ETag`.
+    Lifetime(String),
+    /// The key is missing, or has other bytes or another content type.
+    Value,
+}
+
+/// Reads the record's key and compares the two.
+pub async fn compare(client: &Client, record: &Line) -> Result<Difference> {
+    let request = client.request(Method::GET, &key_path("kv", &record.key));
+    let response = match client.send(request).await {
+        Err(error) if error.code() == "key_not_found" => return Ok(Difference::Value),
+        // Writing anyway would push out the history that the user asked to keep.
+        Err(error) if error.status() == Some(403) => {
+            return Err(error.context(|cause| format!("--changed has to read the key: {cause}")));
+        }
+        response => response?,
+    };
+    let etag = header_text(&response, ETAG).unwrap_or_default();
+    let expires_at =
+        header_text(&response, KVS_EXPIRES_AT).and_then(|text| Timestamp::from_rfc3339(&text));
+    if !has_value(client, response, record).await? {
+        return Ok(Difference::Value);
+    }
+    let has_lifetime = match record.life {
+        Lifetime::Endless => expires_at.is_none(),
+        Lifetime::Until(wanted) => {
+            expires_at.is_some_and(|at| at.distance(wanted) <= EXPIRY_TOLERANCE)
+        }
+        Lifetime::Ttl(Ttl::Keep) => true,
+        // A TTL counts from each import, or a value that never changes would expire.
+        Lifetime::Ttl(Ttl::For(_)) => false,
+    };
+    Ok(if has_lifetime { Difference::None } else { Difference::Lifetime(etag) })
+}
+
+/// Compares a response with the record chunk by chunk, and stops at the first difference.
+async fn has_value(client: &Client, mut response: Response, record: &Line) -> Result<bool> {
+    if content_type(&response).as_ref() != Some(&record.content_type) {
+        return Ok(false);
+    }
+    let mut rest = &record.value[..];
+    loop {
+        let so_far = || size((record.value.len() - rest.len()) as u64);
+        let Some(chunk) = client.chunk(&mut response, so_far).await? else {
+            return Ok(rest.is_empty());
+        };
+        match rest.strip_prefix(&*chunk) {
+            Some(after) => rest = after,
+            None => return Ok(false),
+        }
+    }
+}
+
+/// Gives the version `etag` a new lifetime, which adds no revision to its history. Returns `false`
+/// if the record has to be written instead.
+pub async fn touch(client: &Client, record: &Line, etag: &str, ttl: Option<Ttl>) -> Result<bool> {
+    let query = ttl.map_or_else(|| "?ttl=none".to_owned(), Ttl::query);
+    let path = key_path("touch", &record.key) + &query;
+    let request = client.request(Method::POST, &path).header(IF_MATCH, etag);
+    match client.fetch(request, RESPONSE_TIMEOUT).await {
+        Ok(_) => Ok(true),
+        // The value has changed since it was read, or the node has conditional writes turned off.
+        Err(error) if matches!(error.status(), Some(404 | 412 | 501)) => Ok(false),
+        Err(error) => Err(error),
+    }
+}

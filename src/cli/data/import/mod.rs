@@ -1,0 +1,317 @@
+//! The `import` command, which loads a directory tree or an export using ordinary writes.
+//!
+//! Writes run concurrently, except that writes to the same key stay in order so that the last line
+//! wins. The import stops at the first error without rolling back, and is safe to run again.
+
+mod changed;
+mod source;
+mod tree;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use clap::Args;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use reqwest::Method;
+use reqwest::header::{CONTENT_TYPE, IF_NONE_MATCH};
+use tokio::sync::mpsc;
+
+use self::changed::Difference;
+use self::source::{Found, Place};
+use super::lines::{Lifetime, Line};
+use super::write::Ttl;
+use crate::api::Written;
+use crate::cli::client::retry::with_retries;
+use crate::cli::client::{Client, RESPONSE_TIMEOUT, key_path};
+use crate::cli::error::{CliError, Result};
+use crate::cli::note;
+use crate::cli::output::{Counter, Output, size};
+use crate::cli::words::count;
+use crate::clock::Clock;
+use crate::model::duration::{DURATION_MAX, DURATION_MIN};
+use crate::model::{Key, Prefix, Timestamp};
+
+/// Maximum number of writes in flight.
+const WRITES_MAX: usize = 64;
+/// Maximum total size of the values in flight. A single larger value is sent on its own.
+const WRITE_BYTES_MAX: usize = 32 << 20;
+/// Skipped entries beyond this number are counted but not listed.
+const SKIPPED_LINES_MAX: usize = 20;
+
+const AFTER_HELP: &str = r#"Examples:
+  kvs import site/ --prefix www          import the files in site/ as keys under www/
+  kvs import all.ndjson                  import the output of `kvs export`
+  kvs import site/ --changed             write only the files that have changed
+  echo '{"key": "a", "data": 1}' | kvs import -
+
+When importing a directory, each regular file becomes a key, with a content type based on its
+extension. Symlinks to files inside the directory are followed. Other symlinks and names starting
+with `..` are skipped, as is anything that is not world-readable unless you pass --private.
+
+In a file, each line needs `key` and one of `data`, `text` and `data_base64`. It can also have
+`content_type` and either `expires_at` or `ttl`. Version fields (`uuid`, `timestamp`, `origin`)
+are ignored, because every write gets a new version. Unknown fields are an error.
+`expires_at` is converted to a TTL using this machine's clock, and expired records are skipped.
+
+With --changed, each key is read first, so the token needs the `read` scope too. A key is written
+only if its bytes or content type differ. If only the lifetime differs, as it always does with a
+`ttl`, the key is touched and keeps its history. Keys that are not in the input are never deleted.
+
+Skipped entries are listed on standard error. The import stops at the first error and keeps the
+records stored so far. To resume, run it again with the --from value in the error message."#;
+
+#[derive(Clone, Debug, Args)]
+#[command(after_help = AFTER_HELP)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a command-line flag")]
+pub struct Import {
+    /// A directory, a file written by `kvs export`, or `-` to read an export from standard input
+    #[arg(value_name = "DIR|FILE|-")]
+    from: PathBuf,
+    /// Prefix to add to every key
+    #[arg(
+        long,
+        value_name = "PREFIX",
+        default_value = "",
+        hide_default_value = true,
+        value_parser = Prefix::parse
+    )]
+    prefix: Prefix,
+    /// Include files and directories that are not world-readable
+    #[arg(long)]
+    private: bool,
+    /// Do not overwrite existing keys
+    #[arg(long)]
+    if_absent: bool,
+    /// Write only what differs from the current value, so that unchanged keys keep their history
+    #[arg(long, conflicts_with = "if_absent")]
+    changed: bool,
+    /// Validate the input and show what would be imported, without writing anything
+    #[arg(long, conflicts_with = "if_absent")]
+    dry_run: bool,
+    /// Start at this line, to resume an import that stopped
+    #[arg(long = "from", value_name = "LINE", default_value_t = 1, hide_default_value = true,
+          value_parser = clap::value_parser!(u64).range(1..))]
+    first_line: u64,
+}
+
+pub async fn import(client: &Client, args: &Import, clock: &Clock, out: &mut Output<'_>) -> Result {
+    let found = source::start(args)?;
+    let tally = if args.dry_run {
+        dry_run(client, clock, args, found, out).await?
+    } else {
+        store_all(client, clock, args, found).await
+    };
+    let Tally { stored, kept, skipped, reasons, failure } = tally;
+    for reason in &reasons {
+        note(&format!("skipped {reason}"));
+    }
+    if skipped > reasons.len() {
+        note(&format!("skipped {} more", skipped - reasons.len()));
+    }
+    match failure {
+        Some((place, cause)) if args.dry_run => {
+            return Err(Place { line: None, ..place }.stopped(0, cause));
+        }
+        Some((place, cause)) => return Err(place.stopped(stored, cause)),
+        None => {}
+    }
+    let (field, verb) =
+        if args.dry_run { ("would_import", "would import") } else { ("imported", "imported") };
+    let mut fields = format!(r#""{field}":{stored},"skipped":{skipped}"#);
+    let mut text = format!("{verb} {}, {skipped} skipped", count(stored, "record"));
+    if args.if_absent {
+        fields = format!(r#"{fields},"kept":{kept}"#);
+        text = format!("{text}, {kept} already existed");
+    }
+    if args.changed {
+        fields = format!(r#"{fields},"unchanged":{kept}"#);
+        text = format!("{text}, {kept} unchanged");
+    }
+    out.json_or_text(format!("{{{fields}}}"), &text)
+}
+
+enum Outcome {
+    Stored,
+    /// The key was left alone because of `--if-absent` or `--changed`.
+    Kept,
+    Expired(Timestamp),
+}
+
+/// Running totals for an import.
+#[derive(Default)]
+struct Tally {
+    stored: u64,
+    kept: u64,
+    skipped: usize,
+    /// Explanations for the first few skipped entries.
+    reasons: Vec<String>,
+    failure: Option<(Place, CliError)>,
+}
+
+impl Tally {
+    fn add(&mut self, place: Place, outcome: Result<Outcome>) {
+        match outcome {
+            Ok(Outcome::Stored) => self.stored += 1,
+            Ok(Outcome::Kept) => self.kept += 1,
+            Ok(Outcome::Expired(at)) => {
+                self.skip(format!("{}: expired at {}", place.name, at.rfc3339()));
+            }
+            // writes finish out of order, and the import must resume at the earliest failure
+            Err(cause) => {
+                if self.failure.as_ref().is_none_or(|(first, _)| place.line < first.line) {
+                    self.failure = Some((place, cause));
+                }
+            }
+        }
+    }
+
+    /// Whether the node has responded to any request.
+    fn has_reached_node(&self) -> bool {
+        self.stored + self.kept > 0
+    }
+
+    fn skip(&mut self, reason: String) {
+        self.skipped += 1;
+        if self.reasons.len() < SKIPPED_LINES_MAX {
+            self.reasons.push(reason);
+        }
+    }
+
+    /// Returns the record to store, or counts the entry as skipped or failed.
+    fn accept(&mut self, found: Found) -> Option<(Place, Line)> {
+        match found {
+            Found::Record(place, record) => return Some((place, record)),
+            Found::Skipped(reason) => self.skip(reason),
+            Found::Failed(place, cause) => self.add(place, Err(cause)),
+        }
+        None
+    }
+}
+
+async fn dry_run(
+    client: &Client,
+    clock: &Clock,
+    args: &Import,
+    mut found: mpsc::Receiver<Found>,
+    out: &mut Output<'_>,
+) -> Result<Tally> {
+    let mut tally = Tally::default();
+    while tally.failure.is_none()
+        && let Some(entry) = found.recv().await
+    {
+        let Some((place, record)) = tally.accept(entry) else { continue };
+        if let Err(at) = remaining_ttl(record.life, clock) {
+            tally.add(place, Ok(Outcome::Expired(at)));
+            continue;
+        }
+        if args.changed {
+            let compare = async || changed::compare(client, &record).await;
+            match with_retries(tally.has_reached_node(), compare).await {
+                Ok(Difference::Lifetime(_) | Difference::Value) => {}
+                result => {
+                    tally.add(place, result.map(|_| Outcome::Kept));
+                    continue;
+                }
+            }
+        }
+        tally.stored += 1;
+        let size = size(record.value.len() as u64);
+        out.text_only(&format!("{}  {size}  {}", record.key, record.content_type))?;
+    }
+    Ok(tally)
+}
+
+/// Stores records until the input ends or something fails, then waits for the writes in flight.
+async fn store_all(
+    client: &Client,
+    clock: &Clock,
+    args: &Import,
+    mut found: mpsc::Receiver<Found>,
+) -> Tally {
+    let mut tally = Tally::default();
+    let counter = Counter::new("processed");
+    let mut writes = FuturesUnordered::new();
+    // the key and value size of each write in flight
+    let mut in_flight = BTreeMap::new();
+    let mut next: Option<(Place, Line)> = None;
+    loop {
+        let running = tally.failure.is_none();
+        if running
+            && let Some((place, record)) = next.take_if(|(_, record)| has_room(&in_flight, record))
+        {
+            let key = record.key.clone();
+            let reached = tally.has_reached_node();
+            in_flight.insert(key.clone(), record.value.len());
+            writes.push(async move {
+                // Retrying is safe because it stores the same value.
+                let attempt = async || store(client, clock, args, &record).await;
+                (key, place, with_retries(reached, attempt).await)
+            });
+        }
+        tokio::select! {
+            biased;
+            Some((key, place, outcome)) = writes.next() => {
+                in_flight.remove(&key);
+                tally.add(place, outcome);
+                counter.set(tally.stored + tally.kept);
+            }
+            Some(entry) = found.recv(), if running && next.is_none() => next = tally.accept(entry),
+            else => return tally,
+        }
+    }
+}
+
+fn has_room(in_flight: &BTreeMap<Key, usize>, record: &Line) -> bool {
+    in_flight.is_empty()
+        || (in_flight.len() < WRITES_MAX
+            && in_flight.values().sum::<usize>() + record.value.len() <= WRITE_BYTES_MAX
+            && !in_flight.contains_key(&record.key))
+}
+
+/// Writes one record, unless it has expired or the options say to keep the current value.
+async fn store(client: &Client, clock: &Clock, args: &Import, record: &Line) -> Result<Outcome> {
+    let difference =
+        if args.changed { changed::compare(client, record).await? } else { Difference::Value };
+    // The time that the comparison took must not be added to the lifetime.
+    let ttl = match remaining_ttl(record.life, clock) {
+        Ok(ttl) => ttl,
+        Err(at) => return Ok(Outcome::Expired(at)),
+    };
+    match difference {
+        Difference::None => return Ok(Outcome::Kept),
+        Difference::Lifetime(etag) if changed::touch(client, record, &etag, ttl).await? => {
+            return Ok(Outcome::Stored);
+        }
+        Difference::Lifetime(_) | Difference::Value => {}
+    }
+    let path = key_path("kv", &record.key) + &ttl.map(Ttl::query).unwrap_or_default();
+    let mut request =
+        client.request(Method::PUT, &path).header(CONTENT_TYPE, record.content_type.as_str());
+    if args.if_absent {
+        request = request.header(IF_NONE_MATCH, "*");
+    }
+    let body = match client.fetch(request.body(record.value.clone()), RESPONSE_TIMEOUT).await {
+        Err(error) if args.if_absent && error.status() == Some(412) => return Ok(Outcome::Kept),
+        body => body?,
+    };
+    if client.parse::<Written<'_>>(&body)?.key != record.key {
+        return Err(client.bad_response("it acknowledges a different key"));
+    }
+    Ok(Outcome::Stored)
+}
+
+/// Returns a record's remaining TTL, if it has one, or the time at which it expired.
+fn remaining_ttl(life: Lifetime, clock: &Clock) -> Result<Option<Ttl>, Timestamp> {
+    match life {
+        Lifetime::Endless => Ok(None),
+        Lifetime::Ttl(ttl) => Ok(Some(ttl)),
+        // Nodes only accept a TTL between these two limits.
+        Lifetime::Until(at) => match at.since(clock.now()) {
+            left if left < DURATION_MIN => Err(at),
+            left => Ok(Some(Ttl::For(left.min(DURATION_MAX)))),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,134 @@
+//! Reads the input of an import on a separate thread, so that slow input does not stall requests.
+//!
+//! The thread is never joined, because standard input may stay open forever.
+
+use std::fs::File;
+use std::io::{self, BufReader, Read};
+use std::path::Path;
+
+use tokio::sync::mpsc;
+
+use super::Import;
+use super::tree::walk;
+use crate::cli::data::lines::{Line, end_of_export, numbered_lines};
+use crate::cli::error::{CliError, Result};
+use crate::cli::words::count;
+use crate::model::{Key, Prefix};
+
+/// Maximum number of records to read ahead.
+const READ_AHEAD_MAX: usize = 4;
+
+/// A location in the input.
+pub struct Place {
+    /// For messages, e.g. "line 7".
+    pub name: String,
+    /// `None` when importing a directory.
+    pub line: Option<u64>,
+}
+
+impl Place {
+    fn line(line: u64) -> Self {
+        Self { name: format!("line {line}"), line: Some(line) }
+    }
+
+    /// Builds the error for an import that stopped here after storing `stored` records.
+    pub fn stopped(&self, stored: u64, cause: CliError) -> CliError {
+        let name = &self.name;
+        let stored = count(stored, "record");
+        let resume =
+            self.line.map(|line| format!("; to resume, add --from {line}")).unwrap_or_default();
+        cause.context(|cause| format!("import stopped at {name}, {stored} stored: {cause}{resume}"))
+    }
+}
+
+/// A message from the reader thread.
+pub enum Found {
+    Record(Place, Line),
+    Skipped(String),
+    Failed(Place, CliError),
+}
+
+/// Opens a file, or standard input for `-`. Returns `None` for a directory.
+fn open(path: &Path) -> Result<Option<Box<dyn Read + Send>>> {
+    if path.as_os_str() == "-" {
+        Ok(Some(Box::new(io::stdin())))
+    } else if path.is_dir() {
+        Ok(None)
+    } else {
+        Ok(Some(Box::new(File::open(path).map_err(CliError::file("read", path))?)))
+    }
+}
+
+/// Starts the reader thread.
+pub fn start(args: &Import) -> Result<mpsc::Receiver<Found>> {
+    let (to, found) = mpsc::channel(READ_AHEAD_MAX);
+    let Import { from, prefix, private, first_line, .. } = args.clone();
+    match open(&from)? {
+        Some(input) => std::thread::spawn(move || read_lines(input, &prefix, first_line, &to)),
+        None if first_line > 1 => {
+            return Err(CliError::usage("--from cannot be used when importing a directory"));
+        }
+        None => std::thread::spawn(move || read_tree(&from, private, &prefix, &to)),
+    };
+    Ok(found)
+}
+
+fn read_tree(root: &Path, private: bool, prefix: &Prefix, to: &mpsc::Sender<Found>) {
+    walk(root, private, |entry| {
+        let found = match entry.and_then(|record| with_prefix(prefix, record)) {
+            Ok(record) => {
+                Found::Record(Place { name: format!("key {}", record.key), line: None }, record)
+            }
+            Err(reason) => Found::Skipped(reason),
+        };
+        to.blocking_send(found).is_ok()
+    });
+}
+
+fn read_lines(input: impl Read, prefix: &Prefix, first: u64, to: &mpsc::Sender<Found>) {
+    let read = for_each_record(input, first, |line, text| {
+        let record = with_prefix(prefix, Line::parse(text)?)?;
+        let place = Place { name: format!("line {line} (key {})", record.key), line: Some(line) };
+        to.blocking_send(Found::Record(place, record)).map_err(|closed| closed.to_string())
+    });
+    if let Err((line, problem)) = read {
+        // this only fails if the import has already stopped
+        let _ = to.blocking_send(Found::Failed(Place::line(line), CliError::Usage(problem)));
+    }
+}
+
+/// Calls `each` with the number and text of every record line, starting at line `first`, and checks
+/// the counts in end markers. On error, returns the line number and the problem.
+fn for_each_record(
+    input: impl Read,
+    first: u64,
+    mut each: impl FnMut(u64, &[u8]) -> Result<(), String>,
+) -> Result<(), (u64, String)> {
+    let mut records = 0;
+    for (line, text) in numbered_lines(BufReader::new(input)) {
+        let text = text.map_err(|error| (line, error.to_string()))?;
+        match end_of_export(&text) {
+            // several exports may be concatenated
+            Some(items) if items == records => records = 0,
+            Some(items) => {
+                let problem = format!("the export should have {items} records but has {records}");
+                return Err((line, problem + "; export the data again"));
+            }
+            None => {
+                records += 1;
+                if line >= first {
+                    each(line, &text).map_err(|problem| (line, problem))?;
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+fn with_prefix(prefix: &Prefix, mut record: Line) -> Result<Line, String> {
+    if !prefix.as_str().is_empty() {
+        let key = &record.key;
+        record.key = Key::parse(&format!("{prefix}/{key}")).map_err(|e| format!("{key}: {e}"))?;
+    }
+    Ok(record)
+}

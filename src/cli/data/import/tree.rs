@@ -1,0 +1,234 @@
+//! Reads a directory tree as records, using each file's relative path as its key.
+//!
+//! Symlinks are only followed to regular files inside the tree, and names starting with `..` are
+//! skipped. Together, these rules handle Kubernetes `ConfigMap` volumes. Anything that is not
+//! world-readable is skipped by default, so that private data is not published by accident.
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use walkdir::{DirEntry, WalkDir};
+
+use crate::cli::data::lines::{Lifetime, Line};
+use crate::cli::data::write::{VALUE_BYTES_MAX, type_of};
+use crate::cli::error::Result;
+use crate::model::{ContentType, Key};
+
+const OTHERS_MAY_READ: u32 = 0o004;
+const OTHERS_MAY_ENTER: u32 = 0o001;
+const USE_PRIVATE: &str = "use --private to include it";
+
+/// Visits the entries under `root` in name order, passing `each` either a record or the reason the
+/// entry was skipped. Stops when `each` returns false.
+pub fn walk(root: &Path, private: bool, mut each: impl FnMut(Result<Line, String>) -> bool) {
+    let mut entries = WalkDir::new(root).follow_links(false).sort_by_file_name().into_iter();
+    while let Some(entry) = entries.next() {
+        let item = match entry {
+            Ok(entry) if entry.depth() > 0 && has_two_leading_dots(&entry) => {
+                if entry.file_type().is_dir() {
+                    entries.skip_current_dir();
+                }
+                Err(format!("{}: name begins with `..`", entry.path().display()))
+            }
+            Ok(entry) if entry.file_type().is_dir() => {
+                if private || entry.depth() == 0 || is_open(entry.path()) {
+                    continue;
+                }
+                entries.skip_current_dir();
+                let path = entry.path().display();
+                Err(format!("{path}: private directory ({USE_PRIVATE})"))
+            }
+            Ok(entry) => read(root, &entry, private)
+                .map_err(|reason| format!("{}: {reason}", entry.path().display())),
+            Err(error) => Err(match error.path() {
+                Some(path) => format!("{}: {}", path.display(), reason(&error)),
+                None => error.to_string(),
+            }),
+        };
+        if !each(item) {
+            return;
+        }
+    }
+}
+
+fn reason(error: &walkdir::Error) -> String {
+    error.io_error().map_or_else(|| error.to_string(), ToString::to_string)
+}
+
+/// True for `..data` and `..2026_11_27_12_00_00.123`.
+fn has_two_leading_dots(entry: &DirEntry) -> bool {
+    entry.file_name().as_encoded_bytes().starts_with(b"..")
+}
+
+/// Returns true if all users can enter the directory.
+fn is_open(dir: &Path) -> bool {
+    let found = fs::symlink_metadata(dir);
+    found.is_ok_and(|found| found.permissions().mode() & OTHERS_MAY_ENTER != 0)
+}
+
+fn read(root: &Path, entry: &DirEntry, private: bool) -> Result<Line, String> {
+    let key = key(root, entry.path())?;
+    let path = if entry.file_type().is_symlink() {
+        followed(root, entry.path(), private)?
+    } else {
+        entry.path().to_owned()
+    };
+    // opening a device or a pipe could block
+    if !fs::metadata(&path).map_err(|e| e.to_string())?.is_file() {
+        return Err("not a regular file".to_owned());
+    }
+    let file = File::open(&path).map_err(|e| e.to_string())?;
+    // check the open file again, in case the path was replaced in between
+    let metadata = file.metadata().map_err(|e| e.to_string())?;
+    if !metadata.is_file() {
+        return Err("not a regular file".to_owned());
+    }
+    if !private && metadata.permissions().mode() & OTHERS_MAY_READ == 0 {
+        return Err(format!("not world-readable ({USE_PRIVATE})"));
+    }
+    let mut value = Vec::new();
+    file.take(VALUE_BYTES_MAX as u64 + 1).read_to_end(&mut value).map_err(|e| e.to_string())?;
+    if value.len() > VALUE_BYTES_MAX {
+        return Err("larger than 16 MiB".to_owned());
+    }
+    let content_type = type_of(entry.path()).unwrap_or_else(ContentType::octet_stream);
+    Ok(Line { key, content_type, value: value.into(), life: Lifetime::Endless })
+}
+
+/// Resolves a symlink, failing unless its target is a file inside the tree.
+fn followed(root: &Path, link: &Path, private: bool) -> Result<PathBuf, String> {
+    let root = fs::canonicalize(root).map_err(|e| e.to_string())?;
+    let target = fs::canonicalize(link).map_err(|e| format!("broken link: {e}"))?;
+    let Ok(below) = target.strip_prefix(&root) else {
+        return Err("link points outside the directory".to_owned());
+    };
+    if target.is_dir() {
+        return Err("link points to a directory".to_owned());
+    }
+    let inner = below.ancestors().skip(1).filter(|dir| !dir.as_os_str().is_empty());
+    if !private && !inner.map(|dir| root.join(dir)).all(|dir| is_open(&dir)) {
+        return Err(format!("link points into a private directory ({USE_PRIVATE})"));
+    }
+    Ok(target)
+}
+
+fn key(root: &Path, path: &Path) -> Result<Key, String> {
+    let below = path.strip_prefix(root).map_err(|e| e.to_string())?;
+    let mut segments = Vec::new();
+    for name in below {
+        segments.push(name.to_str().ok_or("name is not UTF-8")?);
+    }
+    Key::parse(&segments.join("/")).map_err(|e| e.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::OsStr;
+    use std::os::unix::ffi::OsStrExt;
+
+    use super::*;
+
+    fn write(path: &Path, mode: u32) {
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, path.file_name().unwrap().as_bytes()).unwrap();
+        fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+    }
+
+    fn names(root: &Path, private: bool) -> (Vec<String>, Vec<String>) {
+        let (mut taken, mut left) = (Vec::new(), Vec::new());
+        walk(root, private, |item| {
+            match item {
+                Ok(line) => taken.push(line.key.to_string()),
+                Err(reason) => left.push(reason),
+            }
+            true
+        });
+        (taken, left)
+    }
+
+    #[test]
+    fn regular_readable_files_become_keys_and_the_rest_is_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path();
+        write(&root.join("b/ü x.txt"), 0o644);
+        write(&root.join("a"), 0o604);
+        write(&root.join("secret"), 0o640);
+        write(&root.join("closed/f"), 0o644);
+        fs::set_permissions(root.join("closed"), fs::Permissions::from_mode(0o750)).unwrap();
+        write(&root.join(OsStr::from_bytes(b"z\xff")), 0o644);
+        let outside = tempfile::NamedTempFile::new().unwrap();
+        for (to, name) in [
+            (Path::new("a"), "link"),
+            (Path::new("."), "loop"),
+            (Path::new("round"), "round"),
+            (outside.path(), "out"),
+            (Path::new("closed/f"), "into"),
+        ] {
+            std::os::unix::fs::symlink(to, root.join(name)).unwrap();
+        }
+        let socket = root.join("socket");
+        let _listener = std::os::unix::net::UnixListener::bind(socket).unwrap();
+        let (taken, left) = names(root, false);
+        assert_eq!(taken, ["a", "b/ü x.txt", "link"]);
+        let reported = |word: &str| left.iter().filter(|line| line.contains(word)).count();
+        assert_eq!((left.len(), reported("not a regular")), (8, 1), "{left:?}");
+        assert_eq!((reported("broken link"), reported("points outside")), (1, 1), "{left:?}");
+        assert_eq!(reported("points to a directory"), 1, "{left:?}");
+        assert_eq!((reported("--private"), reported("not UTF-8")), (3, 1), "{left:?}");
+        let all = ["a", "b/ü x.txt", "closed/f", "into", "link", "secret"];
+        assert_eq!(names(root, true).0, all);
+    }
+
+    #[test]
+    fn a_kubernetes_volume_is_read_through_its_links() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path();
+        write(&root.join("..2026_11_27_12_00_00.1/app.yaml"), 0o644);
+        write(&root.join("..2026_11_27_12_00_00.1/sub.json"), 0o644);
+        let link = |to: &str, name: &str| std::os::unix::fs::symlink(to, root.join(name)).unwrap();
+        link("..2026_11_27_12_00_00.1", "..data");
+        link("..data/app.yaml", "app.yaml");
+        link("..data/sub.json", "sub.json");
+        let (taken, left) = names(root, false);
+        assert_eq!(taken, ["app.yaml", "sub.json"]);
+        assert_eq!(left.len(), 2, "{left:?}");
+        assert!(left.iter().all(|line| line.contains("begins with `..`")), "{left:?}");
+        walk(root, false, |item| {
+            if let Ok(line) = item {
+                assert_eq!(line.value, line.key.as_str().as_bytes());
+                assert_ne!(line.content_type, ContentType::octet_stream());
+            }
+            true
+        });
+    }
+
+    #[test]
+    fn files_too_large_or_too_deep_are_skipped() {
+        let dir = tempfile::tempdir().unwrap();
+        let large = File::create(dir.path().join("large")).unwrap();
+        large.set_len(VALUE_BYTES_MAX as u64 + 1).unwrap();
+        let exact = File::create(dir.path().join("exact")).unwrap();
+        exact.set_len(VALUE_BYTES_MAX as u64).unwrap();
+        let deep = dir.path().join(vec!["d".repeat(250); 5].join("/"));
+        write(&deep, 0o644);
+        let (taken, left) = names(dir.path(), true);
+        assert_eq!(taken, ["exact"]);
+        assert!(left[0].contains("1254 bytes") && left[1].contains("16 MiB"), "{left:?}");
+    }
+
+    #[test]
+    fn a_walk_stops_when_the_caller_says_so() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["a", "b", "c"] {
+            write(&dir.path().join(name), 0o644);
+        }
+        let mut seen = 0;
+        walk(dir.path(), false, |_| {
+            seen += 1;
+            seen < 2
+        });
+        assert_eq!(seen, 2);
+    }
+}

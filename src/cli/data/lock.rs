@@ -1,0 +1,330 @@
+//! The `lock` command, which runs a program while holding a lock.
+//!
+//! A lock is a key with a short TTL. The client acquires it with a swap that expects the key to be
+//! absent, and renews it with conditional touches. If renewal keeps failing, it stops the program.
+
+use std::ffi::OsString;
+use std::time::Duration;
+
+use clap::Args;
+use reqwest::Method;
+use rustix::process::Signal;
+use serde_json::json;
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use uuid::Uuid;
+
+use super::job::{Job, die_of_interrupt};
+use super::write::{Retry, WAIT_MAX, WaitOption, with_uuids};
+use crate::api::{Problem, Written};
+use crate::cli::client::retry::{PAUSE_MAX, RETRY_WAIT, retry_after};
+use crate::cli::client::{Client, key_path};
+use crate::cli::error::{CliError, Result};
+use crate::cli::note;
+use crate::cli::output::Format;
+use crate::cli::words::parse_duration;
+use crate::clock::Clock;
+use crate::model::{Key, duration};
+
+/// A shorter lease could not be renewed reliably.
+const TTL_MIN: Duration = Duration::from_secs(1);
+/// How long to wait for killed processes to disappear.
+const KILL_WAIT: Duration = Duration::from_secs(5);
+
+const AFTER_HELP: &str = "\
+Examples:
+  kvs lock jobs/nightly -- ./nightly.sh
+  kvs lock deploy --wait 10m --ttl 30s -- make deploy
+
+The lock only excludes clients of the same node, so they must all use the same --url. Clients of
+different nodes can hold it at the same time. If the nodes sync while both commands are running,
+one client reports the other when it next renews or releases the lock, and exits with status 1.
+
+The lock is held until the command and every process it started have exited, including daemons.
+Signals are forwarded to all of them, and Ctrl-Z is ignored. If kvs receives SIGKILL, so does the
+command's process group, but not processes that left it, e.g. under `setsid` or `timeout`.
+
+The lease is renewed while the command runs. If two thirds of it pass without a renewal, the
+processes receive SIGTERM, followed by SIGKILL before the lease expires.
+
+If kvs is paused for longer than the lease, the command may keep running without the lock. To
+guard against this, use $KVS_LOCK_TIMESTAMP as a fencing token. It increases with each new
+holder, so downstream systems can reject older values. $KVS_LOCK_KEY contains the key.
+
+Exits with the command's status, or with 1 if the lock was lost or could not be acquired in time.";
+
+#[derive(Debug, Args)]
+#[command(after_help = AFTER_HELP)]
+pub struct Lock {
+    /// Key to use as the lock, e.g. `jobs/nightly`
+    #[arg(value_parser = Key::parse)]
+    key: Key,
+    /// Lease duration: how long the lock stays held if this client dies (at least 1s)
+    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = parse_ttl)]
+    ttl: Duration,
+    /// Give up if the lock is still taken after this long. By default, wait forever
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    wait: Option<Duration>,
+    /// Command to run while holding the lock
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    command: Vec<OsString>,
+}
+
+fn parse_ttl(text: &str) -> Result<Duration, String> {
+    match parse_duration(text) {
+        Ok(ttl) if ttl >= TTL_MIN => Ok(ttl),
+        Ok(_) => Err("the lease must be at least 1s so it can be renewed in time".to_owned()),
+        Err(error) => Err(error),
+    }
+}
+
+/// A lock held by this client.
+///
+/// Renewal starts a third of the way into the lease. If it has not succeeded by two thirds, the
+/// remaining time is used to stop the command before another client can acquire the lock.
+struct Lease<'a> {
+    client: &'a Client,
+    args: &'a Lock,
+    clock: Clock,
+    /// The current version of the lock key.
+    uuid: Uuid,
+    /// The version that the next renewal creates.
+    next: Uuid,
+    /// A lower bound on when the lease started.
+    began: Instant,
+}
+
+pub async fn lock(client: &Client, args: &Lock, format: Format) -> Result {
+    let (mut lease, timestamp) = Lease::take(client, args).await?;
+    let (key, timestamp) = (args.key.as_str(), timestamp.to_string());
+    let env = [("KVS_LOCK_KEY", key), ("KVS_LOCK_TIMESTAMP", &timestamp)];
+    let mut job = match Job::new(&args.command, &env, format) {
+        Ok(job) => job,
+        Err(error) => {
+            let _ = lease.release().await;
+            return Err(CliError::Usage(format!("cannot start the command: {error}")));
+        }
+    };
+    let lost = |why: String, outcome: &str| CliError::Failed {
+        code: "lock_lost",
+        message: format!("the lock {key} was lost ({why}); {outcome}"),
+    };
+    let status = tokio::select! {
+        biased;
+        why = lease.keep() => {
+            job.signal(Signal::TERM);
+            if timeout_at(lease.began + args.ttl * 9 / 10, job.wait()).await.is_err() {
+                let _ = timeout(KILL_WAIT, job.kill()).await;
+            }
+            return Err(lost(why, "stopped the command"));
+        }
+        status = job.wait() => status,
+    };
+    let released = lease.release().await;
+    released.map_err(|why| lost(why, &format!("the command exited with status {status}")))?;
+    if job.died_of_interrupt() {
+        die_of_interrupt();
+    }
+    if status == 0 { Ok(()) } else { Err(CliError::Exit(status)) }
+}
+
+impl<'a> Lease<'a> {
+    /// Waits for the lock and acquires it. Also returns its timestamp, for use as a fencing token.
+    async fn take(client: &'a Client, args: &'a Lock) -> Result<(Self, u64)> {
+        let clock = Clock::system();
+        let (uuid, next, asked) = (clock.uuid(), clock.uuid(), clock.instant());
+        let mut lease = Self { client, args, clock: clock.clone(), uuid, next, began: asked };
+        let left =
+            || args.wait.map_or(WAIT_MAX, |most| most.saturating_sub(clock.instant() - asked));
+        let timed_out = || CliError::timed_out(&format!("the lock {}", args.key));
+        let (mut retried, mut held, mut noted) = (false, false, Vec::new());
+        loop {
+            // a node limits waiting requests, so only ask to wait if the lock is known to be held
+            let wait = std::mem::take(&mut held).then(|| left().min(WAIT_MAX));
+            let (why, pause, error) = match lease.swap(WaitOption { wait }).await {
+                Ok(timestamp) if !retried && clock.instant() < asked + args.ttl / 3 => {
+                    return Ok((lease, timestamp));
+                }
+                Ok(timestamp) => {
+                    // the response may be late or a replay, so the age of the lease is unknown
+                    lease.began = clock.instant();
+                    let Err(why) = lease.renew().await else { return Ok((lease, timestamp)) };
+                    // reusing the UUIDs would only replay these requests
+                    (lease.uuid, lease.next) = (clock.uuid(), clock.uuid());
+                    (why, RETRY_WAIT, timed_out())
+                }
+                Err(error) if error.status() == Some(412) => {
+                    held = true;
+                    let pause = if wait.is_some() { RETRY_WAIT } else { Duration::ZERO };
+                    ("held by another client".to_owned(), pause, timed_out())
+                }
+                // the node may be busy or restarting
+                Err(error) => match retry_after(&error, retried, RETRY_WAIT) {
+                    Some(pause) => (error.to_string(), pause.clamp(RETRY_WAIT, PAUSE_MAX), error),
+                    None => return Err(error),
+                },
+            };
+            if !noted.contains(&why) {
+                note(&format!("waiting for the lock {}: {why}", args.key));
+                noted.push(why);
+            }
+            sleep(pause.min(left())).await;
+            if left().is_zero() {
+                return Err(error);
+            }
+            retried = true;
+        }
+    }
+
+    /// Keeps renewing the lease. Only returns, with the reason, if the lock is lost.
+    async fn keep(&mut self) -> String {
+        loop {
+            sleep_until(self.began + self.args.ttl / 3).await;
+            if let Err(why) = self.renew().await {
+                return why;
+            }
+        }
+    }
+
+    /// Renews the lease, retrying until the deadline. The error says why the lock was lost.
+    async fn renew(&mut self) -> Result<(), String> {
+        let mut why = "it could not be renewed in time".to_owned();
+        // a retry may only replay the first attempt, so the new lease counts from that one
+        let (sent, end) = (self.clock.instant(), self.began + self.args.ttl * 2 / 3);
+        while let Ok(touched) = timeout_at(end, self.touch()).await {
+            match touched {
+                Ok(()) => {
+                    (self.uuid, self.next, self.began) = (self.next, self.clock.uuid(), sent);
+                    return Ok(());
+                }
+                Err(error) if matches!(error.status(), Some(404 | 412)) => {
+                    return Err(explain_loss(&error));
+                }
+                Err(error) => why = error.to_string(),
+            }
+            sleep_until(end.min(self.clock.instant() + self.args.ttl / 20)).await;
+        }
+        Err(why)
+    }
+
+    /// Extends the lease as version `next`, provided this client still holds the lock.
+    async fn touch(&self) -> Result {
+        let ttl = duration::format(self.args.ttl);
+        let path = key_path("touch", &self.args.key) + "?ttl=" + &ttl;
+        let request = self.client.request(Method::POST, &path);
+        let request = with_uuids(request, Some(self.uuid), &Retry { uuid: Some(self.next) });
+        self.client.send(request).await.map(drop)
+    }
+
+    /// Creates the lock key, waiting up to `wait` for it to be free. Returns the write's timestamp.
+    async fn swap(&self, wait: WaitOption) -> Result<u64> {
+        let (ttl, holder) = (duration::format(self.args.ttl), json!({ "pid": std::process::id() }));
+        let expected = json!({ "absent": true });
+        let body = json!({ "expected": expected, "data": holder, "ttl": ttl, "uuid": self.uuid });
+        let path = wait.on(key_path("cas", &self.args.key));
+        let request = self.client.request(Method::POST, &path).body(body.to_string());
+        let body = self.client.fetch(request, wait.timeout()).await?;
+        Ok(self.client.parse::<Written<'_>>(&body)?.timestamp.micros())
+    }
+
+    /// Releases the lock, or leaves it to expire if the node is unavailable. Fails with the reason
+    /// if the lock turns out to have been lost.
+    async fn release(&self) -> Result<(), String> {
+        let (path, expiry) = (key_path("cas", &self.args.key), self.began + self.args.ttl);
+        let finished_in_time = self.clock.instant() < expiry;
+        let mut why = String::new();
+        // a renewal may have been in flight when the command exited
+        for uuid in [self.uuid, self.next] {
+            let body = json!({ "expected": { "uuid": uuid }, "delete": true });
+            let request = self.client.request(Method::POST, &path).body(body.to_string());
+            match self.client.send(request).await {
+                Ok(_) => return Ok(()),
+                Err(error) if error.status() == Some(412) => why = explain_loss(&error),
+                Err(error) => {
+                    let left = duration::format(self.args.ttl);
+                    note(&format!("cannot release the lock, which expires within {left}: {error}"));
+                    return Ok(());
+                }
+            }
+        }
+        // it does no harm if the lease ran out while we were releasing it
+        if finished_in_time && self.clock.instant() >= expiry { Ok(()) } else { Err(why) }
+    }
+}
+
+/// Explains why the node no longer has our version of the lock.
+fn explain_loss(error: &CliError) -> String {
+    if let CliError::Refused(refusal) = error
+        && let Ok(problem) = serde_json::from_slice::<Problem<'_>>(&refusal.body)
+        && let Some(holder) = problem.current.flatten()
+    {
+        return format!("another client took it through node {}", holder.origin);
+    }
+    "it expired or another client removed it".to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, OnceLock};
+
+    use super::*;
+    use crate::cli::tests::canned::{Canned, answer, conflict, overloaded, version};
+
+    fn args(ttl: u64, wait: Option<Duration>) -> Lock {
+        Lock {
+            key: Key::parse("l").unwrap(),
+            ttl: Duration::from_secs(ttl),
+            wait,
+            command: Vec::new(),
+        }
+    }
+
+    fn written() -> Vec<u8> {
+        answer("200 OK", "", &version("l", ""))
+    }
+
+    #[tokio::test]
+    async fn a_replayed_renewal_counts_from_the_first_attempt() {
+        let applied = Arc::new(OnceLock::new());
+        let first = applied.clone();
+        let node = Canned::new(move |request| {
+            let lost =
+                request.line.contains("/touch/") && first.set(Clock::system().instant()).is_ok();
+            if lost { Vec::new() } else { written() }
+        });
+        let (client, args) = (node.client(), args(15, None));
+        let (mut lease, _) = Lease::take(&client, &args).await.unwrap();
+        lease.renew().await.unwrap();
+        assert!(lease.began <= *applied.get().unwrap());
+    }
+
+    #[tokio::test]
+    async fn a_lock_that_is_granted_late_is_renewed_before_use() {
+        let node = Canned::new(|request| {
+            if request.line.contains("/cas/") {
+                std::thread::sleep(Duration::from_millis(400));
+            }
+            written()
+        });
+        Lease::take(&node.client(), &args(1, None)).await.unwrap();
+        assert!(node.requests().iter().any(|request| request.line.contains("/touch/")));
+    }
+
+    #[tokio::test]
+    async fn a_busy_node_is_not_mistaken_for_a_held_lock() {
+        let args = args(15, Some(Duration::from_millis(50)));
+        let full =
+            Canned::new(
+                |request| if request.line.contains("wait=") { overloaded() } else { written() },
+            );
+        Lease::take(&full.client(), &args).await.unwrap();
+        let busy = Canned::new(|_| overloaded()).client();
+        assert_eq!(Lease::take(&busy, &args).await.err().unwrap().code(), "overloaded");
+    }
+
+    #[tokio::test]
+    async fn immediate_refusals_are_retried_with_a_pause() {
+        let node = Canned::new(|_| answer("412 Precondition Failed", "", &conflict("null")));
+        assert!(Lease::take(&node.client(), &args(15, Some(RETRY_WAIT * 2))).await.is_err());
+        assert!(node.requests().len() <= 3);
+    }
+}

@@ -1,0 +1,254 @@
+//! The `txn` command.
+//!
+//! The transaction is checked for valid JSON and sent unchanged. The command succeeds regardless of
+//! which branch runs.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+use bytes::Bytes;
+use reqwest::Method;
+use reqwest::header::CONTENT_TYPE;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use uuid::Uuid;
+
+use super::write::{WaitOption, read_all};
+use crate::api::{TxnOutcome, TxnResult};
+use crate::cli::client::Client;
+use crate::cli::error::{CliError, Result};
+use crate::cli::output::envelope::{Keyed, or_dash, start};
+use crate::cli::output::{Grid, Output, printable};
+use crate::model::{ContentType, Key, Timestamp, json};
+
+/// The highest allowed setting of `limits.body_bytes_max`.
+const TXN_BYTES_MAX: usize = 64 << 20;
+/// How much of a value to show in the table.
+const PREVIEW_CHARS_MAX: usize = 40;
+
+pub const AFTER_HELP: &str = r#"Example file:
+  {
+    "compare": [
+      {"key": "app/stage", "expected": {"data_base64": "Z3JlZW4="}},
+      {"key": "app/next", "expected": {"exists": true}}
+    ],
+    "success": [
+      {"put": {"key": "app/stage", "data": "blue"}},
+      {"put": {"key": "app/notice", "data": {"by": "me"}, "ttl": "30m"}},
+      {"delete": {"key": "app/next"}},
+      {"get": {"key": "app/limits"}}
+    ],
+    "failure": [{"get": {"key": "app/stage"}}],
+    "uuid": "67e55044-10b1-426f-9247-bb680e5fe0c8"
+  }
+
+The node atomically runs `success` if all comparisons pass, and `failure` otherwise. All three
+lists are optional. `expected` accepts `uuid` and/or `timestamp`, or one of `data`, `text`,
+`data_base64`, `absent` and `exists`. A transaction can only write each key once. Give it a unique
+`uuid` to make it safe to retry on the same node.
+
+Transactions are only atomic on a single node, so send all writes for a key to the same node. Other
+nodes receive the writes individually and may briefly show only some of them.
+
+The exit status is 0 whichever branch runs. In scripts, use `-o json` and check `succeeded`."#;
+
+pub async fn txn(client: &Client, from: &Path, wait: WaitOption, out: &mut Output<'_>) -> Result {
+    let text = Bytes::from(read(from)?);
+    let request = client
+        .request(Method::POST, &wait.on("/txn".to_owned()))
+        .header(CONTENT_TYPE, ContentType::json().as_str())
+        .body(text.clone());
+    let body = client.fetch(request, wait.timeout()).await?;
+    let outcome: TxnOutcome<'_> = client.parse(&body)?;
+    if out.is_json() {
+        return out.json(&body);
+    }
+    // the node accepted the request, so it should parse
+    let request: Request = serde_json::from_slice(&text).unwrap_or_default();
+    out.line(&verdict(&request, &outcome))?;
+    if outcome.results.is_empty() {
+        return Ok(());
+    }
+    let branch = if outcome.succeeded { &request.success } else { &request.failure };
+    let requested_key = |index: usize| Some(branch.get(index)?.get("get")?.key.as_str());
+    let results = outcome.results.iter().enumerate();
+    let rows: Vec<_> = results.map(|(index, done)| row(done, requested_key(index))).collect();
+    let expires = |done: &TxnResult<'_>| match done {
+        TxnResult::Get(Some(read)) => read.expiry().is_some(),
+        _ => false,
+    };
+    let mut grid = Grid::new(&["OPERATION", "KEY", "UUID", "TIMESTAMP", "EXPIRES", "RESULT"])
+        .only_if(outcome.results.iter().any(expires), &["EXPIRES"])
+        .right(&["TIMESTAMP"])
+        .whole(&["UUID", "TIMESTAMP"]);
+    out.table(&mut grid, &rows)
+}
+
+fn read(from: &Path) -> Result<Vec<u8>> {
+    let text = if from.as_os_str() == "-" {
+        let what = "the transaction on standard input";
+        read_all(&mut io::stdin().lock(), Path::new("standard input"), what, TXN_BYTES_MAX)?
+    } else {
+        let fail = CliError::file("read", from);
+        let what = format!("the transaction in {}", from.display());
+        read_all(&mut File::open(from).map_err(fail)?, from, &what, TXN_BYTES_MAX)?
+    };
+    json::check(&text).map_err(|e| {
+        CliError::Usage(format!("the transaction is not valid JSON, so nothing was sent: {e}"))
+    })?;
+    Ok(text)
+}
+
+/// The keys from the request, which the response does not always include.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Request {
+    compare: Vec<Keyed>,
+    success: Vec<BTreeMap<String, Keyed>>,
+    failure: Vec<BTreeMap<String, Keyed>>,
+}
+
+/// Describes which branch ran and why.
+fn verdict(request: &Request, outcome: &TxnOutcome<'_>) -> String {
+    let all = request.compare.len();
+    if outcome.succeeded {
+        return match all {
+            0 => "nothing to compare: ran `success`".to_owned(),
+            1 => "the comparison passed: ran `success`".to_owned(),
+            all => format!("all {all} comparisons passed: ran `success`"),
+        };
+    }
+    let name = |&index: &u32| match request.compare.get(index as usize) {
+        Some(Keyed { key }) => format!("{index} ({})", printable(key)),
+        None => index.to_string(),
+    };
+    let failed: Vec<_> = outcome.failed.iter().map(name).collect();
+    format!("{} of {all} comparisons failed: {}; ran `failure`", failed.len(), failed.join(", "))
+}
+
+/// Formats one result. The response omits the key when a `get` finds nothing, so the caller passes
+/// in `requested_key`.
+fn row(done: &TxnResult<'_>, requested_key: Option<&str>) -> Vec<String> {
+    let cells = |cells: [&str; 6]| cells.map(str::to_owned).to_vec();
+    let versioned =
+        |operation, key: &Key, uuid: &Uuid, at: &Timestamp, expires: &str, result: &str| {
+            cells([operation, key.as_str(), &uuid.to_string(), &at.to_string(), expires, result])
+        };
+    // only reads report an expiry, so writes leave that column blank
+    match done {
+        TxnResult::Put { key, uuid, timestamp } => {
+            versioned("put", key, uuid, timestamp, "", "written")
+        }
+        TxnResult::Patch { key, uuid, timestamp, data, .. } => {
+            let value = data.as_deref().map_or("patched", RawValue::get);
+            versioned("patch", key, uuid, timestamp, "", &start(value, PREVIEW_CHARS_MAX))
+        }
+        TxnResult::Get(Some(read)) => {
+            let (expires, value) = (or_dash(read.expiry()), read.preview(PREVIEW_CHARS_MAX));
+            versioned("get", &read.key, &read.uuid, &read.timestamp, &expires, &value)
+        }
+        TxnResult::Get(None) => {
+            cells(["get", &or_dash(requested_key), "-", "-", "-", "(no such key)"])
+        }
+        TxnResult::Delete { key, deleted } => {
+            let result = if *deleted { "deleted" } else { "nothing to delete" };
+            cells(["delete", key.as_str(), "-", "-", "-", result])
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+    use crate::cli::output::Format;
+    use crate::cli::tests::canned::{Canned, UUID, answer, run, version};
+
+    const TXN: &str = r#"{ "compare": [{"key":"a","expected":{"absent":true}},
+        {"key":"b\u001b","expected":{"exists":true}}, {"key":"c","expected":{"data":1.0e0}}],
+      "success": [{"put":{"key":"a","data":18446744073709551617}}, {"delete":{"key":"b"}},
+        {"get":{"key":"c"}}, {"get":{"key":"d"}}, {"delete":{"key":"e"}}],
+      "failure": [{"get":{"key":"f"}}] }"#;
+
+    fn send(text: &str, format: Format, said: &str) -> (String, Result, Vec<String>) {
+        let said = said.to_owned();
+        let node = Canned::new(move |_| answer("200 OK", "", &said));
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        file.write_all(text.as_bytes()).unwrap();
+        let (from, wait) = (file.path(), WaitOption::default());
+        let (text, ended) = run(format, async |out| txn(&node.client(), from, wait, out).await);
+        let requests = node.requests().into_iter();
+        (
+            text,
+            ended,
+            requests.map(|request| format!("{}\n{}", request.line, request.body)).collect(),
+        )
+    }
+
+    fn rows(text: &str) -> Vec<Vec<&str>> {
+        text.lines().map(|line| line.split_whitespace().collect()).collect()
+    }
+
+    #[test]
+    fn the_results_are_a_table_for_people() {
+        let read = version("c", r#","expires_at":"2026-11-25T23:00:00.000000Z","data":1.0e0"#);
+        let said = r#"{"succeeded":true,"failed":[],"results":[
+            {"put":PUT},{"delete":{"key":"b","deleted":true}},
+            {"get":GET},{"get":null},{"delete":{"key":"e","deleted":false}}]}"#;
+        let said = said.replace("PUT", &version("a", "")).replace("GET", &read);
+        let (text, ended, requests) = send(TXN, Format::Text, &said);
+        assert!(ended.is_ok(), "{ended:?}");
+        let (verdict, table) = text.split_once('\n').unwrap();
+        assert_eq!(verdict, "all 3 comparisons passed: ran `success`");
+        let expected: [&[&str]; 6] = [
+            &["OPERATION", "KEY", "UUID", "TIMESTAMP", "EXPIRES", "RESULT"],
+            &["put", "a", UUID, "7", "written"],
+            &["delete", "b", "-", "-", "-", "deleted"],
+            &["get", "c", UUID, "7", "2026-11-25T23:00:00.000000Z", "1.0e0"],
+            &["get", "d", "-", "-", "-", "(no", "such", "key)"],
+            &["delete", "e", "-", "-", "-", "nothing", "to", "delete"],
+        ];
+        assert_eq!(rows(table), expected);
+        assert_eq!(requests, [format!("POST /txn\n{TXN}")]);
+    }
+
+    #[test]
+    fn failed_compares_are_named_and_the_command_succeeds() {
+        let said = r#"{"succeeded":false,"failed":[1,2],"results":[{"get":null}]}"#;
+        let (text, ended, _) = send(TXN, Format::Text, said);
+        assert!(ended.is_ok(), "{ended:?}");
+        let verdict = "2 of 3 comparisons failed: 1 (b\\u{1b}), 2 (c); ran `failure`";
+        assert_eq!(text.lines().next(), Some(verdict));
+        let table = text.split_once('\n').unwrap().1;
+        assert_eq!(rows(table)[0], ["OPERATION", "KEY", "UUID", "TIMESTAMP", "RESULT"]);
+        assert_eq!(rows(table)[1][..2], ["get", "f"]);
+        let (json, ended, _) = send(TXN, Format::Json, said);
+        assert!(ended.is_ok());
+        assert_eq!(json, format!("{said}\n"));
+    }
+
+    #[test]
+    fn a_transaction_without_operations_prints_one_line() {
+        let said = r#"{"succeeded":true,"failed":[],"results":[]}"#;
+        let (text, ended, _) = send("{}", Format::Text, said);
+        assert!(ended.is_ok(), "{ended:?}");
+        assert_eq!(text, "nothing to compare: ran `success`\n");
+    }
+
+    #[test]
+    fn input_that_is_not_json_is_not_sent() {
+        for bad in ["", "{", "{} {}", r#"{"compare":[],"compare":[]}"#] {
+            let (text, ended, requests) = send(bad, Format::Text, "{}");
+            let error = ended.expect_err(bad);
+            assert_eq!((text.as_str(), error.exit_code(), requests.len()), ("", 2, 0), "{bad}");
+            assert!(error.to_string().contains("not valid JSON"), "{error}");
+        }
+        let node = Canned::new(|_| answer("200 OK", "", ""));
+        let (from, wait) = (Path::new("no/such/file"), WaitOption::default());
+        let (_, ended) = run(Format::Text, async |out| txn(&node.client(), from, wait, out).await);
+        assert_eq!(ended.map_err(|e| e.exit_code()), Err(2));
+    }
+}

@@ -1,0 +1,490 @@
+//! The basic key commands: `get`, `put`, `del`, `patch` and `touch`.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io;
+
+use clap::Args;
+use reqwest::Method;
+use reqwest::header::{CONTENT_TYPE, IF_NONE_MATCH};
+use serde_json::value::RawValue;
+use uuid::Uuid;
+
+use super::write::{
+    Life, Retry, Ttl, TypeOptions, WaitOption, parse_uuid, read_value, send_and_describe,
+    send_write, with_uuids,
+};
+use crate::api::{Envelope, Erased, Written};
+use crate::cli::client::{Client, LONG_TIMEOUT, key_path, prefix_path};
+use crate::cli::error::{CliError, Result};
+use crate::cli::output::Output;
+use crate::cli::words::{count, parse_duration};
+use crate::cli::{note, report};
+use crate::model::{Key, Prefix, duration, json};
+
+const PUT_HELP: &str = r#"Examples:
+  kvs put app/name hello
+  kvs put app/limits '{"n": 5}' --json
+  kvs put app/logo @logo.png               store a file, guessing its content type
+  kvs put app/logo --content-type image/png < logo.png
+  kvs put sessions/7 alice --ttl 15m       expire in 15 minutes
+  kvs put sessions/7 bob --ttl keep        keep the current expiry
+  U=$(uuidgen); kvs put n 1 --uuid $U || kvs put n 1 --uuid $U     retry without writing twice
+
+--if-absent and --if-uuid are only checked on the node you connect to ("scope": "local" in the
+response). If you rely on them, send all writes for a key to the same node."#;
+
+#[derive(Debug, Args)]
+#[command(after_help = PUT_HELP)]
+pub struct Put {
+    /// Key, e.g. `app/name`
+    #[arg(value_parser = Key::parse)]
+    key: Key,
+    /// Value (up to 16 MiB), or `@FILE` to read it from a file. Reads standard input if omitted or
+    /// `-`. Put `--` before a value that starts with a hyphen
+    #[arg(allow_negative_numbers = true)]
+    value: Option<OsString>,
+    /// Write only if the current version has this UUID
+    #[arg(long, value_name = "UUID", conflicts_with = "if_absent", value_parser = parse_uuid)]
+    if_uuid: Option<Uuid>,
+    /// Write only if the key does not exist
+    #[arg(long)]
+    if_absent: bool,
+    #[command(flatten)]
+    types: TypeOptions,
+    #[command(flatten)]
+    life: Life,
+    #[command(flatten)]
+    retry: Retry,
+    #[command(flatten)]
+    wait: WaitOption,
+}
+
+#[derive(Debug, Args)]
+pub struct Del {
+    /// Keys, e.g. `app/name`. They are deleted one by one; use `kvs txn` to do it atomically
+    #[arg(value_name = "KEY", value_parser = Key::parse, required_unless_present = "prefix")]
+    keys: Vec<Key>,
+    /// Delete only if the current version has this UUID
+    #[arg(long, value_name = "UUID", value_parser = parse_uuid)]
+    if_uuid: Option<Uuid>,
+    /// Delete all keys under this prefix: `app` matches `app/x` but not `app` or `apple/x`. Keys
+    /// written while the command runs are kept
+    #[arg(
+        long,
+        value_name = "PREFIX",
+        value_parser = Prefix::parse,
+        conflicts_with_all = ["keys", "if_uuid", "uuid", "wait"]
+    )]
+    prefix: Option<Prefix>,
+    /// Confirm that you want to delete every key (with `--prefix ''`)
+    #[arg(long, requires = "prefix")]
+    all: bool,
+    #[command(flatten)]
+    retry: Retry,
+    #[command(flatten)]
+    wait: WaitOption,
+}
+
+/// Runs `action` on each key. Like `cat` and `rm`, it continues past missing keys and then fails.
+async fn for_each_key(
+    keys: &[Key],
+    out: &mut Output<'_>,
+    action: impl AsyncFn(&Key, &mut Output<'_>) -> Result,
+) -> Result {
+    let mut outcome = Ok(());
+    for key in keys {
+        match action(key, out).await {
+            Err(error) if keys.len() > 1 && error.code() == "key_not_found" => {
+                out.flush()?;
+                report(&error, out.format());
+                outcome = Err(CliError::Exit(error.exit_code()));
+            }
+            done => done?,
+        }
+    }
+    outcome
+}
+
+pub async fn get_all(
+    client: &Client,
+    keys: &[Key],
+    wait: WaitOption,
+    out: &mut Output<'_>,
+) -> Result {
+    let needs_newline = keys.len() > 1 && !out.is_json() && !out.is_terminal();
+    for_each_key(keys, out, async |key, out| {
+        get(client, key, wait, out).await?;
+        if needs_newline { out.line("") } else { Ok(()) }
+    })
+    .await
+}
+
+async fn get(client: &Client, key: &Key, wait: WaitOption, out: &mut Output<'_>) -> Result {
+    let query = if out.is_json() { "?format=envelope" } else { "" };
+    let request = client.request(Method::GET, &wait.on(key_path("kv", key) + query));
+    let response = client.send_within(request, wait.timeout()).await?;
+    if !out.is_json() {
+        return client.copy(response, out).await;
+    }
+    let body = client.body(response).await?;
+    client.parse::<Envelope<'_>>(&body)?;
+    out.json(&body)
+}
+
+pub async fn put(client: &Client, args: Put, out: &mut Output<'_>) -> Result {
+    let value = read_value(args.value, &mut io::stdin().lock())?;
+    let (content_type, warning) =
+        value.choose_type(args.types, client, &args.key, args.if_absent, &args.retry).await?;
+    let path = key_path("kv", &args.key) + &args.life.ttl.map(Ttl::query).unwrap_or_default();
+    let mut request = client
+        .request(Method::PUT, &args.wait.on(path))
+        .header(CONTENT_TYPE, content_type.as_str());
+    if args.if_absent {
+        request = request.header(IF_NONE_MATCH, "*");
+    }
+    let request = with_uuids(request, args.if_uuid, &args.retry);
+    send_write(client, request.body(value.bytes), args.wait, "put", out).await?;
+    if let Some(warning) = warning {
+        note(&warning);
+    }
+    Ok(())
+}
+
+pub async fn del(client: &Client, args: &Del, out: &mut Output<'_>) -> Result {
+    if args.keys.is_empty() {
+        return del_below(client, args, out).await;
+    }
+    if args.keys.len() > 1 && args.if_uuid.is_some() {
+        return Err(CliError::usage("--if-uuid can only be used with a single key"));
+    }
+    for_each_key(&args.keys, out, async |key, out| {
+        let request = client.request(Method::DELETE, &args.wait.on(key_path("kv", key)));
+        let request = with_uuids(request, args.if_uuid, &args.retry);
+        send_write(client, request, args.wait, "deleted", out).await
+    })
+    .await
+}
+
+async fn del_below(client: &Client, args: &Del, out: &mut Output<'_>) -> Result {
+    let path = prefix_path("scan", args.prefix.as_ref().unwrap_or(&Prefix::all()));
+    if !args.all && args.prefix.as_ref().is_some_and(|prefix| prefix.as_str().is_empty()) {
+        return Err(CliError::usage("this would delete every key; add --all to confirm"));
+    }
+    let all = if args.all { "?all=true" } else { "" };
+    let request = client.request(Method::DELETE, &format!("{path}{all}"));
+    let body = client.fetch(request, LONG_TIMEOUT).await?;
+    let Erased { deleted } = client.parse(&body)?;
+    out.json_or_text(&body, &format!("deleted {}", count(deleted, "key")))
+}
+
+const PATCH_HELP: &str = r#"Examples:
+  kvs patch app/limits '{"max": 20, "old": null}'            set one field and remove another
+  kvs patch app/hits '[{"op": "increment", "path": "/n"}]'   increment a counter atomically
+  kvs patch app/list '[{"op": "add", "path": "/-", "value": 7}]'
+
+An object is applied as a JSON Merge Patch (RFC 7396). An array is applied as a JSON Patch (RFC
+6902), extended with an `increment` operation. The rest of the value keeps its formatting.
+
+Patches are only atomic on a single node. If clients patch the same key through different nodes,
+a change can be lost, in which case `kvs superseded` reports it."#;
+
+#[derive(Debug, Args)]
+#[command(after_help = PATCH_HELP)]
+pub struct Patch {
+    /// Key, e.g. `app/name`. A missing key is treated as `{}`
+    #[arg(value_parser = Key::parse)]
+    key: Key,
+    /// The patch, or `@FILE` to read it from a file. Reads standard input if omitted or `-`
+    #[arg(value_name = "JSON")]
+    json: Option<OsString>,
+    /// Patch only if the current version has this UUID
+    #[arg(long, value_name = "UUID", value_parser = parse_uuid)]
+    if_uuid: Option<Uuid>,
+    /// Expire the value after this long, e.g. `90s` or `12h`. By default the expiry is unchanged
+    #[arg(long, value_name = "DURATION", value_parser = Ttl::parse)]
+    ttl: Option<Ttl>,
+    #[command(flatten)]
+    retry: Retry,
+}
+
+pub async fn patch(client: &Client, args: Patch, out: &mut Output<'_>) -> Result {
+    let patch = read_value(args.json, &mut io::stdin().lock())?.bytes;
+    json::check(&patch)
+        .map_err(|error| CliError::Usage(format!("the patch is not JSON: {error}")))?;
+    let is_list = patch.trim_ascii_start().starts_with(b"[");
+    let form = if is_list { "json-patch" } else { "merge-patch" };
+    let at = key_path("kv", &args.key) + &args.ttl.map(Ttl::query).unwrap_or_default();
+    let request = client.request(Method::PATCH, &at);
+    let counters = incremented_paths(&patch);
+    let request = request.header(CONTENT_TYPE, format!("application/{form}+json")).body(patch);
+    let request = with_uuids(request, args.if_uuid, &args.retry);
+    let describe = |written: &Written<'_>| {
+        let numbers = counters.iter().filter_map(|path| {
+            let number = select(written.data.as_deref()?, path)?;
+            Some(format!("  {}={number}", if path.is_empty() { "value" } else { path }))
+        });
+        format!("patched {}{}", written.key, numbers.collect::<String>())
+    };
+    send_and_describe(client, request, WaitOption::default(), describe, out).await
+}
+
+fn incremented_paths(body: &[u8]) -> Vec<String> {
+    let operations: Vec<&RawValue> = serde_json::from_slice(body).unwrap_or_default();
+    let path = |operation| {
+        let field = |name| serde_json::from_str::<String>(select(operation, name)?.get()).ok();
+        if field("/op")? == "increment" { field("/path") } else { None }
+    };
+    operations.into_iter().filter_map(path).collect()
+}
+
+/// Follows a JSON Pointer without parsing numbers, which can be of any size.
+fn select<'a>(json: &'a RawValue, pointer: &str) -> Option<&'a RawValue> {
+    pointer.split('/').skip(1).try_fold(json, |json, step| {
+        if let Ok(items) = serde_json::from_str::<Vec<&RawValue>>(json.get()) {
+            return items.get(step.parse::<usize>().ok()?).copied();
+        }
+        let mut fields: BTreeMap<String, &RawValue> = serde_json::from_str(json.get()).ok()?;
+        fields.remove(&step.replace("~1", "/").replace("~0", "~"))
+    })
+}
+
+const TOUCH_HELP: &str = "\
+Examples:
+  kvs touch sessions/7 --ttl 15m      expire 15 minutes from now
+  kvs touch sessions/7 --ttl none     never expire
+
+Touching a key does not resend or rewrite its value, and does not add an entry to `kvs history`.";
+
+#[derive(Debug, Args)]
+#[command(after_help = TOUCH_HELP)]
+pub struct Touch {
+    /// Key, e.g. `app/name`
+    #[arg(value_parser = Key::parse)]
+    key: Key,
+    /// New time to live, e.g. `250ms`, `90s`, `15m`, `12h` or `30d` (plain numbers are seconds).
+    /// Use `none` to remove the expiry
+    #[arg(long, value_name = "DURATION|none", value_parser = parse_ttl)]
+    ttl: String,
+    /// Touch only if the current version has this UUID
+    #[arg(long, value_name = "UUID", value_parser = parse_uuid)]
+    if_uuid: Option<Uuid>,
+    #[command(flatten)]
+    retry: Retry,
+    #[command(flatten)]
+    wait: WaitOption,
+}
+
+fn parse_ttl(text: &str) -> Result<String, String> {
+    match text {
+        "none" => Ok(text.to_owned()),
+        _ => parse_duration(text)
+            .map(duration::format)
+            .map_err(|error| format!("{error}; or use `none`")),
+    }
+}
+
+pub async fn touch(client: &Client, args: &Touch, out: &mut Output<'_>) -> Result {
+    let path = key_path("touch", &args.key) + "?ttl=" + &args.ttl;
+    let request = client.request(Method::POST, &args.wait.on(path));
+    let request = with_uuids(request, args.if_uuid, &args.retry);
+    send_write(client, request, args.wait, "touched", out).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::output::Format;
+    use crate::cli::tests::canned::{Canned, UUID, answer, problem, run, version};
+    use crate::model::ContentType;
+
+    fn key() -> Key {
+        Key::parse("app/x y").unwrap()
+    }
+
+    fn written() -> String {
+        version("app/x y", "")
+    }
+
+    #[test]
+    fn a_put_sends_the_bytes_and_prints_one_line() {
+        let node = Canned::new(|_| answer("201 Created", "", &written()));
+        let args = |if_uuid| Put {
+            key: key(),
+            value: Some("v".into()),
+            if_uuid,
+            if_absent: if_uuid.is_none(),
+            types: TypeOptions::default(),
+            life: Life::default(),
+            retry: Retry::default(),
+            wait: WaitOption::default(),
+        };
+        let (text, ended) =
+            run(Format::Text, async |out| put(&node.client(), args(None), out).await);
+        assert!(ended.is_ok());
+        assert_eq!(text, format!("put app/x y  uuid={UUID}  timestamp=7\n"));
+        let uuid = Some(UUID.parse().unwrap());
+        let (json, ended) =
+            run(Format::Json, async |out| put(&node.client(), args(uuid), out).await);
+        assert!(ended.is_ok());
+        assert_eq!(json, format!("{}\n", written()));
+        let requests = node.writes();
+        assert_eq!(
+            (requests[0].line.as_str(), requests[0].body.as_str()),
+            ("PUT /kv/app/x%20y", "v")
+        );
+        assert!(requests[0].has("content-type: text/plain"));
+        assert!(
+            requests[0].has("if-none-match: *")
+                && requests[1].has(&format!("if-match: \"{UUID}\""))
+        );
+    }
+
+    #[test]
+    fn ttl_and_uuid_are_sent_and_the_expiry_is_shown() {
+        let at = "2026-11-25T23:00:00.000000Z";
+        let expiring = version("app/x y", &format!(r#","expires_at":"{at}""#));
+        let node = Canned::new(move |_| answer("200 OK", "", &expiring));
+        let retry = || Retry { uuid: Some(UUID.parse().unwrap()) };
+        let args = Put {
+            key: key(),
+            value: Some("v".into()),
+            if_uuid: None,
+            if_absent: false,
+            types: TypeOptions::default(),
+            life: Life { ttl: Ttl::parse("15m").ok() },
+            retry: retry(),
+            wait: WaitOption::default(),
+        };
+        let (text, ended) = run(Format::Text, async |out| put(&node.client(), args, out).await);
+        assert!(ended.is_ok());
+        assert_eq!(text, format!("put app/x y  uuid={UUID}  timestamp=7  expires={at}\n"));
+        let args = Del {
+            keys: vec![key()],
+            if_uuid: None,
+            prefix: None,
+            all: false,
+            retry: retry(),
+            wait: WaitOption::default(),
+        };
+        let (_, ended) = run(Format::Text, async |out| del(&node.client(), &args, out).await);
+        assert!(ended.is_ok());
+        let requests = node.writes();
+        assert_eq!(requests[0].line, "PUT /kv/app/x%20y?ttl=15m");
+        assert_eq!(requests[1].line, "DELETE /kv/app/x%20y");
+        assert!(requests.iter().all(|request| request.has(&format!("idempotency-key: {UUID}"))));
+    }
+
+    #[test]
+    fn a_value_is_printed_byte_for_byte_and_a_cut_one_is_an_error() {
+        let node = Canned::new(|request| match request.line.as_str() {
+            "GET /kv/cut" => {
+                answer("200 OK", "", "12345")[..].strip_suffix(b"45").unwrap().to_vec()
+            }
+            _ => answer("200 OK", "", "a\r\n\u{0}b"),
+        });
+        let get = |key: &str| {
+            let key = Key::parse(key).unwrap();
+            run(Format::Text, async |out| {
+                super::get(&node.client(), &key, WaitOption::default(), out).await
+            })
+        };
+        let (whole, ended) = get("k");
+        assert!(ended.is_ok());
+        assert_eq!(whole, "a\r\n\u{0}b");
+        let (part, ended) = get("cut");
+        let error = ended.expect_err("cut");
+        assert_eq!((part.as_str(), error.exit_code()), ("123", 3));
+        assert!(error.to_string().contains("cut short after 3 B"), "{error}");
+    }
+
+    #[test]
+    fn a_delete_of_nothing_is_refused() {
+        let node = Canned::new(|_| {
+            answer("404 Not Found", "", &problem("key_not_found", "no such key: app/x y", ""))
+        });
+        let args = Del {
+            keys: vec![key()],
+            if_uuid: None,
+            prefix: None,
+            all: false,
+            retry: Retry::default(),
+            wait: WaitOption::default(),
+        };
+        let (text, ended) = run(Format::Text, async |out| del(&node.client(), &args, out).await);
+        let error = ended.expect_err("refused");
+        assert_eq!((text.as_str(), error.exit_code()), ("", 1));
+        assert_eq!(error.to_string(), "no such key: app/x y");
+    }
+
+    #[test]
+    fn json_and_files_are_stored_with_their_types() {
+        let node = Canned::new(|_| answer("201 Created", "", &written()));
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("app.yaml");
+        std::fs::write(&file, "a: 1\n").unwrap();
+        let at = format!("@{}", file.display());
+        let send = |value: &str, json: bool, content_type: Option<&str>| {
+            let args = Put {
+                key: key(),
+                value: Some(value.into()),
+                if_uuid: None,
+                if_absent: false,
+                types: TypeOptions {
+                    json,
+                    content_type: content_type.map(|text| ContentType::parse(text).unwrap()),
+                },
+                life: Life::default(),
+                retry: Retry::default(),
+                wait: WaitOption::default(),
+            };
+            run(Format::Text, async |out| put(&node.client(), args, out).await).1
+        };
+        assert!(send("[1]\n", true, None).is_ok());
+        assert!(send(&at, false, None).is_ok());
+        assert!(send(&at, false, Some("text/plain")).is_ok());
+        for bad in ["{", "no", ""] {
+            assert_eq!(send(bad, true, None).map_err(|e| e.exit_code()), Err(2), "{bad}");
+        }
+        let requests = node.writes();
+        let arrived = |n: usize, content_type: &str, body: &str| {
+            requests[n].has(&format!("content-type: {content_type}")) && requests[n].body == body
+        };
+        assert_eq!(requests.len(), 3);
+        assert!(
+            arrived(0, "application/json", "[1]\n") && arrived(1, "application/yaml", "a: 1\n")
+        );
+        assert!(arrived(2, "text/plain", "a: 1\n"));
+    }
+
+    #[test]
+    fn a_terminal_gets_text_with_a_line_end_and_nothing_binary() {
+        let node = Canned::new(|request| {
+            let body = match request.line.as_str() {
+                "GET /kv/plain" => "text",
+                "GET /kv/ended" => "two\nlines\n",
+                "GET /kv/escape" => "\u{1b}[31m",
+                "GET /kv/empty" => "",
+                _ => "a\u{0}b",
+            };
+            answer("200 OK", "Content-Type: image/png\r\n", body)
+        });
+        let get = |key: &str| {
+            let key = Key::parse(key).unwrap();
+            run(Format::Text, async |out| {
+                out.set_screen(Some(80), false);
+                super::get(&node.client(), &key, WaitOption::default(), out).await
+            })
+        };
+        assert_eq!(get("plain").0, "text\n");
+        assert_eq!(get("ended").0, "two\nlines\n");
+        assert_eq!(get("empty").0, "");
+        for key in ["escape", "binary"] {
+            let (text, ended) = get(key);
+            let error = ended.expect_err(key);
+            assert_eq!((text.as_str(), error.exit_code()), ("", 2));
+            let words = "is not text (image/png, ";
+            assert!(error.to_string().contains(words) && error.to_string().contains("> FILE"));
+        }
+    }
+}

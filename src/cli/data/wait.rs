@@ -1,0 +1,99 @@
+//! The `wait` command, which long-polls a key until it exists, changes or is removed.
+
+use std::time::Duration;
+
+use clap::{ArgGroup, Args};
+use reqwest::Method;
+use reqwest::header::IF_NONE_MATCH;
+use tokio::time::sleep;
+use uuid::Uuid;
+
+use super::write::{WAIT_MAX, WaitOption, parse_uuid};
+use crate::cli::client::retry::{PAUSE_MAX, RETRY_WAIT, retry_after};
+use crate::cli::client::{Client, key_path};
+use crate::cli::error::{CliError, Result};
+use crate::cli::words::parse_duration;
+use crate::clock::Clock;
+use crate::model::Key;
+
+const AFTER_HELP: &str = "\
+Examples:
+  kvs wait app/ready                      wait until the key exists
+  kvs wait jobs/7 --absent --for 10m      wait up to 10 minutes for it to be deleted or expire
+  kvs wait app/config --changed UUID      wait until this version is replaced or removed";
+
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("until"), after_help = AFTER_HELP)]
+pub struct WaitFor {
+    /// Key, e.g. `app/name`
+    #[arg(value_parser = Key::parse)]
+    key: Key,
+    /// Wait until the key exists (default)
+    #[arg(long, group = "until")]
+    exists: bool,
+    /// Wait until the key does not exist
+    #[arg(long, group = "until")]
+    absent: bool,
+    /// Wait until the key is no longer at this version
+    #[arg(long, group = "until", value_name = "UUID", value_parser = parse_uuid)]
+    changed: Option<Uuid>,
+    /// Give up after this long and exit with status 1. By default, wait forever
+    #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration)]
+    most: Option<Duration>,
+}
+
+pub async fn wait(client: &Client, args: &WaitFor) -> Result {
+    let (known, goal) = match args.changed {
+        Some(uuid) => (Some(format!("\"{uuid}\"")), "change"),
+        None if args.absent => (Some("*".to_owned()), "be removed"),
+        None => (None, "exist"),
+    };
+    let clock = Clock::system();
+    let (began, mut reached) = (clock.instant(), false);
+    let left = || args.most.map_or(WAIT_MAX, |most| most.saturating_sub(clock.instant() - began));
+    let mut unmet = false;
+    loop {
+        // a node limits waiting requests, so only ask to wait if that is known to be necessary
+        let wait = WaitOption { wait: std::mem::take(&mut unmet).then(|| left().min(WAIT_MAX)) };
+        let mut request = client.request(Method::HEAD, &wait.on(key_path("kv", &args.key)));
+        if let Some(known) = &known {
+            request = request.header(IF_NONE_MATCH, known);
+        }
+        let (pause, error) = match client.send_within(request, wait.timeout()).await {
+            Err(error) if error.status() == Some(404) && known.is_some() => return Ok(()),
+            Err(error) if matches!(error.status(), Some(304 | 404)) => {
+                unmet = true;
+                let pause = if wait.wait.is_some() { RETRY_WAIT } else { Duration::ZERO };
+                (pause, CliError::timed_out(&format!("key {} to {goal}", args.key)))
+            }
+            // the node may be busy or restarting
+            Err(error) => match retry_after(&error, reached, RETRY_WAIT) {
+                Some(pause) => (pause.clamp(RETRY_WAIT, PAUSE_MAX), error),
+                None => return Err(error),
+            },
+            Ok(_) => return Ok(()),
+        };
+        sleep(pause.min(left())).await;
+        if left().is_zero() {
+            return Err(error);
+        }
+        reached = true;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::tests::canned::{Canned, answer, overloaded};
+
+    #[tokio::test]
+    async fn waiting_pauses_between_requests_and_reports_a_busy_node() {
+        let (key, most) = (Key::parse("k").unwrap(), Some(RETRY_WAIT * 2));
+        let args = WaitFor { key, exists: true, absent: false, changed: None, most };
+        let hasty = Canned::new(|_| answer("404 Not Found", "", ""));
+        assert_eq!(wait(&hasty.client(), &args).await.unwrap_err().code(), "time_is_over");
+        assert!(hasty.requests().len() <= 3);
+        let busy = Canned::new(|_| overloaded());
+        assert_eq!(wait(&busy.client(), &args).await.unwrap_err().status(), Some(503));
+    }
+}

@@ -1,0 +1,50 @@
+//! The `repair` command, which rebuilds a stopped node's data directory from what can be read.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use serde_json::json;
+
+use super::verify::{SETTINGS, database};
+use crate::cli::error::{CliError, Result};
+use crate::cli::output::Output;
+use crate::cli::words::count;
+use crate::clock::Clock;
+use crate::store::repair::repair as repair_all;
+use crate::store::rocks::Rocks;
+
+pub const AFTER_HELP: &str = "\
+Example:
+  kvs repair --data-dir /var/lib/kvs
+
+Stop the node first. Everything that can be read is copied into a new database, so the disk needs
+room for a second copy. The old files are kept beside it until you delete them.
+
+The node gets a new id. In a cluster, it fetches what it lost from a peer before it serves again,
+and nothing is deleted elsewhere. Values that only this node knew to be deleted may come back.";
+
+pub fn repair(data_dir: &Path, out: &mut Output<'_>) -> Result {
+    let fail = |problem: String| CliError::Usage(format!("cannot repair: {problem}"));
+    let database = database(data_dir).map_err(fail)?;
+    let owner = database.metadata().map_err(|error| fail(error.to_string()))?.uid();
+    if owner != rustix::process::geteuid().as_raw() {
+        return Err(fail(format!(
+            "the node could not open files that belong to you; run `sudo -u '#{owner}' kvs repair`"
+        )));
+    }
+    let repaired = Rocks::open_damaged(&database, SETTINGS)
+        .and_then(|engine| repair_all(&engine, &Clock::system()))
+        .map_err(|error| fail(error.to_string()))?;
+    let old_files = repaired.old_files.as_deref().unwrap_or(&database).display().to_string();
+    let (keys, tombstones) = (repaired.counts.keys, repaired.counts.tombstones);
+    if out.is_json() {
+        let lost: Vec<_> = repaired.losses().collect();
+        let summary =
+            json!({ "keys": keys, "tombstones": tombstones, "lost": lost, "old_files": old_files });
+        return out.line(&summary.to_string());
+    }
+    repaired.losses().try_for_each(|loss| out.line(&loss))?;
+    let kept = [count(keys, "live record"), count(tombstones, "dead record")];
+    out.line(&format!("kept {}", kept.join(" and ")))?;
+    out.line(&format!("next: start the node, and delete {old_files} once you no longer need it"))
+}

@@ -1,0 +1,191 @@
+//! The `token` command. Everything except `revoke` works offline.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use reqwest::Method;
+use serde_json::json;
+
+use super::files;
+use crate::api::Revocation;
+use crate::certificate::files::readable_by_others;
+use crate::cli::client::{Client, RESPONSE_TIMEOUT};
+use crate::cli::error::{CliError, Result};
+use crate::cli::output::{Output, printable};
+use crate::cli::words::parse_duration;
+use crate::cli::{block_on, note};
+use crate::clock::Clock;
+use crate::http::{Claims, SigningKey, TokenScope, read_token, sign_token};
+use crate::model::{Timestamp, duration};
+
+/// The default of `auth.token_lifetime_max`.
+const LIFETIME_MAX: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
+const NEW_HELP: &str = "\
+Examples:
+  kvs token new --key ops.key --scope admin --expires 12h
+  kvs token new --key ops.key --scope read:app --scope cas:app/locks --expires 30d --sub worker
+
+Scopes:
+  read:PREFIX   read, list and watch keys, and view their history
+  write:PREFIX  write keys, with or without conditions
+  cas:PREFIX    write keys only when expecting a specific version or a missing key
+  metrics       read /metrics
+  admin         full access
+
+The prefix `app` covers the key `app` and every key under it. An empty prefix (`read:`) covers
+all keys. Nodes reject tokens with a lifetime above auth.token_lifetime_max (30 days by default).";
+
+#[derive(Debug, Subcommand)]
+pub enum Token {
+    /// Create a key pair for signing and verifying tokens
+    Key {
+        /// Private key file, e.g. `ops.key`. The public key is written next to it as `ops.pub.pem`
+        #[arg(long)]
+        file: PathBuf,
+        /// Overwrite existing files. Old tokens remain valid until you remove the old public key
+        /// from the nodes
+        #[arg(long)]
+        force: bool,
+    },
+    /// Create a token and print it
+    New(New),
+    /// Show a token's claims without verifying its signature
+    Show {
+        /// Token to inspect
+        // naming this field `token` would clash with the global `--token` option
+        #[arg(value_name = "TOKEN")]
+        shown: String,
+    },
+    /// Revoke a token across the whole cluster
+    ///
+    /// Requires the `admin` scope. Any watches and waiting requests that use the token are closed.
+    Revoke {
+        /// The token, or its ID (shown as jti by `kvs token show` and `kvs token new -o json`)
+        #[arg(value_name = "TOKEN|JTI")]
+        revoked: String,
+    },
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = NEW_HELP)]
+pub struct New {
+    /// Private key to sign the token with
+    #[arg(long, value_name = "FILE")]
+    key: PathBuf,
+    /// Permission to grant, e.g. `read:app` (repeatable)
+    #[arg(long = "scope", value_name = "SCOPE", required = true, value_parser = TokenScope::parse)]
+    scopes: Vec<TokenScope>,
+    /// Lifetime of the token, e.g. `12h`
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    expires: Duration,
+    /// Name of the token's owner, shown in logs
+    #[arg(long = "sub", value_name = "NAME", default_value = "client")]
+    subject: String,
+}
+
+pub fn token(command: &Token, open: impl Fn() -> Result<Client>, out: &mut Output<'_>) -> Result {
+    match command {
+        Token::Key { file, force } => key(file, *force, out),
+        Token::New(args) => new(args, &Clock::system(), out),
+        Token::Show { shown } => show(shown, out),
+        Token::Revoke { revoked } => block_on(revoke(&open()?, revoked, out)),
+    }
+}
+
+/// Writes a new private key to `file` and its public key next to it. Returns the public key's path.
+pub fn write_keys(file: &Path, force: bool) -> Result<PathBuf> {
+    let public = file.with_extension("pub.pem");
+    let (private_pem, public_pem) = SigningKey::make()
+        .map_err(|error| CliError::Usage(format!("cannot generate a key pair: {error}")))?;
+    files::write_pair((&public, &public_pem), (file, &private_pem), force)?;
+    Ok(public)
+}
+
+fn key(file: &Path, force: bool, out: &mut Output<'_>) -> Result {
+    let public = write_keys(file, force)?.display().to_string();
+    let private = file.display().to_string();
+    out.text_only(&format!("wrote {private}: it signs tokens, so keep it secret"))?;
+    let text = format!("wrote {public}: copy it to auth.keys_dir on every node");
+    out.json_or_text(json!({ "private": private, "public": public }).to_string(), &text)
+}
+
+fn new(args: &New, clock: &Clock, out: &mut Output<'_>) -> Result {
+    let key = SigningKey::read(&args.key).map_err(CliError::usage)?;
+    if let Some(problem) = readable_by_others(&args.key) {
+        note(&problem);
+    }
+    if args.expires > LIFETIME_MAX {
+        let (default, needed) = (duration::format(LIFETIME_MAX), duration::format(args.expires));
+        note(&format!(
+            "nodes will reject this token unless auth.token_lifetime_max is raised from its \
+             default of {default} to at least {needed}"
+        ));
+    }
+    let now = clock.now().micros() / 1_000_000;
+    let scopes: Vec<_> = args.scopes.iter().map(ToString::to_string).collect();
+    let claims = Claims {
+        sub: args.subject.clone(),
+        iat: now,
+        exp: now.saturating_add(args.expires.as_secs().max(1)),
+        jti: clock.uuid().to_string(),
+        scope: scopes.join(" "),
+    };
+    let token = sign_token(&claims, &key)
+        .map_err(|error| CliError::Usage(format!("cannot sign the token: {error}")))?;
+    let json = json!({ "token": token, "jti": claims.jti, "expires_at": moment(claims.exp) });
+    out.json_or_text(json.to_string(), &token)
+}
+
+fn moment(seconds: u64) -> String {
+    Timestamp::saturating(seconds.saturating_mul(1_000_000)).rfc3339()
+}
+
+fn show(token: &str, out: &mut Output<'_>) -> Result {
+    let (claims, key) = read_token(token).map_err(CliError::usage)?;
+    let (iat, exp) = (moment(claims.iat), moment(claims.exp));
+    if out.is_json() {
+        let shown = json!({
+            "sub": claims.sub, "jti": claims.jti, "scope": claims.scope, "issued_at": iat,
+            "expires_at": exp, "kid": key,
+        });
+        return out.line(&shown.to_string());
+    }
+    for (name, value) in [
+        ("subject", &claims.sub),
+        ("scopes", &claims.scope),
+        ("issued at", &iat),
+        ("expires at", &exp),
+        ("id (jti)", &claims.jti),
+        ("key (kid)", &key.unwrap_or_default()),
+    ] {
+        out.line(&format!("{name:<11}{}", printable(value)))?;
+    }
+    Ok(())
+}
+
+async fn revoke(client: &Client, token: &str, out: &mut Output<'_>) -> Result {
+    let body = json!({ "jti": id_of(token)? });
+    let request = client.request(Method::POST, "/access/revocations").body(body.to_string());
+    let body = client.fetch(request, RESPONSE_TIMEOUT).await?;
+    let Revocation { jti, kept_until, .. } = client.parse(&body)?;
+    out.json_or_text(
+        &body,
+        &format!("revoked token {jti}; the revocation is kept until {kept_until}"),
+    )
+}
+
+/// Accepts a token or a token ID and returns the ID. Rejects file names and malformed tokens,
+/// because treating them as IDs would appear to succeed without revoking anything.
+fn id_of(text: &str) -> Result<String> {
+    match read_token(text) {
+        Ok((claims, _)) => Ok(claims.jti),
+        Err(_) if Path::new(text).is_file() => Err(CliError::Usage(format!(
+            "{0} is a file, not a token; try `kvs token revoke \"$(cat {0})\"`",
+            printable(text)
+        ))),
+        Err(_) if !text.starts_with("eyJ") => Ok(text.to_owned()),
+        Err(error) => Err(CliError::Usage(format!("{error}; pass the full token or its ID (jti)"))),
+    }
+}
