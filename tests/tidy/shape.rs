@@ -1,11 +1,9 @@
-//! The shape of the module tree: one style, few `#[path]` attributes, no import cycles.
+//! The shape of the module tree: one style, no `#[path]` attributes, no import cycles.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
 
-/// Maximum number of `#[path]` attributes. Never raise this.
-const PATH_ATTRIBUTES_MAX: usize = 25;
 /// Maximum number of import cycles. Never raise this.
 const CIRCLES_MAX: usize = 0;
 
@@ -27,17 +25,20 @@ fn a_module_with_children_is_a_directory() {
     report(mixed_styles(&sources().into_iter().map(|source| source.path).collect::<Vec<_>>()));
 }
 
-fn path_attributes(source: &Source) -> usize {
-    let counts = source.path.starts_with("src/");
-    if counts { source.code.matches("#[path =").count() } else { 0 }
+fn check_path_attributes(source: &Source) -> Vec<String> {
+    if !source.path.starts_with("src/") {
+        return Vec::new();
+    }
+    let found = source.code.match_indices("#[path");
+    found
+        .map(|(at, _)| source.finding(source.line(at), "move the file instead of `#[path]`"))
+        .collect()
 }
 
 #[test]
-fn modules_lie_where_their_names_say() {
-    assert_eq!(path_attributes(&Source::new("src/a.rs", "#[path = \"b.rs\"]\nmod c;\n")), 1);
-    let found: usize = sources().iter().map(path_attributes).sum();
-    println!("{found} `#[path]` attributes");
-    assert!(found <= PATH_ATTRIBUTES_MAX, "{found} `#[path]`; {PATH_ATTRIBUTES_MAX} at most");
+fn src_has_no_path_attributes() {
+    let text = "#[path = \"b.rs\"]\nmod c;\n";
+    enforce(check_path_attributes, &[("src/a.rs", text)], &[("tests/a.rs", text)]);
 }
 
 /// The module path of a file, such as `store::write::writer`.
