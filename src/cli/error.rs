@@ -174,7 +174,8 @@ mod tests {
 
     fn refused() -> CliError {
         let body = b"{\"code\":\"syncing\",\n\"status\":503}".to_vec();
-        let (code, message) = (Some("syncing".to_owned()), "no".to_owned());
+        let code = Some("syncing".to_owned());
+        let message = "no".to_owned();
         CliError::Refused(Box::new(Refusal { status: 503, code, message, retry_after: None, body }))
     }
 

@@ -79,7 +79,8 @@ impl Config {
         const MIB: usize = 1 << 20;
         const TIB: usize = 1 << 40;
         let limits = &self.limits;
-        let (value_max, body_max) = (16 * MIB, 64 * MIB);
+        let value_max = 16 * MIB;
+        let body_max = 64 * MIB;
         // A limit that is itself out of range must not make the memory budgets look wrong too.
         let if_valid = |limit, max| if limit <= max { limit } else { 1 };
         let body_memory_min = if_valid(limits.value_bytes_max, value_max)
@@ -120,8 +121,10 @@ impl Config {
                 fault(key, &format!("{value} is out of range; use {min} to {max}"));
             }
         }
-        let (ms, s) = (Duration::from_millis, Duration::from_secs);
-        let (hour, day) = (s(3600), s(86400));
+        let ms = Duration::from_millis;
+        let s = Duration::from_secs;
+        let hour = s(3600);
+        let day = s(86400);
         let backup_every = self.backup.every.unwrap_or(day);
         let spans = [
             ("auth.token_lifetime_max", self.auth.token_lifetime_max, s(60), s(3650 * 86400)),
@@ -139,7 +142,9 @@ impl Config {
         for (key, value, min, max) in spans {
             if !(min..=max).contains(&value) {
                 let show = duration::format;
-                let (value, min, max) = (show(value), show(min), show(max));
+                let value = show(value);
+                let min = show(min);
+                let max = show(max);
                 fault(key, &format!("{value} is out of range; use {min} to {max}"));
             }
         }

@@ -71,7 +71,8 @@ pub(super) fn examine(
 ) -> Result<Examined, ConfigError> {
     let defaults = parse(DEFAULT_TOML, "default.toml")?;
     let known = known_keys(&defaults);
-    let (mut faults, mut warnings) = (Vec::new(), Vec::new());
+    let mut faults = Vec::new();
+    let mut warnings = Vec::new();
 
     // Key, source and parsed value (`None` for an unknown key), in order of rising precedence.
     let mut given = Vec::new();
@@ -103,7 +104,8 @@ pub(super) fn examine(
         give_text(key.clone(), "--set".to_owned(), text);
     }
 
-    let (mut table, mut places) = (defaults.clone(), BTreeMap::new());
+    let mut table = defaults.clone();
+    let mut places = BTreeMap::new();
     let mut invalid = Vec::new();
     for (key, place, mut value) in given {
         if let Some(Ok(Value::String(text))) = &mut value

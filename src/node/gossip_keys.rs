@@ -44,7 +44,8 @@ pub(super) struct KeyRotation {
 impl KeyRotation {
     pub(super) fn new(state: &State, secret: &Secret) -> Self {
         let State { config, store, clock, metrics, members, .. } = state;
-        let (file, cluster_id) = (secret.gossip_key(), secret.cluster_id());
+        let file = secret.gossip_key();
+        let cluster_id = secret.cluster_id();
         let in_use = KeysInUse::only(file);
         let mut keeper = Self {
             config: config.clone(),

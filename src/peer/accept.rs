@@ -152,7 +152,8 @@ async fn greet(shared: &EndpointShared, connection: &Connection) -> Result<Membe
     };
     let opened = connection.accept_bi().await;
     let (mut writer, mut reader) = opened.map_err(|e| Failure::Lost(printable(&e.to_string())))?;
-    let (key, who) = (&shared.key, format!("{:?}", certified_names(connection)));
+    let key = &shared.key;
+    let who = format!("{:?}", certified_names(connection));
     hello::check_proof(key, Side::Dialer, connection, &mut reader, &who).await.map_err(close)?;
     hello::send_proof(key, Side::Acceptor, connection, &mut writer).await?;
     let counters = Counters::new(&shared.metrics, "hello");

@@ -101,7 +101,8 @@ impl Handshakes {
 
     /// Takes a slot, or returns `None` if a limit has been reached.
     pub(super) fn begin(&self, address: IpAddr) -> Option<Handshake> {
-        let (address, mut addresses) = (client_network(address), self.addresses());
+        let address = client_network(address);
+        let mut addresses = self.addresses();
         let (all, own) = count(&addresses, address);
         if all >= HANDSHAKES_MAX || own >= HANDSHAKES_PER_ADDRESS_MAX {
             return None;
@@ -133,7 +134,8 @@ mod tests {
     #[tokio::test]
     async fn a_peer_fills_its_own_share_alone() {
         let room = FrameBudget::default();
-        let (greedy, modest) = (room.share(), room.share());
+        let greedy = room.share();
+        let modest = room.share();
         let mut held = Vec::new();
         while let Some(permit) = greedy.take(FRAME_BYTES_MAX).now_or_never() {
             held.push(permit);
@@ -153,7 +155,8 @@ mod tests {
                 peers.iter().chain(&peers).filter_map(|peer| peer.take(bytes).now_or_never());
             taken.collect::<Vec<_>>()
         };
-        let (large, small) = (take(FRAME_BYTES_MAX), take(SMALL_BYTES_MAX));
+        let large = take(FRAME_BYTES_MAX);
+        let small = take(SMALL_BYTES_MAX);
         assert_eq!((large.len(), small.len()), (ALL_FRAMES, 17));
     }
 

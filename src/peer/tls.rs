@@ -78,7 +78,9 @@ pub(super) fn open(
         harm: "peers will reject this node, but it keeps serving local data",
         name: name.to_owned(),
     };
-    let (settings, name, time) = (settings.clone(), name.to_owned(), clock.clone());
+    let settings = settings.clone();
+    let name = name.to_owned();
+    let time = clock.clone();
     Renewal::open(watched, clock, move || load(&settings, &name, &time))
 }
 
@@ -373,7 +375,8 @@ mod tests {
         }
 
         fn node(&self, name: &str) {
-            let (ca, key) = (self.read("ca.pem"), self.read("ca-key.pem"));
+            let ca = self.read("ca.pem");
+            let key = self.read("ca-key.pem");
             let (cert, key) = certificate::make_node(&self.clock, &ca, &key, name, &[]).unwrap();
             self.write("n1.pem", &cert);
             self.write("n1-key.pem", &key);
@@ -382,7 +385,9 @@ mod tests {
         fn load_at(&self, clock: &Clock) -> Result<Loaded<Tls>, CertificateError> {
             let path = |name| Some(self.dir.path().join(name));
             let listen = "127.0.0.1:0".parse().unwrap();
-            let (ca, cert, key) = (path("ca.pem"), path("n1.pem"), path("n1-key.pem"));
+            let ca = path("ca.pem");
+            let cert = path("n1.pem");
+            let key = path("n1-key.pem");
             load(&config::PeerConfig { listen, advertise: None, ca, cert, key }, "n1", clock)
         }
 

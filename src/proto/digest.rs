@@ -215,7 +215,9 @@ impl<S: Total> Digest<S> {
         for level in 1..=level {
             let end = self.next_boundary(level, key).map_or(written.len(), index);
             let (start, whole) = block_of(self.blocks_of_mut(level), key);
-            let (first, start, mut right) = (index(start), start.to_vec(), *whole);
+            let first = index(start);
+            let start = start.to_vec();
+            let mut right = *whole;
             let mut left = S::default();
             if level == 1 && right.count() == (end - first) as u64 {
                 // The whole leaf was just written, as during an initial sync, so skip the read.
@@ -499,7 +501,8 @@ mod tests {
         fn every_range_has_the_sum_of_its_records(
             groups in groups(), from in 0..60_u8, to in proptest::option::of(0..60_u8)
         ) {
-            let (mut digest, mut held) = (Digest::new(element_key()), Records::new());
+            let mut digest = Digest::new(element_key());
+            let mut held = Records::new();
             for group in &groups {
                 write(&mut digest, &mut held, group);
                 digest.check_invariants();
@@ -529,7 +532,8 @@ mod tests {
 
         #[test]
         fn changes_lead_to_the_digest_of_a_scan(groups in groups()) {
-            let (mut digest, mut held) = (Digest::new(element_key()), Records::new());
+            let mut digest = Digest::new(element_key());
+            let mut held = Records::new();
             for group in &groups {
                 write(&mut digest, &mut held, group);
                 let rebuilt = build(&held);
@@ -540,7 +544,8 @@ mod tests {
 
         #[test]
         fn a_digest_that_all_records_left_is_empty(groups in groups()) {
-            let (mut digest, mut held) = (Digest::new(element_key()), Records::new());
+            let mut digest = Digest::new(element_key());
+            let mut held = Records::new();
             for group in &groups {
                 write(&mut digest, &mut held, group);
             }
@@ -552,7 +557,8 @@ mod tests {
 
     /// A digest of 60 records with at least three levels.
     fn sixty() -> Digest {
-        let (mut digest, mut held) = (Digest::new(element_key()), Records::new());
+        let mut digest = Digest::new(element_key());
+        let mut held = Records::new();
         let group: Group = (0..60).map(|key| (key, Some(key))).collect();
         write(&mut digest, &mut held, &group);
         assert!(digest.height() >= 3);
@@ -631,7 +637,8 @@ mod tests {
 
     #[test]
     fn sums_carry_over_all_words() {
-        let (mut sum, one) = (Sum::default(), Element([0xff; 32]));
+        let mut sum = Sum::default();
+        let one = Element([0xff; 32]);
         sum.add(&one);
         sum.add(&one);
         assert_eq!(sum.words, [u64::MAX - 1, u64::MAX, u64::MAX, u64::MAX]);

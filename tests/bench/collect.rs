@@ -97,7 +97,8 @@ fn put(at: String) -> Write {
 
 /// Collects `dead` tombstones that are two days old.
 async fn collection(dead: u64) {
-    let (dir, clock) = (tempfile::tempdir().expect("a directory"), Clock::system());
+    let dir = tempfile::tempdir().expect("a directory");
+    let clock = Clock::system();
     let engine = Arc::new(Rocks::open(dir.path(), CACHE_BYTES, true).expect("a database"));
     let opened = Store::open(engine, clock.clone(), Metrics::new(), &Settings::default());
     let (store, writer) = opened.expect("a store");
@@ -115,7 +116,8 @@ async fn collection(dead: u64) {
     stop.store(true, Ordering::Relaxed);
     let quiet = puts.await.expect("no panic");
     row("  puts without it", described(&quiet));
-    let (stop, began) = (Arc::new(AtomicBool::new(false)), Instant::now());
+    let stop = Arc::new(AtomicBool::new(false));
+    let began = Instant::now();
     let puts = tokio::spawn(putting(store.clone(), stop.clone()));
     let end = CancellationToken::new();
     let sweeping = tokio::spawn(store.clone().keep_swept(end.clone()));
@@ -145,7 +147,8 @@ async fn collection(dead: u64) {
 async fn putting(store: Store, stop: Arc<AtomicBool>) -> Vec<Duration> {
     let clients: Vec<_> = (0..number("KVS_BENCH_CLIENTS", 16_u64))
         .map(|client| {
-            let (store, stop) = (store.clone(), stop.clone());
+            let store = store.clone();
+            let stop = stop.clone();
             tokio::spawn(async move {
                 let mut took = Vec::new();
                 while !stop.load(Ordering::Relaxed) {
@@ -173,7 +176,9 @@ fn part(sorted: &[Duration], part: usize) -> Duration {
 
 fn described(took: &[Duration]) -> String {
     let ms = |at| part(took, at).as_secs_f64() * 1000.0;
-    let (p50, p99, p999) = (ms(500), ms(990), ms(999));
+    let p50 = ms(500);
+    let p99 = ms(990);
+    let p999 = ms(999);
     format!("p50 {p50:.2} ms, p99 {p99:.2} ms, p999 {p999:.2} ms, of {}", took.len())
 }
 

@@ -87,7 +87,8 @@ async fn secure(span: Duration) {
         let secure = load::run(&mut lines, span, None).await.rate();
         println!("{what}: {clear:.0}/s; over HTTPS: {secure:.0}/s ({:.2})", secure / clear);
     }
-    let (began, count) = (Instant::now(), 500_u32);
+    let began = Instant::now();
+    let count = 500_u32;
     for _ in 0..count {
         tls.connect().await;
     }
@@ -135,7 +136,8 @@ async fn watchers(count: u32, span: Duration) {
     );
     let mut times = Vec::new();
     for round in 0..10 {
-        let (key, began) = (format!("loud/{round}"), Instant::now());
+        let key = format!("loud/{round}");
+        let began = Instant::now();
         node.client.put(&format!("/kv/{key}"), "x").await.expect(201);
         let seen = lines.iter_mut().map(|line| line.until(key.as_bytes()));
         join_all(seen).await;

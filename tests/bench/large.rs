@@ -71,7 +71,8 @@ fn row(what: &str, value: impl std::fmt::Display) {
 }
 
 async fn writers(node: &Node) -> Vec<Repeater> {
-    let (keys, first) = (keys(), u64::from(rand::random::<u32>()));
+    let keys = keys();
+    let first = u64::from(rand::random::<u32>());
     let put = move |n| load::put(format!("/kv/k/{}", load::scattered(first + n, keys)));
     load::repeaters(&Target::of(node), load::clients(), put).await
 }
@@ -102,7 +103,9 @@ async fn busy(node: &Node) {
         line.expect("their number").parse::<f64>().expect("a number")
     };
     let half = half_of_the_peak(node).await;
-    let (mut ratios, mut with, mut without) = (Vec::new(), Vec::new(), Vec::new());
+    let mut ratios = Vec::new();
+    let mut with = Vec::new();
+    let mut without = Vec::new();
     for _ in 0..COMPACTION_ROUNDS {
         // The node's background work must neither slow the baseline nor finish unmeasured.
         node.pause();
@@ -154,7 +157,8 @@ fn slow_commit() -> Duration {
 }
 
 async fn restarts(mut node: Node) -> Node {
-    let (mut killed, mut stopped) = (Vec::new(), Vec::new());
+    let mut killed = Vec::new();
+    let mut stopped = Vec::new();
     for _ in rounds() {
         // Give the node a WAL to replay.
         node.client.put("/kv/restart", "x").await;
@@ -197,7 +201,8 @@ async fn fill(site: &Site, full: &Node, records: u32) -> Node {
     }
     let raw = f64::from(records) / began.elapsed().as_secs_f64();
     drop(engine);
-    let (place, fingerprint) = (site.place("n2", &[full]), full.client.fingerprint().await);
+    let place = site.place("n2", &[full]);
+    let fingerprint = full.client.fingerprint().await;
     let began = Instant::now();
     let empty = place.start().await;
     eventually(FILLED_WITHIN, "the new node serves all records", async || {
@@ -272,12 +277,15 @@ async fn idle(nodes: &[&Node; 3]) {
     let processes = nodes.map(Node::pid);
     settle(&processes).await;
     let sent = async || {
-        let (client, direction) = (&nodes[2].client, [("direction", "sent")]);
+        let client = &nodes[2].client;
+        let direction = [("direction", "sent")];
         let gossip = client.metric("kvs_gossip_bytes_total", &direction).await;
         gossip + client.metric("kvs_peer_bytes_total", &direction).await
     };
     let cpu = || processes.map(|process| load::cpu(&[process]));
-    let (span, bytes, before) = (10 * span(), sent().await, cpu());
+    let span = 10 * span();
+    let bytes = sent().await;
+    let before = cpu();
     tokio::time::sleep(span).await;
     let used = cpu().into_iter().zip(before).map(|(after, before)| after - before);
     figure("Idle CPU per node, % of a core", used.map(|used| used / span.as_secs_f64() * 100.0));

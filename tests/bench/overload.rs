@@ -28,7 +28,8 @@ const KEYS: u64 = 2000;
 
 #[tokio::main]
 async fn main() {
-    let (span, bytes) = (load::span(5.0), number("KVS_BENCH_BYTES", 8192));
+    let span = load::span(5.0);
+    let bytes = number("KVS_BENCH_BYTES", 8192);
     let put = move |n: u64| {
         let mut value = vec![0; bytes];
         value.iter_mut().zip(n.to_le_bytes()).for_each(|(to, byte)| *to = byte);

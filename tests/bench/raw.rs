@@ -26,7 +26,8 @@ pub fn put_all(engine: &Rocks, keys: impl Iterator<Item = String>, value: &[u8])
 #[allow(dead_code, reason = "one benchmark needs the rest alone")]
 pub fn rate(span: Duration, value: &[u8]) -> f64 {
     let (_dir, engine) = open();
-    let (began, mut done) = (Instant::now(), 0_u32);
+    let began = Instant::now();
+    let mut done = 0_u32;
     while began.elapsed() < span {
         put_all(&engine, (done..done + 64).map(|n| format!("b/{n}")), value);
         done += 64;

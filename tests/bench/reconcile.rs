@@ -56,7 +56,8 @@ fn main() {
                     let limits = SessionLimits::STANDARD;
                     let sketched_min = if way == "cuts" { u64::MAX } else { limits.sketched_min };
                     let limits = SessionLimits { sketched_min, ..limits };
-                    let (mut all, runs) = (Cost::default(), (1000 / differences).clamp(3, 40));
+                    let mut all = Cost::default();
+                    let runs = (1000 / differences).clamp(3, 40);
                     for _ in 0..runs {
                         at += 1;
                         let key = |n| {
@@ -110,7 +111,8 @@ fn cpu_ms() -> f64 {
 /// Runs a session to completion and adds to `cost`.
 fn session(ours: &mut Side, theirs: &mut Side, limits: SessionLimits, cost: &mut Cost) {
     for (from, to) in [(&ours.context, &theirs.context), (&theirs.context, &ours.context)] {
-        let (now, runs) = (Timestamp::MAX, from.difference(&to.sums()).collect());
+        let now = Timestamp::MAX;
+        let runs = from.difference(&to.sums()).collect();
         // The responses have the same shape as the requests.
         for message in [Request::Open(now), Request::Sums(now, from.sums()), Request::Runs(runs)] {
             cost.context_bytes += travelling(&wire::encode(&message));
@@ -204,7 +206,8 @@ fn key(n: u64, beside: u64) -> Key {
 }
 
 fn header(at: u64) -> Header {
-    let (timestamp, origin) = (Timestamp::saturating(at), NodeId::from_u128(7));
+    let timestamp = Timestamp::saturating(at);
+    let origin = NodeId::from_u128(7);
     Header {
         version: Version {
             timestamp,
@@ -233,7 +236,8 @@ impl Side {
             element,
             context,
         };
-        let (header, at) = (header(1), Timestamp::saturating(1));
+        let header = header(1);
+        let at = Timestamp::saturating(1);
         let hash = header.hash();
         for n in 0..records {
             let key = key(n, 0);
@@ -248,13 +252,15 @@ impl Side {
         let mut deltas = Vec::new();
         for (key, header) in records {
             self.context.insert(header.dot);
-            let (key, hash) = (key.as_bytes(), header.hash());
+            let key = key.as_bytes();
+            let hash = header.hash();
             let old = self.records.insert(key.into(), (header.version.timestamp, hash));
             let old = old.map(|(_, hash)| self.element.element(key, &hash));
             let new = Some(self.element.element(key, &hash));
             deltas.push(Delta { key: key.into(), old, new });
         }
-        let (records, element) = (&self.records, &self.element);
+        let records = &self.records;
+        let element = &self.element;
         let read = &mut |from: &[u8], to: Option<&[u8]>| Ok(sum(records, element, from, to));
         let Ok(()) = self.digest.apply::<Infallible>(&deltas, read);
     }

@@ -76,7 +76,8 @@ fn noise(n: usize) -> Bytes {
 
 /// Returns the operations per second of clients that together run `act(0)`, `act(1)` and so on.
 async fn rate(span: Duration, act: impl AsyncFn(usize)) -> f64 {
-    let (began, done) = (Instant::now(), Cell::new(0));
+    let began = Instant::now();
+    let done = Cell::new(0);
     let client = async |_| {
         while began.elapsed() < span {
             act(done.replace(done.get() + 1)).await;
@@ -131,7 +132,8 @@ fn put(key: &str, n: usize, lifetime: Lifetime, named: bool) -> Write {
 async fn store_rates(span: Duration) {
     let dir = tempfile::tempdir().expect("a directory");
     let opened = Opened::new(dir.path(), true, DEPTH);
-    let (store, records) = (&opened.store, number("KVS_BENCH_RECORDS", 50_000));
+    let store = &opened.store;
+    let records = number("KVS_BENCH_RECORDS", 50_000);
     for time in 0..OVERWRITES {
         fill(store, records, time, Lifetime::Unbounded, false).await;
     }
@@ -144,7 +146,8 @@ async fn store_rates(span: Duration) {
         })
         .await
     };
-    let (mut plain, mut ratios) = (0.0, Vec::new());
+    let mut plain = 0.0;
+    let mut ratios = Vec::new();
     for _ in 0..number("KVS_BENCH_ROUNDS", 5) {
         let raw = raw::rate(span, &noise(0));
         plain = puts(Lifetime::Unbounded, false).await;
@@ -162,7 +165,8 @@ async fn store_rates(span: Duration) {
 
 /// Starts a node and fills the histories of [`KEYS`] keys under `prefix`.
 async fn warm_node(prefix: &str) -> (Node, Vec<load::Repeater>) {
-    let (node, prefix) = (load::alone().node("n1", &[]).await, prefix.to_owned());
+    let node = load::alone().node("n1", &[]).await;
+    let prefix = prefix.to_owned();
     let put = move |n| {
         let path = format!("/kv/{prefix}/{:08}", load::scattered(n, KEYS));
         ("PUT", path, String::new(), noise(n as usize).to_vec())
@@ -297,7 +301,8 @@ async fn fill(store: &Store, records: usize, time: usize, lifetime: Lifetime, na
 
 /// Returns the size of the tables and blobs, and the size of the WAL.
 fn disk(dir: &Path) -> (u64, u64) {
-    let (mut tables, mut logs) = (0, 0);
+    let mut tables = 0;
+    let mut logs = 0;
     for file in fs::read_dir(dir).expect("a directory").map(|file| file.expect("a file")) {
         let bytes = file.metadata().map_or(0, |found| found.len());
         let path = file.path();

@@ -83,7 +83,8 @@ fn problem(error: &Error, ca: Option<&Path>) -> String {
             shown(*not_before)
         ),
         Verdict::NotValidForNameContext { expected, presented } => {
-            let (asked, names) = (expected.to_str(), names(presented));
+            let asked = expected.to_str();
+            let names = names(presented);
             format!(
                 "its certificate is for {names}, not {asked}; connect using one of those names, \
                  or issue a new certificate with `kvs cert node NAME --host {asked}`"

@@ -91,7 +91,8 @@ pub fn restore(command: &Restore, out: &mut Output<'_>) -> Result {
     counter.end();
     let backup = restored.map_err(CliError::usage)?;
     let dir = data_dir.display().to_string();
-    let (keys, at) = (backup.keys, backup.made_at.rfc3339());
+    let keys = backup.keys;
+    let at = backup.made_at.rfc3339();
     let text = format!("restored {} into {dir} (backup taken {at})", count(keys, "live record"));
     out.json_or_text(json!({ "data_dir": dir, "keys": keys, "at": at }).to_string(), &text)?;
     if command.key_file.is_none() {

@@ -126,7 +126,9 @@ pub fn cluster(command: &ClusterCommand, out: &mut Output<'_>) -> Result {
 /// Creates the CA, cluster secret and token key if they do not exist yet.
 fn make_keys(dir: &Path) -> Result {
     files::make_dir(dir)?;
-    let (ca, gossip, ops) = (dir.join("ca.pem"), dir.join("gossip.key"), dir.join("ops.key"));
+    let ca = dir.join("ca.pem");
+    let gossip = dir.join("gossip.key");
+    let ops = dir.join("ops.key");
     if !ca.exists() {
         identity::write_ca(dir, false)?;
     }
@@ -143,7 +145,8 @@ fn make_keys(dir: &Path) -> Result {
 /// Regenerates one host's directory from the current keys.
 fn write_host(dir: &Path, node: &NodeAt, hosts: &[String], configuration: &str) -> Result {
     let NodeAt { name, address } = node;
-    let (cert, key) = (dir.join(format!("{name}.pem")), dir.join(format!("{name}-key.pem")));
+    let cert = dir.join(format!("{name}.pem"));
+    let key = dir.join(format!("{name}-key.pem"));
     if !cert.exists() {
         identity::write_node(dir, name, &[std::slice::from_ref(address), hosts].concat(), true)?;
     }
@@ -249,7 +252,8 @@ mod tests {
     fn sites_dial_the_nodes_and_are_nobodys_seed() {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join("fleet");
-        let (hubs, sites) = (["hub=10.0.0.1"], ["shop=192.168.1.2", "van=127.0.0.1"]);
+        let hubs = ["hub=10.0.0.1"];
+        let sites = ["shop=192.168.1.2", "van=127.0.0.1"];
         let problem = |result: Result| result.unwrap_err().to_string();
         assert!(problem(init(&dir, &[], &sites, &[])).contains("at least one --node"));
         assert!(problem(init(&dir, &hubs, &hubs, &[])).contains("hub is listed twice"));

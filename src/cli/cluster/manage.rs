@@ -84,7 +84,8 @@ pub async fn status(client: &Client, out: &mut Output<'_>) -> Result {
 
 fn status_lines(cluster: &Cluster) -> Vec<(&'static str, String)> {
     let node = &cluster.node;
-    let (mut counts, mut converged) = (Vec::new(), convergence(cluster));
+    let mut counts = Vec::new();
+    let mut converged = convergence(cluster);
     for (state, name) in STATES {
         let members = cluster.members.iter().filter(|member| member.state == state);
         let names: Vec<_> = members.map(|member| member.name.as_str()).collect();

@@ -82,7 +82,8 @@ async fn open(client: &Client, key: &Key) -> Result<Opened> {
     let request = client.request(Method::GET, &key_path("kv", key));
     match client.send(request).await {
         Ok(response) => {
-            let (tag, content_type) = (header_text(&response, ETAG), content_type(&response));
+            let tag = header_text(&response, ETAG);
+            let content_type = content_type(&response);
             Ok(Opened { value: client.value(response).await?, content_type, tag })
         }
         Err(error) if error.code() == "key_not_found" => {

@@ -211,7 +211,8 @@ mod tests {
     /// Serves this history, with `{ "n":1 }` as revision [`OLD`]. Responds to swaps with `status`
     /// and `swap`.
     fn node(listing: &Value, swap: &str, status: &'static str) -> Canned {
-        let (listing, swap) = (listing.to_string(), swap.to_owned());
+        let listing = listing.to_string();
+        let swap = swap.to_owned();
         Canned::new(move |request| match request.line.as_str() {
             "GET /history/a%20b" | "GET /history/a%20b?limit=2" => answer("200 OK", "", &listing),
             line if line == format!("GET /history/a%20b?uuid={OLD}") => {
@@ -250,7 +251,8 @@ mod tests {
         assert!(ended.is_ok(), "{ended:?}");
         let rows: Vec<Vec<&str>> = text.lines().map(|l| l.split_whitespace().collect()).collect();
         assert_eq!(rows[0], ["UUID", "TIME", "OUTCOME", "SIZE", "EXPIRES", "VALUE"]);
-        let (time, expires) = ("2023-11-14T22:13:20Z", "2026-11-25T23:00:00Z");
+        let time = "2023-11-14T22:13:20Z";
+        let expires = "2026-11-25T23:00:00Z";
         assert_eq!(rows[1], [NOW, time, "current", "2.0", "KiB", expires, "\\u{1}two"]);
         assert_eq!(rows[2], [GONE, time, "replaced", "-", "-", "(deleted)"]);
         assert_eq!(rows[3], [OLD, time, "replaced", "68.3", "KiB", "-", "(omitted)"]);

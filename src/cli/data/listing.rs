@@ -75,7 +75,8 @@ async fn list(
     mut print_text: impl FnMut(&Page<'_>, &mut Output<'_>) -> Result,
 ) -> Result {
     let limit = limit.unwrap_or(u64::MAX);
-    let (mut listed, mut after) = (0, String::new());
+    let mut listed = 0;
+    let mut after = String::new();
     let remark = loop {
         let body = client.get(&(path((limit - listed).min(PAGE_ITEMS_MAX)) + &after)).await?;
         let page: Page<'_> = client.parse(&body)?;
@@ -143,7 +144,8 @@ pub async fn scan(client: &Client, args: &Scan, out: &mut Output<'_>) -> Result 
             item.preview(preview_chars(wide, PREVIEW_CHARS_MAX)),
         ]
     };
-    let (mut grid, mut expiring) = (new_grid(false), false);
+    let mut grid = new_grid(false);
+    let mut expiring = false;
     list(client, path, args.limit, out, |page, out| {
         let items: Vec<Envelope<'_>> = page.parse(client)?;
         // earlier pages are already printed, so adding the column means starting a new table
@@ -166,7 +168,9 @@ pub async fn export(client: &Client, prefix: &Prefix, out: &mut Output<'_>) -> R
         return Err(client.bad_response("expected one record per line"));
     }
     let counter = Counter::unless_printing("exported");
-    let (mut line, mut records, mut end) = (Vec::new(), 0, None);
+    let mut line = Vec::new();
+    let mut records = 0;
+    let mut end = None;
     let so_far = |records| format!("{}, so the export is incomplete", count(records, "record"));
     while let Some(chunk) = client.chunk(&mut response, || so_far(records)).await? {
         for piece in chunk.split_inclusive(|&b| b == b'\n') {

@@ -95,7 +95,8 @@ struct Lease<'a> {
 
 pub async fn lock(client: &Client, args: &Lock, format: Format) -> Result {
     let (mut lease, timestamp) = Lease::take(client, args).await?;
-    let (key, timestamp) = (args.key.as_str(), timestamp.to_string());
+    let key = args.key.as_str();
+    let timestamp = timestamp.to_string();
     let env = [("KVS_LOCK_KEY", key), ("KVS_LOCK_TIMESTAMP", &timestamp)];
     let mut job = match Job::new(&args.command, &env, format) {
         Ok(job) => job,
@@ -131,12 +132,16 @@ impl<'a> Lease<'a> {
     /// Waits for the lock and acquires it. Also returns its timestamp, for use as a fencing token.
     async fn take(client: &'a Client, args: &'a Lock) -> Result<(Self, u64)> {
         let clock = Clock::system();
-        let (uuid, next, asked) = (clock.uuid(), clock.uuid(), clock.instant());
+        let uuid = clock.uuid();
+        let next = clock.uuid();
+        let asked = clock.instant();
         let mut lease = Self { client, args, clock: clock.clone(), uuid, next, began: asked };
         let left =
             || args.wait.map_or(WAIT_MAX, |most| most.saturating_sub(clock.instant() - asked));
         let timed_out = || CliError::timed_out(&format!("the lock {}", args.key));
-        let (mut retried, mut held, mut noted) = (false, false, Vec::new());
+        let mut retried = false;
+        let mut held = false;
+        let mut noted = Vec::new();
         loop {
             // a node limits waiting requests, so only ask to wait if the lock is known to be held
             let wait = std::mem::take(&mut held).then(|| left().min(WAIT_MAX));
@@ -189,7 +194,8 @@ impl<'a> Lease<'a> {
     async fn renew(&mut self) -> Result<(), String> {
         let mut why = "it could not be renewed in time".to_owned();
         // a retry may only replay the first attempt, so the new lease counts from that one
-        let (sent, end) = (self.clock.instant(), self.began + self.args.ttl * 2 / 3);
+        let sent = self.clock.instant();
+        let end = self.began + self.args.ttl * 2 / 3;
         while let Ok(touched) = timeout_at(end, self.touch()).await {
             match touched {
                 Ok(()) => {
@@ -217,7 +223,8 @@ impl<'a> Lease<'a> {
 
     /// Creates the lock key, waiting up to `wait` for it to be free. Returns the write's timestamp.
     async fn swap(&self, wait: WaitOption) -> Result<u64> {
-        let (ttl, holder) = (duration::format(self.args.ttl), json!({ "pid": std::process::id() }));
+        let ttl = duration::format(self.args.ttl);
+        let holder = json!({ "pid": std::process::id() });
         let expected = json!({ "absent": true });
         let body = json!({ "expected": expected, "data": holder, "ttl": ttl, "uuid": self.uuid });
         let path = wait.on(key_path("cas", &self.args.key));
@@ -229,7 +236,8 @@ impl<'a> Lease<'a> {
     /// Releases the lock, or leaves it to expire if the node is unavailable. Fails with the reason
     /// if the lock turns out to have been lost.
     async fn release(&self) -> Result<(), String> {
-        let (path, expiry) = (key_path("cas", &self.args.key), self.began + self.args.ttl);
+        let path = key_path("cas", &self.args.key);
+        let expiry = self.began + self.args.ttl;
         let finished_in_time = self.clock.instant() < expiry;
         let mut why = String::new();
         // a renewal may have been in flight when the command exited
@@ -291,7 +299,8 @@ mod tests {
                 request.line.contains("/touch/") && first.set(Clock::system().instant()).is_ok();
             if lost { Vec::new() } else { written() }
         });
-        let (client, args) = (node.client(), args(15, None));
+        let client = node.client();
+        let args = args(15, None);
         let (mut lease, _) = Lease::take(&client, &args).await.unwrap();
         lease.renew().await.unwrap();
         assert!(lease.began <= *applied.get().unwrap());

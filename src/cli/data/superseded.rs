@@ -196,8 +196,10 @@ async fn for_each_page(
     limit: Option<u64>,
     mut each: impl FnMut(&Page<'_>) -> Result,
 ) -> Result<u64> {
-    let (path, limit) = (prefix_path("superseded", prefix), limit.unwrap_or(u64::MAX));
-    let (mut listed, mut since) = (0, String::new());
+    let path = prefix_path("superseded", prefix);
+    let limit = limit.unwrap_or(u64::MAX);
+    let mut listed = 0;
+    let mut since = String::new();
     while listed < limit {
         let size = (limit - listed).min(PAGE_ITEMS_MAX);
         let body = client.get(&format!("{path}?exact=true&limit={size}{since}")).await?;
@@ -295,7 +297,8 @@ async fn show(
     let wide = out.is_wide();
     let row = |which: &str, write: &Envelope<'_>| {
         let value = write.preview(preview_chars(wide, PREVIEW_CHARS_MAX));
-        let (uuid, time) = (write.uuid.to_string(), short_time(&write.timestamp.rfc3339(), wide));
+        let uuid = write.uuid.to_string();
+        let time = short_time(&write.timestamp.rfc3339(), wide);
         vec![
             which.to_owned(),
             uuid,
@@ -339,7 +342,8 @@ async fn resolution(
 ) -> Result<Swap> {
     let expects_winner = args.expect_uuid.is_none() && !args.expect_absent;
     let uuid = if expects_winner { report.winning_uuid() } else { args.expect_uuid };
-    let (expected, ttl) = (Expected::version(uuid), args.life.ttl);
+    let expected = Expected::version(uuid);
+    let ttl = args.life.ttl;
     match keep {
         Keep::Side(side) if report.side(*side)?.deleted => {
             if expected.absent {

@@ -146,7 +146,8 @@ fn row(done: &TxnResult<'_>, requested_key: Option<&str>) -> Vec<String> {
             versioned("patch", key, uuid, timestamp, "", &start(value, PREVIEW_CHARS_MAX))
         }
         TxnResult::Get(Some(read)) => {
-            let (expires, value) = (or_dash(read.expiry()), read.preview(PREVIEW_CHARS_MAX));
+            let expires = or_dash(read.expiry());
+            let value = read.preview(PREVIEW_CHARS_MAX);
             versioned("get", &read.key, &read.uuid, &read.timestamp, &expires, &value)
         }
         TxnResult::Get(None) => {
@@ -178,7 +179,8 @@ mod tests {
         let node = Canned::new(move |_| answer("200 OK", "", &said));
         let mut file = tempfile::NamedTempFile::new().unwrap();
         file.write_all(text.as_bytes()).unwrap();
-        let (from, wait) = (file.path(), WaitOption::default());
+        let from = file.path();
+        let wait = WaitOption::default();
         let (text, ended) = run(format, async |out| txn(&node.client(), from, wait, out).await);
         let requests = node.requests().into_iter();
         (
@@ -247,7 +249,8 @@ mod tests {
             assert!(error.to_string().contains("not valid JSON"), "{error}");
         }
         let node = Canned::new(|_| answer("200 OK", "", ""));
-        let (from, wait) = (Path::new("no/such/file"), WaitOption::default());
+        let from = Path::new("no/such/file");
+        let wait = WaitOption::default();
         let (_, ended) = run(Format::Text, async |out| txn(&node.client(), from, wait, out).await);
         assert_eq!(ended.map_err(|e| e.exit_code()), Err(2));
     }

@@ -49,7 +49,8 @@ pub async fn wait(client: &Client, args: &WaitFor) -> Result {
         None => (None, "exist"),
     };
     let clock = Clock::system();
-    let (began, mut reached) = (clock.instant(), false);
+    let began = clock.instant();
+    let mut reached = false;
     let left = || args.most.map_or(WAIT_MAX, |most| most.saturating_sub(clock.instant() - began));
     let mut unmet = false;
     loop {
@@ -88,7 +89,8 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_pauses_between_requests_and_reports_a_busy_node() {
-        let (key, most) = (Key::parse("k").unwrap(), Some(RETRY_WAIT * 2));
+        let key = Key::parse("k").unwrap();
+        let most = Some(RETRY_WAIT * 2);
         let args = WaitFor { key, exists: true, absent: false, changed: None, most };
         let hasty = Canned::new(|_| answer("404 Not Found", "", ""));
         assert_eq!(wait(&hasty.client(), &args).await.unwrap_err().code(), "time_is_over");

@@ -40,7 +40,8 @@ pub async fn watch(
     mut position: Option<String>,
     out: &mut Output<'_>,
 ) -> Result {
-    let (mut reached, mut wait) = (false, RETRY_WAIT);
+    let mut reached = false;
+    let mut wait = RETRY_WAIT;
     loop {
         let before = position.clone();
         let ended = follow(client, prefix, &mut position, out).await;
@@ -129,7 +130,9 @@ struct Block {
 }
 
 fn read(text: &str) -> Block {
-    let (mut id, mut name, mut data) = (None, None, None);
+    let mut id = None;
+    let mut name = None;
+    let mut data = None;
     for line in text.lines() {
         match line.split_once(": ") {
             Some(("id", text)) => id = Some(text.to_owned()),

@@ -106,7 +106,8 @@ pub fn gossip_key(command: &GossipKey, out: &mut Output<'_>) -> Result {
 /// Creates a CA in `dir`. Returns the paths of its certificate and key.
 pub fn write_ca(dir: &Path, force: bool) -> Result<[PathBuf; 2]> {
     let (cert_pem, key_pem) = certificate::make_ca(&Clock::system()).map_err(CliError::usage)?;
-    let (cert, key) = (dir.join("ca.pem"), dir.join("ca-key.pem"));
+    let cert = dir.join("ca.pem");
+    let key = dir.join("ca-key.pem");
     files::write_pair((&cert, &cert_pem), (&key, &key_pem), force)?;
     Ok([cert, key])
 }
@@ -120,8 +121,10 @@ pub fn write_node(dir: &Path, name: &str, hosts: &[String], force: bool) -> Resu
             CliError::Usage(format!("{error}; create a CA with `kvs cert ca --dir {dir}`"))
         })
     };
-    let (ca, ca_key) = (read("ca.pem")?, read("ca-key.pem")?);
-    let (cert, key) = (dir.join(format!("{name}.pem")), dir.join(format!("{name}-key.pem")));
+    let ca = read("ca.pem")?;
+    let ca_key = read("ca-key.pem")?;
+    let cert = dir.join(format!("{name}.pem"));
+    let key = dir.join(format!("{name}-key.pem"));
     let hosts = if hosts.is_empty() { hosts_in(&cert) } else { hosts.to_vec() };
     let (cert_pem, key_pem) = certificate::make_node(&Clock::system(), &ca, &ca_key, name, &hosts)
         .map_err(CliError::usage)?;
@@ -256,7 +259,8 @@ mod tests {
             gossip_key(&command, &mut Output::new(&mut Vec::new(), Format::Text)).unwrap();
             fs::read_to_string(file).unwrap()
         };
-        let (first, other) = (make("a"), make("b"));
+        let first = make("a");
+        let other = make("b");
         assert_ne!(first, other);
         let file = dir.path().join("keys/a");
         let command = GossipKey::Rotate { file: file.clone() };

@@ -36,7 +36,8 @@ pub fn repair(data_dir: &Path, out: &mut Output<'_>) -> Result {
         .and_then(|engine| repair_all(&engine, &Clock::system()))
         .map_err(|error| fail(error.to_string()))?;
     let old_files = repaired.old_files.as_deref().unwrap_or(&database).display().to_string();
-    let (keys, tombstones) = (repaired.counts.keys, repaired.counts.tombstones);
+    let keys = repaired.counts.keys;
+    let tombstones = repaired.counts.tombstones;
     if out.is_json() {
         let lost: Vec<_> = repaired.losses().collect();
         let summary =

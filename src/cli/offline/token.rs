@@ -117,7 +117,8 @@ fn new(args: &New, clock: &Clock, out: &mut Output<'_>) -> Result {
         note(&problem);
     }
     if args.expires > LIFETIME_MAX {
-        let (default, needed) = (duration::format(LIFETIME_MAX), duration::format(args.expires));
+        let default = duration::format(LIFETIME_MAX);
+        let needed = duration::format(args.expires);
         note(&format!(
             "nodes will reject this token unless auth.token_lifetime_max is raised from its \
              default of {default} to at least {needed}"
@@ -144,7 +145,8 @@ fn moment(seconds: u64) -> String {
 
 fn show(token: &str, out: &mut Output<'_>) -> Result {
     let (claims, key) = read_token(token).map_err(CliError::usage)?;
-    let (iat, exp) = (moment(claims.iat), moment(claims.exp));
+    let iat = moment(claims.iat);
+    let exp = moment(claims.exp);
     if out.is_json() {
         let shown = json!({
             "sub": claims.sub, "jti": claims.jti, "scope": claims.scope, "issued_at": iat,

@@ -229,7 +229,8 @@ pub struct Grid {
 
 impl Grid {
     pub fn new(columns: &[&'static str]) -> Self {
-        let (columns, header) = (columns.to_vec(), columns.to_vec());
+        let header = columns.to_vec();
+        let columns = columns.to_vec();
         Self { columns, header, right: &[], whole: &[], ids: &[], widths: Vec::new() }
     }
 
@@ -350,7 +351,8 @@ fn cut(text: String, columns_max: usize) -> String {
 /// Formats a byte count, e.g. `812 B` or `1.5 KiB`.
 pub fn size(bytes: u64) -> String {
     let mut unit = "B";
-    let (mut whole, mut tenths) = (bytes, 0);
+    let mut whole = bytes;
+    let mut tenths = 0;
     for next in ["KiB", "MiB", "GiB", "TiB"] {
         if whole < 1024 {
             break;

@@ -32,10 +32,12 @@ impl Canned {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let requests = Arc::new(Mutex::new(Vec::new()));
-        let (kept, answer) = (requests.clone(), Arc::new(answer));
+        let kept = requests.clone();
+        let answer = Arc::new(answer);
         std::thread::spawn(move || {
             for stream in listener.incoming() {
-                let (kept, answer) = (kept.clone(), answer.clone());
+                let kept = kept.clone();
+                let answer = answer.clone();
                 std::thread::spawn(move || {
                     let mut stream = stream.unwrap();
                     let Some(request) = read(&stream) else { return };
@@ -62,7 +64,10 @@ impl Canned {
 }
 
 pub fn open(url: &str) -> Client {
-    let (url, ca, token, token_file) = (url.to_owned(), None, None, None);
+    let url = url.to_owned();
+    let ca = None;
+    let token = None;
+    let token_file = None;
     Client::open(&Connection { url, ca, token, token_file }).unwrap()
 }
 

@@ -97,10 +97,13 @@ impl Node {
         tokio::spawn(accept_streams(links, streams));
         let (shown, members) = watch::channel(Vec::new());
         let key = Secret::from_entropy([cluster; 64]).peer_key();
-        let (clock, own) = (Clock::system(), me.clone());
+        let clock = Clock::system();
+        let own = me.clone();
         let new = Endpoint::new(bound, own, key, clock, metrics.clone(), sender, members).unwrap();
-        let (endpoint, stop) = (Arc::new(new), CancellationToken::new());
-        let (running, stopped) = (endpoint.clone(), stop.clone());
+        let endpoint = Arc::new(new);
+        let stop = CancellationToken::new();
+        let running = endpoint.clone();
+        let stopped = stop.clone();
         let mut tasks = JoinSet::new();
         tasks.spawn(async move { running.run(stopped).await });
         Self { endpoint, me, incoming, metrics, shown, stop, tasks }
@@ -210,7 +213,8 @@ async fn closed_with(connection: &Connection) -> (VarInt, Vec<u8>) {
 
 fn pair() -> (Ca, Node, Node) {
     let ca = Ca::new();
-    let (n1, n2) = (Node::good(&ca, "n1", 1), Node::good(&ca, "n2", 2));
+    let n1 = Node::good(&ca, "n1", 1);
+    let n2 = Node::good(&ca, "n2", 2);
     (ca, n1, n2)
 }
 

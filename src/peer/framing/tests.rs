@@ -46,7 +46,8 @@ async fn golden_bytes_of_frames() {
 #[tokio::test]
 async fn the_longest_frame_passes_and_one_byte_more_is_neither_sent_nor_kept() {
     let (a, b) = tokio::io::duplex(1 << 20);
-    let (mut a, mut b) = (over(a), over(b));
+    let mut a = over(a);
+    let mut b = over(b);
     let longest: Vec<u8> = (0..FRAME_BYTES_MAX).map(|i| i.to_le_bytes()[0]).collect();
     let (sent, came) = tokio::join!(a.send(&longest), b.receive());
     sent.unwrap();
@@ -81,7 +82,8 @@ async fn memory_grows_with_the_received_bytes_and_not_with_the_announced_length(
         a.write_all(&vec![0; came]).await.unwrap();
         assert!(receiver.receive().now_or_never().is_none());
         let sent = &receiver.frame.as_ref().unwrap().sent;
-        let (len, capacity) = (sent.len(), sent.capacity());
+        let len = sent.len();
+        let capacity = sent.capacity();
         assert!(len >= came && capacity <= 2 * len.max(STEP_BYTES), "{len} {capacity}");
     }
 }
@@ -89,7 +91,8 @@ async fn memory_grows_with_the_received_bytes_and_not_with_the_announced_length(
 #[tokio::test]
 async fn a_frame_travels_packed_where_that_pays_and_must_unpack_to_what_it_announced() {
     let (a, b) = tokio::io::duplex(1 << 20);
-    let (mut a, mut b) = (over(a), over(b));
+    let mut a = over(a);
+    let mut b = over(b);
     let text = "all work and no play ".repeat(10_000).into_bytes();
     a.send(&text).await.unwrap();
     assert!(a.bytes_sent() < 1000, "{}", a.bytes_sent());
@@ -97,7 +100,8 @@ async fn a_frame_travels_packed_where_that_pays_and_must_unpack_to_what_it_annou
     assert_eq!(b.bytes_received(), a.bytes_sent());
 
     let packed = wire::pack(&text).unwrap();
-    let (sent, plain) = (u32::try_from(packed.len()).unwrap(), u32::try_from(text.len()).unwrap());
+    let sent = u32::try_from(packed.len()).unwrap();
+    let plain = u32::try_from(text.len()).unwrap();
     let damaged = [
         [&head(sent, plain - 1)[..], &packed].concat(),
         [&head(sent, plain + 1)[..], &packed].concat(),
@@ -119,10 +123,12 @@ async fn a_frame_travels_packed_where_that_pays_and_must_unpack_to_what_it_annou
 #[tokio::test]
 async fn large_frames_wait_for_room_and_small_ones_do_not() {
     let room = FrameBudget::default();
-    let (frame, small) = (vec![7; 2 * UNBUDGETED_BYTES_MAX], vec![7; 100]);
+    let frame = vec![7; 2 * UNBUDGETED_BYTES_MAX];
+    let small = vec![7; 100];
     let held = [room.take(FRAME_BYTES_MAX).await, room.take(FRAME_BYTES_MAX).await];
     let (a, b) = tokio::io::duplex(1 << 20);
-    let (mut a, mut b) = (over(a), over(b).with_room(room));
+    let mut a = over(a);
+    let mut b = over(b).with_room(room);
     for frame in [&small, &frame] {
         a.send(frame).await.unwrap();
     }
@@ -168,7 +174,8 @@ async fn receive_can_be_dropped_at_every_byte_and_loses_none() {
 #[tokio::test]
 async fn after_a_dropped_send_the_stream_sends_nothing_more() {
     let (a, b) = tokio::io::duplex(8);
-    let (mut a, mut b) = (over(a), over(b));
+    let mut a = over(a);
+    let mut b = over(b);
     assert!(a.send(&[0; 100]).now_or_never().is_none());
     assert!(matches!(a.send(b"x").await, Err(PeerError::Unreachable(_))));
     assert!(matches!(a.finish().await, Err(PeerError::Unreachable(_))));
@@ -263,8 +270,10 @@ async fn thin(mut from: DuplexStream, mut to: DuplexStream, piece: usize, pause:
 
 /// Sends 100,000 bytes over a slow link. Returns the error on each side and the elapsed seconds.
 async fn sent_through(piece: usize, pause: Duration) -> (Option<String>, Option<String>, u64) {
-    let ((near, wire), (far_wire, far)) = (tokio::io::duplex(1024), tokio::io::duplex(1024));
-    let (mut near, mut far) = (over(near), receiver(far));
+    let (near, wire) = tokio::io::duplex(1024);
+    let (far_wire, far) = tokio::io::duplex(1024);
+    let mut near = over(near);
+    let mut far = receiver(far);
     let began = tokio::time::sleep(Duration::ZERO).deadline();
     // Use incompressible data.
     let mut frame = vec![0; 100_000];

@@ -325,9 +325,11 @@ mod tests {
         let mut changes = 0;
         for seed in 0..300 {
             let mut rng = StdRng::seed_from_u64(seed);
-            let (mut world, mut newest) = (World::new(), 1);
+            let mut world = World::new();
+            let mut newest = 1;
             for _ in 0..300 {
-                let (at, other) = (rng.random_range(0..NODES), rng.random_range(0..NODES));
+                let at = rng.random_range(0..NODES);
+                let other = rng.random_range(0..NODES);
                 let settled =
                     |node: &Node| node.keys == world.nodes[0].keys && !node.keys.is_changing();
                 match rng.random_range(0..20) {
@@ -339,7 +341,8 @@ mod tests {
                     _ => world.tell(at, other),
                 }
                 for (from, to) in (0..NODES).flat_map(|from| (0..NODES).map(move |to| (from, to))) {
-                    let (sealed, opens) = (world.nodes[from].in_use.seals, &world.nodes[to].in_use);
+                    let sealed = world.nodes[from].in_use.seals;
+                    let opens = &world.nodes[to].in_use;
                     let opens = opens.seals == sealed || opens.others.contains(&sealed);
                     assert!(opens, "seed {seed}: from {from} to {to}");
                 }

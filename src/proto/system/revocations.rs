@@ -147,14 +147,16 @@ mod tests {
 
     #[test]
     fn only_new_and_extended_revocations_are_news() {
-        let (earlier, now) = (set(&[("a", 1), ("b", 5)]), set(&[("a", 1), ("b", 9), ("c", 3)]));
+        let earlier = set(&[("a", 1), ("b", 5)]);
+        let now = set(&[("a", 1), ("b", 9), ("c", 3)]);
         assert_eq!(now.since(&earlier), set(&[("b", 9), ("c", 3)]));
         assert_eq!(now.since(&now), Revocations::default());
     }
 
     #[test]
     fn a_revocation_outlives_every_token_that_it_can_mean() {
-        let (life, drift) = (Duration::from_secs(100), Duration::from_secs(10));
+        let life = Duration::from_secs(100);
+        let drift = Duration::from_secs(10);
         // The token was issued on a fast clock and revoked on a slow one.
         let mut revoked = set(&[("a", 1000)]);
         let expires = 1000 + 10 + 10 + 100;

@@ -52,7 +52,8 @@ impl AuditHead {
         event: &impl Serialize,
         lines: &mut Vec<u8>,
     ) {
-        let (n, begin) = (self.n + 1, lines.len());
+        let n = self.n + 1;
+        let begin = lines.len();
         let prev = blake3::Hash::from_bytes(self.hash).to_hex();
         let line = WrittenLine { n, at: at.rfc3339(), event, prev: prev.as_str() };
         serde_json::to_writer(&mut *lines, &line).expect("plain data");
@@ -66,7 +67,8 @@ impl AuditHead {
 
     /// Verifies the next line, without its newline, and advances the head if it is valid.
     pub(in crate::store) fn follow(&mut self, line: &[u8]) -> Result<(), ChainFault> {
-        let (after, expected) = (self.n, self.n + 1);
+        let after = self.n;
+        let expected = self.n + 1;
         let Ok(ReadLine { n, prev }) = serde_json::from_slice(line) else {
             return Err(ChainFault::Unreadable { after });
         };
@@ -143,7 +145,8 @@ mod tests {
 
     #[test]
     fn whatever_is_done_to_a_line_is_found_there() {
-        let (mut head, mut text) = (AuditHead::default(), Vec::new());
+        let mut head = AuditHead::default();
+        let mut text = Vec::new();
         for key in ["a", "b\n", "c", "d"] {
             let event = std::collections::BTreeMap::from([("key", key)]);
             head.append(Timestamp::ZERO, &event, &mut text);
@@ -159,7 +162,8 @@ mod tests {
         assert_eq!(follow(&lines), Ok(head));
         assert_eq!(follow(&lines[1..]), Ok(head), "a chain can start at any line");
         let changed = lines[1].replace("\"b", "\"x");
-        let (again, unlike) = (lines[1], lines[2].replace("\"n\":3", "\"n\":7"));
+        let again = lines[1];
+        let unlike = lines[2].replace("\"n\":3", "\"n\":7");
         for (lines, fault) in [
             ([lines[0], &changed, lines[2], lines[3]], ChainFault::Changed { n: 2 }),
             ([lines[0], lines[1], &unlike, lines[3]], ChainFault::Changed { n: 3 }),

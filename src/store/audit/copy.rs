@@ -78,7 +78,8 @@ impl Copier {
             }
             Err(error) => {
                 (self.writes, self.refusals, self.refusals_head) = (None, None, None);
-                let (why, dir) = (error.to_string(), self.dir.display());
+                let why = error.to_string();
+                let dir = self.dir.display();
                 if self.failure.as_ref() != Some(&why) {
                     tracing::error!(
                         why,
@@ -98,9 +99,11 @@ impl Copier {
             Some(open) => open,
             None => self.open_writes(shared, log, last)?,
         };
-        let (mut next, mut rotated) = (log.copied() + 1, false);
+        let mut next = log.copied() + 1;
+        let mut rotated = false;
         while next <= last {
-            let (mut part, mut bytes) = (Vec::new(), 0);
+            let mut part = Vec::new();
+            let mut bytes = 0;
             log::read(shared.engine.as_ref(), Family::Audit, next, |first, lines| {
                 bytes += lines.len();
                 part.push((first, lines.to_vec()));
@@ -155,7 +158,8 @@ impl Copier {
         if window.is_empty() {
             return Ok(());
         }
-        let (first, bytes_max) = (head.n + 1, log.bytes_max / REFUSALS_PART);
+        let first = head.n + 1;
+        let bytes_max = log.bytes_max / REFUSALS_PART;
         let mut files = match self.refusals.take() {
             Some(open) => open,
             None => ChainFiles::open(&self.dir, REFUSALS, bytes_max, first)?,
@@ -235,7 +239,8 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_database_that_was_set_back_starts_new_files_and_archives_the_old_ones() {
-        let (home, clock) = (tempfile::tempdir().unwrap(), Fixed::new(START, 1));
+        let home = tempfile::tempdir().unwrap();
+        let clock = Fixed::new(START, 1);
         let dir = home.path().join("audit");
         let stopped = CancellationToken::new();
         stopped.cancel();
@@ -261,9 +266,11 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_file_that_was_replaced_cut_or_removed_meanwhile_loses_no_line_that_the_store_holds()
     {
-        let (home, clock) = (tempfile::tempdir().unwrap(), Fixed::new(START, 1));
+        let home = tempfile::tempdir().unwrap();
+        let clock = Fixed::new(START, 1);
         let opened = Opened::new(Arc::new(Memory::default()), &clock);
-        let (store, dir) = (&opened.store, home.path().join("audit"));
+        let store = &opened.store;
+        let dir = home.path().join("audit");
         let mut copier = Copier { dir: dir.clone(), ..Copier::default() };
         let file = dir.join("writes-000000000001.ndjson");
         let write = async || store.write(put("a", b"x")).await.map(drop).unwrap();
@@ -295,7 +302,8 @@ mod tests {
 
     #[test]
     fn the_last_refusal_is_known_from_the_start_and_goes_on_after_a_removal() {
-        let (home, clock) = (tempfile::tempdir().unwrap(), Fixed::new(START, 1));
+        let home = tempfile::tempdir().unwrap();
+        let clock = Fixed::new(START, 1);
         let opened = Opened::new(Arc::new(Memory::default()), &clock);
         let last_after = |copier: &mut Copier| {
             copier.copy(&opened.store.shared);

@@ -54,7 +54,9 @@ pub(super) fn visit_lines(
     path: &Path,
     mut visit: impl FnMut(&[u8], u64) -> bool,
 ) -> io::Result<Vec<u8>> {
-    let (mut lines, mut line, mut end) = (BufReader::new(File::open(path)?), Vec::new(), 0);
+    let mut lines = BufReader::new(File::open(path)?);
+    let mut line = Vec::new();
+    let mut end = 0;
     loop {
         line.clear();
         end += lines.read_until(b'\n', &mut line)? as u64;
@@ -133,7 +135,8 @@ impl ChainFiles {
     /// Appends lines numbered from `first`. Returns whether a new file was started.
     pub fn append(&mut self, first: u64, lines: &[u8]) -> io::Result<bool> {
         assert!(lines.ends_with(b"\n"), "only complete lines can be appended");
-        let (bytes, file_bytes_max) = (lines.len() as u64, self.bytes_max / FILES);
+        let bytes = lines.len() as u64;
+        let file_bytes_max = self.bytes_max / FILES;
         let is_full = |last: &ChainFile| last.bytes > 0 && last.bytes + bytes > file_bytes_max;
         let rotates = self.active.is_none() || self.files.back().is_some_and(is_full);
         if rotates {

@@ -104,7 +104,8 @@ mod tests {
             window.note(Timestamp::ZERO, address(n), refusal);
         }
         assert!(window.lines.len() <= LINES_MAX && window.counts.len() <= ADDRESSES_MAX + 1);
-        let (mut head, lines) = (AuditHead::default(), window.lines.len() as u64);
+        let mut head = AuditHead::default();
+        let lines = window.lines.len() as u64;
         let text = String::from_utf8(window.write(Timestamp::ZERO, &mut head)).unwrap();
         let further = text.lines().filter_map(|line| {
             serde_json::from_str::<serde_json::Value>(line).unwrap()["further"].as_u64()

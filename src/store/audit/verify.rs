@@ -37,9 +37,12 @@ pub fn verify(
     noted: Option<AuditHead>,
     progress: &mut dyn FnMut(u64),
 ) -> io::Result<VerifiedChain> {
-    let (mut done, mut read, mut latest) = (VerifiedChain::default(), 0_u64, dir.to_owned());
+    let mut done = VerifiedChain::default();
+    let mut read = 0_u64;
+    let mut latest = dir.to_owned();
     let files = files::list(dir, chain)?;
-    let (begin, mut before) = (files.first().map_or(0, |file| file.first), AuditHead::default());
+    let begin = files.first().map_or(0, |file| file.first);
+    let mut before = AuditHead::default();
     for file in files {
         latest = file.path;
         let mut changed = None;
@@ -123,9 +126,11 @@ mod tests {
     /// Appends lines one at a time and returns the head after each.
     fn write(dir: &Path, bytes_max: u64, lines: u64) -> Vec<AuditHead> {
         let mut files = ChainFiles::open(dir, WRITES, bytes_max, 1).unwrap();
-        let (mut head, mut heads) = (AuditHead::default(), Vec::new());
+        let mut head = AuditHead::default();
+        let mut heads = Vec::new();
         for _ in 0..lines {
-            let (first, mut text) = (head.n + 1, Vec::new());
+            let first = head.n + 1;
+            let mut text = Vec::new();
             head.append(Timestamp::ZERO, &serde_json::json!({ "key": "k" }), &mut text);
             files.append(first, &text).unwrap();
             heads.push(head);

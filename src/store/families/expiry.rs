@@ -252,7 +252,9 @@ impl Group<'_> {
 
     /// Sets and clears expiry marks to match the clock.
     fn mark_expired(&mut self, swept: &mut Swept) -> Result<(), StorageError> {
-        let (shared, now, from) = (self.shared, self.now, self.due().expiry);
+        let shared = self.shared;
+        let now = self.now;
+        let from = self.due().expiry;
         let soon = now.plus(SWEEP_EVERY);
         let mut expired = shared.read_index(Family::Expiry, from, soon, SWEEP_MAX + 1)?;
         let count = expired.partition_point(|(at, ..)| *at <= now).min(SWEEP_MAX);
@@ -285,7 +287,8 @@ impl Group<'_> {
         if self.shared.clock_error(self.clock).is_some() {
             return Ok(());
         }
-        let (age, kept) = (self.age_clock(), settings.tombstones_kept);
+        let age = self.age_clock();
+        let kept = settings.tombstones_kept;
         let step = Timestamp::ZERO.plus(kept.min(DROP_STEP)).micros().max(1);
         let cutoff = Timestamp::saturating(age.minus(kept).micros() / step * step);
         let headroom = self.shared.disk().headroom;
@@ -296,7 +299,8 @@ impl Group<'_> {
         // A value that expired more recently may still be live by a peer's clock.
         let expired_everywhere = age.minus(settings.clock_drift_max);
         let expired_to = to.min(if is_in_the_way(self) { self.now } else { expired_everywhere });
-        let (mut dead, mut due) = (Vec::new(), *self.due());
+        let mut dead = Vec::new();
+        let mut due = *self.due();
         for (family, to) in [(Family::Tombstones, to), (Family::Expired, expired_to)] {
             let start = due.start(family);
             let found = self.shared.read_index(family, *start, to, SWEEP_MAX + 1)?;
@@ -375,7 +379,9 @@ impl Group<'_> {
 
     /// The time against which the age of dead records is measured.
     fn age_clock(&mut self) -> Timestamp {
-        let (now, instant, high) = (self.now, self.shared.clock.instant(), self.totals().high);
+        let now = self.now;
+        let instant = self.shared.clock.instant();
+        let high = self.totals().high;
         let due = &mut self.pending.bookkeeping.due;
         let (shown, at) = *due.reading.get_or_insert((now, instant));
         if instant - at >= READINGS_APART {

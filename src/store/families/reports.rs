@@ -110,7 +110,8 @@ impl Group<'_> {
         let Some(raw) = self.batch.get(FAMILY, &at)?.filter(|raw| !raw.is_empty()) else {
             return Ok(false);
         };
-        let (report, log) = (StoredReport::decode(&raw)?, &mut self.pending.bookkeeping.reports);
+        let report = StoredReport::decode(&raw)?;
+        let log = &mut self.pending.bookkeeping.reports;
         if let Some(size) = report.value_size() {
             log.detach(&mut self.batch, FAMILY, &value_key(number), size);
         }
@@ -123,7 +124,8 @@ impl Group<'_> {
     /// Drops old reports to make room for `needed` bytes. Returns `false` and drops nothing if a
     /// safety copy of a deleted value would evict a recent report of a lost write.
     fn make_room(&mut self, needed: u64, new: Causal) -> bool {
-        let (settings, log) = (&self.shared.settings, &mut self.pending.bookkeeping.reports);
+        let settings = &self.shared.settings;
+        let log = &mut self.pending.bookkeeping.reports;
         let mut excess = (log.bytes + needed).saturating_sub(settings.superseded_bytes_max);
         let mut evicted = Vec::new();
         for number in log.first..log.first + log.len().min(log::POPPED_MAX) {
@@ -238,8 +240,10 @@ impl Store {
         let Log { first, next, .. } = self.shared.bookkeeping().reports;
         // Numbers from another epoch may have been reused.
         let valid = since.filter(|since| since.epoch == epoch && since.position < next);
-        let (mut position, mut truncated) = (valid.map_or(0, |at| at.position), valid != since);
-        let (mut reports, mut content_bytes) = (Vec::new(), 0);
+        let mut position = valid.map_or(0, |at| at.position);
+        let mut truncated = valid != since;
+        let mut reports = Vec::new();
+        let mut content_bytes = 0;
         // Starting before the first report would step over a deletion marker for each evicted one.
         let from = first.max(position + 1);
         log::read(self.shared.engine.as_ref(), FAMILY, from, |number, raw| {

@@ -66,7 +66,8 @@ impl Store {
         from: Vec<u8>,
         limit: usize,
     ) -> Result<Page<ChildEntry, ChildPlace>, StorageError> {
-        let (mut items, mut more) = (Vec::new(), false);
+        let mut items = Vec::new();
+        let mut more = false;
         let mut next = Some(from);
         while let Some(from) = next.take() {
             self.shared.visit_live(prefix, &from, self.shared.now(), |key, stored| {

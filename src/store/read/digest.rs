@@ -119,7 +119,8 @@ impl Tree {
         let read = |(start, end): KeyRange<'_>| {
             let mut found = Vec::new();
             for &(from, to) in gaps {
-                let (from, to) = (from.max(start), to.into_iter().chain(end).min());
+                let from = from.max(start);
+                let to = to.into_iter().chain(end).min();
                 if to.is_none_or(|to| from < to) {
                     found.extend(read_leaves(engine, key, (from, to))?);
                 }

@@ -36,7 +36,9 @@ mod tests {
 
     #[test]
     fn few_large_values_are_read_at_once_and_small_ones_pass() {
-        let (reads, now, most) = (LargeReads::default(), AtomicUsize::new(0), AtomicUsize::new(0));
+        let reads = LargeReads::default();
+        let now = AtomicUsize::new(0);
+        let most = AtomicUsize::new(0);
         std::thread::scope(|scope| {
             for _ in 0..8 {
                 scope.spawn(|| {

@@ -54,7 +54,8 @@ impl BuildHasher for Seeded {
 impl Recent {
     pub fn new(bytes_max: usize, clock: &Clock) -> Self {
         let seed = u64::from_le_bytes(clock.random());
-        let (bytes_max, life) = (bytes_max as u64, DefaultLifecycle::default());
+        let bytes_max = bytes_max as u64;
+        let life = DefaultLifecycle::default();
         let count = usize::try_from(bytes_max / USUAL_BYTES).unwrap_or(usize::MAX);
         Self {
             records: Cache::with(count, bytes_max, Size, Seeded(seed), life),
@@ -137,7 +138,8 @@ mod tests {
 
     #[test]
     fn what_is_read_while_a_record_changes_is_not_kept() {
-        let (recent, key) = (Recent::new(1 << 20, &Clock::system()), Key::parse("a").unwrap());
+        let recent = Recent::new(1 << 20, &Clock::system());
+        let key = Key::parse("a").unwrap();
         let [old, new] = [b"old", b"new"].map(|text| Some(Bytes::from_static(text)));
         let read_old = || Ok::<_, Infallible>(old.clone());
         assert_eq!(recent.or_read(&key, read_old), Ok(old.clone()));

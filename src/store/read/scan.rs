@@ -73,7 +73,8 @@ impl Store {
         limit: usize,
         content_bytes_max: Option<usize>,
     ) -> Result<Page, StorageError> {
-        let (prefix, after) = (prefix.clone(), after.cloned());
+        let prefix = prefix.clone();
+        let after = after.cloned();
         let scan =
             move |store: &Self| store.scan_now(&prefix, after.as_ref(), limit, content_bytes_max);
         self.blocking(scan).await
@@ -91,7 +92,8 @@ impl Store {
         if self.settle().await.is_err() {
             return Ok(None);
         }
-        let (from, to) = (prefix.first(), prefix.end());
+        let from = prefix.first();
+        let to = prefix.end();
         let sums = self.blocking(move |store| store.sums(&from, to.as_deref())).await?;
         Ok(Some(digest::tag_of(&sums.live)))
     }
@@ -109,7 +111,8 @@ impl Store {
     }
 
     fn sums(&self, from: &[u8], to: Option<&[u8]>) -> Result<RangeSums, StorageError> {
-        let (tree, engine) = (self.shared.tree(), &self.shared.sound);
+        let tree = self.shared.tree();
+        let engine = &self.shared.sound;
         tree.digest.sum(from, to, &mut |from, to| digest::leaf_sums(engine, &tree.key, from, to))
     }
 
@@ -138,7 +141,8 @@ impl Store {
 
         // Large values need a second read and may have grown or expired since the scan, so the
         // size limit is applied again.
-        let (count, mut size) = (found.len(), 0);
+        let count = found.len();
+        let mut size = 0;
         let mut page = Page { items: Vec::with_capacity(count), next: None };
         for (at, (key, Stored { header, body, .. })) in found.into_iter().enumerate() {
             let entry = match body {
@@ -221,7 +225,8 @@ impl Replica for Store {
         to: Option<&[u8]>,
         take: &mut dyn FnMut(Key, Record) -> bool,
     ) -> Result<Option<Vec<u8>>, StorageError> {
-        let (high, mut rest) = (self.shared.knowledge().stored.high, None);
+        let high = self.shared.knowledge().stored.high;
+        let mut rest = None;
         digest::try_scan(&self.shared.sound, from, to, |key, bytes| {
             let stored = Stored::decode_for(key, &Bytes::copy_from_slice(bytes))?;
             if let Body::Inline(body) = stored.body.clone()

@@ -59,7 +59,8 @@ fn problems(engine: &dyn Engine) -> Vec<String> {
 
 #[tokio::test]
 async fn every_run_of_missing_commits_is_noticed_and_can_be_repaired() {
-    let (engine, clock) = (Arc::new(Recording::default()), Fixed::new(START, 1));
+    let engine = Arc::new(Recording::default());
+    let clock = Fixed::new(START, 1);
     let opened = Opened::new(engine.clone(), &clock);
     for (at, size) in [("a", 1), ("b", 100), ("a", 100), ("c", 1), ("b", 1)] {
         opened.store.write(put(at, &vec![7; size])).await.unwrap();
@@ -124,7 +125,8 @@ fn flip(dir: &Path, family: Family, percent: u64) {
     let table = tables.filter(|it| it.column_family_name == family.name()).map(|it| it.name).max();
     let path = dir.join(table.unwrap().trim_start_matches('/'));
     let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
-    let (at, mut byte) = (file.metadata().unwrap().len() * percent / 100, [0]);
+    let at = file.metadata().unwrap().len() * percent / 100;
+    let mut byte = [0];
     file.read_exact_at(&mut byte, at).unwrap();
     file.write_all_at(&[byte[0] ^ 1], at).unwrap();
 }
@@ -137,7 +139,8 @@ async fn a_survey_skips_exactly_the_damaged_blocks() {
         flip(dir.path(), Family::Records, percent);
     }
     let engine = rocks(dir.path());
-    let (mut damage, mut visited) = (Damage::default(), Vec::new());
+    let mut damage = Damage::default();
+    let mut visited = Vec::new();
     survey(engine.as_ref(), all_keys(), &mut damage, &mut |key, _, _| {
         visited.push(key);
         Ok(())

@@ -22,7 +22,8 @@ async fn shown(store: &Store, prefix: &Prefix) -> Vec<(Key, Uuid)> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tag_stays_exactly_while_the_range_shows_the_same() {
     on_both(|opened, clock| async move {
-        let (store, mut rng) = (&opened.store, StdRng::seed_from_u64(3));
+        let store = &opened.store;
+        let mut rng = StdRng::seed_from_u64(3);
         let keys = ["a", "a/b", "a/b/c", "a/b/d", "a/c", "a.b", "a.b/c", "ab", "b/a", "c"];
         let mut tags = BTreeMap::new();
         for _ in 0..300 {
@@ -87,7 +88,8 @@ fn found(child: &ChildEntry) -> (String, Option<Uuid>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn children_are_the_names_below_a_prefix_whatever_the_pages() {
     on_both(|opened, _| async move {
-        let (store, mut rng) = (&opened.store, StdRng::seed_from_u64(5));
+        let store = &opened.store;
+        let mut rng = StdRng::seed_from_u64(5);
         for _ in 0..200 {
             let segments = ["a", "b", "a.b", "a!", "ü"];
             let depth = 1 + rng.random_range(0..4);
@@ -101,7 +103,8 @@ async fn children_are_the_names_below_a_prefix_whatever_the_pages() {
             let prefix = Prefix::parse(text).unwrap();
             let expected = expected(&prefix, &shown(store, &prefix).await);
             for limit in [1, 2, 3, 7, 1000] {
-                let (mut all, mut after) = (Vec::new(), None);
+                let mut all = Vec::new();
+                let mut after = None;
                 loop {
                     let page = store.children(&prefix, after.as_ref(), limit).await.unwrap();
                     assert!(page.items.len() == limit || page.next.is_none());

@@ -133,8 +133,10 @@ mod tests {
 
     #[test]
     fn only_writes_that_have_waited_are_refused_and_only_while_the_queue_stays() {
-        let (mut crowding, mut now) = (Crowding::default(), Clock::system().instant());
-        let (crowd, few) = (CROWD_MIN, CROWD_MIN - 1);
+        let mut crowding = Crowding::default();
+        let mut now = Clock::system().instant();
+        let crowd = CROWD_MIN;
+        let few = CROWD_MIN - 1;
         assert!((0..6).all(|_| !group(&mut crowding, &mut now, crowd, 900)), "a burst may wait");
         assert!(
             (0..20).all(|_| !group(&mut crowding, &mut now, few, 900)),
@@ -162,7 +164,8 @@ mod tests {
 
     #[test]
     fn groups_that_take_a_crowd_at_once_are_too_long() {
-        let (mut crowding, first) = (Crowding::default(), Clock::system().instant());
+        let mut crowding = Crowding::default();
+        let first = Clock::system().instant();
         let mut end = |taken, ms| {
             let began = first + Duration::from_millis(ms);
             crowding.end_group((taken, 0), began, began + LONG * 2);

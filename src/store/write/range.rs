@@ -33,7 +33,8 @@ impl Store {
         self.run(Some("delete_range"), move |group| {
             group.admit([&Change::Delete])?;
             let element_key = group.shared.tree().element_key();
-            let (mut sum, mut live) = (Sum::default(), Vec::new());
+            let mut sum = Sum::default();
+            let mut live = Vec::new();
             for key in candidates(group, &prefix, limit)? {
                 if let Some(stored) = group.live(&key)? {
                     sum.add(&element_key.element(key.as_bytes(), &stored.header.hash()));
@@ -71,7 +72,8 @@ impl Store {
             Ok::<_, StorageError>(ahead)
         });
         let ahead = ahead.await?;
-        let (mut deleted, mut after) = (0, None);
+        let mut deleted = 0;
+        let mut after = None;
         loop {
             let page = self.scan(prefix, after.as_ref(), STEP_KEYS, None).await?;
             let versions = page.items.into_iter().map(|(key, entry)| (key, entry.header.version));

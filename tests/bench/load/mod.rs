@@ -137,7 +137,8 @@ pub fn cpu(processes: &[u32]) -> f64 {
         safe fn clock_gettime(clock: c_int, time: &mut [c_long; 2]) -> c_int;
     }
     let used = |process: &u32| {
-        let (mut clock, mut time) = (0, [0; 2]);
+        let mut clock = 0;
+        let mut time = [0; 2];
         assert_eq!(clock_getcpuclockid(*process, &mut clock), 0, "the process runs");
         assert_eq!(clock_gettime(clock, &mut time), 0);
         time[0] as f64 + time[1] as f64 / 1e9

@@ -72,7 +72,8 @@ impl Speaker {
             );
             stream.write_all(hello.as_bytes()).await.expect("the server reads");
         }
-        let (request, answer) = (Vec::with_capacity(512), Vec::with_capacity(1024));
+        let request = Vec::with_capacity(512);
+        let answer = Vec::with_capacity(1024);
         let mut text = Text { stream, request, answer, client, writes: 0 };
         if server.protocol == Protocol::Redis {
             return Self::Redis(text);
@@ -236,7 +237,9 @@ impl Text {
 
     /// Publishes `body` and returns the reply with its headers.
     async fn ask_nats(&mut self, subject: &str, headers: &str, body: &str) -> String {
-        let (client, size, all) = (self.client, headers.len(), headers.len() + body.len());
+        let client = self.client;
+        let size = headers.len();
+        let all = headers.len() + body.len();
         let head = match size {
             0 => format!("PUB {subject} i.{client} {all}"),
             _ => format!("HPUB {subject} i.{client} {size} {all}"),

@@ -99,7 +99,8 @@ async fn single_nodes(keys: u64) {
     }
     if wanted("uncontended") {
         // Alternate the two on the same number of keys.
-        let (own, mut swaps) = (u64::from(load::clients()) * OWN_KEYS, Vec::new());
+        let own = u64::from(load::clients()) * OWN_KEYS;
+        let mut swaps = Vec::new();
         for _ in 0..rounds() {
             let put = measure(&servers[0], Work::Put, own).await.rate;
             swaps.push(measure(&servers[0], Work::Swap, own).await.rate / put);
@@ -140,7 +141,8 @@ fn in_order(servers: &[Server]) -> Vec<&Server> {
 async fn warm_up(servers: &[Server], keys: u64) {
     for server in in_order(servers).into_iter().filter(|server| server.protocol != Protocol::Bare) {
         let (part, versions) = if server.name == KVS { (1, load::VERSIONS) } else { (6, 1) };
-        let (began, span) = (Instant::now(), load::warm_up_span() / part);
+        let began = Instant::now();
+        let span = load::warm_up_span() / part;
         let fill = async {
             let mut clients = connect(server, Work::Fill, keys).await;
             load::warm_up(&mut clients, span, keys * versions).await;

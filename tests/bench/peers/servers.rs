@@ -171,7 +171,8 @@ fn start(
     program: &str,
     arguments: impl Fn(SocketAddr, &str) -> Arguments,
 ) -> Option<Server> {
-    let (at, dir) = (free_port(), tempfile::tempdir().expect("a directory"));
+    let at = free_port();
+    let dir = tempfile::tempdir().expect("a directory");
     let (words, environment) = arguments(at, dir.path().to_str().expect("a path of text"));
     let child = spawn(program, &words, environment)?;
     let processes = vec![child.0.id()];
@@ -204,7 +205,8 @@ fn etcd(name: &'static str, count: usize) -> Option<Server> {
     let members = members.join(",");
     let member = |(n, (client, peer)): (usize, &(SocketAddr, SocketAddr))| {
         let dir = tempfile::tempdir().expect("a directory");
-        let (client, peer) = (format!("http://{client}"), format!("http://{peer}"));
+        let client = format!("http://{client}");
+        let peer = format!("http://{peer}");
         let words = [
             ("name", format!("m{n}")),
             ("data-dir", dir.path().display().to_string()),

@@ -100,7 +100,8 @@ fn records_keep_the_rest_of_their_time_to_live_and_expired_ones_are_skipped() {
 #[test]
 fn a_retry_sends_the_time_to_live_that_is_left() {
     let time = Fixed::new(NOW, 1);
-    let (later, tries) = (time.clone(), AtomicUsize::new(0));
+    let later = time.clone();
+    let tries = AtomicUsize::new(0);
     let node = Canned::new(move |request| {
         later.set(NOW + 1_000_000);
         if tries.fetch_add(1, Ordering::SeqCst) == 0 { Vec::new() } else { ok(request) }

@@ -137,7 +137,8 @@ mod tests {
     }
 
     fn names(root: &Path, private: bool) -> (Vec<String>, Vec<String>) {
-        let (mut taken, mut left) = (Vec::new(), Vec::new());
+        let mut taken = Vec::new();
+        let mut left = Vec::new();
         walk(root, private, |item| {
             match item {
                 Ok(line) => taken.push(line.key.to_string()),

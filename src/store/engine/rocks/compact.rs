@@ -97,7 +97,8 @@ impl Rocks {
 
     /// Keeps compactions from moving more large values than the disk has room for.
     pub(super) fn update_blob_cutoff(&self) -> Result<(), StorageError> {
-        let (database, cutoff) = (self.database()?, self.affordable_blob_cutoff());
+        let database = self.database()?;
+        let cutoff = self.affordable_blob_cutoff();
         let mut current = self.blob_cutoff.lock().unwrap_or_else(PoisonError::into_inner);
         if let Database::Writable(db, _) = &*database
             && current.total_cmp(&cutoff).is_ne()

@@ -81,7 +81,8 @@ impl Rocks {
         statistics.enable_statistics();
         // Timers would add two clock reads to every lookup.
         statistics.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
-        let (database, dir) = (Err(StorageError::Reopening).into(), dir.to_owned());
+        let database = Err(StorageError::Reopening).into();
+        let dir = dir.to_owned();
         let blob_cutoff = BLOB_GC_AGE_CUTOFF.into();
         Ok(Self {
             database,

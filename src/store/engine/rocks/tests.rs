@@ -80,7 +80,8 @@ fn large_values_are_stored_in_compressed_blob_files() {
         let blobs = files.filter(|file| file.path().extension().is_some_and(|e| e == "blob"));
         blobs.map(|file| file.metadata().unwrap().len()).sum::<u64>()
     };
-    let (text, noise) = (bytes_of(&b"all alike ".repeat(100_000)), bytes_of(&noise()));
+    let text = bytes_of(&b"all alike ".repeat(100_000));
+    let noise = bytes_of(&noise());
     assert!((1..1 << 20).contains(&text), "{text} bytes for 16 MB of text");
     assert!((16 << 20..17 << 20).contains(&noise), "{noise} bytes for 16 MiB of noise");
 }
