@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_of_another_kind_is_named() {
+    fn the_error_names_a_file_of_the_wrong_kind() {
         for (bytes, words) in [
             (&b"-----BEGIN ENCRYPTED PRIVATE KEY-----\nx"[..], "openssl pkey"),
             (b"-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\n", "encrypted"),

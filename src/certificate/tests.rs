@@ -46,7 +46,7 @@ fn a_nodes_certificate_carries_its_name_and_its_hosts_once_each() {
 }
 
 #[test]
-fn names_that_tls_cannot_verify_are_refused_with_advice() {
+fn names_that_tls_cannot_verify_are_rejected_with_advice() {
     let long = "n".repeat(64);
     for name in
         ["", "a b", "-a", "a-", "a..b", "a.", "ü", "1", "n.1", "10.0.0.1", "n.0x1f", "a_b", &long]

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_words_for_a_command_lead_to_it() {
+    fn synonyms_suggest_the_right_command() {
         for (word, command) in [
             ("delete", "del"),
             ("dir", "ls"),

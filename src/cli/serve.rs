@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn dev_refuses_settings_that_it_makes_itself() {
+    fn dev_mode_rejects_settings_that_it_controls() {
         let temporary = dev_dir().unwrap();
         for key in DEV_KEYS {
             let sets = owned(&[(key, "true")]);

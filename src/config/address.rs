@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_addresses_are_taken() {
+    fn names_and_addresses_are_accepted() {
         for (text, host, port) in [
             ("a:1", "a", 1),
             ("n1.kvs_x.svc.:7946", "n1.kvs_x.svc.", 7946),
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_and_single_addresses_are_taken() {
+    fn networks_and_single_addresses_are_accepted() {
         let texts = ["10.1.2.3/8", "192.0.2.7", "2001:db8::/32", "::ffff:198.51.100.1"];
         let proxies = TrustedProxies::try_from(texts.map(str::to_owned).to_vec()).unwrap();
         for (address, is_proxy) in [

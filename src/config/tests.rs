@@ -241,7 +241,7 @@ fn misspelt_variables_produce_warnings() {
 }
 
 #[test]
-fn every_key_tells_where_its_value_comes_from() {
+fn every_key_reports_the_source_of_its_value() {
     let found = examine(
         "[sync]\ninterval = \"7s\"",
         &[("KVS_CAS_ENABLED", "false")],

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_same_key_and_cluster_open_it() {
+    fn a_datagram_opens_only_with_the_same_key_and_cluster() {
         let sealed = seal(1, 2).seal([3; 24], b"who is there");
         assert_eq!(seal(1, 2).open(&sealed).unwrap(), b"who is there");
         assert_eq!(seal(2, 2).open(&sealed), Err(SealError::UnknownKey));

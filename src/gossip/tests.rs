@@ -151,7 +151,7 @@ async fn three_nodes_join_by_one_seed_and_see_one_leave() {
 }
 
 #[tokio::test]
-async fn members_tell_whether_they_wait_for_data_and_stay_alive_meanwhile() {
+async fn members_announce_that_they_are_syncing_and_stay_alive() {
     let [mut first, second, mut third] = three().await;
     for syncing in [true, false] {
         second.syncing.send_replace(syncing);
@@ -165,7 +165,7 @@ async fn members_tell_whether_they_wait_for_data_and_stay_alive_meanwhile() {
 }
 
 #[tokio::test]
-async fn a_seed_without_an_answer_is_shown_with_its_reason() {
+async fn a_seed_without_a_response_is_shown_with_its_reason() {
     let silent = bind().local_addr().to_string();
     let other = start(2, &secret(2), &[]);
     let known = other.address.to_string();

@@ -113,7 +113,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_line_of_writes_is_known_exactly_until_it_is_cut(
+        fn ancestry_is_exact_until_it_is_truncated(
             writers in proptest::collection::vec(0..24_u8, 1..80)
         ) {
             let mut ancestry: Option<Ancestry> = None;
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_over_a_record_of_the_future_knows_no_later_writes() {
+    fn overwriting_a_future_dated_record_claims_no_later_ancestors() {
         let at = Timestamp::saturating;
         let ancestry = |entries: &[(u8, u64)]| {
             let entries = entries.iter().map(|(n, t)| (node(*n), at(*t))).collect();

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_grammar_holds() {
+    fn durations_follow_the_grammar() {
         for (text, millis) in
             [("1ms", 1), ("5", 5_000), ("5s", 5_000), ("2m", 120_000), ("1h", 3_600_000)]
         {

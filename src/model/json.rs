@@ -479,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn no_object_is_taken_for_a_number() {
+    fn no_object_is_mistaken_for_a_number() {
         let object = r#"{"$serde_json::private::Number":"1"}"#;
         assert!(equal_texts(object, object));
         assert!(!equal_texts(object, "1") && !equal_texts(object, "\"1\""));
@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn duplicates_depth_and_rubbish_are_refused() {
+    fn duplicates_depth_and_rubbish_are_rejected() {
         assert!(check(br#"{"a":{"b":1},"c":{"b":2}}"#).is_ok());
         for number in ["18446744073709551617", "1E400", "-0.0e-0"] {
             assert!(check(number.as_bytes()).is_ok());

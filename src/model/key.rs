@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_lies_in_at_most_one_directory_of_a_prefix() {
+    fn a_key_is_in_at_most_one_directory_under_a_prefix() {
         let directory = |p: &str, k: &str| {
             let (prefix, key) = (Prefix::parse(p).unwrap(), Key::parse(k).unwrap());
             prefix.directory(&key).map(String::from)

@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_those_of_hosts() {
+    fn node_names_follow_the_rules_for_host_names() {
         for name in ["n", "n1.example", "N-1-", "1", &"n".repeat(63)] {
             assert_eq!(member(name, "0.1.0").check(), Ok(()), "{name}");
         }

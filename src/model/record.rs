@@ -337,7 +337,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn every_field_moves_the_hash() {
+    fn every_field_affects_the_hash() {
         let base = sample();
         let mut others = vec![base.clone(); 16];
         others[0].version.timestamp = Timestamp::ZERO;
@@ -380,7 +380,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_record_with_other_bytes_is_not_whole() {
+    fn a_record_whose_bytes_do_not_match_its_header_is_invalid() {
         let header = sample();
         let record =
             |body: &'static [u8]| Record { header: header.clone(), body: Bytes::from_static(body) };

@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_alone_names_its_seeds_when_the_wait_ends_and_now_and_then() {
+    fn an_isolated_node_logs_its_seeds_after_the_wait_and_periodically() {
         let mut logged = Logged::default();
         let start = Clock::system().instant();
         let seed = |error: &str| SeedAnswer {

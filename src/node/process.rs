@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_get_what_the_data_leaves() {
+    fn connections_get_the_descriptors_that_storage_does_not_need() {
         let shared = |limit, wanted| split(limit, wanted).unwrap();
         assert_eq!(shared(u64::MAX, 16_384), (1024, 16_384));
         assert_eq!(shared(1024, 16_384), (306, 614));
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_that_a_warning_names_is_enough_and_hardly_more() {
+    fn the_recommended_descriptor_limit_is_just_enough() {
         for wanted in [16, 17, 64, 65, 100, 1024, 2048, 2049, 16_384] {
             let limit = needed(wanted);
             assert_eq!(split(limit, wanted).unwrap().1, wanted);

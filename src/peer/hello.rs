@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_hellos_are_refused() {
+    fn malformed_hellos_are_rejected() {
         let own = Member { id: NodeId::from_u128(9), ..member() };
         let good = encode_member(&member()).unwrap();
         let with = |change: fn(&mut Member)| {

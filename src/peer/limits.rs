@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_peer_fills_its_own_share_alone() {
+    async fn a_peer_cannot_exceed_its_memory_share() {
         let room = FrameBudget::default();
         let greedy = room.share();
         let modest = room.share();

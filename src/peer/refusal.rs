@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_refusals_is_logged_at_a_bounded_rate_and_summed_up_later() {
+    fn a_flood_of_rejections_is_logged_at_a_bounded_rate_and_summed_up_later() {
         let start = Clock::system().instant();
         let mut window = LogWindow::new(start);
         let logged = (0..1000).filter(|_| window.admit(start).0).count();

@@ -246,7 +246,7 @@ mod tests {
         }
 
         #[test]
-        fn any_run_and_any_sums_may_come(
+        fn arbitrary_runs_and_sums_cause_no_panic(
             first in any_dot(), last: u64, sums in vec(any::<u64>(), 0..600), a in any_dots(),
         ) {
             let mut context = context(&a);

@@ -531,7 +531,7 @@ mod tests {
         }
 
         #[test]
-        fn changes_lead_to_the_digest_of_a_scan(groups in groups()) {
+        fn incremental_updates_match_a_full_scan(groups in groups()) {
             let mut digest = Digest::new(element_key());
             let mut held = Records::new();
             for group in &groups {
@@ -543,7 +543,7 @@ mod tests {
         }
 
         #[test]
-        fn a_digest_that_all_records_left_is_empty(groups in groups()) {
+        fn removing_all_records_empties_the_digest(groups in groups()) {
             let mut digest = Digest::new(element_key());
             let mut held = Records::new();
             for group in &groups {
@@ -618,7 +618,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "already in the digest")]
-    fn a_boundary_that_joins_twice_is_a_bug() {
+    fn inserting_a_boundary_twice_panics() {
         let mut digest = sixty();
         let key = digest.levels[0].keys().nth(1).unwrap().clone();
         let new = Some(digest.element(&key, &[9; 32]));
@@ -628,7 +628,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "element count out of range")]
-    fn a_record_that_leaves_an_empty_digest_is_a_bug() {
+    fn removing_a_record_from_an_empty_digest_panics() {
         let mut digest = Digest::new(element_key());
         let old = Some(Element([1; 32]));
         let delta = Delta { key: (*b"k").into(), old, new: None };

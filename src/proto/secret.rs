@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proof_is_worth_nothing_elsewhere() {
+    fn a_proof_cannot_be_reused() {
         let key = |secret: Secret| secret.peer_key();
         let proof = key(secret(1, 2)).proof(Side::Dialer, &[7; 32]);
         assert_eq!(proof, key(secret(9, 2)).proof(Side::Dialer, &[7; 32]), "another gossip key");

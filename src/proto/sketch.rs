@@ -254,7 +254,7 @@ mod tests {
 
     /// The success rates printed here were used to tune `symbols_for`.
     #[test]
-    fn the_usual_number_of_symbols_tells_nearly_all_differences() {
+    fn the_usual_number_of_symbols_decodes_nearly_all_differences() {
         for (elements, runs) in [(1, 400), (2, 400), (5, 400), (20, 400), (200, 200), (3000, 20)] {
             let symbols = Sketch::symbols_for(elements).unwrap();
             let mut told = 0;
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn sketches_of_different_lengths_tell_nothing() {
+    fn sketches_of_different_lengths_do_not_decode() {
         assert!(sketch(8, 0..3).difference(&sketch(9, 0..3)).is_err());
         assert!(sketch(9, 0..3).difference(&sketch(8, 0..3)).is_err());
         assert_eq!(sketch(8, 0..3).difference(&sketch(8, 0..3)), Ok(Difference::default()));
@@ -299,7 +299,7 @@ mod tests {
 
     /// A decoded element must be consistent with all the other symbols.
     #[test]
-    fn a_difference_that_leaves_something_over_is_not_told() {
+    fn a_partly_decoded_difference_is_not_returned() {
         let (ours, mut theirs) = (sketch(16, 0..50), sketch(16, 0..49));
         assert_eq!(ours.clone().difference(&theirs).map(|all| all.first), Ok([id(49)].into()));
         if let Some(last) = theirs.0.last_mut() {
@@ -326,7 +326,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_a_sketch_or_none_and_end(
+        fn decoding_arbitrary_bytes_as_a_sketch_terminates(
             mut bytes in proptest::collection::vec(any::<u8>(), 0..400),
             at in any::<prop::sample::Index>(), with in any::<u8>(),
         ) {

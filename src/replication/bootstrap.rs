@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn serve_alone_ends_the_wait_for_a_member_that_refuses_every_session() {
+    fn serve_alone_ends_the_wait_for_a_member_that_rejects_every_session() {
         let error = Some("the clocks disagree".to_owned());
         let refusing = [Candidate { error, ..member(false, Reach::Reached, false) }];
         assert!(after(WAIT, false, &refusing).waits_for.contains("the clocks disagree"));
@@ -269,13 +269,13 @@ mod tests {
     }
 
     #[test]
-    fn a_node_alone_waits_for_the_time_to_pass_and_no_longer() {
+    fn an_isolated_node_serves_when_the_wait_ends() {
         assert!(!after(WAIT / 2, false, &[]).serve);
         assert!(after(WAIT, false, &[]).serve);
     }
 
     #[test]
-    fn a_member_that_may_hold_all_and_does_not_answer_holds_a_node_up() {
+    fn a_new_node_waits_for_an_unreachable_member_that_may_have_data() {
         let silent = member(false, Reach::Unreached, false);
         let advice = after(WAIT * 100, false, std::slice::from_ref(&silent));
         assert!(!advice.serve && advice.say && advice.ask.is_empty());
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_all_wait_serve_once_they_hold_the_same() {
+    fn syncing_nodes_serve_once_their_data_matches() {
         let unequal = member(true, Reach::Reached, false);
         let advice = after(WAIT, false, &[unequal]);
         assert!(!advice.serve && advice.ask.len() == 1, "{advice:?}");

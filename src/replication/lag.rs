@@ -80,7 +80,7 @@ mod tests {
     use crate::clock::Clock;
 
     #[test]
-    fn the_oldest_write_without_a_confirmation_counts_and_a_session_confirms_what_was_missed() {
+    fn lag_is_the_age_of_the_oldest_unconfirmed_write() {
         let start = Clock::system().instant().into_std();
         let at = |s| start + Duration::from_secs(s);
         let mut lag = Lag::default();

@@ -517,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn every_form_of_refusal_is_read() {
+    fn every_form_of_rejection_is_read() {
         let read = |status, body: &str| {
             read_refusal(status, Some(Duration::from_secs(1)), None, body.as_bytes().to_vec())
         };
@@ -548,7 +548,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_understood_with_any_current_value() {
+    fn a_rejection_is_understood_with_any_current_value() {
         for data in [r#"{"$serde_json::private::Number":"x"}"#, "1E400", r#"{"a":[null]}"#] {
             let body = conflict(&version("k", &format!(r#","data":{data}"#)));
             let refusal = read_refusal(412, None, None, body.into_bytes());

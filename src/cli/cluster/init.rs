@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn sites_dial_the_nodes_and_are_nobodys_seed() {
+    fn sites_dial_the_nodes_and_are_never_seeds() {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join("fleet");
         let hubs = ["hub=10.0.0.1"];

@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_swap_shows_the_current_version() {
+    fn a_rejected_swap_shows_the_current_version() {
         let problem = conflict(&version("k", ",\n\"data_base64\":\"Z3JlZW4=\""));
         let sent = problem.clone();
         let node = Canned::new(move |_| answer("412 Precondition Failed", "", &sent));

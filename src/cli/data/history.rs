@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn json_is_the_unchanged_answer_and_an_empty_history_succeeds() {
+    fn json_is_the_unchanged_response_and_an_empty_history_succeeds() {
         let node = node(&listing(), "", "");
         let (json, ended) =
             run(Format::Json, async |out| history(&node.client(), &args(), out).await);

@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ttl_is_taken_as_a_write_takes_it() {
+    fn a_ttl_has_the_same_syntax_as_in_a_write() {
         for (ttl, expected) in
             [(r#""1s""#, "1s"), ("90", "90s"), (r#""keep""#, "keep"), (r#""250ms""#, "250ms")]
         {
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_without_end_does_not_fill_the_memory() {
+    fn an_endless_line_uses_bounded_memory() {
         let mut lines = numbered_lines(io::BufReader::new(io::repeat(b'x')));
         let error = lines.next().unwrap().1.expect_err("too long");
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);

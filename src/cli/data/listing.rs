@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn an_export_that_breaks_off_is_an_error_whatever_the_connection_says() {
+    fn a_truncated_export_is_an_error_even_if_the_connection_ends_cleanly() {
         // an HTTP/1.0 proxy ends its response cleanly even if the node's was truncated
         for chunked in [true, false] {
             for (cut, words) in [

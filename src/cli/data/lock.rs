@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn immediate_refusals_are_retried_with_a_pause() {
+    async fn immediate_rejections_are_retried_with_a_pause() {
         let node = Canned::new(|_| answer("412 Precondition Failed", "", &conflict("null")));
         assert!(Lease::take(&node.client(), &args(15, Some(RETRY_WAIT * 2))).await.is_err());
         assert!(node.requests().len() <= 3);

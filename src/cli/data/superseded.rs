@@ -523,7 +523,7 @@ mod tests {
     }
 
     #[test]
-    fn both_writes_are_shown_and_what_the_key_has_now() {
+    fn both_writes_and_the_current_value_are_shown() {
         let lost = json!({"content_type": "text/plain", "size": 4, "data_base64": "bWluZQ=="});
         let node = node(&lost, &value("2"), Some(LATER), "");
         let (text, ended) = ran(&node, resolving(), Format::Text);

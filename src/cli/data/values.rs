@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn a_delete_of_nothing_is_refused() {
+    fn a_delete_of_nothing_is_rejected() {
         let node = Canned::new(|_| {
             answer("404 Not Found", "", &problem("key_not_found", "no such key: app/x y", ""))
         });

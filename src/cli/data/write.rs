@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_may_come_from_a_file_whose_name_tells_its_type() {
+    fn a_value_from_a_file_gets_its_type_from_the_extension() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("limits.json");
         std::fs::write(&file, b"{\"n\": 5}\n").unwrap();

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overwriting_takes_force() {
+    fn overwriting_requires_force() {
         let dir = tempfile::tempdir().unwrap();
         let inner = dir.path().join("a/b");
         make_dir(&inner).unwrap();

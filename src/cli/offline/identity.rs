@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_would_overwrite_other_files_are_refused() {
+    fn names_that_would_overwrite_other_files_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         run(Cert::Ca { dir: dir.path().into(), force: false }, Format::Text).unwrap();
         for name in ["ca", "ca-key", "n1-key", "", "../n1", "a/b", "a\nb"] {

@@ -169,7 +169,7 @@ fn every_command_and_every_flag_has_help() {
 }
 
 #[test]
-fn the_help_shows_no_lock_and_says_who_decides() {
+fn the_help_says_that_one_node_decides() {
     let mut command = Arguments::command();
     command.build();
     for name in ["cas", "txn", "put"] {

@@ -129,7 +129,7 @@ fn json_patches_do_what_rfc_6902_shows() {
 }
 
 #[test]
-fn what_cannot_be_applied_is_refused_with_its_place() {
+fn a_failed_patch_reports_the_failing_operation() {
     let test = |json: &str| {
         operations(json).apply(Some(br#"{"a":[1],"b":"x"}"#), &mut plenty()).unwrap_err()
     };
@@ -182,7 +182,7 @@ fn integers_of_any_size_are_added_exactly() {
 }
 
 #[test]
-fn what_a_patch_does_not_touch_keeps_its_text() {
+fn a_patch_preserves_the_text_of_untouched_values() {
     let value = "{ \"a\" : 1.0e0 ,\n  \"\\u0062\": [ 1 , 2 ] , \"big\": 12345678901234567890 }";
     let patched = |json| operations(json).apply(Some(value.as_bytes()), &mut plenty()).unwrap();
     assert_eq!(
@@ -198,7 +198,7 @@ fn what_a_patch_does_not_touch_keeps_its_text() {
 }
 
 #[test]
-fn a_few_lines_cannot_make_a_value_of_any_size_nor_take_any_time() {
+fn a_small_patch_has_bounded_output_and_cost() {
     let doubled = r#"{"op":"copy","from":"/a","path":"/a/-"}"#;
     // The final result is small. Only the intermediate values exceed the limit.
     let removed = r#"{"op":"remove","path":"/a"}"#;

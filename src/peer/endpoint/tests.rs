@@ -306,7 +306,7 @@ async fn a_stop_ends_links_and_streams_and_later_dials_are_unreachable() {
 }
 
 #[tokio::test]
-async fn certificates_of_another_authority_are_refused_on_both_sides() {
+async fn certificates_of_another_authority_are_rejected_on_both_sides() {
     let (ca, mut n1, n2) = pair();
     let foreign = Ca::new();
     let stranger = Node::start(foreign.tls("n3", &foreign), "n3", 3, 1);
@@ -323,7 +323,7 @@ async fn certificates_of_another_authority_are_refused_on_both_sides() {
 }
 
 #[tokio::test]
-async fn a_peer_without_a_certificate_is_refused() {
+async fn a_peer_without_a_certificate_is_rejected() {
     let (ca, mut n1, n2) = pair();
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca.0.as_bytes()).unwrap()).unwrap();
@@ -345,7 +345,7 @@ async fn a_peer_without_a_certificate_is_refused() {
 }
 
 #[tokio::test]
-async fn a_peer_with_another_name_or_another_id_is_refused() {
+async fn a_peer_with_another_name_or_another_id_is_rejected() {
     let (ca, mut n1, n2) = pair();
     let liar = Node::start(ca.tls("n3", &ca), "n9", 3, 1);
     let why = liar.refused(&n1.me).await;
@@ -363,7 +363,7 @@ async fn a_peer_with_another_name_or_another_id_is_refused() {
 }
 
 #[tokio::test]
-async fn the_id_of_a_member_is_refused_under_another_name_but_not_at_another_address() {
+async fn the_id_of_a_member_is_rejected_under_another_name_but_not_at_another_address() {
     let (ca, mut n1, mut n2) = pair();
     n2.shown.send_replace(vec![(n1.me.clone(), MemberState::Alive)]);
     let impostor = Node::good(&ca, "n3", 1);
@@ -378,7 +378,7 @@ async fn the_id_of_a_member_is_refused_under_another_name_but_not_at_another_add
 }
 
 #[tokio::test]
-async fn a_peer_without_the_secret_is_refused_and_learns_nothing() {
+async fn a_peer_without_the_secret_is_rejected_and_learns_nothing() {
     let (ca, mut n1, n2) = pair();
     let other = Node::start(ca.tls("n3", &ca), "n3", 3, 2);
     let why = other.refused(&n1.me).await;
@@ -398,7 +398,7 @@ async fn a_peer_without_the_secret_is_refused_and_learns_nothing() {
 }
 
 #[tokio::test]
-async fn a_proof_counts_on_its_own_connection_alone_and_cannot_be_sent_back() {
+async fn a_proof_is_bound_to_its_connection_and_cannot_be_reflected() {
     let (_ca, mut n1, n2) = pair();
     let key = &n2.endpoint.shared.key;
     let connections = [n2.raw(&n1).await, n2.raw(&n1).await];
@@ -429,7 +429,7 @@ async fn a_stranger_can_send_only_a_few_bytes() {
 }
 
 #[tokio::test]
-async fn malformed_hellos_are_refused_and_counted() {
+async fn malformed_hellos_are_rejected_and_counted() {
     let (_ca, mut n1, n2) = pair();
     for (i, bytes) in
         [&b""[..], &[3, 0, 0, 0, 3, 0, 0, 0, 9, 9, 9], &[9, 0, 0, 0, 1], &[0; 8]].iter().enumerate()
@@ -452,7 +452,7 @@ async fn a_peer_that_stays_silent_is_timed_out() {
 }
 
 #[tokio::test]
-async fn a_bad_stream_is_refused_and_its_connection_lives_on() {
+async fn a_bad_stream_is_rejected_and_its_connection_lives_on() {
     let (_ca, mut n1, n2) = pair();
     let connection = n2.greeted(&n1).await;
     let (mut writer, mut reader) = connection.open_bi().await.unwrap();
@@ -482,7 +482,7 @@ async fn a_bad_stream_is_refused_and_its_connection_lives_on() {
 }
 
 #[tokio::test]
-async fn a_further_connection_of_one_certificate_closes_the_oldest() {
+async fn too_many_connections_for_one_certificate_close_the_oldest() {
     let (_ca, mut n1, n2) = pair();
     let first = n2.dial(&n1.me).await.unwrap();
     let mut links = Vec::new();

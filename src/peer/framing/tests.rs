@@ -89,7 +89,7 @@ async fn memory_grows_with_the_received_bytes_and_not_with_the_announced_length(
 }
 
 #[tokio::test]
-async fn a_frame_travels_packed_where_that_pays_and_must_unpack_to_what_it_announced() {
+async fn frames_are_compressed_if_it_helps_and_must_match_their_declared_size() {
     let (a, b) = tokio::io::duplex(1 << 20);
     let mut a = over(a);
     let mut b = over(b);
@@ -295,7 +295,7 @@ async fn sent_through(piece: usize, pause: Duration) -> (Option<String>, Option<
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_thin_link_gets_a_long_frame_through_and_a_dribble_does_not_hold_a_stream() {
+async fn a_slow_link_delivers_a_long_frame_but_a_trickle_times_out() {
     let ms = Duration::from_millis;
     let (sent, received, took) = sent_through(128, ms(100)).await;
     assert_eq!((sent, received), (None, None), "1.3 kB a second");

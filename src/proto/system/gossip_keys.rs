@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_waits_for_a_member_that_is_away_and_another_waits_for_it() {
+    fn a_rotation_waits_for_an_absent_member_and_blocks_the_next_one() {
         let mut world = World::new();
         world.take(0, 2);
         world.settle(&[0, 1, 2]);
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newcomer_with_the_old_file_is_heard_and_learns_the_keys() {
+    fn a_new_node_with_the_old_key_file_joins_and_learns_the_keys() {
         let mut world = World::new();
         world.take(0, 2);
         world.settle(&[0, 1]);

@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_set_takes_no_other_token_and_drops_none() {
+    fn a_full_list_rejects_new_revocations_and_evicts_none() {
         let mut full = set(&[("a", 1), ("b", 2)]);
         assert!(full.add(id("c"), at(3), 2).unwrap_err().starts_with("the limit of 2 revoked"));
         assert_eq!(full.add(id("a"), at(3), 2), Ok(at(3)));

@@ -107,7 +107,7 @@ fn a_message_decodes_as_it_was_encoded() {
 }
 
 #[test]
-fn bytes_unpack_to_what_was_announced_and_to_nothing_else() {
+fn decompression_must_yield_the_declared_size() {
     let plain = vec![7; 100_000];
     let packed = pack(&plain).unwrap();
     assert!(packed.len() < 1000);
@@ -125,7 +125,7 @@ fn bytes_unpack_to_what_was_announced_and_to_nothing_else() {
 }
 
 #[test]
-fn a_list_that_would_take_far_more_memory_than_its_frame_is_refused() {
+fn a_list_that_would_take_far_more_memory_than_its_frame_is_rejected() {
     // Found by fuzzing: 6 million ranges of three bytes each, compressed to two thousand bytes,
     // took 850 MB.
     let range = Range { from: Bytes::new(), to: None };
@@ -146,7 +146,7 @@ fn a_list_that_would_take_far_more_memory_than_its_frame_is_refused() {
 }
 
 #[test]
-fn cut_messages_and_trailing_bytes_are_refused() {
+fn cut_messages_and_trailing_bytes_are_rejected() {
     let frame = encode(&push(vec![sample()]));
     let longer = [frame.as_slice(), &[0]].concat();
     assert_eq!(decode::<Push>(&longer), Err(WireError("trailing bytes".to_owned())));
@@ -156,7 +156,7 @@ fn cut_messages_and_trailing_bytes_are_refused() {
 }
 
 #[test]
-fn a_record_whose_body_does_not_match_its_hash_is_refused() {
+fn a_record_whose_body_does_not_match_its_hash_is_rejected() {
     let mut record = sample();
     assert!(record.clone().checked().is_ok());
     record.body = Bytes::from_static(b"[]");
@@ -191,7 +191,7 @@ fn a_small_message_is_not_split_and_a_part_must_fit_its_message() {
 
 proptest! {
     #[test]
-    fn a_message_is_joined_as_it_was_split(
+    fn a_split_message_is_reassembled(
         sizes in proptest::collection::vec(proptest::collection::vec(0..3000_usize, 0..6), 1..5)
     ) {
         let record = |size: &usize| WireRecord { body: vec![7; *size].into(), ..sample() };

@@ -58,7 +58,7 @@ impl View {
 }
 
 #[tokio::test]
-async fn a_route_is_direct_or_through_the_least_neighbour_that_is_heard() {
+async fn a_route_is_direct_or_through_the_lowest_responsive_neighbour() {
     let mut site = View::of(5);
     site.open(member(1), WAN);
     assert_eq!(site.route(1), None, "nothing has arrived on that connection");
@@ -121,7 +121,7 @@ async fn a_hub_tells_its_sites_of_each_change_once_and_a_stop_ends_with_a_restar
 }
 
 #[tokio::test]
-async fn nothing_is_passed_on_in_a_full_mesh() {
+async fn nothing_is_relayed_in_a_full_mesh() {
     let mut node = View::of(1);
     node.connect(2, &[3]);
     node.connect(3, &[2]);
@@ -129,7 +129,7 @@ async fn nothing_is_passed_on_in_a_full_mesh() {
 }
 
 #[tokio::test]
-async fn of_two_hubs_the_lesser_passes_writes_on_until_a_site_loses_it() {
+async fn the_lower_of_two_hubs_relays_writes_while_it_is_reachable() {
     let (mut first, mut second) = (View::of(1), View::of(2));
     first.connect(2, &[5, 6, 7]);
     second.connect(1, &[5, 6, 7]);
@@ -210,7 +210,7 @@ async fn a_hub_moves_records_for_32_sites_at_a_time() {
 }
 
 #[tokio::test]
-async fn what_a_neighbour_lists_is_checked_and_limited() {
+async fn a_neighbours_list_is_validated_and_limited() {
     let mut node = View::of(1);
     let hub = node.connect(2, &[3]);
     let invalid = LinkChange::Connected(Member { name: "a b".into(), ..member(4) });

@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whatever_is_done_to_a_line_is_found_there() {
+    fn tampering_is_detected_at_the_affected_line() {
         let mut head = AuditHead::default();
         let mut text = Vec::new();
         for key in ["a", "b\n", "c", "d"] {

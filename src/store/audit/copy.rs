@@ -264,8 +264,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_file_that_was_replaced_cut_or_removed_meanwhile_loses_no_line_that_the_store_holds()
-    {
+    async fn buffered_lines_survive_a_replaced_truncated_or_removed_file() {
         let home = tempfile::tempdir().unwrap();
         let clock = Fixed::new(START, 1);
         let opened = Opened::new(Arc::new(Memory::default()), &clock);
@@ -301,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_refusal_is_known_from_the_start_and_goes_on_after_a_removal() {
+    fn the_chain_of_rejections_resumes_at_startup_and_after_a_removal() {
         let home = tempfile::tempdir().unwrap();
         let clock = Fixed::new(START, 1);
         let opened = Opened::new(Arc::new(Memory::default()), &clock);

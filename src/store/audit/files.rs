@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_file_may_be_gone_when_it_is_to_make_room() {
+    fn making_room_tolerates_a_missing_oldest_file() {
         let dir = tempfile::tempdir().unwrap();
         let mut files = ChainFiles::open(dir.path(), WRITES, 800, 1).unwrap();
         for first in 1..=8 {

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_thing_that_was_done_to_the_files_is_found() {
+    fn the_first_tampering_with_the_files_is_found() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let heads = write(dir, 1 << 20, 20);

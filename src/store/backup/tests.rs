@@ -26,7 +26,7 @@ fn value(store: &Store, key: &str) -> Option<Vec<u8>> {
 }
 
 #[tokio::test]
-async fn a_backup_holds_what_was_there_and_is_restored_under_a_new_id() {
+async fn a_restored_backup_has_the_same_data_and_a_new_node_id() {
     let (home, source) = (tempfile::tempdir().unwrap(), Fixed::new(1_000_000_000, 1));
     let opened = filled(&home, &source).await;
     let store = &opened.store;
@@ -56,7 +56,7 @@ async fn a_backup_holds_what_was_there_and_is_restored_under_a_new_id() {
 }
 
 #[tokio::test]
-async fn a_backup_that_is_damaged_cut_or_none_is_refused_by_name() {
+async fn a_damaged_truncated_or_missing_backup_is_rejected() {
     let (home, source) = (tempfile::tempdir().unwrap(), Fixed::new(1_000_000_000, 1));
     let opened = filled(&home, &source).await;
     let store = &opened.store;
@@ -96,7 +96,7 @@ async fn a_backup_that_is_damaged_cut_or_none_is_refused_by_name() {
 }
 
 #[tokio::test]
-async fn the_oldest_scheduled_backups_go_and_others_stay() {
+async fn only_the_oldest_scheduled_backups_are_deleted() {
     let (home, source) = (tempfile::tempdir().unwrap(), Fixed::new(1_000_000_000, 1));
     let opened = filled(&home, &source).await;
     let store = &opened.store;

@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_read_while_a_record_changes_is_not_kept() {
+    fn a_read_during_a_change_is_not_cached() {
         let recent = Recent::new(1 << 20, &Clock::system());
         let key = Key::parse("a").unwrap();
         let [old, new] = [b"old", b"new"].map(|text| Some(Bytes::from_static(text)));

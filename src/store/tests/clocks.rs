@@ -113,7 +113,7 @@ async fn after_a_restart_writes_still_beat_all_that_a_peer_may_have() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_of_the_future_is_not_sent_until_it_is_restamped() {
+async fn a_future_dated_write_is_not_sent_until_it_is_restamped() {
     on_both(|opened, clock| async move {
         let store = &opened.store;
         store.open_session(at(START)).await.unwrap().unwrap();

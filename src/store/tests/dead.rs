@@ -28,7 +28,7 @@ async fn meet_at(store: &Store, clock: &Fixed, now: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dead_records_go_after_a_day_that_a_peer_confirms_and_never_return() {
+async fn dead_records_are_dropped_after_a_confirmed_day_and_never_return() {
     on_both(|opened, clock| async move {
         let store = &opened.store;
         meet_at(store, &clock, START).await;
@@ -56,7 +56,7 @@ async fn dead_records_go_after_a_day_that_a_peer_confirms_and_never_return() {
 }
 
 #[tokio::test]
-async fn too_many_tombstones_go_oldest_first_in_bounded_steps() {
+async fn excess_tombstones_are_dropped_oldest_first_in_bounded_steps() {
     let each = crate::proto::wire::record_bytes(3, 0) as u64;
     let settings = Settings { dead_bytes_max: 100 * each, ..settings() };
     let opened = Opened::with(Arc::new(Memory::default()), &Fixed::new(START, 1), &settings);

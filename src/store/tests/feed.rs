@@ -20,7 +20,7 @@ fn keys(entries: &[FeedEntry]) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn a_reader_goes_on_where_it_was_after_a_restart() {
+async fn a_reader_resumes_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let node = open(&rocks(dir.path()), 1 << 20, None);
     node.store.write(put("before", b"1")).await.unwrap();
@@ -51,7 +51,7 @@ async fn a_reader_goes_on_where_it_was_after_a_restart() {
 }
 
 #[tokio::test]
-async fn the_window_is_bounded_and_a_reader_that_it_has_passed_learns_so() {
+async fn the_feed_is_bounded_and_a_reader_that_falls_behind_is_told() {
     let dir = tempfile::tempdir().unwrap();
     let memory: Arc<dyn Engine> = Arc::new(Memory::default());
     for engine in [memory, rocks(dir.path())] {

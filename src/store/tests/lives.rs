@@ -41,7 +41,7 @@ pub(super) fn entries(store: &Store, family: Family) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_value_is_dead_from_its_instant_on_swept_or_not() {
+async fn a_value_expires_on_time_without_a_sweep() {
     on_both(|opened, clock| async move {
         let store = &opened.store;
         let written = store.write(lasting("a", &[7; 100], seconds(10))).await.unwrap();
@@ -88,7 +88,7 @@ async fn keep_keeps_the_expiry_and_a_plain_put_clears_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sweep_marks_a_bounded_number_and_goes_on_where_it_stopped() {
+async fn a_sweep_does_bounded_work_and_resumes() {
     on_both(|opened, clock| async move {
         let store = &opened.store;
         let many = u64::try_from(families::expiry::SWEEP_MAX).unwrap() + 10;
@@ -116,7 +116,7 @@ async fn a_sweep_marks_a_bounded_number_and_goes_on_where_it_stopped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn revisions_are_kept_to_their_depth_with_what_became_of_them() {
+async fn history_keeps_its_depth_and_how_each_revision_ended() {
     on_both(|opened, clock| async move {
         let store = &opened.store;
         for n in 0..5_u8 {
@@ -154,7 +154,7 @@ async fn revisions_are_kept_to_their_depth_with_what_became_of_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_named_request_is_done_once_and_answered_alike() {
+async fn a_retried_request_is_applied_once_and_gets_the_same_response() {
     on_both(|opened, _| async move {
         let store = &opened.store;
         let ask = || named(put("a", b"1"), 5);
@@ -183,7 +183,7 @@ async fn a_named_request_is_done_once_and_answered_alike() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_in_one_group_that_are_the_same_are_done_once() {
+async fn duplicate_requests_in_one_group_are_applied_once() {
     on_both(|opened, _| async move {
         let store = &opened.store;
         let counter = json::Text::new(Bytes::from_static(b"0")).unwrap();
@@ -325,7 +325,7 @@ async fn a_retried_transaction_shows_what_it_read_as_long_as_that_is_kept() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_clock_forgets_a_request() {
+async fn a_clock_jump_does_not_evict_a_request() {
     let moves: [fn(&crate::clock::Fixed, u64); 3] = [
         |clock, n| clock.set(START + n * YEAR),
         |clock, n| clock.set(START - n * YEAR),
@@ -411,7 +411,7 @@ async fn operations_see_earlier_ones_and_the_branch_follows_from_the_compares() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_that_cannot_be_done_whole_leaves_nothing() {
+async fn a_failed_transaction_changes_nothing() {
     on_both(|opened, _| async move {
         let store = &opened.store;
         store.write(put("long", b"too long")).await.unwrap();
@@ -428,7 +428,7 @@ async fn a_transaction_that_cannot_be_done_whole_leaves_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_named_transaction_is_done_once_and_its_writes_bear_its_name() {
+async fn a_retried_transaction_is_applied_once_and_its_writes_use_its_uuid() {
     on_both(|opened, _| async move {
         let store = &opened.store;
         store.write(put("a", b"0")).await.unwrap();
@@ -457,7 +457,7 @@ async fn a_named_transaction_is_done_once_and_its_writes_bear_its_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_remembered_swept_and_kept_outlives_the_process() {
+async fn requests_expiry_marks_and_history_survive_a_restart() {
     let (dir, clock) = (tempfile::tempdir().unwrap(), crate::clock::Fixed::new(START, 1));
     let open = || Opened::new(tests::rocks(dir.path()), &clock);
     let opened = open();
@@ -538,7 +538,7 @@ async fn a_clock_that_is_ahead_hides_a_value_and_loses_none() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn compares_look_into_a_bounded_amount_of_content() {
+async fn comparisons_read_a_bounded_amount_of_content() {
     on_both(|opened, _| async move {
         let store = &opened.store;
         // The limit in these tests is 64 KiB.
@@ -576,7 +576,7 @@ fn is_refused<T>(answer: &Result<T, WriteError>) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_two_versions_of_a_key_get_one_uuid_that_the_node_gave() {
+async fn a_generated_uuid_cannot_be_reused_for_the_same_key() {
     on_both(|opened, clock| async move {
         let store = &opened.store;
         let again = |body: &'static [u8], uuid: Uuid| named(put("a", body), uuid.as_u128());

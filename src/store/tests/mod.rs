@@ -142,7 +142,7 @@ pub(super) async fn on_both<F: Future<Output = ()>>(test: impl Fn(Opened, Arc<Fi
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_takes_the_place_of_the_last_and_names_it() {
+async fn a_write_replaces_the_previous_one_and_records_it_as_parent() {
     on_both(|opened, _| async move {
         let store = &opened.store;
         let first = store.write(put("a", b"1")).await.unwrap();
@@ -167,7 +167,7 @@ async fn a_write_takes_the_place_of_the_last_and_names_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_64_swaps_that_expect_one_version_exactly_one_wins() {
+async fn exactly_one_of_64_swaps_of_the_same_version_wins() {
     on_both(|opened, _| async move {
         let first = opened.store.write(put("a", b"0")).await.unwrap().header.version.uuid;
         let swaps = (0..64).map(|n| {
@@ -195,7 +195,7 @@ async fn of_64_swaps_that_expect_one_version_exactly_one_wins() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_many_swaps_of_one_json_counter_each_counts_once() {
+async fn concurrent_swaps_of_a_counter_each_count_once() {
     on_both(|opened, _| async move {
         opened.store.write(put("a", b"0")).await.unwrap();
         let json = |text: String| Expected::Json(json::Text::new(text.into()).unwrap());
@@ -233,7 +233,7 @@ async fn of_many_swaps_of_one_json_counter_each_counts_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_timestamp_alone_is_refused_after_a_twin_was_displaced() {
+async fn a_timestamp_alone_is_rejected_after_a_twin_was_displaced() {
     on_both(|opened, _| async move {
         let store = &opened.store;
         let lesser = foreign(START + 5, 1, Some(b"lesser"));
@@ -253,7 +253,7 @@ async fn a_timestamp_alone_is_refused_after_a_twin_was_displaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_page_ends_at_its_limits_and_goes_on_behind_the_last_key() {
+async fn a_page_respects_its_limits_and_the_next_resumes_after_it() {
     on_both(|opened, _| async move {
         let store = &opened.store;
         for n in 0..10 {
@@ -286,7 +286,7 @@ async fn a_page_ends_at_its_limits_and_goes_on_behind_the_last_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_page_says_where_to_go_on_though_its_values_died_while_it_was_read() {
+async fn a_page_has_a_cursor_even_if_its_values_vanish_during_the_read() {
     let engine = Arc::new(racing::Racing::default());
     // Disable the cache, since the engine removes records behind the store's back.
     let forgetful = Settings { recent_bytes_max: 0, ..settings() };
@@ -305,7 +305,7 @@ async fn a_page_says_where_to_go_on_though_its_values_died_while_it_was_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_process_and_another_cluster_are_refused_by_name() {
+async fn a_directory_in_use_or_from_another_cluster_is_rejected() {
     let (dir, clock) = (tempfile::tempdir().unwrap(), Fixed::new(START, 1));
     let opened = Opened::new(rocks(dir.path()), &clock);
     let identity = opened.store.identity();

@@ -20,7 +20,7 @@ async fn shown(store: &Store, prefix: &Prefix) -> Vec<(Key, Uuid)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_tag_stays_exactly_while_the_range_shows_the_same() {
+async fn a_range_tag_changes_exactly_when_the_live_values_do() {
     on_both(|opened, clock| async move {
         let store = &opened.store;
         let mut rng = StdRng::seed_from_u64(3);
@@ -86,7 +86,7 @@ fn found(child: &ChildEntry) -> (String, Option<Uuid>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn children_are_the_names_below_a_prefix_whatever_the_pages() {
+async fn children_match_a_scan_at_any_page_size() {
     on_both(|opened, _| async move {
         let store = &opened.store;
         let mut rng = StdRng::seed_from_u64(5);

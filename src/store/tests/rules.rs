@@ -497,7 +497,7 @@ async fn random_schedules_lose_nothing_and_bring_nothing_back() {
 }
 
 #[tokio::test]
-async fn all_short_schedules_of_two_nodes_do_the_same() {
+async fn all_short_two_node_schedules_lose_and_resurrect_nothing() {
     use Event::{Cut, Delete, Open, Push, Put, Skew, Step, Sweep, Sync};
     let start = [Skew(0, 2), Put(0, 0, None), Sync(0, 1)];
     let events =
@@ -582,7 +582,7 @@ async fn the_guard_never_trips_on_deletes_that_are_passed_on() {
 }
 
 #[tokio::test]
-async fn the_guard_holds_back_only_the_removals_and_only_while_there_is_a_cause() {
+async fn the_guard_blocks_only_removals_and_only_while_needed() {
     for operator_agrees in [false, true] {
         let mut world = three_with_values().await;
         // Node 0 loses records, and with its markers the means to notice.
@@ -624,7 +624,7 @@ async fn the_guard_holds_back_only_the_removals_and_only_while_there_is_a_cause(
 }
 
 #[tokio::test]
-async fn a_machine_that_gave_a_dot_twice_loses_neither_write() {
+async fn reusing_a_dot_loses_neither_write() {
     // With the same seed and steps, the second world acts as a snapshot of the first.
     let [mut world, mut snapshot] = [half_gone(2).await, half_gone(2).await];
     for world in [&mut world, &mut snapshot] {
@@ -649,7 +649,7 @@ async fn a_machine_that_gave_a_dot_twice_loses_neither_write() {
 }
 
 #[tokio::test]
-async fn a_push_tells_what_its_write_replaced() {
+async fn a_push_identifies_the_write_it_replaced() {
     let mut world = World::new(2, 1);
     for event in [
         Event::Sync(0, 1),
@@ -683,7 +683,7 @@ async fn a_record_that_cannot_be_read_ends_the_session() {
 }
 
 #[tokio::test]
-async fn large_values_that_go_do_not_push_out_the_report_of_a_lost_write() {
+async fn removed_large_values_do_not_evict_the_report_of_a_lost_write() {
     let mut world = World::new(2, 1);
     world.settings.superseded_bytes_max = 6 << 20;
     world.play(Event::Restart(1)).await;

@@ -69,7 +69,7 @@ async fn a_write_that_loses_a_merge_is_reported_whole_and_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_report_is_made_of_what_the_winner_knew_repeats_or_outlived() {
+async fn writes_that_the_winner_saw_repeats_or_outlived_are_not_reported() {
     on_both(|opened, clock| async move {
         let store = &opened.store;
         let own =
@@ -113,7 +113,7 @@ async fn no_report_is_made_of_what_the_winner_knew_repeats_or_outlived() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn where_the_list_of_the_winner_was_cut_nobody_knows() {
+async fn causality_is_unknown_if_the_winners_ancestry_was_truncated() {
     on_both(|opened, _| async move {
         let lost = opened.store.write(put("a", b"own")).await.unwrap().header;
         let mut record = winner(&lost, None);
@@ -137,7 +137,7 @@ async fn where_the_list_of_the_winner_was_cut_nobody_knows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_part_of_a_transaction_names_it() {
+async fn a_superseded_write_identifies_its_transaction() {
     on_both(|opened, _| async move {
         let store = &opened.store;
         let change = |at: &str| Operation::Write(key(at), put(at, b"own").change);
@@ -160,7 +160,7 @@ async fn a_lost_part_of_a_transaction_names_it() {
 }
 
 #[tokio::test]
-async fn reports_outlive_the_process_and_are_read_on_from_where_one_was() {
+async fn reports_survive_a_restart_and_reading_resumes() {
     let (dir, clock) = (tempfile::tempdir().unwrap(), Fixed::new(START, 1));
     let mut since = None;
     for round in 0..3 {
@@ -181,7 +181,7 @@ async fn reports_outlive_the_process_and_are_read_on_from_where_one_was() {
 }
 
 #[tokio::test]
-async fn when_there_is_no_room_the_oldest_reports_go_and_that_is_told() {
+async fn a_full_list_evicts_the_oldest_reports_and_is_marked_truncated() {
     let dir = tempfile::tempdir().unwrap();
     let memory: Arc<dyn Engine> = Arc::new(Memory::default());
     for engine in [memory, rocks(dir.path())] {

@@ -58,7 +58,7 @@ async fn a_touch_leaves_the_value_where_it_is_and_makes_no_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_touch_from_a_peer_comes_without_the_value_that_is_here() {
+async fn a_touch_from_a_peer_reuses_the_local_value() {
     on_both(|opened, _| async move {
         let store = &opened.store;
         let first = foreign(START, 1, Some(&[7; 1000]));

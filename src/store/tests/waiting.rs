@@ -37,7 +37,7 @@ fn absent(at: &str, body: &[u8]) -> Write {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_release_of_a_lock_wakes_the_one_that_came_first() {
+async fn releasing_a_lock_wakes_the_longest_waiter() {
     on_both(|opened, _| async move {
         let store = &opened.store;
         store.write(put("lock", b"held")).await.unwrap();
@@ -62,7 +62,7 @@ async fn each_release_of_a_lock_wakes_the_one_that_came_first() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_expiry_wakes_who_waits_before_anybody_else_finds_the_key_free() {
+async fn after_an_expiry_a_waiter_gets_the_key_before_new_requests() {
     on_both(|opened, clock| async move {
         let store = &opened.store;
         let lease = Change::put(ContentType::octet_stream(), "x".into(), Lifetime::For(LONG));
@@ -79,7 +79,7 @@ async fn an_expiry_wakes_who_waits_before_anybody_else_finds_the_key_free() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_decides_all_whose_conditions_it_meets_and_no_others() {
+async fn a_change_wakes_only_the_waiters_whose_conditions_it_meets() {
     on_both(|opened, _| async move {
         let store = &opened.store;
         let json = |text: &str| Expected::Json(json::Text::new(text.to_owned().into()).unwrap());
@@ -120,7 +120,7 @@ async fn a_change_decides_all_whose_conditions_it_meets_and_no_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wait_ends_with_its_time_its_client_or_its_node() {
+async fn a_wait_ends_on_timeout_disconnect_or_shutdown() {
     on_both(|opened, _| async move {
         let store = &opened.store;
         store.write(put("lock", b"held")).await.unwrap();
@@ -155,7 +155,7 @@ async fn a_wait_ends_with_its_time_its_client_or_its_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_that_is_sent_again_while_it_waits_is_made_once() {
+async fn a_request_retried_while_waiting_is_applied_once() {
     on_both(|opened, _| async move {
         let store = &opened.store;
         store.write(put("lock", b"held")).await.unwrap();

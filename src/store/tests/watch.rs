@@ -32,7 +32,7 @@ async fn close((opened, stop): (Opened, DropGuard)) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watcher_gets_what_its_prefix_covers_and_goes_on_after_a_restart() {
+async fn a_watcher_sees_only_its_prefix_and_resumes_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let node = open(&rocks(dir.path()), 1 << 20);
     let mut watchers = ["", "a", "a/b"].map(|prefix| watch(&node.0, prefix, None));
@@ -91,7 +91,7 @@ async fn the_position_of_a_quiet_watcher_moves_on_with_the_feed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watcher_that_asks_where_it_is_misses_nothing_of_what_had_no_room() {
+async fn a_lagging_watcher_misses_no_events() {
     let engine: Arc<dyn Engine> = Arc::new(Memory::default());
     let node = open(&engine, 1 << 20);
     let mut watcher = watch(&node.0, "", None);
@@ -109,7 +109,7 @@ async fn a_watcher_that_asks_where_it_is_misses_nothing_of_what_had_no_room() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slow_watcher_reads_the_window_and_is_told_when_that_has_passed_it() {
+async fn a_slow_watcher_reads_the_stored_feed_or_gets_a_reset() {
     let engine: Arc<dyn Engine> = Arc::new(Memory::default());
     let node = open(&engine, 1 << 20);
     let mut slow = watch(&node.0, "", None);

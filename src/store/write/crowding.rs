@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn only_writes_that_have_waited_are_refused_and_only_while_the_queue_stays() {
+    fn only_writes_that_have_waited_are_rejected_and_only_while_the_queue_stays() {
         let mut crowding = Crowding::default();
         let mut now = Clock::system().instant();
         let crowd = CROWD_MIN;

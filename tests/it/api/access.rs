@@ -122,7 +122,7 @@ async fn a_developer_with_a_cas_token_swaps_locks_and_reads_nothing() {
 }
 
 #[tokio::test]
-async fn a_request_that_waits_and_a_watch_end_with_their_token() {
+async fn waiting_requests_and_watches_end_with_their_token() {
     let door = Guarded::new().await;
     let short = door.token(&["read:"], "2s");
     let (waits, watches) = tokio::join!(
@@ -135,7 +135,7 @@ async fn a_request_that_waits_and_a_watch_end_with_their_token() {
 }
 
 #[tokio::test]
-async fn a_revoked_token_opens_nothing_any_more() {
+async fn a_revoked_token_is_rejected() {
     let door = Guarded::new().await;
     let (admin, worker) = (door.token(&["admin"], "1h"), door.token(&["read:"], "1h"));
     let revoke = |token: &str, what: &str| {
@@ -168,7 +168,7 @@ async fn a_revoked_token_opens_nothing_any_more() {
 }
 
 #[tokio::test]
-async fn keys_come_and_go_while_a_node_runs() {
+async fn token_keys_are_reloaded_while_a_node_runs() {
     let door = Guarded::new().await;
     let old = door.token(&["read:"], "1h");
     make_key(&door.dir, "new");

@@ -23,7 +23,7 @@ pub fn audited(data_dir: &Path, name: &str) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn the_log_says_who_wrote_what_and_whom_the_node_refused() {
+async fn the_audit_log_records_writes_and_rejected_requests() {
     let proxies = toml::Value::Array(vec!["127.0.0.1".into()]);
     let site = Site::alone().set("audit.enabled", true).set("http.trusted_proxies", proxies);
     let mut door = Guarded::at(site).await;

@@ -100,7 +100,7 @@ async fn writes_are_conditional() {
 }
 
 #[tokio::test]
-async fn every_form_of_expectation_decides_as_it_says() {
+async fn every_kind_of_expectation_is_enforced() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     let never = Uuid::nil().to_string();
@@ -201,7 +201,7 @@ async fn expected_numbers_are_compared_exactly() {
 }
 
 #[tokio::test]
-async fn a_large_current_value_is_left_out_of_a_refusal() {
+async fn a_large_current_value_is_left_out_of_a_rejection() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     for (size, shown) in [(64 << 10, true), ((64 << 10) + 1, false)] {

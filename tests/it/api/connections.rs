@@ -16,7 +16,7 @@ fn says_close(answer: &Answer) -> bool {
 }
 
 #[tokio::test]
-async fn answers_say_whether_and_how_long_a_connection_stays_open() {
+async fn responses_say_whether_and_how_long_a_connection_stays_open() {
     let node = Site::alone().node("n1", &[]).await;
     let mut stream = connect(&node).await;
     for path in ["/kv/none", "/cluster", "/nothing"] {
@@ -44,7 +44,7 @@ async fn answers_say_whether_and_how_long_a_connection_stays_open() {
 }
 
 #[tokio::test]
-async fn an_idle_connection_lives_as_long_as_it_was_told() {
+async fn an_idle_connection_stays_open_for_the_advertised_time() {
     let site =
         Site::alone().set("limits.request_timeout", "200ms").set("limits.idle_timeout", "1s");
     let node = site.node("n1", &[]).await;
@@ -57,7 +57,7 @@ async fn an_idle_connection_lives_as_long_as_it_was_told() {
 }
 
 #[tokio::test]
-async fn an_early_refusal_of_a_large_body_is_read_and_ends_the_connection() {
+async fn an_early_rejection_of_a_large_body_is_read_and_ends_the_connection() {
     let node = Site::alone().node("n1", &[]).await;
     let large = "x".repeat(300_000);
     for (method, path, status) in
@@ -85,7 +85,7 @@ async fn an_early_refusal_of_a_large_body_is_read_and_ends_the_connection() {
 }
 
 #[tokio::test]
-async fn what_is_no_request_is_refused_in_our_form_also_after_a_request() {
+async fn malformed_http_gets_a_problem_document_even_after_a_valid_request() {
     let node = Site::alone().node("n1", &[]).await;
     for bad in ["garbage\r\n\r\n", "GET / HTTP/1.1\r\nContent-Length: x\r\n\r\n"] {
         let mut stream = connect(&node).await;
@@ -101,7 +101,7 @@ async fn what_is_no_request_is_refused_in_our_form_also_after_a_request() {
 }
 
 #[tokio::test]
-async fn clients_that_ask_for_http_2_are_refused_or_answered_in_http_1_1() {
+async fn clients_that_ask_for_http_2_are_rejected_or_answered_in_http_1_1() {
     let node = Site::alone().node("n1", &[]).await;
     // The HTTP/2 preface and an empty SETTINGS frame.
     let preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -117,7 +117,7 @@ async fn clients_that_ask_for_http_2_are_refused_or_answered_in_http_1_1() {
 }
 
 #[tokio::test]
-async fn a_coded_body_is_refused_and_never_stored() {
+async fn a_body_with_a_content_encoding_is_rejected() {
     let node = Site::alone().node("n1", &[]).await;
     for coding in ["gzip, chunked", "chunked, chunked", "deflate, chunked", "identity, chunked"] {
         let head = raw::head("PUT", "/kv/a", &[&format!("Transfer-Encoding: {coding}")]);

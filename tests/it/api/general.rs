@@ -131,7 +131,7 @@ async fn unknown_paths_and_methods_are_told_apart() {
 }
 
 #[tokio::test]
-async fn every_route_refuses_unknown_parameters() {
+async fn every_route_rejects_unknown_parameters() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     for (method, path) in [
@@ -172,7 +172,7 @@ async fn health_and_metrics_ignore_parameters() {
 
 /// Treating these as plain writes would silently ignore part of the request.
 #[tokio::test]
-async fn features_of_other_versions_are_refused_and_change_nothing() {
+async fn features_of_other_versions_are_rejected_and_change_nothing() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     let swap = json!({ "expected": { "absent": true }, "data": 1 }).to_string();
@@ -213,7 +213,7 @@ async fn features_of_other_versions_are_refused_and_change_nothing() {
 }
 
 #[tokio::test]
-async fn every_answer_names_the_node_and_the_request() {
+async fn every_response_names_the_node_and_the_request() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     client.put("/kv/a", "x").await.expect(201);

@@ -53,7 +53,7 @@ async fn each_revision_says_what_it_was_and_how_it_ended() {
 }
 
 #[tokio::test]
-async fn a_limit_takes_the_newest() {
+async fn a_limit_returns_the_newest_revisions() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     for n in 0..12 {

@@ -51,7 +51,7 @@ async fn clients_speak_both_versions_of_tls_and_get_http_1_1() {
 }
 
 #[tokio::test]
-async fn a_client_that_leaves_takes_its_waiting_request_along() {
+async fn a_disconnect_cancels_a_waiting_request() {
     let site = Site::alone().secure();
     let node = site.node("n1", &[]).await;
     let waiting = async |count: u64| {
@@ -73,7 +73,7 @@ async fn a_client_that_leaves_takes_its_waiting_request_along() {
 }
 
 #[tokio::test]
-async fn a_handshake_that_hangs_ends() {
+async fn a_stalled_handshake_times_out() {
     let site = Site::alone().secure().set("limits.request_timeout", "200ms");
     let node = site.node("n1", &[]).await;
     for begun in [&b""[..], b"\x16", b"\x16\x03\x01\x02\x00\x01"] {
@@ -84,7 +84,7 @@ async fn a_handshake_that_hangs_ends() {
 }
 
 #[tokio::test]
-async fn who_speaks_otherwise_than_the_port_is_told() {
+async fn using_the_wrong_scheme_gives_a_clear_error() {
     let (site, other) = (Site::alone().secure(), Site::alone().secure());
     let node = site.node("n1", &[]).await;
     node.client.put("/kv/a", "x").await.expect(201);

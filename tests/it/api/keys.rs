@@ -58,7 +58,7 @@ async fn keys_read_back_as_written() {
 }
 
 #[tokio::test]
-async fn every_route_refuses_an_invalid_key() {
+async fn every_route_rejects_an_invalid_key() {
     let node = Site::alone().node("n1", &[]).await;
     for bad in [
         "", "/", "//a", "/a/", "/a//b", "/.", "/..", "/a/./b", "/a/../b", "/%2e%2E", "/a%2F",

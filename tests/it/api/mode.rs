@@ -33,7 +33,7 @@ async fn shows(node: &Node, mode: &str) {
 }
 
 #[tokio::test]
-async fn a_read_only_node_refuses_writes_of_clients_alone_and_stays_so_over_a_restart() {
+async fn read_only_mode_rejects_only_client_writes_and_survives_a_restart() {
     let node = Site::alone().node("n1", &[]).await;
     let id = [("idempotency-key", "018c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10")];
     let retry = async |node: &Node| node.client.send(Method::PUT, "/kv/once", &id, "x").await;
@@ -61,7 +61,7 @@ async fn a_read_only_node_refuses_writes_of_clients_alone_and_stays_so_over_a_re
 }
 
 #[tokio::test]
-async fn the_mode_of_the_configuration_is_that_of_the_first_start() {
+async fn the_configured_mode_applies_only_to_the_first_start() {
     let mut node = Site::alone().set("read_only", true).node("n1", &[]).await;
     shows(&node, "read_only").await;
     let url = node.url().to_owned();
@@ -78,7 +78,7 @@ async fn the_mode_of_the_configuration_is_that_of_the_first_start() {
 }
 
 #[tokio::test]
-async fn a_mode_that_does_not_exist_is_refused() {
+async fn a_mode_that_does_not_exist_is_rejected() {
     let node = Site::alone().node("n1", &[]).await;
     for body in [r#"{"mode":"off"}"#, "{}", r#"{"mode":null}"#, "[]"] {
         node.client.put(MODE, body).await.refused(400, "bad_request");

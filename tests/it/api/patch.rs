@@ -91,7 +91,7 @@ async fn large_values_are_patched_by_many_at_once_and_a_retry_changes_nothing() 
 }
 
 #[tokio::test]
-async fn a_patch_that_would_grow_for_ever_is_refused_and_holds_nobody_up() {
+async fn a_patch_that_would_grow_for_ever_is_rejected_and_holds_nobody_up() {
     let node = Site::alone().set("limits.value_bytes_max", 1 << 20).node("n1", &[]).await;
     let client = &node.client;
     client.put_json("/kv/k", r#"{"a":[0]}"#).await;
@@ -162,7 +162,7 @@ async fn a_transaction_patches_with_its_other_operations_or_does_nothing() {
 }
 
 #[tokio::test]
-async fn a_retry_shows_what_a_patch_made_though_the_value_is_another_one() {
+async fn a_retried_patch_returns_its_original_result() {
     let node = Site::alone().set("revision_history_enabled", false).node("n1", &[]).await;
     let client = &node.client;
     let key = ("idempotency-key", "7c7f3f1e-62a4-4f0f-9f5e-0a4d5f3f6b12");

@@ -63,7 +63,7 @@ async fn the_bytes_of_bodies_count_whatever_their_form() {
 }
 
 #[tokio::test]
-async fn a_flood_of_wrong_tokens_is_held_up_and_its_neighbour_is_not() {
+async fn a_flood_of_invalid_tokens_is_throttled_without_affecting_others() {
     let door = Guarded::at(site()).await;
     let (known, new) = (door.token(&["read:"], "1h"), door.token(&["read:"], "1h"));
     let ask = async |token: &str| {

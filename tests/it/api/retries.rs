@@ -76,7 +76,7 @@ fn all_kinds() -> Vec<(Named, u16)> {
 }
 
 #[tokio::test]
-async fn a_retry_gets_the_first_answer_and_changes_nothing() {
+async fn a_retry_gets_the_first_response_and_changes_nothing() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     let requests = all_kinds();
@@ -113,7 +113,7 @@ async fn a_retry_gets_the_first_answer_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_retry_after_the_value_expired_gets_the_first_answer() {
+async fn a_retry_after_the_value_expired_gets_the_first_response() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     let put = Named::new(1, Method::PUT, "/kv/k?ttl=50ms", "x");
@@ -165,7 +165,7 @@ async fn the_request_id_becomes_the_uuid_of_the_version() {
 }
 
 #[tokio::test]
-async fn an_invalid_request_id_is_refused() {
+async fn an_invalid_request_id_is_rejected() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     let swap = json!({ "expected": { "absent": true }, "data": 1, "uuid": name(1) }).to_string();
@@ -202,7 +202,7 @@ async fn an_invalid_request_id_is_refused() {
 }
 
 #[tokio::test]
-async fn another_request_under_a_used_id_is_a_mismatch() {
+async fn reusing_an_id_for_a_different_request_is_rejected() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     let put = |path: &str, body: &str| Named::new(1, Method::PUT, path, body);
@@ -244,7 +244,7 @@ async fn another_request_under_a_used_id_is_a_mismatch() {
 }
 
 #[tokio::test]
-async fn a_refusal_is_not_remembered() {
+async fn a_rejection_is_not_remembered() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     let create = Named::new(1, Method::PUT, "/kv/k", "mine").with("if-none-match", "*");
@@ -322,7 +322,7 @@ async fn new_requests_are_always_taken_and_replace_the_oldest_in_memory() {
 }
 
 #[tokio::test]
-async fn on_another_node_a_retry_is_another_version() {
+async fn a_retry_on_another_node_creates_a_new_version() {
     let cluster = Site::clustered().cluster(2).await;
     let [n1, n2] = &cluster.nodes[..] else { panic!("two nodes") };
     let put = Named::new(1, Method::PUT, "/kv/k", "x");

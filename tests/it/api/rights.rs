@@ -125,7 +125,7 @@ fn forged(door: &Guarded) -> Vec<(&'static str, String)> {
 }
 
 #[tokio::test]
-async fn each_operation_opens_to_its_scopes_and_to_no_forged_token() {
+async fn each_operation_requires_its_scopes_and_rejects_forged_tokens() {
     let door = Guarded::new().await;
     let tokens = SCOPES.map(|scope| {
         // An unknown scope, perhaps from a later release, does not invalidate the token.
@@ -262,7 +262,7 @@ async fn a_transaction_needs_a_right_for_each_of_its_keys() {
 }
 
 #[tokio::test]
-async fn tokens_from_other_libraries_work_and_a_refusal_names_the_claim() {
+async fn tokens_from_other_libraries_work_and_a_rejection_names_the_claim() {
     let door = Guarded::new().await;
     let file = door.dir.path().join("ops.key");
     let kid = SigningKey::read(&file).unwrap().thumbprint();

@@ -105,7 +105,7 @@ async fn a_cursor_works_only_with_the_prefix_that_it_came_from() {
 }
 
 #[tokio::test]
-async fn content_comes_on_request_and_bounds_the_page() {
+async fn values_are_included_on_request_and_limit_the_page() {
     let site = Site::alone().set("limits.body_bytes_max", 2 << 20);
     let node = site.node("n1", &[]).await;
     let client = &node.client;
@@ -135,7 +135,7 @@ async fn content_comes_on_request_and_bounds_the_page() {
 }
 
 #[tokio::test]
-async fn lines_end_with_their_number_if_they_are_asked_to() {
+async fn ndjson_ends_with_the_item_count_on_request() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     assert_eq!(lines(client, "/scan?end=true").await, [json!({ "end": true, "items": 0 })]);
@@ -183,7 +183,7 @@ async fn lines_hold_one_envelope_each_and_exact_ones_lose_no_byte() {
 }
 
 #[tokio::test]
-async fn the_tag_of_a_range_stays_while_the_range_shows_the_same() {
+async fn a_range_etag_changes_only_with_its_values() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     for key in ["app/a", "app/b", "app", "apple/c"] {
@@ -234,7 +234,7 @@ async fn the_tag_of_a_range_stays_while_the_range_shows_the_same() {
 }
 
 #[tokio::test]
-async fn a_prefix_is_deleted_whole_or_only_if_it_is_as_the_client_knows_it() {
+async fn a_prefix_is_deleted_unconditionally_or_if_its_etag_matches() {
     let node = Site::alone().set("limits.range_operations_max", 1000).node("n1", &[]).await;
     let client = &node.client;
     let fill = async |count: usize| {

@@ -50,7 +50,7 @@ async fn one_winner(client: &Client, key: &str, answers: Vec<(usize, crate::supp
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_64_swaps_that_expect_one_version_exactly_one_wins() {
+async fn exactly_one_of_64_swaps_of_the_same_version_wins() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     let first = client.put("/kv/race/uuid", "start").await.expect(201);
@@ -78,7 +78,7 @@ async fn of_64_swaps_that_expect_one_version_exactly_one_wins() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_64_conditional_puts_exactly_one_wins() {
+async fn exactly_one_of_64_conditional_puts_wins() {
     let node = Site::alone().node("n1", &[]).await;
     let tag = format!("\"{}\"", node.client.put("/kv/k", "start").await.expect(201).uuid());
     for (path, header, value) in
@@ -169,7 +169,7 @@ const WAIT_MAX: f64 = 50.0;
 
 /// Compares wait times within one run, so the result does not depend on the machine's speed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_64_clients_in_a_loop_on_one_key_none_starves() {
+async fn none_of_64_clients_that_swap_one_key_starves() {
     let node = Site::alone().node("n1", &[]).await;
     node.client.put_json("/kv/counter", "0").await.expect(201);
     let turns = Arc::new(AtomicUsize::new(0));

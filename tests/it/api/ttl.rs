@@ -28,7 +28,7 @@ async fn gone(client: &Client, key: &str) {
 }
 
 #[tokio::test]
-async fn every_answer_shows_when_a_value_expires() {
+async fn every_response_shows_when_a_value_expires() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     let put = client.put("/kv/a?ttl=90m", "x").await.expect(201);
@@ -166,7 +166,7 @@ async fn an_expired_value_counts_as_absent() {
 }
 
 #[tokio::test]
-async fn a_write_over_an_expired_value_works_as_over_none() {
+async fn a_write_treats_an_expired_value_as_absent() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     let old = put_and_expire(client, "swap").await.expect(201).uuid();

@@ -26,7 +26,7 @@ fn get(key: &str) -> Value {
 }
 
 #[tokio::test]
-async fn the_answer_has_the_shape_of_the_contract() {
+async fn the_response_has_the_shape_of_the_contract() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     let old = client.put_json("/kv/b", r#"{"x": 1.0}"#).await.expect(201);
@@ -70,7 +70,7 @@ async fn the_answer_has_the_shape_of_the_contract() {
 }
 
 #[tokio::test]
-async fn every_form_of_compare_works_as_in_a_swap_and_the_answer_lists_those_that_fail() {
+async fn every_form_of_compare_works_as_in_a_swap_and_the_response_lists_those_that_fail() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     let held = client.put_json("/kv/k", r#"{"n": 1.0}"#).await.expect(201);
@@ -203,7 +203,7 @@ async fn values_come_in_every_form_with_type_and_lifetime() {
 }
 
 #[tokio::test]
-async fn an_invalid_transaction_is_refused_with_the_place_and_changes_nothing() {
+async fn an_invalid_transaction_is_rejected_with_the_place_and_changes_nothing() {
     let node = Site::alone().set("limits.value_bytes_max", 100).node("n1", &[]).await;
     let client = &node.client;
     let large = format!(r#"{{"put":{{"key":"a","data":"{}"}}}}"#, "x".repeat(100));
@@ -347,7 +347,7 @@ async fn concurrent_transfers_neither_create_nor_lose_money() {
 
 /// Clients disconnect during or right after the request, without waiting for the response.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transaction_whose_client_leaves_is_done_whole_or_not_at_all() {
+async fn a_transaction_stays_atomic_if_its_client_disconnects() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     let mut met = 0;

@@ -66,7 +66,7 @@ async fn values_from_empty_to_16_mib_come_back_byte_for_byte() {
 }
 
 #[tokio::test]
-async fn a_too_large_value_is_refused_however_the_client_sends_it() {
+async fn a_too_large_value_is_rejected_however_the_client_sends_it() {
     let node = Site::alone().node("n1", &[]).await;
     let too_large = vec![b'x'; VALUE_BYTES_MAX + 1];
     // A client that sends everything before reading still gets the response.
@@ -97,7 +97,7 @@ async fn a_too_large_value_is_refused_however_the_client_sends_it() {
 }
 
 #[tokio::test]
-async fn refused_bodies_do_not_grow_the_memory() {
+async fn rejected_bodies_do_not_grow_the_memory() {
     let site = Site::alone();
     let node = site.node("n1", &[]).await;
     node.client.put("/kv/k", noise(1 << 20, 1)).await.expect(201);

@@ -35,7 +35,7 @@ async fn waits(client: &Client, count: u64) {
 }
 
 #[tokio::test]
-async fn a_read_waits_for_a_value_or_for_another_one() {
+async fn a_read_waits_for_a_value_to_appear_or_change() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     let missing = waiting(client, Method::GET, "/kv/k?wait=1m", &[], "").await;
@@ -92,7 +92,7 @@ async fn a_listing_waits_until_its_range_changes() {
 }
 
 #[tokio::test]
-async fn who_waits_for_a_lock_gets_it_in_turn_when_it_is_free_or_expires() {
+async fn waiters_get_a_released_or_expired_lock_in_order() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     let lease = r#"{"expected":{"absent":true},"data":"held","ttl":"1h"}"#;
@@ -121,7 +121,7 @@ async fn who_waits_for_a_lock_gets_it_in_turn_when_it_is_free_or_expires() {
 }
 
 #[tokio::test]
-async fn a_client_that_leaves_takes_its_request_along() {
+async fn a_disconnect_cancels_the_request() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     client.put("/kv/lock", "held").await.expect(201);
@@ -142,7 +142,7 @@ async fn a_client_that_leaves_takes_its_request_along() {
 }
 
 #[tokio::test]
-async fn a_node_bounds_what_waits_and_lets_nobody_wait_when_it_stops() {
+async fn waiting_requests_are_limited_and_end_on_shutdown() {
     let site = Site::alone().set("limits.waiting_max", 2).set("limits.waiting_bytes_max", 1 << 20);
     let mut node = site.node("n1", &[]).await;
     let client = node.client.clone();
@@ -201,7 +201,7 @@ async fn a_transaction_waits_for_the_tests_of_its_patches() {
 }
 
 #[tokio::test]
-async fn no_address_or_token_takes_all_places_for_waiting() {
+async fn no_address_or_token_can_use_all_waiting_slots() {
     const FIRST: &[(&str, &str)] = &[("x-forwarded-for", "192.0.2.1")];
     const SECOND: &[(&str, &str)] = &[("x-forwarded-for", "192.0.2.2")];
     let site = Site::alone().set("limits.waiting_max", 4);

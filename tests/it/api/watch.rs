@@ -17,7 +17,7 @@ async fn write_many(client: &Client, prefix: &str, count: usize) {
 }
 
 #[tokio::test]
-async fn a_watch_tells_each_change_below_its_prefix_in_order() {
+async fn a_watch_reports_each_change_under_its_prefix_in_order() {
     let node = Site::alone().node("n1", &[]).await;
     let client = &node.client;
     let mut events = Events::open(node.http, "/watch/app", None).await;
@@ -52,7 +52,7 @@ async fn a_watch_tells_each_change_below_its_prefix_in_order() {
 }
 
 #[tokio::test]
-async fn a_watcher_that_comes_back_gets_all_that_it_missed_also_after_a_kill() {
+async fn a_reconnecting_watcher_gets_missed_events_even_after_a_kill() {
     let mut node = Site::alone().node("n1", &[]).await;
     let mut events = Events::open(node.http, "/watch/app", None).await;
     node.client.put("/kv/app/first", "x").await.expect(201);
@@ -81,7 +81,7 @@ async fn a_watcher_that_comes_back_gets_all_that_it_missed_also_after_a_kill() {
 }
 
 #[tokio::test]
-async fn a_position_that_is_gone_or_foreign_gives_a_reset_and_then_goes_on() {
+async fn an_expired_or_foreign_position_causes_a_reset() {
     let site = Site::alone().set("storage.feed_bytes_max", 1 << 20);
     let node = site.node("n1", &[]).await;
     let first = node.client.get("/kv/none").await.header("kvs-position").unwrap().to_owned();

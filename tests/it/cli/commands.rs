@@ -249,7 +249,7 @@ async fn listings_and_the_state_of_a_cluster() {
 }
 
 #[tokio::test]
-async fn exit_codes_distinguish_refused_from_unreachable() {
+async fn exit_codes_distinguish_rejected_from_unreachable() {
     let mut node = Site::alone().node("n1", &[]).await;
     on(&node, &["put", "a", "x"]).expect(0);
     on(&node, &["get", "b"]).failed(1, &["kvs: no such key: "]);

@@ -45,7 +45,7 @@ async fn ls_shows_names_and_del_takes_a_prefix() {
 }
 
 #[tokio::test]
-async fn watch_goes_on_over_a_restart_of_the_node() {
+async fn watch_resumes_after_the_node_restarts() {
     // Use a reserved port, since a client could take an ephemeral one while the node is down.
     let site = Site::alone().set("http.listen", free_port().to_string());
     let node = site.node("n1", &[]).await;
@@ -70,7 +70,7 @@ async fn watch_goes_on_over_a_restart_of_the_node() {
 }
 
 #[tokio::test]
-async fn wait_ends_when_the_key_is_as_asked() {
+async fn wait_ends_when_its_condition_holds() {
     let node = Site::alone().node("n1", &[]).await;
     let ends = async |mut waits: Child| {
         eventually(SOON, "it ends", async || waits.try_wait().unwrap().ok_or("it waits".to_owned()))

@@ -17,7 +17,7 @@ use crate::support::command::{binary, clean, finish, kvs, kvs_with};
 type CommandMistake = (&'static [&'static str], &'static str, &'static [&'static str]);
 
 #[test]
-fn mistakes_at_the_command_line_are_named_with_their_cure() {
+fn command_line_errors_name_the_problem_and_the_fix() {
     let mistakes: &[CommandMistake] = &[
         // Commands and options.
         (&["delete", "k"], "", &["'delete'", "'del'"]),
@@ -102,7 +102,7 @@ fn check(text: &str, variables: &[(&str, &str)]) -> String {
 }
 
 #[test]
-fn mistakes_in_a_configuration_are_named_with_their_cure() {
+fn configuration_errors_name_the_problem_and_the_fix() {
     let alone = "clustering_enabled = false\n";
     let mistakes: &[(&str, &[&str])] = &[
         ("[HTTP]\nlisten = \"127.0.0.1:1\"", &["`HTTP.listen`", "did you mean `http.listen`?"]),
@@ -172,7 +172,7 @@ fn mistakes_in_a_configuration_are_named_with_their_cure() {
 }
 
 #[test]
-fn a_variable_with_one_underscore_is_named_and_sets_nothing() {
+fn a_variable_with_one_underscore_is_reported_and_ignored() {
     let mut command = clean(binary());
     command.env("KVS_HTTP_LISTEN", "0.0.0.0:1").args(["config", "show"]);
     command.env("KVS_CLUSTERING_ENABLED", "false").env("KVS_NODE__NAME", "12e3");
@@ -217,7 +217,7 @@ fn certificates_made_at(at: u64, dir: &Path) {
 }
 
 #[tokio::test]
-async fn a_check_opens_the_files_and_lists_all_that_is_wrong() {
+async fn config_check_opens_the_files_and_lists_every_problem() {
     use std::os::unix::fs::PermissionsExt;
     let site = Site::clustered();
     site.certify("n2");

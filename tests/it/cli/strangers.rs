@@ -82,7 +82,7 @@ fn login_page() -> String {
 }
 
 #[test]
-fn no_command_takes_a_login_page_for_an_answer() {
+fn no_command_mistakes_a_login_page_for_a_response() {
     let url = login_page();
     let uuid = "67e55044-10b1-426f-9247-bb680e5fe0c8";
     for line in [
@@ -113,7 +113,7 @@ fn no_command_takes_a_login_page_for_an_answer() {
 }
 
 #[tokio::test]
-async fn a_refusal_is_json_for_programs_and_shows_the_value_to_people() {
+async fn a_rejection_is_json_for_programs_and_shows_the_value_to_people() {
     let node = Site::alone().node("n1", &[]).await;
     on(&node, &["put", "k", "green"]).expect(0);
     let swap = ["cas", "k", "blue", "--expect-value", "red"];

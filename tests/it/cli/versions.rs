@@ -149,7 +149,7 @@ async fn a_large_and_a_binary_revision_come_back_whole() {
 }
 
 #[tokio::test]
-async fn without_histories_the_refusal_names_the_setting() {
+async fn without_histories_the_rejection_names_the_setting() {
     let node = Site::alone().set("revision_history_enabled", false).node("n1", &[]).await;
     on(&node, &["put", "k", "v"]).expect(0);
     for more in [&[][..], &["--get", UUID], &["--restore", UUID]] {

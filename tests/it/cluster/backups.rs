@@ -22,7 +22,7 @@ async fn read(node: &Node, key: &str) -> u16 {
 }
 
 #[tokio::test]
-async fn a_node_that_lost_its_disk_comes_back_from_a_backup_and_brings_nothing_dead() {
+async fn a_node_restored_from_a_backup_resurrects_no_deleted_value() {
     let (site, dir) = site();
     let mut cluster = site.set("storage.tombstones_kept", "1s").cluster(3).await;
     for key in ["a", "b"] {
@@ -67,7 +67,7 @@ async fn a_node_that_lost_its_disk_comes_back_from_a_backup_and_brings_nothing_d
 }
 
 #[tokio::test]
-async fn a_cluster_that_is_lost_starts_over_from_one_backup() {
+async fn a_lost_cluster_is_restored_from_one_backup() {
     let (site, dir) = site();
     let old = site.node("n1", &[]).await;
     old.client.put("/kv/a", "x").await.expect(201);

@@ -6,7 +6,7 @@ use crate::support::command::kvs;
 use crate::support::{SOON, Site, client::text, cluster::converged};
 
 #[tokio::test]
-async fn a_node_leaves_with_nothing_that_others_lack_and_comes_back_as_itself() {
+async fn a_node_replicates_before_it_leaves_and_rejoins_with_its_id() {
     let site = Site::clustered().set("sync.push", false).without_routine_sessions();
     let mut cluster = site.cluster(3).await;
     cluster.synced().await;
@@ -36,7 +36,7 @@ async fn a_node_leaves_with_nothing_that_others_lack_and_comes_back_as_itself() 
 }
 
 #[tokio::test]
-async fn a_node_does_not_leave_with_writes_that_nobody_else_holds_but_by_force() {
+async fn leaving_with_unreplicated_writes_requires_force() {
     let mut cluster = Site::clustered().cluster(2).await;
     cluster.nodes[0].kill();
     let node = &cluster.nodes[1];

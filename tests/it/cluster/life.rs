@@ -217,7 +217,7 @@ async fn a_node_with_an_empty_directory_is_a_new_one_and_gets_everything() {
 }
 
 #[tokio::test]
-async fn a_node_that_stops_in_order_is_shown_stopped_at_once() {
+async fn a_graceful_stop_is_visible_immediately() {
     // Probe so rarely that the others cannot detect the stop that way.
     let site = Site::clustered().set("gossip.probe_period", "10s");
     let mut cluster = site.cluster(3).await;

@@ -28,7 +28,7 @@ async fn everywhere(cluster: &Cluster, from: usize, path: &str, value: Option<&B
 }
 
 #[tokio::test]
-async fn writes_show_on_the_other_nodes_at_once() {
+async fn writes_reach_the_other_nodes_immediately() {
     let cluster = Site::clustered().without_routine_sessions().cluster(3).await;
     let sessions = || cluster.metric("kvs_sync_sessions_total", &[("side", "pull")]);
     cluster.synced().await;

@@ -10,7 +10,7 @@ use crate::crash::load::Load;
 use crate::support::{SOON, Site, ensure, eventually, raw};
 
 #[tokio::test]
-async fn requests_under_way_are_answered_and_new_ones_refused() {
+async fn requests_under_way_are_answered_and_new_ones_rejected() {
     let mut node = Site::alone().node("n1", &[]).await;
     // Set up a request with a pending body, an idle connection and a complete request.
     let mut slow = TcpStream::connect(node.http).await.expect("a connection");
@@ -149,7 +149,7 @@ async fn every_request_that_was_sent_before_the_stop_is_answered() {
 
 /// In HTTP/1.0, a clean close would make the truncated response look complete.
 #[tokio::test]
-async fn a_scan_that_a_stop_cuts_ends_in_a_reset() {
+async fn a_scan_interrupted_by_shutdown_resets_the_connection() {
     let site = Site::alone().set("limits.shutdown_wait", "300ms");
     let mut node = site.node("n1", &[]).await;
     for n in 0..60 {

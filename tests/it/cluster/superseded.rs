@@ -44,7 +44,7 @@ async fn reports(node: &Node) -> BTreeMap<String, Value> {
 }
 
 #[tokio::test]
-async fn nodes_that_were_cut_off_meet_and_each_tells_what_it_lost() {
+async fn after_a_partition_each_node_reports_its_lost_writes() {
     let (a, b, relays) = two().await;
     for key in ["known", "gone"] {
         a.client.put(&format!("/kv/{key}"), "before").await.expect(201);
@@ -103,7 +103,7 @@ async fn nodes_that_were_cut_off_meet_and_each_tells_what_it_lost() {
 }
 
 #[tokio::test]
-async fn what_was_lost_is_listed_and_resolved_on_the_command_line() {
+async fn superseded_writes_are_listed_and_resolved_on_the_command_line() {
     let (a, b, relays) = two().await;
     cut(&a, &b, &relays).await;
     for key in ["app/one", "app/two"] {

@@ -15,7 +15,7 @@ use crate::support::relay::free_port;
 use crate::support::{Node, SOON, Site, cluster::converged, ensure, eventually};
 
 #[tokio::test]
-async fn a_node_whose_seeds_are_dead_refuses_for_a_while_and_then_serves() {
+async fn a_node_with_dead_seeds_serves_after_the_bootstrap_wait() {
     let site = Site::clustered().set("sync.bootstrap_wait", "3s");
     let dead = UdpSocket::bind("127.0.0.1:0").expect("a port");
     let mut place = site.place("n1", &[]);

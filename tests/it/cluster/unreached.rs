@@ -28,7 +28,7 @@ async fn error_about(node: &Node, other: &str) -> Value {
 }
 
 #[tokio::test]
-async fn an_empty_node_with_a_strange_certificate_waits_and_says_for_whom_until_told_to_go_on() {
+async fn an_empty_node_with_a_foreign_certificate_waits_unless_told_to_serve_alone() {
     let (site, others) = (Site::clustered(), Site::clustered());
     let cluster = site.cluster(2).await;
     cluster.nodes[0].client.put("/kv/a", "x").await.expect(201);
@@ -98,7 +98,7 @@ async fn an_empty_node_waits_for_a_member_whose_peer_port_is_blocked_and_then_ta
 }
 
 #[tokio::test]
-async fn a_node_whose_seeds_lead_nowhere_names_each_with_its_reason() {
+async fn a_node_reports_why_each_seed_is_unreachable() {
     let site = Site::clustered();
     let mut place = site.place("n1", &[]);
     let dead = free_port().to_string();
@@ -118,7 +118,7 @@ async fn a_node_whose_seeds_lead_nowhere_names_each_with_its_reason() {
 
 /// When gossip works but QUIC does not, each node marks its peer's state as stale and explains why.
 #[tokio::test]
-async fn a_state_that_is_no_longer_known_is_not_shown_as_if_it_were() {
+async fn stale_state_is_not_shown_as_current() {
     let site = Site::clustered();
     let (a, to_a) = behind_a_relay(&site, "n1", &[], true).await;
     let (b, to_b) = behind_a_relay(&site, "n2", &[&a], true).await;
@@ -158,7 +158,7 @@ async fn a_state_that_is_no_longer_known_is_not_shown_as_if_it_were() {
 
 /// If two nodes share a name, the cluster accepts only the older one.
 #[tokio::test]
-async fn a_node_under_the_name_of_another_joins_only_when_that_one_is_gone() {
+async fn a_duplicate_name_joins_only_after_the_original_is_gone() {
     let mut cluster = Site::clustered().cluster(2).await;
     cluster.nodes[0].client.put("/kv/a", "x").await.expect(201);
     let mut place = cluster.site.place("n2-again", &[&cluster.nodes[0]]);

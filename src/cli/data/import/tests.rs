@@ -120,7 +120,7 @@ fn a_retry_sends_the_time_to_live_that_is_left() {
 }
 
 #[test]
-fn of_two_lines_with_one_key_the_later_wins() {
+fn the_last_line_for_a_key_wins() {
     let node = Canned::new(ok);
     let lines: Vec<_> = (0..40).map(|n| format!(r#"{{"key":"k","data":{n}}}"#)).collect();
     let (_, ended) = import_text(&node, &lines.join("\n"), "");
@@ -162,7 +162,7 @@ fn a_bad_line_stops_with_its_number() {
 }
 
 #[test]
-fn the_first_refusal_stops_and_names_the_key() {
+fn the_first_rejection_stops_and_names_the_key() {
     let node = Canned::new(|request| match request.line.as_str() {
         "PUT /kv/b" => {
             answer("413 Content Too Large", "", &problem("value_too_large", "at most 1 byte", ""))
@@ -201,7 +201,7 @@ fn a_write_is_retried_when_the_node_is_busy_or_the_connection_is_lost() {
 }
 
 #[test]
-fn a_refusal_without_retry_after_is_final() {
+fn a_rejection_without_retry_after_is_final() {
     let node = Canned::new(|_| answer("503 Service Unavailable", "", r#"{"code":"read_only"}"#));
     let (_, ended) = import_text(&node, "{\"key\":\"a\",\"data\":1}", "");
     assert_eq!((ended.map_err(|e| e.exit_code()), node.requests().len()), (Err(1), 1));
@@ -232,7 +232,7 @@ fn a_missing_source_is_a_usage_error() {
 }
 
 #[test]
-fn a_stranger_that_answers_200_stores_nothing() {
+fn a_200_from_another_server_does_not_count_as_stored() {
     let page = "<html><title>Log in</title></html>";
     let login = Canned::new(|_| stranger("200 OK", "Content-Type: text/html\r\n", page));
     let (text, ended) = import_text(&login, "{\"key\":\"a\",\"data\":1}", "");
@@ -250,7 +250,7 @@ fn a_stranger_that_answers_200_stores_nothing() {
 }
 
 #[test]
-fn an_unknown_member_stops_and_a_ttl_is_taken() {
+fn an_unknown_field_stops_the_import_and_a_ttl_is_accepted() {
     let node = Canned::new(ok);
     let lines =
         "{\"key\":\"a\",\"data\":1,\"ttl\":\"1s\"}\n{\"key\":\"b\",\"data\":1,\"tll\":\"1s\"}";

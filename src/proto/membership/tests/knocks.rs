@@ -19,7 +19,7 @@ fn answer(machine: &mut Membership, knock: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn the_largest_answer_is_as_large_as_a_knock() {
+fn the_largest_response_is_as_large_as_a_knock() {
     let largest = Member { started_at: Timestamp::MAX, ..large(2) };
     let mut asking = lone();
     let knock = knock(&mut asking, largest.gossip);
@@ -31,7 +31,7 @@ fn the_largest_answer_is_as_large_as_a_knock() {
 }
 
 #[test]
-fn the_bytes_of_a_knock_and_its_answer_are_golden() {
+fn the_bytes_of_a_knock_and_its_response_are_golden() {
     let knock = wire::encode_knock([9; 8]);
     assert_eq!(hex(&knock), format!("03{}{}", "09".repeat(8), "00".repeat(192)));
     assert_eq!(
@@ -53,7 +53,7 @@ fn a_knock_is_answered_once_and_only_if_it_is_padded() {
 }
 
 #[test]
-fn an_answer_that_is_unsolicited_late_or_replayed_finds_nobody() {
+fn an_unsolicited_late_or_replayed_response_is_ignored() {
     let assert_ignored = |machine: &mut Membership, now, answer: &[u8]| {
         let before = machine.members();
         assert_eq!(machine.handle_datagram(now, answer), Ok(None));
@@ -125,7 +125,7 @@ fn connected_members_stay_alive_without_any_datagram() {
 }
 
 #[test]
-fn a_member_behind_a_neighbour_stays_alive_and_gets_only_ever_rarer_knocks() {
+fn a_member_behind_a_neighbour_stays_alive_while_knocks_back_off() {
     let mut net = Net::cluster(3, 1, 0.0);
     net.nodes.remove(&3);
     net.set_routes(1, &[(2, Route::Direct), (3, Route::Via(id(2)))]);

@@ -289,7 +289,7 @@ fn a_node_that_moved_shows_once_under_its_new_address() {
 }
 
 #[test]
-fn a_node_whose_clock_was_set_back_goes_above_its_former_life() {
+fn a_restart_with_an_earlier_clock_still_replaces_the_old_identity() {
     for away in [0, 30] {
         let mut net = Net::cluster(5, away, 0.0);
         net.nodes.remove(&2);
@@ -485,7 +485,7 @@ fn an_old_suspicion_ends_when_its_member_answers() {
 }
 
 #[test]
-fn a_node_that_leaves_is_shown_so_at_once_and_stays_so() {
+fn a_departure_is_visible_immediately_and_persists() {
     let mut net = Net::cluster(10, 8, 0.0);
     net.leave(3);
     let others = || (1..=10).filter(|port| *port != 3);
@@ -517,7 +517,7 @@ fn a_forgotten_member_stays_out_of_the_list_until_it_returns() {
 }
 
 #[test]
-fn all_learn_who_waits_for_data_and_nobody_is_suspected_for_telling_it() {
+fn the_syncing_state_spreads_without_causing_suspicion() {
     let mut net = Net::cluster(6, 3, 0.0);
     let lives = |net: &Net| net.nodes[&4].machine.incarnation();
     let before = lives(&net);
@@ -591,7 +591,7 @@ fn each_suspicion_is_refuted_once() {
 }
 
 #[test]
-fn a_node_that_left_ignores_the_news_of_its_end() {
+fn a_node_that_left_ignores_gossip_that_it_is_down() {
     let mut net = Net::cluster(2, 8, 0.0);
     net.leave(1);
     let machine = &mut net.nodes.get_mut(&1).unwrap().machine;
@@ -603,7 +603,7 @@ fn a_node_that_left_ignores_the_news_of_its_end() {
 }
 
 #[test]
-fn a_node_that_renewed_itself_goes_on_probing_though_no_node_answers() {
+fn a_renewed_node_keeps_probing_without_responses() {
     let mut net = Net::cluster(2, 8, 0.0);
     net.nodes.remove(&2);
     let machine = &mut net.nodes.get_mut(&1).unwrap().machine;
@@ -662,7 +662,7 @@ fn large(id: u128) -> Member {
 }
 
 #[test]
-fn the_longest_names_fit_and_longer_ones_are_refused() {
+fn the_longest_names_fit_and_longer_ones_are_rejected() {
     let identity = |id| MemberIdentity { member: large(id), bump: u64::MAX, stage: Stage::Serving };
     let message = Message::PingReq(identity(3), 255);
     let header = DatagramHeader { src: identity(1), src_incarnation: 9, dst: identity(2), message };
@@ -723,7 +723,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn members_beyond_the_limit_are_refused_and_known_ones_are_not() {
+fn members_beyond_the_limit_are_rejected_and_known_ones_are_not() {
     let rng = StdRng::seed_from_u64(1);
     let mut machine = Membership::new(member(1, 1), 1, PERIOD, &[], rng).unwrap();
     let mut announce = |of: u128| {

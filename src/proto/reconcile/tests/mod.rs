@@ -398,7 +398,7 @@ proptest! {
     }
 
     #[test]
-    fn a_session_passes_over_nothing_that_is_replaced_meanwhile(
+    fn a_session_skips_no_record_that_is_replaced_while_it_runs(
         sides in any_sides(), same in 0..150_u32,
         writes in proptest::collection::vec((any::<bool>(), 0..200_u32), 0..200),
         each in 1..8_usize, limits in prop::sample::select(vec![TINY, SKETCHED]),
@@ -485,7 +485,7 @@ fn bytes_and_rounds_for_few_differences_among_many() {
 /// The secret determines the boundaries, and some blocks get five times the usual number of
 /// children.
 #[test]
-fn one_difference_costs_little_under_any_secret() {
+fn one_difference_is_cheap_to_find_with_any_secret() {
     let all: BTreeMap<_, _> = (0..20_000).map(|n| (key(n), record(n, 1, 1))).collect();
     let mut most = Traffic::default();
     for secret in 0..60 {
@@ -506,7 +506,7 @@ fn one_difference_costs_little_under_any_secret() {
 
 /// The value is not resent, no matter which side was touched or which one initiates.
 #[test]
-fn a_touch_of_a_large_value_moves_headers_alone() {
+fn a_touch_of_a_large_value_sends_only_its_header() {
     let body = Bytes::from(vec![7; 1 << 20]);
     let of = |timestamp| Record { header: header(timestamp, 1, &body), body: body.clone() };
     let (old, mut new) = (of(1), of(2));
@@ -536,7 +536,7 @@ fn a_touch_of_a_large_value_moves_headers_alone() {
 }
 
 #[test]
-fn an_empty_side_gets_everything_and_a_large_one_gives_it() {
+fn an_empty_side_receives_all_records_of_a_large_one() {
     let all: BTreeMap<_, _> = (0..5_000).map(|n| (key(n), record(n, 1, 1))).collect();
     for full_drives in [true, false] {
         let mut full = Map::new(all.clone(), 4);
@@ -550,7 +550,7 @@ fn an_empty_side_gets_everything_and_a_large_one_gives_it() {
 }
 
 #[test]
-fn few_records_meet_many_without_listing_the_many() {
+fn a_small_replica_syncs_without_listing_the_large_one() {
     let all: BTreeMap<_, _> = (0..20_000).map(|n| (key(n), record(n, 1, 1))).collect();
     let few: BTreeMap<_, _> = (0..5).map(|n| (key(n * 777), record(n * 777, 2, 2))).collect();
     for few_drive in [true, false] {
@@ -614,7 +614,7 @@ fn a_value_that_the_initiator_has_seen_is_only_outlined() {
 
 /// A paused responder must never receive `End`.
 #[test]
-fn a_side_that_takes_no_records_gives_all_of_its_own_and_the_session_does_not_end() {
+fn a_side_that_accepts_no_records_still_sends_its_own() {
     let one = |range: std::ops::Range<u32>| range.map(|n| (key(n), record(n, 1, 1))).collect();
     let (mut some, paused) = (Map::new(one(0..40), 4), Map::new(one(30..80), 4));
     let mut initiator = initiator_with(TINY);

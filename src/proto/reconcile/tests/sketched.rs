@@ -24,7 +24,7 @@ fn any_differing(
 
 proptest! {
     #[test]
-    fn few_differences_among_many_are_found_and_nothing_moves_in_vain(
+    fn only_the_differing_records_are_transferred(
         same in 300..600_u32,
         differing in any_differing(700, 0..20),
         blocks_max in prop::sample::select(vec![6, 60]),
@@ -38,7 +38,7 @@ proptest! {
     }
 
     #[test]
-    fn nothing_is_passed_over_that_is_replaced_after_it_was_sketched(
+    fn a_record_replaced_after_sketching_is_not_skipped(
         same in 300..600_u32,
         differing in any_differing(40, 1..12),
         writes in proptest::collection::vec((any::<bool>(), 0..40_u32), 0..40),
