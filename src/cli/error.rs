@@ -29,7 +29,7 @@ pub enum CliError {
     File { verb: &'static str, path: PathBuf, error: io::Error },
     /// The node rejected the request.
     #[error("{}", .0.message)]
-    Refused(Box<Refusal>),
+    Rejected(Box<Rejection>),
     /// The command ran but did not succeed, for example because it timed out.
     #[error("{message}")]
     Failed { code: &'static str, message: String },
@@ -67,7 +67,7 @@ pub enum CliError {
 
 /// An error response from a node (RFC 9457).
 #[derive(Debug)]
-pub struct Refusal {
+pub struct Rejection {
     pub status: u16,
     /// `None` if the body is not a problem document.
     pub code: Option<String>,
@@ -103,13 +103,13 @@ impl CliError {
 
     /// Returns the HTTP status if the node rejected the request.
     pub fn status(&self) -> Option<u16> {
-        self.refusal().map(|refusal| refusal.status)
+        self.rejection().map(|rejection| rejection.status)
     }
 
-    fn refusal(&self) -> Option<&Refusal> {
+    fn rejection(&self) -> Option<&Rejection> {
         match self {
-            Self::Refused(refusal) => Some(refusal),
-            Self::Context { cause, .. } => cause.refusal(),
+            Self::Rejected(rejection) => Some(rejection),
+            Self::Context { cause, .. } => cause.rejection(),
             _ => None,
         }
     }
@@ -127,7 +127,7 @@ impl CliError {
         match self {
             // a reader like `head` may close the pipe early, which is not an error
             Self::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => (0, "output"),
-            Self::Refused(refusal) => (1, refusal.code.as_deref().unwrap_or("refused")),
+            Self::Rejected(rejection) => (1, rejection.code.as_deref().unwrap_or("refused")),
             Self::Failed { code, .. } => (1, code),
             Self::Usage(_) => (2, "usage"),
             Self::Config(_) | Self::Faults(_) => (2, "configuration"),
@@ -147,7 +147,8 @@ impl CliError {
     /// Formats the error as one line of JSON.
     pub fn json(&self) -> String {
         let (exit_status, code) = self.exit_status_and_code();
-        let problem = self.refusal().and_then(|refusal| serde_json::from_slice(&refusal.body).ok());
+        let problem =
+            self.rejection().and_then(|rejection| serde_json::from_slice(&rejection.body).ok());
         let json = JsonError { code, detail: self.to_string(), exit_status, problem };
         // JSON strings escape their newlines, so any that remain are just whitespace
         serde_json::to_string(&json).unwrap_or_default().replace(['\n', '\r'], " ")
@@ -172,11 +173,17 @@ struct JsonError<'a> {
 mod tests {
     use super::*;
 
-    fn refused() -> CliError {
+    fn rejected() -> CliError {
         let body = b"{\"code\":\"syncing\",\n\"status\":503}".to_vec();
         let code = Some("syncing".to_owned());
         let message = "no".to_owned();
-        CliError::Refused(Box::new(Refusal { status: 503, code, message, retry_after: None, body }))
+        CliError::Rejected(Box::new(Rejection {
+            status: 503,
+            code,
+            message,
+            retry_after: None,
+            body,
+        }))
     }
 
     #[test]
@@ -187,11 +194,11 @@ mod tests {
         let file =
             CliError::File { verb: "read", path: "f".into(), error: io(io::ErrorKind::NotFound) };
         let cut = CliError::Cut { url: "u".into(), so_far: "1 B".into(), reason: "r".into() };
-        let answer = CliError::BadResponse { url: "u".into(), problem: "p".into() };
+        let response = CliError::BadResponse { url: "u".into(), problem: "p".into() };
         let stranger = CliError::NotANode { url: "u".into(), status: 200, response: "a".into() };
         for (error, status) in [
-            (refused(), 1),
-            (refused().context(ToString::to_string), 1),
+            (rejected(), 1),
+            (rejected().context(ToString::to_string), 1),
             (CliError::verification(1), 1),
             (CliError::timed_out("k"), 1),
             (CliError::Exit(7), 7),
@@ -202,7 +209,7 @@ mod tests {
             (unreachable.context(ToString::to_string), 3),
             (CliError::usage("u").context(ToString::to_string), 2),
             (cut, 3),
-            (answer, 3),
+            (response, 3),
             (stranger, 3),
         ] {
             assert_eq!(error.exit_code(), status, "{error}");
@@ -211,7 +218,7 @@ mod tests {
 
     #[test]
     fn every_error_is_one_line_of_json_too() {
-        let text = refused().context(ToString::to_string).json();
+        let text = rejected().context(ToString::to_string).json();
         assert!(!text.contains('\n'), "{text}");
         let json: serde_json::Value = serde_json::from_str(&text).unwrap();
         assert_eq!((&json["code"], &json["exit_status"]), (&"syncing".into(), &1.into()));

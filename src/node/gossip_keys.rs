@@ -95,7 +95,7 @@ impl KeyRotation {
     /// Advances the rotation if possible and returns the updated keys.
     fn turn(&mut self) -> GossipKeys {
         let mut keys = self.store.system().gossip_keys.clone();
-        keys.take(self.file, self.clock.now());
+        keys.introduce(self.file, self.clock.now());
         keys.forget(self.file);
         let all = self.members_now();
         if let Some(in_use) = keys.in_use(&all).filter(|in_use| *in_use != self.in_use) {

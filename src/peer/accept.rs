@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::framing::{Counters, HELLO_BYTES_MAX, Stream};
 use super::limits::FrameBudget;
-use super::refusal::{Failure, LogWindow, Reason, Refusal, printable};
+use super::rejection::{Failure, LogWindow, Reason, Rejection, printable};
 use super::{Link, hello, tls};
 use crate::certificate;
 use crate::clock::Clock;
@@ -40,22 +40,22 @@ pub(super) const GRACEFUL_CLOSE: VarInt = VarInt::from_u32(0);
 /// The QUIC error code with which a node closes its connections when it shuts down.
 pub(super) const SHUTTING_DOWN: VarInt = VarInt::from_u32(0x10);
 
-/// Authenticates a connection. Returns `None` if it was refused or lost.
+/// Authenticates a connection. Returns `None` if it was rejected or lost.
 pub(super) async fn authenticate(
     shared: &Arc<EndpointShared>,
     arrived: quinn::Incoming,
 ) -> Option<(Connection, Member, AcceptedConnection)> {
     let address = arrived.remote_address();
-    let late = || Refusal::new(Reason::Timeout, "the handshake took too long");
+    let late = || Rejection::new(Reason::Timeout, "the handshake took too long");
     let handshake = async { arrived.accept()?.await };
     let connection = match timeout(HANDSHAKE_MAX, handshake).await {
         Ok(Ok(connection)) => connection,
         Ok(Err(error)) => {
-            shared.note_refusal(address, &refusal_of(&error)?);
+            shared.note_rejection(address, &rejection_of(&error)?);
             return None;
         }
         Err(_) => {
-            shared.note_refusal(address, &late());
+            shared.note_rejection(address, &late());
             return None;
         }
     };
@@ -71,11 +71,11 @@ pub(super) async fn authenticate(
             tracing::debug!("{} connected from {address}", from.name);
             return Some((connection, from, open));
         }
-        Err(Failure::Refused(refusal)) => {
-            shared.note_refusal(address, &refusal);
-            refusal.close(&connection);
+        Err(Failure::Rejected(rejection)) => {
+            shared.note_rejection(address, &rejection);
+            rejection.close(&connection);
         }
-        Err(Failure::RefusedByPeer(why) | Failure::Lost(why)) => {
+        Err(Failure::RejectedByPeer(why) | Failure::Lost(why)) => {
             tracing::debug!("{address} disconnected during the hello exchange: {why}");
         }
     }
@@ -83,13 +83,13 @@ pub(super) async fn authenticate(
 }
 
 /// Classifies a failed handshake. Returns `None` if the connection was simply lost.
-fn refusal_of(error: &ConnectionError) -> Option<Refusal> {
+fn rejection_of(error: &ConnectionError) -> Option<Rejection> {
     let advice = "give both nodes certificates from the same CA (`kvs cert node NAME`) and the \
                   same ca.pem, and check their clocks";
-    let tls = |said: String| Refusal::new(Reason::Tls, format!("{said}; {advice}"));
+    let tls = |said: String| Rejection::new(Reason::Tls, format!("{said}; {advice}"));
     match error {
         ConnectionError::TransportError(e) if is_protocol_mismatch(e.code) => {
-            Some(Refusal::new(Reason::Malformed, tls::OTHER_RELEASE))
+            Some(Rejection::new(Reason::Malformed, tls::OTHER_RELEASE))
         }
         ConnectionError::TransportError(e) if is_crypto(e.code) => {
             Some(tls(format!("this node rejected the peer's certificate ({e})")))
@@ -100,11 +100,12 @@ fn refusal_of(error: &ConnectionError) -> Option<Refusal> {
         }
         ConnectionError::TransportError(_) | ConnectionError::VersionMismatch => {
             let detail = format!("the peer's QUIC implementation is incompatible: {error}");
-            Some(Refusal::new(Reason::Malformed, detail))
+            Some(Rejection::new(Reason::Malformed, detail))
         }
-        ConnectionError::TimedOut => {
-            Some(Refusal::new(Reason::Timeout, "the peer stopped responding during the handshake"))
-        }
+        ConnectionError::TimedOut => Some(Rejection::new(
+            Reason::Timeout,
+            "the peer stopped responding during the handshake",
+        )),
         _ => None,
     }
 }
@@ -145,8 +146,8 @@ fn certified_names(connection: &Connection) -> Vec<String> {
 async fn greet(shared: &EndpointShared, connection: &Connection) -> Result<Member, Failure> {
     // Close the connection before dropping the stream, or the peer would never see the reason.
     let close = |failure: Failure| {
-        if let Failure::Refused(refusal) = &failure {
-            refusal.close(connection);
+        if let Failure::Rejected(rejection) = &failure {
+            rejection.close(connection);
         }
         failure
     };
@@ -182,7 +183,7 @@ pub(super) async fn read_hello(
     stream.bytes_max = HELLO_BYTES_MAX;
     let Some(frame) = stream.next(None).await? else {
         return Err(
-            Refusal::new(Reason::Malformed, "the first stream ended without a hello").into()
+            Rejection::new(Reason::Malformed, "the first stream ended without a hello").into()
         );
     };
     Ok(hello::read(&frame, own, &certified_names(connection))?)
@@ -197,7 +198,7 @@ pub(super) struct EndpointShared {
     pub(super) room: FrameBudget,
     pub(super) clock: Clock,
     pub(super) metrics: Arc<Metrics>,
-    pub(super) refusals: Mutex<LogWindow>,
+    pub(super) rejections: Mutex<LogWindow>,
     pub(super) incoming: mpsc::Sender<Arc<dyn Link>>,
     /// Accepted connections, by certificate hash.
     pub(super) open: Mutex<BTreeMap<[u8; 32], SameCertificate>>,
@@ -214,11 +215,11 @@ pub(super) struct SameCertificate {
 }
 
 impl EndpointShared {
-    /// Counts a refusal and logs it, subject to a rate limit.
-    pub(super) fn note_refusal(&self, address: SocketAddr, refusal: &Refusal) {
-        let Refusal { reason, detail } = refusal;
+    /// Counts a rejection and logs it, subject to a rate limit.
+    pub(super) fn note_rejection(&self, address: SocketAddr, rejection: &Rejection) {
+        let Rejection { reason, detail } = rejection;
         self.metrics.peer_refused.get_or_create(&[("reason", reason.label())]).inc();
-        let mut window = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut window = self.rejections.lock().unwrap_or_else(PoisonError::into_inner);
         let (admitted, silenced) = window.admit(self.clock.instant());
         drop(window);
         if silenced > 0 {

@@ -6,7 +6,7 @@
 use quinn::{Connection, RecvStream, SendStream};
 
 use super::framing::HELLO_BYTES_MAX;
-use super::refusal::{Failure, Reason, Refusal};
+use super::rejection::{Failure, Reason, Rejection};
 use crate::certificate;
 use crate::model::{Member, MemberState};
 use crate::proto::secret::{PeerKey, Side};
@@ -17,9 +17,9 @@ const EXPORTER_LABEL: &[u8] = b"EXPORTER-kvs-peer-proof";
 
 /// Decodes a hello. Its name must be one of the `certified` DNS names, and its id must differ from
 /// this node's.
-pub(super) fn read(hello: &[u8], own: &Member, certified: &[String]) -> Result<Member, Refusal> {
+pub(super) fn read(hello: &[u8], own: &Member, certified: &[String]) -> Result<Member, Rejection> {
     let member = decode_member(hello)
-        .map_err(|e| Refusal::new(Reason::Malformed, format!("invalid hello: {e}")))?;
+        .map_err(|e| Rejection::new(Reason::Malformed, format!("invalid hello: {e}")))?;
     let name = &member.name;
     if !certificate::carries(certified, name) {
         let detail = format!(
@@ -27,30 +27,30 @@ pub(super) fn read(hello: &[u8], own: &Member, certified: &[String]) -> Result<M
              its node.name, or issue a new certificate (`kvs cert node {}`)",
             name.escape_debug(),
         );
-        return Err(Refusal::new(Reason::Name, detail));
+        return Err(Rejection::new(Reason::Name, detail));
     }
     if member.id == own.id {
         let detail = format!("both ends have the id {}; change node.name on one of them", own.id);
-        return Err(Refusal::new(Reason::Name, detail));
+        return Err(Rejection::new(Reason::Name, detail));
     }
     Ok(member)
 }
 
 /// Rejects a peer that claims the id of a running member with a different name. Certificates don't
 /// cover the id.
-pub(super) fn check_id(peer: &Member, members: &[(Member, MemberState)]) -> Result<(), Refusal> {
+pub(super) fn check_id(peer: &Member, members: &[(Member, MemberState)]) -> Result<(), Rejection> {
     let Member { id, name, .. } = peer;
     match members.iter().find(|(member, state)| member.id == *id && state.is_up()) {
         Some((owner, _)) if owner.name != *name => {
             let detail = format!("{name:?} claims the id of {:?} ({id})", owner.name);
-            Err(Refusal::new(Reason::Name, detail))
+            Err(Rejection::new(Reason::Name, detail))
         }
         _ => Ok(()),
     }
 }
 
 /// Checks that `peer` is the member that was dialed.
-pub(super) fn check_dialed(peer: &Member, to: &Member) -> Result<(), Refusal> {
+pub(super) fn check_dialed(peer: &Member, to: &Member) -> Result<(), Rejection> {
     let Member { id, name, .. } = peer;
     if *id == to.id && *name == to.name {
         return Ok(());
@@ -59,7 +59,7 @@ pub(super) fn check_dialed(peer: &Member, to: &Member) -> Result<(), Refusal> {
         "{name:?} ({id}) answered at the address of {:?} ({}); check peer.advertise on both nodes",
         to.name, to.id,
     );
-    Err(Refusal::new(Reason::Name, detail))
+    Err(Rejection::new(Reason::Name, detail))
 }
 
 fn encoding() -> impl bincode::config::Config {
@@ -117,24 +117,24 @@ pub(super) async fn check_proof(
     who: &str,
 ) -> Result<(), Failure> {
     let mut given = [0; PROOF_BYTES];
-    let refused = |problem: &str| {
+    let rejected = |problem: &str| {
         let detail = format!(
             "{who} has a certificate from this cluster's CA, but {problem} the cluster's secret; \
              if it belongs to this cluster, copy gossip.key_file to it; if it belongs to another, \
              correct the address it uses; if you don't recognize it, assume that the certificate \
              was stolen and replace the CA",
         );
-        Failure::Refused(Refusal::new(Reason::Secret, detail))
+        Failure::Rejected(Rejection::new(Reason::Secret, detail))
     };
     match from.read_exact(&mut given).await {
         Ok(()) => {}
         Err(quinn::ReadExactError::FinishedEarly(_)) => {
-            return Err(refused("did not prove that it knows"));
+            return Err(rejected("did not prove that it knows"));
         }
         Err(quinn::ReadExactError::ReadError(e)) => return Err(Failure::Lost(e.to_string())),
     }
     // `blake3::Hash` compares in constant time.
-    if proof(key, side, connection)? == given { Ok(()) } else { Err(refused("does not know")) }
+    if proof(key, side, connection)? == given { Ok(()) } else { Err(rejected("does not know")) }
 }
 
 #[cfg(test)]
@@ -191,9 +191,9 @@ mod tests {
             (with(|m| m.software = "v".repeat(33)), "software"),
             (with(|m| m.software = "v".repeat(5000)), "cannot be decoded"),
         ] {
-            let refusal = read(&bytes, &own, &["n1".to_owned()]).unwrap_err();
-            assert_eq!(refusal.reason, Reason::Malformed);
-            assert!(refusal.detail.contains(said), "{} has no {said}", refusal.detail);
+            let rejection = read(&bytes, &own, &["n1".to_owned()]).unwrap_err();
+            assert_eq!(rejection.reason, Reason::Malformed);
+            assert!(rejection.detail.contains(said), "{} has no {said}", rejection.detail);
         }
         assert!(encode_member(&Member { name: "n".repeat(64), ..member() }).is_err());
     }
@@ -209,7 +209,7 @@ mod tests {
         let certified = ["n2".to_owned(), "*.example".to_owned()];
         let judge = |peer: &Member| {
             let judged = read(&encode_member(peer).unwrap(), &own, &certified);
-            judged.map(drop).map_err(|refusal| refusal.reason)
+            judged.map(drop).map_err(|rejection| rejection.reason)
         };
         assert_eq!(judge(&other("n2", 7)), Ok(()));
         assert_eq!(judge(&other("N2", 7)), Ok(()));

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use super::accept::{AcceptedConnection, EndpointShared, GRACEFUL_CLOSE, SHUTTING_DOWN};
 use super::framing::{Counters, Stream};
 use super::limits::FrameBudget;
-use super::refusal::{Reason, Refusal};
+use super::rejection::{Reason, Rejection};
 use super::{Closed, Link, PeerError, StreamKind, tls};
 use crate::model::Member;
 
@@ -59,22 +59,22 @@ impl QuicLink {
     }
 
     /// Reads a stream's first byte. Returns `None` if the stream was reset.
-    async fn read_kind(&self, reader: &mut RecvStream) -> Result<Option<StreamKind>, Refusal> {
+    async fn read_kind(&self, reader: &mut RecvStream) -> Result<Option<StreamKind>, Rejection> {
         let name = &self.peer.name;
         let mut code = [0];
         match timeout(self.stream_wait(), reader.read_exact(&mut code)).await {
             Ok(Ok(())) => StreamKind::from_code(code[0]).map(Some).ok_or_else(|| {
                 let detail = format!("{name:?} opened a stream of unknown kind {code:?}");
-                Refusal::new(Reason::Malformed, detail)
+                Rejection::new(Reason::Malformed, detail)
             }),
             Ok(Err(quinn::ReadExactError::FinishedEarly(_))) => {
                 let detail = format!("{name:?} closed a stream before sending its kind");
-                Err(Refusal::new(Reason::Malformed, detail))
+                Err(Rejection::new(Reason::Malformed, detail))
             }
             Ok(Err(quinn::ReadExactError::ReadError(_))) => Ok(None),
             Err(_) => {
                 let detail = format!("{name:?} did not send the stream kind in time");
-                Err(Refusal::new(Reason::Timeout, detail))
+                Err(Rejection::new(Reason::Timeout, detail))
             }
         }
     }
@@ -112,11 +112,11 @@ impl Link for QuicLink {
                         return Ok((kind, self.framed(kind, writer, reader).with_received(1)));
                     }
                     Ok(None) => {}
-                    Err(refusal) => {
+                    Err(rejection) => {
                         // These only fail if the stream is already closed.
-                        let code = VarInt::from_u32(refusal.reason.code());
+                        let code = VarInt::from_u32(rejection.reason.code());
                         let _ = (writer.reset(code), reader.stop(code));
-                        self.shared.note_refusal(self.connection.remote_address(), &refusal);
+                        self.shared.note_rejection(self.connection.remote_address(), &rejection);
                     }
                 }
             }

@@ -13,7 +13,7 @@ mod framing;
 mod hello;
 mod limits;
 mod link;
-mod refusal;
+mod rejection;
 mod tls;
 
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::model::Member;
 pub use endpoint::{Bound, Endpoint};
 pub use framing::{Counters, FRAME_BYTES_MAX, Stream};
 pub use hello::{decode_member, encode_member};
-pub use refusal::printable;
+pub use rejection::printable;
 pub use tls::check_files;
 
 /// The purpose of a stream, encoded in its first byte.
@@ -110,7 +110,7 @@ pub enum PeerError {
     /// One side rejected the other's secret, name or certificate. Retrying won't help until the
     /// configuration is fixed.
     #[error("refused: {0}")]
-    Refused(String),
+    Rejected(String),
     /// The peer violated the protocol. Drop the stream.
     #[error("malformed: {0}")]
     Malformed(String),

@@ -392,7 +392,7 @@ mod tests {
         }
 
         /// Asserts that loading fails with an error that names `file` and contains `said`.
-        fn refused(&self, file: &str, said: &str) {
+        fn rejected(&self, file: &str, said: &str) {
             let error = self.load_at(&self.clock).err().expect("refused").to_string();
             assert!(error.contains(&format!("/{file}")), "{error}");
             assert!(error.contains(said), "{error}");
@@ -417,11 +417,11 @@ mod tests {
         ] {
             let dir = Dir::new();
             dir.write(file, "nothing of the kind");
-            dir.refused(file, command);
+            dir.rejected(file, command);
             dir.write(file, "-----BEGIN CERTIFICATE-----\n!\n-----END CERTIFICATE-----\n");
-            dir.refused(file, command);
+            dir.rejected(file, command);
             std::fs::remove_file(dir.dir.path().join(file)).unwrap();
-            dir.refused(file, command);
+            dir.rejected(file, command);
         }
     }
 
@@ -431,7 +431,7 @@ mod tests {
         let cert = dir.read("n1.pem");
         dir.node("n1");
         dir.write("n1.pem", &cert);
-        dir.refused("n1-key.pem", "does not match the certificate in");
+        dir.rejected("n1-key.pem", "does not match the certificate in");
     }
 
     #[test]
@@ -439,16 +439,16 @@ mod tests {
         let dir = Dir::new();
         let other = Dir::new();
         dir.write("ca.pem", &other.read("ca.pem"));
-        dir.refused("n1.pem", "is not signed by the CA in");
+        dir.rejected("n1.pem", "is not signed by the CA in");
         dir.write("ca.pem", &dir.read("n1.pem"));
-        dir.refused("ca.pem", "not a CA certificate");
+        dir.rejected("ca.pem", "not a CA certificate");
     }
 
     #[test]
     fn a_certificate_without_the_nodes_name_is_found() {
         let dir = Dir::new();
         dir.node("n2");
-        dir.refused("n1.pem", "does not list node.name `n1`");
+        dir.rejected("n1.pem", "does not list node.name `n1`");
     }
 
     #[test]

@@ -102,7 +102,7 @@ impl Dials {
     fn failed(&mut self, member: &Member, error: &PeerError) {
         let reason = match error {
             PeerError::Unreachable(_) => "unreachable",
-            PeerError::Refused(_) => "refused",
+            PeerError::Rejected(_) => "refused",
             PeerError::Malformed(_) => "malformed",
         };
         self.count(reason);

@@ -20,7 +20,7 @@ use reqwest::header::{
 use reqwest::{Method, RequestBuilder, Response, Url};
 use uuid::Uuid;
 
-use super::error::{CliError, Refusal, Result};
+use super::error::{CliError, Rejection, Result};
 use super::output::{self, Output};
 
 use crate::api::{Envelope, Problem};
@@ -36,7 +36,7 @@ pub const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Large enough for the biggest scan page after base64 encoding.
 const RESPONSE_BYTES_MAX: usize = 128 << 20;
 /// Large enough for an error that includes 64 KiB of the current value.
-const REFUSAL_BYTES_MAX: usize = 1 << 20;
+const REJECTION_BYTES_MAX: usize = 1 << 20;
 /// How much of an error body to quote if it is not a problem document.
 const RAW_BODY_CHARS_MAX: usize = 200;
 /// Header values are truncated to this length in messages.
@@ -128,7 +128,7 @@ impl Client {
         if response.status().is_success() {
             Ok(response)
         } else {
-            Err(self.refusal(response).await)
+            Err(self.rejection(response).await)
         }
     }
 
@@ -238,7 +238,7 @@ impl Client {
         }
     }
 
-    async fn refusal(&self, mut response: Response) -> CliError {
+    async fn rejection(&self, mut response: Response) -> CliError {
         let status = response.status().as_u16();
         let retry_after = retry_after(&response);
         let challenge = response.headers().get(WWW_AUTHENTICATE).cloned();
@@ -246,12 +246,12 @@ impl Client {
         // report the error status even if the body is truncated or oversized
         while let Ok(Some(chunk)) = self.chunk(&mut response, String::new).await {
             body.extend_from_slice(&chunk);
-            if body.len() > REFUSAL_BYTES_MAX {
+            if body.len() > REJECTION_BYTES_MAX {
                 break;
             }
         }
         let challenge = challenge.as_ref().and_then(|value| value.to_str().ok());
-        CliError::Refused(Box::new(read_refusal(status, retry_after, challenge, body)))
+        CliError::Rejected(Box::new(read_rejection(status, retry_after, challenge, body)))
     }
 }
 
@@ -299,12 +299,12 @@ fn retry_after(response: &Response) -> Option<Duration> {
 }
 
 /// Parses an error response. `challenge` is its `WWW-Authenticate` header.
-fn read_refusal(
+fn read_rejection(
     status: u16,
     retry_after: Option<Duration>,
     challenge: Option<&str>,
     body: Vec<u8>,
-) -> Refusal {
+) -> Rejection {
     let problem: Option<Problem<'_>> = serde_json::from_slice(&body).ok();
     let mut message = match (&problem, challenge) {
         (Some(problem), _) => describe_problem(problem),
@@ -324,7 +324,13 @@ fn read_refusal(
     if let Some(wait) = retry_after {
         message = format!("{message}; try again in {} s", wait.as_secs());
     }
-    Refusal { status, code: problem.map(|problem| problem.code.into()), message, retry_after, body }
+    Rejection {
+        status,
+        code: problem.map(|problem| problem.code.into()),
+        message,
+        retry_after,
+        body,
+    }
 }
 
 fn describe_problem(Problem { code, detail, current, swapped, .. }: &Problem<'_>) -> String {
@@ -441,7 +447,7 @@ mod tests {
     use super::*;
     use crate::cli::output::Format;
     use crate::cli::tests::canned::{
-        Canned, NODE, UUID, answer, conflict, open, problem, run, stranger, version,
+        Canned, NODE, UUID, conflict, open, problem, response, run, stranger, version,
     };
 
     fn key(text: &str) -> String {
@@ -470,7 +476,7 @@ mod tests {
 
     #[test]
     fn an_encoded_key_reaches_the_wire_unchanged() {
-        let node = Canned::new(|_| answer("200 OK", "", ""));
+        let node = Canned::new(|_| response("200 OK", "", ""));
         let text = "a b/%2e%2e/..%/\\//?#+ü\t".replace("//", "/");
         let (_, ended) = run(Format::Text, async |_| {
             let client = node.client();
@@ -519,7 +525,7 @@ mod tests {
     #[test]
     fn every_form_of_rejection_is_read() {
         let read = |status, body: &str| {
-            read_refusal(status, Some(Duration::from_secs(1)), None, body.as_bytes().to_vec())
+            read_rejection(status, Some(Duration::from_secs(1)), None, body.as_bytes().to_vec())
         };
         let busy = read(503, &problem("syncing", "not yet", ""));
         assert_eq!(busy.message, "syncing: not yet; try again in 1 s");
@@ -530,8 +536,8 @@ mod tests {
         let text = "x".repeat(5000);
         assert!(read(502, &text).message.len() < 300);
         for no_reason in ["", "<html><title>Bad gateway</title>"] {
-            let refusal = read_refusal(404, None, None, no_reason.into());
-            assert!(refusal.message.contains("is this a kvs node?"));
+            let rejection = read_rejection(404, None, None, no_reason.into());
+            assert!(rejection.message.contains("is this a kvs node?"));
         }
     }
 
@@ -551,9 +557,9 @@ mod tests {
     fn a_rejection_is_understood_with_any_current_value() {
         for data in [r#"{"$serde_json::private::Number":"x"}"#, "1E400", r#"{"a":[null]}"#] {
             let body = conflict(&version("k", &format!(r#","data":{data}"#)));
-            let refusal = read_refusal(412, None, None, body.into_bytes());
-            assert_eq!(refusal.code.as_deref(), Some("precondition_failed"), "{data}");
-            assert!(refusal.message.contains("timestamp=7"), "{data}");
+            let rejection = read_rejection(412, None, None, body.into_bytes());
+            assert_eq!(rejection.code.as_deref(), Some("precondition_failed"), "{data}");
+            assert!(rejection.message.contains("timestamp=7"), "{data}");
         }
     }
 

@@ -19,7 +19,9 @@ pub const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// that a wrong URL fails immediately.
 pub fn retry_after(error: &CliError, reached: bool, wait: Duration) -> Option<Duration> {
     match error {
-        CliError::Refused(refusal) if matches!(refusal.status, 429 | 503) => refusal.retry_after,
+        CliError::Rejected(rejection) if matches!(rejection.status, 429 | 503) => {
+            rejection.retry_after
+        }
         CliError::Unreachable { connected, .. } if *connected || reached => Some(wait),
         // a proxy is reporting that the node is temporarily down
         CliError::NotANode { status: 502..=504, .. } if reached => Some(wait),

@@ -364,7 +364,7 @@ mod tests {
 
     use super::*;
     use crate::cli::output::Format;
-    use crate::cli::tests::canned::{Canned, UUID, answer, run};
+    use crate::cli::tests::canned::{Canned, UUID, response, run};
 
     fn id(n: u128) -> String {
         Uuid::from_u128(n).to_string()
@@ -430,7 +430,7 @@ mod tests {
     #[test]
     fn status_succeeds_when_the_cluster_has_not_converged() {
         let body = report().to_string();
-        let node = Canned::new(move |_| answer("200 OK", "", &body));
+        let node = Canned::new(move |_| response("200 OK", "", &body));
         let (text, ended) = run(Format::Text, async |out| status(&node.client(), out).await);
         assert!(ended.is_ok());
         assert!(
@@ -446,7 +446,7 @@ mod tests {
     #[test]
     fn members_are_a_table() {
         let body = report().to_string();
-        let node = Canned::new(move |_| answer("200 OK", "", &body));
+        let node = Canned::new(move |_| response("200 OK", "", &body));
         let (text, ended) = run(Format::Text, async |out| members(&node.client(), out).await);
         assert!(ended.is_ok());
         let lines: Vec<Vec<_>> = text.lines().map(|l| l.split_whitespace().collect()).collect();
@@ -485,8 +485,8 @@ mod tests {
         ]})
         .to_string();
         let node = Canned::new(move |request| match request.line.as_str() {
-            "GET /cluster" => answer("200 OK", "", &report().to_string()),
-            _ => answer("200 OK", "", &body),
+            "GET /cluster" => response("200 OK", "", &report().to_string()),
+            _ => response("200 OK", "", &body),
         });
         let (text, ended) = run(Format::Text, async |out| sync(&node.client(), true, out).await);
         let error = ended.expect_err("one failed");

@@ -207,7 +207,7 @@ mod tests {
 
     use super::*;
     use crate::cli::output::Format;
-    use crate::cli::tests::canned::{Canned, UUID, answer, conflict, run, version};
+    use crate::cli::tests::canned::{Canned, UUID, conflict, response, run, version};
 
     fn swap() -> Cas {
         Cas {
@@ -228,7 +228,7 @@ mod tests {
 
     fn try_body(args: Cas) -> Result<Value> {
         let node =
-            Canned::new(|_| answer("200 OK", "Content-Type: application/octet-stream\r\n", ""));
+            Canned::new(|_| response("200 OK", "Content-Type: application/octet-stream\r\n", ""));
         let (body, ended) = run(Format::Text, async |out| {
             let mut stdin: &[u8] = b"from stdin";
             out.raw(&Swap::from_arguments(&node.client(), args, &mut stdin).await?.0.body()?)
@@ -291,7 +291,7 @@ mod tests {
     fn a_rejected_swap_shows_the_current_version() {
         let problem = conflict(&version("k", ",\n\"data_base64\":\"Z3JlZW4=\""));
         let sent = problem.clone();
-        let node = Canned::new(move |_| answer("412 Precondition Failed", "", &sent));
+        let node = Canned::new(move |_| response("412 Precondition Failed", "", &sent));
         let args = || Cas { expect_absent: true, ..swap() };
         let (text, ended) = run(Format::Text, async |out| cas(&node.client(), args(), out).await);
         let error = ended.expect_err("refused");

@@ -187,7 +187,7 @@ mod tests {
     use super::*;
     use crate::cli::output::Format;
     use crate::cli::tests::canned::{
-        Canned, ORIGIN, Request, UUID, answer, conflict, problem, run, version,
+        Canned, ORIGIN, Request, UUID, conflict, problem, response, run, version,
     };
 
     const NOW: &str = "00000000-0000-7000-8000-000000000003";
@@ -214,12 +214,12 @@ mod tests {
         let listing = listing.to_string();
         let swap = swap.to_owned();
         Canned::new(move |request| match request.line.as_str() {
-            "GET /history/a%20b" | "GET /history/a%20b?limit=2" => answer("200 OK", "", &listing),
+            "GET /history/a%20b" | "GET /history/a%20b?limit=2" => response("200 OK", "", &listing),
             line if line == format!("GET /history/a%20b?uuid={OLD}") => {
-                answer("200 OK", "Content-Type: application/json\r\n", "{ \"n\":1 }")
+                response("200 OK", "Content-Type: application/json\r\n", "{ \"n\":1 }")
             }
-            "POST /cas/a%20b" => answer(status, "", &swap),
-            _ => answer("404 Not Found", "", &problem("revision_not_found", "not here", "")),
+            "POST /cas/a%20b" => response(status, "", &swap),
+            _ => response("404 Not Found", "", &problem("revision_not_found", "not here", "")),
         })
     }
 
@@ -275,7 +275,7 @@ mod tests {
             run(Format::Json, async |out| history(&node.client(), &args(), out).await);
         assert!(ended.is_ok());
         assert_eq!(json, format!("{}\n", listing()));
-        let empty = Canned::new(|_| answer("200 OK", "", r#"{"key":"a b","revisions":[]}"#));
+        let empty = Canned::new(|_| response("200 OK", "", r#"{"key":"a b","revisions":[]}"#));
         let (text, ended) =
             run(Format::Text, async |out| history(&empty.client(), &args(), out).await);
         assert!(ended.is_ok() && text.is_empty());

@@ -206,7 +206,7 @@ mod tests {
 
     use super::*;
     use crate::cli::output::Format;
-    use crate::cli::tests::canned::{Canned, NODE, ORIGIN, Request, UUID, answer, run, version};
+    use crate::cli::tests::canned::{Canned, NODE, ORIGIN, Request, UUID, response, run, version};
 
     #[test]
     fn names_are_listed_page_by_page_and_directories_have_a_slash() {
@@ -216,7 +216,7 @@ mod tests {
             } else {
                 r#"{"prefix":"a","children":[{"name":"b","kind":"dir"}],"next":"n+1"}"#
             };
-            answer("200 OK", "", page)
+            response("200 OK", "", page)
         });
         let prefix = Prefix::parse("a").unwrap();
         let shown = |format, wide| {
@@ -247,7 +247,7 @@ mod tests {
             let first = item("a", r#","content_type":"text/plain","data_base64":"aGVsbG8=""#);
             format!(r#"{{"prefix":"app","items":[{first}],"next":"n+1"}}"#)
         };
-        answer("200 OK", "", &page)
+        response("200 OK", "", &page)
     }
 
     fn args(limit: Option<u64>) -> Scan {
@@ -296,7 +296,7 @@ mod tests {
             } else {
                 format!(r#"{{"items":[{}],"next":"2"}}"#, item("a", ""))
             };
-            answer("200 OK", "", &page)
+            response("200 OK", "", &page)
         });
         let args = Scan { values: false, ..args(None) };
         let (text, ended) = run(Format::Text, async |out| scan(&node.client(), &args, out).await);
@@ -311,7 +311,7 @@ mod tests {
 
     #[test]
     fn pages_that_do_not_advance_are_an_error() {
-        let node = Canned::new(|_| answer("200 OK", "", r#"{"items":[],"next":"same"}"#));
+        let node = Canned::new(|_| response("200 OK", "", r#"{"items":[],"next":"same"}"#));
         let (_, ended) =
             run(Format::Json, async |out| scan(&node.client(), &args(None), out).await);
         assert_eq!(ended.map_err(|e| e.exit_code()), Err(3));
@@ -397,7 +397,7 @@ mod tests {
 
     #[test]
     fn an_export_must_have_one_record_per_line() {
-        let node = Canned::new(|_| answer("200 OK", "Content-Type: application/json\r\n", "{}"));
+        let node = Canned::new(|_| response("200 OK", "Content-Type: application/json\r\n", "{}"));
         let prefix = Prefix::all();
         let (text, ended) =
             run(Format::Text, async |out| export(&node.client(), &prefix, out).await);

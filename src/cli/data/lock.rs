@@ -261,8 +261,8 @@ impl<'a> Lease<'a> {
 
 /// Explains why the node no longer has our version of the lock.
 fn explain_loss(error: &CliError) -> String {
-    if let CliError::Refused(refusal) = error
-        && let Ok(problem) = serde_json::from_slice::<Problem<'_>>(&refusal.body)
+    if let CliError::Rejected(rejection) = error
+        && let Ok(problem) = serde_json::from_slice::<Problem<'_>>(&rejection.body)
         && let Some(holder) = problem.current.flatten()
     {
         return format!("another client took it through node {}", holder.origin);
@@ -275,7 +275,7 @@ mod tests {
     use std::sync::{Arc, OnceLock};
 
     use super::*;
-    use crate::cli::tests::canned::{Canned, answer, conflict, overloaded, version};
+    use crate::cli::tests::canned::{Canned, conflict, overloaded, response, version};
 
     fn args(ttl: u64, wait: Option<Duration>) -> Lock {
         Lock {
@@ -287,7 +287,7 @@ mod tests {
     }
 
     fn written() -> Vec<u8> {
-        answer("200 OK", "", &version("l", ""))
+        response("200 OK", "", &version("l", ""))
     }
 
     #[tokio::test]
@@ -332,7 +332,7 @@ mod tests {
 
     #[tokio::test]
     async fn immediate_rejections_are_retried_with_a_pause() {
-        let node = Canned::new(|_| answer("412 Precondition Failed", "", &conflict("null")));
+        let node = Canned::new(|_| response("412 Precondition Failed", "", &conflict("null")));
         assert!(Lease::take(&node.client(), &args(15, Some(RETRY_WAIT * 2))).await.is_err());
         assert!(node.requests().len() <= 3);
     }

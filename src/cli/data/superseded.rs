@@ -392,7 +392,7 @@ mod tests {
     use super::*;
     use crate::cli::output::Format;
     use crate::cli::tests::canned::{
-        Canned, ORIGIN, Request, UUID, answer, conflict, run, version,
+        Canned, ORIGIN, Request, UUID, conflict, response, run, version,
     };
 
     const LOST: &str = "00000000-0000-7000-8000-000000000001";
@@ -443,24 +443,24 @@ mod tests {
             let [one, two, three] = &pages;
             match request.line.as_str() {
                 line if line.starts_with("GET /superseded/") => match line.split_once("&since=") {
-                    None => answer("200 OK", "", one),
-                    Some((_, "e%2D1")) => answer("200 OK", "", two),
-                    Some((_, "e%2D2")) => answer("200 OK", "", three),
-                    Some(_) => answer("400 Bad Request", "", r#"{"code":"bad_cursor"}"#),
+                    None => response("200 OK", "", one),
+                    Some((_, "e%2D1")) => response("200 OK", "", two),
+                    Some((_, "e%2D2")) => response("200 OK", "", three),
+                    Some(_) => response("400 Bad Request", "", r#"{"code":"bad_cursor"}"#),
                 },
                 "GET /kv/a/b%20c?format=envelope&exact=true" => match current {
-                    Some(uuid) => answer("200 OK", "", &envelope(uuid, &value("9")).to_string()),
-                    None => answer("404 Not Found", "", r#"{"code":"key_not_found"}"#),
+                    Some(uuid) => response("200 OK", "", &envelope(uuid, &value("9")).to_string()),
+                    None => response("404 Not Found", "", r#"{"code":"key_not_found"}"#),
                 },
                 line if line == format!("DELETE /superseded/a/b%20c?uuid={LOST}") => {
-                    answer("200 OK", "", r#"{"deleted":1}"#)
+                    response("200 OK", "", r#"{"deleted":1}"#)
                 }
-                "GET /kv/a/b%20c" => answer("200 OK", "", "whole"),
+                "GET /kv/a/b%20c" => response("200 OK", "", "whole"),
                 "POST /cas/a/b%20c" if status.starts_with("412") => {
-                    answer(status, "", &conflict("null"))
+                    response(status, "", &conflict("null"))
                 }
-                "POST /cas/a/b%20c" => answer(status, "", &version("a/b c", "")),
-                _ => answer("500 Oops", "", ""),
+                "POST /cas/a/b%20c" => response(status, "", &version("a/b c", "")),
+                _ => response("500 Oops", "", ""),
             }
         })
     }

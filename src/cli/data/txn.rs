@@ -166,7 +166,7 @@ mod tests {
 
     use super::*;
     use crate::cli::output::Format;
-    use crate::cli::tests::canned::{Canned, UUID, answer, run, version};
+    use crate::cli::tests::canned::{Canned, UUID, response, run, version};
 
     const TXN: &str = r#"{ "compare": [{"key":"a","expected":{"absent":true}},
         {"key":"b\u001b","expected":{"exists":true}}, {"key":"c","expected":{"data":1.0e0}}],
@@ -176,7 +176,7 @@ mod tests {
 
     fn send(text: &str, format: Format, said: &str) -> (String, Result, Vec<String>) {
         let said = said.to_owned();
-        let node = Canned::new(move |_| answer("200 OK", "", &said));
+        let node = Canned::new(move |_| response("200 OK", "", &said));
         let mut file = tempfile::NamedTempFile::new().unwrap();
         file.write_all(text.as_bytes()).unwrap();
         let from = file.path();
@@ -248,7 +248,7 @@ mod tests {
             assert_eq!((text.as_str(), error.exit_code(), requests.len()), ("", 2, 0), "{bad}");
             assert!(error.to_string().contains("not valid JSON"), "{error}");
         }
-        let node = Canned::new(|_| answer("200 OK", "", ""));
+        let node = Canned::new(|_| response("200 OK", "", ""));
         let from = Path::new("no/such/file");
         let wait = WaitOption::default();
         let (_, ended) = run(Format::Text, async |out| txn(&node.client(), from, wait, out).await);

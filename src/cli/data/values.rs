@@ -295,7 +295,7 @@ pub async fn touch(client: &Client, args: &Touch, out: &mut Output<'_>) -> Resul
 mod tests {
     use super::*;
     use crate::cli::output::Format;
-    use crate::cli::tests::canned::{Canned, UUID, answer, problem, run, version};
+    use crate::cli::tests::canned::{Canned, UUID, problem, response, run, version};
     use crate::model::ContentType;
 
     fn key() -> Key {
@@ -308,7 +308,7 @@ mod tests {
 
     #[test]
     fn a_put_sends_the_bytes_and_prints_one_line() {
-        let node = Canned::new(|_| answer("201 Created", "", &written()));
+        let node = Canned::new(|_| response("201 Created", "", &written()));
         let args = |if_uuid| Put {
             key: key(),
             value: Some("v".into()),
@@ -344,7 +344,7 @@ mod tests {
     fn ttl_and_uuid_are_sent_and_the_expiry_is_shown() {
         let at = "2026-11-25T23:00:00.000000Z";
         let expiring = version("app/x y", &format!(r#","expires_at":"{at}""#));
-        let node = Canned::new(move |_| answer("200 OK", "", &expiring));
+        let node = Canned::new(move |_| response("200 OK", "", &expiring));
         let retry = || Retry { uuid: Some(UUID.parse().unwrap()) };
         let args = Put {
             key: key(),
@@ -379,9 +379,9 @@ mod tests {
     fn a_value_is_printed_byte_for_byte_and_a_cut_one_is_an_error() {
         let node = Canned::new(|request| match request.line.as_str() {
             "GET /kv/cut" => {
-                answer("200 OK", "", "12345")[..].strip_suffix(b"45").unwrap().to_vec()
+                response("200 OK", "", "12345")[..].strip_suffix(b"45").unwrap().to_vec()
             }
-            _ => answer("200 OK", "", "a\r\n\u{0}b"),
+            _ => response("200 OK", "", "a\r\n\u{0}b"),
         });
         let get = |key: &str| {
             let key = Key::parse(key).unwrap();
@@ -401,7 +401,7 @@ mod tests {
     #[test]
     fn a_delete_of_nothing_is_rejected() {
         let node = Canned::new(|_| {
-            answer("404 Not Found", "", &problem("key_not_found", "no such key: app/x y", ""))
+            response("404 Not Found", "", &problem("key_not_found", "no such key: app/x y", ""))
         });
         let args = Del {
             keys: vec![key()],
@@ -419,7 +419,7 @@ mod tests {
 
     #[test]
     fn json_and_files_are_stored_with_their_types() {
-        let node = Canned::new(|_| answer("201 Created", "", &written()));
+        let node = Canned::new(|_| response("201 Created", "", &written()));
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("app.yaml");
         std::fs::write(&file, "a: 1\n").unwrap();
@@ -467,7 +467,7 @@ mod tests {
                 "GET /kv/empty" => "",
                 _ => "a\u{0}b",
             };
-            answer("200 OK", "Content-Type: image/png\r\n", body)
+            response("200 OK", "Content-Type: image/png\r\n", body)
         });
         let get = |key: &str| {
             let key = Key::parse(key).unwrap();

@@ -85,14 +85,14 @@ pub async fn wait(client: &Client, args: &WaitFor) -> Result {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::tests::canned::{Canned, answer, overloaded};
+    use crate::cli::tests::canned::{Canned, overloaded, response};
 
     #[tokio::test]
     async fn waiting_pauses_between_requests_and_reports_a_busy_node() {
         let key = Key::parse("k").unwrap();
         let most = Some(RETRY_WAIT * 2);
         let args = WaitFor { key, exists: true, absent: false, changed: None, most };
-        let hasty = Canned::new(|_| answer("404 Not Found", "", ""));
+        let hasty = Canned::new(|_| response("404 Not Found", "", ""));
         assert_eq!(wait(&hasty.client(), &args).await.unwrap_err().code(), "time_is_over");
         assert!(hasty.requests().len() <= 3);
         let busy = Canned::new(|_| overloaded());

@@ -264,11 +264,11 @@ pub async fn send_and_describe(
     out: &mut Output<'_>,
 ) -> Result {
     let response = match client.send_within(request, wait.timeout()).await {
-        Err(CliError::Refused(refusal))
-            if refusal.status == 412 && refusal.code.is_some() && out.is_json() =>
+        Err(CliError::Rejected(rejection))
+            if rejection.status == 412 && rejection.code.is_some() && out.is_json() =>
         {
-            out.json(&refusal.body)?;
-            return Err(CliError::Refused(refusal));
+            out.json(&rejection.body)?;
+            return Err(CliError::Rejected(rejection));
         }
         response => response?,
     };

@@ -28,21 +28,21 @@ pub struct Canned {
 }
 
 impl Canned {
-    pub fn new(answer: impl Fn(&Request) -> Vec<u8> + Send + Sync + 'static) -> Self {
+    pub fn new(response: impl Fn(&Request) -> Vec<u8> + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let requests = Arc::new(Mutex::new(Vec::new()));
         let kept = requests.clone();
-        let answer = Arc::new(answer);
+        let response = Arc::new(response);
         std::thread::spawn(move || {
             for stream in listener.incoming() {
                 let kept = kept.clone();
-                let answer = answer.clone();
+                let response = response.clone();
                 std::thread::spawn(move || {
                     let mut stream = stream.unwrap();
                     let Some(request) = read(&stream) else { return };
                     kept.lock().unwrap().push(request.clone());
-                    let _ = stream.write_all(&answer(&request));
+                    let _ = stream.write_all(&response(&request));
                 });
             }
         });
@@ -100,7 +100,7 @@ fn read(stream: &TcpStream) -> Option<Request> {
 pub const NODE: &str = "Kvs-Node: 01a20695-77a2-7363-9f57-468ec2e1b55d\r\n";
 
 /// Builds a response from a node. Each extra line in `headers` must end in `\r\n`.
-pub fn answer(status: &str, headers: &str, body: &str) -> Vec<u8> {
+pub fn response(status: &str, headers: &str, body: &str) -> Vec<u8> {
     stranger(status, &format!("{NODE}{headers}"), body)
 }
 
@@ -144,5 +144,5 @@ pub fn conflict(current: &str) -> String {
 }
 
 pub fn overloaded() -> Vec<u8> {
-    answer("503 Service Unavailable", "Retry-After: 1\r\n", &problem("overloaded", "busy", ""))
+    response("503 Service Unavailable", "Retry-After: 1\r\n", &problem("overloaded", "busy", ""))
 }

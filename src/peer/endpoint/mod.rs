@@ -22,7 +22,7 @@ use super::framing::{Counters, Stream};
 use super::hello::{self, encode_member};
 use super::limits::{FrameBudget, Handshake, Handshakes};
 use super::link::QuicLink;
-use super::refusal::{Failure, LogWindow, Reason, Refusal, printable};
+use super::rejection::{Failure, LogWindow, Reason, Rejection, printable};
 use super::tls::{self, Tls};
 use super::{Dialed, Dialer, Link, PeerError};
 use crate::certificate::renewal::{DoorView, Renewal};
@@ -130,7 +130,7 @@ impl Endpoint {
             own_bytes,
             key,
             room: FrameBudget::default(),
-            refusals: Mutex::new(LogWindow::new(clock.instant())),
+            rejections: Mutex::new(LogWindow::new(clock.instant())),
             clock,
             metrics,
             incoming,
@@ -245,11 +245,11 @@ impl Endpoint {
             Failure::Lost(why) => {
                 connection.close_reason().map_or(Failure::Lost(why), |e| failure_of(&e, to))
             }
-            Failure::Refused(refusal) => {
-                refusal.close(&connection);
-                Failure::Refused(refusal)
+            Failure::Rejected(rejection) => {
+                rejection.close(&connection);
+                Failure::Rejected(rejection)
             }
-            other @ Failure::RefusedByPeer(_) => other,
+            other @ Failure::RejectedByPeer(_) => other,
         };
         let peer = self.greet(&connection, to).await.map_err(end)?;
         Ok(QuicLink::new(self.shared.clone(), connection, peer, None))
@@ -303,12 +303,12 @@ impl Dialer for Endpoint {
                 Err(_) => Failure::Lost(format!("no answer within {} s", within.as_secs())),
             };
             Err(match failure {
-                Failure::Refused(refusal) => {
-                    self.shared.note_refusal(*peer, &refusal);
-                    PeerError::Refused(format!("{name} at {peer}: {}", refusal.detail))
+                Failure::Rejected(rejection) => {
+                    self.shared.note_rejection(*peer, &rejection);
+                    PeerError::Rejected(format!("{name} at {peer}: {}", rejection.detail))
                 }
-                Failure::RefusedByPeer(why) => {
-                    PeerError::Refused(format!("by {name} at {peer}: {why}"))
+                Failure::RejectedByPeer(why) => {
+                    PeerError::Rejected(format!("by {name} at {peer}: {why}"))
                 }
                 Failure::Lost(why) => PeerError::Unreachable(format!("{name} at {peer}: {why}")),
             })
@@ -320,7 +320,7 @@ fn unconnectable(error: quinn::ConnectError, to: &Member) -> Failure {
     match error {
         quinn::ConnectError::InvalidServerName(_) => {
             let detail = format!("{:?} is not a valid certificate name", to.name);
-            Refusal::new(Reason::Name, detail).into()
+            Rejection::new(Reason::Name, detail).into()
         }
         other => Failure::Lost(other.to_string()),
     }
@@ -334,7 +334,7 @@ fn failure_of(error: &ConnectionError, to: &Member) -> Failure {
         quinn::TransportErrorCode::crypto(rustls::AlertDescription::CertificateExpired.into());
     match error {
         ConnectionError::ConnectionClosed(e) if is_protocol_mismatch(e.error_code) => {
-            Failure::RefusedByPeer(tls::OTHER_RELEASE.to_owned())
+            Failure::RejectedByPeer(tls::OTHER_RELEASE.to_owned())
         }
         ConnectionError::TransportError(e) if e.code == out_of_date => {
             let detail = format!(
@@ -342,13 +342,13 @@ fn failure_of(error: &ConnectionError, to: &Member) -> Failure {
                  correct the clock, or renew the certificate (`kvs cert node {}`)",
                 name.escape_debug(),
             );
-            Refusal::new(Reason::Tls, detail).into()
+            Rejection::new(Reason::Tls, detail).into()
         }
         ConnectionError::ConnectionClosed(e) if e.error_code == out_of_date => {
             let why = "it rejected this node's certificate, which has expired or is not valid yet \
                  according to its clock; correct that clock, or renew the certificate (`kvs cert \
                  node NAME`)";
-            Failure::RefusedByPeer(why.to_owned())
+            Failure::RejectedByPeer(why.to_owned())
         }
         ConnectionError::TransportError(e) if is_crypto(e.code) => {
             let detail = format!(
@@ -356,10 +356,10 @@ fn failure_of(error: &ConnectionError, to: &Member) -> Failure {
                  this cluster's CA (`kvs cert node {}`), or add its CA to peer.ca",
                 name.escape_debug(),
             );
-            Refusal::new(Reason::Tls, detail).into()
+            Rejection::new(Reason::Tls, detail).into()
         }
         ConnectionError::ConnectionClosed(e) if is_crypto(e.error_code) => {
-            Failure::RefusedByPeer(format!(
+            Failure::RejectedByPeer(format!(
                 "it rejected this node's certificate ({}); issue one from that cluster's CA (`kvs \
                  cert node NAME`)",
                 e.error_code,
@@ -370,13 +370,13 @@ fn failure_of(error: &ConnectionError, to: &Member) -> Failure {
         {
             let why = "it does not accept this node as a member of its cluster; give both the same \
                  gossip.key_file, and see its log for details";
-            Failure::RefusedByPeer(why.to_owned())
+            Failure::RejectedByPeer(why.to_owned())
         }
         ConnectionError::ApplicationClosed(e)
             if ![GRACEFUL_CLOSE, SHUTTING_DOWN].contains(&e.error_code) =>
         {
             let said = String::from_utf8_lossy(&e.reason);
-            Failure::RefusedByPeer(printable(&said))
+            Failure::RejectedByPeer(printable(&said))
         }
         other => Failure::Lost(printable(&other.to_string())),
     }

@@ -118,9 +118,9 @@ impl Node {
         within(self.endpoint.dial(to, Duration::from_secs(5))).await
     }
 
-    async fn refused(&self, to: &Member) -> String {
+    async fn rejected(&self, to: &Member) -> String {
         match self.dial(to).await {
-            Err(PeerError::Refused(why)) => why,
+            Err(PeerError::Rejected(why)) => why,
             Err(other) => panic!("expected a refusal, got {other}"),
             Ok(_) => panic!("not refused"),
         }
@@ -310,13 +310,13 @@ async fn certificates_of_another_authority_are_rejected_on_both_sides() {
     let (ca, mut n1, n2) = pair();
     let foreign = Ca::new();
     let stranger = Node::start(foreign.tls("n3", &foreign), "n3", 3, 1);
-    let why = stranger.refused(&n1.me).await;
+    let why = stranger.rejected(&n1.me).await;
     assert!(why.contains("kvs cert node n1"), "{why}");
     stranger.counted("tls", 1).await;
     n1.counted("tls", 1).await;
 
     let credulous = Node::start(foreign.tls("n4", &ca), "n4", 4, 1);
-    let why = credulous.refused(&n1.me).await;
+    let why = credulous.rejected(&n1.me).await;
     assert!(why.contains("rejected this node's certificate"), "{why}");
     n1.counted("tls", 2).await;
     n1.serves(&n2).await;
@@ -348,15 +348,15 @@ async fn a_peer_without_a_certificate_is_rejected() {
 async fn a_peer_with_another_name_or_another_id_is_rejected() {
     let (ca, mut n1, n2) = pair();
     let liar = Node::start(ca.tls("n3", &ca), "n9", 3, 1);
-    let why = liar.refused(&n1.me).await;
+    let why = liar.rejected(&n1.me).await;
     assert!(why.contains("n9") && why.contains("n3"), "{why}");
     n1.counted("name", 1).await;
 
     // Try a name that is not in the certificate, then the wrong id.
-    let why = n2.refused(&Member { name: "n7".into(), ..n1.me.clone() }).await;
+    let why = n2.rejected(&Member { name: "n7".into(), ..n1.me.clone() }).await;
     assert!(why.contains("n7"), "{why}");
     n2.counted("tls", 1).await;
-    let why = n2.refused(&Member { id: NodeId::from_u128(7), ..n1.me.clone() }).await;
+    let why = n2.rejected(&Member { id: NodeId::from_u128(7), ..n1.me.clone() }).await;
     assert!(why.contains("peer.advertise"), "{why}");
     n2.counted("name", 1).await;
     n1.serves(&n2).await;
@@ -367,9 +367,9 @@ async fn the_id_of_a_member_is_rejected_under_another_name_but_not_at_another_ad
     let (ca, mut n1, mut n2) = pair();
     n2.shown.send_replace(vec![(n1.me.clone(), MemberState::Alive)]);
     let impostor = Node::good(&ca, "n3", 1);
-    let why = impostor.refused(&n1.me).await;
+    let why = impostor.rejected(&n1.me).await;
     assert!(why.contains("both ends have the id"), "{why}");
-    let why = impostor.refused(&n2.me).await;
+    let why = impostor.rejected(&n2.me).await;
     assert!(why.contains("claims the id of \"n1\""), "{why}");
     n2.counted("name", 1).await;
     let moved = Member { started_at: Timestamp::saturating(2), ..n1.me.clone() };
@@ -381,11 +381,11 @@ async fn the_id_of_a_member_is_rejected_under_another_name_but_not_at_another_ad
 async fn a_peer_without_the_secret_is_rejected_and_learns_nothing() {
     let (ca, mut n1, n2) = pair();
     let other = Node::start(ca.tls("n3", &ca), "n3", 3, 2);
-    let why = other.refused(&n1.me).await;
+    let why = other.rejected(&n1.me).await;
     assert!(why.contains("same gossip.key_file"), "{why}");
     n1.counted("secret", 1).await;
     // Dialing in the other direction fails too.
-    let why = n1.refused(&other.me).await;
+    let why = n1.rejected(&other.me).await;
     assert!(why.contains("same gossip.key_file"), "{why}");
     other.counted("secret", 1).await;
 

@@ -51,12 +51,12 @@ impl Counters {
             let labels = [("direction", direction), ("stream", stream)];
             metrics.peer_bytes.get_or_create_owned(&labels)
         };
-        let refused = |reason| metrics.peer_refused.get_or_create_owned(&[("reason", reason)]);
+        let rejected = |reason| metrics.peer_refused.get_or_create_owned(&[("reason", reason)]);
         Self {
             sent: bytes("sent"),
             received: bytes("received"),
-            malformed: refused("malformed"),
-            oversized: refused("oversized"),
+            malformed: rejected("malformed"),
+            oversized: rejected("oversized"),
         }
     }
 }

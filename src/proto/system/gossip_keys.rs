@@ -113,7 +113,7 @@ pub struct GossipKeys(#[serde(deserialize_with = "map")] BTreeMap<KeyName, KeySt
 impl GossipKeys {
     /// Introduces the key from this node's secret file. Does nothing if the key is already known or
     /// a rotation is in progress.
-    pub fn take(&mut self, key: GossipKey, now: Timestamp) {
+    pub fn introduce(&mut self, key: GossipKey, now: Timestamp) {
         if self.0.contains_key(&key.name()) || self.is_changing() {
             return;
         }
@@ -279,16 +279,16 @@ mod tests {
             let node = Node { keys: GossipKeys::default(), in_use: KeysInUse::only(key(1)) };
             let mut world = Self { nodes: vec![node; NODES], members, now: 1 };
             for at in 0..NODES {
-                assert!(world.take(at, 1));
+                assert!(world.introduce(at, 1));
                 world.turn(at);
             }
             world
         }
 
         /// Returns whether the key is active afterwards.
-        fn take(&mut self, at: usize, byte: u8) -> bool {
+        fn introduce(&mut self, at: usize, byte: u8) -> bool {
             self.now += 1;
-            self.nodes[at].keys.take(key(byte), Timestamp::saturating(self.now));
+            self.nodes[at].keys.introduce(key(byte), Timestamp::saturating(self.now));
             self.nodes[at].keys.in_order().iter().any(|(_, active)| *active == key(byte))
         }
 
@@ -335,7 +335,7 @@ mod tests {
                 match rng.random_range(0..20) {
                     0..3 if world.nodes.iter().all(settled) => {
                         newest += 1;
-                        assert!(world.take(at, newest));
+                        assert!(world.introduce(at, newest));
                     }
                     0..10 => world.turn(at),
                     _ => world.tell(at, other),
@@ -359,18 +359,18 @@ mod tests {
     #[test]
     fn a_rotation_waits_for_an_absent_member_and_blocks_the_next_one() {
         let mut world = World::new();
-        world.take(0, 2);
+        world.introduce(0, 2);
         world.settle(&[0, 1, 2]);
         let both = KeysInUse { seals: key(1), others: vec![key(2)] };
         assert_eq!(world.nodes[0].in_use, both, "two keys at a time");
         assert_eq!(world.nodes[1].keys.waits_for(&world.members), BTreeSet::from([id(3)]));
-        assert!(!world.take(1, 3));
+        assert!(!world.introduce(1, 3));
         world.settle(&[0, 1, 2, 3]);
         assert_eq!(world.nodes[3].in_use, KeysInUse::only(key(2)));
         assert!(world.nodes[3].keys.waits_for(&world.members).is_empty());
-        assert!(world.take(1, 3));
+        assert!(world.introduce(1, 3));
         assert!(
-            !world.take(1, 1) && world.nodes[1].keys.is_retired(key(1)),
+            !world.introduce(1, 1) && world.nodes[1].keys.is_retired(key(1)),
             "an old file changes nothing"
         );
     }
@@ -378,10 +378,10 @@ mod tests {
     #[test]
     fn a_new_node_with_the_old_key_file_joins_and_learns_the_keys() {
         let mut world = World::new();
-        world.take(0, 2);
+        world.introduce(0, 2);
         world.settle(&[0, 1]);
         let mut newcomer = GossipKeys::default();
-        newcomer.take(key(1), Timestamp::saturating(1000));
+        newcomer.introduce(key(1), Timestamp::saturating(1000));
         newcomer.unite(&world.nodes[0].keys, Timestamp::MAX, &world.members);
         assert_eq!(newcomer, world.nodes[0].keys, "its own timestamp is ignored");
         assert_eq!(newcomer.since(&world.nodes[0].keys), GossipKeys::default());
@@ -408,7 +408,7 @@ mod tests {
                     world.nodes.iter_mut().for_each(|node| node.keys.forget(key(1)));
                     world.settle(&[0, 1, 2, 3]);
                 }
-                assert!(world.take(1, byte));
+                assert!(world.introduce(1, byte));
                 world.settle(&[0, 1, 2, 3]);
                 for node in &world.nodes {
                     assert_eq!(node.in_use, KeysInUse::only(key(byte)));
@@ -424,9 +424,9 @@ mod tests {
         for byte in 3..20 {
             let mut world = World::new();
             world.now = 1000;
-            world.take(0, 2);
+            world.introduce(0, 2);
             world.settle(&[0, 1, 2, 3]);
-            world.take(0, byte);
+            world.introduce(0, byte);
             world.now = 0;
             world.settle(&[0, 1, 2, 3]);
             assert_eq!(world.nodes[1].in_use, KeysInUse::only(key(byte)));
@@ -446,7 +446,7 @@ mod tests {
     #[test]
     fn its_debug_text_does_not_show_the_key() {
         let mut keys = GossipKeys::default();
-        keys.take(key(77), Timestamp::ZERO);
+        keys.introduce(key(77), Timestamp::ZERO);
         assert!(!format!("{keys:?}").contains("77, 77"), "{keys:?}");
     }
 }

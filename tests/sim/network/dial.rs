@@ -46,7 +46,7 @@ impl SimDialer {
         self.send(back, TLS_BYTES.1).await;
         // As with a certificate, only the name counts.
         if acceptor.member.name != to.name {
-            return Err(PeerError::Refused("another node answers".to_owned()));
+            return Err(PeerError::Rejected("another node answers".to_owned()));
         }
         let round_trip = 2 * self.send(there, HELLO_BYTES.0).await;
         if acceptor.ended.is_cancelled() {

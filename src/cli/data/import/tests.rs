@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::*;
 use crate::cli::output::Format;
-use crate::cli::tests::canned::{Canned, Request, answer, problem, run, stranger, version};
+use crate::cli::tests::canned::{Canned, Request, problem, response, run, stranger, version};
 use crate::clock::Fixed;
 
 /// 2023-11-14T22:13:20Z
@@ -16,7 +16,7 @@ fn ok(request: &Request) -> Vec<u8> {
     let path = request.line.strip_prefix("PUT /kv/").unwrap();
     let key = path.split('?').next().unwrap();
     let key = percent_encoding::percent_decode_str(key).decode_utf8().unwrap();
-    answer("200 OK", "", &version(&key, ""))
+    response("200 OK", "", &version(&key, ""))
 }
 
 fn args(from: std::path::PathBuf, prefix: &str) -> Import {
@@ -165,7 +165,7 @@ fn a_bad_line_stops_with_its_number() {
 fn the_first_rejection_stops_and_names_the_key() {
     let node = Canned::new(|request| match request.line.as_str() {
         "PUT /kv/b" => {
-            answer("413 Content Too Large", "", &problem("value_too_large", "at most 1 byte", ""))
+            response("413 Content Too Large", "", &problem("value_too_large", "at most 1 byte", ""))
         }
         _ => ok(request),
     });
@@ -191,7 +191,7 @@ fn the_first_rejection_stops_and_names_the_key() {
 fn a_write_is_retried_when_the_node_is_busy_or_the_connection_is_lost() {
     let tries = AtomicUsize::new(0);
     let node = Canned::new(move |request| match tries.fetch_add(1, Ordering::SeqCst) {
-        0 => answer("503 Service Unavailable", "Retry-After: 0\r\n", r#"{"code":"overloaded"}"#),
+        0 => response("503 Service Unavailable", "Retry-After: 0\r\n", r#"{"code":"overloaded"}"#),
         1 => Vec::new(),
         _ => ok(request),
     });
@@ -202,7 +202,7 @@ fn a_write_is_retried_when_the_node_is_busy_or_the_connection_is_lost() {
 
 #[test]
 fn a_rejection_without_retry_after_is_final() {
-    let node = Canned::new(|_| answer("503 Service Unavailable", "", r#"{"code":"read_only"}"#));
+    let node = Canned::new(|_| response("503 Service Unavailable", "", r#"{"code":"read_only"}"#));
     let (_, ended) = import_text(&node, "{\"key\":\"a\",\"data\":1}", "");
     assert_eq!((ended.map_err(|e| e.exit_code()), node.requests().len()), (Err(1), 1));
 }
@@ -242,7 +242,7 @@ fn a_200_from_another_server_does_not_count_as_stored() {
     assert!(shown.contains("0 records stored: not a kvs node: ") && !shown.contains("Log in"));
     // a response only counts as success if it acknowledges the right key
     for body in ["{}", "", &version("b", "")] {
-        let response = answer("200 OK", "", body);
+        let response = response("200 OK", "", body);
         let odd = Canned::new(move |_| response.clone());
         let (_, ended) = import_text(&odd, "{\"key\":\"a\",\"data\":1}", "");
         assert_eq!(ended.map_err(|e| e.exit_code()), Err(3), "{body}");
@@ -282,7 +282,7 @@ fn if_absent_keeps_existing_keys() {
     let node = Canned::new(|request| match request.line.as_str() {
         "PUT /kv/there" => {
             let problem = r#"{"code":"precondition_failed","detail":"no","current":null}"#;
-            answer("412 Precondition Failed", "", problem)
+            response("412 Precondition Failed", "", problem)
         }
         _ => ok(request),
     });

@@ -1,4 +1,4 @@
-//! Reasons for refusing a peer, and the rate limit that keeps refusals from flooding the log.
+//! Reasons for rejecting a peer, and the rate limit that keeps rejections from flooding the log.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::framing::FrameError;
 
-/// The maximum number of refusals logged per [`LOG_SPAN`].
+/// The maximum number of rejections logged per [`LOG_SPAN`].
 const LOGGED_MAX: u32 = 10;
 const LOG_SPAN: Duration = Duration::from_secs(10);
 /// The length at which text from a peer is truncated in logs and errors.
@@ -55,15 +55,15 @@ impl Reason {
     }
 }
 
-/// A refusal with advice for the operator. Any text from the peer must be escaped and truncated
+/// A rejection with advice for the operator. Any text from the peer must be escaped and truncated
 /// before it goes into `detail`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Refusal {
+pub(super) struct Rejection {
     pub(super) reason: Reason,
     pub(super) detail: String,
 }
 
-impl Refusal {
+impl Rejection {
     pub(super) fn new(reason: Reason, detail: impl Into<String>) -> Self {
         Self { reason, detail: detail.into() }
     }
@@ -82,15 +82,15 @@ impl Refusal {
 /// The reason a connection could not be established.
 #[derive(Debug)]
 pub(super) enum Failure {
-    Refused(Refusal),
-    RefusedByPeer(String),
+    Rejected(Rejection),
+    RejectedByPeer(String),
     /// The connection broke, or the peer cannot be reached.
     Lost(String),
 }
 
-impl From<Refusal> for Failure {
-    fn from(refusal: Refusal) -> Self {
-        Self::Refused(refusal)
+impl From<Rejection> for Failure {
+    fn from(rejection: Rejection) -> Self {
+        Self::Rejected(rejection)
     }
 }
 
@@ -99,9 +99,9 @@ impl From<FrameError> for Failure {
         let detail = format!("cannot read the hello: {error}");
         match error {
             FrameError::Truncated | FrameError::Damaged(_) => {
-                Refusal::new(Reason::Malformed, detail).into()
+                Rejection::new(Reason::Malformed, detail).into()
             }
-            FrameError::Oversized { .. } => Refusal::new(Reason::Oversized, detail).into(),
+            FrameError::Oversized { .. } => Rejection::new(Reason::Oversized, detail).into(),
             _ => Self::Lost(error.to_string()),
         }
     }
@@ -126,8 +126,8 @@ impl LogWindow {
         Self { began, logged: 0, silenced: 0 }
     }
 
-    /// Returns whether to log a refusal at `now`, and how many were suppressed if a window has just
-    /// ended.
+    /// Returns whether to log a rejection at `now`, and how many were suppressed if a window has
+    /// just ended.
     pub(super) fn admit(&mut self, now: Instant) -> (bool, u64) {
         let mut silenced = 0;
         if now.duration_since(self.began) >= LOG_SPAN {
