@@ -13,7 +13,7 @@ use crate::http::answer::error::Error;
 use crate::http::resources;
 use crate::http::state::App;
 use crate::store::Store;
-use crate::store::audit::{Author, RefusedAccess};
+use crate::store::audit::{Author, RejectedAccess};
 
 /// Longer paths are truncated in the log.
 const PATH_CHARS_MAX: usize = 256;
@@ -44,11 +44,11 @@ impl App {
         Some(move |response: &Response| {
             let denial = Error::behind(response).filter(|error| error.code().is_denial());
             let Some(error) = denial else { return };
-            self.state.store.note_refusal(author.address, || {
+            self.state.store.note_rejection(author.address, || {
                 let claims = authorization.and_then(|value| self.access.claims(&value));
                 let (code, missing_scope) = (error.code().info().name, error.missing_scope());
                 let (status, author) = (response.status().as_u16(), author.with(claims.as_ref()));
-                RefusedAccess { status, code, missing_scope, author, path }
+                RejectedAccess { status, code, missing_scope, author, path }
             });
         })
     }

@@ -49,7 +49,7 @@ impl Pressure {
             turns.overrun.note(is_high, now);
             let refuses = is_high && turns.overrun.is_lasting(now);
             if refuses {
-                turns.overrun.note_refusal(now);
+                turns.overrun.note_rejection(now);
             }
             self.refuses.store(refuses, Ordering::Relaxed);
             turns.measured_at = Some(now);

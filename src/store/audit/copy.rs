@@ -226,7 +226,7 @@ mod tests {
 
     use super::*;
     use crate::clock::Fixed;
-    use crate::store::audit::RefusedAccess;
+    use crate::store::audit::RejectedAccess;
     use crate::store::audit::verify::verify;
     use crate::store::engine::memory::Memory;
     use crate::store::tests::{Opened, START, put};
@@ -311,7 +311,7 @@ mod tests {
         let mut copier = Copier { dir: home.path().join("audit"), ..Copier::default() };
         assert_eq!(last_after(&mut copier), Some(0));
         for n in 1..=2 {
-            opened.store.note_refusal(None, RefusedAccess::default);
+            opened.store.note_rejection(None, RejectedAccess::default);
             assert_eq!(last_after(&mut copier), Some(n));
             let mut after_a_start = Copier { dir: copier.dir.clone(), ..Copier::default() };
             assert_eq!(last_after(&mut after_a_start), Some(n));

@@ -19,8 +19,8 @@ use serde::Serialize;
 
 use super::Store;
 use chain::AuditHead;
-use refusals::RefusalWindow;
-pub use refusals::RefusedAccess;
+pub use refusals::RejectedAccess;
+use refusals::RejectionWindow;
 
 /// The client behind a request. All fields are `null` for the node's own writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -43,7 +43,7 @@ pub(in crate::store) struct AuditLog {
     pub bytes_max: u64,
     /// The last line that is known to be in the files.
     copied: AtomicU64,
-    refusals: Mutex<RefusalWindow>,
+    refusals: Mutex<RejectionWindow>,
 }
 
 impl AuditLog {
@@ -82,11 +82,15 @@ impl Store {
         Some(self.shared.bookkeeping().audit_head.n.saturating_sub(log.copied()))
     }
 
-    /// Records a denied request from `address`. `refusal` is only called if it gets its own line.
-    pub fn note_refusal(&self, address: Option<IpAddr>, refusal: impl FnOnce() -> RefusedAccess) {
+    /// Records a denied request from `address`. `rejection` is only called if it gets its own line.
+    pub fn note_rejection(
+        &self,
+        address: Option<IpAddr>,
+        rejection: impl FnOnce() -> RejectedAccess,
+    ) {
         if let Some(log) = &self.shared.audit {
             let mut window = log.refusals.lock().unwrap_or_else(PoisonError::into_inner);
-            window.note(self.shared.clock.now(), address, refusal);
+            window.note(self.shared.clock.now(), address, rejection);
         }
     }
 }

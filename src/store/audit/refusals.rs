@@ -21,7 +21,7 @@ const ADDRESSES_MAX: usize = 100;
 
 /// A denied request.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct RefusedAccess {
+pub struct RejectedAccess {
     /// The HTTP status of the response.
     pub status: u16,
     /// The error code in the response.
@@ -37,7 +37,7 @@ pub struct RefusedAccess {
 
 /// A summary line for requests that were only counted.
 #[derive(Serialize)]
-struct FurtherRefusals {
+struct FurtherRejections {
     further: u64,
     /// `null` for the shared counter.
     address: Option<IpAddr>,
@@ -45,24 +45,24 @@ struct FurtherRefusals {
 
 /// The requests denied since the last flush.
 #[derive(Default)]
-pub(super) struct RefusalWindow {
-    lines: Vec<(Timestamp, RefusedAccess)>,
+pub(super) struct RejectionWindow {
+    lines: Vec<(Timestamp, RejectedAccess)>,
     /// For each address, the total number of requests and the number not logged individually.
     counts: HashMap<Option<IpAddr>, (u64, u64)>,
 }
 
-impl RefusalWindow {
+impl RejectionWindow {
     pub fn note(
         &mut self,
         now: Timestamp,
         address: Option<IpAddr>,
-        refusal: impl FnOnce() -> RefusedAccess,
+        rejection: impl FnOnce() -> RejectedAccess,
     ) {
         let is_known = self.counts.contains_key(&address) || self.counts.len() < ADDRESSES_MAX;
         let (all, further) = self.counts.entry(address.filter(|_| is_known)).or_default();
         *all += 1;
         if *all <= ADDRESS_LINES_MAX && self.lines.len() < LINES_MAX {
-            self.lines.push((now, refusal()));
+            self.lines.push((now, rejection()));
         } else {
             *further += 1;
         }
@@ -75,12 +75,12 @@ impl RefusalWindow {
     /// Serializes the buffer as log lines and advances `head`.
     pub fn write(self, now: Timestamp, head: &mut AuditHead) -> Vec<u8> {
         let mut text = Vec::new();
-        for (at, refusal) in &self.lines {
-            head.append(*at, refusal, &mut text);
+        for (at, rejection) in &self.lines {
+            head.append(*at, rejection, &mut text);
         }
         for (address, (_, further)) in self.counts {
             if further > 0 {
-                head.append(now, &FurtherRefusals { further, address }, &mut text);
+                head.append(now, &FurtherRejections { further, address }, &mut text);
             }
         }
         text
@@ -93,15 +93,15 @@ mod tests {
 
     #[test]
     fn a_flood_is_counted_and_takes_bounded_room() {
-        let mut window = RefusalWindow::default();
-        let refusal = RefusedAccess::default;
+        let mut window = RejectionWindow::default();
+        let rejection = RejectedAccess::default;
         let address = |n: u32| Some(IpAddr::from(n.to_be_bytes()));
         for _ in 0..1000 {
-            window.note(Timestamp::ZERO, address(1), refusal);
+            window.note(Timestamp::ZERO, address(1), rejection);
         }
         assert_eq!((window.lines.len(), window.counts[&address(1)]), (10, (1000, 990)));
         for n in 0..100_000 {
-            window.note(Timestamp::ZERO, address(n), refusal);
+            window.note(Timestamp::ZERO, address(n), rejection);
         }
         assert!(window.lines.len() <= LINES_MAX && window.counts.len() <= ADDRESSES_MAX + 1);
         let mut head = AuditHead::default();

@@ -28,7 +28,7 @@ const COOLDOWN: Duration = Duration::from_millis(60);
 #[derive(Debug, Default)]
 pub(crate) struct Overrun {
     since: Option<Instant>,
-    refused_at: Option<Instant>,
+    rejected_at: Option<Instant>,
 }
 
 impl Overrun {
@@ -36,14 +36,14 @@ impl Overrun {
         self.since = if is_too_much { self.since.or(Some(now)) } else { None };
     }
 
-    pub(crate) fn note_refusal(&mut self, now: Instant) {
-        self.refused_at = Some(now);
+    pub(crate) fn note_rejection(&mut self, now: Instant) {
+        self.rejected_at = Some(now);
     }
 
     /// Whether the overload is sustained.
     pub(crate) fn is_lasting(&self, now: Instant) -> bool {
         self.since.is_some_and(|since| now - since > BURST_MAX)
-            || self.refused_at.is_some_and(|at| now - at < GUARD)
+            || self.rejected_at.is_some_and(|at| now - at < GUARD)
     }
 }
 
@@ -54,7 +54,7 @@ pub(super) struct Crowding {
     /// How long the last group took.
     took: Duration,
     /// Whether the current group has rejected a job.
-    has_refused: bool,
+    has_rejected: bool,
 }
 
 impl Crowding {
@@ -69,13 +69,13 @@ impl Crowding {
 
     /// Whether to reject a request that has been queued since `arrived_at`. Jobs without a time are
     /// never rejected.
-    pub(super) fn refuses(&mut self, arrived_at: Option<Instant>, now: Instant) -> bool {
+    pub(super) fn rejects(&mut self, arrived_at: Option<Instant>, now: Instant) -> bool {
         let wait_max = WAIT_MAX.max(self.took);
         if !self.is_lasting(now) || arrived_at.is_none_or(|arrived| now - arrived <= wait_max) {
             return false;
         }
-        self.overrun.note_refusal(now);
-        self.has_refused = true;
+        self.overrun.note_rejection(now);
+        self.has_rejected = true;
         true
     }
 
@@ -90,7 +90,7 @@ impl Crowding {
         self.took = now - began;
         let is_long = taken >= CROWD_MIN && self.took > LONG;
         self.overrun.note(left >= CROWD_MIN || is_long, now);
-        std::mem::take(&mut self.has_refused)
+        std::mem::take(&mut self.has_rejected)
     }
 }
 
@@ -128,7 +128,7 @@ mod tests {
         let began = *now;
         *now += Duration::from_millis(100);
         crowding.end_group((1, left), began, *now);
-        crowding.refuses(Some(*now - Duration::from_millis(waited)), *now)
+        crowding.rejects(Some(*now - Duration::from_millis(waited)), *now)
     }
 
     #[test]
@@ -145,7 +145,7 @@ mod tests {
         assert!((0..6).all(|_| !group(&mut crowding, &mut now, crowd, 900)));
         assert!(!group(&mut crowding, &mut now, crowd, 100), "waiting for one group is fine");
         assert!(group(&mut crowding, &mut now, crowd, 101));
-        assert!(!crowding.refuses(None, now), "a peer's records are never refused");
+        assert!(!crowding.rejects(None, now), "a peer's records are never rejected");
         // The guard period applies even though the queue is empty.
         assert!(group(&mut crowding, &mut now, 0, 900));
         now += GUARD;

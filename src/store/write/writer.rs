@@ -147,7 +147,7 @@ impl Writer {
                 Job::Request(request) if request.ticket.is_none() => Some(request.arrived_at),
                 Job::Request(_) | Job::EndWait { .. } | Job::Run(_) => None,
             };
-            if self.crowding.refuses(arrived_at, now) {
+            if self.crowding.rejects(arrived_at, now) {
                 metrics.store_crowded.inc();
                 self.parked.reject(job, WriteError::Crowded);
             } else {
