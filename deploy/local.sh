@@ -64,7 +64,7 @@ load_cluster() {
 }
 
 find_bin() {
-    local built="${CARGO_TARGET_DIR:-${HOME:-}/.cache/kvs/target}/release/kvs"
+    local built="${CARGO_TARGET_DIR:-$(dirname "$0")/../target}/release/kvs"
     if [[ -z $bin ]]; then bin=$(remembered bin); fi
     if [[ -z $bin && -x $built ]]; then bin=$built; fi
     if [[ -z $bin ]]; then bin=$(command -v kvs || true); fi

@@ -9,7 +9,7 @@
 #
 # The package installs a systemd service with a dedicated user, a single-node configuration, man
 # pages and shell completions. The archive also includes the deployment scripts and samples. Builds
-# are reproducible given the same commit, compiler and home directory.
+# are reproducible given the same commit, compiler, directories and amount of memory per core.
 # Exit status: 0 success, 1 failure, 2 usage error or missing dependency.
 set -euo pipefail
 

@@ -41,16 +41,11 @@ prepare_note() {
     prepare_commands+=("$@")
 }
 
-# Sets up the build environment. ccache ensures that RocksDB is compiled only once. Avoid setting C
-# flags, because changing them invalidates the cache.
+# Sets up the build environment. Do not set compilers or flags here: plain `cargo` would not see
+# them, and would rebuild everything.
 build_environment() {
     : "${HOME:?must be set: the build caches are stored there}"
-    export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$HOME/.cache/kvs/target}"
-    export CC="ccache cc" CXX="ccache c++"
-    # ccache splits this setting at spaces.
-    if [[ -x $kvs_root/deploy/precompile.sh && $kvs_root != *\ * ]]; then
-        export CCACHE_PREFIX=$kvs_root/deploy/precompile.sh
-    fi
+    export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$kvs_root/target}"
     mark_other_clone
     local cargo_bin="${CARGO_HOME:-$HOME/.cargo}/bin"
     if ! command -v cargo >/dev/null && [[ -x $cargo_bin/cargo ]]; then
@@ -58,8 +53,8 @@ build_environment() {
     fi
 }
 
-# Clones share a target directory and cargo only compares mtimes, so it could mistake another
-# clone's output for ours. Force a rebuild of this crate if another clone built last.
+# Clones may share a target directory, as they do in CI. Cargo only compares mtimes, so it could
+# mistake another clone's output for ours. Force a rebuild of this crate if another clone built last.
 mark_other_clone() {
     local mark="$CARGO_TARGET_DIR/.built-from"
     if [[ -f $mark && $(<"$mark") != "$kvs_root" ]]; then
@@ -364,6 +359,5 @@ if [[ ${BASH_SOURCE[0]} == "$0" ]]; then
             ;;
     esac
     prepare "$@"
-    prepare_say "ready. To build by hand, set the same environment as the scripts:"
-    printf '    export CARGO_TARGET_DIR=%q CC=%q CXX=%q\n' "$CARGO_TARGET_DIR" "$CC" "$CXX"
+    prepare_say "ready; build with: cargo build --release"
 fi

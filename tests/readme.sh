@@ -145,9 +145,9 @@ main() {
     mapfile -t lines < <(blocks sh)
     readme=$(realpath "$readme")
     # copy the binary, so that a concurrent build cannot change it
-    mkdir -p "$work/clone" "$work/user/.cache/kvs/target/release"
-    cp "$bin" "$work/user/.cache/kvs/target/release/kvs"
-    bin=$work/user/.cache/kvs/target/release/kvs
+    mkdir -p "$work/clone/target/release" "$work/user"
+    cp "$bin" "$work/clone/target/release/kvs"
+    bin=$work/clone/target/release/kvs
     cp -r deploy "$work/clone"
     mkdir "$work/clone/certs"
     for name in "${names[@]}"; do
@@ -159,7 +159,7 @@ main() {
     unset "${!KVS_@}" CARGO_TARGET_DIR XDG_STATE_HOME
     # keep using the real toolchain
     export CARGO_HOME=${CARGO_HOME:-$HOME/.cargo} RUSTUP_HOME=${RUSTUP_HOME:-$HOME/.rustup}
-    export HOME=$work/user PATH="$work/user/.cache/kvs/target/release:$PATH"
+    export HOME=$work/user PATH="$work/clone/target/release:$PATH"
     # `kvs serve --dev` listens here instead of on the default port
     export KVS_URL="http://127.0.0.1:$((http_base + 3))"
     local top=$PWD

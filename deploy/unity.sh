@@ -1,0 +1,89 @@
+#!/usr/bin/env bash
+# A C++ compiler wrapper that builds RocksDB in a few large units (a "unity build"), so that its
+# headers and templates are compiled a few times instead of once for each of its 343 files.
+#
+# Cargo calls it for every file; see .cargo/config.toml. The call for the first file of a unit
+# compiles the whole unit, and the calls for the other files produce empty objects.
+set -euo pipefail
+
+read -ra compiler <<<"${CXX:-c++}"
+if [[ ${compiler[0]} != *ccache ]] && command -v ccache >/dev/null; then
+    compiler=(ccache "${compiler[@]}")
+fi
+source=${*: -1}
+sources=rocksdb_lib_sources.txt
+[[ $source == rocksdb/*.cc && -f $sources && -r /proc/meminfo ]] || exec "${compiler[@]}" "$@"
+
+# Prints the machine's memory and the limits of this cgroup and its parents (v1 or v2), in bytes.
+memory_limits() {
+    local controller group
+    awk '/^MemTotal:/ { printf "%.0f\n", $2 * 1024 }' /proc/meminfo
+    while IFS=: read -r _ controller group; do
+        [[ $controller == memory || -z $controller ]] || continue
+        group=$group/
+        while [[ $group ]]; do
+            group=${group%/*}
+            cat "/sys/fs/cgroup/$controller$group"/memory.{max,limit_in_bytes} 2>/dev/null || true
+        done
+    done </proc/self/cgroup
+}
+
+# Every call must arrive at the same units, so this looks at total memory and not at free memory.
+memory=$(memory_limits | grep -x '[0-9]*' | sort -n | sed -n 1p)
+megabytes_per_job=$((memory / 1000000 / ${NUM_JOBS:-1}))
+# With GCC 12, one of 4 units needs about 2.2 GB, and one of 16 about 1.1 GB.
+if ((megabytes_per_job >= 3000)); then
+    units=4
+elif ((megabytes_per_job >= 1500)); then
+    units=16
+else
+    exec "${compiler[@]}" "$@"
+fi
+
+# Prints the files of the unit that begins with $source, or nothing if no unit begins there. Units
+# are runs of neighbouring files, which share most headers, with about the same amount of code.
+unit_files() {
+    # The crate compiles its own copy of build_version.cc.
+    sed '/build_version/d; s|^|rocksdb/|' "$sources" | xargs stat -c '%s %n' |
+        awk -v units="$units" -v source="$source" '
+            { file[NR] = $2; offset[NR] = total; total += $1 }
+            END {
+                for (i = 1; i <= NR; i++) {
+                    unit = int(offset[i] * units / total)
+                    if (!(unit in first)) first[unit] = file[i]
+                    if (first[unit] == source) print file[i]
+                }
+            }'
+}
+
+flags=(-w)
+while (($# > 1)); do
+    case $1 in
+        -o) object=$2 && shift ;;
+        -c) ;;
+        *) flags+=("$1") ;;
+    esac
+    shift
+done
+
+listed=$(unit_files)
+[[ $listed ]] || exec "${compiler[@]}" "${flags[@]}" -o "$object" -c -x c++ /dev/null
+mapfile -t files <<<"$listed"
+work=$(mktemp -d "$object.XXXXXX")
+trap 'rm -rf "$work"' EXIT
+
+# Some headers are in the target directory. Removing their directories from the preprocessed source
+# lets all profiles and clones share one entry in ccache.
+compile_unit() {
+    printf '#include "%s"\n' "${files[@]#rocksdb/}" | "${compiler[@]}" "${flags[@]}" -E -x c++ - |
+        sed -E 's|^(# [0-9]+ ")/.*/|\1|' >"$work/unit.ii" &&
+        "${compiler[@]}" "${flags[@]}" -o "$object" -c "$work/unit.ii"
+}
+
+if ! compile_unit; then
+    echo "unity.sh: the unit that begins with $source failed; compiling its files one by one" >&2
+    for file in "${files[@]}"; do
+        "${compiler[@]}" "${flags[@]}" -o "$work/${file//\//-}.o" -c "$file"
+    done
+    "${compiler[@]}" -r -nostdlib -o "$object" "$work"/*.o
+fi
