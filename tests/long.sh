@@ -94,21 +94,20 @@ run_machine() {
     grep -q '^test result: ok. 1 passed' "$work/machine"
 }
 
-# Builds tests/it and counts the tests whose path starts with $1. Exits if there are none, or if the
-# filter also matches in the middle of another test's path.
+# Builds tests/slow and counts the tests whose path starts with $1. Exits if there are none, or if
+# the filter also matches in the middle of another test's path.
 count_tests() {
     local binary names
-    [[ -f tests/it/main.rs ]] || stop "tests/it/main.rs is missing"
-    binary=$(test_binary it)
+    binary=$(test_binary slow)
     [[ -x $binary ]] || stop "the tests could not be built; see above"
     names=$("$binary" "$1" --list 2>/dev/null | sed -n 's/: test$//p')
-    [[ -n $names ]] || stop "no test in tests/it starts with $1"
+    [[ -n $names ]] || stop "no test in tests/slow starts with $1"
     if grep -qv "^$1" <<<"$names"; then stop "$1 also selects: $(grep -v "^$1" <<<"$names")"; fi
     printf '%d tests\n' "$(wc -l <<<"$names")"
 }
 
 # Runs through cargo, which also builds the kvs binary that these tests start.
-run_tests() { KVS_TEST_SCALE=${KVS_TEST_SCALE:-5} cargo test --locked --test it -- "$1" --nocapture; }
+run_tests() { KVS_TEST_SCALE=${KVS_TEST_SCALE:-5} cargo test --locked --test slow -- "$1" --nocapture; }
 
 run_kill() {
     count_tests crash::kill_

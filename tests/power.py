@@ -4,7 +4,7 @@
     tests/power.py BIN [OPTION FOR `kvs serve` ...]
 
 The node runs on its own loop-mounted ext4, which is shut down without flushing data or journal.
-Unlike the simulation in tests/it/crash, this also loses directory changes and overwritten blocks.
+Unlike the simulation in tests/slow/crash, this also loses directory changes and overwritten blocks.
 It does not model a drive's write cache. With `--set storage.durability=os`, it must fail.
 """
 

@@ -277,3 +277,10 @@ pub fn escaped(text: &str) -> String {
     let one = |b: u8| if plain(b) { char::from(b).to_string() } else { format!("%{b:02X}") };
     text.bytes().map(one).collect()
 }
+
+/// Generates incompressible bytes from `seed`.
+pub fn noise(bytes: usize, seed: u64) -> Bytes {
+    let mut noise = vec![0; bytes];
+    blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof().fill(&mut noise);
+    noise.into()
+}

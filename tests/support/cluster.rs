@@ -227,3 +227,13 @@ pub async fn converged(nodes: &[&Node], within: Duration) {
     })
     .await;
 }
+
+/// Waits until each node has logged `times` certificate reloads.
+pub async fn have_read(nodes: &[Node], times: usize) {
+    eventually(SOON, "the nodes read their certificates", async || {
+        let found = nodes.iter().map(|node| node.log().matches("reloaded certificates").count());
+        let least = found.min().expect("nodes");
+        ensure(least >= times, || format!("{least} times"))
+    })
+    .await;
+}

@@ -465,3 +465,14 @@ impl Drop for Node {
         }
     }
 }
+
+/// Reads the audit chain `name` of a stopped node.
+pub fn audited(data_dir: &Path, name: &str) -> Vec<Value> {
+    let files = fs::read_dir(data_dir.join("audit")).expect("there is a log");
+    let mut files: Vec<_> = files.map(|file| file.expect("an entry").path()).collect();
+    files.retain(|path| path.file_name().is_some_and(|n| n.to_string_lossy().starts_with(name)));
+    files.sort();
+    let texts = files.iter().map(|path| fs::read_to_string(path).expect("text"));
+    let read = |line: &str| serde_json::from_str(line).expect("JSON");
+    texts.flat_map(|text| text.lines().map(read).collect::<Vec<_>>()).collect()
+}

@@ -1,26 +1,15 @@
 //! Audit logging of writes and denied requests.
 
 use std::fs;
-use std::path::Path;
 
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::access::Guarded;
 use crate::support::Site;
 use crate::support::client::text;
 use crate::support::command::{kvs, mode};
-
-/// Reads the audit chain `name` of a stopped node.
-pub fn audited(data_dir: &Path, name: &str) -> Vec<Value> {
-    let files = fs::read_dir(data_dir.join("audit")).expect("there is a log");
-    let mut files: Vec<_> = files.map(|file| file.expect("an entry").path()).collect();
-    files.retain(|path| path.file_name().is_some_and(|n| n.to_string_lossy().starts_with(name)));
-    files.sort();
-    let texts = files.iter().map(|path| fs::read_to_string(path).expect("text"));
-    let read = |line: &str| serde_json::from_str(line).expect("JSON");
-    texts.flat_map(|text| text.lines().map(read).collect::<Vec<_>>()).collect()
-}
+use crate::support::guarded::Guarded;
+use crate::support::node::audited;
 
 #[tokio::test]
 async fn the_audit_log_records_writes_and_rejected_requests() {

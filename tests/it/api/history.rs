@@ -4,7 +4,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::values::noise;
+use crate::support::client::noise;
 use crate::support::{Client, SOON, Site, client::text, ensure, eventually};
 
 async fn revisions(client: &Client, path: &str) -> Vec<Value> {

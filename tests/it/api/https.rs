@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::values::noise;
+use crate::support::client::noise;
 use crate::support::client::trusting;
 use crate::support::command::kvs;
 use crate::support::{Node, SOON, Site, ensure, eventually, raw};

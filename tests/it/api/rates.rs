@@ -2,7 +2,7 @@
 
 use reqwest::Method;
 
-use super::access::Guarded;
+use crate::support::guarded::Guarded;
 use crate::support::{Answer, Node, SOON, Site, ensure, eventually};
 
 /// More sequential requests than any machine can serve in a second.

@@ -11,8 +11,8 @@ use ring::hmac;
 use ring::signature::Ed25519KeyPair;
 use serde_json::{Value, json};
 
-use super::access::{Guarded, make_key};
 use crate::support::Site;
+use crate::support::guarded::{Guarded, make_key};
 
 /// The key, prefix or member used in every request.
 const PLACE: &str = "apple/x";

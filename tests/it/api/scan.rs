@@ -6,7 +6,7 @@ use futures_util::{StreamExt, stream};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::values::noise;
+use crate::support::client::noise;
 use crate::support::{Answer, Client, SOON, Site, ensure, eventually};
 
 fn keys(page: &Value) -> Vec<String> {

@@ -2,23 +2,16 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use bytes::Bytes;
 use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
+use crate::support::client::noise;
 use crate::support::{Events, Node, SOON, Site, client::text, ensure, eventually, raw};
 
 const VALUE_BYTES_MAX: usize = 16 << 20;
 const ASK: &str = "Expect: 100-continue";
-
-/// Generates incompressible bytes from `seed`.
-pub fn noise(bytes: usize, seed: u64) -> Bytes {
-    let mut noise = vec![0; bytes];
-    blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof().fill(&mut noise);
-    noise.into()
-}
 
 /// Sends a chunked body of `bytes` bytes, stopping early if the node rejects it.
 async fn put_chunked(node: &Node, path: &str, bytes: usize) -> crate::support::Answer {

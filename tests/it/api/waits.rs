@@ -8,7 +8,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
-use super::access::Guarded;
+use crate::support::guarded::Guarded;
 use crate::support::{Answer, Client, SOON, Site, ensure, eventually, raw};
 
 /// Sends a request and returns once the node reports it as waiting.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use reqwest::Method;
 
-use crate::api::values::noise;
+use crate::support::client::noise;
 use crate::support::command::{kvs, kvs_with};
 use crate::support::{Node, Site};
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use kvs::store::engine::{Changes, Engine, Family};
 use kvs::store::rocks::{DATABASE_DIR, Rocks};
 
-use crate::api::values::noise;
+use crate::support::client::noise;
 use crate::support::command::kvs;
 use crate::support::{Node, Site};
 

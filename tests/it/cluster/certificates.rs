@@ -11,8 +11,9 @@ use kvs::model::Timestamp;
 use reqwest::Method;
 
 use crate::support::client::text;
+use crate::support::cluster::have_read;
 use crate::support::command::kvs;
-use crate::support::{Client, Node, SOON, Site, cluster::converged, ensure, eventually};
+use crate::support::{Client, Node, SOON, Site, cluster::converged};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -108,16 +109,6 @@ async fn new_certificates_leave_connections_open_and_bad_ones_change_nothing() {
     cluster.replace(1, Node::kill_and_restart).await;
     cluster.nodes[0].client.put("/kv/b", "x").await.expect(201);
     cluster.nodes[1].reads("/kv/b", "x").await;
-}
-
-/// Waits until each node has logged `times` certificate reloads.
-pub async fn have_read(nodes: &[Node], times: usize) {
-    eventually(SOON, "the nodes read their certificates", async || {
-        let found = nodes.iter().map(|node| node.log().matches("reloaded certificates").count());
-        let least = found.min().expect("nodes");
-        ensure(least >= times, || format!("{least} times"))
-    })
-    .await;
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::api::values::noise;
+use crate::support::client::noise;
 use crate::support::{Cluster, SOON, Site, ensure, eventually};
 
 /// Much shorter than the one-hour sync interval, so only a push can deliver the write.

@@ -121,7 +121,7 @@ async fn a_touch_of_a_large_value_that_a_node_missed_costs_headers() {
     let cluster = site.cluster(2).await;
     cluster.synced().await;
     let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
-    let large = crate::api::values::noise(16 << 20, 1);
+    let large = crate::support::client::noise(16 << 20, 1);
     a.client.put("/kv/large", large.clone()).await.expect(201);
     a.client.sync().await;
     for driver in [a, b] {
@@ -141,7 +141,7 @@ async fn large_values_go_over_sessions_too() {
     let site = Site::clustered().set("sync.push", false).without_routine_sessions();
     let cluster = site.cluster(2).await;
     let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
-    let large = crate::api::values::noise(16 << 20, 1);
+    let large = crate::support::client::noise(16 << 20, 1);
     for key in ["1", "2", "3"] {
         a.client.put(&format!("/kv/{key}"), large.clone()).await.expect(201);
     }

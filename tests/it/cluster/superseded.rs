@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use super::unreached::behind_a_relay;
-use crate::api::values::noise;
 use crate::cli::commands::{on, on_with};
+use crate::support::client::noise;
 use crate::support::cluster::converged;
 use crate::support::relay::Relay;
 use crate::support::{Node, SOON, Site, client::text, ensure, eventually};

@@ -7,8 +7,8 @@ use reqwest::Method;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
-use crate::api::access::Guarded;
-use crate::api::values::noise;
+use crate::support::client::noise;
+use crate::support::guarded::Guarded;
 use crate::support::peer::Peer;
 use crate::support::{Node, Site, raw, scale};
 

@@ -8,9 +8,9 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
-use crate::api::audit::audited;
 use crate::support::client::text;
 use crate::support::command::kvs;
+use crate::support::node::audited;
 use crate::support::{Client, Site, scale};
 
 const CLIENTS: usize = 8;

@@ -4,7 +4,7 @@ use kvs::clock::Clock;
 use kvs::store::rocks::DATABASE_DIR;
 use rand::RngExt;
 
-use super::load::Load;
+use crate::support::load::Load;
 use crate::support::node::Surroundings;
 use crate::support::power::Power;
 use crate::support::{Node, Site, scale};

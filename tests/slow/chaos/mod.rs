@@ -8,6 +8,7 @@
 mod audit;
 mod clients;
 mod kills;
+mod linear;
 mod rig;
 mod rotation;
 mod schedule;

@@ -4,7 +4,7 @@ use std::fs;
 
 use super::clients::Crowd;
 use super::rig::Rig;
-use crate::cluster::certificates::have_read;
+use crate::support::cluster::have_read;
 use crate::support::command::kvs;
 use crate::support::{SOON, Site, ensure, eventually};
 

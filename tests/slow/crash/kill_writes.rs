@@ -11,7 +11,7 @@ use kvs::store::{Settings, Store};
 use kvs::telemetry::Metrics;
 use rand::RngExt;
 
-use super::load::Load;
+use crate::support::load::Load;
 use crate::support::{Client, Node, SOON, Site, cluster::converged, peer, scale};
 
 const ROUNDS: usize = 5;

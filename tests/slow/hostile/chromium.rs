@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
-use crate::api::access::Guarded;
+use crate::support::guarded::Guarded;
 use crate::support::{Site, command, ensure, eventually, skip};
 
 /// Starting a browser on a busy machine takes a while.

@@ -15,7 +15,7 @@ use kvs::model::{Timestamp, Version};
 use uuid::Uuid;
 
 use super::clients::{Asked, Event, Told};
-use crate::support::linear::{self, Did, Elsewhere, Operation, Over};
+use super::linear::{self, Did, Elsewhere, Operation, Over};
 
 /// Maximum length of the timeline printed on failure.
 const STORY_LINES_MAX: usize = 40;

@@ -17,7 +17,7 @@ use kvs::proto::wire::{
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket};
 
-use crate::api::values::noise;
+use crate::support::client::noise;
 use crate::support::impostor::Impostor;
 use crate::support::peer::{Peer, framed, opening, push, pushed, record, secret};
 use crate::support::{Cluster, Node, SOON, Site, client::text, ensure, eventually, raw};

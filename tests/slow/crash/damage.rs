@@ -14,7 +14,7 @@ use kvs::store::rocks::DATABASE_DIR;
 use reqwest::Method;
 use serde_json::json;
 
-use crate::api::values::noise;
+use crate::support::client::noise;
 use crate::support::command::{Ended, kvs};
 use crate::support::node::{Surroundings, copy_directory};
 use crate::support::{Cluster, Node, SOON, Site, ensure, eventually};

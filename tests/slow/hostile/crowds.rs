@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{Instant, sleep};
 
-use crate::api::values::noise;
+use crate::support::client::noise;
 use crate::support::{Node, SOON, Site, ensure, eventually, raw};
 
 async fn connect(node: &Node) -> TcpStream {

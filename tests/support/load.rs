@@ -17,7 +17,7 @@ use reqwest::Method;
 use serde_json::json;
 use tokio::task::JoinSet;
 
-use crate::support::{Answer, Client, SOON, ensure, eventually};
+use super::{Answer, Client, SOON, ensure, eventually};
 
 const CLIENTS: usize = 8;
 const OWN_KEYS: usize = 6;

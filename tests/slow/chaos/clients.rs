@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-use crate::support::linear::Over;
+use super::linear::Over;
 use crate::support::{Answer, Client, SOON, ensure, eventually};
 
 const CLIENTS: usize = 16;

@@ -11,7 +11,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::disk_faults::SmallDisk;
-use crate::api::values::noise;
+use crate::support::client::noise;
 use crate::support::{Node, SOON, Site, ensure, eventually};
 
 /// Returns the status and body of both health checks.

@@ -68,7 +68,7 @@ async fn a_node_with_few_descriptors_serves_many_data_files() {
     let (limit, large, small) = if scale() > 1 { (256, 300, 1_000_000) } else { (144, 30, 2000) };
     let open_max = if scale() > 1 { 80 } else { 40 };
     let node = node(limit).await;
-    let noise = crate::api::values::noise(16 << 20, 9);
+    let noise = crate::support::client::noise(16 << 20, 9);
     for number in 0..large {
         let mut value = noise.to_vec();
         value[0] = u8::try_from(number % 256).expect("small");
