@@ -140,24 +140,15 @@ show_log() {
 
 # --- node files -----------------------------------------------------------------------------------
 
-# make_file FILE COMMAND...: runs kvs COMMAND to create FILE, unless it exists.
-make_file() {
-    local file=$1
-    shift
-    if [[ -f $file ]]; then return; fi
-    "$bin" "$@" >/dev/null || fail "this command failed: $bin $*"
-}
-
+# Creates any missing keys and certificates.
 make_secrets() {
-    local i secrets=$dir/secrets
-    mkdir -p "$secrets"
-    make_file "$secrets/ca.pem" cert ca --dir "$secrets"
-    make_file "$secrets/gossip.key" gossip-key new --file "$secrets/gossip.key"
-    for ((i = 1; i <= nodes; i++)); do
-        make_file "$secrets/n$i.pem" cert node "n$i" --dir "$secrets"
-    done
+    local i options=()
+    for ((i = 1; i <= nodes; i++)); do options+=(--node "n$i=127.0.0.1"); done
+    "$bin" cluster init "${options[@]}" --dir "$dir/secrets" >/dev/null ||
+        fail "could not create the keys in $dir/secrets"
 }
 
+# `cluster init` also writes configurations, but those assume one node per host, HTTPS and tokens.
 write_config() {
     local i=$1 j seeds=
     for ((j = 1; j <= nodes; j++)); do
