@@ -9,7 +9,7 @@
 #   --bin         use this binary instead of building one
 #   --down        stop the nodes at the end
 #
-# The demo writes keys under etc/ and demo/. The first build takes up to 25 minutes on two cores,
+# The demo writes keys under demo/. The first build takes up to 25 minutes on two cores,
 # mostly for RocksDB.
 # Exit status: 0 success, 1 a step failed, 2 usage error or missing dependency.
 set -euo pipefail
@@ -170,16 +170,13 @@ start_cluster() {
 import_step() {
     local begin before
     step "1. Import a directory on one node and watch it replicate"
-    show "kvs import /etc --prefix etc        (on node 2)"
+    show "kvs import src --prefix demo/src --private        (on node 2)"
     begin=$(now_ms)
     before=$(pushed_records 3)
-    at 2 import /etc --prefix etc >"$work/import" 2>"$work/skipped" || {
-        tail -n 5 "$work/skipped" >&2
-        fail "the import failed"
-    }
+    # Without --private, a clone made with a strict umask would have nothing to import.
+    at 2 import "$root/src" --prefix demo/src --private >"$work/import" || fail "the import failed"
     wait_for fingerprints_agree || fail "the fingerprints differ after $deadline_s s"
     sed 's/^/   /' "$work/import"
-    say "(The import skips devices, links outside the directory and files that are not world-readable.)"
     (($(cluster_field 1 keys) > 0)) || fail "there are no keys"
     say "$(since "$begin") s after the import began, all three nodes have the same fingerprint:"
     show_fingerprints
@@ -281,7 +278,7 @@ farewell() {
     say "Three nodes are running: $(url 1) $(url 2) $(url 3)"
     say ""
     say "Try:"
-    say "  curl $(url 3)/kv/etc/hostname"
+    say "  curl $(url 3)/kv/demo/src/main.rs"
     say "  curl -X PUT -d hello $(url 1)/kv/greeting && curl $(url 2)/kv/greeting"
     say "  KVS_URL=$(url 1) $bin status"
     say "Continue with the tour in README.md."

@@ -11,8 +11,8 @@
 #   ```sh long    A long run. Not run here, but the script must exist.
 #   ```toml FILE  Written to FILE before any command runs.
 #
-# Commands run in a copy of deploy/ with an empty home directory. /etc/kvs and /var/lib/kvs are
-# mapped to temporary directories, TCP ports to http-base + 0..3, and UDP ports to http-base +
+# Commands run in a copy of deploy/ and src/ with an empty home directory. /etc/kvs and /var/lib/kvs
+# are mapped to temporary directories, TCP ports to http-base + 0..3, and UDP ports to http-base +
 # 1000..1007.
 # Exit status: 0 passed, 1 failed, 2 usage error.
 set -euo pipefail
@@ -148,7 +148,7 @@ main() {
     mkdir -p "$work/clone/target/release" "$work/user"
     cp "$bin" "$work/clone/target/release/kvs"
     bin=$work/clone/target/release/kvs
-    cp -r deploy "$work/clone"
+    cp -r deploy src "$work/clone"
     mkdir "$work/clone/certs"
     for name in "${names[@]}"; do
         file=$work$name
