@@ -9,8 +9,17 @@ use std::net::{TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// When you add a README, list it here and add a test below.
-const READMES: [&str; 4] = ["README.md", "deploy/README.md", "certs/README.md", "tests/README.md"];
+/// When you add a README or a page in `deploy`, list it here and add a test below.
+const READMES: [&str; 8] = [
+    "README.md",
+    "deploy/README.md",
+    "deploy/OPERATE.md",
+    "deploy/RUNBOOKS.md",
+    "deploy/USE.md",
+    "certs/README.md",
+    "tests/README.md",
+    "tests/bench/README.md",
+];
 
 /// Info strings of fenced blocks. `tests/readme.sh --help` says what it does with each.
 const RUN: &str = "sh";
@@ -19,7 +28,7 @@ const NO_COMMANDS: [&str; 3] = ["text", "json", "toml"];
 
 /// Below the ephemeral port range.
 const FIRST_PORT: u16 = 20_000;
-const GROUPS: u16 = 187;
+const GROUPS: u16 = 93;
 /// Each README needs 4 TCP ports and, 1,000 higher, 8 UDP ports.
 const TCP_PORTS: u16 = 4;
 const UDP_PORTS: u16 = 8;
@@ -38,9 +47,9 @@ fn free_base(lane: u16) -> u16 {
     (0..GROUPS).map(base).find(free).expect("no free ports from 20000 to 27000")
 }
 
-fn run(lane: u16) {
-    let readme = READMES[usize::from(lane)];
-    let base = free_base(lane).to_string();
+fn run(readme: &str) {
+    let lane = READMES.iter().position(|listed| *listed == readme).unwrap();
+    let base = free_base(u16::try_from(lane).unwrap()).to_string();
     // Use relative paths, since the package may have moved after it was compiled.
     let output = Command::new("bash")
         .args(["tests/readme.sh", "--bin", env!("CARGO_BIN_EXE_kvs"), "--http-base", &base, readme])
@@ -56,23 +65,43 @@ fn run(lane: u16) {
 }
 
 #[test]
-fn the_commands_of_the_front_page_do_what_it_says() {
-    run(0);
+fn the_commands_on_the_front_page_work() {
+    run("README.md");
 }
 
 #[test]
-fn the_commands_for_operators_do_what_their_page_says() {
-    run(1);
+fn the_commands_for_installing_work() {
+    run("deploy/README.md");
 }
 
 #[test]
-fn the_commands_about_trust_do_what_their_page_says() {
-    run(2);
+fn the_commands_for_operating_work() {
+    run("deploy/OPERATE.md");
 }
 
 #[test]
-fn the_commands_about_tests_do_what_their_page_says() {
-    run(3);
+fn the_commands_in_the_runbooks_work() {
+    run("deploy/RUNBOOKS.md");
+}
+
+#[test]
+fn the_commands_in_the_longer_tour_work() {
+    run("deploy/USE.md");
+}
+
+#[test]
+fn the_commands_about_security_work() {
+    run("certs/README.md");
+}
+
+#[test]
+fn the_commands_about_tests_work() {
+    run("tests/README.md");
+}
+
+#[test]
+fn the_commands_about_benchmarks_work() {
+    run("tests/bench/README.md");
 }
 
 /// A fenced block.
@@ -177,7 +206,9 @@ fn every_readme_has_a_test() {
                 if name != "target" && name != ".git" {
                     walk(&path, found);
                 }
-            } else if name.to_string_lossy().to_lowercase().starts_with("readme.md") {
+            } else if name.eq_ignore_ascii_case("readme.md")
+                || (dir == Path::new("./deploy") && path.extension() == Some("md".as_ref()))
+            {
                 found.push(path.strip_prefix(".").unwrap().display().to_string());
             }
         }
@@ -206,15 +237,13 @@ fn links_within_the_repository_lead_somewhere() {
         let links = prose.split("](").skip(1).filter_map(|rest| rest.split(')').next());
         for link in links.filter(|link| !link.contains("://")) {
             let (file, part) = link.split_once('#').unwrap_or((link, ""));
-            let path = match file.strip_prefix("../") {
-                Some(from_the_root) => from_the_root.into(),
-                None if file.is_empty() => readme.into(),
-                None => Path::new(readme).with_file_name(file),
+            let path = match file {
+                "" => readme.into(),
+                _ => Path::new(readme).with_file_name(file),
             };
             let path = path.to_str().unwrap();
-            let exists = Path::new(path).exists();
-            assert!(exists || READMES.contains(&path), "{readme}: {link}");
-            if !part.is_empty() && exists {
+            assert!(Path::new(path).exists(), "{readme}: {link}");
+            if !part.is_empty() {
                 let prose = text(path).prose;
                 let found = prose.iter().any(|line| line.starts_with('#') && anchor(line) == part);
                 assert!(found, "{readme}: {link}");

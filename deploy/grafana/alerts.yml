@@ -90,7 +90,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Timestamps on {{ $labels.instance }} are far ahead of its clock"
-          description: "Conflicts are no longer decided by time. See 'Timestamps are in the future' in deploy/README.md."
+          description: "Conflicts are no longer decided by time. See 'Timestamps are in the future' in deploy/RUNBOOKS.md."
 
       - alert: KvsDiskFills
         expr: kvs_storage_free_bytes < 2e9 or predict_linear(kvs_storage_free_bytes[6h], 86400) < 0
