@@ -253,10 +253,20 @@ fn links_within_the_repository_lead_somewhere() {
 }
 
 #[test]
+fn commands_have_no_comments_because_zsh_would_run_them() {
+    for readme in READMES {
+        let blocks = text(readme).blocks.into_iter().filter(|block| block.info.starts_with(RUN));
+        for line in blocks.flat_map(|block| block.lines) {
+            assert!(!line.starts_with('#') && !line.contains(" #"), "{readme}: {line}");
+        }
+    }
+}
+
+#[test]
 fn the_front_page_begins_with_something_to_try() {
     let page = fs::read_to_string(READMES[0]).unwrap();
-    let first: Vec<_> = page.lines().take(10).collect();
-    for command in ["kvs serve --dev", "kvs put ", "kvs get "] {
+    let first: Vec<_> = page.lines().take(12).collect();
+    for command in ["deploy/demo.sh", "kvs put ", "kvs get "] {
         assert!(first.iter().any(|line| line.starts_with(command)), "{command}: {first:?}");
     }
 }

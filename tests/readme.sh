@@ -4,9 +4,9 @@
 #   tests/readme.sh --bin PATH [--http-base 18081] README
 #
 # A code block's info string determines how it is handled:
-#   ```sh         One command per line, run in order in a single shell. Each must succeed, and one
-#                 that ends in `# => TEXT` must print TEXT. `kvs serve` runs in the background and
-#                 must shut down cleanly.
+#   ```sh         One command per line, run in order in a single shell. Each must succeed. If the
+#                 block is followed by the line → `TEXT`, its last command must print TEXT.
+#                 `kvs serve` runs in the background and must shut down cleanly.
 #   ```sh gate    Part of the gate. Not run here, but the script must exist.
 #   ```sh long    A long run. Not run here, but the script must exist.
 #   ```toml FILE  Written to FILE before any command runs.
@@ -58,11 +58,12 @@ fail() {
     exit 1
 }
 
-# Prints the blocks with info string $1, substituting this run's ports and directories.
+# Prints the blocks with info string $1, substituting this run's ports and directories. For `sh`,
+# also prints the lines of expected output.
 blocks() {
     awk -v wanted="\`\`\`$1" '
         /^```/ { inside = !inside; mine = inside && $0 == wanted; next }
-        inside && mine' "$readme" |
+        inside ? mine : wanted == "```sh" && /^→ /' "$readme" |
         sed -e "s/127\.0\.0\.1:8080/127.0.0.1:$((http_base + 3))/g" \
             -e "s/127\.0\.0\.1:8081/127.0.0.1:$http_base/g" \
             -e "s/127\.0\.0\.1:8082/127.0.0.1:$((http_base + 1))/g" \
@@ -87,6 +88,7 @@ with_options() {
 serve() {
     local end=$((SECONDS + 60)) command
     [[ -z $serving ]] || stop_serving
+    : >"$work/printed"
     command=$(with_options "${1%%&*}")
     # Clear the previous node's ready line first; the background job may start late.
     : >"$work/ready"
@@ -105,7 +107,7 @@ stop_serving() {
     serving=''
 }
 
-# run COMMAND [TEXT]: runs a command in this shell and checks that it prints TEXT.
+# Runs a command in this shell and saves its output.
 run() {
     printf '$ %s\n' "$1"
     eval "$(with_options "$1")" >"$work/printed" </dev/null || {
@@ -113,8 +115,7 @@ run() {
         cat "$work/printed" >&2
         exit 1
     }
-    head -c 4000 "$work/printed"
-    [[ -z ${2:-} ]] || grep -Fq -- "$2" "$work/printed" || fail "this command should print \"$2\": $1"
+    printf '%s\n' "$(head -c 4000 "$work/printed")"
 }
 
 # Checks that the scripts in `sh gate` and `sh long` blocks exist.
@@ -122,12 +123,12 @@ check_called() {
     local line word
     while IFS= read -r line; do
         word=''
-        for word in ${line%%  # *}; do
+        for word in $line; do
             case $word in *=*) continue ;; esac
             break
         done
         case $word in
-            '' | '#'* | cargo) ;;
+            '' | cargo) ;;
             */*) [[ -x $word ]] || fail "$word is not executable: $line" ;;
             *) fail "gate and long blocks may only call cargo or scripts in this repository: $line" ;;
         esac
@@ -139,7 +140,7 @@ check_called() {
 }
 
 main() {
-    local line name file names=() lines=() checked=0
+    local line expected name file names=() lines=() checked=0
     check_called
     mapfile -t names < <(sed -n 's/^```toml \(..*\)$/\1/p' "$readme")
     mapfile -t lines < <(blocks sh)
@@ -166,10 +167,12 @@ main() {
     cd "$work/clone"
     for line in "${lines[@]}"; do
         case $line in
-            '' | '#'*) ;;
+            '') ;;
             'kvs serve '*) serve "$line" ;;
-            *'  # => '*)
-                run "${line%%  \# => *}" "${line#*  \# => }"
+            '→ '*)
+                expected=${line#*\`} && expected=${expected%\`}
+                grep -Fq -- "$expected" "$work/printed" ||
+                    fail "the last command should print \"$expected\""
                 checked=$((checked + 1))
                 ;;
             *) run "$line" ;;
@@ -177,7 +180,7 @@ main() {
     done
     [[ -z $serving ]] || stop_serving
     cd "$top"
-    printf '%d lines of commands, %d of them checked\n' "${#lines[@]}" "$checked"
+    printf '%d lines of commands, %d of them checked\n' $((${#lines[@]} - checked)) "$checked"
 }
 
 main
