@@ -9,8 +9,7 @@
 #   --bin         use this binary instead of building one
 #   --down        stop the nodes at the end
 #
-# The demo writes keys under demo/. The first build takes up to 25 minutes on two cores,
-# mostly for RocksDB.
+# The demo writes keys under demo/. The first build takes about 15 minutes on two cores.
 # Exit status: 0 success, 1 a step failed, 2 usage error or missing dependency.
 set -euo pipefail
 
@@ -142,7 +141,7 @@ heartbeat() {
 build() {
     local beat status=0
     step "Building kvs (release)"
-    say "The first build takes up to 25 minutes on two cores, mostly for RocksDB."
+    say "The first build takes about 15 minutes on two cores."
     heartbeat &
     beat=$!
     (cd "$root" && cargo build --release --locked --bin kvs) || status=$?
