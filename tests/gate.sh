@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Runs every check that a change must pass, and stops at the first phase that fails.
 #
-#   tests/gate.sh [--no-install]
+#   tests/gate.sh [--quick] [--no-install]
 #
+#   --quick        only check formatting and lints, and run what `cargo test` runs
 #   --no-install   list missing tools instead of installing them
 #
 # The first run compiles RocksDB. Each run ends with the time of every phase and a list of the checks
@@ -18,11 +19,18 @@ case ${1:-} in
         ;;
 esac
 
+quick=0 options=()
+for option in "$@"; do
+    if [[ $option == --quick ]]; then quick=1; else options+=("$option"); fi
+done
+
 # shellcheck source=deploy/prepare.sh
 . deploy/prepare.sh
 # shellcheck source=tests/skip.sh
 . tests/skip.sh
 export CARGO_TERM_PROGRESS_WHEN=never
+# Most tests wait for other processes, so one thread per core would leave the cores idle.
+export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) + 2))}
 colour=auto
 if [[ ! -t 1 ]]; then
     colour=never
@@ -60,6 +68,12 @@ scripts() {
 
 check_scripts() { scripts | xargs -0 -r shellcheck -x; }
 
+# --all-targets leaves out the suites that have `test = false`.
+check_lints() {
+    cargo clippy --all-targets --locked -- -D warnings &&
+        cargo clippy --test '*' --locked -- -D warnings
+}
+
 check_docs() { RUSTDOCFLAGS="-D warnings" cargo doc --no-deps --lib --locked; }
 
 # Other versions read .deny.toml differently.
@@ -77,8 +91,24 @@ await_hosts() {
     return "$status"
 }
 
+lint_phase() {
+    phase "clippy" "fix what clippy reports above; an exception needs #[expect(..., reason = \"...\")]" \
+        check_lints
+}
+
+test_phase() {
+    phase "tests" "run the failing test alone with: cargo test NAME" cargo test --locked
+}
+
+summary() {
+    printf '\ngate: passed in %d s\n' "$SECONDS"
+    printf '  %s\n' "${phases[@]}"
+    printf 'skipped:\n'
+    sort -u "$KVS_TEST_SKIPPED" | sed 's/^/  /'
+}
+
 phase prepare "prepare the machine as described above, then run tests/gate.sh again" \
-    prepare --gate "$@"
+    prepare --gate "${options[@]}"
 # no later phase may ask for input
 exec </dev/null
 phase "format" "run: cargo fmt" cargo fmt --check -- --color "$colour"
@@ -87,8 +117,16 @@ if command -v shellcheck >/dev/null; then
 else
     skip "scripts" "shellcheck is not installed"
 fi
-printf '\n(a first build takes up to 20 minutes on two cores, mostly for RocksDB, without output)\n'
-phase "build" "fix the compiler errors above" cargo test --locked --no-run
+printf '\n(a first build takes about 25 minutes on two cores, with long pauses in the output)\n'
+if ((quick)); then
+    phase "build" "fix the compiler errors above" cargo test --locked --no-run
+    lint_phase
+    test_phase
+    skip "the slow suites, documentation, dependencies and deployment samples" "--quick was given"
+    summary
+    exit 0
+fi
+phase "build" "fix the compiler errors above" cargo test --locked --no-run --lib --test '*'
 # The hosts test mostly waits, so it runs alongside the next phases.
 if tests/hosts.sh --check; then
     # It copies and hashes the binary many times, and most of that is debug information.
@@ -96,8 +134,7 @@ if tests/hosts.sh --check; then
     tests/hosts.sh --bin "$work/kvs" --short >"$work/hosts" 2>&1 &
     hosts=$!
 fi
-phase "clippy" "fix what clippy reports above; an exception needs #[expect(..., reason = \"...\")]" \
-    cargo clippy --all-targets --locked -- -D warnings
+lint_phase
 phase "docs" "fix the documentation named above" check_docs
 if ! have_cargo_deny && ((prepare_install)); then
     phase "install cargo-deny" "run: cargo install cargo-deny --locked --root $kvs_tools" \
@@ -137,11 +174,9 @@ elif tests/links.py --check; then
 fi
 skip "the Dockerfile, Compose file, pods and Debian package" \
     "they need a Docker engine and a release build; run: tests/long.sh containers"
-# Most tests wait for other processes, so one thread per core would leave the cores idle.
-phase "tests" "the failing test is named above; run it alone with: cargo test NAME" \
-    env RUST_TEST_THREADS="${RUST_TEST_THREADS:-$(($(nproc) + 2))}" cargo test --locked
-
-printf '\ngate: passed in %d s\n' "$SECONDS"
-printf '  %s\n' "${phases[@]}"
-printf 'skipped:\n'
-sort -u "$KVS_TEST_SKIPPED" | sed 's/^/  /'
+test_phase
+for suite in readme sim slow; do
+    phase "tests: $suite" "run the failing test alone with: cargo test --test $suite NAME" \
+        cargo test --locked --test "$suite"
+done
+summary

@@ -15,4 +15,3 @@ mod support;
 
 mod api;
 mod cli;
-mod cluster;

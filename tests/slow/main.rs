@@ -1,4 +1,4 @@
-//! Black-box tests that take minutes: crashes, failing disks, chaos and hostile clients.
+//! Black-box tests that take minutes: clusters, crashes, failing disks, chaos and hostile clients.
 //!
 //! They work like those in `tests/it`. Plain `cargo test` leaves them out; run them with
 //! `cargo test --test slow` or the full gate.
@@ -10,5 +10,6 @@
 mod support;
 
 mod chaos;
+mod cluster;
 mod crash;
 mod hostile;

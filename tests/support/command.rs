@@ -7,6 +7,8 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
+use super::Node;
+
 /// Returns `KVS_TEST_BIN` if it is set, and this build's binary otherwise.
 pub fn binary() -> OsString {
     std::env::var_os("KVS_TEST_BIN").unwrap_or_else(|| env!("CARGO_BIN_EXE_kvs").into())
@@ -42,6 +44,17 @@ pub fn kvs_with<A: AsRef<OsStr>>(arguments: impl IntoIterator<Item = A>, input: 
     let mut command = clean(binary());
     command.args(arguments);
     finish(command, input)
+}
+
+/// Runs a client command on `node`.
+pub fn on(node: &Node, arguments: &[&str]) -> Ended {
+    on_with(node, arguments, b"")
+}
+
+/// Runs a client command on `node` with `input` on standard input.
+pub fn on_with(node: &Node, arguments: &[&str], input: &[u8]) -> Ended {
+    let url = ["--url", node.url()];
+    kvs_with(url.iter().chain(arguments), input)
 }
 
 /// Creates a command that runs a shell script in an 80-column terminal, for at most a minute.

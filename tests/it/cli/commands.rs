@@ -9,19 +9,9 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use crate::support::client::noise;
-use crate::support::command::{Ended, binary, clean, finish, kvs, kvs_with, mode};
-use crate::support::{Node, Site, client::text};
-
-/// Runs a client command on `node`.
-pub fn on(node: &Node, arguments: &[&str]) -> Ended {
-    on_with(node, arguments, b"")
-}
-
-/// Runs a client command on `node` with `input` on standard input.
-pub fn on_with(node: &Node, arguments: &[&str], input: &[u8]) -> Ended {
-    let url = ["--url", node.url()];
-    kvs_with(url.iter().chain(arguments), input)
-}
+use crate::support::command::{binary, clean, finish, kvs, mode};
+pub(super) use crate::support::command::{on, on_with};
+use crate::support::{Site, client::text};
 
 /// Writes a file and creates its parent directories.
 pub fn write(path: &Path, content: &[u8], mode: u32) {

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use super::unreached::behind_a_relay;
-use crate::cli::commands::{on, on_with};
 use crate::support::client::noise;
 use crate::support::cluster::converged;
+use crate::support::command::{on, on_with};
 use crate::support::relay::Relay;
 use crate::support::{Node, SOON, Site, client::text, ensure, eventually};
 
