@@ -10,7 +10,8 @@
 //! - [`peer`]: framed streams between nodes, over QUIC with mutual TLS.
 //! - [`gossip`]: finds members and says whom to dial, over encrypted UDP.
 //! - [`replication`]: pushes new writes to peers and runs sessions with them.
-//! - [`http`]: the API.
+//! - [`ops`]: what a client can do, with every rule about rights, limits and waiting.
+//! - [`http`]: the axum front end to `ops`. `api` has the JSON types that it shares with `cli`.
 //! - [`node`]: connects the parts, owns their tasks and shuts them down in order.
 //! - [`cli`]: the command line.
 //! - [`config`], [`clock`], [`net`], [`telemetry`]: settings, time and randomness, sockets, logs and
@@ -96,6 +97,7 @@ pub mod http;
 pub mod model;
 pub mod net;
 pub mod node;
+pub mod ops;
 pub mod peer;
 pub mod proto;
 pub mod replication;

@@ -1,4 +1,5 @@
 // Safely updates a JSON value in kvs while other clients are updating it too.
+// With `queue=true` they take turns, instead of all retrying at once.
 package main
 
 import (
@@ -29,7 +30,7 @@ func update(url string, change func(value interface{}) interface{}) error {
 			return err
 		}
 		body, _ := json.Marshal(change(value))
-		put, _ := http.NewRequest("PUT", url, bytes.NewReader(body))
+		put, _ := http.NewRequest("PUT", url+"?queue=true", bytes.NewReader(body))
 		put.Header.Set("Content-Type", "application/json")
 		put.Header.Set(name, tag)
 		done, err := http.DefaultClient.Do(put)

@@ -1,4 +1,5 @@
 // Safely updates a JSON value in kvs while other clients are updating it too.
+// With `queue=true` they take turns, instead of all retrying at once.
 const url = process.env.KVS_URL ?? "http://127.0.0.1:8080";
 
 export async function update(key, change) {
@@ -8,7 +9,7 @@ export async function update(key, change) {
     const known = old.ok ? { "If-Match": old.headers.get("etag") } : { "If-None-Match": "*" };
     const body = JSON.stringify(change(old.ok ? await old.json() : undefined));
     const headers = { "Content-Type": "application/json", ...known };
-    const put = await fetch(`${url}/kv/${key}`, { method: "PUT", headers, body });
+    const put = await fetch(`${url}/kv/${key}?queue=true`, { method: "PUT", headers, body });
     if (put.ok) return;
     if (put.status !== 412) throw new Error(await put.text()); // 412: another client wrote first
   }

@@ -1,4 +1,7 @@
-"""Safely updates a JSON value in kvs while other clients are updating it too."""
+"""Safely updates a JSON value in kvs while other clients are updating it too.
+
+With `queue=true` they take turns, instead of all retrying at once.
+"""
 import json, os, sys
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
@@ -17,7 +20,7 @@ def update(key, change):
         headers = {"Content-Type": "application/json", **known}
         body = json.dumps(change(value)).encode()
         try:
-            return urlopen(Request(f"{URL}/kv/{key}", body, headers, method="PUT")).close()
+            return urlopen(Request(f"{URL}/kv/{key}?queue=true", body, headers, method="PUT")).close()
         except HTTPError as error:  # 412: another client wrote first
             if error.code != 412: raise
 

@@ -1,5 +1,7 @@
-//! The JSON response bodies of the API. The server writes them, the command line reads them, and
-//! the API description takes its schemas and field descriptions from them.
+//! The JSON bodies and error codes of the API, shared by the server and the command line. The API
+//! description takes its schemas and field descriptions from these types.
+//!
+//! This file has the responses, [`request`] the requests and [`code`] the errors.
 //!
 //! Fields are serialized in declaration order. Types with a lifetime borrow values from the store
 //! when serializing, and own everything when deserialized.
@@ -7,15 +9,20 @@
 #![allow(clippy::option_option, reason = "an absent field differs from a `null` one")]
 #![allow(clippy::struct_field_names, reason = "field names are part of the API")]
 
+pub(crate) mod code;
+pub(crate) mod envelope;
+pub(crate) mod request;
 pub(crate) mod schema;
 
 use std::borrow::Cow;
+use std::fmt;
 use std::ops::Not;
 
 use base64::Engine as _;
 use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
 use schemars::JsonSchema;
+use serde::de::{self, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 use uuid::Uuid;
@@ -37,8 +44,22 @@ impl Serialize for Base64<'_> {
 
 impl<'de> Deserialize<'de> for Base64<'_> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let bytes = STANDARD.decode(String::deserialize(from)?);
-        Ok(Self(bytes.map_err(serde::de::Error::custom)?.into()))
+        // A visitor, because the text can be many megabytes and should not be copied.
+        struct Decoder;
+
+        impl Visitor<'_> for Decoder {
+            type Value = Vec<u8>;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a string of padded base64 (RFC 4648)")
+            }
+
+            fn visit_str<E: de::Error>(self, text: &str) -> Result<Vec<u8>, E> {
+                STANDARD.decode(text).map_err(|_| E::custom("use padded base64 (RFC 4648)"))
+            }
+        }
+
+        Ok(Self(from.deserialize_str(Decoder)?.into()))
     }
 }
 
@@ -120,7 +141,7 @@ pub struct Written<'a> {
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "AnySchema")]
     pub data: Option<Cow<'a, RawValue>>,
-    /// `true` if `data` exceeds 64 KiB, is no longer stored, or is hidden from this token.
+    /// `true` if `data` exceeds 64 KiB or is no longer stored.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub omitted: bool,
     /// Absent if the value never expires.
@@ -190,7 +211,7 @@ pub enum TxnResult<'a> {
         #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
         #[schemars(with = "AnySchema")]
         data: Option<Cow<'a, RawValue>>,
-        /// `true` if `data` exceeds 64 KiB, is no longer stored, or is hidden from this token.
+        /// `true` if `data` exceeds 64 KiB or is no longer stored.
         #[serde(default, skip_serializing_if = "Not::not")]
         omitted: bool,
     },

@@ -141,6 +141,15 @@ impl TrustedProxies {
     pub fn contains(&self, address: IpAddr) -> bool {
         self.0.iter().any(|network| network.contains(&address))
     }
+
+    /// Returns the network that per-address limits count `client` under. Loopback and trusted
+    /// proxies are exempt and yield `None`, because many clients may share them.
+    #[must_use]
+    pub fn limited_network(&self, client: IpAddr) -> Option<IpAddr> {
+        let client = client.to_canonical();
+        let is_exempt = client.is_loopback() || self.contains(client);
+        (!is_exempt).then(|| crate::model::client_network(client))
+    }
 }
 
 impl TryFrom<Vec<String>> for TrustedProxies {

@@ -1,46 +1,88 @@
-//! The HTTP API.
+//! The HTTP API: an axum front end to [`ops`](crate::ops).
 //!
-//! - `server`: connections, memory budgets and the steps common to all requests.
-//! - `access`: tokens, scopes and rate limits.
-//! - `request`: parsers for paths, queries, headers and bodies.
-//! - `resources`: the routing table, the handlers and the API description.
-//! - `answer`: responses and errors.
-//! - `state`: state shared by all handlers.
+//! A request passes through these modules in order:
+//! - `server` accepts its connection.
+//! - `layers` run the steps that all requests share.
+//! - `extract` parses it into the arguments of a handler.
+//! - `routes` has the handlers. They translate, and leave every rule to `ops`.
+//! - `respond` builds the response.
 //!
-//! `server` reads a request, assigns it an id and asks `access` to authorize it. `resources` then
-//! routes it to a handler, which calls the store and builds the response.
-//!
-//! The API talks to gossip and replication only through the channels in [`State`].
+//! To add a route, write a handler in `routes`, list it in [`router`], and describe it in
+//! `openapi/endpoints.rs`.
 
-mod access;
-mod answer;
-mod request;
-mod resources;
+mod extract;
+mod fallback;
+mod layers;
+mod openapi;
+mod respond;
+mod routes;
 mod server;
-mod state;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
 
-pub use access::scope::TokenScope;
-pub use access::token::{Claims, TokenError, read as read_token, sign as sign_token};
-pub use access::{PublicKeys, SigningKey};
-pub(crate) use answer::envelope::ContentForm;
-pub use resources::reference::reference;
-pub(crate) use server::crowd::SURPLUS_MAX;
-pub use server::front::HeadCheck;
-pub use server::https::{Https, check_https_files};
-pub use server::listener::serve;
-pub use state::{LeaveRequest, State};
+use axum::Router;
+use axum::routing::{MethodRouter, get, post};
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
 
-/// Returns the API as an in-process service. Unlike [`serve`], it does not check access, add node
-/// and request ids, count requests or catch panics.
-pub fn router(state: State) -> axum::Router {
-    resources::describe();
-    let stop = tokio_util::sync::CancellationToken::new();
-    let app = Arc::new(state::App::new(state, stop));
-    axum::Router::new().fallback(async move |request: axum::extract::Request| {
-        resources::answer_trusted(&app, request).await
-    })
+pub use openapi::reference;
+use routes::{admin, cas, cluster, history, kv, range, superseded, txn, watch};
+pub(crate) use server::SURPLUS_MAX;
+use server::Server;
+pub use server::{Https, check_https_files};
+
+use crate::ops::Ops;
+
+/// Returns the whole API as a service.
+pub fn router(ops: Arc<Ops>) -> Router {
+    let routes = Router::new()
+        .merge(under("/kv", get(kv::get).put(kv::put).patch(kv::patch).delete(kv::delete)))
+        .merge(under("/touch", post(kv::touch)))
+        .merge(under("/cas", post(cas::swap)))
+        .route("/txn", post(txn::txn))
+        .merge(under("/ls", get(range::list)))
+        .merge(under("/scan", get(range::scan).delete(range::delete)))
+        .merge(under("/history", get(history::history)))
+        .merge(under("/superseded", get(superseded::list).delete(superseded::dismiss)))
+        .merge(under("/watch", get(watch::watch)))
+        .route("/cluster", get(cluster::cluster))
+        .route("/cluster/sync", post(admin::sync))
+        .route("/cluster/mode", get(admin::mode).put(admin::set_mode))
+        .route("/cluster/leave", post(admin::leave))
+        .route("/admin/backup", get(admin::backups).post(admin::back_up))
+        .route("/access/revocations", get(admin::revocations).post(admin::revoke))
+        .route("/health/live", get(cluster::live))
+        .route("/health/ready", get(cluster::ready))
+        .route("/health/readable", get(cluster::readable))
+        .route("/metrics", get(cluster::metrics))
+        .route("/openapi.json", get(openapi::serve))
+        .method_not_allowed_fallback(fallback::method_not_allowed)
+        .fallback(fallback::no_such_route);
+    layers::wrap(routes.with_state(Arc::clone(&ops)), ops)
+}
+
+/// Routes `base` and every path under it. A wildcard alone would not match an empty key or prefix.
+fn under(base: &str, methods: MethodRouter<Arc<Ops>>) -> Router<Arc<Ops>> {
+    Router::new()
+        .route(base, methods.clone())
+        .route(&format!("{base}/"), methods.clone())
+        .route(&format!("{base}/{{*rest}}"), methods)
+}
+
+/// Serves the API on `listener` until `stop` is cancelled.
+///
+/// It then stops accepting connections, waits up to `limits.shutdown_wait` for requests in
+/// progress, and aborts any that remain.
+pub async fn serve(
+    listener: TcpListener,
+    ops: Arc<Ops>,
+    https: Option<Https>,
+    stop: CancellationToken,
+) {
+    let server = Server::new(&ops, https, stop);
+    server.serve(listener, router(Arc::clone(&ops))).await;
+    // These finish when the writer replies or exits.
+    let _ = tokio::time::timeout(ops.config().limits.shutdown_wait, ops.finish_writes()).await;
 }

@@ -147,19 +147,6 @@ impl<'a> Cursor<'a> {
         self.text.get(from..self.at).unwrap_or_default()
     }
 
-    /// Returns the length of the text if each number and literal took at least `width` bytes.
-    pub(super) fn padded_len(mut self, width: usize) -> usize {
-        let mut length = self.text.len();
-        loop {
-            match self.peek() {
-                0 => return length,
-                b'[' | b']' | b'{' | b'}' | b',' | b':' => self.at += 1,
-                b'"' => _ = self.scalar(),
-                _ => length += width.saturating_sub(self.scalar().len()),
-            }
-        }
-    }
-
     /// Consumes a member name and its colon. The returned name includes the quotes.
     pub(super) fn name(&mut self) -> &'a str {
         let name = self.scalar();

@@ -37,6 +37,22 @@ pub fn shown(text: &str) -> String {
     text.chars().take(64).collect()
 }
 
+/// Returns the `known` name that `given` is probably a misspelling of.
+pub(crate) fn nearest_name<'a>(
+    given: &str,
+    known: impl IntoIterator<Item = &'a str>,
+) -> Option<&'a str> {
+    /// Below this similarity a suggestion would mislead.
+    const SIMILARITY_MIN: f64 = 0.8;
+    let similarity = |name: &str| {
+        // Jaro-Winkler underrates short names with a single typo.
+        let is_typo = given.len() > 1 && strsim::damerau_levenshtein(name, given) == 1;
+        strsim::jaro_winkler(name, given).max(if is_typo { SIMILARITY_MIN } else { 0.0 })
+    };
+    let nearest = known.into_iter().max_by(|a, b| similarity(a).total_cmp(&similarity(b)))?;
+    (similarity(nearest) >= SIMILARITY_MIN).then_some(nearest)
+}
+
 /// Attaches `guard` to `bytes`, so that it is dropped along with their last clone.
 pub(crate) fn with_guard(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
     struct Owner<G> {

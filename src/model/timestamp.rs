@@ -32,6 +32,12 @@ impl Timestamp {
         (micros <= Self::MAX.0).then_some(Self(micros)).ok_or(rule)
     }
 
+    /// Returns the whole seconds since the epoch.
+    #[must_use]
+    pub const fn seconds(self) -> u64 {
+        self.0 / 1_000_000
+    }
+
     /// Like [`Self::new`], but clamps to [`Self::MAX`].
     #[must_use]
     pub const fn saturating(micros: u64) -> Self {

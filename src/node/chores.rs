@@ -9,8 +9,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::clock::Clock;
 use crate::config::Config;
-use crate::http::LeaveRequest;
 use crate::model::Timestamp;
+use crate::ops::LeaveRequest;
 use crate::proto::system::revocations::kept_for;
 use crate::replication::{LeaveError, SyncRequest, leave};
 use crate::store::Store;
@@ -110,7 +110,7 @@ pub(super) async fn serve_leave(
         };
         let has_left = done.is_ok();
         // The client may have disconnected.
-        let _ = request.answer.send(match done {
+        let _ = request.reply.send(match done {
             Ok(()) => Ok(Ok(())),
             Err(LeaveError::NotReplicated(why)) => Ok(Err(why)),
             Err(LeaveError::Write(error)) => Err(error),

@@ -13,8 +13,8 @@ use super::{NodeError, process};
 use crate::clock::Clock;
 use crate::config::Config;
 use crate::gossip::seal::Keyring;
-use crate::http::State;
 use crate::model::{Member, MemberState, NodeId, Timestamp};
+use crate::ops::Handles;
 use crate::proto::secret::Secret;
 use crate::proto::system::{GossipKey, GossipKeys, KeysInUse};
 use crate::store::{Store, WriteError};
@@ -42,8 +42,8 @@ pub(super) struct KeyRotation {
 }
 
 impl KeyRotation {
-    pub(super) fn new(state: &State, secret: &Secret) -> Self {
-        let State { config, store, clock, metrics, members, .. } = state;
+    pub(super) fn new(state: &Handles, secret: &Secret) -> Self {
+        let Handles { config, store, clock, metrics, members, .. } = state;
         let file = secret.gossip_key();
         let cluster_id = secret.cluster_id();
         let in_use = KeysInUse::only(file);

@@ -7,10 +7,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::http::State;
 use crate::model::MemberState::{self, Alive, Down, Stopped, Suspect};
 use crate::model::member::{KnownMember, SeedAnswer};
 use crate::model::{Member, NodeId, Timestamp};
+use crate::ops::Handles;
 use crate::store::{Store, WriteError};
 
 /// The delay before retrying a failed save.
@@ -99,7 +99,7 @@ struct Logged {
 /// Logs member state changes, clock skew and unreachable seeds at a limited rate. Runs until
 /// `stop`.
 pub(super) fn log_changes(
-    state: &State,
+    state: &Handles,
     stop: CancellationToken,
 ) -> impl Future<Output = ()> + use<> {
     let (config, clock, metrics) =

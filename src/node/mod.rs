@@ -20,9 +20,10 @@ use tokio_util::sync::CancellationToken;
 use crate::clock::{Clock, EARLIEST};
 use crate::config::{Config, Durability, listen_advice};
 use crate::gossip::{Gossip, GossipSocket};
-use crate::http::{self, Https, PublicKeys};
+use crate::http::{self, Https};
 use crate::model::{Member, MemberState, Timestamp};
 use crate::net;
+use crate::ops::{Handles, Ops, PublicKeys};
 use crate::peer::{Bound, Endpoint};
 use crate::proto::reconcile::SessionLimits;
 use crate::proto::secret::Secret;
@@ -111,14 +112,13 @@ pub async fn run(mut config: Config) -> Result<(), NodeError> {
     let (sync, requests) = mpsc::channel(SYNC_REQUESTS_MAX);
     let left = Arc::new(Notify::new());
     // This describes a standalone node until `start_cluster` connects the remaining channels.
-    let mut state = http::State {
+    let mut state = Handles {
         cluster_id: sockets.as_ref().map(|sockets| sockets.secret.cluster_id()),
         members: members.subscribe(),
         sync,
         certificates,
-        https,
         keys: watch_token_keys(config, &mut parts)?,
-        ..http::State::standalone(store, config.clone(), metrics, clock, me.clone())
+        ..Handles::standalone(store, config.clone(), metrics, clock, me.clone())
     };
     if let Some(sockets) = sockets {
         start_cluster(&mut state, sockets, members.clone(), requests, left.clone(), &mut parts)?;
@@ -126,7 +126,9 @@ pub async fn run(mut config: Config) -> Result<(), NodeError> {
         tokio::spawn(sync_without_peers(requests));
     }
     let (syncing, waits_for) = (state.syncing.clone(), state.waits_for.clone());
-    start(&mut parts, "the HTTP server", |stop| http::serve(listener, state, stop));
+    start(&mut parts, "the HTTP server", |stop| {
+        http::serve(listener, Ops::new(state, stop.clone()), https, stop)
+    });
     start(&mut parts, "the systemd notifier", |stop| {
         process::report_status(syncing.clone(), waits_for, stop)
     });
@@ -277,14 +279,14 @@ async fn sync_without_peers(mut requests: mpsc::Receiver<SyncRequest>) {
 
 /// Starts gossip, the peer endpoint and replication, and subscribes `state` to their outputs.
 fn start_cluster(
-    state: &mut http::State,
+    state: &mut Handles,
     sockets: ClusterSockets,
     members: watch::Sender<Vec<(Member, MemberState)>>,
     requests: mpsc::Receiver<SyncRequest>,
     left: Arc<Notify>,
     parts: &mut Vec<RunningPart>,
 ) -> Result<(), NodeError> {
-    let http::State { config, clock, metrics, store, me, .. } = &*state;
+    let Handles { config, clock, metrics, store, me, .. } = &*state;
     let (known_sender, known) = watch::channel(members::known(store));
     members.send_replace(members::at_start(me, &known.borrow()));
     let has_sources = !config.gossip.seeds.is_empty() || store.must_sync();

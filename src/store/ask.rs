@@ -61,43 +61,24 @@ pub struct PatchChange {
     /// The size limit for the new value, in bytes.
     #[serde(skip)]
     pub value_bytes_max: usize,
-    /// Whether the client may not read the value, so no outcome may depend on its exact size.
+    /// The live record that the patch was applied to ahead of time, and the result.
     #[serde(skip)]
-    pub is_blind: bool,
-    /// The live record that the patch was applied to ahead of time, the result and its
-    /// [`Self::size_of`].
-    #[serde(skip)]
-    pub(super) prepared: Option<(Option<RecordHash>, PatchResult, usize)>,
+    pub(super) prepared: Option<(Option<RecordHash>, PatchResult)>,
 }
 
 impl PatchChange {
     /// Creates a change that applies `patch`.
     #[must_use]
     pub fn new(patch: Patch, lifetime: Lifetime, value_bytes_max: usize) -> Self {
-        Self { patch: Arc::new(patch), lifetime, value_bytes_max, is_blind: false, prepared: None }
+        Self { patch: Arc::new(patch), lifetime, value_bytes_max, prepared: None }
     }
 
     pub(super) fn allowance(&self) -> Allowance {
-        Allowance {
-            value_bytes_max: self.value_bytes_max,
-            work_bytes: PATCH_WORK_BYTES,
-            is_blind: self.is_blind,
-        }
-    }
-
-    /// Returns how much of [`Txn::content_bytes_max`] the `patched` value uses.
-    pub(super) fn size_of(&self, patched: &[u8]) -> usize {
-        match &self.prepared {
-            // The writer has no time to scan a large value again.
-            Some((_, Ok((_, body)), size)) if std::ptr::eq(patched, &raw const **body) => *size,
-            _ => {
-                str::from_utf8(patched).map_or(patched.len(), |text| self.allowance().size_of(text))
-            }
-        }
+        Allowance { value_bytes_max: self.value_bytes_max, work_bytes: PATCH_WORK_BYTES }
     }
 
     pub(super) fn prepared_for(&self, live: Option<RecordHash>) -> Option<&PatchResult> {
-        self.prepared.as_ref().filter(|(base, ..)| *base == live).map(|(_, result, _)| result)
+        self.prepared.as_ref().filter(|(base, _)| *base == live).map(|(_, result)| result)
     }
 }
 

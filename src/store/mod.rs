@@ -76,7 +76,6 @@ pub use session::{Exchange, ExchangeError, Opening};
 pub use settings::Settings;
 use state::DiskState;
 pub use state::{Obstacle, REPAIR_ADVICE, StorageRoom};
-pub(crate) use write::Queued;
 use write::crowding::Cooldown;
 pub(crate) use write::crowding::Overrun;
 use write::job::Job;
@@ -116,6 +115,9 @@ struct Shared {
     watchers: Mutex<Watchers>,
     witnesses: Mutex<Witnesses>,
     clocks: Mutex<Clocks>,
+    /// The two differ from the start of a commit until the digest shows it.
+    commits_begun: AtomicU64,
+    commits_published: AtomicU64,
     /// The number of reopenings. Each one ends all sessions.
     reopenings: AtomicU64,
     /// How many records have been removed without a replacement.
@@ -215,6 +217,8 @@ impl Store {
             feed: broadcast::Sender::new(settings.feed_entries_max),
             witnesses: Mutex::default(),
             clocks: Mutex::default(),
+            commits_begun: 0.into(),
+            commits_published: 0.into(),
             reopenings: 0.into(),
             removed: 0.into(),
             lets_go_until: Mutex::default(),
@@ -256,11 +260,6 @@ impl Store {
     #[must_use]
     pub fn is_crowded(&self) -> bool {
         self.shared.cooldown.is_active(self.shared.clock.instant())
-    }
-
-    /// Whether more writes are queued than it takes to keep the writer busy.
-    pub(crate) fn has_backlog(&self) -> bool {
-        self.jobs.capacity() < QUEUE_JOBS_MAX - QUEUE_JOBS_MAX / 8
     }
 
     /// Rejects further client writes, and returns `false` if they were already stopped. A write

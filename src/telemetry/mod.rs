@@ -66,8 +66,6 @@ metrics! {
     http_connections: Gauge,
     /// Connections closed for invalid HTTP, a timeout, or too many connections from one address.
     http_bad_connections: Counter,
-    /// Plain reads and writes, which the node answers by a faster path.
-    http_plain_requests: Counter,
     /// Requests waiting for a change (?wait=).
     http_waiting: Gauge,
     /// Open watch streams.

@@ -50,13 +50,6 @@ pub fn plain_client() -> reqwest::Client {
     build(trusting("", ALL_VERSIONS))
 }
 
-/// Whether to repeat reads on the node's long way: in the API tests that do not count requests.
-fn compares_ways() -> bool {
-    let thread = std::thread::current();
-    let test = thread.name().and_then(|name| name.strip_prefix("api::"));
-    test.is_some_and(|test| !["audit", "metrics", "rates"].iter().any(|it| test.starts_with(it)))
-}
-
 /// A fully read response.
 #[derive(Clone, Debug)]
 pub struct Answer {
@@ -127,12 +120,7 @@ impl Client {
     }
 
     pub async fn get(&self, path: &str) -> Answer {
-        let answer = self.send(Method::GET, path, &[], Bytes::new()).await;
-        if path.starts_with("/kv/") && !path.contains('?') && compares_ways() {
-            let long = self.send(Method::GET, path, &[("x-way", "long")], Bytes::new()).await;
-            answer.assert_same_read(&long);
-        }
-        answer
+        self.send(Method::GET, path, &[], Bytes::new()).await
     }
 
     pub async fn head(&self, path: &str) -> Answer {
@@ -244,20 +232,6 @@ impl Answer {
     #[track_caller]
     pub fn timestamp(&self) -> u64 {
         self.json()["timestamp"].as_u64().expect("a timestamp")
-    }
-
-    /// Asserts that two reads of a key got the same response, unless the data changed in between.
-    fn assert_same_read(&self, other: &Self) {
-        let state = |it: &Self| ["kvs-position", "etag"].map(|name| it.headers.get(name).cloned());
-        let content = |it: &Self| {
-            let mut headers = it.headers.clone();
-            headers.remove("date");
-            headers.remove("x-request-id");
-            (it.status, headers, it.body.clone())
-        };
-        if self.header("kvs-position").is_some() && state(self) == state(other) {
-            assert_eq!(content(self), content(other), "the short and long ways differ");
-        }
     }
 
     fn shown(&self) -> String {

@@ -126,6 +126,21 @@ fn crates_time_entropy_and_tasks_stay_behind_their_fences() {
     enforce(check_fences, &bad, &good);
 }
 
+fn check_front_end(source: &Source) -> Vec<String> {
+    let is_http = source.module() == Some("http");
+    let shown = |at| source.finding(source.line(at), "http reaches the store only through ops");
+    let is_whole = |at: &usize| !source.code[at + "Store".len()..].starts_with(char::is_alphabetic);
+    let found = places(&source.code, "Store").filter(is_whole);
+    found.filter(|at| is_http && !source.is_test(*at)).map(shown).collect()
+}
+
+#[test]
+fn http_has_no_handle_to_the_store() {
+    let bad = [("src/http/kv.rs", "use crate::store::{Change, Store};")];
+    let good = [("src/http/kv.rs", "use crate::store::Change;"), ("src/ops/a.rs", "let s: Store;")];
+    enforce(check_front_end, &bad, &good);
+}
+
 fn check_pure(source: &Source) -> Vec<String> {
     let pure = matches!(source.module(), Some("model" | "proto"));
     let asynchronous =

@@ -22,7 +22,7 @@ const FUNCTION_LINES_MAX: usize = 120;
 const FILE_LINES: (usize, usize) = (600, 1000);
 
 /// The allowed imports of each module: `model <- proto <- shells <- node <- cli`.
-const DIRECTION: [(&str, &[&str]); 15] = [
+const DIRECTION: [(&str, &[&str]); 16] = [
     ("model", &[]),
     ("net", &[]),
     ("clock", &["model"]),
@@ -35,7 +35,11 @@ const DIRECTION: [(&str, &[&str]); 15] = [
     ("peer", &["certificate", "net", "model", "proto", "clock", "config", "telemetry"]),
     ("gossip", &["net", "model", "proto", "clock", "config", "telemetry"]),
     ("replication", &["store", "peer", "model", "proto", "clock", "config", "telemetry"]),
-    ("http", &["api", "store", "certificate", "model", "proto", "clock", "config", "telemetry"]),
+    ("ops", &["api", "store", "certificate", "model", "proto", "clock", "config", "telemetry"]),
+    (
+        "http",
+        &["ops", "api", "store", "certificate", "model", "proto", "clock", "config", "telemetry"],
+    ),
     (
         "node",
         &[
@@ -50,6 +54,7 @@ const DIRECTION: [(&str, &[&str]); 15] = [
             "peer",
             "gossip",
             "replication",
+            "ops",
             "http",
         ],
     ),
@@ -67,6 +72,7 @@ const DIRECTION: [(&str, &[&str]); 15] = [
             "peer",
             "gossip",
             "replication",
+            "ops",
             "http",
             "node",
         ],

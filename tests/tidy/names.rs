@@ -8,7 +8,9 @@ use super::*;
 /// from other modules do not count.
 fn exported_types(source: &Source) -> BTreeSet<String> {
     let is_root = source.path.starts_with("src/") && source.is_module_root();
-    if !is_root || source.path.matches('/').count() > 2 || source.module() == Some("cli") {
+    // The crate does not export `api`, whose types are named after the JSON that they describe.
+    let is_private = matches!(source.module(), Some("api" | "cli"));
+    if !is_root || source.path.matches('/').count() > 2 || is_private {
         return BTreeSet::new();
     }
     let mut found = BTreeSet::new();

@@ -170,3 +170,28 @@ fn imports_do_not_go_round_in_circles() {
         report(found);
     }
 }
+
+/// Like [`import_circles`], with each folder of `src/http` taken as one module.
+fn circles_of_http_folders(sources: &[Source]) -> Vec<String> {
+    let files = || sources.iter().filter(|source| source.path.starts_with("src/http/"));
+    let modules: BTreeSet<_> = files().map(|source| module_path(&source.path)).collect();
+    let folder = |module: &str| module.split("::").take(2).collect::<Vec<_>>().join("::");
+    let mut edges: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for source in files() {
+        let targets = imported(source, &modules).into_iter().map(|module| folder(&module));
+        edges.entry(folder(&module_path(&source.path))).or_default().extend(targets);
+    }
+    circles(&edges)
+}
+
+#[test]
+fn imports_between_the_folders_of_http_go_one_way() {
+    let both_ways = [
+        Source::new("src/http/a/x.rs", "use crate::http::b::x::X;\n"),
+        Source::new("src/http/a/y.rs", "pub struct Y;\n"),
+        Source::new("src/http/b/x.rs", "pub struct X;\n"),
+        Source::new("src/http/b/y.rs", "use crate::http::a::y::Y;\n"),
+    ];
+    assert_eq!(circles_of_http_folders(&both_ways), ["http::a <-> http::b"]);
+    report(circles_of_http_folders(&sources()));
+}

@@ -7,6 +7,7 @@ use reqwest::Method;
 use serde_json::json;
 use serde_json::value::RawValue;
 
+use crate::api::request::{LeaveBody, SyncOptions};
 use crate::api::{self, Cluster, Member, Sessions};
 use crate::cli::client::{Client, LONG_TIMEOUT, RESPONSE_TIMEOUT};
 use crate::cli::error::{CliError, Result};
@@ -277,7 +278,7 @@ fn member_row(cluster: &Cluster, member: &Member, wide: bool) -> Vec<String> {
 }
 
 pub async fn sync(client: &Client, let_go: bool, out: &mut Output<'_>) -> Result {
-    let options = json!({ "let_go": let_go }).to_string();
+    let options = json!(SyncOptions { let_go }).to_string();
     let request = client.request(Method::POST, "/cluster/sync").body(options);
     let body = client.fetch(request, LONG_TIMEOUT).await?;
     let Sessions { peers } = client.parse(&body)?;
@@ -342,7 +343,7 @@ pub async fn mode(client: &Client, new: Option<&str>, out: &mut Output<'_>) -> R
 }
 
 pub async fn leave(client: &Client, name: &str, force: bool, out: &mut Output<'_>) -> Result {
-    let options = json!({ "name": name, "force": force }).to_string();
+    let options = json!(LeaveBody { name: name.to_owned(), force }).to_string();
     let request = client.request(Method::POST, "/cluster/leave").body(options);
     let body = client.fetch(request, RESPONSE_TIMEOUT).await?;
     let api::Left { superseded } = client.parse(&body)?;

@@ -4,15 +4,15 @@ use std::ffi::OsString;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStringExt;
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
 use clap::{ArgGroup, Args};
 use reqwest::Method;
 use reqwest::header::CONTENT_TYPE;
-use serde::Serialize;
+use serde_json::value::to_raw_value;
 use uuid::Uuid;
 
 use super::write::{Life, Retry, Ttl, TypeOptions, WaitOption, parse_uuid, read_value, send_write};
+use crate::api::Base64;
+use crate::api::request::{ExpectedBody, SwapBody};
 use crate::cli::client::{Client, key_path};
 use crate::cli::error::{CliError, Result};
 use crate::cli::note;
@@ -101,56 +101,27 @@ pub async fn cas(client: &Client, args: Cas, out: &mut Output<'_>) -> Result {
     Ok(())
 }
 
-/// The precondition of a swap.
-#[derive(Clone, Debug, Default, Serialize)]
-pub struct Expected {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub uuid: Option<Uuid>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub timestamp: Option<Timestamp>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub data_base64: Option<String>,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub absent: bool,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub exists: bool,
+/// Expects the version with this UUID, or a missing key if `uuid` is `None`.
+pub fn expect_version(uuid: Option<Uuid>) -> ExpectedBody<'static> {
+    ExpectedBody { absent: uuid.is_none(), uuid, ..ExpectedBody::default() }
 }
 
-impl Expected {
-    /// Expects the version with this UUID, or a missing key if `uuid` is `None`.
-    pub fn version(uuid: Option<Uuid>) -> Self {
-        Self { absent: uuid.is_none(), uuid, ..Self::default() }
-    }
-}
-
-/// The body of `POST /cas/{key}`.
-#[derive(Debug, Default, Serialize)]
-pub struct Swap {
-    expected: Expected,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    data_base64: Option<String>,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    delete: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    content_type: Option<ContentType>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    ttl: Option<Ttl>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    uuid: Option<Uuid>,
-}
+pub type Swap = SwapBody<'static>;
 
 impl Swap {
-    pub fn of_bytes(expected: Expected, value: &[u8], content_type: ContentType) -> Self {
-        let data_base64 = Some(BASE64_STANDARD.encode(value));
-        Self { expected, data_base64, content_type: Some(content_type), ..Self::default() }
+    pub fn of_bytes(expected: ExpectedBody<'static>, value: &[u8], kind: &ContentType) -> Self {
+        let data_base64 = Some(Base64(value.to_vec().into()));
+        let content_type = Some(kind.as_str().to_owned());
+        Self { expected, data_base64, content_type, ..Self::default() }
     }
 
-    pub fn of_delete(expected: Expected) -> Self {
+    pub fn of_delete(expected: ExpectedBody<'static>) -> Self {
         Self { expected, delete: true, ..Self::default() }
     }
 
     pub fn with_ttl(self, ttl: Option<Ttl>) -> Self {
-        Self { ttl, ..self }
+        // Serializing a string cannot fail.
+        Self { ttl: ttl.and_then(|ttl| to_raw_value(&ttl).ok()), ..self }
     }
 
     /// Builds the swap, along with a warning if it changes the type of the key.
@@ -159,12 +130,13 @@ impl Swap {
         args: Cas,
         stdin: &mut dyn Read,
     ) -> Result<(Self, Option<String>)> {
-        let expected = Expected {
+        let expected = ExpectedBody {
             uuid: args.expect_uuid,
             timestamp: args.expect_timestamp,
-            data_base64: args.expect_value.map(|value| BASE64_STANDARD.encode(value.into_vec())),
+            data_base64: args.expect_value.map(|value| Base64(value.into_vec().into())),
             absent: args.expect_absent,
             exists: args.expect_exists,
+            ..ExpectedBody::default()
         };
         let (swap, warning) = if args.delete {
             (Self::of_delete(expected), None)
@@ -174,9 +146,9 @@ impl Swap {
                 .choose_type(args.types, client, &args.key, expected.absent, &args.retry)
                 .await?;
             // JSON is sent as base64 too, because `data` would lose surrounding whitespace
-            (Self::of_bytes(expected, &value.bytes, content_type), warning)
+            (Self::of_bytes(expected, &value.bytes, &content_type), warning)
         };
-        Ok((Self { ttl: args.life.ttl, uuid: args.retry.uuid, ..swap }, warning))
+        Ok((Self { uuid: args.retry.uuid, ..swap.with_ttl(args.life.ttl) }, warning))
     }
 
     fn body(&self) -> Result<Vec<u8>> {
@@ -203,6 +175,8 @@ impl Swap {
 
 #[cfg(test)]
 mod tests {
+    use base64::Engine as _;
+    use base64::prelude::BASE64_STANDARD;
     use serde_json::{Value, json};
 
     use super::*;

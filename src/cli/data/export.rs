@@ -6,13 +6,13 @@ use clap::Args;
 use serde::Serialize;
 
 use super::listing::Under;
+use crate::api::envelope::ContentForm;
 use crate::api::{EndLine, Envelope};
 use crate::cli::error::{CliError, Result};
 use crate::cli::note;
 use crate::cli::offline::verify;
 use crate::cli::output::{Counter, Output, printable};
 use crate::cli::words::count;
-use crate::http::ContentForm;
 use crate::model::{Prefix, Timestamp};
 use crate::store::backup::Backup;
 use crate::store::{StorageError, visit_values};

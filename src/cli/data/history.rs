@@ -8,7 +8,7 @@ use reqwest::Method;
 use reqwest::header::CONTENT_TYPE;
 use uuid::Uuid;
 
-use super::cas::{Expected, Swap};
+use super::cas::{Swap, expect_version};
 use super::write::{WaitOption, parse_id};
 use crate::api::{self, Revision};
 use crate::cli::client::{Client, key_path};
@@ -159,7 +159,7 @@ async fn restore(
     }
     let latest = revisions.first().filter(|revision| !revision.deleted);
     let current = latest.filter(|revision| revision.outcome == "current");
-    let expected = Expected::version(current.map(|revision| revision.uuid));
+    let expected = expect_version(current.map(|revision| revision.uuid));
     let response = client.send(client.request(Method::GET, &revision_path(key, uuid))).await?;
     let content_type = match response.headers().get(CONTENT_TYPE) {
         Some(value) => value.to_str().ok().and_then(|text| ContentType::parse(text).ok()),
@@ -168,7 +168,7 @@ async fn restore(
     let content_type = content_type
         .ok_or_else(|| client.bad_response("the revision has an invalid content type"))?;
     let value = client.value(response).await?;
-    let swap = Swap::of_bytes(expected, &value, content_type);
+    let swap = Swap::of_bytes(expected, &value, &content_type);
     match swap.send(client, key, WaitOption::default(), "restored", out).await {
         Err(error) if error.status() == Some(412) => Err(error.context(|error| {
             format!(

@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 use super::write::Ttl;
 use crate::api::{EndLine, present};
 use crate::cli::error::Result;
-use crate::model::{ContentType, Key, Timestamp};
+use crate::model::{ContentType, Key, Timestamp, nearest_name};
 
 /// Maximum line length, enough for the largest value in base64 plus its key and metadata.
 pub const LINE_BYTES_MAX: usize = 24 << 20;
@@ -149,11 +149,13 @@ fn explain(error: &serde_json::Error) -> String {
         && let Some((name, _)) = rest.split_once('`')
     {
         let given = name.to_ascii_lowercase().replace('-', "_");
-        let alike = |known: &str| strsim::jaro_winkler(known, &given);
-        let meant = MEMBERS.iter().find(|(_, words)| words.contains(&given.as_str()));
-        let near = MEMBERS.iter().max_by(|(a, _), (b, _)| alike(a).total_cmp(&alike(b)));
-        let nearest = meant.or(near).map_or("key", |(member, _)| *member);
-        return format!("unknown field `{name}`; did you mean `{nearest}`?");
+        let known = MEMBERS.map(|(member, _)| member);
+        let synonym = MEMBERS.iter().find(|(_, words)| words.contains(&given.as_str()));
+        let advice = match synonym.map(|(member, _)| *member).or(nearest_name(&given, known)) {
+            Some(nearest) => format!("did you mean `{nearest}`?"),
+            None => format!("expected one of `{}`", known.join("`, `")),
+        };
+        return format!("unknown field `{name}`; {advice}");
     }
     // the parser only sees one line, so its line number would be misleading
     let words = text.rsplit_once(" at line ").map_or(text.as_str(), |(words, _)| words);

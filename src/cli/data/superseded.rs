@@ -10,7 +10,7 @@ use reqwest::Method;
 use reqwest::header::IF_MATCH;
 use uuid::Uuid;
 
-use super::cas::{Expected, Swap};
+use super::cas::{Swap, expect_version};
 use super::listing::{PAGE_ITEMS_MAX, Page, Under};
 use super::write::{Life, Ttl, WaitOption, parse_uuid, read_value, with_charset};
 use crate::api::{Envelope, SupersededItem};
@@ -342,7 +342,7 @@ async fn resolution(
 ) -> Result<Swap> {
     let expects_winner = args.expect_uuid.is_none() && !args.expect_absent;
     let uuid = if expects_winner { report.winning_uuid() } else { args.expect_uuid };
-    let expected = Expected::version(uuid);
+    let expected = expect_version(uuid);
     let ttl = args.life.ttl;
     match keep {
         Keep::Side(side) if report.side(*side)?.deleted => {
@@ -358,7 +358,7 @@ async fn resolution(
             let (bytes, content_type) = report.value(client, key, *side).await?;
             // rewriting the current value should not clear its expiry
             let same = (*side == Side::Winner && expects_winner).then_some(Ttl::Keep);
-            Ok(Swap::of_bytes(expected, &bytes, content_type).with_ttl(ttl.or(same)))
+            Ok(Swap::of_bytes(expected, &bytes, &content_type).with_ttl(ttl.or(same)))
         }
         Keep::Value(value) => {
             let value = read_value(Some(value.clone()), &mut io::stdin().lock())?;
@@ -368,7 +368,7 @@ async fn resolution(
                 inputs.filter_map(Envelope::media_type).find(|input| value.can_keep(input));
             let content_type =
                 inherited.map_or_else(|| value.own_type(), |kept| with_charset(kept, &value.bytes));
-            Ok(Swap::of_bytes(expected, &value.bytes, content_type).with_ttl(ttl))
+            Ok(Swap::of_bytes(expected, &value.bytes, &content_type).with_ttl(ttl))
         }
     }
 }

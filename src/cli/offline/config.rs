@@ -13,8 +13,9 @@ use crate::cli::output::{Output, printable};
 use crate::cli::serve::{environment, pair};
 use crate::clock::Clock;
 use crate::config::{Config, ConfigError, DEFAULT_TOML, Examined, KeyInForce};
-use crate::http::{self, PublicKeys};
+use crate::http;
 use crate::node;
+use crate::ops::PublicKeys;
 use crate::peer;
 
 /// `show` aligns its source comments at this column.

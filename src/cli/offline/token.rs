@@ -9,6 +9,7 @@ use serde_json::json;
 
 use super::files;
 use crate::api::Revocation;
+use crate::api::request::RevokeBody;
 use crate::certificate::files::readable_by_others;
 use crate::cli::client::{Client, RESPONSE_TIMEOUT};
 use crate::cli::error::{CliError, Result};
@@ -16,8 +17,8 @@ use crate::cli::output::{Output, printable};
 use crate::cli::words::parse_duration;
 use crate::cli::{block_on, note};
 use crate::clock::Clock;
-use crate::http::{Claims, SigningKey, TokenScope, read_token, sign_token};
 use crate::model::{Timestamp, duration};
+use crate::ops::{Claims, SigningKey, TokenScope, read_token, sign_token};
 
 /// The default of `auth.token_lifetime_max`.
 const LIFETIME_MAX: Duration = Duration::from_secs(30 * 24 * 60 * 60);
@@ -133,8 +134,7 @@ fn new(args: &New, clock: &Clock, out: &mut Output<'_>) -> Result {
         jti: clock.uuid().to_string(),
         scope: scopes.join(" "),
     };
-    let token = sign_token(&claims, &key)
-        .map_err(|error| CliError::Usage(format!("cannot sign the token: {error}")))?;
+    let token = sign_token(&claims, &key);
     let json = json!({ "token": token, "jti": claims.jti, "expires_at": moment(claims.exp) });
     out.json_or_text(json.to_string(), &token)
 }
@@ -168,7 +168,7 @@ fn show(token: &str, out: &mut Output<'_>) -> Result {
 }
 
 async fn revoke(client: &Client, token: &str, out: &mut Output<'_>) -> Result {
-    let body = json!({ "jti": id_of(token)? });
+    let body = json!(RevokeBody { jti: id_of(token)? });
     let request = client.request(Method::POST, "/access/revocations").body(body.to_string());
     let body = client.fetch(request, RESPONSE_TIMEOUT).await?;
     let Revocation { jti, kept_until, .. } = client.parse(&body)?;

@@ -31,7 +31,7 @@ const HEAD_WAIT_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Activity {
+pub(super) enum Activity {
     /// Waiting for the first byte of a request.
     Idle = 0,
     /// Idle and marked for eviction.
@@ -56,14 +56,14 @@ impl Activity {
 /// The state of one connection. Other tasks may read it and request eviction, but only the
 /// connection's own task makes any other change.
 #[derive(Debug)]
-pub(crate) struct ConnectionState {
-    pub(crate) peer: IpAddr,
-    pub(crate) clock: Clock,
+pub(super) struct ConnectionState {
+    pub(super) peer: IpAddr,
+    pub(super) clock: Clock,
     opened: Instant,
     activity: AtomicU8,
     /// When `Idle` or `Head` was last entered, in milliseconds since `opened`.
     since_ms: AtomicU64,
-    /// Whether the connection was accepted over the limit. See [`super::crowd`].
+    /// Whether the connection was accepted over the limit. See [`super::connections`].
     is_surplus: bool,
     has_unread_body: AtomicBool,
     /// The unread remainder of the last request body.
@@ -72,7 +72,7 @@ pub(crate) struct ConnectionState {
 }
 
 impl ConnectionState {
-    pub(crate) fn new(clock: Clock, peer: IpAddr, is_surplus: bool) -> Self {
+    pub(super) fn new(clock: Clock, peer: IpAddr, is_surplus: bool) -> Self {
         Self {
             peer,
             opened: clock.instant(),
@@ -86,39 +86,34 @@ impl ConnectionState {
         }
     }
 
-    pub(crate) fn activity(&self) -> Activity {
+    pub(super) fn activity(&self) -> Activity {
         Activity::from_number(self.activity.load(SeqCst))
     }
 
     /// When `Idle` or `Head` was last entered.
-    pub(crate) fn since(&self) -> Instant {
+    pub(super) fn since(&self) -> Instant {
         self.opened + Duration::from_millis(self.since_ms.load(SeqCst))
     }
 
-    pub(crate) fn is_surplus(&self) -> bool {
+    pub(super) fn is_surplus(&self) -> bool {
         self.is_surplus
     }
 
     /// Whether a request is being handled or its response is still being written.
-    pub(crate) fn is_busy(&self) -> bool {
+    pub(super) fn is_busy(&self) -> bool {
         matches!(self.activity(), Activity::Handling | Activity::Sending | Activity::Flushing)
     }
 
-    /// Whether the last request was read and answered in full, and no other has begun.
-    pub(crate) fn is_between_requests(&self) -> bool {
-        matches!(self.activity(), Activity::Idle | Activity::Leaving) && !self.has_unread_body()
-    }
-
     /// Whether closing now would truncate a response.
-    pub(crate) fn is_mid_response(&self) -> bool {
+    pub(super) fn is_mid_response(&self) -> bool {
         matches!(self.activity(), Activity::Sending | Activity::Flushing)
     }
 
-    pub(crate) fn has_unread_body(&self) -> bool {
+    pub(super) fn has_unread_body(&self) -> bool {
         self.has_unread_body.load(SeqCst)
     }
 
-    pub(super) fn enter(&self, activity: Activity) {
+    fn enter(&self, activity: Activity) {
         if matches!(activity, Activity::Idle | Activity::Head) {
             let since = self.clock.instant() - self.opened;
             self.since_ms.store(u64::try_from(since.as_millis()).unwrap_or(u64::MAX), SeqCst);
@@ -127,26 +122,26 @@ impl ConnectionState {
     }
 
     /// Records that request bytes arrived.
-    pub(crate) fn on_read(&self) {
+    pub(super) fn on_read(&self) {
         if matches!(self.activity(), Activity::Idle | Activity::Leaving) {
             self.enter(Activity::Head);
         }
     }
 
     /// Returns to `Idle` after a TLS handshake.
-    pub(crate) fn stay_idle(&self) {
+    pub(super) fn stay_idle(&self) {
         self.enter(Activity::Idle);
     }
 
     /// Records that hyper flushed its write buffer.
-    pub(crate) fn on_flush(&self) {
+    pub(super) fn on_flush(&self) {
         if self.activity() == Activity::Flushing {
             self.enter(Activity::Idle);
         }
     }
 
     /// Records that a request head was parsed.
-    pub(crate) fn begin(&self) {
+    pub(super) fn begin(&self) {
         assert!(!self.is_busy(), "a request started before the previous response was sent");
         // hyper parses a new request only after consuming the previous body.
         self.has_unread_body.store(false, SeqCst);
@@ -155,39 +150,43 @@ impl ConnectionState {
     }
 
     /// Records that the response is ready and wraps its body for tracking.
-    pub(crate) fn send(self: &Arc<Self>, body: AxumBody) -> TrackedAnswer {
+    pub(super) fn send(self: &Arc<Self>, body: AxumBody) -> TrackedResponse {
         // Otherwise hyper would wait for the request body to be read.
         drop(self.take_rest());
         self.enter(Activity::Sending);
-        TrackedAnswer { body, conn: Arc::clone(self) }
+        TrackedResponse { body, conn: Arc::clone(self) }
     }
 
     /// Asks an idle connection to close. Returns `false` if it is no longer idle.
-    pub(crate) fn evict_idle(&self) -> bool {
-        let (idle, leaving) = (Activity::Idle as u8, Activity::Leaving as u8);
-        let eviction = self.activity.compare_exchange(idle, leaving, SeqCst, SeqCst).is_ok();
-        if eviction {
+    pub(super) fn evict_idle(&self) -> bool {
+        let is_evicted = self.switch(Activity::Idle, Activity::Leaving);
+        if is_evicted {
             self.eviction.notify_one();
         }
-        eviction
+        is_evicted
+    }
+
+    /// Changes the activity if it still is `from`, and returns whether it was.
+    fn switch(&self, from: Activity, to: Activity) -> bool {
+        self.activity.compare_exchange(from as u8, to as u8, SeqCst, SeqCst).is_ok()
     }
 
     /// Asks a connection that [has a slow head](Self::has_slow_head) to close.
-    pub(crate) fn evict_slow(&self) {
+    pub(super) fn evict_slow(&self) {
         self.eviction.notify_one();
     }
 
     /// Whether the request head has taken long enough to allow eviction.
-    pub(crate) fn has_slow_head(&self) -> bool {
+    pub(super) fn has_slow_head(&self) -> bool {
         self.activity() == Activity::Head && self.clock.instant() - self.since() >= HEAD_WAIT_MIN
     }
 
-    pub(crate) async fn eviction(&self) {
+    pub(super) async fn eviction(&self) {
         self.eviction.notified().await;
     }
 
     /// Waits for an eviction request, ignoring it if the connection has become active since.
-    pub(crate) async fn evicted(&self, stream: &TcpStream) {
+    pub(super) async fn evicted(&self, stream: &TcpStream) {
         loop {
             self.eviction().await;
             match self.activity() {
@@ -200,10 +199,8 @@ impl ConnectionState {
     }
 
     /// Cancels an eviction because a request arrived first.
-    pub(crate) fn cancel_eviction(&self) {
-        let (idle, leaving) = (Activity::Idle as u8, Activity::Leaving as u8);
-        // Fails harmlessly if the connection is already active.
-        let _ = self.activity.compare_exchange(leaving, idle, SeqCst, SeqCst);
+    pub(super) fn cancel_eviction(&self) {
+        self.switch(Activity::Leaving, Activity::Idle);
     }
 
     fn take_rest(&self) -> Option<Incoming> {
@@ -211,7 +208,7 @@ impl ConnectionState {
     }
 
     /// Whether the connection can be reused. Discards a short unread body to make that possible.
-    pub(crate) async fn is_reusable(&self, expects_continue: bool) -> bool {
+    pub(super) async fn is_reusable(&self, expects_continue: bool) -> bool {
         let rest = self.take_rest();
         if !self.has_unread_body() {
             return true;
@@ -242,19 +239,19 @@ fn has_pending_input(stream: &TcpStream) -> bool {
 }
 
 /// A request body that records whether it was fully read.
-pub(crate) struct TrackedBody {
+pub(super) struct TrackedRequest {
     body: Option<Incoming>,
     conn: Arc<ConnectionState>,
 }
 
-impl TrackedBody {
-    pub(crate) fn new(body: Incoming, conn: Arc<ConnectionState>) -> Self {
+impl TrackedRequest {
+    pub(super) fn new(body: Incoming, conn: Arc<ConnectionState>) -> Self {
         conn.has_unread_body.store(true, SeqCst);
         Self { body: Some(body), conn }
     }
 }
 
-impl Body for TrackedBody {
+impl Body for TrackedRequest {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -284,7 +281,7 @@ impl Body for TrackedBody {
     }
 }
 
-impl Drop for TrackedBody {
+impl Drop for TrackedRequest {
     fn drop(&mut self) {
         if let Ok(mut rest) = self.conn.rest.lock()
             && self.conn.has_unread_body()
@@ -295,12 +292,12 @@ impl Drop for TrackedBody {
 }
 
 /// A response body that records when hyper is done with it.
-pub(crate) struct TrackedAnswer {
+pub(super) struct TrackedResponse {
     body: AxumBody,
     conn: Arc<ConnectionState>,
 }
 
-impl Body for TrackedAnswer {
+impl Body for TrackedResponse {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -320,7 +317,7 @@ impl Body for TrackedAnswer {
     }
 }
 
-impl Drop for TrackedAnswer {
+impl Drop for TrackedResponse {
     fn drop(&mut self) {
         if self.conn.activity() == Activity::Sending {
             self.conn.enter(Activity::Flushing);

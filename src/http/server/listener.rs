@@ -1,6 +1,6 @@
 //! Accepts and serves connections, and shuts them down gracefully.
 //!
-//! The [`serve`] future owns every task, so dropping it aborts them all.
+//! The [`Server::serve`] future owns every task, so dropping it aborts them all.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -10,8 +10,10 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use axum::http::Request;
-use hyper::body::Incoming;
+use axum::extract::Request;
+use axum::http::HeaderValue;
+use axum::http::header::{CONNECTION, CONTENT_LENGTH};
+use axum::response::{IntoResponse as _, Response};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -20,21 +22,23 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
+use tower::Service;
 
 use super::activity::{Activity, ConnectionState};
-use super::connection::{
-    ClientEnd, DRAIN_WAIT, HEAD_BYTES_MAX, STOP_GRACE, Socket, Transport, Wire, close, prepare,
-    shutdown_tls, silence, write_last,
+use super::connections::{ConnectionSlot, Connections, TOO_MANY_CONNECTIONS};
+use super::exchange::{CLOSE, Exchanges};
+use super::https::{self, Https};
+use super::socket::{
+    DRAIN_WAIT, HEAD_BYTES_MAX, STOP_GRACE, Socket, Transport, Wire, close, prepare, shutdown_tls,
+    silence, write_last,
 };
-use super::crowd::{Crowd, Seat};
-use super::front::Front;
-use super::https;
-use super::short::Short;
+use crate::api::code::Code;
 use crate::clock::Clock;
-use crate::config::LimitsConfig;
-use crate::http::answer::code::Code;
-use crate::http::answer::error::Error;
-use crate::http::state::State;
+use crate::config::Config;
+use crate::http::respond::{Rejection, add_common_headers, uuid_header};
+use crate::model::NodeId;
+use crate::ops::{Error, Ops};
+use crate::telemetry::Metrics;
 
 /// Delay after a failed accept, which usually means the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -54,209 +58,240 @@ const SPEAKS_HTTPS: &str = "this port speaks HTTPS; use a URL that begins with h
 const SPEAKS_HTTP: &str =
     "this port speaks HTTP without TLS; use a URL that begins with http://, or set http.tls";
 
-/// Serves the API on `listener` until `stop` is cancelled.
-///
-/// It then stops accepting connections, waits up to `limits.shutdown_wait` for requests in
-/// progress, and aborts any that remain.
-pub async fn serve(listener: TcpListener, state: State, stop: CancellationToken) {
-    let shutdown_wait = state.config.limits.shutdown_wait;
-    let address = listener.local_addr().unwrap_or(state.config.http.listen);
-    let clock = state.clock.clone();
-    let crowd = Crowd::new(&state.config, clock.clone(), Arc::clone(&state.metrics));
-    let loopback = address.ip().to_canonical().is_loopback();
-    let front = Arc::new(Front::new(state, loopback, stop.clone()));
-    let mut connections = JoinSet::new();
-    let mut warned_at = None;
-    let open = |(stream, peer): (TcpStream, SocketAddr)| {
-        // Checking a token takes its lock, so each connection gets its own.
-        connection(stream, crowd.enter(peer.ip()), Arc::clone(&front), stop.child_token())
-    };
-    loop {
-        let has_room = connections.len() < crowd.capacity();
-        tokio::select! {
-            biased;
-            () = stop.cancelled() => break,
-            Some(_) = connections.join_next() => {}
-            accepted = accept(&listener, &crowd, &clock, &mut warned_at), if has_room => {
-                connections.spawn(open(accepted));
-            }
-            () = sleep(ACCEPT_PAUSE), if !has_room => crowd.make_room(),
-        }
-    }
-    // Queued connections may already carry requests, and closing the listener would reset them.
-    let queued = async {
-        while let Ok(Ok(accepted)) = timeout(STOP_ACCEPT_WAIT, listener.accept()).await {
-            connections.spawn(open(accepted));
-        }
-    };
-    // Times out if new connections keep arriving.
-    let _ = timeout(STOP_GRACE, queued).await;
-    drop(listener);
-    if timeout(shutdown_wait, join_all(&mut connections)).await.is_err() {
-        tracing::warn!(
-            open = connections.len(),
-            "closing connections whose requests took longer than limits.shutdown_wait"
-        );
-    }
-    connections.shutdown().await;
-    let detached = front.app.detached.lock().map(|mut set| std::mem::take(&mut *set)).ok();
-    if let Some(mut detached) = detached {
-        // These finish when the writer replies or exits.
-        let _ = timeout(shutdown_wait, join_all(&mut detached)).await;
-    }
-}
-
-async fn join_all(tasks: &mut JoinSet<()>) {
-    while tasks.join_next().await.is_some() {}
-}
-
-/// Accepts the next connection, retrying on errors.
-async fn accept(
-    listener: &TcpListener,
-    crowd: &Crowd,
-    clock: &Clock,
-    warned_at: &mut Option<Instant>,
-) -> (TcpStream, SocketAddr) {
-    loop {
-        let error = match listener.accept().await {
-            Ok(accepted) => return accepted,
-            Err(error) => error,
-        };
-        let now = clock.instant();
-        if warned_at.is_none_or(|warned| now - warned >= ACCEPT_WARNING_EVERY) {
-            *warned_at = Some(now);
-            tracing::warn!(%error, "cannot accept connections; closing idle ones and retrying");
-        }
-        // We may be out of file descriptors.
-        crowd.make_room();
-        sleep(ACCEPT_PAUSE).await;
-    }
-}
-
-async fn connection(
-    stream: TcpStream,
-    seat: Option<Seat>,
-    front: Arc<Front>,
+pub(in crate::http) struct Server {
+    config: Arc<Config>,
+    clock: Clock,
+    metrics: Arc<Metrics>,
+    node: NodeId,
+    https: Option<Https>,
     stop: CancellationToken,
-) {
-    let Some(seat) = seat else { return };
-    let state = &front.app.state;
-    prepare(&stream, state.config.limits.request_timeout);
-    let (stream, conn) = (Arc::new(stream), Arc::clone(&seat.conn));
-    let (_, head_max) = silence_max(&state.config.limits, &conn);
-    let wire = Wire::new(Arc::clone(&stream), Arc::clone(&conn), head_max);
-    let transport = match &state.https {
-        Some(https) => https.begin(&stream, wire, &conn, head_max, &stop).await,
-        None => Some(Either::Left(wire)),
-    };
-    let (refused, mut transport) = match transport {
-        Some(plain @ Either::Left(_)) if state.https.is_some() => {
-            (Some(Error::bad(SPEAKS_HTTPS)), plain)
-        }
-        Some(transport) => serve_requests(transport, &stream, &conn, &front, &stop).await,
-        // Give the client a chance to read the TLS alert.
-        None => return close(&stream, Some(BRIEF_DRAIN)).await,
-    };
-    if let Some(refused) = &refused
-        && !conn.is_busy()
-    {
-        if matches!(refused.code(), Code::BadRequest | Code::RequestTimeout) {
-            state.metrics.http_bad_connections.inc();
-        }
-        write_last(&mut transport, &front.raw_refusal(refused)).await;
-    }
-    if !conn.is_mid_response() {
-        shutdown_tls(&mut transport).await;
-        // Closing with unread input resets the connection, which discards responses in transit.
-        let is_cut_short = stop.is_cancelled() && matches!(stream.try_read(&mut [0]), Ok(1));
-        let drain = refused.is_some() || conn.has_unread_body() || is_cut_short;
-        let drain_wait = if conn.is_surplus() || is_cut_short { BRIEF_DRAIN } else { DRAIN_WAIT };
-        close(&stream, drain.then_some(drain_wait)).await;
-    }
 }
 
-/// Serves requests until the connection should close. Returns the final error to send, if any.
-async fn serve_requests(
-    transport: Transport,
-    stream: &Arc<TcpStream>,
-    conn: &Arc<ConnectionState>,
-    front: &Arc<Front>,
-    stop: &CancellationToken,
-) -> (Option<Error>, Transport) {
-    let (idle_max, head_max) = silence_max(&front.app.state.config.limits, conn);
-    let mut socket = Socket::new(transport, Arc::clone(conn));
-    // Only a client that has started a request expects a response.
-    let interrupt = |error| (conn.activity() == Activity::Head).then_some(error);
-    let refused = async {
-        let mut serving = pin!(serve_both_ways(&mut socket, stream, conn, front, stop));
+impl Server {
+    pub(in crate::http) fn new(ops: &Ops, https: Option<Https>, stop: CancellationToken) -> Self {
+        Self {
+            config: Arc::clone(ops.config()),
+            clock: ops.clock().clone(),
+            metrics: Arc::clone(ops.metrics()),
+            node: ops.node_id(),
+            https,
+            stop,
+        }
+    }
+
+    /// Passes all requests to `service` until `stop` is cancelled, and then waits up to
+    /// `limits.shutdown_wait` for those in progress.
+    pub(in crate::http) async fn serve<S>(self, listener: TcpListener, service: S)
+    where
+        S: Service<Request, Response = Response, Error = Infallible, Future: Send>,
+        S: Clone + Send + Sync + 'static,
+    {
+        let server = Arc::new(self);
+        let open = Connections::new(&server.config, server.clock.clone(), server.metrics.clone());
+        let mut tasks = JoinSet::new();
+        let mut warned_at = None;
+        let start = |tasks: &mut JoinSet<()>, (stream, peer): (TcpStream, SocketAddr)| {
+            if let Some(slot) = open.enter(peer.ip()) {
+                tasks.spawn(Arc::clone(&server).serve_connection(stream, slot, service.clone()));
+            }
+        };
+        loop {
+            let has_room = tasks.len() < open.capacity();
+            tokio::select! {
+                biased;
+                () = server.stop.cancelled() => break,
+                Some(_) = tasks.join_next() => {}
+                accepted = server.accept(&listener, &open, &mut warned_at), if has_room => {
+                    start(&mut tasks, accepted);
+                }
+                () = sleep(ACCEPT_PAUSE), if !has_room => open.make_room(),
+            }
+        }
+        // Queued connections may already carry requests, and closing the listener would reset them.
+        let queued = async {
+            while let Ok(Ok(accepted)) = timeout(STOP_ACCEPT_WAIT, listener.accept()).await {
+                start(&mut tasks, accepted);
+            }
+        };
+        // Times out if new connections keep arriving.
+        let _ = timeout(STOP_GRACE, queued).await;
+        drop(listener);
+        let finished = async { while tasks.join_next().await.is_some() {} };
+        if timeout(server.config.limits.shutdown_wait, finished).await.is_err() {
+            tracing::warn!(
+                open = tasks.len(),
+                "closing connections whose requests took longer than limits.shutdown_wait"
+            );
+        }
+        tasks.shutdown().await;
+    }
+
+    /// Accepts the next connection, retrying on errors.
+    async fn accept(
+        &self,
+        listener: &TcpListener,
+        open: &Connections,
+        warned_at: &mut Option<Instant>,
+    ) -> (TcpStream, SocketAddr) {
+        loop {
+            let error = match listener.accept().await {
+                Ok(accepted) => return accepted,
+                Err(error) => error,
+            };
+            let now = self.clock.instant();
+            if warned_at.is_none_or(|warned| now - warned >= ACCEPT_WARNING_EVERY) {
+                *warned_at = Some(now);
+                tracing::warn!(%error, "cannot accept connections; closing idle ones and retrying");
+            }
+            // We may be out of file descriptors.
+            open.make_room();
+            sleep(ACCEPT_PAUSE).await;
+        }
+    }
+
+    async fn serve_connection<S>(
+        self: Arc<Self>,
+        stream: TcpStream,
+        slot: ConnectionSlot,
+        service: S,
+    ) where
+        S: Service<Request, Response = Response, Error = Infallible> + Clone,
+    {
+        let limits = &self.config.limits;
+        prepare(&stream, limits.request_timeout);
+        let keep_alive = format!("timeout={}", limits.idle_timeout.as_secs());
+        let exchanges = Exchanges {
+            service,
+            stream: Arc::new(stream),
+            conn: Arc::clone(&slot.conn),
+            keep_alive: keep_alive.try_into().unwrap_or(HeaderValue::from_static("timeout=1")),
+            // Checking a token takes its lock, so each connection gets its own.
+            stop: self.stop.child_token(),
+        };
+        let Exchanges { stream, conn, stop, .. } = &exchanges;
+        let (_, head_max) = self.silence_max(conn);
+        let wire = Wire::new(Arc::clone(stream), Arc::clone(conn), head_max);
+        let transport = match &self.https {
+            Some(https) => https.begin(stream, wire, conn, head_max, stop).await,
+            None => Some(Either::Left(wire)),
+        };
+        let Some(transport) = transport else {
+            // Give the client a chance to read the TLS alert.
+            return close(stream, Some(BRIEF_DRAIN)).await;
+        };
+        let lacks_tls = self.https.is_some() && matches!(transport, Either::Left(_));
+        let mut socket = Socket::new(transport, Arc::clone(conn));
+        let error = if lacks_tls {
+            Some(Error::bad(SPEAKS_HTTPS))
+        } else {
+            self.serve_requests(&mut socket, &exchanges).await
+        };
+        self.finish(socket.transport, stream, conn, error).await;
+    }
+
+    /// Serves requests until the connection should close. Returns the final error to send, if any.
+    async fn serve_requests<S>(
+        &self,
+        socket: &mut Socket,
+        exchanges: &Exchanges<S>,
+    ) -> Option<Error>
+    where
+        S: Service<Request, Response = Response, Error = Infallible> + Clone,
+    {
+        let Exchanges { stream, conn, stop, .. } = exchanges;
+        let (idle_max, head_max) = self.silence_max(conn);
+        let mut serving = pin!(async {
+            let mut http = http1::Builder::new()
+                .max_buf_size(HEAD_BYTES_MAX)
+                // A client may close its sending side and still expect a response.
+                .half_close(true)
+                .serve_connection(TokioIo::new(socket), service_fn(|it| exchanges.respond(it)));
+            let is_malformed = (&mut http).await.is_err_and(|error| error.is_parse());
+            let is_tls = https::is_handshake(&http.into_parts().read_buf);
+            is_malformed.then(|| Error::bad(if is_tls { SPEAKS_HTTP } else { MALFORMED }))
+        });
+        // Only a client that has started a request expects a response.
+        let interrupt = |error| (conn.activity() == Activity::Head).then_some(error);
         tokio::select! {
             biased;
-            refused = &mut serving => return refused,
+            error = &mut serving => return error,
             () = silence(conn, idle_max, head_max) => return interrupt(Error::REQUEST_TIMEOUT),
-            () = conn.evicted(stream) => return interrupt(Error::TOO_MANY_CONNECTIONS),
+            () = conn.evicted(stream) => return interrupt(TOO_MANY_CONNECTIONS),
             () = stop.cancelled() => {}
         }
+        // The node is stopping. A request may already be on its way, so wait briefly for one.
         tokio::select! {
             biased;
-            refused = &mut serving => return refused,
+            error = &mut serving => return error,
             () = until(|| conn.is_busy()) => {}
             () = sleep(STOP_GRACE) => return interrupt(Error::SHUTTING_DOWN),
         }
+        // A request that has begun may store a write, so its client must get the response.
         tokio::select! {
             biased;
-            refused = &mut serving => refused,
+            error = &mut serving => error,
             () = until(|| !conn.is_busy()) => None,
         }
     }
-    .await;
-    (refused, socket.transport)
-}
 
-/// Alternates between the short way and hyper. Returns an error if a request is malformed.
-async fn serve_both_ways(
-    socket: &mut Socket,
-    stream: &Arc<TcpStream>,
-    conn: &Arc<ConnectionState>,
-    front: &Front,
-    stop: &CancellationToken,
-) -> Option<Error> {
-    let service = service_fn(move |mut request: Request<Incoming>| {
-        // hyper reads the body of a pipelined request before it polls the future. That must not
-        // look like a read between two requests.
-        conn.on_read();
-        request.extensions_mut().insert(ClientEnd(Arc::clone(stream)));
-        async move { Ok::<_, Infallible>(front.answer(request, conn).await) }
-    });
-    let mut short = Short::new(front, conn, stop);
-    loop {
-        if let Some(short) = &mut short {
-            socket.loan = Some(short.serve(socket).await?);
+    /// Sends the final `error`, if any, and closes the connection without losing a response.
+    async fn finish(
+        &self,
+        mut transport: Transport,
+        stream: &TcpStream,
+        conn: &ConnectionState,
+        error: Option<Error>,
+    ) {
+        let has_failed = error.is_some();
+        if let Some(error) = error.filter(|_| !conn.is_busy()) {
+            if matches!(error.code, Code::BadRequest | Code::RequestTimeout) {
+                self.metrics.http_bad_connections.inc();
+            }
+            write_last(&mut transport, &self.raw_response(error)).await;
         }
-        let mut long = http1::Builder::new()
-            .max_buf_size(HEAD_BYTES_MAX)
-            // A client may close its sending side and still expect a response.
-            .half_close(true)
-            .serve_connection(TokioIo::new(&mut *socket), service);
-        let ended = (&mut long).await;
-        let rest = long.into_parts().read_buf;
-        if ended.is_err_and(|error| error.is_parse()) {
-            return Some(Error::bad(if https::is_handshake(&rest) {
-                SPEAKS_HTTP
-            } else {
-                MALFORMED
-            }));
+        if conn.is_mid_response() {
+            return;
         }
-        if short.is_none() || socket.loan.is_some() {
-            return None;
+        shutdown_tls(&mut transport).await;
+        // Closing with unread input resets the connection, which discards responses in transit. A
+        // client that was active until the node stopped may well be sending more.
+        let was_active = self.clock.instant() - conn.since() < STOP_GRACE;
+        let drain = if self.stop.is_cancelled() && (was_active || has_input(stream)) {
+            Some(BRIEF_DRAIN)
+        } else if has_failed || conn.has_unread_body() {
+            Some(if conn.is_surplus() { BRIEF_DRAIN } else { DRAIN_WAIT })
+        } else {
+            None
+        };
+        close(stream, drain).await;
+    }
+
+    /// Serializes the response to a request that hyper has not parsed.
+    fn raw_response(&self, error: Error) -> Vec<u8> {
+        let rejection = Rejection::from(error);
+        let body = rejection.body();
+        let (mut head, _) = rejection.into_response().into_parts();
+        head.headers.insert(CONTENT_LENGTH, body.len().into());
+        head.headers.insert(CONNECTION, CLOSE);
+        let id = uuid_header(self.clock.uuid());
+        add_common_headers(&mut head.headers, uuid_header(self.node.uuid()), id);
+        let mut bytes = format!("HTTP/1.1 {}\r\n", head.status).into_bytes();
+        for (name, value) in &head.headers {
+            bytes.extend([name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());
         }
-        socket.unread.extend_from_slice(&rest);
+        [&bytes, b"\r\n".as_slice(), &body].concat()
+    }
+
+    /// Returns the idle timeout and the timeout for a request head.
+    fn silence_max(&self, conn: &ConnectionState) -> (Duration, Duration) {
+        let idle = self.config.limits.idle_timeout + IDLE_GRACE;
+        let head = self.config.limits.request_timeout;
+        if conn.is_surplus() { (SURPLUS_SILENCE, head.min(SURPLUS_SILENCE)) } else { (idle, head) }
     }
 }
 
-/// Returns the idle timeout and the timeout for a request head.
-fn silence_max(limits: &LimitsConfig, conn: &ConnectionState) -> (Duration, Duration) {
-    let (idle, head) = (limits.idle_timeout + IDLE_GRACE, limits.request_timeout);
-    if conn.is_surplus() { (SURPLUS_SILENCE, head.min(SURPLUS_SILENCE)) } else { (idle, head) }
+fn has_input(stream: &TcpStream) -> bool {
+    matches!(stream.try_read(&mut [0]), Ok(1))
 }
 
 /// Completes when the connection reaches a state. The same task must poll the connection first.

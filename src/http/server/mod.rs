@@ -1,25 +1,22 @@
-//! The HTTP server: connection handling and the steps shared by every request.
+//! Connections and TLS for any tower service.
 //!
-//! - [`listener`] accepts connections, [`crowd`] limits them and [`activity`] tracks their state.
-//! - [`connection`] and [`https`] handle socket I/O and TLS.
-//! - [`short`] answers plain reads and writes itself and leaves all other requests to hyper.
-//! - [`front`] wraps each handler with load shedding ([`pressure`]), cross-site protection
-//!   ([`browsers`]), metrics ([`counts`]) and auditing ([`audit`]).
-//! - Handlers use [`limits`] for memory, [`hold`] for long polling, [`turns`] for contended swaps
-//!   and [`detached`] for writes that must outlive their client.
+//! `axum::serve` has no limits on connections, no timeouts for slow clients, and loses responses
+//! when it closes a connection with unread input.
+//!
+//! - [`listener`] accepts connections and [`connections`] limits them.
+//! - [`exchange`] passes each request to the service, and [`activity`] tracks how far it has got.
+//! - [`socket`] and [`https`] handle I/O and TLS.
 
 mod activity;
-mod audit;
-mod browsers;
-mod connection;
-pub(crate) mod counts;
-pub(crate) mod crowd;
-pub(crate) mod detached;
-pub(crate) mod front;
-pub(crate) mod hold;
-pub(crate) mod https;
-pub(crate) mod limits;
-pub(crate) mod listener;
-mod pressure;
-mod short;
-pub(crate) mod turns;
+mod connections;
+mod exchange;
+mod https;
+mod listener;
+mod socket;
+
+pub(crate) use connections::SURPLUS_MAX;
+pub(super) use connections::TOO_MANY_CONNECTIONS;
+pub(super) use exchange::Client;
+pub use https::{Https, check_https_files};
+pub(super) use listener::Server;
+pub(super) use socket::BYTE_TIME;

@@ -8,90 +8,119 @@ use axum::response::Response;
 use http_body_util::BodyExt;
 
 use super::rig;
-use crate::http::server::limits::LARGE_BYTES_MIN;
-use crate::http::server::limits::PERMIT_WAIT;
-use crate::http::state::App;
+use crate::ops::Ops;
 use crate::store::memory::Memory;
 
+const LARGE_BYTES_MIN: usize = 64 << 10;
 const VALUE_BYTES: usize = 100 << 10;
 
 /// The budget fits three values.
-fn app() -> Arc<App> {
-    rig::app(Arc::new(Memory::default()), |config| {
+fn ops() -> Arc<Ops> {
+    rig::ops(Arc::new(Memory::default()), |config| {
         config.limits.value_bytes_max = VALUE_BYTES;
         config.limits.answer_memory_bytes_max = 3 * VALUE_BYTES;
     })
 }
 
-async fn get(app: &Arc<App>, path: &str) -> Response {
-    rig::send(app, rig::request("GET", path, Body::empty())).await
+async fn get(ops: &Arc<Ops>, path: &str) -> Response {
+    rig::send(ops, rig::request("GET", path, Body::empty())).await
 }
 
-async fn put(app: &Arc<App>, path: &str, bytes: usize) -> u16 {
-    rig::send(app, rig::request("PUT", path, vec![7; bytes])).await.status().as_u16()
+async fn put(ops: &Arc<Ops>, path: &str, bytes: usize) -> u16 {
+    rig::send(ops, rig::request("PUT", path, vec![7; bytes])).await.status().as_u16()
 }
 
 /// Time is paused, so timeouts fire immediately.
 #[tokio::test(start_paused = true)]
 async fn slow_readers_are_limited_without_blocking_writers() {
-    let app = app();
-    assert_eq!(put(&app, "/kv/large", VALUE_BYTES).await, 201);
-    assert_eq!(put(&app, "/kv/small", 1000).await, 201);
+    let ops = ops();
+    assert_eq!(put(&ops, "/kv/large", VALUE_BYTES).await, 201);
+    assert_eq!(put(&ops, "/kv/small", 1000).await, 201);
     let (first, second, third) =
-        (get(&app, "/kv/large").await, get(&app, "/kv/large").await, get(&app, "/kv/large").await);
+        (get(&ops, "/kv/large").await, get(&ops, "/kv/large").await, get(&ops, "/kv/large").await);
     for path in ["/kv/large", "/kv/large?format=envelope", "/scan/?values=true", "/scan/"] {
-        let refused = get(&app, path).await;
-        assert_eq!(refused.status(), 503, "{path}");
-        assert!(refused.headers().contains_key(RETRY_AFTER));
-        assert_eq!(rig::json(refused).await["code"], "overloaded");
+        let rejected = get(&ops, path).await;
+        assert_eq!(rejected.status(), 503, "{path}");
+        assert!(rejected.headers().contains_key(RETRY_AFTER));
+        assert_eq!(rig::json(rejected).await["code"], "overloaded");
     }
-    assert_eq!(get(&app, "/kv/small").await.status(), 200, "small responses are not counted");
-    assert_eq!(put(&app, "/kv/large", VALUE_BYTES).await, 200);
-    let head = rig::send(&app, rig::request("HEAD", "/kv/large", Body::empty())).await;
+    assert_eq!(get(&ops, "/kv/small").await.status(), 200, "small responses are not counted");
+    assert_eq!(put(&ops, "/kv/large", VALUE_BYTES).await, 200);
+    let head = rig::send(&ops, rig::request("HEAD", "/kv/large", Body::empty())).await;
     assert_eq!(head.status(), 200);
 
     // The body has been consumed, but part of it is still buffered.
     let buffered = first.into_body().frame().await.unwrap().unwrap().into_data().unwrap();
     let part = buffered.slice(..10);
     drop(buffered);
-    assert_eq!(get(&app, "/kv/large").await.status(), 503);
+    assert_eq!(get(&ops, "/kv/large").await.status(), 503);
     drop(part);
-    assert_eq!(rig::body(get(&app, "/kv/large").await).await.len(), VALUE_BYTES);
+    assert_eq!(rig::body(get(&ops, "/kv/large").await).await.len(), VALUE_BYTES);
     drop((second, third));
-    assert_eq!(get(&app, "/kv/large?format=envelope").await.status(), 200);
-    assert_eq!(get(&app, "/scan/?values=true").await.status(), 200);
-    assert!(app.answers.permit(None, 3 * VALUE_BYTES).await.is_ok(), "all memory was returned");
+    assert_eq!(get(&ops, "/kv/large?format=envelope").await.status(), 200);
+    assert_eq!(get(&ops, "/scan/?values=true").await.status(), 200);
+    assert!(ops.occupy_response_memory(3 * VALUE_BYTES).await.is_ok(), "all memory was returned");
 }
 
 #[tokio::test(start_paused = true)]
 async fn envelopes_and_pages_hold_the_memory_of_their_text_until_they_are_sent() {
-    let app = app();
-    assert_eq!(put(&app, "/kv/large", VALUE_BYTES).await, 201);
-    let envelope = get(&app, "/kv/large?format=envelope").await;
-    assert!(app.answers.permit(None, 3 * VALUE_BYTES / 2).await.is_ok());
-    assert!(app.answers.permit(None, 2 * VALUE_BYTES).await.is_err());
+    let ops = ops();
+    assert_eq!(put(&ops, "/kv/large", VALUE_BYTES).await, 201);
+    let envelope = get(&ops, "/kv/large?format=envelope").await;
+    assert!(ops.occupy_response_memory(3 * VALUE_BYTES / 2).await.is_ok());
+    assert!(ops.occupy_response_memory(2 * VALUE_BYTES).await.is_err());
     drop(envelope);
     let mut request = rig::request("GET", "/scan/?values=true", Body::empty());
     request.headers_mut().insert(ACCEPT, "application/x-ndjson".parse().unwrap());
-    let lines = rig::send(&app, request).await;
-    assert!(app.answers.permit(None, 3 * VALUE_BYTES / 2).await.is_ok());
-    assert!(app.answers.permit(None, 2 * VALUE_BYTES).await.is_err());
+    let lines = rig::send(&ops, request).await;
+    assert!(ops.occupy_response_memory(3 * VALUE_BYTES / 2).await.is_ok());
+    assert!(ops.occupy_response_memory(2 * VALUE_BYTES).await.is_err());
     assert!(rig::body(lines).await.ends_with(b"}\n"));
-    assert!(app.answers.permit(None, 3 * VALUE_BYTES).await.is_ok());
+    assert!(ops.occupy_response_memory(3 * VALUE_BYTES).await.is_ok());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn work_on_large_content_leaves_the_reactor_thread() {
-    let app = app();
+    let ops = ops();
     let thread = || std::thread::current().id();
     let here = {
-        let app = Arc::clone(&app);
+        let ops = Arc::clone(&ops);
         tokio::task::spawn(async move {
             let here = thread();
-            assert_eq!(app.work(LARGE_BYTES_MIN - 1, thread).await, here);
-            assert_ne!(app.work(LARGE_BYTES_MIN, thread).await, here);
+            assert_eq!(ops.compute(LARGE_BYTES_MIN - 1, thread).await, here);
+            assert_ne!(ops.compute(LARGE_BYTES_MIN, thread).await, here);
         })
     };
     here.await.unwrap();
-    assert_eq!(PERMIT_WAIT.as_secs(), 5, "must match the configuration docs");
+}
+
+/// Time is paused, so timeouts fire immediately.
+#[tokio::test(start_paused = true)]
+async fn a_history_omits_large_values_and_reserves_memory_for_the_rest() {
+    let ops = rig::ops(Arc::new(Memory::default()), |config| {
+        config.limits.value_bytes_max = 1 << 20;
+        config.limits.body_bytes_max = 1 << 20;
+        config.limits.answer_memory_bytes_max = 3 << 20;
+    });
+    let mut uuids = Vec::new();
+    for bytes in [64 << 10, (64 << 10) + 1, 3, 1 << 20] {
+        let put = rig::request("PUT", "/kv/k", vec![7; bytes]);
+        let written = rig::json(rig::send(&ops, put).await).await;
+        uuids.push(written["uuid"].as_str().unwrap().to_owned());
+    }
+    let request = || rig::request("GET", "/history/k", Body::empty());
+    let shown = rig::json(rig::send(&ops, request()).await).await;
+    let revisions = shown["revisions"].as_array().unwrap();
+    let content = revisions.iter().map(|r| r.get("data_base64").is_some());
+    assert_eq!(content.collect::<Vec<_>>(), [false, true, false, true]);
+    let omitted = revisions.iter().map(|r| r.get("omitted").is_some());
+    assert_eq!(omitted.collect::<Vec<_>>(), [true, false, true, false]);
+    let all = ops.occupy_response_memory(3 << 20).await.unwrap();
+    assert_eq!(rig::send(&ops, request()).await.status(), 503);
+    let bytes = format!("/history/k?uuid={}", uuids[3]);
+    assert_eq!(get(&ops, &bytes).await.status(), 503);
+    drop(all);
+    let bytes = rig::send(&ops, rig::request("GET", &bytes, Body::empty())).await;
+    assert_eq!(rig::body(bytes).await.len(), 1 << 20);
+    assert!(ops.occupy_response_memory(3 << 20).await.is_ok(), "all memory was returned");
 }

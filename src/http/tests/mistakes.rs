@@ -321,8 +321,8 @@ const BODIES: &[Mistake] = &[
         "",
         r#"{"expected":null,"data":1}"#,
         "bad_request",
-        "`expected` must be a JSON object describing the key's current state, such as \
-         `{\"data\": 1}`, `{\"uuid\": \"...\"}` or `{\"absent\": true}`",
+        "in `expected`: invalid type: null, expected a JSON object (the key's current state, such \
+         as `{\"absent\": true}` or `{\"uuid\": \"...\"}`)",
     ),
     (
         "POST",
@@ -330,8 +330,8 @@ const BODIES: &[Mistake] = &[
         "",
         r#"{"data":1}"#,
         "bad_request",
-        "`expected` is missing; describe the key's current state, such as `{\"uuid\": \"...\"}` \
-         or `{\"absent\": true}`",
+        "`expected` is missing (the key's current state, such as `{\"absent\": true}` or \
+         `{\"uuid\": \"...\"}`)",
     ),
     (
         "POST",
@@ -339,8 +339,8 @@ const BODIES: &[Mistake] = &[
         "",
         r#"{"expected":{"version":7},"data":1}"#,
         "unknown_field",
-        "unknown field `version`; did you mean `uuid` (a version from an earlier response, \
-         or a new UUID to identify this request)?",
+        "in `expected`: unknown field `version`; did you mean `uuid` (a version from an earlier \
+         response, or a new UUID to identify this request)?",
     ),
     (
         "POST",
@@ -404,7 +404,7 @@ const BODIES: &[Mistake] = &[
 
 #[tokio::test]
 async fn common_mistakes_get_helpful_errors() {
-    let app = rig::app(Arc::new(Memory::default()), |config| config.clustering_enabled = false);
+    let ops = rig::ops(Arc::new(Memory::default()), |config| config.clustering_enabled = false);
     let all = [ROUTES, PARAMETERS, HEADERS, BODIES].concat();
     assert!(all.len() >= 30);
     let mut wrong = Vec::new();
@@ -415,26 +415,27 @@ async fn common_mistakes_get_helpful_errors() {
             let name: axum::http::HeaderName = name.parse().unwrap();
             request.headers_mut().insert(name, value.parse().unwrap());
         }
-        let told = rig::json(rig::send(&app, request).await).await;
+        let told = rig::json(rig::send(&ops, request).await).await;
         if told["code"] != code || told["detail"] != text {
             wrong.push(format!("{method} {path} {header} {body}\n  returned {told}"));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    let untouched = rig::send(&app, rig::request("GET", "/kv/app", "")).await;
+    let untouched = rig::send(&ops, rig::request("GET", "/kv/app", "")).await;
     assert_eq!(untouched.status(), 404, "a mistake writes nothing");
 }
 
 #[tokio::test]
-async fn the_message_and_allow_list_the_same_methods() {
-    let app = rig::app(Arc::new(Memory::default()), |_| {});
-    for resource in crate::http::resources::RESOURCES {
-        let refused = rig::send(&app, rig::request("BREW", resource.base, "")).await;
-        assert_eq!(refused.status(), 405, "{}", resource.base);
-        let allow = refused.headers()["allow"].to_str().unwrap().to_owned();
-        let detail = rig::json(refused).await["detail"].as_str().unwrap().to_owned();
-        for method in allow.split(',') {
-            assert!(detail.contains(method.trim()), "{allow}: {detail}");
-        }
+async fn the_router_allows_exactly_the_described_methods() {
+    let ops = rig::ops(Arc::new(Memory::default()), |_| {});
+    for route in crate::http::openapi::ROUTES {
+        let rejected = rig::send(&ops, rig::request("BREW", route.base(), "")).await;
+        assert_eq!(rejected.status(), 405, "{}", route.base());
+        let allow = rejected.headers()["allow"].to_str().unwrap().to_owned();
+        let detail = rig::json(rejected).await["detail"].as_str().unwrap().to_owned();
+        let mut allowed: Vec<_> = allow.split(',').map(str::trim).collect();
+        assert!(allowed.iter().all(|method| detail.contains(method)), "{allow}: {detail}");
+        allowed.retain(|method| *method != "HEAD");
+        assert!(route.endpoints.iter().map(|(method, _)| method).eq(&allowed), "{allow}");
     }
 }

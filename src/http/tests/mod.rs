@@ -1,8 +1,12 @@
 //! API tests that use an in-memory store and no listener.
 
+mod access;
+mod conditions;
+mod listing;
 mod memory;
 mod mistakes;
 mod openapi;
 mod operations;
-pub(crate) mod rig;
+pub(super) mod rig;
 mod schemas;
+mod txn;

@@ -7,40 +7,33 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::http::Request;
 use axum::http::header::CONTENT_TYPE;
-use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::rig;
 use super::schemas::Schemas;
+use super::{listing, rig};
 use crate::api::Problem;
+use crate::api::code::Code;
 use crate::api::schema::{SchemaOf, schema_of};
-use crate::http::answer::JSON;
-use crate::http::answer::code::Code;
-use crate::http::resources::operation::{COMMON_ERRORS, Endpoint};
-use crate::http::resources::{RESOURCES, superseded};
-use crate::http::state::App;
+use crate::http::openapi::{
+    COMMON_ERRORS, Endpoint, ROUTES, Route, for_requests, query_parameters,
+};
+use crate::http::respond::JSON;
+use crate::ops::Ops;
 use crate::store::memory::Memory;
 use crate::store::rocks::Rocks;
 
 fn operations() -> impl Iterator<Item = &'static Endpoint> {
-    RESOURCES.iter().flat_map(|resource| resource.operations.iter().map(|(_, op)| *op))
+    ROUTES.iter().flat_map(|route| route.endpoints.iter().map(|(_, op)| *op))
 }
 
 #[test]
 fn routes_and_operation_ids_are_unique() {
-    let templates: BTreeSet<_> = RESOURCES.iter().map(|resource| resource.template).collect();
-    let bases: BTreeSet<_> = RESOURCES.iter().map(|resource| resource.base).collect();
-    assert_eq!((templates.len(), bases.len()), (RESOURCES.len(), RESOURCES.len()));
+    let bases: BTreeSet<_> = ROUTES.iter().map(Route::base).collect();
+    assert_eq!(bases.len(), ROUTES.len());
     let ids: BTreeSet<_> = operations().map(|operation| operation.id).collect();
     assert_eq!(ids.len(), operations().count());
-    for resource in RESOURCES {
-        let rest = resource.template.strip_prefix(resource.base).expect("begins with the base");
-        assert_eq!(resource.has_rest, rest.starts_with("/{"), "{}", resource.template);
-        let verbs: BTreeSet<_> = resource.operations.iter().map(|(method, _)| method).collect();
-        assert!(!verbs.is_empty() && verbs.len() == resource.operations.len());
-    }
 }
 
 #[test]
@@ -49,21 +42,18 @@ fn every_operation_is_described_in_full() {
         let id = operation.id;
         let sentence = |text: &str| text.ends_with('.') && text.len() > 6;
         assert!(sentence(operation.summary), "{id}");
-        assert!(!operation.answers.is_empty(), "{id}");
-        let names: BTreeSet<_> = operation.query.iter().map(|param| param.name()).collect();
-        assert_eq!(names.len(), operation.query.len(), "{id}: duplicate parameter");
-        for param in operation.query {
-            let schema = param.schema(&mut SchemaGenerator::default());
-            assert!(sentence(param.doc()) && schema != true, "{id}: {}", param.name());
+        assert!(!operation.replies.is_empty(), "{id}");
+        for (name, doc, schema) in query_parameters(operation) {
+            assert!(sentence(&doc) && schema["type"].is_string(), "{id}: {name}: {schema}");
         }
         for header in operation.headers {
             assert!(sentence(header.doc) && !header.name.is_empty(), "{id}: {}", header.name);
         }
-        for answer in operation.answers {
-            assert!(sentence(answer.when), "{id}: {}", answer.status);
-            assert!(answer.status < 400, "{id}: {} is an error", answer.status);
-            assert_eq!(answer.schema.is_some(), answer.media_types.iter().any(has_schema), "{id}");
-            assert!(answer.headers.iter().all(|header| sentence(header.doc)), "{id}");
+        for reply in operation.replies {
+            assert!(sentence(reply.when), "{id}: {}", reply.status);
+            assert!(reply.status < 400, "{id}: {} is an error", reply.status);
+            assert_eq!(reply.schema.is_some(), reply.media_types.iter().any(has_schema), "{id}");
+            assert!(reply.headers.iter().all(|header| sentence(header.doc)), "{id}");
         }
         if let Some(body) = &operation.body {
             assert_eq!(body.schema.is_some(), body.media_types.iter().any(has_schema), "{id}");
@@ -89,30 +79,30 @@ fn every_error_code_belongs_to_an_operation_or_to_the_router() {
 }
 
 /// A node with the two keys and the lost write that the examples expect.
-async fn node() -> Arc<App> {
-    let app = rig::app(Arc::new(Memory::default()), |config| config.clustering_enabled = false);
+async fn node() -> Arc<Ops> {
+    let ops = rig::ops(Arc::new(Memory::default()), |config| config.clustering_enabled = false);
     for (key, value) in [("app/config", r#"{"a":1}"#), ("app/other", "1")] {
         let mut put = rig::request("PUT", &format!("/kv/{key}"), value);
         put.headers_mut().insert(CONTENT_TYPE, JSON.parse().unwrap());
-        assert_eq!(rig::send(&app, put).await.status(), 201);
+        assert_eq!(rig::send(&ops, put).await.status(), 201);
     }
-    superseded::tests::lose(&app, "lost/config", r#"{"a":1}"#, None).await;
-    app
+    listing::lose(&ops, "lost/config", r#"{"a":1}"#, None).await;
+    ops
 }
 
 /// A disk-backed node with one backup.
-async fn with_backup(home: &TempDir) -> Arc<App> {
+async fn with_backup(home: &TempDir) -> Arc<Ops> {
     let dir = home.path().join("backups");
     let _ = std::fs::remove_dir_all(&dir);
     let data = tempfile::tempdir_in(home.path()).unwrap().keep();
     let engine = Arc::new(Rocks::open(&data, 1 << 20, false).unwrap());
-    let app = rig::app(engine, |config| config.backup.dir = Some(dir.clone()));
-    app.state.store.back_up(dir.join("first"), false).await.unwrap();
-    app
+    let ops = rig::ops(engine, |config| config.backup.dir = Some(dir.clone()));
+    ops.handles().store.back_up(dir.join("first"), false).await.unwrap();
+    ops
 }
 
 fn request(operation: &Endpoint) -> Request<Body> {
-    let mut routes = RESOURCES.iter().flat_map(|r| r.operations.iter().map(|op| (r.base, op)));
+    let mut routes = ROUTES.iter().flat_map(|r| r.endpoints.iter().map(|op| (r.base(), op)));
     let (base, (method, _)) = routes.find(|(_, (_, op))| op.id == operation.id).unwrap();
     let body = operation.body.as_ref().map_or("", |body| body.example);
     let mut request = rig::request(method, operation.example_path.unwrap_or(base), body);
@@ -122,7 +112,7 @@ fn request(operation: &Endpoint) -> Request<Body> {
     request
 }
 
-fn answers_schema(schema: SchemaOf) -> Schemas {
+fn reply_schema(schema: SchemaOf) -> Schemas {
     Schemas::new(SchemaSettings::draft2020_12().for_serialize(), schema)
 }
 
@@ -131,23 +121,23 @@ async fn examples_match_real_responses() {
     let home = tempfile::tempdir().unwrap();
     // The API description is tested separately.
     for operation in operations().filter(|operation| operation.id != "openapi") {
-        let (id, status) = (operation.id, operation.answers[0].status);
-        let app = match id {
+        let (id, status) = (operation.id, operation.replies[0].status);
+        let ops = match id {
             "leave" => {
-                rig::app(Arc::new(Memory::default()), |config| config.clustering_enabled = true)
+                rig::ops(Arc::new(Memory::default()), |config| config.clustering_enabled = true)
             }
             "backups" | "back_up" => with_backup(&home).await,
             _ => node().await,
         };
         if id == "watch" {
             // Otherwise the response would never end.
-            app.stop.cancel();
+            ops.stop();
         }
-        let response = rig::send(&app, request(operation)).await;
+        let response = rig::send(&ops, request(operation)).await;
         assert_eq!(response.status(), status, "{id}");
         let media_type = response.headers()[CONTENT_TYPE].to_str().unwrap().to_owned();
-        let form = operation.answers.iter().find(|answer| {
-            answer.status == status && answer.media_types.contains(&media_type.as_str())
+        let form = operation.replies.iter().find(|reply| {
+            reply.status == status && reply.media_types.contains(&media_type.as_str())
         });
         let form = form.unwrap_or_else(|| panic!("{id}: undeclared media type {media_type}"));
         let body = rig::body(response).await;
@@ -156,11 +146,11 @@ async fn examples_match_real_responses() {
             assert!(text.ends_with(operation.example), "{id}: {text}");
             continue;
         };
-        let answer: Value = serde_json::from_slice(&body).unwrap();
+        let reply: Value = serde_json::from_slice(&body).unwrap();
         let shown: Value = serde_json::from_str(operation.example).unwrap();
-        assert!(alike(&shown, &answer), "{id}: {answer}");
-        let schemas = answers_schema(schema);
-        assert_eq!(schemas.problem(&answer), None, "{id}: the response");
+        assert!(alike(&shown, &reply), "{id}: {reply}");
+        let schemas = reply_schema(schema);
+        assert_eq!(schemas.problem(&reply), None, "{id}: the response");
         assert_eq!(schemas.problem(&shown), None, "{id}: the example");
     }
 }
@@ -181,7 +171,7 @@ fn alike(a: &Value, b: &Value) -> bool {
 fn body_schema(id: &str) -> Schemas {
     let operation = operations().find(|operation| operation.id == id).expect("a known id");
     let schema = operation.body.as_ref().and_then(|body| body.schema).expect("a JSON body");
-    Schemas::new(SchemaSettings::draft2020_12().for_deserialize(), schema)
+    Schemas::new(for_requests(SchemaSettings::draft2020_12()), schema)
 }
 
 #[tokio::test]
@@ -192,7 +182,7 @@ async fn schema_and_parser_of_a_body_agree() {
             assert_eq!(body_schema(operation.id).problem(&example), None, "{}", operation.id);
         }
     }
-    let app = node().await;
+    let ops = node().await;
     for (id, path, body) in [
         ("swap", "/cas/k", r#"{"expected":{"absent":true},"data_base64":"aGk=","x":1}"#),
         ("swap", "/cas/k", r#"{"data":1}"#),
@@ -207,6 +197,10 @@ async fn schema_and_parser_of_a_body_agree() {
         ("swap", "/cas/k", r#"{"expected":{"absent":true},"data":1,"content_type":"a/b"}"#),
         ("swap", "/cas/k", r#"{"expected":{"absent":true},"data":1,"uuid":7}"#),
         ("swap", "/cas/k", r#"{"expected":{"absent":true},"data":1,"ttl":0}"#),
+        ("swap", "/cas/k", r#"{"expected":{"absent":true},"text":null}"#),
+        ("swap", "/cas/k", r#"{"expected":{"absent":true},"data":1,"uuid":null}"#),
+        ("back_up", "/admin/backup", r#"{"path":null}"#),
+        ("sync", "/cluster/sync", "[true]"),
         ("sync", "/cluster/sync", r#"{"let_go":"true"}"#),
         ("sync", "/cluster/sync", r#"{"letgo":true}"#),
         ("leave", "/cluster/leave", r#"{"force":true}"#),
@@ -223,49 +217,69 @@ async fn schema_and_parser_of_a_body_agree() {
     ] {
         let value = serde_json::from_str(body).unwrap();
         assert!(body_schema(id).problem(&value).is_some(), "the schema accepts {body}");
-        let status = rig::send(&app, rig::request("POST", path, body)).await.status();
+        let status = rig::send(&ops, rig::request("POST", path, body)).await.status();
         assert_eq!(status, 400, "the parser accepts {body}");
     }
 }
 
 #[tokio::test]
-async fn refusals_have_the_schema_of_a_problem() {
-    let app = node().await;
-    let schemas = answers_schema(schema_of::<Problem<'static>>);
-    let mut refused = rig::request("PUT", "/kv/app/config", "x");
-    refused.headers_mut().insert("if-none-match", "*".parse().unwrap());
+async fn errors_have_the_schema_of_a_problem() {
+    let ops = node().await;
+    let schemas = reply_schema(schema_of::<Problem<'static>>);
+    let mut rejected = rig::request("PUT", "/kv/app/config", "x");
+    rejected.headers_mut().insert("if-none-match", "*".parse().unwrap());
     let swap = rig::request("POST", "/cas/none", r#"{"expected":{"exists":true},"data":1}"#);
     for (request, code) in [
-        (refused, "precondition_failed"),
+        (rejected, "precondition_failed"),
         (swap, "precondition_failed"),
         (rig::request("GET", "/nothing", ""), "no_such_route"),
         (rig::request("DELETE", "/ls/app", ""), "method_not_allowed"),
     ] {
-        let problem = rig::json(rig::send(&app, request).await).await;
+        let problem = rig::json(rig::send(&ops, request).await).await;
         assert_eq!(problem["code"], code);
         assert_eq!(schemas.problem(&problem), None);
     }
 }
 
 #[tokio::test]
-async fn bodies_with_conditions_refuse_conditional_headers() {
-    let app = node().await;
+async fn bodies_with_conditions_reject_conditional_headers() {
+    let ops = node().await;
     for path in ["/cas/k", "/txn"] {
         for header in ["if-match", "if-none-match", "if-unmodified-since", "content-range"] {
             let mut request = rig::request("POST", path, "{}");
             request.headers_mut().insert(header, "*".parse().unwrap());
-            assert_eq!(rig::send(&app, request).await.status(), 400, "{path} {header}");
+            assert_eq!(rig::send(&ops, request).await.status(), 400, "{path} {header}");
         }
     }
 }
 
 #[tokio::test]
 async fn a_node_leaves_only_under_its_own_name() {
-    let app = rig::app(Arc::new(Memory::default()), |config| config.clustering_enabled = true);
+    let ops = rig::ops(Arc::new(Memory::default()), |config| config.clustering_enabled = true);
     for (body, part) in [("", "`name` is missing"), (r#"{"name":"n2","force":true}"#, "is n1")] {
-        let refused = rig::send(&app, rig::request("POST", "/cluster/leave", body)).await;
-        let problem = rig::json(refused).await;
+        let rejected = rig::send(&ops, rig::request("POST", "/cluster/leave", body)).await;
+        let problem = rig::json(rejected).await;
         assert_eq!(problem["code"], "bad_request");
         assert!(problem["detail"].as_str().unwrap().contains(part), "{problem}");
+    }
+}
+
+#[tokio::test]
+async fn handlers_take_exactly_the_described_parameters() {
+    let ops = node().await;
+    ops.stop();
+    for operation in operations() {
+        let path = request(operation).uri().path().to_owned();
+        let code = async |name: &str| {
+            let mut request = request(operation);
+            *request.uri_mut() = format!("{path}?{name}=?").parse().unwrap();
+            let body = rig::body(rig::send(&ops, request).await).await;
+            serde_json::from_slice::<Value>(&body).unwrap_or_default()["code"].clone()
+        };
+        let ignores_query = path.starts_with("/health/") || path == "/metrics";
+        assert_eq!(code("zz").await != "unknown_field", ignores_query, "{path}");
+        for (name, ..) in query_parameters(operation) {
+            assert_ne!(code(&name).await, "unknown_field", "{path} {name}");
+        }
     }
 }

@@ -5,23 +5,35 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::Request;
+use axum::http::header::HOST;
 use axum::response::Response;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
+use tower::ServiceExt as _;
 
 use crate::clock::Clock;
 use crate::config::Config;
-use crate::http::resources;
-use crate::http::state::{App, LeaveRequest, State};
-use crate::model::{Member, NodeId, Timestamp};
+use crate::http::openapi::{Endpoint, ROUTES};
+use crate::http::router;
+use crate::model::{Member, Timestamp};
+use crate::ops::{Caller, Handles, LeaveRequest, Ops};
+use crate::store::audit::Author;
 use crate::store::engine::Engine;
 use crate::store::{Settings, Store};
 use crate::telemetry::Metrics;
 
-/// Creates an app on `engine`, applying `change` to the default configuration.
-pub(crate) fn app(engine: Arc<dyn Engine>, change: impl FnOnce(&mut Config)) -> Arc<App> {
+/// Creates a node on `engine`, applying `change` to the default configuration.
+pub(crate) fn ops(engine: Arc<dyn Engine>, change: impl FnOnce(&mut Config)) -> Arc<Ops> {
+    Ops::new(handles(engine, Clock::system(), change), CancellationToken::new())
+}
+
+pub(crate) fn handles(
+    engine: Arc<dyn Engine>,
+    clock: Clock,
+    change: impl FnOnce(&mut Config),
+) -> Handles {
     let mut config = Config::defaults().unwrap();
     change(&mut config);
     let settings = Settings {
@@ -41,7 +53,7 @@ pub(crate) fn app(engine: Arc<dyn Engine>, change: impl FnOnce(&mut Config)) -> 
         compared_bytes_max: config.limits.body_bytes_max,
         ..Settings::default()
     };
-    let (clock, metrics) = (Clock::system(), Metrics::new());
+    let metrics = Metrics::new();
     let (store, writer) = Store::open(engine, clock.clone(), metrics.clone(), &settings).unwrap();
     // The thread exits when the last store handle is dropped.
     std::thread::spawn(move || writer.run_blocking());
@@ -49,52 +61,57 @@ pub(crate) fn app(engine: Arc<dyn Engine>, change: impl FnOnce(&mut Config)) -> 
     // Approve every request to leave.
     std::thread::spawn(move || {
         while let Some(request) = requests.blocking_recv() {
-            let _ = request.answer.send(Ok(Ok(())));
+            let _ = request.reply.send(Ok(Ok(())));
         }
     });
     let at = config.http.listen;
-    let me = Member { id: store.identity().node, gossip: at, peer: at, http: at, ..member(1) };
-    let state = State { leave, ..State::standalone(store, Arc::new(config), metrics, clock, me) };
-    resources::describe();
-    Arc::new(App::new(state, CancellationToken::new()))
-}
-
-/// Creates a member named `n{id}`.
-pub(crate) fn member(id: u128) -> Member {
-    let at = std::net::SocketAddr::from(([127, 0, 0, 1], 1));
-    Member {
-        id: NodeId::from_u128(id),
-        name: format!("n{id}"),
+    let me = Member {
+        id: store.identity().node,
+        name: "n1".to_owned(),
         joined_at: Timestamp::ZERO,
         started_at: Timestamp::ZERO,
         gossip: at,
         peer: at,
         http: at,
         software: String::new(),
-    }
+    };
+    Handles { leave, ..Handles::standalone(store, Arc::new(config), metrics, clock, me) }
 }
 
-/// Routes a request. Panics if the operation returns an error that it does not declare.
-pub(crate) async fn send(app: &Arc<App>, request: Request<Body>) -> Response {
-    let operation = resources::find(request.uri().path())
-        .and_then(|at| resources::RESOURCES[at].operation(request.method()));
-    let response = resources::answer_trusted(app, request).await;
+/// Returns a caller of a node without authentication.
+pub(crate) fn caller(ops: &Ops) -> Caller {
+    ops.authenticate(None, Author::default(), None).unwrap()
+}
+
+/// Sends a request. Panics if the endpoint returns an error that it does not declare.
+pub(crate) async fn send(ops: &Arc<Ops>, request: Request<Body>) -> Response {
+    let endpoint = endpoint_of(&request);
+    let response = router(Arc::clone(ops)).oneshot(request).await.unwrap();
     if !(response.status().is_client_error() || response.status().is_server_error()) {
         return response;
     }
     let (parts, body) = response.into_parts();
     let body = body.collect().await.unwrap().to_bytes();
-    if let Some(operation) = operation
+    if let Some(endpoint) = endpoint
         && let Ok(problem) = serde_json::from_slice::<serde_json::Value>(&body)
     {
-        let declared = operation.all_errors().any(|code| problem["code"] == code.info().name);
-        assert!(declared, "{} does not declare {problem}", operation.id);
+        let declared = endpoint.all_errors().any(|code| problem["code"] == code.info().name);
+        assert!(declared, "{} does not declare {problem}", endpoint.id);
     }
     Response::from_parts(parts, Body::from(body))
 }
 
+fn endpoint_of(request: &Request<Body>) -> Option<&'static Endpoint> {
+    let path = request.uri().path();
+    let is_under = |base: &str| path.strip_prefix(base).is_some_and(|rest| rest.starts_with('/'));
+    let route = ROUTES.iter().find(|route| {
+        path == route.base() || (route.template != route.base() && is_under(route.base()))
+    })?;
+    route.endpoints.iter().find(|(method, _)| request.method() == *method).map(|(_, it)| *it)
+}
+
 pub(crate) fn request(method: &str, path: &str, body: impl Into<Body>) -> Request<Body> {
-    Request::builder().method(method).uri(path).body(body.into()).unwrap()
+    Request::builder().method(method).uri(path).header(HOST, "localhost").body(body.into()).unwrap()
 }
 
 pub(crate) async fn body(response: Response) -> Bytes {

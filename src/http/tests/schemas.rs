@@ -6,7 +6,8 @@ use serde_json::{Map, Value};
 use crate::api::schema::SchemaOf;
 
 /// Annotations, and constraints that are not worth checking here.
-const IGNORED: [&str; 9] = [
+const IGNORED: [&str; 10] = [
+    "default",
     "$schema",
     "title",
     "description",

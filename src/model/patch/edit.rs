@@ -115,7 +115,7 @@ pub(super) fn merge(
     patch: &str,
     allowance: &mut Allowance,
 ) -> Result<String, PatchError> {
-    allowance.charge(0, allowance.size_of(text).saturating_add(patch.len()))?;
+    allowance.charge(0, text.len().saturating_add(patch.len()))?;
     if !patch.starts_with('{') {
         return Ok(patch.to_owned());
     }

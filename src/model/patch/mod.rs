@@ -12,16 +12,12 @@ mod tests;
 use num_bigint::BigInt;
 use serde::Serialize;
 
-use super::json::{self, Cursor, Text};
+use super::json::{self, Text};
 use edit::{add, find, merge, remove, slice};
 pub use pointer::Pointer;
 
 /// The maximum number of digits that [`PatchOperation::Increment`] accepts or produces.
 const DIGITS_MAX: usize = 1000;
-
-/// The minimum size of a number in a blind patch. Growing a 64-bit number to this many digits takes
-/// over 10^19 steps of 64 bits.
-const BLIND_NUMBER_BYTES: usize = 40;
 
 /// Resource limits for patches. Without them, a short patch could double a value repeatedly or scan
 /// it thousands of times.
@@ -31,8 +27,6 @@ pub struct Allowance {
     pub value_bytes_max: usize,
     /// The remaining number of bytes that may be scanned. A few hundred MiB take about a second.
     pub work_bytes: usize,
-    /// Whether the client may not read the value. See [`Self::size_of`].
-    pub is_blind: bool,
 }
 
 /// A change to a JSON value.
@@ -85,13 +79,6 @@ pub enum PatchError {
 }
 
 impl Allowance {
-    /// Returns the size that limits apply to. For a blind client it does not depend on the length
-    /// of numbers, or the client could find one by searching for the increment that adds a digit.
-    #[must_use]
-    pub fn size_of(&self, text: &str) -> usize {
-        if self.is_blind { Cursor::new(text).padded_len(BLIND_NUMBER_BYTES) } else { text.len() }
-    }
-
     /// Charges operation `at` for one pass over `bytes` bytes.
     fn charge(&mut self, at: usize, bytes: usize) -> Result<(), PatchError> {
         if bytes > self.value_bytes_max {
@@ -104,20 +91,6 @@ impl Allowance {
 }
 
 impl Patch {
-    /// Whether a client could work out a value from the way patches like this one fail.
-    #[must_use]
-    pub fn reveals_value(&self) -> bool {
-        let Self::Operations(all) = self else { return false };
-        all.iter().any(|operation| match operation {
-            PatchOperation::Add(..) | PatchOperation::Remove(_) | PatchOperation::Replace(..) => {
-                false
-            }
-            PatchOperation::Test(..) | PatchOperation::Copy(..) | PatchOperation::Move(..) => true,
-            // A huge step could push the sum past `BLIND_NUMBER_BYTES`.
-            PatchOperation::Increment(_, by) => by.as_str().parse::<i64>().is_err(),
-        })
-    }
-
     /// Whether the patch contains a `test`, which makes the write conditional.
     #[must_use]
     pub fn has_test(&self) -> bool {
@@ -139,9 +112,7 @@ impl Patch {
     ) -> Result<String, PatchError> {
         let old = std::str::from_utf8(value.unwrap_or(b"{}")).map_err(|_| PatchError::NotJson)?;
         // Skip the size check here: the value may have been stored under a higher limit.
-        // The filter avoids scanning a value that is certain to be too large.
-        let work_bytes = Some(allowance.work_bytes).filter(|left| *left >= old.len());
-        let work_bytes = work_bytes.and_then(|left| left.checked_sub(allowance.size_of(old)));
+        let work_bytes = allowance.work_bytes.checked_sub(old.len());
         allowance.work_bytes = work_bytes.ok_or(PatchError::TooMuchWork(0))?;
         json::check(old.as_bytes()).map_err(|_| PatchError::NotJson)?;
         let mut text = old.trim().to_owned();
@@ -158,13 +129,12 @@ impl Patch {
                         Ok(false) => return Err(PatchError::Test(at)),
                         Err(misfit) => return Err(PatchError::Misfit(at, misfit)),
                     }
-                    allowance.charge(at, allowance.size_of(&text))?;
+                    allowance.charge(at, text.len())?;
                 }
                 operations.len().saturating_sub(1)
             }
         };
-        allowance.charge(last, allowance.size_of(&text))?;
-        // The parser's message includes a position, which would reveal the length of the value.
+        allowance.charge(last, text.len())?;
         json::check(text.as_bytes()).map_err(|_| {
             PatchError::Misfit(last, "the patched value would be nested too deeply".to_owned())
         })?;

@@ -9,7 +9,7 @@ fn text(json: &str) -> Text {
 }
 
 fn plenty() -> Allowance {
-    Allowance { value_bytes_max: usize::MAX, work_bytes: usize::MAX, is_blind: false }
+    Allowance { value_bytes_max: usize::MAX, work_bytes: usize::MAX }
 }
 
 /// Parses a JSON Patch document.
@@ -203,14 +203,12 @@ fn a_small_patch_has_bounded_output_and_cost() {
     // The final result is small. Only the intermediate values exceed the limit.
     let removed = r#"{"op":"remove","path":"/a"}"#;
     let copies = operations(&format!("[{},{removed}]", [doubled; 22].join(",")));
-    let mut allowance =
-        Allowance { value_bytes_max: 1 << 10, work_bytes: 1 << 30, is_blind: false };
+    let mut allowance = Allowance { value_bytes_max: 1 << 10, work_bytes: 1 << 30 };
     assert_eq!(copies.apply(Some(br#"{"a":[0]}"#), &mut allowance), Err(PatchError::TooLarge));
     let added = r#"{"op":"increment","path":"/n","by":1}"#;
     let steps = operations(&format!("[{}]", [added; 1000].join(",")));
     let value = format!(r#"{{"a":"{}","n":0}}"#, "x".repeat(1000));
-    let mut allowance =
-        Allowance { value_bytes_max: 1 << 20, work_bytes: 100_000, is_blind: false };
+    let mut allowance = Allowance { value_bytes_max: 1 << 20, work_bytes: 100_000 };
     let refused = steps.apply(Some(value.as_bytes()), &mut allowance);
     assert!(matches!(refused, Err(PatchError::TooMuchWork(90..100))), "{refused:?}");
 }
@@ -236,27 +234,7 @@ fn a_merge_removes_replaces_and_adds_members_wherever_they_are() {
     }
     let members: Vec<_> = (0..50_000).map(|n| format!(r#""{n}":{n}"#)).collect();
     let large = format!("{{{}}}", members.join(","));
-    let mut allowance =
-        Allowance { value_bytes_max: 1 << 20, work_bytes: 4 << 20, is_blind: false };
+    let mut allowance = Allowance { value_bytes_max: 1 << 20, work_bytes: 4 << 20 };
     let merged = Patch::Merge(text(&large)).apply(None, &mut allowance);
     assert!(merged.is_ok_and(|merged| merged == large), "the cost must be linear");
-}
-
-#[test]
-fn the_outcome_and_cost_of_a_blind_patch_do_not_depend_on_numbers() {
-    let deep = "[".repeat(json::DEPTH_MAX) + &"]".repeat(json::DEPTH_MAX);
-    for patch in [
-        operations(r#"[{"op":"increment","path":"/o/n","by":9223372036854775807}]"#),
-        Patch::Merge(text(r#"{"o":{"a":1}}"#)),
-        Patch::Operations(vec![PatchOperation::Add(Pointer::parse("/z").unwrap(), text(&deep))]),
-    ] {
-        for value_bytes_max in 0..400 {
-            let outcomes = ["0", "-123456789012345", "99999999999999999999"].map(|n| {
-                let mut allowance = Allowance { value_bytes_max, is_blind: true, ..plenty() };
-                let value = format!(r#"{{"s":"\"","o":{{"n":{n}}}}}"#);
-                (patch.apply(Some(value.as_bytes()), &mut allowance).err(), allowance)
-            });
-            assert!(outcomes.iter().all(|outcome| *outcome == outcomes[0]), "{outcomes:?}");
-        }
-    }
 }

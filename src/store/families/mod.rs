@@ -224,6 +224,7 @@ impl<'a> Group<'a> {
         }
         if self.batch.has_changes() {
             self.finish_commit();
+            self.shared.commits_begun.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
             self.shared.recent.begin_change(self.pending.records.keys());
             self.batch.commit().map_err(|error| match (&error, self.pending.feed.first()) {
                 (StorageError::NoDescriptor(_), Some(first)) => {

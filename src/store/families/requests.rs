@@ -17,8 +17,8 @@ use crate::model::{Header, Key};
 use crate::store::ask::charge;
 use crate::store::engine::Family;
 use crate::store::{
-    CURRENT_BYTES_MAX, Change, Operation, OperationResult, StorageError, Txn, TxnDone, Write,
-    WriteError, Written,
+    CURRENT_BYTES_MAX, Change, OperationResult, StorageError, Txn, TxnDone, Write, WriteError,
+    Written,
 };
 
 /// The most value bytes stored with one response. A retry reads the rest from the history.
@@ -123,9 +123,6 @@ impl Group<'_> {
         let operations = if done.failed.is_empty() { &txn.success } else { &txn.failure };
         let mut bytes_left = txn.content_bytes_max;
         for (operation, result) in operations.iter().zip(&mut done.results) {
-            if matches!(operation, Operation::Write(_, Change::Patch(patch)) if patch.is_blind) {
-                continue;
-            }
             let Some(entry) = result.entry_mut() else { continue };
             if entry.body.is_some() {
                 charge(&entry.header, &mut bytes_left)?;

@@ -1,6 +1,7 @@
 //! Range reads for clients and for sync sessions.
 
 use std::ops::ControlFlow;
+use std::sync::atomic::Ordering::SeqCst;
 
 use bytes::Bytes;
 use uuid::Uuid;
@@ -23,12 +24,26 @@ impl Shared {
         prefix: &Prefix,
         from: &[u8],
         now: Timestamp,
-        mut visit: impl FnMut(Key, Stored) -> ControlFlow<()>,
+        visit: impl FnMut(Key, Stored) -> ControlFlow<()>,
     ) -> Result<(), StorageError> {
+        self.visit_live_skipping(prefix, from, now, true, visit).map(drop)
+    }
+
+    /// Like [`Self::visit_live`], but stays in one snapshot unless `may_skip`. Returns whether it
+    /// has left the first one.
+    fn visit_live_skipping(
+        &self,
+        prefix: &Prefix,
+        from: &[u8],
+        now: Timestamp,
+        may_skip: bool,
+        mut visit: impl FnMut(Key, Stored) -> ControlFlow<()>,
+    ) -> Result<bool, StorageError> {
         let end = prefix.end();
         // The digest leaves out damaged ranges, and counts a value as dead until the sweep notices
         // that the clock has gone back.
-        let may_skip = self.sound.damage().is_none() && !self.may_revive(now);
+        let may_skip = may_skip && self.sound.damage().is_none() && !self.may_revive(now);
+        let mut has_skipped = false;
         let mut next = Some(from.to_vec());
         while let Some(from) = next.take() {
             let mut dead_run = 0;
@@ -51,9 +66,10 @@ impl Shared {
                 let tree = self.tree();
                 let found = tree.digest.seek(&key, end.as_deref(), |sums| sums.live.count > 0);
                 next = found.map(<[u8]>::to_vec);
+                has_skipped = true;
             }
         }
-        Ok(())
+        Ok(has_skipped)
     }
 }
 
@@ -126,18 +142,32 @@ impl Store {
         let successor = after.map(|key| [key.as_bytes(), &[0]].concat());
         let from = successor.unwrap_or_default().max(prefix.first());
         let mut found = Vec::new();
-        let mut size = 0;
         let mut more = false;
-        self.shared.visit_live(prefix, &from, self.shared.now(), |key, stored| {
-            size += stored.header.content.size();
-            let is_full = content_bytes_max.is_some_and(|max| size > max as u64);
-            more = found.len() >= limit || (is_full && !found.is_empty());
-            if more {
-                return ControlFlow::Break(());
+        // A page must not show half of a transaction, so skipping dead records only counts if
+        // nothing was committed in the meantime.
+        let published = self.shared.commits_published.load(SeqCst);
+        let is_unchanged = || self.shared.commits_begun.load(SeqCst) == published;
+        loop {
+            let mut size = 0;
+            let visit = |key, stored: Stored| {
+                size += stored.header.content.size();
+                let is_full = content_bytes_max.is_some_and(|max| size > max as u64);
+                more = found.len() >= limit || (is_full && !found.is_empty());
+                if more {
+                    return ControlFlow::Break(());
+                }
+                found.push((key, stored));
+                ControlFlow::Continue(())
+            };
+            let now = self.shared.now();
+            let has_skipped =
+                self.shared.visit_live_skipping(prefix, &from, now, is_unchanged(), visit)?;
+            if !has_skipped || is_unchanged() {
+                break;
             }
-            found.push((key, stored));
-            ControlFlow::Continue(())
-        })?;
+            found.clear();
+            more = false;
+        }
 
         // Large values need a second read and may have grown or expired since the scan, so the
         // size limit is applied again.

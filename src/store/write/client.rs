@@ -125,13 +125,11 @@ impl Group<'_> {
                 Change::Put { .. } | Change::Touch(_) => {
                     OperationResult::Put(stamp.uuid, draft.header.version.timestamp)
                 }
-                Change::Patch(patch) => {
+                Change::Patch(_) => {
                     let body = patched_value(change, &draft);
-                    let size = patch.size_of(body.as_deref().unwrap_or_default());
+                    let size = body.as_ref().map_or(0, Bytes::len);
                     bytes_left = bytes_left.checked_sub(size).ok_or(WriteError::ContentTooLarge)?;
-                    // The size of a hidden result must not affect what is kept for a retry.
-                    let (header, body) = (draft.header.clone(), body.filter(|_| !patch.is_blind));
-                    OperationResult::Patched(Box::new(Entry { header, body }))
+                    OperationResult::Patched(Box::new(Entry { header: draft.header.clone(), body }))
                 }
                 Change::Delete => OperationResult::Deleted(true),
             });

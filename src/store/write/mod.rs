@@ -46,27 +46,7 @@ pub const COMPARISONS_MAX: usize = 2;
 /// cannot starve a client.
 const COMPARE_ROUNDS_MAX: u32 = 3;
 
-/// A write that is in the writer's queue.
-pub(crate) struct Queued(oneshot::Receiver<Result<Option<Written>, WriteError>>);
-
-impl Queued {
-    /// Waits until the write is durable or rejected.
-    pub(crate) async fn result(self) -> Result<Written, WriteError> {
-        let written = self.0.await.map_err(writer_failed)??;
-        Ok(written.unwrap_or_else(|| unreachable!("it has no comparisons that could be stale")))
-    }
-}
-
 impl Store {
-    /// Queues a write that neither patches nor compares JSON, unless the queue is full or closed.
-    /// Writes are decided in the order in which they are queued.
-    pub(crate) fn try_queue(&self, write: Write, arrived_at: Instant) -> Option<Queued> {
-        let (id, (reply, response)) = (RequestId::of_write(&write), oneshot::channel());
-        let (action, author) = (Action::Write(write, reply), self.author.clone());
-        let request = Request { action, id, comparisons: None, author, ticket: None, arrived_at };
-        self.jobs.try_send(Job::Request(request)).ok().map(|()| Queued(response))
-    }
-
     /// Applies a write, which is durable when this returns `Ok`. Dropping the future does not undo
     /// it.
     ///
@@ -227,8 +207,9 @@ impl Store {
             Ok::<_, StorageError>((live.map(|(stored, _)| stored.header.hash()), result, allowance))
         });
         let (base, result, left) = work.await?;
-        let size = result.as_ref().map_or(0, |(_, body)| change.size_of(body));
-        (change.prepared, *work_bytes) = (Some((base, result, size)), left.work_bytes);
+        let size = result.as_ref().map_or(0, |(_, body)| body.len());
+        change.prepared = Some((base, result));
+        *work_bytes = left.work_bytes;
         Ok(size)
     }
 }

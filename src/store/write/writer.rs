@@ -6,6 +6,7 @@
 //! nothing is visible before it is durable.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
@@ -216,6 +217,7 @@ impl Writer {
         // This must happen under the lock: a session must never see sums that are older than its
         // copy of the context.
         shared.knowledge().publish(&group);
+        shared.commits_published.store(shared.commits_begun.load(SeqCst), SeqCst);
         shared.window().publish(&group);
         lock(&shared.saved_digest).publish(&mut group.spans);
         shared.broadcast(group.feed);

@@ -4,17 +4,22 @@
 //! tokens and out-of-scope keys must all be rejected.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
+use axum::body::Body;
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, Method, Request};
+use axum::http::{HeaderValue, Method, Request, StatusCode};
 use kvs::config::Config;
-use kvs::http::{Claims, HeadCheck, PublicKeys, SigningKey, sign_token};
 use kvs::model::Key;
+use kvs::ops::{Claims, Handles, Ops, PublicKeys, SigningKey, sign_token};
+use kvs::telemetry::Metrics;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tower::ServiceExt as _;
 
 use super::http::escaped;
 use super::script::{Pen, Script};
-use super::session::Still;
+use super::session::{Side, Still};
 
 /// The keys of RFC 8410, section 10.
 const PRIVATE: &str = "-----BEGIN PRIVATE KEY-----
@@ -31,10 +36,16 @@ const FIELDS: [&str; 6] =
 const FIELDS_MAX: usize = 12;
 const ORIGIN: &str = "https://app.example";
 
-/// Returns the checker and the only valid token, which has the scope `read:app`.
-fn node() -> &'static (HeadCheck, String) {
-    static NODE: OnceLock<(HeadCheck, String)> = OnceLock::new();
-    NODE.get_or_init(|| {
+struct Setup {
+    config: Arc<Config>,
+    keys: Arc<PublicKeys>,
+    /// The only valid token, which has the scope `read:app`.
+    token: String,
+}
+
+fn setup() -> &'static Setup {
+    static SETUP: OnceLock<Setup> = OnceLock::new();
+    SETUP.get_or_init(|| {
         let dir = tempfile::tempdir().expect("a directory");
         let file = dir.path().join("key.pem");
         std::fs::write(&file, PRIVATE).expect("writable");
@@ -46,9 +57,25 @@ fn node() -> &'static (HeadCheck, String) {
         let mut config = Config::defaults().expect("they are sane");
         config.http.hosts = vec!["kvs.example".to_owned()];
         config.http.origins = vec![ORIGIN.to_owned()];
-        let check = HeadCheck::new(&config, keys, &Still::clock(3));
-        (check, sign_token(&claims, &key).expect("a token"))
+        Setup { config: Arc::new(config), keys: Arc::new(keys), token: sign_token(&claims, &key) }
     })
+}
+
+/// Sends the request to an empty node, and returns whether it reached the store.
+fn is_admitted(head: &Parts) -> bool {
+    let mut status = StatusCode::OK;
+    super::block_on(async {
+        let Setup { config, keys, .. } = setup();
+        let store = Side::new(1).store;
+        let me = super::frame::member();
+        let node = Handles::standalone(store, config.clone(), Metrics::new(), Still::clock(3), me);
+        let node = Handles { keys: Some(watch::channel(keys.clone()).1), ..node };
+        let router = kvs::http::router(Ops::new(node, CancellationToken::new()));
+        let response = router.oneshot(Request::from_parts(head.clone(), Body::from("x"))).await;
+        status = response.expect("infallible").status();
+    });
+    assert!(!status.is_server_error(), "{status}");
+    status.is_success() || status == StatusCode::NOT_FOUND
 }
 
 /// Reads a key and header fields, and sends them.
@@ -67,10 +94,7 @@ pub fn run(data: &[u8]) {
     }
     let Ok(request) = request.body(()) else { return };
     let (head, ()) = request.into_parts();
-    let (check, token) = node();
-    let refusal = check.refusal(&head);
-    assert_eq!(refusal, check.refusal(&head), "one head, one answer");
-    if refusal.is_some() {
+    if !is_admitted(&head) {
         return;
     }
     let fields = Fields(&head);
@@ -80,7 +104,7 @@ pub fn run(data: &[u8]) {
     if let Ok(key) = Key::parse(&key) {
         let shown = fields.one("authorization").expect("a token");
         let (kind, shown) = shown.split_once(' ').expect("a kind and a token");
-        assert!(kind.eq_ignore_ascii_case("bearer") && shown.trim() == token, "{shown}");
+        assert!(kind.eq_ignore_ascii_case("bearer") && shown.trim() == setup().token, "{shown}");
         assert!(reads, "the token writes nothing");
         assert!(key.as_str() == "app" || key.as_str().starts_with("app/"), "{}", key.as_str());
     }
@@ -148,8 +172,7 @@ fn is_home(host: &str) -> bool {
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
-    let (check, token) = node();
-    let bearer = format!("Bearer {token}");
+    let bearer = format!("Bearer {}", setup().token);
     let head = |key: &str, fields: &[(&str, &str)]| {
         let pen = Pen::default().byte(0).bytes(key.as_bytes());
         let pen = fields.iter().fold(pen, |pen, (name, value)| {
@@ -160,7 +183,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     };
     let passes = Request::get("/kv/app/x").header("host", "localhost");
     let passes = passes.header("authorization", &bearer).body(()).expect("a sane request");
-    assert_eq!(check.refusal(&passes.into_parts().0), None, "the good token is good");
+    assert!(is_admitted(&passes.into_parts().0), "the valid token is rejected");
     let (host, token) = (("host", "localhost:8080"), ("authorization", bearer.as_str()));
     vec![
         head("app/x", &[host, token]),

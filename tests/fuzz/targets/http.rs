@@ -16,8 +16,8 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use kvs::cli::lines::Line;
 use kvs::config::Config;
-use kvs::http::State;
 use kvs::model::{Key, Member};
+use kvs::ops::{Handles, Ops};
 use kvs::store::Store;
 use kvs::telemetry::Metrics;
 use serde_json::{Value, json};
@@ -135,14 +135,15 @@ impl Node {
         let (side, config) = (Side::new(1), config());
         let store = side.store.clone();
         let me = Member { id: store.identity().node, ..super::frame::member() };
-        let state = State::standalone(store.clone(), config, Metrics::new(), Still::clock(2), me);
-        let router = kvs::http::router(state);
+        let node = Handles::standalone(store.clone(), config, Metrics::new(), Still::clock(2), me);
+        let router = kvs::http::router(Ops::new(node, tokio_util::sync::CancellationToken::new()));
         let (map, last, names) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         Self { router, store, side, map, last, names }
     }
 
     /// Sends a request and checks the invariants common to all responses.
-    async fn send(&self, request: Request<Body>) -> Answer {
+    async fn send(&self, mut request: Request<Body>) -> Answer {
+        request.headers_mut().insert("host", "localhost".parse().expect("a host"));
         let (method, path) = (request.method().clone(), request.uri().path().to_owned());
         let before = self.store.fingerprint();
         let response = self.router.clone().oneshot(request).await.expect("infallible");

@@ -23,13 +23,10 @@ async fn a_developer_with_a_cas_token_swaps_locks_and_reads_nothing() {
     assert_eq!(held["current"]["omitted"], true);
     assert!(held["current"]["uuid"].is_string() && held["current"].get("data").is_none(), "{held}");
     let named = [("if-match", tag.as_str()), ("content-type", "application/merge-patch+json")];
-    let patched = door
-        .ask_with(&developer, Method::PATCH, "/kv/locks/a", &named, r#"{"a":1}"#)
-        .await
-        .expect(200);
-    assert_eq!((&patched.json()["omitted"], patched.json().get("data")), (&json!(true), None));
+    let patch = door.ask_with(&developer, Method::PATCH, "/kv/locks/a", &named, r#"{"a":1}"#);
+    patch.await.refused(403, "forbidden");
 
-    let uuid = patched.uuid();
+    let uuid = taken.uuid();
     let compare = json!([{ "key": "locks/a", "expected": { "uuid": uuid } }]);
     let write = json!([{ "put": { "key": "locks/a", "data": 2 } }]);
     for (txn, status) in [

@@ -5,13 +5,12 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use kvs::http::{Claims, SigningKey, sign_token};
+use kvs::ops::{Claims, SigningKey, sign_token};
 use reqwest::Method;
 use ring::hmac;
 use ring::signature::Ed25519KeyPair;
 use serde_json::{Value, json};
 
-use crate::support::Site;
 use crate::support::guarded::{Guarded, make_key};
 
 /// The key, prefix or member used in every request.
@@ -56,9 +55,9 @@ fn opening(
         ("get", "/ls/{prefix}" | "/scan/{prefix}" | "/watch/{prefix}" | "/superseded/{prefix}") => {
             same(&READ)
         }
-        ("put" | "patch" | "delete", "/kv/{key}") | ("post", "/touch/{key}") => {
-            Some((&WRITE, &SWAP))
-        }
+        ("put" | "delete", "/kv/{key}") | ("post", "/touch/{key}") => Some((&WRITE, &SWAP)),
+        // It needs `read` as well, and each of these tokens has only one scope.
+        ("patch", "/kv/{key}") => same(&["admin"]),
         // The expected version is in the body.
         ("post", "/cas/{key}") => same(&SWAP),
         ("delete", "/scan/{prefix}" | "/superseded/{prefix}") => same(&WRITE),
@@ -86,7 +85,7 @@ fn forged(door: &Guarded) -> Vec<(&'static str, String)> {
         jti: "j".to_owned(),
         scope: "admin".to_owned(),
     };
-    let sign = |claims: &Claims, key: &SigningKey| sign_token(claims, key).expect("a token");
+    let sign = |claims: &Claims, key: &SigningKey| sign_token(claims, key);
     let own = read("ops.key");
     let good = sign(&claims(seconds, seconds + 3600), &own);
     // The node does not have the matching public key.
@@ -201,7 +200,6 @@ async fn whoever_may_write_and_not_read_sees_no_value_in_any_answer() {
     let swap = json!({ "expected": { "absent": true }, "data": 1 });
     for (method, path, headers, body) in [
         ("PUT", "/kv/app/a", &[absent][..], &swap),
-        ("PATCH", "/kv/app/a", &[absent, merge], &swap),
         ("DELETE", "/kv/app/a", &[absent], &Value::Null),
         ("POST", "/touch/app/a?ttl=1h", &[absent], &Value::Null),
         ("POST", "/cas/app/a", &[], &swap),
@@ -218,7 +216,7 @@ async fn whoever_may_write_and_not_read_sees_no_value_in_any_answer() {
     let first = door.ask_with(&admin, Method::PATCH, "/kv/app/a", &again, change.to_string()).await;
     assert_eq!(first.expect(200).json()["data"], json!({ "word": "secret", "n": 1 }));
     let (status, told) = blind(&door, &writer, "PATCH", "/kv/app/a", &again, &change).await;
-    assert_eq!((status, &told["omitted"]), (200, &json!(true)), "{told}");
+    assert_eq!(status, 403, "{told}");
 
     let uuid = "67e55044-10b1-426f-9247-bb680e5fe0c9";
     let patch = json!({ "patch": { "key": "app/a", "merge": { "n": 2 } } });
@@ -226,7 +224,7 @@ async fn whoever_may_write_and_not_read_sees_no_value_in_any_answer() {
     let first = door.ask(&admin, Method::POST, "/txn", &txn).await.expect(200);
     assert!(first.text().contains("secret"), "{}", first.text());
     let (status, told) = blind(&door, &writer, "POST", "/txn", &[], &txn).await;
-    assert_eq!((status, &told["results"][0]["patch"]["omitted"]), (200, &json!(true)), "{told}");
+    assert_eq!(status, 403, "{told}");
 
     let uuid = "67e55044-10b1-426f-9247-bb680e5fe0ca";
     let txn = json!({ "uuid": uuid, "success": [{ "get": { "key": "app/a" } }] });
@@ -304,21 +302,15 @@ async fn tokens_from_other_libraries_work_and_a_rejection_names_the_claim() {
 }
 
 #[tokio::test]
-async fn a_patch_whose_outcome_depends_on_the_value_needs_read() {
+async fn every_patch_needs_the_right_to_read() {
     let door = Guarded::new().await;
     let (writer, reader) = (door.token(&["write:"], "1h"), door.token(&["write:", "read:k"], "1h"));
     let list = [("content-type", "application/json-patch+json")];
     door.ask(&writer, Method::PUT, "/kv/k", &json!({ "n": 7, "o": {} })).await.expect(201);
-    let step = json!({ "op": "increment", "path": "/n" });
-    let add = json!({ "op": "add", "path": "/o/a", "value": 1 });
-    for blind in
-        [json!([step]), json!([step, add]), json!([add, { "op": "remove", "path": "/o/a" }])]
-    {
-        door.ask_with(&writer, Method::PATCH, "/kv/k", &list, blind.to_string()).await.expect(200);
-    }
     for patch in [
-        json!([{ "op": "test", "path": "/n", "value": 9 }]),
-        json!([{ "op": "increment", "path": "/n", "by": u64::MAX }]),
+        json!([{ "op": "test", "path": "/n", "value": 7 }]),
+        json!([{ "op": "add", "path": "/o/a", "value": 1 }]),
+        json!([{ "op": "increment", "path": "/n" }]),
         json!([{ "op": "copy", "from": "/n", "path": "/a" }]),
         json!([{ "op": "move", "from": "/a", "path": "/b" }]),
     ] {
@@ -329,39 +321,5 @@ async fn a_patch_whose_outcome_depends_on_the_value_needs_read() {
             door.ask(&writer, Method::POST, "/txn", &txn).await.refused(403, "forbidden");
         }
         send(&reader).await.expect(200);
-    }
-}
-
-/// Pads a value up to a limit, then checks that adding digits to a number does not exceed it.
-#[tokio::test]
-async fn size_limits_do_not_reveal_a_number_to_a_write_only_token() {
-    let door = Guarded::at(Site::alone().set("limits.value_bytes_max", 100_000)).await;
-    let writer = door.token(&["write:"], "1h");
-    let list = [("content-type", "application/json-patch+json")];
-    // A waiting transaction has a lower limit on its content, which also applies to a retry.
-    for paths in [&["/kv/k"][..], &["/txn"], &["/txn?wait=1s"], &["/txn", "/txn?wait=1s"]] {
-        let fits = async |padding: usize, by: u64| {
-            let value = json!({ "n": 7, "p": "x".repeat(padding) });
-            door.ask(&writer, Method::PUT, "/kv/k", &value).await;
-            let patch = json!([{ "op": "increment", "path": "/n", "by": by }]);
-            let txn = json!({
-                "compare": [{ "key": "k", "expected": { "exists": true } }],
-                "success": [{ "patch": { "key": "k", "patch": patch } }],
-                "uuid": kvs::clock::Clock::system().uuid(),
-            });
-            let mut status = 0;
-            for &path in paths {
-                let (method, body) =
-                    if path == "/kv/k" { (Method::PATCH, &patch) } else { (Method::POST, &txn) };
-                status = door.ask_with(&writer, method, path, &list, body.to_string()).await.status;
-            }
-            status == 200
-        };
-        let (mut low, mut high) = (0, 100_000 - r#"{"n":7,"p":""}"#.len());
-        while high - low > 8 {
-            let middle = usize::midpoint(low, high);
-            *(if fits(middle, 0).await { &mut low } else { &mut high }) = middle;
-        }
-        assert!(low > 65_000 && fits(low, 1 << 60).await, "{paths:?} with {low} bytes of padding");
     }
 }

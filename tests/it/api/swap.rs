@@ -105,12 +105,12 @@ async fn exactly_one_of_64_conditional_puts_wins() {
 }
 
 /// Increments the counter, retrying on conflict. Returns the number of conflicts.
-async fn increment(client: &Client) -> usize {
+async fn increment(client: &Client, query: &str) -> usize {
     let mut current = client.get("/kv/counter?format=envelope").await.expect(200).json();
     for refused in 0.. {
         let next = current["data"].as_u64().expect("a number") + 1;
         let swap = json!({ "expected": { "uuid": current["uuid"] }, "data": next });
-        let answer = client.post_json("/cas/counter", &swap).await;
+        let answer = client.post_json(&format!("/cas/counter{query}"), &swap).await;
         if answer.status == 200 {
             return refused;
         }
@@ -127,7 +127,7 @@ fn count(client: &Client, times: usize) -> JoinSet<usize> {
         async move {
             let mut refused = 0;
             for _ in 0..times {
-                refused += increment(&client).await;
+                refused += increment(&client, "").await;
             }
             refused
         }
@@ -180,7 +180,7 @@ async fn none_of_64_clients_that_swap_one_key_starves() {
         looping.spawn(async move {
             let mut own = 0_u32;
             while turns.load(Ordering::Relaxed) < TURNS {
-                increment(&client).await;
+                increment(&client, "?queue=true").await;
                 turns.fetch_add(1, Ordering::Relaxed);
                 own += 1;
             }

@@ -6,8 +6,8 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::commands::{on, on_with, write};
-use crate::api::access::Guarded;
-use crate::api::values::noise;
+use crate::support::client::noise;
+use crate::support::guarded::Guarded;
 use crate::support::{Node, Site};
 
 fn import(node: &Node, from: &str, input: &str) -> Value {

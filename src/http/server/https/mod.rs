@@ -16,7 +16,7 @@ use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 
 use super::activity::ConnectionState;
-use super::connection::{STOP_GRACE, Transport, Wire};
+use super::socket::{STOP_GRACE, Transport, Wire};
 use crate::certificate::files::{CertifiedFiles, provider, unusable};
 use crate::certificate::renewal::{DoorFiles, Loaded, Renewal};
 use crate::certificate::{CertificateError, FileFindings};
@@ -30,7 +30,7 @@ const PROTOCOLS: [&[u8]; 2] = [b"http/1.1", b"http/1.0"];
 const HANDSHAKE: u8 = 22;
 
 /// Whether `bytes` look like the start of a TLS handshake.
-pub(crate) fn is_handshake(bytes: &[u8]) -> bool {
+pub(super) fn is_handshake(bytes: &[u8]) -> bool {
     // Every TLS version uses 3 as the major version in the record header.
     matches!(bytes, [HANDSHAKE] | [HANDSHAKE, 3, ..])
 }
@@ -48,7 +48,8 @@ impl Https {
         config: &Config,
         clock: &Clock,
     ) -> Result<Option<(Self, Renewal<ServerConfig>)>, CertificateError> {
-        let (tls, name) = (&config.http.tls, config.node.name.clone());
+        let tls = &config.http.tls;
+        let name = config.node.name.clone();
         let Some((cert, key)) = tls.cert.clone().zip(tls.key.clone()) else { return Ok(None) };
         let files = DoorFiles {
             door: "http",
@@ -76,7 +77,7 @@ impl Https {
 
     /// Performs the handshake. Returns a plain transport if the client is not using TLS, and `None`
     /// on failure, timeout, eviction or shutdown.
-    pub(crate) async fn begin(
+    pub(super) async fn begin(
         &self,
         stream: &TcpStream,
         wire: Wire,
@@ -126,7 +127,8 @@ impl Https {
 }
 
 fn load(files: &CertifiedFiles<'_>) -> Result<Loaded<ServerConfig>, CertificateError> {
-    let (chain, key) = (files.chain()?, files.private_key()?);
+    let chain = files.chain()?;
+    let key = files.private_key()?;
     files.warn_if_readable();
     files.certified(&chain, &key)?;
     let Some(own) = chain.first() else { unreachable!("a chain has at least one certificate") };
@@ -147,7 +149,8 @@ fn load(files: &CertifiedFiles<'_>) -> Result<Loaded<ServerConfig>, CertificateE
 pub fn check_https_files(cert: &Path, key: &Path, name: &str, clock: &Clock) -> FileFindings {
     let mut found = FileFindings::default();
     let files = CertifiedFiles { cert, key, name };
-    let (chain, private_key) = (found.take(files.chain()), found.take(files.private_key()));
+    let chain = found.take(files.chain());
+    let private_key = found.take(files.private_key());
     found.check_mode(key);
     if let Some(own) = chain.as_ref().and_then(|chain| chain.first()) {
         found.take(files.check_time(own, clock));

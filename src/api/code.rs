@@ -1,0 +1,140 @@
+//! The table of error codes, used by both responses and the API description.
+//!
+//! Once published, a code must keep its name and status.
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct CodeInfo {
+    pub(crate) name: &'static str,
+    /// The HTTP status.
+    pub(crate) status: u16,
+    pub(crate) title: &'static str,
+    /// When the error occurs, for the API description.
+    pub(crate) when: &'static str,
+    /// The minimum `Retry-After` in seconds, or `None` if retrying will not help.
+    pub(crate) retry_after: Option<u64>,
+}
+
+macro_rules! codes {
+    ($(
+        $code:ident = $name:literal, $status:literal, $retry:expr, $title:literal, $when:literal;
+    )*) => {
+        /// A stable error code.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub(crate) enum Code {
+            $(#[doc = $when] $code,)*
+        }
+
+        impl Code {
+            pub(crate) const ALL: &[Self] = &[$(Self::$code),*];
+
+            pub(crate) const fn info(self) -> CodeInfo {
+                match self {
+                    $(Self::$code => CodeInfo {
+                        name: $name,
+                        status: $status,
+                        title: $title,
+                        when: $when,
+                        retry_after: $retry,
+                    },)*
+                }
+            }
+        }
+    };
+}
+
+codes! {
+    BadRequest = "bad_request", 400, None, "Bad request",
+        "The request is invalid.";
+    BadKey = "bad_key", 400, None, "Bad key",
+        "The key or prefix is invalid.";
+    BadJson = "bad_json", 400, None, "Bad JSON",
+        "The body is not valid JSON, has a duplicate field, or is nested too deeply.";
+    BadDuration = "bad_duration", 400, None, "Bad duration",
+        "`ttl` or `wait` is not a valid duration.";
+    BadCursor = "bad_cursor", 400, None, "Bad cursor",
+        "`after` or `since` is not a valid cursor for this request.";
+    UnknownField = "unknown_field", 400, None, "Unknown field",
+        "The request has an unknown query parameter or JSON field.";
+    Unauthenticated = "unauthenticated", 401, None, "Unauthenticated",
+        "The token is missing or invalid.";
+    Forbidden = "forbidden", 403, None, "Forbidden",
+        "The token lacks a required scope, or the request's origin is not in `http.origins`.";
+    KeyNotFound = "key_not_found", 404, None, "Key not found",
+        "The key does not exist.";
+    RevisionNotFound = "revision_not_found", 404, None, "Revision not found",
+        "This node does not have the value of that revision.";
+    NoSuchRoute = "no_such_route", 404, None, "No such route",
+        "The path matches no route.";
+    MethodNotAllowed = "method_not_allowed", 405, None, "Method not allowed",
+        "The route does not support this method. `Allow` lists the supported ones.";
+    RequestTimeout = "request_timeout", 408, None, "Request timeout",
+        "The headers did not arrive within `limits.request_timeout`, or the body was too slow.";
+    IdempotencyMismatch = "idempotency_mismatch", 409, None, "Idempotency mismatch",
+        "The uuid already belongs to a different request or version.";
+    NotReplicated = "not_replicated", 409, None, "Not replicated",
+        "The node cannot leave because no other member has all of its writes.";
+    PreconditionFailed = "precondition_failed", 412, None, "Precondition failed",
+        "A condition was not met. `current` contains the current value.";
+    ValueTooLarge = "value_too_large", 413, None, "Value too large",
+        "A value exceeds `limits.value_bytes_max`.";
+    BodyTooLarge = "body_too_large", 413, None, "Body too large",
+        "The JSON body, or the data a transaction reads, exceeds `limits.body_bytes_max`.";
+    KeyTooLong = "key_too_long", 413, None, "Key too long",
+        "A key is longer than 1,024 bytes.";
+    TooManyOperations = "too_many_operations", 413, None, "Too many operations",
+        "The request exceeds `limits.txn_operations_max` or `limits.range_operations_max`.";
+    NotJson = "not_json", 409, None, "Not JSON",
+        "Only JSON values can be patched.";
+    PatchFailed = "patch_failed", 409, None, "Patch failed",
+        "The patch cannot be applied. `failed` is the index of the failing operation.";
+    UnsupportedMedia = "unsupported_media", 415, None, "Unsupported media",
+        "The body's content encoding, transfer encoding or patch format is not supported.";
+    RangeNotSatisfiable = "range_not_satisfiable", 416, None, "Range not satisfiable",
+        "The range starts past the end of the value. `Content-Range` contains the value's size.";
+    Misdirected = "misdirected", 421, None, "Misdirected request",
+        "`Host` is neither this node's address or name nor listed in `http.hosts`.";
+    RateLimited = "rate_limited", 429, Some(1), "Rate limited",
+        "The client exceeded `limits.requests_per_second` or `limits.bytes_per_second`, or sent \
+         too many invalid tokens.";
+    FeatureDisabled = "feature_disabled", 501, None, "Feature disabled",
+        "The feature is disabled on this node. `detail` names the setting that enables it.";
+    Syncing = "syncing", 503, Some(1), "Syncing",
+        "The initial sync is not complete, or the node's clock disagrees with most of its peers.";
+    StorageFull = "storage_full", 503, Some(5), "Storage full",
+        "The disk is full.";
+    ReadOnly = "read_only", 503, None, "Read only",
+        "The node is in `read_only` mode.";
+    ShuttingDown = "shutting_down", 503, Some(1), "Shutting down",
+        "The node is shutting down.";
+    Overloaded = "overloaded", 503, Some(1), "Overloaded",
+        "The node has reached a memory, connection or load limit.";
+    Internal = "internal", 500, None, "Internal error",
+        "An internal error occurred. Search the node's log for the `X-Request-Id`.";
+}
+
+impl Code {
+    /// Whether the request was denied access, which the audit log records.
+    pub(crate) fn is_denial(self) -> bool {
+        matches!(self, Self::Unauthenticated | Self::Forbidden | Self::Misdirected)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn names_are_unique_and_only_429_and_503_say_when_to_retry() {
+        let names: BTreeSet<_> = Code::ALL.iter().map(|code| code.info().name).collect();
+        assert_eq!(names.len(), Code::ALL.len());
+        for code in Code::ALL {
+            let info = code.info();
+            let passes = matches!(info.status, 429 | 503) && *code != Code::ReadOnly;
+            assert_eq!(info.retry_after.is_some(), passes, "{info:?}");
+            assert!((400..600).contains(&info.status), "{info:?}");
+            assert!(!info.title.is_empty() && info.when.ends_with('.'), "{info:?}");
+        }
+    }
+}

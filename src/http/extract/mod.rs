@@ -1,0 +1,26 @@
+//! Strict extractors for each part of a request. Nothing here reads or writes stored data.
+//!
+//! axum's own `Path` and `Query` accept broken escapes, and its `Json` accepts duplicate fields
+//! and ignores the memory limits.
+
+mod body;
+mod caller;
+mod etag;
+mod headers;
+mod json;
+mod patch;
+mod path;
+mod query;
+mod range;
+mod rights;
+mod unknown;
+mod writes;
+
+pub(super) use body::RequestBody;
+pub(super) use caller::{Anyone, RouteName, author, bearer_token};
+pub(super) use headers::{ReadHeaders, WriteHeaders, prefers_ndjson, range_conditions};
+pub(super) use query::{Exact, Limit, NoParams, Params, PatchTtl, TouchTtl, Ttl, Wait};
+pub(super) use range::byte_range;
+pub(super) use rights::{AdminCaller, ReadKey, ReadPrefix, SwapKey, WriteKey, WritePrefix};
+#[cfg(test)]
+pub(super) use writes::parse_txn;

@@ -1,0 +1,566 @@
+//! The description of every route, with an example that a test sends to a real node.
+
+use schemars::json_schema;
+
+use super::endpoint::{Endpoint, Field, Payload, Reply, Right, Route, endpoint, field};
+use crate::api::code::Code;
+use crate::api::request::{
+    BackupOptions, LeaveBody, ModeBody, RevokeBody, SwapBody, SyncOptions, TxnBody,
+};
+use crate::api::schema::{AnySchema, schema_of};
+use crate::api::{
+    Backup, Backups, Children, Cluster, Envelope, Erased, Health, History, Left, Mode, Page,
+    Revocation, Revocations, Sessions, SupersededPage, TxnOutcome, Written,
+};
+use crate::http::extract::{PatchTtl, TouchTtl, Ttl};
+use crate::http::respond::{
+    EVENT_STREAM, JSON, JSON_PATCH, MERGE_PATCH, NDJSON, OPEN_METRICS, PROMETHEUS,
+};
+use crate::http::routes::{history, kv, range, superseded, txn, watch};
+
+pub(in crate::http) static ROUTES: &[Route] = &[
+    route("/kv/{key}", &[("GET", &READ), ("PUT", &PUT), ("PATCH", &PATCH), ("DELETE", &DELETE)]),
+    route("/touch/{key}", &[("POST", &TOUCH)]),
+    route("/cas/{key}", &[("POST", &SWAP)]),
+    route("/txn", &[("POST", &TXN)]),
+    route("/ls/{prefix}", &[("GET", &LIST)]),
+    route("/scan/{prefix}", &[("GET", &SCAN), ("DELETE", &DELETE_RANGE)]),
+    route("/history/{key}", &[("GET", &HISTORY)]),
+    route("/superseded/{prefix}", &[("GET", &SUPERSEDED), ("DELETE", &DISMISS)]),
+    route("/watch/{prefix}", &[("GET", &WATCH)]),
+    route("/cluster", &[("GET", &CLUSTER)]),
+    route("/cluster/sync", &[("POST", &SYNC)]),
+    route("/cluster/mode", &[("GET", &MODE), ("PUT", &SET_MODE)]),
+    route("/cluster/leave", &[("POST", &LEAVE)]),
+    route("/admin/backup", &[("GET", &BACKUPS), ("POST", &BACK_UP)]),
+    route("/access/revocations", &[("GET", &REVOCATIONS), ("POST", &REVOKE)]),
+    route("/health/live", &[("GET", &LIVE)]),
+    route("/health/ready", &[("GET", &READY)]),
+    route("/health/readable", &[("GET", &READABLE)]),
+    route("/metrics", &[("GET", &METRICS)]),
+    route("/openapi.json", &[("GET", &OPENAPI)]),
+];
+
+const fn route(template: &'static str, endpoints: &'static [(&str, &Endpoint)]) -> Route {
+    Route { template, endpoints }
+}
+
+const IF_MATCH: Field =
+    field("If-Match", "Requires the value to have one of these ETags. `*` matches any value.");
+const IF_NONE_MATCH: Field = field(
+    "If-None-Match",
+    "Requires the value to have none of these ETags, or with `*`, to be absent.",
+);
+const IDEMPOTENCY_KEY: Field = field(
+    "Idempotency-Key",
+    "A uuid that makes retries to the same node safe. Other nodes treat a retry as a new write.",
+);
+const VERSION_TAG: Field = field("ETag", "The version's uuid, in quotes.");
+const POSITION: Field =
+    field("Kvs-Position", "Watch from this position to see every change after this response.");
+const TIMESTAMP: Field = field("Kvs-Timestamp", "The version's timestamp in microseconds.");
+const ORIGIN: Field = field("Kvs-Origin", "The node that accepted the write.");
+const EXPIRES_AT: Field = field("Kvs-Expires-At", "When the value expires, if ever.");
+
+const KEY_ERRORS: &[Code] = &[Code::BadKey, Code::KeyTooLong];
+const READ_ERRORS: &[Code] = &[Code::Syncing, Code::StorageFull];
+const WRITE_ERRORS: &[Code] =
+    &[Code::Syncing, Code::ReadOnly, Code::StorageFull, Code::IdempotencyMismatch];
+const BODY_ERRORS: &[Code] =
+    &[Code::BadJson, Code::BadDuration, Code::BodyTooLarge, Code::ValueTooLarge];
+
+const PATCH_ERRORS: &[Code] = &[
+    Code::TooManyOperations,
+    Code::FeatureDisabled,
+    Code::PreconditionFailed,
+    Code::NotJson,
+    Code::PatchFailed,
+];
+
+const MODIFIED: Field = field("Last-Modified", "The version's timestamp, to the second.");
+
+const RANGES: Field = field("Accept-Ranges", "Always `bytes`.");
+
+const PART: Field = field("Content-Range", "The range returned and the value's total size.");
+
+const VALUE_HEADERS: &[&Field] =
+    &[&VERSION_TAG, &MODIFIED, &TIMESTAMP, &ORIGIN, &EXPIRES_AT, &RANGES, &POSITION];
+
+const PART_HEADERS: &[&Field] =
+    &[&VERSION_TAG, &MODIFIED, &TIMESTAMP, &ORIGIN, &EXPIRES_AT, &RANGES, &PART, &POSITION];
+
+static READ: Endpoint = Endpoint {
+    summary: "Reads a key's value.",
+    query: Some(schema_of::<kv::GetQuery>),
+    headers: &[
+        &IF_MATCH,
+        &IF_NONE_MATCH,
+        &field("If-Modified-Since", "Returns 304 if unchanged. Ignored with `If-None-Match`."),
+        &field("If-Unmodified-Since", "Returns 412 if changed. Ignored with `If-Match`."),
+        &field("Range", "Requests a single byte range of the value."),
+        &field("If-Range", "Ignores `Range` unless the value has this ETag."),
+    ],
+    replies: &[
+        Reply {
+            // A raw JSON value can have any shape.
+            schema: Some(|all| json_schema!({ "anyOf": [schema_of::<Envelope<'_>>(all), {}] })),
+            ..Reply::raw(200, &["*/*", JSON], "The raw value or its envelope.").with(VALUE_HEADERS)
+        },
+        Reply::raw(206, &["*/*"], "The requested byte range.").with(PART_HEADERS),
+        Reply::raw(304, &[], "The value has not changed.").with(VALUE_HEADERS),
+    ],
+    errors: &[
+        KEY_ERRORS,
+        READ_ERRORS,
+        &[
+            Code::KeyNotFound,
+            Code::PreconditionFailed,
+            Code::RangeNotSatisfiable,
+            Code::BadDuration,
+        ],
+    ],
+    example_path: Some("/kv/app/config?format=envelope"),
+    example: r#"{"key":"app/config","uuid":"6f3c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10",
+        "timestamp":1700000000000001,"origin":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f",
+        "origin_joined_at":"2023-11-01T00:00:00.000000Z","parent":null,"expires_at":null,
+        "content_type":"application/json","size":7,"data":{"a":1}}"#,
+    ..endpoint("read", Right::Read)
+};
+
+const UPDATED: Reply =
+    Reply::json::<Written<'_>>("The key was updated. The write is durable.").with(&[&VERSION_TAG]);
+
+const CREATED: Reply =
+    Reply { status: 201, when: "The key was created. The write is durable.", ..UPDATED };
+
+const VALUE_TYPE: Field =
+    field("Content-Type", "The value's type. Required if the value is empty.");
+
+static PUT: Endpoint = Endpoint {
+    summary: "Creates or replaces a value. Conditions are checked on this node only. Two nodes \
+              can both accept a write with the same condition, so send all clients of a key to one \
+              node.",
+    query: Some(schema_of::<kv::TtlQuery<Ttl>>),
+    headers: &[&VALUE_TYPE, &IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY],
+    body: Some(Payload { media_types: &["*/*"], schema: None, required: false, example: "hello" }),
+    replies: &[CREATED, UPDATED],
+    errors: &[
+        KEY_ERRORS,
+        WRITE_ERRORS,
+        &[Code::BadDuration, Code::PreconditionFailed, Code::ValueTooLarge, Code::FeatureDisabled],
+    ],
+    example_path: Some("/kv/app/new?ttl=1h"),
+    example_headers: &[("content-type", "text/plain"), ("if-none-match", "*")],
+    example: r#"{"key":"app/new","uuid":"0d6a3c1e-8c0f-4e0e-a6f0-2f4f7f0c7d3b",
+        "timestamp":1700000000000002,"origin":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f",
+        "scope":"local","expires_at":"2023-11-14T23:13:20.000002Z"}"#,
+    ..endpoint("put", Right::WriteOrSwap)
+};
+
+static DELETE: Endpoint = Endpoint {
+    summary: "Deletes a key. Conditions are checked on this node only.",
+    query: Some(schema_of::<kv::WriteQuery>),
+    headers: &[&IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY],
+    replies: &[Reply::json::<Written<'_>>("The delete is durable.").with(&[&VERSION_TAG])],
+    errors: &[
+        KEY_ERRORS,
+        WRITE_ERRORS,
+        &[Code::KeyNotFound, Code::PreconditionFailed, Code::FeatureDisabled, Code::BadDuration],
+    ],
+    example_path: Some("/kv/app/config"),
+    example: r#"{"key":"app/config","uuid":"4b0a7d2e-3a54-4c1c-9b5e-7e1d6a9f3c21",
+        "timestamp":1700000000000003,"origin":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f",
+        "scope":"local","deleted":true}"#,
+    ..endpoint("delete", Right::WriteOrSwap)
+};
+
+static TOUCH: Endpoint = Endpoint {
+    summary: "Changes a value's time to live. This creates a new version without transferring or \
+              storing the value again. Conditions are checked on this node only.",
+    query: Some(schema_of::<kv::TtlQuery<TouchTtl>>),
+    headers: &[&IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY],
+    replies: &[UPDATED],
+    errors: &[
+        KEY_ERRORS,
+        WRITE_ERRORS,
+        &[Code::KeyNotFound, Code::PreconditionFailed, Code::FeatureDisabled, Code::BadDuration],
+    ],
+    example_path: Some("/touch/app/config?ttl=1h"),
+    example: r#"{"key":"app/config","uuid":"0d6a3c1e-8c0f-4e0e-a6f0-2f4f7f0c7d3b",
+        "timestamp":1700000000000002,"origin":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f",
+        "scope":"local","expires_at":"2023-11-14T23:13:20.000002Z"}"#,
+    ..endpoint("touch", Right::WriteOrSwap)
+};
+
+const PATCH_TYPE: Field =
+    field("Content-Type", "`application/merge-patch+json` or `application/json-patch+json`.");
+
+static PATCH: Endpoint = Endpoint {
+    summary: "Edits a JSON value atomically, so clients of this node can change different fields \
+              or increment a counter without losing updates. Untouched parts keep their exact \
+              text. A missing key is treated as `{}`.",
+    query: Some(schema_of::<kv::TtlQuery<PatchTtl>>),
+    headers: &[&PATCH_TYPE, &IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY],
+    body: Some(Payload {
+        media_types: &[MERGE_PATCH, JSON_PATCH],
+        ..Payload::json::<AnySchema>(r#"[{"op":"increment","path":"/a"}]"#)
+    }),
+    replies: &[UPDATED, CREATED],
+    errors: &[KEY_ERRORS, WRITE_ERRORS, BODY_ERRORS, PATCH_ERRORS],
+    example_path: Some("/kv/app/config"),
+    example_headers: &[("content-type", JSON_PATCH)],
+    example: r#"{"key":"app/config","uuid":"0d6a3c1e-8c0f-4e0e-a6f0-2f4f7f0c7d3b",
+        "timestamp":1700000000000002,"origin":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f",
+        "scope":"local","data":{"a":2}}"#,
+    ..endpoint("patch", Right::Patch)
+};
+
+static SWAP: Endpoint = Endpoint {
+    summary: "Writes or deletes a key if it matches the expectation. The swap is atomic on this \
+              node only, so two nodes can both accept a swap of the same version. To use it as a \
+              lock, send all clients of the key to one node.",
+    query: Some(schema_of::<kv::WriteQuery>),
+    headers: &[&IDEMPOTENCY_KEY],
+    body: Some(Payload::json::<SwapBody<'_>>(
+        r#"{"expected":{"absent":true},"data":{"node":"n1"},"ttl":"15s"}"#,
+    )),
+    replies: &[
+        Reply::json::<Written<'_>>("The swap succeeded and is durable.").with(&[&VERSION_TAG])
+    ],
+    errors: &[
+        KEY_ERRORS,
+        BODY_ERRORS,
+        WRITE_ERRORS,
+        &[Code::PreconditionFailed, Code::KeyNotFound, Code::FeatureDisabled],
+    ],
+    example_path: Some("/cas/app/leader"),
+    example: r#"{"swapped":true,"key":"app/leader",
+        "uuid":"6f3c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10","timestamp":1700000000000001,
+        "origin":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f","scope":"local","previous":null,
+        "expires_at":"2023-11-14T22:13:35.000001Z"}"#,
+    ..endpoint("swap", Right::WriteOrSwap)
+};
+
+static TXN: Endpoint = Endpoint {
+    summary: "Checks conditions, then writes and reads several keys. The transaction is atomic on \
+              this node only, so send all clients of these keys to one node.",
+    query: Some(schema_of::<txn::TxnQuery>),
+    headers: &[&IDEMPOTENCY_KEY],
+    body: Some(Payload::json::<TxnBody<'_>>(
+        r#"{"compare":[{"key":"app/config","expected":{"exists":true}}],
+            "success":[{"put":{"key":"app/new","data":{"b":2},"ttl":"1h"}},
+            {"delete":{"key":"app/old"}},{"get":{"key":"app/config"}}],
+            "failure":[{"get":{"key":"app/old"}}]}"#,
+    )),
+    replies: &[Reply::json::<TxnOutcome<'_>>("Either `success` or `failure` ran and is durable.")],
+    errors: &[KEY_ERRORS, BODY_ERRORS, WRITE_ERRORS, PATCH_ERRORS],
+    example: r#"{"succeeded":true,"failed":[],"results":[{"put":{"key":"app/new",
+        "uuid":"0d6a3c1e-8c0f-4e0e-a6f0-2f4f7f0c7d3b","timestamp":1700000000000002}},
+        {"delete":{"key":"app/old","deleted":false}},{"get":{"key":"app/config",
+        "uuid":"6f3c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10","timestamp":1700000000000001,
+        "origin":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f",
+        "origin_joined_at":"2023-11-01T00:00:00.000000Z","parent":null,"expires_at":null,
+        "content_type":"application/json","size":7,"data":{"a":1}}}]}"#,
+    ..endpoint("txn", Right::Body)
+};
+
+const RANGE_TAG: Field = field(
+    "ETag",
+    "Changes only when values under the prefix change. Absent while the node cannot write.",
+);
+
+const IF_SAME: Field =
+    field("If-Match", "Requires the range to have one of these ETags, for consistent paging.");
+
+const IF_CHANGED: Field =
+    field("If-None-Match", "Returns 304 if the range has one of these ETags.");
+
+const UNCHANGED: Reply =
+    Reply::raw(304, &[], "The range has not changed.").with(&[&RANGE_TAG, &POSITION]);
+
+const PAGE_ERRORS: &[Code] = &[Code::BadCursor, Code::BadDuration, Code::PreconditionFailed];
+
+static LIST: Endpoint = Endpoint {
+    summary: "Lists the keys and directories directly under a prefix.",
+    query: Some(schema_of::<range::ListQuery>),
+    headers: &[&IF_SAME, &IF_CHANGED],
+    replies: &[
+        Reply::json::<Children>("Up to `limit` children (default 1,000).")
+            .with(&[&RANGE_TAG, &POSITION]),
+        UNCHANGED,
+    ],
+    errors: &[KEY_ERRORS, READ_ERRORS, PAGE_ERRORS],
+    example_path: Some("/ls?limit=1"),
+    example: r#"{"prefix":"","children":[{"name":"app","kind":"dir"}]}"#,
+    ..endpoint("list", Right::Read)
+};
+
+const ACCEPT_LINES: Field =
+    field("Accept", "`application/x-ndjson` streams one envelope per line.");
+
+const SCAN_HEADERS: &[&Field] = &[&field("Vary", "Includes `accept`."), &RANGE_TAG, &POSITION];
+
+static SCAN: Endpoint = Endpoint {
+    summary: "Lists all keys under a prefix, in order.",
+    query: Some(schema_of::<range::ScanQuery>),
+    headers: &[&ACCEPT_LINES, &IF_SAME, &IF_CHANGED],
+    replies: &[
+        Reply::json::<Page<'_>>("Up to `limit` items (default 1,000).").with(SCAN_HEADERS),
+        Reply {
+            media_types: &[NDJSON],
+            headers: SCAN_HEADERS,
+            ..Reply::json::<Envelope<'_>>(
+                "With `Accept: application/x-ndjson`, one envelope per line and no default limit. \
+                 The connection is reset if the scan fails partway.",
+            )
+        },
+        UNCHANGED,
+    ],
+    errors: &[KEY_ERRORS, READ_ERRORS, PAGE_ERRORS],
+    example_path: Some("/scan/app?limit=1&values=true"),
+    example: r#"{"prefix":"app","items":[{"key":"app/config",
+        "uuid":"6f3c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10","timestamp":1700000000000001,
+        "origin":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f",
+        "origin_joined_at":"2023-11-01T00:00:00.000000Z","parent":null,"expires_at":null,
+        "content_type":"application/json","size":7,"data":{"a":1}}],"next":"YXBwL2NvbmZpZw"}"#,
+    ..endpoint("scan", Right::Read)
+};
+
+static DELETE_RANGE: Endpoint = Endpoint {
+    summary: "Deletes all keys under a prefix. With `If-Match` the delete is atomic. Otherwise it \
+              runs in batches and skips keys written in the meantime.",
+    query: Some(schema_of::<range::DeleteQuery>),
+    headers: &[&field("If-Match", "Deletes atomically if the range has one of these ETags.")],
+    replies: &[Reply::json::<Erased>("The deletes are durable.")],
+    errors: &[
+        KEY_ERRORS,
+        WRITE_ERRORS,
+        &[Code::PreconditionFailed, Code::TooManyOperations, Code::FeatureDisabled],
+    ],
+    example_path: Some("/scan/app"),
+    example: r#"{"deleted":1}"#,
+    ..endpoint("delete_range", Right::Write)
+};
+
+static HISTORY: Endpoint = Endpoint {
+    summary: "Lists the revisions of a key that this node has seen, or reads one of them.",
+    query: Some(schema_of::<history::HistoryQuery>),
+    replies: &[
+        Reply::json::<History<'_>>("Without `uuid`, the revisions, newest first."),
+        Reply::raw(200, &["*/*"], "With `uuid`, the revision's raw value.").with(&[
+            &TIMESTAMP,
+            &ORIGIN,
+            &EXPIRES_AT,
+        ]),
+    ],
+    errors: &[
+        KEY_ERRORS,
+        READ_ERRORS,
+        &[Code::KeyNotFound, Code::RevisionNotFound, Code::FeatureDisabled],
+    ],
+    example_path: Some("/history/app/config?limit=1"),
+    example: r#"{"key":"app/config","revisions":[{
+        "uuid":"6f3c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10","timestamp":1700000000000001,
+        "origin":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f","parent":null,"deleted":false,
+        "expires_at":null,"outcome":"current","content_type":"application/json","size":7,
+        "data":{"a":1}}]}"#,
+    ..endpoint("history", Right::Read)
+};
+
+static SUPERSEDED: Endpoint = Endpoint {
+    summary: "Lists writes under a prefix that this node acknowledged but that lost to a \
+              concurrent write. Values that other nodes deleted while this node was away are \
+              listed as `let_go`.",
+    query: Some(schema_of::<superseded::SupersededQuery>),
+    replies: &[Reply::json::<SupersededPage<'_>>(
+        "Up to `limit` reports (default 1,000) in merge order, or fewer if they exceed \
+         `limits.body_bytes_max`. An empty list means there are no more for now.",
+    )],
+    errors: &[KEY_ERRORS, READ_ERRORS, &[Code::BadCursor]],
+    example_path: Some("/superseded/lost?limit=1"),
+    example: r#"{"items":[{"key":"lost/config","lost":{"key":"lost/config",
+        "uuid":"6f3c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10","timestamp":1700000000000001,
+        "origin":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f",
+        "origin_joined_at":"2023-11-01T00:00:00.000000Z","parent":null,"expires_at":null,
+        "content_type":"application/json","size":7,"data":{"a":1}},
+        "winner":{"key":"lost/config","uuid":"0f8fad5b-d9cb-469f-a165-70867728950e",
+        "timestamp":1700000000000002,"origin":"7c9e6679-7425-40de-944b-e07fc1f90ae7",
+        "origin_joined_at":"2023-11-02T00:00:00.000000Z","parent":null,"deleted":true},
+        "causal":"concurrent","at":"2023-11-14T22:13:20.000500Z"}],
+        "next":"a1b2c3d4e5f60718-1","truncated":false}"#,
+    ..endpoint("superseded", Right::Read)
+};
+
+static DISMISS: Endpoint = Endpoint {
+    summary: "Removes a resolved report and its lost value. The path is a single key, not a \
+              prefix. The key's current value is not affected.",
+    query: Some(schema_of::<superseded::DismissQuery>),
+    replies: &[Reply::json::<Erased>("The number of reports removed, which may be 0.")],
+    errors: &[KEY_ERRORS, READ_ERRORS],
+    example_path: Some("/superseded/lost/config?uuid=6f3c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10"),
+    example: r#"{"deleted":1}"#,
+    ..endpoint("dismiss_superseded", Right::Write)
+};
+
+const LAST_EVENT_ID: Field =
+    field("Last-Event-ID", "Overrides `since`. Browsers send it automatically when reconnecting.");
+
+static WATCH: Endpoint = Endpoint {
+    summary: "Streams every change under a prefix, starting now or at `since`. `put`, `delete` \
+              and `expire` events contain an envelope, and `superseded` events contain an item of \
+              `/superseded`. A `reset` event means the client missed changes and must read the \
+              keys again. Events are never coalesced.",
+    query: Some(schema_of::<watch::WatchQuery>),
+    headers: &[&LAST_EVENT_ID],
+    replies: &[Reply::raw(
+        200,
+        &[EVENT_STREAM],
+        "A stream that stays open until either side closes it.",
+    )],
+    errors: &[KEY_ERRORS, &[Code::Syncing, Code::BadCursor]],
+    example_path: Some("/watch/app"),
+    example: "\n\nretry: 1000\n\n",
+    ..endpoint("watch", Right::Read)
+};
+
+static CLUSTER: Endpoint = Endpoint {
+    summary: "Returns this node's view of the cluster.",
+    replies: &[Reply::json::<Cluster>("The status of this node and all members.")],
+    example: r#"{"cluster_id":null,"node":{"id":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f",
+        "name":"n1","state":"alive","since":"2023-11-14T22:00:00.000000Z",
+        "joined_at":"2023-11-01T00:00:00.000000Z",
+        "gossip":"127.0.0.1:7946","peer":"127.0.0.1:7947","http":"127.0.0.1:8080",
+        "software":"kvs 0.1.0",
+        "fingerprint":"0000000000000000000000000000000000000000000000000000000000000000",
+        "fingerprint_at":"2023-11-14T22:13:20.000001Z","unseen":0,"last_sync_at":null,
+        "clock_skew_ms":null,"syncing":false,
+        "seeds":[],"certificates":[],"mode":"normal",
+        "storage":{"writable":true,"free_bytes":null,"used_bytes":null}},"members":[{
+        "id":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f","name":"n1","state":"alive",
+        "since":"2023-11-14T22:00:00.000000Z",
+        "joined_at":"2023-11-01T00:00:00.000000Z","gossip":"127.0.0.1:7946",
+        "peer":"127.0.0.1:7947","http":"127.0.0.1:8080","software":"kvs 0.1.0",
+        "fingerprint":"0000000000000000000000000000000000000000000000000000000000000000",
+        "fingerprint_at":"2023-11-14T22:13:20.000001Z","unseen":0,"last_sync_at":null,
+        "clock_skew_ms":null}],
+        "fingerprint":"0000000000000000000000000000000000000000000000000000000000000000",
+        "keys":1,"tombstones":0,"converged":true,"unreplicated":1}"#,
+    ..endpoint("cluster", Right::Token)
+};
+
+static LIVE: Endpoint = Endpoint {
+    summary: "Checks that the process is running.",
+    replies: &[Reply::json::<Health>("The process is running.")],
+    example: r#"{"status":"live"}"#,
+    ..endpoint("health_live", Right::Open)
+};
+
+static READY: Endpoint = Endpoint {
+    summary: "Checks that this node can serve reads and writes.",
+    replies: &[Reply::json::<Health>("The node is ready, though it may be in `read_only` mode.")],
+    errors: &[READ_ERRORS],
+    example: r#"{"status":"ready"}"#,
+    ..endpoint("health_ready", Right::Open)
+};
+
+static READABLE: Endpoint = Endpoint {
+    summary: "Checks that this node can serve reads, even if it cannot accept writes.",
+    replies: &[Reply::json::<Health>("Reads work. If writes do not, `unready` explains why.")],
+    errors: &[READ_ERRORS],
+    example: r#"{"status":"readable"}"#,
+    ..endpoint("health_readable", Right::Open)
+};
+
+static METRICS: Endpoint = Endpoint {
+    summary: "Returns this node's metrics for Prometheus.",
+    headers: &[&field("Accept", "Send `application/openmetrics-text` to get OpenMetrics.")],
+    replies: &[Reply::raw(200, &[PROMETHEUS, OPEN_METRICS], "The current metrics.")],
+    example_headers: &[("accept", "application/openmetrics-text")],
+    example: "# EOF\n",
+    ..endpoint("metrics", Right::Metrics)
+};
+
+/// Errors common to the operations that read a JSON body and write to disk.
+const ADMIN_ERRORS: &[Code] = &[Code::BadJson, Code::BodyTooLarge, Code::StorageFull];
+
+static SYNC: Endpoint = Endpoint {
+    summary: "Syncs with every alive peer and waits for all sessions to finish.",
+    body: Some(Payload::json::<SyncOptions>(r#"{"let_go":false}"#).optional()),
+    replies: &[Reply::json::<Sessions>("One result per peer. Failed sessions have an `error`.")],
+    errors: &[ADMIN_ERRORS],
+    example: r#"{"peers":[]}"#,
+    ..endpoint("sync", Right::Admin)
+};
+
+static MODE: Endpoint = Endpoint {
+    summary: "Returns whether this node accepts client writes.",
+    replies: &[Reply::json::<Mode>("The current mode.")],
+    example: r#"{"mode":"normal"}"#,
+    ..endpoint("mode", Right::Token)
+};
+
+static SET_MODE: Endpoint = Endpoint {
+    summary: "Sets this node's mode, which persists across restarts. In `read_only` mode the node \
+              rejects client writes but still replicates from other members.",
+    body: Some(Payload::json::<ModeBody>(r#"{"mode":"normal"}"#)),
+    replies: &[Reply::json::<Mode>("The mode is saved and applies to all later writes.")],
+    errors: &[ADMIN_ERRORS],
+    example: r#"{"mode":"normal"}"#,
+    ..endpoint("set_mode", Right::Admin)
+};
+
+static LEAVE: Endpoint = Endpoint {
+    summary: "Removes this node from the cluster. The node stops accepting writes, syncs until \
+              another member has all of its writes, announces its departure and exits. It rejoins \
+              if you start it again.",
+    body: Some(Payload::json::<LeaveBody>(r#"{"name":"n1"}"#)),
+    replies: &[Reply::json::<Left>("The node has left and is about to exit.")],
+    errors: &[ADMIN_ERRORS, &[Code::NotReplicated, Code::FeatureDisabled, Code::Syncing]],
+    example: r#"{"superseded":0}"#,
+    ..endpoint("leave", Right::Admin)
+};
+
+static BACKUPS: Endpoint = Endpoint {
+    summary: "Lists the 100 most recent backups in `backup.dir`, newest first.",
+    replies: &[Reply::json::<Backups>("The backups. Each was verified when it was created.")],
+    errors: &[&[Code::FeatureDisabled]],
+    example: r#"{"backups":[{"path":"2026-12-20T223000Z","at":"2026-12-20T22:30:00.000000Z",
+        "keys":2,"bytes":104857,"scheduled":false}]}"#,
+    ..endpoint("backups", Right::Admin)
+};
+
+static BACK_UP: Endpoint = Endpoint {
+    summary: "Creates and verifies a consistent backup without blocking reads or writes. The \
+              backup continues if the client disconnects. Use `kvs restore` to restore it.",
+    body: Some(Payload::json::<BackupOptions>(r#"{"path":"before-the-upgrade"}"#).optional()),
+    replies: &[Reply::json::<Backup>("The backup is on disk and verified.")],
+    errors: &[ADMIN_ERRORS, &[Code::FeatureDisabled]],
+    example: r#"{"path":"before-the-upgrade","at":"2026-12-20T22:30:00.000000Z","keys":2,
+        "bytes":104857,"scheduled":false,"duration_ms":31}"#,
+    ..endpoint("back_up", Right::Admin)
+};
+
+static REVOCATIONS: Endpoint = Endpoint {
+    summary: "Lists revoked tokens. An entry is removed once its token is certain to have expired.",
+    replies: &[Reply::json::<Revocations>("The revoked tokens.")],
+    example: r#"{"revocations":[]}"#,
+    ..endpoint("revocations", Right::Admin)
+};
+
+static REVOKE: Endpoint = Endpoint {
+    summary: "Permanently revokes a token and ends its watches and blocking requests. Reachable \
+              members reject the token within a second; the rest do so when they reconnect.",
+    body: Some(Payload::json::<RevokeBody>(r#"{"jti":"019ae0c4-37a1-7c55-b1d2-2f0c6f1d9a3e"}"#)),
+    replies: &[Reply::json::<Revocation>("The revocation is durable and in effect on this node.")],
+    errors: &[ADMIN_ERRORS],
+    example: r#"{"jti":"019ae0c4-37a1-7c55-b1d2-2f0c6f1d9a3e",
+        "revoked_at":"2023-11-14T22:13:20.000001Z",
+        "kept_until":"2023-12-14T22:15:20.000001Z"}"#,
+    ..endpoint("revoke", Right::Admin)
+};
+
+static OPENAPI: Endpoint = Endpoint {
+    summary: "Describes this API.",
+    replies: &[Reply::json::<AnySchema>("An OpenAPI document.")],
+    ..endpoint("openapi", Right::Open)
+};

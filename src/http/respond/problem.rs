@@ -1,0 +1,151 @@
+//! Errors as `application/problem+json` (RFC 9457).
+
+use std::sync::Arc;
+
+use axum::http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
+use uuid::Uuid;
+
+use super::{ok, with_position};
+use crate::api::code::Code;
+use crate::api::envelope::ContentForm;
+use crate::api::{Envelope, Problem};
+use crate::ops::{Error, Extra, FailedCondition};
+
+pub(in crate::http) const PROBLEM_JSON: &str = "application/problem+json";
+
+const WEAK_TAG: &str = "If-Match has the current version as a weak tag (`W/\"...\"`), which never \
+                        matches. A proxy is compressing responses and weakening their ETags. \
+                        Remove the `W/`, or make the proxy honor `Cache-Control: no-transform`";
+
+/// An error, and how to show it if it is a failed condition.
+pub(in crate::http) struct Rejection {
+    error: Error,
+    form: ContentForm,
+    is_swap: bool,
+}
+
+impl From<Error> for Rejection {
+    fn from(error: Error) -> Self {
+        Self { error, form: ContentForm::Readable, is_swap: false }
+    }
+}
+
+impl Rejection {
+    /// For a request with conditional headers. `weak` has the weak tags in its `If-Match`.
+    pub(in crate::http) fn of_conditional(
+        mut error: Error,
+        form: ContentForm,
+        weak: &[Uuid],
+    ) -> Self {
+        if let Extra::Condition(failed) = &error.extra
+            && let FailedCondition { current: Some((_, entry)), test: None, .. } = &**failed
+            && weak.contains(&entry.header.version.uuid)
+        {
+            error.detail = WEAK_TAG.into();
+        }
+        Self { error, form, is_swap: false }
+    }
+
+    pub(in crate::http) fn of_swap(error: Error, form: ContentForm) -> Self {
+        Self { error, form, is_swap: true }
+    }
+
+    pub(in crate::http) fn body(&self) -> Vec<u8> {
+        let info = self.error.code.info();
+        let mut problem = Problem {
+            r#type: format!("urn:kvs:{}", info.name),
+            title: info.title.into(),
+            status: info.status,
+            detail: self.error.detail.as_ref().into(),
+            code: info.name.into(),
+            swapped: None,
+            current: None,
+            operation: self.error.operation,
+            failed: None,
+        };
+        match &self.error.extra {
+            Extra::Condition(failed) => {
+                let form = if failed.is_hidden { ContentForm::Hidden } else { self.form };
+                let current = failed.current.as_ref();
+                problem.current =
+                    Some(current.map(|(key, it)| Envelope::of_current(key, it, form)));
+                problem.swapped = self.is_swap.then_some(false);
+                problem.failed = failed.test;
+            }
+            Extra::PatchOperation(index) => problem.failed = Some(*index),
+            _ => {}
+        }
+        serde_json::to_vec(&problem).unwrap_or_default()
+    }
+
+    /// Returns the error behind a response, for the logs. Only denials and internal errors are kept.
+    pub(in crate::http) fn behind(response: &Response) -> Option<&Error> {
+        response.extensions().get::<Arc<Error>>().map(Arc::as_ref)
+    }
+}
+
+impl IntoResponse for Rejection {
+    fn into_response(self) -> Response {
+        let mut response = ok(PROBLEM_JSON, self.body());
+        let error = self.error;
+        *response.status_mut() = StatusCode::from_u16(error.code.info().status)
+            .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let headers = response.headers_mut();
+        headers.extend(error.retry_after().map(|seconds| (RETRY_AFTER, seconds.into())));
+        headers.extend(challenge(&error).map(|challenge| (WWW_AUTHENTICATE, challenge)));
+        if let Some(position) = error.position {
+            response = with_position(response, position);
+        }
+        if error.code.is_denial() || error.code == Code::Internal {
+            response.extensions_mut().insert(Arc::new(error));
+        }
+        response
+    }
+}
+
+impl IntoResponse for Error {
+    fn into_response(self) -> Response {
+        Rejection::from(self).into_response()
+    }
+}
+
+/// Returns the `WWW-Authenticate` header that RFC 6750, section 3 requires for this error.
+fn challenge(error: &Error) -> Option<HeaderValue> {
+    let why = match &error.extra {
+        Extra::InvalidToken => r#", error="invalid_token""#.to_owned(),
+        Extra::MissingScope(scope) => format!(r#", error="insufficient_scope", scope="{scope}""#),
+        _ if error.code == Code::Unauthenticated => String::new(),
+        _ => return None,
+    };
+    format!(r#"Bearer realm="kvs"{why}"#).try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn text(rejection: &Rejection) -> String {
+        String::from_utf8(rejection.body()).unwrap()
+    }
+
+    #[test]
+    fn an_internal_error_does_not_leak_its_cause() {
+        let rejection = Rejection::from(Error::internal("secret path"));
+        assert!(!text(&rejection).contains("secret"));
+        let response = rejection.into_response();
+        assert_eq!(response.status(), 500);
+        let extra = &Rejection::behind(&response).unwrap().extra;
+        assert!(matches!(extra, Extra::Cause(cause) if cause == "secret path"));
+    }
+
+    #[test]
+    fn current_is_null_for_a_missing_key() {
+        let failed = || Error::precondition_failed(FailedCondition::default());
+        let swap = text(&Rejection::of_swap(failed(), ContentForm::Readable));
+        assert!(swap.ends_with(r#""swapped":false,"current":null}"#), "{swap}");
+        let put = text(&failed().into());
+        assert!(!put.contains("swapped") && put.ends_with(r#""current":null}"#), "{put}");
+    }
+}

@@ -1,0 +1,36 @@
+//! `POST /cas/{key}`: compare-and-swap.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::Response;
+
+use super::kv::WriteQuery;
+use crate::api::{Previous, Written};
+use crate::http::extract::{Params, RequestBody, SwapKey, WriteHeaders};
+use crate::http::respond::{self, Rejection};
+use crate::ops::Ops;
+use crate::store::Write;
+
+pub(in crate::http) async fn swap(
+    State(ops): State<Arc<Ops>>,
+    SwapKey(caller, key): SwapKey,
+    Params(query): Params<WriteQuery>,
+    headers: WriteHeaders,
+    body: RequestBody,
+) -> Result<Response, Rejection> {
+    headers.check_unconditional("expected")?;
+    let (swap, permit) = body.swap(&caller).await?;
+    let write = Write {
+        key: key.clone(),
+        change: swap.change,
+        conditions: vec![swap.condition],
+        uuid: headers.uuid_or(swap.uuid)?,
+    };
+    let written = ops.write(&caller, write, query.options(permit)).await;
+    let written = written.map_err(|error| Rejection::of_swap(error, query.exact.form()))?;
+    let previous = written.previous.map(|(uuid, timestamp)| Previous { uuid, timestamp });
+    let body = Written { swapped: true, previous: Some(previous), ..Written::of(key, &written) };
+    Ok(respond::written(StatusCode::OK, &body)?)
+}

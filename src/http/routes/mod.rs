@@ -1,0 +1,12 @@
+//! The handlers. Each one turns a request into a call to [`Ops`](crate::ops::Ops), and the result
+//! into a response. The doc comments on query fields appear in the API description.
+
+pub(super) mod admin;
+pub(super) mod cas;
+pub(super) mod cluster;
+pub(super) mod history;
+pub(super) mod kv;
+pub(super) mod range;
+pub(super) mod superseded;
+pub(super) mod txn;
+pub(super) mod watch;

@@ -1,0 +1,249 @@
+//! `/ls/{prefix}` and `/scan/{prefix}`: all keys under a prefix.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::header::{ETAG, VARY};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::response::{IntoResponse as _, Json, Response};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use uuid::Uuid;
+
+use crate::api::envelope::ContentForm;
+use crate::api::{self, Child, Children, EndLine, Envelope, Erased};
+use crate::http::extract::{
+    Exact, Limit, Params, ReadPrefix, Wait, WriteHeaders, WritePrefix, prefers_ndjson,
+    range_conditions,
+};
+use crate::http::respond::{self, JSON, NDJSON};
+use crate::model::{Condition, Key, Prefix};
+use crate::ops::{Error, Ops, Reserved, Scan, ScanStream};
+use crate::store::feed::FeedPosition;
+use crate::store::{ChildEntry, ChildPlace, Page};
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(in crate::http) struct ListQuery {
+    limit: Limit,
+    /// The `next` cursor from the previous page of the same prefix.
+    after: Option<String>,
+    wait: Wait,
+}
+
+pub(in crate::http) async fn list(
+    State(ops): State<Arc<Ops>>,
+    ReadPrefix(caller, prefix): ReadPrefix,
+    Params(query): Params<ListQuery>,
+    headers: HeaderMap,
+) -> Result<Response, Error> {
+    let conditions = range_conditions(&headers, query.wait.0)?;
+    let after = query.after.as_deref().map(parse_cursor).transpose()?;
+    let listed = ops.list(&caller, &prefix, after.as_ref(), query.limit.0, &conditions).await?;
+    let response = listed.value.content.map(|page| {
+        let body = Children {
+            prefix: prefix.as_str().to_owned(),
+            children: page.items.iter().map(child).collect(),
+            next: page.next.as_ref().map(cursor),
+        };
+        Json(body).into_response()
+    });
+    Ok(range_response(response, listed.value.tag, listed.position))
+}
+
+fn child(child: &ChildEntry) -> Child {
+    let path = child.place.path().as_str();
+    Child {
+        name: path.rsplit_once('/').map_or(path, |(_, name)| name).to_owned(),
+        kind: if child.version.is_some() { "key" } else { "dir" }.into(),
+        uuid: child.version.map(|version| version.uuid),
+        timestamp: child.version.map(|version| version.timestamp),
+    }
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(in crate::http) struct ScanQuery {
+    limit: Limit,
+    /// The `next` cursor from the previous page of the same prefix.
+    after: Option<String>,
+    /// `true` includes the values. A page then ends early at `limits.body_bytes_max`.
+    values: bool,
+    exact: Exact,
+    /// `true` ends an NDJSON response with a line such as `{"end":true,"items":12}`. If that line
+    /// is missing, the response was truncated.
+    end: bool,
+    wait: Wait,
+}
+
+pub(in crate::http) async fn scan(
+    State(ops): State<Arc<Ops>>,
+    ReadPrefix(caller, prefix): ReadPrefix,
+    Params(query): Params<ScanQuery>,
+    headers: HeaderMap,
+) -> Result<Response, Error> {
+    let conditions = range_conditions(&headers, query.wait.0)?;
+    let after = match query.after.as_deref().map(parse_cursor).transpose()? {
+        Some(ChildPlace::Key(key)) => Some(key),
+        Some(ChildPlace::Dir(_)) => return Err(Error::BAD_CURSOR),
+        None => None,
+    };
+    let scan = Scan { prefix, after, limit: query.limit.0, with_values: query.values };
+    let form = query.exact.form();
+    let mut response = if prefers_ndjson(&headers) {
+        let scanned = ops.scan_stream(&caller, &scan, &conditions).await?;
+        let response = match scanned.value.content {
+            Some(stream) => {
+                Some(Lines { ops, stream, form, items: 0, needs_end: query.end }.respond().await?)
+            }
+            None => None,
+        };
+        range_response(response, scanned.value.tag, scanned.position)
+    } else if query.end {
+        return Err(Error::bad("`end` requires `Accept: application/x-ndjson`"));
+    } else {
+        let scanned = ops.scan(&caller, &scan, &conditions).await?;
+        let response = match scanned.value.content {
+            Some(page) => Some(page_response(&ops, scan.prefix, page, form).await?),
+            None => None,
+        };
+        range_response(response, scanned.value.tag, scanned.position)
+    };
+    response.headers_mut().insert(VARY, HeaderValue::from_static("accept"));
+    Ok(response)
+}
+
+async fn page_response(
+    ops: &Ops,
+    prefix: Prefix,
+    page: Reserved<Page>,
+    form: ContentForm,
+) -> Result<Response, Error> {
+    let text = ops.render(page, move |page, to| {
+        let body = api::Page {
+            prefix: prefix.as_str().to_owned(),
+            items: page.items.iter().map(|(key, entry)| Envelope::of(key, entry, form)).collect(),
+            next: page.next.clone().map(|key| cursor(&ChildPlace::Key(key))),
+        };
+        respond::write_json(&body, to)
+    });
+    Ok(respond::ok(JSON, text.await?))
+}
+
+/// A scan as NDJSON.
+struct Lines {
+    ops: Arc<Ops>,
+    stream: ScanStream,
+    form: ContentForm,
+    /// The number of lines so far.
+    items: u64,
+    needs_end: bool,
+}
+
+impl Lines {
+    /// Once the response has begun, a failure can only reset the connection.
+    async fn respond(mut self) -> Result<Response, Error> {
+        // Rendering the first batch releases most of its memory, so do not wait for the client.
+        let first = self.next().await?;
+        let rest = stream::try_unfold(self, async |mut lines| {
+            match lines.next().await {
+                Ok(chunk) => Ok(chunk.map(|chunk| (chunk, lines))),
+                Err(error) => {
+                    tracing::error!(?error, "a scan failed partway; resetting the connection");
+                    // Let hyper flush the buffered lines before the connection closes.
+                    tokio::task::yield_now().await;
+                    Err(error)
+                }
+            }
+        });
+        Ok(respond::ok(NDJSON, Body::from_stream(stream::iter(first.map(Ok)).chain(rest))))
+    }
+
+    async fn next(&mut self) -> Result<Option<Bytes>, Error> {
+        if let Some(batch) = self.stream.next().await? {
+            self.items += batch.value.items.len() as u64;
+            let form = self.form;
+            let text = self.ops.render(batch, move |batch, to| {
+                for (key, entry) in &batch.items {
+                    respond::write_json(&Envelope::of_line(key, entry, form), to)?;
+                    to.push(b'\n');
+                }
+                Ok(())
+            });
+            return text.await.map(Some);
+        }
+        if !std::mem::take(&mut self.needs_end) {
+            return Ok(None);
+        }
+        let mut line = Vec::new();
+        respond::write_json(&EndLine { end: true, items: self.items }, &mut line)?;
+        line.push(b'\n');
+        Ok(Some(line.into()))
+    }
+}
+
+/// Adds a range's headers to its content. Without content, the response is a 304.
+fn range_response(
+    content: Option<Response>,
+    tag: Option<Uuid>,
+    position: FeedPosition,
+) -> Response {
+    let mut response = content.unwrap_or_else(|| StatusCode::NOT_MODIFIED.into_response());
+    response.headers_mut().extend(tag.map(|tag| (ETAG, respond::etag(tag))));
+    respond::with_position(response, position)
+}
+
+/// Encodes the last item of a page. Directories get a trailing `/`.
+fn cursor(place: &ChildPlace) -> String {
+    URL_SAFE_NO_PAD.encode(match place {
+        ChildPlace::Key(key) => key.to_string(),
+        ChildPlace::Dir(dir) => format!("{dir}/"),
+    })
+}
+
+fn parse_cursor(text: &str) -> Result<ChildPlace, Error> {
+    let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| Error::BAD_CURSOR)?;
+    let place = match bytes.strip_suffix(b"/") {
+        Some(dir) => Key::from_bytes(dir).map(ChildPlace::Dir),
+        None => Key::from_bytes(&bytes).map(ChildPlace::Key),
+    };
+    place.map_err(|_| Error::BAD_CURSOR)
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(in crate::http) struct DeleteQuery {
+    /// Must be `true` to delete every key with an empty prefix.
+    all: bool,
+}
+
+pub(in crate::http) async fn delete(
+    State(ops): State<Arc<Ops>>,
+    WritePrefix(caller, prefix): WritePrefix,
+    Params(query): Params<DeleteQuery>,
+    headers: WriteHeaders,
+) -> Result<Json<Erased>, Error> {
+    if prefix.as_str().is_empty() && !query.all {
+        let detail = "this would delete every key; add a prefix, or confirm with `?all=true`";
+        return Err(Error::bad(detail));
+    }
+    // Reject headers that have no effect here, since the client may be relying on them.
+    let tags = match headers.conditions.as_slice() {
+        [] => None,
+        [Condition::Match(tags)] => Some(tags.clone()),
+        _ => {
+            return Err(Error::bad("a prefix delete does not support If-None-Match; use If-Match"));
+        }
+    };
+    if headers.uuid.is_some() {
+        return Err(Error::bad(
+            "a prefix delete does not support Idempotency-Key; a retry deletes the remaining keys",
+        ));
+    }
+    Ok(Json(Erased { deleted: ops.delete_range(&caller, prefix, tags).await? }))
+}

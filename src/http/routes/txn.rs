@@ -1,0 +1,67 @@
+//! `POST /txn`: atomic compares, writes and reads on several keys.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::response::Response;
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+use crate::api::envelope::{self, ContentForm};
+use crate::api::{Envelope, TxnOutcome, TxnResult};
+use crate::http::extract::{Exact, Params, RequestBody, Wait, WriteHeaders};
+use crate::http::respond::{self, JSON};
+use crate::model::{Key, Version};
+use crate::ops::{Caller, Error, Intent, Ops, WriteOptions};
+use crate::store::OperationResult;
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(in crate::http) struct TxnQuery {
+    exact: Exact,
+    wait: Wait,
+}
+
+pub(in crate::http) async fn txn(
+    State(ops): State<Arc<Ops>>,
+    caller: Caller,
+    Params(query): Params<TxnQuery>,
+    headers: WriteHeaders,
+    body: RequestBody,
+) -> Result<Response, Error> {
+    ops.admit(&caller, Intent::Txn)?;
+    headers.check_unconditional("compare")?;
+    let (mut txn, permit) = body.txn(&caller).await?;
+    txn.uuid = headers.uuid_or(txn.uuid)?;
+    let options = WriteOptions { wait: query.wait.0, queue: false, body: permit };
+    let outcome = ops.txn(&caller, txn, options).await?;
+    let form = query.exact.form();
+    let text = ops.render(outcome, move |outcome, to| {
+        let body = TxnOutcome {
+            succeeded: outcome.failed.is_empty(),
+            failed: outcome.failed.clone(),
+            results: outcome
+                .results
+                .iter()
+                .map(|(key, it)| result(key.clone(), it, form))
+                .collect(),
+        };
+        respond::write_json(&body, to)
+    });
+    Ok(respond::ok(JSON, text.await?))
+}
+
+fn result(key: Key, result: &OperationResult, form: ContentForm) -> TxnResult<'_> {
+    match result {
+        &OperationResult::Put(uuid, timestamp) => TxnResult::Put { key, uuid, timestamp },
+        &OperationResult::Deleted(deleted) => TxnResult::Delete { key, deleted },
+        OperationResult::Got(entry) => {
+            TxnResult::Get(entry.as_deref().map(|e| Box::new(Envelope::of_read(&key, e, form))))
+        }
+        OperationResult::Patched(entry) => {
+            let Version { uuid, timestamp, .. } = entry.header.version;
+            let data = envelope::patched(entry.body.as_ref());
+            TxnResult::Patch { key, uuid, timestamp, omitted: data.is_none(), data }
+        }
+    }
+}

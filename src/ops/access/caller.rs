@@ -1,0 +1,212 @@
+//! Authorization: what the sender of a request may do.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+
+use super::scope::{TokenScope, covers, covers_all, escaped};
+use super::token::{Claims, Token};
+use crate::api::code::Code;
+use crate::model::{Condition, Expected, Key, Prefix, Tags};
+use crate::ops::error::{Error, Extra};
+use crate::store::audit::Author;
+use crate::store::{Change, Operation, Txn};
+
+/// The connection that a request arrived on.
+pub(crate) trait ClientConnection: Send + Sync {
+    /// Completes when the client has closed its side.
+    fn closed(&self) -> BoxFuture<'_, ()>;
+}
+
+/// The authenticated sender of a request. Only [`Ops::authenticate`](crate::ops::Ops::authenticate)
+/// can create one, and every operation needs one.
+#[derive(Clone)]
+pub(crate) struct Caller {
+    /// Set when authentication is disabled.
+    pub(super) may_do_anything: bool,
+    pub(super) anyone_may_read: bool,
+    pub(super) anyone_may_write: bool,
+    pub(super) token: Option<Arc<Token>>,
+    /// The client id to charge for body bytes, if the request is rate limited.
+    pub(super) rate_client: Option<u64>,
+    /// The key for per-address limits, unless the client is exempt.
+    pub(crate) address: Option<IpAddr>,
+    /// Who the audit log attributes the writes to, if it is enabled.
+    pub(in crate::ops) author: Option<Arc<Author>>,
+    /// `None` for in-process requests.
+    pub(in crate::ops) connection: Option<Arc<dyn ClientConnection>>,
+}
+
+/// Proof that the caller has the `admin` scope.
+pub(crate) struct Admin(());
+
+impl Caller {
+    /// Fails unless the caller has the `admin` scope.
+    pub(crate) fn admin(&self) -> Result<Admin, Error> {
+        self.require(self.is_admin(), || "admin".to_owned())?;
+        Ok(Admin(()))
+    }
+
+    pub(in crate::ops) fn claims(&self) -> Option<&Claims> {
+        self.token.as_ref().map(|token| &token.claims)
+    }
+
+    pub(in crate::ops) fn token_id(&self) -> Option<&str> {
+        self.claims().map(|claims| claims.jti.as_str())
+    }
+
+    pub(in crate::ops) fn is_admin(&self) -> bool {
+        self.has_scope(|_| false)
+    }
+
+    pub(in crate::ops) fn may_read_metrics(&self) -> bool {
+        self.has_scope(|scope| *scope == TokenScope::Metrics)
+    }
+
+    pub(in crate::ops) fn may_read(&self, key: &Key) -> bool {
+        self.anyone_may_read
+            || self.has_scope(|scope| matches!(scope, TokenScope::Read(own) if covers(own, key)))
+    }
+
+    fn may_write(&self, key: &Key) -> bool {
+        self.anyone_may_write
+            || self.has_scope(|scope| matches!(scope, TokenScope::Write(own) if covers(own, key)))
+    }
+
+    fn may_swap(&self, key: &Key) -> bool {
+        self.may_write(key)
+            || self.has_scope(|scope| matches!(scope, TokenScope::Cas(own) if covers(own, key)))
+    }
+
+    /// Whether the caller is an admin or has a scope that `allows` accepts.
+    fn has_scope(&self, allows: impl Fn(&TokenScope) -> bool) -> bool {
+        let mut scopes = self.token.iter().flat_map(|token| &token.scopes);
+        self.may_do_anything || scopes.any(|scope| *scope == TokenScope::Admin || allows(scope))
+    }
+
+    /// Accepts any valid token, but not an anonymous caller.
+    pub(in crate::ops) fn check_token(&self) -> Result<(), Error> {
+        if self.may_do_anything || self.token.is_some() {
+            Ok(())
+        } else {
+            Err(Error::MISSING_TOKEN)
+        }
+    }
+
+    pub(in crate::ops) fn check_metrics(&self) -> Result<(), Error> {
+        self.require(self.may_read_metrics(), || "metrics".to_owned())
+    }
+
+    pub(crate) fn check_read(&self, key: &Key) -> Result<(), Error> {
+        self.require(self.may_read(key), || scope_name("read", key.as_str()))
+    }
+
+    pub(crate) fn check_read_prefix(&self, prefix: &Prefix) -> Result<(), Error> {
+        let allowed = self.anyone_may_read
+            || self.has_scope(|it| matches!(it, TokenScope::Read(own) if covers_all(own, prefix)));
+        self.require(allowed, || scope_name("read", prefix.as_str()))
+    }
+
+    pub(in crate::ops) fn check_write_prefix(&self, prefix: &Prefix) -> Result<(), Error> {
+        let allowed = self.anyone_may_write
+            || self.has_scope(|it| matches!(it, TokenScope::Write(own) if covers_all(own, prefix)));
+        self.require(allowed, || scope_name("write", prefix.as_str()))
+    }
+
+    /// Checks the least that any write to `key` needs.
+    pub(in crate::ops) fn check_swap(&self, key: &Key) -> Result<(), Error> {
+        self.require(self.may_swap(key), || scope_name("cas", key.as_str()))
+    }
+
+    /// Authorizes a write to `key`. The `cas` scope is enough if a condition names the version.
+    pub(in crate::ops) fn check_write(
+        &self,
+        key: &Key,
+        conditions: &[Condition],
+    ) -> Result<(), Error> {
+        if conditions.iter().any(names_version) {
+            self.check_swap(key)?;
+        } else {
+            self.check_overwrite(key)?;
+        }
+        conditions.iter().try_for_each(|condition| self.check_compare(key, condition))
+    }
+
+    /// Authorizes every part of a transaction. The error names the first missing scope.
+    pub(in crate::ops) fn check_txn(&self, txn: &Txn) -> Result<(), Error> {
+        for (key, condition) in &txn.compare {
+            self.check_compare(key, condition)?;
+        }
+        for operation in txn.success.iter().chain(&txn.failure) {
+            if let Operation::Get(key) | Operation::Write(key, Change::Patch(_)) = operation {
+                self.check_read(key)?;
+            }
+        }
+        for operation in &txn.success {
+            let Operation::Write(key, _) = operation else { continue };
+            let is_swap = || txn.compare.iter().any(|(of, it)| of == key && names_version(it));
+            if !(self.may_swap(key) && is_swap()) {
+                self.check_overwrite(key)?;
+            }
+        }
+        // The failure branch runs against an unknown version, so `cas` is not enough.
+        for operation in &txn.failure {
+            if let Operation::Write(key, _) = operation {
+                self.check_overwrite(key)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Authorizes a write that would replace any version of `key`.
+    fn check_overwrite(&self, key: &Key) -> Result<(), Error> {
+        let checked = self.require(self.may_write(key), || scope_name("write", key.as_str()));
+        checked.map_err(|mut error| {
+            if self.may_swap(key) {
+                error.detail += ", so each write must expect a specific version or an absent key \
+                                 (`If-Match`, `If-None-Match: *`, a `compare`; `--if-uuid`, \
+                                 `--if-absent`)";
+            }
+            error
+        })
+    }
+
+    /// Authorizes a comparison, since its outcome reveals something about the key.
+    fn check_compare(&self, key: &Key, condition: &Condition) -> Result<(), Error> {
+        let is_by_content =
+            matches!(condition, Condition::Expect(Expected::Json(_) | Expected::Bytes(_)));
+        if is_by_content || !self.may_swap(key) { self.check_read(key) } else { Ok(()) }
+    }
+
+    fn require(&self, allowed: bool, scope: impl FnOnce() -> String) -> Result<(), Error> {
+        if allowed {
+            return Ok(());
+        }
+        self.check_token()?;
+        let scope = scope();
+        let detail = format!("the token lacks the scope `{scope}`");
+        Err(Error::new(Code::Forbidden, detail).with(Extra::MissingScope(scope)))
+    }
+}
+
+/// Whether the condition requires a specific version or an absent key.
+fn names_version(condition: &Condition) -> bool {
+    match condition {
+        Condition::Expect(expected) => matches!(
+            expected,
+            Expected::Uuid(_)
+                | Expected::Timestamp(_)
+                | Expected::Version { .. }
+                | Expected::Absent
+        ),
+        Condition::Match(Tags::These(tags)) => !tags.is_empty(),
+        Condition::NoneMatch(Tags::Any) => true,
+        Condition::Match(Tags::Any) | Condition::NoneMatch(_) | Condition::Tests(..) => false,
+    }
+}
+
+/// Formats a scope such as `read:app`.
+fn scope_name(kind: &str, place: &str) -> String {
+    format!("{kind}:{}", escaped(place))
+}

@@ -1,0 +1,170 @@
+//! Administration: sync, mode, leaving, backups and token revocation.
+
+use std::io::ErrorKind;
+use std::path::{Component, Path};
+
+use tokio::sync::{mpsc, oneshot};
+
+use super::Ops;
+use super::access::{Admin, Caller};
+use super::detached::run_to_completion;
+use super::error::Error;
+use super::handles::LeaveRequest;
+use crate::api::code::Code;
+use crate::api::{Backup, Left, Revocation};
+use crate::model::Timestamp;
+use crate::model::member::SyncReport;
+use crate::proto::system::TokenId;
+use crate::proto::system::revocations::kept_for;
+use crate::store::backup::{self, BackupError};
+use crate::store::{NodeMode, StorageError};
+
+const BACKUP_PATH_BYTES_MAX: usize = 255;
+const BACKUPS_LISTED_MAX: usize = 100;
+
+impl Ops {
+    /// Runs a session with every alive peer. With `let_go`, these may remove many live values.
+    pub(crate) async fn sync(&self, _: &Admin, let_go: bool) -> Result<Vec<SyncReport>, Error> {
+        if let_go {
+            self.store().allow_letting_go();
+        }
+        if !self.config().clustering_enabled {
+            return Ok(Vec::new());
+        }
+        ask(&self.node.sync, |reply| reply).await
+    }
+
+    pub(crate) fn mode(&self, caller: &Caller) -> Result<NodeMode, Error> {
+        caller.check_token()?;
+        Ok(self.store().mode())
+    }
+
+    pub(crate) async fn set_mode(&self, _: &Admin, mode: NodeMode) -> Result<(), Error> {
+        Ok(self.store().set_mode(mode).await?)
+    }
+
+    /// Takes this node out of its cluster. `name` must be its own, as a safeguard.
+    pub(crate) async fn leave(&self, _: &Admin, name: &str, force: bool) -> Result<Left, Error> {
+        if !self.config().clustering_enabled {
+            return Err(Error::feature_disabled("clustering_enabled = true"));
+        }
+        let own_name = &self.node.me.name;
+        if name != own_name {
+            return Err(Error::bad(format!(
+                "this node is {own_name}, not the one you named; send the request to the node \
+                 that should leave (`kvs members` shows its address). There is no need to remove \
+                 a member that is down"
+            )));
+        }
+        self.check_serving()?;
+        if let Err(why) = ask(&self.node.leave, |reply| LeaveRequest { force, reply }).await?? {
+            let detail = format!(
+                "cannot leave until another member has all of this node's writes ({why}); try \
+                 again later, or override with `\"force\":true` or `kvs leave NAME --force`"
+            );
+            return Err(Error::new(Code::NotReplicated, detail));
+        }
+        Ok(Left { superseded: self.store().superseded_count().await })
+    }
+
+    /// Lists the most recent backups, newest first.
+    pub(crate) async fn backups(&self, _: &Admin) -> Result<Vec<Backup>, Error> {
+        let dir = self.backup_dir()?.to_owned();
+        let found = self.store().blocking(move |_| backup::list(&dir)).await;
+        let recent = found.into_iter().take(BACKUPS_LISTED_MAX);
+        Ok(recent.map(|(path, backup)| describe_backup(path, &backup)).collect())
+    }
+
+    /// Makes and verifies a backup at `path` under `backup.dir`.
+    pub(crate) async fn back_up(&self, _: &Admin, path: Option<String>) -> Result<Backup, Error> {
+        let dir = self.backup_dir()?;
+        let path = path.unwrap_or_else(|| backup::name_at(self.clock()));
+        if !is_backup_path(&path) {
+            let detail = "`path` must be a new directory under backup.dir, such as \"monday\"";
+            return Err(Error::bad(detail));
+        }
+        let store = self.store().clone();
+        let target = dir.join(&path);
+        let began = self.clock().instant();
+        let made =
+            run_to_completion(&self.detached, async move { store.back_up(target, false).await });
+        let made = made.await.map_err(|error| match error {
+            BackupError::Exists(_) => {
+                Error::bad("a backup already exists at `path`; choose another one")
+            }
+            BackupError::Engine(StorageError::Full(_)) => Error::STORAGE_FULL,
+            BackupError::File(error) if error.kind() == ErrorKind::StorageFull => {
+                Error::STORAGE_FULL
+            }
+            other => Error::internal(format!("backup failed: {other}")),
+        })?;
+        let took = self.clock().instant() - began;
+        tracing::info!(path, keys = made.keys, bytes = made.bytes(), ?took, "made a backup");
+        let duration_ms = u64::try_from(took.as_millis()).ok();
+        Ok(Backup { duration_ms, ..describe_backup(path, &made) })
+    }
+
+    fn backup_dir(&self) -> Result<&Path, Error> {
+        let dir = self.config().backup.dir.as_deref();
+        dir.ok_or_else(|| Error::feature_disabled("backup.dir = DIRECTORY"))
+    }
+
+    pub(crate) fn revocations(&self, _: &Admin) -> Vec<Revocation> {
+        let system = self.store().system();
+        system.revoked().into_iter().map(|(id, at)| self.describe_revocation(id, at)).collect()
+    }
+
+    /// Revokes the token with the id `jti` on every node.
+    pub(crate) async fn revoke(&self, _: &Admin, jti: String) -> Result<Revocation, Error> {
+        let id = TokenId::try_from(jti).map_err(Error::bad)?;
+        if let Some(skew) = self.store().clock_error() {
+            // With a slow clock, the entry could be dropped before the token expires.
+            return Err(Error::new(Code::Syncing, skew));
+        }
+        let store = self.store().clone();
+        let revoked = id.clone();
+        let revoked = run_to_completion(&self.detached, async move { store.revoke(revoked).await });
+        let at = revoked.await?.map_err(|full| Error::new(Code::Overloaded, full))?;
+        Ok(self.describe_revocation(&id, at))
+    }
+
+    fn describe_revocation(&self, id: &TokenId, at: Timestamp) -> Revocation {
+        let config = self.config();
+        let kept = kept_for(config.auth.token_lifetime_max, config.sync.clock_drift_max);
+        Revocation {
+            jti: id.as_str().to_owned(),
+            revoked_at: at.rfc3339(),
+            kept_until: at.plus(kept).rfc3339(),
+        }
+    }
+}
+
+/// Sends a message to another part of the node and waits for the reply.
+async fn ask<M, R>(
+    to: &mpsc::Sender<M>,
+    message: impl FnOnce(oneshot::Sender<R>) -> M,
+) -> Result<R, Error> {
+    let (sender, reply) = oneshot::channel();
+    to.send(message(sender)).await.map_err(|_| Error::SHUTTING_DOWN)?;
+    reply.await.map_err(|_| Error::SHUTTING_DOWN)
+}
+
+/// Whether `path` is in its plainest form and cannot escape the backup directory.
+fn is_backup_path(path: &str) -> bool {
+    let parts = || Path::new(path).components();
+    parts().all(|part| matches!(part, Component::Normal(_)))
+        && parts().as_path().as_os_str() == path
+        && (1..=BACKUP_PATH_BYTES_MAX).contains(&path.len())
+        && !path.contains('\0')
+}
+
+fn describe_backup(path: String, backup: &backup::Backup) -> Backup {
+    Backup {
+        path,
+        at: backup.made_at.rfc3339(),
+        keys: backup.keys,
+        bytes: backup.bytes(),
+        scheduled: backup.scheduled,
+        duration_ms: None,
+    }
+}

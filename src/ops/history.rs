@@ -1,0 +1,113 @@
+//! Reading the past: a key's revisions, and the writes that lost a merge.
+
+use uuid::Uuid;
+
+use super::Ops;
+use super::access::Caller;
+use super::error::Error;
+use super::list::ITEMS_MAX;
+use super::memory::{
+    self, CONTENT_FACTOR, ITEM_BYTES_MAX, REVISION_BYTES_MAX, Reserved, SHOWN_BYTES_MAX,
+};
+use crate::api::code::Code;
+use crate::model::{Content, Key, Prefix};
+use crate::store::feed::FeedPosition;
+use crate::store::{CURRENT_BYTES_MAX, Entry, Revision, Superseded, SupersededPage};
+
+impl Ops {
+    /// Lists the revisions of a key, newest first. Values above 64 KiB are left out.
+    pub(crate) async fn history(
+        &self,
+        caller: &Caller,
+        key: &Key,
+        limit: Option<usize>,
+    ) -> Result<Reserved<Vec<Revision>>, Error> {
+        let limit = limit.unwrap_or(ITEMS_MAX);
+        let needs = |revisions: &Vec<Revision>| {
+            let sizes = revisions.iter().map(|revision| memory::value_bytes(&revision.header));
+            let shown: usize = sizes.filter(|size| *size <= SHOWN_BYTES_MAX).sum();
+            CONTENT_FACTOR * shown + revisions.len() * REVISION_BYTES_MAX
+        };
+        let bytes = needs(&self.revision_headers(caller, key, limit).await?);
+        let read = || self.store().history(key, limit, CURRENT_BYTES_MAX);
+        let (revisions, permit) = self.responses.read(caller.address, bytes, read, needs).await?;
+        let sizes = revisions.iter().map(Revision::content_bytes);
+        let text_bytes = sizes.map(memory::envelope_bytes).sum();
+        Ok(Reserved::new(revisions, text_bytes, permit))
+    }
+
+    /// Reads the value of one revision.
+    pub(crate) async fn revision(
+        &self,
+        caller: &Caller,
+        key: &Key,
+        uuid: Uuid,
+    ) -> Result<Reserved<Entry>, Error> {
+        let missing = |detail| Error::fixed(Code::RevisionNotFound, detail);
+        let unknown = "no such revision on this node (see revision_history_depth); omit `uuid` to \
+                       list them";
+        let known = self.revision_headers(caller, key, ITEMS_MAX).await?;
+        let found = known.iter().find(|revision| revision.header.version.uuid == uuid);
+        let header = &found.ok_or(missing(unknown))?.header;
+        if matches!(header.content, Content::Tombstone) {
+            return Err(missing("this revision is a delete and has no value; try an earlier one"));
+        }
+        let bytes = memory::value_bytes(header);
+        let read = || self.store().revision(key, uuid);
+        let needs = |found: &Option<Revision>| found.as_ref().map_or(0, Revision::content_bytes);
+        let (found, permit) = self.responses.read(caller.address, bytes, read, needs).await?;
+        let Revision { header, body, .. } = found.ok_or(missing(unknown))?;
+        if body.is_none() {
+            return Err(missing("this revision's value is no longer stored"));
+        }
+        Ok(Reserved::entry(Entry { header, body }, permit))
+    }
+
+    /// Lists revisions without their values. Fails if there are none.
+    async fn revision_headers(
+        &self,
+        caller: &Caller,
+        key: &Key,
+        limit: usize,
+    ) -> Result<Vec<Revision>, Error> {
+        caller.check_read(key)?;
+        if !self.config().revision_history_enabled {
+            return Err(Error::feature_disabled("revision_history_enabled = true"));
+        }
+        self.check_serving()?;
+        let revisions = self.store().history(key, limit, 0).await?;
+        if revisions.is_empty() {
+            let mut error = Error::key_not_found(key);
+            error.detail += "; a deleted key's history is dropped after storage.tombstones_kept";
+            return Err(error);
+        }
+        Ok(revisions)
+    }
+
+    /// Lists this node's writes under a prefix that lost a merge, oldest first.
+    pub(crate) async fn superseded(
+        &self,
+        caller: &Caller,
+        prefix: &Prefix,
+        since: Option<FeedPosition>,
+        limit: Option<usize>,
+    ) -> Result<Reserved<SupersededPage>, Error> {
+        caller.check_read_prefix(prefix)?;
+        self.check_serving()?;
+        let limit = limit.unwrap_or(ITEMS_MAX);
+        let limits = &self.config().limits;
+        // A page always has room for one report, however large. Each report has two envelopes.
+        let report_bytes_max = limits.value_bytes_max.saturating_add(SHOWN_BYTES_MAX);
+        let page_bytes_max = limits.body_bytes_max.max(report_bytes_max);
+        let values = page_bytes_max.min(limit.saturating_mul(report_bytes_max));
+        let bytes = CONTENT_FACTOR * values + 2 * limit * ITEM_BYTES_MAX;
+        let permit = self.responses.permit(caller.address, bytes).await?;
+        let page = self.store().superseded(prefix, since, limit, limits.body_bytes_max).await?;
+        let entries = page
+            .items
+            .iter()
+            .flat_map(|Superseded { lost, winner, .. }| std::iter::once(lost).chain(winner));
+        let text_bytes = entries.map(|entry| memory::envelope_bytes(entry.content_bytes())).sum();
+        Ok(Reserved::new(page, text_bytes, permit))
+    }
+}

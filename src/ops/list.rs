@@ -1,0 +1,256 @@
+//! Reading the keys under a prefix.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use uuid::Uuid;
+
+use super::access::Caller;
+use super::error::{Error, Extra};
+use super::memory::{self, CONTENT_FACTOR, ITEM_BYTES_MAX, Reserved, ResponsePermit};
+use super::{Ops, Positioned};
+use crate::api::code::Code;
+use crate::model::{Key, Prefix, Tags};
+use crate::store::feed::Scope;
+use crate::store::{ChildEntry, ChildPlace, Page};
+
+/// The most items that a page can have.
+pub(crate) const ITEMS_MAX: usize = 1000;
+/// How many bytes of values a streaming scan reads at a time.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+
+/// Conditions on a range's tag, which changes whenever a value in the range does.
+#[derive(Default)]
+pub(crate) struct RangeConditions {
+    /// The read fails unless the range has one of these tags.
+    pub(crate) matches: Option<Tags>,
+    /// The caller already has the range with these tags.
+    pub(crate) differs: Option<Tags>,
+    /// How long to wait until the range differs.
+    pub(crate) wait: Option<Duration>,
+}
+
+pub(crate) struct Listing<T> {
+    /// `None` while the node cannot write.
+    pub(crate) tag: Option<Uuid>,
+    /// `None` if the caller already has it.
+    pub(crate) content: Option<T>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Scan {
+    pub(crate) prefix: Prefix,
+    pub(crate) after: Option<Key>,
+    /// At most [`ITEMS_MAX`], which is also the default for a page. A stream has no default.
+    pub(crate) limit: Option<usize>,
+    pub(crate) with_values: bool,
+}
+
+/// A scan that is read one batch at a time.
+pub(crate) struct ScanStream {
+    ops: Arc<Ops>,
+    caller: Caller,
+    scan: Scan,
+    /// The number of items that may still follow.
+    left: usize,
+    /// The first batch. It is read up front, while an error can still be reported properly.
+    first: Option<Reserved<Page>>,
+}
+
+impl Ops {
+    /// Lists the keys and directories directly under a prefix.
+    pub(crate) async fn list(
+        &self,
+        caller: &Caller,
+        prefix: &Prefix,
+        after: Option<&ChildPlace>,
+        limit: Option<usize>,
+        conditions: &RangeConditions,
+    ) -> Result<Positioned<Listing<Page<ChildEntry, ChildPlace>>>, Error> {
+        let is_child = |key: &Key| prefix.covers(key) && prefix.directory(key).is_none();
+        if after.is_some_and(|place| !is_child(place.path())) {
+            return Err(Error::BAD_CURSOR);
+        }
+        let limit = limit.unwrap_or(ITEMS_MAX);
+        let read = async { Ok(self.store().children(prefix, after, limit).await?) };
+        self.read_range(caller, prefix, conditions, read).await
+    }
+
+    /// Reads one page of the keys under a prefix. With values, it ends at `limits.body_bytes_max`.
+    pub(crate) async fn scan(
+        &self,
+        caller: &Caller,
+        scan: &Scan,
+        conditions: &RangeConditions,
+    ) -> Result<Positioned<Listing<Reserved<Page>>>, Error> {
+        scan.check_cursor()?;
+        let limit = scan.limit.unwrap_or(ITEMS_MAX);
+        let read = self.next_page(caller, scan, limit, self.config().limits.body_bytes_max);
+        self.read_range(caller, &scan.prefix, conditions, read).await
+    }
+
+    /// Starts to read all keys under a prefix.
+    pub(crate) async fn scan_stream(
+        self: &Arc<Self>,
+        caller: &Caller,
+        scan: &Scan,
+        conditions: &RangeConditions,
+    ) -> Result<Positioned<Listing<ScanStream>>, Error> {
+        scan.check_cursor()?;
+        let mut stream = ScanStream {
+            ops: Arc::clone(self),
+            caller: caller.clone(),
+            scan: scan.clone(),
+            left: scan.limit.unwrap_or(usize::MAX),
+            first: None,
+        };
+        let read = async {
+            stream.first = Some(stream.read_batch().await?);
+            Ok(stream)
+        };
+        self.read_range(caller, &scan.prefix, conditions, read).await
+    }
+
+    /// Checks a range's conditions, and runs `read` only if the caller needs the content.
+    async fn read_range<T>(
+        &self,
+        caller: &Caller,
+        prefix: &Prefix,
+        conditions: &RangeConditions,
+        read: impl Future<Output = Result<T, Error>>,
+    ) -> Result<Positioned<Listing<T>>, Error> {
+        caller.check_read_prefix(prefix)?;
+        self.check_serving()?;
+        let mut waiter =
+            self.wait_for_change(caller, conditions.wait, || Scope::Below(prefix.clone()))?;
+        loop {
+            // Take both before reading. A tag older than the values only costs the client an extra
+            // read, but a newer one would hide a change.
+            let position = self.store().feed_position();
+            let tag = self.store().range_tag(prefix).await?;
+            let is_current = |tags: &Tags| match tags {
+                // Even an empty range exists.
+                Tags::Any => true,
+                Tags::These(tags) => tag.is_some_and(|tag| tags.contains(&tag)),
+            };
+            let content = if !conditions.matches.as_ref().is_none_or(is_current) {
+                Err(range_changed())
+            } else if !conditions.differs.as_ref().is_some_and(is_current) {
+                read.await.map(Some)
+            } else if let Some(waiter) = &mut waiter {
+                match waiter.changed().await {
+                    Ok(true) => continue,
+                    ended => ended.map(|_| None),
+                }
+            } else {
+                Ok(None)
+            };
+            return Positioned::new(position, content.map(|content| Listing { tag, content }));
+        }
+    }
+
+    /// Reads a page that is empty only at the end of the range.
+    async fn next_page(
+        &self,
+        caller: &Caller,
+        scan: &Scan,
+        limit: usize,
+        bytes_max: usize,
+    ) -> Result<Reserved<Page>, Error> {
+        let mut scan = scan.clone();
+        loop {
+            let (page, permit) = self.read_page(caller, &scan, limit, bytes_max).await?;
+            // Values that were deleted during the read are skipped, which may leave none.
+            if page.items.is_empty() && page.next.is_some() {
+                scan.after = page.next;
+                continue;
+            }
+            let sizes = page.items.iter().map(|(_, entry)| entry.content_bytes());
+            let text_bytes = sizes.map(memory::envelope_bytes).sum();
+            return Ok(Reserved::new(page, text_bytes, permit));
+        }
+    }
+
+    /// Reserves memory, then reads up to `limit` items with about `bytes_max` of values.
+    async fn read_page(
+        &self,
+        caller: &Caller,
+        scan: &Scan,
+        limit: usize,
+        bytes_max: usize,
+    ) -> Result<(Page, Option<ResponsePermit>), Error> {
+        let reserve =
+            |values: usize| self.responses.permit(caller.address, page_bytes(limit, values));
+        let read = |values| self.store().scan(&scan.prefix, scan.after.as_ref(), limit, values);
+        if !scan.with_values {
+            let permit = reserve(0).await?;
+            return Ok((read(None).await?, permit));
+        }
+        // A page always has room for one value, however large.
+        let value_bytes_max = self.config().limits.value_bytes_max;
+        let most = bytes_max.max(value_bytes_max).min(limit.saturating_mul(value_bytes_max));
+        if !self.responses.has_room(page_bytes(limit, most)) {
+            // Measure the page, so that a small one does not wait for the memory of the largest.
+            let permit = reserve(0).await?;
+            let size = values_bytes(&read(None).await?);
+            drop(permit);
+            if size < bytes_max {
+                let permit = reserve(size).await?;
+                // A page ends as soon as it reaches its size, so allow one more byte.
+                let page = read(Some(size + 1)).await?;
+                if values_bytes(&page) <= size {
+                    return Ok((page, permit));
+                }
+            }
+        }
+        let permit = reserve(most).await?;
+        Ok((read(Some(bytes_max)).await?, permit))
+    }
+}
+
+impl Scan {
+    fn check_cursor(&self) -> Result<(), Error> {
+        let is_inside = self.after.as_ref().is_none_or(|key| self.prefix.covers(key));
+        if is_inside { Ok(()) } else { Err(Error::BAD_CURSOR) }
+    }
+}
+
+impl ScanStream {
+    /// Returns the next batch, or `None` at the end.
+    pub(crate) async fn next(&mut self) -> Result<Option<Reserved<Page>>, Error> {
+        if let Some(first) = self.first.take() {
+            return Ok(Some(first));
+        }
+        while self.left > 0 {
+            match self.read_batch().await {
+                // It is too late to ask the client to retry, so keep waiting for memory.
+                Err(Error { extra: Extra::OutOfMemory, .. }) => {}
+                batch => return batch.map(Some),
+            }
+        }
+        Ok(None)
+    }
+
+    async fn read_batch(&mut self) -> Result<Reserved<Page>, Error> {
+        let limit = self.left.min(ITEMS_MAX);
+        let batch = self.ops.next_page(&self.caller, &self.scan, limit, BATCH_BYTES_MAX).await?;
+        let Page { items, next } = &batch.value;
+        self.left = if next.is_some() { self.left.saturating_sub(items.len()) } else { 0 };
+        self.scan.after.clone_from(next);
+        Ok(batch)
+    }
+}
+
+pub(super) fn range_changed() -> Error {
+    let detail = "the keys under the prefix no longer match If-Match; read the range again";
+    Error::new(Code::PreconditionFailed, detail).with(Extra::Condition(Box::default()))
+}
+
+/// The memory for a page of `items` whose values have `values` bytes.
+fn page_bytes(items: usize, values: usize) -> usize {
+    CONTENT_FACTOR * values + items * ITEM_BYTES_MAX
+}
+
+fn values_bytes(page: &Page) -> usize {
+    page.items.iter().map(|(_, entry)| memory::value_bytes(&entry.header)).sum()
+}

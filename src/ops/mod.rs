@@ -1,0 +1,277 @@
+//! What a client can do, without HTTP.
+//!
+//! Each operation is a method of [`Ops`] that takes a [`Caller`] and enforces every rule about it:
+//! rights, limits, waiting and the audit log. A front end only translates, and cannot reach the
+//! store in any other way.
+//!
+//! - Reads: `read` (one key), `list` (prefixes), `history` (revisions and lost writes), `watch`.
+//! - Writes: `write` and `txn`. Every one of them ends in `Ops::commit`.
+//! - The node itself: `status` and `admin`.
+//! - Shared rules: `access`, `memory`, `waiting`, `turns`, `detached` and `error`.
+
+mod access;
+mod admin;
+mod detached;
+mod error;
+mod handles;
+mod history;
+mod list;
+mod memory;
+mod read;
+mod status;
+mod turns;
+mod txn;
+mod waiting;
+mod watch;
+mod write;
+
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use access::AccessControl;
+pub(crate) use access::{Admin, Caller, ClientConnection};
+pub use access::{Claims, PublicKeys, SigningKey, TokenError, TokenScope, read_token, sign_token};
+pub(crate) use error::{Error, Extra, FailedCondition};
+pub use handles::{Handles, LeaveRequest};
+pub(crate) use list::{ITEMS_MAX, RangeConditions, Scan, ScanStream};
+use memory::{BodyBudget, Budget, LARGE_BYTES_MIN, ResponseBudget};
+pub(crate) use memory::{BodyPermit, Reserved, json_body_bytes};
+pub(crate) use read::{Load, Read, ReadConditions, ReadOutcome};
+pub(crate) use status::MetricsFormat;
+use turns::Turns;
+pub(crate) use txn::check_list_length;
+use waiting::WaitLimits;
+pub(crate) use watch::Event;
+pub(crate) use write::{Intent, WriteOptions};
+
+use crate::api::code::Code;
+use crate::clock::Clock;
+use crate::config::Config;
+use crate::model::NodeId;
+use crate::store::Store;
+use crate::store::audit::{Author, RejectedAccess};
+use crate::store::feed::FeedPosition;
+use crate::telemetry::Metrics;
+
+/// Longer paths are truncated in the audit log.
+const AUDITED_PATH_CHARS_MAX: usize = 256;
+
+/// The operations of one node, and the limits that all requests share.
+pub struct Ops {
+    node: Handles,
+    access: AccessControl,
+    /// Memory for request bodies.
+    bodies: BodyBudget,
+    /// Memory for parsing. A request that already has a `bodies` permit could deadlock if it waited
+    /// on the same budget again.
+    parsing: Budget,
+    /// Memory for unsent responses. Kept separate so that slow readers cannot block writers.
+    responses: ResponseBudget,
+    waits: WaitLimits,
+    turns: Turns,
+    /// Writes that keep running after their client has disconnected.
+    detached: TaskTracker,
+    /// Ends watches and waiting requests on shutdown.
+    stop: CancellationToken,
+}
+
+/// The result of a read. A watch from `position` sees every later change.
+pub(crate) struct Positioned<T> {
+    pub(crate) position: FeedPosition,
+    pub(crate) value: T,
+}
+
+impl<T> Positioned<T> {
+    fn new(position: FeedPosition, result: Result<T, Error>) -> Result<Self, Error> {
+        match result {
+            Ok(value) => Ok(Self { position, value }),
+            Err(error) => Err(Error { position: Some(position), ..error }),
+        }
+    }
+}
+
+impl fmt::Debug for Ops {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Ops").field("node", &self.node).finish_non_exhaustive()
+    }
+}
+
+impl Ops {
+    /// Cancelling `stop` ends all watches and waiting requests.
+    #[must_use]
+    pub fn new(node: Handles, stop: CancellationToken) -> Arc<Self> {
+        let Handles { config, clock, store, keys, .. } = &node;
+        Arc::new(Self {
+            access: AccessControl::new(keys.clone(), store.watch_system(), config, clock),
+            bodies: BodyBudget::for_limits(&config.limits),
+            parsing: Budget::for_parsing(&config.limits),
+            responses: ResponseBudget::new(config.limits.answer_memory_bytes_max),
+            waits: WaitLimits::new(&config.limits),
+            turns: Turns::new(clock.clone()),
+            detached: TaskTracker::new(),
+            stop,
+            node,
+        })
+    }
+
+    pub(crate) fn config(&self) -> &Arc<Config> {
+        &self.node.config
+    }
+
+    pub(crate) fn clock(&self) -> &Clock {
+        &self.node.clock
+    }
+
+    pub(crate) fn metrics(&self) -> &Arc<Metrics> {
+        &self.node.metrics
+    }
+
+    pub(crate) fn node_id(&self) -> NodeId {
+        self.node.me.id
+    }
+
+    /// Identifies the sender of a request. `author` has its address, method and route.
+    ///
+    /// # Errors
+    /// `rate_limited`, or `unauthenticated` if the token is invalid, or missing on a node without
+    /// anonymous access.
+    pub(crate) fn authenticate(
+        &self,
+        token: Option<&str>,
+        author: Author,
+        connection: Option<Arc<dyn ClientConnection>>,
+    ) -> Result<Caller, Error> {
+        let mut caller = self.access.authenticate(token, author.address)?;
+        caller.connection = connection;
+        if self.is_audited() {
+            caller.author = Some(Arc::new(with_claims(author, caller.claims())));
+        }
+        Ok(caller)
+    }
+
+    /// Admits a request that needs no token, or fails with `rate_limited`.
+    pub(crate) fn admit_anyone(&self, address: Option<IpAddr>) -> Result<(), Error> {
+        self.access.admit_anyone(address)
+    }
+
+    pub(crate) fn asks_for_tokens(&self) -> bool {
+        self.node.keys.is_some()
+    }
+
+    pub(crate) fn is_audited(&self) -> bool {
+        self.node.store.is_audited()
+    }
+
+    /// Writes a request to the audit log if `error` denies it access.
+    pub(crate) fn audit_denial(&self, error: &Error, token: Option<&str>, by: Author, path: &str) {
+        if !error.code.is_denial() {
+            return;
+        }
+        // The closure only runs while the address is within its rate, as it checks a signature.
+        self.node.store.note_rejection(by.address, || {
+            let claims = token.and_then(|token| self.access.claims(token));
+            RejectedAccess {
+                status: error.code.info().status,
+                code: error.code.info().name,
+                missing_scope: match &error.extra {
+                    Extra::MissingScope(scope) => Some(scope.clone()),
+                    _ => None,
+                },
+                author: with_claims(by, claims.as_ref()),
+                path: path.chars().take(AUDITED_PATH_CHARS_MAX).collect(),
+            }
+        });
+    }
+
+    /// Reserves memory for a request body to grow to `bytes`, or fails with `overloaded`.
+    pub(crate) async fn grow_body(&self, body: &mut BodyPermit, bytes: usize) -> Result<(), Error> {
+        self.bodies.grow(body, bytes).await
+    }
+
+    /// Counts received bytes against `limits.bytes_per_second`.
+    pub(crate) fn charge_bytes(&self, caller: &Caller, bytes: usize) {
+        self.access.charge_bytes(caller, bytes);
+    }
+
+    /// Runs `parse` on a body of `bytes`, once there is memory for that.
+    pub(crate) async fn parse<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        parse: impl FnOnce() -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        if bytes < LARGE_BYTES_MIN {
+            return parse();
+        }
+        let _permit = self.parsing.permit(memory::PARSING_FACTOR * bytes).await?;
+        self.compute(bytes, parse).await
+    }
+
+    /// Serializes what an operation has read. The text keeps as much of the reserved memory as it
+    /// needs until its last clone is dropped.
+    pub(crate) async fn render<T: Send + 'static>(
+        &self,
+        read: Reserved<T>,
+        render: impl FnOnce(&T, &mut Vec<u8>) -> Result<(), Error> + Send + 'static,
+    ) -> Result<Bytes, Error> {
+        self.compute(read.text_bytes, move || read.render(render)).await
+    }
+
+    /// Runs `work` inline if `bytes` is small, or else on a blocking thread so that it does not
+    /// stall other requests.
+    pub(crate) async fn compute<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        if bytes < LARGE_BYTES_MIN { work() } else { self.store().blocking(|_| work()).await }
+    }
+
+    /// Waits for the writes whose clients have disconnected. Call this after the last request.
+    pub async fn finish_writes(&self) {
+        self.detached.close();
+        self.detached.wait().await;
+    }
+
+    fn store(&self) -> &Store {
+        &self.node.store
+    }
+
+    /// Fails with `syncing` until the initial sync completes.
+    fn check_serving(&self) -> Result<(), Error> {
+        if !*self.node.syncing.borrow() {
+            return Ok(());
+        }
+        let detail = match self.node.waits_for.borrow().as_str() {
+            "" => "this node is waiting for its initial sync; try again".to_owned(),
+            why => format!("this node is waiting for its initial sync: {why}; try again"),
+        };
+        Err(Error::new(Code::Syncing, detail))
+    }
+}
+
+fn with_claims(mut author: Author, claims: Option<&Claims>) -> Author {
+    author.sub = claims.map(|claims| claims.sub.clone());
+    author.jti = claims.map(|claims| claims.jti.clone());
+    author
+}
+
+#[cfg(test)]
+impl Ops {
+    /// Takes `bytes` of the memory for responses until the result is dropped.
+    pub(crate) async fn occupy_response_memory(&self, bytes: usize) -> Result<impl Sized, Error> {
+        self.responses.permit(None, bytes).await
+    }
+
+    pub(crate) fn handles(&self) -> &Handles {
+        &self.node
+    }
+
+    pub(crate) fn stop(&self) {
+        self.stop.cancel();
+    }
+}

@@ -1,0 +1,159 @@
+//! Transactions: atomic compares, writes and reads on several keys.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use super::Ops;
+use super::access::Caller;
+use super::error::Error;
+use super::memory::{self, CONTENT_FACTOR, REVISION_BYTES_MAX, Reserved, ResponsePermit};
+use super::waiting::check_wait;
+use super::write::{Intent, WriteOptions};
+use crate::api::code::Code;
+use crate::config::LimitsConfig;
+use crate::model::Key;
+use crate::store::{Change, Operation, OperationResult, Store, Txn, TxnDone, Wait, WriteError};
+
+/// Read limits for a transaction's first attempts. Most transactions read little, and reserving
+/// the maximum for each would make them queue for memory. An attempt that exceeds its limit has no
+/// effect and is retried with the next one, up to `limits.body_bytes_max`.
+const CONTENT_BYTES_STEPS: [usize; 2] = [16 << 10, 1 << 20];
+/// The read limit with `wait`. It is low because the memory stays reserved while waiting.
+const WAITING_CONTENT_BYTES: usize = 64 << 10;
+/// The maximum size of a write's result without its key.
+const WRITTEN_BYTES_MAX: usize = 256;
+/// In the worst case, JSON escapes each byte of a key as six characters.
+const KEY_TEXT_FACTOR: usize = 6;
+
+pub(crate) struct TxnOutcome {
+    /// The indexes of the compares that failed. If there are none, `success` ran.
+    pub(crate) failed: Vec<u32>,
+    /// The key and result of each operation that ran.
+    pub(crate) results: Vec<(Key, OperationResult)>,
+}
+
+impl Ops {
+    /// Runs a transaction, and returns once it is durable. `txn.content_bytes_max` is ignored.
+    pub(crate) async fn txn(
+        self: &Arc<Self>,
+        caller: &Caller,
+        txn: Txn,
+        mut options: WriteOptions,
+    ) -> Result<Reserved<TxnOutcome>, Error> {
+        self.admit(caller, Intent::Txn)?;
+        check_list_length("compare", txn.compare.len(), &self.config().limits)?;
+        self.check_branch("success", &txn.success)?;
+        self.check_branch("failure", &txn.failure)?;
+        let can_wait = !txn.compare.is_empty() || txn.success.iter().any(Operation::has_test);
+        self.check_cas_enabled(can_wait || txn.failure.iter().any(Operation::has_test))?;
+        caller.check_txn(&txn)?;
+        options.wait = check_wait(options.wait)?.filter(|_| can_wait);
+        if returns_values(&txn) {
+            // While it waits, the memory for its reads has to be set aside too.
+            options.body.size += WAITING_CONTENT_BYTES;
+        }
+        let ops = Arc::clone(self);
+        let address = caller.address;
+        let outcome = self.commit(caller, options, move |store, wait| async move {
+            let (done, permit) = match wait {
+                Some(wait) => (run_waiting(&store, &txn, wait).await?, None),
+                None => ops.run_txn(&store, &txn, address).await?,
+            };
+            Ok(outcome(&txn, done, permit))
+        });
+        outcome.await?
+    }
+
+    fn check_branch(&self, name: &str, operations: &[Operation]) -> Result<(), Error> {
+        check_list_length(name, operations.len(), &self.config().limits)?;
+        let mut written = BTreeMap::new();
+        for (index, operation) in operations.iter().enumerate() {
+            let Operation::Write(key, change) = operation else { continue };
+            self.check_value_size(change)
+                .map_err(|error| error.at(format!("{name}[{index}].put")))?;
+            if let Some(earlier) = written.insert(key, index) {
+                let twice = format!("`{name}[{earlier}]` writes the same key; write each key once");
+                return Err(Error::bad(twice).at(format!("{name}[{index}]")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reserves memory for the response, then runs the transaction.
+    async fn run_txn(
+        &self,
+        store: &Store,
+        txn: &Txn,
+        address: Option<IpAddr>,
+    ) -> Result<(TxnDone, Option<ResponsePermit>), Error> {
+        let most = self.config().limits.body_bytes_max;
+        let reads = returns_values(txn);
+        let results_bytes = results_bytes_max(&txn.success).max(results_bytes_max(&txn.failure));
+        let steps = CONTENT_BYTES_STEPS.into_iter().filter(|step| reads && *step < most);
+        for content_bytes_max in steps.chain([most]) {
+            let values_bytes = if reads { CONTENT_FACTOR * content_bytes_max } else { 0 };
+            let permit = self.responses.permit(address, values_bytes + results_bytes).await?;
+            match store.txn(Txn { content_bytes_max, ..txn.clone() }).await {
+                Err(WriteError::ContentTooLarge) => {}
+                done => return Ok((done?, permit)),
+            }
+        }
+        Err(WriteError::ContentTooLarge.into())
+    }
+}
+
+/// Fails with `too_many_operations` if the list `name` of a transaction or patch is too long.
+pub(crate) fn check_list_length(
+    name: &str,
+    entries: usize,
+    limits: &LimitsConfig,
+) -> Result<(), Error> {
+    let max = limits.txn_operations_max;
+    if entries <= max {
+        return Ok(());
+    }
+    let detail =
+        format!("`{name}` has more than {max} entries (limits.txn_operations_max); split it");
+    Err(Error::new(Code::TooManyOperations, detail))
+}
+
+async fn run_waiting(store: &Store, txn: &Txn, wait: Wait) -> Result<TxnDone, Error> {
+    let txn = Txn { content_bytes_max: WAITING_CONTENT_BYTES, ..txn.clone() };
+    match store.txn_within(txn, Some(wait)).await {
+        Err(WriteError::ContentTooLarge) => Err(Error::bad(
+            "a transaction with `wait` can read, patch or compare at most 64 KiB; split it or \
+             omit `wait`",
+        )),
+        done => Ok(done?),
+    }
+}
+
+fn outcome(txn: &Txn, done: TxnDone, permit: Option<ResponsePermit>) -> Reserved<TxnOutcome> {
+    let operations = if done.failed.is_empty() { &txn.success } else { &txn.failure };
+    let mut results = Vec::new();
+    let mut text_bytes = WRITTEN_BYTES_MAX;
+    for (operation, result) in operations.iter().zip(done.results) {
+        text_bytes += operation.key().as_str().len();
+        text_bytes += match result {
+            OperationResult::Put(..) | OperationResult::Deleted(_) => WRITTEN_BYTES_MAX,
+            _ => memory::envelope_bytes(result.content_bytes()),
+        };
+        results.push((operation.key().clone(), result));
+    }
+    Reserved::new(TxnOutcome { failed: done.failed, results }, text_bytes, permit)
+}
+
+fn returns_values(txn: &Txn) -> bool {
+    let mut operations = txn.success.iter().chain(&txn.failure);
+    operations.any(|it| matches!(it, Operation::Get(_) | Operation::Write(_, Change::Patch(_))))
+}
+
+/// Returns an upper bound on the size of the results, excluding values.
+fn results_bytes_max(operations: &[Operation]) -> usize {
+    let one = |operation: &Operation| match operation {
+        Operation::Get(key) => REVISION_BYTES_MAX + KEY_TEXT_FACTOR * key.as_str().len(),
+        Operation::Write(key, _) => WRITTEN_BYTES_MAX + KEY_TEXT_FACTOR * key.as_str().len(),
+    };
+    operations.iter().map(one).sum()
+}

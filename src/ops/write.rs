@@ -1,0 +1,200 @@
+//! Writing. [`Ops::commit`] is the only way from a client to the store's writer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use uuid::Uuid;
+
+use super::Ops;
+use super::access::Caller;
+use super::detached::run_to_completion;
+use super::error::Error;
+use super::list::range_changed;
+use super::memory::BodyPermit;
+use super::waiting::check_wait;
+use crate::api::code::Code;
+use crate::model::{Condition, Key, Prefix, Tags};
+use crate::store::{Change, Store, Wait, Write, WriteError, Written};
+
+/// What is known about a write before its body has been read.
+#[derive(Clone, Copy)]
+pub(crate) enum Intent<'a> {
+    /// A put, delete or touch with these conditions.
+    Write(&'a Key, &'a [Condition]),
+    Patch(&'a Key, &'a [Condition]),
+    /// A write whose condition is in the body.
+    Swap(&'a Key),
+    Txn,
+    DeleteRange(&'a Prefix),
+}
+
+#[derive(Default)]
+pub(crate) struct WriteOptions {
+    /// How long to wait for the conditions to hold.
+    pub(crate) wait: Option<Duration>,
+    /// Whether to take turns with other clients that swap the key.
+    pub(crate) queue: bool,
+    /// The memory of the request body, which is in use until the write is done.
+    pub(crate) body: BodyPermit,
+}
+
+impl Ops {
+    /// Fails if a write is certain to be rejected. Call this before reading its body, so that a
+    /// client without the right cannot use the node's memory. The write itself checks again.
+    pub(crate) fn admit(&self, caller: &Caller, intent: Intent<'_>) -> Result<(), Error> {
+        if self.store().is_crowded() {
+            self.metrics().store_crowded.inc();
+            return Err(Error::TOO_MANY_WRITES);
+        }
+        let is_conditional = match intent {
+            Intent::Write(key, conditions) => {
+                caller.check_write(key, conditions)?;
+                !conditions.is_empty()
+            }
+            Intent::Patch(key, conditions) => {
+                caller.check_write(key, conditions)?;
+                // Whether a patch applies, and how large its result is, depends on the value.
+                caller.check_read(key)?;
+                !conditions.is_empty()
+            }
+            Intent::Swap(key) => {
+                caller.check_swap(key)?;
+                true
+            }
+            Intent::Txn => false,
+            Intent::DeleteRange(prefix) => {
+                caller.check_write_prefix(prefix)?;
+                false
+            }
+        };
+        self.check_cas_enabled(is_conditional)?;
+        self.check_serving()
+    }
+
+    /// Changes one key, and returns once that is durable.
+    pub(crate) async fn write(
+        self: &Arc<Self>,
+        caller: &Caller,
+        write: Write,
+        mut options: WriteOptions,
+    ) -> Result<Written, Error> {
+        let key = write.key.clone();
+        let has_test = if let Change::Patch(change) = &write.change {
+            self.admit(caller, Intent::Patch(&key, &write.conditions))?;
+            change.patch.has_test()
+        } else {
+            self.admit(caller, Intent::Write(&key, &write.conditions))?;
+            false
+        };
+        self.check_cas_enabled(has_test)?;
+        self.check_value_size(&write.change)?;
+        let can_wait = has_test || !write.conditions.is_empty();
+        options.wait = check_wait(options.wait)?.filter(|_| can_wait);
+        let turns = options.queue.then(|| Arc::clone(self));
+        let written = self.commit(caller, options, move |store, wait| async move {
+            match turns {
+                Some(ops) if wait.is_none() => Box::pin(ops.turns.write(&store, write)).await,
+                _ => store.write_within(write, wait).await,
+            }
+        });
+        written.await?.map_err(|error| Error::of_write(error, &key, !caller.may_read(&key)))
+    }
+
+    /// Deletes every key under a prefix and returns their number. With `tags`, it does so
+    /// atomically if the range has one of them. Otherwise it works in batches.
+    pub(crate) async fn delete_range(
+        &self,
+        caller: &Caller,
+        prefix: Prefix,
+        tags: Option<Tags>,
+    ) -> Result<u64, Error> {
+        self.admit(caller, Intent::DeleteRange(&prefix))?;
+        self.check_cas_enabled(tags.is_some())?;
+        let keys_max = self.config().limits.range_operations_max;
+        let deleted = self.commit(caller, WriteOptions::default(), move |store, _| async move {
+            match tags {
+                Some(tags) => store.delete_range(prefix, tags, keys_max).await,
+                None => store.delete_below(&prefix).await,
+            }
+        });
+        deleted.await?.map_err(|error| match error {
+            WriteError::PreconditionFailed { .. } => range_changed(),
+            WriteError::RangeTooLarge => Error::new(
+                Code::TooManyOperations,
+                format!(
+                    "the prefix has more than {keys_max} keys (limits.range_operations_max); use \
+                     a narrower prefix, or omit If-Match to delete in batches"
+                ),
+            ),
+            error => error.into(),
+        })
+    }
+
+    /// Removes the report of a lost write, and returns how many were removed.
+    pub(crate) async fn dismiss_superseded(
+        &self,
+        caller: &Caller,
+        key: Key,
+        uuid: Uuid,
+    ) -> Result<u64, Error> {
+        self.admit(caller, Intent::Write(&key, &[]))?;
+        let dismissed = self.commit(caller, WriteOptions::default(), move |store, _| async move {
+            store.dismiss_superseded(key, uuid).await
+        });
+        Ok(dismissed.await??)
+    }
+
+    /// Runs an admitted `write` on a handle that attributes its changes to the caller.
+    ///
+    /// A write finishes even if its client leaves, unless it may wait. Then it is cancelled, as it
+    /// is when the caller's token becomes invalid.
+    pub(super) async fn commit<F>(
+        &self,
+        caller: &Caller,
+        options: WriteOptions,
+        write: impl FnOnce(Store, Option<Wait>) -> F,
+    ) -> Result<F::Output, Error>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        let store = match &caller.author {
+            Some(author) => self.store().by(Arc::clone(author)),
+            None => self.store().clone(),
+        };
+        let Some(wait) = options.wait else {
+            let written = write(store, None);
+            let work = async move {
+                let _body = options.body;
+                written.await
+            };
+            return Ok(run_to_completion(&self.detached, work).await);
+        };
+        // From here on, the body counts against the memory for waiting requests.
+        let _place = self.reserve_wait(caller, options.body.size)?;
+        drop(options.body);
+        let wait = Wait { until: self.clock().instant() + wait, stop: self.stop.clone() };
+        tokio::select! {
+            biased;
+            // Both are boxed to keep the future of an ordinary write small.
+            written = Box::pin(write(store, Some(wait))) => Ok(written),
+            why = Box::pin(self.interrupted(caller)) => Err(why),
+        }
+    }
+
+    pub(super) fn check_cas_enabled(&self, is_conditional: bool) -> Result<(), Error> {
+        if is_conditional && !self.config().cas_enabled {
+            return Err(Error::feature_disabled("cas_enabled = true"));
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_value_size(&self, change: &Change) -> Result<(), Error> {
+        let bytes_max = self.config().limits.value_bytes_max;
+        match change {
+            Change::Put { body, .. } if body.len() > bytes_max => {
+                Err(Error::value_too_large(bytes_max))
+            }
+            _ => Ok(()),
+        }
+    }
+}
