@@ -9,6 +9,7 @@
 //! - [`certificate`]: creates, loads and reloads TLS certificates.
 //! - [`peer`]: framed streams between nodes, over QUIC with mutual TLS.
 //! - [`gossip`]: finds members and says whom to dial, over encrypted UDP.
+//! - [`quorum`]: has a majority of the voters decide the keys under `strong/`.
 //! - [`replication`]: pushes new writes to peers and runs sessions with them.
 //! - [`ops`]: what a client can do, with every rule about rights, limits and waiting.
 //! - [`http`]: the axum front end to `ops`. `api` has the JSON types that it shares with `cli`.
@@ -24,7 +25,7 @@
 //! - Only `clock` reads the time or generates randomness. `model` and `proto` are pure.
 //! - Each large dependency has one home: axum in `http`, rocksdb in `store/engine/rocks`, quinn in
 //!   `peer` and foca in `proto/membership`.
-//! - There is no leader, quorum or distributed lock.
+//! - There is no leader. Only the strong keys need other nodes to be reachable.
 //! - Bad input causes an error. A panic is always a bug.
 //!
 //! # Glossary
@@ -50,6 +51,8 @@
 //! | request id | a client-chosen uuid plus a hash of the request, used to detect retries |
 //! | fingerprint | a hash of a set of records |
 //! | converged | the connected members last reported the same fingerprint as this node |
+//! | strong key, voter | a key under `strong/`; one of the nodes whose majority decides it |
+//! | copy | the strong keys as one node has them, which may lag |
 //!
 //! Internal terms:
 //!
@@ -79,6 +82,11 @@
 //! | hole | a range of keys that damage makes impossible to list |
 //! | sweep | the job that announces expiries and removes old dead records |
 //! | system set | cluster-wide metadata: revoked tokens and gossip keys |
+//! | register, state | a share of the strong keys that is decided as one value; that value |
+//! | ballot, attempt | orders the proposals for a register; one try at having a state accepted |
+//! | batch | the requests that one attempt decides together |
+//! | publish | to merge a chosen state into the copy |
+//! | roster, standing | the voters of one epoch; a node's roster and whether it votes under it |
 
 #![deny(missing_docs, unsafe_code, unused_must_use)]
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
@@ -100,6 +108,7 @@ pub mod node;
 pub mod ops;
 pub mod peer;
 pub mod proto;
+pub mod quorum;
 pub mod replication;
 pub mod store;
 pub mod telemetry;

@@ -73,16 +73,19 @@ codes! {
         "The uuid already belongs to a different request or version.";
     NotReplicated = "not_replicated", 409, None, "Not replicated",
         "The node cannot leave because no other member has all of its writes.";
+    StrongPrefix = "strong_prefix", 409, None, "Strong prefix",
+        "A transaction or prefix delete names keys under `strong/`.";
     PreconditionFailed = "precondition_failed", 412, None, "Precondition failed",
         "A condition was not met. `current` contains the current value.";
     ValueTooLarge = "value_too_large", 413, None, "Value too large",
-        "A value exceeds `limits.value_bytes_max`.";
+        "A value exceeds `limits.value_bytes_max`, or 512 KiB under `strong/`.";
     BodyTooLarge = "body_too_large", 413, None, "Body too large",
         "The JSON body, or the data a transaction reads, exceeds `limits.body_bytes_max`.";
     KeyTooLong = "key_too_long", 413, None, "Key too long",
         "A key is longer than 1,024 bytes.";
     TooManyOperations = "too_many_operations", 413, None, "Too many operations",
-        "The request exceeds `limits.txn_operations_max` or `limits.range_operations_max`.";
+        "The request exceeds `limits.txn_operations_max` or `limits.range_operations_max`, or lists \
+         more than 1,000 keys from the quorum.";
     NotJson = "not_json", 409, None, "Not JSON",
         "Only JSON values can be patched.";
     PatchFailed = "patch_failed", 409, None, "Patch failed",
@@ -101,13 +104,19 @@ codes! {
     Syncing = "syncing", 503, Some(1), "Syncing",
         "The initial sync is not complete, or the node's clock disagrees with most of its peers.";
     StorageFull = "storage_full", 503, Some(5), "Storage full",
-        "The disk is full.";
+        "The disk is full, or the register of a strong key is.";
     ReadOnly = "read_only", 503, None, "Read only",
         "The node is in `read_only` mode.";
     ShuttingDown = "shutting_down", 503, Some(1), "Shutting down",
         "The node is shutting down.";
     Overloaded = "overloaded", 503, Some(1), "Overloaded",
         "The node has reached a memory, connection or load limit.";
+    NoQuorum = "no_quorum", 503, Some(1), "No quorum",
+        "No majority of the voters answered within `quorum.timeout`. Nothing was or will be written.";
+    OutcomeUnknown = "outcome_unknown", 504, None, "Outcome unknown",
+        "The voters stopped answering during a strong write, which may or may not have happened.";
+    NotSeenYet = "not_seen_yet", 504, None, "Not seen yet",
+        "The writes in `Kvs-Seen` did not reach this node within `wait`.";
     Internal = "internal", 500, None, "Internal error",
         "An internal error occurred. Search the node's log for the `X-Request-Id`.";
 }

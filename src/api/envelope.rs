@@ -11,7 +11,7 @@ use bytes::Bytes;
 use serde_json::value::RawValue;
 
 use super::{Base64, Envelope, Revision, SupersededItem, Written};
-use crate::model::{Content, ContentType, Header, Key, Timestamp, json};
+use crate::model::{Content, ContentType, Header, Key, Receipt, Timestamp, json};
 use crate::store::{self, CURRENT_BYTES_MAX, Entry, Outcome, Superseded};
 
 /// The maximum number of arrays and objects that enclose a value in a response.
@@ -49,6 +49,7 @@ impl<'a> Envelope<'a> {
             data_base64: None,
             omitted: false,
             deleted: true,
+            scope: None,
         }
     }
 
@@ -114,19 +115,19 @@ impl<'a> Envelope<'a> {
 
 impl Written<'_> {
     /// Fills in the fields common to all kinds of write.
-    pub(crate) fn of(key: Key, store::Written { header, .. }: &store::Written) -> Self {
+    pub(crate) fn of(key: Key, receipt: &Receipt) -> Self {
         Self {
             swapped: false,
+            scope: if key.is_strong() { "quorum" } else { "local" }.into(),
             key,
-            uuid: header.version.uuid,
-            timestamp: header.version.timestamp,
-            origin: header.origin.uuid(),
-            scope: "local".into(),
+            uuid: receipt.uuid,
+            timestamp: receipt.timestamp,
+            origin: receipt.origin.uuid(),
             deleted: false,
             previous: None,
             data: None,
             omitted: false,
-            expires_at: header.expires_at.map(Timestamp::rfc3339),
+            expires_at: receipt.expires_at.map(Timestamp::rfc3339),
         }
     }
 }

@@ -30,6 +30,7 @@ use uuid::Uuid;
 use self::schema::{AnySchema, Base64Schema, FingerprintSchema, MomentSchema};
 use crate::model::member::{CertificateLife, SeedAnswer, SyncReport};
 use crate::model::{Key, MemberState, Timestamp};
+pub use crate::quorum::{QuorumStatus, VoterState};
 use crate::store::{NodeMode, StorageRoom};
 
 /// Bytes that appear in JSON as a base64 string.
@@ -114,6 +115,10 @@ pub struct Envelope<'a> {
     pub omitted: bool,
     #[serde(default, skip_serializing_if = "Not::not")]
     pub deleted: bool,
+    /// `quorum` if a majority of the voters answered the read of a single key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub scope: Option<Cow<'a, str>>,
 }
 
 /// An accepted write to a single key.
@@ -127,8 +132,9 @@ pub struct Written<'a> {
     pub timestamp: Timestamp,
     /// The node that accepted the write.
     pub origin: Uuid,
-    /// `local` means that this node decided without asking other nodes. Another node may accept a
-    /// write with the same condition at the same time, so send all clients of a key to one node.
+    /// `quorum` means that a majority of the voters decided, as for every key under `strong/`.
+    /// `local` means that this node decided alone, so another node may accept a write with the same
+    /// condition at the same time.
     pub scope: Cow<'a, str>,
     /// `true` for a delete.
     #[serde(default, skip_serializing_if = "Not::not")]

@@ -228,6 +228,17 @@ pub struct LeaveBody {
     pub force: bool,
 }
 
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct QuorumBody {
+    /// The names of the 1 to 5 new voters.
+    pub voters: Vec<String>,
+    /// Continue from this node's copy, because a majority of the voters is lost for good. Writes
+    /// that the copy lacks are lost.
+    #[serde(default)]
+    pub recover: bool,
+}
+
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BackupOptions {

@@ -34,9 +34,9 @@ use rustix::fs::Mode;
 use rustix::process::umask;
 
 use self::client::{Client, Connection};
-use self::cluster::{backup, init, manage};
+use self::cluster::{backup, init, manage, quorum};
 pub use self::data::lines;
-use self::data::listing::{self, Under};
+use self::data::listing::{self, ConsistencyOption, Under};
 use self::data::write::WaitOption;
 use self::data::{
     cas, edit, export, history, import, job, lock, superseded, txn, values, wait, watch,
@@ -57,13 +57,13 @@ Examples:
   kvs put app/limits @limits.json            store a file
   kvs ls app                                 list one level under app/ (`scan` lists all levels)
   kvs watch app                              stream changes under app/
-  kvs lock jobs/nightly -- ./nightly.sh      run a command under a lock on this node
+  kvs lock strong/nightly -- ./nightly.sh    run a command on one host of the cluster at a time
   kvs history app/name                       list earlier values (undo with --restore UUID)
   kvs txn changes.json                       change several keys atomically
   kvs export > all.ndjson; kvs import all.ndjson
 
-Swaps, conditional writes, transactions and locks are atomic on a single node, not across the
-cluster. If you rely on them, send all writes for a key to the same node.
+Under strong/, a majority of the voters decides each request, so swaps and locks hold across the
+cluster. For other keys, they are atomic on a single node, and work even while it is cut off.
 
 With -o json, errors are printed to standard error as a JSON object with `code` and `detail`.
 Exit status: 0 success, 1 request rejected, 2 usage or configuration error, 3 node unreachable.
@@ -110,6 +110,8 @@ enum Command {
         keys: Vec<Key>,
         #[command(flatten)]
         wait: WaitOption,
+        #[command(flatten)]
+        consistency: ConsistencyOption,
     },
     /// Store a value under a key
     #[command(visible_alias = "set")]
@@ -144,7 +146,12 @@ enum Command {
         wait: WaitOption,
     },
     /// List the direct children of a prefix, like a directory
-    Ls(Under),
+    Ls {
+        #[command(flatten)]
+        under: Under,
+        #[command(flatten)]
+        consistency: ConsistencyOption,
+    },
     /// List all keys under a prefix in sorted order
     #[command(visible_alias = "list")]
     Scan(listing::Scan),
@@ -160,7 +167,7 @@ enum Command {
     },
     /// Wait until a key exists, changes or is removed
     Wait(wait::WaitFor),
-    /// Run a command while holding a lock among the clients of one node
+    /// Run a command while holding a lock
     Lock(lock::Lock),
     /// Show the state of a node and its cluster
     Status {
@@ -171,6 +178,8 @@ enum Command {
     },
     /// List the cluster members known to a node
     Members,
+    /// Show or change the voters that decide the keys under strong/
+    Quorum(quorum::QuorumCommand),
     /// Sync with all alive peers now and show the results
     Sync {
         /// Allow a sync that was blocked because it would delete many values from this node. Make
@@ -377,7 +386,9 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
     let open = || Client::open(&connection);
     match arguments.command {
         Command::Serve(command) => serve::serve(command, out),
-        Command::Get { keys, wait } => block_on(values::get_all(&open()?, &keys, wait, out)),
+        Command::Get { keys, wait, consistency } => {
+            block_on(values::get_all(&open()?, &keys, wait, &consistency, out))
+        }
         Command::Put(command) => block_on(values::put(&open()?, command, out)),
         Command::Del(command) => block_on(values::del(&open()?, &command, out)),
         Command::Patch(command) => block_on(values::patch(&open()?, command, out)),
@@ -388,7 +399,9 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         Command::Superseded(command) => block_on(superseded::superseded(&open()?, command, out)),
         Command::Txn { from, wait } => block_on(txn::txn(&open()?, &from, wait, out)),
         Command::Scan(command) => block_on(listing::scan(&open()?, &command, out)),
-        Command::Ls(under) => block_on(listing::ls(&open()?, &under.prefix, out)),
+        Command::Ls { under, consistency } => {
+            block_on(listing::ls(&open()?, &under.prefix, &consistency, out))
+        }
         Command::Watch { under, since } => {
             block_on(watch::watch(&open()?, &under.prefix, since, out))
         }
@@ -397,6 +410,7 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         Command::Status { health: None } => block_on(manage::status(&open()?, out)),
         Command::Status { health: Some(state) } => block_on(manage::health(&open()?, &state, out)),
         Command::Members => block_on(manage::members(&open()?, out)),
+        Command::Quorum(command) => block_on(quorum::quorum(&open()?, command, out)),
         Command::Sync { let_go } => block_on(manage::sync(&open()?, let_go, out)),
         Command::Mode { mode } => block_on(manage::mode(&open()?, mode.as_deref(), out)),
         Command::Leave { name, force } => block_on(manage::leave(&open()?, &name, force, out)),

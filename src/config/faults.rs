@@ -68,6 +68,11 @@ impl Config {
                 fault(key, missing);
             }
         }
+        if !self.quorum.voters.is_empty()
+            && let Err(problem) = Member::check_voters(&self.quorum.voters)
+        {
+            fault("quorum.voters", &problem);
+        }
         for seed in &self.gossip.seeds {
             if let Err(problem) = address::check_remote(seed) {
                 fault("gossip.seeds", &format!("{problem} (a seed is \"host:port\")"));
@@ -135,6 +140,7 @@ impl Config {
             ("sync.interval", self.sync.interval, ms(100), day),
             ("sync.clock_drift_max", self.sync.clock_drift_max, ms(1), day),
             ("sync.bootstrap_wait", self.sync.bootstrap_wait, ms(1), hour),
+            ("quorum.timeout", self.quorum.timeout, ms(100), s(300)),
             ("limits.request_timeout", limits.request_timeout, ms(100), hour),
             ("limits.idle_timeout", limits.idle_timeout, s(1), hour),
             ("limits.shutdown_wait", limits.shutdown_wait, ms(1), hour),

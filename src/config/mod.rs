@@ -40,6 +40,7 @@ pub struct Config {
     pub peer: PeerConfig,
     pub storage: StorageConfig,
     pub sync: SyncConfig,
+    pub quorum: QuorumConfig,
     pub limits: LimitsConfig,
 }
 
@@ -163,6 +164,13 @@ pub struct SyncConfig {
 }
 
 #[derive(Clone, Debug, Deserialize)]
+pub struct QuorumConfig {
+    pub voters: Vec<String>,
+    #[serde(deserialize_with = "span")]
+    pub timeout: Duration,
+}
+
+#[derive(Clone, Debug, Deserialize)]
 pub struct LimitsConfig {
     pub value_bytes_max: usize,
     pub body_bytes_max: usize,
@@ -267,6 +275,16 @@ impl Config {
     /// Fails only if `default.toml` itself is invalid.
     pub fn defaults() -> Result<Self, ConfigError> {
         Self::load(None, &BTreeMap::new(), &[("clustering_enabled".into(), "false".into())])
+    }
+
+    /// The nodes that found the quorum. Without clustering, the node is its own voter.
+    #[must_use]
+    pub fn founders(&self) -> Vec<String> {
+        if self.clustering_enabled {
+            self.quorum.voters.clone()
+        } else {
+            vec![self.node.name.clone()]
+        }
     }
 
     /// Earlier revisions stored per key; 0 when the history is off.

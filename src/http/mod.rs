@@ -28,7 +28,7 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 pub use openapi::reference;
-use routes::{admin, cas, cluster, history, kv, range, superseded, txn, watch};
+use routes::{admin, cas, cluster, history, kv, quorum, range, superseded, txn, watch};
 pub(crate) use server::SURPLUS_MAX;
 use server::Server;
 pub use server::{Https, check_https_files};
@@ -51,6 +51,7 @@ pub fn router(ops: Arc<Ops>) -> Router {
         .route("/cluster/sync", post(admin::sync))
         .route("/cluster/mode", get(admin::mode).put(admin::set_mode))
         .route("/cluster/leave", post(admin::leave))
+        .route("/quorum", get(quorum::status).put(quorum::set))
         .route("/admin/backup", get(admin::backups).post(admin::back_up))
         .route("/access/revocations", get(admin::revocations).post(admin::revoke))
         .route("/health/live", get(cluster::live))

@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 /// The maximum key length in bytes.
 pub const KEY_BYTES_MAX: usize = 1024;
 
+/// The prefix of the keys that a majority of the voters decides.
+const STRONG: &str = "strong";
+
 /// A valid key: 1 to 1,024 bytes of UTF-8 without NUL. Segments are separated by `/` and cannot be
 /// empty, `.` or `..`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -91,6 +94,12 @@ impl Key {
         &self.0
     }
 
+    /// Whether the key is under `strong/`.
+    #[must_use]
+    pub fn is_strong(&self) -> bool {
+        self.0.strip_prefix(STRONG).is_some_and(|rest| rest.starts_with('/'))
+    }
+
     /// The bytes that determine the sort order.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
@@ -125,7 +134,8 @@ impl From<Key> for String {
 
 /// Zero or more whole segments. `app` covers `app/x`, but neither `app` nor `apple/x`; the empty
 /// prefix covers every key.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String")]
 pub struct Prefix(Arc<str>);
 
 impl Prefix {
@@ -146,6 +156,18 @@ impl Prefix {
     #[must_use]
     pub fn all() -> Self {
         Self(Arc::from(""))
+    }
+
+    /// The prefix that covers the strong keys.
+    #[must_use]
+    pub fn strong() -> Self {
+        Self(Arc::from(STRONG))
+    }
+
+    /// Whether it covers nothing but strong keys.
+    #[must_use]
+    pub fn is_strong(&self) -> bool {
+        self.0.split('/').next() == Some(STRONG)
     }
 
     /// The prefix as text, without a trailing `/`.
@@ -180,6 +202,13 @@ impl Prefix {
     #[must_use]
     pub fn end(&self) -> Option<Vec<u8>> {
         (!self.0.is_empty()).then(|| [self.0.as_bytes(), &[b'/' + 1]].concat())
+    }
+}
+
+impl TryFrom<String> for Prefix {
+    type Error = KeyError;
+    fn try_from(text: String) -> Result<Self, KeyError> {
+        Self::parse(&text)
     }
 }
 

@@ -24,6 +24,8 @@ const BAD_SOFTWARE: Invalid =
 pub const NAME_BYTES_MAX: usize = 63;
 /// The maximum length of a software version in bytes. Every gossip datagram includes one.
 pub const SOFTWARE_BYTES_MAX: usize = 32;
+/// The most voters that a quorum can have.
+pub const VOTERS_MAX: usize = 5;
 
 /// A node's persistent id, generated at random when its data directory is created.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -178,6 +180,23 @@ impl Member {
         let plain = name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '.');
         let fits = (1..=NAME_BYTES_MAX).contains(&name.len());
         if plain && fits && !name.starts_with(['-', '.']) { Ok(()) } else { Err(BAD_NAME) }
+    }
+
+    /// Checks the names of the voters.
+    ///
+    /// # Errors
+    /// Says what is wrong with the list.
+    pub fn check_voters(names: &[String]) -> Result<(), String> {
+        if !(1..=VOTERS_MAX).contains(&names.len()) {
+            return Err(format!("name 1 to {VOTERS_MAX} voters, usually 3"));
+        }
+        for name in names {
+            Self::check_name(name).map_err(|why| why.to_string())?;
+            if names.iter().filter(|other| *other == name).count() > 1 {
+                return Err(format!("{name} is named twice"));
+            }
+        }
+        Ok(())
     }
 }
 

@@ -22,14 +22,14 @@ pub use condition::{Condition, Expected, Tags};
 pub use key::{Key, KeyError, Prefix};
 pub use member::{Member, MemberState, NodeId};
 pub use network::client_network;
-pub use record::{Content, ContentType, Header, Record};
+pub use record::{Content, ContentType, Header, Receipt, Record};
 pub use timestamp::Timestamp;
 pub use version::{Dot, Version};
 
 /// A value failed validation. The message states the rule it broke.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Invalid(&'static str);
+pub struct Invalid(pub(crate) &'static str);
 
 /// Truncates untrusted input to 64 characters for use in an error message.
 #[must_use]

@@ -150,7 +150,7 @@ pub struct Header {
     pub version: Version,
     /// Identifies the write in the context of every node that has seen it.
     pub dot: Dot,
-    /// Reserved for strong prefixes; 0 everywhere else.
+    /// Always 0. It is only kept because it is part of the hash and of the peer protocol.
     pub revision: u64,
     /// The node that accepted the write from a client.
     pub origin: NodeId,
@@ -237,8 +237,28 @@ impl Header {
     }
 }
 
+/// What a client is told about its write to a single key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Receipt {
+    /// The uuid of the new version.
+    #[serde(with = "uuid::serde::compact")]
+    pub uuid: Uuid,
+    /// The timestamp of the new version.
+    pub timestamp: Timestamp,
+    /// See [`Header::dot`].
+    pub dot: Dot,
+    /// See [`Header::origin`].
+    pub origin: NodeId,
+    /// See [`Header::expires_at`].
+    pub expires_at: Option<Timestamp>,
+    /// The uuid and timestamp of the live value that it replaced, if any.
+    pub previous: Option<(Uuid, Timestamp)>,
+    /// The result of a patch. A retry may omit it.
+    pub patched: Option<Bytes>,
+}
+
 /// A header and its value.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The metadata.
     pub header: Header,

@@ -27,6 +27,7 @@ use crate::ops::{Handles, Ops, PublicKeys};
 use crate::peer::{Bound, Endpoint};
 use crate::proto::reconcile::SessionLimits;
 use crate::proto::secret::Secret;
+use crate::quorum::Quorum;
 use crate::replication::{Replication, SyncRequest};
 use crate::store::identity::OpenError;
 use crate::store::repair::{check_commits, repair};
@@ -111,6 +112,10 @@ pub async fn run(mut config: Config) -> Result<(), NodeError> {
     let members = watch::Sender::new(vec![(me.clone(), MemberState::Alive)]);
     let (sync, requests) = mpsc::channel(SYNC_REQUESTS_MAX);
     let left = Arc::new(Notify::new());
+    let has_sources = !config.gossip.seeds.is_empty() || store.must_sync();
+    let syncing = watch::Sender::new(sockets.is_some() && has_sources && !store.is_filled());
+    let (quorum, runner) = Quorum::new(&store, &me, config, &clock, &metrics, syncing.subscribe());
+    start(&mut parts, "the quorum", |stop| runner.run(stop));
     // This describes a standalone node until `start_cluster` connects the remaining channels.
     let mut state = Handles {
         cluster_id: sockets.as_ref().map(|sockets| sockets.secret.cluster_id()),
@@ -118,10 +123,11 @@ pub async fn run(mut config: Config) -> Result<(), NodeError> {
         sync,
         certificates,
         keys: watch_token_keys(config, &mut parts)?,
-        ..Handles::standalone(store, config.clone(), metrics, clock, me.clone())
+        ..Handles::standalone(store, quorum, config.clone(), metrics, clock, me.clone())
     };
     if let Some(sockets) = sockets {
-        start_cluster(&mut state, sockets, members.clone(), requests, left.clone(), &mut parts)?;
+        let members = members.clone();
+        start_cluster(&mut state, sockets, members, syncing, requests, left.clone(), &mut parts)?;
     } else {
         tokio::spawn(sync_without_peers(requests));
     }
@@ -172,6 +178,7 @@ fn open_store(
             clock_drift_max: config.sync.clock_drift_max,
             clock_min: EARLIEST,
             name: config.node.name.clone(),
+            founders: config.founders(),
             tombstones_kept: config.storage.tombstones_kept,
             dead_bytes_max: config.storage.dead_bytes_max,
             feed_bytes_max: config.storage.feed_bytes_max as u64,
@@ -282,6 +289,7 @@ fn start_cluster(
     state: &mut Handles,
     sockets: ClusterSockets,
     members: watch::Sender<Vec<(Member, MemberState)>>,
+    syncing: watch::Sender<bool>,
     requests: mpsc::Receiver<SyncRequest>,
     left: Arc<Notify>,
     parts: &mut Vec<RunningPart>,
@@ -289,8 +297,6 @@ fn start_cluster(
     let Handles { config, clock, metrics, store, me, .. } = &*state;
     let (known_sender, known) = watch::channel(members::known(store));
     members.send_replace(members::at_start(me, &known.borrow()));
-    let has_sources = !config.gossip.seeds.is_empty() || store.must_sync();
-    let syncing = watch::Sender::new(has_sources && !store.is_filled());
     let keys = KeyRotation::new(state, &sockets.secret);
     let routes = watch::Sender::default();
     let (found_sender, found) = mpsc::channel(INCOMING_MAX);
@@ -324,6 +330,7 @@ fn start_cluster(
     let endpoint = Arc::new(endpoint.map_err(NodeError::Start)?);
     let replication = Replication {
         store: store.clone(),
+        quorum: state.quorum.clone(),
         dialer: endpoint.clone(),
         incoming,
         found,

@@ -28,6 +28,10 @@ impl Ops {
         if let_go {
             self.store().allow_letting_go();
         }
+        self.sync_with_peers().await
+    }
+
+    pub(super) async fn sync_with_peers(&self) -> Result<Vec<SyncReport>, Error> {
         if !self.config().clustering_enabled {
             return Ok(Vec::new());
         }
@@ -57,6 +61,13 @@ impl Ops {
             )));
         }
         self.check_serving()?;
+        if !force && self.node.quorum.depends_on_this_node().await {
+            return Err(Error::new(
+                Code::NotReplicated,
+                "without this node, the strong keys would have no majority; replace it with `kvs \
+                 quorum set` first, or override with `\"force\":true` or `kvs leave NAME --force`",
+            ));
+        }
         if let Err(why) = ask(&self.node.leave, |reply| LeaveRequest { force, reply }).await?? {
             let detail = format!(
                 "cannot leave until another member has all of this node's writes ({why}); try \

@@ -10,6 +10,8 @@ use std::time::Duration;
 use crate::api::code::Code;
 use crate::model::patch::PatchError;
 use crate::model::{Key, KeyError};
+use crate::proto::quorum::STRONG_VALUE_BYTES_MAX;
+use crate::quorum::{LISTED_KEYS_MAX, QuorumError};
 use crate::store::feed::FeedPosition;
 use crate::store::{Entry, StorageError, WriteError};
 
@@ -75,7 +77,7 @@ impl Error {
     pub(crate) const SHUTTING_DOWN: Self = Self::fixed(
         Code::ShuttingDown,
         "this node is stopping; use another node or try again later. If you use conditional \
-         writes, move all clients of a key to the same node",
+         writes on local keys, move all clients of a key to the same node",
     );
     pub(crate) const OUT_OF_MEMORY: Self = Self {
         code: Code::Overloaded,
@@ -117,7 +119,12 @@ impl Error {
     }
 
     pub(crate) fn value_too_large(bytes_max: usize) -> Self {
-        let detail = format!("the value is larger than {bytes_max} bytes (limits.value_bytes_max)");
+        let limit = if bytes_max == STRONG_VALUE_BYTES_MAX {
+            "the limit under `strong/`, or limits.value_bytes_max"
+        } else {
+            "limits.value_bytes_max"
+        };
+        let detail = format!("the value is larger than {bytes_max} bytes ({limit})");
         Self::new(Code::ValueTooLarge, detail)
     }
 
@@ -203,6 +210,16 @@ impl From<WriteError> for Error {
                 Code::BodyTooLarge,
                 "the transaction reads or compares more than limits.body_bytes_max; split it",
             ),
+            WriteError::StrongKey => Self::new(
+                Code::StrongPrefix,
+                "keys under `strong/` are decided one at a time, so they cannot be part of a \
+                 transaction or a prefix delete; send one request for each key",
+            ),
+            WriteError::RegisterFull => Self::new(
+                Code::StorageFull,
+                "the strong keys that share this key's register would exceed 2 MiB, and nothing was \
+                 written; use another key, or keep large values outside `strong/`",
+            ),
             WriteError::Crowded => Self::TOO_MANY_WRITES,
             WriteError::ReadOnly => Self::new(
                 Code::ReadOnly,
@@ -232,6 +249,39 @@ impl From<WriteError> for Error {
             | WriteError::RangeTooLarge => {
                 Self::internal(format!("unexpected write error: {error}"))
             }
+        }
+    }
+}
+
+impl From<QuorumError> for Error {
+    fn from(error: QuorumError) -> Self {
+        match error {
+            QuorumError::Disabled => Self::new(
+                Code::FeatureDisabled,
+                "keys under `strong/` need voters; set the same `quorum.voters`, such as [\"n1\", \
+                 \"n2\", \"n3\"], on those nodes and restart them",
+            ),
+            QuorumError::NoQuorum(why) => Self::new(
+                Code::NoQuorum,
+                format!("{why}; nothing was changed (`kvs quorum` shows the voters)"),
+            ),
+            QuorumError::OutcomeUnknown => Self::new(
+                Code::OutcomeUnknown,
+                "the voters stopped answering, and the write may or may not have happened; to find \
+                 out, repeat it on any node with the same `Idempotency-Key` or the same condition",
+            ),
+            QuorumError::Rejected(error) => error.into(),
+            QuorumError::ListTooLarge => Self::new(
+                Code::TooManyOperations,
+                format!(
+                    "the quorum lists at most {LISTED_KEYS_MAX} keys and limits.body_bytes_max of \
+                     values; use a narrower prefix, or omit `consistency=quorum`"
+                ),
+            ),
+            QuorumError::NotLost => Self::bad(
+                "a majority of the voters is answering, so there is nothing to recover; change the \
+                 voters with `kvs quorum set`",
+            ),
         }
     }
 }

@@ -12,6 +12,7 @@ use crate::clock::Clock;
 use crate::config::Config;
 use crate::model::member::{CertificateLife, PeerStatus, SeedAnswer, SyncReport};
 use crate::model::{Member, MemberState, NodeId, Timestamp};
+use crate::quorum::Quorum;
 use crate::store::{Store, WriteError};
 use crate::telemetry::Metrics;
 
@@ -19,6 +20,8 @@ use crate::telemetry::Metrics;
 pub struct Handles {
     /// The local store.
     pub store: Store,
+    /// The strong keys.
+    pub quorum: Quorum,
     /// The node's configuration.
     pub config: Arc<Config>,
     /// The registry behind `/metrics`.
@@ -72,6 +75,7 @@ impl Handles {
     #[must_use]
     pub fn standalone(
         store: Store,
+        quorum: Quorum,
         config: Arc<Config>,
         metrics: Arc<Metrics>,
         clock: Clock,
@@ -79,6 +83,7 @@ impl Handles {
     ) -> Self {
         Self {
             store,
+            quorum,
             config,
             metrics,
             clock,

@@ -1,5 +1,7 @@
 //! Reading the keys under a prefix.
 
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,26 +10,39 @@ use uuid::Uuid;
 use super::access::Caller;
 use super::error::{Error, Extra};
 use super::memory::{self, CONTENT_FACTOR, ITEM_BYTES_MAX, Reserved, ResponsePermit};
-use super::{Ops, Positioned};
+use super::{Consistency, Ops, Positioned};
 use crate::api::code::Code;
 use crate::model::{Key, Prefix, Tags};
 use crate::store::feed::Scope;
-use crate::store::{ChildEntry, ChildPlace, Page};
+use crate::store::{ChildEntry, ChildPlace, Entry, Page};
 
 /// The most items that a page can have.
 pub(crate) const ITEMS_MAX: usize = 1000;
 /// How many bytes of values a streaming scan reads at a time.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// Conditions on a range's tag, which changes whenever a value in the range does.
-#[derive(Default)]
+/// Who reads a range, and conditions on its tag, which changes whenever a value in it does.
 pub(crate) struct RangeConditions {
+    pub(crate) consistency: Consistency,
     /// The read fails unless the range has one of these tags.
     pub(crate) matches: Option<Tags>,
     /// The caller already has the range with these tags.
     pub(crate) differs: Option<Tags>,
     /// How long to wait until the range differs.
     pub(crate) wait: Option<Duration>,
+}
+
+/// Where the pages of a range come from.
+#[derive(Clone)]
+enum Source {
+    Store,
+    /// The whole range, as the quorum has listed it.
+    Listed(Arc<Listed>),
+}
+
+struct Listed {
+    entries: BTreeMap<Key, Entry>,
+    _memory: Option<ResponsePermit>,
 }
 
 pub(crate) struct Listing<T> {
@@ -50,6 +65,7 @@ pub(crate) struct Scan {
 pub(crate) struct ScanStream {
     ops: Arc<Ops>,
     caller: Caller,
+    source: Source,
     scan: Scan,
     /// The number of items that may still follow.
     left: usize,
@@ -72,8 +88,11 @@ impl Ops {
             return Err(Error::BAD_CURSOR);
         }
         let limit = limit.unwrap_or(ITEMS_MAX);
-        let read = async { Ok(self.store().children(prefix, after, limit).await?) };
-        self.read_range(caller, prefix, conditions, read).await
+        let read = async |source| match source {
+            Source::Store => Ok(self.store().children(prefix, after, limit).await?),
+            Source::Listed(listed) => Ok(listed_children(&listed.entries, prefix, after, limit)),
+        };
+        self.read_range(caller, prefix, false, conditions, read).await
     }
 
     /// Reads one page of the keys under a prefix. With values, it ends at `limits.body_bytes_max`.
@@ -85,8 +104,9 @@ impl Ops {
     ) -> Result<Positioned<Listing<Reserved<Page>>>, Error> {
         scan.check_cursor()?;
         let limit = scan.limit.unwrap_or(ITEMS_MAX);
-        let read = self.next_page(caller, scan, limit, self.config().limits.body_bytes_max);
-        self.read_range(caller, &scan.prefix, conditions, read).await
+        let bytes_max = self.config().limits.body_bytes_max;
+        let read = async |source| self.next_page(caller, &source, scan, limit, bytes_max).await;
+        self.read_range(caller, &scan.prefix, scan.with_values, conditions, read).await
     }
 
     /// Starts to read all keys under a prefix.
@@ -97,37 +117,50 @@ impl Ops {
         conditions: &RangeConditions,
     ) -> Result<Positioned<Listing<ScanStream>>, Error> {
         scan.check_cursor()?;
-        let mut stream = ScanStream {
-            ops: Arc::clone(self),
-            caller: caller.clone(),
-            scan: scan.clone(),
-            left: scan.limit.unwrap_or(usize::MAX),
-            first: None,
-        };
-        let read = async {
+        let read = async |source| {
+            let mut stream = ScanStream {
+                ops: Arc::clone(self),
+                caller: caller.clone(),
+                source,
+                scan: scan.clone(),
+                left: scan.limit.unwrap_or(usize::MAX),
+                first: None,
+            };
             stream.first = Some(stream.read_batch().await?);
             Ok(stream)
         };
-        self.read_range(caller, &scan.prefix, conditions, read).await
+        self.read_range(caller, &scan.prefix, scan.with_values, conditions, read).await
     }
 
     /// Checks a range's conditions, and runs `read` only if the caller needs the content.
-    async fn read_range<T>(
+    async fn read_range<T, F: Future<Output = Result<T, Error>>>(
         &self,
         caller: &Caller,
         prefix: &Prefix,
+        with_values: bool,
         conditions: &RangeConditions,
-        read: impl Future<Output = Result<T, Error>>,
+        read: impl FnOnce(Source) -> F,
     ) -> Result<Positioned<Listing<T>>, Error> {
         caller.check_read_prefix(prefix)?;
         self.check_serving()?;
+        conditions.consistency.check(prefix.is_strong())?;
         let mut waiter =
             self.wait_for_change(caller, conditions.wait, || Scope::Below(prefix.clone()))?;
         loop {
             // Take both before reading. A tag older than the values only costs the client an extra
             // read, but a newer one would hide a change.
             let position = self.store().feed_position();
-            let tag = self.store().range_tag(prefix).await?;
+            let (source, tag, look_again) = match conditions.consistency {
+                Consistency::Local => (Source::Store, self.store().range_tag(prefix).await?, None),
+                Consistency::Quorum => {
+                    let listed = self.list_by_quorum(caller, prefix, with_values).await?;
+                    let headers = || listed.entries.iter().map(|(key, entry)| (key, &entry.header));
+                    let tag = self.store().tag_of(headers());
+                    let looks = headers().map(|(_, header)| self.until_next_look(Some(header)));
+                    let look_again = looks.fold(self.until_next_look(None), Duration::min);
+                    (Source::Listed(Arc::new(listed)), Some(tag), Some(look_again))
+                }
+            };
             let is_current = |tags: &Tags| match tags {
                 // Even an empty range exists.
                 Tags::Any => true,
@@ -136,9 +169,10 @@ impl Ops {
             let content = if !conditions.matches.as_ref().is_none_or(is_current) {
                 Err(range_changed())
             } else if !conditions.differs.as_ref().is_some_and(is_current) {
-                read.await.map(Some)
+                read(source).await.map(Some)
             } else if let Some(waiter) = &mut waiter {
-                match waiter.changed().await {
+                drop(source);
+                match waiter.changed(look_again).await {
                     Ok(true) => continue,
                     ended => ended.map(|_| None),
                 }
@@ -149,17 +183,39 @@ impl Ops {
         }
     }
 
+    async fn list_by_quorum(
+        &self,
+        caller: &Caller,
+        prefix: &Prefix,
+        with_values: bool,
+    ) -> Result<Listed, Error> {
+        let bytes_max = with_values.then_some(self.config().limits.body_bytes_max);
+        let _gathering = self.gathering.permit(bytes_max.unwrap_or_default()).await?;
+        let entries = self.node.quorum.list(prefix, bytes_max).await?;
+        let bytes = entries.values().map(Entry::content_bytes).sum();
+        Ok(Listed { entries, _memory: self.responses.permit(caller.address, bytes).await? })
+    }
+
     /// Reads a page that is empty only at the end of the range.
     async fn next_page(
         &self,
         caller: &Caller,
+        source: &Source,
         scan: &Scan,
         limit: usize,
         bytes_max: usize,
     ) -> Result<Reserved<Page>, Error> {
         let mut scan = scan.clone();
         loop {
-            let (page, permit) = self.read_page(caller, &scan, limit, bytes_max).await?;
+            let (page, permit) = match source {
+                Source::Store => self.read_page(caller, &scan, limit, bytes_max).await?,
+                Source::Listed(listed) => {
+                    let page = listed_page(&listed.entries, scan.after.as_ref(), limit);
+                    let values = page.items.iter().map(|(_, entry)| entry.content_bytes()).sum();
+                    let bytes = page_bytes(page.items.len(), values);
+                    (page, self.responses.permit(caller.address, bytes).await?)
+                }
+            };
             // Values that were deleted during the read are skipped, which may leave none.
             if page.items.is_empty() && page.next.is_some() {
                 scan.after = page.next;
@@ -233,12 +289,45 @@ impl ScanStream {
 
     async fn read_batch(&mut self) -> Result<Reserved<Page>, Error> {
         let limit = self.left.min(ITEMS_MAX);
-        let batch = self.ops.next_page(&self.caller, &self.scan, limit, BATCH_BYTES_MAX).await?;
+        let Self { ops, caller, source, scan, .. } = &*self;
+        let batch = ops.next_page(caller, source, scan, limit, BATCH_BYTES_MAX).await?;
         let Page { items, next } = &batch.value;
         self.left = if next.is_some() { self.left.saturating_sub(items.len()) } else { 0 };
         self.scan.after.clone_from(next);
         Ok(batch)
     }
+}
+
+fn listed_page(listed: &BTreeMap<Key, Entry>, after: Option<&Key>, limit: usize) -> Page {
+    let rest = listed.range((after.map_or(Unbounded, Excluded), Unbounded));
+    let mut rest = rest.map(|(key, entry)| (key.clone(), entry.clone()));
+    let items: Vec<_> = rest.by_ref().take(limit).collect();
+    let next = rest.next().and(items.last()).map(|(key, _)| key.clone());
+    Page { items, next }
+}
+
+fn listed_children(
+    listed: &BTreeMap<Key, Entry>,
+    prefix: &Prefix,
+    after: Option<&ChildPlace>,
+    limit: usize,
+) -> Page<ChildEntry, ChildPlace> {
+    let from = after.map(ChildPlace::end).unwrap_or_default();
+    let mut items = Vec::new();
+    for (key, entry) in listed.iter().filter(|(key, _)| key.as_bytes() >= from.as_slice()) {
+        items.push(match prefix.directory(key) {
+            Some(dir) => ChildEntry { place: ChildPlace::Dir(dir), version: None },
+            None => ChildEntry {
+                place: ChildPlace::Key(key.clone()),
+                version: Some(entry.header.version),
+            },
+        });
+    }
+    items.dedup();
+    let has_more = items.len() > limit;
+    items.truncate(limit);
+    let next = items.last().filter(|_| has_more).map(|child| child.place.clone());
+    Page { items, next }
 }
 
 pub(super) fn range_changed() -> Error {

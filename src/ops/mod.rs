@@ -6,6 +6,7 @@
 //!
 //! - Reads: `read` (one key), `list` (prefixes), `history` (revisions and lost writes), `watch`.
 //! - Writes: `write` and `txn`. Every one of them ends in `Ops::commit`.
+//! - Other nodes: `strong` (keys that the quorum decides) and `seen` (reading your writes anywhere).
 //! - The node itself: `status` and `admin`.
 //! - Shared rules: `access`, `memory`, `waiting`, `turns`, `detached` and `error`.
 
@@ -18,7 +19,9 @@ mod history;
 mod list;
 mod memory;
 mod read;
+mod seen;
 mod status;
+mod strong;
 mod turns;
 mod txn;
 mod waiting;
@@ -42,7 +45,9 @@ pub(crate) use list::{ITEMS_MAX, RangeConditions, Scan, ScanStream};
 use memory::{BodyBudget, Budget, LARGE_BYTES_MIN, ResponseBudget};
 pub(crate) use memory::{BodyPermit, Reserved, json_body_bytes};
 pub(crate) use read::{Load, Read, ReadConditions, ReadOutcome};
+pub(crate) use seen::Seen;
 pub(crate) use status::MetricsFormat;
+pub(crate) use strong::Consistency;
 use turns::Turns;
 pub(crate) use txn::check_list_length;
 use waiting::WaitLimits;
@@ -70,6 +75,8 @@ pub struct Ops {
     /// Memory for parsing. A request that already has a `bodies` permit could deadlock if it waited
     /// on the same budget again.
     parsing: Budget,
+    /// Memory for the values that quorum lists are gathering, whose size is not known beforehand.
+    gathering: Budget,
     /// Memory for unsent responses. Kept separate so that slow readers cannot block writers.
     responses: ResponseBudget,
     waits: WaitLimits,
@@ -110,6 +117,7 @@ impl Ops {
             access: AccessControl::new(keys.clone(), store.watch_system(), config, clock),
             bodies: BodyBudget::for_limits(&config.limits),
             parsing: Budget::for_parsing(&config.limits),
+            gathering: Budget::for_parsing(&config.limits),
             responses: ResponseBudget::new(config.limits.answer_memory_bytes_max),
             waits: WaitLimits::new(&config.limits),
             turns: Turns::new(clock.clone()),

@@ -1,14 +1,11 @@
 //! Reading one key.
 
-use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::Duration;
-
-use uuid::Uuid;
 
 use super::access::Caller;
 use super::error::{Error, FailedCondition};
 use super::memory::{self, CONTENT_FACTOR, LARGE_BYTES_MIN, Reserved};
-use super::{Ops, Positioned};
+use super::{Consistency, Ops, Positioned};
 use crate::api::code::Code;
 use crate::model::condition::Current;
 use crate::model::{Condition, Header, Key, Tags};
@@ -17,6 +14,7 @@ use crate::store::{CURRENT_BYTES_MAX, Entry};
 
 pub(crate) struct Read {
     pub(crate) key: Key,
+    pub(crate) consistency: Consistency,
     pub(crate) load: Load,
     pub(crate) conditions: ReadConditions,
     /// How long to wait until the value differs or, without `differs`, until it exists.
@@ -30,6 +28,17 @@ pub(crate) enum Load {
     Bytes,
     /// The value as part of a JSON document.
     Envelope,
+}
+
+impl Load {
+    fn bytes(self, entry: &Entry) -> usize {
+        let factor = match self {
+            Self::Header => 0,
+            Self::Bytes => 1,
+            Self::Envelope => CONTENT_FACTOR,
+        };
+        memory::value_bytes(&entry.header).saturating_mul(factor)
+    }
 }
 
 /// A read's preconditions. Dates are in seconds since 1970.
@@ -55,6 +64,14 @@ impl ReadConditions {
     }
 }
 
+/// What a read's conditions say about the live value.
+enum Verdict {
+    Passed,
+    Failed,
+    /// The caller already has this version.
+    Unchanged(Header),
+}
+
 pub(crate) enum ReadOutcome {
     Found(Reserved<Entry>),
     /// The caller already has this version.
@@ -72,19 +89,30 @@ impl Ops {
         read: &Read,
     ) -> Result<Positioned<ReadOutcome>, Error> {
         caller.check_read(&read.key)?;
+        self.check_serving()?;
+        read.consistency.check(read.key.is_strong())?;
         let mut waiter =
             self.wait_for_change(caller, read.wait, || Scope::Key(read.key.clone()))?;
         loop {
             // Take the position first, so that a watch from it cannot miss a change.
             let position = self.store().feed_position();
-            let mut result = self.get_now(caller, read).await;
+            let mut result = match read.consistency {
+                Consistency::Local => self.get_local(caller, read).await,
+                // Boxed to keep the future of an ordinary read small.
+                Consistency::Quorum => Box::pin(self.get_from_quorum(caller, read)).await,
+            };
             let is_old_news = match &result {
                 Ok(ReadOutcome::Found(_)) => false,
                 Ok(ReadOutcome::Unchanged(_)) => read.conditions.differs.is_some(),
                 Err(error) => error.code == Code::KeyNotFound && read.conditions.differs.is_none(),
             };
             if is_old_news && let Some(waiter) = &mut waiter {
-                match waiter.changed().await {
+                let current = match &result {
+                    Ok(ReadOutcome::Unchanged(header)) => Some(header),
+                    _ => None,
+                };
+                let is_quorum = read.consistency == Consistency::Quorum;
+                match waiter.changed(is_quorum.then(|| self.until_next_look(current))).await {
                     Ok(true) => continue,
                     Ok(false) => {}
                     Err(error) => result = Err(error),
@@ -94,16 +122,29 @@ impl Ops {
         }
     }
 
-    async fn get_now(&self, caller: &Caller, read: &Read) -> Result<ReadOutcome, Error> {
-        self.check_serving()?;
+    async fn get_from_quorum(&self, caller: &Caller, read: &Read) -> Result<ReadOutcome, Error> {
+        let found = self.node.quorum.read(&read.key).await?;
+        match self.check_conditions(read, found.as_ref().map(|entry| &entry.header)).await? {
+            Verdict::Failed => return Err(failed_read(&read.key, found)),
+            Verdict::Unchanged(header) => return Ok(ReadOutcome::Unchanged(header)),
+            Verdict::Passed => {}
+        }
+        let entry = found.ok_or_else(|| Error::key_not_found(&read.key))?;
+        let permit = self.responses.permit(caller.address, read.load.bytes(&entry)).await?;
+        Ok(ReadOutcome::Found(Reserved::entry(entry, permit)))
+    }
+
+    async fn get_local(&self, caller: &Caller, read: &Read) -> Result<ReadOutcome, Error> {
         let Read { key, conditions, .. } = read;
         loop {
             let mut checked = None;
             if !conditions.is_empty() {
+                let header = self.store().head(key)?;
                 // Boxed because it is rare, and would double the size of every read's future.
-                match Box::pin(self.check_conditions(key, conditions)).await? {
-                    Break(header) => return Ok(ReadOutcome::Unchanged(header)),
-                    Continue(version) => checked = version,
+                match Box::pin(self.check_conditions(read, header.as_ref())).await? {
+                    Verdict::Failed => return Err(Box::pin(self.failed_local(key, header)).await?),
+                    Verdict::Unchanged(header) => return Ok(ReadOutcome::Unchanged(header)),
+                    Verdict::Passed => checked = header.map(|header| header.version.uuid),
                 }
             }
             let found = self.load(caller, key, read.load).await?;
@@ -123,56 +164,53 @@ impl Ops {
         load: Load,
     ) -> Result<Option<Reserved<Entry>>, Error> {
         let Some(entry) = self.store().peek(key)? else { return Ok(None) };
-        let factor = if load == Load::Envelope { CONTENT_FACTOR } else { 1 };
-        let needs = |entry: &Entry| memory::value_bytes(&entry.header).saturating_mul(factor);
-        let bytes = needs(&entry);
+        let bytes = load.bytes(&entry);
         if load == Load::Header || (entry.body.is_some() && bytes < LARGE_BYTES_MIN) {
             return Ok(Some(Reserved::entry(entry, None)));
         }
         drop(entry);
         let read = || self.store().get(key);
-        let needs = |found: &Option<Entry>| found.as_ref().map_or(0, needs);
+        let needs = |found: &Option<Entry>| found.as_ref().map_or(0, |entry| load.bytes(entry));
         let (found, permit) =
             Box::pin(self.responses.read(caller.address, bytes, read, needs)).await?;
         Ok(found.map(|entry| Reserved::entry(entry, permit)))
     }
 
-    /// Evaluates the conditions without loading the value. Breaks with the header if the caller
-    /// already has it, or continues with the version that passed, if the key exists.
+    /// Evaluates the conditions against the header of the live value.
     async fn check_conditions(
         &self,
-        key: &Key,
-        conditions: &ReadConditions,
-    ) -> Result<ControlFlow<Header, Option<Uuid>>, Error> {
-        let header = self.store().head(key)?;
-        let current =
-            header.as_ref().map(|header| Current { header, displaced_twin: false, body: None });
+        read: &Read,
+        header: Option<&Header>,
+    ) -> Result<Verdict, Error> {
+        let conditions = &read.conditions;
+        let current = header.map(|header| Current { header, displaced_twin: false, body: None });
         // Versions take precedence over dates (RFC 9110, section 13.2.2).
-        let holds = match (&conditions.matches, conditions.unmodified_since, &header) {
+        let holds = match (&conditions.matches, conditions.unmodified_since, header) {
             (Some(tags), ..) => Condition::Match(tags.clone()).holds(current),
-            (None, Some(since), Some(header)) => self.is_unchanged(key, header, since).await?,
+            (None, Some(since), Some(header)) => self.is_unchanged(read, header, since).await?,
             (None, ..) => true,
         };
         if !holds {
-            return Err(self.failed_read(key, header).await?);
+            return Ok(Verdict::Failed);
         }
-        let Some(header) = &header else { return Ok(Continue(None)) };
+        let Some(header) = header else { return Ok(Verdict::Passed) };
         let is_known = match (&conditions.differs, conditions.modified_since) {
             (Some(tags), _) => !Condition::NoneMatch(tags.clone()).holds(current),
-            (None, Some(since)) => self.is_unchanged(key, header, since).await?,
+            (None, Some(since)) => self.is_unchanged(read, header, since).await?,
             (None, None) => false,
         };
-        Ok(if is_known { Break(header.clone()) } else { Continue(Some(header.version.uuid)) })
+        Ok(if is_known { Verdict::Unchanged(header.clone()) } else { Verdict::Passed })
     }
 
     /// Returns whether the value is definitely unchanged since the given second. If two versions
     /// were written in that second, the client might have either, so this returns `false`.
-    async fn is_unchanged(&self, key: &Key, header: &Header, since: u64) -> Result<bool, Error> {
+    async fn is_unchanged(&self, read: &Read, header: &Header, since: u64) -> Result<bool, Error> {
         let written = header.version.timestamp.seconds();
-        if written != since {
+        // The history of a strong key may have skipped a version.
+        if written != since || read.consistency == Consistency::Quorum {
             return Ok(written < since);
         }
-        let revisions = self.store().history(key, 2, 0).await?;
+        let revisions = self.store().history(&read.key, 2, 0).await?;
         let is_current = revisions.first().is_some_and(|it| it.header.version == header.version);
         let is_alone = match revisions.get(1) {
             Some(earlier) => earlier.header.version.timestamp.seconds() < since,
@@ -182,13 +220,17 @@ impl Ops {
         Ok(is_current && is_alone)
     }
 
-    /// Builds the error for a failed condition. It includes the current value if that is small.
-    async fn failed_read(&self, key: &Key, header: Option<Header>) -> Result<Error, Error> {
+    /// Like [`failed_read`], but first loads the current value if that is small.
+    async fn failed_local(&self, key: &Key, header: Option<Header>) -> Result<Error, Error> {
         let mut current = header.map(|header| Entry { header, body: None });
         if current.as_ref().is_some_and(|entry| entry.header.content.size() <= CURRENT_BYTES_MAX) {
             current = self.store().get(key).await?.or(current);
         }
-        let current = current.map(|entry| (key.clone(), entry));
-        Ok(Error::precondition_failed(FailedCondition { current, ..FailedCondition::default() }))
+        Ok(failed_read(key, current))
     }
+}
+
+fn failed_read(key: &Key, current: Option<Entry>) -> Error {
+    let current = current.map(|entry| (key.clone(), entry));
+    Error::precondition_failed(FailedCondition { current, ..FailedCondition::default() })
 }

@@ -77,6 +77,7 @@ impl Ops {
         format: MetricsFormat,
     ) -> Result<String, Error> {
         caller.check_metrics()?;
+        self.node.quorum.update_metrics();
         let figures = self.figures().await;
         Ok(match format {
             MetricsFormat::Prometheus => self.metrics().plain_with(&figures),

@@ -8,6 +8,7 @@ use super::Ops;
 use super::access::Caller;
 use super::error::Error;
 use super::memory::{self, CONTENT_FACTOR, REVISION_BYTES_MAX, Reserved, ResponsePermit};
+use super::seen::Seen;
 use super::waiting::check_wait;
 use super::write::{Intent, WriteOptions};
 use crate::api::code::Code;
@@ -31,6 +32,7 @@ pub(crate) struct TxnOutcome {
     pub(crate) failed: Vec<u32>,
     /// The key and result of each operation that ran.
     pub(crate) results: Vec<(Key, OperationResult)>,
+    pub(crate) seen: Seen,
 }
 
 impl Ops {
@@ -60,7 +62,7 @@ impl Ops {
                 Some(wait) => (run_waiting(&store, &txn, wait).await?, None),
                 None => ops.run_txn(&store, &txn, address).await?,
             };
-            Ok(outcome(&txn, done, permit))
+            Ok(outcome(&store, &txn, done, permit))
         });
         outcome.await?
     }
@@ -70,7 +72,7 @@ impl Ops {
         let mut written = BTreeMap::new();
         for (index, operation) in operations.iter().enumerate() {
             let Operation::Write(key, change) = operation else { continue };
-            self.check_value_size(change)
+            self.check_value_size(key, change)
                 .map_err(|error| error.at(format!("{name}[{index}].put")))?;
             if let Some(earlier) = written.insert(key, index) {
                 let twice = format!("`{name}[{earlier}]` writes the same key; write each key once");
@@ -129,7 +131,12 @@ async fn run_waiting(store: &Store, txn: &Txn, wait: Wait) -> Result<TxnDone, Er
     }
 }
 
-fn outcome(txn: &Txn, done: TxnDone, permit: Option<ResponsePermit>) -> Reserved<TxnOutcome> {
+fn outcome(
+    store: &Store,
+    txn: &Txn,
+    done: TxnDone,
+    permit: Option<ResponsePermit>,
+) -> Reserved<TxnOutcome> {
     let operations = if done.failed.is_empty() { &txn.success } else { &txn.failure };
     let mut results = Vec::new();
     let mut text_bytes = WRITTEN_BYTES_MAX;
@@ -141,7 +148,11 @@ fn outcome(txn: &Txn, done: TxnDone, permit: Option<ResponsePermit>) -> Reserved
         };
         results.push((operation.key().clone(), result));
     }
-    Reserved::new(TxnOutcome { failed: done.failed, results }, text_bytes, permit)
+    let writes = operations.iter().filter(|operation| matches!(operation, Operation::Write(..)));
+    // The transaction is durable, so it must not fail now.
+    let seen = Seen::of_records(store, writes.map(Operation::key));
+    let seen = seen.unwrap_or_else(|_| Seen::so_far(store));
+    Reserved::new(TxnOutcome { failed: done.failed, results, seen }, text_bytes, permit)
 }
 
 fn returns_values(txn: &Txn) -> bool {

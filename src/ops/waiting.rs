@@ -107,21 +107,24 @@ pub(super) struct ChangeWaiter<'a> {
 }
 
 impl ChangeWaiter<'_> {
-    /// Returns `true` when the data may have changed, or `false` on timeout.
+    /// Returns `true` when the data may have changed or it is time to `look_again`, or `false` on
+    /// timeout.
     ///
     /// # Errors
     /// `overloaded` if too many requests are waiting, `shutting_down`, or [`Ops::interrupted`].
-    pub(super) async fn changed(&mut self) -> Result<bool, Error> {
+    pub(super) async fn changed(&mut self, look_again: Option<Duration>) -> Result<bool, Error> {
         if self.place.is_none() {
             self.place = Some(self.ops.reserve_wait(self.caller, 0)?);
         }
+        let look_at = look_again.map(|pause| self.ops.clock().instant() + pause);
+        let look_at = look_at.filter(|at| *at < self.until);
         tokio::select! {
             biased;
             () = self.ops.stop.cancelled() => Err(Error::SHUTTING_DOWN),
             () = self.changes.next() => Ok(true),
             // Boxed to keep the future of an ordinary read small.
             why = Box::pin(self.ops.interrupted(self.caller)) => Err(why),
-            () = tokio::time::sleep_until(self.until) => Ok(false),
+            () = tokio::time::sleep_until(look_at.unwrap_or(self.until)) => Ok(look_at.is_some()),
         }
     }
 }

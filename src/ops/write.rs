@@ -1,4 +1,4 @@
-//! Writing. [`Ops::commit`] is the only way from a client to the store's writer.
+//! Writing. [`Ops::commit`] is the only way from a client to the store's writer or the quorum.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,10 +11,13 @@ use super::detached::run_to_completion;
 use super::error::Error;
 use super::list::range_changed;
 use super::memory::BodyPermit;
+use super::seen::Seen;
 use super::waiting::check_wait;
 use crate::api::code::Code;
-use crate::model::{Condition, Key, Prefix, Tags};
-use crate::store::{Change, Store, Wait, Write, WriteError, Written};
+use crate::model::{Condition, Key, Prefix, Receipt, Tags};
+use crate::proto::quorum::STRONG_VALUE_BYTES_MAX;
+use crate::quorum::QuorumError;
+use crate::store::{Change, Store, Wait, Write, WriteError};
 
 /// What is known about a write before its body has been read.
 #[derive(Clone, Copy)]
@@ -71,13 +74,14 @@ impl Ops {
         self.check_serving()
     }
 
-    /// Changes one key, and returns once that is durable.
+    /// Changes one key, and returns once that is durable: on this node or, for a strong key, on a
+    /// majority of the voters.
     pub(crate) async fn write(
         self: &Arc<Self>,
         caller: &Caller,
         write: Write,
         mut options: WriteOptions,
-    ) -> Result<Written, Error> {
+    ) -> Result<Receipt, Error> {
         let key = write.key.clone();
         let has_test = if let Change::Patch(change) = &write.change {
             self.admit(caller, Intent::Patch(&key, &write.conditions))?;
@@ -87,9 +91,22 @@ impl Ops {
             false
         };
         self.check_cas_enabled(has_test)?;
-        self.check_value_size(&write.change)?;
+        self.check_value_size(&key, &write.change)?;
         let can_wait = has_test || !write.conditions.is_empty();
         options.wait = check_wait(options.wait)?.filter(|_| can_wait);
+        let is_hidden = !caller.may_read(&key);
+        if key.is_strong() {
+            let ops = Arc::clone(self);
+            let author = caller.author.clone();
+            let written = self.commit(caller, options, move |_, wait| async move {
+                ops.write_strong(write, author, wait).await
+            });
+            // Boxed to keep the future of an ordinary write small.
+            return Box::pin(written).await?.map_err(|error| match error {
+                QuorumError::Rejected(error) => Error::of_write(error, &key, is_hidden),
+                error => error.into(),
+            });
+        }
         let turns = options.queue.then(|| Arc::clone(self));
         let written = self.commit(caller, options, move |store, wait| async move {
             match turns {
@@ -97,17 +114,17 @@ impl Ops {
                 _ => store.write_within(write, wait).await,
             }
         });
-        written.await?.map_err(|error| Error::of_write(error, &key, !caller.may_read(&key)))
+        written.await?.map(Receipt::from).map_err(|error| Error::of_write(error, &key, is_hidden))
     }
 
     /// Deletes every key under a prefix and returns their number. With `tags`, it does so
-    /// atomically if the range has one of them. Otherwise it works in batches.
+    /// atomically if the range has one of them. Otherwise it works in batches. Strong keys stay.
     pub(crate) async fn delete_range(
         &self,
         caller: &Caller,
         prefix: Prefix,
         tags: Option<Tags>,
-    ) -> Result<u64, Error> {
+    ) -> Result<(u64, Seen), Error> {
         self.admit(caller, Intent::DeleteRange(&prefix))?;
         self.check_cas_enabled(tags.is_some())?;
         let keys_max = self.config().limits.range_operations_max;
@@ -117,7 +134,8 @@ impl Ops {
                 None => store.delete_below(&prefix).await,
             }
         });
-        deleted.await?.map_err(|error| match error {
+        let deleted = deleted.await?.map(|count| (count, Seen::so_far(self.store())));
+        deleted.map_err(|error| match error {
             WriteError::PreconditionFailed { .. } => range_changed(),
             WriteError::RangeTooLarge => Error::new(
                 Code::TooManyOperations,
@@ -188,8 +206,11 @@ impl Ops {
         Ok(())
     }
 
-    pub(super) fn check_value_size(&self, change: &Change) -> Result<(), Error> {
-        let bytes_max = self.config().limits.value_bytes_max;
+    pub(super) fn check_value_size(&self, key: &Key, change: &Change) -> Result<(), Error> {
+        let mut bytes_max = self.config().limits.value_bytes_max;
+        if key.is_strong() {
+            bytes_max = bytes_max.min(STRONG_VALUE_BYTES_MAX);
+        }
         match change {
             Change::Put { body, .. } if body.len() > bytes_max => {
                 Err(Error::value_too_large(bytes_max))

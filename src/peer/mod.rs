@@ -1,6 +1,6 @@
 //! Framed streams between cluster nodes, over QUIC with mutual TLS.
 //!
-//! Replication only sees [`Dialer`] and [`Link`], so the simulator can substitute in-memory
+//! Replication and the quorum only see [`Dialer`] and [`Link`], so the simulator can substitute in-memory
 //! streams.
 //!
 //! On the first stream, both sides prove that they know the cluster secret and then identify
@@ -37,6 +37,8 @@ pub enum StreamKind {
     Session,
     /// The system set of the side that opened the stream.
     System,
+    /// Questions from the side that opened the stream, about strong keys.
+    Quorum,
 }
 
 impl StreamKind {
@@ -47,6 +49,7 @@ impl StreamKind {
             Self::Push => "push",
             Self::Session => "session",
             Self::System => "system",
+            Self::Quorum => "quorum",
         }
     }
 
@@ -56,11 +59,14 @@ impl StreamKind {
             Self::Push => 1,
             Self::Session => 2,
             Self::System => 3,
+            Self::Quorum => 4,
         }
     }
 
     fn from_code(code: u8) -> Option<Self> {
-        [Self::Push, Self::Session, Self::System].into_iter().find(|kind| kind.code() == code)
+        [Self::Push, Self::Session, Self::System, Self::Quorum]
+            .into_iter()
+            .find(|kind| kind.code() == code)
     }
 }
 

@@ -49,6 +49,13 @@ impl Context {
         self.0.contains(&number(dot.actor, dot.counter.get()))
     }
 
+    /// Returns whether every write of `run` has been seen.
+    #[must_use]
+    pub fn covers(&self, Run(first, last): Run) -> bool {
+        let found = self.0.get(&number(first.actor, first.counter.get()));
+        found.is_some_and(|run| *run.end() >= number(first.actor, last))
+    }
+
     /// Adds one write.
     pub fn insert(&mut self, dot: Dot) {
         self.extend([Run(dot, dot.counter.get())]);

@@ -9,6 +9,7 @@
 //! - [`wire`]: the messages between peers.
 //! - [`context`]: the set of writes that a node has seen.
 //! - [`membership`]: failure detection.
+//! - [`quorum`]: the registers, votes and rosters behind the strong keys.
 //! - [`system`]: cluster-wide metadata, such as revoked tokens.
 //! - [`secret`]: the cluster secret and the keys derived from it.
 
@@ -17,6 +18,7 @@ pub mod digest;
 pub mod element;
 mod list;
 pub mod membership;
+pub mod quorum;
 pub mod reconcile;
 pub mod secret;
 pub mod sketch;

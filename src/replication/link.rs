@@ -28,6 +28,7 @@ pub(super) async fn run(shared: Arc<Shared>, connection: Arc<Connection>) {
     tasks.spawn(push::keep_pushing(shared.clone(), connection.clone()));
     tasks.spawn(system::keep_telling(shared.clone(), connection.clone()));
     tasks.spawn(schedule::keep_synced(shared.clone(), connection.clone()));
+    tasks.spawn(shared.quorum.clone().keep_asking(connection.link.clone()));
     ending.closed = tokio::select! {
         biased;
         closed = serve_streams(&shared, &connection) => closed,
@@ -114,6 +115,7 @@ async fn serve(
     let result = match kind {
         StreamKind::Push => push::merge_pushes(&shared, &connection, &mut stream).await,
         StreamKind::System => system::learn(&shared, from, &mut stream).await,
+        StreamKind::Quorum => shared.quorum.answer(&mut stream).await.map_err(StreamError::from),
         StreamKind::Session => session::respond(&shared, &connection, &mut stream).await,
     };
     let Err(error) = result else { return };

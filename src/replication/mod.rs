@@ -43,6 +43,7 @@ use crate::model::{Member, MemberState, NodeId};
 use crate::peer::{Closed, Dialer, Link};
 use crate::proto::membership::MEMBERS_MAX;
 use crate::proto::reconcile::SessionLimits;
+use crate::quorum::Quorum;
 use crate::store::{Store, lock};
 use crate::telemetry::Metrics;
 use bootstrap::{Bootstrap, Candidate};
@@ -83,6 +84,8 @@ pub type SyncRequest = oneshot::Sender<Vec<SyncReport>>;
 pub struct Replication {
     /// The local store.
     pub store: Store,
+    /// Gets a stream on each connection.
+    pub quorum: Quorum,
     /// Opens connections to members.
     pub dialer: Arc<dyn Dialer>,
     /// Connections that peers opened.
@@ -126,6 +129,7 @@ impl Replication {
         Shared {
             me: self.me.clone(),
             store: self.store.clone(),
+            quorum: self.quorum.clone(),
             settings: self.settings.clone(),
             heartbeat: if self.settings.metered {
                 heartbeat.max(METERED_HEARTBEAT)

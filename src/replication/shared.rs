@@ -23,6 +23,7 @@ use crate::proto::context::RUNS_STORED_MAX;
 use crate::proto::membership::MEMBERS_MAX;
 use crate::proto::reconcile::{Replica, SessionLimits};
 use crate::proto::wire::{WireError, WireRecord};
+use crate::quorum::Quorum;
 use crate::store::{ExchangeError, Store, WriteError};
 use crate::telemetry::Metrics;
 
@@ -48,6 +49,7 @@ pub(super) type Order = oneshot::Sender<SyncReport>;
 pub(super) struct Shared {
     pub(super) me: Member,
     pub(super) store: Store,
+    pub(super) quorum: Quorum,
     pub(super) settings: config::SyncConfig,
     /// The interval between heartbeats that this node wants.
     pub(super) heartbeat: Duration,

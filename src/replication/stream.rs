@@ -9,6 +9,7 @@ use crate::model::Timestamp;
 use crate::peer::{PeerError, Stream, printable};
 use crate::proto::reconcile::SessionError;
 use crate::proto::wire::{self, Response, Stop};
+use crate::quorum::ChannelError;
 use crate::store::{ExchangeError, Obstacle, StorageError, WriteError};
 
 /// How long a send may make no progress before the stream is dropped.
@@ -76,6 +77,16 @@ pub(super) enum StreamError {
     PeerDamaged,
     #[error("the memory budget for peer contexts is exhausted")]
     NoRoom,
+}
+
+impl From<ChannelError> for StreamError {
+    fn from(error: ChannelError) -> Self {
+        match error {
+            ChannelError::Peer(error) => error.into(),
+            ChannelError::Malformed(error) => error.into(),
+            ChannelError::Write(error) => error.into(),
+        }
+    }
 }
 
 impl StreamError {

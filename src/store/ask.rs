@@ -11,7 +11,7 @@ use super::WriteError;
 use super::feed::FeedPosition;
 use crate::model::patch::{Allowance, Patch, PatchError};
 use crate::model::record::RecordHash;
-use crate::model::{Condition, Content, ContentType, Header, Key, Timestamp};
+use crate::model::{Condition, Content, ContentType, Header, Key, Receipt, Timestamp, Version};
 
 /// The lifetime of a new value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -90,7 +90,7 @@ impl Change {
     }
 
     /// Returns a patch's `test` operations as a condition.
-    pub(super) fn tests(&self) -> Option<Condition> {
+    pub(crate) fn tests(&self) -> Option<Condition> {
         let Self::Patch(change) = self else { return None };
         change.patch.has_test().then(|| Condition::Tests(change.patch.clone(), change.allowance()))
     }
@@ -127,6 +127,14 @@ pub struct Written {
     pub patched: Option<Bytes>,
 }
 
+impl From<Written> for Receipt {
+    fn from(Written { header, previous, patched }: Written) -> Self {
+        let Header { version, dot, origin, expires_at, .. } = header;
+        let Version { uuid, timestamp, .. } = version;
+        Self { uuid, timestamp, dot, origin, expires_at, previous, patched }
+    }
+}
+
 /// Reads and writes that are applied atomically.
 #[derive(Clone, Debug)]
 pub struct Txn {
@@ -144,6 +152,12 @@ pub struct Txn {
 }
 
 impl Txn {
+    /// Every key that it compares, changes or reads.
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Key> {
+        let operations = self.success.iter().chain(&self.failure).map(Operation::key);
+        self.compare.iter().map(|(key, _)| key).chain(operations)
+    }
+
     /// The changes in both branches.
     pub(super) fn changes(&self) -> impl Iterator<Item = &Change> {
         self.success.iter().chain(&self.failure).filter_map(|operation| match operation {

@@ -1,6 +1,6 @@
 //! The store's error types.
 
-use super::ask::Entry;
+use super::ask::{CURRENT_BYTES_MAX, Entry};
 use super::engine::StorageError;
 use crate::model::Key;
 use crate::model::patch::PatchError;
@@ -12,7 +12,7 @@ pub enum WriteError {
     #[error("the condition does not hold")]
     PreconditionFailed {
         /// The live value at the time. Its bytes are included up to
-        /// [`CURRENT_BYTES_MAX`](super::CURRENT_BYTES_MAX).
+        /// [`CURRENT_BYTES_MAX`].
         current: Option<Box<Entry>>,
     },
     /// There is no live value to delete or to touch.
@@ -53,6 +53,12 @@ pub enum WriteError {
         /// The operation's error.
         why: Box<WriteError>,
     },
+    /// A local write, transaction or prefix delete names a key under `strong/`.
+    #[error("only a quorum can write under strong/")]
+    StrongKey,
+    /// The write would make the strong keys in its register too large.
+    #[error("the key's register is full")]
+    RegisterFull,
     /// The node is overloaded and the write was queued for too long.
     #[error("this node is overloaded with writes")]
     Crowded,
@@ -77,6 +83,14 @@ pub enum WriteError {
 }
 
 impl WriteError {
+    /// Returns the current value in a rejection, if it is small enough to include its bytes.
+    pub(super) fn current_to_fill(&mut self) -> Option<&mut Entry> {
+        let (Self::PreconditionFailed { current } | Self::TestFailed { current, .. }) = self else {
+            return None;
+        };
+        current.as_deref_mut().filter(|entry| entry.header.content.size() <= CURRENT_BYTES_MAX)
+    }
+
     /// The `outcome` label in the writes metric.
     pub(super) fn label(&self) -> &'static str {
         match self {
@@ -86,7 +100,9 @@ impl WriteError {
             Self::NotFound => "not_found",
             Self::Patch(_) => "misfit",
             Self::OtherRequest => "other_request",
+            Self::StrongKey => "strong_prefix",
             Self::ContentTooLarge
+            | Self::RegisterFull
             | Self::RangeTooLarge
             | Self::PatchNeedsWork
             | Self::ValueTooLarge(_) => "too_much",

@@ -64,6 +64,7 @@ pub use families::expiry::Swept;
 use families::feed::{FeedEntry, Window};
 pub use families::identity;
 pub use families::meta::NodeMode;
+pub use families::votes::Standing;
 use families::{Bookkeeping, meta};
 use feed::Watchers;
 use identity::{Identity, OpenError};
@@ -71,6 +72,7 @@ pub use read::children::{ChildEntry, ChildPlace};
 use read::digest::Tree;
 use read::large::LargeReads;
 use read::recent::Recent;
+use read::strong::StrongKeys;
 use session::Witnesses;
 pub use session::{Exchange, ExchangeError, Opening};
 pub use settings::Settings;
@@ -79,6 +81,7 @@ pub use state::{Obstacle, REPAIR_ADVICE, StorageRoom};
 use write::crowding::Cooldown;
 pub(crate) use write::crowding::Overrun;
 use write::job::Job;
+pub use write::strong::{Decision, Made, StrongWrite, VoterTime};
 pub use write::waiting::Wait;
 pub use write::writer;
 use writer::Writer;
@@ -107,6 +110,9 @@ struct Shared {
     window: Mutex<Window>,
     recent: Recent,
     system: tokio::sync::watch::Sender<Arc<SystemSet>>,
+    standing: Mutex<Standing>,
+    standing_changed: Notify,
+    strong_keys: StrongKeys,
     is_filled: AtomicBool,
     must_sync: AtomicBool,
 
@@ -185,6 +191,7 @@ impl Store {
         metrics: Arc<Metrics>,
         settings: &Settings,
     ) -> Result<(Self, Writer), OpenError> {
+        identity::check_newcomer(engine.as_ref(), settings)?;
         let identity = identity::open(engine.as_ref(), &clock, settings.cluster, &settings.name)?;
         let digest_key = ElementKey::new(&settings.digest_key);
         let (saved_digest, leaves) = SavedDigest::load(engine.as_ref(), &digest_key)?;
@@ -214,6 +221,9 @@ impl Store {
             window: window.into(),
             recent: Recent::new(settings.recent_bytes_max, &clock),
             system: tokio::sync::watch::Sender::new(Arc::new(system)),
+            standing: Standing::load(engine.as_ref(), &settings.founders)?.into(),
+            standing_changed: Notify::new(),
+            strong_keys: StrongKeys::load(engine.as_ref())?,
             feed: broadcast::Sender::new(settings.feed_entries_max),
             witnesses: Mutex::default(),
             clocks: Mutex::default(),

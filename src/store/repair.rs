@@ -3,7 +3,7 @@
 //! The indexes and the digest are derived again. The feed is dropped, and so is any history, report
 //! or remembered request that cannot be read. What else happens depends on the records:
 //!
-//! - If all of them are there, `rebuild` keeps the node's id and context.
+//! - If all of them are there, `rebuild` keeps the node's id, context and votes.
 //! - Otherwise [`repair`] gives the node a new id and an empty context. Its peers then send it what
 //!   it lacks, instead of deleting their own copies. That can bring back a value that only this node
 //!   knew to be deleted or replaced.
@@ -25,12 +25,13 @@ use super::families::context::{Knowledge, Totals};
 use super::families::identity::Identity;
 use super::families::meta::{self, NodeMode};
 use super::families::stored::{Body, Revisions, Stored};
-use super::families::{audit, expiry, history, records, reports, requests, scan_while};
+use super::families::{audit, expiry, history, records, reports, requests, scan_while, votes};
 use super::{Counts, StorageError};
 use crate::clock::Clock;
 use crate::model::member::KnownMember;
 use crate::model::{Key, NodeId};
 use crate::proto::digest::{ElementKey, Sum};
+use crate::proto::quorum::Roster;
 use crate::proto::system::SystemSet;
 
 /// The copy is committed in steps of this size.
@@ -299,7 +300,10 @@ impl<'a> NewDatabase<'a> {
 
     /// Copies the metadata that does not depend on the context.
     fn metadata(&mut self, source: &dyn Engine, last: &mut Batch<'_>) -> Result<(), StorageError> {
-        self.entry::<Identity>(source, last, meta::IDENTITY)?;
+        // Without the identity, there is no telling which cluster the roster is from.
+        if self.entry::<Identity>(source, last, meta::IDENTITY)?.is_some() {
+            self.entry::<Roster>(source, last, votes::ROSTER)?;
+        }
         self.entry::<Vec<NodeId>>(source, last, meta::FORMER_IDS)?;
         self.entry::<String>(source, last, meta::NAME)?;
         self.entry::<Vec<KnownMember>>(source, last, meta::MEMBERS)?;

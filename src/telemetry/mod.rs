@@ -73,8 +73,8 @@ metrics! {
     /// Watches that missed changes and were sent a reset event.
     watch_resets: Counter,
 
-    /// Writes by kind (write, swap, txn, merge, sweep, collect) and outcome. Any conditional write
-    /// counts as a swap.
+    /// Writes by kind (write, swap, txn, merge, publish, sweep, collect) and outcome. Any conditional
+    /// write counts as a swap.
     store_writes: Family<TwoLabels, Counter>,
     /// Time to commit a group of writes, including the disk sync.
     store_commit_seconds: Histogram = seconds(),
@@ -114,7 +114,7 @@ metrics! {
     gossip_keys: Gauge,
     /// Members by state, including this node.
     members: Family<OneLabel, Gauge>,
-    /// Frame bytes by direction and stream (hello, push, session, system).
+    /// Frame bytes by direction and stream (hello, push, session, system, quorum).
     peer_bytes: Family<TwoLabels, Counter>,
     /// Peers and streams rejected, by reason: tls, cluster, name, malformed, oversized, timeout.
     peer_refused: Family<OneLabel, Counter>,
@@ -151,6 +151,16 @@ metrics! {
     pushes_untaken: Counter,
     /// 1 if the node is not ready because its clock is implausible or outnumbered.
     clock_skewed: Gauge,
+
+    /// Strong requests by kind (read, write, list) and outcome (`done`, `rejected`, `no_quorum`,
+    /// `unknown`).
+    quorum_requests: Family<TwoLabels, Counter>,
+    /// Attempts to change a register, by outcome: chosen, or refused because another node competed.
+    quorum_attempts: Family<OneLabel, Counter>,
+    /// Voters in the roster; 0 if strong keys are off.
+    quorum_voters: Gauge,
+    /// Voters that this node is connected to, itself included; 0 until the quorum is founded.
+    quorum_voters_connected: Gauge,
 }
 
 fn seconds() -> Histogram {

@@ -117,7 +117,11 @@ impl Disk {
         for (family, key, value) in &changes.writes {
             if *family == Family::Records {
                 let header = |value| Stored::decode_for(key, value).expect("an entry").header;
-                records.push((Key::from_bytes(key).expect("a key"), value.as_ref().map(header)));
+                let key = Key::from_bytes(key).expect("a key");
+                // Strong keys have their own checker.
+                if !key.is_strong() {
+                    records.push((key, value.as_ref().map(header)));
+                }
             } else if (*family, key.as_slice()) == (Family::Meta, b"suspects") {
                 panic!("VIOLATION: the guard of node {} has tripped", self.host.slot);
             } else if *family == Family::Superseded && value.is_some() {
@@ -224,7 +228,8 @@ impl Disk {
             let value = value.unwrap_or_default();
             if family == Family::Records {
                 let header = Stored::decode_for(&key, &value).expect("an entry").header;
-                records.insert(Key::from_bytes(&key).expect("a key"), header);
+                let key = Key::from_bytes(&key).expect("a key");
+                records.extend((!key.is_strong()).then_some((key, header)));
             } else if (family, key.as_slice()) == (Family::Meta, b"former_ids") {
                 ids = layout::decode_meta("former_ids", &value).expect("ids");
             }
@@ -315,7 +320,9 @@ impl Engine for Disk {
             }
             return Err(broken("say whether it has written"));
         }
-        if !self.host.synced {
+        if changes.must_sync {
+            state.unsynced.clear();
+        } else if !self.host.synced {
             let before = |(family, key, _): &Item| {
                 (*family, key.clone(), self.memory.get(*family, key).expect("memory does not fail"))
             };

@@ -15,6 +15,7 @@ use kvs::model::{Key, Member, MemberState, NodeId, Version};
 use kvs::node::members;
 use kvs::proto::reconcile::SessionLimits;
 use kvs::proto::secret::Secret;
+use kvs::quorum::Quorum;
 use kvs::replication::{Replication, SyncRequest};
 use kvs::store::engine::Engine;
 use kvs::store::identity::Identity;
@@ -65,6 +66,7 @@ pub struct Node {
 /// A running process.
 pub struct Up {
     pub store: Store,
+    pub quorum: Quorum,
     pub identity: Identity,
     pub metrics: Arc<Metrics>,
     pub syncing: watch::Receiver<bool>,
@@ -201,7 +203,7 @@ impl Node {
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         let parts = Parts { slot: self.slot, store: &store, me, clock, metrics: metrics.clone() };
-        let Views { syncing, waits_for, members, full, peers, sync } =
+        let Views { quorum, syncing, waits_for, members, full, peers, sync } =
             parts.spawn(common, &stop, &mut tasks);
         if let Some(mirror) = self.mirror.clone() {
             tasks.spawn(store.clone().keep_watched(stop.clone()));
@@ -212,6 +214,7 @@ impl Node {
         }
         self.up = Some(Up {
             store,
+            quorum,
             identity,
             metrics,
             syncing,
@@ -240,6 +243,7 @@ impl Node {
             tombstones_kept: common.config.storage.tombstones_kept,
             dead_bytes_max: common.config.storage.dead_bytes_max,
             name: format!("n{}", self.slot),
+            founders: common.config.quorum.voters.clone(),
             feed_entries_max: common.push_queue_max,
             feed_bytes_max: 16 << 10,
             superseded_bytes_max: 64 << 20,
@@ -308,6 +312,7 @@ struct Parts<'a> {
 
 /// Channels to the running components.
 struct Views {
+    quorum: Quorum,
     /// Whether the node is waiting for its initial data.
     syncing: watch::Receiver<bool>,
     /// Describes what the node is waiting for.
@@ -354,7 +359,7 @@ impl Views {
 }
 
 impl Parts<'_> {
-    /// Starts gossip, the member table and replication.
+    /// Starts gossip, the member table, replication and the quorum.
     fn spawn(self, common: &Common, stop: &CancellationToken, tasks: &mut JoinSet<()>) -> Views {
         let Self { slot, store, me, clock, metrics } = self;
         let Sockets { gossip: socket, dialer, incoming } = common.network.attach(slot, &me);
@@ -389,8 +394,12 @@ impl Parts<'_> {
         };
         let (sync, requests) = mpsc::channel(1);
         let (waits_for_sender, waits_for) = watch::channel(String::new());
+        let (quorum, runner) =
+            Quorum::new(store, &me, &common.config, &clock, &metrics, syncing.clone());
+        tasks.spawn(runner.run(stop.clone()));
         let replication = Replication {
             store: store.clone(),
+            quorum: quorum.clone(),
             dialer,
             incoming,
             found,
@@ -417,6 +426,6 @@ impl Parts<'_> {
         let full = Arc::default();
         let (waits, noted) = (syncing.clone(), Arc::clone(&full));
         tasks.spawn(Views::note_end(me, waits, members.clone(), syncing_members, noted));
-        Views { syncing, waits_for, members, full, peers: peers_seen, sync }
+        Views { quorum, syncing, waits_for, members, full, peers: peers_seen, sync }
     }
 }

@@ -22,20 +22,34 @@ const FUNCTION_LINES_MAX: usize = 120;
 const FILE_LINES: (usize, usize) = (600, 1000);
 
 /// The allowed imports of each module: `model <- proto <- shells <- node <- cli`.
-const DIRECTION: [(&str, &[&str]); 16] = [
+const DIRECTION: [(&str, &[&str]); 17] = [
     ("model", &[]),
     ("net", &[]),
     ("clock", &["model"]),
     ("config", &["model"]),
     ("telemetry", &["model"]),
     ("proto", &["model"]),
-    ("api", &["model", "store"]),
+    ("api", &["model", "store", "quorum"]),
     ("certificate", &["model", "clock", "telemetry"]),
     ("store", &["model", "proto", "clock", "config", "telemetry"]),
     ("peer", &["certificate", "net", "model", "proto", "clock", "config", "telemetry"]),
     ("gossip", &["net", "model", "proto", "clock", "config", "telemetry"]),
-    ("replication", &["store", "peer", "model", "proto", "clock", "config", "telemetry"]),
-    ("ops", &["api", "store", "certificate", "model", "proto", "clock", "config", "telemetry"]),
+    ("quorum", &["store", "peer", "model", "proto", "clock", "config", "telemetry"]),
+    ("replication", &["quorum", "store", "peer", "model", "proto", "clock", "config", "telemetry"]),
+    (
+        "ops",
+        &[
+            "api",
+            "quorum",
+            "store",
+            "certificate",
+            "model",
+            "proto",
+            "clock",
+            "config",
+            "telemetry",
+        ],
+    ),
     (
         "http",
         &["ops", "api", "store", "certificate", "model", "proto", "clock", "config", "telemetry"],
@@ -53,6 +67,7 @@ const DIRECTION: [(&str, &[&str]); 16] = [
             "store",
             "peer",
             "gossip",
+            "quorum",
             "replication",
             "ops",
             "http",

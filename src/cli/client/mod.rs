@@ -3,12 +3,15 @@
 //! It enforces timeouts and size limits, and verifies that every response really comes from a kvs
 //! node. It ignores proxy settings and never follows redirects.
 
+pub mod failover;
 pub mod retry;
 mod trust;
 
 use std::error::Error as _;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
@@ -17,13 +20,15 @@ use reqwest::header::{
     AUTHORIZATION, CONTENT_TYPE, HeaderName, HeaderValue, LOCATION, RETRY_AFTER, TRANSFER_ENCODING,
     WWW_AUTHENTICATE,
 };
-use reqwest::{Method, RequestBuilder, Response, Url};
+use reqwest::{Method, Request, RequestBuilder, Response, Url};
 use uuid::Uuid;
 
+use self::failover::{Failover, is_in_doubt};
 use super::error::{CliError, Rejection, Result};
 use super::output::{self, Output};
 
 use crate::api::{Envelope, Problem};
+use crate::clock::Clock;
 use crate::model::{ContentType, Key, Prefix};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,6 +51,11 @@ const CURRENT_CHARS_MAX: usize = 60;
 
 /// Every response from a node carries the node's ID in this header.
 const KVS_NODE: HeaderName = HeaderName::from_static("kvs-node");
+/// How long a node may take to show that it is alive, if there is another one to try.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+/// Requests are built for this address, and sent to whichever node is in use by then.
+const ANY_NODE: &str = "http://node";
 
 /// Escapes everything but the unreserved characters of RFC 3986 and the separator `/`.
 const PATH: &AsciiSet =
@@ -65,11 +75,15 @@ pub fn query_value(text: &str) -> String {
     utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
 }
 
-/// Sends requests to one node.
+/// Sends requests to one node, and moves on to the next if that one fails.
 #[derive(Clone, Debug)]
 pub struct Client {
     http: reqwest::Client,
-    base: String,
+    urls: Vec<String>,
+    /// The index of the node in use.
+    current: Arc<AtomicUsize>,
+    /// Whether that node has responded.
+    has_responded: Arc<AtomicBool>,
     /// The `--ca` file, for error messages.
     ca: Option<PathBuf>,
 }
@@ -77,7 +91,11 @@ pub struct Client {
 impl Client {
     /// Validates the options and creates a client. Does not connect yet.
     pub fn open(connection: &Connection) -> Result<Self> {
-        let base = check_url(&connection.url)?;
+        let listed = connection.url.split(',').map(str::trim).filter(|url| !url.is_empty());
+        let mut urls = listed.map(check_url).collect::<Result<Vec<_>>>()?;
+        if urls.is_empty() {
+            urls.push(DEFAULT_URL.to_owned());
+        }
         let token = connection.authorization()?;
         // treat an empty `KVS_CA` as unset
         let ca = connection.ca.clone().filter(|ca| !ca.as_os_str().is_empty());
@@ -87,20 +105,25 @@ impl Client {
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT)
             .pool_idle_timeout(IDLE_MAX)
-            .tls_backend_preconfigured(trust::client(&base, ca.as_deref())?)
+            .tls_backend_preconfigured(trust::client(&urls, ca.as_deref())?)
             .build()
             .map_err(|e| CliError::Usage(format!("cannot start the HTTP client: {e}")))?;
-        Ok(Self { http, base, ca })
+        Ok(Self { http, urls, current: Arc::default(), has_responded: Arc::default(), ca })
     }
 
-    /// The node's URL, without a trailing `/`.
+    /// The URL of the node in use, without a trailing `/`.
     pub fn url(&self) -> &str {
-        &self.base
+        self.urls.get(self.current.load(Relaxed)).map_or("", String::as_str)
+    }
+
+    /// The number of nodes that it may use.
+    pub fn nodes(&self) -> usize {
+        self.urls.len()
     }
 
     /// Builds a request. `path` must already be encoded and may include a query string.
     pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
-        self.http.request(method, format!("{}{path}", self.base))
+        self.http.request(method, format!("{ANY_NODE}{path}"))
     }
 
     /// Sends a request and waits for the response headers. Any status other than 2xx is an error.
@@ -108,19 +131,90 @@ impl Client {
         self.send_within(request, RESPONSE_TIMEOUT).await
     }
 
-    /// Like [`Self::send`], but with a custom timeout.
+    /// Like [`Self::send`], but with a custom timeout for each node.
     pub async fn send_within(
         &self,
         request: RequestBuilder,
         wait_max: Duration,
     ) -> Result<Response> {
-        let sent = tokio::time::timeout(wait_max, request.send()).await;
+        let mut request = request.build().map_err(|error| self.unreachable(&error))?;
+        let path = request.url().as_str().strip_prefix(ANY_NODE).unwrap_or_default().to_owned();
+        let (failover, uuid) = Failover::prepare(&mut request, &path, Clock::system().uuid());
+        let mut doubt = None;
+        let mut nodes_left = self.urls.len();
+        loop {
+            let node = self.current.load(Relaxed);
+            let again = request.try_clone();
+            let send = async {
+                if failover != Failover::Never && nodes_left > 1 {
+                    self.probe(wait_max.min(PROBE_TIMEOUT)).await?;
+                }
+                self.send_once(request, &path, wait_max).await
+            };
+            let error = match send.await {
+                Ok(response) => return Ok(response),
+                Err(error) => error,
+            };
+            nodes_left -= 1;
+            let moves_on = failover.allows(&error);
+            // A strong write in doubt is not sent again, but the next request avoids the node.
+            if moves_on || (uuid.is_some() && is_in_doubt(&error)) {
+                // Another request may have moved on already.
+                let next = (node + 1) % self.urls.len();
+                let _ = self.current.compare_exchange(node, next, Relaxed, Relaxed);
+                self.has_responded.store(false, Relaxed);
+            }
+            // Only a decision of the voters says what became of an earlier attempt.
+            let is_decided = matches!(error.status(), Some(404 | 409 | 412));
+            let error = doubt.take().filter(|_| !is_decided).unwrap_or(error);
+            match (again.filter(|_| moves_on && nodes_left > 0), &uuid) {
+                (Some(again), _) => request = again,
+                (None, Some(uuid)) if is_in_doubt(&error) => {
+                    return Err(error.context(|cause| {
+                        let cause = cause.to_string();
+                        let cause = cause.split(';').next().unwrap_or_default();
+                        format!("{cause}; to settle it, repeat the write with the uuid {uuid}")
+                    }));
+                }
+                (None, _) => return Err(error),
+            }
+            doubt = Some(error).filter(is_in_doubt);
+        }
+    }
+
+    /// Checks once that the node in use responds. A frozen node still accepts connections, and a
+    /// write that it has been sent could not go to another.
+    async fn probe(&self, wait_max: Duration) -> Result {
+        if self.has_responded.load(Relaxed) {
+            return Ok(());
+        }
+        let request = self.http.get(format!("{}/health/live", self.url())).send();
+        let reason = match tokio::time::timeout(wait_max, request).await {
+            Ok(Ok(_)) => {
+                self.has_responded.store(true, Relaxed);
+                return Ok(());
+            }
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => silence(wait_max),
+        };
+        Err(CliError::Unreachable { url: self.url().to_owned(), reason, connected: false })
+    }
+
+    async fn send_once(
+        &self,
+        mut request: Request,
+        path: &str,
+        wait_max: Duration,
+    ) -> Result<Response> {
+        *request.url_mut() =
+            Url::parse(&format!("{}{path}", self.url())).map_err(CliError::usage)?;
+        let sent = tokio::time::timeout(wait_max, self.http.execute(request)).await;
         let response = match sent {
             Ok(Ok(response)) => response,
             Ok(Err(error)) => return Err(self.unreachable(&error)),
             Err(_) => {
                 let reason = silence(wait_max);
-                let url = self.base.clone();
+                let url = self.url().to_owned();
                 return Err(CliError::Unreachable { url, reason, connected: true });
             }
         };
@@ -147,7 +241,7 @@ impl Client {
             return Ok(());
         }
         Err(CliError::NotANode {
-            url: self.base.clone(),
+            url: self.url().to_owned(),
             status: response.status().as_u16(),
             response: describe(response),
         })
@@ -165,7 +259,7 @@ impl Client {
             Ok(Err(error)) => root_cause(&error),
             Err(_) => silence(RESPONSE_TIMEOUT),
         };
-        Err(CliError::Cut { url: self.base.clone(), so_far: so_far(), reason })
+        Err(CliError::Cut { url: self.url().to_owned(), so_far: so_far(), reason })
     }
 
     pub async fn body(&self, mut response: Response) -> Result<Vec<u8>> {
@@ -224,15 +318,15 @@ impl Client {
     }
 
     pub fn bad_response(&self, problem: &str) -> CliError {
-        CliError::BadResponse { url: self.base.clone(), problem: problem.to_owned() }
+        CliError::BadResponse { url: self.url().to_owned(), problem: problem.to_owned() }
     }
 
     fn unreachable(&self, error: &reqwest::Error) -> CliError {
         if let Some(problem) = trust::explain(error, self.ca.as_deref()) {
-            return CliError::Tls { url: self.base.clone(), problem };
+            return CliError::Tls { url: self.url().to_owned(), problem };
         }
         CliError::Unreachable {
-            url: self.base.clone(),
+            url: self.url().to_owned(),
             reason: root_cause(error),
             connected: !error.is_connect() && !error.is_builder(),
         }
@@ -290,7 +384,7 @@ fn token_problem(challenge: &str) -> String {
 }
 
 fn silence(waited: Duration) -> String {
-    format!("no response within {} s", waited.as_secs())
+    format!("no response within {:.0} s", waited.as_secs_f64().ceil())
 }
 
 fn retry_after(response: &Response) -> Option<Duration> {
@@ -366,7 +460,6 @@ fn root_cause(error: &reqwest::Error) -> String {
 
 /// Checks a node's URL and removes a trailing `/`.
 fn check_url(text: &str) -> Result<String> {
-    let text = if text.is_empty() { DEFAULT_URL } else { text };
     let fail = |problem: &str| {
         let message =
             format!("--url (or KVS_URL) `{text}` {problem}; use a URL like {DEFAULT_URL}");
@@ -388,7 +481,8 @@ pub const DEFAULT_URL: &str = "http://127.0.0.1:8080";
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Client options")]
 pub struct Connection {
-    /// URL of the node
+    /// URL of the node, or several separated by commas. Reads and requests for strong keys move on
+    /// to the next if one fails, and other writes if one cannot be reached
     #[arg(long, global = true, env = "KVS_URL", value_name = "URL", default_value = DEFAULT_URL)]
     pub url: String,
     /// CA certificates (PEM) for verifying an https:// node, usually the cluster's `ca.pem`.
@@ -494,7 +588,6 @@ mod tests {
         assert_eq!(check_url("http://h:1/").unwrap(), "http://h:1");
         assert_eq!(check_url("http://[::1]:1/base/").unwrap(), "http://[::1]:1/base");
         assert_eq!(check_url("https://h").unwrap(), "https://h");
-        assert_eq!(check_url("").unwrap(), DEFAULT_URL);
         for bad in ["h:1", "127.0.0.1:1", "ftp://h", "http://", "http://h/?q", "http://h#f"] {
             let error = check_url(bad).expect_err(bad);
             assert!(error.exit_code() == 2 && error.to_string().contains(DEFAULT_URL), "{error}");

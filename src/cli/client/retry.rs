@@ -26,6 +26,8 @@ pub fn retry_after(error: &CliError, reached: bool, wait: Duration) -> Option<Du
         // a proxy is reporting that the node is temporarily down
         CliError::NotANode { status: 502..=504, .. } if reached => Some(wait),
         CliError::Cut { .. } => Some(wait),
+        CliError::Rejected(_) if error.code() == "outcome_unknown" => Some(wait),
+        CliError::Context { cause, .. } => retry_after(cause, reached, wait),
         _ => None,
     }
 }

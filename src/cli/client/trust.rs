@@ -13,13 +13,13 @@ use crate::cli::error::{CliError, Result};
 use crate::model::Timestamp;
 
 /// Builds a TLS configuration that trusts the CAs in `ca`, or the system's CAs by default.
-pub fn client(url: &str, ca: Option<&Path>) -> Result<ClientConfig> {
+pub fn client(urls: &[String], ca: Option<&Path>) -> Result<ClientConfig> {
     let usage = |problem: String| CliError::Usage(problem);
     let builder = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(|e| usage(e.to_string()))?;
     // loading the system's CAs is slow, so skip it for plain HTTP
-    let is_secure = url.starts_with("https:");
+    let is_secure = urls.iter().any(|url| url.starts_with("https:"));
     if ca.is_none() && is_secure {
         let builder = builder.with_platform_verifier().map_err(|e| {
             usage(format!("cannot load the system's CA certificates ({e}); use --ca"))

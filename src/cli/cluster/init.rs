@@ -35,6 +35,8 @@ The first one creates:
   hosts/edge-1/         the files for edge-1: copy them to /etc/kvs, make the kvs user their
                         owner, and install kvs.service in /etc/systemd/system
 
+The first three nodes become the voters for strong keys, or the first one if there are fewer.
+
 Keep this directory safe, because anyone who has it has full control of the cluster. To add a
 node, run the command again with the full list of nodes.";
 
@@ -186,6 +188,9 @@ fn configuration(node: &NodeAt, seeds: &[NodeAt], is_metered: bool) -> String {
     let is_seed = seeds.iter().any(|seed| seed.name == node.name);
     let listen =
         |port| if is_seed { format!("listen = \"{}\"\n", node.at(port)) } else { String::new() };
+    // two voters would survive no failure, and would stop working twice as often as one
+    let voters = seeds.iter().take(if seeds.len() < 3 { 1 } else { 3 });
+    let voters: Vec<_> = voters.map(|voter| format!("\"{}\"", voter.name)).collect();
     let seeds: Vec<_> = seeds.iter().map(|seed| format!("\"{}\"", seed.at(7946))).collect();
     format!(
         r#"# Written by `kvs cluster init`. `kvs config default` describes all settings.
@@ -214,6 +219,9 @@ key_file = "/etc/kvs/gossip.key"
 {peer}ca = "/etc/kvs/ca.pem"
 cert = "/etc/kvs/node.pem"
 key = "/etc/kvs/node-key.pem"
+
+[quorum]
+voters = [{voters}]
 {sync}"#,
         name = node.name,
         http = node.at(8080),
@@ -221,6 +229,7 @@ key = "/etc/kvs/node-key.pem"
         peer = listen(7947),
         sync = if is_metered { "\n[sync]\nmetered = true\n" } else { "" },
         seeds = seeds.join(", "),
+        voters = voters.join(", "),
     )
 }
 

@@ -3,3 +3,4 @@
 pub mod backup;
 pub mod init;
 pub mod manage;
+pub mod quorum;

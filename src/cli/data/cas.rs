@@ -29,10 +29,11 @@ const AFTER_HELP: &str = r#"Examples:
 If several clients try to replace the same version, the node accepts only one of them. It does
 not consult other nodes, which is why the response says "scope": "local". Two nodes can both
 accept a swap of the same version, even on a healthy network, and one write is superseded when
-they merge. To avoid this, send all writes for a key to the same node.
+they merge. To avoid this, send all writes for a key to the same node, or use a key under strong/,
+which a majority of the voters decides.
 
-Even then, a swap is not a lock. A paused client may act on stale information, and if the node
-fails, its peers may not have its latest writes.
+Even then, a swap is not a lock: a paused client may act on stale information. And if a node fails,
+its peers may not have its latest local writes.
 
 A failed swap changes nothing, prints the current version and value, and exits with status 1."#;
 

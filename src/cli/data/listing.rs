@@ -33,10 +33,30 @@ pub struct Under {
     pub prefix: Prefix,
 }
 
+/// The `--consistency` option.
+#[derive(Debug, Default, Args)]
+pub struct ConsistencyOption {
+    /// Under strong/: ask a majority of the voters (the default for a key), or read this node's
+    /// copy, which may lag (the default for a prefix)
+    #[arg(long, value_parser = ["quorum", "local"])]
+    consistency: Option<String>,
+}
+
+impl ConsistencyOption {
+    /// Appends the parameter to `path`, which may already have a query string.
+    pub fn on(&self, path: String) -> String {
+        let Some(consistency) = &self.consistency else { return path };
+        let separator = if path.contains('?') { '&' } else { '?' };
+        format!("{path}{separator}consistency={consistency}")
+    }
+}
+
 #[derive(Debug, Args)]
 pub struct Scan {
     #[command(flatten)]
     under: Under,
+    #[command(flatten)]
+    consistency: ConsistencyOption,
     /// Include values (truncated in the table, complete with `-o json`)
     #[arg(long)]
     values: bool,
@@ -103,8 +123,13 @@ async fn list(
     Ok(())
 }
 
-pub async fn ls(client: &Client, prefix: &Prefix, out: &mut Output<'_>) -> Result {
-    let path = |limit| format!("{}?limit={limit}", prefix_path("ls", prefix));
+pub async fn ls(
+    client: &Client,
+    prefix: &Prefix,
+    consistency: &ConsistencyOption,
+    out: &mut Output<'_>,
+) -> Result {
+    let path = |limit| consistency.on(format!("{}?limit={limit}", prefix_path("ls", prefix)));
     let mut grid = Grid::new(&["NAME", "TIME", "UUID"]).whole(&["TIME", "UUID"]);
     let name = |child: &Child| child.name.clone() + if child.kind == "dir" { "/" } else { "" };
     let row = |child: &Child| {
@@ -123,7 +148,8 @@ pub async fn ls(client: &Client, prefix: &Prefix, out: &mut Output<'_>) -> Resul
 
 pub async fn scan(client: &Client, args: &Scan, out: &mut Output<'_>) -> Result {
     let values = if args.values { "&values=true" } else { "" };
-    let path = |limit| format!("{}?limit={limit}{values}", prefix_path("scan", &args.under.prefix));
+    let base = prefix_path("scan", &args.under.prefix);
+    let path = |limit| args.consistency.on(format!("{base}?limit={limit}{values}"));
     let wide = out.is_wide();
     let new_grid = |expiring| {
         Grid::new(&["KEY", "SIZE", "TYPE", "TIME", "ORIGIN", "EXPIRES", "VALUE"])
@@ -222,7 +248,7 @@ mod tests {
         let shown = |format, wide| {
             let shown = run(format, async |out| {
                 out.set_screen(None, wide);
-                ls(&node.client(), &prefix, out).await
+                ls(&node.client(), &prefix, &ConsistencyOption::default(), out).await
             });
             shown.1.unwrap();
             shown.0
@@ -251,7 +277,12 @@ mod tests {
     }
 
     fn args(limit: Option<u64>) -> Scan {
-        Scan { under: Under { prefix: Prefix::parse("app").unwrap() }, values: true, limit }
+        Scan {
+            under: Under { prefix: Prefix::parse("app").unwrap() },
+            values: true,
+            limit,
+            consistency: ConsistencyOption::default(),
+        }
     }
 
     #[test]

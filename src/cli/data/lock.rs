@@ -32,12 +32,15 @@ const KILL_WAIT: Duration = Duration::from_secs(5);
 
 const AFTER_HELP: &str = "\
 Examples:
-  kvs lock jobs/nightly -- ./nightly.sh
-  kvs lock deploy --wait 10m --ttl 30s -- make deploy
+  kvs lock strong/nightly -- ./nightly.sh
+  kvs lock strong/deploy --wait 10m --ttl 30s -- make deploy
 
-The lock only excludes clients of the same node, so they must all use the same --url. Clients of
-different nodes can hold it at the same time. If the nodes sync while both commands are running,
-one client reports the other when it next renews or releases the lock, and exits with status 1.
+A lock under strong/ has one holder in the whole cluster, and needs a majority of the voters. List
+several nodes in --url to keep the lock when one of them fails.
+
+Any other lock works while the node is cut off, but only excludes clients of the same node. If
+clients of different nodes hold it and the nodes sync, one client reports the other when it next
+renews or releases the lock, and exits with status 1.
 
 The lock is held until the command and every process it started have exited, including daemons.
 Signals are forwarded to all of them, and Ctrl-Z is ignored. If kvs receives SIGKILL, so does the
@@ -55,7 +58,7 @@ Exits with the command's status, or with 1 if the lock was lost or could not be 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct Lock {
-    /// Key to use as the lock, e.g. `jobs/nightly`
+    /// Key to use as the lock, e.g. `strong/nightly`
     #[arg(value_parser = Key::parse)]
     key: Key,
     /// Lease duration: how long the lock stays held if this client dies (at least 1s)
@@ -96,6 +99,9 @@ struct Lease<'a> {
 pub async fn lock(client: &Client, args: &Lock, format: Format) -> Result {
     let (mut lease, timestamp) = Lease::take(client, args).await?;
     let key = args.key.as_str();
+    if !args.key.is_strong() {
+        note(&format!("one node decides the lock {key}; for the whole cluster, use strong/{key}"));
+    }
     let timestamp = timestamp.to_string();
     let env = [("KVS_LOCK_KEY", key), ("KVS_LOCK_TIMESTAMP", &timestamp)];
     let mut job = match Job::new(&args.command, &env, format) {
@@ -218,7 +224,9 @@ impl<'a> Lease<'a> {
         let path = key_path("touch", &self.args.key) + "?ttl=" + &ttl;
         let request = self.client.request(Method::POST, &path);
         let request = with_uuids(request, Some(self.uuid), &Retry { uuid: Some(self.next) });
-        self.client.send(request).await.map(drop)
+        // each node gets its share of the time, in case one of them hangs or is cut off
+        let nodes = u32::try_from(self.client.nodes()).unwrap_or(u32::MAX);
+        self.client.send_within(request, self.args.ttl / 3 / nodes).await.map(drop)
     }
 
     /// Creates the lock key, waiting up to `wait` for it to be free. Returns the write's timestamp.

@@ -10,6 +10,7 @@ use reqwest::header::{CONTENT_TYPE, IF_NONE_MATCH};
 use serde_json::value::RawValue;
 use uuid::Uuid;
 
+use super::listing::ConsistencyOption;
 use super::write::{
     Life, Retry, Ttl, TypeOptions, WaitOption, parse_uuid, read_value, send_and_describe,
     send_write, with_uuids,
@@ -32,7 +33,8 @@ const PUT_HELP: &str = r#"Examples:
   U=$(uuidgen); kvs put n 1 --uuid $U || kvs put n 1 --uuid $U     retry without writing twice
 
 --if-absent and --if-uuid are only checked on the node you connect to ("scope": "local" in the
-response). If you rely on them, send all writes for a key to the same node."#;
+response). If you rely on them, send all writes for a key to the same node, or use a key under
+strong/."#;
 
 #[derive(Debug, Args)]
 #[command(after_help = PUT_HELP)]
@@ -110,19 +112,27 @@ pub async fn get_all(
     client: &Client,
     keys: &[Key],
     wait: WaitOption,
+    consistency: &ConsistencyOption,
     out: &mut Output<'_>,
 ) -> Result {
     let needs_newline = keys.len() > 1 && !out.is_json() && !out.is_terminal();
     for_each_key(keys, out, async |key, out| {
-        get(client, key, wait, out).await?;
+        get(client, key, wait, consistency, out).await?;
         if needs_newline { out.line("") } else { Ok(()) }
     })
     .await
 }
 
-async fn get(client: &Client, key: &Key, wait: WaitOption, out: &mut Output<'_>) -> Result {
+async fn get(
+    client: &Client,
+    key: &Key,
+    wait: WaitOption,
+    consistency: &ConsistencyOption,
+    out: &mut Output<'_>,
+) -> Result {
     let query = if out.is_json() { "?format=envelope" } else { "" };
-    let request = client.request(Method::GET, &wait.on(key_path("kv", key) + query));
+    let path = consistency.on(wait.on(key_path("kv", key) + query));
+    let request = client.request(Method::GET, &path);
     let response = client.send_within(request, wait.timeout()).await?;
     if !out.is_json() {
         return client.copy(response, out).await;
@@ -186,8 +196,8 @@ const PATCH_HELP: &str = r#"Examples:
 An object is applied as a JSON Merge Patch (RFC 7396). An array is applied as a JSON Patch (RFC
 6902), extended with an `increment` operation. The rest of the value keeps its formatting.
 
-Patches are only atomic on a single node. If clients patch the same key through different nodes,
-a change can be lost, in which case `kvs superseded` reports it."#;
+Under strong/, patches are atomic across the cluster. Elsewhere, a change can be lost if clients
+patch the same key through different nodes, in which case `kvs superseded` reports it."#;
 
 #[derive(Debug, Args)]
 #[command(after_help = PATCH_HELP)]
@@ -386,7 +396,14 @@ mod tests {
         let get = |key: &str| {
             let key = Key::parse(key).unwrap();
             run(Format::Text, async |out| {
-                super::get(&node.client(), &key, WaitOption::default(), out).await
+                super::get(
+                    &node.client(),
+                    &key,
+                    WaitOption::default(),
+                    &ConsistencyOption::default(),
+                    out,
+                )
+                .await
             })
         };
         let (whole, ended) = get("k");
@@ -473,7 +490,14 @@ mod tests {
             let key = Key::parse(key).unwrap();
             run(Format::Text, async |out| {
                 out.set_screen(Some(80), false);
-                super::get(&node.client(), &key, WaitOption::default(), out).await
+                super::get(
+                    &node.client(),
+                    &key,
+                    WaitOption::default(),
+                    &ConsistencyOption::default(),
+                    out,
+                )
+                .await
             })
         };
         assert_eq!(get("plain").0, "text\n");

@@ -15,7 +15,7 @@ use serde::{Serialize, Serializer};
 use uuid::Uuid;
 
 use crate::api::Written;
-use crate::cli::client::{Client, RESPONSE_TIMEOUT, content_type, key_path};
+use crate::cli::client::{Client, IDEMPOTENCY_KEY, RESPONSE_TIMEOUT, content_type, key_path};
 use crate::cli::error::{CliError, Result};
 use crate::cli::output::{Output, SHORT_ID_CHARS};
 use crate::cli::words::parse_duration;
@@ -37,7 +37,7 @@ pub struct Life {
 #[derive(Debug, Default, Args)]
 pub struct Retry {
     /// Unique ID that makes this write safe to retry. Repeating the command with the same UUID on
-    /// the same node returns the original result without writing again
+    /// the same node (any node, under strong/) returns the original result without writing again
     #[arg(long, value_name = "UUID", value_parser = parse_uuid)]
     pub uuid: Option<Uuid>,
 }
@@ -52,7 +52,7 @@ pub fn with_uuids(
         request = request.header(IF_MATCH, format!("\"{uuid}\""));
     }
     if let Some(uuid) = retry.uuid {
-        request = request.header("idempotency-key", uuid.to_string());
+        request = request.header(IDEMPOTENCY_KEY, uuid.to_string());
     }
     request
 }
@@ -167,7 +167,9 @@ impl GivenValue {
             }
         }
         let own = self.own_type();
-        let why = match stored_type(client, &key_path("kv", key)).await {
+        // the type is only a default, so it is not worth asking the voters
+        let query = if key.is_strong() { "?consistency=local" } else { "" };
+        let why = match stored_type(client, &(key_path("kv", key) + query)).await {
             Ok(Some(current)) if self.can_keep(&current) => {
                 return Ok((with_charset(current, &self.bytes), None));
             }

@@ -181,7 +181,5 @@ fn the_help_says_that_one_node_decides() {
         assert!(!help.contains("lock") || flat.contains("a swap is not a lock"), "{name}: {help}");
         assert!(!flat.contains("locks/") && !flat.contains("take a"), "{name}: {help}");
     }
-    assert!(
-        command.render_long_help().to_string().contains("all writes for a key to the same node")
-    );
+    assert!(command.render_long_help().to_string().contains("atomic on a single node"));
 }

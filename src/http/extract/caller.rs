@@ -8,10 +8,11 @@ use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
 use axum::http::{Extensions, HeaderMap, HeaderName, Method};
 
+use super::query::find_wait;
 use crate::config::TrustedProxies;
-use crate::http::respond::method_name;
+use crate::http::respond::{KVS_SEEN, method_name};
 use crate::http::server::Client;
-use crate::ops::{Caller, Error, Ops};
+use crate::ops::{Caller, Error, Ops, Seen};
 use crate::store::audit::Author;
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -21,16 +22,25 @@ impl FromRequestParts<Arc<Ops>> for Caller {
     type Rejection = Error;
 
     async fn from_request_parts(parts: &mut Parts, ops: &Arc<Ops>) -> Result<Self, Error> {
-        authenticate(ops, parts)
+        authenticate(ops, parts).await
     }
 }
 
-pub(super) fn authenticate(ops: &Ops, parts: &Parts) -> Result<Caller, Error> {
+/// Identifies the caller, and waits for the writes in its `Kvs-Seen`.
+pub(super) async fn authenticate(ops: &Ops, parts: &Parts) -> Result<Caller, Error> {
     // Without authentication, the header may be meant for a proxy.
     let token = if ops.asks_for_tokens() { bearer_token(&parts.headers)? } else { None };
     let author = author(ops, &parts.method, &parts.headers, &parts.extensions);
     let connection = parts.extensions.get().map(Client::connection);
-    ops.authenticate(token, author, connection)
+    let caller = ops.authenticate(token, author, connection)?;
+    if parts.headers.contains_key(KVS_SEEN) {
+        let lines = parts.headers.get_all(KVS_SEEN).iter();
+        let tokens = lines.flat_map(|line| line.to_str().unwrap_or("?").split(','));
+        let seen = Seen::parse(tokens.map(str::trim).filter(|token| !token.is_empty()))?;
+        // Boxed to keep the future of an ordinary request small.
+        Box::pin(ops.await_seen(&caller, &seen, parts.uri.query().and_then(find_wait))).await?;
+    }
+    Ok(caller)
 }
 
 /// Admits a request without a token, within the rate limits of its address.

@@ -13,11 +13,12 @@ use axum::http::{HeaderMap, HeaderName};
 use uuid::Uuid;
 
 use super::etag;
+use super::query::AskedConsistency;
 use crate::api::code::Code;
 use crate::api::request::parse_uuid;
-use crate::http::respond::{JSON, NDJSON};
+use crate::http::respond::{JSON, KVS_SEEN, NDJSON};
 use crate::model::{Condition, ContentType};
-use crate::ops::{Error, Ops, RangeConditions, ReadConditions};
+use crate::ops::{Consistency, Error, Ops, RangeConditions, ReadConditions};
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
@@ -53,13 +54,15 @@ impl FromRequestParts<Arc<Ops>> for ReadHeaders {
 /// Returns the conditions of a listing or scan.
 pub(in crate::http) fn range_conditions(
     headers: &HeaderMap,
+    consistency: AskedConsistency,
     wait: Option<Duration>,
 ) -> Result<RangeConditions, Error> {
     let differs = etag::if_none_match(headers)?;
-    if wait.is_some() && differs.is_none() {
+    if wait.is_some() && differs.is_none() && !headers.contains_key(KVS_SEEN) {
         return Err(Error::bad("`wait` requires If-None-Match with the range's last ETag"));
     }
-    Ok(RangeConditions { matches: etag::if_match(headers)?, differs, wait })
+    let consistency = consistency.0.unwrap_or(Consistency::Local);
+    Ok(RangeConditions { consistency, matches: etag::if_match(headers)?, differs, wait })
 }
 
 /// Returns a date in seconds since 1970. Invalid or repeated fields are ignored, as the RFC requires.

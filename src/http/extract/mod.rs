@@ -19,7 +19,9 @@ mod writes;
 pub(super) use body::RequestBody;
 pub(super) use caller::{Anyone, RouteName, author, bearer_token};
 pub(super) use headers::{ReadHeaders, WriteHeaders, prefers_ndjson, range_conditions};
-pub(super) use query::{Exact, Limit, NoParams, Params, PatchTtl, TouchTtl, Ttl, Wait};
+pub(super) use query::{
+    AskedConsistency, Exact, Limit, NoParams, Params, PatchTtl, TouchTtl, Ttl, Wait,
+};
 pub(super) use range::byte_range;
 pub(super) use rights::{AdminCaller, ReadKey, ReadPrefix, SwapKey, WriteKey, WritePrefix};
 #[cfg(test)]

@@ -17,9 +17,11 @@ use super::path::unescape;
 use super::unknown::unknown_field;
 use crate::api::code::Code;
 use crate::api::envelope::ContentForm;
-use crate::api::schema::{LifetimeTextSchema, LimitSchema, TouchSchema, WaitSchema};
+use crate::api::schema::{
+    ConsistencySchema, LifetimeTextSchema, LimitSchema, TouchSchema, WaitSchema,
+};
 use crate::model::{KeyError, duration};
-use crate::ops::{Error, ITEMS_MAX};
+use crate::ops::{Consistency, Error, ITEMS_MAX};
 use crate::store::Lifetime;
 
 /// The query string as a struct, which must have `#[serde(default)]`.
@@ -51,6 +53,25 @@ impl Exact {
     }
 }
 
+/// For keys under `strong/`: `quorum` asks a majority of the voters, and `local` reads this node's
+/// copy, which may lag. A single key defaults to `quorum`, and a prefix to `local`.
+#[derive(Clone, Copy, Default, Deserialize, JsonSchema)]
+#[serde(try_from = "String")]
+#[schemars(with = "ConsistencySchema")]
+pub(in crate::http) struct AskedConsistency(pub(in crate::http) Option<Consistency>);
+
+impl TryFrom<String> for AskedConsistency {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        match text.as_str() {
+            "local" => Ok(Self(Some(Consistency::Local))),
+            "quorum" => Ok(Self(Some(Consistency::Quorum))),
+            _ => Err("`consistency` must be `local` or `quorum`"),
+        }
+    }
+}
+
 /// Maximum number of items to return.
 #[derive(Clone, Copy, Default, Deserialize, JsonSchema)]
 #[serde(try_from = "String")]
@@ -69,7 +90,8 @@ impl TryFrom<String> for Limit {
 }
 
 /// Blocks for up to this long, such as `30s` (max 5 minutes). A write waits until its conditions
-/// are met. A read waits until the key exists or no longer matches `If-None-Match`.
+/// are met. A read waits until the key exists or no longer matches `If-None-Match`. It is also
+/// the limit on waiting for the writes in `Kvs-Seen` (5 s by default).
 #[derive(Clone, Copy, Default, Deserialize, JsonSchema)]
 #[serde(try_from = "String")]
 #[schemars(with = "WaitSchema")]
@@ -136,6 +158,12 @@ fn lifetime(text: &str, (word, meaning): (&str, Lifetime), or: &str) -> Result<L
         return Ok(meaning);
     }
     duration::parse(text).map(Lifetime::For).map_err(|error| format!("{error}, or {or}"))
+}
+
+/// Returns a valid `wait` from a raw query. The route's own parser reports any mistakes.
+pub(super) fn find_wait(query: &str) -> Option<Duration> {
+    let text = query.split('&').find_map(|pair| pair.strip_prefix("wait="))?;
+    duration::parse(&decode(text).ok()?).ok()
 }
 
 /// Returns the code for an invalid value of the parameter `name`.

@@ -21,7 +21,7 @@ impl FromRequestParts<Arc<Ops>> for ReadKey {
     type Rejection = Error;
 
     async fn from_request_parts(parts: &mut Parts, ops: &Arc<Ops>) -> Result<Self, Error> {
-        let caller = authenticate(ops, parts)?;
+        let caller = authenticate(ops, parts).await?;
         let key = path::key(parts.uri.path())?;
         caller.check_read(&key)?;
         Ok(Self(caller, key))
@@ -34,7 +34,7 @@ impl FromRequestParts<Arc<Ops>> for ReadPrefix {
     type Rejection = Error;
 
     async fn from_request_parts(parts: &mut Parts, ops: &Arc<Ops>) -> Result<Self, Error> {
-        let caller = authenticate(ops, parts)?;
+        let caller = authenticate(ops, parts).await?;
         let prefix = path::prefix(parts.uri.path())?;
         caller.check_read_prefix(&prefix)?;
         Ok(Self(caller, prefix))
@@ -48,7 +48,7 @@ impl FromRequestParts<Arc<Ops>> for WriteKey {
     type Rejection = Error;
 
     async fn from_request_parts(parts: &mut Parts, ops: &Arc<Ops>) -> Result<Self, Error> {
-        let caller = authenticate(ops, parts)?;
+        let caller = authenticate(ops, parts).await?;
         let key = path::key(parts.uri.path())?;
         let conditions = etag::conditions(&parts.headers).unwrap_or_default();
         let intent = if parts.method == Method::PATCH { Intent::Patch } else { Intent::Write };
@@ -64,7 +64,7 @@ impl FromRequestParts<Arc<Ops>> for SwapKey {
     type Rejection = Error;
 
     async fn from_request_parts(parts: &mut Parts, ops: &Arc<Ops>) -> Result<Self, Error> {
-        let caller = authenticate(ops, parts)?;
+        let caller = authenticate(ops, parts).await?;
         let key = path::key(parts.uri.path())?;
         ops.admit(&caller, Intent::Swap(&key))?;
         Ok(Self(caller, key))
@@ -77,7 +77,7 @@ impl FromRequestParts<Arc<Ops>> for WritePrefix {
     type Rejection = Error;
 
     async fn from_request_parts(parts: &mut Parts, ops: &Arc<Ops>) -> Result<Self, Error> {
-        let caller = authenticate(ops, parts)?;
+        let caller = authenticate(ops, parts).await?;
         let prefix = path::prefix(parts.uri.path())?;
         ops.admit(&caller, Intent::DeleteRange(&prefix))?;
         Ok(Self(caller, prefix))
@@ -90,7 +90,7 @@ impl FromRequestParts<Arc<Ops>> for AdminCaller {
     type Rejection = Error;
 
     async fn from_request_parts(parts: &mut Parts, ops: &Arc<Ops>) -> Result<Self, Error> {
-        let caller = authenticate(ops, parts)?;
+        let caller = authenticate(ops, parts).await?;
         let admin = caller.admin()?;
         Ok(Self(caller, admin))
     }

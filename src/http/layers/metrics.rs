@@ -14,9 +14,9 @@ use crate::telemetry::Metrics;
 
 /// The `route` label for unknown paths.
 const NO_ROUTE: &str = "none";
-const STATUSES: [u16; 21] = [
+const STATUSES: [u16; 22] = [
     200, 201, 204, 206, 304, 400, 401, 403, 404, 405, 408, 409, 412, 413, 415, 416, 421, 429, 500,
-    501, 503,
+    501, 503, 504,
 ];
 const OTHER: &str = "other";
 

@@ -165,5 +165,6 @@ pub(in crate::http) const COMMON_ERRORS: &[Code] = &[
     Code::RateLimited,
     Code::Overloaded,
     Code::ShuttingDown,
+    Code::NotSeenYet,
     Code::Internal,
 ];

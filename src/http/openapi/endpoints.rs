@@ -5,12 +5,12 @@ use schemars::json_schema;
 use super::endpoint::{Endpoint, Field, Payload, Reply, Right, Route, endpoint, field};
 use crate::api::code::Code;
 use crate::api::request::{
-    BackupOptions, LeaveBody, ModeBody, RevokeBody, SwapBody, SyncOptions, TxnBody,
+    BackupOptions, LeaveBody, ModeBody, QuorumBody, RevokeBody, SwapBody, SyncOptions, TxnBody,
 };
 use crate::api::schema::{AnySchema, schema_of};
 use crate::api::{
     Backup, Backups, Children, Cluster, Envelope, Erased, Health, History, Left, Mode, Page,
-    Revocation, Revocations, Sessions, SupersededPage, TxnOutcome, Written,
+    QuorumStatus, Revocation, Revocations, Sessions, SupersededPage, TxnOutcome, Written,
 };
 use crate::http::extract::{PatchTtl, TouchTtl, Ttl};
 use crate::http::respond::{
@@ -32,6 +32,7 @@ pub(in crate::http) static ROUTES: &[Route] = &[
     route("/cluster/sync", &[("POST", &SYNC)]),
     route("/cluster/mode", &[("GET", &MODE), ("PUT", &SET_MODE)]),
     route("/cluster/leave", &[("POST", &LEAVE)]),
+    route("/quorum", &[("GET", &QUORUM), ("PUT", &SET_VOTERS)]),
     route("/admin/backup", &[("GET", &BACKUPS), ("POST", &BACK_UP)]),
     route("/access/revocations", &[("GET", &REVOCATIONS), ("POST", &REVOKE)]),
     route("/health/live", &[("GET", &LIVE)]),
@@ -53,11 +54,19 @@ const IF_NONE_MATCH: Field = field(
 );
 const IDEMPOTENCY_KEY: Field = field(
     "Idempotency-Key",
-    "A uuid that makes retries to the same node safe. Other nodes treat a retry as a new write.",
+    "A uuid that makes retries safe: to the same node or, for a key under `strong/`, to any node.",
 );
 const VERSION_TAG: Field = field("ETag", "The version's uuid, in quotes.");
 const POSITION: Field =
     field("Kvs-Position", "Watch from this position to see every change after this response.");
+const SEEN: Field =
+    field("Kvs-Seen", "Send this with a request to any node to make sure that it has this write.");
+const AFTER_SEEN: Field = field(
+    "Kvs-Seen",
+    "Up to 16 tokens from earlier writes. The request waits until this node has those writes.",
+);
+const SCOPE: Field = field("Kvs-Scope", "Under `strong/`, who answered: `quorum` or `local`.");
+const WRITTEN_HEADERS: &[&Field] = &[&VERSION_TAG, &SEEN, &SCOPE];
 const TIMESTAMP: Field = field("Kvs-Timestamp", "The version's timestamp in microseconds.");
 const ORIGIN: Field = field("Kvs-Origin", "The node that accepted the write.");
 const EXPIRES_AT: Field = field("Kvs-Expires-At", "When the value expires, if ever.");
@@ -66,6 +75,8 @@ const KEY_ERRORS: &[Code] = &[Code::BadKey, Code::KeyTooLong];
 const READ_ERRORS: &[Code] = &[Code::Syncing, Code::StorageFull];
 const WRITE_ERRORS: &[Code] =
     &[Code::Syncing, Code::ReadOnly, Code::StorageFull, Code::IdempotencyMismatch];
+const QUORUM_ERRORS: &[Code] = &[Code::NoQuorum, Code::FeatureDisabled];
+const KEY_WRITE_ERRORS: &[Code] = &[Code::NoQuorum, Code::OutcomeUnknown];
 const BODY_ERRORS: &[Code] =
     &[Code::BadJson, Code::BadDuration, Code::BodyTooLarge, Code::ValueTooLarge];
 
@@ -84,10 +95,10 @@ const RANGES: Field = field("Accept-Ranges", "Always `bytes`.");
 const PART: Field = field("Content-Range", "The range returned and the value's total size.");
 
 const VALUE_HEADERS: &[&Field] =
-    &[&VERSION_TAG, &MODIFIED, &TIMESTAMP, &ORIGIN, &EXPIRES_AT, &RANGES, &POSITION];
+    &[&VERSION_TAG, &MODIFIED, &TIMESTAMP, &ORIGIN, &EXPIRES_AT, &RANGES, &POSITION, &SCOPE];
 
 const PART_HEADERS: &[&Field] =
-    &[&VERSION_TAG, &MODIFIED, &TIMESTAMP, &ORIGIN, &EXPIRES_AT, &RANGES, &PART, &POSITION];
+    &[&VERSION_TAG, &MODIFIED, &TIMESTAMP, &ORIGIN, &EXPIRES_AT, &RANGES, &PART, &POSITION, &SCOPE];
 
 static READ: Endpoint = Endpoint {
     summary: "Reads a key's value.",
@@ -99,6 +110,7 @@ static READ: Endpoint = Endpoint {
         &field("If-Unmodified-Since", "Returns 412 if changed. Ignored with `If-Match`."),
         &field("Range", "Requests a single byte range of the value."),
         &field("If-Range", "Ignores `Range` unless the value has this ETag."),
+        &AFTER_SEEN,
     ],
     replies: &[
         Reply {
@@ -112,6 +124,7 @@ static READ: Endpoint = Endpoint {
     errors: &[
         KEY_ERRORS,
         READ_ERRORS,
+        QUORUM_ERRORS,
         &[
             Code::KeyNotFound,
             Code::PreconditionFailed,
@@ -128,7 +141,7 @@ static READ: Endpoint = Endpoint {
 };
 
 const UPDATED: Reply =
-    Reply::json::<Written<'_>>("The key was updated. The write is durable.").with(&[&VERSION_TAG]);
+    Reply::json::<Written<'_>>("The key was updated. The write is durable.").with(WRITTEN_HEADERS);
 
 const CREATED: Reply =
     Reply { status: 201, when: "The key was created. The write is durable.", ..UPDATED };
@@ -137,16 +150,17 @@ const VALUE_TYPE: Field =
     field("Content-Type", "The value's type. Required if the value is empty.");
 
 static PUT: Endpoint = Endpoint {
-    summary: "Creates or replaces a value. Conditions are checked on this node only. Two nodes \
-              can both accept a write with the same condition, so send all clients of a key to one \
-              node.",
+    summary: "Creates or replaces a value. Under `strong/`, a majority of the voters checks the \
+              conditions. Elsewhere this node checks them alone, so two nodes can both accept a \
+              write with the same condition.",
     query: Some(schema_of::<kv::TtlQuery<Ttl>>),
-    headers: &[&VALUE_TYPE, &IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY],
+    headers: &[&VALUE_TYPE, &IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY, &AFTER_SEEN],
     body: Some(Payload { media_types: &["*/*"], schema: None, required: false, example: "hello" }),
     replies: &[CREATED, UPDATED],
     errors: &[
         KEY_ERRORS,
         WRITE_ERRORS,
+        KEY_WRITE_ERRORS,
         &[Code::BadDuration, Code::PreconditionFailed, Code::ValueTooLarge, Code::FeatureDisabled],
     ],
     example_path: Some("/kv/app/new?ttl=1h"),
@@ -158,13 +172,14 @@ static PUT: Endpoint = Endpoint {
 };
 
 static DELETE: Endpoint = Endpoint {
-    summary: "Deletes a key. Conditions are checked on this node only.",
+    summary: "Deletes a key. Outside `strong/`, only this node checks conditions.",
     query: Some(schema_of::<kv::WriteQuery>),
-    headers: &[&IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY],
-    replies: &[Reply::json::<Written<'_>>("The delete is durable.").with(&[&VERSION_TAG])],
+    headers: &[&IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY, &AFTER_SEEN],
+    replies: &[Reply::json::<Written<'_>>("The delete is durable.").with(WRITTEN_HEADERS)],
     errors: &[
         KEY_ERRORS,
         WRITE_ERRORS,
+        KEY_WRITE_ERRORS,
         &[Code::KeyNotFound, Code::PreconditionFailed, Code::FeatureDisabled, Code::BadDuration],
     ],
     example_path: Some("/kv/app/config"),
@@ -176,13 +191,14 @@ static DELETE: Endpoint = Endpoint {
 
 static TOUCH: Endpoint = Endpoint {
     summary: "Changes a value's time to live. This creates a new version without transferring or \
-              storing the value again. Conditions are checked on this node only.",
+              storing the value again. Outside `strong/`, only this node checks conditions.",
     query: Some(schema_of::<kv::TtlQuery<TouchTtl>>),
-    headers: &[&IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY],
+    headers: &[&IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY, &AFTER_SEEN],
     replies: &[UPDATED],
     errors: &[
         KEY_ERRORS,
         WRITE_ERRORS,
+        KEY_WRITE_ERRORS,
         &[Code::KeyNotFound, Code::PreconditionFailed, Code::FeatureDisabled, Code::BadDuration],
     ],
     example_path: Some("/touch/app/config?ttl=1h"),
@@ -196,17 +212,17 @@ const PATCH_TYPE: Field =
     field("Content-Type", "`application/merge-patch+json` or `application/json-patch+json`.");
 
 static PATCH: Endpoint = Endpoint {
-    summary: "Edits a JSON value atomically, so clients of this node can change different fields \
-              or increment a counter without losing updates. Untouched parts keep their exact \
-              text. A missing key is treated as `{}`.",
+    summary: "Edits a JSON value atomically, so clients can change different fields or increment a \
+              counter without losing updates: on any node under `strong/`, and elsewhere on one \
+              node. Untouched parts keep their exact text. A missing key is treated as `{}`.",
     query: Some(schema_of::<kv::TtlQuery<PatchTtl>>),
-    headers: &[&PATCH_TYPE, &IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY],
+    headers: &[&PATCH_TYPE, &IF_MATCH, &IF_NONE_MATCH, &IDEMPOTENCY_KEY, &AFTER_SEEN],
     body: Some(Payload {
         media_types: &[MERGE_PATCH, JSON_PATCH],
         ..Payload::json::<AnySchema>(r#"[{"op":"increment","path":"/a"}]"#)
     }),
     replies: &[UPDATED, CREATED],
-    errors: &[KEY_ERRORS, WRITE_ERRORS, BODY_ERRORS, PATCH_ERRORS],
+    errors: &[KEY_ERRORS, WRITE_ERRORS, KEY_WRITE_ERRORS, BODY_ERRORS, PATCH_ERRORS],
     example_path: Some("/kv/app/config"),
     example_headers: &[("content-type", JSON_PATCH)],
     example: r#"{"key":"app/config","uuid":"0d6a3c1e-8c0f-4e0e-a6f0-2f4f7f0c7d3b",
@@ -216,21 +232,22 @@ static PATCH: Endpoint = Endpoint {
 };
 
 static SWAP: Endpoint = Endpoint {
-    summary: "Writes or deletes a key if it matches the expectation. The swap is atomic on this \
-              node only, so two nodes can both accept a swap of the same version. To use it as a \
-              lock, send all clients of the key to one node.",
+    summary: "Writes or deletes a key if it matches the expectation. Under `strong/`, the swap \
+              is atomic in the whole cluster. Elsewhere it is atomic on this node only, so two nodes \
+              can both accept a swap of the same version.",
     query: Some(schema_of::<kv::WriteQuery>),
-    headers: &[&IDEMPOTENCY_KEY],
+    headers: &[&IDEMPOTENCY_KEY, &AFTER_SEEN],
     body: Some(Payload::json::<SwapBody<'_>>(
         r#"{"expected":{"absent":true},"data":{"node":"n1"},"ttl":"15s"}"#,
     )),
     replies: &[
-        Reply::json::<Written<'_>>("The swap succeeded and is durable.").with(&[&VERSION_TAG])
+        Reply::json::<Written<'_>>("The swap succeeded and is durable.").with(WRITTEN_HEADERS)
     ],
     errors: &[
         KEY_ERRORS,
         BODY_ERRORS,
         WRITE_ERRORS,
+        KEY_WRITE_ERRORS,
         &[Code::PreconditionFailed, Code::KeyNotFound, Code::FeatureDisabled],
     ],
     example_path: Some("/cas/app/leader"),
@@ -245,15 +262,16 @@ static TXN: Endpoint = Endpoint {
     summary: "Checks conditions, then writes and reads several keys. The transaction is atomic on \
               this node only, so send all clients of these keys to one node.",
     query: Some(schema_of::<txn::TxnQuery>),
-    headers: &[&IDEMPOTENCY_KEY],
+    headers: &[&IDEMPOTENCY_KEY, &AFTER_SEEN],
     body: Some(Payload::json::<TxnBody<'_>>(
         r#"{"compare":[{"key":"app/config","expected":{"exists":true}}],
             "success":[{"put":{"key":"app/new","data":{"b":2},"ttl":"1h"}},
             {"delete":{"key":"app/old"}},{"get":{"key":"app/config"}}],
             "failure":[{"get":{"key":"app/old"}}]}"#,
     )),
-    replies: &[Reply::json::<TxnOutcome<'_>>("Either `success` or `failure` ran and is durable.")],
-    errors: &[KEY_ERRORS, BODY_ERRORS, WRITE_ERRORS, PATCH_ERRORS],
+    replies: &[Reply::json::<TxnOutcome<'_>>("Either `success` or `failure` ran and is durable.")
+        .with(&[&SEEN])],
+    errors: &[KEY_ERRORS, BODY_ERRORS, WRITE_ERRORS, &[Code::StrongPrefix], PATCH_ERRORS],
     example: r#"{"succeeded":true,"failed":[],"results":[{"put":{"key":"app/new",
         "uuid":"0d6a3c1e-8c0f-4e0e-a6f0-2f4f7f0c7d3b","timestamp":1700000000000002}},
         {"delete":{"key":"app/old","deleted":false}},{"get":{"key":"app/config",
@@ -276,20 +294,21 @@ const IF_CHANGED: Field =
     field("If-None-Match", "Returns 304 if the range has one of these ETags.");
 
 const UNCHANGED: Reply =
-    Reply::raw(304, &[], "The range has not changed.").with(&[&RANGE_TAG, &POSITION]);
+    Reply::raw(304, &[], "The range has not changed.").with(&[&RANGE_TAG, &POSITION, &SCOPE]);
 
-const PAGE_ERRORS: &[Code] = &[Code::BadCursor, Code::BadDuration, Code::PreconditionFailed];
+const PAGE_ERRORS: &[Code] =
+    &[Code::BadCursor, Code::BadDuration, Code::PreconditionFailed, Code::TooManyOperations];
 
 static LIST: Endpoint = Endpoint {
     summary: "Lists the keys and directories directly under a prefix.",
     query: Some(schema_of::<range::ListQuery>),
-    headers: &[&IF_SAME, &IF_CHANGED],
+    headers: &[&IF_SAME, &IF_CHANGED, &AFTER_SEEN],
     replies: &[
         Reply::json::<Children>("Up to `limit` children (default 1,000).")
-            .with(&[&RANGE_TAG, &POSITION]),
+            .with(&[&RANGE_TAG, &POSITION, &SCOPE]),
         UNCHANGED,
     ],
-    errors: &[KEY_ERRORS, READ_ERRORS, PAGE_ERRORS],
+    errors: &[KEY_ERRORS, READ_ERRORS, QUORUM_ERRORS, PAGE_ERRORS],
     example_path: Some("/ls?limit=1"),
     example: r#"{"prefix":"","children":[{"name":"app","kind":"dir"}]}"#,
     ..endpoint("list", Right::Read)
@@ -298,12 +317,13 @@ static LIST: Endpoint = Endpoint {
 const ACCEPT_LINES: Field =
     field("Accept", "`application/x-ndjson` streams one envelope per line.");
 
-const SCAN_HEADERS: &[&Field] = &[&field("Vary", "Includes `accept`."), &RANGE_TAG, &POSITION];
+const SCAN_HEADERS: &[&Field] =
+    &[&field("Vary", "Includes `accept`."), &RANGE_TAG, &POSITION, &SCOPE];
 
 static SCAN: Endpoint = Endpoint {
     summary: "Lists all keys under a prefix, in order.",
     query: Some(schema_of::<range::ScanQuery>),
-    headers: &[&ACCEPT_LINES, &IF_SAME, &IF_CHANGED],
+    headers: &[&ACCEPT_LINES, &IF_SAME, &IF_CHANGED, &AFTER_SEEN],
     replies: &[
         Reply::json::<Page<'_>>("Up to `limit` items (default 1,000).").with(SCAN_HEADERS),
         Reply {
@@ -316,7 +336,7 @@ static SCAN: Endpoint = Endpoint {
         },
         UNCHANGED,
     ],
-    errors: &[KEY_ERRORS, READ_ERRORS, PAGE_ERRORS],
+    errors: &[KEY_ERRORS, READ_ERRORS, QUORUM_ERRORS, PAGE_ERRORS],
     example_path: Some("/scan/app?limit=1&values=true"),
     example: r#"{"prefix":"app","items":[{"key":"app/config",
         "uuid":"6f3c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10","timestamp":1700000000000001,
@@ -331,10 +351,11 @@ static DELETE_RANGE: Endpoint = Endpoint {
               runs in batches and skips keys written in the meantime.",
     query: Some(schema_of::<range::DeleteQuery>),
     headers: &[&field("If-Match", "Deletes atomically if the range has one of these ETags.")],
-    replies: &[Reply::json::<Erased>("The deletes are durable.")],
+    replies: &[Reply::json::<Erased>("The deletes are durable.").with(&[&SEEN])],
     errors: &[
         KEY_ERRORS,
         WRITE_ERRORS,
+        &[Code::StrongPrefix],
         &[Code::PreconditionFailed, Code::TooManyOperations, Code::FeatureDisabled],
     ],
     example_path: Some("/scan/app"),
@@ -518,6 +539,27 @@ static LEAVE: Endpoint = Endpoint {
     errors: &[ADMIN_ERRORS, &[Code::NotReplicated, Code::FeatureDisabled, Code::Syncing]],
     example: r#"{"superseded":0}"#,
     ..endpoint("leave", Right::Admin)
+};
+
+const QUORUM_EXAMPLE: &str =
+    r#"{"generation":0,"epoch":1,"voters":[{"name":"n1","state":"voting"}]}"#;
+
+static QUORUM: Endpoint = Endpoint {
+    summary: "Lists the voters that decide the keys under `strong/`, and asks each for its state.",
+    replies: &[Reply::json::<QuorumStatus>("The voters, as this node sees them.")],
+    errors: &[&[Code::FeatureDisabled]],
+    example: QUORUM_EXAMPLE,
+    ..endpoint("quorum", Right::Token)
+};
+
+static SET_VOTERS: Endpoint = Endpoint {
+    summary: "Changes the voters. All new ones and a majority of the old ones must be connected to \
+              this node. Strong requests wait while the new voters fetch the data.",
+    body: Some(Payload::json::<QuorumBody>(r#"{"voters":["n1"]}"#)),
+    replies: &[Reply::json::<QuorumStatus>("All new voters are voting.")],
+    errors: &[ADMIN_ERRORS, QUORUM_ERRORS, &[Code::OutcomeUnknown, Code::Syncing]],
+    example: QUORUM_EXAMPLE,
+    ..endpoint("set_voters", Right::Admin)
 };
 
 static BACKUPS: Endpoint = Endpoint {

@@ -32,9 +32,10 @@ use crate::model::Key;
 use crate::ops::Error;
 
 const ABOUT: &str = "Every node has a full copy of the data and serves requests \
-    locally. Each response includes `Kvs-Node`, the id of the node that served it, and \
-    `X-Request-Id`, which identifies the request in the log. Key segments are separated by `/`, \
-    which clients may escape as `%2F`.";
+    locally, except that a majority of the voters decides the keys under `strong/`. Each \
+    response includes `Kvs-Node`, the id of the node that served it, and `X-Request-Id`, which \
+    identifies the request in the log. Key segments are separated by `/`, which \
+    clients may escape as `%2F`.";
 
 /// Stands for the content type of a stored value.
 const ANY_TYPE: &str = "*/*";
@@ -176,7 +177,7 @@ fn tag(base: &str) -> &'static str {
     match base.split('/').nth(1).unwrap_or_default() {
         "kv" | "touch" | "cas" | "txn" | "history" => "keys",
         "ls" | "scan" | "watch" | "superseded" => "prefixes",
-        "cluster" => "cluster",
+        "cluster" | "quorum" => "cluster",
         "admin" | "access" => "admin",
         _ => "node",
     }

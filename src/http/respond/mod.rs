@@ -16,8 +16,8 @@ use uuid::Uuid;
 pub(super) use problem::{PROBLEM_JSON, Rejection};
 
 use crate::api::Written;
-use crate::model::{Content, Header, Timestamp};
-use crate::ops::Error;
+use crate::model::{Content, Dot, Header, Timestamp};
+use crate::ops::{Consistency, Error, Seen};
 use crate::store::feed::FeedPosition;
 
 pub(super) const JSON: &str = "application/json";
@@ -38,6 +38,8 @@ const KVS_TIMESTAMP: HeaderName = HeaderName::from_static("kvs-timestamp");
 const KVS_ORIGIN: HeaderName = HeaderName::from_static("kvs-origin");
 const KVS_EXPIRES_AT: HeaderName = HeaderName::from_static("kvs-expires-at");
 const KVS_POSITION: HeaderName = HeaderName::from_static("kvs-position");
+const KVS_SCOPE: HeaderName = HeaderName::from_static("kvs-scope");
+pub(super) const KVS_SEEN: HeaderName = HeaderName::from_static("kvs-seen");
 /// `no-transform` stops proxies from compressing responses, which weakens tags and breaks
 /// `If-Match`.
 const NO_CACHE: HeaderValue = HeaderValue::from_static("no-cache, no-transform");
@@ -60,13 +62,14 @@ pub(super) fn ok(media_type: &'static str, body: impl Into<Body>) -> Response {
 }
 
 /// Responds to a write of a single key.
-pub(super) fn written(status: StatusCode, body: &Written<'_>) -> Result<Response, Error> {
+pub(super) fn written(status: StatusCode, body: &Written<'_>, dot: Dot) -> Result<Response, Error> {
     let mut text = Vec::with_capacity(256);
     write_json(body, &mut text)?;
     let mut response = ok(JSON, text);
     *response.status_mut() = status;
     response.headers_mut().insert(header::ETAG, etag(body.uuid));
-    Ok(response)
+    let scope = body.key.is_strong().then_some(Consistency::Quorum);
+    Ok(with_scope(with_seen(response, &Seen::of(dot)), scope))
 }
 
 pub(super) fn write_json(value: &impl Serialize, to: &mut Vec<u8>) -> Result<(), Error> {
@@ -75,6 +78,21 @@ pub(super) fn write_json(value: &impl Serialize, to: &mut Vec<u8>) -> Result<(),
 
 pub(super) fn with_position(mut response: Response, position: FeedPosition) -> Response {
     response.headers_mut().insert(KVS_POSITION, header_value(position));
+    response
+}
+
+pub(super) fn with_seen(mut response: Response, seen: &Seen) -> Response {
+    let token = HeaderValue::try_from(seen.to_string());
+    response.headers_mut().extend(token.map(|token| (KVS_SEEN, token)));
+    response
+}
+
+/// Says who has answered a request for strong keys. `scope` is `None` for any other keys.
+pub(super) fn with_scope(mut response: Response, scope: Option<Consistency>) -> Response {
+    if let Some(scope) = scope {
+        let name = if scope == Consistency::Quorum { "quorum" } else { "local" };
+        response.headers_mut().insert(KVS_SCOPE, HeaderValue::from_static(name));
+    }
     response
 }
 

@@ -12,12 +12,14 @@ use serde::Deserialize;
 use crate::api::envelope::{self, ContentForm};
 use crate::api::{Envelope, Written};
 use crate::http::extract::{
-    Exact, Params, PatchTtl, ReadHeaders, ReadKey, RequestBody, TouchTtl, Ttl, Wait, WriteHeaders,
-    WriteKey, byte_range,
+    AskedConsistency, Exact, Params, PatchTtl, ReadHeaders, ReadKey, RequestBody, TouchTtl, Ttl,
+    Wait, WriteHeaders, WriteKey, byte_range,
 };
 use crate::http::respond::{self, JSON, Rejection};
 use crate::model::Key;
-use crate::ops::{BodyPermit, Caller, Error, Load, Ops, Read, ReadOutcome, Reserved, WriteOptions};
+use crate::ops::{
+    BodyPermit, Caller, Consistency, Error, Load, Ops, Read, ReadOutcome, Reserved, WriteOptions,
+};
 use crate::store::{Change, Entry, Lifetime, Write};
 
 const BYTES: HeaderValue = HeaderValue::from_static("bytes");
@@ -28,6 +30,7 @@ pub(in crate::http) struct GetQuery {
     /// `envelope` returns the value and its version as JSON.
     #[schemars(extend("const" = "envelope"))]
     format: Option<String>,
+    consistency: AskedConsistency,
     exact: Exact,
     wait: Wait,
 }
@@ -46,9 +49,13 @@ pub(in crate::http) async fn get(
         Some(_) => return Err(Error::bad("`format` must be `envelope` or omitted").into()),
     };
     let form = query.exact.form();
-    let read = Read { key, load, conditions, wait: query.wait.0 };
+    let default = if key.is_strong() { Consistency::Quorum } else { Consistency::Local };
+    let consistency = query.consistency.0.unwrap_or(default);
+    let scope = key.is_strong().then_some(consistency);
+    let read = Read { key, consistency, load, conditions, wait: query.wait.0 };
     let outcome = ops.get(&caller, &read).await;
-    let outcome = outcome.map_err(|error| Rejection::of_conditional(error, form, &weak))?;
+    let outcome =
+        outcome.map_err(|error| Rejection::of_conditional(error, form, &weak).by(scope))?;
     let response = match outcome.value {
         ReadOutcome::Unchanged(header) => {
             let mut headers = respond::value_headers(&header, ops.clock().now());
@@ -56,22 +63,24 @@ pub(in crate::http) async fn get(
             respond::response(StatusCode::NOT_MODIFIED, headers, ())
         }
         ReadOutcome::Found(found) if load == Load::Envelope => {
-            envelope_response(&ops, read.key, found, form).await?
+            envelope_response(&ops, read, found, form).await?
         }
         ReadOutcome::Found(found) => raw_response(&ops, found, load, request.headers()),
     };
-    Ok(respond::with_position(response, outcome.position))
+    Ok(respond::with_scope(respond::with_position(response, outcome.position), scope))
 }
 
 async fn envelope_response(
     ops: &Ops,
-    key: Key,
+    read: Read,
     found: Reserved<Entry>,
     form: ContentForm,
 ) -> Result<Response, Error> {
     let tag = respond::etag(found.value.header.version.uuid);
-    let text = ops
-        .render(found, move |entry, to| respond::write_json(&Envelope::of(&key, entry, form), to));
+    let text = ops.render(found, move |entry, to| {
+        let scope = (read.consistency == Consistency::Quorum).then(|| "quorum".into());
+        respond::write_json(&Envelope { scope, ..Envelope::of(&read.key, entry, form) }, to)
+    });
     let mut response = respond::ok(JSON, text.await?);
     response.headers_mut().insert(ETAG, tag);
     Ok(response)
@@ -192,13 +201,15 @@ async fn write(
 ) -> Result<Response, Rejection> {
     let is_patch = matches!(change, Change::Patch(_));
     let deleted = matches!(change, Change::Delete);
+    let scope = key.is_strong().then_some(Consistency::Quorum);
     let write = Write { key: key.clone(), change, conditions, uuid };
     let written = ops.write(caller, write, query.options(permit)).await;
-    let written =
-        written.map_err(|error| Rejection::of_conditional(error, query.exact.form(), &weak))?;
+    let written = written
+        .map_err(|error| Rejection::of_conditional(error, query.exact.form(), &weak).by(scope))?;
     let data = envelope::patched(written.patched.as_ref());
     let omitted = is_patch && data.is_none();
     let is_new = !deleted && written.previous.is_none();
     let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
-    Ok(respond::written(status, &Written { deleted, data, omitted, ..Written::of(key, &written) })?)
+    let body = Written { deleted, data, omitted, ..Written::of(key, &written) };
+    Ok(respond::written(status, &body, written.dot)?)
 }

@@ -6,6 +6,7 @@ pub(super) mod cas;
 pub(super) mod cluster;
 pub(super) mod history;
 pub(super) mod kv;
+pub(super) mod quorum;
 pub(super) mod range;
 pub(super) mod superseded;
 pub(super) mod txn;

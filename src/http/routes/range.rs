@@ -18,8 +18,8 @@ use uuid::Uuid;
 use crate::api::envelope::ContentForm;
 use crate::api::{self, Child, Children, EndLine, Envelope, Erased};
 use crate::http::extract::{
-    Exact, Limit, Params, ReadPrefix, Wait, WriteHeaders, WritePrefix, prefers_ndjson,
-    range_conditions,
+    AskedConsistency, Exact, Limit, Params, ReadPrefix, Wait, WriteHeaders, WritePrefix,
+    prefers_ndjson, range_conditions,
 };
 use crate::http::respond::{self, JSON, NDJSON};
 use crate::model::{Condition, Key, Prefix};
@@ -33,6 +33,7 @@ pub(in crate::http) struct ListQuery {
     limit: Limit,
     /// The `next` cursor from the previous page of the same prefix.
     after: Option<String>,
+    consistency: AskedConsistency,
     wait: Wait,
 }
 
@@ -42,7 +43,8 @@ pub(in crate::http) async fn list(
     Params(query): Params<ListQuery>,
     headers: HeaderMap,
 ) -> Result<Response, Error> {
-    let conditions = range_conditions(&headers, query.wait.0)?;
+    let conditions = range_conditions(&headers, query.consistency, query.wait.0)?;
+    let scope = prefix.is_strong().then_some(conditions.consistency);
     let after = query.after.as_deref().map(parse_cursor).transpose()?;
     let listed = ops.list(&caller, &prefix, after.as_ref(), query.limit.0, &conditions).await?;
     let response = listed.value.content.map(|page| {
@@ -53,7 +55,7 @@ pub(in crate::http) async fn list(
         };
         Json(body).into_response()
     });
-    Ok(range_response(response, listed.value.tag, listed.position))
+    Ok(respond::with_scope(range_response(response, listed.value.tag, listed.position), scope))
 }
 
 fn child(child: &ChildEntry) -> Child {
@@ -72,6 +74,7 @@ pub(in crate::http) struct ScanQuery {
     limit: Limit,
     /// The `next` cursor from the previous page of the same prefix.
     after: Option<String>,
+    consistency: AskedConsistency,
     /// `true` includes the values. A page then ends early at `limits.body_bytes_max`.
     values: bool,
     exact: Exact,
@@ -87,7 +90,8 @@ pub(in crate::http) async fn scan(
     Params(query): Params<ScanQuery>,
     headers: HeaderMap,
 ) -> Result<Response, Error> {
-    let conditions = range_conditions(&headers, query.wait.0)?;
+    let conditions = range_conditions(&headers, query.consistency, query.wait.0)?;
+    let scope = prefix.is_strong().then_some(conditions.consistency);
     let after = match query.after.as_deref().map(parse_cursor).transpose()? {
         Some(ChildPlace::Key(key)) => Some(key),
         Some(ChildPlace::Dir(_)) => return Err(Error::BAD_CURSOR),
@@ -115,7 +119,7 @@ pub(in crate::http) async fn scan(
         range_response(response, scanned.value.tag, scanned.position)
     };
     response.headers_mut().insert(VARY, HeaderValue::from_static("accept"));
-    Ok(response)
+    Ok(respond::with_scope(response, scope))
 }
 
 async fn page_response(
@@ -218,7 +222,7 @@ fn parse_cursor(text: &str) -> Result<ChildPlace, Error> {
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(in crate::http) struct DeleteQuery {
-    /// Must be `true` to delete every key with an empty prefix.
+    /// Must be `true` to delete every key with an empty prefix. Keys under `strong/` stay.
     all: bool,
 }
 
@@ -227,7 +231,7 @@ pub(in crate::http) async fn delete(
     WritePrefix(caller, prefix): WritePrefix,
     Params(query): Params<DeleteQuery>,
     headers: WriteHeaders,
-) -> Result<Json<Erased>, Error> {
+) -> Result<Response, Error> {
     if prefix.as_str().is_empty() && !query.all {
         let detail = "this would delete every key; add a prefix, or confirm with `?all=true`";
         return Err(Error::bad(detail));
@@ -245,5 +249,6 @@ pub(in crate::http) async fn delete(
             "a prefix delete does not support Idempotency-Key; a retry deletes the remaining keys",
         ));
     }
-    Ok(Json(Erased { deleted: ops.delete_range(&caller, prefix, tags).await? }))
+    let (deleted, seen) = ops.delete_range(&caller, prefix, tags).await?;
+    Ok(respond::with_seen(Json(Erased { deleted }).into_response(), &seen))
 }

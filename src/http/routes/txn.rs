@@ -35,6 +35,7 @@ pub(in crate::http) async fn txn(
     txn.uuid = headers.uuid_or(txn.uuid)?;
     let options = WriteOptions { wait: query.wait.0, queue: false, body: permit };
     let outcome = ops.txn(&caller, txn, options).await?;
+    let seen = outcome.value.seen.clone();
     let form = query.exact.form();
     let text = ops.render(outcome, move |outcome, to| {
         let body = TxnOutcome {
@@ -48,7 +49,7 @@ pub(in crate::http) async fn txn(
         };
         respond::write_json(&body, to)
     });
-    Ok(respond::ok(JSON, text.await?))
+    Ok(respond::with_seen(respond::ok(JSON, text.await?), &seen))
 }
 
 fn result(key: Key, result: &OperationResult, form: ContentForm) -> TxnResult<'_> {

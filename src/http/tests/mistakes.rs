@@ -100,7 +100,7 @@ const ROUTES: &[Mistake] = &[
         "no route matches `/`; the routes are `/kv/{key}`, `/touch/{key}`, `/cas/{key}`, \
          `/txn`, `/ls/{prefix}`, `/scan/{prefix}`, `/history/{key}`, `/superseded/{prefix}`, \
          `/watch/{prefix}`, `/cluster`, `/cluster/sync`, `/cluster/mode`, `/cluster/leave`, \
-         `/admin/backup`, `/access/revocations`, `/health/live`, `/health/ready`, \
+         `/quorum`, `/admin/backup`, `/access/revocations`, `/health/live`, `/health/ready`, \
          `/health/readable`, `/metrics`, `/openapi.json`",
     ),
     (
@@ -206,7 +206,7 @@ const PARAMETERS: &[Mistake] = &[
         "",
         "",
         "unknown_field",
-        "unknown field `color`; expected one of `format`, `exact`, `wait`",
+        "unknown field `color`; expected one of `format`, `consistency`, `exact`, `wait`",
     ),
     ("GET", "/kv/app?format=json", "", "", "bad_request", "`format` must be `envelope` or omitted"),
     (

@@ -19,6 +19,7 @@ use crate::http::openapi::{Endpoint, ROUTES};
 use crate::http::router;
 use crate::model::{Member, Timestamp};
 use crate::ops::{Caller, Handles, LeaveRequest, Ops};
+use crate::quorum::Quorum;
 use crate::store::audit::Author;
 use crate::store::engine::Engine;
 use crate::store::{Settings, Store};
@@ -47,6 +48,7 @@ pub(crate) fn handles(
         recent_bytes_max: 0,
         digest_key: [5; 32],
         cluster: None,
+        founders: vec!["n1".to_owned()],
         history_depth: config.history_depth(),
         idempotency_bytes_max: config.limits.idempotency_bytes_max,
         audit_bytes_max: config.audit.enabled.then_some(config.audit.bytes_max),
@@ -75,7 +77,13 @@ pub(crate) fn handles(
         http: at,
         software: String::new(),
     };
-    Handles { leave, ..Handles::standalone(store, Arc::new(config), metrics, clock, me) }
+    let (quorum, runner) =
+        Quorum::new(&store, &me, &config, &clock, &metrics, tokio::sync::watch::channel(false).1);
+    // Tests without a runtime use no strong keys.
+    if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+        runtime.spawn(runner.run(CancellationToken::new()));
+    }
+    Handles { leave, ..Handles::standalone(store, quorum, Arc::new(config), metrics, clock, me) }
 }
 
 /// Returns a caller of a node without authentication.

@@ -53,8 +53,13 @@ fn replication(dialer: Arc<dyn Dialer>) -> Replication {
     // Run the writer on this runtime, because paused time would jump ahead while waiting for
     // another thread.
     tokio::spawn(writer.run(async |_| {}));
+    let config = config::Config::defaults().unwrap();
+    let syncing = watch::channel(false).1;
+    let (quorum, _) =
+        crate::quorum::Quorum::new(&store, &member(1), &config, &clock, &metrics, syncing);
     Replication {
         store,
+        quorum,
         dialer,
         incoming: mpsc::channel(1).1,
         found: mpsc::channel(1).1,
@@ -62,7 +67,7 @@ fn replication(dialer: Arc<dyn Dialer>) -> Replication {
         probe_period: Duration::from_secs(1),
         members: watch::Sender::default().subscribe(),
         me: member(1),
-        settings: config::Config::defaults().unwrap().sync,
+        settings: config.sync,
         limits: SessionLimits::STANDARD,
         clock,
         metrics,

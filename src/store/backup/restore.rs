@@ -85,8 +85,8 @@ fn prepare(engine: &dyn Engine, new_cluster: Option<Uuid>, clock: &Clock) -> Res
     if new_cluster.is_some() {
         let system: Option<SystemSet> = meta::get(engine, meta::SYSTEM)?;
         let keyless = |set| meta::encode(&SystemSet { gossip_keys: GossipKeys::default(), ..set });
-        entries.push((meta::SYSTEM, system.map(keyless)));
-        entries.extend([(meta::MEMBERS, None), (meta::NAME, None)]);
+        entries.push((meta::SYSTEM.into(), system.map(keyless)));
+        entries.extend([(meta::MEMBERS.into(), None), (meta::NAME.into(), None)]);
     }
     Ok(commit_meta(engine, entries)?)
 }

@@ -162,6 +162,8 @@ pub struct Changes {
     pub writes: Vec<Item>,
     /// The entries that a decision was based on. The commit fails unless they still match.
     pub expected: Vec<Item>,
+    /// Whether to sync this commit even if the engine does not sync every one.
+    pub must_sync: bool,
 }
 
 impl Changes {
@@ -193,7 +195,7 @@ impl Changes {
 
 impl FromIterator<Item> for Changes {
     fn from_iter<I: IntoIterator<Item = Item>>(writes: I) -> Self {
-        Self { writes: writes.into_iter().collect(), expected: Vec::new() }
+        Self { writes: writes.into_iter().collect(), ..Self::default() }
     }
 }
 

@@ -109,7 +109,7 @@ impl Marker {
 pub fn commit_meta(engine: &dyn Engine, entries: meta::MetaChanges) -> Result<(), StorageError> {
     let mut batch = Batch::new(engine);
     for (name, value) in entries {
-        batch.set(Family::Meta, name.into(), value.map(Into::into));
+        batch.set(Family::Meta, name.as_bytes().to_vec(), value.map(Into::into));
     }
     Marker::load(engine)?.advance(&mut batch);
     batch.commit()

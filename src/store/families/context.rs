@@ -243,6 +243,21 @@ impl Store {
         self.shared.knowledge().context.clone()
     }
 
+    /// All writes that this process has made.
+    #[must_use]
+    pub fn writes_so_far(&self) -> Option<Run> {
+        let last = self.shared.knowledge().stamps.last?;
+        Some(Run(Dot::new(last.actor, 1), last.counter.get()))
+    }
+
+    /// The dot of the record of `key`, live or dead.
+    ///
+    /// # Errors
+    /// Fails on a storage error or damaged data.
+    pub fn dot_of(&self, key: &Key) -> Result<Option<Dot>, StorageError> {
+        Ok(self.shared.stored(key)?.map(|stored| stored.header.dot))
+    }
+
     /// The greatest timestamp this node has received from a peer or may have sent to one.
     #[must_use]
     pub fn high(&self) -> Timestamp {

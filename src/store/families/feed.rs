@@ -202,7 +202,7 @@ impl Window {
             }
             (window.epoch, window.begin) = (u64::from_be_bytes(clock.random()), window.log.next);
             let entry = meta::encode(&(window.epoch, window.begin, boot));
-            commit_meta(engine, vec![(meta::FEED_EPOCH, Some(entry))])?;
+            commit_meta(engine, vec![(meta::FEED_EPOCH.into(), Some(entry))])?;
         }
         Ok(window)
     }

@@ -7,10 +7,12 @@ use uuid::Uuid;
 
 use super::commits::commit_meta;
 use super::meta::{self, FEED_EPOCH, FORMER_IDS, IDENTITY, MetaChanges, NAME};
+use super::{scan_while, votes};
 use crate::clock::Clock;
-use crate::model::{NodeId, Timestamp};
-use crate::store::StorageError;
-use crate::store::engine::Engine;
+use crate::model::{NodeId, Prefix, Timestamp};
+use crate::proto::quorum::Roster;
+use crate::store::engine::{Engine, Family};
+use crate::store::{Settings, StorageError};
 
 /// The persistent identity of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,6 +50,38 @@ pub enum OpenError {
         /// The cluster that the configured secret belongs to.
         configured: Uuid,
     },
+    /// A standalone node's strong keys would enter a cluster whose voters have not decided them.
+    #[error(
+        "the data directory has strong keys from when it ran without clustering; if this node starts \
+         a new cluster, add it to quorum.voters; to join an existing one, use an empty node.data_dir \
+         and bring the data along with `kvs export --from DIR | kvs import -`"
+    )]
+    OwnStrongKeys,
+}
+
+/// Fails if a standalone node is about to join a cluster with strong keys of its own. They would
+/// replace the cluster's in every node's copy. Only a founder of the quorum may bring some.
+///
+/// # Errors
+/// See [`OpenError`].
+pub(in crate::store) fn check_newcomer(
+    engine: &dyn Engine,
+    settings: &Settings,
+) -> Result<(), OpenError> {
+    let stored: Option<Identity> = meta::get(engine, IDENTITY)?;
+    // A member whose repair has lost its cluster's id has lost its roster, too.
+    let was_alone = stored.is_some_and(|it| it.cluster.is_none())
+        && meta::get::<Roster>(engine, votes::ROSTER)?.is_some();
+    if !was_alone || settings.cluster.is_none() || settings.founders.contains(&settings.name) {
+        return Ok(());
+    }
+    let strong = Prefix::strong();
+    let mut has_any = false;
+    scan_while(engine, Family::Records, &strong.first(), strong.end().as_deref(), |_, _| {
+        has_any = true;
+        Ok(false)
+    })?;
+    if has_any { Err(OpenError::OwnStrongKeys) } else { Ok(()) }
 }
 
 /// Reads or creates the identity, and checks that the cluster matches.
@@ -82,7 +116,7 @@ pub fn open(
         return Ok(identity);
     }
     let mut entries = identity.entries(engine)?;
-    entries.extend(is_new_name.then(|| (NAME, Some(meta::encode(&name)))));
+    entries.extend(is_new_name.then(|| (NAME.into(), Some(meta::encode(&name)))));
     commit_meta(engine, entries)?;
     if let Some(old_name) = old_name {
         tracing::info!("this data directory belonged to {old_name}; {name} gets a new id");
@@ -97,19 +131,28 @@ impl Identity {
     }
 
     /// Returns the changes that store this identity. The previous id is remembered, so that its
-    /// writes are still reported if they lose a merge.
+    /// writes are still reported if they lose a merge, but its votes are dropped.
     pub(in crate::store) fn entries(
         &self,
         engine: &dyn Engine,
     ) -> Result<MetaChanges, StorageError> {
-        let mut entries = vec![(IDENTITY, Some(meta::encode(self)))];
-        if let Some(stored) =
-            meta::get::<Self>(engine, IDENTITY)?.filter(|stored| stored.node != self.node)
-        {
+        let mut entries = vec![(IDENTITY.into(), Some(meta::encode(self)))];
+        let Some(stored) = meta::get::<Self>(engine, IDENTITY)?.filter(|stored| stored != self)
+        else {
+            return Ok(entries);
+        };
+        if stored.node != self.node {
             let mut former_ids: Vec<NodeId> = meta::get(engine, FORMER_IDS)?.unwrap_or_default();
             former_ids.push(stored.node);
+            entries.push((FORMER_IDS.into(), Some(meta::encode(&former_ids))));
             // Feed positions from the original node are not valid here.
-            entries.extend([(FORMER_IDS, Some(meta::encode(&former_ids))), (FEED_EPOCH, None)]);
+            entries.push((FEED_EPOCH.into(), None));
+        }
+        entries.extend(votes::forget(engine)?);
+        // A node that is on its own, or new to its cluster, continues from its copy of the strong
+        // keys. No other node knows its roster.
+        if self.cluster.is_none() || self.cluster != stored.cluster {
+            entries.push((votes::ROSTER.into(), None));
         }
         Ok(entries)
     }

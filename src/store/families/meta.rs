@@ -1,5 +1,6 @@
 //! Single values stored by name, such as the member list, the node's mode and the system set.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -48,7 +49,7 @@ const SYSTEM_BYTES_MAX: usize = 8 << 20;
 /// The peers whose last session would have removed too many values.
 pub type Suspects = BTreeSet<NodeId>;
 /// New values by name. `None` deletes the entry.
-pub type MetaChanges = Vec<(&'static str, Option<Vec<u8>>)>;
+pub type MetaChanges = Vec<(Cow<'static, str>, Option<Vec<u8>>)>;
 
 /// Whether a node accepts client writes. Merges, sweeps and retries of remembered requests work in
 /// either mode.

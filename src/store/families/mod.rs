@@ -13,6 +13,7 @@
 //! | [`audit`] | audit lines waiting to be copied to files |
 //! | [`digest`] | saved parts of the digest, for a quick start |
 //! | [`commits`] | the marker that shows that no commit is missing |
+//! | [`votes`] | the roster of voters, and this node's votes |
 //! | [`meta`] | single values, including the node's [`identity`] |
 //!
 //! Requests, reports, the feed and the audit queue are all built on [`log`]. Every write goes
@@ -36,6 +37,7 @@ pub mod records;
 pub mod reports;
 pub mod requests;
 pub mod stored;
+pub mod votes;
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -89,6 +91,8 @@ pub struct Pending {
     pub skips_cache: bool,
     pub bookkeeping: Bookkeeping,
     pub stamps: Stamps,
+    /// Set if the group has changed it.
+    pub standing: Option<votes::Standing>,
     /// Forces the totals to disk even if the context is unchanged.
     pub stores_totals: bool,
     /// Dots to add to the context.

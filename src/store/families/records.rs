@@ -184,6 +184,9 @@ impl Group<'_> {
         let slot = self.slot(key);
         (slot.raw, slot.is_written) = (raw, true);
         let old = std::mem::replace(&mut slot.now, new.clone());
+        if key.is_strong() && has_value(new.as_deref()) {
+            self.shared.strong_keys.insert(key);
+        }
         self.update_context(key, old.as_deref(), new.as_deref());
         self.update_indexes(key, old.as_deref(), new.as_deref());
     }
@@ -229,6 +232,11 @@ impl Group<'_> {
             }
         }
     }
+}
+
+/// Whether there is a record with a value, even an expired one.
+pub fn has_value(record: Option<&Stored>) -> bool {
+    record.is_some_and(|stored| stored.header.content != Content::Tombstone)
 }
 
 /// Reads the value of a record or revision, and checks it against its hash.

@@ -34,7 +34,7 @@ pub fn request_key(uuid: Uuid, key: &[u8]) -> Vec<u8> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestId {
     pub uuid: Uuid,
-    fingerprint: [u8; 32],
+    pub fingerprint: [u8; 32],
 }
 
 impl RequestId {

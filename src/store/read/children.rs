@@ -25,7 +25,7 @@ impl ChildPlace {
     }
 
     /// The smallest key that sorts after this child.
-    fn end(&self) -> Vec<u8> {
+    pub(crate) fn end(&self) -> Vec<u8> {
         match self {
             Self::Key(path) => [path.as_bytes(), &[0]].concat(),
             Self::Dir(path) => [path.as_bytes(), &[b'/' + 1]].concat(),

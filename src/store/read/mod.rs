@@ -1,5 +1,5 @@
-//! The read path: single keys here, and ranges in [`scan`] and [`children`]. The [`digest`] and the
-//! cache of [`recent`] records live in memory.
+//! The read path: single keys here, and ranges in [`scan`] and [`children`]. The [`digest`], the
+//! cache of [`recent`] records and the index of [`strong`] keys live in memory.
 //!
 //! Reads go straight to the engine and never wait for the writer.
 
@@ -8,6 +8,7 @@ pub(super) mod digest;
 pub(super) mod large;
 pub(super) mod recent;
 mod scan;
+pub(super) mod strong;
 
 use bytes::Bytes;
 

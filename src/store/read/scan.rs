@@ -114,6 +114,15 @@ impl Store {
         Ok(Some(digest::tag_of(&sums.live)))
     }
 
+    /// Returns what [`Self::range_tag`] gives for a range with exactly these live values.
+    pub fn tag_of<'a>(&self, values: impl Iterator<Item = (&'a Key, &'a Header)>) -> Uuid {
+        let mut sum = Sum::default();
+        for (key, header) in values {
+            sum.add(&self.shared.digest_key.element(key.as_bytes(), &header.hash()));
+        }
+        digest::tag_of(&sum)
+    }
+
     /// Waits until the digest reflects every visible write and every expiry so far.
     async fn settle(&self) -> Result<(), WriteError> {
         // The empty job is a barrier: once it completes, all earlier commits have been published.

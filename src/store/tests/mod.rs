@@ -11,6 +11,7 @@ mod ranges;
 mod rules;
 mod superseded;
 mod touch;
+mod votes;
 mod waiting;
 mod watch;
 

@@ -17,8 +17,8 @@ use crate::store::families::records::{Draft, NewValue};
 use crate::store::families::requests::RequestId;
 use crate::store::families::stored::{Body, Marks, Stored};
 use crate::store::{
-    CURRENT_BYTES_MAX, Change, Entry, NodeMode, Operation, OperationResult, StorageError, Txn,
-    TxnDone, Write, WriteError, Written,
+    Change, Entry, NodeMode, Operation, OperationResult, Shared, StorageError, Txn, TxnDone, Write,
+    WriteError, Written,
 };
 
 impl Group<'_> {
@@ -172,24 +172,12 @@ impl Group<'_> {
         Ok(Some(Entry { header, body }))
     }
 
-    /// Rejects changes while the node is leaving or read-only. When disk space is low, only deletes
-    /// are allowed.
+    /// Calls [`Shared::admit`] with the mode as of this group.
     pub(super) fn admit<'c>(
         &self,
         changes: impl IntoIterator<Item = &'c Change>,
     ) -> Result<(), WriteError> {
-        for change in changes {
-            if self.shared.is_leaving.load(Ordering::Relaxed) {
-                return Err(WriteError::ShuttingDown);
-            }
-            if self.pending.bookkeeping.mode == NodeMode::ReadOnly {
-                return Err(WriteError::ReadOnly);
-            }
-            if !matches!(change, Change::Delete) {
-                return self.shared.require_space();
-            }
-        }
-        Ok(())
+        self.shared.admit(self.pending.bookkeeping.mode, changes)
     }
 
     /// Returns the stamp for the next local write, generating a uuid if the client supplied none.
@@ -244,10 +232,8 @@ impl Group<'_> {
         key: &Key,
         mut decision: Result<T, WriteError>,
     ) -> Result<T, WriteError> {
-        use WriteError::{PreconditionFailed, TestFailed};
-        if let Err(PreconditionFailed { current } | TestFailed { current, .. }) = &mut decision
-            && let Some(entry) = current
-            && entry.header.content.size() <= CURRENT_BYTES_MAX
+        if let Err(rejection) = &mut decision
+            && let Some(entry) = rejection.current_to_fill()
             && let Some(stored) = self.current(key)?
         {
             entry.body = Some(self.value(key, &stored)?);
@@ -275,6 +261,29 @@ impl Group<'_> {
     }
 }
 
+impl Shared {
+    /// Rejects changes while the node is leaving or read-only. When disk space is low, only deletes
+    /// are allowed.
+    pub(super) fn admit<'c>(
+        &self,
+        mode: NodeMode,
+        changes: impl IntoIterator<Item = &'c Change>,
+    ) -> Result<(), WriteError> {
+        for change in changes {
+            if self.is_leaving.load(Ordering::Relaxed) {
+                return Err(WriteError::ShuttingDown);
+            }
+            if mode == NodeMode::ReadOnly {
+                return Err(WriteError::ReadOnly);
+            }
+            if !matches!(change, Change::Delete) {
+                return self.require_space();
+            }
+        }
+        Ok(())
+    }
+}
+
 fn patched_value(change: &Change, draft: &Draft) -> Option<Bytes> {
     match (change, &draft.value) {
         (Change::Patch(_), NewValue::Bytes(body)) => Some(body.clone()),
@@ -296,7 +305,7 @@ impl Change {
 
 impl Write {
     /// Its name in the audit log.
-    fn kind(&self) -> &'static str {
+    pub(super) fn kind(&self) -> &'static str {
         let is_swap = self.conditions.iter().any(|c| matches!(c, Condition::Expect(_)));
         if is_swap && !matches!(self.change, Change::Delete) { "swap" } else { self.change.kind() }
     }

@@ -11,7 +11,7 @@ use crate::model::{Condition, Key};
 use crate::store::audit::Author;
 use crate::store::families::requests::RequestId;
 use crate::store::families::{CommitError, Group};
-use crate::store::{Operation, Store, Txn, TxnDone, Write, WriteError, Written};
+use crate::store::{Store, Txn, TxnDone, Write, WriteError, Written};
 
 pub type Reply<T> = oneshot::Sender<Result<T, WriteError>>;
 /// Counts a finished job by kind and outcome.
@@ -105,10 +105,7 @@ impl Request {
     pub fn keys(&self) -> Vec<&Key> {
         match &self.action {
             Action::Write(write, _) => vec![&write.key],
-            Action::Txn(txn, _) => {
-                let operations = txn.success.iter().chain(&txn.failure).map(Operation::key);
-                txn.compare.iter().map(|(key, _)| key).chain(operations).collect()
-            }
+            Action::Txn(txn, _) => txn.keys().collect(),
         }
     }
 }

@@ -5,6 +5,7 @@
 //! the peer's record is merged by version, unless this node has let it go.
 //!
 //! A local write that loses to a write made without knowledge of it is reported as superseded.
+//! A strong write never is, because the voters have put it in order.
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use crate::proto::context::Context;
 use crate::proto::wire::Outline;
 use crate::store::families::Group;
 use crate::store::families::feed::Cause;
-use crate::store::families::records::{Draft, NewValue};
+use crate::store::families::records::{Draft, NewValue, has_value};
 use crate::store::families::stored::{Marks, Stored};
 use crate::store::{Applied, Causal, StorageError, Store, WriteError};
 
@@ -40,6 +41,8 @@ pub enum Via {
         /// Whether to postpone removing live values for which the peer shows no reason.
         spares: bool,
     },
+    /// From a state that a majority of the voters has accepted.
+    Quorum,
 }
 
 /// The outcome for one key.
@@ -120,7 +123,7 @@ impl Group<'_> {
                 // A session delivers records in key order, which would fragment the context into
                 // millions of runs. Their dots are added when they are replaced, or with the peer's
                 // context at the end.
-                if matches!(via, Via::Push { .. }) {
+                if !matches!(via, Via::Session { .. }) {
                     self.see(dot);
                 }
             }
@@ -170,9 +173,7 @@ impl Group<'_> {
         let ours = ours.filter(|ours| is_twin || !peer_has_seen(ours.dot));
         let sent = sent.filter(|(theirs, _)| is_twin || !self.has_seen(theirs.dot));
         if let Some(sent) = sent.filter(|(theirs, _)| theirs.beats(ours)) {
-            let has_value =
-                current.as_ref().is_some_and(|old| old.header.content != Content::Tombstone);
-            if is_low && !(has_value && sent.0.content == Content::Tombstone) {
+            if is_low && !(has_value(current.as_deref()) && sent.0.content == Content::Tombstone) {
                 return Ok(Reception::Refused);
             }
             return Ok(self.take(key, current.as_deref(), sent, via));
@@ -184,6 +185,12 @@ impl Group<'_> {
         if !current.is_live(self.now) {
             self.remove(key, &current);
             return Ok(Reception::Empty);
+        }
+        if key.is_strong() {
+            // Its tombstone may have left the register at once, and the register has the truth.
+            self.announce(key, &current.header, Cause::LetGo);
+            self.remove(key, &current);
+            return Ok(Reception::LetGo);
         }
         if is_low {
             // The report would need a copy of the value.
@@ -214,11 +221,15 @@ impl Group<'_> {
         let mut marks = Marks { named: true, ..Marks::default() };
         if let Some(old) = current {
             marks.displaced_twin = old.header.version.timestamp == header.version.timestamp;
-            if let Some(causal) = self.conflict(&old.header, &header, via) {
+            if let Some(causal) = self.conflict(&old.header, &header, via)
+                && !key.is_strong()
+            {
                 self.report(key, old, Some(&header), causal);
             }
         }
-        self.put(key, Draft { header, value, marks }, Cause::Peer);
+        // Only a client's writes are pushed.
+        let cause = if matches!(via, Via::Quorum) { Cause::Client } else { Cause::Peer };
+        self.put(key, Draft { header, value, marks }, cause);
         Reception::Taken
     }
 

@@ -3,7 +3,7 @@
 //! [`Store::write`] sends a [`job`] to the single [`writer`], which collects jobs into a group and
 //! commits them together. For each request, [`client`] reads the current record, calls the pure
 //! function in [`decide`], and stores the result. Records from peers go through [`merge`] instead;
-//! [`range`] and [`restamp`] write many keys at once.
+//! [`range`] and [`restamp`] write many keys at once. Only [`strong`] writes under `strong/`.
 //!
 //! [`waiting`] parks requests until their conditions hold, [`crowding`] sheds load, and
 //! [`recovery`] reopens storage after a failure.
@@ -19,6 +19,7 @@ pub mod merge;
 mod range;
 mod recovery;
 mod restamp;
+pub mod strong;
 pub mod waiting;
 pub mod writer;
 
@@ -67,6 +68,9 @@ impl Store {
         mut write: Write,
         wait: Option<Wait>,
     ) -> Result<Written, WriteError> {
+        if write.key.is_strong() {
+            return Err(WriteError::StrongKey);
+        }
         // Compute the id first: a retry is the same request whether or not it waits.
         let id = RequestId::of_write(&write);
         if wait.is_some() {
@@ -104,6 +108,9 @@ impl Store {
     /// # Errors
     /// See [`WriteError`].
     pub async fn txn_within(&self, txn: Txn, wait: Option<Wait>) -> Result<TxnDone, WriteError> {
+        if txn.keys().any(Key::is_strong) {
+            return Err(WriteError::StrongKey);
+        }
         let id = RequestId::of_txn(&txn);
         let mut conditions = txn.compare.clone();
         if wait.is_some() {

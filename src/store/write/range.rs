@@ -1,4 +1,5 @@
-//! Deletes all keys under a prefix, either atomically or in small steps.
+//! Deletes all keys under a prefix, either atomically or in small steps. The empty prefix
+//! leaves the strong keys alone.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ops::ControlFlow;
@@ -30,6 +31,9 @@ impl Store {
         tags: Tags,
         limit: usize,
     ) -> Result<u64, WriteError> {
+        if prefix.is_strong() {
+            return Err(WriteError::StrongKey);
+        }
         self.run(Some("delete_range"), move |group| {
             group.admit([&Change::Delete])?;
             let element_key = group.shared.tree().element_key();
@@ -47,6 +51,7 @@ impl Store {
             if matches!(tags, Tags::These(tags) if !tags.contains(&tag_of(&sum))) {
                 return Err(WriteError::PreconditionFailed { current: None });
             }
+            live.retain(|(key, _)| !key.is_strong());
             Ok(delete_all(group, &live))
         })
         .await
@@ -58,6 +63,9 @@ impl Store {
     /// # Errors
     /// Fails like [`Self::write`]. Some values may already have been deleted.
     pub async fn delete_below(&self, prefix: &Prefix) -> Result<u64, WriteError> {
+        if prefix.is_strong() {
+            return Err(WriteError::StrongKey);
+        }
         let start = self.shared.now();
         let range = prefix.clone();
         // Existing values with future timestamps would otherwise be mistaken for new writes.
@@ -76,7 +84,8 @@ impl Store {
         let mut after = None;
         loop {
             let page = self.scan(prefix, after.as_ref(), STEP_KEYS, None).await?;
-            let versions = page.items.into_iter().map(|(key, entry)| (key, entry.header.version));
+            let local = page.items.into_iter().filter(|(key, _)| !key.is_strong());
+            let versions = local.map(|(key, entry)| (key, entry.header.version));
             let old: Vec<_> =
                 versions.filter(|(_, v)| v.timestamp <= start || ahead.contains(&v.uuid)).collect();
             if !old.is_empty() {

@@ -21,7 +21,7 @@ use crate::store::families::feed::Window;
 use crate::store::families::identity::Identity;
 use crate::store::families::{Bookkeeping, CommitError, meta};
 use crate::store::read::digest::Tree;
-use crate::store::{REPAIR_ADVICE, StorageError, WriteError, lock, repair};
+use crate::store::{REPAIR_ADVICE, Standing, StorageError, WriteError, lock, repair};
 
 /// The most recovered changes to broadcast. Readers fetch any others from disk.
 const BROADCAST_MAX: usize = 1024;
@@ -173,6 +173,7 @@ impl Writer {
             bookkeeping.marker = bookkeeping.marker.vouch(key, tree.digest.root().all)?;
         }
         shared.publish_bookkeeping(bookkeeping);
+        shared.publish_standing(Standing::load(engine, &shared.settings.founders)?);
         let knowledge = Knowledge::load(engine)?;
         let published = std::mem::replace(&mut *shared.window(), window).latest();
         // Without a broadcast, readers would not notice these changes until the next write.

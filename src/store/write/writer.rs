@@ -20,6 +20,7 @@ use super::job::{Job, Response};
 use super::waiting::Parked;
 use crate::proto::digest::Delta;
 use crate::store::damage::Sound;
+use crate::store::families::records::has_value;
 use crate::store::families::{CommitError, Group, Pending};
 use crate::store::read::digest::{Summand, Tree};
 use crate::store::state::{CHECK_AFTER_BYTES, CHECK_EVERY};
@@ -205,6 +206,14 @@ impl Writer {
         };
         let shared = Arc::clone(&self.shared);
         shared.publish_bookkeeping(group.bookkeeping);
+        if let Some(standing) = group.standing.take() {
+            shared.publish_standing(standing);
+        }
+        for (key, slot) in &group.records {
+            if key.is_strong() && !has_value(slot.now.as_deref()) {
+                shared.strong_keys.remove(key);
+            }
+        }
         for causal in &group.reported {
             shared.metrics.superseded.get_or_create(&[("causal", causal.name())]).inc();
         }

@@ -12,7 +12,6 @@ use axum::http::{HeaderValue, Method, Request, StatusCode};
 use kvs::config::Config;
 use kvs::model::Key;
 use kvs::ops::{Claims, Handles, Ops, PublicKeys, SigningKey, sign_token};
-use kvs::telemetry::Metrics;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt as _;
@@ -68,7 +67,7 @@ fn is_admitted(head: &Parts) -> bool {
         let Setup { config, keys, .. } = setup();
         let store = Side::new(1).store;
         let me = super::frame::member();
-        let node = Handles::standalone(store, config.clone(), Metrics::new(), Still::clock(3), me);
+        let node = super::standalone(store, config.clone(), Still::clock(3), me);
         let node = Handles { keys: Some(watch::channel(keys.clone()).1), ..node };
         let router = kvs::http::router(Ops::new(node, CancellationToken::new()));
         let response = router.oneshot(Request::from_parts(head.clone(), Body::from("x"))).await;

@@ -17,9 +17,8 @@ use http_body_util::BodyExt;
 use kvs::cli::lines::Line;
 use kvs::config::Config;
 use kvs::model::{Key, Member};
-use kvs::ops::{Handles, Ops};
+use kvs::ops::Ops;
 use kvs::store::Store;
-use kvs::telemetry::Metrics;
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
@@ -135,7 +134,7 @@ impl Node {
         let (side, config) = (Side::new(1), config());
         let store = side.store.clone();
         let me = Member { id: store.identity().node, ..super::frame::member() };
-        let node = Handles::standalone(store.clone(), config, Metrics::new(), Still::clock(2), me);
+        let node = super::standalone(store.clone(), config, Still::clock(2), me);
         let router = kvs::http::router(Ops::new(node, tokio_util::sync::CancellationToken::new()));
         let (map, last, names) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         Self { router, store, side, map, last, names }

@@ -11,10 +11,22 @@ mod http;
 mod import;
 mod json;
 mod memory;
+mod quorum;
 mod record;
 mod script;
 mod seal;
 mod session;
+
+use std::sync::Arc;
+
+use kvs::clock::Clock;
+use kvs::config::Config;
+use kvs::model::Member;
+use kvs::ops::Handles;
+use kvs::quorum::Quorum;
+use kvs::store::Store;
+use kvs::telemetry::Metrics;
+use tokio::sync::watch;
 
 /// A fuzz target.
 pub struct Target {
@@ -29,11 +41,12 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 9] = [
+pub const TARGETS: [Target; 10] = [
     Target { name: "seal", run: seal::run, seeds: seal::seeds, changed: 20_000 },
     Target { name: "gossip", run: gossip::run, seeds: gossip::seeds, changed: 500 },
     Target { name: "frame", run: frame::run, seeds: frame::seeds, changed: 3_000 },
     Target { name: "session", run: session::run, seeds: session::seeds, changed: 1_000 },
+    Target { name: "quorum", run: quorum::run, seeds: quorum::seeds, changed: 2_000 },
     Target { name: "record", run: record::run, seeds: record::seeds, changed: 50_000 },
     Target { name: "import", run: import::run, seeds: import::seeds, changed: 50_000 },
     Target { name: "http", run: http::run, seeds: http::seeds, changed: 3_000 },
@@ -56,4 +69,11 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     let builder = &mut tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_time().start_paused(true).build();
     runtime.expect("a runtime").block_on(future)
+}
+
+/// Returns the handles of a node without peers or voters.
+fn standalone(store: Store, config: Arc<Config>, clock: Clock, me: Member) -> Handles {
+    let metrics = Metrics::new();
+    let (quorum, _) = Quorum::new(&store, &me, &config, &clock, &metrics, watch::channel(false).1);
+    Handles::standalone(store, quorum, config, metrics, clock, me)
 }

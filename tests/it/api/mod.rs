@@ -18,6 +18,7 @@ mod rates;
 mod retries;
 mod rights;
 mod scan;
+mod strong;
 mod swap;
 mod touch;
 mod ttl;

@@ -62,9 +62,9 @@ fn opening(
         ("post", "/cas/{key}") => same(&SWAP),
         ("delete", "/scan/{prefix}" | "/superseded/{prefix}") => same(&WRITE),
         // A transaction's keys are in the body.
-        ("post", "/txn") | ("get", "/cluster" | "/cluster/mode") => same(&SCOPES),
+        ("post", "/txn") | ("get", "/cluster" | "/cluster/mode" | "/quorum") => same(&SCOPES),
         ("get", "/metrics") => same(&["metrics", "admin"]),
-        ("get", "/access/revocations" | "/admin/backup") | ("put", "/cluster/mode") => {
+        ("get", "/access/revocations" | "/admin/backup") | ("put", "/cluster/mode" | "/quorum") => {
             same(&["admin"])
         }
         ("post", "/cluster/sync" | "/cluster/leave" | "/admin/backup" | "/access/revocations") => {

@@ -70,8 +70,9 @@ async fn the_lock_is_held_until_the_group_is_empty() {
     let kvs = format!("{} --url {}", binary().display(), node.url());
     let script = format!("({kvs} wait l --absent --for 300ms; echo $?) & exit 7");
     assert_eq!(on(&node, &["lock", "l", "--", "sh", "-c", &script]).expect(7).text(), "1\n");
-    on(&node, &["lock", "l", "--", "/no/program"]).failed(2, &["cannot run /no/program"]);
-    node.client.get("/kv/l").await.expect(404);
+    on(&node, &["lock", "strong/l", "--", "/no/program"]).failed(2, &["cannot run /no/program"]);
+    node.client.get("/kv/strong/l").await.expect(404);
+    assert!(on(&node, &["lock", "l", "--", "true"]).expect(0).err.contains("one node decides"));
 }
 
 #[tokio::test]
@@ -88,9 +89,9 @@ async fn a_holder_on_another_node_is_reported_even_before_the_first_renewal() {
 #[tokio::test]
 async fn the_command_can_read_the_terminal_and_gives_it_back() {
     let node = Site::alone().node("n1", &[]).await;
-    let lock = "$KVS lock l -- sh -c 'read a </dev/tty; echo got $a'";
+    let lock = "$KVS lock strong/l -- sh -c 'read a </dev/tty; echo got $a'";
     // Like `top`, this one stops itself until it is in the foreground.
-    let polite = "$KVS lock l -- sh -c 'kill -STOP $$' | cat";
+    let polite = "$KVS lock strong/l -- sh -c 'kill -STOP $$' | cat";
     let script = format!("{polite}; {lock}; {lock} </dev/null | cat; read a; echo got $a");
     let shown = finish(in_terminal(node.url(), &script), b"1\n2\n3\n").expect(0).text();
     assert!(shown.ends_with("got 1\r\ngot 2\r\ngot 3\r\n"), "{shown}");
@@ -99,7 +100,7 @@ async fn the_command_can_read_the_terminal_and_gives_it_back() {
 #[tokio::test]
 async fn ctrl_z_does_not_suspend_the_holder() {
     let node = Site::alone().node("n1", &[]).await;
-    let script = "set -m; $KVS lock l -- sh -c 'echo; read a; exit $a'; exit $?";
+    let script = "set -m; $KVS lock strong/l -- sh -c 'echo; read a; exit $a'; exit $?";
     let mut command = Command::from(in_terminal(node.url(), script));
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     child.stdout.as_mut().unwrap().read_u8().await.unwrap();
@@ -111,7 +112,8 @@ async fn ctrl_z_does_not_suspend_the_holder() {
 #[tokio::test]
 async fn ctrl_c_stops_a_calling_script_after_the_release() {
     let node = Site::alone().node("n1", &[]).await;
-    let script = r#"exec env --default-signal bash -c '$KVS lock l -- sh -c "$JOB"; exit 7'"#;
+    let script =
+        r#"exec env --default-signal bash -c '$KVS lock strong/l -- sh -c "$JOB"; exit 7'"#;
     let mut command = Command::from(in_terminal(node.url(), script));
     // Ctrl-C has to reach both the command and a child outside its group.
     command.env("JOB", "exec setsid --wait sh -c 'echo; exec sleep 100'");
@@ -120,7 +122,7 @@ async fn ctrl_c_stops_a_calling_script_after_the_release() {
     let mut keyboard = child.stdin.take().unwrap();
     keyboard.write_all(b"\x03").await.unwrap();
     assert_eq!(ended(child).await.0, Some(130));
-    node.client.get("/kv/l").await.expect(404);
+    node.client.get("/kv/strong/l").await.expect(404);
 }
 
 #[tokio::test]
@@ -137,7 +139,7 @@ async fn a_child_that_leaves_the_group_does_not_outlive_the_lock() {
 #[tokio::test]
 async fn a_child_inherited_from_the_shell_is_not_awaited() {
     let node = Site::alone().node("n1", &[]).await;
-    let script = "bash -c 'exec $KVS lock l -- true > >(cat)'";
+    let script = "bash -c 'exec $KVS lock strong/l -- true > >(cat)'";
     finish(in_terminal(node.url(), script), b"").expect(0);
 }
 

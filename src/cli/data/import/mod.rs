@@ -21,6 +21,7 @@ use self::source::{Found, Place};
 use super::lines::{Lifetime, Line};
 use super::write::Ttl;
 use crate::api::Written;
+use crate::cli::client::failover::is_in_doubt;
 use crate::cli::client::retry::with_retries;
 use crate::cli::client::{Client, RESPONSE_TIMEOUT, key_path};
 use crate::cli::error::{CliError, Result};
@@ -243,9 +244,14 @@ async fn store_all(
             let reached = tally.has_reached_node();
             in_flight.insert(key.clone(), record.value.len());
             writes.push(async move {
-                // Retrying is safe because it stores the same value.
-                let attempt = async || store(client, clock, args, &record).await;
-                (key, place, with_retries(reached, attempt).await)
+                // A retry stores the same value. But under strong/, it could undo a swap that has
+                // built on the first write.
+                let attempt = async || match store(client, clock, args, &record).await {
+                    Err(error) if key.is_strong() && is_in_doubt(&error) => Ok(Err(error)),
+                    stored => stored.map(Ok),
+                };
+                let outcome = with_retries(reached, attempt).await.flatten();
+                (key, place, outcome)
             });
         }
         tokio::select! {

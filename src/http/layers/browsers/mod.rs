@@ -29,8 +29,8 @@ const ALLOW_PRIVATE_NETWORK: HeaderName =
     HeaderName::from_static("access-control-allow-private-network");
 /// Extra response headers that allowed origins may read.
 const EXPOSED: HeaderValue = HeaderValue::from_static(
-    "etag, kvs-node, kvs-timestamp, kvs-origin, kvs-expires-at, kvs-position, x-request-id, \
-     retry-after",
+    "etag, kvs-node, kvs-timestamp, kvs-origin, kvs-expires-at, kvs-position, kvs-scope, kvs-seen, \
+     x-request-id, retry-after",
 );
 const ALLOWED_METHODS: HeaderValue = HeaderValue::from_static("GET, PUT, PATCH, DELETE, POST");
 /// How long a browser may cache a preflight response.

@@ -51,7 +51,7 @@ impl Rocks {
 
     pub(super) fn flush_all(&self) -> Result<(), StorageError> {
         let database = self.database()?;
-        let Database::Writable(db, _) = &*database else {
+        let Database::Writable(db) = &*database else {
             return Err(StorageError::Full("the database is read-only".to_owned()));
         };
         let families = Family::ALL.map(|family| database.family(family));
@@ -87,7 +87,7 @@ impl Rocks {
             dir::check_space_to_compact(&self.dir)?;
             self.update_blob_cutoff()?;
             let database = self.database()?;
-            if let Database::Writable(db, _) = &*database {
+            if let Database::Writable(db) = &*database {
                 db.compact_range_cf_opt(database.family(family), from, to, &options);
             }
             from = to;
@@ -100,7 +100,7 @@ impl Rocks {
         let database = self.database()?;
         let cutoff = self.affordable_blob_cutoff();
         let mut current = self.blob_cutoff.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Database::Writable(db, _) = &*database
+        if let Database::Writable(db) = &*database
             && current.total_cmp(&cutoff).is_ne()
         {
             let text = cutoff.to_string();

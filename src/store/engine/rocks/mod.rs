@@ -41,7 +41,7 @@ const CLOSE_TRIES: usize = 500;
 const CLOSE_AGAIN: Duration = Duration::from_millis(10);
 
 enum Database {
-    Writable(OptimisticTransactionDB<SingleThreaded>, WriteOptions),
+    Writable(OptimisticTransactionDB<SingleThreaded>),
     /// Used for offline checks, and when the disk is too full to open the database for writing.
     ReadOnly(DB),
 }
@@ -260,21 +260,21 @@ impl Database {
     /// The number of the last change.
     fn sequence(&self) -> u64 {
         match self {
-            Self::Writable(database, _) => database.latest_sequence_number(),
+            Self::Writable(database) => database.latest_sequence_number(),
             Self::ReadOnly(database) => database.latest_sequence_number(),
         }
     }
 
-    fn writable(&self) -> Result<(&OptimisticTransactionDB, &WriteOptions), StorageError> {
+    fn writable(&self) -> Result<&OptimisticTransactionDB, StorageError> {
         match self {
-            Self::Writable(database, options) => Ok((database, options)),
+            Self::Writable(database) => Ok(database),
             Self::ReadOnly(_) => Err(StorageError::Full("the database is read-only".to_owned())),
         }
     }
 
     fn family(&self, family: Family) -> &ColumnFamily {
         let handle = match self {
-            Self::Writable(database, _) => database.cf_handle(family.name()),
+            Self::Writable(database) => database.cf_handle(family.name()),
             Self::ReadOnly(database) => database.cf_handle(family.name()),
         };
         handle.unwrap_or_else(|| unreachable!("a database is opened with all families"))
@@ -284,7 +284,7 @@ impl Database {
     fn property(&self, family: Family, name: impl CStrLike) -> u64 {
         let family = self.family(family);
         let number = match self {
-            Self::Writable(database, _) => database.property_int_value_cf(family, name),
+            Self::Writable(database) => database.property_int_value_cf(family, name),
             Self::ReadOnly(database) => database.property_int_value_cf(family, name),
         };
         number.ok().flatten().unwrap_or_default()
@@ -295,7 +295,7 @@ impl Database {
         let family = self.family(family);
         let range = [Range::new(&[], to)];
         let sizes = match self {
-            Self::Writable(database, _) => database.get_approximate_sizes_cf(family, &range),
+            Self::Writable(database) => database.get_approximate_sizes_cf(family, &range),
             Self::ReadOnly(database) => database.get_approximate_sizes_cf(family, &range),
         };
         sizes.iter().sum()
@@ -304,7 +304,7 @@ impl Database {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let family = self.family(family);
         let value = match self {
-            Self::Writable(db, _) => db.get_cf(family, key),
+            Self::Writable(db) => db.get_cf(family, key),
             Self::ReadOnly(db) => db.get_cf(family, key),
         };
         Ok(value?.map(Bytes::from))
@@ -323,15 +323,15 @@ impl Database {
         }
         let family = self.family(family);
         match self {
-            Self::Writable(db, _) => {
-                visit_all(db.raw_iterator_cf_opt(family, options), from, visit)
-            }
+            Self::Writable(db) => visit_all(db.raw_iterator_cf_opt(family, options), from, visit),
             Self::ReadOnly(db) => visit_all(db.raw_iterator_cf_opt(family, options), from, visit),
         }
     }
 
-    fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
-        let (db, options) = self.writable()?;
+    fn commit(&self, changes: &Changes, sync: bool) -> Result<(), StorageError> {
+        let db = self.writable()?;
+        let options = &mut WriteOptions::default();
+        options.set_sync(sync);
         // A transaction indexes and tracks every write, so use one only if it has something to
         // check. Plain writes can race with transactions, but there is only one writer.
         if changes.expected.is_empty() {
@@ -384,8 +384,9 @@ impl Engine for Rocks {
 
     fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
         let database = self.database()?;
-        self.noting(database.commit(changes))?;
-        if self.settings.sync {
+        let sync = self.settings.sync || changes.must_sync;
+        self.noting(database.commit(changes, sync))?;
+        if sync {
             lock(&self.directory).witness.advance(&self.dir, database.sequence());
         }
         Ok(())
@@ -451,7 +452,7 @@ impl Engine for Rocks {
     fn copy_to(&self, dir: &Path) -> Result<(), StorageError> {
         let database = self.database()?;
         // A checkpoint has to flush the write-ahead logs first.
-        let (db, _) = database.writable()?;
+        let db = database.writable()?;
         Ok(Checkpoint::new(db)?.create_checkpoint(dir)?)
     }
 

@@ -7,7 +7,7 @@ use rocksdb::properties::{self, PropName};
 use rocksdb::statistics::{StatsLevel, Ticker};
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DB, DBCompressionType,
-    DBRecoveryMode, ErrorKind, OptimisticTransactionDB, Options, WriteBufferManager, WriteOptions,
+    DBRecoveryMode, ErrorKind, OptimisticTransactionDB, Options, WriteBufferManager,
 };
 
 use super::{Database, Directory, Rocks, dir, replace};
@@ -101,10 +101,8 @@ impl Rocks {
         self.tolerating_torn_log(|mode| {
             let options = self.options(create, mode);
             let families = self.families(lock(&self.damage).is_some());
-            let mut write = WriteOptions::default();
-            write.set_sync(self.settings.sync);
             OptimisticTransactionDB::open_cf_descriptors(&options, &self.dir, families)
-                .map(|db| Database::Writable(db, write))
+                .map(Database::Writable)
                 .map_err(|error| locked_or_failed(&self.dir, error))
         })
     }

@@ -1,0 +1,160 @@
+//! Strong keys: their writes, which the quorum decides, and its voters. `read` and `list` ask the
+//! quorum themselves.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Ops;
+use super::access::{Admin, Caller};
+use super::detached::run_to_completion;
+use super::error::Error;
+use crate::api::code::Code;
+use crate::model::condition::Current;
+use crate::model::{Condition, Header, Member, Receipt};
+use crate::quorum::{QuorumError, QuorumStatus};
+use crate::store::audit::Author;
+use crate::store::feed::Scope;
+use crate::store::{Entry, Wait, Write, WriteError};
+
+/// The shortest pause before a strong key whose value is about to expire is read again.
+const READ_AGAIN_MIN: Duration = Duration::from_millis(5);
+
+/// Who answers a read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Consistency {
+    /// This node, from its own data.
+    Local,
+    /// A majority of the voters.
+    Quorum,
+}
+
+impl Consistency {
+    /// Fails if the quorum is asked for keys that it does not decide.
+    pub(super) fn check(self, is_strong: bool) -> Result<(), Error> {
+        if self == Self::Quorum && !is_strong {
+            return Err(Error::bad(
+                "`consistency=quorum` only works under `strong/`; to read your own writes of other \
+                 keys on any node, send their `Kvs-Seen` header",
+            ));
+        }
+        Ok(())
+    }
+}
+
+impl Ops {
+    /// Has the quorum decide a write. With `wait`, it is tried again whenever a read shows that its
+    /// conditions hold.
+    pub(super) async fn write_strong(
+        &self,
+        write: Write,
+        author: Option<Arc<Author>>,
+        wait: Option<Wait>,
+    ) -> Result<Receipt, QuorumError> {
+        let quorum = &self.node.quorum;
+        let Some(Wait { until, stop }) = wait else { return quorum.write(write, author).await };
+        let conditions: Arc<[_]> =
+            write.conditions.iter().cloned().chain(write.change.tests()).collect();
+        let mut changes = self.store().changes(Scope::Key(write.key.clone()));
+        loop {
+            let result = quorum.write(write.clone(), author.clone()).await;
+            let Err(QuorumError::Rejected(
+                WriteError::PreconditionFailed { current } | WriteError::TestFailed { current, .. },
+            )) = &result
+            else {
+                return result;
+            };
+            let mut current = current.as_ref().map(|entry| entry.header.clone());
+            let is_past = |header| conditions.iter().any(|condition| condition.is_past(header));
+            if self.clock().instant() >= until || current.as_ref().is_some_and(is_past) {
+                return result;
+            }
+            while self.clock().instant() < until {
+                let look_at = self.clock().instant() + self.until_next_look(current.as_ref());
+                tokio::select! {
+                    biased;
+                    () = stop.cancelled() => return Err(WriteError::ShuttingDown.into()),
+                    () = changes.next() => {}
+                    () = tokio::time::sleep_until(until.min(look_at)) => {}
+                }
+                let found = quorum.read(&write.key).await?;
+                current = found.as_ref().map(|entry| entry.header.clone());
+                let bytes = found.as_ref().map_or(0, Entry::content_bytes);
+                let conditions = Arc::clone(&conditions);
+                if self.compute(bytes, move || is_decided(&conditions, found.as_ref())).await {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Returns when a request that waits for a strong key has to read it again, even if this node's
+    /// copy does not change. The copy may miss a write, and it expires values by another clock.
+    pub(super) fn until_next_look(&self, current: Option<&Header>) -> Duration {
+        let interval = self.config().sync.interval;
+        match current.and_then(|header| header.expires_at) {
+            // Once the value is overdue, the pauses grow again.
+            Some(at) => at.distance(self.clock().now()).max(READ_AGAIN_MIN).min(interval),
+            None => interval,
+        }
+    }
+
+    pub(crate) async fn quorum(&self, caller: &Caller) -> Result<QuorumStatus, Error> {
+        caller.check_token()?;
+        Ok(self.node.quorum.status().await?)
+    }
+
+    /// Changes the voters and returns once all of them vote. With `recover`, the strong keys continue
+    /// from this node's copy.
+    pub(crate) async fn set_voters(
+        self: &Arc<Self>,
+        _: &Admin,
+        names: Vec<String>,
+        recover: bool,
+    ) -> Result<QuorumStatus, Error> {
+        Member::check_voters(&names).map_err(|why| Error::bad(why).at("voters"))?;
+        self.check_serving()?;
+        let ops = Arc::clone(self);
+        let change = run_to_completion(&self.detached, async move {
+            let quorum = &ops.node.quorum;
+            let change = async {
+                if recover {
+                    quorum.recover(&names, ops.sync_for_recovery()).await
+                } else {
+                    quorum.set_voters(&names).await
+                }
+            };
+            ops.stop.run_until_cancelled(change).await.unwrap_or(Err(QuorumError::OutcomeUnknown))
+        });
+        change.await.map_err(|error| match error {
+            QuorumError::OutcomeUnknown => Error::new(
+                Code::OutcomeUnknown,
+                "the change has begun, but not all voters have confirmed it; follow it with `kvs \
+                 quorum`",
+            ),
+            error => error.into(),
+        })
+    }
+
+    /// A recovery overwrites the copies of all peers, so it must first have what they have.
+    async fn sync_for_recovery(&self) -> Result<(), String> {
+        let reports = self.sync_with_peers().await.map_err(|_| "this node is stopping")?;
+        match reports.iter().find_map(|report| Some((report.id, report.error.as_ref()?))) {
+            None => Ok(()),
+            Some((id, error)) => Err(format!(
+                "cannot fetch the strong keys of {id} ({error}); try again once that is fixed, or \
+                 once `kvs members` shows it as down"
+            )),
+        }
+    }
+}
+
+/// Whether waiting is over, because the conditions hold or never will.
+fn is_decided(conditions: &[Condition], found: Option<&Entry>) -> bool {
+    let current = found.map(|Entry { header, body }| Current {
+        header,
+        displaced_twin: false,
+        body: body.as_deref(),
+    });
+    let is_past = |condition: &Condition| found.is_some_and(|it| condition.is_past(&it.header));
+    conditions.iter().all(|condition| condition.holds(current)) || conditions.iter().any(is_past)
+}

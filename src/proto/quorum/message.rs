@@ -1,0 +1,126 @@
+//! The messages on a quorum stream. The side that opened it sends [`Questions`] and waits for the
+//! [`Replies`] before it sends more.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Ballot, Proposal, Register, Roster, RosterId};
+use crate::model::{Prefix, Timestamp};
+use crate::proto::list::list;
+
+/// A frame for a voter.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Questions {
+    /// The sender's roster, in the first frame and whenever it has changed.
+    pub roster: Option<Roster>,
+    /// The questions.
+    #[serde(deserialize_with = "list")]
+    pub questions: Vec<Question>,
+}
+
+/// A frame from a voter.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replies {
+    /// The voter's roster, if the sender has sent its own.
+    pub roster: Option<Roster>,
+    /// The voter's clock when it sent the frame.
+    pub clock: Timestamp,
+    /// In the order of the questions. If the frame is full, the rest have to be asked again.
+    #[serde(deserialize_with = "list")]
+    pub replies: Vec<Reply>,
+}
+
+/// One question to a voter.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Question {
+    /// The roster that the sender is working under.
+    pub roster: RosterId,
+    /// What it wants.
+    pub topic: Topic,
+}
+
+/// What a voter can be asked.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Topic {
+    /// What it has accepted.
+    Read(Register),
+    /// To promise a ballot, and say what it has accepted.
+    Prepare(Register, Ballot),
+    /// To accept a proposal.
+    Accept(Register, Proposal),
+    /// Which registers may contain keys under a prefix.
+    Registers(Prefix),
+    /// Whether it votes. Any node answers this, under any roster.
+    Status,
+    /// For its accepted proposals from register `from` on, unless the sender has them or newer ones.
+    Fetch {
+        /// The first register.
+        from: Register,
+        /// The ballots that the sender has accepted.
+        #[serde(deserialize_with = "list")]
+        known: Vec<(Register, Ballot)>,
+    },
+}
+
+/// A voter's reply.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reply {
+    /// It cannot answer now. It may have another roster, still be fetching, or have a disk failure.
+    Unable,
+    /// It has promised this higher ballot.
+    Refused(Ballot),
+    /// Grants a read or a prepare, with what it has accepted. Grants an accept with `None`.
+    Granted(Option<Proposal>),
+    /// Answers [`Topic::Registers`].
+    Registers(#[serde(deserialize_with = "list")] Vec<Register>),
+    /// Answers [`Topic::Status`].
+    Status(VoterStatus),
+    /// Answers [`Topic::Fetch`].
+    Page(Page),
+}
+
+/// A node's part in the quorum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VoterStatus {
+    /// The roster that it has stored.
+    pub roster: RosterId,
+    /// The latest epoch in which it had all registers, or 0.
+    pub ready: u64,
+}
+
+/// Some of a voter's accepted proposals.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Page {
+    /// The proposals, in the order of their registers.
+    #[serde(deserialize_with = "list")]
+    pub proposals: Vec<(Register, Proposal)>,
+    /// Where to continue, or `None` at the end.
+    pub next: Option<Register>,
+}
+
+impl Question {
+    /// Estimates the encoded size.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        64 + match &self.topic {
+            Topic::Accept(_, proposal) => proposal.state.len(),
+            Topic::Registers(prefix) => prefix.as_str().len(),
+            Topic::Fetch { known, .. } => 40 * known.len(),
+            Topic::Read(_) | Topic::Prepare(..) | Topic::Status => 0,
+        }
+    }
+}
+
+impl Reply {
+    /// Estimates the encoded size. A register in a list counts for enough that a frame also stays
+    /// within the limit on items.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        let of = |proposal: &Proposal| 256 + proposal.state.len();
+        64 + match self {
+            Self::Granted(proposal) => proposal.as_ref().map_or(0, of),
+            Self::Registers(registers) => 256 * registers.len(),
+            Self::Page(page) => page.proposals.iter().map(|(_, proposal)| of(proposal)).sum(),
+            Self::Unable | Self::Refused(_) | Self::Status(_) => 0,
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Strong keys on a node that is its own voter: the routes are the same, and the limits are not.
+
+use reqwest::Method;
+use serde_json::json;
+
+use crate::support::client::noise;
+use crate::support::{Node, Site};
+
+async fn start() -> Node {
+    Site::alone().node("n1", &[]).await
+}
+
+#[tokio::test]
+async fn timestamps_rise_across_deletes_and_restarts() {
+    let node = start().await;
+    let first = node.client.put("/kv/strong/a", "1").await.expect(201);
+    assert_eq!(first.header("kvs-scope"), Some("quorum"));
+    let swap = json!({"expected": {"uuid": first.uuid()}, "data": 2});
+    let second = node.client.post_json("/cas/strong/a", &swap).await.expect(200);
+    assert_eq!(second.json()["scope"], "quorum");
+    let stale = json!({"expected": {"uuid": first.uuid()}, "data": 3});
+    let lost = node.client.post_json("/cas/strong/a", &stale).await;
+    assert_eq!(lost.refused(412, "precondition_failed").json()["current"]["data"], 2);
+    let deleted = node.client.delete("/kv/strong/a").await.expect(200);
+    let node = node.kill_and_restart().await;
+    node.client.get("/kv/strong/a").await.refused(404, "key_not_found");
+    let again = node.client.put("/kv/strong/a", "4").await.expect(201);
+    let times = [first, second, deleted, again].map(|answer| answer.timestamp());
+    assert!(times.is_sorted_by(|a, b| a < b), "{times:?}");
+}
+
+#[tokio::test]
+async fn a_retry_gets_its_first_response() {
+    let node = start().await;
+    let headers = [
+        ("content-type", "application/json-patch+json"),
+        ("idempotency-key", "0c5a3f5e-8f3b-4a57-9d7c-1f2e3d4c5b6a"),
+    ];
+    let add = async |by: u32| {
+        let patch = json!([{"op": "increment", "path": "/n", "by": by}]).to_string();
+        node.client.send(Method::PATCH, "/kv/strong/n", &headers, patch).await
+    };
+    let first = add(1).await;
+    node.client.delete("/kv/strong/n").await.expect(200);
+    assert_eq!(add(1).await.json(), first.json());
+    add(2).await.refused(409, "idempotency_mismatch");
+    node.client.get("/kv/strong/n").await.refused(404, "key_not_found");
+}
+
+#[tokio::test]
+async fn a_waiting_swap_gets_a_lock_when_it_expires() {
+    let node = start().await;
+    let take = json!({"expected": {"absent": true}, "data": 1, "ttl": "1s"});
+    let first = node.client.post_json("/cas/strong/lock", &take).await.expect(200);
+    let second = node.client.post_json("/cas/strong/lock?wait=60s", &take).await.expect(200);
+    assert!(second.timestamp() >= first.timestamp() + 1_000_000);
+}
+
+#[tokio::test]
+async fn ranges_and_transactions_leave_strong_keys_alone() {
+    let node = start().await;
+    for key in ["strong/a", "stronger"] {
+        node.client.put(&format!("/kv/{key}"), "1").await.expect(201);
+    }
+    let txn = json!({"success": [{"delete": {"key": "strong/a"}}]});
+    node.client.post_json("/txn", &txn).await.refused(409, "strong_prefix");
+    node.client.delete("/scan/strong").await.refused(409, "strong_prefix");
+    node.client.delete("/scan/?all=true").await.expect(200);
+    node.client.get("/kv/stronger").await.refused(404, "key_not_found");
+    for consistency in ["local", "quorum"] {
+        node.client.get(&format!("/kv/strong/a?consistency={consistency}")).await.expect(200);
+    }
+    node.client.get("/kv/stronger?consistency=quorum").await.refused(400, "bad_request");
+}
+
+#[tokio::test]
+async fn a_strong_value_has_its_own_limit() {
+    let node = start().await;
+    node.client.put("/kv/strong/a", noise(512 << 10, 1)).await.expect(201);
+    let larger = node.client.put("/kv/strong/a", noise((512 << 10) + 1, 2)).await;
+    larger.refused(413, "value_too_large");
+    assert_eq!(node.client.get("/kv/strong/a").await.body, noise(512 << 10, 1));
+}
