@@ -6,6 +6,9 @@
 #   sim         Simulates clusters on all cores for KVS_SIM_SEEDS (5000) seeds or KVS_SIM_MINUTES,
 #               starting at KVS_SIM_FIRST (random). A failure prints its seed and the key's
 #               timeline.
+#   strong      The same for the strong keys, with changes of voters and a linearizability checker.
+#   locks       Runs 100 rounds of `kvs lock` on a healthy cluster and 100 with a node cut off or
+#               killed, then 10,000 strong increments while each voter in turn is emptied.
 #   machine     Compares both storage engines with a model for KVS_MACHINE_SECONDS (1800), starting
 #               at seed KVS_MACHINE_FIRST (random). A failure prints its seed and a minimal history.
 #   kill        Runs the `kill -9` tests KVS_TEST_SCALE (5) times as long as the gate does.
@@ -78,8 +81,11 @@ test_binary() {
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-run_sim() {
-    local test=fresh_seeds_violate_no_promise binary
+run_sim() { simulate fresh_seeds_violate_no_promise; }
+run_strong() { simulate strong::fresh_seeds_are_linearizable; }
+
+simulate() {
+    local test=$1 binary
     binary=$(test_binary sim)
     [[ -x $binary ]] || stop "the simulation could not be built; see above"
     KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-5000} "$binary" --exact "$test" --nocapture | tee "$work/sim"
@@ -112,6 +118,12 @@ run_tests() { KVS_TEST_SCALE=${KVS_TEST_SCALE:-5} cargo test --locked --test slo
 run_kill() {
     count_tests crash::kill_
     run_tests crash::kill_
+}
+
+run_locks() {
+    count_tests chaos::strong::the_lock && count_tests cluster::strong::no_increment &&
+        KVS_TEST_SCALE=25 run_tests chaos::strong::the_lock &&
+        KVS_TEST_SCALE=5 run_tests cluster::strong::no_increment
 }
 
 run_power() {
@@ -158,7 +170,7 @@ run_api() {
     local config=$PWD/tests/outside/schemathesis.toml
     # schemathesis writes its findings to the working directory.
     (cd "$work" && "$kvs_tools/schemathesis/bin/schemathesis" --config-file "$config" run \
-        "http://$address/openapi.json" --exclude-path-regex 'watch|leave|mode' \
+        "http://$address/openapi.json" --exclude-path-regex 'watch|leave|mode|quorum' \
         --seed 1 --max-examples 100000 --max-time "$seconds") || status=$?
     kill "$node"
     return "$status"
@@ -333,7 +345,7 @@ run_mutants() {
 }
 
 case ${1:-} in
-    sim | machine | kill | power | faults | damage | limits | chaos | links | members | star | outside | containers | hosts | bench | api | clients | model | mutants | fuzz)
+    sim | strong | locks | machine | kill | power | faults | damage | limits | chaos | links | members | star | outside | containers | hosts | bench | api | clients | model | mutants | fuzz)
         begin=$SECONDS
         if "run_$1" "${@:2}"; then
             printf 'long.sh %s: passed in %d s\n' "$1" $((SECONDS - begin))
@@ -344,8 +356,8 @@ case ${1:-} in
         ;;
     -h | --help) sed -n '2,/^set /p' tests/long.sh | sed '$d; s/^# \{0,1\}//' ;;
     *)
-        stop "choose a suite: tests/long.sh sim, machine, kill, power, faults, damage, limits," \
-            "chaos, links, members, star, outside, containers, hosts, bench, api, clients," \
-            "model, mutants or fuzz"
+        stop "choose a suite: tests/long.sh sim, strong, locks, machine, kill, power, faults," \
+            "damage, limits, chaos, links, members, star, outside, containers, hosts," \
+            "bench, api, clients, model, mutants or fuzz"
         ;;
 esac

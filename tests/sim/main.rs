@@ -6,7 +6,7 @@
 //! violation. Replay a seed with `KVS_SIM_SEED=N cargo test --test sim one_seed`, and add
 //! regression tests to `kept`.
 //!
-//! - `KVS_SIM_SEEDS` (60): number of seeds to run
+//! - `KVS_SIM_SEEDS` (60, and 40 for the strong keys): number of seeds to run
 //! - `KVS_SIM_MINUTES`: run for this long instead
 //! - `KVS_SIM_FIRST` (random): first seed
 //! - `KVS_SIM_THREADS` (all cores): number of parallel runs
@@ -30,12 +30,10 @@ mod operator;
 mod panics;
 mod plan;
 mod story;
+mod strong;
 mod topology;
 mod world;
 
-use std::time::Duration;
-
-use many::Until;
 use plan::Plan;
 use world::run;
 
@@ -65,12 +63,7 @@ fn the_same_seed_gives_the_same_trace() {
 
 #[test]
 fn fresh_seeds_violate_no_promise() {
-    let first = number("KVS_SIM_FIRST").unwrap_or_else(|| rand::random_range(0..1 << 40));
-    let until = match number("KVS_SIM_MINUTES") {
-        Some(minutes) => Until::Passed(Duration::from_secs(minutes * 60)),
-        None => Until::Played(number("KVS_SIM_SEEDS").unwrap_or(SEEDS)),
-    };
-    many::run_many(first, until);
+    many::summarize(&many::play_seeds(SEEDS, |seed| run(Plan::draw(seed))));
 }
 
 #[test]

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::audit::Tally;
-use crate::plan::Plan;
-use crate::world::{Outcome, run};
+use crate::number;
+use crate::world::Outcome;
 
 /// Coverage checks are unreliable with fewer seeds than this.
 const SEEDS_ENOUGH: usize = 50;
@@ -15,35 +15,27 @@ const SEEDS_ENOUGH: usize = 50;
 /// How often a long run reports its progress.
 const TELL_EVERY: u64 = 500;
 
-/// When to stop.
-#[derive(Clone, Copy, Debug)]
-pub enum Until {
-    /// After this many seeds.
-    Played(u64),
-    /// After this much time.
-    Passed(Duration),
-}
-
-/// Runs consecutive seeds starting at `first`.
+/// Plays consecutive seeds and returns their outcomes. The environment may change their number.
 ///
 /// # Panics
 /// If a run finds a violation.
-pub fn run_many(first: u64, until: Until) {
+pub fn play_seeds<T: Send>(seeds: u64, play: fn(u64) -> T) -> Vec<T> {
+    let first = number("KVS_SIM_FIRST").unwrap_or_else(|| rand::random_range(0..1 << 40));
     let (next, began) = (AtomicU64::new(first), Instant::now());
     let (outcomes, failed) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
-    let is_over = |played| match until {
-        Until::Played(seeds) => played >= seeds,
-        Until::Passed(time) => began.elapsed() >= time,
+    let is_over = |played| match number("KVS_SIM_MINUTES") {
+        Some(minutes) => began.elapsed() >= Duration::from_secs(minutes * 60),
+        None => played >= number("KVS_SIM_SEEDS").unwrap_or(seeds),
     };
-    let failures_max = crate::number("KVS_SIM_FAILURES").unwrap_or(1);
+    let failures_max = number("KVS_SIM_FAILURES").unwrap_or(1);
     let has_failed = || failed.lock().expect("not poisoned").len() as u64 >= failures_max;
-    let play = || {
+    let keep_playing = || {
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if is_over(seed - first) || has_failed() {
                 return;
             }
-            match std::panic::catch_unwind(|| run(Plan::draw(seed))) {
+            match std::panic::catch_unwind(|| play(seed)) {
                 Ok(outcome) => outcomes.lock().expect("not poisoned").push(outcome),
                 Err(_) => failed.lock().expect("not poisoned").push(seed),
             }
@@ -54,18 +46,27 @@ pub fn run_many(first: u64, until: Until) {
     };
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
-        for _ in 0..crate::number("KVS_SIM_THREADS").unwrap_or(cores as u64) {
-            scope.spawn(play);
+        for _ in 0..number("KVS_SIM_THREADS").unwrap_or(cores as u64) {
+            scope.spawn(keep_playing);
         }
     });
     let (outcomes, failed) = (outcomes.into_inner(), failed.into_inner());
     let (outcomes, failed) = (outcomes.expect("not poisoned"), failed.expect("not poisoned"));
     let seeds = outcomes.len() + failed.len();
     assert!(seeds > 0, "without a seed the test proves nothing");
-    println!("{seeds} seeds from {first}: {}", summary(&outcomes));
+    println!("{seeds} seeds from {first}");
     assert!(failed.is_empty(), "these seeds violate a promise: {failed:?}");
+    outcomes
+}
+
+/// Prints what happened in the runs.
+///
+/// # Panics
+/// If that is too little.
+pub fn summarize(outcomes: &[Outcome]) {
+    println!("{}", summary(outcomes));
     assert!(
-        seeds < SEEDS_ENOUGH || shows_enough(&outcomes),
+        outcomes.len() < SEEDS_ENOUGH || shows_enough(outcomes),
         "too little happened to prove anything"
     );
 }

@@ -275,7 +275,7 @@ impl World {
     }
 
     /// Clears all faults. Running nodes are not restarted, since they must recover on their own.
-    async fn end_faults(&mut self) {
+    pub async fn end_faults(&mut self) {
         self.report("all faults end".to_owned());
         self.agenda.clear();
         self.common.network.heal();
@@ -568,7 +568,7 @@ impl World {
         })
     }
 
-    fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         let describe = |node: &Node| match &node.up {
             Some(up) => {
                 let (counts, syncing) = (up.store.counts(), *up.syncing.borrow());

@@ -236,6 +236,16 @@ impl Node {
         .await;
     }
 
+    /// Waits until this node finds that all voters vote.
+    pub async fn sees_all_vote(&self) {
+        eventually(SOON, "all voters vote", async || {
+            let quorum = self.client.get("/quorum").await.expect(200).json();
+            let voters = quorum["voters"].as_array().expect("voters");
+            ensure(voters.iter().all(|voter| voter["state"] == "voting"), || quorum.to_string())
+        })
+        .await;
+    }
+
     /// Waits until the node has `value` at `path`.
     pub async fn reads(&self, path: &str, value: &str) {
         eventually(SOON, &format!("{} shows {path}", self.place.name), async || {

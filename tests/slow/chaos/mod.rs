@@ -12,6 +12,7 @@ mod linear;
 mod rig;
 mod rotation;
 mod schedule;
+mod strong;
 
 use kvs::clock::Clock;
 use rand::rngs::StdRng;

@@ -27,6 +27,8 @@ use crate::support::skew::{Skew, SkewedClock};
 use crate::support::{Client, Node, SOON, Site, cluster::converged, ensure, eventually, peer};
 
 pub const NODES: usize = 4;
+/// The first nodes decide the strong keys.
+pub const VOTERS: usize = 3;
 const GOSSIP: u16 = 7946;
 const PEER: u16 = 7947;
 /// The node that has its own small disk.
@@ -53,7 +55,8 @@ impl Rig {
     /// If `is_guarded` is set, clients need HTTPS and a token.
     pub async fn new(seed: u64, is_guarded: bool) -> Self {
         let (proxy, networks, addresses) = network(seed).await;
-        let site = Site::clustered();
+        let voters: Vec<_> = (1..=VOTERS).map(|number| format!("n{number}")).collect();
+        let site = Site::clustered().set("quorum.voters", voters);
         let (site, token) = match is_guarded {
             true => rotation::guarded(site),
             false => (site.set("http.insecure", true), String::new()),
@@ -119,8 +122,12 @@ impl Rig {
     }
 
     pub fn crowd(&self, seed: u64) -> Crowd {
-        let nodes: Vec<_> = self.targets.iter().map(watch::Sender::subscribe).collect();
-        Crowd::start(&nodes, seed, self.is_guarded)
+        Crowd::start(&self.targets(), seed, self.is_guarded)
+    }
+
+    /// Returns a client of each node, which is replaced when the node restarts.
+    pub fn targets(&self) -> Vec<watch::Receiver<Client>> {
+        self.targets.iter().map(watch::Sender::subscribe).collect()
     }
 
     /// Returns the node's client address, which is also in its certificate.
@@ -193,6 +200,10 @@ impl Rig {
         self.enter_origin(at).await;
     }
 
+    pub async fn restart(&mut self, at: usize) {
+        self.replace(at, Node::restart).await;
+    }
+
     pub async fn kill_and_restart(&mut self, at: usize) {
         let id = self.nodes[at].id.clone();
         self.replace(at, Node::kill_and_restart).await;
@@ -222,7 +233,7 @@ impl Rig {
     pub async fn empty(&mut self, at: usize, crowd: &Crowd) {
         self.lose_disk(at, crowd).await;
         let id = self.nodes[at].id.clone();
-        self.replace(at, Node::restart).await;
+        self.restart(at).await;
         assert_ne!(self.nodes[at].id, id, "an empty disk makes a new node");
     }
 
@@ -230,7 +241,7 @@ impl Rig {
     pub async fn keep_away(&mut self, at: usize, crowd: &Crowd, meanwhile: usize) {
         self.nodes[at].kill();
         crowd.goes_on(meanwhile).await;
-        self.replace(at, Node::restart).await;
+        self.restart(at).await;
     }
 
     /// Snapshots the node's disk and rolls it back after `meanwhile` requests.
@@ -238,12 +249,12 @@ impl Rig {
         let (data, copy) = (self.nodes[at].place.data_dir(), PathBuf::from(self.site.file("copy")));
         self.nodes[at].kill();
         copy_directory(&data, &copy);
-        self.replace(at, Node::restart).await;
+        self.restart(at).await;
         crowd.goes_on(meanwhile).await;
         self.lose_disk(at, crowd).await;
         copy_directory(&copy, &data);
         fs::remove_dir_all(&copy).expect("the copy is removed");
-        self.replace(at, Node::restart).await;
+        self.restart(at).await;
     }
 
     /// Fills the small disk until writes fail, then frees it and waits for recovery. Returns

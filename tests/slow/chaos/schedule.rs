@@ -173,7 +173,7 @@ impl Fault {
 }
 
 /// Cuts every link between a node in `part` and a node outside of it.
-fn cut_between(rig: &mut Rig, part: impl Fn(usize) -> bool) {
+pub fn cut_between(rig: &mut Rig, part: impl Fn(usize) -> bool) {
     for from in 0..NODES {
         for to in (0..NODES).filter(|to| part(from) != part(*to)) {
             rig.link(from, to, cut);

@@ -12,6 +12,7 @@ mod push;
 mod revocations;
 mod sessions;
 mod shutdown;
+mod strong;
 mod superseded;
 mod supervised;
 mod syncing;

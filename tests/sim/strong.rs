@@ -1,0 +1,361 @@
+//! Strong keys under the faults of a plan, with changes of voters, lost disks and recoveries.
+//!
+//! Clients on every node use a few keys that share a register. Afterwards each key's history must
+//! be linearizable, all voters must vote, and every node's copy must equal the registers. Replay a
+//! seed with `KVS_SIM_SEED=N cargo test --test sim strong::one_seed`.
+
+mod checker;
+mod clients;
+#[path = "../support/history.rs"]
+mod history;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use kvs::clock::Clock;
+use kvs::model::{Condition, Content, Expected, Key, Timestamp};
+use kvs::proto::quorum::Voter;
+use kvs::store::repair::repair;
+use kvs::store::{Change, Standing, Write};
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+use rand::{RngExt, SeedableRng};
+use tokio::time::{Instant, sleep};
+
+use crate::client::lock;
+use crate::faults::Action;
+use crate::node::Up;
+use crate::plan::{Event, Plan, pick};
+use crate::world::{World, in_virtual_time};
+use crate::{many, number};
+use clients::{Book, Client};
+
+const STEP: Duration = Duration::from_millis(20);
+/// How long the quorum may take to work again. A node claims its vote at most once a minute.
+const HEAL: Duration = Duration::from_secs(240);
+
+/// How often each thing of interest has happened.
+type Counts = BTreeMap<&'static str, u64>;
+
+struct Run {
+    world: World,
+    rng: StdRng,
+    book: Arc<Mutex<Book>>,
+    /// The founder that keeps its disk. If all lost theirs, they could found a second quorum.
+    keeper: usize,
+    /// The chance in each step that an operator changes the voters.
+    changes: f64,
+    /// When an operator runs a recovery, whether or not it is needed.
+    recovery: Option<Instant>,
+    /// Whether at most one clock is wrong.
+    is_timely: bool,
+}
+
+/// Adapts the plan of `seed`, and returns it with the slot of the keeper.
+fn draw_plan(seed: u64, rng: &mut StdRng, is_timely: bool) -> (Plan, usize) {
+    let mut plan = Plan::draw_for_mesh(seed);
+    let (keeper, wrong) = (rng.random_range(0..plan.founders), rng.random_range(0..plan.nodes));
+    plan.load.clients = 0;
+    plan.mirrored = false;
+    plan.events.retain(|(_, event)| match *event {
+        // A cloned disk is not covered, and the other two only end the run early.
+        Event::Cloned { .. } | Event::Left { .. } | Event::DaysPass => false,
+        Event::Emptied { at, .. } | Event::SetBack { at, .. } | Event::CommitsLost { at, .. } => {
+            at != keeper
+        }
+        Event::ClockStep { at, .. } => at == wrong || !is_timely,
+        _ => true,
+    });
+    for (slot, skew) in plan.skews.iter_mut().enumerate() {
+        if is_timely && slot != wrong {
+            *skew = 0;
+        }
+    }
+    (plan, keeper)
+}
+
+fn play(seed: u64) -> Counts {
+    in_virtual_time(seed, async {
+        let mut run = Run::new(seed);
+        run.trouble().await;
+        run.world.end_faults().await;
+        run.restore_quorum().await;
+        run.check_copies().await;
+        run.check_histories();
+        let mut counts = run.world.faults.clone();
+        counts.extend(run.book().counts.clone());
+        counts
+    })
+}
+
+impl Run {
+    fn new(seed: u64) -> Self {
+        let mut rng = StdRng::seed_from_u64(seed.wrapping_mul(41).wrapping_add(13));
+        let is_timely = rng.random_bool(0.8);
+        let (plan, keeper) = draw_plan(seed, &mut rng, is_timely);
+        let world = World::new(plan);
+        let moment = world.start + world.plan.lasting.mul_f64(rng.random());
+        let mut run = Self {
+            book: Arc::new(Mutex::new(Book::new(world.start))),
+            keeper,
+            changes: *pick(&mut rng, &[0.0, 0.003, 0.01, 0.05]),
+            recovery: rng.random_bool(0.15).then_some(moment),
+            is_timely,
+            world,
+            rng,
+        };
+        run.world.common.config.quorum.timeout =
+            Duration::from_millis(*pick(&mut run.rng, &[300, 1000, 5000]));
+        run.world.common.config.quorum.voters = run.draw_voters(run.world.plan.founders, true);
+        run
+    }
+
+    fn book(&self) -> std::sync::MutexGuard<'_, Book> {
+        self.book.lock().expect("one thread")
+    }
+
+    /// Picks voters among the first `nodes`.
+    fn draw_voters(&mut self, nodes: usize, with_keeper: bool) -> Vec<String> {
+        let mut slots: Vec<_> = (0..nodes).collect();
+        slots.shuffle(&mut self.rng);
+        slots.sort_by_key(|slot| !(with_keeper && *slot == self.keeper));
+        slots.truncate(*pick(&mut self.rng, &[1, 2, 3, 3, 3, 3, 3, 4, 5, 5]));
+        if slots.len() == 1 {
+            // A single voter's clock is the only one.
+            self.book().may_expire_early = true;
+        }
+        slots.iter().map(|slot| format!("n{slot}")).collect()
+    }
+
+    fn violated(&self, key: Option<&Key>, what: &str) -> ! {
+        let standings = self.world.up().map(|up| (up.identity.node, up.store.standing()));
+        let standings: Vec<_> = standings.map(|standing| format!("{standing:?}")).collect();
+        let what = format!("{what}\n{}\n{}", standings.join("\n"), self.world.describe());
+        lock(&self.world.audit).violated(key, &what)
+    }
+
+    /// Runs the faults, the clients and the operator for the plan's duration.
+    async fn trouble(&mut self) {
+        let World { start, plan, .. } = &self.world;
+        let (start, plan) = (*start, plan.clone());
+        self.book().may_expire_early |= !self.is_timely;
+        (0..plan.founders).for_each(|slot| self.world.start(slot));
+        for (at, event) in plan.events {
+            self.world.plan_at(start + at, Action::Begin(event));
+        }
+        while Instant::now() < start + plan.lasting {
+            while let Some(entry) = self.world.agenda.first_entry()
+                && entry.key().0 <= Instant::now()
+            {
+                let action = entry.remove();
+                self.world.act(action).await;
+                if let Action::Begin(Event::SetBack { at, .. }) = action {
+                    self.give_new_id(at);
+                }
+            }
+            self.start_clients();
+            self.operate();
+            self.world.check_panics();
+            sleep(STEP).await;
+        }
+    }
+
+    /// Does to a disk that was set back what `kvs restore` would do.
+    fn give_new_id(&self, slot: usize) {
+        let node = &self.world.nodes[slot];
+        if node.up.is_none() && self.world.copies.contains_key(&slot) {
+            let clock = Clock::from_source(node.clock.clone());
+            repair(node.disk.as_ref(), &clock).expect("the disk is good");
+        }
+    }
+
+    fn start_clients(&mut self) {
+        let pause_ms_max = 5 * self.world.plan.load.pause_ms_max;
+        for node in &mut self.world.nodes {
+            let Some(up) = node.up.as_mut().filter(|up| up.clients.is_empty()) else { continue };
+            for _ in 0..3 {
+                let client = Client {
+                    quorum: up.quorum.clone(),
+                    store: up.store.clone(),
+                    book: self.book.clone(),
+                    rng: StdRng::from_rng(&mut self.rng),
+                    pause_ms_max,
+                };
+                up.clients.spawn(client.run(up.no_more.clone()));
+            }
+        }
+    }
+
+    /// May start a change of voters or a recovery on a random node.
+    fn operate(&mut self) {
+        let recovers = self.recovery.take_if(|at| *at <= Instant::now()).is_some();
+        if !recovers && !self.rng.random_bool(self.changes) {
+            return;
+        }
+        let slot = self.rng.random_range(0..self.world.plan.nodes);
+        let names = self.draw_voters(self.world.plan.nodes, recovers);
+        self.world.report(format!("node {slot} is told to use {names:?} (recover: {recovers})"));
+        let Some(up) = &mut self.world.nodes[slot].up else { return };
+        let (quorum, book, stop) = (up.quorum.clone(), self.book.clone(), up.no_more.clone());
+        let change = async move {
+            let (kind, changed) = if recovers {
+                ("recoveries", quorum.recover(&names, async { Ok(()) }).await)
+            } else {
+                ("changes of voters", quorum.set_voters(&names).await)
+            };
+            book.lock().expect("one thread").count(kind, changed.is_ok());
+        };
+        up.spawn(async move { stop.run_until_cancelled(change).await.unwrap_or_default() });
+    }
+
+    /// Returns the roster, once all nodes have the same one.
+    fn common_standing(&self) -> Option<Standing> {
+        let standings: Vec<_> = self.world.up().map(|up| up.store.standing()).collect();
+        let is_common = standings.iter().all(|it| it.roster == standings[0].roster);
+        standings.into_iter().next().filter(|_| is_common)
+    }
+
+    /// Whether the disks that are left cannot make a majority.
+    fn is_lost(&self, Standing { roster, .. }: &Standing) -> bool {
+        let ready = |voter: &Voter| {
+            let up = self.world.up().find(|up| Some(up.identity.node) == voter.id)?;
+            Some(up.store.standing().ready)
+        };
+        let left: Vec<_> = roster.voters.iter().filter_map(ready).collect();
+        let sources = roster.previous.iter().filter_map(ready);
+        let sources = sources.filter(|ready| ready + 1 >= roster.epoch).count();
+        let can_fetch = left.contains(&roster.epoch) || 2 * sources > roster.previous.len();
+        roster.is_founded() && (left.len() < roster.needed() || !can_fetch)
+    }
+
+    /// Waits until all voters vote. That must need no help, unless too many disks are gone.
+    async fn restore_quorum(&mut self) {
+        self.world.wait_until("all are alive", World::all_are_alive).await;
+        let deadline = Instant::now() + HEAL;
+        let mut healthy_since = Instant::now();
+        // A change of voters that was in doubt may still take effect.
+        while healthy_since.elapsed() < 4 * self.world.common.config.sync.interval {
+            sleep(5 * STEP).await;
+            self.world.check_panics();
+            let standing = self.common_standing();
+            let votes = |voter: &Voter| {
+                let is_it = |up: &&Up| Some(up.identity.node) == voter.id;
+                self.world
+                    .up()
+                    .find(is_it)
+                    .is_some_and(|up| up.store.standing().votes(up.identity.node))
+            };
+            if standing.as_ref().is_some_and(|it| it.roster.voters.iter().all(votes)) {
+                continue;
+            }
+            if Instant::now() > deadline {
+                self.violated(None, "not all voters vote");
+            }
+            if standing.is_some_and(|it| self.is_lost(&it)) {
+                self.recover().await;
+            }
+            healthy_since = Instant::now();
+        }
+    }
+
+    async fn recover(&mut self) {
+        let losses = ["emptied", "set back", "commits lost"];
+        if !losses.iter().any(|kind| self.world.faults.contains_key(kind)) {
+            self.violated(None, "the quorum is lost, although no disk is");
+        }
+        let names = self.draw_voters(self.world.plan.nodes, true);
+        self.world.report(format!("the quorum is lost, and is recovered with {names:?}"));
+        let quorum = self.world.up().next().expect("all are up").quorum.clone();
+        let recovered = quorum.recover(&names, async { Ok(()) }).await;
+        self.book().count("recoveries", recovered.is_ok());
+    }
+
+    /// Reads every key. All copies must then come to agree with the registers.
+    async fn check_copies(&mut self) {
+        // Outlast every lifetime.
+        sleep(2 * clients::LIFETIME_MAX).await;
+        let keys = self.book().keys();
+        let mut values = BTreeMap::new();
+        for key in keys {
+            let slot = self.rng.random_range(0..self.world.plan.nodes);
+            let up = self.world.nodes[slot].up.as_ref().expect("all are up");
+            let client = Client {
+                quorum: up.quorum.clone(),
+                store: up.store.clone(),
+                book: self.book.clone(),
+                rng: StdRng::from_rng(&mut self.rng),
+                pause_ms_max: 0,
+            };
+            match client.read_for_good(&key, HEAL).await {
+                Ok(value) => values.insert(key, value),
+                Err(error) => self.violated(Some(&key), &format!("cannot read {key}: {error}")),
+            };
+        }
+        let differs = |world: &World| {
+            values.iter().find_map(|(key, value)| {
+                let copies = world.up().map(|up| up.store.record_now(key).expect("a good disk"));
+                let copies = copies.map(|record| record.map(|record| record.header));
+                let copies = copies.map(|it| it.filter(|it| it.content != Content::Tombstone));
+                let copies: Vec<_> = copies.collect();
+                let is_equal = copies.iter().all(|copy| copy == value);
+                (!is_equal).then(|| (key.clone(), format!("{key} is {value:?}, not {copies:?}")))
+            })
+        };
+        let deadline = Instant::now() + HEAL;
+        while let Some((key, what)) = differs(&self.world) {
+            if Instant::now() > deadline {
+                self.violated(Some(&key), &format!("a copy stays wrong: {what}"));
+            }
+            // A record that a recovery has missed stays in the copies until the next attempt.
+            let up = self.world.up().next().expect("all are up");
+            if clients::generation_of(&key) < up.store.standing().roster.generation {
+                let never = Condition::Expect(Expected::Timestamp(Timestamp::ZERO));
+                let write =
+                    Write { key, change: Change::Delete, conditions: vec![never], uuid: None };
+                assert!(up.quorum.write(write, None).await.is_err());
+            }
+            sleep(50 * STEP).await;
+        }
+        self.world.check_panics();
+        self.world.up().for_each(|up| up.store.check_invariants(up.is_settled()));
+    }
+
+    fn check_histories(&self) {
+        let histories = self.book().histories();
+        for (key, calls) in histories {
+            if !history::is_linearizable(&calls) {
+                let calls: Vec<_> = calls.iter().map(|call| format!("{call:?}")).collect();
+                self.violated(Some(&key), &format!("no order explains\n{}", calls.join("\n")));
+            }
+        }
+    }
+}
+
+#[test]
+fn fresh_seeds_are_linearizable() {
+    let mut counts = Counts::new();
+    let outcomes = many::play_seeds(40, play);
+    for (kind, count) in outcomes.iter().flatten() {
+        *counts.entry(kind).or_default() += count;
+    }
+    println!("{counts:?}");
+    let seeds = outcomes.len() as u64;
+    let has = |kind, least| counts.get(kind).is_some_and(|count| *count > least);
+    let is_enough = has("writes", 20 * seeds)
+        && has("rejections", 5 * seeds)
+        && has("lists", seeds)
+        && has("writes in doubt", seeds / 10)
+        && has("changes of voters", seeds / 10);
+    assert!(seeds < 40 || is_enough, "too little happened to prove anything");
+}
+
+#[test]
+fn a_voter_fetches_again_from_one_that_has_finished_first() {
+    play(382);
+}
+
+#[test]
+fn one_seed() {
+    println!("{:#?}", play(number("KVS_SIM_SEED").unwrap_or(1)));
+}

@@ -1,0 +1,353 @@
+//! Clients of the strong keys, and the record of what they were told.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use kvs::model::patch::{Patch, PatchOperation, Pointer};
+use kvs::model::{Condition, ContentType, Expected, Header, Key, Prefix, Receipt, Timestamp, json};
+use kvs::proto::quorum::Register;
+use kvs::quorum::{Quorum, QuorumError};
+use kvs::store::{Change, Entry, Lifetime, PatchChange, Store, Write, WriteError};
+use rand::RngExt;
+use rand::rngs::StdRng;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use super::Counts;
+use super::history::{CALLS_MAX, Call, Operation, Response};
+use crate::plan::pick;
+
+pub const LIFETIME_MAX: Duration = Duration::from_secs(3);
+/// The clients move on to new keys after this many requests. A register remembers more uuids.
+const GROUP_REQUESTS: usize = 80;
+/// The calls that a key keeps free for retries and the last read.
+const _: () = assert!(GROUP_REQUESTS + 16 <= CALLS_MAX);
+
+/// Keys under one prefix. The first two share a register.
+struct Group {
+    prefix: Prefix,
+    keys: [Key; 3],
+    requests: usize,
+}
+
+impl Group {
+    fn new(generation: u64, number: usize) -> Self {
+        let prefix = format!("strong/{generation}/{number}");
+        let key = |name: u32| Key::parse(&format!("{prefix}/{name}")).expect("a key");
+        // Any two names will do, so a few dozen tries are enough.
+        let mut names = BTreeMap::new();
+        let collides = |name| Some((names.insert(Register::of(&key(name)), name)?, name));
+        let (first, second) = (1..).find_map(collides).expect("there are few registers");
+        let keys = [key(first), key(second), key(0)];
+        Self { prefix: Prefix::parse(&prefix).expect("a prefix"), keys, requests: 0 }
+    }
+}
+
+/// Returns the generation whose clients have used `key`.
+pub fn generation_of(key: &Key) -> u64 {
+    key.as_str().split('/').nth(1).and_then(|part| part.parse().ok()).expect("a group's key")
+}
+
+/// A request, which may be sent more than once.
+#[derive(Clone)]
+struct Request {
+    number: u64,
+    generation: u64,
+    key: Key,
+    operation: Operation,
+    lifetime: Option<Duration>,
+    has_uuid: bool,
+}
+
+/// What all clients know together.
+pub struct Book {
+    start: Instant,
+    /// Each generation has its own keys, because a recovery may lose writes.
+    groups: BTreeMap<u64, Vec<Group>>,
+    calls: BTreeMap<Key, Vec<Call>>,
+    requests: u64,
+    /// Requests with a uuid that any client may send again.
+    repeatable: Vec<Request>,
+    pub may_expire_early: bool,
+    pub counts: Counts,
+}
+
+impl Book {
+    pub fn new(start: Instant) -> Self {
+        Self {
+            start,
+            groups: BTreeMap::new(),
+            calls: BTreeMap::new(),
+            requests: 0,
+            repeatable: Vec::new(),
+            may_expire_early: false,
+            counts: Counts::new(),
+        }
+    }
+
+    pub fn count(&mut self, kind: &'static str, has_happened: bool) {
+        *self.counts.entry(kind).or_default() += u64::from(has_happened);
+    }
+
+    pub fn keys(&self) -> Vec<Key> {
+        self.calls.keys().cloned().collect()
+    }
+
+    pub fn histories(&self) -> BTreeMap<Key, Vec<Call>> {
+        let mut histories = self.calls.clone();
+        for calls in histories.values_mut() {
+            calls.retain(|call| call.operation != Operation::Get || call.ended < Duration::MAX);
+            for call in calls.iter_mut().filter(|_| self.may_expire_early) {
+                call.lifetime = call.lifetime.map(|_| Duration::ZERO);
+            }
+        }
+        histories
+    }
+
+    /// Returns the group for one more request.
+    fn group(&mut self, generation: u64) -> &Group {
+        let groups = self.groups.entry(generation).or_default();
+        if groups.last().is_none_or(|group| group.requests >= GROUP_REQUESTS) {
+            groups.push(Group::new(generation, groups.len()));
+            self.repeatable.clear();
+        }
+        let group = groups.last_mut().expect("just added");
+        group.requests += 1;
+        group
+    }
+
+    /// Returns the timestamp of a recent value of `key`, as someone was told it.
+    fn recent_timestamp(&self, key: &Key) -> Option<u64> {
+        self.calls.get(key)?.iter().rev().find_map(|call| match call.response {
+            Response::Wrote(timestamp, number) => Some(number.map(|_| timestamp)),
+            Response::Saw(seen) => Some(seen.map(|(timestamp, _)| timestamp)),
+            Response::InDoubt => None,
+        })?
+    }
+
+    /// Enters a call as one that never ends, which is what remains if its node is killed.
+    fn begin(&mut self, request: &Request) -> usize {
+        let calls = self.calls.entry(request.key.clone()).or_default();
+        calls.push(Call {
+            request: request.number,
+            operation: request.operation,
+            lifetime: request.lifetime,
+            began: self.start.elapsed(),
+            ended: Duration::MAX,
+            response: Response::InDoubt,
+        });
+        calls.len() - 1
+    }
+
+    /// Completes a call. Without a response it had no effect, and becomes a read that never ends.
+    fn end(&mut self, key: &Key, at: usize, response: Option<Response>) {
+        let call = &mut self.calls.get_mut(key).expect("it has begun")[at];
+        match response {
+            Some(response) => (call.response, call.ended) = (response, self.start.elapsed()),
+            None => call.operation = Operation::Get,
+        }
+    }
+}
+
+pub struct Client {
+    pub quorum: Quorum,
+    pub store: Store,
+    pub book: Arc<Mutex<Book>>,
+    pub rng: StdRng,
+    pub pause_ms_max: u64,
+}
+
+impl Client {
+    pub async fn run(mut self, no_more: CancellationToken) {
+        while !no_more.is_cancelled() {
+            // Bursts make requests share batches, and let batches continue without a prepare.
+            if self.rng.random_bool(0.4) {
+                sleep(Duration::from_millis(self.rng.random_range(0..=self.pause_ms_max))).await;
+            }
+            let began = Instant::now();
+            let request = self.draw();
+            match request.operation {
+                Operation::Get if self.rng.random_bool(0.3) => self.list(&request).await,
+                Operation::Get => drop(self.read(&request).await),
+                _ => self.write(&request).await,
+            }
+            if began == Instant::now() {
+                sleep(Duration::from_millis(20)).await;
+            }
+        }
+    }
+
+    /// Reads until that succeeds, and returns the header of the value.
+    pub async fn read_for_good(
+        &self,
+        key: &Key,
+        within: Duration,
+    ) -> Result<Option<Header>, QuorumError> {
+        let request = self.request(generation_of(key), key.clone(), Operation::Get);
+        let deadline = Instant::now() + within;
+        loop {
+            match self.read(&request).await {
+                Err(_) if Instant::now() < deadline => sleep(Duration::from_secs(1)).await,
+                read => return read.map(|entry| entry.map(|entry| entry.header)),
+            }
+        }
+    }
+
+    fn book(&self) -> MutexGuard<'_, Book> {
+        self.book.lock().expect("one thread")
+    }
+
+    fn generation(&self) -> u64 {
+        self.store.standing().roster.generation
+    }
+
+    fn request(&self, generation: u64, key: Key, operation: Operation) -> Request {
+        let mut book = self.book();
+        book.requests += 1;
+        Request {
+            number: book.requests,
+            generation,
+            key,
+            operation,
+            lifetime: None,
+            has_uuid: false,
+        }
+    }
+
+    fn draw(&mut self) -> Request {
+        let generation = self.generation();
+        let shared = self.book.clone();
+        let mut book = shared.lock().expect("one thread");
+        let key = book.group(generation).keys[*pick(&mut self.rng, &[0, 0, 0, 1, 1, 2])].clone();
+        if self.rng.random_bool(0.15)
+            && let Some(again) = book.repeatable.pop_if(|it| it.generation == generation)
+        {
+            book.count("repeated requests", true);
+            return again;
+        }
+        let recent = book.recent_timestamp(&key);
+        let number = 1000 * (i64::try_from(book.requests).expect("few") + 1);
+        drop(book);
+        let operation = match self.rng.random_range(0..12) {
+            0..3 => Operation::Get,
+            3 => Operation::Put(number),
+            4..6 => Operation::Swap(recent, number),
+            6 => Operation::Swap(None, number),
+            7..10 => Operation::Increment,
+            10 => Operation::Delete(recent),
+            _ => Operation::Delete(None),
+        };
+        let mut request = self.request(generation, key, operation);
+        if matches!(operation, Operation::Put(_) | Operation::Swap(..)) && self.rng.random_bool(0.3)
+        {
+            request.lifetime = Some(LIFETIME_MAX / *pick(&mut self.rng, &[1, 10, 100]));
+        }
+        request.has_uuid = operation != Operation::Get && self.rng.random_bool(0.4);
+        request
+    }
+
+    /// Records a response, unless it may come from another generation.
+    fn end(&self, request: &Request, at: usize, response: Option<Response>) {
+        if self.generation() == request.generation {
+            self.book().end(&request.key, at, response);
+        }
+    }
+
+    async fn read(&self, request: &Request) -> Result<Option<Entry>, QuorumError> {
+        let at = self.book().begin(request);
+        let read = self.quorum.read(&request.key).await;
+        self.end(request, at, read.as_ref().ok().map(|entry| saw(entry.as_ref())));
+        self.book().count("reads", read.is_ok());
+        read
+    }
+
+    /// A list counts as a read of each key in the group.
+    async fn list(&self, request: &Request) {
+        let (prefix, keys) = {
+            let book = self.book();
+            let group = book.groups[&request.generation].last().expect("it was drawn from one");
+            (group.prefix.clone(), group.keys.clone())
+        };
+        let reads = keys.map(|key| self.request(request.generation, key, Operation::Get));
+        let places = reads.each_ref().map(|read| self.book().begin(read));
+        let listed = self.quorum.list(&prefix, Some(usize::MAX)).await;
+        for (read, at) in reads.iter().zip(places) {
+            self.end(read, at, listed.as_ref().ok().map(|listed| saw(listed.get(&read.key))));
+        }
+        self.book().count("lists", listed.is_ok());
+    }
+
+    async fn write(&mut self, request: &Request) {
+        let at = self.book().begin(request);
+        if request.has_uuid && self.rng.random_bool(0.3) {
+            self.book().repeatable.push(request.clone());
+        }
+        let (kind, response) = match self.quorum.write(request.to_write(), None).await {
+            Ok(receipt) => ("writes", Some(wrote(request.operation, &receipt))),
+            Err(QuorumError::Rejected(WriteError::PreconditionFailed { current })) => {
+                ("rejections", Some(saw(current.as_deref())))
+            }
+            Err(QuorumError::Rejected(WriteError::NotFound)) => ("rejections", Some(saw(None))),
+            Err(QuorumError::OutcomeUnknown) => ("writes in doubt", Some(Response::InDoubt)),
+            Err(QuorumError::Rejected(WriteError::OtherRequest)) => panic!("each uuid is unique"),
+            Err(_) => ("writes without a quorum", None),
+        };
+        self.end(request, at, response);
+        self.book().count(kind, true);
+        if request.has_uuid && response == Some(Response::InDoubt) {
+            let mut book = self.book();
+            let group = book.groups[&request.generation].last().expect("it was drawn from one");
+            if group.keys.contains(&request.key) {
+                book.repeatable.push(request.clone());
+            }
+        }
+    }
+}
+
+impl Request {
+    fn to_write(&self) -> Write {
+        let lifetime = self.lifetime.map_or(Lifetime::Unbounded, Lifetime::For);
+        let put = |number| {
+            Change::put(ContentType::json(), format!(r#"{{"n":{number}}}"#).into(), lifetime)
+        };
+        let is_at = |micros| Condition::Expect(Expected::Timestamp(Timestamp::saturating(micros)));
+        let (change, condition) = match self.operation {
+            Operation::Get => unreachable!("it is a write"),
+            Operation::Put(number) => (put(number), None),
+            Operation::Swap(expected, number) => {
+                (put(number), Some(expected.map_or(Condition::Expect(Expected::Absent), is_at)))
+            }
+            Operation::Increment => {
+                let pointer = Pointer::parse("/n").expect("a pointer");
+                let one = json::Text::new("1".into()).expect("a number");
+                let patch = Patch::Operations(vec![PatchOperation::Increment(pointer, one)]);
+                (Change::Patch(Box::new(PatchChange::new(patch, lifetime, 1024))), None)
+            }
+            Operation::Delete(expected) => (Change::Delete, expected.map(is_at)),
+        };
+        let uuid = self.has_uuid.then(|| Uuid::from_u128(self.number.into()));
+        Write { key: self.key.clone(), change, conditions: condition.into_iter().collect(), uuid }
+    }
+}
+
+fn number_in(body: &[u8]) -> i64 {
+    let value: serde_json::Value = serde_json::from_slice(body).expect("JSON");
+    value["n"].as_i64().expect("a number")
+}
+
+fn saw(entry: Option<&Entry>) -> Response {
+    Response::Saw(entry.map(|Entry { header, body }| {
+        (header.version.timestamp.micros(), number_in(body.as_ref().expect("a value")))
+    }))
+}
+
+fn wrote(operation: Operation, receipt: &Receipt) -> Response {
+    let number = match operation {
+        Operation::Put(number) | Operation::Swap(_, number) => Some(number),
+        Operation::Increment => Some(number_in(receipt.patched.as_ref().expect("it is small"))),
+        Operation::Get | Operation::Delete(_) => None,
+    };
+    Response::Wrote(receipt.timestamp.micros(), number)
+}
