@@ -7,8 +7,9 @@
 #                        from the others
 #   status               show one line per node
 #   upgrade              install a new binary one node at a time; a node that then fails to sync
-#                        with its live peers is rolled back
-#   remove NODE          remove a node from the cluster and stop it
+#                        with its live peers is rolled back. A voter is only restarted while the
+#                        others have a majority without it
+#   remove NODE          hand a node's vote to another, remove it from the cluster and stop it
 #   rotate-certs         replace the CA and all certificates without downtime
 #   rotate-gossip-key    replace the gossip key without downtime
 #   backup [DIR]         back up the first ready node to DIR (default: backups)
@@ -169,6 +170,46 @@ must_be_ready() {
     wait_ready "$@" && return
     kvs_on "$1" status >&2 || on "$1" 'journalctl -u kvs -n 20 --no-pager' >&2 || true
     fail "$1 was not ready and in sync within $converge_s s; see its status above"
+}
+
+# voters_of NODE: prints each voter of the strong keys and its state, as the node sees them.
+voters_of() { kvs_on "$1" quorum 2>/dev/null | awk 'NF == 2 && $1 != "VOTER" { print $1, $2 }' || true; }
+
+# can_spare NODE: succeeds unless the strong keys work now and would stop without the node. With
+# fewer than three voters that cannot be avoided.
+can_spare() {
+    voters_of "$1" | awk -v node="$1" '
+        $2 == "voting" { voting++; if ($1 == node) votes = 1 }
+        END { exit NR >= 3 && votes && 2 * voting > NR && 2 * (voting - 1) <= NR }'
+}
+
+# keep_majority NODE: waits until the node can be restarted. Another voter may still be returning.
+keep_majority() {
+    local end=$((SECONDS + converge_s))
+    until can_spare "$1"; do
+        ((SECONDS < end)) || fail "without $1, the strong keys would have no majority; start the \
+missing voter, or replace it with kvs quorum set. The voters: $(voters_of "$1" | paste -sd ,)"
+        sleep 1
+    done
+}
+
+# hand_over_vote NODE: if the node is a voter, replaces it with a running node that is not.
+hand_over_vote() {
+    local name asked='' voters=() spare=()
+    for name in "${hubs[@]}"; do
+        if [[ $name != "$1" ]] && kvs_on "$name" status --health live >/dev/null 2>&1; then spare+=("$name"); fi
+    done
+    asked=${spare[0]:-}
+    [[ $asked ]] || return 0
+    mapfile -t voters < <(voters_of "$asked" | cut -d ' ' -f 1)
+    [[ " ${voters[*]} " == *" $1 "* ]] || return 0
+    local count=${#voters[@]} next
+    # The voters that remain come first. An even number survives no more failures than one less.
+    mapfile -t next < <(printf '%s\n' "${voters[@]}" "${spare[@]}" | awk -v gone="$1" '$0 != gone && !seen[$0]++')
+    ((${#next[@]} >= count)) || count=$((${#next[@]} - 1 + ${#next[@]} % 2))
+    next=("$(IFS=, && say "${next[*]:0:count}")")
+    step "$1" "hand its vote over; the voters become ${next[0]}"
+    kvs_on "$asked" quorum set "${next[0]}" >/dev/null || fail "the voters could not be changed; see above"
 }
 
 # --- preflight checks -----------------------------------------------------------------------------
@@ -332,6 +373,7 @@ up() {
     for name in "${fresh[@]}"; do must_be_ready "$name"; done
     for name in "${stale[@]}"; do
         step "$name" "restart to apply the changes"
+        keep_majority "$name"
         peers=$(peers_of "$name")
         on "$name" 'systemctl restart kvs' || fail "$name failed to start"
         must_be_ready "$name" "$peers"
@@ -362,6 +404,7 @@ upgrade() {
     check "${names[@]}"
     for name in "${names[@]}"; do
         step "$name" "install the binary, restart and sync with its live peers" || continue
+        keep_majority "$name"
         # Count peers first: a freshly started node sees none and would pass without syncing.
         peers=$(peers_of "$name")
         changed=$(put_program "$name") || fail "$name: cannot install the binary"
@@ -382,6 +425,7 @@ remove() {
     [[ ${hubs[*]} != "$1" || ${#sites[@]} == 0 ]] ||
         fail "$1 is the only node that the sites can reach; add another node or remove them first"
     step "$1" "leave the cluster and disable the service" || return 0
+    hand_over_vote "$1"
     if is_active "$1"; then kvs_on "$1" leave "$1" || fail "$1 failed to leave; see above"; fi
     on "$1" 'systemctl disable --quiet --now kvs' || true
     say "now remove $1 from $inventory and run: deploy/cluster.sh up"

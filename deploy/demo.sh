@@ -9,7 +9,8 @@
 #   --bin         use this binary instead of building one
 #   --down        stop the nodes at the end
 #
-# The demo writes keys under demo/. The first build takes about 15 minutes on two cores.
+# The demo writes keys under demo/ and strong/demo/.
+# The first build takes about 15 minutes on two cores.
 # Exit status: 0 success, 1 a step failed, 2 usage error or missing dependency.
 set -euo pipefail
 
@@ -184,26 +185,33 @@ import_step() {
     say "$(($(pushed_records 3) - before)) of them."
 }
 
-swap_step() {
-    local uuid won lost
-    step "2. $clients clients race to swap the same value, and exactly one wins"
-    at 1 put demo/stage green >/dev/null || fail "the value could not be written"
-    uuid=$(curl -fsI "$(url 1)/kv/demo/stage" | tr -d '\r' | sed -nE 's/^[Ee][Tt]ag: "(.*)"$/\1/p')
-    [[ -n $uuid ]] || fail "node 1 returned no ETag for demo/stage"
-    say "demo/stage is \"green\" at version $uuid."
-    show "POST /cas/demo/stage {\"expected\":{\"uuid\":\"...\"},\"data\":\"client N\"}"
-    seq "$clients" | xargs -P "$clients" -I{} curl -s -m 30 -o "$work/swap-{}" -w '%{http_code}\n' \
-        -X POST "$(url 1)/cas/demo/stage" \
-        -d "{\"expected\":{\"uuid\":\"$uuid\"},\"data\":\"client {}\"}" >"$work/swaps" || true
+# race KEY NODE...: spreads the clients over the nodes, and has them all swap the key's version.
+race() {
+    local key=$1 nodes=("${@:2}") uuid won lost i
+    uuid=$(curl -fsI "$(url "$2")/kv/$key" | tr -d '\r' | sed -nE 's/^[Ee][Tt]ag: "(.*)"$/\1/p')
+    [[ -n $uuid ]] || fail "node $2 returned no ETag for $key"
+    say "$key is at version $uuid."
+    show "POST /cas/$key {\"expected\":{\"uuid\":\"...\"},\"data\":\"client N\"}"
+    for ((i = 1; i <= clients; i++)); do
+        curl -s -m 30 -o "$work/swap-$i" -w '%{http_code}\n' -X POST \
+            "$(url "${nodes[i % ${#nodes[@]}]}")/cas/$key" \
+            -d "{\"expected\":{\"uuid\":\"$uuid\"},\"data\":\"client $i\"}" &
+    done | cat >"$work/swaps"
     won=$(grep -c '^200$' "$work/swaps" || true)
     lost=$(grep -c '^412$' "$work/swaps" || true)
-    say "$won got a 200 and $lost got a 412; demo/stage is now $(at 1 get demo/stage)."
+    say "$won got a 200 and $lost got a 412; $key is now $(at "$2" get "$key")."
     ((won == 1 && lost == clients - 1)) ||
         fail "expected one 200 and $((clients - 1)) 412s, got (count, status): \
 $(sort "$work/swaps" | uniq -c | tr -s ' \n' ' ')"
-    say "Every client expected the same version, so node 1 accepted only one. This guarantee is local"
-    say "to a node, so send all updates of a key to the same one. A 412 response includes the current"
-    say "value, which lets the client retry without another read:"
+}
+
+swap_step() {
+    step "2. $clients clients race to swap the same value, and exactly one wins"
+    at 1 put demo/stage green >/dev/null || fail "the value could not be written"
+    race demo/stage 1
+    say "Every client expected the same version, so node 1 accepted only one. It did not ask the other"
+    say "nodes; step 4 shows keys for which it does. A 412 response includes the current value, which"
+    say "lets the client retry without another read:"
     grep -l '"swapped" *: *false' "$work"/swap-* | head -n 1 | xargs cat |
         sed -E 's/.*("swapped")/     {..., \1/; s/"origin":.*("data")/..., \1/'
     printf '\n'
@@ -249,9 +257,32 @@ values_bytes() {
         awk '{ sum += $1 } END { printf "%d", sum }'
 }
 
+all_vote() { at "$1" quorum | grep -q '3 of 3 voting'; }
+
+strong_step() {
+    local i status=
+    step "4. Under strong/, the same race through all three nodes has one winner"
+    for i in 1 2 3; do wait_for all_vote "$i" || fail "node $i does not see all voters"; done
+    at 1 put strong/demo/stage green >/dev/null || fail "the strong value could not be written"
+    race strong/demo/stage 1 2 3
+    say "A majority of the nodes decided each swap. There is no leader, so losing a node causes no pause:"
+    show "deploy/local.sh kill 1"
+    cluster kill 1 >/dev/null
+    race strong/demo/stage 2 3
+    say "Without a majority, a node refuses strong writes after 5 s, and still takes local ones:"
+    show "deploy/local.sh kill 2; PUT /kv/strong/demo/alone; PUT /kv/demo/alone        (on node 3)"
+    cluster kill 2 >/dev/null
+    for i in strong/demo/alone demo/alone; do
+        status+=" $(curl -s -m 30 -o /dev/null -w '%{http_code}' -X PUT -d x "$(url 3)/kv/$i")"
+    done
+    say "The responses are$status."
+    [[ $status == ' 503 20'[01] ]] || fail "expected a 503 and a success"
+    for i in 1 2; do cluster start "$i" >/dev/null || fail "node $i failed to restart"; done
+}
+
 kill_step() {
     local run=$1 i
-    step "4. An acknowledged write survives kill -9"
+    step "5. An acknowledged write survives kill -9"
     show "kvs put demo/durable $run        (on node 2), then immediately:"
     show "deploy/local.sh kill 2; deploy/local.sh kill 1; deploy/local.sh kill 3"
     at 2 put demo/durable "$run" >/dev/null || fail "the value could not be written"
@@ -307,6 +338,7 @@ main() {
     import_step
     swap_step
     pause_step "$run"
+    strong_step
     kill_step "$run"
     farewell
 }

@@ -5,7 +5,8 @@
 #   deploy/local.sh status | down | wipe | pause I | resume I | kill I | start I   [--dir DIR]
 #
 #   up        create missing keys and certificates, start the nodes, and wait until they are ready
-#             and see each other; raise --nodes to grow an existing cluster
+#             and see each other; raise --nodes to grow an existing cluster. The first three nodes
+#             vote on strong keys, or only the first if the cluster began with fewer
 #   status    list the nodes and show `kvs status`
 #   down      stop all nodes gracefully and keep their data
 #   wipe      stop all nodes and delete their data, keys and logs
@@ -25,6 +26,7 @@ set -euo pipefail
 unset "${!KVS_@}"
 
 ready_deadline_s=60
+quorum_deadline_s=20
 stop_deadline_s=20
 nodes_max=50
 
@@ -150,7 +152,8 @@ make_secrets() {
 
 # `cluster init` also writes configurations, but those assume one node per host, HTTPS and tokens.
 write_config() {
-    local i=$1 j seeds=
+    local i=$1 j seeds='' voters='"n1"'
+    ((nodes < 3)) || voters='"n1", "n2", "n3"'
     for ((j = 1; j <= nodes; j++)); do
         seeds+="${seeds:+, }\"127.0.0.1:$(gossip_port "$j")\""
     done
@@ -181,6 +184,9 @@ key = '$dir/secrets/n$i-key.pem'
 # How long an empty node looks for a peer with data. Local peers respond immediately, so this can be
 # shorter than the default of 10 s.
 bootstrap_wait = "2s"
+
+[quorum]
+voters = [$voters]
 TOML
 }
 
@@ -250,6 +256,8 @@ wait_members() {
     fail "the running nodes do not all see each other after $ready_deadline_s s; see their logs above"
 }
 
+has_quorum() { KVS_URL=$(node_url 1) timeout 5 "$bin" quorum 2>/dev/null | grep -q 'are available'; }
+
 # Reuses the cluster in DIR, if any. Nodes can be added but not removed, and the ports can only
 # change while all nodes are down.
 settle_cluster() {
@@ -291,6 +299,8 @@ cmd_up() {
     done
     for ((i = 1; i <= nodes; i++)); do wait_ready "$i"; done
     wait_members
+    # A quorum that has lost its disks must not keep the local keys from being used.
+    wait_for "$quorum_deadline_s" has_quorum || say "strong keys are not available yet; see: kvs quorum"
     if ((nodes == 1)); then say "1 node is ready:"; else say "$nodes nodes are ready:"; fi
     for ((i = 1; i <= nodes; i++)); do say "  n$i  $(node_url "$i")"; done
 }

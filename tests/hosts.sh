@@ -268,6 +268,7 @@ done
 printf '\n' >>"$work/kvs"
 cluster upgrade
 said 'all nodes run'
+client 1 put strong/upgraded yes >/dev/null || fail "the upgraded cluster has no quorum"
 did "upgraded one by one; the longest client wait was $(sort -n "$work"/longest-* | tail -n 1) us"
 if [[ -z $short ]]; then
     cp "$work/kvs" "$work/good"
@@ -308,7 +309,9 @@ if [[ -z $short ]]; then
     [[ $(client 2 get a) == one ]] || fail "the new edge-2 is missing a value"
     [[ $(client 1 members | grep -c '^edge-2  *alive') == 1 ]] || fail "the new edge-2 is not a member"
     did "replaced a lost host"
+    client 2 put strong/a one >/dev/null
     cluster remove edge-3
+    [[ $(client 2 get strong/a) == one ]] || fail "the strong keys did not survive the removal of a voter"
     sed -i '/edge-3/d' "$work/cluster.conf"
     cluster up
     all_ready 3
@@ -318,6 +321,7 @@ if [[ -z $short ]]; then
     cluster restore "$backup"
     all_ready 3
     [[ $(client 2 get a) == one ]] || fail "the restored cluster is missing a value"
+    client 2 put strong/b two >/dev/null || fail "the restored cluster has no quorum"
     did "deleted everything, and restored it"
 fi
 cluster --yes uninstall

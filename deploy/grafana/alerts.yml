@@ -28,6 +28,22 @@ groups:
           summary: "{{ $labels.instance }} cannot reach {{ $labels.name }}"
           description: "Run `kvs status` for the cause. The member will catch up when it returns, or be dropped from the list after gossip.forget_after."
 
+      - alert: KvsNoQuorum
+        expr: kvs_quorum_voters > 0 and 2 * kvs_quorum_voters_connected <= kvs_quorum_voters
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} cannot serve strong keys"
+          description: "It reaches no majority of the voters. Run `kvs quorum` to see which are missing. Local keys still work."
+
+      - alert: KvsVoterMissing
+        expr: kvs_quorum_voters_connected < kvs_quorum_voters and 2 * kvs_quorum_voters_connected > kvs_quorum_voters
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach every voter"
+          description: "Strong keys still work, but may not survive another failure. Start the voter, or replace it with `kvs quorum set`."
+
       - alert: KvsNotConverged
         expr: kvs_converged == 0
         for: 15m
