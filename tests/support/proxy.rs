@@ -27,7 +27,9 @@ pub struct Link {
     pub loss: f64,
     /// The fraction to deliver twice.
     pub twice: f64,
-    /// Maximum random delay. Varying delays also reorder datagrams.
+    /// The delay of every datagram.
+    pub delay_min: Duration,
+    /// Maximum random delay on top of that. Varying delays also reorder datagrams.
     pub delay_max: Duration,
     /// The bandwidth limit, if any.
     pub bytes_per_second: Option<u32>,
@@ -111,7 +113,8 @@ impl Board {
             due = *free;
         }
         let copies = 1 + usize::from(link.twice > 0.0 && self.rng.random_bool(link.twice));
-        let delay = |_| due + link.delay_max.mul_f64(self.rng.random_range(0.0..1.0));
+        let delay =
+            |_| due + link.delay_min + link.delay_max.mul_f64(self.rng.random_range(0.0..1.0));
         (0..copies).map(delay).collect()
     }
 }

@@ -31,6 +31,12 @@ impl Measured {
         self.times.record((time.as_micros() as u64).max(1)).expect("the histogram grows");
     }
 
+    /// Records the requests of `other`, too.
+    pub fn add(&mut self, other: &Self) {
+        self.times.add(&other.times).expect("the histogram grows");
+        self.rejections += other.rejections;
+    }
+
     /// Returns the number of successful requests.
     pub fn count(&self) -> u64 {
         self.times.len()
@@ -82,8 +88,7 @@ pub async fn run(callers: &mut Vec<impl Caller>, span: Duration, rate: Option<u3
     let ended = tokio::time::timeout(span + SOON, tasks.join_all()).await;
     let mut all = Measured::new(span.max(schedule.begin.elapsed()));
     for (measured, caller) in ended.expect("the server responds") {
-        all.times.add(&measured.times).expect("the histogram grows");
-        all.rejections += measured.rejections;
+        all.add(&measured);
         callers.push(caller);
     }
     all

@@ -92,9 +92,10 @@ impl Speaker {
             }
             Self::Etcd(send) => {
                 // RangeRequest: key = 1, serializable = 7
-                let message = [&field(1, key.as_bytes())[..], &[7 << 3, 1]].concat();
-                let answer = ask_etcd(send, "Range", &message).await;
-                assert!(answer > VALUE.len(), "the key has a value");
+                let message =
+                    [field(1, key.as_bytes()), number(7, (!key.starts_with("strong/")).into())];
+                let answer = ask_etcd(send, "KV/Range", &message.concat()).await.expect("a range");
+                assert!(answer.len() > VALUE.len(), "the key has a value");
             }
         }
         true
@@ -112,11 +113,7 @@ impl Speaker {
                 let answer = text.ask_nats(&format!("$KV.b.{}", subject(key)), "", value()).await;
                 assert!(answer.contains("\"seq\""), "{answer}");
             }
-            Self::Etcd(send) => {
-                // PutRequest: key = 1, value = 2
-                let message = [field(1, key.as_bytes()), field(2, value().as_bytes())].concat();
-                ask_etcd(send, "Put", &message).await;
-            }
+            Self::Etcd(send) => return ask_etcd(send, "KV/Put", &etcd_put(key)).await.is_some(),
         }
         true
     }
@@ -159,8 +156,31 @@ impl Speaker {
                 *seen = lost.or_else(|| number("\"seq\":")).expect("a sequence");
                 done
             }
-            Self::Etcd(_) => unreachable!("not measured"),
+            Self::Etcd(send) => {
+                // TxnRequest: compare = 1, success = 2, failure = 3. RequestOp: range = 1, put = 2
+                let mut txn = field(2, &field(2, &etcd_put(key)));
+                if let Ok(revision) = seen.parse() {
+                    // Compare: target = 2 (the revision), key = 3, revision = 6
+                    let same = [number(2, 2), field(3, key.as_bytes()), number(6, revision)];
+                    txn.extend(field(1, &same.concat()));
+                    txn.extend(field(3, &field(1, &field(1, key.as_bytes()))));
+                }
+                let answer = ask_etcd(send, "KV/Txn", &txn).await.expect("a response");
+                // The revision is in the header, or else in the value that the failure has read.
+                let done = find_number(&answer, &[2]).is_some();
+                let revision = find_number(&answer, if done { &[1, 3] } else { &[3, 1, 2, 3] });
+                *seen = revision.expect("a revision").to_string();
+                done
+            }
         }
+    }
+
+    /// Returns whether this is etcd's leader.
+    pub async fn leads(&mut self) -> bool {
+        let Self::Etcd(send) = self else { return false };
+        // StatusResponse: header = 1 (member = 2), leader = 4
+        let status = ask_etcd(send, "Maintenance/Status", &[]).await.expect("a status");
+        find_number(&status, &[1, 2]) == find_number(&status, &[4])
     }
 
     /// Like [`Self::swap`], but asks kvs to let the clients of a contended key take turns.
@@ -262,15 +282,47 @@ impl Text {
     }
 }
 
-/// Encodes a length-delimited protobuf field.
-fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
-    let length = u8::try_from(bytes.len()).ok().filter(|length| *length < 128);
-    [&[number << 3 | 2, length.expect("a length of one byte")], bytes].concat()
+fn varint(value: u64) -> Vec<u8> {
+    let low = (value & 0x7f) as u8;
+    if value < 0x80 { vec![low] } else { [vec![low | 0x80], varint(value >> 7)].concat() }
 }
 
-/// Calls etcd's gRPC key-value service and returns the response length.
-async fn ask_etcd(send: &mut SendRequest<Bytes>, method: &str, message: &[u8]) -> usize {
-    let request = Request::post(format!("http://127.0.0.1/etcdserverpb.KV/{method}"))
+fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
+    let byte = *bytes.split_off_first()?;
+    let high = if byte < 0x80 { 0 } else { take_varint(bytes)? };
+    Some(high << 7 | u64::from(byte & 0x7f))
+}
+
+/// Encodes a length-delimited protobuf field.
+fn field(tag: u8, bytes: &[u8]) -> Vec<u8> {
+    [&[tag << 3 | 2][..], &varint(bytes.len() as u64), bytes].concat()
+}
+
+/// Encodes a numeric protobuf field.
+fn number(tag: u8, value: u64) -> Vec<u8> {
+    [vec![tag << 3], varint(value)].concat()
+}
+
+/// Returns the number at a path of tags in a protobuf message.
+fn find_number(mut message: &[u8], path: &[u64]) -> Option<u64> {
+    loop {
+        let (head, value) = (take_varint(&mut message)?, take_varint(&mut message)?);
+        let is_nested = head & 7 == 2;
+        let inner = message.split_off(..if is_nested { value as usize } else { 0 })?;
+        if head >> 3 == path[0] {
+            return if is_nested { find_number(inner, &path[1..]) } else { Some(value) };
+        }
+    }
+}
+
+fn etcd_put(key: &str) -> Vec<u8> {
+    // PutRequest: key = 1, value = 2
+    [field(1, key.as_bytes()), field(2, VALUE)].concat()
+}
+
+/// Calls one of etcd's gRPC methods and returns the response, or `None` if it refuses.
+async fn ask_etcd(send: &mut SendRequest<Bytes>, method: &str, message: &[u8]) -> Option<Vec<u8>> {
+    let request = Request::post(format!("http://127.0.0.1/etcdserverpb.{method}"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
         .body(())
@@ -281,15 +333,14 @@ async fn ask_etcd(send: &mut SendRequest<Bytes>, method: &str, message: &[u8]) -
     let (answer, mut body) = ready.send_request(request, false).expect("the server reads");
     body.send_data(frame.into(), true).expect("the server reads");
     let mut body = answer.await.expect("an answer").into_body();
-    let mut read = 0;
+    let mut read = Vec::new();
     while let Some(part) = body.data().await {
         let part = part.expect("an answer");
-        read += part.len();
+        read.extend_from_slice(&part);
         // The stream may have ended already.
         let _ = body.flow_control().release_capacity(part.len());
     }
     let trailers = body.trailers().await.expect("trailers");
-    let status = trailers.and_then(|trailers| trailers.get("grpc-status").cloned());
-    assert_eq!(status.expect("a status"), "0", "etcd refuses {method}");
-    read
+    // Five bytes of framing come before the message.
+    (trailers?.get("grpc-status")? == "0").then(|| read.split_off(5))
 }

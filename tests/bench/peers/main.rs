@@ -11,6 +11,7 @@
 //! - `KVS_BENCH_MANY` (1000000): number of keys for a second read test
 //! - `KVS_BENCH_REVERSE` (0): 1 reverses the order in which the servers take their turns
 //! - `KVS_BENCH_ONLY` (all): any of `get,put,uncontended,contended,increment,lock,many,cluster`
+//!   and `strong`
 //! - `KVS_BENCH_STORES` (all): for single nodes, any of `bare,redis,nats,etcd,history`
 //! - `KVS_TEST_BIN` (this build): the kvs binary to measure
 //!
@@ -24,6 +25,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "time is real here")]
 
+mod delay;
 #[path = "../figure.rs"]
 mod figure;
 mod lines;
@@ -32,6 +34,7 @@ mod load;
 mod servers;
 #[path = "../settings.rs"]
 mod settings;
+mod strong;
 #[path = "../../support/mod.rs"]
 #[allow(dead_code, unused_imports, reason = "the integration tests use the rest")]
 mod support;
@@ -83,10 +86,13 @@ fn main() {
             single_nodes(keys).await;
         }
         if wanted("cluster") {
-            let servers = servers::clusters().await;
+            let servers = servers::clusters(Duration::ZERO).await;
             warm_up(&servers, keys).await;
             compare("Put on three nodes", &servers, Work::Put, keys).await;
             compare("Get on three nodes", &servers, Work::Get, keys).await;
+        }
+        if wanted("strong") {
+            strong::run().await;
         }
     });
 }
@@ -231,6 +237,7 @@ const OWN_KEYS: u64 = 16;
 
 struct Client {
     speaker: Speaker,
+    prefix: &'static str,
     work: Work,
     keys: u64,
     number: u32,
@@ -239,32 +246,36 @@ struct Client {
 }
 
 async fn connect(server: &Server, work: Work, keys: u64) -> Vec<Client> {
-    let client = async |number| {
+    join_all((0..load::clients()).map(|number| Client::open(server, number, work, keys))).await
+}
+
+impl Client {
+    async fn open(server: &Server, number: u32, work: Work, keys: u64) -> Self {
         let speaker = Speaker::open(server, number).await;
-        Client { speaker, work, keys, number, successes: 0, seen: Default::default() }
-    };
-    join_all((0..load::clients()).map(client)).await
+        let prefix = server.prefix;
+        Self { speaker, prefix, work, keys, number, successes: 0, seen: Default::default() }
+    }
 }
 
 impl Caller for Client {
     async fn call(&mut self) -> bool {
         static FILLED: AtomicU64 = AtomicU64::new(0);
-        let Self { speaker, seen, keys, .. } = self;
-        let any_key = || format!("k/{}", rand::random_range(0..*keys));
+        let Self { speaker, prefix, seen, keys, .. } = self;
+        let any_key = || format!("{prefix}k/{}", rand::random_range(0..*keys));
         let done = match self.work {
             Work::Fill => {
                 let key = load::scattered(FILLED.fetch_add(1, Ordering::Relaxed), *keys);
-                while !speaker.put(&format!("k/{key}")).await {}
+                while !speaker.put(&format!("{prefix}k/{key}")).await {}
                 true
             }
             Work::Get => speaker.get(&any_key()).await,
             Work::Put => speaker.put(&any_key()).await,
             Work::Swap => {
                 let own = (self.successes % OWN_KEYS) as usize;
-                speaker.swap(&format!("own/{}/{own}", self.number), &mut seen[own]).await
+                speaker.swap(&format!("{prefix}own/{}/{own}", self.number), &mut seen[own]).await
             }
             Work::Hot => speaker.swap_in_turn("hot", &mut seen[0]).await,
-            Work::Increment => speaker.increment("count", &mut seen[0]).await,
+            Work::Increment => speaker.increment(&format!("{prefix}count"), &mut seen[0]).await,
             Work::Lock => speaker.lock("lock", &mut seen[0]).await,
         };
         self.successes += u64::from(done);

@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
 use axum::Router;
 use axum::body::Bytes;
@@ -11,9 +12,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::net::TcpStream;
 
 use super::load::{self, Target, VALUE};
+use super::support::proxy::{Addresses, Link, Proxy};
 use super::support::relay::free_port;
 use super::support::{Cluster, Node, SOON, Site, eventually};
-use super::{Work, chosen};
+use super::{Work, chosen, delay};
 
 /// The server that all others are compared with.
 pub const KVS: &str = "kvs";
@@ -36,6 +38,8 @@ pub struct Server {
     /// Clients are spread over these.
     pub addresses: Vec<SocketAddr>,
     pub processes: Vec<u32>,
+    /// Begins every key. Under `strong/`, requests must be linearizable.
+    pub prefix: &'static str,
     /// The value of `Authorization` in HTTP requests.
     authorization: Option<String>,
     /// Owns the processes and their directories.
@@ -63,17 +67,13 @@ impl Server {
     /// so a single node is frozen afterwards and continues that work in its next turn. Freezing
     /// would break up a cluster, which gets time to finish instead.
     pub async fn turn<T>(&self, work: impl Future<Output = T>) -> T {
-        let signal = |signal| {
-            let process = Pid::from_raw(self.processes[0].cast_signed()).expect("a process");
-            kill_process(process, signal).expect("the server runs");
-        };
-        signal(Signal::CONT);
+        self.signal(0, Signal::CONT);
         let done = work.await;
         if self.processes.len() == 1 {
-            signal(Signal::STOP);
+            self.signal(0, Signal::STOP);
             return done;
         }
-        if let Some(cluster) = self.runs.downcast_ref::<Cluster>() {
+        if let Some((cluster, _)) = self.runs.downcast_ref::<(Cluster, Option<Proxy>)>() {
             for node in &cluster.nodes {
                 node.client.post("/cluster/sync", "").await;
             }
@@ -82,10 +82,20 @@ impl Server {
         done
     }
 
+    pub fn kill(&self, node: usize) {
+        self.signal(node, Signal::KILL);
+    }
+
+    fn signal(&self, node: usize, signal: Signal) {
+        let process = Pid::from_raw(self.processes[node].cast_signed()).expect("a process");
+        kill_process(process, signal).expect("the server runs");
+    }
+
     /// Returns whether this workload is measured on this server.
     pub fn does(&self, work: Work) -> bool {
         match self.protocol {
             Protocol::Kvs => self.name == KVS || work == Work::Put,
+            Protocol::Etcd if !self.prefix.is_empty() => true,
             Protocol::Bare | Protocol::Etcd => matches!(work, Work::Get | Work::Put),
             Protocol::Redis => matches!(work, Work::Get | Work::Put | Work::Swap),
             // NATS emulates increments and locks with swaps.
@@ -116,7 +126,7 @@ pub async fn single() -> Vec<Server> {
         let port = at.port().to_string();
         (owned(&["-a", "127.0.0.1", "-p", &port, "-js", "-sd", dir]), vec![])
     }));
-    all.extend(etcd("etcd", 1));
+    all.extend(etcd(1, Duration::ZERO).await);
     ready(&all).await;
     all.retain(|server| server.name == KVS || chosen("KVS_BENCH_STORES", server.name));
     for server in all.iter().filter(|server| server.protocol == Protocol::Nats) {
@@ -125,24 +135,49 @@ pub async fn single() -> Vec<Server> {
     all
 }
 
-/// Starts the three-node clusters.
-pub async fn clusters() -> Vec<Server> {
-    let cluster = load::clustered().cluster(3).await;
+/// Starts the three-node clusters, with a one-way `delay` between their nodes.
+pub async fn clusters(delay: Duration) -> Vec<Server> {
+    let site = load::clustered().set("quorum.voters", vec!["n1", "n2", "n3"]);
+    let (cluster, proxy) =
+        if delay.is_zero() { (site.cluster(3).await, None) } else { distant(site, delay).await };
+    for node in &cluster.nodes {
+        node.sees_all_vote().await;
+    }
     let addresses = cluster.nodes.iter().map(|node| node.http).collect();
     let processes = cluster.nodes.iter().map(Node::pid).collect();
     let authorization = Target::of(&cluster.nodes[0]).authorization;
-    let runs = Box::new(cluster);
+    let runs = Box::new((cluster, proxy));
     let mut all = vec![Server {
         name: KVS,
         protocol: Protocol::Kvs,
         addresses,
         processes,
+        prefix: "",
         authorization,
         runs,
     }];
-    all.extend(etcd("etcd", 3));
+    all.extend(etcd(3, delay).await);
     ready(&all).await;
     all
+}
+
+/// Starts three nodes that reach each other through a proxy.
+async fn distant(site: Site, delay: Duration) -> (Cluster, Option<Proxy>) {
+    let ports = [("gossip", 7946), ("peer", 7947)];
+    let addresses = Addresses::new([127, 251, 0], 3);
+    let proxy = Proxy::new(&addresses, &ports.map(|(_, port)| port), 0).await.expect("free ports");
+    let mut starting = Vec::new();
+    for (at, (home, face)) in addresses.homes.iter().zip(&addresses.faces).enumerate() {
+        (0..3).for_each(|to| proxy.set(at, to, Link { delay_min: delay, ..Link::default() }));
+        let mut place = site.place(&format!("n{}", at + 1), &[]);
+        for (part, port) in ports {
+            place.set(&format!("{part}.listen"), format!("{home}:{port}"));
+            place.set(&format!("{part}.advertise"), format!("{face}:{port}"));
+        }
+        place.set("gossip.seeds", vec![format!("{}:7946", addresses.faces[0])]);
+        starting.push(place.start());
+    }
+    (Cluster { nodes: futures_util::future::join_all(starting).await, site }, Some(proxy))
 }
 
 async fn node(name: &'static str, site: Site) -> Server {
@@ -152,6 +187,7 @@ async fn node(name: &'static str, site: Site) -> Server {
         protocol: Protocol::Kvs,
         addresses: vec![node.http],
         processes: vec![node.pid()],
+        prefix: "",
         authorization: Target::of(&node).authorization,
         runs: Box::new(node),
     }
@@ -177,7 +213,15 @@ fn start(
     let child = spawn(program, &words, environment)?;
     let processes = vec![child.0.id()];
     let runs = Box::new((child, dir));
-    Some(Server { name, protocol, addresses: vec![at], processes, authorization: None, runs })
+    Some(Server {
+        name,
+        protocol,
+        addresses: vec![at],
+        processes,
+        prefix: "",
+        authorization: None,
+        runs,
+    })
 }
 
 fn spawn(
@@ -198,10 +242,14 @@ fn spawn(
 }
 
 /// Starts an etcd cluster with `count` members.
-fn etcd(name: &'static str, count: usize) -> Option<Server> {
+async fn etcd(count: usize, delay: Duration) -> Option<Server> {
     let at: Vec<_> = (0..count).map(|_| (free_port(), free_port())).collect();
+    let mut faces = Vec::new();
+    for (_, peer) in &at {
+        faces.push(format!("http://{}", delay::in_front_of(*peer, delay).await));
+    }
     let members: Vec<_> =
-        at.iter().enumerate().map(|(n, (_, peer))| format!("m{n}=http://{peer}")).collect();
+        faces.iter().enumerate().map(|(n, face)| format!("m{n}={face}")).collect();
     let members = members.join(",");
     let member = |(n, (client, peer)): (usize, &(SocketAddr, SocketAddr))| {
         let dir = tempfile::tempdir().expect("a directory");
@@ -212,8 +260,8 @@ fn etcd(name: &'static str, count: usize) -> Option<Server> {
             ("data-dir", dir.path().display().to_string()),
             ("listen-client-urls", client.clone()),
             ("advertise-client-urls", client),
-            ("listen-peer-urls", peer.clone()),
-            ("initial-advertise-peer-urls", peer),
+            ("listen-peer-urls", peer),
+            ("initial-advertise-peer-urls", faces[n].clone()),
             ("initial-cluster", members.clone()),
         ];
         let words: Vec<_> = words.into_iter().map(|(key, to)| format!("--{key}={to}")).collect();
@@ -223,10 +271,11 @@ fn etcd(name: &'static str, count: usize) -> Option<Server> {
     let processes = runs.iter().map(|(child, _)| child.0.id()).collect();
     let addresses = at.into_iter().map(|(client, _)| client).collect();
     Some(Server {
-        name,
+        name: "etcd",
         protocol: Protocol::Etcd,
         addresses,
         processes,
+        prefix: "",
         authorization: None,
         runs: Box::new(runs),
     })

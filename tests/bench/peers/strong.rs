@@ -1,0 +1,99 @@
+//! Compares the strong keys with etcd, on three nodes each.
+
+use std::time::{Duration, Instant};
+
+use tokio::time::{sleep, timeout};
+
+use super::figure::{figure, spread};
+use super::lines::Speaker;
+use super::servers::{self, KVS, Protocol, Server};
+use super::{Client, Work, compare, load, rounds};
+
+const KEYS: u64 = 1000;
+/// Half of the round trip between two distant nodes.
+const ONE_WAY: Duration = Duration::from_millis(5);
+/// A client that gets no response for this long tries again. etcd loses what it had forwarded to a
+/// dead leader.
+const PATIENCE: Duration = Duration::from_millis(250);
+/// How long a client goes on after a node is killed.
+const AFTER_KILL: Duration = Duration::from_secs(5);
+
+/// Starts both clusters, and writes every key once.
+async fn start(delay: Duration) -> Vec<Server> {
+    let mut servers = servers::clusters(delay).await;
+    for server in &mut servers {
+        server.prefix = "strong/";
+        let mut clients = super::connect(server, Work::Fill, KEYS).await;
+        load::warm_up(&mut clients, Duration::ZERO, 2 * KEYS).await;
+    }
+    servers
+}
+
+pub async fn run() {
+    let servers = start(Duration::ZERO).await;
+    compare("Strong swap", &servers, Work::Swap, KEYS).await;
+    compare("Strong increment of one counter", &servers, Work::Increment, KEYS).await;
+    compare("Strong get", &servers, Work::Get, KEYS).await;
+    print_latencies("on loopback", &servers).await;
+    drop(servers);
+    print_latencies("with round trips of 10 ms", &start(ONE_WAY).await).await;
+
+    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    for _ in 0..rounds() {
+        for server in start(Duration::ZERO).await {
+            let pauses = if server.name == KVS { &mut ours } else { &mut theirs };
+            pauses.push(pause_after_kill(&server).await.as_secs_f64() * 1e3);
+        }
+    }
+    println!("Longest pause after a kill, ms\n  kvs  {ours:.0?}\n  etcd {theirs:.0?}");
+    if !theirs.is_empty() {
+        let typical = spread(&theirs).0;
+        figure("Pause after a voter is killed / etcd", ours.iter().map(|pause| pause / typical));
+    }
+}
+
+/// Measures one client, which uses each node in turn.
+async fn print_latencies(place: &str, servers: &[Server]) {
+    println!("One client {place}");
+    for (work, name) in [(Work::Swap, "swap"), (Work::Get, "get")] {
+        for server in servers {
+            let mut all = load::Measured::new(Duration::ZERO);
+            for node in 0..3 {
+                let mut client = vec![Client::open(server, node, work, KEYS).await];
+                load::run(&mut client, load::span(2.0) / 4, None).await;
+                all.add(&load::run(&mut client, load::span(2.0), None).await);
+            }
+            let (p50, p99) = (all.percentile(50.0), all.percentile(99.0));
+            println!("  {:<5} {name:<5} p50 {p50:.2?}, p99 {p99:.2?}", server.name);
+        }
+    }
+}
+
+/// Kills a voter, or etcd's leader, and returns the longest time between two writes of a client of
+/// another node.
+async fn pause_after_kill(server: &Server) -> Duration {
+    let mut victim = 0;
+    while server.protocol == Protocol::Etcd && !Speaker::open(server, victim).await.leads().await {
+        victim += 1;
+    }
+    let write = async {
+        let mut speaker = Speaker::open(server, victim + 1).await;
+        let (began, mut last) = (Instant::now(), Instant::now());
+        let mut longest = Duration::ZERO;
+        while last < began + AFTER_KILL {
+            match timeout(PATIENCE, speaker.put("strong/pause")).await {
+                Ok(true) => {
+                    longest = longest.max(std::mem::replace(&mut last, Instant::now()).elapsed())
+                }
+                Ok(false) => {}
+                Err(_) => speaker = Speaker::open(server, victim + 1).await,
+            }
+        }
+        longest
+    };
+    let kill = async {
+        sleep(PATIENCE).await;
+        server.kill(victim as usize % server.processes.len());
+    };
+    tokio::join!(write, kill).0
+}
