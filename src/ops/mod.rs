@@ -1,6 +1,6 @@
 //! What a client can do, without HTTP.
 //!
-//! Each operation is a method of [`Ops`] that takes a [`Caller`] and enforces every rule about it:
+//! Each operation is a method of [`Ops`] that takes a `Caller` and enforces every rule about it:
 //! rights, limits, waiting and the audit log. A front end only translates, and cannot reach the
 //! store in any other way.
 //!
