@@ -307,6 +307,8 @@ farewell() {
     if ((down)); then return; fi
     say "Three nodes are running: $(url 1) $(url 2) $(url 3)"
     say ""
+    say "See them in a browser: $(url 1)/ui/"
+    say ""
     say "Try:"
     say "  curl $(url 3)/kv/demo/src/main.rs"
     say "  curl -X PUT -d hello $(url 1)/kv/greeting && curl $(url 2)/kv/greeting"

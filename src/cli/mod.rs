@@ -34,7 +34,7 @@ use rustix::fs::Mode;
 use rustix::process::umask;
 
 use self::client::{Client, Connection};
-use self::cluster::{backup, init, manage, quorum};
+use self::cluster::{backup, init, manage, quorum, ui};
 pub use self::data::lines;
 use self::data::listing::{self, ConsistencyOption, Under};
 use self::data::write::WaitOption;
@@ -53,6 +53,7 @@ Examples:
   kvs serve --dev                            start a temporary node on http://127.0.0.1:8080
   kvs put app/name hello
   kvs get app/name
+  kvs ui                                     see the cluster and its keys in a browser
   kvs cas app/name new --expect-value hello  write only if the value is still `hello`
   kvs put app/limits @limits.json            store a file
   kvs ls app                                 list one level under app/ (`scan` lists all levels)
@@ -178,6 +179,11 @@ enum Command {
     },
     /// List the cluster members known to a node
     Members,
+    /// Open a node's page in the browser, and print its address
+    ///
+    /// The page shows the cluster, the keys and the lost writes, and asks for a token if the node
+    /// needs one. Set BROWSER to choose the program.
+    Ui,
     /// Show or change the voters that decide the keys under strong/
     Quorum(quorum::QuorumCommand),
     /// Sync with all alive peers now and show the results
@@ -305,8 +311,8 @@ pub fn main() -> ExitCode {
     }
     match command().try_get_matches().and_then(|matches| Arguments::from_arg_matches(&matches)) {
         Ok(arguments) => {
-            // keep our files private, but do not pass this umask on to the program that `lock` runs
-            if !matches!(arguments.command, Command::Lock(_)) {
+            // keep our files private, but do not pass this umask on to the program that we start
+            if !matches!(arguments.command, Command::Lock(_) | Command::Ui) {
                 umask(Mode::RWXG | Mode::RWXO);
             }
             run(arguments)
@@ -410,6 +416,7 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         Command::Status { health: None } => block_on(manage::status(&open()?, out)),
         Command::Status { health: Some(state) } => block_on(manage::health(&open()?, &state, out)),
         Command::Members => block_on(manage::members(&open()?, out)),
+        Command::Ui => block_on(ui::ui(&open()?, out)),
         Command::Quorum(command) => block_on(quorum::quorum(&open()?, command, out)),
         Command::Sync { let_go } => block_on(manage::sync(&open()?, let_go, out)),
         Command::Mode { mode } => block_on(manage::mode(&open()?, mode.as_deref(), out)),

@@ -1,10 +1,12 @@
 //! Suggests the right route or method when a request matches none.
 
 use axum::extract::MatchedPath;
-use axum::http::{Method, Uri};
+use axum::http::{HeaderMap, Method, Uri};
+use axum::response::Response;
 
 use super::extract::Anyone;
 use super::openapi::{ROUTES, route_index};
+use super::ui;
 use crate::api::code::Code;
 use crate::model::{nearest_name, shown};
 use crate::ops::Error;
@@ -28,16 +30,26 @@ const ALIASES: &[(&[&str], &str)] = &[
     (&["health", "ready", "readyz", "readiness"], "/health/ready"),
     (&["healthz", "live", "livez", "liveness", "ping"], "/health/live"),
     (&["metric", "stats", "prometheus"], "/metrics"),
+    (&["ui", "dashboard", "console", "index.html"], "/ui/"),
 ];
 
-pub(super) async fn no_such_route(_: Anyone, uri: Uri) -> Error {
+pub(super) async fn no_such_route(
+    _: Anyone,
+    method: Method,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, Error> {
+    if let Some(redirect) = ui::welcome(&method, &uri, &headers) {
+        return Ok(redirect);
+    }
     let advice = if let Some(template) = nearest(&clean(uri.path())) {
         format!("did you mean `{template}`?")
     } else {
         let all: Vec<_> = ROUTES.iter().map(|route| route.template).collect();
         format!("the routes are `{}`", all.join("`, `"))
     };
-    Error::new(Code::NoSuchRoute, format!("no route matches `{}`; {advice}", shown(uri.path())))
+    let detail = format!("no route matches `{}`; {advice}", shown(uri.path()));
+    Err(Error::new(Code::NoSuchRoute, detail))
 }
 
 /// Lowercases the path and strips empty segments and [`API_PREFIXES`].

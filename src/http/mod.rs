@@ -7,6 +7,8 @@
 //! - `routes` has the handlers. They translate, and leave every rule to `ops`.
 //! - `respond` builds the response.
 //!
+//! `ui` has the page for people.
+//!
 //! To add a route, write a handler in `routes`, list it in [`router`], and describe it in
 //! `openapi/endpoints.rs`.
 
@@ -19,6 +21,7 @@ mod routes;
 mod server;
 #[cfg(test)]
 mod tests;
+mod ui;
 
 use std::sync::Arc;
 
@@ -59,6 +62,7 @@ pub fn router(ops: Arc<Ops>) -> Router {
         .route("/health/readable", get(cluster::readable))
         .route("/metrics", get(cluster::metrics))
         .route("/openapi.json", get(openapi::serve))
+        .merge(under("/ui", get(ui::file)))
         .method_not_allowed_fallback(fallback::method_not_allowed)
         .fallback(fallback::no_such_route);
     layers::wrap(routes.with_state(Arc::clone(&ops)), ops)

@@ -187,6 +187,7 @@ pub(super) fn listening(
     let _ = write!(line, " node={}", me.id);
     tracing::info!(name = %me.name, version = me.software, "listening {line}");
     let is_clear = config.http.tls.cert.is_none();
+    tracing::info!("the page is at http{}://{}/ui/", if is_clear { "" } else { "s" }, me.http);
     if !http.ip().is_loopback() && config.auth.keys_dir.is_some() && is_clear {
         tracing::warn!(
             "tokens and values are sent to {http} in the clear and can be intercepted; set \

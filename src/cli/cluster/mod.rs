@@ -4,3 +4,4 @@ pub mod backup;
 pub mod init;
 pub mod manage;
 pub mod quorum;
+pub mod ui;

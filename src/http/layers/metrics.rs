@@ -8,14 +8,17 @@ use axum::http::{Method, StatusCode};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 
-use crate::http::openapi::ROUTES;
+use crate::http::openapi::{ROUTES, route_index};
 use crate::http::respond::{METHODS, method_name};
 use crate::telemetry::Metrics;
 
 /// The `route` label for unknown paths.
 const NO_ROUTE: &str = "none";
-const STATUSES: [u16; 22] = [
-    200, 201, 204, 206, 304, 400, 401, 403, 404, 405, 408, 409, 412, 413, 415, 416, 421, 429, 500,
+/// Labels for the routes that the API description leaves out. A path gets the first whose part
+/// before `/{` it starts with.
+const UNDESCRIBED: &[&str] = &["/ui/{file}"];
+const STATUSES: [u16; 23] = [
+    200, 201, 204, 206, 304, 307, 400, 401, 403, 404, 405, 408, 409, 412, 413, 415, 416, 421, 429, 500,
     501, 503, 504,
 ];
 const OTHER: &str = "other";
@@ -30,8 +33,8 @@ pub(super) struct RequestMetrics {
 impl RequestMetrics {
     /// Creates the histograms up front. Counters are created on first use.
     pub(super) fn new(metrics: &Arc<Metrics>) -> Self {
-        let sets = (ROUTES.len() + 1) * (METHODS.len() + 1) * (STATUSES.len() + 1);
-        let routes = (0..ROUTES.len()).map(Some).chain([None]);
+        let sets = (labels().count() + 1) * (METHODS.len() + 1) * (STATUSES.len() + 1);
+        let routes = (0..labels().count()).map(Some).chain([None]);
         let histogram = |route| {
             metrics.http_request_seconds.get_or_create(&[("route", route_label(route))]).clone()
         };
@@ -52,7 +55,7 @@ impl RequestMetrics {
     ) {
         let known_status = STATUSES.iter().position(|known| status.as_u16() == *known);
         // Each list has one more place, for everything that is not in it.
-        let route_at = route.unwrap_or(ROUTES.len());
+        let route_at = route.unwrap_or(self.seconds.len() - 1);
         let method_at = METHODS.iter().position(|it| method == *it).unwrap_or(METHODS.len());
         let status_at = known_status.unwrap_or(STATUSES.len());
         let at = (route_at * (METHODS.len() + 1) + method_at) * (STATUSES.len() + 1) + status_at;
@@ -74,9 +77,19 @@ impl RequestMetrics {
     }
 }
 
-/// Returns the `route` label for an index into [`ROUTES`].
+fn labels() -> impl Iterator<Item = &'static str> {
+    ROUTES.iter().map(|route| route.template).chain(UNDESCRIBED.iter().copied())
+}
+
+/// Returns the index of the label for a path pattern of the router.
+pub(super) fn label_index(matched: &str) -> Option<usize> {
+    let fits = |label: &&str| matched.starts_with(label.split("/{").next().unwrap_or(label));
+    route_index(matched).or_else(|| Some(ROUTES.len() + UNDESCRIBED.iter().position(fits)?))
+}
+
+/// Returns the `route` label for a [`label_index`].
 pub(super) fn route_label(route: Option<usize>) -> &'static str {
-    route.and_then(|at| ROUTES.get(at)).map_or(NO_ROUTE, |route| route.template)
+    route.and_then(|at| labels().nth(at)).unwrap_or(NO_ROUTE)
 }
 
 #[cfg(test)]

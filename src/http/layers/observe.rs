@@ -10,10 +10,9 @@ use axum::http::{HeaderMap, HeaderValue, Method};
 use axum::response::Response;
 use tokio::time::Instant;
 
-use super::metrics::{RequestMetrics, route_label};
+use super::metrics::{RequestMetrics, label_index, route_label};
 use crate::clock::Clock;
 use crate::http::extract::{RouteName, author, bearer_token};
-use crate::http::openapi::route_index;
 use crate::http::respond::{REQUEST_ID, Rejection, add_common_headers, uuid_header};
 use crate::ops::{Error, Extra, Ops};
 use crate::store::audit::Author;
@@ -47,7 +46,7 @@ impl Observer {
     pub(super) fn begin(&self, request: &mut Request) -> Observation {
         let ops = &self.ops;
         let matched = request.extensions().get::<MatchedPath>();
-        let route = matched.and_then(|matched| route_index(matched.as_str()));
+        let route = matched.and_then(|matched| label_index(matched.as_str()));
         let mut sender = None;
         if ops.is_audited() {
             request.extensions_mut().insert(RouteName(route_label(route)));

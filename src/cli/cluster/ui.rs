@@ -1,0 +1,31 @@
+//! The `ui` command, which opens a node's page in the browser.
+
+use std::process::{Command, Stdio};
+
+use serde_json::json;
+
+use crate::cli::client::Client;
+use crate::cli::error::Result;
+use crate::cli::note;
+use crate::cli::output::Output;
+
+pub async fn ui(client: &Client, out: &mut Output<'_>) -> Result {
+    // this also moves on to a node that responds
+    client.get("/health/live").await?;
+    let url = format!("{}/ui/", client.url());
+    out.json_or_text(json!({ "url": url }).to_string(), &url)?;
+    out.flush()?;
+    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+    // without a display, xdg-open would start a text browser, which cannot show the page
+    let has_display = variable("DISPLAY").or_else(|| variable("WAYLAND_DISPLAY")).is_some();
+    let browser = variable("BROWSER").or_else(|| has_display.then(|| "xdg-open".into()));
+    let start = |program| {
+        let mut command = Command::new(program);
+        command.arg(&url).env_remove("KVS_TOKEN");
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()
+    };
+    if browser.and_then(start).is_none() {
+        note("cannot start a browser here; open this address in one, or set BROWSER");
+    }
+    Ok(())
+}

@@ -1,0 +1,193 @@
+// Talks to the node through its public HTTP API, and keeps trying while the node is away.
+
+import { sentence } from './format.js';
+import { fetchAs, signIn } from './session.js';
+
+const RETRY_MS = 1000;
+/** The pause after the node has asked for fewer requests. */
+const BACK_OFF_MS = 5000;
+const READ_SILENCE_MS = 15_000;
+/** A watch has a heartbeat every 15 s, so this much silence means a dead connection. */
+const WATCH_SILENCE_MS = 40_000;
+
+/** An error from the node, or `unreachable` if there was no response. */
+export class Problem extends Error {
+  constructor({ code, detail, status }) {
+    super(sentence(detail));
+    this.code = code;
+    this.isTemporary = [429, 502, 503, 504, undefined].includes(status);
+  }
+}
+
+export const encodeKey = (key) => key.split('/').map(encodeURIComponent).join('/');
+
+/** Returns the path of a key or prefix under `route`. Parameters without a value are left out. */
+export function path(route, key, query = {}) {
+  // The browser would resolve these, and send the request to another key or route.
+  if (key.split('/').some((segment) => segment === '.' || segment === '..')) {
+    throw new Problem({
+      code: 'bad_key',
+      status: 400,
+      detail: 'a key cannot have `.` or `..` as a segment',
+    });
+  }
+  const given = new URLSearchParams(Object.entries(query).filter(([, value]) => value != null));
+  return `/${route}/${encodeKey(key)}?${given}`.replace(/\?$/, '');
+}
+
+/** Returns a successful response, or throws a `Problem`. Asks for a new token if it needs one. */
+export async function request(target, options = {}) {
+  // A connection that has died in silence would hold a view up for minutes.
+  const silence = new AbortController();
+  const timer = options.method ? null : setTimeout(() => silence.abort(), READ_SILENCE_MS);
+  const signal = AbortSignal.any([silence.signal, options.signal].filter(Boolean));
+  const response = await fetchAs(target, { ...options, signal })
+    .finally(() => clearTimeout(timer))
+    .catch(() => {
+      options.signal?.throwIfAborted();
+      const doubt = options.method ? ', so the change may or may not have been made' : '';
+      throw new Problem({
+        code: 'unreachable',
+        detail: `the node is not responding${doubt}`,
+      });
+    });
+  if (response.ok) return response;
+  // A proxy in front of the node sends errors of its own.
+  const foreign = {
+    code: 'unreachable',
+    detail: `the server responded with status ${response.status}`,
+  };
+  const body = await response.json().catch(() => ({}));
+  const problem = new Problem({ ...(body.detail ? body : foreign), status: response.status });
+  if (response.status !== 401) throw problem;
+  await signIn(problem.message);
+  return request(target, options);
+}
+
+export const getJson = async (target, signal) => (await request(target, { signal })).json();
+
+/** Resolves to `null` instead of failing with one of `codes`. */
+export function unless(codes, promise) {
+  return promise.catch((error) => (codes.includes(error.code) ? null : Promise.reject(error)));
+}
+
+/** Yields the lines of a response as they arrive, several at a time. */
+export async function* lines(response) {
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  let rest = '';
+  try {
+    for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
+      const complete = (rest + chunk.value).split('\n');
+      rest = complete.pop();
+      yield complete;
+    }
+  } finally {
+    reader.cancel().catch(() => {});
+  }
+}
+
+/** Waits for `ms`, and then until the tab is visible. */
+export async function pause(ms) {
+  await new Promise((resolve) => setTimeout(resolve, ms));
+  while (document.hidden) {
+    await new Promise((resolve) =>
+      document.addEventListener('visibilitychange', resolve, { once: true }),
+    );
+  }
+}
+
+const pauseAfter = (error, ms) =>
+  pause(['rate_limited', 'overloaded'].includes(error?.code) ? BACK_OFF_MS : ms);
+
+/** Runs `work` again and again until `signal` aborts. Failures are left to the banner. */
+export async function poll(ms, signal, work) {
+  while (!signal?.aborted) {
+    await work().then(
+      () => pause(ms),
+      (error) => pauseAfter(error, ms),
+    );
+  }
+}
+
+/**
+ * Returns a function that runs `load`. Calls during a run or the pause after it become one more
+ * run, so a storm of changes costs one request a second. A temporary failure is retried.
+ */
+export function reloader(signal, load, onError) {
+  let isWanted = false;
+  let isRunning = false;
+  return async () => {
+    isWanted = true;
+    if (isRunning) return;
+    isRunning = true;
+    while (isWanted && !signal.aborted) {
+      isWanted = false;
+      try {
+        await load();
+        await pause(RETRY_MS);
+      } catch (error) {
+        if (signal.aborted) return;
+        // Anything but a `Problem` is a connection that broke in the middle of a response.
+        isWanted ||= error.isTemporary ?? true;
+        onError(error);
+        await pauseAfter(error, RETRY_MS);
+      }
+    }
+    isRunning = false;
+  };
+}
+
+/**
+ * Calls `onChange(kind, key)` for each change under `prefix`, and `onChange('reset')` whenever
+ * changes may have been missed. Browsers open only six connections to a host, so a hidden tab
+ * gives its own up.
+ */
+export async function watch(prefix, signal, onChange) {
+  await pause(0);
+  while (!signal.aborted) {
+    const connection = new AbortController();
+    const close = () => connection.abort();
+    signal.addEventListener('abort', close, { signal: connection.signal });
+    document.addEventListener('visibilitychange', close, { signal: connection.signal });
+    let failure;
+    let silence = setTimeout(close, WATCH_SILENCE_MS);
+    try {
+      const response = await request(path('watch', prefix, { values: false }), {
+        signal: connection.signal,
+      });
+      // Reading again is cheaper than replaying everything that happened in the meantime.
+      onChange('reset');
+      let kind;
+      for await (const batch of lines(response)) {
+        clearTimeout(silence);
+        silence = setTimeout(close, WATCH_SILENCE_MS);
+        for (const line of batch) {
+          if (line.startsWith('event: ')) kind = line.slice(7);
+          if (line.startsWith('data: ')) onChange(kind, JSON.parse(line.slice(6)).key);
+        }
+      }
+    } catch (error) {
+      failure = error;
+    }
+    clearTimeout(silence);
+    close();
+    await pauseAfter(failure, RETRY_MS);
+    // A node that has no room for another watch can still be asked.
+    if (failure?.code === 'overloaded' && !signal.aborted) onChange('reset');
+  }
+}
+
+/** Like `watch` for a single key, which a watch of the prefix with that name does not cover. */
+export function pollKey(key, signal, onChange) {
+  let known = null;
+  poll(RETRY_MS, signal, async () => {
+    const response = await fetchAs(path('kv', key, { consistency: 'local' }), {
+      method: 'HEAD',
+      signal,
+    });
+    const version = response.headers.get('etag');
+    if (version === known || !(response.ok || response.status === 404)) return;
+    known = version;
+    onChange(version ? 'put' : 'delete', key);
+  });
+}

@@ -1,0 +1,110 @@
+// The page's entry point: its header, and the view for each URL.
+//
+//   #/cluster               members, problems and charts
+//   #/keys/app/             a folder; `?filter=` searches, `?new` creates a key
+//   #/keys/app/name         a key; `?as=hex` chooses how it is shown, `?edit` edits it
+//   #/lost                  writes that lost a merge
+
+import { pause } from './api.js';
+import { clusterView } from './cluster.js';
+import { badge, empty, h, notice, show } from './dom.js';
+import { name, refreshTimes, sentence } from './format.js';
+import { keysView } from './keys.js';
+import { lostView } from './lost.js';
+import { account, may, openSession, roots } from './session.js';
+import { announce, followStatus, status } from './status.js';
+
+const mayReadKeys = () => roots().length > 0;
+const VIEWS = [
+  { id: 'cluster', label: 'Cluster', open: clusterView, isAllowed: may.seeCluster },
+  { id: 'keys', label: 'Keys', open: keysView, isAllowed: mayReadKeys },
+  { id: 'lost', label: 'Lost writes', open: lostView, isAllowed: mayReadKeys },
+];
+
+/** The open view: its `id`, how to `leave` it, and how it can `follow` the URL by itself. */
+let current = {};
+
+function parseUrl() {
+  const [, id, encoded = '', query] = location.hash.match(/^#?\/?([^/?]*)\/?([^?]*)\??(.*)/);
+  try {
+    return { id, path: decodeURIComponent(encoded), query: new URLSearchParams(query) };
+  } catch {
+    return { id: 'malformed' };
+  }
+}
+
+function route() {
+  const url = parseUrl();
+  const allowed = VIEWS.filter((view) => view.isAllowed());
+  const view = url.id ? allowed.find(({ id }) => id === url.id) : allowed[0];
+  if (!view || view.id !== current.id) {
+    current.leave?.abort();
+    const leave = new AbortController();
+    const place = h('div', { class: view?.id });
+    document.getElementById('view').replaceChildren(place);
+    document.title = `${view?.label ?? 'Not found'} · kvs`;
+    if (current.leave) document.querySelector('main').focus({ preventScroll: true });
+    current = { id: view?.id, leave, follow: (view?.open ?? notFound)(place, leave.signal) };
+  }
+  current.follow?.(url);
+  showHeader();
+}
+
+function notFound(place) {
+  show(
+    place,
+    h('h1', {}, 'Not found'),
+    empty('This page does not exist, or you do not have permission to see it.'),
+  );
+}
+
+function showHeader() {
+  const link = ({ id, label }) =>
+    h(
+      'a',
+      { href: `#/${id}`, 'aria-current': id === current.id && 'page' },
+      label,
+      id === 'lost' &&
+        status.hasLostWrites &&
+        h('span', { class: 'dot', role: 'img', 'aria-label': '(unresolved)' }),
+    );
+  show(document.querySelector('nav'), VIEWS.filter((view) => view.isAllowed()).map(link));
+  const node = status.cluster?.node;
+  const tone = !status.isConnected ? 'bad' : status.unready ? 'warn' : 'good';
+  show(document.getElementById('node'), node && badge(tone, ['Node ', name(node.name)]));
+}
+
+function showBanner() {
+  let banner = null;
+  if (!status.isConnected) {
+    banner = notice(
+      'bad',
+      h('strong', {}, 'Connection lost. '),
+      'What you see may be out of date. The page reconnects by itself.',
+    );
+  } else if (status.unready) {
+    banner = notice(
+      'warn',
+      h('strong', {}, 'This node is not ready. '),
+      sentence(status.unready.detail),
+    );
+  }
+  show(document.getElementById('banner'), banner);
+}
+
+status.addEventListener('change', showBanner);
+for (;;) {
+  try {
+    await openSession();
+    break;
+  } catch {
+    announce({ isConnected: false });
+    await pause(1000);
+  }
+}
+show(document.getElementById('identity'), h('span', { id: 'node' }), account());
+status.addEventListener('change', showHeader);
+addEventListener('hashchange', route);
+setInterval(refreshTimes, 1000);
+followStatus();
+route();

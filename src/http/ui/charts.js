@@ -1,0 +1,119 @@
+// Charts of the last minutes, drawn from `/metrics`. A node keeps no history of its metrics, so the
+// charts begin when the page is opened.
+
+import { poll, request } from './api.js';
+import { h, show, svg } from './dom.js';
+import { number, size, span } from './format.js';
+
+const POLL_MS = 2000;
+const WINDOW_MS = 5 * 60_000;
+/** The routes for data. The others are mostly this page's own polling. */
+const DATA_ROUTE = /route="\/(kv|touch|cas|txn|ls|scan|history|v1)\b/;
+
+const CHARTS = [
+  {
+    title: 'Requests',
+    measure: (from, to) => rate(from, to, 'requests'),
+    label: (n) => `${number(n)}/s`,
+  },
+  { title: 'Latency, 99th percentile', measure: slowest, label: span },
+  {
+    title: 'Traffic with peers',
+    measure: (from, to) => rate(from, to, 'bytes'),
+    label: (n) => `${size(n)}/s`,
+  },
+];
+
+/** Kept while the user visits other views. */
+let samples = [];
+
+export function charts(signal) {
+  const place = h('div', { class: 'charts' }, CHARTS.map(draw));
+  poll(POLL_MS, signal, async () => {
+    const sample = parse(await (await request('/metrics', { signal })).text());
+    // After a restart the counters begin again.
+    samples = samples.filter(
+      (old) => old.started === sample.started && old.at > sample.at - WINDOW_MS,
+    );
+    samples.push(sample);
+    show(place, CHARTS.map(draw));
+  });
+  return place;
+}
+
+function parse(text) {
+  const sample = { at: performance.now(), requests: 0, bytes: 0, buckets: new Map() };
+  for (const [, metric, labels, figure] of text.matchAll(/^(\w+)(\S*) (\S+)$/gm)) {
+    const value = Number(figure);
+    if (metric.endsWith('process_start_time_seconds')) sample.started = Math.round(value);
+    if (metric === 'kvs_peer_bytes_total' || metric === 'kvs_gossip_bytes_total')
+      sample.bytes += value;
+    if (!DATA_ROUTE.test(labels)) continue;
+    if (metric === 'kvs_http_requests_total') sample.requests += value;
+    if (metric === 'kvs_http_request_seconds_bucket') {
+      const boundMs = 1000 * Number(labels.match(/le="(.*?)"/)[1].replace('+Inf', 'Infinity'));
+      sample.buckets.set(boundMs, (sample.buckets.get(boundMs) ?? 0) + value);
+    }
+  }
+  return sample;
+}
+
+const rate = (from, to, counter) => (1000 * (to[counter] - from[counter])) / (to.at - from.at);
+
+/** Estimates the 99th percentile in milliseconds, or returns `null` if there were no requests. */
+function slowest(from, to) {
+  const added = (bound) => to.buckets.get(bound) - from.buckets.get(bound);
+  const rank = 0.99 * added(Infinity);
+  if (!(rank > 0)) return null;
+  let lower = { bound: 0, requests: 0 };
+  for (const bound of to.buckets.keys()) {
+    if (bound === Infinity) break;
+    if (added(bound) >= rank) {
+      return (
+        lower.bound +
+        ((bound - lower.bound) * (rank - lower.requests)) / (added(bound) - lower.requests)
+      );
+    }
+    lower = { bound, requests: added(bound) };
+  }
+  return lower.bound;
+}
+
+function draw({ title, measure, label }) {
+  const points = samples
+    .slice(1)
+    .map((to, index) => ({ at: to.at, value: measure(samples[index], to) }));
+  const heading = (figure) =>
+    h('figcaption', {}, h('span', { class: 'muted' }, title), h('strong', {}, figure));
+  if (points.length === 0)
+    return h(
+      'figure',
+      { class: 'card chart' },
+      heading('–'),
+      h('p', { class: 'muted' }, 'Measuring…'),
+    );
+
+  const last = points.at(-1);
+  const peak = Math.max(...points.map(({ value }) => value ?? 0));
+  const shownMs = last.at - samples[0].at;
+  const x = (at) => (100 * (at - samples[0].at)) / shownMs;
+  const y = (value) => 39 - (37 * (value ?? 0)) / (peak || 1);
+  const line = `M0 ${y(points[0].value)}${points.map(({ at, value }) => `L${x(at)} ${y(value)}`).join('')}`;
+  return h(
+    'figure',
+    { class: 'card chart' },
+    heading(last.value === null ? 'No requests' : label(last.value)),
+    svg(
+      'svg',
+      { viewBox: '0 0 100 40', preserveAspectRatio: 'none', 'aria-hidden': 'true' },
+      svg('path', { class: 'area', d: `${line}V40H0z` }),
+      svg('path', { class: 'line', d: line }),
+    ),
+    h(
+      'p',
+      { class: 'muted' },
+      h('span', {}, `Last ${span(shownMs)}`),
+      h('span', {}, `Peak ${label(peak)}`),
+    ),
+  );
+}

@@ -1,0 +1,160 @@
+// The Cluster view.
+
+import { getJson, poll, unless } from './api.js';
+import { charts } from './charts.js';
+import { diagnose } from './diagnose.js';
+import { badge, card, facts, h, loading, show } from './dom.js';
+import { count, name, number, size, span, time } from './format.js';
+import { map, standing } from './map.js';
+import { may } from './session.js';
+import { memberUrl, status } from './status.js';
+
+/** Asking for the quorum sends a message to each voter, so do it less often than the rest. */
+const QUORUM_POLL_MS = 4000;
+
+export function clusterView(place, signal) {
+  const verdict = h('div', { class: 'stack' }, loading());
+  const overview = h('div', { class: 'overview' });
+  const members = h('div', {});
+  show(
+    place,
+    h('h1', { class: 'unseen' }, 'Cluster'),
+    verdict,
+    overview,
+    may.seeMetrics() && charts(signal),
+    members,
+  );
+
+  /** `undefined` until it is known, and `null` if there are no voters. */
+  let quorum;
+  const render = () => {
+    const { cluster } = status;
+    if (!cluster) return;
+    place.classList.toggle('stale', !status.isConnected);
+    show(verdict, status.isConnected && diagnose(status, quorum).map(finding));
+    show(
+      overview,
+      card(['Links, as ', name(cluster.node.name), ' sees them'], map(cluster, quorum)),
+      card('This node', nodeFacts(cluster, quorum)),
+    );
+    show(members, card('Members', memberTable(cluster, quorum)));
+  };
+  status.addEventListener('change', render, { signal });
+  poll(QUORUM_POLL_MS, signal, async () => {
+    quorum = await unless(['feature_disabled'], getJson('/quorum', signal));
+    render();
+  });
+  render();
+}
+
+function finding({ tone, title, text, command, link }) {
+  return h(
+    'div',
+    { class: `notice finding ${tone}` },
+    h('h2', {}, title),
+    h('p', {}, text, ' ', link),
+    command && h('code', { class: 'command' }, command),
+  );
+}
+
+function nodeFacts({ node, keys, unreplicated, members }, quorum) {
+  const { used_bytes: used, free_bytes: free, writable } = node.storage;
+  const room = [used != null && `${size(used)} used`, free != null && `${size(free)} free`];
+  const doors = { peer: 'Peer certificate', http: 'HTTPS certificate' };
+  return facts(
+    ['Keys', number(keys)],
+    members.length > 1 && [
+      'Only on this node',
+      unreplicated == null ? 'Unknown' : count(unreplicated, 'write'),
+    ],
+    ['Strong keys', majority(quorum)],
+    [
+      'Disk',
+      !writable && [badge('bad', 'Not writable'), ' '],
+      room.filter(Boolean).join(', ') || (writable && 'Writable'),
+    ],
+    [
+      'Clock',
+      node.clock_error
+        ? badge('bad', 'Wrong')
+        : `${node.fingerprint_at.slice(0, 16).replace('T', ' ')} UTC`,
+    ],
+    ...node.certificates.map(({ door, expires_at }) => [doors[door], 'Expires ', time(expires_at)]),
+    ['Started', time(node.since)],
+    ['Version', name(node.software)],
+  );
+}
+
+function majority(quorum) {
+  if (!quorum) return quorum === null ? 'No voters configured' : 'Asking the voters…';
+  const voting = quorum.voters.filter(({ state }) => state === 'voting').length;
+  const verdict =
+    2 * voting > quorum.voters.length ? badge('good', 'Majority') : badge('bad', 'No majority');
+  return [verdict, ` ${voting} of ${count(quorum.voters.length, 'voter')}`];
+}
+
+function memberTable(cluster, quorum) {
+  const isSelf = (member) => member.id === cluster.node.id;
+  const ofPeers = (describe) => (member) => (isSelf(member) ? null : describe(member));
+  // A member that is reached through another does not report to this node.
+  const ofReporting = (describe) => ofPeers((member) => !member.via && describe(member));
+  const votes = {
+    voting: ['strong', 'Voting'],
+    fetching: ['warn', 'Catching up'],
+    absent: ['bad', 'Absent'],
+  };
+  const columns = {
+    Node: (member) =>
+      isSelf(member)
+        ? name(member.name)
+        : h('a', { href: `${memberUrl(member)}/ui/` }, name(member.name)),
+    Link: (member) => badge(standing(cluster, member).tone, standing(cluster, member).label),
+    Data: ofReporting(({ connected, fingerprint }) => {
+      if (!connected || !fingerprint) return 'Unknown';
+      return fingerprint === cluster.fingerprint ? 'Same' : 'Differs';
+    }),
+    'Writes behind': ofReporting(({ unseen }) => {
+      if (unseen == null) return 'Unknown';
+      return unseen > 0 ? badge('warn', count(unseen, 'write')) : 'None';
+    }),
+    Vote: (member) => {
+      const voter = quorum?.voters.find((voter) => voter.name === member.name);
+      return voter && badge(...votes[voter.state]);
+    },
+    Clock: ofPeers(({ clock_skew_ms: skew }) => {
+      if (skew == null) return null;
+      return Math.abs(skew) < 100
+        ? 'In step'
+        : `${span(Math.abs(skew))} ${skew > 0 ? 'ahead' : 'behind'}`;
+    }),
+    'Last sync': ofPeers((member) => member.last_sync_at && time(member.last_sync_at)),
+  };
+  const cell =
+    (member) =>
+    ([title, describe], index) =>
+      index === 0
+        ? h('th', { scope: 'row' }, describe(member))
+        : h(
+            'td',
+            { 'data-title': title },
+            describe(member) || h('span', { class: 'muted none' }, '–'),
+          );
+  return h(
+    'table',
+    { class: 'members' },
+    h(
+      'thead',
+      {},
+      h(
+        'tr',
+        {},
+        Object.keys(columns).map((title) => h('th', { scope: 'col' }, title)),
+      ),
+    ),
+    h(
+      'tbody',
+      {},
+      cluster.members.map((member) => h('tr', {}, Object.entries(columns).map(cell(member)))),
+    ),
+  );
+}

@@ -1,0 +1,190 @@
+// Says what is wrong with the cluster, and what to type.
+
+import { h } from './dom.js';
+import { count, now, sentence, span, time, visible } from './format.js';
+import { memberUrl } from './status.js';
+
+const RENEW_BEFORE_MS = 30 * 86_400_000;
+const NAMES_MAX = 5;
+
+/** Returns findings, the worst first. Each has a `tone`, a `title`, a `text` and maybe a `command`. */
+export function diagnose({ cluster, unready, hasLostWrites }, quorum) {
+  const peers = cluster.members.filter((member) => member.id !== cluster.node.id);
+  const findings = [
+    ...ofNode(cluster.node, unready),
+    ...ofPeers(cluster.node, peers),
+    ...ofQuorum(quorum),
+    ...cluster.node.certificates.flatMap(ofCertificate),
+  ];
+  if (hasLostWrites) {
+    findings.push({
+      tone: 'warn',
+      title: 'Some writes lost a merge',
+      text: 'This node accepted them, but another node wrote the same keys later.',
+      link: h('a', { href: '#/lost' }, 'Review the lost writes'),
+    });
+  }
+  if (findings.length === 0) return [allIsWell(cluster, peers)];
+  return findings.sort((a, b) => (b.tone === 'bad') - (a.tone === 'bad'));
+}
+
+function allIsWell(cluster, peers) {
+  if (peers.length === 0) {
+    return {
+      tone: 'good',
+      title: 'This node is ready',
+      text: 'It is the only member of its cluster.',
+    };
+  }
+  const text = cluster.converged
+    ? 'Every node that reports to this one has the same data.'
+    : 'The nodes have not yet confirmed that they have the same data.';
+  return { tone: 'good', title: `All ${peers.length + 1} nodes are up`, text };
+}
+
+/** Returns a command that asks the node that serves this page. */
+const kvs = (words) => `kvs ${words} --url ${new URL('..', location.href).href.replace(/\/$/, '')}`;
+
+function names(members) {
+  const shown = members.slice(0, NAMES_MAX).map((member) => visible(member.name));
+  if (members.length > NAMES_MAX) shown.push(`${members.length - NAMES_MAX} more`);
+  return new Intl.ListFormat('en').format(shown);
+}
+
+function* ofNode(node, unready) {
+  if (node.syncing) {
+    yield {
+      tone: 'warn',
+      title: 'This node is waiting for its first sync',
+      text: [
+        sentence(node.waits_for || 'it has no data yet'),
+        ' To serve without that data, start it with:',
+      ],
+      command: 'kvs serve --config kvs.toml --set sync.serve_alone=true',
+    };
+  } else if (node.clock_error) {
+    yield {
+      tone: 'bad',
+      title: 'The clock of this node is wrong',
+      text: [sentence(node.clock_error), ' On its host, run:'],
+      command: 'timedatectl set-ntp true',
+    };
+  } else if (unready?.code === 'storage_full') {
+    yield {
+      tone: 'bad',
+      title: 'The disk is full',
+      text: 'Free some space on this host, and the node recovers by itself. To see the disks, run:',
+      command: 'df -h',
+    };
+  } else if (unready?.detail.includes('kvs repair')) {
+    yield {
+      tone: 'bad',
+      title: 'The data files are damaged',
+      text: 'The other nodes are not affected. Stop this node, and run:',
+      command: 'kvs repair --data-dir DATA_DIR',
+    };
+  } else if (unready) {
+    yield {
+      tone: 'bad',
+      title: 'This node is not ready',
+      text: 'Its log has the details:',
+      command: 'journalctl -u kvs',
+    };
+  }
+  if (node.high_ahead_ms) {
+    yield {
+      tone: 'warn',
+      title: `Timestamps are ${span(node.high_ahead_ms)} in the future`,
+      text: 'Some clocks were wrong. See “Timestamps are in the future” in deploy/RUNBOOKS.md.',
+    };
+  }
+  if (node.mode === 'read_only') {
+    yield {
+      tone: 'warn',
+      title: 'This node is read-only',
+      text: 'To accept writes again, run:',
+      command: kvs('mode normal'),
+    };
+  }
+  if (node.gossip_key)
+    yield { tone: 'warn', title: 'Gossip key status', text: sentence(node.gossip_key) };
+}
+
+function* ofPeers(node, peers) {
+  const silent = peers.filter(({ state }) => state === 'down' || state === 'suspect');
+  const stopped = peers.filter(({ state }) => state === 'stopped');
+  const running = peers.filter(({ state }) => state === 'alive');
+  const is = (members) => `${names(members)} ${members.length === 1 ? 'is' : 'are'}`;
+  if (silent.length > 0) {
+    const unseen = Math.max(...silent.map((member) => member.unseen ?? 0));
+    yield {
+      tone: 'bad',
+      title:
+        running.length > 0
+          ? `${is(silent)} not responding`
+          : `This node is cut off from ${names(silent)}`,
+      text: [
+        'Local keys keep working, and the nodes merge when they meet again. ',
+        unseen > 0 && `This node has ${count(unseen, 'write')} to pass on. `,
+        `To check whether ${visible(silent[0].name)} is running:`,
+      ],
+      command: `kvs status --url ${memberUrl(silent[0])}`,
+    };
+  }
+  if (stopped.length > 0) {
+    yield {
+      tone: 'warn',
+      title: `${is(stopped)} stopped`,
+      text: 'A node catches up by itself when it returns. To start it, run this on its host:',
+      command: 'systemctl start kvs',
+    };
+  }
+  for (const { name, error } of running.filter((member) => member.error).slice(0, NAMES_MAX)) {
+    yield {
+      tone: 'bad',
+      title: `No sync with ${visible(name)}`,
+      text: [sentence(error), ' To try again and see the details:'],
+      command: kvs('sync'),
+    };
+  }
+  if (peers.length === 0 && node.seeds.some((seed) => seed.error)) {
+    const failures = node.seeds
+      .filter((seed) => seed.error)
+      .map(({ seed, error }) => `${seed}: ${error}`);
+    yield {
+      tone: 'bad',
+      title: 'This node has not found its cluster',
+      text: [sentence(failures.join('; ')), ' Check gossip.seeds, and that UDP can reach them:'],
+      command: kvs('status'),
+    };
+  }
+}
+
+function* ofQuorum(quorum) {
+  if (!quorum) return;
+  const missing = quorum.voters.filter(({ state }) => state !== 'voting');
+  if (2 * missing.length < quorum.voters.length) return;
+  yield {
+    tone: 'bad',
+    title: 'Strong keys have no majority',
+    text:
+      quorum.epoch === 0
+        ? 'The quorum forms once all voters are running with the same quorum.voters setting. To see who is missing:'
+        : `Requests under strong/ fail until a majority is back. Missing: ${names(missing)}. If a majority is lost for good, see:`,
+    command: quorum.epoch === 0 ? kvs('quorum') : 'kvs quorum recover --help',
+  };
+}
+
+function ofCertificate({ door, expires_at: expiry, error }) {
+  const title = `The ${door === 'http' ? 'HTTPS' : 'peer'} certificate`;
+  const left = Date.parse(expiry) - now();
+  if (error)
+    return { tone: 'warn', title: `${title} could not be reloaded`, text: sentence(error) };
+  if (left > RENEW_BEFORE_MS) return [];
+  return {
+    tone: left > 0 ? 'warn' : 'bad',
+    title: [title, left > 0 ? ' expires ' : ' expired ', time(expiry)],
+    text: 'Nodes pick up new certificates without a restart. To renew them all:',
+    command: 'deploy/cluster.sh rotate-certs',
+  };
+}

@@ -1,0 +1,95 @@
+// The revisions of a key that this node has seen, each with what it changed.
+
+import { path, request, unless } from './api.js';
+import { difference } from './diff.js';
+import { badge, button, card, h, show, toast } from './dom.js';
+import { name, size, time } from './format.js';
+import { may } from './session.js';
+import { nodeName } from './status.js';
+import { fromEnvelope, parseExactly, readWhole } from './value.js';
+import { restore } from './write.js';
+
+const OUTCOMES = {
+  current: ['good', 'Current'],
+  superseded: ['warn', 'Lost a merge'],
+  expired: ['plain', 'Expired'],
+};
+
+/** Returns the card's `element`, and a function to `load` it for the value on screen. */
+export function historyCard(key, signal) {
+  const element = h('div', {});
+  /** Whether the user has opened or closed a revision, by uuid. */
+  const chosen = new Map();
+  let shown;
+
+  function entry(revision, index, revisions, current) {
+    const value = fromEnvelope(revision);
+    // A write that lost a merge is not what the next one changed.
+    const earlier = revisions.slice(index + 1);
+    const parent = earlier.find(({ uuid }) => uuid === revision.parent) ?? earlier[0];
+    const isCurrent = revision.outcome === 'current';
+    const bringBack = (target, done) => async () => {
+      const whole = target && (await readWhole(key, target));
+      if (await restore(key, current?.uuid, whole)) toast(done);
+    };
+    const action = isCurrent
+      ? parent && button('Undo this change', bringBack(fromEnvelope(parent), 'Undone.'))
+      : value && button('Restore this value', bringBack(value, 'Restored.'));
+
+    const body = h('div', { class: 'stack' });
+    // Comparing takes time, so wait until the user asks.
+    const fill = () =>
+      show(
+        body,
+        difference(fromEnvelope(parent), value),
+        may.swap(key) && action && h('div', {}, action),
+      );
+    const isOpen = chosen.get(revision.uuid) ?? index === 0;
+    const onclick = () => {
+      chosen.set(revision.uuid, !details.open);
+      fill();
+    };
+    const details = h(
+      'details',
+      { open: isOpen, 'data-version': revision.uuid, 'data-current': current?.uuid },
+      h(
+        'summary',
+        { onclick },
+        h(
+          'span',
+          {},
+          value ? 'Written ' : 'Deleted ',
+          time(revision.timestamp),
+          ' on ',
+          name(nodeName(revision.origin)),
+        ),
+        value && OUTCOMES[revision.outcome] && badge(...OUTCOMES[revision.outcome]),
+        h('span', { class: 'muted' }, value && size(value.size)),
+      ),
+      body,
+    );
+    if (isOpen) fill();
+    return details;
+  }
+
+  async function load(current) {
+    const response = await unless(
+      ['feature_disabled', 'key_not_found'],
+      request(path('history', key, { exact: true }), { signal }),
+    );
+    const text = await response?.text();
+    const state = `${current?.uuid} ${text}`;
+    if (state === shown) return;
+    shown = state;
+    const revisions = text ? parseExactly(text).revisions : [];
+    show(
+      element,
+      revisions.length > 0 &&
+        card(
+          'History on this node',
+          revisions.map((revision, index) => entry(revision, index, revisions, current)),
+        ),
+    );
+  }
+  return { element, load };
+}

@@ -1,0 +1,131 @@
+// The Keys view: a tree or search results on one side, and a key or a folder on the other.
+
+import { pollKey, watch } from './api.js';
+import { empty, h, show } from './dom.js';
+import { editor } from './editor.js';
+import { visible } from './format.js';
+import { keyPane } from './key.js';
+import { keyHref, trail } from './links.js';
+import { search } from './search.js';
+import { covers, roots, writablePrefix } from './session.js';
+import { Tree } from './tree.js';
+
+const TYPING_PAUSE_MS = 200;
+
+/** Returns a function that takes the view to a URL. */
+export function keysView(place, signal) {
+  const filter = h('input', {
+    type: 'search',
+    'aria-label': 'Filter keys',
+    placeholder: 'Filter keys',
+    spellcheck: 'false',
+  });
+  const rootChoice = h(
+    'select',
+    { 'aria-label': 'Prefix' },
+    roots().map((root) => h('option', { value: root }, visible(root))),
+  );
+  const create = h('a', { class: 'button' }, 'New key');
+  const list = h('div', { class: 'list' });
+  const pane = h('section', { class: 'pane', tabindex: -1 });
+  show(
+    place,
+    h(
+      'section',
+      { class: 'card browser', 'aria-label': 'Keys' },
+      h('div', { class: 'tools' }, roots().length > 1 && rootChoice, filter, create),
+      list,
+    ),
+    pane,
+  );
+
+  const renew = { root: renewer(signal), list: renewer(signal), pane: renewer(signal) };
+  let tree;
+  let results;
+  let onPaneChange;
+  let searched;
+  let typing;
+
+  function openRoot(root) {
+    const rootSignal = renew.root();
+    tree = new Tree(root, rootSignal);
+    rootChoice.value = root;
+    searched = undefined;
+    const onChange = (kind, key) => {
+      if (kind === 'superseded') return;
+      tree.onChange(kind, key);
+      results?.onChange(kind, key);
+      onPaneChange?.(key);
+    };
+    // One watch serves the whole view, as a browser has few connections to spare.
+    watch(root, rootSignal, onChange);
+    if (root) pollKey(root, rootSignal, onChange);
+  }
+
+  function showList() {
+    if (filter.value === searched) return;
+    searched = filter.value;
+    const listSignal = renew.list();
+    results = searched ? search(tree.root, searched, listSignal) : null;
+    list.replaceChildren((results ?? tree).element);
+  }
+
+  filter.addEventListener('input', () => {
+    const [base, rest] = location.hash.split('?');
+    const query = new URLSearchParams(rest);
+    if (filter.value) query.set('filter', filter.value);
+    else query.delete('filter');
+    history.replaceState(null, '', `${base}?${query}`.replace(/\?$/, ''));
+    clearTimeout(typing);
+    typing = setTimeout(showList, TYPING_PAUSE_MS);
+  });
+  rootChoice.addEventListener('change', () => location.assign(keyHref(`${rootChoice.value}/`)));
+
+  return ({ path, query }) => {
+    const root = roots().find((root) => covers(root, path)) ?? roots()[0];
+    if (root !== tree?.root) openRoot(root);
+    if (query.has('filter') || !path) filter.value = query.get('filter') ?? '';
+    showList();
+    tree.select(path);
+
+    const isFolder = path === '' || path.endsWith('/');
+    const folder = path.slice(0, Math.max(path.lastIndexOf('/'), 0)) || root;
+    const writable = writablePrefix(folder) ?? writablePrefix(root);
+    create.hidden = writable === undefined;
+    create.href = keyHref(writable ? `${writable}/` : '', { new: '' });
+
+    const hadFocus =
+      pane.contains(document.activeElement) || document.activeElement === document.body;
+    const paneSignal = renew.pane();
+    const content = h('div', { class: 'stack' });
+    pane.replaceChildren(content);
+    onPaneChange = null;
+    if (!isFolder) onPaneChange = keyPane(content, path, query, paneSignal);
+    else if (query.has('new') && !create.hidden) editor(content, { folder: path });
+    else show(content, h('div', { class: 'card' }, trail(path), invitation(create.hidden)));
+    document.title = `${visible(path) || 'Keys'} · kvs`;
+
+    // A phone has room for only one side, and the keyboard focus must not stay on the other.
+    place.classList.toggle('has-pane', !isFolder || query.has('new'));
+    const isListHidden = list.offsetParent === null;
+    if (!pane.contains(document.activeElement) && (hadFocus || isListHidden))
+      pane.focus({ preventScroll: true });
+    if (isListHidden) scrollTo(0, 0);
+  };
+}
+
+function invitation(isReadOnly) {
+  const text = `Choose a key to see its value and history${isReadOnly ? '' : ', or create a new one'}.`;
+  return empty('No key selected', h('p', {}, text));
+}
+
+/** Returns a function that aborts the signal that it returned before, and returns a new one. */
+function renewer(signal) {
+  let controller;
+  signal.addEventListener('abort', () => controller?.abort());
+  return () => {
+    controller?.abort();
+    controller = new AbortController();
+    return controller.signal;
+  };
+}

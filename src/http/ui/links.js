@@ -1,0 +1,27 @@
+// Links to keys and folders.
+
+import { encodeKey } from './api.js';
+import { h } from './dom.js';
+import { name } from './format.js';
+
+/** Returns the URL of a key, or of a folder if `path` ends with `/`. */
+export function keyHref(path, query = {}) {
+  return `#/keys/${encodeKey(path)}?${new URLSearchParams(query)}`.replace(/=$|\?$/, '');
+}
+
+/** Shows a path as a heading, with a link to each folder above it. */
+export function trail(path, ...badges) {
+  const segments = path.replace(/\/$/, '').split('/');
+  const folder = (segment, index) => [
+    h('a', { href: keyHref(`${segments.slice(0, index + 1).join('/')}/`) }, name(segment)),
+    ' / ',
+  ];
+  return h(
+    'div',
+    { class: 'trail' },
+    path &&
+      h('p', {}, h('a', { href: keyHref('') }, 'Keys'), ' / ', segments.slice(0, -1).map(folder)),
+    h('h1', {}, path ? name(segments.at(-1)) : 'Keys'),
+    badges,
+  );
+}

@@ -1,0 +1,142 @@
+// The token and what it allows. The node enforces the rights; the page only avoids offering more.
+
+import { button, h, notice, show, whileBusy } from './dom.js';
+import { sentence } from './format.js';
+
+// sessionStorage belongs to this tab, and ends with it.
+let token = sessionStorage.getItem('token');
+let scopes = [];
+let signingIn = null;
+
+/** Fetches a path of the API. It is relative, so that a proxy may serve the node under a prefix. */
+export function fetchAs(path, options = {}, bearer = token) {
+  const headers = { ...options.headers, ...(bearer && { authorization: `Bearer ${bearer}` }) };
+  return fetch(`..${path}`, { ...options, headers, cache: 'no-store' });
+}
+
+function claimsOf(jwt) {
+  const binary = atob(jwt.split('.')[1].replaceAll('-', '+').replaceAll('_', '/'));
+  return JSON.parse(new TextDecoder().decode(Uint8Array.from(binary, (c) => c.charCodeAt(0))));
+}
+
+/** Finds out what the user may do, and asks for a token if the answer is nothing. */
+export async function openSession() {
+  const isOpen = async (path) => (await fetchAs(path, { method: 'HEAD' })).status !== 401;
+  if (!token) {
+    if (await isOpen('/cluster')) {
+      scopes = ['admin'];
+      return;
+    }
+    if (await isOpen('/ls/?limit=1')) sessionStorage.setItem('anonymous', 'read:');
+    else await signIn();
+  }
+  scopes = [sessionStorage.getItem('anonymous'), token && claimsOf(token).scope]
+    .join(' ')
+    .split(' ');
+}
+
+function prefixes(...kinds) {
+  if (scopes.includes('admin')) return [''];
+  const granted = scopes.map((scope) => scope.split(/:(.*)/));
+  return granted
+    .filter(([kind]) => kinds.includes(kind))
+    .map(([, prefix]) => decodeURIComponent(prefix).replace(/\/$/, ''));
+}
+
+/** Whether `path` is `prefix` or lies under it. */
+export const covers = (prefix, path) => prefix === '' || `${path}/`.startsWith(`${prefix}/`);
+
+const allows = (kinds, path) => prefixes(...kinds).some((prefix) => covers(prefix, path));
+
+export const may = {
+  seeCluster: () => Boolean(token) || scopes.includes('admin'),
+  seeMetrics: () => scopes.includes('admin') || scopes.includes('metrics'),
+  read: (path) => allows(['read'], path),
+  // Every write of the page names a version, which is all that the `cas` scope asks for.
+  swap: (path) => allows(['write', 'cas'], path),
+  dismiss: (key) => allows(['write'], key),
+};
+
+/** The widest prefixes that the user may read. */
+export function roots() {
+  const all = [...new Set(prefixes('read'))].sort();
+  return all.filter((own) => !all.some((other) => other !== own && covers(other, own)));
+}
+
+/** The prefix to suggest for a new key in `folder`, or `undefined` if none can be written there. */
+export function writablePrefix(folder) {
+  if (may.swap(folder)) return folder;
+  return prefixes('write', 'cas').find((prefix) => covers(folder, prefix));
+}
+
+export function account() {
+  if (scopes.includes('admin') && !token) return null;
+  if (!token) return button('Sign in', () => signIn());
+  const signOut = () => {
+    sessionStorage.clear();
+    location.reload();
+  };
+  return button('Sign out', signOut, { title: `Signed in as ${claimsOf(token).sub}` });
+}
+
+/** Asks for a token until the node accepts one. The view is only hidden, so no edit is lost. */
+export function signIn(reason) {
+  signingIn ??= new Promise((resolve) => {
+    const place = document.getElementById('sign-in');
+    show(
+      place,
+      signInForm(reason, (accepted) => {
+        const hasSameRights = token && claimsOf(token).scope === claimsOf(accepted).scope;
+        token = accepted;
+        sessionStorage.setItem('token', token);
+        if (!hasSameRights) return location.reload();
+        place.replaceChildren();
+        signingIn = null;
+        resolve();
+      }),
+    );
+    document.title = 'Sign in · kvs';
+    place.querySelector('input').focus();
+  });
+  return signingIn;
+}
+
+function signInForm(reason, accept) {
+  const input = h('input', { type: 'password', required: true, autocomplete: 'off' });
+  const submit = h('button', { class: 'primary' }, 'Sign in');
+  const problem = h('div', { role: 'alert' }, reason && notice('bad', reason));
+  const check = async () => {
+    const offered = input.value.trim();
+    const reject = (text) => show(problem, notice('bad', text));
+    if (!/^[\w-]+\.[\w-]+\.[\w-]+$/.test(offered)) {
+      return reject('That is not a token. A token has three parts, separated by dots.');
+    }
+    try {
+      const response = await fetchAs('/cluster', {}, offered);
+      if (response.ok) accept(offered);
+      else reject(sentence((await response.json()).detail));
+    } catch {
+      reject('The node is not responding. Try again.');
+    }
+  };
+  const onsubmit = (event) => {
+    event.preventDefault();
+    whileBusy(submit, check);
+  };
+  return h(
+    'form',
+    { class: 'card stack', onsubmit },
+    h('h1', {}, 'Sign in'),
+    h(
+      'p',
+      { class: 'muted' },
+      'This node requires a token. The page remembers it until you close this tab.',
+    ),
+    problem,
+    h('label', {}, 'Token', input),
+    submit,
+    !token && scopes.length > 0 && button('Continue without a token', () => location.reload()),
+    h('p', { class: 'muted' }, 'An administrator can create one with:'),
+    h('code', { class: 'command' }, 'kvs token new --key KEY_FILE --scope admin --expires 12h'),
+  );
+}

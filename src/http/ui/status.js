@@ -1,0 +1,71 @@
+// What every view knows about the node: its health, its cluster, and whether it has lost writes.
+
+import { getJson, path, poll } from './api.js';
+import { setNodeTime } from './format.js';
+import { may, roots } from './session.js';
+
+const POLL_MS = 2000;
+const RECHECK_MS = 30_000;
+/** A frozen node or a dead link gives no error, only silence. */
+const SILENCE_MS = 5000;
+
+/** Dispatches `change` after each poll. */
+export const status = Object.assign(new EventTarget(), {
+  isConnected: true,
+  /** Why the node is not ready, as `{code, detail}`. */
+  unready: null,
+  /** The last response of `/cluster`. */
+  cluster: null,
+  hasLostWrites: false,
+});
+
+export function announce(news) {
+  Object.assign(status, news).dispatchEvent(new Event('change'));
+}
+
+export function followStatus() {
+  poll(POLL_MS, null, () => check().catch(() => announce({ isConnected: false })));
+  let checkedAt = 0;
+  poll(POLL_MS, null, async () => {
+    // A report includes its values, so don't fetch the same one over and over.
+    if (status.hasLostWrites && Date.now() < checkedAt + RECHECK_MS) return;
+    checkedAt = Date.now();
+    const pages = await Promise.all(
+      roots().map((root) => getJson(path('superseded', root, { limit: 1 }))),
+    );
+    announce({ hasLostWrites: pages.some(({ items }) => items.length > 0) });
+  });
+}
+
+async function check() {
+  const ask = async (target) => {
+    try {
+      return await getJson(target, AbortSignal.timeout(SILENCE_MS));
+    } catch (error) {
+      if (error.name === 'TimeoutError' || error.code === 'unreachable') throw error;
+      if (error.code === 'rate_limited') return {};
+      return { unready: { code: error.code, detail: error.message } };
+    }
+  };
+  const [health, cluster] = await Promise.all([
+    ask('/health/readable'),
+    may.seeCluster() && ask('/cluster'),
+  ]);
+  if (cluster.node) {
+    status.cluster = cluster;
+    setNodeTime(cluster.node.fingerprint_at);
+  }
+  announce({ isConnected: true, unready: health.unready ?? cluster.unready });
+}
+
+/** Returns the name of the node with this id, or the end of the id if it is not a member. */
+export function nodeName(id) {
+  return (
+    status.cluster?.members.find((member) => member.id === id)?.name ?? `node …${id.slice(-8)}`
+  );
+}
+
+/** Returns the base URL of a member, assuming that all members use the same scheme. */
+export function memberUrl(member) {
+  return `${location.protocol}//${member.http}`;
+}

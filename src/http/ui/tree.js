@@ -1,0 +1,223 @@
+// The tree of keys. It only loads the first children of the open folders, so its cost does not
+// depend on the size of the store. The keyboard follows the tree pattern of WAI-ARIA.
+
+import { getJson, path, reloader } from './api.js';
+import { empty, h, loading, notice, show } from './dom.js';
+import { name } from './format.js';
+import { keyHref } from './links.js';
+import { covers } from './session.js';
+
+const FIRST_CHILDREN = 200;
+const PAGE_ITEMS_MAX = 1000;
+
+const join = (folder, child) => (folder ? `${folder}/${child}` : child);
+
+export class Tree {
+  /** The open folders by path. Each has its `children` once they are loaded. */
+  #folders = new Map();
+  /** The rows on screen by id: a key, a folder's path and `/`, or `//` for its "Show more". */
+  #rows = new Map();
+  #selected = null;
+  /** Whether there is a key with the root's name, which a token for that prefix covers too. */
+  #hasOwnKey = false;
+  #signal;
+  #state = h('div', {}, loading());
+  #list = h('div', {
+    role: 'tree',
+    'aria-label': 'Keys',
+    hidden: true,
+    onclick: (event) => this.#onClick(event),
+    onkeydown: (event) => this.#onKey(event),
+  });
+
+  constructor(root, signal) {
+    this.root = root;
+    this.#signal = signal;
+    this.element = h('div', {}, this.#state, this.#list);
+    this.#open(root);
+  }
+
+  /** Marks a key or folder, and opens the folders above it. */
+  select(id) {
+    this.#selected = id;
+    const segments = id.split('/').slice(0, id.endsWith('/') && this.#rows.has(id) ? -2 : -1);
+    segments.forEach((_, index) => {
+      const folder = segments.slice(0, index + 1).join('/');
+      if (covers(this.root, folder)) this.#open(folder);
+    });
+    this.#render();
+  }
+
+  onChange(kind, key) {
+    if (key === this.root) this.#hasOwnKey = kind === 'put';
+    for (const [prefix, folder] of this.#folders) {
+      if (kind === 'reset' || key === this.root) {
+        folder.reload();
+      } else if (prefix !== key && covers(prefix, key)) {
+        const child = key.slice(0, key.indexOf('/', prefix.length + 1) + 1) || key;
+        // Replacing a value changes no list, but a list that is on its way may lack the key.
+        if (kind !== 'put' || !this.#rows.has(child) || folder.loaded < folder.asked)
+          folder.reload();
+      }
+    }
+  }
+
+  #open(prefix) {
+    if (this.#folders.has(prefix)) return;
+    const folder = { wanted: FIRST_CHILDREN, asked: 0, loaded: 0 };
+    const load = async () => {
+      const { asked } = folder;
+      folder.children = await this.#children(prefix, folder.wanted);
+      folder.loaded = asked;
+      const isEmpty = this.#folders.get(this.root).children?.length === 0;
+      show(
+        this.#state,
+        isEmpty &&
+          empty('No keys yet', h('p', {}, 'They appear here as soon as they are written.')),
+      );
+      this.#render();
+    };
+    const reload = reloader(this.#signal, load, (error) => {
+      // The banner explains why a list is not being updated.
+      if (!folder.children) show(this.#state, notice('bad', error.message));
+    });
+    folder.reload = () => {
+      folder.asked++;
+      reload();
+    };
+    this.#folders.set(prefix, folder);
+    folder.reload();
+  }
+
+  async #children(prefix, wanted) {
+    const children = prefix === this.root && this.#hasOwnKey ? [{ id: prefix, label: prefix }] : [];
+    let after;
+    do {
+      const limit = Math.min(wanted - children.length, PAGE_ITEMS_MAX);
+      const page = await getJson(path('ls', prefix, { limit, after }), this.#signal);
+      for (const child of page.children) {
+        const slash = child.kind === 'dir' ? '/' : '';
+        children.push({ id: join(prefix, child.name) + slash, label: child.name });
+      }
+      after = page.next;
+    } while (after && children.length < wanted);
+    if (after) children.push({ id: `${prefix}//`, label: 'Show more' });
+    return children;
+  }
+
+  *#visible(prefix, level) {
+    for (const child of this.#folders.get(prefix)?.children ?? []) {
+      yield { ...child, level };
+      if (isFolder(child.id)) yield* this.#visible(child.id.slice(0, -1), level + 1);
+    }
+  }
+
+  /** Adds and removes single rows, so that the focus and the scroll position stay. */
+  #render() {
+    const wanted = [...this.#visible(this.root, 1)];
+    const ids = new Set(wanted.map(({ id }) => id));
+    const focusedAt = [...this.#list.children].indexOf(document.activeElement);
+    for (const [id, row] of this.#rows) {
+      if (ids.has(id)) continue;
+      row.remove();
+      this.#rows.delete(id);
+    }
+    let next = this.#list.firstChild;
+    for (const child of wanted) {
+      const row = this.#rows.get(child.id) ?? this.#newRow(child);
+      const isNew = !row.parentNode;
+      if (row === next) next = row.nextSibling;
+      else this.#list.insertBefore(row, next);
+      row.setAttribute('aria-selected', child.id === this.#selected);
+      if (isFolder(child.id))
+        row.setAttribute('aria-expanded', this.#folders.has(child.id.slice(0, -1)));
+      if (isNew && child.id === this.#selected) row.scrollIntoView({ block: 'nearest' });
+    }
+    this.#list.hidden = wanted.length === 0;
+    const rows = this.#list.children;
+    // The focus moves on from a row that is gone, and from "Show more" to the first new row.
+    const focused = document.activeElement;
+    if (focusedAt >= 0 && (!this.#list.contains(focused) || isMore(focused.dataset.id))) {
+      this.#focus(rows[Math.min(focusedAt, rows.length - 1)]);
+    } else if (focusedAt < 0) {
+      this.#setTabStop(this.#rows.get(this.#selected) ?? rows[0]);
+    }
+  }
+
+  #newRow({ id, label, level }) {
+    const row = h(
+      'a',
+      {
+        role: 'treeitem',
+        href: !isMore(id) && keyHref(id),
+        class: isMore(id) && 'more',
+        tabindex: -1,
+        'aria-level': level,
+        'data-id': id,
+      },
+      isMore(id) ? label : name(label),
+    );
+    row.style.setProperty('--level', Math.min(level - 1, 12));
+    this.#rows.set(id, row);
+    return row;
+  }
+
+  #setTabStop(row) {
+    this.#list.querySelector('[tabindex="0"]')?.setAttribute('tabindex', -1);
+    row?.setAttribute('tabindex', 0);
+  }
+
+  #focus(row) {
+    if (!row) return;
+    this.#setTabStop(row);
+    row.focus();
+  }
+
+  #toggle(id) {
+    const prefix = id.slice(0, -1);
+    if (!this.#folders.has(prefix)) {
+      this.#open(prefix);
+    } else {
+      for (const open of this.#folders.keys()) {
+        if (covers(prefix, open)) this.#folders.delete(open);
+      }
+    }
+    this.#render();
+  }
+
+  #onClick(event) {
+    const row = event.target.closest('[role="treeitem"]');
+    if (!row) return;
+    const { id } = row.dataset;
+    this.#focus(row);
+    if (isFolder(id)) this.#toggle(id);
+    if (isMore(id)) {
+      const folder = this.#folders.get(id.slice(0, -2));
+      folder.wanted = folder.children.length + PAGE_ITEMS_MAX - 1;
+      folder.reload();
+    }
+  }
+
+  #onKey(event) {
+    const row = event.target;
+    const { id } = row.dataset;
+    const isOpen = row.getAttribute('aria-expanded') === 'true';
+    const parent = this.#rows.get(id.replace(/[^/]+\/?$|\/$/, ''));
+    const action = {
+      ArrowDown: () => this.#focus(row.nextSibling),
+      ArrowUp: () => this.#focus(row.previousSibling),
+      Home: () => this.#focus(this.#list.firstChild),
+      End: () => this.#focus(this.#list.lastChild),
+      ArrowRight: () => (isOpen ? this.#focus(row.nextSibling) : isFolder(id) && this.#toggle(id)),
+      ArrowLeft: () => (isOpen ? this.#toggle(id) : this.#focus(parent)),
+      Enter: () => row.click(),
+      ' ': () => row.click(),
+    }[event.key];
+    if (!action || event.altKey || event.ctrlKey || event.metaKey) return;
+    event.preventDefault();
+    action();
+  }
+}
+
+const isMore = (id) => id.endsWith('//');
+const isFolder = (id) => id.endsWith('/') && !isMore(id);
