@@ -80,7 +80,7 @@ codes! {
     ValueTooLarge = "value_too_large", 413, None, "Value too large",
         "A value exceeds `limits.value_bytes_max`, or 512 KiB under `strong/`.";
     BodyTooLarge = "body_too_large", 413, None, "Body too large",
-        "The JSON body, or the data a transaction reads, exceeds `limits.body_bytes_max`.";
+        "The JSON body, or the data that a request reads at once, exceeds `limits.body_bytes_max`.";
     KeyTooLong = "key_too_long", 413, None, "Key too long",
         "A key is longer than 1,024 bytes.";
     TooManyOperations = "too_many_operations", 413, None, "Too many operations",

@@ -270,6 +270,15 @@ pub struct Page<'a> {
     pub next: Option<String>,
 }
 
+/// A page or, with `format=values`, the values that are JSON.
+#[derive(JsonSchema)]
+#[serde(untagged)]
+#[expect(dead_code, reason = "it only describes the API")]
+pub enum Scanned<'a> {
+    Page(Page<'a>),
+    Values(Vec<AnySchema>),
+}
+
 /// The last line of an NDJSON scan with `end=true`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]

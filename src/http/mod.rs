@@ -7,11 +7,12 @@
 //! - `routes` has the handlers. They translate, and leave every rule to `ops`.
 //! - `respond` builds the response.
 //!
-//! `ui` has the page for people.
+//! `ui` has the page for people, and `consul` a second router for programs written for Consul.
 //!
 //! To add a route, write a handler in `routes`, list it in [`router`], and describe it in
 //! `openapi/endpoints.rs`.
 
+mod consul;
 mod extract;
 mod fallback;
 mod layers;
@@ -63,6 +64,7 @@ pub fn router(ops: Arc<Ops>) -> Router {
         .route("/metrics", get(cluster::metrics))
         .route("/openapi.json", get(openapi::serve))
         .merge(under("/ui", get(ui::file)))
+        .nest(consul::BASE, consul::router())
         .method_not_allowed_fallback(fallback::method_not_allowed)
         .fallback(fallback::no_such_route);
     layers::wrap(routes.with_state(Arc::clone(&ops)), ops)

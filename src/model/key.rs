@@ -218,6 +218,50 @@ impl fmt::Display for Prefix {
     }
 }
 
+/// Any text that keys may start with. Unlike a [`Prefix`], `app` covers `app`, `app/x` and `apple`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TextPrefix(Arc<str>);
+
+impl TextPrefix {
+    /// The prefix as text.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// Whether it covers nothing but strong keys.
+    #[must_use]
+    pub fn is_strong(&self) -> bool {
+        self.0.split_once('/').is_some_and(|(first, _)| first == STRONG)
+    }
+
+    /// Whether `key` starts with this text.
+    #[must_use]
+    pub fn covers(&self, key: &Key) -> bool {
+        key.as_str().starts_with(self.as_str())
+    }
+
+    /// The exclusive upper bound of the key range, or `None` if it is unbounded.
+    #[must_use]
+    pub fn end(&self) -> Option<Vec<u8>> {
+        // UTF-8 has no byte 0xFF, so this cannot overflow.
+        let (last, rest) = self.0.as_bytes().split_last()?;
+        Some([rest, &[last + 1]].concat())
+    }
+}
+
+impl From<&str> for TextPrefix {
+    fn from(text: &str) -> Self {
+        Self(Arc::from(text))
+    }
+}
+
+impl From<&Prefix> for TextPrefix {
+    fn from(prefix: &Prefix) -> Self {
+        Self(if prefix.0.is_empty() { Arc::clone(&prefix.0) } else { format!("{prefix}/").into() })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -19,7 +19,7 @@ use bytes::Bytes;
 
 pub use ancestry::Ancestry;
 pub use condition::{Condition, Expected, Tags};
-pub use key::{Key, KeyError, Prefix};
+pub use key::{Key, KeyError, Prefix, TextPrefix};
 pub use member::{Member, MemberState, NodeId};
 pub use network::client_network;
 pub use record::{Content, ContentType, Header, Receipt, Record};

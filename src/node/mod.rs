@@ -132,8 +132,13 @@ pub async fn run(mut config: Config) -> Result<(), NodeError> {
         tokio::spawn(sync_without_peers(requests));
     }
     let (syncing, waits_for) = (state.syncing.clone(), state.waits_for.clone());
-    start(&mut parts, "the HTTP server", |stop| {
-        http::serve(listener, Ops::new(state, stop.clone()), https, stop)
+    start(&mut parts, "the HTTP server", |stop| async move {
+        let ops = Ops::new(state, stop.clone());
+        tokio::select! {
+            biased;
+            () = http::serve(listener, Arc::clone(&ops), https, stop) => {}
+            never = ops.time_sessions() => match never {},
+        }
     });
     start(&mut parts, "the systemd notifier", |stop| {
         process::report_status(syncing.clone(), waits_for, stop)

@@ -5,14 +5,16 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use uuid::Uuid;
 
 use super::access::Caller;
 use super::error::{Error, Extra};
+use super::gather::Gather;
 use super::memory::{self, CONTENT_FACTOR, ITEM_BYTES_MAX, Reserved, ResponsePermit};
 use super::{Consistency, Ops, Positioned};
 use crate::api::code::Code;
-use crate::model::{Key, Prefix, Tags};
+use crate::model::{Key, Prefix, Tags, json};
 use crate::store::feed::Scope;
 use crate::store::{ChildEntry, ChildPlace, Entry, Page};
 
@@ -130,6 +132,37 @@ impl Ops {
             Ok(stream)
         };
         self.read_range(caller, &scan.prefix, scan.with_values, conditions, read).await
+    }
+
+    /// Reads the values under a prefix that are JSON, in key order.
+    ///
+    /// # Errors
+    /// `body_too_large` if all values together exceed `limits.body_bytes_max`.
+    pub(crate) async fn json_values(
+        &self,
+        caller: &Caller,
+        prefix: &Prefix,
+        conditions: &RangeConditions,
+    ) -> Result<Positioned<Listing<Reserved<Vec<Bytes>>>>, Error> {
+        let gather = Gather {
+            prefix: prefix.into(),
+            consistency: conditions.consistency,
+            with_values: true,
+            naming: Arc::new(|key: &Key| Some(key.to_string())),
+        };
+        // The quorum lists twice here, but the first time only for the tag, without values.
+        let read = async |_: Source| {
+            let found = self.gather(caller, &gather).await?;
+            let bytes = found.text_bytes;
+            let select = move || {
+                found.map(|found| {
+                    let values = found.entries.into_values().filter_map(|(_, entry)| entry.body);
+                    values.filter(|value| json::check(value).is_ok()).collect()
+                })
+            };
+            Ok(self.compute(bytes, select).await)
+        };
+        self.read_range(caller, prefix, false, conditions, read).await
     }
 
     /// Checks a range's conditions, and runs `read` only if the caller needs the content.

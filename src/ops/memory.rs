@@ -82,6 +82,11 @@ impl<T> Reserved<T> {
         Self { value, text_bytes, permit }
     }
 
+    /// Converts the value to one of about the same size.
+    pub(super) fn map<U>(self, convert: impl FnOnce(T) -> U) -> Reserved<U> {
+        Reserved::new(convert(self.value), self.text_bytes, self.permit)
+    }
+
     pub(super) fn render(
         self,
         render: impl FnOnce(&T, &mut Vec<u8>) -> Result<(), Error>,

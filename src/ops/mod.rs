@@ -4,16 +4,20 @@
 //! rights, limits, waiting and the audit log. A front end only translates, and cannot reach the
 //! store in any other way.
 //!
-//! - Reads: `read` (one key), `list` (prefixes), `history` (revisions and lost writes), `watch`.
+//! - Reads: `read` (one key), `list` and `gather` (prefixes), `history` (revisions and lost writes)
+//!   and `watch`.
 //! - Writes: `write` and `txn`. Every one of them ends in `Ops::commit`.
 //! - Other nodes: `strong` (keys that the quorum decides) and `seen` (reading your writes anywhere).
+//! - Consul's API: `consul`, which builds on all of the above.
 //! - The node itself: `status` and `admin`.
 //! - Shared rules: `access`, `memory`, `waiting`, `turns`, `detached` and `error`.
 
 mod access;
 mod admin;
+pub(crate) mod consul;
 mod detached;
 mod error;
+mod gather;
 mod handles;
 mod history;
 mod list;
@@ -57,7 +61,7 @@ pub(crate) use write::{Intent, WriteOptions};
 use crate::api::code::Code;
 use crate::clock::Clock;
 use crate::config::Config;
-use crate::model::NodeId;
+use crate::model::{Member, NodeId};
 use crate::store::Store;
 use crate::store::audit::{Author, RejectedAccess};
 use crate::store::feed::FeedPosition;
@@ -141,6 +145,10 @@ impl Ops {
 
     pub(crate) fn node_id(&self) -> NodeId {
         self.node.me.id
+    }
+
+    pub(crate) fn member(&self) -> &Member {
+        &self.node.me
     }
 
     /// Identifies the sender of a request. `author` has its address, method and route.

@@ -43,14 +43,8 @@ impl Ops {
         txn: Txn,
         mut options: WriteOptions,
     ) -> Result<Reserved<TxnOutcome>, Error> {
-        self.admit(caller, Intent::Txn)?;
-        check_list_length("compare", txn.compare.len(), &self.config().limits)?;
-        self.check_branch("success", &txn.success)?;
-        self.check_branch("failure", &txn.failure)?;
-        let can_wait = !txn.compare.is_empty() || txn.success.iter().any(Operation::has_test);
-        self.check_cas_enabled(can_wait || txn.failure.iter().any(Operation::has_test))?;
-        caller.check_txn(&txn)?;
-        options.wait = check_wait(options.wait)?.filter(|_| can_wait);
+        self.check_txn(caller, &txn)?;
+        options.wait = check_wait(options.wait)?.filter(|_| is_conditional(&txn));
         if returns_values(&txn) {
             // While it waits, the memory for its reads has to be set aside too.
             options.body.size += WAITING_CONTENT_BYTES;
@@ -65,6 +59,16 @@ impl Ops {
             Ok(outcome(&store, &txn, done, permit))
         });
         outcome.await?
+    }
+
+    /// Checks the rights and limits of a transaction.
+    pub(super) fn check_txn(&self, caller: &Caller, txn: &Txn) -> Result<(), Error> {
+        self.admit(caller, Intent::Txn)?;
+        check_list_length("compare", txn.compare.len(), &self.config().limits)?;
+        self.check_branch("success", &txn.success)?;
+        self.check_branch("failure", &txn.failure)?;
+        self.check_cas_enabled(is_conditional(txn) || txn.failure.iter().any(Operation::has_test))?;
+        caller.check_txn(txn)
     }
 
     fn check_branch(&self, name: &str, operations: &[Operation]) -> Result<(), Error> {
@@ -153,6 +157,10 @@ fn outcome(
     let seen = Seen::of_records(store, writes.map(Operation::key));
     let seen = seen.unwrap_or_else(|_| Seen::so_far(store));
     Reserved::new(TxnOutcome { failed: done.failed, results, seen }, text_bytes, permit)
+}
+
+fn is_conditional(txn: &Txn) -> bool {
+    !txn.compare.is_empty() || txn.success.iter().any(Operation::has_test)
 }
 
 fn returns_values(txn: &Txn) -> bool {

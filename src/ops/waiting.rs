@@ -1,11 +1,12 @@
 //! Requests that wait for a change, and the limits on them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::pending;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use futures_util::future::select_all;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{OwnedSemaphorePermit as Permit, Semaphore};
 use tokio::time::Instant;
@@ -16,6 +17,7 @@ use super::error::Error;
 use super::memory::LARGE_BYTES_MIN;
 use crate::api::code::Code;
 use crate::config::LimitsConfig;
+use crate::model::Key;
 use crate::store::feed::{Changes, Scope};
 use crate::store::lock;
 
@@ -41,13 +43,24 @@ impl Ops {
         wait: Option<Duration>,
         scope: impl FnOnce() -> Scope,
     ) -> Result<Option<ChangeWaiter<'a>>, Error> {
-        Ok(check_wait(wait)?.map(|wait| ChangeWaiter {
+        Ok(check_wait(wait)?.map(|wait| self.change_waiter(caller, wait, scope())))
+    }
+
+    /// Like [`Self::wait_for_change`], but the caller has to limit `wait`.
+    pub(super) fn change_waiter<'a>(
+        &'a self,
+        caller: &'a Caller,
+        wait: Duration,
+        scope: Scope,
+    ) -> ChangeWaiter<'a> {
+        ChangeWaiter {
             ops: self,
             caller,
             until: self.clock().instant() + wait,
-            changes: self.store().changes(scope()),
+            changes: self.store().changes(scope),
+            followed: BTreeMap::new(),
             place: None,
-        }))
+        }
     }
 
     /// Reserves a place for a waiting request with a body of `bytes`, or fails with `overloaded`.
@@ -102,11 +115,24 @@ pub(super) struct ChangeWaiter<'a> {
     caller: &'a Caller,
     until: Instant,
     changes: Changes,
+    /// Keys outside of the scope that the data depends on.
+    followed: BTreeMap<Key, Changes>,
     /// Reserved only once the read turns out to have to wait.
     place: Option<Place>,
 }
 
 impl ChangeWaiter<'_> {
+    /// Also wakes for these keys from now on, and returns whether any of them is new.
+    pub(super) fn follow(&mut self, keys: BTreeSet<Key>) -> bool {
+        self.followed.retain(|key, _| keys.contains(key));
+        let known = self.followed.len();
+        for key in keys {
+            let subscribe = |key: &Key| self.ops.store().changes(Scope::Key(key.clone()));
+            self.followed.entry(key).or_insert_with_key(subscribe);
+        }
+        self.followed.len() > known
+    }
+
     /// Returns `true` when the data may have changed or it is time to `look_again`, or `false` on
     /// timeout.
     ///
@@ -116,12 +142,20 @@ impl ChangeWaiter<'_> {
         if self.place.is_none() {
             self.place = Some(self.ops.reserve_wait(self.caller, 0)?);
         }
+        // Changes that leave the data as it is must not keep a request waiting beyond its time.
+        if self.ops.clock().instant() >= self.until {
+            return Ok(false);
+        }
         let look_at = look_again.map(|pause| self.ops.clock().instant() + pause);
         let look_at = look_at.filter(|at| *at < self.until);
+        let mut changes = Vec::new();
+        for subscription in self.followed.values_mut().chain([&mut self.changes]) {
+            changes.push(Box::pin(subscription.next()));
+        }
         tokio::select! {
             biased;
             () = self.ops.stop.cancelled() => Err(Error::SHUTTING_DOWN),
-            () = self.changes.next() => Ok(true),
+            _ = select_all(changes) => Ok(true),
             // Boxed to keep the future of an ordinary read small.
             why = Box::pin(self.ops.interrupted(self.caller)) => Err(why),
             () = tokio::time::sleep_until(look_at.unwrap_or(self.until)) => Ok(look_at.is_some()),

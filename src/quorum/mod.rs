@@ -23,7 +23,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::clock::Clock;
 use crate::config::Config;
-use crate::model::{Content, Key, Member, NodeId, Prefix, Receipt, Record};
+use crate::model::{Content, Key, Member, NodeId, Prefix, Receipt, Record, TextPrefix};
 use crate::proto::quorum::{Register, Reply, State, Topic, Voter};
 use crate::store::audit::Author;
 use crate::store::{Entry, Standing, Store, StrongWrite, Write, WriteError};
@@ -168,6 +168,19 @@ impl Quorum {
         prefix: &Prefix,
         bytes_max: Option<usize>,
     ) -> Result<BTreeMap<Key, Entry>, QuorumError> {
+        self.list_some(&prefix.into(), |_| true, bytes_max).await
+    }
+
+    /// Like [`Self::list`], but only the keys that are `wanted` are returned and counted.
+    ///
+    /// # Errors
+    /// See [`Self::list`].
+    pub async fn list_some(
+        &self,
+        prefix: &TextPrefix,
+        wanted: impl Fn(&Key) -> bool,
+        bytes_max: Option<usize>,
+    ) -> Result<BTreeMap<Key, Entry>, QuorumError> {
         let registers = self.0.counted("list", self.0.find_registers(prefix).await)?;
         let reads = stream::iter(registers).map(|register| self.0.submit(register, Task::Read));
         let mut reads = reads.buffer_unordered(REGISTERS_AT_ONCE);
@@ -175,7 +188,7 @@ impl Quorum {
         let mut bytes = 0;
         while let Some(state) = reads.next().await {
             for (key, Record { header, body }) in &state?.records {
-                if prefix.covers(key) && header.content != Content::Tombstone {
+                if prefix.covers(key) && header.content != Content::Tombstone && wanted(key) {
                     bytes += body.len();
                     let body = bytes_max.map(|_| body.clone());
                     listed.insert(key.clone(), Entry { header: header.clone(), body });
@@ -217,7 +230,7 @@ impl Shared {
 
     /// Returns every register that may have a key under `prefix`. For each acknowledged write, one
     /// voter of any majority has either published it or knows that it has not.
-    async fn find_registers(&self, prefix: &Prefix) -> Result<BTreeSet<Register>, QuorumError> {
+    async fn find_registers(&self, prefix: &TextPrefix) -> Result<BTreeSet<Register>, QuorumError> {
         let ask = async {
             loop {
                 let standing = self.store.standing();

@@ -46,16 +46,23 @@ impl FromRequest<Arc<Ops>> for RequestBody {
 }
 
 impl RequestBody {
-    /// Reads a raw value.
+    /// Reads the bytes of a value.
+    pub(in crate::http) async fn value(
+        &mut self,
+        caller: &Caller,
+    ) -> Result<(Bytes, BodyPermit), Error> {
+        let max = self.ops.config().limits.value_bytes_max;
+        self.read(caller, max, |size| size).await?.ok_or_else(|| Error::value_too_large(max))
+    }
+
+    /// Reads a value with its content type.
     pub(in crate::http) async fn put(
         mut self,
         caller: &Caller,
         lifetime: Lifetime,
     ) -> Result<(Change, BodyPermit), Error> {
         let content_type = content_type(&self.headers)?;
-        let max = self.ops.config().limits.value_bytes_max;
-        let read = self.read(caller, max, |size| size).await?;
-        let (bytes, permit) = read.ok_or_else(|| Error::value_too_large(max))?;
+        let (bytes, permit) = self.value(caller).await?;
         if bytes.is_empty() && !self.headers.contains_key(CONTENT_TYPE) {
             // The client probably wanted to renew the value, not erase it.
             return Err(Error::bad(
@@ -122,7 +129,7 @@ impl RequestBody {
     }
 
     /// Reads a JSON body that has up to `lists` lists, checks it and passes it to `parse`.
-    async fn parse<T: Send + 'static>(
+    pub(in crate::http) async fn parse<T: Send + 'static>(
         mut self,
         caller: &Caller,
         lists: usize,

@@ -30,9 +30,7 @@ impl FromRequestParts<Arc<Ops>> for Caller {
 pub(super) async fn authenticate(ops: &Ops, parts: &Parts) -> Result<Caller, Error> {
     // Without authentication, the header may be meant for a proxy.
     let token = if ops.asks_for_tokens() { bearer_token(&parts.headers)? } else { None };
-    let author = author(ops, &parts.method, &parts.headers, &parts.extensions);
-    let connection = parts.extensions.get().map(Client::connection);
-    let caller = ops.authenticate(token, author, connection)?;
+    let caller = authenticate_with(ops, parts, token)?;
     if parts.headers.contains_key(KVS_SEEN) {
         let lines = parts.headers.get_all(KVS_SEEN).iter();
         let tokens = lines.flat_map(|line| line.to_str().unwrap_or("?").split(','));
@@ -41,6 +39,15 @@ pub(super) async fn authenticate(ops: &Ops, parts: &Parts) -> Result<Caller, Err
         Box::pin(ops.await_seen(&caller, &seen, parts.uri.query().and_then(find_wait))).await?;
     }
     Ok(caller)
+}
+
+pub(in crate::http) fn authenticate_with(
+    ops: &Ops,
+    parts: &Parts,
+    token: Option<&str>,
+) -> Result<Caller, Error> {
+    let author = author(ops, &parts.method, &parts.headers, &parts.extensions);
+    ops.authenticate(token, author, parts.extensions.get().map(Client::connection))
 }
 
 /// Admits a request without a token, within the rate limits of its address.

@@ -19,7 +19,7 @@ fn rest(path: &str) -> &str {
 }
 
 /// Decodes percent escapes. If `plus` is set, `+` becomes a space, as in query strings.
-pub(super) fn unescape(raw: &str, plus: bool) -> Result<Cow<'_, str>, KeyError> {
+pub(in crate::http) fn unescape(raw: &str, plus: bool) -> Result<Cow<'_, str>, KeyError> {
     if !raw.bytes().any(|b| b == b'%' || (plus && b == b'+')) {
         return Ok(Cow::Borrowed(raw));
     }

@@ -26,6 +26,7 @@ use browsers::OriginPolicy;
 use load::LoadShedder;
 use observe::{Observer, panicked};
 
+use crate::http::consul;
 use crate::http::server::{Client, TOO_MANY_CONNECTIONS};
 use crate::ops::{Error, Ops};
 
@@ -49,6 +50,7 @@ async fn run(State(steps): State<Arc<Steps>>, mut request: Request, next: Next) 
             handled.catch_unwind().await.unwrap_or_else(|panic| panicked(&*panic).into_response())
         }
         Ok(Some(preflight)) => preflight,
+        Err(error) if consul::serves(&parts.uri) => consul::Failure::from(error).into_response(),
         Err(error) => error.into_response(),
     };
     // A page can only read an error if it has these headers too.

@@ -9,8 +9,8 @@ use crate::api::request::{
 };
 use crate::api::schema::{AnySchema, schema_of};
 use crate::api::{
-    Backup, Backups, Children, Cluster, Envelope, Erased, Health, History, Left, Mode, Page,
-    QuorumStatus, Revocation, Revocations, Sessions, SupersededPage, TxnOutcome, Written,
+    Backup, Backups, Children, Cluster, Envelope, Erased, Health, History, Left, Mode,
+    QuorumStatus, Revocation, Revocations, Scanned, Sessions, SupersededPage, TxnOutcome, Written,
 };
 use crate::http::extract::{PatchTtl, TouchTtl, Ttl};
 use crate::http::respond::{
@@ -325,7 +325,10 @@ static SCAN: Endpoint = Endpoint {
     query: Some(schema_of::<range::ScanQuery>),
     headers: &[&ACCEPT_LINES, &IF_SAME, &IF_CHANGED, &AFTER_SEEN],
     replies: &[
-        Reply::json::<Page<'_>>("Up to `limit` items (default 1,000).").with(SCAN_HEADERS),
+        Reply::json::<Scanned<'_>>(
+            "Up to `limit` items (default 1,000), or with `format`, all values.",
+        )
+        .with(SCAN_HEADERS),
         Reply {
             media_types: &[NDJSON],
             headers: SCAN_HEADERS,
@@ -336,7 +339,7 @@ static SCAN: Endpoint = Endpoint {
         },
         UNCHANGED,
     ],
-    errors: &[KEY_ERRORS, READ_ERRORS, QUORUM_ERRORS, PAGE_ERRORS],
+    errors: &[KEY_ERRORS, READ_ERRORS, QUORUM_ERRORS, PAGE_ERRORS, &[Code::BodyTooLarge]],
     example_path: Some("/scan/app?limit=1&values=true"),
     example: r#"{"prefix":"app","items":[{"key":"app/config",
         "uuid":"6f3c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10","timestamp":1700000000000001,

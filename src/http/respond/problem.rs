@@ -86,7 +86,14 @@ impl Rejection {
         serde_json::to_vec(&problem).unwrap_or_default()
     }
 
-    /// Returns the error behind a response, for the logs. Only denials and internal errors are kept.
+    /// Attaches a denial or an internal error to its response, for the logs.
+    pub(in crate::http) fn keep_behind(response: &mut Response, error: Error) {
+        if error.code.is_denial() || error.code == Code::Internal {
+            response.extensions_mut().insert(Arc::new(error));
+        }
+    }
+
+    /// Returns what [`Self::keep_behind`] has attached.
     pub(in crate::http) fn behind(response: &Response) -> Option<&Error> {
         response.extensions().get::<Arc<Error>>().map(Arc::as_ref)
     }
@@ -104,9 +111,7 @@ impl IntoResponse for Rejection {
         if let Some(position) = error.position {
             response = with_position(response, position);
         }
-        if error.code.is_denial() || error.code == Code::Internal {
-            response.extensions_mut().insert(Arc::new(error));
-        }
+        Self::keep_behind(&mut response, error);
         response
     }
 }

@@ -78,6 +78,10 @@ pub(in crate::http) struct ScanQuery {
     /// `true` includes the values. A page then ends early at `limits.body_bytes_max`.
     values: bool,
     exact: Exact,
+    /// `values` returns a bare array of all values that are JSON, as Prometheus' `http_sd` expects.
+    /// It has no pages, so it fails beyond `limits.body_bytes_max`.
+    #[schemars(extend("const" = "values"))]
+    format: Option<String>,
     /// `true` ends an NDJSON response with a line such as `{"end":true,"items":12}`. If that line
     /// is missing, the response was truncated.
     end: bool,
@@ -99,7 +103,22 @@ pub(in crate::http) async fn scan(
     };
     let scan = Scan { prefix, after, limit: query.limit.0, with_values: query.values };
     let form = query.exact.form();
-    let mut response = if prefers_ndjson(&headers) {
+    let mut response = if let Some(format) = &query.format {
+        if format != "values" {
+            return Err(Error::bad("`format` must be `values` or omitted"));
+        }
+        if scan.after.is_some() || scan.limit.is_some() || query.end {
+            return Err(Error::bad(
+                "`format=values` has no pages; omit `limit`, `after` and `end`",
+            ));
+        }
+        let listed = ops.json_values(&caller, &scan.prefix, &conditions).await?;
+        let response = match listed.value.content {
+            Some(values) => Some(array_response(&ops, values).await?),
+            None => None,
+        };
+        range_response(response, listed.value.tag, listed.position)
+    } else if prefers_ndjson(&headers) {
         let scanned = ops.scan_stream(&caller, &scan, &conditions).await?;
         let response = match scanned.value.content {
             Some(stream) => {
@@ -135,6 +154,19 @@ async fn page_response(
             next: page.next.clone().map(|key| cursor(&ChildPlace::Key(key))),
         };
         respond::write_json(&body, to)
+    });
+    Ok(respond::ok(JSON, text.await?))
+}
+
+async fn array_response(ops: &Ops, values: Reserved<Vec<Bytes>>) -> Result<Response, Error> {
+    let text = ops.render(values, |values, to| {
+        to.push(b'[');
+        for (index, value) in values.iter().enumerate() {
+            to.extend((index > 0).then_some(b','));
+            to.extend_from_slice(value);
+        }
+        to.push(b']');
+        Ok(())
     });
     Ok(respond::ok(JSON, text.await?))
 }

@@ -20,11 +20,11 @@ const ROUTES: &[Mistake] = &[
     ),
     (
         "PUT",
-        "/v1/kv/app",
+        "/v2/kv/app",
         "",
         "x",
         "no_such_route",
-        "no route matches `/v1/kv/app`; did you mean `/kv/{key}`?",
+        "no route matches `/v2/kv/app`; did you mean `/kv/{key}`?",
     ),
     (
         "GET",

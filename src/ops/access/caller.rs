@@ -9,6 +9,7 @@ use super::scope::{TokenScope, covers, covers_all, escaped};
 use super::token::{Claims, Token};
 use crate::api::code::Code;
 use crate::model::{Condition, Expected, Key, Prefix, Tags};
+use crate::ops::consul::is_reserved;
 use crate::ops::error::{Error, Extra};
 use crate::store::audit::Author;
 use crate::store::{Change, Operation, Txn};
@@ -22,7 +23,10 @@ pub(crate) trait ClientConnection: Send + Sync {
 /// The authenticated sender of a request. Only [`Ops::authenticate`](crate::ops::Ops::authenticate)
 /// can create one, and every operation needs one.
 #[derive(Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a right of its own")]
 pub(crate) struct Caller {
+    /// Set when the node acts by its own authority.
+    pub(super) is_node: bool,
     /// Set when authentication is disabled.
     pub(super) may_do_anything: bool,
     pub(super) anyone_may_read: bool,
@@ -42,6 +46,26 @@ pub(crate) struct Caller {
 pub(crate) struct Admin(());
 
 impl Caller {
+    /// The node itself, which may do anything, even under the reserved prefix.
+    pub(in crate::ops) fn node() -> Self {
+        Self {
+            is_node: true,
+            may_do_anything: true,
+            anyone_may_read: false,
+            anyone_may_write: false,
+            token: None,
+            rate_client: None,
+            address: None,
+            author: None,
+            connection: None,
+        }
+    }
+
+    /// The node, acting because of this caller. The limits and the audit log still name the caller.
+    pub(in crate::ops) fn as_node(&self) -> Self {
+        Self { is_node: true, may_do_anything: true, ..self.clone() }
+    }
+
     /// Fails unless the caller has the `admin` scope.
     pub(crate) fn admin(&self) -> Result<Admin, Error> {
         self.require(self.is_admin(), || "admin".to_owned())?;
@@ -69,7 +93,7 @@ impl Caller {
             || self.has_scope(|scope| matches!(scope, TokenScope::Read(own) if covers(own, key)))
     }
 
-    fn may_write(&self, key: &Key) -> bool {
+    pub(in crate::ops) fn may_write(&self, key: &Key) -> bool {
         self.anyone_may_write
             || self.has_scope(|scope| matches!(scope, TokenScope::Write(own) if covers(own, key)))
     }
@@ -116,7 +140,28 @@ impl Caller {
 
     /// Checks the least that any write to `key` needs.
     pub(in crate::ops) fn check_swap(&self, key: &Key) -> Result<(), Error> {
-        self.require(self.may_swap(key), || scope_name("cas", key.as_str()))
+        self.require(self.may_swap(key), || scope_name("cas", key.as_str()))?;
+        self.check_unreserved(key)
+    }
+
+    /// Requires the right to swap at least one strong key.
+    pub(in crate::ops) fn check_some_strong_swap(&self) -> Result<(), Error> {
+        let allows = |scope: &TokenScope| match scope {
+            TokenScope::Write(own) | TokenScope::Cas(own) => {
+                own.is_strong() || own.as_str().is_empty()
+            }
+            _ => false,
+        };
+        self.require(self.anyone_may_write || self.has_scope(allows), || "cas:strong".to_owned())
+    }
+
+    fn check_unreserved(&self, key: &Key) -> Result<(), Error> {
+        if is_reserved(key) && !self.is_node {
+            let detail = "the node keeps its Consul sessions under `strong/.consul/`; use \
+                          `/v1/session`, or another key";
+            return Err(Error::new(Code::Forbidden, detail));
+        }
+        Ok(())
     }
 
     /// Authorizes a write to `key`. The `cas` scope is enough if a condition names the version.
@@ -169,7 +214,8 @@ impl Caller {
                                  `--if-absent`)";
             }
             error
-        })
+        })?;
+        self.check_unreserved(key)
     }
 
     /// Authorizes a comparison, since its outcome reveals something about the key.

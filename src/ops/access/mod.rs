@@ -82,6 +82,7 @@ impl AccessControl {
             _ => None,
         };
         let caller = Caller {
+            is_node: false,
             may_do_anything: self.keys.is_none(),
             anyone_may_read: self.config.auth.allow_anonymous_read,
             anyone_may_write: self.config.auth.allow_anonymous_write,

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Ballot, Proposal, Register, Roster, RosterId};
-use crate::model::{Prefix, Timestamp};
+use crate::model::{TextPrefix, Timestamp};
 use crate::proto::list::list;
 
 /// A frame for a voter.
@@ -48,7 +48,7 @@ pub enum Topic {
     /// To accept a proposal.
     Accept(Register, Proposal),
     /// Which registers may contain keys under a prefix.
-    Registers(Prefix),
+    Registers(TextPrefix),
     /// Whether it votes. Any node answers this, under any roster.
     Status,
     /// For its accepted proposals from register `from` on, unless the sender has them or newer ones.

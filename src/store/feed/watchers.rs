@@ -12,7 +12,7 @@ use tokio::sync::{OnceCell, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::{FeedEntry, FeedPosition, FeedReader, Missed};
-use crate::model::{Key, Prefix};
+use crate::model::{Key, Prefix, TextPrefix};
 use crate::store::{Store, lock};
 
 /// The capacity of a watcher's queue.
@@ -52,6 +52,8 @@ pub enum Scope {
     Key(Key),
     /// Every key under a prefix.
     Below(Prefix),
+    /// Every key that starts with a text.
+    Starting(TextPrefix),
 }
 
 /// The current subscribers.
@@ -60,6 +62,8 @@ pub(in crate::store) struct Watchers {
     of_key: HashMap<Arc<str>, Vec<Queue>>,
     /// Indexed by prefix.
     below: HashMap<Arc<str>, Vec<Queue>>,
+    /// Indexed by text prefix.
+    starting: HashMap<Arc<str>, Vec<Queue>>,
     /// The position of the last change dispatched.
     dispatched: FeedPosition,
 }
@@ -81,7 +85,12 @@ fn retain(
 impl Watchers {
     /// Dispatching starts after `latest`.
     pub fn new(latest: FeedPosition) -> Self {
-        Self { of_key: HashMap::new(), below: HashMap::new(), dispatched: latest }
+        Self {
+            of_key: HashMap::new(),
+            below: HashMap::new(),
+            starting: HashMap::new(),
+            dispatched: latest,
+        }
     }
 
     /// Returns the map for `scope` and the name to look up in it.
@@ -89,6 +98,7 @@ impl Watchers {
         match scope {
             Scope::Key(key) => (&mut self.of_key, key.as_str()),
             Scope::Below(prefix) => (&mut self.below, prefix.as_str()),
+            Scope::Starting(prefix) => (&mut self.starting, prefix.as_str()),
         }
     }
 
@@ -96,7 +106,7 @@ impl Watchers {
     fn dispatch(&mut self, entry: Arc<FeedEntry>) {
         assert!(entry.position > self.dispatched.position, "changes are dispatched in order");
         self.dispatched.position = entry.position;
-        if self.below.is_empty() && self.of_key.is_empty() {
+        if self.below.is_empty() && self.of_key.is_empty() && self.starting.is_empty() {
             return;
         }
         let key = entry.key.clone();
@@ -106,12 +116,19 @@ impl Watchers {
         for prefix in prefixes(&key) {
             retain(&mut self.below, prefix, has_room);
         }
+        if !self.starting.is_empty() {
+            let text = key.as_str();
+            for start in (0..=text.len()).filter_map(|end| text.get(..end)) {
+                retain(&mut self.starting, start, has_room);
+            }
+        }
     }
 
     /// Drops all subscribers after the dispatcher has missed changes, so they catch up from disk.
     fn clear(&mut self, latest: FeedPosition) {
         self.below.clear();
         self.of_key.clear();
+        self.starting.clear();
         self.dispatched = latest;
     }
 }

@@ -16,7 +16,7 @@ use super::engine::Family;
 use super::families::records::blob_key;
 use super::families::stored::{Body, Stored};
 use super::{Entry, Shared, StorageError, Store, missing_value};
-use crate::model::{Header, Key, Record};
+use crate::model::{Header, Key, Record, Timestamp};
 
 impl Store {
     /// Returns the live value of `key`. Large values are read on a blocking thread.
@@ -53,12 +53,21 @@ impl Store {
     /// # Errors
     /// Fails on a storage error or damaged data.
     pub fn peek(&self, key: &Key) -> Result<Option<Entry>, StorageError> {
-        Ok(self.living(key)?.map(|stored| {
-            let body = match stored.body {
-                Body::Inline(body) => Some(body),
-                Body::Apart(_) => None,
-            };
-            Entry { header: stored.header, body }
+        Ok(self.living(key)?.map(Stored::into_entry))
+    }
+
+    /// Returns when a key that was found absent lost its value, if this node has a record of it. If
+    /// the record is live again or still, that is taken to be just after it was written.
+    ///
+    /// # Errors
+    /// Fails on a storage error or damaged data.
+    pub fn absent_since(&self, key: &Key) -> Result<Option<Timestamp>, StorageError> {
+        Ok(self.shared.stored(key)?.map(|stored| {
+            let written = stored.header.version.timestamp;
+            if stored.is_live(self.shared.now()) {
+                return written.next();
+            }
+            stored.header.expires_at.unwrap_or(written)
         }))
     }
 
@@ -90,6 +99,17 @@ impl Store {
     pub fn record_now(&self, key: &Key) -> Result<Option<Record>, StorageError> {
         let found = self.shared.whole(key)?;
         Ok(found.map(|(stored, body)| Record { header: stored.header, body }))
+    }
+}
+
+impl Stored {
+    /// Includes the bytes only if they are stored inline.
+    fn into_entry(self) -> Entry {
+        let body = match self.body {
+            Body::Inline(body) => Some(body),
+            Body::Apart(_) => None,
+        };
+        Entry { header: self.header, body }
     }
 }
 

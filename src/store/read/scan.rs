@@ -7,7 +7,7 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::digest::{self, RangeSums};
-use crate::model::{Header, Key, Prefix, Record, Timestamp};
+use crate::model::{Header, Key, Prefix, Record, TextPrefix, Timestamp};
 use crate::proto::digest::{Piece, Place, ShortId, Sum};
 use crate::proto::reconcile::{Listed, Replica};
 use crate::store::families::stored::{Body, Stored};
@@ -21,25 +21,24 @@ impl Shared {
     /// After a long run of dead records, it continues in a newer snapshot.
     pub(in crate::store) fn visit_live(
         &self,
-        prefix: &Prefix,
+        prefix: impl Into<TextPrefix>,
         from: &[u8],
         now: Timestamp,
         visit: impl FnMut(Key, Stored) -> ControlFlow<()>,
     ) -> Result<(), StorageError> {
-        self.visit_live_skipping(prefix, from, now, true, visit).map(drop)
+        self.visit_live_skipping(prefix.into().end().as_deref(), from, now, true, visit).map(drop)
     }
 
-    /// Like [`Self::visit_live`], but stays in one snapshot unless `may_skip`. Returns whether it
-    /// has left the first one.
+    /// Like [`Self::visit_live`] up to `end`, but stays in one snapshot unless `may_skip`. Returns
+    /// whether it has left the first one.
     fn visit_live_skipping(
         &self,
-        prefix: &Prefix,
+        end: Option<&[u8]>,
         from: &[u8],
         now: Timestamp,
         may_skip: bool,
         mut visit: impl FnMut(Key, Stored) -> ControlFlow<()>,
     ) -> Result<bool, StorageError> {
-        let end = prefix.end();
         // The digest leaves out damaged ranges, and counts a value as dead until the sweep notices
         // that the clock has gone back.
         let may_skip = may_skip && self.sound.damage().is_none() && !self.may_revive(now);
@@ -48,7 +47,7 @@ impl Shared {
         while let Some(from) = next.take() {
             let mut dead_run = 0;
             let mut stopped_at = None;
-            digest::try_scan(self.engine.as_ref(), &from, end.as_deref(), |key, bytes| {
+            digest::try_scan(self.engine.as_ref(), &from, end, |key, bytes| {
                 if may_skip && dead_run == DEAD_RUN_MAX {
                     stopped_at = Some(key.to_vec());
                     return Ok(ControlFlow::Break(()));
@@ -64,7 +63,7 @@ impl Shared {
             })?;
             if let Some(key) = stopped_at {
                 let tree = self.tree();
-                let found = tree.digest.seek(&key, end.as_deref(), |sums| sums.live.count > 0);
+                let found = tree.digest.seek(&key, end, |sums| sums.live.count > 0);
                 next = found.map(<[u8]>::to_vec);
                 has_skipped = true;
             }
@@ -94,6 +93,34 @@ impl Store {
         let scan =
             move |store: &Self| store.scan_now(&prefix, after.as_ref(), limit, content_bytes_max);
         self.blocking(scan).await
+    }
+
+    /// Passes the live entries under `prefix` to `visit`, in key order and from one snapshot. They
+    /// include only the values that are stored inline.
+    ///
+    /// # Errors
+    /// Fails on a storage error or a corrupt record.
+    pub async fn fold<T: Send + 'static>(
+        &self,
+        prefix: &TextPrefix,
+        mut state: T,
+        visit: impl Fn(&mut T, Key, Entry) -> ControlFlow<()> + Send + 'static,
+    ) -> Result<T, StorageError> {
+        let prefix = prefix.clone();
+        self.blocking(move |store| {
+            let shared = &store.shared;
+            let from = prefix.as_str().as_bytes();
+            let visit = |key, stored: Stored| visit(&mut state, key, stored.into_entry());
+            shared.visit_live_skipping(
+                prefix.end().as_deref(),
+                from,
+                shared.now(),
+                false,
+                visit,
+            )?;
+            Ok(state)
+        })
+        .await
     }
 
     /// Returns a tag that changes exactly when the live values under `prefix` change. Get the tag
@@ -169,8 +196,13 @@ impl Store {
                 ControlFlow::Continue(())
             };
             let now = self.shared.now();
-            let has_skipped =
-                self.shared.visit_live_skipping(prefix, &from, now, is_unchanged(), visit)?;
+            let has_skipped = self.shared.visit_live_skipping(
+                prefix.end().as_deref(),
+                &from,
+                now,
+                is_unchanged(),
+                visit,
+            )?;
             if !has_skipped || is_unchanged() {
                 break;
             }

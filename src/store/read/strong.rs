@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use std::sync::Mutex;
 
 use super::digest::visit_headers;
-use crate::model::{Content, Key, Prefix};
+use crate::model::{Content, Key, Prefix, TextPrefix};
 use crate::proto::quorum::Register;
 use crate::store::engine::Engine;
 use crate::store::{StorageError, Store, lock};
@@ -46,7 +46,7 @@ impl StrongKeys {
     }
 
     /// Returns the registers that have a key under `prefix`.
-    pub fn registers(&self, prefix: &Prefix) -> Vec<Register> {
+    pub fn registers(&self, prefix: &TextPrefix) -> Vec<Register> {
         let index = lock(&self.0);
         let covered = index.iter().filter(|(_, keys)| keys.iter().any(|key| prefix.covers(key)));
         covered.map(|(register, _)| *register).collect()
@@ -55,7 +55,7 @@ impl StrongKeys {
 
 impl Store {
     /// Returns the registers that have a key under `prefix` in this node's copy.
-    pub async fn strong_registers(&self, prefix: &Prefix) -> Vec<Register> {
+    pub async fn strong_registers(&self, prefix: &TextPrefix) -> Vec<Register> {
         let prefix = prefix.clone();
         self.blocking(move |store| store.shared.strong_keys.registers(&prefix)).await
     }

@@ -16,7 +16,7 @@ pub mod crowding;
 mod decide;
 pub mod job;
 pub mod merge;
-mod range;
+pub mod range;
 mod recovery;
 mod restamp;
 pub mod strong;

@@ -1,5 +1,6 @@
-//! Deletes all keys under a prefix, either atomically or in small steps. The empty prefix
-//! leaves the strong keys alone.
+//! Writes that depend on a whole range: deleting all keys under a prefix, either atomically or in
+//! small steps, and transactions that were planned from a list. The empty prefix leaves the strong
+//! keys alone.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ops::ControlFlow;
@@ -7,15 +8,27 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::model::{Content, Key, Prefix, Tags};
+use super::decide::Budget;
+use crate::model::{Content, Key, Prefix, Tags, TextPrefix};
 use crate::proto::digest::Sum;
 use crate::store::families::Group;
 use crate::store::families::records::NewValue;
 use crate::store::families::stored::Stored;
 use crate::store::read::digest::tag_of;
-use crate::store::{Change, StorageError, Store, WriteError};
+use crate::store::{Change, StorageError, Store, Txn, TxnDone, WriteError};
 
 const STEP_KEYS: usize = 256;
+
+/// The writer goes through a listed range again, and no other write can proceed meanwhile.
+const LISTED_KEYS_MAX: usize = 100_000;
+
+/// A range that a transaction was planned from.
+pub struct ListedRange {
+    /// The keys that were listed.
+    pub prefix: TextPrefix,
+    /// Whether the plan should have included a key, but did not.
+    pub was_missed: Box<dyn Fn(&Key) -> bool + Send + Sync>,
+}
 
 impl Store {
     /// Atomically deletes all live values under `prefix` if one of `tags` matches
@@ -39,7 +52,7 @@ impl Store {
             let element_key = group.shared.tree().element_key();
             let mut sum = Sum::default();
             let mut live = Vec::new();
-            for key in candidates(group, &prefix, limit)? {
+            for key in candidates(group, &(&prefix).into(), limit)? {
                 if let Some(stored) = group.live(&key)? {
                     sum.add(&element_key.element(key.as_bytes(), &stored.header.hash()));
                     live.push((key, stored));
@@ -53,6 +66,36 @@ impl Store {
             }
             live.retain(|(key, _)| !key.is_strong());
             Ok(delete_all(group, &live))
+        })
+        .await
+    }
+
+    /// Runs a transaction that was planned from the `listed` ranges, unless a key has appeared in
+    /// one of them. Returns `None` in that case. `txn.uuid` is not remembered.
+    ///
+    /// # Errors
+    /// Fails like [`Self::txn`].
+    pub async fn txn_after_listing(
+        &self,
+        txn: Txn,
+        listed: Vec<ListedRange>,
+    ) -> Result<Option<TxnDone>, WriteError> {
+        if txn.keys().any(Key::is_strong) {
+            return Err(WriteError::StrongKey);
+        }
+        self.run(Some("txn"), move |group| {
+            for range in listed {
+                let keys = candidates(group, &range.prefix, LISTED_KEYS_MAX)?;
+                if keys.len() > LISTED_KEYS_MAX {
+                    return Err(WriteError::RangeTooLarge);
+                }
+                for key in keys.iter().filter(|key| (range.was_missed)(key)) {
+                    if group.live(key)?.is_some() {
+                        return Ok(None);
+                    }
+                }
+            }
+            group.txn(&txn, None, &mut Budget::new(0, None))
         })
         .await
     }
@@ -124,18 +167,23 @@ fn delete_all(group: &mut Group<'_>, live: &[(Key, Arc<Stored>)]) -> u64 {
 /// `limit` are certain to be.
 fn candidates(
     group: &Group<'_>,
-    prefix: &Prefix,
+    prefix: &TextPrefix,
     limit: usize,
 ) -> Result<BTreeSet<Key>, StorageError> {
     let in_group = &group.pending.records;
     let mut found = BTreeSet::new();
-    group.shared.visit_live(prefix, &prefix.first(), group.now, |key, stored| {
-        if !stored.is_dead() {
-            found.insert(key);
-        }
-        let is_enough = found.len() > limit + in_group.len();
-        if is_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-    })?;
+    group.shared.visit_live(
+        prefix.clone(),
+        prefix.as_str().as_bytes(),
+        group.now,
+        |key, stored| {
+            if !stored.is_dead() {
+                found.insert(key);
+            }
+            let is_enough = found.len() > limit + in_group.len();
+            if is_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        },
+    )?;
     found.extend(in_group.keys().filter(|key| prefix.covers(key)).cloned());
     Ok(found)
 }

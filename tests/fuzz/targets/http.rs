@@ -353,7 +353,7 @@ const HEADERS: [&str; 12] = [
 ];
 
 /// Escapes the bytes that cannot appear in a path, so that most inputs form valid requests.
-fn pathlike(bytes: &[u8]) -> String {
+pub fn pathlike(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
         match byte {
             b'!' | b'$'..=b';' | b'=' | b'@'..=b'Z' | b'_' | b'a'..=b'z' | b'~' => {

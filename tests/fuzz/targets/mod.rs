@@ -4,6 +4,7 @@
 //! decoders must round-trip, use bounded memory, agree with a reference parser and leave a valid
 //! state.
 
+mod consul;
 mod frame;
 mod gossip;
 mod head;
@@ -41,7 +42,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 10] = [
+pub const TARGETS: [Target; 11] = [
     Target { name: "seal", run: seal::run, seeds: seal::seeds, changed: 20_000 },
     Target { name: "gossip", run: gossip::run, seeds: gossip::seeds, changed: 500 },
     Target { name: "frame", run: frame::run, seeds: frame::seeds, changed: 3_000 },
@@ -50,6 +51,7 @@ pub const TARGETS: [Target; 10] = [
     Target { name: "record", run: record::run, seeds: record::seeds, changed: 50_000 },
     Target { name: "import", run: import::run, seeds: import::seeds, changed: 50_000 },
     Target { name: "http", run: http::run, seeds: http::seeds, changed: 3_000 },
+    Target { name: "consul", run: consul::run, seeds: consul::seeds, changed: 2_000 },
     Target { name: "head", run: head::run, seeds: head::seeds, changed: 20_000 },
     Target { name: "json", run: json::run, seeds: json::seeds, changed: 50_000 },
 ];

@@ -1,7 +1,7 @@
 //! Fuzzes what a voter and a proposer receive from other nodes.
 
 use bytes::Bytes;
-use kvs::model::{ContentType, Key, Prefix};
+use kvs::model::{ContentType, Key};
 use kvs::proto::quorum::{
     Ballot, Proposal, Question, Questions, Register, Replies, Roster, State, Topic, Voter,
 };
@@ -74,7 +74,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
             Topic::Prepare(register, proposal.ballot),
             Topic::Accept(register, proposal.clone()),
             Topic::Read(register),
-            Topic::Registers(Prefix::strong()),
+            Topic::Registers("strong/".into()),
             Topic::Fetch { from: Register::FIRST, known: vec![(register, Ballot::default())] },
             Topic::Status,
         ];

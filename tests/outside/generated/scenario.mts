@@ -35,7 +35,7 @@ const values: unknown[] = [];
 const query = { values: true, limit: 1, after: "" };
 do {
   const { data: page } = await client.GET("/scan/{prefix}", { params: { path, query } });
-  assert(typeof page === "object");
+  assert(typeof page === "object" && !Array.isArray(page));
   values.push(...page.items.map((item) => item.data));
   query.after = page.next ?? "";
 } while (query.after);

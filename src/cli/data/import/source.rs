@@ -14,6 +14,7 @@ use crate::cli::data::lines::{Line, end_of_export, numbered_lines};
 use crate::cli::error::{CliError, Result};
 use crate::cli::words::count;
 use crate::model::{Key, Prefix};
+use crate::ops::consul::is_reserved;
 
 /// Maximum number of records to read ahead.
 const READ_AHEAD_MAX: usize = 4;
@@ -88,8 +89,13 @@ fn read_tree(root: &Path, private: bool, prefix: &Prefix, to: &mpsc::Sender<Foun
 fn read_lines(input: impl Read, prefix: &Prefix, first: u64, to: &mpsc::Sender<Found>) {
     let read = for_each_record(input, first, |line, text| {
         let record = with_prefix(prefix, Line::parse(text)?)?;
-        let place = Place { name: format!("line {line} (key {})", record.key), line: Some(line) };
-        to.blocking_send(Found::Record(place, record)).map_err(|closed| closed.to_string())
+        let name = format!("line {line} (key {})", record.key);
+        let found = if is_reserved(&record.key) {
+            Found::Skipped(format!("{name}: Consul sessions cannot be imported"))
+        } else {
+            Found::Record(Place { name, line: Some(line) }, record)
+        };
+        to.blocking_send(found).map_err(|closed| closed.to_string())
     });
     if let Err((line, problem)) = read {
         // this only fails if the import has already stopped

@@ -1,0 +1,124 @@
+//! `/v1/txn`.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::IgnoredAny;
+use serde_json::json;
+use serde_json::value::RawValue;
+
+use super::kv::Pair;
+use super::request::{Client, fields, undecodable};
+use super::{Reply, json_response};
+use crate::config::LimitsConfig;
+use crate::http::extract::RequestBody;
+use crate::http::respond::{self, JSON};
+use crate::model::shown;
+use crate::ops::consul::{Verb, VerbFailure, key_of, prefix_of};
+use crate::ops::{Error, Intent, Ops, check_list_length};
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Results<'a> {
+    results: Vec<KvResult<'a>>,
+    errors: (),
+}
+
+#[derive(Serialize)]
+struct KvResult<'a> {
+    #[serde(rename = "KV")]
+    kv: Pair<'a>,
+}
+
+/// A verb, or a mistake that Consul reports like a failed verb.
+type Parsed = Result<Verb, String>;
+
+pub(super) async fn txn(
+    State(ops): State<Arc<Ops>>,
+    client: Client,
+    body: Result<RequestBody, Error>,
+) -> Reply {
+    ops.admit(&client.caller, Intent::Txn)?;
+    let (parsed, permit) = body?.parse(&client.caller, 1, parse_verbs).await?;
+    let mut verbs = Vec::new();
+    let mut mistakes = Vec::new();
+    for (index, verb) in parsed.into_iter().enumerate() {
+        match verb {
+            Ok(verb) => verbs.push(verb),
+            Err(text) => mistakes.push((index, VerbFailure::Conflict(text))),
+        }
+    }
+    if !mistakes.is_empty() {
+        return rolled_back(mistakes);
+    }
+    match ops.consul_txn(&client.caller, verbs, permit).await? {
+        Ok(found) => {
+            let text = ops.render(found, |items, to| {
+                let results = items.iter().map(|item| KvResult { kv: Pair::of(item) }).collect();
+                respond::write_json(&Results { results, errors: () }, to)
+            });
+            Ok(respond::ok(JSON, text.await?))
+        }
+        Err(failures) => rolled_back(failures),
+    }
+}
+
+fn rolled_back(failures: Vec<(usize, VerbFailure)>) -> Reply {
+    let describe = |(index, failure): (usize, VerbFailure)| {
+        let (VerbFailure::Conflict(text) | VerbFailure::InvalidSession(text)) = failure;
+        json!({ "OpIndex": index, "What": text })
+    };
+    let errors: Vec<_> = failures.into_iter().map(describe).collect();
+    let mut response = json_response(&json!({ "Results": null, "Errors": errors }))?;
+    *response.status_mut() = StatusCode::CONFLICT;
+    Ok(response)
+}
+
+fn parse_verbs(body: &Bytes, limits: &LimitsConfig) -> Result<Vec<Parsed>, Error> {
+    // Count first, so that an oversized list never takes up memory.
+    let counted: Vec<IgnoredAny> = serde_json::from_slice(body).map_err(|it| undecodable(&it))?;
+    check_list_length("txn", counted.len(), limits)?;
+    let all: Vec<&RawValue> = serde_json::from_slice(body).map_err(|it| undecodable(&it))?;
+    let parse = |(index, raw)| parse_verb(raw).map_err(|error| error.at(format!("[{index}]")));
+    all.into_iter().enumerate().map(parse).collect()
+}
+
+fn parse_verb(operation: &RawValue) -> Result<Parsed, Error> {
+    let [kv] = fields(operation.get().as_bytes(), ["KV"])?;
+    let only_kv = || Error::bad("kvs has no catalogue, so every operation must be a `KV` one");
+    let kv = kv.raw.ok_or_else(only_kv)?.get().as_bytes();
+    let [verb, name, value, flags, index, session] =
+        fields(kv, ["Verb", "Key", "Value", "Flags", "Index", "Session"])?;
+    let verb: String = verb.or_default()?;
+    let name: String = name.or_default()?;
+    let mut value: String = value.or_default()?;
+    // Go skips the line breaks that many encoders add.
+    value.retain(|c| !matches!(c, '\r' | '\n'));
+    let invalid = |_| Error::bad("`Value` must be padded base64");
+    let value = STANDARD.decode(value).map_err(invalid)?.into();
+    let flags = flags.or_default()?;
+    let index = index.or_default()?;
+    let session: String = session.or_default()?;
+    let key = || key_of(&name);
+    Ok(Ok(match verb.as_str() {
+        "get-tree" => Verb::GetTree(prefix_of(&name)?),
+        "delete-tree" => Verb::DeleteTree(prefix_of(&name)?),
+        _ if name.is_empty() => return Ok(Err("Must provide key".to_owned())),
+        "set" => Verb::Set { key: key()?, value, flags, index: None },
+        "cas" => Verb::Set { key: key()?, value, flags, index: Some(index) },
+        "lock" => Verb::Lock { key: key()?, value, flags, session },
+        "unlock" => Verb::Unlock { key: key()?, value, flags, session },
+        "delete" => Verb::Delete { key: key()?, index: None },
+        "delete-cas" => Verb::Delete { key: key()?, index: Some(index) },
+        "get" => Verb::Get(key()?),
+        "check-index" => Verb::CheckIndex(key()?, index),
+        "check-not-exists" => Verb::CheckNotExists(key()?),
+        "check-session" => Verb::CheckSession(key()?, session),
+        _ => return Ok(Err(format!("unknown KV verb {:?}", shown(&verb)))),
+    }))
+}
