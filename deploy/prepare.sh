@@ -230,6 +230,7 @@ prepare_gate_tools() {
     install_optional chromium chromium chromium-browser google-chrome
     install_optional golang-go go
     install_optional nodejs node
+    install_optional npm npm
     install_optional python3-venv python3
     if [[ $(id -u) == 0 ]]; then install_optional openssh-server /usr/sbin/sshd; fi
     extract_optional shellcheck usr/bin/shellcheck --version
@@ -237,22 +238,35 @@ prepare_gate_tools() {
     extract_optional nginx usr/sbin/nginx -v
     extract_optional caddy usr/bin/caddy version
     prepare_schemathesis
+    prepare_pytest
 }
 
-# Installs schemathesis, which tests the API against its OpenAPI document. The gate skips that phase
-# if it is missing.
-prepare_schemathesis() {
-    local dir="$kvs_tools/schemathesis"
-    if [[ -x $dir/bin/schemathesis ]]; then return 0; fi
+# prepare_venv NAME PACKAGE...: installs Python packages into the gate's tools, unless the program
+# NAME is there already. The gate skips the phases that need it if this fails.
+prepare_venv() {
+    local dir="$kvs_tools/$1"
+    if [[ -x $dir/bin/$1 ]]; then return 0; fi
     if ((!prepare_install)) || ! command -v python3 >/dev/null; then return 0; fi
-    prepare_say "installing schemathesis"
+    prepare_say "installing $1"
     {
-        python3 -m venv "$dir" &&
-            timeout 300 "$dir/bin/pip" install --quiet "schemathesis==4.32.5"
+        python3 -m venv "$dir" && timeout 300 "$dir/bin/pip" install --quiet "${@:2}"
     } >/dev/null 2>&1 </dev/null || {
         rm -rf "$dir"
-        prepare_say "continuing without schemathesis"
+        prepare_say "continuing without $1"
     }
+}
+
+# schemathesis tests the API against its OpenAPI document.
+prepare_schemathesis() { prepare_venv schemathesis schemathesis==4.32.5; }
+
+# pytest runs the tests of the page and of Consul's API. Playwright drives the system's Chromium, and
+# axe-core checks the page's accessibility.
+prepare_pytest() {
+    local dir="$kvs_tools/pytest"
+    prepare_venv pytest 'pytest>=8,<10' playwright==1.66.1 py-consul==1.8.0
+    if [[ ! -d $dir || -d $dir/node_modules/axe-core ]] || ((!prepare_install)); then return 0; fi
+    timeout 300 npm install --silent --ignore-scripts --prefix "$dir" axe-core@4.14.1 \
+        >/dev/null 2>&1 </dev/null || prepare_say "continuing without axe-core"
 }
 
 # install_tool NAME VERSION: installs a cargo tool into the cache, using a throwaway target

@@ -79,6 +79,8 @@ check_docs() { RUSTDOCFLAGS="-D warnings" cargo doc --no-deps --lib --locked; }
 # Other versions read .deny.toml differently.
 have_cargo_deny() { [[ $(cargo-deny --version 2>/dev/null) == "cargo-deny $deny_version" ]]; }
 
+have_chromium() { [[ $(type -P chromium chromium-browser google-chrome) ]]; }
+
 check_dependencies() { cargo-deny --locked --log-level error check bans licenses sources; }
 
 # Offline: the gate has just fetched the database.
@@ -166,6 +168,19 @@ phase "samples" "a sample in deploy/ does not work; run: tests/outside/samples.s
     tests/outside/samples.sh "$CARGO_TARGET_DIR/debug/kvs"
 phase "proxies" "a sample in deploy/proxy does not work; run: tests/outside/proxies.sh BIN" \
     tests/outside/proxies.sh "$CARGO_TARGET_DIR/debug/kvs"
+if [[ ! -x $kvs_tools/pytest/bin/pytest ]]; then
+    skip "consul and page" "pytest is not installed"
+else
+    phase "consul" "Consul's API does not work; run: tests/outside/pytest.sh BIN consul/test_consul.py" \
+        tests/outside/pytest.sh "$CARGO_TARGET_DIR/debug/kvs" consul/test_consul.py
+    if [[ -d $kvs_tools/pytest/node_modules/axe-core ]] && have_chromium; then
+        phase "page" "the page does not work; run: tests/outside/pytest.sh BIN page" \
+            tests/outside/pytest.sh "$CARGO_TARGET_DIR/debug/kvs" page
+    else
+        skip "page" "Chromium or axe-core is not installed"
+    fi
+fi
+skip "the programs in deploy/CONSUL.md" "they take minutes and come from conda-forge; run: tests/long.sh consul"
 if ! command -v python3 >/dev/null; then
     skip "links" "python3 is not installed"
 elif tests/links.py --check; then

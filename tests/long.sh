@@ -48,6 +48,13 @@
 #               Generates a Python and a TypeScript client from /openapi.json, then writes, swaps,
 #               lists and watches with each. Builds kvs unless BIN is given. Requires python3 with
 #               venv, Node 20, and access to PyPI and npm.
+#   page [BIN]  Saves screenshots of the page at three widths in both themes under the target
+#               directory. Then measures its first view with KVS_PAGE_KEYS (1000000) keys, and its
+#               memory during KVS_PAGE_SECONDS (600) of 1,000 changes a second. Requires Chromium.
+#   consul [BIN [PYTEST_OPTION ...]]
+#               Compares Consul's API with a live Consul, runs the recipes in deploy/CONSUL.md with
+#               the real programs, and cuts off KVS_TEST_SCALE (3) holders of `consul lock`. Requires
+#               micromamba, and access to conda-forge and PyPI.
 #   model       Checks the replication rules on KVS_RULES_RUNS (50000) random schedules and on every
 #               two-node schedule of up to KVS_RULES_DEPTH (6) actions.
 #   mutants [OPTION | NAME ...]
@@ -179,6 +186,31 @@ run_api() {
 run_clients() {
     (($# > 0)) || cargo test --locked --no-run --test it || return 1
     tests/outside/generated/run.sh "${1:-$CARGO_TARGET_DIR/debug/kvs}"
+}
+
+run_page() {
+    (($# > 0)) || cargo build --locked --release --bin kvs || return 1
+    prepare_pytest
+    local look=("$kvs_tools/pytest/bin/python3" tests/outside/page/look.py)
+    [[ -x ${look[0]} ]] || stop "cannot install Playwright; it needs python3 with venv, and PyPI"
+    export KVS_TEST_BIN=${1:-$CARGO_TARGET_DIR/release/kvs}
+    "${look[@]}" screens "$CARGO_TARGET_DIR/page" && "${look[@]}" measure
+}
+
+run_consul() {
+    local programs=$kvs_tools/consul
+    (($# > 0)) || cargo test --locked --no-run --test it || return 1
+    prepare_pytest
+    if [[ ! -x $programs/bin/consul ]]; then
+        command -v micromamba >/dev/null || stop "micromamba is missing; it installs the programs"
+        micromamba create -q -y -p "$programs" -c conda-forge consul=1.7.3 traefik=3.7.1 \
+            opentofu=1.11.5 vault=1.19.0 prometheus=2.34.0 || return 1
+    fi
+    # Only the source archive has py-consul's own tests.
+    "$kvs_tools/pytest/bin/pip" download --quiet --no-deps --no-binary py-consul -d "$work" \
+        py-consul==1.8.0 && tar -C "$work" -xf "$work"/py_consul-*.tar.gz || return 1
+    KVS_PY_CONSUL_SOURCE=$work/py_consul-1.8.0 PATH=$programs/bin:$PATH \
+        tests/outside/pytest.sh "${1:-$CARGO_TARGET_DIR/debug/kvs}" consul -rP "${@:2}"
 }
 
 run_chaos() {
@@ -345,7 +377,7 @@ run_mutants() {
 }
 
 case ${1:-} in
-    sim | strong | locks | machine | kill | power | faults | damage | limits | chaos | links | members | star | outside | containers | hosts | bench | api | clients | model | mutants | fuzz)
+    sim | strong | locks | machine | kill | power | faults | damage | limits | chaos | links | members | star | outside | containers | hosts | bench | api | clients | page | consul | model | mutants | fuzz)
         begin=$SECONDS
         if "run_$1" "${@:2}"; then
             printf 'long.sh %s: passed in %d s\n' "$1" $((SECONDS - begin))
@@ -358,6 +390,6 @@ case ${1:-} in
     *)
         stop "choose a suite: tests/long.sh sim, strong, locks, machine, kill, power, faults," \
             "damage, limits, chaos, links, members, star, outside, containers, hosts," \
-            "bench, api, clients, model, mutants or fuzz"
+            "bench, api, clients, page, consul, model, mutants or fuzz"
         ;;
 esac

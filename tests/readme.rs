@@ -9,13 +9,15 @@ use std::net::{TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// When you add a README or a page in `deploy`, list it here and add a test below.
-const READMES: [&str; 8] = [
+/// When you add a README or a page in `deploy`, list it here and add a test below. The commands in
+/// CONSUL.md need other programs, so `tests/long.sh consul` runs them.
+const READMES: [&str; 9] = [
     "README.md",
     "deploy/README.md",
     "deploy/OPERATE.md",
     "deploy/RUNBOOKS.md",
     "deploy/USE.md",
+    "deploy/CONSUL.md",
     "certs/README.md",
     "tests/README.md",
     "tests/bench/README.md",
@@ -23,12 +25,13 @@ const READMES: [&str; 8] = [
 
 /// Info strings of fenced blocks. `tests/readme.sh --help` says what it does with each.
 const RUN: &str = "sh";
-const NOT_RUN_HERE: [&str; 2] = ["sh gate", "sh long"];
-const NO_COMMANDS: [&str; 3] = ["text", "json", "toml"];
+const NOT_RUN_HERE: [&str; 3] = ["sh gate", "sh long", "sh programs"];
+/// A file name may follow.
+const NO_COMMANDS: [&str; 6] = ["text", "json", "toml", "yaml", "hcl", "python"];
 
 /// Below the ephemeral port range.
 const FIRST_PORT: u16 = 20_000;
-const GROUPS: u16 = 93;
+const GROUPS: u16 = 83;
 /// Each README needs 4 TCP ports and, 1,000 higher, 8 UDP ports.
 const TCP_PORTS: u16 = 4;
 const UDP_PORTS: u16 = 8;
@@ -153,7 +156,7 @@ fn unrun(readme: &str) -> Result<(), String> {
     for Block { info, lines } in &text.blocks {
         let info = info.as_str();
         let known = info == RUN || NOT_RUN_HERE.contains(&info);
-        if NO_COMMANDS.contains(&info) || info.starts_with("toml ") {
+        if NO_COMMANDS.contains(&info.split(' ').next().unwrap()) {
             for line in lines.iter().filter(|line| is_command(line)) {
                 let _ = writeln!(found, "a command in a block of ```{info}: {line}");
             }

@@ -9,6 +9,7 @@
 #                 `kvs serve` runs in the background and must shut down cleanly.
 #   ```sh gate    Part of the gate. Not run here, but the script must exist.
 #   ```sh long    A long run. Not run here, but the script must exist.
+#   ```sh programs  Needs programs written for Consul. `tests/long.sh consul` runs it.
 #   ```toml FILE  Written to FILE before any command runs.
 #
 # Commands run in a copy of deploy/ and src/ with an empty home directory. /etc/kvs and /var/lib/kvs
@@ -157,7 +158,8 @@ main() {
         mkdir -p "$(dirname "$file")"
         blocks "toml $name" >"$file"
     done
-    unset "${!KVS_@}" CARGO_TARGET_DIR XDG_STATE_HOME
+    # Without a display, `kvs ui` starts no browser.
+    unset "${!KVS_@}" CARGO_TARGET_DIR XDG_STATE_HOME BROWSER DISPLAY WAYLAND_DISPLAY
     # keep using the real toolchain
     export CARGO_HOME=${CARGO_HOME:-$HOME/.cargo} RUSTUP_HOME=${RUSTUP_HOME:-$HOME/.rustup}
     export HOME=$work/user PATH="$work/clone/target/release:$PATH"

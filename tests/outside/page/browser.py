@@ -1,0 +1,77 @@
+"""Drives the page in headless Chromium, and watches for anything that must never happen."""
+
+import shutil
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+from playwright.sync_api import expect, sync_playwright
+from rig import PATIENCE
+
+AXE = Path(sys.prefix, "node_modules/axe-core/axe.min.js")
+expect.set_options(timeout=1000 * PATIENCE)
+
+
+@contextmanager
+def chromium():
+    path = next(filter(None, map(shutil.which, ["chromium", "chromium-browser", "google-chrome"])))
+    with sync_playwright() as playwright:
+        yield playwright.chromium.launch(executable_path=path)
+
+
+@contextmanager
+def tab(browser, **options):
+    """Yields a page. Fails afterwards if a script threw, broke the policy or left the machine."""
+    context = browser.new_context(**{"viewport": {"width": 1280, "height": 800}, **options})
+    context.set_default_timeout(1000 * PATIENCE)
+    page = context.new_page()
+    faults = []
+    page.on("pageerror", lambda error: faults.append(error.stack))
+    page.on("console", lambda line: "Security Policy" in line.text and faults.append(line.text))
+    page.on(
+        "dialog",
+        lambda it: (
+            it.accept() if it.type == "beforeunload" else (faults.append(it.message), it.dismiss())
+        ),
+    )
+    # A token starts with `eyJ`.
+    is_safe = lambda url: (
+        url.startswith("data:") or url.startswith("http://127.0.0.1:") and "eyJ" not in url
+    )
+    page.on("request", lambda request: is_safe(request.url) or faults.append(request.url))
+    try:
+        yield page
+    except Exception:
+        print(*faults, page.locator("body").inner_text()[:3000], sep="\n")
+        raise
+    finally:
+        context.close()
+    assert not faults
+
+
+def check_accessible(page):
+    """Runs axe-core in both themes, and checks that nothing sticks out of the window."""
+    if not page.evaluate("'axe' in window"):
+        page.evaluate(AXE.read_text())
+    for scheme in ["dark", "light"]:
+        page.emulate_media(color_scheme=scheme)
+        violations = page.evaluate(
+            "axe.run({ preload: false }).then((result) => result.violations)"
+        )
+        assert not [
+            (it["id"], [node["html"] + node["failureSummary"] for node in it["nodes"]])
+            for it in violations
+        ]
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+
+
+def click(page, name, role="button"):
+    page.get_by_role(role, name=name, exact=True).click()
+
+
+def shows(page, text):
+    expect(page.get_by_text(text).locator("visible=true").first).to_be_visible()
+
+
+def value(page):
+    return page.get_by_role("group", name="Value", exact=True)

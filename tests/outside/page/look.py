@@ -1,0 +1,152 @@
+#!/usr/bin/env python3
+"""Takes screenshots of the page, and measures it on a large and busy node.
+
+look.py screens DIR   each view at three widths in both themes
+look.py measure       the first view with KVS_PAGE_KEYS (1000000) keys, and the memory during
+                      KVS_PAGE_SECONDS (600) of 1,000 changes a second
+"""
+
+import itertools
+import json
+import os
+import random
+import sys
+import threading
+import time
+from pathlib import Path
+
+sys.dont_write_bytecode = True
+sys.path.insert(0, str(Path(__file__).parent.parent))
+
+from browser import chromium, click, shows, tab
+from rig import Cluster
+
+WIDTHS = {390: 800, 820: 900, 1280: 860}
+
+
+def settings(**changes):
+    hours = {"open": "08:00", "close": "20:00"}
+    values = {
+        "currency": "EUR",
+        "tax_percent": 19,
+        "self_checkout": False,
+        "hours": hours,
+        **changes,
+    }
+    return json.dumps(values), "application/json"
+
+
+def screens(browser, directory):
+    def shoot(name, node, address, text, prepare=lambda page: None, linger=0):
+        with tab(browser) as page:
+            page.goto(f"{node.url}/ui/{address}")
+            prepare(page)
+            shows(page, text)
+            page.wait_for_timeout(1000 * linger)
+            for (width, height), scheme in itertools.product(WIDTHS.items(), ["light", "dark"]):
+                page.set_viewport_size({"width": width, "height": height})
+                page.emulate_media(color_scheme=scheme)
+                page.screenshot(
+                    path=Path(directory, f"{name}-{width}-{scheme}.png"), full_page=True
+                )
+
+    def keep_busy(node, until):
+        while time.monotonic() < until:
+            for _ in range(random.randrange(2, 9)):
+                node.put("/kv/tills/1/total", str(random.random()))
+            time.sleep(0.2)
+
+    def collide(page):
+        page.get_by_role("textbox", name="Value").fill(settings(tax_percent=7)[0])
+        hub.put("/kv/shops/berlin/settings", *settings(self_checkout=True, currency="CHF"))
+        click(page, "Save")
+
+    with Cluster("depot", "berlin", "lyon", "porto", "truck-7") as cluster:
+        hub, *_, truck = cluster.start()
+        shoot("empty", hub, "#/keys", "No keys yet")
+        for key in [
+            "flags/dark-mode",
+            "flags/new-checkout",
+            "shops/lyon/settings",
+            "shops/berlin/greeting",
+            "strong/nightly",
+        ]:
+            hub.put(f"/kv/{key}", "on")
+        for changes in [{"tax_percent": 16}, {}, {"self_checkout": True}]:
+            hub.put("/kv/shops/berlin/settings", *settings(**changes))
+        shoot("healthy", hub, "", "All 5 nodes are up")
+        shoot("key", hub, "#/keys/shops/berlin/settings", "Undo this change")
+        shoot("edit", hub, "#/keys/shops/berlin/settings?edit", "Expires after")
+        shoot("conflict", hub, "#/keys/shops/berlin/settings?edit", "Replace it with mine", collide)
+        truck.cut()
+        truck.put("/kv/shops/lyon/settings", *settings(tax_percent=20))
+        hub.put("/kv/shops/lyon/settings", *settings(self_checkout=True))
+        busy = threading.Thread(target=keep_busy, args=(hub, time.monotonic() + 45))
+        busy.start()
+        shoot("cut", hub, "", "truck-7 is not responding", linger=30)
+        shoot("alone", truck, "", "no majority")
+        busy.join()
+        truck.heal()
+        shoot("lost", truck, "#/lost", "Keep the winner")
+    with Cluster("depot", tokens=True) as cluster:
+        shoot("sign-in", cluster.start()[0], "", "requires a token")
+    print(f"the screenshots are in {directory}")
+
+
+def measure(browser):
+    keys = int(os.environ.get("KVS_PAGE_KEYS", 1_000_000))
+    seconds = int(os.environ.get("KVS_PAGE_SECONDS", 600))
+
+    def write(node, numbers):
+        puts = [
+            {"put": {"key": f"devices/{number:07}", "data": random.random()}} for number in numbers
+        ]
+        assert node.request("POST", "/txn", json.dumps({"success": puts})).status == 200
+
+    def timed(what, action, text):
+        began = time.monotonic()
+        action()
+        page.get_by_text(text).first.wait_for()
+        print(f"{what}: {1000 * (time.monotonic() - began):.0f} ms", flush=True)
+
+    with Cluster("n1") as cluster, tab(browser) as page:
+        (node,) = cluster.start()
+        for first in range(0, keys, 1000):
+            write(node, range(first, first + 1000))
+        timed(
+            f"first view of a folder with {keys} keys",
+            lambda: page.goto(f"{node.url}/ui/#/keys/devices/"),
+            "0000199",
+        )
+        last = f"devices/{keys - 1:07}"
+        timed(
+            "finding the last key by name",
+            lambda: page.get_by_label("Filter keys").fill(last),
+            last,
+        )
+        page.get_by_label("Filter keys").fill("")
+        click(page, "0000000", "treeitem")
+
+        tools = page.context.new_cdp_session(page)
+        tools.send("Performance.enable")
+        began = time.monotonic()
+        for tenth in range(10 * seconds + 1):
+            if tenth % 600 == 0 or tenth == 10 * seconds:
+                tools.send("HeapProfiler.collectGarbage")
+                figures = {
+                    it["name"]: it["value"]
+                    for it in tools.send("Performance.getMetrics")["metrics"]
+                }
+                heap = figures["JSHeapUsedSize"] / 1e6
+                print(
+                    f"{100 * tenth} changes in {time.monotonic() - began:.0f} s: heap {heap:.1f} MB, {figures['Nodes']:.0f} nodes",
+                    flush=True,
+                )
+            # The open key, others on screen, and new keys that make the tree load again.
+            write(node, [*range(50), *range(keys + 50 * tenth, keys + 50 * tenth + 50)])
+            page.wait_for_timeout(max(0, 1000 * (began + tenth / 10 - time.monotonic())))
+
+
+if __name__ == "__main__":
+    with chromium() as browser:
+        {"screens": screens, "measure": measure}[sys.argv[1]](browser, *sys.argv[2:])

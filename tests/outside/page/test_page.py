@@ -1,0 +1,412 @@
+"""The page's flows in a real browser, against real nodes."""
+
+import base64
+import json
+import signal
+from urllib.parse import quote
+
+import pytest
+from browser import check_accessible, chromium, click, shows, tab, value
+from playwright.sync_api import expect
+from rig import Cluster, binary, eventually
+
+JSON = "application/json"
+PIXEL = base64.b64decode("R0lGODlhAQABAIAAAAAAAP///yH5BAEAAAAALAAAAAABAAEAAAIBRAA7")
+
+
+@pytest.fixture(scope="module")
+def browser():
+    with chromium() as browser:
+        yield browser
+
+
+@pytest.fixture
+def page(browser):
+    with tab(browser) as page:
+        yield page
+
+
+@pytest.fixture
+def node():
+    with Cluster("n1") as cluster:
+        yield cluster.start()[0]
+
+
+def row(page, name):
+    return page.get_by_role("treeitem", name=name, exact=True)
+
+
+def save(page, text):
+    page.get_by_role("textbox", name="Value").fill(text)
+    click(page, "Save")
+
+
+def sign_in(page, token):
+    page.get_by_label("Token").fill(token)
+    page.get_by_label("Token").press("Enter")
+
+
+def test_a_new_user_changes_a_key_undoes_it_and_resolves_a_lost_write(page):
+    with Cluster("n1", "n2", "n3") as cluster:
+        n1, n2, n3 = cluster.start()
+        n1.put("/kv/shop/stage", "green")
+        page.goto(n1.url)
+        shows(page, "All 3 nodes are up")
+        shows(page, "3 of 3 voters")
+        shows(page, "Peak")
+        check_accessible(page)
+
+        click(page, "Keys", "link")
+        page.get_by_label("Filter keys").fill("STAG")
+        click(page, "shop/stage", "link")
+        check_accessible(page)
+        click(page, "Edit", "link")
+        check_accessible(page)
+        save(page, "blue")
+        expect(value(page)).to_have_text("blue")
+
+        click(page, "Cluster", "link")
+        click(page, "n2", "link")
+        shows(page, "Node n2")
+        click(page, "Keys", "link")
+        row(page, "shop").click()
+        row(page, "stage").click()
+        expect(value(page)).to_have_text("blue")
+        expect(page.locator("del")).to_have_text("green")
+        click(page, "Undo this change")
+        expect(value(page)).to_have_text("green")
+        n3.reads("shop/stage", "green")
+
+        n3.cut()
+        click(page, "Cluster", "link")
+        shows(page, "n3 is not responding")
+        expect(page.locator(".link.cut")).to_have_count(1)
+        check_accessible(page)
+        # JSON.parse would round this number, and a restored value must keep every byte.
+        lost = '{"id": 12345678901234567891,\n "data": "a \\"data\\": }"}'
+        n3.put("/kv/shop/stage", lost, JSON)
+        n3.put("/kv/shop/other", "loses")
+        n1.put("/kv/shop/stage", "red")
+        n1.put("/kv/shop/other", "wins")
+        page.goto(f"{n3.url}/ui/")
+        shows(page, "This node is cut off from n1 and n2")
+        shows(page, "Strong keys have no majority")
+        page.goto(f"{n3.url}/ui/#/keys/strong/a")
+        shows(page, "This key has no value")
+
+        n3.heal()
+        click(page, "Cluster", "link")
+        click(page, "Review the lost writes", "link")
+        report = lambda key: page.locator("section", has=page.get_by_role("link", name=key))
+        expect(report("shop/stage")).to_contain_text("12345678901234567891")
+        check_accessible(page)
+        click(report("shop/stage"), "Restore the lost write")
+        click(report("shop/other"), "Keep the winner")
+        shows(page, "No lost writes")
+        n1.reads("shop/stage", lost)
+        n1.reads("shop/other", "wins")
+        assert n3.get("/superseded").json()["items"] == []
+        expect(page.get_by_role("link", name="n1")).to_have_attribute("href", f"{n1.url}/ui/#/lost")
+
+
+def test_a_stale_page_asks_before_it_replaces_a_newer_value(page, node):
+    node.put("/kv/a?ttl=1h", "one\r\ntwo\r\n")
+    expiry = node.get("/kv/a").headers["kvs-expires-at"]
+    page.goto(f"{node.url}/ui/#/keys/a?edit")
+    page.get_by_role("textbox", name="Value").fill("mine\ntwo\n")
+    node.put("/kv/a?ttl=keep", "theirs")
+    shows(page, "has changed since you began")
+    # The draft and its version survive a visit to another view.
+    click(page, "Cluster", "link")
+    page.go_back()
+    click(page, "Save")
+    expect(page.get_by_role("dialog")).to_contain_text("theirs")
+    expect(page.get_by_role("dialog")).to_contain_text("mine")
+    check_accessible(page)
+    click(page, "Keep the current value")
+    assert node.get("/kv/a").body == b"theirs"
+    click(page, "Save")
+    click(page, "Replace it with mine")
+    node.reads("a", "mine\r\ntwo\r\n")
+    assert node.get("/kv/a").headers["kvs-expires-at"] == expiry
+
+    click(page, "Delete")
+    node.put("/kv/a", "newer")
+    click(page.get_by_role("dialog"), "Delete")
+    expect(page.get_by_role("dialog")).to_contain_text("newer")
+    click(page, "Delete it anyway")
+    shows(page, "This key has no value")
+    click(page, "Undo this change")
+    node.reads("a", "newer")
+
+
+def test_restoring_holds_no_surprises(page, node):
+    node.put("/kv/a?ttl=1ms", "x" * 3000 + "brief")
+    node.put("/kv/a", "x" * 3000 + "mistake")
+    page.goto(f"{node.url}/ui/#/keys/a")
+    expect(page.locator("ins")).to_contain_text("mistake")
+    click(page, "Undo this change")
+    shows(page, "it will never expire")
+    click(page, "Cancel")
+    page.get_by_role("button", name="Undo this change").focus()
+    node.put("/kv/a", "a colleague's fix")
+    expect(value(page)).to_have_text("a colleague's fix")
+    expect(page.locator("summary").nth(1)).to_be_focused()
+
+
+def test_keys_are_created_uploaded_and_downloaded(page, node):
+    page.goto(f"{node.url}/ui/#/keys")
+    shows(page, "No keys yet")
+    check_accessible(page)
+    click(page, "New key", "link")
+    page.get_by_label("Key", exact=True).fill("a/../b")
+    page.get_by_label("Content type").fill(JSON)
+    for text, problem in [("{", "not valid JSON"), ('{"n": 1.10}', "cannot have `.` or `..`")]:
+        page.get_by_role("textbox", name="Value").fill(text)
+        click(page, "Create")
+        shows(page, problem)
+    page.get_by_label("Key", exact=True).fill("strong/b")
+    page.get_by_label("Expires after").fill("soon")
+    click(page, "Create")
+    expect(page.get_by_role("alert")).to_contain_text("soon")
+    page.get_by_label("Expires after").fill("3h")
+    click(page, "Create")
+    expect(value(page)).to_contain_text('"n": 1.10')
+    shows(page, "in 2 h")
+    expect(page.locator(".trail .badge")).to_have_text("Strong")
+
+    click(page, "New key", "link")
+    page.get_by_label("Or upload a file").set_input_files(
+        {"name": "dot.gif", "mimeType": "image/gif", "buffer": PIXEL}
+    )
+    click(page, "Create")
+    expect(page.get_by_alt_text("The value as an image")).to_have_js_property("naturalWidth", 1)
+    assert node.get("/kv/strong/dot.gif").body == PIXEL
+    click(page, "Hex", "link")
+    page.reload()
+    expect(value(page)).to_contain_text("47 49 46 38")
+    with page.expect_download() as download:
+        click(page, "Download")
+    assert download.value.path().read_bytes() == PIXEL
+
+
+def test_hostile_keys_and_values_are_only_shown(page, node):
+    script = "<img src=x onerror=alert(1)><script>alert(2)</script>"
+    image = '<svg xmlns="http://www.w3.org/2000/svg" width="9" height="9" onload="alert(3)"/>'
+    node.put("/kv/page", script, "text/html")
+    node.put("/kv/image", image, "image/svg+xml")
+    node.put("/kv/empty", "")
+    node.put("/kv/deep", "[" * 100_000 + "]" * 100_000, JSON)
+    node.put("/kv/mixed", "a\u05d0" * 170_000)
+    node.put("/kv/huge", b"x" * (16 << 20))
+    names = {
+        "<img src=x onerror=alert(4)>": None,
+        "a?b#c%2F&d=+ e": None,
+        "w" * 1024: None,
+        "gpj.\u202eexe\n": "gpj.⟨U+202E⟩exe⟨U+000A⟩",
+    }
+    page.goto(f"{node.url}/ui/#/keys/page")
+    expect(value(page)).to_have_text(script)
+    for name, shown in names.items():
+        node.put(f"/kv/{quote(name, safe='')}", f"{name}.")
+        row(page, shown or name).click()
+        expect(page.get_by_role("heading", level=1)).to_have_text(shown or name)
+        expect(value(page)).not_to_contain_text("\u202e")
+        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+    row(page, "image").click()
+    click(page, "Image", "link")
+    expect(page.get_by_alt_text("The value as an image")).to_have_js_property("naturalWidth", 9)
+    row(page, "empty").click()
+    shows(page, "The value is empty")
+    row(page, "deep").click()
+    expect(value(page)).to_contain_text("[")
+    row(page, "mixed").click()
+    expect(value(page)).to_contain_text("a\u05d0")
+    row(page, "huge").click()
+    expect(value(page)).to_contain_text("xxx")
+    shows(page, "This is only the beginning")
+    with page.expect_download() as download:
+        click(page, "Download")
+    assert download.value.path().stat().st_size == 16 << 20
+    click(page, "Edit", "link")
+    shows(page, "cannot be edited as text")
+    assert (
+        "trusted"
+        in page.evaluate(
+            "try { document.body.innerHTML = 'x' } catch (error) { error.message }"
+        ).lower()
+    )
+    for address in ["#/keys/%zz", "#/elsewhere"]:
+        page.goto(f"{node.url}/ui/{address}")
+        shows(page, "This page does not exist")
+
+
+def test_a_folder_with_50000_children_works_by_keyboard(page, node):
+    for batch in range(50):
+        puts = [{"put": {"key": f"many/{batch:02}{n:03}", "data": n}} for n in range(1000)]
+        assert node.request("POST", "/txn", json.dumps({"success": puts})).status == 200
+    page.goto(f"{node.url}/ui/#/keys")
+    expect(row(page, "many")).to_be_visible()
+    page.get_by_role("link", name="New key").focus()
+    press = lambda *keys: [page.keyboard.press(key) for key in keys]
+    press("Tab", "ArrowRight")
+    expect(page.get_by_role("treeitem")).to_have_count(202)
+    press("End", "Enter")
+    expect(row(page, "00200")).to_be_focused()
+    press("ArrowDown", "Enter")
+    expect(value(page)).to_have_text("201")
+    node.request("DELETE", "/kv/many/00201")
+    expect(row(page, "00202")).to_be_focused()
+    press("ArrowLeft", "ArrowLeft")
+    expect(page.get_by_role("treeitem")).to_have_count(1)
+    page.get_by_label("Filter keys").fill("4999")
+    shows(page, "15 matches in 49,999 keys")
+    page.reload()
+    expect(page.get_by_role("link", name="many/49999")).to_be_visible()
+
+
+def test_the_page_continues_after_the_node_was_killed_or_frozen(page, node):
+    node.put("/kv/a", "before")
+    page.goto(f"{node.url}/ui/#/keys/a")
+    expect(value(page)).to_have_text("before")
+    node.kill()
+    shows(page, "Connection lost")
+    check_accessible(page)
+    click(page, "Delete")
+    click(page.get_by_role("dialog"), "Delete")
+    shows(page, "may or may not have been made")
+    node.start()
+    node.put("/kv/a", "after")
+    node.put("/kv/b", "new")
+    expect(value(page)).to_have_text("after")
+    expect(row(page, "b")).to_be_visible()
+    expect(page.get_by_text("Connection lost")).to_be_hidden()
+    node.process.send_signal(signal.SIGSTOP)
+    shows(page, "Connection lost")
+    node.process.send_signal(signal.SIGCONT)
+    expect(page.get_by_text("Connection lost")).to_be_hidden()
+
+
+def test_a_hidden_tab_holds_no_watch(page, node):
+    watches = lambda count: eventually(
+        "watches", lambda: f"kvs_watchers {count}".encode() in node.get("/metrics").body
+    )
+    # A headless browser never hides a tab by itself.
+    hide = """(hidden) => {
+        Object.defineProperty(document, 'hidden', { value: hidden, configurable: true });
+        document.dispatchEvent(new Event('visibilitychange'));
+    }"""
+    page.goto(f"{node.url}/ui/#/keys")
+    watches(1)
+    page.evaluate(hide, True)
+    watches(0)
+    node.put("/kv/missed", "x")
+    page.evaluate(hide, False)
+    expect(row(page, "missed")).to_be_visible()
+    click(page, "Cluster", "link")
+    watches(0)
+
+
+def test_a_syncing_node_says_so_and_then_shows_its_keys(page):
+    with Cluster("n1", "n2", settings={"sync.bootstrap_wait": "10m"}) as cluster:
+        n1, n2 = cluster.nodes
+        n1.start()
+        page.goto(n1.url)
+        shows(page, "This node is waiting for its first sync")
+        check_accessible(page)
+        click(page, "Keys", "link")
+        expect(page.locator(".list")).to_contain_text("initial sync")
+        n2.start()
+        shows(page, "No keys yet")
+        expect(page.get_by_text("This node is not ready")).to_be_hidden()
+
+
+def test_a_token_is_asked_for_and_limits_what_is_offered(page):
+    with Cluster("n1", tokens=True) as cluster:
+        (node,) = cluster.start()
+        for key in ["app/a", "docs/b", "secret/c"]:
+            node.put(f"/kv/{key}", "x")
+        page.goto(f"{node.url}/ui/#/keys/app/a")
+        sign_in(page, "a.b.c")
+        expect(page.get_by_role("alert")).to_contain_text("token")
+        check_accessible(page)
+        scopes = ["read:app/a", "cas:app/a", "read:docs"]
+        token = cluster.token(*scopes)
+        sign_in(page, token)
+        click(page, "Edit", "link")
+        assert page.evaluate("localStorage.length + document.cookie.length") == 0
+
+        # The edit survives a new sign-in.
+        page.get_by_role("textbox", name="Value").fill("edited")
+        cluster.kvs("token", "revoke", token, "--url", node.url, "--token", cluster.admin)
+        shows(page, "revoked")
+        sign_in(page, cluster.token(*scopes))
+        click(page, "Save")
+        node.reads("app/a", "edited")
+        expect(value(page)).to_have_text("edited")
+        node.put("/kv/app/a", "followed")
+        expect(value(page)).to_have_text("followed")
+
+        page.get_by_label("Prefix").select_option("docs")
+        row(page, "b").click()
+        expect(value(page)).to_have_text("x")
+        for offer in ["Edit", "Delete", "New key"]:
+            expect(page.get_by_text(offer, exact=True)).to_be_hidden()
+        page.goto(f"{node.url}/ui/#/keys/secret/c")
+        shows(page, "Your token cannot read this key")
+        click(page, "Cluster", "link")
+        shows(page, "This node is ready")
+        expect(page.locator(".chart")).to_have_count(0)
+        click(page, "Sign out")
+        expect(page.get_by_label("Token")).to_be_visible()
+
+
+def test_anonymous_readers_need_no_token_on_a_phone(browser):
+    phone = {"width": 360, "height": 700}
+    with (
+        Cluster("n1", tokens=True, settings={"auth.allow_anonymous_read": True}) as cluster,
+        tab(browser, viewport=phone) as page,
+    ):
+        (node,) = cluster.start()
+        node.put("/kv/a", "public")
+        page.goto(node.url)
+        row(page, "a").click()
+        expect(value(page)).to_have_text("public")
+        expect(page.get_by_text("Edit")).to_be_hidden()
+        check_accessible(page)
+        click(page, "Sign in")
+        sign_in(page, cluster.admin)
+        expect(page.get_by_role("link", name="Edit")).to_be_visible()
+        click(page, "Cluster", "link")
+        shows(page, "Peak")
+        check_accessible(page)
+
+
+def test_the_page_is_small_and_easy_to_find(page, node):
+    sizes = []
+    page.on("response", lambda it: "/ui/" in it.url and sizes.append(len(it.body())))
+    page.goto(f"{node.url}/ui/")
+    shows(page, "This node is ready")
+    assert 50_000 < sum(sizes) < 150_000
+    assert (
+        node.get("/ui/app.js", headers={"if-none-match": node.get("/ui/").headers["etag"]}).status
+        == 304
+    )
+    assert (
+        node.get("/ui").headers["location"],
+        node.get("/").status,
+        node.get("/ui/../kv").status,
+    ) == ("ui/", 404, 404)
+    assert f"{node.url}/ui/" in node.log.read_text()
+
+    opener = node.cluster.home / "opener"
+    opener.write_text('#!/bin/sh\necho "$1$KVS_TOKEN" >opening && mv opening opened\n')
+    opener.chmod(0o700)
+    node.cluster.spawn(
+        [binary(), "ui"], env={"KVS_URL": node.url, "KVS_TOKEN": "secret", "BROWSER": opener}
+    )
+    opened = node.cluster.home / "opened"
+    assert (
+        eventually("a browser starts", lambda: opened.exists() and opened.read_text())
+        == f"{node.url}/ui/\n"
+    )

@@ -1,0 +1,14 @@
+#!/usr/bin/env bash
+# Runs the Python tests in tests/outside against a kvs binary. `deploy/prepare.sh --gate` installs
+# what they need.
+#
+#   tests/outside/pytest.sh BIN consul/test_consul.py|page [PYTEST_OPTION ...]
+set -euo pipefail
+if (($# < 2)); then
+    sed -n '2,/^set /p' "$0" | sed '$d; s/^# \{0,1\}//' >&2
+    exit 2
+fi
+KVS_TEST_BIN=$(realpath "$1")
+export KVS_TEST_BIN PYTHONDONTWRITEBYTECODE=1 PATH=$HOME/.cache/kvs/tools/pytest/bin:$PATH
+cd "$(dirname "${BASH_SOURCE[0]}")"
+exec pytest -q -p no:cacheprovider --tb=short "${@:2}"

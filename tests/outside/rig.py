@@ -1,0 +1,258 @@
+"""Real kvs nodes on loopback for the tests of the page and of Consul's API.
+
+All UDP between the nodes passes through a relay, so a node can be cut off without root.
+"""
+
+import http.client
+import json
+import os
+import selectors
+import signal
+import socket
+import subprocess
+import tempfile
+import threading
+import time
+from collections import namedtuple
+from pathlib import Path
+
+PATIENCE = 60  # seconds, for a busy machine
+# Any KVS_ variable could override a setting.
+ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("KVS_")}
+
+
+def binary():
+    return os.path.abspath(os.environ["KVS_TEST_BIN"])
+
+
+def eventually(what, condition, limit=PATIENCE):
+    """Returns the first true result of `condition`."""
+    deadline = time.monotonic() + limit
+    while not (result := condition()):
+        assert time.monotonic() < deadline, f"not within {limit} s: {what}"
+        time.sleep(0.05)
+    return result
+
+
+def bound(kind):
+    one = socket.socket(socket.AF_INET, kind)
+    one.bind(("127.0.0.1", 0))
+    return one
+
+
+def free_port(kind=socket.SOCK_STREAM):
+    """Returns a port below the ephemeral range, so that it is still free after a restart."""
+    while True:
+        port = 10_000 + int.from_bytes(os.urandom(2), "big") % 10_000
+        with socket.socket(socket.AF_INET, kind) as probe:
+            try:
+                probe.bind(("127.0.0.1", port))
+                return port
+            except OSError:
+                continue
+
+
+class Response(namedtuple("Response", "status headers body")):
+    def json(self):
+        return json.loads(self.body)
+
+
+def request(port, method, path, body=None, headers=None):
+    """The status is None if nothing is listening."""
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE)
+    try:
+        connection.request(
+            method, path, body.encode() if isinstance(body, str) else body, headers or {}
+        )
+        response = connection.getresponse()
+        return Response(response.status, response.headers, response.read())
+    except ConnectionRefusedError:
+        return Response(None, {}, b"")
+    finally:
+        connection.close()
+
+
+class Relay:
+    """Gives each UDP port a public face. A datagram for a face appears to come from the sender's."""
+
+    def __init__(self):
+        self.faces = {}  # by the port behind them
+        self.cut = set()  # ports
+        self.selector = selectors.DefaultSelector()
+        self.is_open = True
+        self.thread = threading.Thread(target=self.run)
+        self.thread.start()
+
+    def face(self, port):
+        face = self.faces[port] = bound(socket.SOCK_DGRAM)
+        self.selector.register(face, selectors.EVENT_READ, port)
+        return f"127.0.0.1:{face.getsockname()[1]}"
+
+    def run(self):
+        while self.is_open:
+            for ready, _ in self.selector.select(0.1):
+                data, (_, sender) = ready.fileobj.recvfrom(65536)
+                if sender in self.faces and not {sender, ready.data} & self.cut:
+                    self.faces[sender].sendto(data, ("127.0.0.1", ready.data))
+
+    def close(self):
+        self.is_open = False
+        self.thread.join()
+        for face in self.faces.values():
+            face.close()
+        self.selector.close()
+
+
+class Node:
+    def __init__(self, cluster, name, settings):
+        self.cluster = cluster
+        self.name = name
+        self.process = None
+        self.port = free_port()
+        self.address = f"127.0.0.1:{self.port}"
+        self.url = f"http://{self.address}"
+        self.log = cluster.home / f"{name}.log"
+        self.udp_ports = []
+        self.settings = {
+            "node.name": name,
+            "node.data_dir": name,
+            "http.listen": self.address,
+            **settings,
+        }
+
+    def start(self):
+        config = self.cluster.home / f"{self.name}.toml"
+        config.write_text(
+            "".join(f"{name} = {json.dumps(it)}\n" for name, it in self.settings.items())
+        )
+        with open(self.log, "a") as log:
+            self.process = self.cluster.spawn(
+                [binary(), "serve", "--config", config], stdout=log, stderr=log
+            )
+        eventually(f"{self.name} listens", lambda: self.get("/health/live").status == 200)
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
+
+    def cut(self):
+        self.cluster.relay.cut.update(self.udp_ports)
+
+    def heal(self):
+        self.cluster.relay.cut.difference_update(self.udp_ports)
+
+    def request(self, method, path, body=None, headers=None, token=None):
+        """Sends the cluster's admin token, if it has one, unless `token` is given."""
+        token = self.cluster.admin if token is None else token
+        credentials = {"authorization": f"Bearer {token}"} if token else {}
+        return request(self.port, method, path, body, {**credentials, **(headers or {})})
+
+    def get(self, path, **options):
+        return self.request("GET", path, **options)
+
+    def put(self, path, body="", content_type="text/plain", **options):
+        response = self.request("PUT", path, body, {"content-type": content_type}, **options)
+        assert response.status in (200, 201), response
+        return response
+
+    def reads(self, key, value):
+        eventually(
+            f"{self.name} reads {key}", lambda: self.get(f"/kv/{key}").body == value.encode()
+        )
+
+
+class Cluster:
+    """A context manager for `names` that all vote. A single node runs without clustering."""
+
+    def __init__(self, *names, settings=None, tokens=False):
+        self.directory = tempfile.TemporaryDirectory()
+        self.home = Path(self.directory.name)
+        self.relay = Relay()
+        self.processes = []
+        self.admin = ""
+        settings = {"clustering_enabled": len(names) > 1, **(settings or {})}
+        if tokens:
+            self.kvs("token", "key", "--file", "keys/test")
+            self.admin = self.token("admin")
+            settings["auth.keys_dir"] = "keys"
+        self.nodes = [Node(self, name, settings) for name in names]
+        if len(names) > 1:
+            self.connect()
+
+    def connect(self):
+        self.kvs("cert", "ca", "--dir", ".")
+        self.kvs("gossip-key", "new", "--file", "gossip.key")
+        seeds = []
+        for node in self.nodes:
+            self.kvs("cert", "node", "--dir", ".", node.name)
+            for door in ["gossip", "peer"]:
+                port = free_port(socket.SOCK_DGRAM)
+                node.udp_ports.append(port)
+                node.settings[f"{door}.listen"] = f"127.0.0.1:{port}"
+                node.settings[f"{door}.advertise"] = self.relay.face(port)
+            seeds.append(node.settings["gossip.advertise"])
+            node.settings = {
+                "gossip.key_file": "gossip.key",
+                "gossip.seeds": seeds,
+                "gossip.probe_period": "500ms",
+                "peer.ca": "ca.pem",
+                "peer.cert": f"{node.name}.pem",
+                "peer.key": f"{node.name}-key.pem",
+                "sync.interval": "2s",
+                "sync.bootstrap_wait": "2s",
+                "quorum.voters": [voter.name for voter in self.nodes[:3]],
+                **node.settings,
+            }
+
+    def __enter__(self):
+        return self
+
+    def start(self):
+        """Starts all nodes, waits until they serve and vote, and returns them."""
+        for node in self.nodes:
+            node.start()
+        for node in self.nodes:
+            eventually(f"{node.name} is ready", lambda: node.get("/health/ready").status == 200)
+            votes = lambda: {voter["state"] for voter in node.get("/quorum").json()["voters"]}
+            eventually(f"{node.name} sees all voters", lambda: votes() == {"voting"})
+        return self.nodes
+
+    def __exit__(self, failure, *_):
+        for process in self.processes:
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+        self.relay.close()
+        logs = {log.name: log.read_text(errors="replace") for log in self.home.glob("*.log")}
+        self.directory.cleanup()
+        for name, text in logs.items():
+            if failure:
+                print(f"--- {name}", *text.splitlines()[-8:], sep="\n")
+            assert "panicked" not in text, text
+
+    def spawn(self, command, env=None, **options):
+        """Starts a program that ends with the cluster."""
+        options = {
+            "cwd": self.home,
+            "stdin": subprocess.DEVNULL,
+            "start_new_session": True,
+            **options,
+        }
+        self.processes.append(
+            subprocess.Popen(command, env={**ENVIRONMENT, **(env or {})}, **options)
+        )
+        return self.processes[-1]
+
+    def kvs(self, *arguments, **options):
+        command = [binary(), *arguments]
+        ended = subprocess.run(
+            command, cwd=self.home, env=ENVIRONMENT, capture_output=True, text=True, **options
+        )
+        assert ended.returncode == 0, ended
+        return ended.stdout.strip()
+
+    def token(self, *scopes, sub="test", expires="1h"):
+        options = [word for scope in scopes for word in ["--scope", scope]]
+        return self.kvs(
+            "token", "new", "--key", "keys/test", "--sub", sub, "--expires", expires, *options
+        )
