@@ -298,7 +298,9 @@ impl Run {
                 let copies = copies.map(|record| record.map(|record| record.header));
                 let copies = copies.map(|it| it.filter(|it| it.content != Content::Tombstone));
                 let copies: Vec<_> = copies.collect();
-                let is_equal = copies.iter().all(|copy| copy == value);
+                // A reader with a slow clock may still have seen a value that expires.
+                let may_expire = value.as_ref().is_some_and(|it| it.expires_at.is_some());
+                let is_equal = copies.iter().all(|it| it == value || (may_expire && it.is_none()));
                 (!is_equal).then(|| (key.clone(), format!("{key} is {value:?}, not {copies:?}")))
             })
         };
