@@ -184,13 +184,19 @@ impl Shared {
     /// Otherwise two nodes with the same wrong clock could sync before they hear from the rest.
     pub(super) async fn await_clocks(&self) {
         let deadline = *self.first_opened.get_or_init(|| self.clock.instant()) + CLOCKS_WAIT;
+        let high = self.store.high();
+        let may_have_jumped =
+            high != Timestamp::ZERO && self.clock.now().since(high) > self.settings.clock_drift_max;
         let is_settled = |peers: &BTreeMap<NodeId, PeerStatus>| {
             let skews = peers.values().filter_map(|status| status.clock_skew_ms);
             let skews = skews.map(|ms| Duration::from_millis(ms.unsigned_abs()));
             let agreeing = 1 + skews.filter(|skew| *skew <= self.settings.clock_drift_max).count();
-            // The clocks of members that cannot be connected will never be known.
+            // The clocks of members that cannot be connected will never be known. But a member also
+            // looks relayed just before its connection is made, which is worth waiting for if this
+            // clock may have jumped.
             let relayed = peers.values().filter(|status| matches!(status.reach, Reach::Via(_)));
-            2 * agreeing + relayed.count() >= self.members.borrow().len()
+            let unknowable = if may_have_jumped { 0 } else { relayed.count() };
+            2 * agreeing + unknowable >= self.members.borrow().len()
         };
         // A watch channel wakes its waiters in random order, which the simulator could not replay.
         while self.clock.instant() < deadline && !is_settled(&self.peers.borrow()) {
