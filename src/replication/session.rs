@@ -362,7 +362,10 @@ async fn accept(
 /// Checks the peer's `clock` and takes a snapshot of the local context.
 async fn open(shared: &Shared, clock: Timestamp) -> Result<(Opening, Sums), StreamError> {
     let read_at = shared.clock.instant();
-    shared.await_clocks().await;
+    if !shared.await_clocks(clock).await {
+        shared.recheck_clocks();
+        return Err(StreamError::Clocks);
+    }
     let opened = shared.store.open_session(clock.plus(shared.clock.instant() - read_at)).await;
     let Some(own) = opened.map_err(|error| shared.merge_error(error.into()))? else {
         // If several clocks were corrected at once, only old readings outnumber this one.

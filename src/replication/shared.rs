@@ -182,7 +182,13 @@ impl Shared {
 
     /// Waits briefly after a start, until enough clocks agree that this one cannot be outnumbered.
     /// Otherwise two nodes with the same wrong clock could sync before they hear from the rest.
-    pub(super) async fn await_clocks(&self) {
+    ///
+    /// Returns `false` if the session has to make way for those that measure the missing clocks.
+    pub(super) async fn await_clocks(&self, peer: Timestamp) -> bool {
+        // The session is about to be refused, and waiting would hold up those with other peers.
+        if peer.distance(self.clock.now()) > self.settings.clock_drift_max {
+            return true;
+        }
         let deadline = *self.first_opened.get_or_init(|| self.clock.instant()) + CLOCKS_WAIT;
         let high = self.store.high();
         let may_have_jumped =
@@ -202,6 +208,17 @@ impl Shared {
         while self.clock.instant() < deadline && !is_settled(&self.peers.borrow()) {
             tokio::time::sleep(CLOCKS_POLL).await;
         }
+        let peers = self.peers.borrow();
+        let is_unmeasured =
+            |status: &PeerStatus| status.reach.has_route() && status.clock_skew_ms.is_none();
+        let has_disagreement = peers
+            .values()
+            .filter_map(|status| status.clock_skew_ms)
+            .any(|ms| Duration::from_millis(ms.unsigned_abs()) > self.settings.clock_drift_max);
+        let is_undecided =
+            may_have_jumped && !is_settled(&peers) && peers.values().any(is_unmeasured);
+        // On a very slow link, a clock is never measured, so this must end.
+        !(is_undecided && has_disagreement && self.clock.instant() < deadline + 3 * CLOCKS_WAIT)
     }
 
     /// Requests a session with every peer, which measures their clocks again.

@@ -50,6 +50,8 @@ struct Run {
     recovery: Option<Instant>,
     /// Whether at most one clock is wrong.
     is_timely: bool,
+    /// Whether a recovery was started without making sure that the old quorum is gone.
+    may_split: bool,
 }
 
 /// Adapts the plan of `seed`, and returns it with the slot of the keeper.
@@ -97,6 +99,7 @@ impl Run {
         let world = World::new(plan);
         let moment = world.start + world.plan.lasting.mul_f64(rng.random());
         let mut run = Self {
+            may_split: false,
             book: Arc::new(Mutex::new(Book::new(world.start))),
             keeper,
             changes: *pick(&mut rng, &[0.0, 0.003, 0.01, 0.05]),
@@ -193,6 +196,7 @@ impl Run {
         if !recovers && !self.rng.random_bool(self.changes) {
             return;
         }
+        self.may_split |= recovers;
         let slot = self.rng.random_range(0..self.world.plan.nodes);
         let names = self.draw_voters(self.world.plan.nodes, recovers);
         self.world.report(format!("node {slot} is told to use {names:?} (recover: {recovers})"));
@@ -293,7 +297,13 @@ impl Run {
             };
         }
         let differs = |world: &World| {
-            values.iter().find_map(|(key, value)| {
+            let generation =
+                world.up().next().expect("all are up").store.standing().roster.generation;
+            // A recovery at a random moment may give up voters that are still writing. The copies of
+            // their keys can then be wrong until those keys are written again.
+            let is_sound = |key| !self.may_split || clients::generation_of(key) == generation;
+            let mut checked = values.iter().filter(|(key, _)| is_sound(key));
+            checked.find_map(|(key, value)| {
                 let copies = world.up().map(|up| up.store.record_now(key).expect("a good disk"));
                 let copies = copies.map(|record| record.map(|record| record.header));
                 let copies = copies.map(|it| it.filter(|it| it.content != Content::Tombstone));
