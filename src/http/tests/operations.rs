@@ -133,6 +133,11 @@ async fn examples_match_real_responses() {
             // Otherwise the response would never end.
             ops.stop();
         }
+        if id == "set_voters" {
+            // A strong read waits until the quorum has been founded.
+            let read = rig::send(&ops, rig::request("GET", "/kv/strong/a", "")).await;
+            assert_eq!(read.status(), 404);
+        }
         let response = rig::send(&ops, request(operation)).await;
         assert_eq!(response.status(), status, "{id}");
         let media_type = response.headers()[CONTENT_TYPE].to_str().unwrap().to_owned();
