@@ -18,6 +18,9 @@ use crate::store::{Entry, Wait, Write, WriteError};
 
 /// The shortest pause before a strong key whose value is about to expire is read again.
 const READ_AGAIN_MIN: Duration = Duration::from_millis(5);
+/// How long a recovery waits until every peer has either synced or been marked as down.
+const RECOVERY_SYNC_WAIT: Duration = Duration::from_secs(60);
+const RECOVERY_SYNC_PAUSE: Duration = Duration::from_secs(1);
 
 /// Who answers a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,15 +138,21 @@ impl Ops {
         })
     }
 
-    /// A recovery overwrites the copies of all peers, so it must first have what they have.
+    /// A recovery overwrites the copies of all peers, so it must first have what they have. A peer
+    /// that has just died fails its sync until gossip marks it as down.
     async fn sync_for_recovery(&self) -> Result<(), String> {
-        let reports = self.sync_with_peers().await.map_err(|_| "this node is stopping")?;
-        match reports.iter().find_map(|report| Some((report.id, report.error.as_ref()?))) {
-            None => Ok(()),
-            Some((id, error)) => Err(format!(
-                "cannot fetch the strong keys of {id} ({error}); try again once that is fixed, or \
-                 once `kvs members` shows it as down"
-            )),
+        let deadline = self.clock().instant() + RECOVERY_SYNC_WAIT;
+        loop {
+            let reports = self.sync_with_peers().await.map_err(|_| "this node is stopping")?;
+            let failed = reports.iter().find_map(|it| Some((it.id, it.error.as_ref()?)));
+            let Some((id, error)) = failed else { return Ok(()) };
+            if self.clock().instant() >= deadline {
+                return Err(format!(
+                    "cannot fetch the strong keys of {id} ({error}); try again once that is fixed, \
+                     or once `kvs members` shows it as down"
+                ));
+            }
+            tokio::time::sleep(RECOVERY_SYNC_PAUSE).await;
         }
     }
 }

@@ -76,6 +76,8 @@ const METERED_IDLE: Duration = Duration::from_secs(900);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The overall timeout for a [`SyncRequest`].
 const SYNC_WAIT: Duration = Duration::from_secs(30);
+/// Why a [`SyncRequest`] failed for a peer that stopped being a member meanwhile.
+const PEER_GONE: &str = "the peer is down or has left the cluster";
 
 /// A request for a session with every reachable peer. Receives one report per peer.
 pub type SyncRequest = oneshot::Sender<Vec<SyncReport>>;
@@ -308,7 +310,7 @@ impl Peers {
         let up = up.into_iter().filter(|member| !self.refused.contains(&member.id));
         let up: BTreeMap<_, _> = up.map(|member| (member.id, member.clone())).collect();
         for gone in self.up.keys().filter(|id| !up.contains_key(id)) {
-            shared.fail_orders(*gone, "the peer left the cluster");
+            shared.fail_orders(*gone, PEER_GONE);
             if !shared.reach(*gone).has_route() {
                 shared.disconnected(*gone);
             }
@@ -499,7 +501,7 @@ impl Peers {
                         failed("too many sync requests are queued for this peer; try again later")
                     }
                     Ok(Ok(report)) => report,
-                    Ok(Err(_)) => failed("the peer left the cluster"),
+                    Ok(Err(_)) => failed(PEER_GONE),
                     Err(_) => failed("timed out after 30 s; any running session continues"),
                 });
             }

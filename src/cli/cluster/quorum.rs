@@ -35,8 +35,9 @@ enum Change {
     /// Start over after a majority of the voters has lost its data for good
     ///
     /// The strong keys continue from the copy on the node at --url, which first syncs with its
-    /// peers. Writes that none of them has are lost. Make sure that the lost voters cannot come
-    /// back with their old data before they have seen the new quorum.
+    /// peers, or waits up to a minute for them to be marked as down. Writes that none of them has
+    /// are lost. Make sure that the lost voters cannot come back with their old data before they
+    /// have seen the new quorum.
     Recover(Names),
 }
 

@@ -109,6 +109,17 @@ async fn the_voters_can_be_replaced_and_recovered() {
 }
 
 #[tokio::test]
+async fn a_recovery_waits_until_the_lost_voters_are_down() {
+    // Gossip takes longer to notice the loss than the quorum does.
+    let site = Site::clustered().set("quorum.timeout", "1s").set("gossip.probe_period", "1s");
+    let mut cluster = founded(site, 3).await;
+    cluster.nodes[1].kill();
+    cluster.nodes[2].kill();
+    on(&cluster.nodes[0], &["quorum", "recover", "n1"]).expect(0);
+    cluster.nodes[0].client.put("/kv/strong/a", "1").await.expect(201);
+}
+
+#[tokio::test]
 async fn a_quorum_list_shows_what_the_copy_has_not_received() {
     let site = Site::clustered().set("sync.push", false).without_routine_sessions();
     let cluster = founded(site, 4).await;
