@@ -68,6 +68,7 @@ impl Group<'_> {
 
         // The record stays unconfirmed, so that it does not raise *high* for the next one.
         let mut marks = Marks { unconfirmed: true, ..old.marks };
+        marks.backdated |= timestamp < written_at;
         let mut expires_at = old.header.expires_at;
         if let Some(end) = &mut expires_at
             && old.lifetime_set_at() > limit

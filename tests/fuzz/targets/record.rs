@@ -95,6 +95,7 @@ pub fn laws(key: &Key, record: &Record) {
             expired: !named,
             unconfirmed: !displaced_twin,
             ends_early: named,
+            backdated: displaced_twin,
             lifetime_set_at: record.header.expires_at.filter(|_| displaced_twin),
         };
         let written_at = record.header.version.timestamp;

@@ -89,10 +89,16 @@ impl Audit {
         let mut line = std::iter::successors(Some(winner), |write| self.replaced(write));
         let knew = line.any(|write| write == lost);
         // After a rollback, a node can issue timestamps below ones it has forgotten, so the winner
-        // appears to have seen them. Only the process that made the writes can tell otherwise.
+        // appears to have seen them. Only the process that made the writes can tell otherwise, or
+        // the disk that dated them back.
         let (slot, made, at) = (commit.slot, self.first_made(lost), lost.version.timestamp);
-        let can_tell = (made.disk, made.opened) == ((slot, self.disk(slot)), commit.opened)
-            && !winner.ancestry.entries().contains(&(lost.origin, at));
+        let disk = (slot, self.disk(slot));
+        let is_fresh = (made.disk, made.opened) == (disk, commit.opened);
+        let is_backdated = self.replays[slot].ids.last() == Some(&lost.origin)
+            && self.writes[&id(lost)].disk == disk
+            && at < made.header.version.timestamp;
+        let can_tell =
+            (is_fresh || is_backdated) && !winner.ancestry.entries().contains(&(lost.origin, at));
         let wrong = match winner.ancestry.knew(lost.origin, at) {
             Knew::Yes if !knew && can_tell => return Some(Causal::Concurrent),
             Knew::Yes if !knew && self.disk(slot) == 0 && !self.is_forked(key) => {

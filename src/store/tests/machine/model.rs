@@ -73,6 +73,8 @@ pub(super) struct Held {
     superseded: bool,
     /// Its lifetime was set while the clock was behind.
     ends_early: bool,
+    /// Its timestamp was moved back.
+    backdated: bool,
     /// The timestamp of the earlier write that set its lifetime.
     lifetime_set_at: Option<Timestamp>,
 }
@@ -583,9 +585,10 @@ impl Model {
         let is_same = is_same && header.content == winner.content;
         let entry = winner.ancestry.entries().iter().find(|(origin, _)| *origin == header.origin);
         let is_fresh = self.counter > 0 && header.dot.actor == self.actor;
+        let is_last = is_fresh || held.backdated;
         let causal = match entry {
-            // A later local timestamp can only date from before the disk was rolled back.
-            Some((_, at)) if is_fresh && *at > header.version.timestamp => Causal::Concurrent,
+            // A later local timestamp can only date from before a rollback or a restamp.
+            Some((_, at)) if is_last && *at > header.version.timestamp => Causal::Concurrent,
             Some((_, timestamp)) if *timestamp >= header.version.timestamp => return,
             None if header.version.timestamp <= winner.ancestry.cut_through() => Causal::Unknown,
             _ => Causal::Concurrent,
@@ -720,6 +723,7 @@ impl Model {
         header.version.timestamp = at;
         held.marked = is_expired;
         held.ends_early &= !is_expired;
+        held.backdated |= at < written_at;
         held.superseded = false;
         let cause = if is_expired { Cause::Expiry } else { Cause::Client };
         self.feed.push((key.clone(), header.clone(), cause));
@@ -783,6 +787,7 @@ fn held_as(record: Record, in_txn: bool) -> Held {
         in_txn,
         superseded: false,
         ends_early: false,
+        backdated: false,
         lifetime_set_at: None,
     }
 }
