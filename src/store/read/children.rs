@@ -68,9 +68,10 @@ impl Store {
     ) -> Result<Page<ChildEntry, ChildPlace>, StorageError> {
         let mut items = Vec::new();
         let mut more = false;
+        let end = prefix.end();
         let mut next = Some(from);
         while let Some(from) = next.take() {
-            self.shared.visit_live(prefix, &from, self.shared.now(), |key, stored| {
+            self.shared.visit_live(end.as_deref(), &from, self.shared.now(), |key, stored| {
                 more = items.len() >= limit;
                 if more {
                     return ControlFlow::Break(());

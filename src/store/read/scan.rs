@@ -17,20 +17,20 @@ use crate::store::{Entry, Page, Shared, StorageError, Store, WriteError, checked
 const DEAD_RUN_MAX: usize = 128;
 
 impl Shared {
-    /// Visits the records under `prefix` that are live at `now`, in key order, starting at `from`.
+    /// Visits the records from `from` up to `end` that are live at `now`, in key order.
     /// After a long run of dead records, it continues in a newer snapshot.
     pub(in crate::store) fn visit_live(
         &self,
-        prefix: impl Into<TextPrefix>,
+        end: Option<&[u8]>,
         from: &[u8],
         now: Timestamp,
         visit: impl FnMut(Key, Stored) -> ControlFlow<()>,
     ) -> Result<(), StorageError> {
-        self.visit_live_skipping(prefix.into().end().as_deref(), from, now, true, visit).map(drop)
+        self.visit_live_skipping(end, from, now, true, visit).map(drop)
     }
 
-    /// Like [`Self::visit_live`] up to `end`, but stays in one snapshot unless `may_skip`. Returns
-    /// whether it has left the first one.
+    /// Like [`Self::visit_live`], but stays in one snapshot unless `may_skip`. Returns whether
+    /// it has left the first one.
     fn visit_live_skipping(
         &self,
         end: Option<&[u8]>,

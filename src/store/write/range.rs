@@ -114,12 +114,17 @@ impl Store {
         // Existing values with future timestamps would otherwise be mistaken for new writes.
         let ahead = self.blocking(move |store| {
             let mut ahead = HashSet::new();
-            store.shared.visit_live(&range, &range.first(), start, |_, stored| {
-                if stored.header.version.timestamp > start {
-                    ahead.insert(stored.header.version.uuid);
-                }
-                ControlFlow::Continue(())
-            })?;
+            store.shared.visit_live(
+                range.end().as_deref(),
+                &range.first(),
+                start,
+                |_, stored| {
+                    if stored.header.version.timestamp > start {
+                        ahead.insert(stored.header.version.uuid);
+                    }
+                    ControlFlow::Continue(())
+                },
+            )?;
             Ok::<_, StorageError>(ahead)
         });
         let ahead = ahead.await?;
@@ -173,7 +178,7 @@ fn candidates(
     let in_group = &group.pending.records;
     let mut found = BTreeSet::new();
     group.shared.visit_live(
-        prefix.clone(),
+        prefix.end().as_deref(),
         prefix.as_str().as_bytes(),
         group.now,
         |key, stored| {
