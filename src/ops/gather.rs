@@ -30,6 +30,14 @@ pub(super) struct Gather {
     pub(super) naming: Naming,
 }
 
+impl Gather {
+    /// Describes every value under `prefix`, each listed under its key.
+    pub(super) fn all(prefix: TextPrefix, consistency: Consistency) -> Self {
+        let naming = Arc::new(|key: &Key| Some(key.to_string()));
+        Self { prefix, consistency, with_values: true, naming }
+    }
+}
+
 pub(super) struct Gathered {
     /// The first key of each name.
     pub(super) entries: BTreeMap<String, (Key, Entry)>,
@@ -58,7 +66,8 @@ impl Gathered {
 }
 
 impl Ops {
-    /// Reads a whole range. On this node, that is one snapshot, except for large values. The caller checks the rights.
+    /// Reads a whole range. On this node, that is one snapshot, except for large values. The
+    /// caller checks the rights.
     ///
     /// # Errors
     /// `body_too_large` beyond `limits.body_bytes_max`, or the limit of a quorum list.
@@ -129,7 +138,7 @@ impl Ops {
     ) -> Result<Option<Gathered>, Error> {
         let values_max = gather.with_values.then_some(bytes_max);
         let is_named = |key: &Key| (gather.naming)(key).is_some();
-        let listed = match self.node.quorum.list_some(&gather.prefix, is_named, values_max).await {
+        let listed = match self.node.quorum.list(&gather.prefix, is_named, values_max).await {
             Err(QuorumError::ListTooLarge) => return Ok(None),
             listed => listed?,
         };

@@ -144,12 +144,7 @@ impl Ops {
         prefix: &Prefix,
         conditions: &RangeConditions,
     ) -> Result<Positioned<Listing<Reserved<Vec<Bytes>>>>, Error> {
-        let gather = Gather {
-            prefix: prefix.into(),
-            consistency: conditions.consistency,
-            with_values: true,
-            naming: Arc::new(|key: &Key| Some(key.to_string())),
-        };
+        let gather = Gather::all(prefix.into(), conditions.consistency);
         // The quorum lists twice here, but the first time only for the tag, without values.
         let read = async |_: Source| {
             let found = self.gather(caller, &gather).await?;
@@ -224,7 +219,7 @@ impl Ops {
     ) -> Result<Listed, Error> {
         let bytes_max = with_values.then_some(self.config().limits.body_bytes_max);
         let _gathering = self.gathering.permit(bytes_max.unwrap_or_default()).await?;
-        let entries = self.node.quorum.list(prefix, bytes_max).await?;
+        let entries = self.node.quorum.list(&prefix.into(), |_| true, bytes_max).await?;
         let bytes = entries.values().map(Entry::content_bytes).sum();
         Ok(Listed { entries, _memory: self.responses.permit(caller.address, bytes).await? })
     }

@@ -23,7 +23,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::clock::Clock;
 use crate::config::Config;
-use crate::model::{Content, Key, Member, NodeId, Prefix, Receipt, Record, TextPrefix};
+use crate::model::{Content, Key, Member, NodeId, Receipt, Record, TextPrefix};
 use crate::proto::quorum::{Register, Reply, State, Topic, Voter};
 use crate::store::audit::Author;
 use crate::store::{Entry, Standing, Store, StrongWrite, Write, WriteError};
@@ -158,24 +158,13 @@ impl Quorum {
         self.0.counted("write", self.0.submit(register, |reply| Task::Write(write, reply)).await)
     }
 
-    /// Returns the values under a strong prefix. They reflect every write that was acknowledged
-    /// before the call, but they are not a snapshot. The bytes are included if `bytes_max` is set.
+    /// Returns the `wanted` values under a strong prefix. They reflect every write that was
+    /// acknowledged before the call, but they are not a snapshot. The bytes are included if
+    /// `bytes_max` is set.
     ///
     /// # Errors
     /// Fails with [`QuorumError::ListTooLarge`] beyond [`LISTED_KEYS_MAX`] keys or `bytes_max`.
     pub async fn list(
-        &self,
-        prefix: &Prefix,
-        bytes_max: Option<usize>,
-    ) -> Result<BTreeMap<Key, Entry>, QuorumError> {
-        self.list_some(&prefix.into(), |_| true, bytes_max).await
-    }
-
-    /// Like [`Self::list`], but only the keys that are `wanted` are returned and counted.
-    ///
-    /// # Errors
-    /// See [`Self::list`].
-    pub async fn list_some(
         &self,
         prefix: &TextPrefix,
         wanted: impl Fn(&Key) -> bool,

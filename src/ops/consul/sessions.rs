@@ -211,12 +211,8 @@ impl Ops {
         options: ReadOptions,
     ) -> Result<Indexed<ConsulSessionInfo>, Error> {
         caller.check_read_prefix(&sessions()).or_else(|_| caller.check_some_strong_swap())?;
-        let gather = &Gather {
-            prefix: id.map_or_else(|| (&sessions()).into(), |id| session_key(id).as_str().into()),
-            consistency: options.consistency(true),
-            with_values: true,
-            naming: Arc::new(|key: &Key| Some(key.to_string())),
-        };
+        let prefix = id.map_or_else(|| (&sessions()).into(), |id| session_key(id).as_str().into());
+        let gather = &Gather::all(prefix, options.consistency(true));
         let read = || async move {
             let found = self.promptly(self.gather(caller, gather)).await?;
             let found: Reserved<Vec<_>> = found.map(|found| {
