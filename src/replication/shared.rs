@@ -193,10 +193,13 @@ impl Shared {
         let high = self.store.high();
         let may_have_jumped =
             high != Timestamp::ZERO && self.clock.now().since(high) > self.settings.clock_drift_max;
+        // `None` until the peer's clock has been measured.
+        let agrees = |status: &PeerStatus| {
+            let skew = Duration::from_millis(status.clock_skew_ms?.unsigned_abs());
+            Some(skew <= self.settings.clock_drift_max)
+        };
         let is_settled = |peers: &BTreeMap<NodeId, PeerStatus>| {
-            let skews = peers.values().filter_map(|status| status.clock_skew_ms);
-            let skews = skews.map(|ms| Duration::from_millis(ms.unsigned_abs()));
-            let agreeing = 1 + skews.filter(|skew| *skew <= self.settings.clock_drift_max).count();
+            let agreeing = 1 + peers.values().filter(|status| agrees(status) == Some(true)).count();
             // The clocks of members that cannot be connected will never be known. But a member also
             // looks relayed just before its connection is made, which is worth waiting for if this
             // clock may have jumped.
@@ -210,11 +213,8 @@ impl Shared {
         }
         let peers = self.peers.borrow();
         let is_unmeasured =
-            |status: &PeerStatus| status.reach.has_route() && status.clock_skew_ms.is_none();
-        let has_disagreement = peers
-            .values()
-            .filter_map(|status| status.clock_skew_ms)
-            .any(|ms| Duration::from_millis(ms.unsigned_abs()) > self.settings.clock_drift_max);
+            |status: &PeerStatus| status.reach.has_route() && agrees(status).is_none();
+        let has_disagreement = peers.values().any(|status| agrees(status) == Some(false));
         let is_undecided =
             may_have_jumped && !is_settled(&peers) && peers.values().any(is_unmeasured);
         // On a very slow link, a clock is never measured, so this must end.
