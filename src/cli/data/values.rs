@@ -385,6 +385,15 @@ mod tests {
         assert!(requests.iter().all(|request| request.has(&format!("idempotency-key: {UUID}"))));
     }
 
+    /// Runs `kvs get KEY`, on a terminal if that has a `width`.
+    fn get_from(node: &Canned, key: &str, width: Option<u16>) -> (String, Result) {
+        let (key, consistency) = (Key::parse(key).unwrap(), ConsistencyOption::default());
+        run(Format::Text, async |out| {
+            out.set_screen(width, false);
+            get(&node.client(), &key, WaitOption::default(), &consistency, out).await
+        })
+    }
+
     #[test]
     fn a_value_is_printed_byte_for_byte_and_a_cut_one_is_an_error() {
         let node = Canned::new(|request| match request.line.as_str() {
@@ -393,19 +402,7 @@ mod tests {
             }
             _ => response("200 OK", "", "a\r\n\u{0}b"),
         });
-        let get = |key: &str| {
-            let key = Key::parse(key).unwrap();
-            run(Format::Text, async |out| {
-                super::get(
-                    &node.client(),
-                    &key,
-                    WaitOption::default(),
-                    &ConsistencyOption::default(),
-                    out,
-                )
-                .await
-            })
-        };
+        let get = |key| get_from(&node, key, None);
         let (whole, ended) = get("k");
         assert!(ended.is_ok());
         assert_eq!(whole, "a\r\n\u{0}b");
@@ -486,20 +483,7 @@ mod tests {
             };
             response("200 OK", "Content-Type: image/png\r\n", body)
         });
-        let get = |key: &str| {
-            let key = Key::parse(key).unwrap();
-            run(Format::Text, async |out| {
-                out.set_screen(Some(80), false);
-                super::get(
-                    &node.client(),
-                    &key,
-                    WaitOption::default(),
-                    &ConsistencyOption::default(),
-                    out,
-                )
-                .await
-            })
-        };
+        let get = |key| get_from(&node, key, Some(80));
         assert_eq!(get("plain").0, "text\n");
         assert_eq!(get("ended").0, "two\nlines\n");
         assert_eq!(get("empty").0, "");
