@@ -134,8 +134,7 @@ impl From<Key> for String {
 
 /// Zero or more whole segments. `app` covers `app/x`, but neither `app` nor `apple/x`; the empty
 /// prefix covers every key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String")]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Prefix(Arc<str>);
 
 impl Prefix {
@@ -202,13 +201,6 @@ impl Prefix {
     #[must_use]
     pub fn end(&self) -> Option<Vec<u8>> {
         (!self.0.is_empty()).then(|| [self.0.as_bytes(), &[b'/' + 1]].concat())
-    }
-}
-
-impl TryFrom<String> for Prefix {
-    type Error = KeyError;
-    fn try_from(text: String) -> Result<Self, KeyError> {
-        Self::parse(&text)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Framed streams between cluster nodes, over QUIC with mutual TLS.
 //!
-//! Replication and the quorum only see [`Dialer`] and [`Link`], so the simulator can substitute in-memory
-//! streams.
+//! Replication and the quorum only see [`Dialer`] and [`Link`], so the simulator can substitute
+//! in-memory streams.
 //!
 //! On the first stream, both sides prove that they know the cluster secret and then identify
 //! themselves. Nothing is read before the proof, so a stolen certificate alone grants no access.

@@ -347,8 +347,8 @@ impl Store {
         self.blocking(|store| read_votes(store.shared.engine.as_ref()).map(accepted_ballots)).await
     }
 
-    /// Returns the accepted ballots that show unfinished work: an accepted write that this node has not seen,
-    /// or an accepted roster that it has not stored.
+    /// Returns the accepted ballots that show unfinished work: an accepted write that this node has
+    /// not seen, or an accepted roster that it has not stored.
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
