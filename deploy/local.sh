@@ -390,6 +390,8 @@ cmd_kill() {
 
 cmd_start() {
     find_bin
+    # A node that has just left its cluster may still be stopping.
+    if [[ $(node_state "$1") == running ]]; then wait_for "$ready_deadline_s" is_ready "$1" || true; fi
     case $(node_state "$1") in
         running) ;;
         paused) fail "node $1 is paused; run: deploy/local.sh resume $1" ;;
