@@ -121,7 +121,12 @@ impl Ops {
             let quorum = &ops.node.quorum;
             let change = async {
                 if recover {
-                    quorum.recover(&names, ops.sync_for_recovery()).await
+                    // The second round hands what the first has collected to the new voters.
+                    let sync = async {
+                        ops.sync_for_recovery().await?;
+                        ops.sync_for_recovery().await
+                    };
+                    quorum.recover(&names, sync).await
                 } else {
                     quorum.set_voters(&names).await
                 }

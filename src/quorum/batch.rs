@@ -303,6 +303,9 @@ impl Batch {
         standing: &Standing,
         mut state: State,
     ) -> Result<(State, Decision), Setback> {
+        if state.last.is_none() && !self.shared.may_start_registers(standing) {
+            return Err(Setback::Obstacle("the voters have not finished the recovery".to_owned()));
+        }
         let time = self.shared.voter_time(&standing.roster).map_err(Setback::Obstacle)?;
         let is_heavy =
             state.bytes() > INLINE_BYTES_MAX || self.writes.iter().any(|it| it.is_patch());

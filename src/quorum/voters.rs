@@ -122,7 +122,7 @@ impl Quorum {
             self.0.elect(&standing, next.clone()).await?;
         }
         if self.0.store.standing().roster.voters != next.voters {
-            return Err(QuorumError::NoQuorum("another change of voters came first".to_owned()));
+            return Err(overtaken());
         }
         self.await_votes().await
     }
@@ -131,24 +131,35 @@ impl Quorum {
     /// for good. The strong keys continue from this node's copy, once `sync` has updated that.
     ///
     /// # Errors
-    /// Fails without a change if the old majority answers, one of the new voters does not, or `sync`
-    /// says why it could not finish.
+    /// Fails without a change if the old majority answers, one of the new voters does not, `sync`
+    /// says why it could not finish, or another recovery comes first.
     pub async fn recover(
         &self,
         names: &[String],
         sync: impl Future<Output = Result<(), String>>,
     ) -> Result<QuorumStatus, QuorumError> {
         let Shared { store, .. } = &*self.0;
-        self.0.identify(names).await?;
-        if self.0.standing()?.roster.is_founded() && self.0.settle(Register::ROSTER).await.is_ok() {
+        let generation = self.0.standing()?.roster.generation.saturating_add(1);
+        let voters = self.0.identify(names).await?;
+        sync.await.map_err(QuorumError::NoQuorum)?;
+        // The sync can take a minute, in which nodes may have come and gone.
+        if store.standing().roster.is_founded() && self.0.settle(Register::ROSTER).await.is_ok() {
             return Err(QuorumError::NotLost);
         }
-        sync.await.map_err(QuorumError::NoQuorum)?;
-        let generation = store.standing().roster.generation.saturating_add(1);
+        if self.0.identify(names).await? != voters {
+            return Err(QuorumError::NoQuorum("a new voter has lost its data".to_owned()));
+        }
+        if store.standing().roster.generation >= generation {
+            return Err(overtaken());
+        }
         tracing::warn!(generation, voters = names.join(","), "recovering the quorum");
         store.learn_roster(Roster::founding(generation, names)).await?;
         let status = self.await_votes().await?;
-        // Otherwise a node that was away could later start a register from an older copy.
+        let chosen = store.standing().roster;
+        if chosen.voters != chosen.followed_by(voters).voters {
+            return Err(overtaken());
+        }
+        // The voters do this by themselves, but the caller wants to know when it is done.
         let start_all = async {
             while self.0.settle_all(Register::for_keys().collect()).await.is_err() {
                 sleep(RETRY_DELAY).await;
@@ -169,6 +180,10 @@ impl Quorum {
         }
         Err(QuorumError::OutcomeUnknown)
     }
+}
+
+fn overtaken() -> QuorumError {
+    QuorumError::NoQuorum("another change of voters came first".to_owned())
 }
 
 impl Shared {
@@ -250,7 +265,10 @@ impl Shared {
                 let regained = self.regain(standing).await;
                 regained.inspect_err(|_| *may_regain_at = self.clock.instant())
             }
-            Some(_) if standing.votes(self.id) => self.keep_settled().await,
+            Some(_) if standing.votes(self.id) => {
+                self.finish_recovery(standing).await?;
+                self.keep_settled().await
+            }
             Some(_) => Ok(self.fetch(standing).await?),
         }
     }
@@ -327,6 +345,22 @@ impl Shared {
             }
         }
         Ok(is_voting)
+    }
+
+    /// Whether this node may start an empty register from its copy. After a recovery, only the
+    /// voters are known to have synced. Any other node may have been away, and would bring back old
+    /// values.
+    pub(super) fn may_start_registers(&self, standing: &Standing) -> bool {
+        standing.roster.generation == 0 || (standing.votes(self.id) && !*self.syncing.borrow())
+    }
+
+    /// Starts the registers that a recovery has left empty, since other nodes have to wait for that.
+    async fn finish_recovery(&self, standing: &Standing) -> Result<(), QuorumError> {
+        if standing.roster.generation == 0 {
+            return Ok(());
+        }
+        let started = self.store.accepted_ballots().await.map_err(WriteError::Failed)?;
+        self.settle_all(Register::for_keys().filter(|it| !started.contains_key(it)).collect()).await
     }
 
     /// Finishes the work of proposers that died before they published it.

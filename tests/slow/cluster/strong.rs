@@ -120,6 +120,38 @@ async fn a_recovery_waits_until_the_lost_voters_are_down() {
 }
 
 #[tokio::test]
+async fn a_node_that_was_away_brings_no_old_values_into_an_interrupted_recovery() {
+    let mut cluster = founded(Site::clustered().set("quorum.timeout", "2s"), 4).await;
+    let paths: Vec<_> = (0..40).map(|n| format!("/kv/strong/k{n}")).collect();
+    for path in &paths {
+        cluster.nodes[3].client.put(path, "old").await.expect(201);
+    }
+    cluster.nodes[3].pause();
+    cluster.nodes[0].shows(&cluster.nodes[3].id, "down").await;
+    for path in &paths {
+        cluster.nodes[0].client.put(path, "new").await.expect(200);
+    }
+    cluster.nodes[1].kill();
+    cluster.nodes[2].kill();
+
+    let client = cluster.nodes[0].new_client();
+    let recover = async move {
+        client.try_send(Method::PUT, "/quorum", &[], r#"{"voters":["n1"],"recover":true}"#).await
+    };
+    let recovery = tokio::spawn(recover);
+    cluster.nodes[0].logs(&["the voters are n1 ", "generation=1"]).await;
+    recovery.abort();
+    cluster.replace(0, Node::kill_and_restart).await;
+
+    let away = &cluster.nodes[3];
+    let reads = join_all(paths.iter().map(|path| away.reads(path, "new")));
+    tokio::join!(reads, async { away.resume() });
+    for path in &paths {
+        cluster.nodes[0].reads(path, "new").await;
+    }
+}
+
+#[tokio::test]
 async fn a_quorum_list_shows_what_the_copy_has_not_received() {
     let site = Site::clustered().set("sync.push", false).without_routine_sessions();
     let cluster = founded(site, 4).await;
