@@ -198,6 +198,12 @@ fn a_backdated_write_is_not_lost_to_a_copy_of_its_disk() {
     assert!(count(&outcome, "cloned") > 0 && outcome.audited.restamped > 0);
 }
 
+/// A node is paused for 21 s after a knock. The member that answers returns under a new id.
+#[test]
+fn a_late_answer_does_not_keep_a_dead_member_alive() {
+    assert!(count(&run(Plan::draw(281_991_583_696)), "commits lost") > 0);
+}
+
 /// A commit fails either before or after it is applied, and the client retries.
 #[test]
 fn a_retry_tells_what_became_of_a_request() {

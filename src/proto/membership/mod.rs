@@ -48,6 +48,9 @@ const KNOCK_ALONE_EVERY: u64 = 10;
 const KNOCK_METERED_EVERY: u64 = 60;
 /// On a slow link, a dial can take this many times as long as the knock before it.
 pub const KNOCKS_PER_DIAL: u32 = 10;
+/// The longest that an answer vouches for a member. If this process was paused, a knock seems to
+/// have been slow, and a member that has died since would keep out its successor for minutes.
+const VOUCHED_MAX: Duration = Duration::from_secs(60);
 /// A member that others vouch for is dialed anyway after this many unanswered knocks.
 const UNANSWERED_MAX: u32 = 2;
 
@@ -195,7 +198,8 @@ impl Membership {
             if is_new && self.effects.known.len() >= MEMBERS_MAX {
                 return Err(MembershipError::TooManyMembers);
             }
-            self.routes.answered(now + round_trip * KNOCKS_PER_DIAL, &member, is_syncing, is_new);
+            let by = now + VOUCHED_MAX.min(round_trip * KNOCKS_PER_DIAL);
+            self.routes.answered(by, &member, is_syncing, is_new);
             self.effects.meet(&member);
             self.foca.announce(MemberIdentity::anyone_at(at), &mut self.effects)?;
         }
