@@ -274,7 +274,8 @@ impl Audit {
         }
         let has_ended = held.and_then(|held| held.expires_at).is_some_and(|end| {
             // With an implausible clock, the node knows at least the times that it took from peers.
-            if is_plausible(now) { end <= now } else { end <= self.taken(slot) || live.is_none() }
+            let known = self.taken_and_published(slot);
+            if is_plausible(now) { end <= now } else { end <= known || live.is_none() }
         });
         if live != held.filter(|held| held.content != Content::Tombstone && !has_ended) {
             let what = format!("node {slot} shows {:?} at {}", live.map(described), now.micros());

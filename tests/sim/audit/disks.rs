@@ -215,6 +215,12 @@ impl Audit {
         self.replays[slot].taken.values().next_back().copied().unwrap_or_default()
     }
 
+    /// Like [`Self::taken`], without the last commit, which a slow writer may yet have to publish.
+    pub(super) fn taken_and_published(&self, slot: usize) -> Timestamp {
+        let Replay { taken, commits, .. } = &self.replays[slot];
+        taken.range(..commits).next_back().map(|(_, at)| *at).unwrap_or_default()
+    }
+
     /// Returns the changes to a key on the node's current disk, oldest first.
     pub(super) fn steps(&self, slot: usize, key: &Key) -> &[Step] {
         self.replays[slot].steps.get(key).map_or(&[], Vec::as_slice)
