@@ -366,6 +366,7 @@ impl Node {
         for (part, address) in [("gossip", self.gossip), ("peer", self.peer)] {
             if let Some(address) = address.filter(|_| !self.place.advertises(part)) {
                 self.place.set(&format!("{part}.listen"), address.to_string());
+                await_free_udp_port(address).await;
             }
         }
         let place = self.place.clone();
@@ -457,6 +458,22 @@ impl Node {
         })
         .await;
     }
+}
+
+/// Waits until nobody uses a UDP port. Another test may have been given it while its node was down.
+async fn await_free_udp_port(address: SocketAddr) {
+    let SocketAddr::V4(address) = address else { return };
+    // Binding the port would be no test: a child that is being spawned could inherit the socket.
+    let ips = [u32::from_ne_bytes(address.ip().octets()), 0];
+    let rivals = ips.map(|ip| format!("{ip:08X}:{:04X}", address.port()));
+    eventually(SOON, &format!("{address} is free"), async || {
+        let sockets = fs::read_to_string("/proc/net/udp").unwrap_or_default();
+        let mut bound = sockets.lines().filter_map(|line| line.split_whitespace().nth(1));
+        ensure(!bound.any(|it| rivals.iter().any(|rival| rival == it)), || {
+            "it is in use".to_owned()
+        })
+    })
+    .await;
 }
 
 impl Drop for Node {
