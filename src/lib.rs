@@ -77,7 +77,6 @@
 //! | let go | to discard a write while keeping its dot in the context |
 //! | high | the greatest timestamp that a node has received from a peer or may have sent to one |
 //! | restamp | to correct the timestamp or dot of a local write |
-//! | guard | keeps the values that a peer lacks without enough new writes to explain it |
 //! | marker | the entry that each commit replaces, so that a missing commit shows |
 //! | hole | a range of keys that damage makes impossible to list |
 //! | sweep | the job that announces expiries and removes old dead records |

@@ -77,14 +77,6 @@ groups:
           summary: "{{ $labels.instance }} cannot read some of its records"
           description: "Its log names the keys. Stop the node, run `kvs repair` and start it again."
 
-      - alert: KvsSyncWouldDelete
-        expr: kvs_peer_unreached{reason="let_go"} > 0
-        for: 1m
-        labels: { severity: critical }
-        annotations:
-          summary: "{{ $labels.instance }} is keeping many values that a session would delete"
-          description: "A peer may have lost records. Read the runbook before you run `kvs sync --let-go`."
-
       - alert: KvsWritesLost
         expr: increase(kvs_superseded_total[15m]) > 0
         labels: { severity: warning }

@@ -203,14 +203,6 @@ pub struct KeyBody {
     pub key: String,
 }
 
-#[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct SyncOptions {
-    /// Allow sessions that were stopped because they would remove many live values from this node.
-    #[serde(default)]
-    pub let_go: bool,
-}
-
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ModeBody {

@@ -187,12 +187,7 @@ enum Command {
     /// Show or change the voters that decide the keys under strong/
     Quorum(quorum::QuorumCommand),
     /// Sync with all alive peers now and show the results
-    Sync {
-        /// Allow a sync that was blocked because it would delete many values from this node. Make
-        /// sure the deletions were intentional first
-        #[arg(long)]
-        let_go: bool,
-    },
+    Sync,
     /// Show or set a node's mode: `normal` or `read_only`
     ///
     /// A read-only node rejects client writes, but still serves reads, receives changes from its
@@ -418,7 +413,7 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         Command::Members => block_on(manage::members(&open()?, out)),
         Command::Ui => block_on(ui::ui(&open()?, out)),
         Command::Quorum(command) => block_on(quorum::quorum(&open()?, command, out)),
-        Command::Sync { let_go } => block_on(manage::sync(&open()?, let_go, out)),
+        Command::Sync => block_on(manage::sync(&open()?, out)),
         Command::Mode { mode } => block_on(manage::mode(&open()?, mode.as_deref(), out)),
         Command::Leave { name, force } => block_on(manage::leave(&open()?, &name, force, out)),
         Command::Import(command) => {

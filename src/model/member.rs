@@ -236,8 +236,6 @@ pub struct Report {
     pub syncing: bool,
     /// Set while the initial sync is waiting for a member that may have data.
     pub misses_member: bool,
-    /// In a session, how many records the sender has removed since it copied its context.
-    pub removed: u64,
     /// The sender's clock at the time of the report.
     pub now: Timestamp,
 }

@@ -23,11 +23,8 @@ const BACKUP_PATH_BYTES_MAX: usize = 255;
 const BACKUPS_LISTED_MAX: usize = 100;
 
 impl Ops {
-    /// Runs a session with every alive peer. With `let_go`, these may remove many live values.
-    pub(crate) async fn sync(&self, _: &Admin, let_go: bool) -> Result<Vec<SyncReport>, Error> {
-        if let_go {
-            self.store().allow_letting_go();
-        }
+    /// Runs a session with every alive peer.
+    pub(crate) async fn sync(&self, _: &Admin) -> Result<Vec<SyncReport>, Error> {
         self.sync_with_peers().await
     }
 

@@ -152,7 +152,7 @@ impl Attempt<'_> {
         let mut transfer = Transfer::new(shared, connection, stream, opened);
         self.initiator = Initiator::new(shared.limits, transfer.exchange.theirs());
         let last = self.compare(&mut transfer).await?;
-        transfer.exchange.finish(last.removed).await?;
+        transfer.exchange.finish().await?;
         let first = self.initiator.peer().ok_or_else(StreamError::unexpected)?;
         complete(shared, connection, (first, last), (began, requests)).await
     }
@@ -162,7 +162,7 @@ impl Attempt<'_> {
         let shared = self.shared;
         loop {
             transfer.fetch_if_many().await?;
-            let report = transfer.report();
+            let report = shared.report();
             self.initiator.set_records_bytes_max(transfer.limits().records_bytes_max);
             let step = self.on_store(move |initiator, store| initiator.poll(store, report)).await;
             transfer.exchange.check()?;
@@ -178,7 +178,7 @@ impl Attempt<'_> {
                     if shared.store.damage().is_some() {
                         return Ok(Report::default());
                     }
-                    transfer.send(Request::End { report: transfer.report() }).await?;
+                    transfer.send(Request::End { report: shared.report() }).await?;
                     self.handle_response(transfer).await?;
                 }
                 Ok(Step::Send(request)) => {
@@ -294,9 +294,9 @@ async fn serve(
     let mut transfer = Transfer::new(shared, connection, stream, opened);
     let (first, last) = answer_requests(shared, connection, &mut transfer).await?;
     transfer.fetch().await?;
-    transfer.exchange.finish(last.removed).await?;
+    transfer.exchange.finish().await?;
     complete(shared, connection, (first, last), (began, requests)).await?;
-    transfer.send(Response::Ended(transfer.report())).await
+    transfer.send(Response::Ended(shared.report())).await
 }
 
 /// Answers requests up to the last one. Returns the peer's first and last reports.

@@ -87,7 +87,6 @@ impl Shared {
             records: root.count,
             syncing,
             misses_member: syncing && self.misses_member(fingerprint),
-            removed: 0,
             now: self.clock.now(),
         }
     }

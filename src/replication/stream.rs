@@ -34,7 +34,6 @@ pub(super) fn screen(response: Response) -> Result<Response, StreamError> {
         Response::Paused(why) => Ok(Response::Paused(printable(&why))),
         Response::Busy => Err(SessionError::Busy.into()),
         Response::Refused(Stop::Clocks) => Err(StreamError::Clocks),
-        Response::Refused(Stop::LetGo) => Err(StreamError::PeerGuards),
         Response::Refused(Stop::Damaged) => Err(StreamError::PeerDamaged),
         response => Ok(response),
     }
@@ -67,12 +66,6 @@ pub(super) enum StreamError {
          (check NTP)"
     )]
     Clocks,
-    #[error(
-        "this node is missing many live values that it once had, so the peer is keeping them; if \
-         this node lost data, stop it and run `kvs repair`; if they were deleted, run `kvs sync \
-         --let-go` on the peer"
-    )]
-    PeerGuards,
     #[error("the peer is damaged, so only part of the data was exchanged; run `kvs repair` there")]
     PeerDamaged,
     #[error("the memory budget for peer contexts is exhausted")]
@@ -108,7 +101,6 @@ impl StreamError {
     pub(super) fn stop(&self) -> Option<Stop> {
         match self {
             Self::Clocks => Some(Stop::Clocks),
-            Self::PeerGuards | Self::Exchange(ExchangeError::Guarded(_)) => Some(Stop::LetGo),
             Self::PeerDamaged | Self::Exchange(ExchangeError::Damaged) => Some(Stop::Damaged),
             _ => None,
         }

@@ -17,7 +17,6 @@ use super::lock;
 use super::neighbours::Moving;
 use super::shared::Shared;
 use super::stream::{StreamError, receive, screen, send};
-use crate::model::member::Report;
 use crate::model::{Content, Header, Key, Record};
 use crate::peer::Stream;
 use crate::proto::reconcile::{Replica, SessionError, SessionLimits};
@@ -126,11 +125,6 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
             limits.records_bytes_max = limits.records_bytes_max.min(TRIAL_BYTES);
         }
         limits
-    }
-
-    /// Summarizes the local store for the peer.
-    pub(super) fn report(&self) -> Report {
-        Report { removed: self.exchange.removed(), ..self.shared.report() }
     }
 
     pub(super) async fn send(&mut self, mut message: Out) -> Result<(), StreamError> {

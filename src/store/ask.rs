@@ -394,16 +394,14 @@ pub struct Applied {
     pub lacking: Vec<Key>,
     /// Live values that were removed because the peer had let them go.
     pub let_go: u64,
-    /// Keys whose removal was postponed.
-    pub spared: Vec<Key>,
+    /// Keys whose values still have to be removed, because the group was full.
+    pub postponed: Vec<Key>,
     /// Keys that stay empty because this node had already let the peer's record go.
     pub absent: Vec<Key>,
     /// Changes that were skipped because disk space is low.
     pub refused: u64,
     /// Changes that were skipped because the local record is damaged.
     pub unreadable: u64,
-    /// Stored records that were already in the context that the peer sent.
-    pub announced: u64,
 }
 
 impl Applied {

@@ -127,10 +127,6 @@ struct Shared {
     commits_published: AtomicU64,
     /// The number of reopenings. Each one ends all sessions.
     reopenings: AtomicU64,
-    /// How many records have been removed without a replacement.
-    removed: AtomicU64,
-    /// Sessions that open before this may remove any number of values.
-    lets_go_until: Mutex<Option<tokio::time::Instant>>,
     audit: Option<AuditLog>,
     disk: Mutex<DiskState>,
     cooldown: Cooldown,
@@ -231,8 +227,6 @@ impl Store {
             commits_begun: 0.into(),
             commits_published: 0.into(),
             reopenings: 0.into(),
-            removed: 0.into(),
-            lets_go_until: Mutex::default(),
             audit: settings.audit_bytes_max.map(|limit| AuditLog::new(limit, lines_copied)),
             disk: DiskState::new(settings.free_bytes_min, metrics.clone()).into(),
             cooldown: Cooldown::new(opened_at),

@@ -4,37 +4,18 @@
 //! 2. [`Store::exchange`] receives the peer's copy, and [`Exchange::apply`] merges the differences.
 //! 3. [`Exchange::finish`] unites the contexts. This is only safe after a complete session, because
 //!    a write that is in the context but never arrived would look deleted.
-//!
-//! # The guard
-//! A value can only be deleted by a write to its key. So a peer cannot have deleted more of this
-//! node's values than it has seen writes that this node has not. If a session would remove many
-//! more than that, the peer has lost records in a way that it did not notice. The values then stay,
-//! everything else is still exchanged, and the session is not whole.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
-use std::time::Duration;
-
-use tokio::time::Instant;
 
 use super::families::Group;
-use super::families::meta::{self, Suspects};
 use super::write::merge::Via;
 use super::{Applied, REPAIR_ADVICE, Shared, Store, WriteError, lock};
 use crate::model::{Dot, Key, NodeId, Record, Timestamp};
 use crate::proto::context::{Context, Run};
 use crate::proto::membership::MEMBERS_MAX;
 use crate::proto::wire::Outline;
-
-/// The guard tolerates removals without a reason up to a tenth of the live values, within these
-/// bounds. The upper bound also limits the number of keys that a session keeps in memory.
-const TOLERATED_MIN: u64 = 16;
-const SPARED_MAX: u64 = 250_000;
-/// The number of postponed removals per job.
-const LET_GO_STEP: usize = 256;
-/// How long [`Store::allow_letting_go`] lifts the guard for new sessions.
-const ALLOWED_FOR: Duration = Duration::from_secs(30);
 
 /// Which of this node's writes each peer is known to have seen.
 pub(super) type Witnesses = BTreeMap<NodeId, Context>;
@@ -48,9 +29,8 @@ pub struct Opening {
     pub high: Timestamp,
     /// The actor at the time of the copy.
     actor: Option<u64>,
-    /// The store's counters from just before the copy.
+    /// How often storage had been reopened just before the copy.
     reopenings: u64,
-    removed: u64,
 }
 
 /// Why a session was aborted. Records that were already merged are kept.
@@ -65,13 +45,6 @@ pub enum ExchangeError {
     /// Storage was reopened, so the context that was sent may no longer be valid.
     #[error("storage was reopened; the session will be retried")]
     Reopened,
-    /// The session would remove this many live values, so they were kept.
-    #[error(
-        "the peer lacks {0} live values that it once had, so this node keeps them; if the peer lost \
-         data, stop it and run `kvs repair` there; if they were deleted, run `kvs sync --let-go` \
-         on this node"
-    )]
-    Guarded(u64),
     /// Everything sound was exchanged, but this node cannot read all of its records.
     #[error("this node is damaged, so only part of the data was exchanged; {REPAIR_ADVICE}")]
     Damaged,
@@ -83,21 +56,9 @@ pub struct Exchange {
     store: Store,
     peer: NodeId,
     own: Opening,
-    opened_at: Instant,
     theirs: Arc<Context>,
     their_high: Timestamp,
-    /// Whether the last session with this peer tripped the guard. Its unseen writes have piled up
-    /// since, so they no longer explain anything.
-    is_suspect: bool,
-    /// How many writes the peer has seen that this node has neither seen nor received.
-    unseen: u64,
-    /// How many more removals than that the guard tolerates.
-    tolerated: u64,
-    /// Keys to remove unless the guard trips.
-    spared: BTreeSet<Key>,
-    /// How many spared keys the guard has let through, and how many it has held back.
-    passed: u64,
-    held_back: u64,
+    /// How many live values the session has removed.
     let_go: u64,
 }
 
@@ -111,7 +72,6 @@ impl Store {
         let reading = (peer_clock, self.shared.clock.instant());
         while self.shared.confirms(reading, self.shared.clock.now()) {
             let reopenings = self.shared.reopenings.load(Ordering::SeqCst);
-            let removed = self.shared.removed.load(Ordering::SeqCst);
             let is_open = self.run(None, move |group| {
                 if !group.shared.confirms(reading, group.clock) {
                     return Ok(false);
@@ -126,19 +86,19 @@ impl Store {
                 Ok(true)
             });
             if is_open.await? {
-                return Ok(Some(self.opening(reopenings, removed)));
+                return Ok(Some(self.opening(reopenings)));
             }
         }
         Ok(None)
     }
 
-    fn opening(&self, reopenings: u64, removed: u64) -> Opening {
+    fn opening(&self, reopenings: u64) -> Opening {
         let knowledge = self.shared.knowledge();
         let (stamps, is_damaged) = (knowledge.stamps, self.damage().is_some());
         // A damaged node cannot vouch for its context.
         let context = if is_damaged { Arc::default() } else { knowledge.context.clone() };
         let actor = stamps.last.map(|dot| dot.actor);
-        Opening { context, high: stamps.totals.high, actor, reopenings, removed }
+        Opening { context, high: stamps.totals.high, actor, reopenings }
     }
 
     /// Starts the exchange with a peer that has received `own` and sent `theirs`.
@@ -157,8 +117,6 @@ impl Store {
         {
             return Err(ExchangeError::NewActor);
         }
-        let suspects = meta::get::<Suspects>(self.shared.engine.as_ref(), meta::SUSPECTS);
-        let is_suspect = suspects.map_err(WriteError::Failed)?.is_some_and(|it| it.contains(&peer));
         let (written, seen) = (self.written(&own.context), self.written(&theirs));
         let mut witnesses = self.witnesses();
         if witnesses.len() > MEMBERS_MAX {
@@ -170,21 +128,7 @@ impl Store {
         known.remove(&written);
         known.unite(&seen);
         drop(witnesses);
-        Ok(Exchange {
-            store: self.clone(),
-            peer,
-            own: own.clone(),
-            opened_at: self.shared.clock.instant(),
-            unseen: theirs.without(&self.context()).count(),
-            theirs,
-            their_high,
-            is_suspect,
-            tolerated: (self.shared.tree().counts.keys / 10).clamp(TOLERATED_MIN, SPARED_MAX),
-            spared: BTreeSet::new(),
-            passed: 0,
-            held_back: 0,
-            let_go: 0,
-        })
+        Ok(Exchange { store: self.clone(), peer, own: own.clone(), theirs, their_high, let_go: 0 })
     }
 
     /// Returns whether this process can keep `actor`. If a peer has `seen` more writes than this
@@ -205,11 +149,6 @@ impl Store {
             Ok(false)
         })
         .await
-    }
-
-    /// Lifts the guard for running sessions and those that open in the next 30 seconds.
-    pub fn allow_letting_go(&self) {
-        *lock(&self.shared.lets_go_until) = Some(self.shared.clock.instant() + ALLOWED_FOR);
     }
 
     /// Records that `peer` has seen these writes.
@@ -249,19 +188,6 @@ impl Store {
     }
 }
 
-/// Records whether the last session with `peer` tripped the guard.
-fn set_suspect(group: &mut Group<'_>, peer: NodeId, is_suspect: bool) -> Result<(), WriteError> {
-    let mut suspects: Suspects = group.meta(meta::SUSPECTS)?.unwrap_or_default();
-    if suspects.len() > MEMBERS_MAX {
-        suspects.pop_first();
-    }
-    let has_changed = if is_suspect { suspects.insert(peer) } else { suspects.remove(&peer) };
-    if has_changed {
-        group.put_meta(meta::SUSPECTS, &suspects);
-    }
-    Ok(())
-}
-
 impl Opening {
     fn check(&self, shared: &Shared) -> Result<(), ExchangeError> {
         let is_current = shared.reopenings.load(Ordering::SeqCst) == self.reopenings;
@@ -285,13 +211,6 @@ impl Exchange {
         self.own.check(&self.store.shared)
     }
 
-    /// How many records this node has removed since it copied its context. The peer needs this for
-    /// [`Self::finish`].
-    #[must_use]
-    pub fn removed(&self) -> u64 {
-        self.store.shared.removed.load(Ordering::SeqCst) - self.own.removed
-    }
-
     /// Whether this session has removed live values.
     #[must_use]
     pub fn has_let_go(&self) -> bool {
@@ -307,11 +226,11 @@ impl Exchange {
         records: Vec<(Key, Record)>,
         outlines: Vec<Outline>,
     ) -> Result<Applied, ExchangeError> {
-        let applied = self.merge(records, outlines, !self.is_guard_lifted()).await?;
-        self.unseen = self.unseen.saturating_sub(applied.announced);
-        self.spared.extend(applied.spared.iter().cloned());
-        if self.spared.len() as u64 > SPARED_MAX {
-            self.judge_spared().await?;
+        let applied = self.merge(records, outlines).await?;
+        let mut postponed = applied.postponed.clone();
+        while !postponed.is_empty() {
+            let absent = postponed.into_iter().map(|key| (key, None)).collect();
+            postponed = self.merge(Vec::new(), absent).await?.postponed;
         }
         Ok(applied)
     }
@@ -320,9 +239,8 @@ impl Exchange {
         &mut self,
         records: Vec<(Key, Record)>,
         outlines: Vec<Outline>,
-        spares: bool,
     ) -> Result<Applied, ExchangeError> {
-        let via = Via::Session { seen: self.theirs(), high: self.their_high, spares };
+        let via = Via::Session { seen: self.theirs() };
         let merge = move |group: &mut Group<'_>| group.merge(records, outlines, &via);
         let applied = self.store.run(Some("merge"), merge).await?;
         self.let_go += applied.let_go;
@@ -330,45 +248,13 @@ impl Exchange {
         Ok(applied.require_all()?)
     }
 
-    fn is_guard_lifted(&self) -> bool {
-        *lock(&self.store.shared.lets_go_until) >= Some(self.opened_at)
-    }
-
-    /// Removes the spared values, unless that trips the guard.
-    async fn judge_spared(&mut self) -> Result<(), ExchangeError> {
-        let mut spared = std::mem::take(&mut self.spared);
-        let count = spared.len() as u64;
-        let explained = if self.is_suspect { 0 } else { self.unseen };
-        let is_too_many = self.passed + count > explained.saturating_add(self.tolerated);
-        if self.held_back > 0 || (count > 0 && is_too_many && !self.is_guard_lifted()) {
-            self.held_back += count;
-            return Ok(());
-        }
-        self.passed += count;
-        while !spared.is_empty() {
-            let keys = std::iter::from_fn(|| spared.pop_first()).take(LET_GO_STEP);
-            let absent = keys.map(|key| (key, None)).collect();
-            // A group that is full leaves some keys for the next one.
-            spared.extend(self.merge(Vec::new(), absent, false).await?.spared);
-        }
-        Ok(())
-    }
-
     /// Completes the session. Call this only after all keys have been compared and all of the
-    /// peer's records merged. `removed` is the peer's [`Self::removed`] at that point.
+    /// peer's records merged.
     ///
     /// # Errors
     /// See [`ExchangeError`]. The session is then not whole.
-    pub async fn finish(&mut self, removed: u64) -> Result<(), ExchangeError> {
-        // The writes behind those removals may be too recent for the context that the peer sent.
-        self.unseen = self.unseen.saturating_add(removed);
-        self.judge_spared().await?;
-        let peer = self.peer;
-        if self.held_back > 0 {
-            self.store.run(None, move |group| set_suspect(group, peer, true)).await?;
-            return Err(ExchangeError::Guarded(self.held_back));
-        }
-        let (own, high, was_suspect) = (self.own.clone(), self.their_high, self.is_suspect);
+    pub async fn finish(&mut self) -> Result<(), ExchangeError> {
+        let (own, high) = (self.own.clone(), self.their_high);
         let news = self.theirs.without(&own.context);
         let unite = self.store.run(None, move |group| {
             if let Err(error) = own.check(group.shared) {
@@ -377,17 +263,12 @@ impl Exchange {
             if group.shared.sound.damage().is_some() {
                 return Ok(Err(ExchangeError::Damaged));
             }
-            if was_suspect {
-                set_suspect(group, peer, false)?;
-            }
             group.pending.seen.unite(&news.without(&group.context));
-            // The context now includes writes that the peer removed, without the reasons.
-            group.count_removals(u32::try_from(removed).unwrap_or(u32::MAX));
             group.totals().raise(high);
             Ok(Ok(()))
         });
         unite.await??;
-        self.store.note_seen(peer, &self.own.context);
+        self.store.note_seen(self.peer, &self.own.context);
         Ok(())
     }
 }

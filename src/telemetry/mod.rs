@@ -123,7 +123,7 @@ metrics! {
     /// Attempts to connect to peers, by outcome: connected, unreachable, refused, malformed.
     peer_dials: Family<OneLabel, Counter>,
     /// Peers this node currently cannot sync with, by address and reason (`unreachable`, `refused`,
-    /// `malformed`, `session`, `storage_full`, `clock`, `let_go`, `damaged`).
+    /// `malformed`, `session`, `storage_full`, `clock`, `damaged`).
     peer_unreached: Family<PeerLabels, Gauge>,
     /// Seconds until the HTTPS or peer certificate expires; negative once it has expired.
     certificate_expires_seconds: Family<OneLabel, Gauge>,

@@ -7,7 +7,7 @@ use reqwest::Method;
 use serde_json::json;
 use serde_json::value::RawValue;
 
-use crate::api::request::{LeaveBody, SyncOptions};
+use crate::api::request::LeaveBody;
 use crate::api::{self, Cluster, Member, Sessions};
 use crate::cli::client::{Client, LONG_TIMEOUT, RESPONSE_TIMEOUT};
 use crate::cli::error::{CliError, Result};
@@ -277,9 +277,8 @@ fn member_row(cluster: &Cluster, member: &Member, wide: bool) -> Vec<String> {
     ]
 }
 
-pub async fn sync(client: &Client, let_go: bool, out: &mut Output<'_>) -> Result {
-    let options = json!(SyncOptions { let_go }).to_string();
-    let request = client.request(Method::POST, "/cluster/sync").body(options);
+pub async fn sync(client: &Client, out: &mut Output<'_>) -> Result {
+    let request = client.request(Method::POST, "/cluster/sync");
     let body = client.fetch(request, LONG_TIMEOUT).await?;
     let Sessions { peers } = client.parse(&body)?;
     if out.is_json() {
@@ -489,7 +488,7 @@ mod tests {
             "GET /cluster" => response("200 OK", "", &report().to_string()),
             _ => response("200 OK", "", &body),
         });
-        let (text, ended) = run(Format::Text, async |out| sync(&node.client(), true, out).await);
+        let (text, ended) = run(Format::Text, async |out| sync(&node.client(), out).await);
         let error = ended.expect_err("one failed");
         assert_eq!(error.to_string(), "1 of 2 sessions failed; see the RESULT column");
         assert_eq!(error.exit_code(), 1);
@@ -498,7 +497,6 @@ mod tests {
         assert_eq!((rows[1][0], &rows[1][1..9], rows[1][9]), ("n2", &numbers[..], "done"));
         assert_eq!((rows[2][0], rows[2].last()), ("..c2e1b55d", Some(&"unreachable")));
         assert_eq!(node.requests()[0].line, "POST /cluster/sync");
-        assert_eq!(node.requests()[0].body, r#"{"let_go":true}"#);
     }
 
     #[test]

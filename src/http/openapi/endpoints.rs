@@ -5,7 +5,7 @@ use schemars::json_schema;
 use super::endpoint::{Endpoint, Field, Payload, Reply, Right, Route, endpoint, field};
 use crate::api::code::Code;
 use crate::api::request::{
-    BackupOptions, LeaveBody, ModeBody, QuorumBody, RevokeBody, SwapBody, SyncOptions, TxnBody,
+    BackupOptions, LeaveBody, ModeBody, QuorumBody, RevokeBody, SwapBody, TxnBody,
 };
 use crate::api::schema::{AnySchema, schema_of};
 use crate::api::{
@@ -509,9 +509,7 @@ const ADMIN_ERRORS: &[Code] = &[Code::BadJson, Code::BodyTooLarge, Code::Storage
 
 static SYNC: Endpoint = Endpoint {
     summary: "Syncs with every alive peer and waits for all sessions to finish.",
-    body: Some(Payload::json::<SyncOptions>(r#"{"let_go":false}"#).optional()),
     replies: &[Reply::json::<Sessions>("One result per peer. Failed sessions have an `error`.")],
-    errors: &[ADMIN_ERRORS],
     example: r#"{"peers":[]}"#,
     ..endpoint("sync", Right::Admin)
 };

@@ -5,19 +5,17 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::response::Json;
 
-use crate::api::request::{BackupOptions, LeaveBody, ModeBody, RevokeBody, SyncOptions};
+use crate::api::request::{BackupOptions, LeaveBody, ModeBody, RevokeBody};
 use crate::api::{Backup, Backups, Left, Mode, Revocation, Revocations, Sessions};
 use crate::http::extract::{AdminCaller, NoParams, Params, RequestBody};
 use crate::ops::{Caller, Error, Ops};
 
 pub(in crate::http) async fn sync(
     State(ops): State<Arc<Ops>>,
-    AdminCaller(caller, admin): AdminCaller,
+    AdminCaller(_, admin): AdminCaller,
     _: Params<NoParams>,
-    body: RequestBody,
 ) -> Result<Json<Sessions>, Error> {
-    let SyncOptions { let_go } = body.optional_json(&caller).await?;
-    Ok(Json(Sessions { peers: ops.sync(&admin, let_go).await? }))
+    Ok(Json(Sessions { peers: ops.sync(&admin).await? }))
 }
 
 pub(in crate::http) async fn mode(

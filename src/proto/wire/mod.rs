@@ -227,8 +227,6 @@ pub enum Response {
 pub enum Stop {
     /// The two clocks disagree.
     Clocks,
-    /// The session would remove too many live values.
-    LetGo,
     /// The sender cannot read all of its records.
     Damaged,
 }

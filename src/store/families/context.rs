@@ -67,8 +67,6 @@ pub struct Stamps {
     pub totals: Totals,
     /// This process's last write. If `None`, the next write picks a new actor.
     pub last: Option<Dot>,
-    /// The last dot that this process gave to a removal; see [`Group::count_removals`].
-    pub last_removal: Option<Dot>,
     /// The value of `last` when a peer's context last ruled out a resumed snapshot.
     pub sure: Option<Dot>,
     /// The most recent peer clock that agreed with the local one.
@@ -160,17 +158,6 @@ impl Group<'_> {
         }
         self.pending.stamps.last = Some(dot);
         self.see(dot);
-    }
-
-    /// Adds a dot to the context for each of `count` removals. A peer that still has those values
-    /// then finds a write that it has not seen for each of them, which satisfies its guard.
-    pub fn count_removals(&mut self, count: u32) {
-        let Some(more) = u64::from(count).checked_sub(1) else { return };
-        let new_actor = || Dot::new(self.shared.clock.actor(self.shared.opened_at), 1);
-        let first = self.pending.stamps.last_removal.map_or_else(new_actor, Dot::next);
-        let last = first.counter.get().saturating_add(more);
-        self.pending.seen.extend([Run(first, last)]);
-        self.pending.stamps.last_removal = Some(Dot::new(first.actor, last));
     }
 
     /// Updates the context and totals when a key's record changes from `old` to `new`.

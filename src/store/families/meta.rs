@@ -32,7 +32,6 @@ pub const TOTALS: &str = "totals";
 pub const FILLED: &str = "filled";
 /// Present if the cluster is known to have data, so that the node must not start serving on its own.
 pub const MUST_SYNC: &str = "must_sync";
-pub const SUSPECTS: &str = "suspects";
 pub const SYSTEM: &str = "system";
 pub const MODE: &str = "mode";
 /// The feed's epoch, its first position, and the boot id at its start.
@@ -46,8 +45,6 @@ pub const AUDIT: &str = "audit";
 /// gossip keys.
 const SYSTEM_BYTES_MAX: usize = 8 << 20;
 
-/// The peers whose last session would have removed too many values.
-pub type Suspects = BTreeSet<NodeId>;
 /// New values by name. `None` deletes the entry.
 pub type MetaChanges = Vec<(Cow<'static, str>, Option<Vec<u8>>)>;
 
@@ -280,7 +277,6 @@ pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     check.meta::<String>(NAME);
     check.meta::<()>(FILLED);
     check.meta::<()>(MUST_SYNC);
-    check.meta::<Suspects>(SUSPECTS);
     check.meta::<Vec<NodeId>>(FORMER_IDS);
     check.meta::<NodeMode>(MODE);
     if check.engine.get(Family::Meta, IDENTITY.as_bytes())?.is_none() {
@@ -297,7 +293,7 @@ mod tests {
     #[tokio::test]
     async fn verify_finds_damaged_entries() {
         let (engine, _) = filled().await;
-        for name in [IDENTITY, FEED_EPOCH, TOTALS, MUST_SYNC, SUSPECTS, MODE] {
+        for name in [IDENTITY, FEED_EPOCH, TOTALS, MUST_SYNC, MODE] {
             plant(&engine, Family::Meta, name.as_bytes(), Some(b"?"), &[("meta", name)]);
         }
     }

@@ -10,7 +10,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
@@ -164,7 +163,6 @@ impl Group<'_> {
 
     /// Removes the current record with its value and history, leaving no tombstone.
     pub fn remove(&mut self, key: &Key, current: &Stored) {
-        self.shared.removed.fetch_add(1, Ordering::SeqCst);
         self.announce_missed_expiry(key, current);
         self.drop_value(key, current);
         self.drop_history(key, current);

@@ -214,7 +214,7 @@ async fn a_rebuild_ends_all_sessions_and_resets_watchers() {
     store.write(put("after", b"v")).await.unwrap();
 
     assert!(matches!(exchange.check(), Err(ExchangeError::Reopened)));
-    assert!(matches!(exchange.finish(0).await, Err(ExchangeError::Reopened)));
+    assert!(matches!(exchange.finish().await, Err(ExchangeError::Reopened)));
     assert!(!store.context().contains(Dot::new(1, 1)));
     assert!(watcher.next().await.is_err(), "it is told to read its keys again");
     assert!(store.damage().is_none() && store.counts().keys == 3002);
@@ -233,7 +233,7 @@ async fn a_peer_cannot_make_the_context_too_large_for_a_new_node() {
         let theirs = Arc::new(scattered.chain([honest]).collect::<Context>());
         let own = store.open_session(store.shared.now()).await.unwrap().unwrap();
         let exchange = store.exchange(NodeId::from_u128(1), &own, theirs, own.high);
-        exchange.await.unwrap().finish(0).await.unwrap();
+        exchange.await.unwrap().finish().await.unwrap();
         assert!(store.context().len() <= RUNS_STORED_MAX);
     }
     assert!(store.context().contains(written) && store.context().contains(honest.0));

@@ -68,19 +68,15 @@ fn start(engine: &Arc<Memory>, clock: &Arc<Fixed>, settings: &Settings) -> Store
     store
 }
 
-fn report(side: &Exchange) -> Report {
-    Report { removed: side.removed(), ..Report::default() }
-}
-
 type Fallible<T> = Result<T, Box<dyn std::error::Error>>;
 
 enum Message {
     Request(Request),
     Response(Response),
-    /// One side asks for the values that it lacks. The report is that of the postponed `End`.
-    Fetch(usize, Report),
+    /// One side asks for the values that it lacks, before the session ends.
+    Fetch(usize),
     /// The records that this side asked for, and the keys that no longer have one.
-    Values(usize, Report, Vec<(Key, Record)>, Vec<Outline>),
+    Values(usize, Vec<(Key, Record)>, Vec<Outline>),
 }
 
 /// The initiator comes first in each pair.
@@ -308,12 +304,13 @@ impl World {
     async fn step(&self, session: &mut Session) -> Fallible<bool> {
         let [a, b] = session.ends.map(|n| &self.nodes[n].store);
         let Session { sides: [at_a, at_b], lacking, initiator, under_way, .. } = session;
+        let report = Report::default();
         match under_way.take() {
-            Some(Message::Request(Request::End { report })) if !lacking[1].is_empty() => {
-                *under_way = Some(Message::Fetch(1, report));
+            Some(Message::Request(Request::End { .. })) if !lacking[1].is_empty() => {
+                *under_way = Some(Message::Fetch(1));
                 return Ok(false);
             }
-            Some(Message::Fetch(side, last)) => {
+            Some(Message::Fetch(side)) => {
                 let (mut records, mut absent) = (Vec::new(), Vec::new());
                 for key in lacking[side].drain(..) {
                     match Replica::record([b, a][side], &key)? {
@@ -321,25 +318,23 @@ impl World {
                         None => absent.push((key, None)),
                     }
                 }
-                *under_way = Some(Message::Values(side, last, records, absent));
+                *under_way = Some(Message::Values(side, records, absent));
                 return Ok(false);
             }
-            Some(Message::Values(side, last, records, absent)) => {
+            Some(Message::Values(side, records, absent)) => {
                 let exchange = if side == 0 { at_a } else { at_b }.as_mut().unwrap();
                 exchange.apply(records, absent).await?;
-                let report = if side == 0 { report(exchange) } else { last };
                 *under_way = Some(Message::Request(Request::End { report }));
                 return Ok(false);
             }
             Some(Message::Request(request)) => {
                 let side = at_b.as_mut().unwrap();
-                let responder =
-                    Responder { report: report(side), seen: side.theirs(), limits: self.limits };
+                let responder = Responder { report, seen: side.theirs(), limits: self.limits };
                 let response = match responder.respond(request, b)? {
                     Step::Send(response) => response,
-                    Step::Done(theirs) => {
-                        side.finish(theirs.removed).await?;
-                        Response::Ended(report(side))
+                    Step::Done(_) => {
+                        side.finish().await?;
+                        Response::Ended(report)
                     }
                     Step::Apply(records) => {
                         side.apply(records, Vec::new()).await.map(|_| Response::Taken)?
@@ -359,19 +354,19 @@ impl World {
             None => {}
         }
         loop {
-            let (records, outlines) = match initiator.poll(a, report(at_a.as_ref().unwrap()))? {
+            let (records, outlines) = match initiator.poll(a, report)? {
                 Step::Apply(records) => (records, Vec::new()),
                 Step::ApplyOutlines(outlines) => (Vec::new(), outlines),
-                Step::Send(Request::End { report }) if !lacking[0].is_empty() => {
-                    *under_way = Some(Message::Fetch(0, report));
+                Step::Send(Request::End { .. }) if !lacking[0].is_empty() => {
+                    *under_way = Some(Message::Fetch(0));
                     return Ok(false);
                 }
                 Step::Send(request) => {
                     *under_way = Some(Message::Request(request));
                     return Ok(false);
                 }
-                Step::Done(theirs) => {
-                    at_a.take().unwrap().finish(theirs.removed).await?;
+                Step::Done(_) => {
+                    at_a.take().unwrap().finish().await?;
                     return Ok(true);
                 }
             };
@@ -381,20 +376,9 @@ impl World {
         }
     }
 
-    /// Syncs two nodes until they are equal. This takes two sessions if each has a record that the
-    /// other has dropped, because the initiator keeps its own until the end.
     async fn sync(&mut self, a: usize, b: usize) -> Fallible<()> {
-        let has_seen = |x: usize, y: usize, key| {
-            self.nodes[y].header(key).is_some_and(|header| {
-                self.nodes[x].store.context().contains(header.dot)
-                    && self.nodes[x].header(key) != Some(header)
-            })
-        };
-        let is_mutual = KEYS.iter().any(|key| has_seen(a, b, key) && has_seen(b, a, key));
-        for _ in 0..=u8::from(is_mutual) {
-            let mut session = self.open(a, b).await?;
-            while !self.step(&mut session).await? {}
-        }
+        let mut session = self.open(a, b).await?;
+        while !self.step(&mut session).await? {}
         assert_eq!(self.nodes[a].store.root(), self.nodes[b].store.root(), "after a whole session");
         Ok(())
     }
@@ -534,93 +518,6 @@ async fn half_gone(count: u64) -> World {
     }
     while store.sweep().await.unwrap().more {}
     world
-}
-
-/// Three nodes that share 300 values. They keep no tombstones.
-async fn three_with_values() -> World {
-    let mut world = World::new(3, 1);
-    for n in 0..300 {
-        world.nodes[0].store.write(put(&format!("k/{n}"), b"v")).await.unwrap();
-    }
-    for to in [1, 2] {
-        world.sync(0, to).await.unwrap();
-    }
-    world
-}
-
-async fn delete_for_good(store: &Store, numbers: std::ops::Range<u64>) {
-    for n in numbers {
-        store.write(delete(&format!("k/{n}"))).await.unwrap();
-    }
-    while store.sweep().await.unwrap().more {}
-}
-
-/// Node 0 deletes most values before or during a session with node 1, which may be cut at any
-/// point. Node 2 then hears of it from node 1 alone.
-#[tokio::test]
-async fn the_guard_never_trips_on_deletes_that_are_passed_on() {
-    for (a, b) in [(0, 1), (1, 0)] {
-        for (steps, deletes_first) in (0..12).flat_map(|steps| [(steps, false), (steps, true)]) {
-            let mut world = three_with_values().await;
-            let store = world.nodes[0].store.clone();
-            delete_for_good(&store, 0..if deletes_first { 280 } else { 1 }).await;
-            let mut session = world.open(a, b).await.unwrap();
-            if !deletes_first {
-                delete_for_good(&store, 1..280).await;
-            }
-            for _ in 0..steps {
-                if world.step(&mut session).await.unwrap() {
-                    break;
-                }
-            }
-            drop(session);
-            world.sync(1, 2).await.unwrap();
-            world.sync(2, 0).await.unwrap();
-            assert_eq!(world.nodes[2].store.counts().keys, 20);
-        }
-    }
-}
-
-#[tokio::test]
-async fn the_guard_blocks_only_removals_and_only_while_needed() {
-    for operator_agrees in [false, true] {
-        let mut world = three_with_values().await;
-        // Node 0 loses records, and with its markers the means to notice.
-        let engine = world.nodes[0].engine.clone();
-        let mut lost = engine::Changes::default();
-        (0..100).for_each(|n| lost.delete(Family::Records, format!("k/{n}").as_bytes()));
-        families::scan_while(engine.as_ref(), Family::Meta, b"#", Some(b"$"), |marker, _| {
-            lost.delete(Family::Meta, marker);
-            Ok(true)
-        })
-        .unwrap();
-        engine.commit(&lost).unwrap();
-        world.play(Event::Restart(0)).await;
-        for (round, (a, b)) in [(0, 1), (1, 0), (0, 1)].into_iter().enumerate() {
-            // Neither new writes, time nor a restart wear the guard down.
-            for n in 0..150 {
-                world.nodes[0].store.write(put(&format!("new/{round}/{n}"), b"v")).await.unwrap();
-            }
-            let error = world.sync(a, b).await.unwrap_err().to_string();
-            assert!(error.contains("lacks 100 live values"), "{error}");
-            assert_eq!(world.nodes[1].store.counts().keys, 450 + 150 * round as u64);
-            world.play(Event::Pass(KEPT)).await;
-            world.play(Event::Restart(1)).await;
-        }
-        world.sync(1, 2).await.unwrap();
-        if operator_agrees {
-            world.nodes[1].store.allow_letting_go();
-        } else {
-            let clock = Clock::from_source(world.nodes[0].clock.clone());
-            repair::repair(engine.as_ref(), &clock).unwrap();
-            world.play(Event::Restart(0)).await;
-        }
-        world.sync(0, 1).await.unwrap();
-        world.sync(1, 2).await.unwrap();
-        let reports = world.nodes[2].reports().len();
-        let expected = if operator_agrees { (650, 100) } else { (750, 0) };
-        assert_eq!((world.nodes[2].store.counts().keys, reports), expected);
-    }
 }
 
 #[tokio::test]

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::model::ancestry::Knew;
-use crate::model::{Content, Dot, Header, Key, Record, Timestamp};
+use crate::model::{Content, Dot, Header, Key, Record};
 use crate::proto::context::Context;
 use crate::proto::wire::Outline;
 use crate::store::families::Group;
@@ -36,10 +36,6 @@ pub enum Via {
     Session {
         /// The peer's context, copied before it read any of the records.
         seen: Arc<Context>,
-        /// The peer's *high*.
-        high: Timestamp,
-        /// Whether to postpone removing live values for which the peer shows no reason.
-        spares: bool,
     },
     /// From a state that a majority of the voters has accepted.
     Quorum,
@@ -58,8 +54,8 @@ enum Reception {
     Empty,
     /// A live value was removed without a replacement.
     LetGo,
-    /// The removal of a live value was postponed.
-    Spared,
+    /// A live value has to be removed, but the group is full.
+    Postponed,
     /// Disk space is low, and the change would not free any.
     Refused,
     /// The local record cannot be read, and the node is known to be damaged.
@@ -127,9 +123,6 @@ impl Group<'_> {
                     self.see(dot);
                 }
             }
-            if let (Via::Session { seen, .. }, Some((dot, _))) = (via, write) {
-                applied.announced += u64::from(reception == Reception::Taken && seen.contains(dot));
-            }
             applied.let_go += u64::from(reception == Reception::LetGo);
             match reception {
                 Reception::Taken => applied.replaced += 1,
@@ -137,7 +130,10 @@ impl Group<'_> {
                 Reception::Unreadable => applied.unreadable += 1,
                 Reception::Kept => applied.kept += 1,
                 Reception::Lacking => applied.lacking.push(key),
-                Reception::Spared => applied.spared.push(key),
+                Reception::Postponed => {
+                    applied.absent.extend(write.map(|_| key.clone()));
+                    applied.postponed.push(key);
+                }
                 Reception::Empty | Reception::LetGo => applied.absent.extend(write.map(|_| key)),
             }
         }
@@ -168,8 +164,7 @@ impl Group<'_> {
         }
         // A resumed snapshot or a restamped copy can use one dot twice. The versions then decide.
         let is_twin = ours.map(|ours| ours.dot) == theirs.map(|theirs| theirs.dot);
-        let is_outdated = theirs.is_some_and(|newer| newer.beats(ours));
-        let peer_has_seen = |dot| matches!(via, Via::Session { seen, .. } if seen.contains(dot));
+        let peer_has_seen = |dot| matches!(via, Via::Session { seen } if seen.contains(dot));
         let ours = ours.filter(|ours| is_twin || !peer_has_seen(ours.dot));
         let sent = sent.filter(|(theirs, _)| is_twin || !self.has_seen(theirs.dot));
         if let Some(sent) = sent.filter(|(theirs, _)| theirs.beats(ours)) {
@@ -196,16 +191,13 @@ impl Group<'_> {
             // The report would need a copy of the value.
             return Ok(Reception::Refused);
         }
-        let is_in_doubt = !is_outdated
-            && matches!(via, Via::Session { spares: true, high, .. } if current.is_live(*high));
-        if is_in_doubt || self.batch.bytes > LET_GO_BYTES_MAX {
-            return Ok(Reception::Spared);
+        if self.batch.bytes > LET_GO_BYTES_MAX {
+            return Ok(Reception::Postponed);
         }
         let causal = if self.is_local(&current.header) { Causal::Unknown } else { Causal::LetGo };
         self.report(key, &current, None, causal);
         self.announce(key, &current.header, Cause::LetGo);
         self.remove(key, &current);
-        self.count_removals(1);
         self.pending.let_go += 1;
         Ok(Reception::LetGo)
     }
@@ -246,7 +238,7 @@ impl Group<'_> {
         // the lost one, and this disk has since been rolled back. But it came first if this process
         // made the lost write, if the peer has never seen that, or if that was dated back.
         let is_fresh = self.pending.stamps.last.is_some_and(|last| last.actor == lost.dot.actor);
-        let is_unseen = matches!(via, Via::Session { seen, .. } if !seen.contains(lost.dot));
+        let is_unseen = matches!(via, Via::Session { seen } if !seen.contains(lost.dot));
         // A restored backup has a new id, and its writes really were followed by later ones.
         let is_backdated = marks.backdated && lost.origin == self.shared.identity.node;
         let is_last = is_fresh || is_unseen || is_backdated;

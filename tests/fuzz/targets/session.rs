@@ -104,8 +104,6 @@ impl Side {
     }
 
     async fn exchange(&self, own: &Opening, theirs: &Opening) -> Merging {
-        // The guard postpones removals, which can take a second session.
-        self.store.allow_letting_go();
         let (peer, context) = (NodeId::from_u128(9), theirs.context.clone());
         let exchange = self.store.exchange(peer, own, context, theirs.high).await;
         Merging { exchange: exchange.expect("memory does not fail"), lacking: Vec::new() }
@@ -300,7 +298,7 @@ impl Session<'_> {
                 }
                 Ok(Step::Done(_)) => {
                     for mut side in [ours, theirs] {
-                        side.exchange.finish(0).await.expect("memory does not fail");
+                        side.exchange.finish().await.expect("memory does not fail");
                     }
                     return End::Done;
                 }
@@ -626,13 +624,7 @@ pub fn run(data: &[u8]) {
         }
         // An honest session may spread or drop forged records, but it must converge.
         let session = Session { initiator: &b, responder: &a, initiator_limits, responder_limits };
-        // If each side has dropped the other's record, the guard keeps the initiator's value until
-        // the end. The responder then needs a second session to learn that it is gone.
-        let is_crossed =
-            |n| a.header(n).and(b.header(n)).is_some() && survivor(&a, &b, n).is_none();
-        for _ in 0..=u8::from((0..KEYS_MAX).any(is_crossed)) {
-            assert_eq!(session.run(&mut Script::new(&[])).await, End::Done);
-        }
+        assert_eq!(session.run(&mut Script::new(&[])).await, End::Done);
         a.check();
         b.check();
         for n in 0..KEYS_MAX {

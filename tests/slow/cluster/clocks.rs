@@ -479,7 +479,6 @@ async fn timestamps_just_below_2201_stop_nothing_show_in_the_status_and_can_be_r
                 records: 0,
                 syncing: false,
                 misses_member: false,
-                removed: 0,
                 now,
             };
             let session = opening(late).into_iter().chain([

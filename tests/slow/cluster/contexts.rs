@@ -1,19 +1,15 @@
 //! Deleted values must stay deleted after their tombstones are dropped, even if an offline node or
-//! an old data directory returns. Also covers very large contexts and peers that have lost records.
+//! an old data directory returns. Also covers very large contexts.
 
 use std::fs;
-use std::ops::ControlFlow;
 
 use kvs::clock::Clock;
 use kvs::model::Dot;
 use kvs::proto::wire::{Push, Pushed};
-use kvs::store::engine::{Changes, Engine, Family};
-use kvs::store::rocks::{DATABASE_DIR, Rocks};
 use rand::RngExt;
 use serde_json::{Value, json};
 
 use crate::support::client::text;
-use crate::support::command::kvs;
 use crate::support::node::copy_directory;
 use crate::support::peer::{Peer, pushed, record};
 use crate::support::{Cluster, Node, SOON, Site, ensure, eventually};
@@ -229,95 +225,4 @@ async fn with_50_000_actors_an_opening_between_two_busy_nodes_stays_below_20_kb(
         first.client.get(&format!("/kv/second/{round}/99")).await.expect(200);
         second.client.get(&format!("/kv/first/{round}/99")).await.expect(200);
     }
-}
-
-const VALUES: usize = 300;
-
-/// A cluster whose last node has lost every second record, but not its context.
-async fn damaged(count: usize) -> Cluster {
-    let mut cluster = Site::clustered().cluster(count).await;
-    fill(&cluster.nodes[0], "v", VALUES).await;
-    cluster.converged().await;
-    cluster.synced().await;
-    let mut node = cluster.nodes.pop().expect("a node");
-    node.kill();
-    {
-        let engine = Rocks::open(&node.place.data_dir().join(DATABASE_DIR), 8 << 20, true);
-        let engine = engine.expect("the database opens");
-        let mut changes = Changes::default();
-        for n in (0..VALUES).step_by(2) {
-            changes.delete(Family::Records, format!("v/{n}").as_bytes());
-        }
-        // Without the marker of its last commit, the node cannot notice.
-        let markers = engine.scan(Family::Meta, b"#", Some(b"$"), &mut |marker, _| {
-            changes.delete(Family::Meta, marker);
-            ControlFlow::Continue(())
-        });
-        markers.expect("it is read");
-        engine.commit(&changes).expect("it is committed");
-    }
-    let node = node.restart().await;
-    assert_eq!(node.client.cluster().await["keys"], VALUES / 2);
-    cluster.nodes.push(node);
-    cluster
-}
-
-/// Checks that sessions with the last node abort in both directions without deleting anything.
-async fn sessions_stop(cluster: &Cluster) {
-    let (damaged, healthy) = cluster.nodes.split_last().expect("nodes");
-    for node in healthy {
-        damaged.shows(&node.id, "alive").await;
-        damaged.client.post("/cluster/sync", "").await.expect(200);
-        node.cannot_sync_with(damaged, "kvs sync --let-go").await;
-        assert_eq!(node.client.cluster().await["keys"], VALUES);
-        eventually(SOON, "the metric of the alert shows it", async || {
-            let stopped = node.client.metric("kvs_peer_unreached", &[("reason", "let_go")]).await;
-            ensure(stopped == 1, || stopped.to_string())
-        })
-        .await;
-    }
-}
-
-#[tokio::test]
-async fn a_peer_that_lost_half_of_its_records_is_stopped_before_it_empties_the_others() {
-    let mut cluster = damaged(3).await;
-    sessions_stop(&cluster).await;
-    cluster.replace(1, Node::kill_and_restart).await;
-    sessions_stop(&cluster).await;
-    // Follow the runbook.
-    cluster.nodes[2].stop().await;
-    let data = cluster.nodes[2].place.data_dir();
-    kvs(["repair", "--data-dir", data.to_str().expect("text")]).expect(0);
-    cluster.replace(2, Node::restart).await;
-    cluster.converged().await;
-    assert_eq!(cluster.nodes[2].client.cluster().await["keys"], VALUES);
-}
-
-#[tokio::test]
-async fn an_operator_can_let_a_stopped_session_delete_the_values() {
-    let cluster = damaged(2).await;
-    sessions_stop(&cluster).await;
-    let node = &cluster.nodes[0];
-    kvs(["--url", node.url(), "sync"]).expect(1);
-    kvs(["--url", node.url(), "sync", "--let-go"]).expect(0);
-    cluster.converged().await;
-    assert_eq!(node.client.cluster().await["keys"], VALUES / 2);
-    assert_eq!(items(node, "/superseded/v").await.len(), VALUES / 2);
-}
-
-#[tokio::test]
-async fn the_guard_does_not_trip_on_peers_that_drop_their_tombstones_early() {
-    let mut cluster = Site::clustered().set("storage.tombstones_kept", "1s").cluster(3).await;
-    cluster.nodes[2].place.set("storage.tombstones_kept", "1d");
-    cluster.replace(2, Node::kill_and_restart).await;
-    fill(&cluster.nodes[0], "gone", 2_000).await;
-    fill(&cluster.nodes[0], "kept", 3_000).await;
-    cluster.converged().await;
-    cluster.synced().await;
-    cluster.nodes[2].stop().await;
-    cluster.nodes[0].client.delete("/scan/gone").await.expect(200);
-    drop_the_dead(&cluster.nodes[..2], 3_000).await;
-    cluster.replace(2, Node::restart).await;
-    cluster.converged().await;
-    assert!(!cluster.nodes[2].log().contains("let-go"), "{}", cluster.nodes[2].log());
 }

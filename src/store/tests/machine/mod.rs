@@ -358,7 +358,7 @@ impl Machine {
             // The peer is empty, so only the records it has seen may be removed.
             let nothing = (0..KEYS.len()).map(|index| (key_at(index), None)).collect();
             exchange.apply(Vec::new(), nothing).await.map_err(text)?;
-            exchange.finish(0).await.map_err(text)?;
+            exchange.finish().await.map_err(text)?;
         }
         // The model does not know the size of a report, so it learns whether one did not fit.
         let log = self.nodes[0].store().shared.bookkeeping().reports;
@@ -596,11 +596,7 @@ async fn compare_reads(store: &Store, model: &Model) -> Result<(), String> {
         same(&format!("head {key}"), store.head(&key).map_err(text)?, header)?;
     }
     same("high", store.high(), model.high)?;
-    let writes = context(model.context.iter().copied());
-    same("writes that are not in the context", writes.without(&store.context()).count(), 0)?;
-    let removals =
-        model.feed.iter().filter(|(.., cause)| *cause == crate::store::feed::Cause::LetGo).count();
-    same("dots of removals", store.context().without(&writes).count(), removals as u64)?;
+    same("context", store.context(), context(model.context.iter().copied()))?;
     same("counts", store.counts(), model.counts())?;
     let page = store.scan(&Prefix::all(), None, 100, Some(1 << 30)).await.map_err(text)?;
     same("scan", page.items, model.scan())?;
