@@ -162,7 +162,6 @@ mod tests {
         Header {
             version: Version { timestamp: at(10), origin_joined_at: at(1), uuid: UUID },
             dot: Dot::new(9, 1),
-            revision: 0,
             origin: NodeId::from_u128(9),
             parent: None,
             ancestry: Ancestry::default(),

@@ -150,8 +150,6 @@ pub struct Header {
     pub version: Version,
     /// Identifies the write in the context of every node that has seen it.
     pub dot: Dot,
-    /// Always 0. It is only kept because it is part of the hash and of the peer protocol.
-    pub revision: u64,
     /// The node that accepted the write from a client.
     pub origin: NodeId,
     /// The uuid of the write that this one replaced on its origin, if any.
@@ -209,18 +207,16 @@ impl Header {
         number(&mut fields, self.version.timestamp.micros());
         number(&mut fields, self.version.origin_joined_at.micros());
         fields.extend_from_slice(self.version.uuid.as_bytes());
-        for n in [self.dot.actor, self.dot.counter.get(), self.revision] {
-            number(&mut fields, n);
-        }
+        number(&mut fields, self.dot.actor);
+        number(&mut fields, self.dot.counter.get());
         fields.extend_from_slice(self.origin.as_bytes());
         fields.push(u8::from(self.parent.is_some()));
         fields.extend_from_slice(self.parent.unwrap_or_default().as_bytes());
-        number(&mut fields, self.ancestry.entries().len() as u64);
-        for (origin, timestamp) in self.ancestry.entries() {
-            fields.extend_from_slice(origin.as_bytes());
-            number(&mut fields, timestamp.micros());
+        number(&mut fields, self.ancestry.dots().len() as u64);
+        for dot in self.ancestry.dots() {
+            number(&mut fields, dot.actor);
+            number(&mut fields, dot.counter.get());
         }
-        number(&mut fields, self.ancestry.cut_through().micros());
         fields.push(u8::from(self.expires_at.is_some()));
         number(&mut fields, self.expires_at.unwrap_or_default().micros());
         match &self.content {
@@ -290,14 +286,13 @@ pub(crate) mod tests {
             (0..3_u8).prop_map(|b| Content::value(ContentType::octet_stream(), &[b])),
             Just(Content::value(ContentType::json(), b"1")),
         ];
-        (any_version(), 0..3_u128, content, proptest::option::of(0..3_u64), [0..3_u64, 1..3, 0..2])
-            .prop_map(|(version, origin, content, expires, [actor, counter, revision])| Header {
+        (any_version(), 0..3_u128, content, proptest::option::of(0..3_u64), [0..3_u64, 1..3])
+            .prop_map(|(version, origin, content, expires, [actor, counter])| Header {
                 version,
                 dot: Dot::new(actor, counter),
-                revision,
                 origin: NodeId::from_u128(origin),
                 parent: None,
-                ancestry: Ancestry::after_write(None, NodeId::from_u128(origin), version.timestamp),
+                ancestry: Ancestry::default(),
                 expires_at: expires.map(Timestamp::saturating),
                 content,
             })
@@ -347,10 +342,9 @@ pub(crate) mod tests {
                 uuid: Uuid::from_u128(0x0123_4567_89ab_cdef),
             },
             dot: Dot::new(3, 4),
-            revision: 0,
             origin,
             parent: Some(Uuid::from_u128(1)),
-            ancestry: Ancestry::after_write(None, origin, timestamp),
+            ancestry: Ancestry::default(),
             expires_at: Some(Timestamp::saturating(5)),
             content: Content::value(ContentType::json(), b"{}"),
         }
@@ -359,13 +353,13 @@ pub(crate) mod tests {
     #[test]
     fn every_field_affects_the_hash() {
         let base = sample();
-        let mut others = vec![base.clone(); 16];
+        let mut others = vec![base.clone(); 15];
         others[0].version.timestamp = Timestamp::ZERO;
         others[1].version.origin_joined_at = Timestamp::ZERO;
         others[2].version.uuid = Uuid::nil();
         others[3].origin = NodeId::from_u128(8);
         others[4].parent = None;
-        others[5].ancestry = Ancestry::default();
+        others[5].ancestry = Ancestry::after(Some(&base), Dot::new(9, 1));
         others[6].expires_at = None;
         others[7].content = Content::Tombstone;
         others[8].content = Content::value(ContentType::octet_stream(), b"{}");
@@ -376,7 +370,6 @@ pub(crate) mod tests {
         others[12].content = Content::value(of_equal_length, b"{}");
         others[13].dot = Dot::new(4, 4);
         others[14].dot = Dot::new(3, 3);
-        others[15].revision = 1;
         others.push(base);
         let hashes: std::collections::BTreeSet<_> = others.iter().map(Header::hash).collect();
         assert_eq!(hashes.len(), others.len());
@@ -388,7 +381,7 @@ pub(crate) mod tests {
         assert_eq!(hex.as_str(), GOLDEN, "changing the hash breaks mixed-version clusters");
     }
 
-    const GOLDEN: &str = "4ac45e4cc2a53b91b52fb777813620d629ec6d3a0bacce3db1644bc79a46669b";
+    const GOLDEN: &str = "131edb279ba7d963d452e4cb6679f8f4a74213f7ddd39ffb7d1c576421a49284";
 
     #[test]
     fn a_record_is_dead_from_the_instant_of_its_expiry() {

@@ -26,7 +26,7 @@ use crate::config;
 use crate::model::Timestamp;
 
 /// The ALPN identifier. Increment it when a release changes the proof, the hello or the messages.
-const PROTOCOL: &[u8] = b"kvs-peer/3";
+const PROTOCOL: &[u8] = b"kvs-peer/4";
 pub(super) const OTHER_RELEASE: &str =
     "the two nodes speak different protocols; run the same release of kvs on both";
 const NOT_A_CA: &str = "is not a CA certificate; set `peer.ca` to the cluster's `ca.pem`";

@@ -353,8 +353,8 @@ impl Superseded {
 pub enum Causal {
     /// Neither writer had seen the other's write.
     Concurrent,
-    /// The order is unknown, because the winner is gone or its ancestry was truncated. Also used
-    /// when a clock correction cut the value's lifetime short.
+    /// The order is unknown, because the winner is gone or its ancestry does not go back far
+    /// enough. Also used when a clock correction cut the value's lifetime short.
     Unknown,
     /// Another node's value, which a peer had deleted while this node was away.
     LetGo,

@@ -55,16 +55,14 @@ fn record(at: Timestamp, body: Option<&[u8]>) -> Record {
         Some(body) => Content::value(ContentType::octet_stream(), body),
         None => Content::Tombstone,
     };
-    let ancestry = Ancestry::after_write(None, origin, at);
     // `fill` spaces its timestamps ten microseconds apart.
     let dot = Dot::new(u64::MAX - u64::from(body.is_some()), (at.micros() / 10) % (1 << 32));
     let header = Header {
         version,
         dot,
-        revision: 0,
         origin,
         parent: None,
-        ancestry,
+        ancestry: Ancestry::default(),
         expires_at: None,
         content,
     };

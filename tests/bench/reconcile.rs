@@ -215,10 +215,9 @@ fn header(at: u64) -> Header {
             uuid: Uuid::from_u128(at.into()),
         },
         dot: Dot::new(7, at),
-        revision: 0,
         origin,
         parent: None,
-        ancestry: Ancestry::after_write(None, origin, timestamp),
+        ancestry: Ancestry::default(),
         expires_at: None,
         content: Content::value(ContentType::octet_stream(), BODY),
     }

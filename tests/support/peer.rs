@@ -198,10 +198,9 @@ pub fn record(key: &str, value: &'static [u8]) -> WireRecord {
     let header = Header {
         version: Version { timestamp, origin_joined_at, uuid: clock.uuid() },
         dot: Dot::new(u64::from_le_bytes(clock.random()), 1),
-        revision: 0,
         origin,
         parent: None,
-        ancestry: Ancestry::after_write(None, origin, timestamp),
+        ancestry: Ancestry::default(),
         expires_at: None,
         content: Content::value(ContentType::octet_stream(), value),
     };
@@ -273,6 +272,6 @@ fn client_config(site: &Site, name: &str) -> quinn::ClientConfig {
         .with_root_certificates(roots)
         .with_client_auth_cert(vec![certificate(&format!("{name}.pem"))], key)
         .expect("a key that goes with it");
-    tls.alpn_protocols = vec![b"kvs-peer/3".to_vec()];
+    tls.alpn_protocols = vec![b"kvs-peer/4".to_vec()];
     quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).expect("QUIC")))
 }

@@ -78,10 +78,9 @@ fn winner(lost: &Header, body: Option<&'static [u8]>) -> Record {
     let header = Header {
         version: Version { timestamp, origin_joined_at: Timestamp::ZERO, uuid: Uuid::from_u128(5) },
         dot: Dot::new(9, lost.dot.counter.get()),
-        revision: 0,
         origin,
         parent: None,
-        ancestry: Ancestry::after_write(None, origin, timestamp),
+        ancestry: Ancestry::default(),
         expires_at: None,
         content: body.map_or(Content::Tombstone, |b| Content::value(ContentType::json(), b)),
     };

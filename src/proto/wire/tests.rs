@@ -23,8 +23,7 @@ fn sample() -> WireRecord {
         origin,
         parent: Some(Uuid::from_u128(1)),
         dot: Dot::new(5, 6),
-        revision: 0,
-        ancestry: Ancestry::after_write(None, origin, timestamp),
+        ancestry: Ancestry::default(),
         expires_at: None,
         content: Content::value(ContentType::json(), b"{}"),
     };
@@ -77,8 +76,8 @@ fn the_bytes_are_pinned() {
 
 const GOLDEN: [&str; 14] = [
     "000901056170702f78fd00401e18240a0600fd0000a40731af0500000000000000000001234567\
-     89abcdef050600000000000000000000000000000000070100000000000000000000000000000001010000\
-     0000000000000000000000000007fd00401e18240a0600000001106170706c69636174696f6e2f6a\
+     89abcdef05060000000000000000000000000000000701000000000000000000000000000000010000\
+     01106170706c69636174696f6e2f6a\
      736f6e026e46dd10defc9b56c29a6ec56b508c21f54c08192194e4df25bf36f0c9c3c27901027b7d\
      010504",
     "040101610003",

@@ -13,10 +13,8 @@ use crate::model::{Ancestry, Content, ContentType, Dot, Header, NodeId, Timestam
 const SOURCE: u8 = 1;
 const PARENT: u8 = 1 << 1;
 const EXPIRY: u8 = 1 << 2;
-const REVISION: u8 = 1 << 3;
-/// The ancestry is present. Otherwise it contains only this write.
-const ANCESTRY: u8 = 1 << 4;
-/// The remaining bits hold an index into [`TYPES`], or one of the two values below.
+const ANCESTRY: u8 = 1 << 3;
+/// The three highest bits hold an index into [`TYPES`], or one of the two values below.
 const CONTENT_SHIFT: u8 = 5;
 const OTHER_TYPE: u8 = 6;
 const TOMBSTONE: u8 = 7;
@@ -35,10 +33,9 @@ fn source(header: &Header) -> (NodeId, Timestamp, u64) {
 
 /// Appends `header`. Decoding it requires the same `previous` header.
 pub fn encode(to: &mut Vec<u8>, header: &Header, previous: Option<&Header>) {
-    let Header { version, dot, revision, origin, parent, ancestry, expires_at, content } = header;
+    let Header { version, dot, origin, parent, ancestry, expires_at, content } = header;
     let has_source = previous.map(source) != Some(source(header));
-    let has_ancestry = ancestry.entries() != [(*origin, version.timestamp)]
-        || ancestry.cut_through() != Timestamp::ZERO;
+    let has_ancestry = !ancestry.dots().is_empty();
     let kind = match content {
         Content::Tombstone => TOMBSTONE,
         Content::Value { content_type, .. } => {
@@ -49,7 +46,6 @@ pub fn encode(to: &mut Vec<u8>, header: &Header, previous: Option<&Header>) {
     let flags = SOURCE * u8::from(has_source)
         + PARENT * u8::from(parent.is_some())
         + EXPIRY * u8::from(expires_at.is_some())
-        + REVISION * u8::from(*revision != 0)
         + ANCESTRY * u8::from(has_ancestry);
     to.push(flags | kind << CONTENT_SHIFT);
     if has_source {
@@ -66,16 +62,12 @@ pub fn encode(to: &mut Vec<u8>, header: &Header, previous: Option<&Header>) {
     if let Some(at) = expires_at {
         put_timestamp(to, *at);
     }
-    if *revision != 0 {
-        put_number(to, *revision);
-    }
     if has_ancestry {
-        put_number(to, ancestry.entries().len() as u64);
-        for (origin, at) in ancestry.entries() {
-            to.put_slice(origin.as_bytes());
-            put_timestamp(to, *at);
+        put_number(to, ancestry.dots().len() as u64);
+        for dot in ancestry.dots() {
+            to.put_u64_le(dot.actor);
+            put_number(to, dot.counter.get());
         }
-        put_number(to, ancestry.cut_through().micros());
     }
     if let Content::Value { content_type, size, hash } = content {
         if kind == OTHER_TYPE {
@@ -102,17 +94,18 @@ pub fn decode(from: &mut Reader<'_>, previous: Option<&Header>) -> Option<Header
         dot: Dot { actor, counter: from.number()?.try_into().ok()? },
         parent: if has(PARENT) { Some(Uuid::from_bytes(from.array()?)) } else { None },
         expires_at: if has(EXPIRY) { Some(from.timestamp()?) } else { None },
-        revision: if has(REVISION) { from.number()? } else { 0 },
-        ancestry: if has(ANCESTRY) {
-            let count = from.number()?;
-            let entry = |_| Some((NodeId::from_bytes(from.array()?), from.timestamp()?));
-            let entries = (0..count).map(entry).collect::<Option<_>>()?;
-            Ancestry::from_parts(entries, Timestamp::new(from.number()?).ok()?).ok()?
-        } else {
-            Ancestry::from_parts(vec![(origin, timestamp)], Timestamp::ZERO).ok()?
-        },
+        ancestry: if has(ANCESTRY) { ancestry(from)? } else { Ancestry::default() },
         content: content(from, flags >> CONTENT_SHIFT)?,
     })
+}
+
+fn ancestry(from: &mut Reader<'_>) -> Option<Ancestry> {
+    let count = from.number()?;
+    let dot = |_| {
+        let actor = u64::from_le_bytes(from.array()?);
+        Some(Dot { actor, counter: from.number()?.try_into().ok()? })
+    };
+    Ancestry::from_dots((0..count).map(dot).collect::<Option<_>>()?).ok()
 }
 
 fn content(from: &mut Reader<'_>, kind: u8) -> Option<Content> {
@@ -127,8 +120,6 @@ fn content(from: &mut Reader<'_>, kind: u8) -> Option<Content> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use proptest::prelude::*;
 
     use super::*;
@@ -140,16 +131,13 @@ mod tests {
         fn headers_round_trip_and_truncated_ones_are_rejected(
             header in any_header(),
             parent: Option<u128>,
-            revision: u64,
-            line in prop::collection::btree_map(0..99_u128, 0..1_u64 << 53, 0..ANCESTRY_ENTRIES_MAX),
+            line in prop::collection::vec(any::<(u64, u64)>(), 0..=ANCESTRY_ENTRIES_MAX),
         ) {
-            let line: BTreeMap<_, _> = line;
-            let entry = |(o, at)| (NodeId::from_u128(o), Timestamp::saturating(at));
-            let line = line.into_iter().map(entry);
-            let ancestry = Ancestry::from_parts(line.collect(), Timestamp::MAX).unwrap();
+            let line = line.into_iter().map(|(actor, counter)| Dot::new(actor, counter));
+            let ancestry = Ancestry::from_dots(line.collect()).unwrap();
             let (parent, name) = (parent.map(Uuid::from_u128), ContentType::parse("a/b").unwrap());
             let content = Content::value(name, b"");
-            let unusual = Header { revision, parent, ancestry, content, ..header.clone() };
+            let unusual = Header { parent, ancestry, content, ..header.clone() };
             for (header, previous) in [(&header, None), (&unusual, None), (&unusual, Some(&header))] {
                 let mut bytes = Vec::new();
                 encode(&mut bytes, header, previous);

@@ -52,8 +52,6 @@ pub struct Marks {
     pub unconfirmed: bool,
     /// Its lifetime was set while the clock was behind, so correcting the clock cuts it short.
     pub ends_early: bool,
-    /// Its timestamp was moved back, possibly to before the writes that it replaced.
-    pub backdated: bool,
     /// The timestamp of the write that set its lifetime, if this one only kept it. Omitted if the
     /// record can never be restamped.
     pub lifetime_set_at: Option<Timestamp>,
@@ -123,7 +121,6 @@ pub struct Stored {
 const TOUCHED: u8 = 1 << 6;
 const APART: u8 = 1 << 7;
 /// These flags share a byte with the format, because the marks' byte is full.
-const BACKDATED: u8 = 1 << 5;
 const ENDS_EARLY: u8 = 1 << 6;
 const LIFETIME_SET_AT: u8 = 1 << 7;
 /// The encoded size of a typical record without its value.
@@ -151,7 +148,6 @@ impl Stored {
         };
         let flags = self.marks.bits() | apart | self.touched.map_or(0, |_| TOUCHED);
         let format = FORMAT
-            + BACKDATED * u8::from(self.marks.backdated)
             + ENDS_EARLY * u8::from(self.marks.ends_early)
             + LIFETIME_SET_AT * u8::from(self.marks.lifetime_set_at.is_some());
         let Revisions { next, count, slots, large } = self.revisions;
@@ -228,7 +224,7 @@ const COUNTED_MAX: u64 = 1 << 62;
 /// Reads the metadata only. An inline value is left empty for [`Stored::decode_for`] to fill in.
 fn read_metadata(from: &mut Reader<'_>) -> Option<Stored> {
     let [format, flags, count, slots, large] = from.array()?;
-    if format & !(BACKDATED | ENDS_EARLY | LIFETIME_SET_AT) != FORMAT {
+    if format & !(ENDS_EARLY | LIFETIME_SET_AT) != FORMAT {
         return None;
     }
     let revisions = Revisions { next: from.number()?, count, slots, large };
@@ -238,11 +234,7 @@ fn read_metadata(from: &mut Reader<'_>) -> Option<Stored> {
         let times = from.number().filter(|times| *times < COUNTED_MAX)?;
         touched = Some(Touched { times, written_at: from.timestamp()? });
     }
-    let mut marks = Marks {
-        ends_early: format & ENDS_EARLY != 0,
-        backdated: format & BACKDATED != 0,
-        ..Marks::of_bits(flags)
-    };
+    let mut marks = Marks { ends_early: format & ENDS_EARLY != 0, ..Marks::of_bits(flags) };
     if format & LIFETIME_SET_AT != 0 {
         marks.lifetime_set_at = Some(from.timestamp()?);
     }

@@ -118,10 +118,9 @@ pub(super) fn foreign(timestamp: u64, node: u128, body: Option<&[u8]>) -> Record
             uuid: Uuid::from_u128(node << 64 | u128::from(timestamp.micros())),
         },
         dot: Dot::new(u64::MAX, WRITES.fetch_add(1, Ordering::Relaxed)),
-        revision: 0,
         origin,
         parent: None,
-        ancestry: Ancestry::after_write(None, origin, timestamp),
+        ancestry: Ancestry::default(),
         expires_at: None,
         content: body
             .map_or(Content::Tombstone, |body| Content::value(ContentType::octet_stream(), body)),
@@ -341,7 +340,7 @@ fn the_disk_bytes_are_pinned_and_any_other_bytes_are_an_error() {
     let pinned = blake3::hash(&[plain.encode(), touched.encode(), renamed.encode()].concat());
     assert_eq!(pinned.to_hex().as_str(), PINNED, "give `DATABASE_DIR` the next number");
     let lifetime_set_at = Some(Timestamp::saturating(START - 9));
-    let marks = Marks { ends_early: true, backdated: true, lifetime_set_at, ..marks };
+    let marks = Marks { ends_early: true, lifetime_set_at, ..marks };
     let kept = Stored { marks, ..touched.clone() };
     for (stored, value_bytes) in [(plain, 2), (touched, 2), (renamed, 0), (kept, 2)] {
         let bytes = stored.encode();

@@ -546,6 +546,21 @@ async fn reusing_a_dot_loses_neither_write() {
 }
 
 #[tokio::test]
+async fn a_value_that_was_deleted_and_written_again_is_not_called_concurrent() {
+    use Event::{Delete, Pass, Put, Sweep, Sync};
+    let mut world = World::new(2, 1);
+    // Node 1 has seen the first key, but not the second.
+    for event in [Put(0, 0, None), Sync(0, 1), Put(0, 1, None), Delete(1, 0), Pass(KEPT + 1)] {
+        world.play(event).await;
+    }
+    for event in [Sweep(1), Put(1, 0, None), Put(1, 1, None), Sync(0, 1)] {
+        world.play(event).await;
+    }
+    let reports: Vec<_> = world.nodes[0].reports().iter().map(|report| report.causal).collect();
+    assert_eq!(reports, [Causal::Unknown, Causal::Concurrent]);
+}
+
+#[tokio::test]
 async fn a_push_identifies_the_write_it_replaced() {
     let mut world = World::new(2, 1);
     for event in [

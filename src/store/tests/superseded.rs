@@ -75,9 +75,7 @@ async fn writes_that_the_winner_saw_repeats_or_outlived_are_not_reported() {
         let own =
             |at: &'static str| async move { store.write(put(at, b"own")).await.unwrap().header };
         let knows = |record: &mut Record, header: &Header| {
-            let (origin, timestamp) = (record.header.origin, record.header.version.timestamp);
-            record.header.ancestry =
-                Ancestry::after_write(Some(&header.ancestry), origin, timestamp);
+            record.header.ancestry = Ancestry::after(Some(header), record.header.dot);
         };
         let lost = own("known").await;
         let mut record = winner(&lost, Some(b"won"));
@@ -117,12 +115,8 @@ async fn causality_is_unknown_if_the_winners_ancestry_was_truncated() {
     on_both(|opened, _| async move {
         let lost = opened.store.write(put("a", b"own")).await.unwrap().header;
         let mut record = winner(&lost, None);
-        let timestamp = record.header.version.timestamp;
-        let many = (100..120).fold(None, |ancestry: Option<Ancestry>, node| {
-            Some(Ancestry::after_write(ancestry.as_ref(), NodeId::from_u128(node), timestamp))
-        });
-        record.header.ancestry =
-            Ancestry::after_write(many.as_ref(), record.header.origin, timestamp);
+        let many = (100..116).map(|actor| Dot::new(actor, 1));
+        record.header.ancestry = Ancestry::from_dots(many.collect()).unwrap();
         merge(&opened.store, "a", record).await;
         let page = reports(&opened.store).await;
         assert_eq!(page.items[0].causal, Causal::Unknown);

@@ -57,10 +57,9 @@ impl Stamp {
         Header {
             version: Version { timestamp, origin_joined_at: joined_at, uuid: self.uuid },
             dot: self.dot,
-            revision: 0,
             origin: node,
             parent: old.map(|old| old.version.uuid),
-            ancestry: Ancestry::after_write(old.map(|old| &old.ancestry), node, timestamp),
+            ancestry: Ancestry::after(old, self.dot),
             expires_at,
             content,
         }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::model::ancestry::Knew;
+use crate::model::ancestry::Kinship;
 use crate::model::{Content, Dot, Header, Key, Record};
 use crate::proto::context::Context;
 use crate::proto::wire::Outline;
@@ -213,7 +213,7 @@ impl Group<'_> {
         let mut marks = Marks { named: true, ..Marks::default() };
         if let Some(old) = current {
             marks.displaced_twin = old.header.version.timestamp == header.version.timestamp;
-            if let Some(causal) = self.conflict(old, &header, via)
+            if let Some(causal) = self.conflict(&old.header, &header, via)
                 && !key.is_strong()
             {
                 self.report(key, old, Some(&header), causal);
@@ -226,29 +226,21 @@ impl Group<'_> {
     }
 
     /// Returns how `lost` relates to `winner`, or `None` if replacing it needs no report.
-    fn conflict(&self, lost: &Stored, winner: &Header, via: &Via) -> Option<Causal> {
-        let Stored { header: lost, marks, .. } = lost;
+    fn conflict(&self, lost: &Header, winner: &Header, via: &Via) -> Option<Causal> {
         // A request that was sent to two nodes counts as one write.
         let is_same = lost.version.uuid == winner.version.uuid && lost.content == winner.content;
         if is_same || !self.is_local(lost) || lost.expires_at.is_some_and(|at| at <= self.now) {
             return None;
         }
-        let knew = |timestamp| winner.ancestry.knew(lost.origin, timestamp);
-        // The winner may know of a local write with a later timestamp. Usually that write followed
-        // the lost one, and this disk has since been rolled back. But it came first if this process
-        // made the lost write, if the peer has never seen that, or if that was dated back.
-        let is_fresh = self.pending.stamps.last.is_some_and(|last| last.actor == lost.dot.actor);
+        // Ancestors are forgotten when there are too many, and when a key is written again after its
+        // tombstone was dropped.
+        let apart = winner.version.timestamp.since(lost.version.timestamp);
+        let may_forget = winner.ancestry.is_full() || apart >= self.shared.settings.tombstones_kept;
         let is_unseen = matches!(via, Via::Session { seen } if !seen.contains(lost.dot));
-        // A restored backup has a new id, and its writes really were followed by later ones.
-        let is_backdated = marks.backdated && lost.origin == self.shared.identity.node;
-        let is_last = is_fresh || is_unseen || is_backdated;
-        if is_last && knew(lost.version.timestamp.next()) == Knew::Yes {
-            return Some(Causal::Concurrent);
-        }
-        match knew(lost.version.timestamp) {
-            Knew::Yes => None,
-            Knew::No => Some(Causal::Concurrent),
-            Knew::Unknown => Some(Causal::Unknown),
+        match winner.kinship(lost) {
+            Kinship::Descends => None,
+            Kinship::Unrelated if may_forget && !is_unseen => Some(Causal::Unknown),
+            Kinship::Unrelated | Kinship::Forked => Some(Causal::Concurrent),
         }
     }
 

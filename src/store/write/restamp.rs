@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use crate::model::{Ancestry, Header, Key, Timestamp, Version};
+use crate::model::{Header, Key, Timestamp, Version};
 use crate::proto::context::Context;
 use crate::store::families::Group;
 use crate::store::families::feed::Cause;
@@ -68,7 +68,6 @@ impl Group<'_> {
 
         // The record stays unconfirmed, so that it does not raise *high* for the next one.
         let mut marks = Marks { unconfirmed: true, ..old.marks };
-        marks.backdated |= timestamp < written_at;
         let mut expires_at = old.header.expires_at;
         if let Some(end) = &mut expires_at
             && old.lifetime_set_at() > limit
@@ -84,10 +83,8 @@ impl Group<'_> {
 
         // Keep the dot and the origin. A copy of this disk may restamp the same write much later,
         // and peers must still recognize it as one they have replaced or deleted.
-        let Header { version, origin, ancestry, .. } = &old.header;
         let header = Header {
-            version: Version { timestamp, ..*version },
-            ancestry: Ancestry::after_write(Some(ancestry), *origin, timestamp),
+            version: Version { timestamp, ..old.header.version },
             expires_at,
             ..old.header.clone()
         };

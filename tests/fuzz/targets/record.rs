@@ -95,7 +95,6 @@ pub fn laws(key: &Key, record: &Record) {
             expired: !named,
             unconfirmed: !displaced_twin,
             ends_early: named,
-            backdated: displaced_twin,
             lifetime_set_at: record.header.expires_at.filter(|_| displaced_twin),
         };
         let written_at = record.header.version.timestamp;
@@ -142,11 +141,8 @@ fn made(script: &mut Script<'_>) -> Record {
         _ => Timestamp::saturating(script.number(8)),
     };
     let origin = NodeId::from_u128(u128::from(script.byte() % 4));
-    let mut ancestry: Option<Ancestry> = None;
-    for _ in 0..script.byte() % 24 {
-        let node = NodeId::from_u128(u128::from(script.byte() % 32));
-        ancestry = Some(Ancestry::after_write(ancestry.as_ref(), node, small(script)));
-    }
+    let dots = (0..script.byte() % 17).map(|_| Dot::new(script.number(1), script.number(1)));
+    let ancestry = Ancestry::from_dots(dots.collect()).expect("at most 16");
     let content_type = ContentType::parse(&script.text()).unwrap_or(ContentType::json());
     let version = Version {
         timestamp,
@@ -163,10 +159,9 @@ fn made(script: &mut Script<'_>) -> Record {
         None => Content::Tombstone,
         Some(body) => Content::value(content_type, body),
     };
-    let ancestry = Ancestry::after_write(ancestry.as_ref(), origin, timestamp);
     let bits = script.number(1);
-    let (dot, revision) = (Dot::new(bits & 1, bits >> 1 & 3), bits >> 7);
-    let header = Header { version, dot, revision, origin, parent, ancestry, expires_at, content };
+    let dot = Dot::new(bits & 1, bits >> 1 & 3);
+    let header = Header { version, dot, origin, parent, ancestry, expires_at, content };
     Record { header, body: body.unwrap_or_default() }
 }
 
@@ -182,10 +177,9 @@ pub fn sample(body: &[u8]) -> WireRecord {
     let header = Header {
         version,
         dot: Dot::new(7, 1),
-        revision: 0,
         origin,
         parent: Some(Uuid::from_u128(1)),
-        ancestry: Ancestry::after_write(None, origin, timestamp),
+        ancestry: Ancestry::default(),
         expires_at: None,
         content: Content::value(ContentType::json(), body),
     };

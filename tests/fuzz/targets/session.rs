@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use kvs::clock::{Clock, Source};
 use kvs::model::member::Report;
-use kvs::model::{Ancestry, Content, Dot, Header, Key, NodeId, Record, Timestamp};
+use kvs::model::{Content, Dot, Header, Key, NodeId, Record, Timestamp};
 use kvs::proto::digest::Sum;
 use kvs::proto::reconcile::{Initiator, Replica, Responder, SessionError, SessionLimits, Step};
 use kvs::proto::sketch::Sketch;
@@ -200,7 +200,6 @@ fn record(number: usize, version: u64, node: u8, size: usize) -> Record {
     header.version.timestamp = Timestamp::saturating(version);
     header.dot = Dot::new((size as u64) << 16 | version << 8 | u64::from(node), 1 + number as u64);
     header.origin = NodeId::from_u128(node.into());
-    header.ancestry = Ancestry::after_write(None, header.origin, header.version.timestamp);
     header.content = match (size, &header.content) {
         (1.., Content::Value { content_type, .. }) => Content::value(content_type.clone(), &body),
         _ => Content::Tombstone,

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvs::model::ancestry::Knew;
+use kvs::model::ancestry::Kinship;
 use kvs::model::{Content, Dot, Header, Key, NodeId, Timestamp, Version};
 use tokio::time::Instant;
 
@@ -122,7 +122,6 @@ impl Audit {
         let is_restamp = old.is_some_and(|old| old.dot == new.dot);
         let is_own = is_restamp || replay.ids.last() == Some(&new.origin);
         require(is_own, "came before its origin had stored it");
-        require(new.ancestry.knew(new.origin, at) == Knew::Yes, "does not know itself");
         let taken = replay.taken.values().next_back();
         require(taken < Some(&at), "is not later than all that the node took from others");
         let parent = old.map(|old| old.version.uuid);
@@ -133,10 +132,8 @@ impl Audit {
             let may_fall =
                 is_ahead && (!self.writes[&id(old)].is_shared || self.restored.contains(&id(old)));
             require(!falls || may_fall, "is not later than what it replaced");
-            let knows = |(origin, time): &(NodeId, Timestamp)| {
-                *time > at || new.ancestry.knew(*origin, *time) != Knew::No
-            };
-            require(old.ancestry.entries().iter().all(knows), "forgets what its parent knew");
+            let knows = is_restamp || new.kinship(old) == Kinship::Descends;
+            require(knows, "does not descend from what it replaced");
             if is_restamp && let Err(what) = self.check_restamp(commit, key, old, new) {
                 require(false, what);
             }

@@ -1,7 +1,7 @@
 //! Derives the superseded-write reports that each commit must contain from the disk's history, and
 //! checks that the node produces exactly those.
 
-use kvs::model::ancestry::Knew;
+use kvs::model::ancestry::Kinship;
 use kvs::model::{Content, Header, Key, Record};
 use kvs::store::{Causal, Superseded, SupersededPage};
 
@@ -16,7 +16,8 @@ pub(super) struct Loss {
     key: Key,
     lost: Header,
     winner: Option<Header>,
-    causal: Causal,
+    /// The relations that the report may state.
+    causal: &'static [Causal],
     /// Whether the report depends on state that the auditor cannot see.
     is_optional: bool,
 }
@@ -33,18 +34,11 @@ impl Audit {
         let is_own = self.replays[commit.slot].ids.contains(&lost.origin);
         let is_time_known = is_plausible(commit.now) || lost.expires_at.is_none();
         let has_expired = is_time_known && lost.expires_at.is_some_and(|end| end <= commit.now);
-        let mut is_optional = !is_time_known;
+        let is_optional = !is_time_known;
         let causal = match winner {
-            Some(winner) if is_own && !has_expired => {
-                let causal = self.causal(commit, key, lost, winner);
-                // The node also distrusts a later ancestor if the peer has not seen the lost write.
-                let later = winner.ancestry.knew(lost.origin, lost.version.timestamp.next());
-                let is_doubtful = causal.is_none() && later == Knew::Yes;
-                is_optional |= is_doubtful;
-                if is_doubtful { Some(Causal::Concurrent) } else { causal }
-            }
+            Some(winner) if is_own && !has_expired => self.causal(commit, key, lost, winner),
             None if !has_expired && lost.content != Content::Tombstone => {
-                Some(if is_own { Causal::Unknown } else { Causal::LetGo })
+                Some(if is_own { &[Causal::Unknown][..] } else { &[Causal::LetGo] })
             }
             _ => None,
         };
@@ -73,42 +67,38 @@ impl Audit {
                 key: key.clone(),
                 lost: old.clone(),
                 winner: None,
-                causal: Causal::Unknown,
+                causal: &[Causal::Unknown],
                 is_optional: true,
             });
         }
     }
 
-    /// Returns the causal relation to report, if any. The node relies on the winner's ancestry, so
+    /// Returns the relations to report, if any. The node relies on the winner's ancestry, so
     /// this also checks the ancestry against the actual chain of writes.
-    fn causal(&self, commit: &Commit, key: &Key, lost: &Header, winner: &Header) -> Option<Causal> {
+    fn causal(
+        &self,
+        commit: &Commit,
+        key: &Key,
+        lost: &Header,
+        winner: &Header,
+    ) -> Option<&'static [Causal]> {
         // The same request sent to two nodes counts as one write.
         if lost.version.uuid == winner.version.uuid && lost.content == winner.content {
             return None;
         }
-        let mut line = std::iter::successors(Some(winner), |write| self.replaced(write));
-        let knew = line.any(|write| write == lost);
-        // After a rollback, a node can issue timestamps below ones it has forgotten, so the winner
-        // appears to have seen them. Only the process that made the writes can tell otherwise, or
-        // the disk that dated them back.
-        let (slot, made, at) = (commit.slot, self.first_made(lost), lost.version.timestamp);
-        let disk = (slot, self.disk(slot));
-        let is_fresh = (made.disk, made.opened) == (disk, commit.opened);
-        let is_backdated = self.replays[slot].ids.last() == Some(&lost.origin)
-            && self.writes[&id(lost)].disk == disk
-            && at < made.header.version.timestamp;
-        let can_tell =
-            (is_fresh || is_backdated) && !winner.ancestry.entries().contains(&(lost.origin, at));
-        let wrong = match winner.ancestry.knew(lost.origin, at) {
-            Knew::Yes if !knew && can_tell => return Some(Causal::Concurrent),
-            Knew::Yes if !knew && self.disk(slot) == 0 && !self.is_forked(key) => {
-                "is lost in silence to"
-            }
-            Knew::No if knew && !self.is_forked(key) => "counts as concurrent with its successor",
-            Knew::Yes => return None,
-            Knew::No => return Some(Causal::Concurrent),
-            Knew::Unknown => return Some(Causal::Unknown),
+        let line = || std::iter::successors(Some(winner), |write| self.replaced(write));
+        let knew = line().any(|write| write.dot == lost.dot);
+        // A process has seen its own earlier writes, even those that had lost by then.
+        let is_successor =
+            |write: &Header| write.dot.actor == lost.dot.actor && write.dot > lost.dot;
+        let wrong = match winner.kinship(lost) {
+            Kinship::Descends if knew || line().any(is_successor) => return None,
+            Kinship::Descends => "is lost in silence to",
+            _ if knew && !winner.ancestry.is_full() => "counts as concurrent with its successor",
+            Kinship::Forked => return Some(&[Causal::Concurrent]),
+            Kinship::Unrelated => return Some(&[Causal::Concurrent, Causal::Unknown]),
         };
+        let slot = commit.slot;
         let (lost, winner) = (described(lost), described(winner));
         self.violated(Some(key), &format!("on node {slot}, {lost} {wrong} {winner}"))
     }
@@ -163,5 +153,5 @@ fn is_report_of(item: &Superseded, loss: &Loss) -> bool {
         && lost.header == loss.lost
         && item.key == loss.key
         && item.winner.as_ref().map(|winner| &winner.header) == loss.winner.as_ref()
-        && item.causal == loss.causal
+        && loss.causal.contains(&item.causal)
 }

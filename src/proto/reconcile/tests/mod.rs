@@ -57,7 +57,6 @@ fn header(timestamp: u64, node: u8, body: &[u8]) -> Header {
         origin: NodeId::from_u128(u128::from(node)),
         parent: None,
         dot: Dot::new(node.into(), timestamp),
-        revision: 0,
         ancestry: Ancestry::default(),
         expires_at: None,
         content: Content::value(ContentType::octet_stream(), body),

@@ -2,9 +2,9 @@
 //!
 //! | directory | contents |
 //! |---|---|
-//! | `db-2.partial` | the new database, until it is complete |
-//! | `db-2.new` | the complete one, until the old one is out of the way |
-//! | `db-2.damaged-N` | the files of an old one, if some of its data could not be copied |
+//! | `db-3.partial` | the new database, until it is complete |
+//! | `db-3.new` | the complete one, until the old one is out of the way |
+//! | `db-3.damaged-N` | the files of an old one, if some of its data could not be copied |
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use uuid::Uuid;
 
+use crate::model::ancestry::Kinship;
 use crate::model::record::RecordHash;
 use crate::model::{
     Ancestry, Condition, Content, Dot, Expected, Header, Key, NodeId, Record, Tags, Timestamp,
@@ -73,8 +74,6 @@ pub(super) struct Held {
     superseded: bool,
     /// Its lifetime was set while the clock was behind.
     ends_early: bool,
-    /// Its timestamp was moved back.
-    backdated: bool,
     /// The timestamp of the earlier write that set its lifetime.
     lifetime_set_at: Option<Timestamp>,
 }
@@ -470,18 +469,13 @@ impl Model {
                 (header.content.clone(), body.clone(), end(lifetime))
             }
         };
-        let origin = self.rules.node;
+        let (origin, dot) = (self.rules.node, self.new_dot());
         let header = Header {
             version: Version { timestamp, origin_joined_at: self.rules.joined_at, uuid },
-            dot: self.new_dot(),
-            revision: 0,
+            dot,
             origin,
             parent: held.as_ref().map(|held| held.version.uuid),
-            ancestry: Ancestry::after_write(
-                held.as_ref().map(|held| &held.ancestry),
-                origin,
-                timestamp,
-            ),
+            ancestry: Ancestry::after(held.as_ref(), dot),
             expires_at,
             content,
         };
@@ -583,14 +577,11 @@ impl Model {
         let is_over = self.expired(header);
         let is_same = header.version.uuid == winner.version.uuid;
         let is_same = is_same && header.content == winner.content;
-        let entry = winner.ancestry.entries().iter().find(|(origin, _)| *origin == header.origin);
-        let is_fresh = self.counter > 0 && header.dot.actor == self.actor;
-        let is_last = is_fresh || held.backdated;
-        let causal = match entry {
-            // A later local timestamp can only date from before a rollback or a restamp.
-            Some((_, at)) if is_last && *at > header.version.timestamp => Causal::Concurrent,
-            Some((_, timestamp)) if *timestamp >= header.version.timestamp => return,
-            None if header.version.timestamp <= winner.ancestry.cut_through() => Causal::Unknown,
+        let apart = winner.version.timestamp.since(header.version.timestamp);
+        let may_forget = winner.ancestry.is_full() || apart >= self.rules.tombstones_kept;
+        let causal = match winner.kinship(header) {
+            Kinship::Descends => return,
+            Kinship::Unrelated if may_forget => Causal::Unknown,
             _ => Causal::Concurrent,
         };
         if header.origin != self.rules.node || is_over || is_same {
@@ -719,11 +710,9 @@ impl Model {
             header.expires_at = header.expires_at.and(new.expires_at);
             held.lifetime_set_at = None;
         }
-        header.ancestry = Ancestry::after_write(Some(&header.ancestry), header.origin, at);
         header.version.timestamp = at;
         held.marked = is_expired;
         held.ends_early &= !is_expired;
-        held.backdated |= at < written_at;
         held.superseded = false;
         let cause = if is_expired { Cause::Expiry } else { Cause::Client };
         self.feed.push((key.clone(), header.clone(), cause));
@@ -787,7 +776,6 @@ fn held_as(record: Record, in_txn: bool) -> Held {
         in_txn,
         superseded: false,
         ends_early: false,
-        backdated: false,
         lifetime_set_at: None,
     }
 }

@@ -155,7 +155,7 @@ pub(super) enum Remote {
 pub(super) enum Knows {
     All,
     Nothing,
-    /// Enough other origins to overflow the ancestry.
+    /// Enough other actors to fill the ancestry.
     Many,
 }
 
@@ -685,10 +685,9 @@ fn foreign(model: &Model, key: usize, when: When, node: u128, name: Name, shape:
     let header = Header {
         version: Version { timestamp, origin_joined_at, uuid },
         dot: Dot::new(1, 1),
-        revision: 0,
         origin,
         parent,
-        ancestry: Ancestry::after_write(held.map(|held| &held.ancestry), origin, timestamp),
+        ancestry: Ancestry::after(held, Dot::new(1, 1)),
         expires_at,
         content,
     };
@@ -701,20 +700,10 @@ fn is_value(held: &Held) -> bool {
 
 /// Builds the ancestry that `knows` describes.
 fn ancestry(header: &Header, knows: Knows) -> Ancestry {
-    let own = |ancestry: Option<&Ancestry>| {
-        Ancestry::after_write(ancestry, header.origin, header.version.timestamp)
-    };
     match knows {
         Knows::All => header.ancestry.clone(),
-        Knows::Nothing => own(None),
-        Knows::Many => {
-            let mut many: Option<Ancestry> = None;
-            for node in 100..117 {
-                let at = shifted(header.version.timestamp, -100 * S);
-                many = Some(Ancestry::after_write(many.as_ref(), NodeId::from_u128(node), at));
-            }
-            own(many.as_ref())
-        }
+        Knows::Nothing => Ancestry::default(),
+        Knows::Many => Ancestry::from_dots((100..116).map(|n| Dot::new(n, 1)).collect()).unwrap(),
     }
 }
 
