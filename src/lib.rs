@@ -76,6 +76,8 @@
 //! | context | the set of dots that a node has seen |
 //! | let go | to discard a write while keeping its dot in the context |
 //! | high | the greatest timestamp that a node has received from a peer or may have sent to one |
+//! | steady clock, uptime | the monotonic clock, which cannot be set; how long a process has run by it |
+//! | belief | the time that has lasted long enough to drop dead records by |
 //! | restamp | to correct the timestamp or dot of a local write |
 //! | marker | the entry that each commit replaces, so that a missing commit shows |
 //! | hole | a range of keys that damage makes impossible to list |

@@ -9,7 +9,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::clock::Clock;
 use crate::config::Config;
-use crate::model::Timestamp;
 use crate::ops::LeaveRequest;
 use crate::proto::system::revocations::kept_for;
 use crate::replication::{LeaveError, SyncRequest, leave};
@@ -78,18 +77,11 @@ async fn make_backup(
 /// Periodically drops revocations whose tokens have expired.
 pub(super) async fn forget_revocations(config: Arc<Config>, store: Store, stop: CancellationToken) {
     let kept = kept_for(config.auth.token_lifetime_max, config.sync.clock_drift_max);
-    let mut before = Timestamp::ZERO;
     while stop.run_until_cancelled(tokio::time::sleep(FORGET_EVERY)).await.is_some() {
-        // Use the earlier of two readings so that a brief clock jump cannot drop a revocation.
-        let forget = store.change_system(move |set, now| {
-            set.forget_revocations(now.min(before), kept);
-            now
-        });
-        match forget.await {
-            Ok(now) => before = now,
-            Err(error) => {
-                tracing::warn!(%error, "cannot remove expired revocations; retrying in an hour");
-            }
+        // Otherwise a clock that was ahead for a while would make revoked tokens valid again.
+        let now = store.believed_time();
+        if let Err(error) = store.change_system(|set, _| set.forget_revocations(now, kept)).await {
+            tracing::warn!(%error, "cannot remove expired revocations; retrying in an hour");
         }
     }
 }

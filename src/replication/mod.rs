@@ -297,7 +297,6 @@ impl Peers {
     fn follow(&mut self, members: &[(Member, MemberState)]) {
         let shared = self.shared.clone();
         let others = || members.iter().filter(|(member, _)| member.id != shared.me.id);
-        shared.store.set_others(others().next().is_some());
         let up: Vec<&Member> = others()
             .filter(|(_, state)| state.is_up())
             .map(|(member, _)| member)
@@ -322,7 +321,6 @@ impl Peers {
             }
         }
         lock(&shared.outages).keep_only(members);
-        shared.store.set_absent(self.absent().len());
     }
 
     /// Detects duplicate names and logs each conflict once. The newer member is rejected, even if

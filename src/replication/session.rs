@@ -134,13 +134,17 @@ impl Attempt<'_> {
         else {
             return Err(StreamError::unexpected());
         };
-        shared.compared_clocks(id, clock, shared.clock.instant() - began);
+        let arrived = shared.clock.instant();
+        shared.compared_clocks(id, clock, arrived - began);
         // We could store little of what we received. Sessions that peers start still fetch our
         // records and deliver their deletes, which is why we need the peer's clock regardless.
         if let Some(why) = shared.store.merge_pause() {
             return Err(StreamError::Paused(why));
         }
-        let (own, own_sums) = open(shared, clock).await?;
+        if !shared.await_clocks(clock).await {
+            return Err(shared.refuse_clocks());
+        }
+        let (own, own_sums) = open(shared, clock.plus(shared.clock.instant() - arrived)).await?;
         let Response::Sums(high, sums) =
             call(stream, &Request::Sums(own.high, own_sums.clone())).await?
         else {
@@ -281,13 +285,24 @@ async fn serve(
     admit(shared, connection)?;
     let began = shared.clock.instant();
     let requests = connection.state().requests;
+    // A node that doubts its clock confirms nobody's. So the responder withholds its time, and the
+    // initiator's only counts once that has gone on to the next request.
+    if shared.store.clock_error().is_some() {
+        return Err(shared.refuse_clocks());
+    }
     send(stream, &Response::Opened(shared.clock.now())).await?;
-    let opened = open(shared, clock.plus(began - arrived)).await;
-    // Read the request even if opening failed, so that the peer's send succeeds and it sees the
+    let peer_clock = || clock.plus(shared.clock.instant() - arrived);
+    let may_agree = shared.await_clocks(peer_clock()).await;
+    // Read the request even if the clocks disagree, so that the peer's send succeeds and it sees the
     // reason.
-    let asked = receive(stream).await.and_then(|frame| Ok(wire::decode(&frame)?));
-    let (own, own_sums) = opened?;
-    let Request::Sums(high, sums) = asked? else { return Err(StreamError::unexpected()) };
+    let asked = receive(stream).await;
+    if !may_agree {
+        return Err(shared.refuse_clocks());
+    }
+    let Request::Sums(high, sums) = wire::decode(&asked?)? else {
+        return Err(StreamError::unexpected());
+    };
+    let (own, own_sums) = open(shared, peer_clock()).await?;
     send(stream, &Response::Sums(own.high, own_sums.clone())).await?;
     let opened =
         exchange(shared, id, (own, own_sums), (high, sums), stream, Side::Acceptor).await?;
@@ -361,18 +376,9 @@ async fn accept(
 
 /// Checks the peer's `clock` and takes a snapshot of the local context.
 async fn open(shared: &Shared, clock: Timestamp) -> Result<(Opening, Sums), StreamError> {
-    let read_at = shared.clock.instant();
-    if !shared.await_clocks(clock).await {
-        shared.recheck_clocks();
-        return Err(StreamError::Clocks);
-    }
-    let opened = shared.store.open_session(clock.plus(shared.clock.instant() - read_at)).await;
+    let opened = shared.store.open_session(clock).await;
     let Some(own) = opened.map_err(|error| shared.merge_error(error.into()))? else {
-        // If several clocks were corrected at once, only old readings outnumber this one.
-        if shared.store.clock_error().is_some() {
-            shared.recheck_clocks();
-        }
-        return Err(StreamError::Clocks);
+        return Err(shared.refuse_clocks());
     };
     let sums = own.context.sums();
     Ok((own, sums))

@@ -182,11 +182,11 @@ impl Shared {
     /// Waits briefly after a start, until enough clocks agree that this one cannot be outnumbered.
     /// Otherwise two nodes with the same wrong clock could sync before they hear from the rest.
     ///
-    /// Returns `false` if the session has to make way for those that measure the missing clocks.
+    /// Returns `false` if the `peer`'s clock disagrees, or the session has to make way for those
+    /// that measure the missing clocks.
     pub(super) async fn await_clocks(&self, peer: Timestamp) -> bool {
-        // The session is about to be refused, and waiting would hold up those with other peers.
         if peer.distance(self.clock.now()) > self.settings.clock_drift_max {
-            return true;
+            return false;
         }
         let deadline = *self.first_opened.get_or_init(|| self.clock.instant()) + CLOCKS_WAIT;
         let high = self.store.high();
@@ -217,11 +217,26 @@ impl Shared {
         let is_undecided =
             may_have_jumped && !is_settled(&peers) && peers.values().any(is_unmeasured);
         // On a very slow link, a clock is never measured, so this must end.
-        !(is_undecided && has_disagreement && self.clock.instant() < deadline + 3 * CLOCKS_WAIT)
+        let makes_way =
+            is_undecided && has_disagreement && self.clock.instant() < deadline + 3 * CLOCKS_WAIT;
+        drop(peers);
+        if makes_way {
+            self.recheck_clocks();
+        }
+        !makes_way
+    }
+
+    /// Returns the error for a session that a clock has stopped.
+    pub(super) fn refuse_clocks(&self) -> StreamError {
+        // If several clocks were corrected at once, only old readings outnumber this one.
+        if self.store.clock_error().is_some() {
+            self.recheck_clocks();
+        }
+        StreamError::Clocks
     }
 
     /// Requests a session with every peer, which measures their clocks again.
-    pub(super) fn recheck_clocks(&self) {
+    fn recheck_clocks(&self) {
         let peers: Vec<_> = self.peers.borrow().keys().copied().collect();
         for id in peers {
             self.session_due(id);

@@ -1,20 +1,29 @@
 //! Decides how far the local clock can be trusted.
 //!
-//! Readings of the wall clock, local or a peer's, are paired with the monotonic clock. A step of
-//! the local clock therefore shows at once, both against its own past and against every peer.
+//! Readings of the wall clock, local or a peer's, are paired with the steady clock, which cannot be
+//! set. A step of the local clock therefore shows at once, both against its own past and against
+//! every peer.
+//!
+//! Agreement between clocks is enough to exchange data, but not to destroy any, because any number
+//! of them can be wrong together. For that, a time must have lasted; see [`Belief`].
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::families::Group;
+use super::families::stored::Stored;
 use super::{Shared, Store, lock};
-use crate::model::{NodeId, Timestamp};
+use crate::model::{Header, NodeId, Timestamp};
 
-/// The clock counts as stepped if it differs this much from what the monotonic clock predicts.
+/// The two clocks are read one after the other, so a smaller difference between them is noise.
 const STEP_MIN: Duration = Duration::from_secs(1);
-/// Older steps are forgotten. The clock's error at that time then counts as unknown.
-const PERIODS_MAX: usize = 64;
+/// How long a time must last while the disk is full. The node takes no writes until then.
+const TRIAL_ON_FULL_DISK: Duration = Duration::from_secs(600);
+/// The most running time that a restart takes from a trial, if there are dead records.
+const UNSAVED_MAX: Duration = Duration::from_secs(600);
 
 /// A wall-clock time and the local monotonic instant at which it was read.
 pub type ClockReading = (Timestamp, Instant);
@@ -24,21 +33,107 @@ fn advanced((shown, at): ClockReading, instant: Instant) -> Timestamp {
     shown.plus(instant - at)
 }
 
-/// A span of time in which the local clock ran without a step.
-struct Period {
-    first: Timestamp,
-    last: ClockReading,
+/// The latest reading from each connected peer.
+pub(super) type PeerClocks = BTreeMap<NodeId, ClockReading>;
+
+/// A time that has certainly been reached, unless the clock was ahead for a whole trial.
+///
+/// It advances with the steady clock and never passes the wall clock. When the wall clock is
+/// further ahead, after a step or a restart, that time is put on trial. It is believed once the node
+/// has run for `storage.tombstones_kept` without seeing it taken back.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Belief {
+    pub time: Timestamp,
+    /// The time on trial, which advances in the same way, and how long it has lasted.
+    on_trial: Timestamp,
+    lasted: Duration,
+    /// From then on, a trial only runs while a peer confirms the clock.
+    pub has_had_peer: bool,
 }
 
-/// What this process has observed about its own clock and those of its peers.
-#[derive(Default)]
-pub(super) struct Clocks {
-    /// Newest first.
-    periods: VecDeque<Period>,
-    /// The latest reading from each connected peer.
-    peers: BTreeMap<NodeId, ClockReading>,
-    /// The number of members that are away, whose clocks are unknown.
-    absent: usize,
+impl Belief {
+    /// Lets `elapsed` pass, after which the wall clock shows `clock`.
+    fn advance(
+        &mut self,
+        elapsed: Duration,
+        clock: Timestamp,
+        is_confirmed: bool,
+        trial: Duration,
+    ) {
+        self.time = self.time.plus(elapsed).min(clock);
+        self.on_trial = self.on_trial.plus(elapsed).min(clock);
+        if is_confirmed || !self.has_had_peer {
+            self.lasted = self.lasted.saturating_add(elapsed);
+        }
+        if self.lasted >= trial {
+            self.time = self.on_trial;
+        }
+        if self.on_trial.since(self.time) < STEP_MIN {
+            (self.on_trial, self.lasted) = (clock, Duration::ZERO);
+        }
+    }
+}
+
+impl Group<'_> {
+    /// Brings the [`Belief`] up to date. The sweep calls this every second.
+    pub fn watch_clock(&mut self) {
+        let settings = &self.shared.settings;
+        let stamps = &mut self.pending.stamps;
+        let watched_at = stamps.watched_at.replace(self.uptime).unwrap_or(self.uptime);
+        if !settings.is_plausible(self.clock) {
+            return;
+        }
+        let mut trial = settings.tombstones_kept;
+        if self.shared.disk().headroom == 0 {
+            trial = trial.min(TRIAL_ON_FULL_DISK);
+        }
+        let totals = &mut stamps.totals;
+        let elapsed = self.uptime.saturating_sub(watched_at);
+        totals.belief.advance(elapsed, self.clock, self.is_confirmed, trial);
+
+        // Every write saves it too. A stale copy only delays things, unless the clock has gone back.
+        let stored = self.shared.knowledge().stored.belief;
+        let is_refuted = stored.on_trial.since(self.clock) >= STEP_MIN;
+        let is_stale = totals.belief.time.distance(stored.time) >= UNSAVED_MAX.min(trial / 4);
+        self.pending.stores_totals |= is_refuted || (is_stale && totals.dead_bytes > 0);
+    }
+
+    /// When this process started, according to the present clock.
+    pub fn started_at(&self) -> Timestamp {
+        self.now.minus(self.uptime)
+    }
+
+    /// Whether this process made the write. Only then do the uptimes in its marks mean anything.
+    pub fn is_fresh(&self, write: &Header) -> bool {
+        self.pending.stamps.last.is_some_and(|last| last.actor == write.dot.actor)
+    }
+
+    /// The uptime at which a value's lifetime ends, if this process set it.
+    fn steady_end(&self, stored: &Stored) -> Option<Duration> {
+        if self.is_fresh(&stored.header) { stored.marks.ends_after } else { None }
+    }
+
+    /// Whether this process saw the value's lifetime pass. It is then dead whatever the clock shows.
+    pub fn has_had_its_lifetime(&self, stored: &Stored) -> bool {
+        self.steady_end(stored).is_some_and(|end| end <= self.uptime + STEP_MIN)
+    }
+
+    /// Whether an expired local value got its lifetime from a slow clock that has been corrected.
+    pub fn was_cut_short(&self, stored: &Stored) -> bool {
+        let drift = self.shared.settings.clock_drift_max;
+        if stored.marks.ends_early {
+            // While the clock is still behind the write, the value has had its full lifetime.
+            return stored.header.version.timestamp.since(self.now) <= drift;
+        }
+        let (Some(end), Some(expires_at)) = (self.steady_end(stored), stored.header.expires_at)
+        else {
+            return false;
+        };
+        // A clock that jumps ahead after a peer has confirmed it is probably wrong now, and only
+        // hides the value.
+        let started_at = self.pending.stamps.confirmed_start.unwrap_or(self.started_at());
+        !self.has_had_its_lifetime(stored) && started_at.plus(end).since(expires_at) > drift
+    }
 }
 
 impl Shared {
@@ -52,37 +147,10 @@ impl Shared {
         self.knowledge().stamps.totals.known_time()
     }
 
-    /// Reads the clock, and remembers its steps for [`Self::clock_before_step`].
-    pub(super) fn observe_clock(&self) -> Timestamp {
-        let (now, instant) = (self.clock.now(), self.clock.instant());
-        let periods = &mut lock(&self.clocks).periods;
-        match periods.front_mut() {
-            Some(period) if advanced(period.last, instant).distance(now) < STEP_MIN => {
-                period.first = period.first.min(now);
-                period.last = (now, instant);
-            }
-            _ => {
-                periods.push_front(Period { first: now, last: (now, instant) });
-                periods.truncate(PERIODS_MAX);
-            }
-        }
-        now
-    }
-
-    /// What the clock would show now if it had not been stepped since it showed `then`. Returns
-    /// `None` if this process never saw it show that time.
-    pub(super) fn clock_before_step(&self, then: Timestamp) -> Option<Timestamp> {
-        let clocks = lock(&self.clocks);
-        // A timestamp can be slightly ahead of the clock, to beat the version that it replaced.
-        let covers =
-            |period: &&Period| (period.first..=period.last.0.plus(STEP_MIN)).contains(&then);
-        let period = clocks.periods.iter().find(covers)?;
-        Some(advanced(period.last, self.clock.instant()))
-    }
-
-    /// Whether the clock has run without a step since it showed `then`.
-    pub(super) fn is_steady_since(&self, then: Timestamp) -> bool {
-        lock(&self.clocks).periods.front().is_some_and(|period| period.first <= then)
+    /// How long this process has been running by the steady clock, in whole microseconds.
+    pub(super) fn uptime(&self) -> Duration {
+        let micros = (self.clock.instant() - self.opened_at).as_micros();
+        Duration::from_micros(u64::try_from(micros).unwrap_or(u64::MAX))
     }
 
     /// Whether this node may exchange data with the peer that gave `reading`, while the local clock
@@ -90,13 +158,6 @@ impl Shared {
     pub(super) fn confirms(&self, reading: ClockReading, clock: Timestamp) -> bool {
         let peer = advanced(reading, self.clock.instant());
         self.settings.clocks_agree(clock, peer) && self.clock_error(clock).is_none()
-    }
-
-    /// Whether the members that are away could outnumber this node and its peers. After a power
-    /// cut, the first nodes to start may be the ones that share a wrong clock.
-    pub(super) fn may_be_outnumbered(&self) -> bool {
-        let clocks = lock(&self.clocks);
-        clocks.absent > 1 + clocks.peers.len()
     }
 
     /// See [`Store::clock_error`].
@@ -108,7 +169,7 @@ impl Shared {
             ));
         }
         let instant = self.clock.instant();
-        let peers = lock(&self.clocks).peers.values().map(|at| advanced(*at, instant)).collect();
+        let peers = lock(&self.peer_clocks).values().map(|at| advanced(*at, instant)).collect();
         outnumbered(clock, peers, self.settings.clock_drift_max)
     }
 }
@@ -138,20 +199,22 @@ fn outnumbered(local: Timestamp, mut peers: Vec<Timestamp>, drift: Duration) -> 
 impl Store {
     /// Records what a peer's clock shows right now. Pass `None` once the peer is disconnected.
     pub fn set_peer_clock(&self, peer: NodeId, clock: Option<Timestamp>) {
-        let peers = &mut lock(&self.shared.clocks).peers;
+        let peers = &mut lock(&self.shared.peer_clocks);
         match clock {
             Some(clock) => peers.insert(peer, (clock, self.shared.clock.instant())),
             None => peers.remove(&peer),
         };
     }
 
-    /// Records how many members are away.
-    pub fn set_absent(&self, members: usize) {
-        lock(&self.shared.clocks).absent = members;
+    /// A time that has certainly been reached, even if clocks have been wrong for less than
+    /// `storage.tombstones_kept`. Use it to decide what can be forgotten for good.
+    #[must_use]
+    pub fn believed_time(&self) -> Timestamp {
+        self.shared.knowledge().stamps.totals.belief.time
     }
 
     /// Returns an explanation if the local clock is implausible or outnumbered. The node then
-    /// exchanges no data and drops no dead records.
+    /// exchanges no data, confirms nobody's clock and drops no dead records.
     #[must_use]
     pub fn clock_error(&self) -> Option<String> {
         self.shared.clock_error(self.shared.clock.now())
@@ -162,10 +225,11 @@ impl Store {
     pub fn accepts_push(&self, peer: Timestamp) -> bool {
         let Shared { clock, settings, .. } = &*self.shared;
         let now = clock.now();
-        // Future-dated writes must be restamped first. Until then they would beat the pushed
+        // The writes of a fast clock must be restamped first. Until then they would beat the pushed
         // records, and the push would raise *high*, above which they get their new timestamps.
-        let totals = self.shared.knowledge().stamps.totals;
-        !totals.has_future(now, settings) && self.shared.confirms((peer, clock.instant()), now)
+        let stamps = self.shared.knowledge().stamps;
+        !stamps.has_misdated(now, self.shared.uptime(), settings)
+            && self.shared.confirms((peer, clock.instant()), now)
     }
 
     /// How far [`Self::high`] is ahead of the clock, if that exceeds the drift that nodes tolerate.

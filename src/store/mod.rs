@@ -51,7 +51,7 @@ pub use ask::{
     TxnDone, Write, Written,
 };
 use audit::{AuditLog, Author};
-use clocks::Clocks;
+use clocks::PeerClocks;
 use damage::Sound;
 pub use damage::{Damage, visit_values};
 use engine::{Engine, Family};
@@ -121,7 +121,7 @@ struct Shared {
     feed: broadcast::Sender<Arc<FeedEntry>>,
     watchers: Mutex<Watchers>,
     witnesses: Mutex<Witnesses>,
-    clocks: Mutex<Clocks>,
+    peer_clocks: Mutex<PeerClocks>,
     /// The two differ from the start of a commit until the digest shows it.
     commits_begun: AtomicU64,
     commits_published: AtomicU64,
@@ -130,8 +130,6 @@ struct Shared {
     audit: Option<AuditLog>,
     disk: Mutex<DiskState>,
     cooldown: Cooldown,
-    /// Whether the cluster has other members.
-    others: AtomicBool,
     is_leaving: AtomicBool,
     /// Wakes the sweep when a new value expires sooner than any it knew about.
     due_earlier: Notify,
@@ -223,14 +221,13 @@ impl Store {
             strong_keys: StrongKeys::load(engine.as_ref())?,
             feed: broadcast::Sender::new(settings.feed_entries_max),
             witnesses: Mutex::default(),
-            clocks: Mutex::default(),
+            peer_clocks: Mutex::default(),
             commits_begun: 0.into(),
             commits_published: 0.into(),
             reopenings: 0.into(),
             audit: settings.audit_bytes_max.map(|limit| AuditLog::new(limit, lines_copied)),
             disk: DiskState::new(settings.free_bytes_min, metrics.clone()).into(),
             cooldown: Cooldown::new(opened_at),
-            others: false.into(),
             is_leaving: false.into(),
             due_earlier: Notify::new(),
             backups: Mutex::default(),
@@ -252,12 +249,6 @@ impl Store {
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.shared.identity
-    }
-
-    /// Sets whether the cluster has other members. Without any, the age of dead records is measured
-    /// by the local clock alone.
-    pub fn set_others(&self, others: bool) {
-        self.shared.others.store(others, Ordering::Relaxed);
     }
 
     /// Whether the store is shedding load ([`WriteError::Crowded`]). Check this before reading a

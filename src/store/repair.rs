@@ -313,6 +313,7 @@ impl<'a> NewDatabase<'a> {
         if let Some(old) = self.entry::<Totals>(source, last, meta::TOTALS)? {
             self.totals.raise(old.high);
             self.totals.clock = old.clock;
+            self.totals.belief = old.belief;
         }
         last.put(Family::Meta, meta::TOTALS.as_bytes(), &meta::encode(&self.totals));
         last.put(Family::Meta, meta::MUST_SYNC.as_bytes(), &meta::encode(&()));

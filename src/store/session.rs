@@ -77,7 +77,11 @@ impl Store {
                     return Ok(false);
                 }
                 (group.pending.stamps.peer_clock, group.is_confirmed) = (Some(reading), true);
-                if !group.restamp_future()? {
+                let started_at = group.started_at();
+                group.pending.stamps.confirmed_start.get_or_insert(started_at);
+                let belief = &mut group.totals().belief;
+                group.pending.stores_totals |= !std::mem::replace(&mut belief.has_had_peer, true);
+                if !group.restamp_misdated()? {
                     return Ok(false);
                 }
                 let (latest, clock) = (group.totals().latest, group.now.min(peer_clock));

@@ -98,10 +98,11 @@ async fn collection(dead: u64) {
     let dir = tempfile::tempdir().expect("a directory");
     let clock = Clock::system();
     let engine = Arc::new(Rocks::open(dir.path(), CACHE_BYTES, true).expect("a database"));
-    let opened = Store::open(engine, clock.clone(), Metrics::new(), &Settings::default());
+    // The time must last this long before anything is dropped.
+    let settings = Settings { tombstones_kept: Duration::from_secs(1), ..Settings::default() };
+    let opened = Store::open(engine, clock.clone(), Metrics::new(), &settings);
     let (store, writer) = opened.expect("a store");
     let writer = std::thread::spawn(move || writer.run_blocking());
-    store.set_others(true);
     let now = clock.now();
     fill(&store, dead, now.minus(2 * Settings::default().tombstones_kept)).await;
     store.open_session(clock.now()).await.expect("a store").expect("a peer confirms the clock");

@@ -19,8 +19,9 @@
 //! - Superseded writes (`superseded`): a node reports exactly the local writes that lost to a
 //!   concurrent one and the live values it let go, once each and in the same commit.
 //! - Clocks (`clocks`): a node whose clock agrees with no other accepts nothing. A single wrong
-//!   clock can neither spread its timestamps nor cause a record to be dropped. A restamped write
-//!   is no later than when it was made, and a lifetime that it only kept does not move.
+//!   clock cannot spread its timestamps, and no number of them drops a record early unless they
+//!   stay wrong for `tombstones_kept`. A restamped write is no later than when it was made, and a
+//!   lifetime moves only if a fast clock set it.
 //!
 //! The auditor does not check that old request ids are eventually forgotten.
 
@@ -58,8 +59,9 @@ pub struct Rules {
     pub clock_drift_max: Duration,
     /// Whether the idempotency budget is large enough for every request.
     pub remembers: bool,
-    /// Minimum retention of dead records, or `None` if the size limit can evict them sooner.
-    pub dead_kept: Option<Duration>,
+    pub tombstones_kept: Duration,
+    /// Whether the size limit can evict dead records sooner.
+    pub is_short_of_room: bool,
     pub history_depth: u32,
 }
 

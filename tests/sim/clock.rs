@@ -62,6 +62,19 @@ impl SimClock {
         self.shows(at, self.skews_within(Duration::MAX, at).into_iter().max().expect("never empty"))
     }
 
+    /// Returns how long the clock had been at least `skew_us` ahead by `at`, in total.
+    pub fn time_ahead(&self, skew_us: i64, at: Instant) -> Duration {
+        let skews = self.skews();
+        let ends = skews.iter().skip(1).map(|(set, _)| *set).chain([at]);
+        let spells = skews.iter().zip(ends).filter(|((_, skew), _)| *skew >= skew_us);
+        spells.map(|((set, _), end)| end.min(at) - *set).sum()
+    }
+
+    /// Returns the skew with which a clock shows `time` at `at`.
+    pub fn skew_for(&self, time: Timestamp, at: Instant) -> i64 {
+        time.micros().cast_signed() - self.shows(at, 0).micros().cast_signed()
+    }
+
     /// Returns bounds on the clock's readings after `since`.
     pub fn range(&self, since: Instant) -> (Timestamp, Timestamp) {
         let mut skews = self.skews_within(since.elapsed(), Instant::now());

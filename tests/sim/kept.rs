@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::plan::{DAY, Event, HOUR_US, Load, Noise, Plan, YEAR_US};
 use crate::topology::Topology;
-use crate::world::{Outcome, run};
+use crate::world::{Outcome, World, in_virtual_time, run};
 
 /// A light, mixed workload.
 const LOAD: Load = Load {
@@ -251,4 +251,21 @@ fn nodes_that_start_together_all_serve() {
     let outcome = run(plan(3, []));
     assert!(outcome.audited.acked > 1000, "{:?}", outcome.audited);
     assert_eq!(outcome.waits_ended, 0, "nobody served before them");
+}
+
+/// A hub knows that it is outnumbered, but the one site that shares its error cannot know. The hub
+/// must not confirm that site's clock, or the whole cluster would continue from its timestamps.
+#[test]
+fn a_hub_that_doubts_its_clock_confirms_no_other() {
+    in_virtual_time(1, async {
+        let topology = Topology { hubs: 1, ..Topology::default() };
+        let mut world = World::new(Plan { topology, ..plan(5, []) });
+        (0..5).for_each(|slot| world.start(slot));
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        world.nodes[..2].iter().for_each(|node| node.clock.set(YEAR_US));
+        tokio::time::sleep(Duration::from_secs(15)).await;
+        world.end_faults().await;
+        world.agree().await;
+        assert!(world.up().all(|up| up.store.high_ahead().is_none()), "{}", world.describe());
+    });
 }

@@ -169,8 +169,13 @@ impl Plan {
         if rng.random_bool(0.5) {
             plan.topology = Topology::draw(&mut rng, plan.nodes);
             plan.events.extend(plan.draw_edge_events(&mut rng));
-            plan.events.sort_by_key(|(at, _)| *at);
         }
+        if rng.random_bool(0.4) {
+            plan.tombstones_kept = *pick(&mut rng, &[10 * SECOND, 30 * SECOND]);
+            plan.load.ending = 0.4;
+            plan.events.extend(plan.draw_shared_error(&mut rng));
+        }
+        plan.events.sort_by_key(|(at, _)| *at);
         plan
     }
 
@@ -264,6 +269,27 @@ impl Plan {
                 times: rng.random_range(2..10),
             };
             events.push((self.draw_moment(rng) / 2, contacts));
+        }
+        events
+    }
+
+    /// Gives any number of clocks the same error, for less than `tombstones_kept`. Some of those
+    /// nodes may restart meanwhile.
+    fn draw_shared_error(&self, rng: &mut StdRng) -> Vec<(Duration, Event)> {
+        let by_us = *pick(rng, &[20_000_000, HOUR_US, YEAR_US, YEAR_US, -HOUR_US]);
+        let begin = self.draw_moment(rng);
+        let lasting = self.tombstones_kept.mul_f64(rng.random_range(0.1..0.95));
+        let share = *pick(rng, &[0.5, 0.8, 1.0]);
+        let mut events = Vec::new();
+        for at in 0..self.nodes {
+            if !rng.random_bool(share) {
+                continue;
+            }
+            events.push((begin, Event::ClockStep { at, by_us }));
+            events.push((begin + lasting, Event::ClockStep { at, by_us: -by_us }));
+            if rng.random_bool(0.3) {
+                events.push((begin, Event::Killed { at, absent: lasting / 8 }));
+            }
         }
         events
     }

@@ -25,7 +25,7 @@ use crate::mirror::Mirror;
 use crate::network::{Network, Tally};
 use crate::node::{BOOTSTRAP_WAIT, Common, Node, Source, Up};
 use crate::panics;
-use crate::plan::Plan;
+use crate::plan::{DAY, Plan};
 use crate::story::Story;
 
 /// How often the auditor checks all nodes.
@@ -157,7 +157,8 @@ impl World {
         let rules = Rules {
             clock_drift_max: plan.clock_drift_max,
             remembers: plan.idempotency_bytes_max > 1 << 20,
-            dead_kept: (plan.dead_bytes_max > 1 << 20).then_some(plan.tombstones_kept),
+            tombstones_kept: plan.tombstones_kept,
+            is_short_of_room: plan.dead_bytes_max <= 1 << 20,
             history_depth: plan.history_depth,
         };
         let common = Common {
@@ -391,8 +392,12 @@ impl World {
         let (now, keys) = (self.nodes[0].clock.now(), lock(&self.audit).keys());
         self.report("days pass".to_owned());
         self.pass_days();
+        // The new time has to last, and simulating a whole day would take too long.
+        if self.plan.tombstones_kept == DAY {
+            return self.stay().await;
+        }
         if self.plan.topology.has_metered() {
-            // A node believes that days have passed only after a session, and those are rare here.
+            // It takes a session to confirm the time, and those are rare here.
             tokio::time::sleep(METERED_IDLE).await;
         }
         // Future-dated records that two wrong clocks agreed on are not due yet.

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +17,7 @@ use super::stored::Stored;
 use super::{Group, Pending, meta, scan_while};
 use crate::model::{Dot, Key, Timestamp};
 use crate::proto::context::{Context, RUNS_STORED_MAX, Run};
-use crate::store::clocks::ClockReading;
+use crate::store::clocks::{Belief, ClockReading};
 use crate::store::engine::{Engine, Family};
 use crate::store::{Settings, StorageError, Store};
 
@@ -28,6 +29,7 @@ pub struct Totals {
     pub latest: Timestamp,
     /// The greatest plausible reading of the local clock since a peer last confirmed it.
     pub clock: Timestamp,
+    pub belief: Belief,
     pub dead_bytes: u64,
 }
 
@@ -44,11 +46,6 @@ impl Totals {
     /// A later timestamp comes from a clock that was ahead, and was never sent to a peer.
     pub fn present_until(&self, now: Timestamp, settings: &Settings) -> Timestamp {
         self.high.next().max(now.plus(settings.clock_drift_max))
-    }
-
-    /// Whether some records may have to be restamped.
-    pub fn has_future(&self, now: Timestamp, settings: &Settings) -> bool {
-        self.latest > self.present_until(now, settings)
     }
 
     pub fn add(&mut self, key: &Key, stored: &Stored) {
@@ -71,6 +68,21 @@ pub struct Stamps {
     pub sure: Option<Dot>,
     /// The most recent peer clock that agreed with the local one.
     pub peer_clock: Option<ClockReading>,
+    /// When this process started, according to the first clock that a peer confirmed.
+    pub confirmed_start: Option<Timestamp>,
+    /// The same according to the fastest clock that has dated an unconfirmed write.
+    pub fastest_start: Timestamp,
+    /// The uptime at which the [`Belief`] was last brought up to date.
+    pub watched_at: Option<Duration>,
+}
+
+impl Stamps {
+    /// Whether some records may have to be restamped: they lie in the future, or the clock has been
+    /// set back since it dated them.
+    pub fn has_misdated(&self, now: Timestamp, uptime: Duration, settings: &Settings) -> bool {
+        self.totals.latest > self.totals.present_until(now, settings)
+            || self.fastest_start.plus(uptime).since(now) > settings.clock_drift_max
+    }
 }
 
 /// The in-memory copy of this family, as of the last commit.

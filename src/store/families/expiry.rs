@@ -8,11 +8,10 @@
 //!
 //! Whether a value has expired depends only on its header and the clock. The sweep marks it for the
 //! feed, the counts and range tags, and clears the mark if the clock goes back. A fast clock
-//! therefore hides values but never loses them. Dropping a record is permanent, so it never relies
-//! on a single reading of one clock.
+//! therefore hides values but never loses them. Dropping a record is permanent, so it goes by the
+//! time that has lasted ([`Store::believed_time`]) instead.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
@@ -22,7 +21,6 @@ use super::feed::Cause;
 use super::stored::Stored;
 use super::{Group, scan_while};
 use crate::model::{Content, Key, Timestamp};
-use crate::store::clocks::ClockReading;
 use crate::store::engine::Family;
 use crate::store::{Causal, Shared, StorageError, Store, WriteError};
 
@@ -37,8 +35,6 @@ const SWEEP_EVERY: Duration = Duration::from_secs(1);
 const DUE_COUNTED_MAX: usize = 10_000;
 /// The age cutoff advances in steps of this length, so that all nodes drop the same records.
 const DROP_STEP: Duration = Duration::from_secs(60);
-/// A node with too few peers trusts the earlier of two clock readings taken this far apart.
-const READINGS_APART: Duration = Duration::from_secs(300);
 
 /// Returns the key of an entry in any of the three indexes.
 #[must_use]
@@ -79,9 +75,8 @@ pub struct Due {
     tombstones: Timestamp,
     /// An upper bound for the expiry times of marked values, if known.
     marked_to: Option<Timestamp>,
-    reading: Option<ClockReading>,
-    /// The earlier of the last two clock readings.
-    trusted: Timestamp,
+    /// Where [`Group::drop_outlived`] continues in the `expired` index.
+    outlived: Timestamp,
 }
 
 impl Due {
@@ -99,6 +94,7 @@ impl Due {
         *start = at.min(*start);
         if family == Family::Expired {
             self.marked_to = self.marked_to.map(|to| to.max(at));
+            self.outlived = self.outlived.min(at);
         }
     }
 }
@@ -122,8 +118,9 @@ impl Store {
     pub async fn sweep(&self) -> Result<Swept, WriteError> {
         self.run(Some("sweep"), |group| {
             let mut swept = Swept::default();
-            // This comes first, or values that expired by a fast clock would be revived.
-            if group.is_confirmed && !group.restamp_future()? {
+            group.watch_clock();
+            // This must precede the marking, or values that expired by a fast clock would be revived.
+            if group.is_confirmed && !group.restamp_misdated()? {
                 return Ok(Swept { more: true, ..swept });
             }
             group.mark_expired(&mut swept)?;
@@ -238,9 +235,7 @@ impl Group<'_> {
 
     /// Announces an expiry, and reports the write as lost if a clock correction cut it short.
     fn announce_expiry(&mut self, key: &Key, stored: &Stored) {
-        // While the clock is still behind the write, the value has had its full lifetime.
-        let behind = stored.header.version.timestamp.since(self.now);
-        if stored.marks.ends_early && behind <= self.shared.settings.clock_drift_max {
+        if self.was_cut_short(stored) {
             self.report(key, stored, None, Causal::Unknown);
         }
         self.announce(key, &stored.header, Cause::Expiry);
@@ -281,74 +276,104 @@ impl Group<'_> {
         Ok(())
     }
 
+    fn is_over_limit(&self) -> bool {
+        self.pending.stamps.totals.dead_bytes > self.shared.settings.dead_bytes_max
+    }
+
+    /// Whether dead records have to make room, so that live ones are not refused.
+    fn is_in_the_way(&self) -> bool {
+        self.pending.stamps.totals.dead_bytes > self.shared.disk().headroom
+    }
+
     /// Drops the oldest dead records if they are old enough or use too much space.
     fn drop_dead(&mut self, swept: &mut Swept) -> Result<(), StorageError> {
         let settings = &self.shared.settings;
         if self.shared.clock_error(self.clock).is_some() {
             return Ok(());
         }
-        let age = self.age_clock();
+        let believed = self.totals().belief.time;
         let kept = settings.tombstones_kept;
         let step = Timestamp::ZERO.plus(kept.min(DROP_STEP)).micros().max(1);
-        let cutoff = Timestamp::saturating(age.minus(kept).micros() / step * step);
-        let headroom = self.shared.disk().headroom;
-        let is_over_limit = |group: &mut Self| group.totals().dead_bytes > settings.dead_bytes_max;
-        // Dead records make room before live ones are refused.
-        let is_in_the_way = |group: &mut Self| group.totals().dead_bytes > headroom;
-        let to = if is_over_limit(self) || is_in_the_way(self) { Timestamp::MAX } else { cutoff };
+        let cutoff = Timestamp::saturating(believed.minus(kept).micros() / step * step);
         // A value that expired more recently may still be live by a peer's clock.
-        let expired_everywhere = age.minus(settings.clock_drift_max);
-        let expired_to = to.min(if is_in_the_way(self) { self.now } else { expired_everywhere });
+        let expired_everywhere = believed.minus(settings.clock_drift_max);
+        let (mut to, mut work) = (cutoff, 0);
+        if self.is_over_limit() || self.is_in_the_way() {
+            to = Timestamp::MAX;
+            work = self.drop_outlived(expired_everywhere.next(), swept)?;
+        }
         let mut dead = Vec::new();
         let mut due = *self.due();
-        for (family, to) in [(Family::Tombstones, to), (Family::Expired, expired_to)] {
+        for (family, to) in
+            [(Family::Tombstones, to), (Family::Expired, to.min(expired_everywhere))]
+        {
             let start = due.start(family);
             let found = self.shared.read_index(family, *start, to, SWEEP_MAX + 1)?;
             *start = found.last().map_or(to.next().max(*start), |(at, ..)| *at);
             dead.extend(found);
         }
         dead.sort_unstable();
-        let mut work = 0;
         for entry @ (at, key, family) in &dead {
-            let is_due = *at <= cutoff || is_over_limit(self);
-            let makes_room = is_in_the_way(self);
-            let should_drop = if *family == Family::Tombstones {
-                // Give the peers a moment to receive it.
-                is_due || (makes_room && self.now.since(*at) > settings.clock_drift_max)
-            } else if *at <= expired_everywhere {
-                is_due || makes_room
-            } else {
-                makes_room && self.has_had_its_lifetime(key)
-            };
-            if !should_drop || work >= SWEEP_MAX as u64 {
+            // Give the peers a moment to receive a tombstone.
+            let makes_room =
+                self.is_in_the_way() && self.now.since(*at) >= settings.clock_drift_max;
+            let should_drop = *at <= cutoff || self.is_over_limit() || makes_room;
+            if !should_drop || work >= SWEEP_MAX {
                 swept.more |= should_drop;
                 due.add(*family, *at);
             } else if let Some(stored) = self.listed(entry)? {
-                if makes_room {
-                    self.shared.disk().has_garbage = true;
-                }
-                // `remove` reads revisions that may have large values, and an error there would fail
-                // the whole group. One bad disk block must not stop values from ever being marked.
-                if stored.revisions.large > 0 {
-                    self.find_version(key, &stored, |_| false)?;
-                }
-                self.remove(key, &stored);
-                work += 1 + u64::from(stored.revisions.count);
-                swept.dropped += 1;
-                self.pending.collected += 1;
+                work += self.drop_record(key, &stored, swept)?;
             }
         }
-        *self.due() = due;
+        *self.due() = Due { outlived: self.due().outlived, ..due };
         Ok(())
     }
 
-    /// Whether this process set the lifetime of an expired value and saw it run out on a steady
-    /// clock. The value is then dead even if that clock is wrong.
-    fn has_had_its_lifetime(&mut self, key: &Key) -> bool {
-        let Ok(Some(stored)) = self.current(key) else { return false };
-        let actor = self.pending.stamps.last.map(|last| last.actor);
-        Some(stored.header.dot.actor) == actor
-            && self.shared.is_steady_since(stored.lifetime_set_at())
+    /// Makes room with the values that expired at `from` or later, as far as this process saw their
+    /// lifetime pass. The others are left to their origin. Returns the work done.
+    fn drop_outlived(&mut self, from: Timestamp, swept: &mut Swept) -> Result<usize, StorageError> {
+        let drift = self.shared.settings.clock_drift_max;
+        let to = if self.is_in_the_way() { self.now } else { self.now.minus(drift) };
+        let from = from.max(self.due().outlived);
+        let found = self.shared.read_index(Family::Expired, from, to, SWEEP_MAX)?;
+        swept.more |= found.len() == SWEEP_MAX;
+        let mut work = 0;
+        for entry @ (at, key, _) in &found {
+            if work >= SWEEP_MAX || !(self.is_over_limit() || self.is_in_the_way()) {
+                self.due().outlived = *at;
+                swept.more |= work >= SWEEP_MAX;
+                break;
+            }
+            if let Some(stored) = self.listed(entry)?
+                && self.has_had_its_lifetime(&stored)
+            {
+                work += self.drop_record(key, &stored, swept)?;
+            }
+            // A transaction gives many values the same end, so more of them may follow.
+            self.due().outlived = if work > 0 { *at } else { at.next() };
+        }
+        Ok(work)
+    }
+
+    /// Drops a dead record, and returns how many entries that removed.
+    fn drop_record(
+        &mut self,
+        key: &Key,
+        stored: &Stored,
+        swept: &mut Swept,
+    ) -> Result<usize, StorageError> {
+        if self.is_in_the_way() {
+            self.shared.disk().has_garbage = true;
+        }
+        // `remove` reads revisions that may have large values, and an error there would fail the
+        // whole group. One bad disk block must not stop values from ever being marked.
+        if stored.revisions.large > 0 {
+            self.find_version(key, stored, |_| false)?;
+        }
+        self.remove(key, stored);
+        swept.dropped += 1;
+        self.pending.collected += 1;
+        Ok(1 + usize::from(stored.revisions.count))
     }
 
     /// Drops the histories of the next records in an index. Returns how many there were and where
@@ -375,25 +400,6 @@ impl Group<'_> {
             }
         }
         Ok((dropped, next))
-    }
-
-    /// The time against which the age of dead records is measured.
-    fn age_clock(&mut self) -> Timestamp {
-        let now = self.now;
-        let instant = self.shared.clock.instant();
-        let high = self.totals().high;
-        let due = &mut self.pending.bookkeeping.due;
-        let (shown, at) = *due.reading.get_or_insert((now, instant));
-        if instant - at >= READINGS_APART {
-            (due.trusted, due.reading) = (shown.min(now), Some((now, instant)));
-        }
-        if !self.shared.others.load(Ordering::Relaxed) {
-            now.min(due.trusted)
-        } else if self.shared.may_be_outnumbered() {
-            now.min(due.trusted).min(high)
-        } else {
-            now.min(high)
-        }
     }
 
     /// Returns the record that an index entry points to, or deletes the entry if it is stale.

@@ -42,6 +42,7 @@ pub mod votes;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::audit::Author;
 use super::audit::chain::AuditHead;
@@ -73,6 +74,8 @@ pub struct Group<'a> {
     pub clock: Timestamp,
     /// The time by which expiry is judged. It equals `clock` unless that is implausible.
     pub now: Timestamp,
+    /// How long the process had been running then, by the steady clock.
+    pub uptime: Duration,
     /// Whether the most recent peer's clock confirms the local one.
     pub is_confirmed: bool,
     /// The context as of the previous commit.
@@ -176,7 +179,7 @@ pub enum CommitError {
 
 impl<'a> Group<'a> {
     pub fn new(shared: &'a Shared) -> Self {
-        let clock = shared.observe_clock();
+        let (clock, uptime) = (shared.clock.now(), shared.uptime());
         let bookkeeping = shared.bookkeeping();
         let feed_log = shared.window().log;
         let knowledge = shared.knowledge();
@@ -193,6 +196,7 @@ impl<'a> Group<'a> {
             pending: Pending { bookkeeping, stamps, feed_log, ..Pending::default() },
             clock,
             now,
+            uptime,
             is_confirmed: stamps.peer_clock.is_some_and(|peer| shared.confirms(peer, clock)),
             context: knowledge.context.clone(),
             author: None,
@@ -202,7 +206,11 @@ impl<'a> Group<'a> {
 
     /// Whether *high* may rise: the clock is confirmed, and no write is waiting to be restamped.
     pub fn may_share(&self) -> bool {
-        self.is_confirmed && !self.pending.stamps.totals.has_future(self.now, &self.shared.settings)
+        self.is_confirmed && !self.has_misdated()
+    }
+
+    pub fn has_misdated(&self) -> bool {
+        self.pending.stamps.has_misdated(self.now, self.uptime, &self.shared.settings)
     }
 
     pub fn has_changes(&self) -> bool {

@@ -109,6 +109,10 @@ impl Group<'_> {
     pub fn put_local(&mut self, key: &Key, draft: Draft, kind: &'static str) {
         self.audit(kind, key, draft.header.version);
         self.use_dot(draft.header.dot);
+        if let Some(uptime) = draft.marks.written_after {
+            let fastest = &mut self.pending.stamps.fastest_start;
+            *fastest = draft.header.version.timestamp.minus(uptime).max(*fastest);
+        }
         self.put(key, draft, Cause::Client);
     }
 

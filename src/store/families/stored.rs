@@ -2,6 +2,7 @@
 //! the value or its location.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -55,6 +56,10 @@ pub struct Marks {
     /// The timestamp of the write that set its lifetime, if this one only kept it. Omitted if the
     /// record can never be restamped.
     pub lifetime_set_at: Option<Timestamp>,
+    /// How long the process that wrote it had been running. Only set if it is unconfirmed.
+    pub written_after: Option<Duration>,
+    /// The uptime of that process at which its lifetime ends, if that process set it.
+    pub ends_after: Option<Duration>,
 }
 
 impl Marks {
@@ -121,6 +126,8 @@ pub struct Stored {
 const TOUCHED: u8 = 1 << 6;
 const APART: u8 = 1 << 7;
 /// These flags share a byte with the format, because the marks' byte is full.
+const WRITTEN_AFTER: u8 = 1 << 4;
+const ENDS_AFTER: u8 = 1 << 5;
 const ENDS_EARLY: u8 = 1 << 6;
 const LIFETIME_SET_AT: u8 = 1 << 7;
 /// The encoded size of a typical record without its value.
@@ -148,6 +155,8 @@ impl Stored {
         };
         let flags = self.marks.bits() | apart | self.touched.map_or(0, |_| TOUCHED);
         let format = FORMAT
+            + WRITTEN_AFTER * u8::from(self.marks.written_after.is_some())
+            + ENDS_AFTER * u8::from(self.marks.ends_after.is_some())
             + ENDS_EARLY * u8::from(self.marks.ends_early)
             + LIFETIME_SET_AT * u8::from(self.marks.lifetime_set_at.is_some());
         let Revisions { next, count, slots, large } = self.revisions;
@@ -161,6 +170,9 @@ impl Stored {
         }
         if let Some(at) = self.marks.lifetime_set_at {
             put_timestamp(&mut bytes, at);
+        }
+        for uptime in [self.marks.written_after, self.marks.ends_after].into_iter().flatten() {
+            put_number(&mut bytes, Timestamp::ZERO.plus(uptime).micros());
         }
         // The cache keeps this buffer, and counts only its length.
         bytes.reserve_exact(body.len());
@@ -224,7 +236,7 @@ const COUNTED_MAX: u64 = 1 << 62;
 /// Reads the metadata only. An inline value is left empty for [`Stored::decode_for`] to fill in.
 fn read_metadata(from: &mut Reader<'_>) -> Option<Stored> {
     let [format, flags, count, slots, large] = from.array()?;
-    if format & !(ENDS_EARLY | LIFETIME_SET_AT) != FORMAT {
+    if format & !(WRITTEN_AFTER | ENDS_AFTER | ENDS_EARLY | LIFETIME_SET_AT) != FORMAT {
         return None;
     }
     let revisions = Revisions { next: from.number()?, count, slots, large };
@@ -238,9 +250,19 @@ fn read_metadata(from: &mut Reader<'_>) -> Option<Stored> {
     if format & LIFETIME_SET_AT != 0 {
         marks.lifetime_set_at = Some(from.timestamp()?);
     }
+    if format & WRITTEN_AFTER != 0 {
+        marks.written_after = Some(read_uptime(from)?);
+    }
+    if format & ENDS_AFTER != 0 {
+        marks.ends_after = Some(read_uptime(from)?);
+    }
     let body =
         if flags & APART == 0 { Body::Inline(Bytes::new()) } else { Body::Apart(from.array()?) };
     revisions.is_valid().then_some(Stored { header, marks, revisions, touched, body })
+}
+
+fn read_uptime(from: &mut Reader<'_>) -> Option<Duration> {
+    Some(Timestamp::new(from.number()?).ok()?.since(Timestamp::ZERO))
 }
 
 /// Returns the metadata and the offset of the inline value.

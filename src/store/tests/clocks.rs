@@ -212,6 +212,52 @@ async fn each_write_goes_back_by_the_error_of_its_own_time_without_waiting_for_a
 }
 
 #[tokio::test]
+async fn a_known_error_also_corrects_writes_that_no_longer_lie_in_the_future() {
+    let mut rig = Rig::confirmed().await.set_clock(START + 200 * SECOND, false);
+    rig.pass(5).await;
+    rig.write(put("early", b"1")).await;
+    rig.pass(75).await;
+    rig.write(lasting("lock", b"1", seconds(100))).await;
+    rig.write(lasting("kept", b"1", seconds(1000))).await;
+    rig.pass(220).await;
+    let rig = rig.correct_clock(false);
+    assert!(!rig.store().accepts_push(at(rig.real)));
+    rig.write(lasting("kept", b"2", Lifetime::Keep)).await;
+    for _ in 0..2 {
+        rig.session().await;
+        assert_eq!(rig.header("early").version.timestamp, at(START + 5 * SECOND));
+        assert_eq!(value(rig.store(), "lock").await, None);
+        assert_eq!(rig.header("kept").expires_at, Some(at(START + 1080 * SECOND)));
+    }
+    assert!(rig.store().accepts_push(at(rig.real)));
+}
+
+#[tokio::test]
+async fn a_lifetime_is_reported_if_it_was_set_after_booting_with_the_time_of_the_shutdown() {
+    for meets_first in [false, true] {
+        let mut rig = Rig::confirmed().await.set_clock(START + SECOND, true);
+        rig.real += 48 * HOUR;
+        rig.write(lasting("over", b"1", seconds(10))).await;
+        rig.write(lasting("day", b"1", seconds(86_400))).await;
+        rig.write(lasting("week", b"1", seconds(7 * 86_400))).await;
+        rig.pass(20).await;
+        let mut rig = rig.correct_clock(false);
+        if meets_first {
+            rig.session().await;
+        }
+        rig.pass(1).await;
+        assert_eq!(rig.reported(), [key("day")]);
+
+        // A clock that leaves the confirmed time only hides values.
+        rig.session().await;
+        rig.write(lasting("hidden", b"1", seconds(60))).await;
+        let mut rig = rig.set_clock(START + 72 * HOUR, false);
+        rig.pass(1).await;
+        assert_eq!(rig.reported(), [key("day")]);
+    }
+}
+
+#[tokio::test]
 async fn a_lifetime_moves_only_if_the_wrong_clock_set_it() {
     for restarts in [false, true] {
         // No peer has confirmed the clock of this process, although it is right at first.

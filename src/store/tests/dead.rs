@@ -5,7 +5,8 @@ use super::*;
 use crate::store::verify::tests::verified;
 
 const MINUTE: Duration = Duration::from_secs(60);
-const DAY: u64 = 86_400 * SECOND;
+const HOUR: Duration = Duration::from_secs(3600);
+const DAY: Duration = Duration::from_secs(86_400);
 
 /// Sweeps until nothing is left to do. Returns how many records were dropped.
 async fn dropped(store: &Store) -> u64 {
@@ -20,30 +21,40 @@ async fn dropped(store: &Store) -> u64 {
     }
 }
 
-/// Sets the clock and has a peer confirm it.
-async fn meet_at(store: &Store, clock: &Fixed, now: u64) {
-    clock.set(now);
-    store.set_others(true);
-    store.open_session(Timestamp::saturating(now)).await.unwrap().unwrap();
+/// Has a peer confirm whatever the clock shows.
+async fn meet(store: &Store) {
+    store.open_session(store.shared.now()).await.unwrap().unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn dead_records_are_dropped_after_a_confirmed_day_and_never_return() {
-    on_both(|opened, clock| async move {
+/// Runs the sweep before and after `span`. Returns how many records were dropped.
+async fn run_for(store: &Store, clock: &Fixed, span: Duration) -> u64 {
+    let before = dropped(store).await;
+    clock.pass(span);
+    before + dropped(store).await
+}
+
+fn open(engine: &Arc<Memory>, clock: &Arc<Fixed>) -> Opened {
+    Opened::new(engine.clone(), clock)
+}
+
+#[tokio::test]
+async fn dead_records_are_dropped_after_a_day_and_never_return() {
+    let dir = tempfile::tempdir().unwrap();
+    for engine in [Arc::new(Memory::default()), rocks(dir.path())] {
+        let clock = Fixed::still(START, 1);
+        let opened = Opened::new(engine, &clock);
         let store = &opened.store;
-        meet_at(store, &clock, START).await;
+        meet(store).await;
         store.write(put("live", b"1")).await.unwrap();
         let live = store.fingerprint();
         let old = vec![(key("a"), foreign(START, 1, Some(&[1; 100])))];
         store.apply(old.clone()).await.unwrap();
         store.write(delete("a")).await.unwrap();
         store.write(lasting("b", &[2; 100], seconds(90))).await.unwrap();
-        clock.pass(Duration::from_micros(YEAR));
-        assert_eq!(dropped(store).await, 0, "a peer must confirm the time");
         // `START` is on a minute boundary.
-        for (second, count) in [(59, 0), (60, 1), (119, 0), (120, 1)] {
-            meet_at(store, &clock, START + DAY + second * SECOND).await;
-            assert_eq!(dropped(store).await, count, "after a day and {second} s");
+        assert_eq!(run_for(store, &clock, DAY).await, 0);
+        for (seconds, count) in [(59, 0), (1, 1), (59, 0), (1, 1)] {
+            assert_eq!(run_for(store, &clock, Duration::from_secs(seconds)).await, count);
         }
         assert_eq!(store.apply(old).await.unwrap().absent, [key("a")]);
         assert_eq!(store.fingerprint(), live);
@@ -51,8 +62,7 @@ async fn dead_records_are_dropped_after_a_confirmed_day_and_never_return() {
             assert_eq!(entries(store, family), 0, "{family:?}");
         }
         opened.close();
-    })
-    .await;
+    }
 }
 
 #[tokio::test]
@@ -78,48 +88,95 @@ async fn no_limit_drops_a_value_that_may_be_live_by_the_clock_of_a_peer() {
     for settings in
         [Settings { dead_bytes_max: 0, ..settings() }, Settings { tombstones_kept, ..settings() }]
     {
-        let clock = Fixed::new(START, 1);
+        let clock = Fixed::still(START, 1);
         let opened = Opened::with(Arc::new(Memory::default()), &clock, &settings);
         let store = &opened.store;
         store.write(lasting("a", b"1", seconds(10))).await.unwrap();
-        meet_at(store, &clock, START + 70 * SECOND - 1).await;
-        clock.set(START + YEAR);
-        assert_eq!(dropped(store).await, 0);
-        meet_at(store, &clock, START + 70 * SECOND).await;
-        assert_eq!(dropped(store).await, 1);
+        assert_eq!(run_for(store, &clock, MINUTE).await, 0);
+        assert_eq!(run_for(store, &clock, Duration::from_secs(9)).await, 0);
+        assert_eq!(run_for(store, &clock, Duration::from_secs(1)).await, 1);
         opened.close();
     }
 }
 
 #[tokio::test]
-async fn a_lone_node_needs_two_plausible_readings_five_minutes_apart() {
-    let clock = Fixed::still(START, 1);
-    let opened = Opened::new(Arc::new(Memory::default()), &clock);
-    let store = &opened.store;
-    store.write(lasting("a", b"1", seconds(3600))).await.unwrap();
-    for (ahead, minutes) in [(YEAR, 5), (0, 5), (300 * YEAR, 20), (YEAR, 5)] {
-        clock.set(START + ahead);
-        for minute in 0..minutes {
-            assert_eq!(dropped(store).await, 0, "{ahead} ahead for {minute} min");
-            clock.pass(MINUTE);
-        }
+async fn only_lifetimes_that_this_process_saw_pass_make_room_on_its_first_day() {
+    let settings = Settings { dead_bytes_max: 0, ..settings() };
+    let (engine, clock) = (Arc::new(Memory::default()), Fixed::still(START, 1));
+    let opened = Opened::with(engine.clone(), &clock, &settings);
+    for n in 0..2 * families::expiry::SWEEP_MAX {
+        opened.store.write(lasting(&format!("earlier/{n}"), b"1", seconds(5))).await.unwrap();
     }
-    assert_eq!(dropped(store).await, 1);
+    opened.close();
+    let opened = Opened::with(engine, &clock, &settings);
+    let store = &opened.store;
+    store.write(lasting("short", b"1", seconds(10))).await.unwrap();
+    store.write(lasting("long", b"1", seconds(7200))).await.unwrap();
+    clock.set(START + YEAR);
+    meet(store).await;
+    assert_eq!(dropped(store).await, 0);
+    clock.set(START);
+    assert_eq!(run_for(store, &clock, HOUR).await, 1);
+    assert!(store.record_now(&key("short")).unwrap().is_none());
     opened.close();
 }
 
 #[tokio::test]
-async fn a_minority_waits_five_minutes_before_it_trusts_its_clocks() {
-    let clock = Fixed::still(START, 1);
-    let opened = Opened::new(Arc::new(Memory::default()), &clock);
-    let store = &opened.store;
-    store.write(lasting("a", b"1", seconds(3600))).await.unwrap();
-    store.set_absent(3);
-    meet_at(store, &clock, START + YEAR).await;
-    for minute in 0..5 {
-        assert_eq!(dropped(store).await, 0, "after {minute} min");
-        clock.pass(MINUTE);
+async fn a_time_is_believed_once_it_has_lasted_a_day_of_running() {
+    for (has_peer, restarts) in [(false, false), (false, true), (true, false), (true, true)] {
+        let (engine, clock) = (Arc::new(Memory::default()), Fixed::still(START, 1));
+        let mut opened = open(&engine, &clock);
+        opened.store.write(lasting("a", b"1", seconds(30 * 86_400))).await.unwrap();
+        run_for(&opened.store, &clock, DAY).await;
+        let mut real = opened.store.shared.now().micros();
+        // Two wrong spells do not add up, but the hours of one do.
+        for (ahead, hours, expected) in [(YEAR, 23, 0), (0, 1, 0), (YEAR, 23, 0), (YEAR, 4, 1)] {
+            clock.set(real + ahead);
+            real += hours * 3600 * SECOND;
+            let mut count = 0;
+            for _ in 0..hours {
+                if restarts {
+                    opened.close();
+                    opened = open(&engine, &clock);
+                }
+                if has_peer {
+                    meet(&opened.store).await;
+                }
+                count += run_for(&opened.store, &clock, HOUR).await;
+            }
+            assert_eq!(count, expected, "{has_peer}, {restarts}: {ahead} ahead for {hours} h");
+        }
+        opened.close();
     }
-    assert_eq!(dropped(store).await, 1);
+}
+
+#[tokio::test]
+async fn a_node_that_has_had_a_peer_never_believes_its_clock_alone() {
+    let (engine, clock) = (Arc::new(Memory::default()), Fixed::still(START, 1));
+    let opened = open(&engine, &clock);
+    opened.store.write(lasting("a", b"1", seconds(30 * 86_400))).await.unwrap();
+    meet(&opened.store).await;
+    opened.close();
+    clock.set(START + YEAR);
+    let opened = open(&engine, &clock);
+    for _ in 0..3 {
+        assert_eq!(run_for(&opened.store, &clock, DAY).await, 0);
+    }
+    meet(&opened.store).await;
+    assert_eq!(run_for(&opened.store, &clock, DAY).await, 1);
+    opened.close();
+}
+
+#[tokio::test]
+async fn on_a_full_disk_ten_minutes_are_enough() {
+    let clock = Fixed::still(START, 1);
+    let opened = open(&Arc::default(), &clock);
+    let store = &opened.store;
+    let mut record = foreign(START - 3600 * SECOND, 1, Some(b"1"));
+    record.header.expires_at = Some(Timestamp::saturating(START - SECOND));
+    store.apply(vec![(key("a"), record)]).await.unwrap();
+    store.shared.disk().headroom = 0;
+    assert_eq!(run_for(store, &clock, 9 * MINUTE).await, 0);
+    assert_eq!(run_for(store, &clock, MINUTE).await, 1);
     opened.close();
 }

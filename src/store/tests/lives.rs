@@ -504,12 +504,13 @@ async fn lives(store: &Store, way: &str) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clock_that_is_ahead_hides_a_value_and_loses_none() {
     for ahead in [7200 * SECOND, YEAR] {
-        for others in [false, true] {
+        for has_peer in [false, true] {
             let (engine, clock) = (Arc::new(Memory::default()), Fixed::new(START, 1));
             let opened = Opened::new(engine.clone(), &clock);
             let store = &opened.store;
-            store.set_others(others);
-            store.open_session(store.shared.now()).await.unwrap().unwrap();
+            if has_peer {
+                store.open_session(store.shared.now()).await.unwrap().unwrap();
+            }
             store.write(lasting("a", &[1; 9000], seconds(10))).await.unwrap();
             let position = store.feed_position();
             clock.set(START + ahead);
@@ -531,7 +532,12 @@ async fn a_clock_that_is_ahead_hides_a_value_and_loses_none() {
             store.sweep().await.unwrap();
             let changes = store.read_feed(position, 9).unwrap().unwrap();
             let causes: Vec<_> = changes.iter().map(|change| change.cause).collect();
-            assert_eq!(causes, [Cause::Client, Cause::Expiry, Cause::Revival]);
+            let mut expected = vec![Cause::Client, Cause::Expiry, Cause::Revival];
+            if !has_peer {
+                // A lone node cannot tell whether its clock was behind before, or is ahead now.
+                expected.insert(1, Cause::Superseded { report: 1 });
+            }
+            assert_eq!(causes, expected);
             opened.close();
         }
     }

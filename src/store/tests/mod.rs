@@ -340,7 +340,8 @@ fn the_disk_bytes_are_pinned_and_any_other_bytes_are_an_error() {
     let pinned = blake3::hash(&[plain.encode(), touched.encode(), renamed.encode()].concat());
     assert_eq!(pinned.to_hex().as_str(), PINNED, "give `DATABASE_DIR` the next number");
     let lifetime_set_at = Some(Timestamp::saturating(START - 9));
-    let marks = Marks { ends_early: true, lifetime_set_at, ..marks };
+    let [written_after, ends_after] = [7, 9].map(|seconds| Some(Duration::from_secs(seconds)));
+    let marks = Marks { ends_early: true, lifetime_set_at, written_after, ends_after, ..marks };
     let kept = Stored { marks, ..touched.clone() };
     for (stored, value_bytes) in [(plain, 2), (touched, 2), (renamed, 0), (kept, 2)] {
         let bytes = stored.encode();

@@ -64,7 +64,6 @@ fn start(engine: &Arc<Memory>, clock: &Arc<Fixed>, settings: &Settings) -> Store
     let clock = Clock::from_source(clock.clone());
     let (store, writer) = Store::open(engine.clone(), clock, METRICS.clone(), settings).unwrap();
     tokio::spawn(writer.run(async |_| {}));
-    store.set_others(true);
     store
 }
 
@@ -113,6 +112,8 @@ struct Made {
     node: usize,
     header: Header,
     saw: BTreeSet<Dot>,
+    /// How far the clock that set its lifetime was ahead.
+    ahead: Duration,
 }
 
 /// Receiver, the sender's clock, the write, and what it replaced.
@@ -125,8 +126,10 @@ struct World {
     writes: BTreeMap<Dot, Made>,
     pushes: Vec<Pushed>,
     sessions: Vec<Session>,
-    /// Two nodes agreed on a wrong time, so values with a TTL may have expired early.
+    /// Two nodes agreed on a wrong time, so values with a TTL may have looked expired in a merge.
     shared_wrong_clock: bool,
+    /// For how many seconds some clock has been far off.
+    wrong_for: u64,
 }
 
 impl World {
@@ -156,6 +159,7 @@ impl World {
             pushes: Vec::new(),
             sessions: Vec::new(),
             shared_wrong_clock: false,
+            wrong_for: 0,
         }
     }
 
@@ -226,6 +230,16 @@ impl World {
                 true
             }
             Event::Pass(seconds) => {
+                for node in &self.nodes {
+                    let watch = node.store.run(None, |group| {
+                        group.watch_clock();
+                        Ok(())
+                    });
+                    watch.await.unwrap();
+                }
+                if self.nodes.iter().any(Node::is_far_off) {
+                    self.wrong_for += seconds;
+                }
                 self.nodes.iter().for_each(|node| node.clock.pass(Duration::from_secs(seconds)));
                 true
             }
@@ -254,7 +268,8 @@ impl World {
                     }
                 }
                 saw.remove(&header.dot);
-                self.writes.insert(header.dot, Made { key, node: n, header, saw });
+                let ahead = Duration::from_secs(node.skew.try_into().unwrap_or(0));
+                self.writes.insert(header.dot, Made { key, node: n, header, saw, ahead });
             }
         }
     }
@@ -394,7 +409,7 @@ impl World {
                 self.sync(0, n).await.map_err(|e| e.to_string())?;
             }
         }
-        let soon = if self.shared_wrong_clock {
+        let soon = if self.shared_wrong_clock && self.wrong_for >= KEPT {
             Timestamp::MAX
         } else {
             self.nodes[0].now().plus(Duration::from_secs(DRIFT))
@@ -415,12 +430,16 @@ impl World {
             }
             let last = || writes().filter(|write| !is_replaced(&write.header));
             let greatest = last().map(|write| write.header.version).max();
-            for Made { node, header, .. } in last().filter(|write| write.header.is_live(soon)) {
+            let is_live = |write: &&Made| write.header.is_live(soon.plus(write.ahead));
+            for Made { node, header, .. } in last().filter(is_live) {
                 if left.as_ref() == Some(header) {
                     continue;
                 }
                 if greatest == Some(header.version) {
                     return Err(format!("the greatest write of {key} is lost: {header:?}"));
+                }
+                if self.shared_wrong_clock && header.expires_at.is_some() {
+                    continue;
                 }
                 if !self.nodes[*node].reports().iter().any(|report| report.lost.header == *header) {
                     return Err(format!("a write of {key} was silently lost: {header:?}"));
@@ -456,10 +475,9 @@ fn draw(rng: &mut StdRng, world: &World) -> Event {
                 Event::Pass(KEPT + DRIFT)
             }
         }
-        19 if nodes.iter().filter(|node| node.is_far_off()).count() < 2 => {
-            Event::Skew(n, [30, 60, 400, -30, -300][rng.random_range(0..5)])
-        }
-        19..22 => Event::Skew(n, rng.random_range(-3..=3)),
+        19 => Event::Skew(n, [30, 60, 400, -30, -300][rng.random_range(0..5)]),
+        20 if k == 0 => Event::Skew(n, nodes[other].skew),
+        20..22 => Event::Skew(n, rng.random_range(-3..=3)),
         22..24 => Event::Pass(1),
         _ => Event::Step(session),
     }

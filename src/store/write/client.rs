@@ -190,6 +190,7 @@ impl Group<'_> {
         Stamp {
             now: self.now,
             write_time: if is_plausible { self.now } else { self.now.next() },
+            uptime: self.uptime,
             high,
             clock_drift_max: settings.clock_drift_max,
             may_share: self.may_share(),

@@ -26,6 +26,8 @@ pub struct Stamp {
     pub now: Timestamp,
     /// The time of the write. It equals `now` unless the clock is obviously wrong.
     pub write_time: Timestamp,
+    /// How long the process has been running, by the steady clock.
+    pub uptime: Duration,
     pub high: Timestamp,
     pub clock_drift_max: Duration,
     /// Whether the write may be sent to peers as it is.
@@ -68,7 +70,8 @@ impl Stamp {
     pub fn draft(&self, header: Header, value: NewValue) -> Draft {
         // A timestamp directly after *high* does not depend on the clock.
         let unconfirmed = !self.may_share && header.version.timestamp > self.high.next();
-        Draft { header, value, marks: Marks { unconfirmed, ..self.marks } }
+        let written_after = unconfirmed.then_some(self.uptime);
+        Draft { header, value, marks: Marks { unconfirmed, written_after, ..self.marks } }
     }
 }
 
@@ -188,10 +191,16 @@ pub fn apply(
     };
     let mut draft = stamp.draft(stamp.header(current, content, expires_at), value);
     match (lifetime, live) {
-        (Lifetime::For(_), _) => draft.marks.ends_early = stamp.is_behind,
+        (Lifetime::For(span), _) => {
+            draft.marks.ends_early = stamp.is_behind;
+            draft.marks.ends_after = Some(stamp.uptime.saturating_add(span));
+        }
         (Lifetime::Keep, Some(live)) if expires_at.is_some() => {
             draft.marks.ends_early = live.marks.ends_early;
             draft.marks.lifetime_set_at = (!stamp.may_share).then(|| live.lifetime_set_at());
+            if live.header.dot.actor == stamp.dot.actor {
+                draft.marks.ends_after = live.marks.ends_after;
+            }
         }
         _ => {}
     }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use crate::model::{Header, Key, Timestamp, Version};
 use crate::proto::context::Context;
@@ -13,27 +14,28 @@ use crate::store::families::stored::{Marks, Stored};
 use crate::store::read::digest::visit_headers;
 use crate::store::{StorageError, checked_key};
 
-/// The most future-dated records to correct in one transaction.
+/// The most records to correct in one transaction.
 const RESTAMPED_MAX: usize = 32_768;
 
 impl Group<'_> {
-    /// Moves future-dated records that were never sent into the past. Call this only after a peer
-    /// has confirmed the clock. Returns `true` if none are left.
-    pub fn restamp_future(&mut self) -> Result<bool, StorageError> {
+    /// Corrects the records that a fast clock has dated and that were never sent. Call this only
+    /// after a peer has confirmed the clock. Returns `true` if none are left.
+    pub fn restamp_misdated(&mut self) -> Result<bool, StorageError> {
         let totals = *self.totals();
         let limit = totals.present_until(self.now, &self.shared.settings);
-        if totals.latest > limit {
+        if self.has_misdated() {
             let mut latest = Timestamp::ZERO;
             let keys = self.find_keys(RESTAMPED_MAX, |header, marks| {
-                let at = header.version.timestamp;
-                if at <= limit {
-                    latest = latest.max(at);
+                let is_wrong =
+                    self.has_wrong_date(header, marks) || self.has_wrong_end(header, marks);
+                if !is_wrong {
+                    latest = latest.max(header.version.timestamp);
                 }
-                at > limit || marks.lifetime_set_at.is_some_and(|at| at > limit)
+                is_wrong
             })?;
             for key in &keys {
                 let Some(old) = self.current(key)? else { continue };
-                let draft = self.backdate(&old, limit);
+                let draft = self.backdate(&old);
                 latest = latest.max(draft.header.version.timestamp);
                 let cause = if draft.marks.expired { Cause::Expiry } else { Cause::Client };
                 self.audit("restamp", key, draft.header.version);
@@ -45,24 +47,48 @@ impl Group<'_> {
                 return Ok(false);
             }
             self.totals().latest = latest;
+            self.pending.stamps.fastest_start = self.started_at();
         }
         self.totals().clock = self.now;
         self.pending.stores_totals |= totals.known_time() > limit;
         Ok(true)
     }
 
-    /// Corrects whichever of a record's timestamp and lifetime was set after `limit`.
-    fn backdate(&self, old: &Stored, limit: Timestamp) -> Draft {
+    /// Converts an uptime from the marks of `write` to the present clock, if this process made it.
+    fn by_present_clock(&self, write: &Header, uptime: Option<Duration>) -> Option<Timestamp> {
+        if self.is_fresh(write) { Some(self.started_at().plus(uptime?)) } else { None }
+    }
+
+    /// Whether the clock that gave a write the timestamp `at` was ahead, and no peer can have that
+    /// write. `error` is how far ahead it was, if that is known.
+    fn was_ahead(&self, at: Timestamp, error: Option<Duration>) -> bool {
+        let (totals, settings) = (&self.pending.stamps.totals, &self.shared.settings);
+        at > totals.present_until(self.now, settings)
+            || (at > totals.high.next() && error > Some(settings.clock_drift_max))
+    }
+
+    fn has_wrong_date(&self, header: &Header, marks: Marks) -> bool {
+        let at = header.version.timestamp;
+        let right = self.by_present_clock(header, marks.written_after);
+        self.was_ahead(at, right.map(|right| at.since(right)))
+    }
+
+    fn has_wrong_end(&self, header: &Header, marks: Marks) -> bool {
+        let Some(end) = header.expires_at else { return false };
+        let set_at = marks.lifetime_set_at.unwrap_or(header.version.timestamp);
+        let right = self.by_present_clock(header, marks.ends_after);
+        self.was_ahead(set_at, right.map(|right| end.since(right)))
+    }
+
+    /// Corrects whichever of a record's timestamp and lifetime was set by a fast clock.
+    fn backdate(&self, old: &Stored) -> Draft {
         let totals = self.pending.stamps.totals;
-        let written_at = old.header.version.timestamp;
-        let timestamp = if written_at <= limit {
-            // Only the lifetime moves. The version must rise, in case a peer has the old record.
-            written_at.next()
-        } else if let Some(wrong_now) = self.shared.clock_before_step(written_at) {
-            self.now.minus(wrong_now.since(written_at))
+        let timestamp = if self.has_wrong_date(&old.header, old.marks) {
+            // After a restart the real time is unknown, and any later guess could beat a later write.
+            self.by_present_clock(&old.header, old.marks.written_after).unwrap_or(Timestamp::ZERO)
         } else {
-            // The real time is unknown, and any later guess could beat a later write.
-            Timestamp::ZERO
+            // Only the lifetime moves. The version must rise, in case a peer has the old record.
+            old.header.version.timestamp.next()
         };
         let timestamp = timestamp.max(totals.high.next());
 
@@ -70,10 +96,12 @@ impl Group<'_> {
         let mut marks = Marks { unconfirmed: true, ..old.marks };
         let mut expires_at = old.header.expires_at;
         if let Some(end) = &mut expires_at
-            && old.lifetime_set_at() > limit
+            && self.has_wrong_end(&old.header, old.marks)
         {
-            let wrong_now = self.shared.clock_before_step(old.lifetime_set_at());
-            let left = end.since(wrong_now.unwrap_or(totals.known_time()));
+            let left = match self.by_present_clock(&old.header, marks.ends_after) {
+                Some(right) => right.since(self.now),
+                None => end.since(totals.known_time()),
+            };
             // An expired value must also look expired to a peer whose clock is slightly behind.
             *end = if left.is_zero() { timestamp.min(self.now) } else { self.now.plus(left) };
             marks.lifetime_set_at = None;

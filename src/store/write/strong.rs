@@ -310,6 +310,7 @@ impl Attempt<'_> {
         Stamp {
             now: self.time.earliest,
             write_time: self.time.latest,
+            uptime: self.shared.uptime(),
             high: self.state.latest,
             clock_drift_max: self.shared.settings.clock_drift_max,
             may_share: true,

@@ -1,5 +1,7 @@
 //! Fuzzes the disk and wire encodings of records, and checks the properties of decoded values.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use kvs::model::member::KnownMember;
 use kvs::model::{
@@ -96,6 +98,8 @@ pub fn laws(key: &Key, record: &Record) {
             unconfirmed: !displaced_twin,
             ends_early: named,
             lifetime_set_at: record.header.expires_at.filter(|_| displaced_twin),
+            written_after: named.then_some(Duration::from_secs(7)),
+            ends_after: displaced_twin.then_some(Duration::from_micros(9)),
         };
         let written_at = record.header.version.timestamp;
         let touched = named.then_some(Touched { times: 3, written_at });

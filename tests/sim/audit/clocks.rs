@@ -5,7 +5,9 @@ use std::time::Duration;
 use kvs::model::{Header, Key, Timestamp};
 use tokio::time::Instant;
 
+use super::disks::Made;
 use super::{Audit, id};
+use crate::clock::is_plausible;
 use crate::disk::Commit;
 
 /// Maximum delay between a clock check and the commit, allowing for a paused node.
@@ -20,6 +22,36 @@ impl Audit {
         let mut times: Vec<_> = self.clocks.iter().map(|clock| clock.furthest(at)).collect();
         times.sort_unstable();
         times[times.len() - 2].plus(self.rules.clock_drift_max + BLUR)
+    }
+
+    /// Returns whether the node may take it for certain that `time` has been reached.
+    pub(super) fn has_lasted(&self, commit: &Commit, time: Timestamp) -> bool {
+        let own = &self.clocks[commit.slot];
+        let skew_us = own.skew_for(time, commit.at);
+        // A disk that was copied from another node brings along what that one has seen.
+        let clocks =
+            if self.disk(commit.slot) == 0 { std::slice::from_ref(own) } else { &self.clocks };
+        let lasted: Duration = clocks.iter().map(|it| it.time_ahead(skew_us, commit.at)).sum();
+        let is_alone = self.taken(commit.slot) == Timestamp::ZERO;
+        time <= commit.now
+            && (is_alone || time <= self.shared_time(commit.at))
+            && lasted >= self.rules.tombstones_kept
+    }
+
+    /// Returns the write that set the lifetime of `header`, as it was before any restamping.
+    pub(super) fn first_lifetime_setter(&self, header: &Header) -> &Made {
+        let mut made = &self.writes[&id(self.lifetime_setter(header))];
+        while let Some(first) = made.replaced.filter(|_| made.is_restamp) {
+            made = &self.writes[&id(self.lifetime_setter(&self.writes[&first].header))];
+        }
+        made
+    }
+
+    /// Returns whether as much real time has passed as the client asked for.
+    pub(super) fn has_had_its_lifetime(&self, commit: &Commit, header: &Header) -> bool {
+        let made = self.first_lifetime_setter(header);
+        let lifetime = made.header.expires_at.unwrap_or_default().since(made.now);
+        commit.at - made.at + BLUR >= lifetime || !is_plausible(made.now)
     }
 
     /// Returns the write that set the lifetime of `header`, which may only have kept it.
@@ -52,9 +84,11 @@ impl Audit {
         if new.expires_at > old.expires_at {
             return Err("lives longer than it was meant to");
         }
-        let was_set_in_time = self.lifetime_setter(old).version.timestamp <= commit.now;
+        let setter = &self.writes[&id(self.lifetime_setter(old))];
+        let set_at = setter.header.version.timestamp;
+        let was_set_in_time = set_at <= commit.now.minus(commit.at - setter.at);
         if was_set_in_time && new.expires_at != old.expires_at {
-            return Err("moved a lifetime that it had only kept");
+            return Err("moved a lifetime that no fast clock had set");
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use kvs::model::{Content, Dot, Header, Key, NodeId, Timestamp, Version};
 use tokio::time::Instant;
 
 use super::superseded::Loss;
-use super::{Audit, RecordId, described, id};
+use super::{Audit, RecordId, Rules, described, id};
 use crate::disk::{Commit, Salvage};
 
 /// A write as first committed on its origin.
@@ -197,14 +197,19 @@ impl Audit {
         self.lowered.get(key).is_some_and(|lowered| !lowered.is_disjoint(&self.restored))
     }
 
-    /// Returns whether a sweep may drop this record. It takes two clocks to establish its age.
+    /// Returns whether a sweep may drop this record.
     fn is_droppable(&self, commit: &Commit, header: &Header) -> bool {
-        let (now, kept) = (commit.now.min(self.shared_time(commit.at)), self.rules.dead_kept);
+        let Rules { tombstones_kept, is_short_of_room, clock_drift_max, .. } = self.rules;
         if header.content == Content::Tombstone {
-            return kept.is_none_or(|kept| header.version.timestamp.plus(kept) <= now);
+            let old_at = header.version.timestamp.plus(tombstones_kept);
+            return is_short_of_room || self.has_lasted(commit, old_at);
         }
-        let kept = kept.unwrap_or_default().max(self.rules.clock_drift_max);
-        header.expires_at.is_some_and(|end| end.plus(kept) <= now)
+        let Some(end) = header.expires_at else { return false };
+        if is_short_of_room {
+            return self.has_lasted(commit, end.plus(clock_drift_max))
+                || (end <= commit.now && self.has_had_its_lifetime(commit, header));
+        }
+        self.has_lasted(commit, end.plus(tombstones_kept.max(clock_drift_max)))
     }
 
     /// Returns the highest timestamp that the node's disk has received from a peer.

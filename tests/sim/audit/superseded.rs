@@ -5,7 +5,7 @@ use kvs::model::ancestry::Kinship;
 use kvs::model::{Content, Header, Key, Record};
 use kvs::store::{Causal, Superseded, SupersededPage};
 
-use super::{Audit, described, id};
+use super::{Audit, described};
 use crate::clock::is_plausible;
 use crate::disk::Commit;
 
@@ -48,7 +48,7 @@ impl Audit {
         self.replays[commit.slot].losses.push(loss);
     }
 
-    /// Allows a report for an expired local value whose lifetime was set by a slow clock.
+    /// Allows a report for an expired local value whose lifetime a clock has cut short.
     pub(super) fn note_early_end(&mut self, commit: &Commit, key: &Key, old: &Header) {
         let has_expired = |end| end <= commit.now || !is_plausible(commit.now);
         if !old.expires_at.is_some_and(has_expired)
@@ -56,12 +56,12 @@ impl Audit {
         {
             return;
         }
-        let mut made = &self.writes[&id(self.lifetime_setter(old))];
-        while let Some(first) = made.replaced.filter(|_| made.is_restamp) {
-            made = &self.writes[&id(self.lifetime_setter(&self.writes[&first].header))];
-        }
+        let made = self.first_lifetime_setter(old);
         let behind = made.header.version.timestamp.since(made.now);
-        if behind > self.rules.clock_drift_max || !is_plausible(made.now) {
+        let is_early = old.expires_at.unwrap_or_default()
+            < made.header.expires_at.unwrap_or_default()
+            || commit.now.since(made.now) > commit.at - made.at + self.rules.clock_drift_max;
+        if behind > self.rules.clock_drift_max || !is_plausible(made.now) || is_early {
             self.replays[commit.slot].losses.push(Loss {
                 commit: commit.number,
                 key: key.clone(),

@@ -38,8 +38,9 @@ fn place(site: &Site, clocks: &[SkewedClock], n: usize, seeds: &[&Node]) -> Plac
 
 /// Starts a cluster with one clock per node. Returns `None` if the C library cannot be built.
 async fn cluster(count: usize) -> Option<(Cluster, Vec<SkewedClock>)> {
-    // Short enough that a node trusting its wrong clock would drop live values.
-    cluster_at(Site::clustered().set("storage.tombstones_kept", "1s"), count).await
+    // A lone node believes its own clock once that has lasted. The others must need a peer.
+    let kept = if count == 1 { "1d" } else { "1s" };
+    cluster_at(Site::clustered().set("storage.tombstones_kept", kept), count).await
 }
 
 async fn cluster_at(site: Site, count: usize) -> Option<(Cluster, Vec<SkewedClock>)> {
@@ -399,6 +400,50 @@ async fn two_fast_clocks_of_five_drop_nothing_and_pass_no_wrong_time_on() {
             assert_eq!(node.client.cluster().await["node"].get("high_ahead_ms"), None);
         }
     }
+}
+
+#[tokio::test]
+async fn clocks_that_are_all_wrong_for_a_while_drop_nothing() {
+    let Some((mut cluster, clocks)) = cluster_at(Site::clustered(), 3).await else { return };
+    cluster.nodes[0].client.put("/kv/month?ttl=30d", "x").await.expect(201);
+    cluster.converged().await;
+    for restarts in [false, true] {
+        clocks.iter().for_each(|clock| clock.set(400 * DAY_MS));
+        if restarts {
+            cluster.nodes = join_all(cluster.nodes.drain(..).map(Node::kill_and_restart)).await;
+        }
+        cluster.nodes[1].client.put(&format!("/kv/{restarts}"), "x").await.expect(201);
+        cluster.converged().await;
+        tokio::time::sleep(WRONG_FOR).await;
+        clocks.iter().for_each(|clock| clock.set(0));
+        cluster.converged().await;
+        for node in &cluster.nodes {
+            node.client.get("/kv/month").await.expect(200);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_small_error_that_is_corrected_late_wins_nothing() {
+    let site = Site::clustered().set("sync.clock_drift_max", "2s");
+    let Some((cluster, clocks)) = cluster_at(site, 2).await else { return };
+    let [off, right] = &cluster.nodes[..] else { unreachable!("two nodes") };
+    right.client.put("/kv/deleted", "x").await.expect(201);
+    cluster.converged().await;
+    clocks[0].set(4_000);
+    off.client.put("/kv/deleted", "early").await.expect(200);
+    right.client.delete("/kv/deleted").await.expect(200);
+    // Once this has expired, neither write lies in the future.
+    off.client.put("/kv/lock?ttl=4s", "early").await.expect(201);
+    expires(off, "lock").await;
+    clocks[0].set(0);
+    cluster.converged().await;
+    for node in &cluster.nodes {
+        for key in ["deleted", "lock"] {
+            node.client.get(&format!("/kv/{key}")).await.refused(404, "key_not_found");
+        }
+    }
+    assert_eq!(reported(off).await, ["deleted"]);
 }
 
 /// Replaces the first node's data with its backup, and leaves it stopped.

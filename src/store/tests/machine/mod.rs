@@ -238,7 +238,6 @@ impl Machine {
             idempotency_bytes_max: bounds.requests,
             history_depth: HISTORY_DEPTH as usize,
             blob_threshold_bytes: BLOB_THRESHOLD_BYTES,
-            others: false,
         };
         let model = Model::new(rules, Timestamp::saturating(START));
         let (met, tally) = (Met::new(), Tally::new());
@@ -280,10 +279,6 @@ impl Machine {
                 self.nodes.iter().for_each(|node| node.clock.set(now.micros()));
                 self.model.now = now;
             }
-            Step::Others(others) => {
-                self.model.rules.others = *others;
-                self.nodes.iter().for_each(|node| node.store().set_others(*others));
-            }
             Step::Sweep => self.sweep().await?,
             Step::Session { skew, gone } => self.session(*skew, gone.map(key_at)).await?,
             Step::Wait => {
@@ -312,11 +307,23 @@ impl Machine {
         if self.model.is_confirmed() {
             // Do the sweep's restamping separately, to see the results before any are dropped.
             for node in &self.nodes {
-                node.store().run(None, |group| Ok(group.restamp_future()?)).await.map_err(text)?;
+                node.store()
+                    .run(None, |group| Ok(group.restamp_misdated()?))
+                    .await
+                    .map_err(text)?;
             }
-            self.model.restamp_future(&self.headers()?);
+            self.model.restamp_misdated(&self.headers()?);
         }
-        let [expired, revived, dropped] = self.model.sweep();
+        // The tests in `dead` check which time is believed.
+        for node in &self.nodes {
+            let watch = node.store().run(None, |group| {
+                group.watch_clock();
+                Ok(())
+            });
+            watch.await.map_err(text)?;
+        }
+        let believed = self.nodes[0].store().believed_time();
+        let [expired, revived, dropped] = self.model.sweep(believed);
         for node in &self.nodes {
             // One sweep marks a record and the next one drops it.
             let first = node.store().sweep().await.map_err(text)?;
@@ -324,8 +331,7 @@ impl Machine {
             let both = Swept { dropped: first.dropped + second.dropped, ..first };
             same(&format!("{}: swept", node.name), both, Swept { expired, dropped, more: false })?;
         }
-        let how = if self.model.rules.others { "dropped" } else { "dropped alone" };
-        for (what, count) in [("expired", expired), ("revived", revived), (how, dropped)] {
+        for (what, count) in [("expired", expired), ("revived", revived), ("dropped", dropped)] {
             if count > 0 {
                 self.count(what);
             }
@@ -801,7 +807,7 @@ const HISTORIES_MIN: u64 = 24;
 const HISTORIES_MAX: u64 = 200;
 
 /// The number of event kinds.
-const KINDS: usize = 26;
+const KINDS: usize = 25;
 
 #[test]
 fn one_history() {

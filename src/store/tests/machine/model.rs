@@ -76,6 +76,9 @@ pub(super) struct Held {
     ends_early: bool,
     /// The timestamp of the earlier write that set its lifetime.
     lifetime_set_at: Option<Timestamp>,
+    /// The uptimes of an unconfirmed write and of the end of its lifetime, until the next restart.
+    written_after: Option<Duration>,
+    ends_after: Option<Duration>,
 }
 
 /// A replaced record.
@@ -108,7 +111,6 @@ pub(super) struct Rules {
     pub idempotency_bytes_max: u64,
     pub history_depth: usize,
     pub blob_threshold_bytes: usize,
-    pub others: bool,
 }
 
 /// A client's write that lost a merge.
@@ -140,8 +142,11 @@ pub(super) struct Model {
     latest: Timestamp,
     /// The current time according to the most recent peer.
     peer_clock: Option<Timestamp>,
-    /// The sweep's latest clock reading, and the earlier of its last two readings.
-    readings: (Option<Timestamp>, Timestamp),
+    /// How long the process has been running.
+    uptime: Duration,
+    /// When it started by the first confirmed clock, and by the fastest that dated a write.
+    confirmed_start: Option<Timestamp>,
+    fastest_start: Timestamp,
     pub actor: u64,
     counter: u64,
     pub context: BTreeSet<Dot>,
@@ -167,7 +172,9 @@ impl Model {
             shared_to: Timestamp::ZERO,
             latest: Timestamp::ZERO,
             peer_clock: None,
-            readings: (None, Timestamp::ZERO),
+            uptime: Duration::ZERO,
+            confirmed_start: None,
+            fastest_start: Timestamp::ZERO,
             actor: 0,
             counter: 0,
             context: BTreeSet::new(),
@@ -182,11 +189,49 @@ impl Model {
 
     // --- time ------------------------------------------------------------------------------------
 
-    /// Advances time far enough for the next sweep to take a new clock reading.
+    /// Advances both the wall clock and the steady clock.
     pub(super) fn wait(&mut self, span: Duration) {
         self.now = self.now.plus(span);
         self.peer_clock = self.peer_clock.map(|clock| clock.plus(span));
-        self.readings = (Some(self.now), self.readings.0.unwrap_or_default().min(self.now));
+        self.uptime += span;
+    }
+
+    fn started_at(&self) -> Timestamp {
+        self.now.minus(self.uptime)
+    }
+
+    /// Whether a fast clock may have dated some records.
+    fn has_misdated(&self) -> bool {
+        self.latest > self.limit()
+            || self.fastest_start.since(self.started_at()) > self.rules.clock_drift_max
+    }
+
+    /// Whether a record's timestamp, and whether its lifetime, came from a fast clock.
+    fn is_misdated(&self, held: &Held) -> (bool, bool) {
+        let Header { version, expires_at, .. } = held.record.header;
+        let was_ahead = |set_at, shown: Timestamp, uptime: Option<Duration>| {
+            let error = shown.since(uptime.map_or(shown, |it| self.started_at().plus(it)));
+            set_at > self.limit()
+                || (set_at > self.high.next() && error > self.rules.clock_drift_max)
+        };
+        let set_at = held.lifetime_set_at.unwrap_or(version.timestamp);
+        (
+            was_ahead(version.timestamp, version.timestamp, held.written_after),
+            expires_at.is_some_and(|end| was_ahead(set_at, end, held.ends_after)),
+        )
+    }
+
+    /// Whether an expired value got its lifetime from a slow clock.
+    fn was_cut_short(&self, held: &Held) -> bool {
+        let (header, drift) = (&held.record.header, self.rules.clock_drift_max);
+        if held.ends_early {
+            return header.version.timestamp.since(self.now) <= drift;
+        }
+        let started_at = self.confirmed_start.unwrap_or(self.started_at());
+        held.ends_after.zip(header.expires_at).is_some_and(|(end, expires_at)| {
+            end > self.uptime + Duration::from_secs(1)
+                && started_at.plus(end) > expires_at.plus(drift)
+        })
     }
 
     fn agrees(&self, peer_clock: Timestamp) -> bool {
@@ -448,10 +493,13 @@ impl Model {
         let replaced = held.as_ref().map(|held| held.version.timestamp);
         let replaced = replaced.filter(|at| *at <= self.now.plus(self.rules.clock_drift_max));
         let timestamp = self.now.max(self.high.next()).max(replaced.unwrap_or_default().next());
-        let may_share = self.is_confirmed() && self.latest <= self.limit();
+        let may_share = self.is_confirmed() && !self.has_misdated();
         self.latest = self.latest.max(timestamp);
-        if may_share || timestamp == self.high.next() {
+        let is_shared = may_share || timestamp == self.high.next();
+        if is_shared {
             self.shared_to = self.shared_to.max(timestamp);
+        } else {
+            self.fastest_start = self.fastest_start.max(timestamp.minus(self.uptime));
         }
         let end = |lifetime: &Lifetime| match lifetime {
             Lifetime::Unbounded => None,
@@ -481,6 +529,7 @@ impl Model {
         };
         let record = Record { header: header.clone(), body };
         let mut held = held_as(record, in_txn);
+        held.written_after = (!is_shared).then_some(self.uptime);
         if let (Change::Touch(_), Some(before)) = (change, self.records.get(key)) {
             held.touched = before.touched + 1;
         }
@@ -492,10 +541,12 @@ impl Model {
                 let set_at =
                     before.lifetime_set_at.unwrap_or(before.record.header.version.timestamp);
                 held.ends_early = before.ends_early;
+                held.ends_after = before.ends_after;
                 held.lifetime_set_at = (!may_share).then_some(set_at);
             } else {
                 let is_behind = self.high.since(self.now) > self.rules.clock_drift_max;
                 held.ends_early = is_behind && !self.is_confirmed();
+                held.ends_after = expires_at.map(|end| self.uptime + end.since(self.now));
             }
         }
         self.replace(key, held, Cause::Client);
@@ -509,8 +560,7 @@ impl Model {
             && !held.marked
         {
             let header = held.record.header.clone();
-            let behind = header.version.timestamp.since(self.now);
-            if held.ends_early && behind <= self.rules.clock_drift_max {
+            if self.was_cut_short(held) {
                 self.lose(key, Causal::Unknown, None);
             }
             self.feed.push((key.clone(), header, Cause::Expiry));
@@ -633,8 +683,8 @@ impl Model {
 
     /// Updates the expiry marks and drops old dead records. Returns the number of records expired,
     /// revived and dropped.
-    pub(super) fn sweep(&mut self) -> [u64; 3] {
-        let now = self.now;
+    pub(super) fn sweep(&mut self, believed: Timestamp) -> [u64; 3] {
+        assert!(believed <= self.now);
         let mut due = Vec::new();
         for (key, held) in &self.records {
             if held.marked != self.expired(&held.record.header) {
@@ -656,9 +706,7 @@ impl Model {
         }
         let expired = due.len() - revived;
 
-        self.readings.0.get_or_insert(now);
-        let age = now.min(if self.rules.others { self.high } else { self.readings.1 });
-        let old = age.minus(self.rules.tombstones_kept).micros() / 60_000_000 * 60_000_000;
+        let old = believed.minus(self.rules.tombstones_kept).micros() / 60_000_000 * 60_000_000;
         let is_old =
             |held: &Held| dies_at(&held.record.header).is_some_and(|at| at.micros() <= old);
         let dropped = self.records.extract_if(.., |_, held| is_old(held)).count();
@@ -672,26 +720,27 @@ impl Model {
             return None;
         }
         self.peer_clock = Some(peer_clock);
-        let restamped = self.restamp_future(stored);
+        self.confirmed_start = self.confirmed_start.or(Some(self.started_at()));
+        let restamped = self.restamp_misdated(stored);
         self.share(self.latest);
         self.high = self.high.max(self.now.min(peer_clock));
         Some(restamped)
     }
 
-    /// Restamps what lies in the future and returns the number of records. The new times depend on
-    /// which clock steps the store noticed, so they are copied from `stored` and only bounded here.
-    pub(super) fn restamp_future(&mut self, stored: &Headers) -> usize {
-        let limit = self.limit();
-        if self.latest <= limit {
+    /// Restamps what a fast clock has dated and returns the number of records. The new times are
+    /// copied from `stored` and only bounded here.
+    pub(super) fn restamp_misdated(&mut self, stored: &Headers) -> usize {
+        if !self.has_misdated() {
             return 0;
         }
         let written = |held: &Held| held.record.header.version.timestamp;
         let mut future = self.records.clone();
-        future.retain(|_, held| written(held) > limit || held.lifetime_set_at > Some(limit));
+        future.retain(|_, held| self.is_misdated(held) != (false, false));
         for key in future.keys() {
             self.restamp(key, &stored[key]);
         }
         self.latest = self.records.values().map(written).max().unwrap_or_default();
+        self.fastest_start = self.started_at();
         future.len()
     }
 
@@ -700,12 +749,13 @@ impl Model {
         let at = new.version.timestamp;
         let limit = self.limit();
         let is_expired = self.expired(new);
+        let (has_wrong_date, has_wrong_end) = self.is_misdated(&self.records[key]);
         let held = self.records.get_mut(key).unwrap();
         let header = &mut held.record.header;
         let written_at = header.version.timestamp;
-        let latest = if written_at > limit { self.now } else { written_at.next() };
+        let latest = if has_wrong_date { self.now } else { written_at.next() };
         assert!(self.high < at && at <= latest.max(self.high.next()), "{key} is now dated {at}");
-        if held.lifetime_set_at.unwrap_or(written_at) > limit {
+        if has_wrong_end {
             assert!(new.expires_at < header.expires_at || header.expires_at <= Some(limit));
             header.expires_at = header.expires_at.and(new.expires_at);
             held.lifetime_set_at = None;
@@ -749,8 +799,11 @@ impl Model {
     pub(super) fn reopen(&mut self, history_depth: usize, blob_threshold_bytes: usize) {
         self.rules.history_depth = history_depth;
         self.rules.blob_threshold_bytes = blob_threshold_bytes;
-        self.rules.others = false;
-        (self.peer_clock, self.readings, self.counter) = (None, (None, Timestamp::ZERO), 0);
+        (self.peer_clock, self.counter, self.uptime) = (None, 0, Duration::ZERO);
+        (self.confirmed_start, self.fastest_start) = (None, Timestamp::ZERO);
+        for held in self.records.values_mut() {
+            (held.written_after, held.ends_after) = (None, None);
+        }
     }
 }
 
@@ -777,6 +830,8 @@ fn held_as(record: Record, in_txn: bool) -> Held {
         superseded: false,
         ends_early: false,
         lifetime_set_at: None,
+        written_after: None,
+        ends_after: None,
     }
 }
 

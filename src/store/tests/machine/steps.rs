@@ -48,8 +48,6 @@ pub(super) enum Step {
     /// Requests and records submitted at once, so that the writer batches them.
     Together(Vec<Step>),
     Clock(Move),
-    /// Whether there are other members.
-    Others(bool),
     Sweep,
     Reopen {
         history_depth: u32,
@@ -206,8 +204,7 @@ fn step(rng: &mut StdRng) -> Step {
     match rng.random_range(0..108) {
         0..6 => Step::Together((0..rng.random_range(2..6)).map(|_| request(rng)).collect()),
         6..77 => request(rng),
-        77..91 => Step::Clock(movement(rng)),
-        91..92 => Step::Others(rng.random_range(0..3) > 0),
+        77..92 => Step::Clock(movement(rng)),
         92..100 => Step::Sweep,
         100..102 => Step::Wait,
         102..106 => Step::Session {
