@@ -88,6 +88,9 @@ test_binary() {
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
+# The gate uses fixed seeds, so that it never fails by chance. Fresh ones are tried here.
+fresh_seed() { echo $((RANDOM << 30 | RANDOM << 15 | RANDOM)); }
+
 run_sim() { simulate fresh_seeds_violate_no_promise; }
 run_strong() { simulate strong::fresh_seeds_are_linearizable; }
 
@@ -95,13 +98,15 @@ simulate() {
     local test=$1 binary
     binary=$(test_binary sim)
     [[ -x $binary ]] || stop "the simulation could not be built; see above"
-    KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-5000} "$binary" --exact "$test" --nocapture | tee "$work/sim"
+    KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-5000} \
+        "$binary" --exact "$test" --nocapture | tee "$work/sim"
     # Fail if no test ran, for example after a rename.
     grep -q '^test result: ok. 1 passed' "$work/sim"
 }
 
 run_machine() {
-    KVS_MACHINE_SECONDS=${KVS_MACHINE_SECONDS:-1800} cargo test --locked --lib -- \
+    KVS_MACHINE_FIRST=${KVS_MACHINE_FIRST:-$(fresh_seed)} \
+        KVS_MACHINE_SECONDS=${KVS_MACHINE_SECONDS:-1800} cargo test --locked --lib -- \
         --nocapture plain_maps_agree_on_long_histories | tee "$work/machine"
     # Fail if no test ran, for example after a rename.
     grep -q '^test result: ok. 1 passed' "$work/machine"
@@ -220,7 +225,7 @@ run_chaos() {
     count_tests chaos::
     for ((round = 1; round <= rounds; round++)); do
         printf 'round %d of %d\n' "$round" "$rounds"
-        run_tests chaos:: || return 1
+        KVS_CHAOS_SEED=${KVS_CHAOS_SEED:-$(fresh_seed)} run_tests chaos:: || return 1
     done
 }
 

@@ -8,7 +8,7 @@
 //!
 //! - `KVS_SIM_SEEDS` (60, and 40 for the strong keys): number of seeds to run
 //! - `KVS_SIM_MINUTES`: run for this long instead
-//! - `KVS_SIM_FIRST` (random): first seed
+//! - `KVS_SIM_FIRST` (0; `tests/long.sh` draws one): first seed
 //! - `KVS_SIM_THREADS` (all cores): number of parallel runs
 //! - `KVS_SIM_FAILURES` (1): stop after this many violations
 

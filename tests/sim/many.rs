@@ -20,7 +20,7 @@ const TELL_EVERY: u64 = 500;
 /// # Panics
 /// If a run finds a violation.
 pub fn play_seeds<T: Send>(seeds: u64, play: fn(u64) -> T) -> Vec<T> {
-    let first = number("KVS_SIM_FIRST").unwrap_or_else(|| rand::random_range(0..1 << 40));
+    let first = number("KVS_SIM_FIRST").unwrap_or_default();
     let (next, began) = (AtomicU64::new(first), Instant::now());
     let (outcomes, failed) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
     let is_over = |played| match number("KVS_SIM_MINUTES") {

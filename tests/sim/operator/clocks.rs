@@ -64,7 +64,7 @@ fn check(world: &World, written: &Written) {
 
 #[test]
 fn what_wrong_clocks_wrote_is_dated_back() {
-    let first = crate::number("KVS_SIM_FIRST").unwrap_or_else(|| rand::random_range(0..1 << 40));
+    let first = crate::number("KVS_SIM_FIRST").unwrap_or_default();
     let restamped = (first..first + 40).map(|seed| {
         println!("wrong clocks: KVS_SIM_FIRST={seed}");
         in_virtual_time(seed, play(seed))

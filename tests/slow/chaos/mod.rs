@@ -14,7 +14,6 @@ mod rotation;
 mod schedule;
 mod strong;
 
-use kvs::clock::Clock;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -25,8 +24,7 @@ use schedule::{Fault, OF_LINKS, OF_NODES};
 
 fn seed() -> u64 {
     let given = std::env::var("KVS_CHAOS_SEED").ok();
-    let drawn = || Clock::system().rng().random();
-    given.map_or_else(drawn, |text| text.parse().expect("KVS_CHAOS_SEED is a whole number"))
+    given.map_or(1, |text| text.parse().expect("KVS_CHAOS_SEED is a whole number"))
 }
 
 /// Runs `test` with a seed. If namespaces are available, re-executes the test `name` inside them.

@@ -304,12 +304,15 @@ impl Rig {
         let mut exports = Vec::new();
         for node in &self.nodes {
             let accept = [("accept", "application/x-ndjson")];
-            let path = "/scan/?values=true";
-            exports
-                .push(node.client.send(reqwest::Method::GET, path, &accept, "").await.expect(200));
+            let export = node.client.send(reqwest::Method::GET, "/scan/?values=true", &accept, "");
+            let export = export.await.expect(200).text();
+            // A lock may expire between two exports. Its record is compared on the disks below.
+            let lasting = export.lines().filter(|line| !line.contains(r#""expires_at":""#));
+            exports.push(lasting.map(str::to_owned).collect::<Vec<_>>());
         }
         for (export, node) in exports.iter().zip(&self.nodes) {
-            assert!(export.body == exports[0].body, "{} exports other bytes", node.place.name);
+            let first = export.iter().zip(&exports[0]).find(|(theirs, ours)| theirs != ours);
+            assert!(*export == exports[0], "{} exports other bytes: {first:?}", node.place.name);
         }
         let digest_key = peer::secret(&self.site).digest_key();
         for node in &mut self.nodes {

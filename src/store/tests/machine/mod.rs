@@ -1,8 +1,8 @@
 //! Model-based tests. `RocksDB`, the in-memory engine and a reference model run the same random
 //! histories and must agree after every step.
 //!
-//! Each history is generated from a seed. `KVS_MACHINE_SECONDS` sets the run time (default 15) and
-//! `KVS_MACHINE_FIRST` the first seed (default random). A failure prints the seed and a minimized
+//! Each history is generated from a seed. `KVS_MACHINE_SECONDS` sets the least run time, and
+//! `KVS_MACHINE_FIRST` the first seed (default 0). A failure prints the seed and a minimized
 //! history. Replay it with `KVS_MACHINE_SEED=N cargo test --lib one_history`. For a longer run, use
 //! `tests/long.sh machine`.
 
@@ -35,8 +35,6 @@ mod model;
 mod steps;
 
 const START: u64 = 1_800_000_000_000_000;
-/// The default run time.
-const SECONDS: u64 = 15;
 const DRIFT_MAX: Duration = Duration::from_secs(60);
 const TOMBSTONES_KEPT: Duration = Duration::from_secs(120);
 const WAIT: Duration = Duration::from_secs(300);
@@ -784,11 +782,9 @@ fn number(name: &str) -> Option<u64> {
 fn both_engines_and_plain_maps_agree_on_long_histories() {
     let clock = Clock::system();
     let began = clock.instant();
-    let first = number("KVS_MACHINE_FIRST")
-        .unwrap_or_else(|| u64::from(u32::from_le_bytes(clock.random())));
-    let time = Duration::from_secs(number("KVS_MACHINE_SECONDS").unwrap_or(SECONDS));
+    let first = number("KVS_MACHINE_FIRST").unwrap_or_default();
+    let time = Duration::from_secs(number("KVS_MACHINE_SECONDS").unwrap_or_default());
     let (mut seed, mut total) = (first, Tally::new());
-    // A slow machine may need extra time to hit the rare cases.
     let lacks = |total: &Tally, played| total.len() < KINDS && played < HISTORIES_MAX;
     while began.elapsed() < time || seed - first < HISTORIES_MIN || lacks(&total, seed - first) {
         for (what, count) in play_seed(seed) {
@@ -802,7 +798,7 @@ fn both_engines_and_plain_maps_agree_on_long_histories() {
 }
 
 /// The minimum number of histories, regardless of the time limit.
-const HISTORIES_MIN: u64 = 24;
+const HISTORIES_MIN: u64 = 48;
 /// Every kind of event should occur within this many histories.
 const HISTORIES_MAX: u64 = 200;
 
