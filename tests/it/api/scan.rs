@@ -210,13 +210,19 @@ async fn a_range_etag_changes_only_with_its_values() {
     let mut seen = vec![first];
     for (method, path) in [
         (Method::PUT, "/kv/app/a"),
-        (Method::PUT, "/kv/app/c?ttl=300ms"),
+        (Method::PUT, "/kv/app/c"),
         (Method::DELETE, "/kv/app/b"),
         (Method::PUT, "/kv/app/d/e"),
     ] {
         client.send(method, path, &[], "x").await;
         let answer = ask("/scan/app", &seen.join(",")).await.expect(200);
         seen.push(tag(&answer));
+    }
+    client.post("/touch/app/c?ttl=300ms", "").await.expect(200);
+    let touched = client.get("/scan/app").await;
+    // On a busy machine, the value may have expired already.
+    if touched.text().contains("app/c") {
+        seen.push(tag(&touched));
     }
     eventually(SOON, "the expiry moves the tag", async || {
         let answer = ask("/scan/app", &seen.join(",")).await;

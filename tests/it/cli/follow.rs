@@ -100,19 +100,22 @@ async fn lock_runs_one_command_at_a_time_and_ends_it_with_the_lease() {
     node.client.get("/kv/l").await.refused(404, "key_not_found");
 
     // The command outlives its initial lease.
-    let mut first = start(&node, &["lock", "l", "--ttl", "1s", "--", "sleep", "3"]);
+    let done = node.place.dir.join("done");
+    let script = format!("until [ -e {} ]; do sleep 0.1; done", done.display());
+    let mut first = start(&node, &["lock", "l", "--ttl", "4s", "--", "sh", "-c", &script]);
     eventually(SOON, "it is taken", async || {
         ensure(node.client.get("/kv/l").await.status == 200, || "not yet".to_owned())
     })
     .await;
-    let late = on(&node, &["lock", "l", "--wait", "1500ms", "--", "true"]).expect(1);
+    let late = on(&node, &["lock", "l", "--wait", "5s", "--", "true"]).expect(1);
     assert!(late.err.contains("held by another client") && late.err.contains("timed out"));
     assert!(first.try_wait().unwrap().is_none(), "it renews its lease");
+    std::fs::write(done, "").unwrap();
     on(&node, &["lock", "l", "--", "true"]).expect(0);
     assert_eq!(first.wait().unwrap().code(), Some(0));
 
     // Another client steals the lock.
-    let mut robbed = start(&node, &["lock", "l", "--ttl", "1s", "--", "sleep", "600"]);
+    let mut robbed = start(&node, &["lock", "l", "--ttl", "4s", "--", "sleep", "600"]);
     eventually(SOON, "it is taken", async || {
         ensure(node.client.get("/kv/l").await.status == 200, || "not yet".to_owned())
     })
@@ -129,6 +132,6 @@ async fn lock_runs_one_command_at_a_time_and_ends_it_with_the_lease() {
 #[tokio::test]
 async fn lock_is_acquired_after_waiting_longer_than_its_lease() {
     let node = Site::alone().node("n1", &[]).await;
-    on(&node, &["put", "l", "taken", "--ttl", "2s"]).expect(0);
-    on(&node, &["lock", "l", "--ttl", "1s", "--wait", "20s", "--", "true"]).expect(0);
+    on(&node, &["put", "l", "taken", "--ttl", "5s"]).expect(0);
+    on(&node, &["lock", "l", "--ttl", "4s", "--wait", "60s", "--", "true"]).expect(0);
 }

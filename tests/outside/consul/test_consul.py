@@ -69,8 +69,7 @@ def test_blocking_queries_wake_for_their_own_changes_only(node):
         change()
         assert index_of(response.result()) > index, query
 
-    node.put("/kv/brief?ttl=1s", "x")
-    index = index_of(node.get("/v1/kv/brief"))
+    index = node.put("/kv/brief?ttl=1s", "x").json()["timestamp"]
     assert node.get(f"/v1/kv/brief?index={index}").status == 404
 
 

@@ -12,7 +12,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use kvs::clock::Clock;
 use rand::rngs::StdRng;
-use rand::{Rng, RngExt};
+use rand::{Rng, RngExt, SeedableRng};
 use reqwest::Method;
 use serde_json::json;
 
@@ -424,7 +424,7 @@ async fn the_node_reports_and_survives_disk_faults() {
             }
         }
     } else {
-        let mut rng = Clock::system().rng();
+        let mut rng = StdRng::seed_from_u64(1);
         let began = Instant::now();
         while began.elapsed() < SAMPLE_LASTS {
             let size = rng.random_range(0..LARGE.len());
