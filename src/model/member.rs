@@ -168,7 +168,11 @@ impl Member {
     /// Whether the two members have a gossip or peer address in common and so cannot both run.
     #[must_use]
     pub fn shares_address(&self, other: &Self) -> bool {
-        self.gossip == other.gossip || self.peer == other.peer
+        // All members that advertise no IP address look alike, wherever they run.
+        let is_same = |ours: SocketAddr, theirs| {
+            ours == theirs && (!ours.ip().is_unspecified() || self.name == other.name)
+        };
+        is_same(self.gossip, other.gossip) || is_same(self.peer, other.peer)
     }
 
     /// Validates a node name.

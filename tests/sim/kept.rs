@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::plan::{DAY, Event, HOUR_US, Load, Noise, Plan, YEAR_US};
-use crate::topology::Topology;
+use crate::topology::{Door, Site, Topology};
 use crate::world::{Outcome, World, in_virtual_time, run};
 
 /// A light, mixed workload.
@@ -243,6 +243,23 @@ fn an_empty_node_waits_for_a_member_that_it_only_hears_of() {
     let outcome = run(plan);
     assert!(count(&outcome, "blocked") == 1 && count(&outcome, "emptied") == 1);
     assert_eq!(outcome.waits_ended, 1, "the end of its wait was checked");
+}
+
+/// Neither an emptied hub nor its site advertises an IP address. The hub used to take the site for a
+/// stale entry at its own address, and served without waiting for its data.
+#[test]
+fn an_empty_node_waits_for_a_member_that_advertises_no_address_either() {
+    let site = |door| Site { door, is_unadvertised: true, ..Site::default() };
+    let topology = Topology { hubs: 1, sites: vec![site(Door::Open), site(Door::Firewall)] };
+    let waits_ended = (0..8).map(|n| {
+        // The site has to knock within the hub's first second.
+        let (begin, absent) = (Duration::from_secs(2), Duration::from_millis(6_000 + 250 * n));
+        let blocked = Event::Blocked { at: 0, lasting: Duration::from_secs(14) };
+        let mut plan = plan(2, [(begin, blocked), (begin, Event::Emptied { at: 0, absent })]);
+        plan.load = Load { keys: 300, clients: 1, pause_ms_max: 200, ..LOAD };
+        run(Plan { topology: topology.clone(), ..plan }).waits_ended
+    });
+    assert!(waits_ended.sum::<u64>() > 0, "the end of no wait was checked");
 }
 
 /// Empty nodes with the same seeds start serving without unnecessary delay.
