@@ -31,8 +31,6 @@ pub struct Commit {
     pub slot: usize,
     /// Sequence number on this disk, starting at 1.
     pub number: usize,
-    /// Number of times the disk had been opened.
-    pub opened: u32,
     /// The changed records in order. `None` is a removal.
     pub records: Vec<(Key, Option<Header>)>,
     /// Number of superseded-write reports.
@@ -73,7 +71,6 @@ pub struct Host {
 #[derive(Default)]
 struct State {
     commits: usize,
-    opened: u32,
     /// If set, the next commit fails. `true` means that it is applied anyway.
     commit_fails: Option<bool>,
     unreadable: bool,
@@ -129,15 +126,7 @@ impl Disk {
             }
         }
         let (at, now) = (Instant::now(), self.host.clock.now());
-        Commit {
-            slot: self.host.slot,
-            number: state.commits + 1,
-            opened: state.opened,
-            records,
-            reports,
-            at,
-            now,
-        }
+        Commit { slot: self.host.slot, number: state.commits + 1, records, reports, at, now }
     }
 
     fn publish(&self, state: &mut State, commit: Commit) {
@@ -359,7 +348,6 @@ impl Engine for Disk {
             // Reopening syncs everything.
             state.unsynced.clear();
             state.broken = false;
-            state.opened += 1;
             if let Some(commit) = state.hidden_commit.take() {
                 let writes = state.hidden.clone();
                 state.log.push((commit.number, writes));

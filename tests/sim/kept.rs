@@ -276,7 +276,8 @@ fn nodes_that_start_together_all_serve() {
 fn a_hub_that_doubts_its_clock_confirms_no_other() {
     in_virtual_time(1, async {
         let topology = Topology { hubs: 1, ..Topology::default() };
-        let mut world = World::new(Plan { topology, ..plan(5, []) });
+        let load = Load { clients: 1, pause_ms_max: 1_000, ..LOAD };
+        let mut world = World::new(Plan { topology, load, ..plan(5, []) });
         (0..5).for_each(|slot| world.start(slot));
         tokio::time::sleep(Duration::from_secs(10)).await;
         world.nodes[..2].iter().for_each(|node| node.clock.set(YEAR_US));

@@ -20,8 +20,6 @@ pub(super) struct Made {
     pub is_restamp: bool,
     /// The origin's slot and disk number.
     pub disk: (usize, u32),
-    /// See [`Commit::opened`].
-    pub opened: u32,
     /// When it was committed, in simulated time and on the origin's clock.
     pub at: Instant,
     pub now: Timestamp,
@@ -148,7 +146,6 @@ impl Audit {
             replaced,
             is_restamp,
             disk,
-            opened: commit.opened,
             at: commit.at,
             now: commit.now,
             is_shared: false,
@@ -231,15 +228,6 @@ impl Audit {
     /// Returns the record on the node's disk.
     pub(super) fn current(&self, slot: usize, key: &Key) -> Option<&Header> {
         Some(&self.writes[&self.steps(slot, key).last()?.holds?].header)
-    }
-
-    /// Returns a write as it was before any restamping.
-    pub(super) fn first_made(&self, header: &Header) -> &Made {
-        let mut made = &self.writes[&id(header)];
-        while let Some(earlier) = made.replaced.filter(|_| made.is_restamp) {
-            made = &self.writes[&earlier];
-        }
-        made
     }
 
     /// Returns the record that a write replaced on its origin.
