@@ -81,9 +81,10 @@ pub struct New {
     /// Lifetime of the token, e.g. `12h`
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     expires: Duration,
-    /// Name of the token's owner, shown in logs
-    #[arg(long = "sub", value_name = "NAME", default_value = "client")]
-    subject: String,
+    /// Name of the token's owner, shown in logs [default: the token's id]. Tokens with the same
+    /// owner share their Consul sessions
+    #[arg(long = "sub", value_name = "NAME")]
+    subject: Option<String>,
 }
 
 pub fn token(command: &Token, open: impl Fn() -> Result<Client>, out: &mut Output<'_>) -> Result {
@@ -127,11 +128,12 @@ fn new(args: &New, clock: &Clock, out: &mut Output<'_>) -> Result {
     }
     let now = clock.now().micros() / 1_000_000;
     let scopes: Vec<_> = args.scopes.iter().map(ToString::to_string).collect();
+    let jti = clock.uuid().to_string();
     let claims = Claims {
-        sub: args.subject.clone(),
+        sub: args.subject.clone().unwrap_or_else(|| jti.clone()),
         iat: now,
         exp: now.saturating_add(args.expires.as_secs().max(1)),
-        jti: clock.uuid().to_string(),
+        jti,
         scope: scopes.join(" "),
     };
     let token = sign_token(&claims, &key);
