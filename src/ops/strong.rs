@@ -81,9 +81,9 @@ impl Ops {
                 }
                 let found = quorum.read(&write.key).await?;
                 current = found.as_ref().map(|entry| entry.header.clone());
-                let bytes = found.as_ref().map_or(0, Entry::content_bytes);
                 let conditions = Arc::clone(&conditions);
-                if self.compute(bytes, move || is_decided(&conditions, found.as_ref())).await {
+                // Even on a small value, a patch can take seconds.
+                if self.store().blocking(move |_| is_decided(&conditions, found.as_ref())).await {
                     break;
                 }
             }

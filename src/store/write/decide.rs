@@ -89,7 +89,8 @@ pub struct Budget<'a> {
     comparisons: Option<std::slice::Iter<'a, Comparison>>,
     compare_bytes: usize,
     has_compared: bool,
-    patch_bytes: usize,
+    /// How much JSON its patches may still scan.
+    pub patch_bytes: usize,
 }
 
 impl<'a> Budget<'a> {
@@ -124,11 +125,10 @@ pub fn decide(
     budget: &mut Budget<'_>,
 ) -> Result<Option<Draft>, WriteError> {
     let live = current.filter(|stored| stored.is_live(stamp.now));
-    for condition in &write.conditions {
+    // A patch's tests come last, and applying the patch will report which one failed.
+    for condition in write.conditions.iter().filter(|it| !matches!(it, Condition::Tests(..))) {
         match holds(live, condition, budget)? {
             Some(true) => {}
-            // Applying the patch will report which test failed.
-            Some(false) if matches!(condition, Condition::Tests(..)) => {}
             Some(false) => return Err(WriteError::PreconditionFailed { current: entry(live) }),
             None => return Ok(None),
         }
@@ -137,7 +137,7 @@ pub fn decide(
 }
 
 /// Evaluates a condition. Returns `None` if it inspects the value, but neither the value nor a
-/// precomputed result for this record is available.
+/// precomputed result for this record is available, or if it is a patch that exceeds the budget.
 pub fn holds(
     live: Option<&Stored>,
     condition: &Condition,
@@ -152,6 +152,16 @@ pub fn holds(
             let Some(value) = stored.inline() else { return Ok(None) };
             budget.charge(value.len())?;
         }
+    }
+    if let Condition::Tests(patch, allowance) = condition {
+        let mut allowance = Allowance { work_bytes: budget.patch_bytes, ..*allowance };
+        let result = patch.apply(live.and_then(Stored::inline), &mut allowance);
+        if let Err(PatchError::TooMuchWork(_)) = result {
+            budget.patch_bytes = 0;
+            return Ok(None);
+        }
+        budget.patch_bytes = allowance.work_bytes;
+        return Ok(Some(!matches!(result, Err(PatchError::Test(_)))));
     }
     Ok(Some(condition.holds(live.map(|stored| Current {
         header: &stored.header,

@@ -172,10 +172,12 @@ impl Store {
         let _permit = self.shared.comparisons.acquire().await;
         self.blocking(move |store| {
             let mut budget = Budget::new(store.shared.settings.compared_bytes_max, None);
+            budget.patch_bytes = PATCH_WORK_BYTES;
             let compare = |(key, condition): &(Key, Condition)| {
                 let live = store.shared.live(key)?;
                 let live = live.map(|(stored, body)| Stored { body: Body::Inline(body), ..stored });
-                let holds = decide::holds(live.as_ref(), condition, &mut budget)? == Some(true);
+                // A patch that is too much work must not wait, but be executed and rejected.
+                let holds = decide::holds(live.as_ref(), condition, &mut budget)? != Some(false);
                 Ok(Comparison { with: live.map(|stored| stored.header.hash()), holds })
             };
             conditions.iter().map(compare).collect()

@@ -4,6 +4,9 @@
 //! keys, so later requests cannot overtake it. Requests with identical conditions form a class that
 //! is evaluated once, however many are waiting. On timeout, the request is decided as if it had
 //! never waited.
+//!
+//! One change may concern thousands of classes with a thousand conditions each. The writer spends
+//! only a few milliseconds on them, and sends the rest back to be submitted again.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::Hash;
@@ -18,10 +21,17 @@ use uuid::Uuid;
 
 use super::decide::{Budget, Comparison};
 use super::job::{Action, Job, Request, Response, Ticket};
-use crate::model::{Condition, Key};
+use crate::model::{Condition, Expected, Key};
 use crate::store::families::Group;
 use crate::store::families::requests::hash_of;
 use crate::store::{CURRENT_BYTES_MAX, Store, WriteError};
+
+/// How much the writer works on the requests that one job wakes, in bytes of JSON to compare.
+const WAKE_BYTES_MAX: usize = 1 << 20;
+/// The least that a condition counts for.
+const CONDITION_BYTES: usize = 64;
+/// What each key of an executed request counts for.
+const KEY_BYTES: usize = 256;
 
 /// How long a request may wait for its conditions.
 #[derive(Clone, Debug)]
@@ -106,7 +116,7 @@ enum Verdict {
     /// The conditions hold, or waiting cannot change the outcome.
     Decide,
     Wait,
-    /// A value has to be compared outside the writer first.
+    /// It is too much work for now. The request is submitted again, with its values compared.
     Compare,
 }
 
@@ -133,7 +143,7 @@ impl Parked {
                 }
             }
         }
-        self.wake(group, classes, responses);
+        self.wake(group, &classes, responses);
         let before = group.pending.feed.len();
         match job {
             Job::Run(work) => responses.extend(work(Ok(group))),
@@ -155,7 +165,7 @@ impl Parked {
             },
         }
         if !self.requests.is_empty() {
-            self.wake(group, self.affected(group, before), responses);
+            self.wake(group, &self.affected(group, before), responses);
         }
     }
 
@@ -186,36 +196,43 @@ impl Parked {
     fn wake(
         &mut self,
         group: &mut Group<'_>,
-        mut classes: BTreeSet<ClassId>,
+        classes: &BTreeSet<ClassId>,
         responses: &mut Vec<Response>,
     ) {
-        while !classes.is_empty() {
-            let mut oldest = u64::MAX;
-            for class in std::mem::take(&mut classes) {
-                let Some(numbers) = self.by_class.get(&class) else { continue };
-                let first = numbers.first().and_then(|number| self.requests.get(number));
-                let Some((_, ticket)) = first else { continue };
-                match judge(group, ticket, None) {
-                    Ok(Verdict::Wait) => {}
-                    Ok(Verdict::Compare) => {
-                        for number in numbers.clone() {
-                            responses.extend(self.take(number).map(Request::compare_again));
-                        }
-                    }
-                    Ok(Verdict::Decide) | Err(_) => {
-                        oldest = oldest.min(ticket.number);
-                        classes.insert(class);
+        let mut bytes_left = WAKE_BYTES_MAX;
+        let mut due: BTreeSet<_> = classes.iter().filter_map(|class| self.oldest(class)).collect();
+        while let Some((number, class)) = due.pop_first() {
+            let verdict = match self.requests.get(&number) {
+                Some((_, ticket)) => judge(group, ticket, None, &mut bytes_left),
+                // It was a retry of one that has just been executed, so its class moves on.
+                None => Ok(Verdict::Decide),
+            };
+            match verdict {
+                Ok(Verdict::Wait) => continue,
+                Ok(Verdict::Compare) => {
+                    responses.extend(self.take(number).map(Request::compare_again));
+                }
+                Ok(Verdict::Decide) | Err(_) => {
+                    if let Some(mut request) = self.take(number).filter(|it| !it.is_abandoned()) {
+                        // The values have changed, and are small enough for the writer to compare.
+                        request.comparisons = None;
+                        let keys = request.keys().len();
+                        let before = group.pending.feed.len();
+                        self.execute(group, request, responses);
+                        let affected = self.affected(group, before);
+                        let cost = KEY_BYTES * keys + CONDITION_BYTES * affected.len();
+                        bytes_left = bytes_left.saturating_sub(cost);
+                        due.extend(affected.iter().filter_map(|class| self.oldest(class)));
                     }
                 }
             }
-            if let Some(mut request) = self.take(oldest).filter(|it| !it.is_abandoned()) {
-                // The values have changed, and are small enough for the writer to compare.
-                request.comparisons = None;
-                let before = group.pending.feed.len();
-                self.execute(group, request, responses);
-                classes.extend(self.affected(group, before));
-            }
+            due.extend(self.oldest(&class));
         }
+    }
+
+    /// Returns the number of the oldest request in `class`, with the class.
+    fn oldest(&self, class: &ClassId) -> Option<(u64, ClassId)> {
+        Some((*self.by_class.get(class)?.first()?, *class))
     }
 
     /// Returns the classes affected by the group's changes, starting at index `from`.
@@ -269,28 +286,38 @@ fn judge_new(
         Action::Write(write, _) => group.admit([&write.change]).map(|()| Some(&write.key))?,
         Action::Txn(txn, _) => group.admit(txn.changes()).map(|()| None)?,
     };
+    // Its values have been compared already, and the rest is bounded by the size of one request.
+    let mut bytes_left = usize::MAX;
     match &request.id {
         Some(id) if group.remembers(id, key)? => Ok(Verdict::Decide),
-        _ => judge(group, ticket, request.comparisons.as_deref()),
+        _ => judge(group, ticket, request.comparisons.as_deref(), &mut bytes_left),
     }
 }
 
-/// Evaluates a ticket's conditions against the current records.
+/// Evaluates a ticket's conditions against the current records, as far as `bytes_left` allows.
 fn judge(
     group: &mut Group<'_>,
     ticket: &Ticket,
     comparisons: Option<&[Comparison]>,
+    bytes_left: &mut usize,
 ) -> Result<Verdict, WriteError> {
     let mut budget = Budget::new(group.shared.settings.compared_bytes_max, comparisons);
     let mut verdict = Verdict::Decide;
     for (key, condition) in &ticket.conditions {
         let current = group.current(key)?;
         let header = current.as_ref().map(|stored| &stored.header);
-        let is_large = header.is_some_and(|header| header.content.size() > CURRENT_BYTES_MAX);
-        if is_large && budget.needs_value(condition) {
+        let inspected = match header {
+            Some(header) if budget.needs_value(condition) => header.content.size(),
+            _ => 0,
+        };
+        let cost = cost(condition) + usize::try_from(inspected).unwrap_or_default();
+        if inspected > CURRENT_BYTES_MAX || cost > *bytes_left {
             return Ok(Verdict::Compare);
         }
-        match group.holds(key, condition, &mut budget)? {
+        budget.patch_bytes = *bytes_left - cost;
+        let holds = group.holds(key, condition, &mut budget);
+        *bytes_left = budget.patch_bytes;
+        match holds? {
             Some(true) => {}
             Some(false) if header.is_some_and(|header| condition.is_past(header)) => {
                 return Ok(Verdict::Decide);
@@ -300,4 +327,14 @@ fn judge(
         }
     }
     Ok(verdict)
+}
+
+/// Returns the work that `condition` takes, besides going through the stored value.
+fn cost(condition: &Condition) -> usize {
+    CONDITION_BYTES
+        + match condition {
+            Condition::Expect(Expected::Json(json)) => json.as_str().len(),
+            Condition::Expect(Expected::Bytes(bytes)) => bytes.len(),
+            _ => 0,
+        }
 }
