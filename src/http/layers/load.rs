@@ -3,7 +3,11 @@
 //! Excess requests queue up invisibly in socket buffers. Like `toobusy-js`, we detect this by
 //! timing one turn of the scheduler, in which every ready connection runs once. A slow turn that
 //! serves few requests is ignored, since it means the machine is busy with something else.
+//!
+//! Only those who cause the overload are rejected: each sender keeps a share of every turn.
 
+use std::collections::HashMap;
+use std::hash::{BuildHasher as _, Hash};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -13,12 +17,14 @@ use tokio::time::Instant;
 use crate::api::code::Code;
 use crate::clock::Clock;
 use crate::ops::Error;
-use crate::store::Overrun;
+use crate::store::{Overrun, lock};
 
 /// Turns longer than this indicate overload.
 const TURN_MAX: Duration = Duration::from_millis(10);
 /// Turns that serve fewer requests than this are ignored.
 const REQUESTS_MIN: u64 = 100;
+/// How many requests of one sender are served in each turn, even under overload.
+const SHARE: u32 = 64;
 const MEASURE_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(super) const TOO_MANY_REQUESTS: Error =
@@ -30,6 +36,9 @@ pub(super) struct LoadShedder {
     is_shedding: AtomicBool,
     /// Locked during a measurement.
     turns: Mutex<Turns>,
+    /// The requests since the last measurement, by the hash of their sender. Only counted under
+    /// overload.
+    senders: std::sync::Mutex<HashMap<u64, u32>>,
 }
 
 #[derive(Default)]
@@ -40,7 +49,22 @@ struct Turns {
 
 impl LoadShedder {
     pub(super) fn new(clock: Clock) -> Self {
-        Self { clock, requests: 0.into(), is_shedding: false.into(), turns: Mutex::default() }
+        Self {
+            clock,
+            requests: 0.into(),
+            is_shedding: false.into(),
+            turns: Mutex::default(),
+            senders: HashMap::new().into(),
+        }
+    }
+
+    /// Counts a request under overload, and returns whether its sender has had its share.
+    pub(super) fn exceeds_share(&self, sender: impl Hash) -> bool {
+        let mut senders = lock(&self.senders);
+        let hash = senders.hasher().hash_one(sender);
+        let requests = senders.entry(hash).or_default();
+        *requests += 1;
+        *requests > SHARE
     }
 
     /// Counts a request and returns whether the node is under sustained overload. Requests take the
@@ -63,6 +87,7 @@ impl LoadShedder {
                 turns.overrun.note_rejection(now);
             }
             self.is_shedding.store(is_shedding, Ordering::Relaxed);
+            lock(&self.senders).clear();
             turns.measured_at = Some(now);
         }
         self.is_shedding.load(Ordering::Relaxed)

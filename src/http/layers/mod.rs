@@ -2,7 +2,7 @@
 //!
 //! - [`observe`] gives each request an id, catches panics, and feeds the log, the [`metrics`] and
 //!   the audit log.
-//! - [`Guard`] rejects requests while the node has too much [`load`], and those that [`browsers`]
+//! - [`Guard`] rejects requests from those who cause too much [`load`], and those that [`browsers`]
 //!   send on behalf of foreign pages.
 //!
 //! They form a single layer, because each further one would add about 5% to the work of a read.
@@ -16,8 +16,9 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{Request, State};
+use axum::extract::{MatchedPath, Request, State};
 use axum::http::request::Parts;
+use axum::http::{HeaderMap, Uri};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::FutureExt as _;
@@ -27,11 +28,13 @@ use load::LoadShedder;
 use observe::{Observer, panicked};
 
 use crate::http::consul;
+use crate::http::extract::{author, bearer_token};
 use crate::http::server::{Client, TOO_MANY_CONNECTIONS};
+use crate::model::client_network;
 use crate::ops::{Error, Ops};
 
 pub(super) fn wrap(routes: Router, ops: Arc<Ops>) -> Router {
-    let steps = Steps { guard: Guard::new(&ops), observer: Observer::new(ops) };
+    let steps = Steps { guard: Guard::new(Arc::clone(&ops)), observer: Observer::new(ops) };
     routes.layer(from_fn_with_state(Arc::new(steps), run))
 }
 
@@ -62,15 +65,16 @@ async fn run(State(steps): State<Arc<Steps>>, mut request: Request, next: Next) 
 }
 
 struct Guard {
+    ops: Arc<Ops>,
     load: LoadShedder,
     origins: OriginPolicy,
 }
 
 impl Guard {
-    fn new(ops: &Ops) -> Self {
+    fn new(ops: Arc<Ops>) -> Self {
         let is_loopback = ops.config().http.listen.ip().to_canonical().is_loopback();
         let origins = OriginPolicy::new(ops.config(), is_loopback);
-        Self { load: LoadShedder::new(ops.clock().clone()), origins }
+        Self { load: LoadShedder::new(ops.clock().clone()), origins, ops }
     }
 
     /// Rejects the request, answers it if it is a preflight, or returns `None` to let it pass.
@@ -79,11 +83,32 @@ impl Guard {
         if !is_health && request.extensions.get().is_some_and(|it: &Client| it.is_surplus) {
             return Err(TOO_MANY_CONNECTIONS);
         }
-        // Operators need the metrics to diagnose an overload.
-        if self.load.is_overloaded().await && !is_health && request.uri.path() != "/metrics" {
+        if self.load.is_overloaded().await && self.is_flood(request) {
             return Err(load::TOO_MANY_REQUESTS);
         }
         self.origins.check(request)?;
         Ok(self.origins.preflight(request))
     }
+
+    /// Whether a request under overload comes from a sender that has had its share.
+    fn is_flood(&self, request: &Parts) -> bool {
+        let Parts { method, uri, headers, extensions, .. } = request;
+        let is_pipelined = extensions.get().is_some_and(|client: &Client| client.is_pipelined);
+        // Operators need these to diagnose an overload, but no probe pipelines its requests.
+        if !is_pipelined && (browsers::is_health(uri.path()) || uri.path() == "/metrics") {
+            return false;
+        }
+        // Behind a proxy or on loopback, many clients have one address. So senders are told apart by
+        // all that is known without checking a signature.
+        let address = author(&self.ops, method, headers, extensions).address.map(client_network);
+        let route = extensions.get().map(MatchedPath::as_str);
+        self.load.exceeds_share((address, sent_token(headers, uri), route, is_pipelined))
+    }
+}
+
+/// Returns the token that a request has in any place that its API accepts.
+fn sent_token<'a>(headers: &'a HeaderMap, uri: &'a Uri) -> Option<&'a str> {
+    let token =
+        if consul::serves(uri) { consul::token(headers, uri) } else { bearer_token(headers) };
+    token.ok().flatten()
 }

@@ -11,9 +11,9 @@ use axum::response::Response;
 use tokio::time::Instant;
 
 use super::metrics::{RequestMetrics, label_index, route_label};
+use super::sent_token;
 use crate::clock::Clock;
-use crate::http::consul;
-use crate::http::extract::{RouteName, author, bearer_token};
+use crate::http::extract::{RouteName, author};
 use crate::http::respond::{REQUEST_ID, Rejection, add_common_headers, uuid_header};
 use crate::ops::{Error, Extra, Ops};
 use crate::store::audit::Author;
@@ -52,12 +52,7 @@ impl Observer {
         if ops.is_audited() {
             request.extensions_mut().insert(RouteName(route_label(route)));
             let author = author(ops, request.method(), request.headers(), request.extensions());
-            let token = if consul::serves(request.uri()) {
-                consul::token(request.headers(), request.uri())
-            } else {
-                bearer_token(request.headers())
-            };
-            let token = token.ok().flatten().map(str::to_owned);
+            let token = sent_token(request.headers(), request.uri()).map(str::to_owned);
             sender = Some(Box::new((author, token)));
         }
         let needs_path = ops.is_audited() || tracing::enabled!(tracing::Level::DEBUG);

@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tower::{Service, ServiceExt as _};
 
-use super::activity::{ConnectionState, TrackedRequest, TrackedResponse};
+use super::activity::{Activity, ConnectionState, TrackedRequest, TrackedResponse};
 use crate::ops::ClientConnection;
 
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
@@ -26,6 +26,8 @@ pub(in crate::http) struct Client {
     pub(in crate::http) address: IpAddr,
     /// Whether the connection was accepted over the limit. See [`super::connections`].
     pub(in crate::http) is_surplus: bool,
+    /// Whether the request was sent without waiting for the previous response.
+    pub(in crate::http) is_pipelined: bool,
     stream: Arc<TcpStream>,
 }
 
@@ -51,7 +53,13 @@ impl<S: Service<Request, Response = Response, Error = Infallible> + Clone> Excha
         request: Request<Incoming>,
     ) -> Result<Response<TrackedResponse>, Infallible> {
         let conn = &self.conn;
+        // Nothing has been read since the last response, so this request did not wait for it.
+        let is_pipelined = conn.activity() != Activity::Head;
         conn.begin();
+        if is_pipelined {
+            // Every other connection gets its turn first, however many requests this one has sent.
+            tokio::task::yield_now().await;
+        }
         let version = request.version();
         let expects_continue = request.headers().contains_key(EXPECT);
         let wants_keep_alive = wants_keep_alive(version, request.headers());
@@ -64,6 +72,7 @@ impl<S: Service<Request, Response = Response, Error = Infallible> + Clone> Excha
         request.extensions_mut().insert(Client {
             address: conn.peer,
             is_surplus: conn.is_surplus(),
+            is_pipelined,
             stream: Arc::clone(&self.stream),
         });
 
