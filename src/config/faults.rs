@@ -101,6 +101,7 @@ impl Config {
             ("revision_history_depth", depth, 1, 100),
             ("limits.txn_operations_max", limits.txn_operations_max, 1, 100_000),
             ("limits.range_operations_max", limits.range_operations_max, 1, 1_000_000),
+            ("limits.sessions_per_owner_max", limits.sessions_per_owner_max, 1, 100_000),
             ("limits.idempotency_bytes_max", remembered, MIB, TIB),
             ("audit.bytes_max", audited, MIB, TIB),
             ("backup.keep", self.backup.keep, 1, 1000),

@@ -185,6 +185,7 @@ pub struct LimitsConfig {
     pub connections_per_address_max: usize,
     pub waiting_max: usize,
     pub waiting_bytes_max: usize,
+    pub sessions_per_owner_max: usize,
     #[serde(deserialize_with = "span")]
     pub request_timeout: Duration,
     #[serde(deserialize_with = "span")]

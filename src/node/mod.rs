@@ -137,7 +137,7 @@ pub async fn run(mut config: Config) -> Result<(), NodeError> {
         tokio::select! {
             biased;
             () = http::serve(listener, Arc::clone(&ops), https, stop) => {}
-            never = ops.time_sessions() => match never {},
+            never = ops.tend_sessions() => match never {},
         }
     });
     start(&mut parts, "the systemd notifier", |stop| {

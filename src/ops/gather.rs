@@ -4,14 +4,16 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use futures_util::StreamExt as _;
+
 use super::access::Caller;
 use super::error::Error;
 use super::memory::{self, CONTENT_FACTOR, Reserved};
 use super::{Consistency, Ops};
 use crate::api::code::Code;
 use crate::model::{Key, TextPrefix};
-use crate::quorum::{LISTED_KEYS_MAX, QuorumError};
 use crate::store::Entry;
+use crate::store::feed::Scope;
 
 /// The sizes to try before `limits.body_bytes_max`. Most ranges are small, and reserving the
 /// maximum for each would make them queue for memory.
@@ -23,10 +25,10 @@ const ENTRY_BYTES: usize = 256;
 pub(super) type Naming = Arc<dyn Fn(&Key) -> Option<String> + Send + Sync>;
 
 pub(super) struct Gather {
-    pub(super) prefix: TextPrefix,
+    /// They must not overlap, and the caller must have the right to read them.
+    pub(super) parts: Vec<Scope>,
     pub(super) consistency: Consistency,
     pub(super) with_values: bool,
-    /// It must leave out the keys that the caller may not read.
     pub(super) naming: Naming,
 }
 
@@ -34,15 +36,15 @@ impl Gather {
     /// Describes every value under `prefix`, each listed under its key.
     pub(super) fn all(prefix: TextPrefix, consistency: Consistency) -> Self {
         let naming = Arc::new(|key: &Key| Some(key.to_string()));
-        Self { prefix, consistency, with_values: true, naming }
+        Self { parts: vec![Scope::Starting(prefix)], consistency, with_values: true, naming }
     }
 }
 
 pub(super) struct Gathered {
     /// The first key of each name.
     pub(super) entries: BTreeMap<String, (Key, Entry)>,
-    /// Covers the key and version of everything that has a name.
-    pub(super) digest: blake3::Hasher,
+    /// Covers the key and version of everything that has a name, in whichever order they came.
+    pub(super) digest: u64,
     bytes: usize,
     bytes_max: usize,
 }
@@ -50,8 +52,7 @@ pub(super) struct Gathered {
 impl Gathered {
     fn add(&mut self, name: Option<String>, key: Key, entry: Entry, with_value: bool) {
         let Some(name) = name else { return };
-        self.digest.update(key.as_bytes()).update(&[0]);
-        self.digest.update(entry.header.version.uuid.as_bytes());
+        self.digest ^= short_hash(&[key.as_bytes(), entry.header.version.uuid.as_bytes()]);
         if !self.entries.contains_key(&name) {
             self.bytes += ENTRY_BYTES + 2 * key.as_str().len();
             self.bytes += if with_value { memory::value_bytes(&entry.header) } else { 0 };
@@ -66,11 +67,10 @@ impl Gathered {
 }
 
 impl Ops {
-    /// Reads a whole range. On this node, that is one snapshot, except for large values. The
-    /// caller checks the rights.
+    /// Reads whole ranges. On this node, each is one snapshot, except for large values.
     ///
     /// # Errors
-    /// `body_too_large` beyond `limits.body_bytes_max`, or the limit of a quorum list.
+    /// `body_too_large` beyond `limits.body_bytes_max`.
     pub(super) async fn gather(
         &self,
         caller: &Caller,
@@ -88,15 +88,8 @@ impl Ops {
                 return Ok(Reserved::new(found, text_bytes, permit));
             }
         }
-        let keys_max = match gather.consistency {
-            Consistency::Local => String::new(),
-            Consistency::Quorum => {
-                format!(", or {LISTED_KEYS_MAX} keys (only quorum reads have a key limit)")
-            }
-        };
-        let detail = format!(
-            "the list exceeds {most} bytes (limits.body_bytes_max){keys_max}; use a longer prefix"
-        );
+        let detail =
+            format!("the list exceeds {most} bytes (limits.body_bytes_max); use a longer prefix");
         Err(Error::new(Code::BodyTooLarge, detail))
     }
 
@@ -105,13 +98,20 @@ impl Ops {
         gather: &Gather,
         bytes_max: usize,
     ) -> Result<Option<Gathered>, Error> {
-        let naming = Arc::clone(&gather.naming);
         let with_values = gather.with_values;
-        let visit = move |found: &mut Gathered, key: Key, entry: Entry| {
-            found.add(naming(&key), key, entry, with_values);
-            if found.is_too_large() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        };
-        let mut found = self.store().fold(&gather.prefix, nothing(bytes_max), visit).await?;
+        let mut found = nothing(bytes_max);
+        for part in &gather.parts {
+            let naming = Arc::clone(&gather.naming);
+            let visit = move |found: &mut Gathered, key: Key, entry: Entry| {
+                found.add(naming(&key), key, entry, with_values);
+                if found.is_too_large() {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
+                }
+            };
+            found = self.store().fold(part.clone(), found, visit).await?;
+        }
         // Large values are stored apart, and may be newer than the snapshot. The digest is then too
         // old, which only costs the client another read.
         for (name, (key, entry)) in std::mem::take(&mut found.entries) {
@@ -136,20 +136,33 @@ impl Ops {
         gather: &Gather,
         bytes_max: usize,
     ) -> Result<Option<Gathered>, Error> {
-        let values_max = gather.with_values.then_some(bytes_max);
-        let is_named = |key: &Key| (gather.naming)(key).is_some();
-        let listed = match self.node.quorum.list(&gather.prefix, is_named, values_max).await {
-            Err(QuorumError::ListTooLarge) => return Ok(None),
-            listed => listed?,
-        };
         let mut found = nothing(bytes_max);
-        for (key, entry) in listed {
-            found.add((gather.naming)(&key), key, entry, gather.with_values);
+        for part in &gather.parts {
+            let mut pages = self.strong_pages(part).await?;
+            while let Some(page) = self.promptly(async { pages.next().await.transpose() }).await? {
+                for (key, entry) in page {
+                    found.add((gather.naming)(&key), key, entry, gather.with_values);
+                }
+                if found.is_too_large() {
+                    return Ok(None);
+                }
+            }
         }
         Ok(Some(found))
     }
 }
 
 fn nothing(bytes_max: usize) -> Gathered {
-    Gathered { entries: BTreeMap::new(), digest: blake3::Hasher::new(), bytes: 0, bytes_max }
+    Gathered { entries: BTreeMap::new(), digest: 0, bytes: 0, bytes_max }
+}
+
+/// Hashes the concatenation of `parts`.
+pub(super) fn short_hash(parts: &[&[u8]]) -> u64 {
+    let mut hasher = blake3::Hasher::new();
+    for part in parts {
+        hasher.update(part);
+    }
+    let mut hash = [0; 8];
+    hasher.finalize_xof().fill(&mut hash);
+    u64::from_le_bytes(hash)
 }

@@ -219,7 +219,7 @@ impl Ops {
     ) -> Result<Listed, Error> {
         let bytes_max = with_values.then_some(self.config().limits.body_bytes_max);
         let _gathering = self.gathering.permit(bytes_max.unwrap_or_default()).await?;
-        let entries = self.node.quorum.list(&prefix.into(), |_| true, bytes_max).await?;
+        let entries = self.node.quorum.list(&prefix.into(), bytes_max).await?;
         let bytes = entries.values().map(Entry::content_bytes).sum();
         Ok(Listed { entries, _memory: self.responses.permit(caller.address, bytes).await? })
     }

@@ -37,6 +37,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -85,6 +86,8 @@ pub struct Ops {
     responses: ResponseBudget,
     waits: WaitLimits,
     turns: Turns,
+    /// Locked during an atomic prefix delete.
+    atomic_delete: Arc<Mutex<()>>,
     /// Writes that keep running after their client has disconnected.
     detached: TaskTracker,
     /// Ends watches and waiting requests on shutdown.
@@ -125,6 +128,7 @@ impl Ops {
             responses: ResponseBudget::new(config.limits.answer_memory_bytes_max),
             waits: WaitLimits::new(&config.limits),
             turns: Turns::new(clock.clone()),
+            atomic_delete: Arc::default(),
             detached: TaskTracker::new(),
             stop,
             node,

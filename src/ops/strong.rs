@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::{StreamExt as _, stream};
+
 use super::Ops;
 use super::access::{Admin, Caller};
 use super::detached::run_to_completion;
@@ -11,7 +13,7 @@ use super::error::Error;
 use crate::api::code::Code;
 use crate::model::condition::Current;
 use crate::model::{Condition, Header, Member, Receipt};
-use crate::quorum::{QuorumError, QuorumStatus};
+use crate::quorum::{Pages, QuorumError, QuorumStatus};
 use crate::store::audit::Author;
 use crate::store::feed::Scope;
 use crate::store::{Entry, Wait, Write, WriteError};
@@ -45,6 +47,38 @@ impl Consistency {
 }
 
 impl Ops {
+    /// Limits a read from the majority to half of `quorum.timeout`.
+    ///
+    /// A failed read is all that tells a holder on a cut-off node to stop, and Consul's clients try
+    /// four times. With the whole timeout for each, a holder could outlast its session.
+    pub(super) async fn promptly<T, E: Into<Error>>(
+        &self,
+        read: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, Error> {
+        match tokio::time::timeout(self.config().quorum.timeout / 2, read).await {
+            Ok(result) => result.map_err(Into::into),
+            Err(_) => Err(Error::fixed(
+                Code::NoQuorum,
+                "no majority of the voters answered in time (`kvs quorum` shows them); under /v1, \
+                 `?stale` reads this node's copy",
+            )),
+        }
+    }
+
+    /// Starts to read the values in `scope` from the majority, in no order.
+    pub(super) async fn strong_pages(&self, scope: &Scope) -> Result<Pages<'_>, Error> {
+        let quorum = &self.node.quorum;
+        match scope {
+            Scope::Key(key) => {
+                let found = self.promptly(quorum.read(key)).await?;
+                let page = Vec::from_iter(found.map(|entry| (key.clone(), entry)));
+                Ok(stream::iter([Ok(page)]).boxed())
+            }
+            Scope::Below(prefix) => self.promptly(quorum.pages(prefix.into())).await,
+            Scope::Starting(prefix) => self.promptly(quorum.pages(prefix.clone())).await,
+        }
+    }
+
     /// Has the quorum decide a write. With `wait`, it is tried again whenever a read shows that its
     /// conditions hold.
     pub(super) async fn write_strong(

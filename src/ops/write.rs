@@ -17,6 +17,7 @@ use crate::api::code::Code;
 use crate::model::{Condition, Key, Prefix, Receipt, Tags};
 use crate::proto::quorum::STRONG_VALUE_BYTES_MAX;
 use crate::quorum::QuorumError;
+use crate::store::feed::Scope;
 use crate::store::{Change, Store, Wait, Write, WriteError};
 
 /// What is known about a write before its body has been read.
@@ -127,23 +128,57 @@ impl Ops {
     ) -> Result<(u64, Seen), Error> {
         self.admit(caller, Intent::DeleteRange(&prefix))?;
         self.check_cas_enabled(tags.is_some())?;
+        if prefix.is_strong() {
+            return Err(WriteError::StrongKey.into());
+        }
+        let deleted = match tags {
+            Some(tags) => self.delete_atomically(caller, prefix, tags).await?,
+            None => self.delete_in_steps(caller, Scope::Below(prefix)).await?,
+        };
+        Ok((deleted, Seen::so_far(self.store())))
+    }
+
+    /// Deletes the keys in `scope`, except strong ones. The caller checks the rights.
+    pub(super) async fn delete_in_steps(
+        &self,
+        caller: &Caller,
+        scope: Scope,
+    ) -> Result<u64, Error> {
+        let delete = |store: Store, _| async move { store.delete_in_steps(scope).await };
+        Ok(self.commit(caller, WriteOptions::default(), delete).await??)
+    }
+
+    async fn delete_atomically(
+        &self,
+        caller: &Caller,
+        prefix: Prefix,
+        tags: Tags,
+    ) -> Result<u64, Error> {
         let keys_max = self.config().limits.range_operations_max;
+        let too_large = || {
+            let detail = format!(
+                "the prefix has more than {keys_max} keys (limits.range_operations_max); use a \
+                 narrower prefix, or omit If-Match to delete in batches"
+            );
+            Error::new(Code::TooManyOperations, detail)
+        };
+        // The writer goes through the whole range while all other writes wait. So it is given one
+        // such delete at a time, and none that the digest already shows to be in vain.
+        let turn = Arc::clone(&self.atomic_delete).lock_owned().await;
+        let tag = self.store().range_tag(&prefix).await?;
+        if self.store().count(Scope::Below(prefix.clone())).await? > keys_max {
+            return Err(too_large());
+        }
+        if matches!((&tags, tag), (Tags::These(tags), Some(tag)) if !tags.contains(&tag)) {
+            return Err(range_changed());
+        }
         let deleted = self.commit(caller, WriteOptions::default(), move |store, _| async move {
-            match tags {
-                Some(tags) => store.delete_range(prefix, tags, keys_max).await,
-                None => store.delete_below(&prefix).await,
-            }
+            let _turn = turn;
+            store.delete_range(prefix, tags, keys_max).await
         });
-        let deleted = deleted.await?.map(|count| (count, Seen::so_far(self.store())));
-        deleted.map_err(|error| match error {
+        deleted.await?.map_err(|error| match error {
             WriteError::PreconditionFailed { .. } => range_changed(),
-            WriteError::RangeTooLarge => Error::new(
-                Code::TooManyOperations,
-                format!(
-                    "the prefix has more than {keys_max} keys (limits.range_operations_max); use \
-                     a narrower prefix, or omit If-Match to delete in batches"
-                ),
-            ),
+            WriteError::RangeTooLarge => too_large(),
             error => error.into(),
         })
     }

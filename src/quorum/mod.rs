@@ -18,7 +18,9 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::{StreamExt as _, stream};
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::clock::Clock;
@@ -40,6 +42,9 @@ pub const LISTED_KEYS_MAX: usize = 1000;
 const REGISTERS_AT_ONCE: usize = 128;
 /// The capacity of the queue of requests. Senders wait while it is full.
 const REQUESTS_MAX: usize = 1024;
+
+/// See [`Quorum::pages`].
+pub type Pages<'a> = BoxStream<'a, Result<Vec<(Key, Entry)>, QuorumError>>;
 
 /// Why a strong request failed.
 #[derive(Debug, thiserror::Error)]
@@ -158,30 +163,43 @@ impl Quorum {
         self.0.counted("write", self.0.submit(register, |reply| Task::Write(write, reply)).await)
     }
 
-    /// Returns the `wanted` values under a strong prefix. They reflect every write that was
-    /// acknowledged before the call, but they are not a snapshot. The bytes are included if
-    /// `bytes_max` is set.
+    /// Returns the values under a strong prefix, one register at a time and in no order. They
+    /// reflect every write that was acknowledged before the call, but they are not a snapshot.
+    ///
+    /// # Errors
+    /// See [`QuorumError`].
+    pub async fn pages(&self, prefix: TextPrefix) -> Result<Pages<'_>, QuorumError> {
+        let registers = self.0.counted("list", self.0.find_registers(&prefix).await)?;
+        let reads = stream::iter(registers).map(|register| self.0.submit(register, Task::Read));
+        let page = move |state: Arc<State>| {
+            let mut page = Vec::new();
+            for (key, Record { header, body }) in &state.records {
+                if prefix.covers(key) && header.content != Content::Tombstone {
+                    let entry = Entry { header: header.clone(), body: Some(body.clone()) };
+                    page.push((key.clone(), entry));
+                }
+            }
+            page
+        };
+        Ok(reads.buffer_unordered(REGISTERS_AT_ONCE).map_ok(page).boxed())
+    }
+
+    /// Returns all [`Self::pages`] at once. The bytes are included if `bytes_max` is set.
     ///
     /// # Errors
     /// Fails with [`QuorumError::ListTooLarge`] beyond [`LISTED_KEYS_MAX`] keys or `bytes_max`.
     pub async fn list(
         &self,
         prefix: &TextPrefix,
-        wanted: impl Fn(&Key) -> bool,
         bytes_max: Option<usize>,
     ) -> Result<BTreeMap<Key, Entry>, QuorumError> {
-        let registers = self.0.counted("list", self.0.find_registers(prefix).await)?;
-        let reads = stream::iter(registers).map(|register| self.0.submit(register, Task::Read));
-        let mut reads = reads.buffer_unordered(REGISTERS_AT_ONCE);
+        let mut pages = self.pages(prefix.clone()).await?;
         let mut listed = BTreeMap::new();
         let mut bytes = 0;
-        while let Some(state) = reads.next().await {
-            for (key, Record { header, body }) in &state?.records {
-                if prefix.covers(key) && header.content != Content::Tombstone && wanted(key) {
-                    bytes += body.len();
-                    let body = bytes_max.map(|_| body.clone());
-                    listed.insert(key.clone(), Entry { header: header.clone(), body });
-                }
+        while let Some(page) = pages.next().await {
+            for (key, Entry { header, body }) in page? {
+                bytes += body.as_ref().map_or(0, Bytes::len);
+                listed.insert(key, Entry { header, body: bytes_max.and(body) });
             }
             if listed.len() > LISTED_KEYS_MAX || bytes_max.is_some_and(|max| bytes > max) {
                 return Err(QuorumError::ListTooLarge);

@@ -81,7 +81,6 @@ pub use state::{Obstacle, REPAIR_ADVICE, StorageRoom};
 use write::crowding::Cooldown;
 pub(crate) use write::crowding::Overrun;
 use write::job::Job;
-pub use write::range::ListedRange;
 pub use write::strong::{Decision, Made, StrongWrite, VoterTime};
 pub use write::waiting::Wait;
 pub use write::writer;

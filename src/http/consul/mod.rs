@@ -139,6 +139,8 @@ impl From<Error> for Failure {
             // OpenTofu splits its state when it reads "too large".
             Code::ValueTooLarge | Code::BodyTooLarge => (413, info.title),
             Code::KeyTooLong => (400, ""),
+            // Consul's clients retry after a 500, but give up their locks after a 503.
+            _ if info.status == 503 => (500, ""),
             _ => (info.status, ""),
         };
         let detail = match error.code {

@@ -19,7 +19,7 @@ use crate::config::LimitsConfig;
 use crate::http::extract::RequestBody;
 use crate::http::respond::{self, JSON};
 use crate::model::shown;
-use crate::ops::consul::{Verb, VerbFailure, key_of, prefix_of};
+use crate::ops::consul::{Verb, VerbFailure, key_of};
 use crate::ops::{Error, Intent, Ops, check_list_length};
 
 #[derive(Serialize)]
@@ -106,8 +106,13 @@ fn parse_verb(operation: &RawValue) -> Result<Parsed, Error> {
     let session: String = session.or_default()?;
     let key = || key_of(&name);
     Ok(Ok(match verb.as_str() {
-        "get-tree" => Verb::GetTree(prefix_of(&name)?),
-        "delete-tree" => Verb::DeleteTree(prefix_of(&name)?),
+        // A tree can have any size, and all other writes would wait while it is gone through.
+        "get-tree" | "delete-tree" => {
+            return Err(Error::bad(
+                "a transaction cannot have `get-tree` or `delete-tree`; name each key, or send GET \
+                 or DELETE /v1/kv/PREFIX?recurse",
+            ));
+        }
         _ if name.is_empty() => return Ok(Err("Must provide key".to_owned())),
         "set" => Verb::Set { key: key()?, value, flags, index: None },
         "cas" => Verb::Set { key: key()?, value, flags, index: Some(index) },

@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-use super::scope::{TokenScope, covers, covers_all, escaped};
+use super::scope::{TokenScope, covered_parts, covers, covers_all, escaped};
 use super::token::{Claims, Token};
 use crate::api::code::Code;
-use crate::model::{Condition, Expected, Key, Prefix, Tags};
+use crate::model::{Condition, Expected, Key, Prefix, Tags, TextPrefix};
 use crate::ops::consul::is_reserved;
 use crate::ops::error::{Error, Extra};
 use crate::store::audit::Author;
+use crate::store::feed::Scope;
 use crate::store::{Change, Operation, Txn};
 
 /// The connection that a request arrived on.
@@ -93,7 +94,7 @@ impl Caller {
             || self.has_scope(|scope| matches!(scope, TokenScope::Read(own) if covers(own, key)))
     }
 
-    pub(in crate::ops) fn may_write(&self, key: &Key) -> bool {
+    fn may_write(&self, key: &Key) -> bool {
         self.anyone_may_write
             || self.has_scope(|scope| matches!(scope, TokenScope::Write(own) if covers(own, key)))
     }
@@ -101,6 +102,35 @@ impl Caller {
     fn may_swap(&self, key: &Key) -> bool {
         self.may_write(key)
             || self.has_scope(|scope| matches!(scope, TokenScope::Cas(own) if covers(own, key)))
+    }
+
+    /// Cuts `prefix` down to what the caller may read, so that nothing else has to be scanned.
+    pub(in crate::ops) fn readable_parts(&self, prefix: &TextPrefix) -> Vec<Scope> {
+        self.parts(prefix, self.anyone_may_read, |scope| match scope {
+            TokenScope::Read(own) => Some(own),
+            _ => None,
+        })
+    }
+
+    /// Cuts `prefix` down to what the caller may write.
+    pub(in crate::ops) fn writable_parts(&self, prefix: &TextPrefix) -> Vec<Scope> {
+        self.parts(prefix, self.anyone_may_write, |scope| match scope {
+            TokenScope::Write(own) => Some(own),
+            _ => None,
+        })
+    }
+
+    fn parts(
+        &self,
+        prefix: &TextPrefix,
+        anyone_may: bool,
+        granted: fn(&TokenScope) -> Option<&Prefix>,
+    ) -> Vec<Scope> {
+        if anyone_may || self.is_admin() {
+            return vec![Scope::Starting(prefix.clone())];
+        }
+        let scopes = self.token.iter().flat_map(|token| &token.scopes);
+        covered_parts(scopes.filter_map(granted).collect(), prefix)
     }
 
     /// Whether the caller is an admin or has a scope that `allows` accepts.

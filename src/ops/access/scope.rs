@@ -4,7 +4,8 @@ use std::fmt;
 
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
-use crate::model::{Key, Prefix};
+use crate::model::{Key, Prefix, TextPrefix};
+use crate::store::feed::Scope;
 
 /// Characters to percent-encode in a prefix. Spaces are included because they separate scopes.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'"').add(b'\\');
@@ -81,6 +82,25 @@ pub(super) fn covers(prefix: &Prefix, key: &Key) -> bool {
 pub(super) fn covers_all(prefix: &Prefix, other: &Prefix) -> bool {
     let rest = other.as_str().strip_prefix(prefix.as_str());
     prefix.as_str().is_empty() || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// Returns the parts of `prefix` that scopes on `owned` cover. They do not overlap.
+pub(super) fn covered_parts(mut owned: Vec<&Prefix>, prefix: &TextPrefix) -> Vec<Scope> {
+    // In this order, the prefixes that another one covers come right after it.
+    owned.sort_by(|a, b| a.as_str().split('/').cmp(b.as_str().split('/')));
+    owned.dedup_by(|inner, outer| covers_all(outer, inner));
+    let mut parts = Vec::new();
+    for own in owned {
+        let below = TextPrefix::from(own);
+        if prefix.as_str().starts_with(below.as_str()) {
+            return vec![Scope::Starting(prefix.clone())];
+        }
+        if own.as_str().starts_with(prefix.as_str()) {
+            parts.extend(Key::parse(own.as_str()).map(Scope::Key));
+            parts.push(Scope::Starting(below));
+        }
+    }
+    parts
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 //! late merge or a delete changes a list without raising its newest timestamp.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::Duration;
 
 use crate::model::Key;
@@ -18,6 +19,13 @@ use crate::store::feed::Scope;
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
 /// Keeps a list's index far below 2^53, so that any JSON parser reads it exactly.
 const COUNT_MAX: u64 = (1 << 18) - 1;
+/// The timestamps from the years 2005 to 2112. Every index of a list is below them.
+const TIMESTAMPS: Range<u64> = (COUNT_MAX + 1) << 32..1 << 52;
+/// How long a list is held for a client that sent a timestamp. That does not tell whether the client
+/// has missed a delete or a late merge, so it has to be answered soon.
+const TIMESTAMP_WAIT_MAX: Duration = Duration::from_secs(10);
+/// Each followed key takes memory. For the others, the read wakes once their keys have been freed.
+const FOLLOWED_MAX: usize = 16;
 
 #[derive(Clone, Copy)]
 pub(crate) struct ReadOptions {
@@ -34,6 +42,14 @@ pub(crate) struct Indexed<T> {
     pub(crate) found: Reserved<Vec<T>>,
 }
 
+/// An item in the response to a blocking query.
+pub(super) trait Held {
+    fn modify_index(&self) -> u64;
+
+    /// Another key whose change would change this item.
+    fn depends_on(&self) -> Option<Key>;
+}
+
 impl ReadOptions {
     pub(super) fn consistency(self, is_strong: bool) -> Consistency {
         if is_strong && !self.is_stale { Consistency::Quorum } else { Consistency::Local }
@@ -41,9 +57,8 @@ impl ReadOptions {
 
     /// Returns the index of a list. The client carries the counter in the upper bits, so it sees the
     /// index grow even if it changes nodes.
-    pub(super) fn list_index(self, digest: &blake3::Hasher) -> u64 {
-        let [a, b, c, d, ..] = *digest.finalize().as_bytes();
-        let digest = u64::from(u32::from_le_bytes([a, b, c, d]));
+    pub(super) fn list_index(self, digest: u64) -> u64 {
+        let digest = digest & u64::from(u32::MAX);
         let is_known = self.index != 0 && self.index & u64::from(u32::MAX) == digest;
         if is_known { self.index } else { ((self.index >> 32) % COUNT_MAX + 1) << 32 | digest }
     }
@@ -51,29 +66,32 @@ impl ReadOptions {
 
 impl Ops {
     /// Repeats `read` while its index is the client's. It wakes when something in `scope` changes,
-    /// or a key that an item `depends_on`.
-    pub(super) async fn hold<T, F: Future<Output = Result<Indexed<T>, Error>>>(
+    /// or a key that an item depends on.
+    pub(super) async fn hold<T: Held, F: Future<Output = Result<Indexed<T>, Error>>>(
         &self,
         caller: &Caller,
         scope: Scope,
         consistency: Consistency,
         options: ReadOptions,
         read: impl Fn() -> F,
-        depends_on: impl Fn(&T) -> Option<Key>,
     ) -> Result<Indexed<T>, Error> {
         self.check_serving()?;
         if options.index == 0 {
             return read().await;
         }
-        let mut waiter = self.change_waiter(caller, options.wait, scope);
+        // Some clients wait on a list with its newest `ModifyIndex`, and would spin if they were
+        // answered at once.
+        let has_timestamp = !matches!(scope, Scope::Key(_)) && TIMESTAMPS.contains(&options.index);
+        let wait = if has_timestamp { options.wait.min(TIMESTAMP_WAIT_MAX) } else { options.wait };
+        let mut waiter = self.change_waiter(caller, wait, scope);
         let look_again = (consistency == Consistency::Quorum).then_some(LOOK_AGAIN);
-        loop {
-            let began = self.clock().instant();
-            let current = read().await?;
-            if current.index != options.index {
-                return Ok(current);
-            }
-            let keys: BTreeSet<_> = current.found.value.iter().filter_map(&depends_on).collect();
+        let mut began = self.clock().instant();
+        let mut current = read().await?;
+        let has_news = current.found.value.iter().any(|item| item.modify_index() > options.index);
+        let known = if has_timestamp && !has_news { current.index } else { options.index };
+        while current.index == known {
+            let followed = current.found.value.iter().filter_map(Held::depends_on);
+            let keys: BTreeSet<_> = followed.take(FOLLOWED_MAX).collect();
             // A waiting request must not keep the memory of a response.
             drop(current);
             // Changes that the client cannot see must not keep the node reading all the time.
@@ -82,7 +100,10 @@ impl Ops {
             if !waiter.follow(keys) && !waiter.changed(look_again).await? {
                 return read().await;
             }
+            began = self.clock().instant();
+            current = read().await?;
         }
+        Ok(current)
     }
 }
 
@@ -93,14 +114,13 @@ mod tests {
     #[test]
     fn a_list_index_grows_with_each_change_and_stays_otherwise() {
         let mut options = ReadOptions { is_stale: false, index: 0, wait: Duration::ZERO };
-        let mut digest = blake3::Hasher::new();
-        for _ in 0..100 {
-            let index = options.list_index(digest.update(b"x"));
+        for digest in (0..100).rev() {
+            let index = options.list_index(digest);
             assert!(index > options.index);
             options.index = index;
-            assert_eq!(options.list_index(&digest), index);
+            assert_eq!(options.list_index(digest), index);
         }
         options.index = u64::MAX;
-        assert!((1..1 << 53).contains(&options.list_index(&digest)));
+        assert!((1..TIMESTAMPS.start).contains(&options.list_index(0)));
     }
 }

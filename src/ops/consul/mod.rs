@@ -37,19 +37,6 @@ pub(crate) fn is_reserved(key: &Key) -> bool {
 }
 
 impl Ops {
-    /// Limits a read from the majority to half of `quorum.timeout`.
-    ///
-    /// A failed read is all that tells a holder on a cut-off node to stop, and Consul's clients try
-    /// four times. With the whole timeout for each, a holder could outlast its session.
-    async fn promptly<T>(&self, read: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-        let late = Error::fixed(
-            Code::NoQuorum,
-            "no majority of the voters answered in time (`kvs quorum` shows them); `?stale` reads \
-             this node's copy",
-        );
-        tokio::time::timeout(self.config().quorum.timeout / 2, read).await.unwrap_or(Err(late))
-    }
-
     /// Repeats `attempt` until it has an outcome, which it lacks if another write came first.
     async fn until_swapped<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, Error>
     where

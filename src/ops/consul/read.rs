@@ -3,17 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
-
-use super::blocking::{Indexed, ReadOptions};
+use super::blocking::{Held, Indexed, ReadOptions};
+use super::is_reserved;
 use super::item::{Item, name_of};
 use super::sessions::session_key;
-use super::{KEYS_AT_ONCE, is_reserved};
 use crate::api::code::Code;
 use crate::model::{Key, TextPrefix, Timestamp};
 use crate::ops::access::Caller;
 use crate::ops::error::Error;
-use crate::ops::gather::{Gather, Gathered};
+use crate::ops::gather::{Gather, Gathered, Naming};
 use crate::ops::memory::Reserved;
 use crate::ops::{Consistency, Load, Ops, Read, ReadConditions, ReadOutcome};
 use crate::store::feed::Scope;
@@ -30,6 +28,16 @@ pub(crate) enum ConsulQuery {
     Names(TextPrefix, String),
 }
 
+impl Held for Item {
+    fn modify_index(&self) -> u64 {
+        Self::modify_index(self)
+    }
+
+    fn depends_on(&self) -> Option<Key> {
+        self.holder.map(session_key)
+    }
+}
+
 impl Ops {
     /// Reads a key or a list, which leaves out what the caller may not read.
     pub(crate) async fn consul_read(
@@ -41,13 +49,12 @@ impl Ops {
         let (scope, is_strong) = match query {
             ConsulQuery::Key(key) => (Scope::Key(key.clone()), key.is_strong()),
             ConsulQuery::Tree(prefix) | ConsulQuery::Names(prefix, _) => {
-                (Scope::Starting(prefix.clone()), prefix.is_strong())
+                (enclosing(&caller.readable_parts(prefix)), prefix.is_strong())
             }
         };
         let consistency = options.consistency(is_strong);
         let read = || self.read_and_free(caller, query, consistency, options);
-        self.hold(caller, scope, consistency, options, read, |item| item.holder.map(session_key))
-            .await
+        self.hold(caller, scope, consistency, options, read).await
     }
 
     /// Whoever reads a key whose holder has ended frees it first.
@@ -64,13 +71,7 @@ impl Ops {
             return Ok(current);
         }
         drop(current);
-        let free = async {
-            for keys in orphans.chunks(KEYS_AT_ONCE) {
-                let frees: Vec<_> = keys.iter().map(|key| self.freed(caller, key)).collect();
-                try_join_all(frees).await?;
-            }
-            Ok::<(), Error>(())
-        };
+        let free = self.free_all(caller, orphans);
         match consistency {
             Consistency::Quorum => free.await?,
             // A local read must work without a majority, too.
@@ -95,9 +96,11 @@ impl Ops {
         let separator = separator.unwrap_or_default();
         // Under `strong/` each key of a name is kept, because each may have to be freed.
         let grouped_by = if consistency == Consistency::Quorum { "" } else { separator };
-        let gather = Gather { consistency, with_values, ..names(caller, prefix, grouped_by) };
+        let naming = naming(prefix.clone(), grouped_by.to_owned());
+        let gather =
+            Gather { parts: caller.readable_parts(prefix), consistency, with_values, naming };
         let found = self.gather_settled(caller, &gather).await?;
-        let index = options.list_index(&found.value.digest);
+        let index = options.list_index(found.value.digest);
         let item = |(name, (key, entry)): (String, _)| Item {
             name: cut(&name, prefix, separator).unwrap_or(name),
             ..Item::of(key, entry)
@@ -135,7 +138,7 @@ impl Ops {
     }
 
     /// A quorum list is not a snapshot, but two equal ones in a row are as good as one.
-    pub(super) async fn gather_settled(
+    async fn gather_settled(
         &self,
         caller: &Caller,
         gather: &Gather,
@@ -146,8 +149,8 @@ impl Ops {
         let deadline = self.clock().instant() + self.config().quorum.timeout;
         let mut previous = None;
         loop {
-            let found = self.promptly(self.gather(caller, gather)).await?;
-            let digest = Some(found.value.digest.finalize());
+            let found = self.gather(caller, gather).await?;
+            let digest = Some(found.value.digest);
             if digest == previous || self.clock().instant() >= deadline {
                 return Ok(found);
             }
@@ -156,20 +159,28 @@ impl Ops {
     }
 }
 
-/// Describes the local list of the names under `prefix` that `caller` may read.
-pub(super) fn names(caller: &Caller, prefix: &TextPrefix, separator: &str) -> Gather {
-    let caller = caller.clone();
-    let start = prefix.clone();
-    let separator = separator.to_owned();
-    let naming = move |key: &Key| {
-        cut(name_of(key), &start, &separator).filter(|_| caller.may_read(key) && !is_reserved(key))
-    };
-    Gather {
-        prefix: prefix.clone(),
-        consistency: Consistency::Local,
-        with_values: false,
-        naming: Arc::new(naming),
+fn naming(prefix: TextPrefix, separator: String) -> Naming {
+    Arc::new(
+        move |key| if is_reserved(key) { None } else { cut(name_of(key), &prefix, &separator) },
+    )
+}
+
+/// Returns the longest text prefix that covers all `parts`, so that a held list needs only one
+/// subscription and sleeps through most changes that it may not read.
+fn enclosing(parts: &[Scope]) -> Scope {
+    let mut texts = parts.iter().map(|part| match part {
+        Scope::Key(key) => key.as_str(),
+        Scope::Below(prefix) => prefix.as_str(),
+        Scope::Starting(prefix) => prefix.as_str(),
+    });
+    // No key starts with a slash.
+    let mut common = texts.next().unwrap_or("/").to_owned();
+    for text in texts {
+        while !text.starts_with(&common) {
+            common.pop();
+        }
     }
+    Scope::Starting(common.as_str().into())
 }
 
 /// Cuts `name` after the first `separator` behind `prefix`. Returns `None` if it does not start with

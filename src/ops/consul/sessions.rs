@@ -2,31 +2,34 @@
 //!
 //! A session is a strong key that is first live, then ended for its lock delay, and then deleted.
 //! A locked key names its session, but no session lists its keys. Instead, whoever reads a key
-//! whose session is not live frees it. So nothing has to be repaired after a crash.
+//! whose session is not live frees it, and each node sweeps for those that nobody reads. So nothing
+//! has to be repaired after a crash.
+//!
+//! The ids of one owner's sessions start alike, so they can be counted and listed as a range.
 //!
 //! Every node times every session on its own steady clock. An `expires_at` would let a node with a
 //! fast clock end a lock early.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
-use futures_util::future::try_join_all;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::RESERVED;
-use super::blocking::{Indexed, ReadOptions};
+use super::blocking::{Held, Indexed, ReadOptions};
 use super::item::{Item, unchanged};
+use super::{KEYS_AT_ONCE, RESERVED};
 use crate::api::code::Code;
-use crate::model::{Condition, ContentType, Expected, Key, Prefix};
+use crate::model::{Condition, ContentType, Expected, Key, Prefix, TextPrefix};
 use crate::ops::access::Caller;
 use crate::ops::error::Error;
-use crate::ops::gather::Gather;
+use crate::ops::gather::{Gather, short_hash};
 use crate::ops::memory::Reserved;
 use crate::ops::{Consistency, ITEMS_MAX, Ops, WriteOptions};
 use crate::store::feed::Scope;
@@ -40,7 +43,10 @@ const DELAY_NOTE_KEPT: Duration = Duration::from_secs(120);
 const TICK: Duration = Duration::from_millis(100);
 /// The pause before a timer fires again, in case its swap has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
-const ENDINGS_AT_ONCE: usize = 64;
+/// How often a node sweeps even though no session changes. That finds a key which arrived late.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
+/// After a sweep's scan, a node rests for this many times as long as it took.
+const SWEEP_REST_FACTOR: u32 = 20;
 
 /// The value of a session's key.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -121,6 +127,16 @@ impl ConsulSessionInfo {
     }
 }
 
+impl Held for ConsulSessionInfo {
+    fn modify_index(&self) -> u64 {
+        self.create_index
+    }
+
+    fn depends_on(&self) -> Option<Key> {
+        None
+    }
+}
+
 fn put_json(value: &impl Serialize, lifetime: Lifetime) -> Change {
     // Serializing strings and numbers cannot fail.
     Change::put(ContentType::json(), serde_json::to_vec(value).unwrap_or_default().into(), lifetime)
@@ -143,6 +159,20 @@ fn sessions() -> Prefix {
     Prefix::parse(reserved_key("sessions").as_str()).unwrap_or_else(|_| unreachable!("it is a key"))
 }
 
+fn owner(caller: &Caller) -> Option<&String> {
+    caller.claims().map(|claims| &claims.sub)
+}
+
+/// Returns the first group of digits in the ids of the caller's sessions.
+fn owner_mark(caller: &Caller) -> u32 {
+    let [a, b, c, d, ..] = short_hash(&[owner(caller).map_or(&[], String::as_bytes)]).to_le_bytes();
+    u32::from_le_bytes([a, b, c, d])
+}
+
+fn own_sessions(caller: &Caller) -> TextPrefix {
+    format!("{}/{:08x}", sessions(), owner_mark(caller)).as_str().into()
+}
+
 impl Ops {
     /// Fails unless the caller could use a session. Call this before reading a request's body.
     pub(crate) fn admit_sessions(&self, caller: &Caller) -> Result<(), Error> {
@@ -157,8 +187,18 @@ impl Ops {
         mut session: ConsulSession,
     ) -> Result<Uuid, Error> {
         self.admit_sessions(caller)?;
-        session.progress.owner = caller.claims().map(|claims| claims.sub.clone());
-        let id = uuid::Builder::from_random_bytes(self.clock().random()).into_uuid();
+        let most = self.config().limits.sessions_per_owner_max;
+        if self.store().count(Scope::Starting(own_sessions(caller))).await? >= most {
+            let detail = format!(
+                "this token's `sub` already has {most} sessions (limits.sessions_per_owner_max), \
+                 counting those in their lock delay; destroy some, and give new ones a `TTL`"
+            );
+            return Err(Error::new(Code::RateLimited, detail));
+        }
+        session.progress.owner = owner(caller).cloned();
+        let random = uuid::Builder::from_random_bytes(self.clock().random()).into_uuid();
+        let (_, second, third, rest) = random.as_fields();
+        let id = Uuid::from_fields(owner_mark(caller), second, third, rest);
         let change = put_json(&session, Lifetime::Unbounded);
         self.swap_as_node(caller, session_key(id), change, None).await?;
         Ok(id)
@@ -190,8 +230,7 @@ impl Ops {
         self.admit_sessions(caller)?;
         self.until_swapped(|| async move {
             let Some(info) = self.live_session(id).await? else { return Ok(Some(None)) };
-            let sub = caller.claims().map(|claims| &claims.sub);
-            if sub != info.session.progress.owner.as_ref() && !caller.is_admin() {
+            if owner(caller) != info.session.progress.owner.as_ref() && !caller.is_admin() {
                 let detail = "the session was created by a token with a different `sub`; use that \
                               token, or one with the scope `admin`";
                 return Err(Error::new(Code::Forbidden, detail));
@@ -202,7 +241,8 @@ impl Ops {
         .await
     }
 
-    /// Lists the live sessions: the one with this `id`, those of this `node`, or all.
+    /// Lists the live sessions: the one with this `id`, those of this `node`, or all. Without the
+    /// right to read their keys, a caller sees only its own, and one whose id it already knows.
     pub(crate) async fn list_sessions(
         &self,
         caller: &Caller,
@@ -210,30 +250,38 @@ impl Ops {
         node: Option<&str>,
         options: ReadOptions,
     ) -> Result<Indexed<ConsulSessionInfo>, Error> {
-        caller.check_read_prefix(&sessions()).or_else(|_| caller.check_some_strong_swap())?;
-        let prefix = id.map_or_else(|| (&sessions()).into(), |id| session_key(id).as_str().into());
-        let gather = &Gather::all(prefix, options.consistency(true));
+        let may_read_all = caller.check_read_prefix(&sessions()).is_ok();
+        if !may_read_all {
+            caller.check_some_strong_swap()?;
+        }
+        let prefix = match id {
+            Some(id) => session_key(id).as_str().into(),
+            None if may_read_all => (&sessions()).into(),
+            None => own_sessions(caller),
+        };
+        let is_listed = &|info: &ConsulSessionInfo| {
+            // Two owners may have the same mark.
+            let is_own = info.session.progress.owner.as_ref() == owner(caller);
+            info.is_live()
+                && node.is_none_or(|node| info.session.node == node)
+                && (is_own || may_read_all || id.is_some())
+        };
+        let gather = &Gather::all(prefix.clone(), options.consistency(true));
         let read = || async move {
-            let found = self.promptly(self.gather(caller, gather)).await?;
-            let found: Reserved<Vec<_>> = found.map(|found| {
+            let found: Reserved<Vec<_>> = self.gather(caller, gather).await?.map(|found| {
                 let entries = found.entries.values();
                 let all = entries.filter_map(|(key, entry)| ConsulSessionInfo::of(key, entry));
-                all.filter(|it| it.is_live() && node.is_none_or(|node| it.session.node == node))
-                    .collect()
+                all.filter(is_listed).collect()
             });
             // A renewal changes nothing that the client can see.
-            let mut digest = blake3::Hasher::new();
-            for info in &found.value {
-                digest.update(info.id.as_bytes());
-            }
-            Ok(Indexed { index: options.list_index(&digest), found })
+            let ids: Vec<_> = found.value.iter().map(|info| &info.id.as_bytes()[..]).collect();
+            Ok(Indexed { index: options.list_index(short_hash(&ids)), found })
         };
-        let scope = Scope::Starting(gather.prefix.clone());
-        self.hold(caller, scope, gather.consistency, options, read, |_| None).await
+        self.hold(caller, Scope::Starting(prefix), gather.consistency, options, read).await
     }
 
     async fn read_strong(&self, key: &Key) -> Result<Option<Entry>, Error> {
-        self.promptly(async { Ok(self.node.quorum.read(key).await?) }).await
+        self.promptly(self.node.quorum.read(key)).await
     }
 
     async fn session(
@@ -260,11 +308,24 @@ impl Ops {
         consistency: Consistency,
     ) -> Result<Vec<Key>, Error> {
         let holders: BTreeSet<_> = items.iter().filter_map(|item| item.holder).collect();
-        let reads: Vec<_> = holders.into_iter().map(|id| self.session(id, consistency)).collect();
-        let found = try_join_all(reads).await?.into_iter().flatten();
-        let live: BTreeSet<_> = found.filter(ConsulSessionInfo::is_live).map(|it| it.id).collect();
+        let reads = stream::iter(holders).map(|id| self.session(id, consistency));
+        let mut reads = reads.buffer_unordered(KEYS_AT_ONCE);
+        let mut live = BTreeSet::new();
+        while let Some(found) = reads.next().await {
+            live.extend(found?.filter(ConsulSessionInfo::is_live).map(|info| info.id));
+        }
         let orphans = items.iter().filter(|it| it.holder.is_some_and(|id| !live.contains(&id)));
         Ok(orphans.map(|item| item.key.clone()).collect())
+    }
+
+    /// Frees these keys, unless their holders turn out to be live.
+    pub(super) async fn free_all(
+        self: &Arc<Self>,
+        caller: &Caller,
+        keys: Vec<Key>,
+    ) -> Result<(), Error> {
+        let free = |key| async move { self.freed(caller, &key).await.map(drop) };
+        stream::iter(keys).map(Ok).try_for_each_concurrent(KEYS_AT_ONCE, free).await
     }
 
     /// Reads a strong key from the majority, and frees it first if its holder is not live.
@@ -352,9 +413,52 @@ impl Ops {
         }
     }
 
-    /// Ends the Consul sessions that are not renewed, and deletes those that have ended. It runs
-    /// until it is dropped, and does nothing while there are none.
-    pub async fn time_sessions(self: &Arc<Self>) -> Infallible {
+    /// Ends the Consul sessions that are not renewed, and frees their keys. Runs until it is dropped.
+    pub async fn tend_sessions(self: &Arc<Self>) -> Infallible {
+        tokio::select! {
+            biased;
+            never = self.time_sessions() => never,
+            never = self.keep_sweeping() => never,
+        }
+    }
+
+    async fn keep_sweeping(self: &Arc<Self>) -> Infallible {
+        let mut changes = self.store().changes(Scope::Below(sessions()));
+        loop {
+            // Every node sweeps. If they begin at different times, the first leaves nothing to do.
+            let [chance] = self.clock().random();
+            tokio::time::sleep(RETRY_PAUSE + RETRY_PAUSE * u32::from(chance) / 256).await;
+            match self.sweep().await {
+                Ok(()) => drop(tokio::time::timeout(SWEEP_INTERVAL, changes.next()).await),
+                Err(error) => tracing::debug!(%error, "cannot free the keys of ended sessions yet"),
+            }
+        }
+    }
+
+    /// Frees the keys in this node's copy whose holder has ended.
+    async fn sweep(self: &Arc<Self>) -> Result<(), Error> {
+        let began = self.clock().instant();
+        let keep_held = |held: &mut Vec<Item>, key, entry| {
+            let item = Item::of(key, Entry { body: None, ..entry });
+            if item.holder.is_some() {
+                held.push(item);
+            }
+            ControlFlow::Continue(())
+        };
+        let held = self.store().fold(Scope::Below(Prefix::strong()), Vec::new(), keep_held).await?;
+        let mut orphans = self.orphans(&held, Consistency::Local).await?;
+        drop(held);
+        let rest_until = began + (self.clock().instant() - began) * SWEEP_REST_FACTOR;
+        // A key that cannot be freed ends the sweep, so it must not always come before the others.
+        let first = usize::from_le_bytes(self.clock().random()).checked_rem(orphans.len());
+        orphans.rotate_left(first.unwrap_or_default());
+        let freed = self.free_all(&Caller::node(), orphans).await;
+        tokio::time::sleep_until(rest_until).await;
+        freed
+    }
+
+    /// Ends the sessions that are not renewed, and deletes those that have ended.
+    async fn time_sessions(self: &Arc<Self>) -> Infallible {
         let node = Caller::node();
         let mut timers = Timers::new();
         let mut endings = FuturesUnordered::new();
@@ -369,7 +473,7 @@ impl Ops {
                     is_complete = is_complete || self.start_all_timers(&mut timers).await.is_ok();
                     tick = now + if is_complete { TICK } else { RETRY_PAUSE };
                     let due = timers.iter_mut().filter(|(_, (_, due))| *due <= now);
-                    for (key, (version, due)) in due.take(ENDINGS_AT_ONCE - endings.len()) {
+                    for (key, (version, due)) in due.take(KEYS_AT_ONCE - endings.len()) {
                         *due = now + RETRY_PAUSE;
                         endings.push(self.advance_session(&node, key.clone(), *version));
                     }

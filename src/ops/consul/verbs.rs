@@ -9,21 +9,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::delete::doomed;
 use super::is_reserved;
 use super::item::{Item, StoredAs, name_of, unchanged};
-use super::read::names;
 use crate::api::code::Code;
-use crate::model::{Key, TextPrefix, shown};
+use crate::model::{Key, shown};
 use crate::ops::access::Caller;
 use crate::ops::detached::run_to_completion;
 use crate::ops::error::Error;
-use crate::ops::gather::Gather;
 use crate::ops::memory::{self, CONTENT_FACTOR, Reserved};
-use crate::ops::{BodyPermit, Intent, Ops, WriteOptions, check_list_length};
-use crate::store::{
-    Change, Lifetime, ListedRange, Operation, OperationResult, Store, Txn, Write, WriteError,
-};
+use crate::ops::{BodyPermit, Intent, Ops, WriteOptions};
+use crate::store::{Change, Lifetime, Operation, OperationResult, Store, Txn, Write};
 
 /// Indexes are timestamps. A Consul session is named by the text that the client sent.
 pub(crate) enum Verb {
@@ -50,9 +45,7 @@ pub(crate) enum Verb {
         key: Key,
         index: Option<u64>,
     },
-    DeleteTree(TextPrefix),
     Get(Key),
-    GetTree(TextPrefix),
     CheckIndex(Key, u64),
     CheckNotExists(Key),
     CheckSession(Key, String),
@@ -70,7 +63,7 @@ pub(crate) enum VerbFailure {
 pub(crate) type Verdict = Result<Reserved<Vec<Item>>, Vec<(usize, VerbFailure)>>;
 
 impl Verb {
-    fn key(&self) -> Option<&Key> {
+    fn key(&self) -> &Key {
         match self {
             Self::Set { key, .. }
             | Self::Lock { key, .. }
@@ -79,17 +72,10 @@ impl Verb {
             | Self::Get(key)
             | Self::CheckIndex(key, _)
             | Self::CheckNotExists(key)
-            | Self::CheckSession(key, _) => Some(key),
-            Self::DeleteTree(_) | Self::GetTree(_) => None,
+            | Self::CheckSession(key, _) => key,
         }
     }
 }
-
-const ONE_STRONG_KEY: Error = Error::fixed(
-    Code::BadRequest,
-    "keys under `strong/` are decided one at a time, so a transaction that names one cannot name \
-     any other key or a tree; send one request for each key",
-);
 
 impl Ops {
     /// Fails if `verb` is certain to be rejected; see [`Self::admit`].
@@ -111,11 +97,6 @@ impl Ops {
             | Verb::Delete { key, .. }
             | Verb::Lock { key, .. }
             | Verb::Unlock { key, .. } => self.admit(caller, Intent::Swap(key)),
-            Verb::DeleteTree(prefix) | Verb::GetTree(prefix) if prefix.is_strong() => {
-                Err(ONE_STRONG_KEY)
-            }
-            Verb::DeleteTree(prefix) => self.admit_tree_delete(caller, prefix),
-            Verb::GetTree(_) => Ok(()),
             Verb::Get(key)
             | Verb::CheckIndex(key, _)
             | Verb::CheckNotExists(key)
@@ -132,10 +113,13 @@ impl Ops {
     ) -> Result<Verdict, Error> {
         self.check_serving()?;
         verbs.iter().try_for_each(|verb| self.admit_verb(caller, verb))?;
-        if let Some(strong) = verbs.iter().filter_map(Verb::key).find(|key| key.is_strong())
-            && verbs.iter().any(|verb| verb.key() != Some(strong))
+        if let Some(strong) = verbs.iter().map(Verb::key).find(|key| key.is_strong())
+            && verbs.iter().any(|verb| verb.key() != strong)
         {
-            return Err(ONE_STRONG_KEY);
+            return Err(Error::bad(
+                "keys under `strong/` are decided one at a time, so a transaction that names one \
+                 cannot name any other key; send one request for each key",
+            ));
         }
         let ops = Arc::clone(self);
         let caller = caller.clone();
@@ -153,25 +137,20 @@ struct Plan<'a> {
     caller: &'a Caller,
     read: BTreeMap<Key, Option<Item>>,
     written: BTreeMap<Key, Option<Item>>,
-    listed: Vec<ListedRange>,
     /// Each result, and whether it includes the value.
     results: Vec<(Item, bool)>,
 }
 
 impl<'a> Plan<'a> {
     fn new(ops: &'a Arc<Ops>, caller: &'a Caller) -> Self {
-        let (read, written) = Default::default();
-        Self { ops, caller, read, written, listed: Vec::new(), results: Vec::new() }
+        Self { ops, caller, read: BTreeMap::new(), written: BTreeMap::new(), results: Vec::new() }
     }
 
     /// Returns `None` if a key has changed since it was read.
     async fn run(mut self, verbs: &[Verb]) -> Result<Option<Verdict>, Error> {
-        let limits = &self.ops.config().limits;
         let mut failures = Vec::new();
         for (index, verb) in verbs.iter().enumerate() {
             failures.extend(self.decide(verb).await?.map(|failure| (index, failure)));
-            check_list_length("get-tree", self.results.len(), limits)?;
-            check_list_length("delete-tree", self.written.len(), limits)?;
         }
         if !failures.is_empty() {
             return Ok(Some(Err(failures)));
@@ -185,11 +164,7 @@ impl<'a> Plan<'a> {
     }
 
     async fn decide(&mut self, verb: &Verb) -> Result<Option<VerbFailure>, Error> {
-        let key = match verb {
-            Verb::DeleteTree(prefix) => return self.delete_tree(prefix).await.map(|()| None),
-            Verb::GetTree(prefix) => return self.get_tree(prefix).await.map(|()| None),
-            verb => verb.key().unwrap_or_else(|| unreachable!("all other verbs have a key")),
-        };
+        let key = verb.key();
         // An ordinary key has no lock to keep, so it can be overwritten without a condition.
         let is_blind = !key.is_strong()
             && matches!(verb, Verb::Set { index: None, .. } | Verb::Delete { index: None, .. });
@@ -304,38 +279,6 @@ impl<'a> Plan<'a> {
         Ok(item)
     }
 
-    /// Returns the keys under a prefix in the order of their names, those just written included.
-    async fn tree(&mut self, gather: Gather) -> Result<Vec<Key>, Error> {
-        let mut keys = BTreeMap::new();
-        let stored = self.ops.gather(self.caller, &gather).await?;
-        let written = self.written.keys().filter(|key| gather.prefix.covers(key));
-        for key in stored.value.entries.values().map(|(key, _)| key).chain(written) {
-            keys.extend((gather.naming)(key).map(|name| (name, key.clone())));
-        }
-        if keys.values().any(Key::is_strong) {
-            return Err(ONE_STRONG_KEY);
-        }
-        let known: BTreeSet<_> = keys.values().cloned().collect();
-        let Gather { prefix, naming, .. } = gather;
-        let was_missed = Box::new(move |key: &Key| naming(key).is_some() && !known.contains(key));
-        self.listed.push(ListedRange { prefix, was_missed });
-        Ok(keys.into_values().collect())
-    }
-
-    async fn get_tree(&mut self, prefix: &TextPrefix) -> Result<(), Error> {
-        for key in self.tree(names(self.caller, prefix, "")).await? {
-            let item = self.current(&key).await?;
-            self.results.extend(item.map(|item| (item, true)));
-        }
-        Ok(())
-    }
-
-    async fn delete_tree(&mut self, prefix: &TextPrefix) -> Result<(), Error> {
-        let keys = self.tree(doomed(self.caller, prefix, "")).await?;
-        self.written.extend(keys.into_iter().map(|key| (key, None)));
-        Ok(())
-    }
-
     /// Reserves memory for the results and loads their values, or returns `None` if one has changed.
     async fn load_results(&mut self) -> Result<Option<Reserved<Vec<Item>>>, Error> {
         let mut results = std::mem::take(&mut self.results);
@@ -370,7 +313,7 @@ impl<'a> Plan<'a> {
 
     /// Stores the writes and returns their versions, or `None` if a key has changed.
     async fn commit(self) -> Result<Option<BTreeMap<Key, StoredAs>>, Error> {
-        let Self { ops, caller, read, written, listed, .. } = self;
+        let Self { ops, caller, read, written, .. } = self;
         let keys = read.keys().chain(written.keys()).collect::<BTreeSet<_>>().len();
         let compare: Vec<_> =
             read.into_iter().map(|(key, item)| (key, unchanged(item.as_ref()))).collect();
@@ -384,7 +327,7 @@ impl<'a> Plan<'a> {
         let stored_as = |uuid, timestamp| StoredAs { uuid, timestamp, size: 0 };
         let mut stored = BTreeMap::new();
 
-        if keys <= 1 && listed.is_empty() {
+        if keys <= 1 {
             let Some((key, change)) = changes.pop() else { return Ok(Some(stored)) };
             let conditions = compare.into_iter().map(|(_, condition)| condition).collect();
             let write = Write { key: key.clone(), change, conditions, uuid: None };
@@ -401,14 +344,8 @@ impl<'a> Plan<'a> {
         let txn = Txn { compare, success, failure: Vec::new(), uuid: None, content_bytes_max: 0 };
         ops.check_txn(caller, &txn)?;
         let keys: Vec<_> = txn.success.iter().map(Operation::key).cloned().collect();
-        let run = |store: Store, _| async move { store.txn_after_listing(txn, listed).await };
-        let done = match ops.commit(caller, WriteOptions::default(), run).await? {
-            Err(WriteError::RangeTooLarge) => {
-                return Err(Error::new(Code::TooManyOperations, "the tree is too large; split it"));
-            }
-            done => done?,
-        };
-        let Some(done) = done else { return Ok(None) };
+        let run = |store: Store, _| async move { store.txn(txn).await };
+        let done = ops.commit(caller, WriteOptions::default(), run).await??;
         for (key, result) in keys.into_iter().zip(done.results) {
             if let OperationResult::Put(uuid, timestamp) = result {
                 stored.insert(key, stored_as(uuid, timestamp.micros()));

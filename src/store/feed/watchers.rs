@@ -45,7 +45,7 @@ impl WatchedChange {
 
 type Queue = mpsc::Sender<Arc<WatchedChange>>;
 
-/// The keys that a subscription covers.
+/// The keys that a subscription, a list or a delete covers.
 #[derive(Clone, Debug)]
 pub enum Scope {
     /// One key.
@@ -54,6 +54,17 @@ pub enum Scope {
     Below(Prefix),
     /// Every key that starts with a text.
     Starting(TextPrefix),
+}
+
+impl Scope {
+    /// Returns the inclusive lower bound of its keys, and the exclusive upper one if there is any.
+    pub(in crate::store) fn bounds(&self) -> (Vec<u8>, Option<Vec<u8>>) {
+        match self {
+            Self::Key(key) => (key.as_bytes().to_vec(), Some([key.as_bytes(), &[0]].concat())),
+            Self::Below(prefix) => (prefix.first(), prefix.end()),
+            Self::Starting(prefix) => (prefix.as_str().into(), prefix.end()),
+        }
+    }
 }
 
 /// The current subscribers.

@@ -7,10 +7,11 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::digest::{self, RangeSums};
-use crate::model::{Header, Key, Prefix, Record, TextPrefix, Timestamp};
+use crate::model::{Header, Key, Prefix, Record, Timestamp};
 use crate::proto::digest::{Piece, Place, ShortId, Sum};
 use crate::proto::reconcile::{Listed, Replica};
 use crate::store::families::stored::{Body, Stored};
+use crate::store::feed::Scope;
 use crate::store::{Entry, Page, Shared, StorageError, Store, WriteError, checked_key};
 
 /// After this many dead records in a row, a scan asks the digest where to continue.
@@ -95,32 +96,36 @@ impl Store {
         self.blocking(scan).await
     }
 
-    /// Passes the live entries under `prefix` to `visit`, in key order and from one snapshot. They
+    /// Passes the live entries in `scope` to `visit`, in key order and from one snapshot. They
     /// include only the values that are stored inline.
     ///
     /// # Errors
     /// Fails on a storage error or a corrupt record.
     pub async fn fold<T: Send + 'static>(
         &self,
-        prefix: &TextPrefix,
+        scope: Scope,
         mut state: T,
         visit: impl Fn(&mut T, Key, Entry) -> ControlFlow<()> + Send + 'static,
     ) -> Result<T, StorageError> {
-        let prefix = prefix.clone();
+        let (from, end) = scope.bounds();
         self.blocking(move |store| {
             let shared = &store.shared;
-            let from = prefix.as_str().as_bytes();
             let visit = |key, stored: Stored| visit(&mut state, key, stored.into_entry());
-            shared.visit_live_skipping(
-                prefix.end().as_deref(),
-                from,
-                shared.now(),
-                false,
-                visit,
-            )?;
+            shared.visit_live_skipping(end.as_deref(), &from, shared.now(), false, visit)?;
             Ok(state)
         })
         .await
+    }
+
+    /// Counts the values in `scope` without going through them. One that has just expired may still
+    /// be included.
+    ///
+    /// # Errors
+    /// Fails on a storage error or a corrupt record.
+    pub async fn count(&self, scope: Scope) -> Result<usize, StorageError> {
+        let (from, end) = scope.bounds();
+        let sums = self.blocking(move |store| store.sums(&from, end.as_deref())).await?;
+        Ok(usize::try_from(sums.live.count).unwrap_or(usize::MAX))
     }
 
     /// Returns a tag that changes exactly when the live values under `prefix` change. Get the tag

@@ -1,6 +1,4 @@
-//! Writes that depend on a whole range: deleting all keys under a prefix, either atomically or in
-//! small steps, and transactions that were planned from a list. The empty prefix leaves the strong
-//! keys alone.
+//! Deleting all keys under a prefix, either atomically or in small steps. Strong keys always stay.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ops::ControlFlow;
@@ -8,27 +6,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::decide::Budget;
-use crate::model::{Content, Key, Prefix, Tags, TextPrefix};
+use crate::model::{Content, Key, Prefix, Tags, Version};
 use crate::proto::digest::Sum;
 use crate::store::families::Group;
 use crate::store::families::records::NewValue;
 use crate::store::families::stored::Stored;
+use crate::store::feed::Scope;
 use crate::store::read::digest::tag_of;
-use crate::store::{Change, StorageError, Store, Txn, TxnDone, WriteError};
+use crate::store::{Change, StorageError, Store, WriteError};
 
 const STEP_KEYS: usize = 256;
-
-/// The writer goes through a listed range again, and no other write can proceed meanwhile.
-const LISTED_KEYS_MAX: usize = 100_000;
-
-/// A range that a transaction was planned from.
-pub struct ListedRange {
-    /// The keys that were listed.
-    pub prefix: TextPrefix,
-    /// Whether the plan should have included a key, but did not.
-    pub was_missed: Box<dyn Fn(&Key) -> bool + Send + Sync>,
-}
 
 impl Store {
     /// Atomically deletes all live values under `prefix` if one of `tags` matches
@@ -44,15 +31,12 @@ impl Store {
         tags: Tags,
         limit: usize,
     ) -> Result<u64, WriteError> {
-        if prefix.is_strong() {
-            return Err(WriteError::StrongKey);
-        }
         self.run(Some("delete_range"), move |group| {
             group.admit([&Change::Delete])?;
             let element_key = group.shared.tree().element_key();
             let mut sum = Sum::default();
             let mut live = Vec::new();
-            for key in candidates(group, &(&prefix).into(), limit)? {
+            for key in candidates(group, &prefix, limit)? {
                 if let Some(stored) = group.live(&key)? {
                     sum.add(&element_key.element(key.as_bytes(), &stored.header.hash()));
                     live.push((key, stored));
@@ -70,72 +54,32 @@ impl Store {
         .await
     }
 
-    /// Runs a transaction that was planned from the `listed` ranges, unless a key has appeared in
-    /// one of them. Returns `None` in that case. `txn.uuid` is not remembered.
-    ///
-    /// # Errors
-    /// Fails like [`Self::txn`].
-    pub async fn txn_after_listing(
-        &self,
-        txn: Txn,
-        listed: Vec<ListedRange>,
-    ) -> Result<Option<TxnDone>, WriteError> {
-        if txn.keys().any(Key::is_strong) {
-            return Err(WriteError::StrongKey);
-        }
-        self.run(Some("txn"), move |group| {
-            for range in listed {
-                let keys = candidates(group, &range.prefix, LISTED_KEYS_MAX)?;
-                if keys.len() > LISTED_KEYS_MAX {
-                    return Err(WriteError::RangeTooLarge);
-                }
-                for key in keys.iter().filter(|key| (range.was_missed)(key)) {
-                    if group.live(key)?.is_some() {
-                        return Ok(None);
-                    }
-                }
-            }
-            group.txn(&txn, None, &mut Budget::new(0, None))
-        })
-        .await
-    }
-
-    /// Deletes the live values under `prefix` in small steps and returns their number. Values
-    /// written in the meantime are kept.
+    /// Deletes the live values in `scope` in small steps and returns their number. Values written in
+    /// the meantime are kept.
     ///
     /// # Errors
     /// Fails like [`Self::write`]. Some values may already have been deleted.
-    pub async fn delete_below(&self, prefix: &Prefix) -> Result<u64, WriteError> {
-        if prefix.is_strong() {
-            return Err(WriteError::StrongKey);
-        }
+    pub async fn delete_in_steps(&self, scope: Scope) -> Result<u64, WriteError> {
         let start = self.shared.now();
-        let range = prefix.clone();
+        let (mut from, end) = scope.bounds();
         // Existing values with future timestamps would otherwise be mistaken for new writes.
-        let ahead = self.blocking(move |store| {
-            let mut ahead = HashSet::new();
-            store.shared.visit_live(
-                range.end().as_deref(),
-                &range.first(),
-                start,
-                |_, stored| {
-                    if stored.header.version.timestamp > start {
-                        ahead.insert(stored.header.version.uuid);
-                    }
-                    ControlFlow::Continue(())
-                },
-            )?;
-            Ok::<_, StorageError>(ahead)
+        let ahead = self.fold(scope, HashSet::new(), move |ahead, _, entry| {
+            if entry.header.version.timestamp > start {
+                ahead.insert(entry.header.version.uuid);
+            }
+            ControlFlow::Continue(())
         });
         let ahead = ahead.await?;
         let mut deleted = 0;
-        let mut after = None;
         loop {
-            let page = self.scan(prefix, after.as_ref(), STEP_KEYS, None).await?;
-            let local = page.items.into_iter().filter(|(key, _)| !key.is_strong());
-            let versions = local.map(|(key, entry)| (key, entry.header.version));
-            let old: Vec<_> =
-                versions.filter(|(_, v)| v.timestamp <= start || ahead.contains(&v.uuid)).collect();
+            let end = end.clone();
+            let step = self.blocking(move |store| store.next_step(&from, end.as_deref()));
+            let mut old = step.await?;
+            let Some((last, _)) = old.last() else { return Ok(deleted) };
+            from = [last.as_bytes(), &[0]].concat();
+            old.retain(|(key, version)| {
+                !key.is_strong() && (version.timestamp <= start || ahead.contains(&version.uuid))
+            });
             if !old.is_empty() {
                 let step = self.run(Some("delete_range"), |group| {
                     group.admit([&Change::Delete])?;
@@ -149,11 +93,20 @@ impl Store {
                 });
                 deleted += step.await?;
             }
-            after = page.next;
-            if after.is_none() {
-                return Ok(deleted);
-            }
         }
+    }
+
+    fn next_step(
+        &self,
+        from: &[u8],
+        end: Option<&[u8]>,
+    ) -> Result<Vec<(Key, Version)>, StorageError> {
+        let mut found = Vec::new();
+        self.shared.visit_live(end, from, self.shared.now(), |key, stored| {
+            found.push((key, stored.header.version));
+            if found.len() < STEP_KEYS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        Ok(found)
     }
 }
 
@@ -172,14 +125,14 @@ fn delete_all(group: &mut Group<'_>, live: &[(Key, Arc<Stored>)]) -> u64 {
 /// `limit` are certain to be.
 fn candidates(
     group: &Group<'_>,
-    prefix: &TextPrefix,
+    prefix: &Prefix,
     limit: usize,
 ) -> Result<BTreeSet<Key>, StorageError> {
     let in_group = &group.pending.records;
     let mut found = BTreeSet::new();
     group.shared.visit_live(
         prefix.end().as_deref(),
-        prefix.as_str().as_bytes(),
+        &prefix.first(),
         group.now,
         |key, stored| {
             if !stored.is_dead() {

@@ -134,7 +134,7 @@ type Step<'a> = (u8, u8, &'a str, &'a str, &'a str);
 
 pub fn seeds() -> Vec<Vec<u8>> {
     let txn = r#"[{"KV":{"Verb":"cas","Key":"a/b","Value":"aGk=","Flags":1,"Index":0}},
-        {"KV":{"Verb":"get-tree","Key":"a"}},{"KV":{"Verb":"delete-tree","Key":"a/"}}]"#;
+        {"KV":{"Verb":"get","Key":"a/c"}},{"KV":{"Verb":"delete","Key":"a/c"}}]"#;
     let lock = r#"[{"kv":{"verb":"lock","key":"strong/b","session":"$"}}]"#;
     let session =
         r#"{"TTL":"15s","Behavior":"delete","LockDelay":"1m30s","Checks":["serfHealth"]}"#;

@@ -5,6 +5,7 @@ pub mod audit;
 mod clients;
 mod conditions;
 mod connections;
+mod consul;
 mod general;
 mod history;
 mod https;

@@ -263,6 +263,8 @@ async fn a_prefix_is_deleted_unconditionally_or_if_its_etag_matches() {
     client.delete("/kv/app/0500").await.expect(200);
     let refused = delete("/scan/app", &tag).await.refused(412, "precondition_failed");
     assert_eq!(refused.json()["current"], Value::Null);
+    let scans = client.metric("kvs_store_writes_total", &[("kind", "delete_range")]).await;
+    assert_eq!(scans, 0, "a delete that was in vain held the writer");
     let tag = client.get("/scan/app").await.header("etag").unwrap().to_owned();
     assert_eq!(delete("/scan/app", &tag).await.expect(200).json(), json!({ "deleted": 1000 }));
     assert_eq!(keys(&client.get("/scan").await.json()), ["app", "apple"]);

@@ -272,7 +272,7 @@ impl Client {
         };
         let reads = keys.map(|key| self.request(request.generation, key, Operation::Get));
         let places = reads.each_ref().map(|read| self.book().begin(read));
-        let listed = self.quorum.list(&(&prefix).into(), |_| true, Some(usize::MAX)).await;
+        let listed = self.quorum.list(&(&prefix).into(), Some(usize::MAX)).await;
         for (read, at) in reads.iter().zip(places) {
             self.end(read, at, listed.as_ref().ok().map(|listed| saw(listed.get(&read.key))));
         }
