@@ -41,7 +41,7 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use access::AccessControl;
+use access::{AccessControl, WritesInFlight};
 pub(crate) use access::{Admin, Caller, ClientConnection};
 pub use access::{Claims, PublicKeys, SigningKey, TokenError, TokenScope, read_token, sign_token};
 pub(crate) use error::{Error, Extra, FailedCondition};
@@ -85,6 +85,7 @@ pub struct Ops {
     /// Memory for unsent responses. Kept separate so that slow readers cannot block writers.
     responses: ResponseBudget,
     waits: WaitLimits,
+    in_flight: WritesInFlight,
     turns: Turns,
     /// Locked during an atomic prefix delete.
     atomic_delete: Arc<Mutex<()>>,
@@ -127,6 +128,7 @@ impl Ops {
             gathering: Budget::for_parsing(&config.limits),
             responses: ResponseBudget::new(config.limits.answer_memory_bytes_max),
             waits: WaitLimits::new(&config.limits),
+            in_flight: WritesInFlight::default(),
             turns: Turns::new(clock.clone()),
             atomic_delete: Arc::default(),
             detached: TaskTracker::new(),

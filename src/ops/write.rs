@@ -46,7 +46,7 @@ impl Ops {
     /// Fails if a write is certain to be rejected. Call this before reading its body, so that a
     /// client without the right cannot use the node's memory. The write itself checks again.
     pub(crate) fn admit(&self, caller: &Caller, intent: Intent<'_>) -> Result<(), Error> {
-        if self.store().is_crowded() {
+        if self.store().is_crowded() && !self.in_flight.begin(caller).is_within_share {
             self.metrics().store_crowded.inc();
             return Err(Error::TOO_MANY_WRITES);
         }
@@ -215,8 +215,11 @@ impl Ops {
             None => self.store().clone(),
         };
         let Some(wait) = options.wait else {
+            let in_flight = self.in_flight.begin(caller);
+            let store = if in_flight.is_within_share { store.never_shed() } else { store };
             let written = write(store, None);
             let work = async move {
+                let _in_flight = in_flight;
                 let _body = options.body;
                 written.await
             };

@@ -147,6 +147,8 @@ pub struct Store {
     jobs: mpsc::Sender<Job>,
     /// The client that the audit log attributes this handle's writes to.
     author: Option<Arc<Author>>,
+    /// Whether a writer that has fallen behind may reject this handle's writes.
+    may_be_shed: bool,
 }
 
 impl std::fmt::Debug for Store {
@@ -241,7 +243,7 @@ impl Store {
         shared.init_disk_state();
         let (jobs, queue) = mpsc::channel(QUEUE_JOBS_MAX);
         let writer = Writer::new(shared.clone(), queue);
-        Ok((Self { shared, jobs, author: None }, writer))
+        Ok((Self { shared, jobs, author: None, may_be_shed: true }, writer))
     }
 
     /// The persistent identity of this node.
@@ -255,6 +257,12 @@ impl Store {
     #[must_use]
     pub fn is_crowded(&self) -> bool {
         self.shared.cooldown.is_active(self.shared.clock.instant())
+    }
+
+    /// Returns a handle whose writes never fail with [`WriteError::Crowded`].
+    #[must_use]
+    pub fn never_shed(self) -> Self {
+        Self { may_be_shed: false, ..self }
     }
 
     /// Rejects further client writes, and returns `false` if they were already stopped. A write

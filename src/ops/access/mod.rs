@@ -5,6 +5,7 @@
 //! errors or metrics.
 
 mod caller;
+mod in_flight;
 mod keys;
 mod rates;
 mod scope;
@@ -19,6 +20,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 pub(crate) use caller::{Admin, Caller, ClientConnection};
+pub(super) use in_flight::WritesInFlight;
 pub use keys::{PublicKeys, SigningKey};
 use rates::ClientRates;
 pub use scope::TokenScope;

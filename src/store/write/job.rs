@@ -41,7 +41,8 @@ pub struct Request {
     pub author: Option<Arc<Author>>,
     /// Set if the request may wait for its conditions.
     pub ticket: Option<Arc<Ticket>>,
-    pub arrived_at: Instant,
+    /// `None` if the request must not be rejected under overload.
+    pub arrived_at: Option<Instant>,
 }
 
 /// A reply of `None` asks the caller to redo its comparisons and resubmit.

@@ -151,6 +151,7 @@ impl Store {
             let ticket = waiter.as_ref().map(|waiter| waiter.ticket.clone());
             let (reply, response) = oneshot::channel();
             let (action, author) = (action(reply), self.author.clone());
+            let arrived_at = (self.may_be_shed && ticket.is_none()).then_some(arrived_at);
             let job = Job::Request(Request { action, id, comparisons, author, ticket, arrived_at });
             self.jobs.send(job).await.map_err(|_| WriteError::ShuttingDown)?;
             // A waiting request is compared as often as its key changes.

@@ -146,8 +146,8 @@ impl Writer {
         let jobs_max = if self.crowding.is_crowd(waiting, now) { GROUP_JOBS_MAX } else { waiting };
         while let Some(job) = next {
             let arrived_at = match &job {
-                Job::Request(request) if request.ticket.is_none() => Some(request.arrived_at),
-                Job::Request(_) | Job::EndWait { .. } | Job::Run(_) => None,
+                Job::Request(request) => request.arrived_at,
+                Job::EndWait { .. } | Job::Run(_) => None,
             };
             if self.crowding.rejects(arrived_at, now) {
                 metrics.store_crowded.inc();

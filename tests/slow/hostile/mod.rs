@@ -5,6 +5,7 @@ mod browsers;
 mod chromium;
 mod crowds;
 mod descriptors;
+mod floods;
 mod garbage;
 mod leftovers;
 mod memory;
