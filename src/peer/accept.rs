@@ -5,18 +5,19 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quinn::{Connection, ConnectionError, TransportErrorCode, VarInt};
 use rustls::AlertDescription;
-use rustls::pki_types::CertificateDer;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
 use super::framing::{Counters, HELLO_BYTES_MAX, Stream};
 use super::limits::FrameBudget;
 use super::rejection::{Failure, LogWindow, Reason, Rejection, printable};
+use super::tls::chain;
+use super::trust::Trust;
 use super::{Link, hello, tls};
 use crate::certificate;
 use crate::clock::Clock;
@@ -132,12 +133,6 @@ pub(super) fn is_crypto(code: TransportErrorCode) -> bool {
     CRYPTO_ERRORS.contains(&u64::from(code))
 }
 
-/// Returns the peer's verified certificate chain, leaf first. Empty until the handshake completes.
-fn chain(connection: &Connection) -> Vec<CertificateDer<'static>> {
-    let identity = connection.peer_identity().and_then(|any| any.downcast().ok());
-    identity.map(|chain| *chain).unwrap_or_default()
-}
-
 fn certified_names(connection: &Connection) -> Vec<String> {
     chain(connection).first().map(|der| certificate::dns_names(der)).unwrap_or_default()
 }
@@ -202,6 +197,7 @@ pub(super) struct EndpointShared {
     pub(super) incoming: mpsc::Sender<Arc<dyn Link>>,
     /// Accepted connections, by certificate hash.
     pub(super) open: Mutex<BTreeMap<[u8; 32], SameCertificate>>,
+    pub(super) trust: Mutex<Trust>,
     /// The members and their states, from gossip.
     pub(super) members: watch::Receiver<Vec<(Member, MemberState)>>,
 }
@@ -215,6 +211,10 @@ pub(super) struct SameCertificate {
 }
 
 impl EndpointShared {
+    pub(super) fn trust(&self) -> MutexGuard<'_, Trust> {
+        self.trust.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Counts a rejection and logs it, subject to a rate limit.
     pub(super) fn note_rejection(&self, address: SocketAddr, rejection: &Rejection) {
         let Rejection { reason, detail } = rejection;

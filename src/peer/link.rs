@@ -34,6 +34,7 @@ impl QuicLink {
         peer: Member,
         accepted: Option<AcceptedConnection>,
     ) -> Self {
+        shared.trust().watch(&connection, &peer.name);
         tls::trust(&connection);
         let peer = peer.seen_at(connection.remote_address().ip().to_canonical());
         let room = accepted.as_ref().map_or_else(|| shared.room.share(), |it| it.room.clone());
@@ -143,6 +144,7 @@ impl Link for QuicLink {
 
 impl Drop for QuicLink {
     fn drop(&mut self) {
+        self.shared.trust().forget(&self.connection);
         self.count(-1);
     }
 }

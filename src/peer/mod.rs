@@ -15,6 +15,7 @@ mod limits;
 mod link;
 mod rejection;
 mod tls;
+mod trust;
 
 use std::sync::Arc;
 use std::time::Duration;

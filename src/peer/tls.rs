@@ -52,6 +52,8 @@ const ATTEMPTS_BYTES_MAX: u64 = 1 << 20;
 pub(super) struct Tls {
     pub(super) server: quinn::ServerConfig,
     pub(super) client: quinn::ClientConfig,
+    /// Checks the certificates of connections that are already open.
+    pub(super) verifier: Arc<dyn ClientCertVerifier>,
 }
 
 /// A node's certificates and key, read but not verified.
@@ -237,7 +239,7 @@ pub(super) fn configure(material: Material, clock: &Clock) -> Result<Tls, Error>
 
     let mut server = ServerConfig::builder_with_details(provider(), time.clone())
         .with_protocol_versions(&[&TLS13])?
-        .with_client_cert_verifier(client_verifier)
+        .with_client_cert_verifier(client_verifier.clone())
         .with_single_cert(chain.clone(), key.clone_key())?;
     server.alpn_protocols = vec![PROTOCOL.to_vec()];
     server.session_storage = Arc::new(NoServerSessionStorage {});
@@ -264,7 +266,13 @@ pub(super) fn configure(material: Material, clock: &Clock) -> Result<Tls, Error>
     let mut client = quinn::ClientConfig::new(Arc::new(client));
     // The peer may open streams once it has proven itself.
     client.transport_config(Arc::new(transport(0, CONNECTION_WINDOW_BYTES)));
-    Ok(Tls { server, client })
+    Ok(Tls { server, client, verifier: client_verifier })
+}
+
+/// Returns the peer's verified certificate chain, leaf first. Empty until the handshake completes.
+pub(super) fn chain(connection: &Connection) -> Vec<CertificateDer<'static>> {
+    let identity = connection.peer_identity().and_then(|any| any.downcast().ok());
+    identity.map(|chain| *chain).unwrap_or_default()
 }
 
 /// Raises the stream and window limits once the peer is authenticated.
@@ -301,7 +309,7 @@ impl TimeProvider for Clock {
     }
 }
 
-fn unix_time(now: Timestamp) -> UnixTime {
+pub(super) fn unix_time(now: Timestamp) -> UnixTime {
     UnixTime::since_unix_epoch(Duration::from_micros(now.micros()))
 }
 

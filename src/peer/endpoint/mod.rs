@@ -24,6 +24,7 @@ use super::limits::{FrameBudget, Handshake, Handshakes};
 use super::link::QuicLink;
 use super::rejection::{Failure, LogWindow, Reason, Rejection, printable};
 use super::tls::{self, Tls};
+use super::trust::Trust;
 use super::{Dialed, Dialer, Link, PeerError};
 use crate::certificate::renewal::{DoorView, Renewal};
 use crate::clock::Clock;
@@ -38,6 +39,8 @@ const CONNECTIONS_MAX: usize = 4096;
 const SOCKET_BYTES: usize = 4 << 20;
 /// How long shutdown waits for peers to acknowledge the close.
 const CLOSE_WAIT: Duration = Duration::from_secs(1);
+/// How often to look for connections whose certificate has expired.
+const EXPIRY_POLL: Duration = Duration::from_secs(2);
 
 /// A bound socket with verified certificates. This lets a node learn its address before it creates
 /// the [`Endpoint`].
@@ -131,6 +134,7 @@ impl Endpoint {
             key,
             room: FrameBudget::default(),
             rejections: Mutex::new(LogWindow::new(clock.instant())),
+            trust: Mutex::new(Trust::new(bound.tls.verifier, clock.clone())),
             clock,
             metrics,
             incoming,
@@ -168,10 +172,11 @@ impl Endpoint {
         self.client.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Switches to new certificates without affecting open connections.
+    /// Switches to new certificates, and closes the connections that they do not trust.
     fn renew(&self, tls: Tls) {
         self.quic.set_server_config(Some(tls.server));
         *self.client.lock().unwrap_or_else(PoisonError::into_inner) = tls.client;
+        self.shared.trust().replace(tls.verifier);
     }
 
     /// Accepts connections until `stop` or a socket failure. Then closes all connections, including
@@ -179,11 +184,13 @@ impl Endpoint {
     pub async fn run(&self, stop: CancellationToken) {
         let mut connections = JoinSet::new();
         let mut renewing = Box::pin(self.keep_renewed());
+        let mut expiring = Box::pin(self.keep_closing_expired());
         loop {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
                 () = &mut renewing => {}
+                () = &mut expiring => {}
                 Some(ended) = connections.join_next() => {
                     if let Err(error) = ended {
                         tracing::error!(
@@ -215,6 +222,14 @@ impl Endpoint {
         loop {
             let tls = certificates.renewed(&self.shared.metrics).await;
             self.renew(tls);
+        }
+    }
+
+    /// Never returns.
+    async fn keep_closing_expired(&self) {
+        loop {
+            self.shared.clock.tick(EXPIRY_POLL).await;
+            self.shared.trust().close_expired();
         }
     }
 

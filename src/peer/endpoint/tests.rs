@@ -7,6 +7,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::*;
 use crate::certificate;
+use crate::clock::Fixed;
 use crate::model::{NodeId, Timestamp};
 use crate::peer::accept::CONNECTIONS_PER_CERTIFICATE_MAX;
 use crate::peer::{Closed, FRAME_BYTES_MAX, StreamKind};
@@ -29,15 +30,19 @@ impl Ca {
     /// Builds a TLS configuration with a certificate from this CA. It trusts `trusted`, which may
     /// be a different CA.
     fn tls(&self, name: &str, trusted: &Self) -> Tls {
-        let clock = Clock::system();
-        let (cert, key) = certificate::make_node(&clock, &self.0, &self.1, name, &[]).unwrap();
+        self.tls_issued(&Clock::system(), name, trusted)
+    }
+
+    /// Like [`Self::tls`], with a certificate that was issued when `clock` says.
+    fn tls_issued(&self, clock: &Clock, name: &str, trusted: &Self) -> Tls {
+        let (cert, key) = certificate::make_node(clock, &self.0, &self.1, name, &[]).unwrap();
         let der = |pem: &str| vec![CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()];
         let material = tls::Material {
             authorities: der(&trusted.0),
             chain: der(&cert),
             key: PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap(),
         };
-        tls::configure(material, &clock).unwrap()
+        tls::configure(material, &Clock::system()).unwrap()
     }
 }
 
@@ -320,6 +325,40 @@ async fn certificates_of_another_authority_are_rejected_on_both_sides() {
     assert!(why.contains("rejected this node's certificate"), "{why}");
     n1.counted("tls", 2).await;
     n1.serves(&n2).await;
+}
+
+#[tokio::test]
+async fn connections_in_both_directions_end_with_the_trust_in_their_authority() {
+    let (ca, n1, thief) = pair();
+    let links = [n1.dial(&thief.me).await.unwrap(), thief.dial(&n1.me).await.unwrap()];
+    // This one has passed TLS, but holds back its hello until the CA has been replaced.
+    let (late, mut writer, _reader) = thief.proven(&n1).await;
+    n1.endpoint.renew(ca.tls("n1", &ca));
+    assert!(links.iter().all(|link| link.accept().now_or_never().is_none()));
+
+    let new = Ca::new();
+    n1.endpoint.renew(new.tls("n1", &new));
+    for link in links {
+        assert_eq!(within(link.accept()).await.err(), Some(Closed::Lost));
+    }
+    let hello = &thief.endpoint.shared.own_bytes;
+    let length = u32::try_from(hello.len()).unwrap().to_le_bytes();
+    writer.write_all(&[&length, &length, hello.as_slice()].concat()).await.unwrap();
+    assert_eq!(closed_with(&late).await.1, b"the certificate is no longer trusted");
+}
+
+#[tokio::test]
+async fn a_connection_ends_when_its_certificate_expires() {
+    let (ca, n1, _n2) = pair();
+    let (second, day) = (1_000_000, 86_400_000_000);
+    let issued_at = Clock::system().now().micros() - 731 * day + 8 * second;
+    let issued = Clock::from_source(Fixed::new(issued_at, 1));
+    let expiring = Node::start(ca.tls_issued(&issued, "n3", &ca), "n3", 3, 1);
+    // A machine that stalls may be too late to connect at all.
+    if let Ok(link) = expiring.dial(&n1.me).await {
+        assert_eq!(within(link.accept()).await.err(), Some(Closed::Lost));
+    }
+    assert!(expiring.rejected(&n1.me).await.contains("has expired"));
 }
 
 #[tokio::test]
