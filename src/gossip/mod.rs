@@ -189,6 +189,9 @@ impl Driver {
                     // If this fails, the sender's next datagram triggers another reply.
                     let _ = self.io.socket.send(*from, *at, &LOCKED_OUT);
                 }
+                if error == SealError::LockedOut {
+                    self.machine.handle_locked_out(*from);
+                }
                 return self.drop_datagram("unsealed", *from, &error);
             }
         };

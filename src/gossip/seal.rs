@@ -32,8 +32,9 @@ pub const NONCE_BYTES: usize = 24;
 /// The reply to a datagram sealed with an unknown key.
 ///
 /// Without it, a new node with an outdated secret file would assume that it is the first in its
-/// cluster. The reply is unauthenticated. It cannot amplify a flood, because it is shorter than any
-/// datagram that triggers it and is never answered.
+/// cluster, and a member that has missed a rotation would not know whom to dial. The reply is
+/// unauthenticated. It cannot amplify a flood, because it is shorter than any datagram that triggers
+/// it and is never answered.
 pub const LOCKED_OUT: [u8; 5] = *b"\x02kvs?";
 
 const KEY_ID_BYTES: usize = 4;

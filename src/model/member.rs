@@ -142,12 +142,11 @@ impl Member {
         }
     }
 
-    /// Returns the running member, if any, with a prior claim to this member's name. The older data
-    /// directory wins, so a restart does not change the outcome.
+    /// Returns the one of `running`, if any, with a prior claim to this member's name. The older
+    /// data directory wins, so a restart does not change the outcome.
     #[must_use]
-    pub fn rival<'a>(&self, members: &'a [(Self, MemberState)]) -> Option<&'a Self> {
+    pub fn rival<'a>(&self, running: impl Iterator<Item = &'a Self>) -> Option<&'a Self> {
         let rank = |member: &Self| (member.joined_at, member.id);
-        let running = members.iter().filter(|(_, state)| state.is_up()).map(|(member, _)| member);
         running
             .filter(|other| other.name == self.name && rank(other) < rank(self))
             .min_by_key(|other| rank(other))
@@ -218,6 +217,12 @@ pub enum Route {
 /// The route to each member that has one.
 pub type Routes = BTreeMap<NodeId, (Member, Route)>;
 
+/// Returns the members that have shown a certificate to this node or to a neighbour, and are still
+/// connected. Only these may stand in another's way, because anyone with the secret file can gossip.
+pub fn authenticated(routes: &Routes) -> impl Iterator<Item = &Member> {
+    routes.values().filter(|(_, route)| *route != Route::Stopped).map(|(member, _)| member)
+}
+
 /// A member that gossip has found, and that is worth dialing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
@@ -225,7 +230,7 @@ pub struct Found {
     pub member: Member,
     /// The gossip address at which it was found.
     pub at: SocketAddr,
-    /// How long it took to answer, or `None` if only other members vouch for it.
+    /// How long it took to answer, or `None` if it has sent no answer that this node can read.
     pub round_trip: Option<Duration>,
 }
 

@@ -13,7 +13,8 @@ use super::{NodeError, process};
 use crate::clock::Clock;
 use crate::config::Config;
 use crate::gossip::seal::Keyring;
-use crate::model::{Member, MemberState, NodeId, Timestamp};
+use crate::model::member::{Routes, authenticated};
+use crate::model::{NodeId, Timestamp};
 use crate::ops::Handles;
 use crate::proto::secret::Secret;
 use crate::proto::system::{GossipKey, GossipKeys, KeysInUse};
@@ -30,7 +31,7 @@ pub(super) struct KeyRotation {
     metrics: Arc<Metrics>,
     me: NodeId,
     cluster_id: Uuid,
-    members: watch::Receiver<Vec<(Member, MemberState)>>,
+    routes: watch::Receiver<Routes>,
     /// The key most recently read from the secret file.
     file: GossipKey,
     in_use: KeysInUse,
@@ -42,8 +43,8 @@ pub(super) struct KeyRotation {
 }
 
 impl KeyRotation {
-    pub(super) fn new(state: &Handles, secret: &Secret) -> Self {
-        let Handles { config, store, clock, metrics, members, .. } = state;
+    pub(super) fn new(state: &Handles, secret: &Secret, routes: watch::Receiver<Routes>) -> Self {
+        let Handles { config, store, clock, metrics, .. } = state;
         let file = secret.gossip_key();
         let cluster_id = secret.cluster_id();
         let in_use = KeysInUse::only(file);
@@ -54,7 +55,7 @@ impl KeyRotation {
             metrics: metrics.clone(),
             me: store.identity().node,
             cluster_id,
-            members: members.clone(),
+            routes,
             file,
             in_use,
             shown: watch::channel(Arc::new(Keyring::first(secret))).0,
@@ -73,7 +74,7 @@ impl KeyRotation {
         self.said.subscribe()
     }
 
-    /// Watches the file and the member list until `stop`.
+    /// Watches the file and the routes until `stop`.
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let mut system = self.store.watch_system();
         loop {
@@ -86,7 +87,7 @@ impl KeyRotation {
                 () = stop.cancelled() => return,
                 // These channels only close during shutdown.
                 Ok(()) = system.changed() => {}
-                Ok(()) = self.members.changed() => {}
+                Ok(()) = self.routes.changed() => {}
                 () = self.clock.tick(POLL_INTERVAL) => self.read_file(),
             }
         }
@@ -102,7 +103,7 @@ impl KeyRotation {
             self.shown.send_replace(Arc::new(Keyring::new(&in_use, self.cluster_id)));
             self.in_use = in_use;
         }
-        // A new node may learn of a rotation before it knows any members, and must not complete it
+        // A new node may learn of a rotation before it has any routes, and must not complete it
         // alone.
         if all.len() > 1 || self.store.is_filled() {
             // Confirm only after publishing the keyring, so that gossip already accepts the key.
@@ -125,14 +126,10 @@ impl KeyRotation {
         change.await
     }
 
-    /// Returns the members that must confirm a rotation. Absent members are included unless a
-    /// running node has taken over their name.
+    /// Returns the members that must confirm a rotation. One that is away could be a thief, and is
+    /// not waited for. It gets the new key when it next passes TLS.
     fn members_now(&self) -> BTreeSet<NodeId> {
-        let members = self.members.borrow();
-        let up = members.iter().filter(|(_, state)| state.is_up());
-        let taken: BTreeSet<_> = up.map(|(member, _)| &member.name).collect();
-        let awaited = members.iter().filter(|(m, state)| state.is_up() || !taken.contains(&m.name));
-        awaited.map(|(member, _)| member.id).chain([self.me]).collect()
+        authenticated(&self.routes.borrow()).map(|member| member.id).chain([self.me]).collect()
     }
 
     fn read_file(&mut self) {
@@ -176,9 +173,9 @@ impl KeyRotation {
     }
 
     fn names(&self, ids: &BTreeSet<NodeId>) -> String {
-        let members = self.members.borrow();
+        let routes = self.routes.borrow();
         let name = |id: &NodeId| {
-            let found = members.iter().find(|(member, _)| member.id == *id);
+            let found = routes.get(id);
             found.map_or_else(|| id.to_string(), |(member, _)| member.name.clone())
         };
         ids.iter().map(name).collect::<Vec<_>>().join(", ")

@@ -302,8 +302,8 @@ fn start_cluster(
     let Handles { config, clock, metrics, store, me, .. } = &*state;
     let (known_sender, known) = watch::channel(members::known(store));
     members.send_replace(members::at_start(me, &known.borrow()));
-    let keys = KeyRotation::new(state, &sockets.secret);
     let routes = watch::Sender::default();
+    let keys = KeyRotation::new(state, &sockets.secret, routes.subscribe());
     let (found_sender, found) = mpsc::channel(INCOMING_MAX);
     let gossip = Gossip {
         is_metered: config.sync.metered,
@@ -330,7 +330,7 @@ fn start_cluster(
         clock.clone(),
         metrics.clone(),
         accepted,
-        state.members.clone(),
+        routes.subscribe(),
     );
     let endpoint = Arc::new(endpoint.map_err(NodeError::Start)?);
     let replication = Replication {

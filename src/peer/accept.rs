@@ -21,7 +21,8 @@ use super::trust::Trust;
 use super::{Link, hello, tls};
 use crate::certificate;
 use crate::clock::Clock;
-use crate::model::{Member, MemberState};
+use crate::model::Member;
+use crate::model::member::Routes;
 use crate::proto::secret::{PeerKey, Side};
 use crate::telemetry::Metrics;
 
@@ -162,17 +163,16 @@ async fn answer(
     connection: &Connection,
     stream: &mut Stream,
 ) -> Result<Member, Failure> {
-    let peer = read_hello(stream, &shared.own, connection).await?;
-    hello::check_id(&peer, &shared.members.borrow())?;
+    let peer = read_hello(stream, shared, connection).await?;
     stream.put(&shared.own_bytes, None).await?;
     stream.finish().await.map_err(|e| Failure::Lost(e.to_string()))?;
     Ok(peer)
 }
 
-/// Reads the peer's hello and validates it against its certificate and this node's identity.
+/// Reads the peer's hello and validates it against its certificate and the ids in use.
 pub(super) async fn read_hello(
     stream: &mut Stream,
-    own: &Member,
+    shared: &EndpointShared,
     connection: &Connection,
 ) -> Result<Member, Failure> {
     stream.bytes_max = HELLO_BYTES_MAX;
@@ -181,7 +181,9 @@ pub(super) async fn read_hello(
             Rejection::new(Reason::Malformed, "the first stream ended without a hello").into()
         );
     };
-    Ok(hello::read(&frame, own, &certified_names(connection))?)
+    let peer = hello::read(&frame, &shared.own, &certified_names(connection))?;
+    hello::check_id(&peer, &shared.routes.borrow())?;
+    Ok(peer)
 }
 
 /// State shared by all connections of an endpoint.
@@ -198,8 +200,8 @@ pub(super) struct EndpointShared {
     /// Accepted connections, by certificate hash.
     pub(super) open: Mutex<BTreeMap<[u8; 32], SameCertificate>>,
     pub(super) trust: Mutex<Trust>,
-    /// The members and their states, from gossip.
-    pub(super) members: watch::Receiver<Vec<(Member, MemberState)>>,
+    /// The members that are connected, from replication.
+    pub(super) routes: watch::Receiver<Routes>,
 }
 
 /// The open connections that presented the same certificate.

@@ -8,7 +8,8 @@ use quinn::{Connection, RecvStream, SendStream};
 use super::framing::HELLO_BYTES_MAX;
 use super::rejection::{Failure, Reason, Rejection};
 use crate::certificate;
-use crate::model::{Member, MemberState};
+use crate::model::Member;
+use crate::model::member::{Routes, authenticated};
 use crate::proto::secret::{PeerKey, Side};
 
 const PROOF_BYTES: usize = 32;
@@ -36,12 +37,12 @@ pub(super) fn read(hello: &[u8], own: &Member, certified: &[String]) -> Result<M
     Ok(member)
 }
 
-/// Rejects a peer that claims the id of a running member with a different name. Certificates don't
+/// Rejects a peer that claims the id of a connected member with a different name. Certificates don't
 /// cover the id.
-pub(super) fn check_id(peer: &Member, members: &[(Member, MemberState)]) -> Result<(), Rejection> {
+pub(super) fn check_id(peer: &Member, routes: &Routes) -> Result<(), Rejection> {
     let Member { id, name, .. } = peer;
-    match members.iter().find(|(member, state)| member.id == *id && state.is_up()) {
-        Some((owner, _)) if owner.name != *name => {
+    match authenticated(routes).find(|member| member.id == *id) {
+        Some(owner) if owner.name != *name => {
             let detail = format!("{name:?} claims the id of {:?} ({id})", owner.name);
             Err(Rejection::new(Reason::Name, detail))
         }

@@ -146,6 +146,8 @@ impl Replication {
             has_absent_member: self.store.must_sync().into(),
             neighbours: Mutex::new(Neighbours::new(self.me.id)),
             routes_changed: Notify::new(),
+            routes: self.routes.clone(),
+            routes_published: Notify::new(),
             orders: Mutex::default(),
             outages: Mutex::new(Outages::new(self.metrics.clone())),
             lags: Mutex::default(),
@@ -160,7 +162,7 @@ impl Replication {
     pub async fn run(mut self, stop: CancellationToken) {
         let shared = Arc::new(self.shared());
         let mut peers = Peers::new(shared.clone(), self.dialer);
-        peers.tasks.spawn(publish_routes(shared.clone(), self.routes));
+        peers.tasks.spawn(publish_routes(shared.clone()));
         let mut waits = shared.is_syncing();
         self.metrics.syncing.set(i64::from(waits));
         if !waits && !self.store.is_filled() {
@@ -181,6 +183,10 @@ impl Replication {
                         break;
                     }
                     let members = self.members.borrow_and_update().clone();
+                    peers.follow(&members);
+                }
+                () = shared.routes_published.notified() => {
+                    let members = self.members.borrow().clone();
                     peers.follow(&members);
                 }
                 Some(link) = self.incoming.recv() => peers.adopt(link, false),
@@ -210,14 +216,15 @@ impl Replication {
 }
 
 /// Tells gossip and the neighbours whenever the routes may have changed.
-async fn publish_routes(shared: Arc<Shared>, published: watch::Sender<Routes>) {
+async fn publish_routes(shared: Arc<Shared>) {
     loop {
         shared.routes_changed.notified().await;
         let routes = shared.neighbours().routes();
         let members = u32::try_from(routes.len()).unwrap_or(u32::MAX);
-        if *published.borrow() != routes {
+        if *shared.routes.borrow() != routes {
             shared.show_routes(&routes);
-            published.send_replace(routes);
+            shared.routes.send_replace(routes);
+            shared.routes_published.notify_one();
         }
         // A neighbour may have been told of a change that was undone before this task saw it.
         shared.wake_pushers();
@@ -305,7 +312,7 @@ impl Peers {
                 !member.shares_address(&shared.me) || shared.reach(member.id).has_route()
             })
             .collect();
-        self.note_rivals(members, &up);
+        self.note_rivals(&up);
         let up = up.into_iter().filter(|member| !self.refused.contains(&member.id));
         let up: BTreeMap<_, _> = up.map(|member| (member.id, member.clone())).collect();
         for gone in self.up.keys().filter(|id| !up.contains_key(id)) {
@@ -325,17 +332,17 @@ impl Peers {
 
     /// Detects duplicate names and logs each conflict once. The newer member is rejected, even if
     /// it is this node.
-    fn note_rivals(&mut self, members: &[(Member, MemberState)], up: &[&Member]) {
+    fn note_rivals(&mut self, up: &[&Member]) {
         let mut refused = BTreeSet::new();
         for member in up {
-            let Some(rival) = member.rival(members) else { continue };
+            let Some(rival) = self.shared.rival(member) else { continue };
             refused.insert(member.id);
             if self.refused.contains(&member.id) {
                 continue;
             }
             let Member { name, id, gossip, .. } = member;
             let first = rival.id;
-            if member.shares_address(rival) {
+            if member.shares_address(&rival) {
                 tracing::info!(
                     "{name} ({id}) will join once its predecessor {first} is marked down"
                 );
@@ -353,8 +360,8 @@ impl Peers {
         }
         self.refused = refused;
         let me = &self.shared.me;
-        let rival = me.rival(members).filter(|rival| !rival.shares_address(me));
-        if let Some(rival) = rival
+        let rival = self.shared.rival(me).filter(|rival| !rival.shares_address(me));
+        if let Some(rival) = &rival
             && self.rival.as_ref().is_none_or(|known| known.id != rival.id)
         {
             tracing::warn!(
@@ -366,7 +373,7 @@ impl Peers {
                 rival.gossip
             );
         }
-        self.rival = rival.cloned();
+        self.rival = rival;
     }
 
     /// Marks the store as filled and starts serving, retrying on storage errors.

@@ -16,7 +16,9 @@ use super::partial::Partials;
 use super::stream::StreamError;
 use crate::clock::{Clock, EARLIEST};
 use crate::config;
-use crate::model::member::{HeldReport, PeerStatus, Reach, Report, Route, Routes, SyncReport};
+use crate::model::member::{
+    HeldReport, PeerStatus, Reach, Report, Route, Routes, SyncReport, authenticated,
+};
 use crate::model::{Header, Key, Member, MemberState, NodeId, Record, Timestamp};
 use crate::peer::Link;
 use crate::proto::context::RUNS_STORED_MAX;
@@ -63,6 +65,11 @@ pub(super) struct Shared {
     pub(super) neighbours: Mutex<Neighbours>,
     /// Signals that the routes have to be computed again.
     pub(super) routes_changed: Notify,
+    /// The routes as last computed.
+    pub(super) routes: watch::Sender<Routes>,
+    /// Tells the main task that `routes` has changed. A second waiter on that channel would be woken
+    /// in random order, which the simulator could not replay.
+    pub(super) routes_published: Notify,
     /// The orders for each peer, oldest first. They outlast a change of connection.
     pub(super) orders: Mutex<BTreeMap<NodeId, Vec<Order>>>,
     pub(super) outages: Mutex<Outages>,
@@ -248,11 +255,15 @@ impl Shared {
         self.store.merge_pause().map_or(error.into(), StreamError::Paused)
     }
 
+    /// Returns the older member that has the name of `member`, if it is this node or is connected.
+    pub(super) fn rival(&self, member: &Member) -> Option<Member> {
+        member.rival(authenticated(&self.routes.borrow()).chain([&self.me])).cloned()
+    }
+
     /// Fails if an older running member has the same name as `peer`.
     pub(super) fn check_name(&self, peer: &Member) -> Result<(), StreamError> {
-        let members = self.members.borrow();
-        let Some(rival) = peer.rival(&members) else { return Ok(()) };
-        if peer.shares_address(rival) {
+        let Some(rival) = self.rival(peer) else { return Ok(()) };
+        if peer.shares_address(&rival) {
             let why = format!(
                 "{} has a new id; syncing resumes once its old one is marked down",
                 peer.name

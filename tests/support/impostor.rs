@@ -53,7 +53,7 @@ impl Impostor {
             software: "test".to_owned(),
         };
         let (accepted, mut incoming) = mpsc::channel(16);
-        let alone = watch::channel(Vec::new()).1;
+        let alone = watch::channel(BTreeMap::new()).1;
         let (m, key) = (metrics.clone(), secret.peer_key());
         let endpoint = Endpoint::new(bound, me.clone(), key, clock.clone(), m, accepted, alone);
         let endpoint = endpoint.expect("an endpoint");

@@ -62,7 +62,7 @@ pub enum GossipKey {
     /// Write a new gossip key to a running node's secret file
     ///
     /// The node picks up the change within seconds and distributes the key. The old key stays in
-    /// use until every member has the new one, so an offline member delays the rotation.
+    /// use until every connected member has the new one. The others get it when they return.
     Rotate {
         /// The node's secret file (`gossip.key_file`)
         #[arg(long)]

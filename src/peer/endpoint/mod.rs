@@ -28,7 +28,8 @@ use super::trust::Trust;
 use super::{Dialed, Dialer, Link, PeerError};
 use crate::certificate::renewal::{DoorView, Renewal};
 use crate::clock::Clock;
-use crate::model::{Member, MemberState};
+use crate::model::Member;
+use crate::model::member::Routes;
 use crate::proto::secret::{PeerKey, Side};
 use crate::telemetry::Metrics;
 use crate::{config, net};
@@ -119,7 +120,7 @@ impl Endpoint {
         clock: Clock,
         metrics: Arc<Metrics>,
         incoming: mpsc::Sender<Arc<dyn Link>>,
-        members: watch::Receiver<Vec<(Member, MemberState)>>,
+        routes: watch::Receiver<Routes>,
     ) -> Result<Self, String> {
         let own_bytes =
             encode_member(&me).map_err(|why| format!("peers would reject this node: {why}"))?;
@@ -139,7 +140,7 @@ impl Endpoint {
             metrics,
             incoming,
             open: Mutex::default(),
-            members,
+            routes,
         };
         Ok(Self {
             quic,
@@ -286,7 +287,7 @@ impl Endpoint {
         let who = format!("{:?}", to.name);
         hello::check_proof(key, Side::Acceptor, connection, &mut reader, &who).await?;
         let mut stream = Stream::new(reader, tokio::io::sink(), &counters);
-        let peer = read_hello(&mut stream, &self.shared.own, connection).await?;
+        let peer = read_hello(&mut stream, &self.shared, connection).await?;
         hello::check_dialed(&peer, to)?;
         Ok(peer)
     }

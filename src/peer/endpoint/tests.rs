@@ -8,6 +8,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use super::*;
 use crate::certificate;
 use crate::clock::Fixed;
+use crate::model::member::Route;
 use crate::model::{NodeId, Timestamp};
 use crate::peer::accept::CONNECTIONS_PER_CERTIFICATE_MAX;
 use crate::peer::{Closed, FRAME_BYTES_MAX, StreamKind};
@@ -70,8 +71,8 @@ struct Node {
     me: Member,
     incoming: mpsc::Receiver<Incoming>,
     metrics: Arc<Metrics>,
-    /// Sets the member list that this node sees.
-    shown: watch::Sender<Vec<(Member, MemberState)>>,
+    /// Sets the routes that this node sees.
+    shown: watch::Sender<Routes>,
     stop: CancellationToken,
     tasks: JoinSet<()>,
 }
@@ -100,11 +101,11 @@ impl Node {
         let (sender, links) = mpsc::channel(16);
         let (streams, incoming) = mpsc::channel(16);
         tokio::spawn(accept_streams(links, streams));
-        let (shown, members) = watch::channel(Vec::new());
+        let (shown, routes) = watch::channel(Routes::new());
         let key = Secret::from_entropy([cluster; 64]).peer_key();
         let clock = Clock::system();
         let own = me.clone();
-        let new = Endpoint::new(bound, own, key, clock, metrics.clone(), sender, members).unwrap();
+        let new = Endpoint::new(bound, own, key, clock, metrics.clone(), sender, routes).unwrap();
         let endpoint = Arc::new(new);
         let stop = CancellationToken::new();
         let running = endpoint.clone();
@@ -404,13 +405,14 @@ async fn a_peer_with_another_name_or_another_id_is_rejected() {
 #[tokio::test]
 async fn the_id_of_a_member_is_rejected_under_another_name_but_not_at_another_address() {
     let (ca, mut n1, mut n2) = pair();
-    n2.shown.send_replace(vec![(n1.me.clone(), MemberState::Alive)]);
+    n2.shown.send_replace([(n1.me.id, (n1.me.clone(), Route::Direct))].into());
     let impostor = Node::good(&ca, "n3", 1);
     let why = impostor.rejected(&n1.me).await;
     assert!(why.contains("both ends have the id"), "{why}");
     let why = impostor.rejected(&n2.me).await;
     assert!(why.contains("claims the id of \"n1\""), "{why}");
-    n2.counted("name", 1).await;
+    assert!(n2.rejected(&impostor.me).await.contains("claims the id of \"n1\""));
+    n2.counted("name", 2).await;
     let moved = Member { started_at: Timestamp::saturating(2), ..n1.me.clone() };
     n2.serves(&Node::start_as(ca.tls("n1", &ca), moved, 1)).await;
     n1.serves(&n2).await;

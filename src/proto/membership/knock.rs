@@ -181,6 +181,11 @@ impl Knocks {
         Some(knock)
     }
 
+    /// Returns whether a knock at `address` is still unanswered.
+    pub(super) fn awaits(&self, address: SocketAddr) -> bool {
+        self.open.values().any(|(at, _)| *at == address)
+    }
+
     /// Returns whether to answer a knock, which is only done once.
     pub(super) fn admit(&mut self, nonce: Nonce) -> bool {
         if self.answered.contains(&nonce) {

@@ -193,11 +193,10 @@ impl Membership {
             return Err(MembershipError::SameId(at));
         }
         let mut member = member.seen_at(at.ip());
-        if member.id != me.id && self.routes.route(member.id).is_none() {
-            let is_new = !self.effects.known.contains_key(&member.id);
-            if is_new && self.effects.known.len() >= MEMBERS_MAX {
-                return Err(MembershipError::TooManyMembers);
-            }
+        let is_new = !self.effects.known.contains_key(&member.id);
+        // A member is dialed even if invented ones have filled the list.
+        let has_room = !is_new || self.effects.known.len() < MEMBERS_MAX;
+        if member.id != me.id && self.routes.route(member.id).is_none() && has_room {
             let by = now + VOUCHED_MAX.min(round_trip * KNOCKS_PER_DIAL);
             self.routes.answered(by, &member, is_syncing, is_new);
             self.effects.meet(&member);
@@ -209,6 +208,21 @@ impl Membership {
         }
         self.found.push_back(Found { member, at, round_trip: Some(round_trip) });
         Ok(())
+    }
+
+    /// Handles the reply that the node at `at` does not know this node's gossip key. One of the two
+    /// has missed a rotation, and a connection will bring it the new key.
+    pub fn handle_locked_out(&mut self, at: SocketAddr) {
+        // Anyone can forge this reply.
+        if !self.knocks.awaits(at) {
+            return;
+        }
+        let members = self.others().into_values().map(|(member, _)| member);
+        let there = members.filter(|member| member.gossip == at);
+        // An earlier node at that address has been replaced.
+        if let Some(member) = there.max_by_key(|member| member.started_at).cloned() {
+            self.found.push_back(Found { member, at, round_trip: None });
+        }
     }
 
     fn handle_swim(

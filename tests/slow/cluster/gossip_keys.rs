@@ -34,23 +34,16 @@ async fn a_gossip_key_is_replaced_without_losing_a_member_or_a_write() {
     first.logs(&["WARN", "belongs to another cluster", "remain in use"]).await;
     fs::write(&new, good).expect("written");
 
-    // The rotation waits for an offline member, and both keys stay valid until then.
+    // An offline member does not delay the rotation, and gets the new key when it returns.
     third.kill();
     kvs(["gossip-key", "rotate", "--file", &new]).expect(0);
-    first.logs(&["INFO", "rotating the gossip key; waiting for n3"]).await;
-    let status = kvs(["--url", first.url(), "status"]).expect(0).text();
-    assert!(status.contains("waiting for n3"), "{status}");
-    counts_keys(&second, 2).await;
-    // A restarted node still waits for all saved members, even before it has heard from any.
-    let first = first.kill_and_restart().await;
-    converged(&[&first, &second], SOON).await;
-    counts_keys(&first, 2).await;
-    first.client.put("/kv/a", "x").await.expect(201);
-    let third = third.restart().await;
-    for node in [&first, &second, &third] {
+    second.logs(&["WARN", "contains a key that was replaced"]).await;
+    for node in [&first, &second] {
         counts_keys(node, 1).await;
     }
-    second.logs(&["WARN", "contains a key that was replaced"]).await;
+    first.client.put("/kv/a", "x").await.expect(201);
+    let third = third.restart().await;
+    third.logs(&["WARN", "contains a key that was replaced"]).await;
     converged(&[&first, &second, &third], SOON).await;
     assert_eq!(third.client.get("/kv/a").await.expect(200).text(), "x");
 
@@ -65,30 +58,4 @@ async fn a_gossip_key_is_replaced_without_losing_a_member_or_a_write() {
     late.place.set("gossip.key_file", new.as_str());
     let late = late.restart().await;
     converged(&[&first, &second, &third, &late], SOON).await;
-}
-
-#[tokio::test]
-async fn a_rotation_does_not_wait_for_a_member_that_was_forgotten_or_replaced() {
-    for (forget_after, is_replaced) in [("1s", false), ("7d", true)] {
-        let site = Site::clustered().set("gossip.forget_after", forget_after);
-        let mut cluster = site.cluster(2).await;
-        cluster.nodes[1].stop().await;
-        if is_replaced {
-            fs::remove_dir_all(cluster.nodes[1].place.data_dir()).expect("its data goes");
-            cluster.replace(1, Node::restart).await;
-            cluster.converged().await;
-        }
-        let secret = cluster.site.file("secret");
-        let old = fs::read(&secret).expect("it is there");
-        let first = &cluster.nodes[0];
-        // Corrupt the file first, so that the recovery message tells us when the new one is loaded.
-        fs::write(&secret, "no secret").expect("written");
-        first.logs(&["WARN", "not a cluster secret file"]).await;
-        let next = cluster.site.file("next.secret");
-        fs::write(&next, &old).expect("written");
-        kvs(["gossip-key", "rotate", "--file", &next]).expect(0);
-        fs::rename(&next, &secret).expect("renamed");
-        first.logs(&["INFO", "all members use the same gossip key"]).await;
-        counts_keys(first, 1).await;
-    }
 }

@@ -16,4 +16,5 @@ mod strong;
 mod superseded;
 mod supervised;
 mod syncing;
+mod thief;
 mod unreached;

@@ -159,7 +159,8 @@ async fn stale_state_is_not_shown_as_current() {
 /// If two nodes share a name, the cluster accepts only the older one.
 #[tokio::test]
 async fn a_duplicate_name_joins_only_after_the_original_is_gone() {
-    let mut cluster = Site::clustered().cluster(2).await;
+    // The original keeps its name only while it is heard, so a stall must not count as silence.
+    let mut cluster = Site::clustered().set("gossip.probe_period", "3s").cluster(2).await;
     cluster.nodes[0].client.put("/kv/a", "x").await.expect(201);
     let mut place = cluster.site.place("n2-again", &[&cluster.nodes[0]]);
     place.set("node.name", "n2");
