@@ -72,7 +72,8 @@ codes! {
     IdempotencyMismatch = "idempotency_mismatch", 409, None, "Idempotency mismatch",
         "The uuid already belongs to a different request or version.";
     NotReplicated = "not_replicated", 409, None, "Not replicated",
-        "The node cannot leave because no other member has all of its writes.";
+        "The node cannot leave because no member that is staying has all of its writes, or because \
+         the voters would lose their majority.";
     StrongPrefix = "strong_prefix", 409, None, "Strong prefix",
         "A transaction or prefix delete names keys under `strong/`.";
     PreconditionFailed = "precondition_failed", 412, None, "Precondition failed",

@@ -11,6 +11,7 @@ use crate::clock::Clock;
 use crate::config::Config;
 use crate::ops::LeaveRequest;
 use crate::proto::system::revocations::kept_for;
+use crate::quorum::Quorum;
 use crate::replication::{LeaveError, SyncRequest, leave};
 use crate::store::Store;
 use crate::store::backup::{self, BackupError};
@@ -89,6 +90,7 @@ pub(super) async fn forget_revocations(config: Arc<Config>, store: Store, stop: 
 /// Handles leave requests one at a time until `stop`. Notifies `left` when one succeeds.
 pub(super) async fn serve_leave(
     store: Store,
+    quorum: Quorum,
     sync: mpsc::Sender<SyncRequest>,
     clock: Clock,
     mut requests: mpsc::Receiver<LeaveRequest>,
@@ -96,7 +98,7 @@ pub(super) async fn serve_leave(
     stop: CancellationToken,
 ) {
     while let Some(Some(request)) = stop.run_until_cancelled(requests.recv()).await {
-        let leaving = leave(&store, &sync, &clock, request.force);
+        let leaving = leave(&store, &quorum, &sync, &clock, request.force);
         let Some(done) = stop.run_until_cancelled(leaving).await else {
             return;
         };
@@ -104,8 +106,8 @@ pub(super) async fn serve_leave(
         // The client may have disconnected.
         let _ = request.reply.send(match done {
             Ok(()) => Ok(Ok(())),
-            Err(LeaveError::NotReplicated(why)) => Ok(Err(why)),
             Err(LeaveError::Write(error)) => Err(error),
+            Err(refusal) => Ok(Err(refusal.to_string())),
         });
         if has_left {
             tracing::info!("this node has left the cluster");

@@ -371,7 +371,7 @@ fn start_cluster(
     start(parts, "replication", |stop| replication.run(stop));
     start(parts, "the member table", |stop| members::persist(store.clone(), known, stop));
     start(parts, "the leave handler", |stop| {
-        chores::serve_leave(store, sync, clock, leave_requests, left, stop)
+        chores::serve_leave(store, state.quorum.clone(), sync, clock, leave_requests, left, stop)
     });
     start(parts, "the membership log", |stop| members::log_changes(state, stop));
     Ok(())

@@ -58,18 +58,9 @@ impl Ops {
             )));
         }
         self.check_serving()?;
-        if !force && self.node.quorum.depends_on_this_node().await {
-            return Err(Error::new(
-                Code::NotReplicated,
-                "without this node, the strong keys would have no majority; replace it with `kvs \
-                 quorum set` first, or override with `\"force\":true` or `kvs leave NAME --force`",
-            ));
-        }
         if let Err(why) = ask(&self.node.leave, |reply| LeaveRequest { force, reply }).await?? {
-            let detail = format!(
-                "cannot leave until another member has all of this node's writes ({why}); try \
-                 again later, or override with `\"force\":true` or `kvs leave NAME --force`"
-            );
+            let detail =
+                format!("{why}, or override with `\"force\":true` or `kvs leave NAME --force`");
             return Err(Error::new(Code::NotReplicated, detail));
         }
         Ok(Left { superseded: self.store().superseded_count().await })

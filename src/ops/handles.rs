@@ -60,7 +60,7 @@ pub struct Handles {
 pub struct LeaveRequest {
     /// Leave even if no other member has all of this node's writes.
     pub force: bool,
-    /// Receives the outcome. The inner error explains why the writes are not replicated.
+    /// Receives the outcome. The inner error explains why the cluster still needs this node.
     pub reply: oneshot::Sender<Result<Result<(), String>, WriteError>>,
 }
 

@@ -14,11 +14,14 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::batch::Task;
 use super::{Quorum, QuorumError, REGISTERS_AT_ONCE, Shared};
+use crate::model::NodeId;
 use crate::proto::quorum::{Question, Register, Reply, Roster, Topic, Voter, VoterStatus};
 use crate::store::{Standing, WriteError};
 
 /// A node that takes longer to say whether it votes counts as absent.
 const STATUS_WAIT: Duration = Duration::from_secs(2);
+/// A site that leaves may have to ask its hub over a slow link.
+const STAYING_WAIT: Duration = Duration::from_secs(20);
 /// The pause before looking again at something that is about to change.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 /// The pause after a chore has failed.
@@ -78,7 +81,7 @@ impl Quorum {
         let Standing { roster, roster_id, .. } = self.0.standing()?;
         let voting = VoterStatus { roster: roster_id, ready: roster.epoch };
         let describe = async |voter: &Voter| {
-            let state = match self.0.probe(voter).await {
+            let state = match self.0.probe(voter, STATUS_WAIT).await {
                 Some((_, status)) if status == voting && roster.is_founded() => VoterState::Voting,
                 Some(_) => VoterState::Fetching,
                 None => VoterState::Absent,
@@ -93,9 +96,19 @@ impl Quorum {
     pub async fn depends_on_this_node(&self) -> bool {
         let standing = self.0.store.standing();
         let ballots = self.0.store.accepted_ballots().await.unwrap_or_default();
-        standing.votes(self.0.id)
-            && ballots.keys().any(|register| *register != Register::ROSTER)
-            && self.status().await.is_ok_and(|status| status.voting() <= standing.roster.needed())
+        let is_in_use = ballots.keys().any(|register| *register != Register::ROSTER);
+        if !is_in_use || !standing.votes(self.0.id) {
+            return false;
+        }
+        let Ok(mut others) = self.status().await else { return false };
+        others.voters.retain(|voter| voter.name != self.0.name);
+        others.voting() < standing.roster.needed()
+    }
+
+    /// Returns whether a connected node, which need not be a voter, confirms that it is not leaving.
+    pub async fn is_staying(&self, id: NodeId) -> bool {
+        let node = Voter { name: String::new(), id: Some(id) };
+        self.0.probe(&node, STAYING_WAIT).await.is_some()
     }
 
     /// Updates the gauges. Unlike [`Self::status`], this sends nothing.
@@ -188,10 +201,10 @@ fn overtaken() -> QuorumError {
 
 impl Shared {
     /// Asks a node for its status once. Returns it as a voter with its present id.
-    async fn probe(&self, voter: &Voter) -> Option<(Voter, VoterStatus)> {
+    async fn probe(&self, voter: &Voter, within: Duration) -> Option<(Voter, VoterStatus)> {
         let channel = self.channel(voter)?;
         let question = Question { roster: 0, topic: Topic::Status };
-        let Ok(Reply::Status(status)) = timeout(STATUS_WAIT, channel.ask(question)).await else {
+        let Ok(Reply::Status(status)) = timeout(within, channel.ask(question)).await else {
             return None;
         };
         Some((Voter { name: voter.name.clone(), id: Some(channel.id) }, status))
@@ -200,7 +213,7 @@ impl Shared {
     /// Finds the running nodes with these names.
     async fn identify(&self, names: &[String]) -> Result<Vec<Voter>, QuorumError> {
         let find = async |name: &String| {
-            let found = self.probe(&Voter { name: name.clone(), id: None }).await;
+            let found = self.probe(&Voter { name: name.clone(), id: None }, STATUS_WAIT).await;
             found.map(|(voter, _)| voter).ok_or_else(|| {
                 QuorumError::NoQuorum(format!(
                     "{name} does not answer; every new voter must be a running member that is \

@@ -304,9 +304,10 @@ impl World {
         let clock = Clock::from_source(self.nodes[slot].clock.clone());
         let Some(up) = self.nodes[slot].up.as_mut() else { return };
         let (store, sync) = (up.store.clone(), up.sync.clone());
+        let quorum = up.quorum.clone();
         let left = up.left.clone();
         up.spawn(async move {
-            if leave(&store, &sync, &clock, false).await.is_ok() {
+            if leave(&store, &quorum, &sync, &clock, false).await.is_ok() {
                 *left.lock().expect("one thread") = Some(absent);
             }
         });

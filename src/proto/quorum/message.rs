@@ -49,7 +49,7 @@ pub enum Topic {
     Accept(Register, Proposal),
     /// Which registers may contain keys under a prefix.
     Registers(TextPrefix),
-    /// Whether it votes. Any node answers this, under any roster.
+    /// Whether it votes. Any node answers this, under any roster, unless it is leaving.
     Status,
     /// For its accepted proposals from register `from` on, unless the sender has them or newer ones.
     Fetch {

@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::check::{Check, REPAIR};
 use super::meta::{self, MetaChanges};
@@ -212,6 +213,10 @@ impl Group<'_> {
     fn vote(&mut self, question: &Question, may_found: bool) -> Result<Reply, StorageError> {
         let standing = self.standing();
         if question.topic == Topic::Status {
+            // Nobody may count on a node that is leaving, although it votes until it stops.
+            if self.shared.is_leaving.load(Ordering::Relaxed) {
+                return Ok(Reply::Unable);
+            }
             let Standing { roster_id: roster, ready, .. } = standing;
             return Ok(Reply::Status(VoterStatus { roster, ready }));
         }

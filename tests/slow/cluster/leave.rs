@@ -1,9 +1,10 @@
 //! A node can leave without losing writes, and rejoin later.
 
+use futures_util::future::join_all;
 use serde_json::json;
 
 use crate::support::command::kvs;
-use crate::support::{SOON, Site, client::text, cluster::converged};
+use crate::support::{Node, SOON, Site, client::text, cluster::converged};
 
 #[tokio::test]
 async fn a_node_replicates_before_it_leaves_and_rejoins_with_its_id() {
@@ -52,4 +53,40 @@ async fn leaving_with_unreplicated_writes_requires_force() {
     let said = kvs(["leave", "n2", "--force", "-o", "json", "--url", node.client.url()]).expect(0);
     assert_eq!(said.json(), json!({"superseded": 0}));
     assert_eq!(cluster.nodes[1].ended(SOON).await, 0);
+}
+
+/// Asks all `nodes` to leave at once, and checks that one of them stays and takes writes.
+async fn one_stays(nodes: &[Node], path: &str) {
+    let leave = async |node: &Node| {
+        node.client.post_json("/cluster/leave", &json!({"name": node.place.name})).await
+    };
+    let answers = join_all(nodes.iter().map(leave)).await;
+    let refused = nodes.iter().zip(answers).find(|(_, answer)| answer.status != 200);
+    let (node, answer) = refused.expect("one of them is refused");
+    answer.refused(409, "not_replicated");
+    node.client.put(path, "y").await.expect(200);
+}
+
+#[tokio::test]
+async fn two_voters_of_three_cannot_leave_at_once() {
+    let cluster = Site::clustered().set("quorum.voters", vec!["n1", "n2", "n3"]).cluster(3).await;
+    for node in &cluster.nodes {
+        node.sees_all_vote().await;
+    }
+    cluster.nodes[0].client.put("/kv/strong/a", "x").await.expect(201);
+    // Whoever proposes a write accepts it too, and so knows that strong keys are in use.
+    for node in &cluster.nodes[1..] {
+        node.client.put("/kv/strong/a", "x").await.expect(200);
+    }
+    one_stays(&cluster.nodes[1..], "/kv/strong/a").await;
+}
+
+#[tokio::test]
+async fn two_nodes_cannot_leave_their_writes_to_each_other() {
+    let cluster = Site::clustered().cluster(3).await;
+    cluster.nodes[0].client.put("/kv/a", "x").await.expect(201);
+    cluster.nodes[1].reads("/kv/a", "x").await;
+    // Both wait for the third until it is marked down, so their handovers overlap.
+    cluster.nodes[2].pause();
+    one_stays(&cluster.nodes[..2], "/kv/a").await;
 }
