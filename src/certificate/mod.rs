@@ -239,6 +239,17 @@ pub struct Description {
     pub blake3: String,
 }
 
+impl Description {
+    /// Whether clients can reach a node with this certificate at `host`, a name or an IP address.
+    #[must_use]
+    pub fn covers(&self, host: &str) -> bool {
+        match host.parse::<IpAddr>() {
+            Ok(address) => self.addresses.contains(&address.to_string()),
+            Err(_) => carries(&self.names, host),
+        }
+    }
+}
+
 /// Describes the first certificate in `pem`.
 ///
 /// # Errors

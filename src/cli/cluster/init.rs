@@ -11,12 +11,16 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use serde_json::json;
 
-use crate::certificate;
 use crate::cli::error::{CliError, Result};
 use crate::cli::offline::files;
 use crate::cli::offline::identity::{self, new_secret};
 use crate::cli::offline::token;
 use crate::cli::output::{Output, printable};
+use crate::clock::Clock;
+use crate::config::PeerConfig;
+use crate::model::Timestamp;
+use crate::model::member::RENEW_BEFORE;
+use crate::{certificate, peer};
 
 const UNIT: &str = include_str!("../../../deploy/systemd/kvs.service");
 /// The unit's line about the network, and its replacement for a node that has to resolve a name.
@@ -38,7 +42,8 @@ The first one creates:
 The first three nodes become the voters for strong keys, or the first one if there are fewer.
 
 Keep this directory safe, because anyone who has it has full control of the cluster. To add a
-node, run the command again with the full list of nodes.";
+node, run the command again with the full list of nodes. That also reissues each certificate that
+expires within 30 days or no longer fits the CA or its node's address.";
 
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
@@ -56,7 +61,7 @@ pub enum ClusterCommand {
         /// Reduce the idle traffic of this node or site by setting `sync.metered` (repeatable)
         #[arg(long, value_name = "NAME")]
         metered: Vec<String>,
-        /// Extra host name or IP address to add to new certificates, e.g. for a load balancer
+        /// Extra host name or IP address to add to the certificates, e.g. for a load balancer
         /// (repeatable)
         #[arg(long = "host", value_name = "HOST")]
         hosts: Vec<String>,
@@ -144,14 +149,36 @@ fn make_keys(dir: &Path) -> Result {
     Ok(())
 }
 
+/// Issues a certificate for `hosts`, unless the node has one that fits and is not due for renewal.
+fn keep_certified(dir: &Path, name: &str, hosts: &[String]) -> Result {
+    let cert = dir.join(format!("{name}.pem"));
+    let found = files::read(&cert).ok().and_then(|pem| certificate::describe(&pem).ok());
+    let Some(found) = found.filter(|found| hosts.iter().all(|host| found.covers(host))) else {
+        return identity::write_node(dir, name, hosts, true).map(drop);
+    };
+    let clock = Clock::system();
+    let expires_at = Timestamp::from_rfc3339(&found.not_after).unwrap_or_default();
+    let settings = PeerConfig {
+        listen: SocketAddr::from(([127, 0, 0, 1], 0)),
+        advertise: None,
+        ca: Some(dir.join("ca.pem")),
+        cert: Some(cert),
+        key: Some(dir.join(format!("{name}-key.pem"))),
+    };
+    let is_usable = peer::check_files(&settings, name, &clock).faults.is_empty();
+    if !is_usable || expires_at.since(clock.now()) < RENEW_BEFORE {
+        // This keeps any further hosts that an earlier run has added.
+        identity::write_node(dir, name, &[], true)?;
+    }
+    Ok(())
+}
+
 /// Regenerates one host's directory from the current keys.
 fn write_host(dir: &Path, node: &NodeAt, hosts: &[String], configuration: &str) -> Result {
     let NodeAt { name, address } = node;
     let cert = dir.join(format!("{name}.pem"));
     let key = dir.join(format!("{name}-key.pem"));
-    if !cert.exists() {
-        identity::write_node(dir, name, &[std::slice::from_ref(address), hosts].concat(), true)?;
-    }
+    keep_certified(dir, name, &[std::slice::from_ref(address), hosts].concat())?;
     let host = dir.join("hosts").join(name);
     let keys = host.join("keys");
     files::make_dir(&keys)?;
@@ -276,6 +303,35 @@ mod tests {
             assert_eq!((is_hidden, sync.metered), ([host != "hub"; 2], host == "van"), "{host}");
         }
         assert_eq!(load(&dir, "shop").http.listen.to_string(), "192.168.1.2:8080");
+    }
+
+    #[test]
+    fn a_certificate_that_no_longer_fits_is_reissued() {
+        let home = tempfile::tempdir().unwrap();
+        let dir = home.path();
+        let read = |path: &str| fs::read_to_string(dir.join(path)).unwrap();
+        let run = |node| {
+            init(dir, &[node], &[], &[]).unwrap();
+            certificate::describe(&read("hosts/a/node.pem")).unwrap()
+        };
+        run("a=10.0.0.1");
+        let moved = run("a=0::1");
+        assert_eq!(moved.addresses, ["::1"]);
+        assert_eq!(run("a=0::1"), moved);
+
+        identity::write_ca(dir, true).unwrap();
+        assert_eq!(run("a=::1").issuer, certificate::describe(&read("ca.pem")).unwrap().subject);
+
+        let long_ago = Clock::system().now().micros() - 720 * 86_400_000_000;
+        let clock = Clock::from_source(crate::clock::Fixed::new(long_ago, 1));
+        let hosts = ["::1".to_owned(), "balancer".to_owned()];
+        let made =
+            certificate::make_node(&clock, &read("ca.pem"), &read("ca-key.pem"), "a", &hosts);
+        let (cert, key) = made.unwrap();
+        fs::write(dir.join("a.pem"), cert).unwrap();
+        fs::write(dir.join("a-key.pem"), key).unwrap();
+        let renewed = run("a=::1");
+        assert!(renewed.not_after >= moved.not_after && renewed.covers("balancer"), "{renewed:?}");
     }
 
     #[test]
