@@ -1,16 +1,17 @@
 #!/usr/bin/env bash
 # Installs, upgrades and manages a kvs cluster over SSH.
 #
-#   deploy/cluster.sh [--inventory FILE] [--dry-run] [--yes] COMMAND [ARGUMENTS]
+#   deploy/cluster.sh [--inventory FILE] [--dry-run] [--yes] [--force] COMMAND [ARGUMENTS]
 #
 #   up                   install, update and start all nodes; new or replaced nodes copy their data
-#                        from the others
+#                        from the others. Reissues certificates that expire soon or no longer fit
 #   status               show one line per node
 #   upgrade              install a new binary one node at a time; a node that then fails to sync
 #                        with its live peers is rolled back. A voter is only restarted while the
 #                        others have a majority without it
-#   remove NODE          hand a node's vote to another, remove it from the cluster and stop it
-#   rotate-certs         replace the CA and all certificates without downtime
+#   remove NODE          hand a node's vote to another, stop it and take it out of the inventory
+#   renew-certs          issue new certificates from the same CA; clients notice nothing
+#   rotate-certs         replace the CA, which locks out stolen keys; HTTPS clients need the new one
 #   rotate-gossip-key    replace the gossip key without downtime
 #   backup [DIR]         back up the first ready node to DIR (default: backups)
 #   restore BACKUP       start a new cluster from a backup after all nodes have lost their data
@@ -20,8 +21,11 @@
 #   --inventory FILE     hosts and settings (default: cluster.conf); see deploy/cluster.conf
 #   --dry-run            print the steps for each host without changing anything
 #   --yes                do not ask for confirmation
+#   --force              with remove: do not contact the node, because it is lost or stolen
+#                        with rotate-certs: cut off unreachable hosts until `up` reaches them
 #
-# A command stops at the first failure and is safe to run again.
+# A command stops at the first failure and is safe to run again. Hosts that cannot be reached are
+# skipped and listed, except by remove, rotate-certs and restore, or if they are new.
 # Exit status: 0 success, 1 failure, 2 usage error.
 set -euo pipefail
 unset "${!KVS_@}"
@@ -29,10 +33,12 @@ unset "${!KVS_@}"
 converge_s=${CLUSTER_CONVERGE_S:-120}
 http_port=8080 gossip_port=7946 peer_port=7947
 
-inventory=cluster.conf dry_run='' yes=''
+inventory=cluster.conf dry_run='' yes='' force=''
 keys=keys program='' login=root
 # `names` has the `hubs`, which accept connections, followed by the `sites`, which only dial out.
 names=() hubs=() sites=() settings=()
+# `find_hosts` divides `names` into those that ssh can reach and those that it cannot.
+present=() absent=()
 declare -A address=() host=() kind=() metered=()
 
 say() { printf '%s\n' "$*"; }
@@ -132,6 +138,32 @@ on() {
         "$command -c $(printf '%q ' "set -euo pipefail; $1" kvs "${@:2}")"
 }
 
+find_hosts() {
+    local name why status
+    for name in "${names[@]}"; do
+        status=0
+        why=$(on "$name" true 2>&1) || status=$?
+        if ((status == 0)); then
+            present+=("$name")
+            continue
+        fi
+        # 255 is ssh's own failure. Anything else comes from a host that is running.
+        ((status == 255)) || fail "$name: cannot run commands as root through $login@${host[$name]}: $why"
+        absent+=("$name")
+        printf '%-12s cannot be reached through %s: %s\n' "$name" "$login@${host[$name]}" "$why" >&2
+    done
+    ((${#present[@]} > 0)) || fail "no host can be reached; nothing was changed"
+}
+
+# finish TEXT [COMMAND]: reports success, and how the hosts that were skipped can catch up.
+finish() {
+    if ((${#absent[@]} == 0)); then
+        say "$1"
+    else
+        say "$1, except for ${absent[*]} (skipped); once reachable, run: deploy/cluster.sh ${2:-up}"
+    fi
+}
+
 # kvs_on NODE ARGUMENT...: runs `kvs` on the node with an admin token.
 kvs_on() {
     local name=$1
@@ -157,14 +189,17 @@ ready() {
 
 now() { date -u +%Y-%m-%dT%H:%M:%S; }
 
-# wait_ready NODE [PEERS]: waits until `ready` succeeds, or times out.
-wait_ready() {
+# eventually COMMAND...: waits until the command succeeds, or times out.
+eventually() {
     local end=$((SECONDS + converge_s))
-    until ready "$1" "${2:-0}"; do
+    until "$@"; do
         ((SECONDS < end)) || return 1
         sleep 1
     done
 }
+
+# wait_ready NODE [PEERS]
+wait_ready() { eventually ready "$1" "${2:-0}"; }
 
 must_be_ready() {
     wait_ready "$@" && return
@@ -185,12 +220,8 @@ can_spare() {
 
 # keep_majority NODE: waits until the node can be restarted. Another voter may still be returning.
 keep_majority() {
-    local end=$((SECONDS + converge_s))
-    until can_spare "$1"; do
-        ((SECONDS < end)) || fail "without $1, the strong keys would have no majority; start the \
-missing voter, or replace it with kvs quorum set. The voters: $(voters_of "$1" | paste -sd ,)"
-        sleep 1
-    done
+    eventually can_spare "$1" || fail "without $1, the strong keys would have no majority; start \
+the missing voter, or replace it with kvs quorum set. The voters: $(voters_of "$1" | paste -sd ,)"
 }
 
 # hand_over_vote NODE: if the node is a voter, replaces it with a running node that is not.
@@ -200,7 +231,7 @@ hand_over_vote() {
         if [[ $name != "$1" ]] && kvs_on "$name" status --health live >/dev/null 2>&1; then spare+=("$name"); fi
     done
     asked=${spare[0]:-}
-    [[ $asked ]] || return 0
+    [[ $asked ]] || fail "no other node is running, so $1 cannot hand over its vote"
     mapfile -t voters < <(voters_of "$asked" | cut -d ' ' -f 1)
     [[ " ${voters[*]} " == *" $1 "* ]] || return 0
     local count=${#voters[@]} next
@@ -209,7 +240,8 @@ hand_over_vote() {
     ((${#next[@]} >= count)) || count=$((${#next[@]} - 1 + ${#next[@]} % 2))
     next=("$(IFS=, && say "${next[*]:0:count}")")
     step "$1" "hand its vote over; the voters become ${next[0]}"
-    kvs_on "$asked" quorum set "${next[0]}" >/dev/null || fail "the voters could not be changed; see above"
+    kvs_on "$asked" quorum set "${next[0]}" >/dev/null ||
+        fail "$1 is still a voter; see the error above, and kvs quorum --help"
 }
 
 # --- preflight checks -----------------------------------------------------------------------------
@@ -217,7 +249,9 @@ hand_over_vote() {
 # Runs on a host and prints one line per unmet requirement.
 # shellcheck disable=SC2016 # expands on the host
 host_problems='
-    here=$1 now=$2
+    here=$1 now=$2 has_keys=$6
+    [[ $has_keys || ! -e /etc/kvs/gossip.key ]] ||
+        echo "belongs to a cluster whose keys are not here; correct \`keys\` in the inventory"
     command -v systemctl >/dev/null || echo "systemd is not installed"
     off=$(($(date +%s) - now)); off=${off#-}
     ((off < 20)) || echo "the clock is off by $off s; correct it (NTP)"
@@ -236,10 +270,11 @@ host_problems='
 
 # check NODE...: reports all problems on these hosts and exits if there are any.
 check() {
-    local name found problems=0
+    local name found problems=0 has_keys=''
+    [[ ! -f $keys/gossip.key ]] || has_keys=1
     for name in "$@"; do
         found=$(on "$name" "$host_problems" "${address[$name]}" "$(date +%s)" "$http_port" \
-            "$gossip_port" "$peer_port" 2>&1) ||
+            "$gossip_port" "$peer_port" "$has_keys" 2>&1) ||
             found="cannot run commands as root through $login@${host[$name]}: $found"
         [[ -z $found ]] || while read -r line; do
             problems=$((problems + 1))
@@ -251,7 +286,7 @@ check() {
 
 # --- local keys -----------------------------------------------------------------------------------
 
-# Generates missing keys and the files for each host.
+# Generates missing keys, reissues stale certificates and writes the files for each host.
 make_keys() {
     local name nodes=()
     [[ -d $keys ]] || step here "generate cluster keys in $keys" || return 0
@@ -262,8 +297,17 @@ make_keys() {
     "$program" cluster init --dir "$keys" "${nodes[@]}" >/dev/null
 }
 
-# certify NODE DIR: issues the node's certificate using the CA in DIR.
-certify() { "$program" cert node "$1" --dir "$2" --host "${address[$1]}" --force >/dev/null; }
+# Gives every node a new key and a certificate for the same hosts, signed with ca-key.pem.
+certify_all() {
+    local name
+    for name in "${names[@]}"; do "$program" cert node "$name" --dir "$keys" --force >/dev/null; done
+}
+
+# Fails unless the keys exist. Creating others would lock us out of the cluster.
+need_keys() {
+    [[ -f $keys/ops.key ]] ||
+        fail "$keys has no keys; correct \`keys\` in $inventory, or run: deploy/cluster.sh up"
+}
 
 # --- node files -----------------------------------------------------------------------------------
 
@@ -277,47 +321,64 @@ environment() {
     done
 }
 
-# files_of NODE DIR: assembles the node's /etc/kvs in DIR.
-files_of() {
-    make_keys
-    cp -r "$keys/hosts/$1/." "$2"
-    rm "$2/kvs.service"
-    environment >"$2/environment"
-}
+# A host notes in /etc/kvs.restart what it has installed but is not running yet, so that a command
+# that is run again after a failure still restarts it.
 
-# Unpacks a tar archive from stdin into /etc/kvs. Prints `changed` if any file differs.
+# Unpacks a tar archive from stdin into /etc/kvs.
 # shellcheck disable=SC2016 # expands on the host
 take_files='
     id kvs >/dev/null 2>&1 || useradd --system --home-dir /var/lib/kvs --shell /usr/sbin/nologin kvs
     new=$(mktemp -d /etc/kvs.XXXXXX); trap "rm -rf $new" EXIT
     tar -x -C "$new"
     chown -R kvs:kvs "$new"; chmod -R u=rwX,go= "$new"
-    diff -r "$new" /etc/kvs >/dev/null 2>&1 && exit
-    mkdir -p /etc/kvs
-    # Rename each file into place so that the node never reads a partial one.
+    install -d -m 700 -o kvs -g kvs /etc/kvs /etc/kvs/keys
+    [[ ! -d $new/keys ]] || ls /etc/kvs/keys | while read -r key; do
+        [[ -e $new/keys/$key ]] || rm "/etc/kvs/keys/$key"
+    done
     (cd "$new" && find . -type f) | while read -r file; do
-        mkdir -p "/etc/kvs/$(dirname "$file")"
-        cmp -s "$new/$file" "/etc/kvs/$file" || mv "$new/$file" "/etc/kvs/$file"
-    done
-    chown -R kvs:kvs /etc/kvs; chmod -R u=rwX,go= /etc/kvs
-    (cd /etc/kvs/keys && ls) | while read -r key; do
-        [[ -e $new/keys/$key || -z $(ls -A "$new/keys") ]] || rm "/etc/kvs/keys/$key"
-    done
-    echo changed'
+        ! cmp -s "$new/$file" "/etc/kvs/$file" || continue
+        # A node reloads its keys and certificates by itself.
+        [[ $file == *.pem || $file == *.key ]] || echo settings >>/etc/kvs.restart
+        # Rename each file into place so that the node never reads a partial one.
+        mv "$new/$file" "/etc/kvs/$file"
+    done'
 
-# put_files NODE: updates /etc/kvs. Prints `changed` if anything differed.
+# put_files NODE: updates /etc/kvs, except for the secret file.
 put_files() {
-    local dir status=0
-    dir=$(mktemp -d "$ssh_dir/files.XXXXXX")
-    files_of "$1" "$dir"
-    tar -c -C "$dir" . | on "$1" "$take_files" || status=$?
-    rm -rf "$dir"
-    return "$status"
+    environment >"$keys/hosts/$1/environment"
+    tar -c -C "$keys/hosts/$1" --exclude kvs.service --exclude gossip.key . | on "$1" "$take_files" ||
+        fail "$1: cannot write its files; run this command again"
+}
+
+# put_secret NODE: updates the secret file. A running node sends the key in it to all of its peers, so
+# it must have passed `reload` first. Otherwise one of them could be a thief.
+put_secret() {
+    tar -c -C "$keys" gossip.key | on "$1" "$take_files" ||
+        fail "$1: cannot write its secret file; run this command again"
+}
+
+# uses_certificates NODE: succeeds if the node runs with the CAs and the certificate that are here.
+uses_certificates() {
+    local shown expiry authorities
+    shown=$(kvs_on "$1" status -o json 2>/dev/null) || return 1
+    expiry=$("$program" cert show "$keys/$1.pem" | sed -n 's/^not after *//p')
+    authorities=$("$program" cert show "$keys/ca.pem" | sed -n 's/^subject *\(.*\)/"\1"/p' | paste -sd ,)
+    [[ $shown == *"\"peer\",\"expires_at\":\"$expiry\",\"authorities\":[$authorities]}"* &&
+        $shown == *"\"http\",\"expires_at\":\"$expiry\"}"* ]]
+}
+
+# reload NODE: waits until a running node uses its new certificates, and has therefore closed the
+# connections that they do not trust. This asks nothing of its peers, which a thief could prevent.
+reload() {
+    on "$1" 'systemctl reload kvs'
+    eventually uses_certificates "$1" && return
+    kvs_on "$1" status >&2 || true
+    fail "$1 is not using its new certificates; see its status above"
 }
 
 sum() { sha256sum "$program" | cut -c 1-64; }
 
-# put_program NODE: installs the binary and keeps the old one. Prints `changed` if they differ.
+# put_program NODE: installs the binary and keeps the old one.
 put_program() {
     local sum
     sum=$(sum)
@@ -330,37 +391,55 @@ put_program() {
         echo "$1  /usr/local/bin/kvs.new" | sha256sum --check --status
         /usr/local/bin/kvs.new --version >/dev/null
         [[ ! -e /usr/local/bin/kvs ]] || cp -p /usr/local/bin/kvs /usr/local/bin/kvs.before
-        mv /usr/local/bin/kvs.new /usr/local/bin/kvs; echo changed' "$sum" <"$program"
+        echo binary >>/etc/kvs.restart
+        mv /usr/local/bin/kvs.new /usr/local/bin/kvs' "$sum" <"$program" ||
+        fail "$1: cannot install the binary"
 }
 
-# put_unit NODE: installs the systemd unit. Prints `changed` if it differed.
+# put_unit NODE: installs the systemd unit.
 put_unit() {
     # shellcheck disable=SC2016 # expands on the host
     on "$1" 'file=/etc/systemd/system/kvs.service; cat >"$file.new"
-        if cmp -s "$file.new" "$file"; then rm "$file.new"; exit; fi
-        mv "$file.new" "$file"; systemctl daemon-reload; systemctl enable --quiet kvs; echo changed' \
-        <"$keys/hosts/$1/kvs.service"
+        cmp -s "$file.new" "$file" || echo unit >>/etc/kvs.restart
+        mv "$file.new" "$file"; systemctl daemon-reload; systemctl enable --quiet kvs' \
+        <"$keys/hosts/$1/kvs.service" || fail "$1: cannot install the service"
 }
 
-is_active() { on "$1" 'systemctl is-active --quiet kvs'; }
+# holds NODE SCRIPT: runs a test on the node. A broken connection must not pass for a "no".
+holds() {
+    local status=0
+    on "$@" || status=$?
+    ((status != 255)) || fail "lost the connection to $1; run this command again"
+    return "$status"
+}
+
+is_active() { holds "$1" 'systemctl is-active --quiet kvs'; }
+
+is_stale() { holds "$1" 'test -e /etc/kvs.restart'; }
+
+restart() { on "$1" 'systemctl restart kvs; rm -f /etc/kvs.restart'; }
 
 # --- commands -------------------------------------------------------------------------------------
 
-# install_on NODE: updates all files. Prints `changed` if the node needs a restart.
+# install_on NODE: updates everything except the secret file.
 install_on() {
-    local changed
-    changed=$(put_program "$1" && put_files "$1" && put_unit "$1") || return 1
-    [[ -z $changed ]] || printf 'changed\n'
+    put_program "$1"
+    put_files "$1"
+    put_unit "$1"
 }
 
 up() {
-    local name changed peers fresh=() stale=()
-    check "${names[@]}"
-    make_keys
-    for name in "${names[@]}"; do
+    local name peers fresh=() running=()
+    find_hosts
+    for name in "${absent[@]}"; do
+        [[ -f $keys/$name.pem ]] || fail "$name is new and cannot be reached; nothing was changed"
+    done
+    check "${present[@]}"
+    [[ $dry_run && -d $keys ]] || make_keys
+    for name in "${present[@]}"; do
         step "$name" "install or update the binary, configuration and service" || continue
-        changed=$(install_on "$name") || fail "$name: the installation failed"
-        if ! is_active "$name"; then fresh+=("$name"); elif [[ $changed ]]; then stale+=("$name"); fi
+        install_on "$name"
+        if is_active "$name"; then running+=("$name"); else fresh+=("$name"); fi
     done
     [[ -z $dry_run ]] || {
         step all "start any stopped nodes and wait for convergence" || return 0
@@ -368,19 +447,31 @@ up() {
     # Start empty nodes together, because they wait for each other.
     for name in "${fresh[@]}"; do
         step "$name" start
-        on "$name" 'systemctl start kvs' || fail "$name failed to start"
+        put_secret "$name"
+        restart "$name" || fail "$name failed to start"
+    done
+    # A node that has missed a rotation cannot sync with the others until it has its new files.
+    for name in "${running[@]}"; do
+        # One whose address has changed does not answer before its restart.
+        kvs_on "$name" status --health live >/dev/null 2>&1 || ! is_stale "$name" || continue
+        reload "$name"
+        put_secret "$name"
     done
     for name in "${fresh[@]}"; do must_be_ready "$name"; done
-    for name in "${stale[@]}"; do
+    for name in "${running[@]}"; do
+        is_stale "$name" || continue
         step "$name" "restart to apply the changes"
         keep_majority "$name"
         peers=$(peers_of "$name")
-        on "$name" 'systemctl restart kvs' || fail "$name failed to start"
+        restart "$name" || fail "$name failed to start"
+        put_secret "$name"
         must_be_ready "$name" "$peers"
     done
-    # A site whose UDP traffic is blocked becomes ready too, but alone.
-    for name in "${sites[@]}"; do must_be_ready "$name" 1; done
-    say "all ${#names[@]} nodes are ready and have converged"
+    for name in "${present[@]}"; do
+        # A site whose UDP traffic is blocked becomes ready too, but alone.
+        if [[ ${kind[$name]} == site ]]; then must_be_ready "$name" 1; else must_be_ready "$name"; fi
+    done
+    finish "all ${#names[@]} nodes are ready and have converged"
 }
 
 status() {
@@ -400,89 +491,152 @@ status() {
 }
 
 upgrade() {
-    local name changed peers
-    check "${names[@]}"
-    for name in "${names[@]}"; do
+    local name peers
+    find_hosts
+    check "${present[@]}"
+    for name in "${present[@]}"; do
         step "$name" "install the binary, restart and sync with its live peers" || continue
         keep_majority "$name"
         # Count peers first: a freshly started node sees none and would pass without syncing.
         peers=$(peers_of "$name")
-        changed=$(put_program "$name") || fail "$name: cannot install the binary"
-        if [[ -z $changed ]]; then continue; fi
-        on "$name" 'systemctl restart kvs' || true
+        put_program "$name"
+        if ! holds "$name" 'grep -qs binary /etc/kvs.restart'; then
+            is_active "$name" || fail "$name is not running; run: deploy/cluster.sh up"
+            continue
+        fi
+        restart "$name" || true
         wait_ready "$name" "$peers" && continue
         on "$name" 'journalctl -u kvs -n 20 --no-pager' >&2 || true
         step "$name" "did not recover; rolling back"
-        on "$name" 'mv /usr/local/bin/kvs.before /usr/local/bin/kvs; systemctl restart kvs'
+        on "$name" 'mv /usr/local/bin/kvs.before /usr/local/bin/kvs'
+        restart "$name"
         must_be_ready "$name"
         fail "$name was rolled back; the remaining nodes were not upgraded"
     done
-    [[ $dry_run ]] || say "all nodes run $("$program" --version)"
+    [[ $dry_run ]] || finish "all nodes run $("$program" --version)" upgrade
+}
+
+# drop NODE: takes the node out of the inventory, so that no later command sends it new keys.
+drop() {
+    sed -E -i --follow-symlinks "s/^[[:space:]]*(node|site)[[:space:]]+${1//./\\.}[[:space:]]/#&/" "$inventory"
+    rm -rf "$keys/hosts/$1" "$keys/$1.pem" "$keys/$1-key.pem"
 }
 
 remove() {
     known "$1"
     [[ ${hubs[*]} != "$1" || ${#sites[@]} == 0 ]] ||
         fail "$1 is the only node that the sites can reach; add another node or remove them first"
+    ((${#names[@]} > 1)) || fail "$1 is the last node; use uninstall"
+    [[ $dry_run ]] || need_keys
+    if [[ $force ]]; then
+        abandon "$1"
+        return
+    fi
     step "$1" "leave the cluster and disable the service" || return 0
+    on "$1" true || fail "$1 cannot be reached, so nothing was changed; if it is lost or stolen, \
+run: deploy/cluster.sh --force remove $1"
+    is_active "$1" || fail "$1 is not running, so it cannot hand over its writes; start it with up, \
+or give them up with: deploy/cluster.sh --force remove $1"
     hand_over_vote "$1"
-    if is_active "$1"; then kvs_on "$1" leave "$1" || fail "$1 failed to leave; see above"; fi
-    on "$1" 'systemctl disable --quiet --now kvs' || true
-    say "now remove $1 from $inventory and run: deploy/cluster.sh up"
+    kvs_on "$1" leave "$1" || fail "$1 failed to leave; see above"
+    drop "$1"
+    on "$1" 'systemctl disable --quiet --now kvs' ||
+        fail "$1 has left, but rejoins when it boots; run there: systemctl disable --now kvs"
+    say "removed $1, also from $inventory; now run: deploy/cluster.sh up"
+    say "its keys stay valid until you run: deploy/cluster.sh rotate-certs"
 }
 
-# push_files TEXT: updates the files on all nodes and triggers a reload.
+# abandon NODE: removes a node without contacting it. Whoever has it would get our admin token.
+abandon() {
+    step "$1" "take it out of the inventory and create the CA that will lock it out" || return 0
+    # If a rotation is under way, the node may already have a certificate from that CA.
+    if [[ ! -f $keys/new/ca.pem ]] || trusts_new_ca; then
+        "$program" cert ca --dir "$keys/new" --force >/dev/null
+    fi
+    # This comes first, because a thief can keep the voters from changing.
+    drop "$1"
+    say "removed $1 from $inventory, but its keys still work. To lock it out, give $keys/new/ca.pem \
+to your HTTPS clients and run: deploy/cluster.sh rotate-certs, and then rotate-gossip-key"
+    hand_over_vote "$1"
+}
+
+# push_files TEXT: updates the certificates on all nodes, and waits until they are in use.
 push_files() {
     local name
-    for name in "${names[@]}"; do
+    make_keys
+    for name in "${present[@]}"; do
         step "$name" "$1"
-        put_files "$name" >/dev/null || fail "$name: cannot write its files; run this command again"
-        on "$name" 'systemctl reload kvs'
+        put_files "$name"
+        if is_active "$name"; then reload "$name"; fi
     done
-    for name in "${names[@]}"; do must_be_ready "$name"; done
 }
 
+renew_certs() {
+    step all "issue new certificates from the same CA" || return 0
+    find_hosts
+    certify_all
+    push_files "switch to a new certificate"
+    finish "renewed all certificates"
+}
+
+trusts_new_ca() { [[ $(<"$keys/ca.pem") == *"$(<"$keys/new/ca.pem")"* ]]; }
+
 rotate_certs() {
-    local name file new=$keys/new
+    local new=$keys/new
     step all "trust a new CA, switch certificates, then remove the old CA" || return 0
-    for name in "${names[@]}"; do must_be_ready "$name"; done
+    find_hosts
+    [[ ${#absent[@]} == 0 || $force ]] || fail "a new CA would cut off ${absent[*]}; nothing was \
+changed. To accept that, add --force. If you only need new certificates, use renew-certs"
     [[ -f $new/ca.pem ]] || "$program" cert ca --dir "$new" >/dev/null
-    grep -Fqf <(sed -n 2p "$new/ca.pem") "$keys/ca.pem" || cat "$new/ca.pem" >>"$keys/ca.pem"
+    trusts_new_ca || cat "$new/ca.pem" >>"$keys/ca.pem"
     push_files "trust both the old and the new CA"
-    for name in "${names[@]}"; do
-        certify "$name" "$new"
-        for file in "$name-key.pem" "$name.pem"; do cp "$new/$file" "$keys/$file"; done
-    done
+    cp "$new/ca-key.pem" "$keys/ca-key.pem"
+    certify_all
     push_files "switch to a certificate from the new CA"
-    mv "$new/ca-key.pem" "$keys/ca-key.pem"
     cp "$new/ca.pem" "$keys/ca.pem"
     push_files "trust only the new CA"
     rm -rf "$new"
-    say "replaced all certificates; distribute $keys/ca.pem to your clients"
+    finish "replaced the CA and all certificates"
+    say "HTTPS clients now need $keys/ca.pem"
+}
+
+# has_rotated NODE: succeeds if the node answers, and has nothing to report about its gossip key.
+has_rotated() {
+    local shown
+    shown=$(kvs_on "$1" status 2>/dev/null) && ! grep -q '^gossip key' <<<"$shown"
 }
 
 rotate_gossip_key() {
-    local first=${names[0]} end
+    local name running=()
+    [[ ! -e $keys/new ]] || fail "the nodes may still trust a stolen certificate, and would send \
+its holder the new key; first run: deploy/cluster.sh rotate-certs"
     step all "replace the gossip key" || return 0
-    for name in "${names[@]}"; do must_be_ready "$name"; done
-    "$program" gossip-key rotate --file "$keys/gossip.key" >/dev/null
-    put_files "$first" >/dev/null
-    end=$((SECONDS + converge_s))
-    # The node polls the file every two seconds.
-    sleep 3
-    while [[ -n $(line_of "$first" 'gossip key') ]]; do
-        ((SECONDS < end)) || fail "the rotation timed out: $(line_of "$first" 'gossip key')"
-        sleep 1
+    find_hosts
+    for name in "${present[@]}"; do
+        is_active "$name" || continue
+        uses_certificates "$name" ||
+            fail "$name is not using the certificates in $keys; first run: deploy/cluster.sh up"
+        running+=("$name")
     done
-    for name in "${names[@]}"; do put_files "$name" >/dev/null; done
-    say "all nodes are now using the new gossip key"
+    ((${#running[@]} > 0)) || fail "no node is running; first run: deploy/cluster.sh up"
+    "$program" gossip-key rotate --file "$keys/gossip.key" >/dev/null
+    make_keys
+    for name in "${present[@]}"; do put_secret "$name"; done
+    # A node polls the file every two seconds.
+    sleep 3
+    for name in "${running[@]}"; do
+        eventually has_rotated "$name" ||
+            fail "the rotation timed out on $name: $(line_of "$name" 'gossip key')"
+    done
+    finish "all nodes have the new gossip key"
 }
 
 backup() {
     local name made to=${1:-backups}
     made=$(now | tr -d :)Z
     for name in "${names[@]}"; do
-        kvs_on "$name" status >/dev/null 2>&1 || continue
+        # A node that is still syncing would make a backup of only a part of the data.
+        kvs_on "$name" status --health readable >/dev/null 2>&1 || continue
         step "$name" "take a backup and copy it to $to/$made" || return 0
         kvs_on "$name" backup "$made" || fail "$name: backup failed"
         mkdir -p "$to" && chmod 700 "$to"
@@ -499,31 +653,33 @@ restore() {
     check "${names[@]}"
     for name in "${names[@]}"; do
         # Ignore leftovers from a failed restore; the next one cleans them up.
-        ! on "$name" 'compgen -G "/var/lib/kvs/data/db*" | grep -qv "[.]partial$"' ||
+        ! holds "$name" 'compgen -G "/var/lib/kvs/data/db*" | grep -qv "[.]partial$"' ||
             fail "$name still has data; run uninstall first, or move /var/lib/kvs away on all nodes"
     done
     step here "create a new secret file to keep old members out" || return 0
-    mv "$keys/gossip.key" "$keys/gossip.key.$(date +%s)"
-    "$program" gossip-key new --file "$keys/gossip.key" >/dev/null
+    [[ ! -e $keys/gossip.key ]] || mv "$keys/gossip.key" "$keys/gossip.key.$(date +%s)"
+    make_keys
     step "$first" "restore $from"
-    install_on "$first" >/dev/null || fail "$first: the installation failed"
+    install_on "$first"
+    put_secret "$first"
     # shellcheck disable=SC2016 # expands on the host
     tar -c -C "$from" . | on "$first" 'dir=$(mktemp -d); trap "rm -rf $dir" EXIT; tar -x -C "$dir"
         mkdir -p -m 700 /var/lib/kvs
         kvs restore "$dir" --data-dir /var/lib/kvs/data --new-cluster --key-file /etc/kvs/gossip.key
         chown -R kvs:kvs /var/lib/kvs'
-    on "$first" 'systemctl start kvs'
+    restart "$first"
     up
 }
 
 logs() {
-    local name
+    local name bad=0
     [[ -z ${1:-} ]] || known "$1"
     for name in "${names[@]}"; do
         [[ -z ${1:-} || $1 == "$name" ]] || continue
         say "--- $name"
-        on "$name" 'journalctl -u kvs -n 30 --no-pager --output cat' || true
+        on "$name" 'journalctl -u kvs -n 30 --no-pager --output cat' || bad=1
     done
+    return "$bad"
 }
 
 uninstall() {
@@ -533,12 +689,15 @@ uninstall() {
         read -r answer
         [[ $answer == delete ]] || fail "nothing was changed"
     fi
-    for name in "${names[@]}"; do
+    find_hosts
+    for name in "${present[@]}"; do
         step "$name" "stop the node and delete its binary, configuration, data and backups" || continue
         on "$name" 'systemctl disable --quiet --now kvs 2>/dev/null || true
-            rm -rf /etc/systemd/system/kvs.service /etc/kvs /var/lib/kvs /usr/local/bin/kvs{,.before}
+            ! systemctl is-active --quiet kvs || { echo "cannot stop the service" >&2; exit 1; }
+            rm -rf /etc/systemd/system/kvs.service /etc/kvs{,.restart} /var/lib/kvs /usr/local/bin/kvs{,.before}
             systemctl daemon-reload; userdel kvs 2>/dev/null || true'
     done
+    ((${#absent[@]} == 0)) || fail "the data and keys are still on ${absent[*]}; run this command again"
 }
 
 while (($# > 0)); do
@@ -546,6 +705,7 @@ while (($# > 0)); do
         --inventory) inventory=${2:-} && shift ;;
         --dry-run) dry_run=1 ;;
         --yes) yes=1 ;;
+        --force) force=1 ;;
         -h | --help)
             sed -n '2,/^set /p' "${BASH_SOURCE[0]}" | sed '$d; s/^# \{0,1\}//'
             exit 0
@@ -558,11 +718,14 @@ done
 verb=${1:-}
 (($# == 0)) || shift
 case $verb in
-    up | status | upgrade | rotate-certs | rotate-gossip-key | uninstall) (($# == 0)) || usage "$verb takes no arguments" ;;
+    up | status | upgrade | renew-certs | rotate-certs | rotate-gossip-key | uninstall)
+        (($# == 0)) || usage "$verb takes no arguments"
+        ;;
     remove | restore) (($# == 1)) || usage "$verb takes one argument" ;;
     backup | logs) (($# <= 1)) || usage "$verb takes at most one argument" ;;
     '') usage "missing command" ;;
     *) usage "unknown command: $verb" ;;
 esac
 read_inventory
+[[ $dry_run || $verb =~ ^(up|remove|restore|logs|uninstall)$ ]] || need_keys
 "${verb//-/_}" "$@"

@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # Tests deploy/cluster.sh on four simulated hosts, each with its own network namespace, /etc,
 # /usr/local, /var/lib and sshd. Two of them are sites that only dial out. Installs a cluster,
-# upgrades it under load, replaces a host, rotates the keys, then backs it up, wipes it and restores
-# it.
+# upgrades it under load, replaces a host, locks out a stolen one, then backs it up, wipes it and
+# restores it.
 #
 #   tests/hosts.sh --bin PATH [--short]
 #   tests/hosts.sh --check
 #
 #   --bin PATH   the kvs binary to install
-#   --short      test only install, status, upgrade and backup
+#   --short      test only install, status, upgrade, backup and the stolen host
 #   --check      only check the prerequisites
 #
 # Requires root, sshd and iproute2. A fake systemctl runs the unit's command as its user and
@@ -199,6 +199,12 @@ cluster() {
         fail "deploy/cluster.sh $*"
     }
 }
+# in_vain TEXT COMMAND...: checks that the command fails and prints TEXT.
+in_vain() {
+    ! deploy/cluster.sh --inventory "$work/cluster.conf" "${@:2}" >"$work/said" 2>&1 ||
+        fail "deploy/cluster.sh ${*:2} succeeded: $(cat "$work/said")"
+    said "$1"
+}
 said() { grep -q -- "$1" "$work/said" || fail "$1 not found in: $(cat "$work/said")"; }
 # client NODE ARGUMENT...: runs `kvs` with an admin token.
 client() {
@@ -299,27 +305,65 @@ backup=$(find "$work/backups" -name backup.json -printf '%h\n')
 [[ $backup ]] || fail "there is no backup"
 did "made a backup"
 if [[ -z $short ]]; then
-    cluster rotate-gossip-key
-    cluster rotate-certs
-    all_ready 4
-    did "replaced the gossip key, the authority and all certificates"
+    before=$(on 1 'cat /etc/kvs/node.pem')
+    cluster renew-certs
+    [[ $(on 1 'cat /etc/kvs/node.pem') != "$before" ]] || fail "the certificate was not renewed"
+    cmp -s "$work/trusted.pem" "$work/keys/ca.pem" || fail "renewing changed the CA"
+    "$bin" token key --file "$work/keys/second.key" >/dev/null
+    cluster up
+    on 1 'test -e /etc/kvs/keys/second.pub.pem' || fail "a second token key was not installed"
+    did "renewed the certificates and added a token key"
     on 2 'systemctl stop kvs; rm -rf /etc/kvs /var/lib/kvs /usr/local/bin/kvs'
     cluster up
     all_ready 4
     [[ $(client 2 get a) == one ]] || fail "the new edge-2 is missing a value"
     [[ $(client 1 members | grep -c '^edge-2  *alive') == 1 ]] || fail "the new edge-2 is not a member"
     did "replaced a lost host"
-    client 2 put strong/a one >/dev/null
-    cluster remove edge-3
-    [[ $(client 2 get strong/a) == one ]] || fail "the strong keys did not survive the removal of a voter"
-    sed -i '/edge-3/d' "$work/cluster.conf"
+fi
+
+# edge-3 is stolen while it is connected, and keeps running. edge-4 is off in the meantime.
+thief() { KVS_TOKEN=$stolen_token "$bin" --url https://10.79.0.3:8080 --ca "$work/trusted.pem" "$@"; }
+stolen_token=$("$bin" token new --key "$work/keys/ops.key" --scope admin --expires 1h)
+stolen_files=$(on 3 'cat /etc/kvs/*.pem /etc/kvs/gossip.key')
+on 4 'systemctl stop kvs'
+# With this route, ssh fails at once instead of timing out.
+ip route add unreachable 10.79.0.4
+in_vain 'nothing was changed' remove edge-4
+cluster --force remove edge-3
+in_vain 'first run: .* rotate-certs' rotate-gossip-key
+in_vain 'would cut off edge-4' rotate-certs
+cluster --force rotate-certs
+cluster rotate-gossip-key
+said 'except for edge-4'
+thief put stolen/forged x >/dev/null
+client 1 put stolen/secret x >/dev/null
+thief sync >/dev/null 2>&1 || true
+! thief get stolen/secret >/dev/null 2>&1 || fail "the thief can still read"
+! client 1 get stolen/forged >/dev/null 2>&1 || fail "the thief can still write"
+[[ $(on 3 'cat /etc/kvs/*.pem /etc/kvs/gossip.key') == "$stolen_files" ]] || fail "the thief got new files"
+thief status >"$work/said"
+! grep -q '^gossip key' "$work/said" || fail "the thief was sent the new gossip key"
+did "locked out a stolen host"
+ip route del unreachable 10.79.0.4
+
+if [[ -z $short ]]; then
+    ip route add unreachable 10.79.0.4
+    cluster up
+    said 'except for edge-4'
+    ip route del unreachable 10.79.0.4
     cluster up
     all_ready 3
+    did "brought back a host that had missed the rotations"
+    client 2 put strong/a one >/dev/null
+    cluster remove edge-1
+    [[ $(client 2 get strong/a) == one ]] || fail "the strong keys did not survive the removal of a voter"
+    cluster up
+    all_ready 2
     did "removed a node"
     cluster --yes uninstall
-    ! on 1 'test -e /var/lib/kvs' || fail "uninstall left data behind"
+    ! on 2 'test -e /var/lib/kvs' || fail "uninstall left data behind"
     cluster restore "$backup"
-    all_ready 3
+    all_ready 2
     [[ $(client 2 get a) == one ]] || fail "the restored cluster is missing a value"
     client 2 put strong/b two >/dev/null || fail "the restored cluster has no quorum"
     did "deleted everything, and restored it"

@@ -113,7 +113,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The {{ $labels.door }} certificate of {{ $labels.instance }} expires soon"
-          description: "Renew it with `kvs cert`. Once it expires, peers or clients will refuse to connect."
+          description: "Renew it with `deploy/cluster.sh renew-certs` or `kvs cert`. Once it expires, peers or clients will refuse to connect."
 
       - alert: KvsCertificateRefused
         expr: kvs_certificate_files_refused > 0
