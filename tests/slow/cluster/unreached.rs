@@ -39,7 +39,7 @@ async fn an_empty_node_with_a_foreign_certificate_waits_unless_told_to_serve_alo
     place.set("peer.key", others.file("n3-key.pem"));
     let mut node = place.start().await;
     let peer = cluster.nodes[0].peer.expect("it is clustered").to_string();
-    waits_for(&node, &["n1 at", &peer, "n2 at", "is not responding", "certificate", "serve_alone"])
+    waits_for(&node, &["refused: n1 at", &peer, "refused: n2 at", "certificate", "serve_alone"])
         .await;
     node.client.get("/kv/a").await.refused(503, "syncing");
     node.client.put("/kv/b", "x").await.refused(503, "syncing");
