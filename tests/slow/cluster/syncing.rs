@@ -1,7 +1,6 @@
 //! An empty node with seeds waits for its initial data before serving.
 
 use std::net::UdpSocket;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use kvs::clock::Clock;
