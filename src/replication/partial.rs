@@ -1,13 +1,16 @@
 //! The memory for large values that are on their way.
 //!
 //! The beginning of a value is kept when its transfer is cut, so that it resumes from whichever peer
-//! has the same value. A value that several peers fetch at once is held only once.
+//! has the same value. If there is no room for all beginnings, the longest stay, so that one value
+//! after another finishes even when many peers take brief turns. A value that several peers fetch at once is held only once.
 
-use std::collections::VecDeque;
+use std::cmp::Reverse;
 use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 
 use super::{lock, reserve};
 
@@ -16,21 +19,29 @@ use super::{lock, reserve};
 const BUDGET_BYTES: usize = 64 << 20;
 /// Values up to this size need no reservation, so a few slow transfers cannot hold them up.
 const UNBUDGETED_BYTES_MAX: usize = 1 << 20;
-/// The limit on values that were cut off. The oldest make room for new ones.
+/// The limit on values that were cut off.
 const KEPT_MAX: usize = 16;
+/// A value that nobody has continued for this long has probably been replaced.
+const STALE_AFTER: Duration = Duration::from_secs(86_400);
 
 type Hash = [u8; 32];
 
-#[derive(Default)]
 struct Beginning {
     hash: Hash,
     bytes: Vec<u8>,
-    _room: Option<OwnedSemaphorePermit>,
+    continued_at: Instant,
+    room: Option<OwnedSemaphorePermit>,
+}
+
+impl Beginning {
+    /// The least valuable beginning is the first to make room.
+    fn worth(&self, now: Instant) -> usize {
+        if now - self.continued_at < STALE_AFTER { self.bytes.len() } else { 0 }
+    }
 }
 
 pub(super) struct Partials {
-    /// Oldest first.
-    kept: Mutex<VecDeque<Beginning>>,
+    kept: Mutex<Vec<Beginning>>,
     room: Arc<Semaphore>,
     leaving: Mutex<Vec<Weak<Leaving>>>,
     leaving_room: Arc<Semaphore>,
@@ -78,23 +89,32 @@ impl Partials {
 
     /// Starts or resumes receiving a value of `size` bytes at `offset`. Returns `None` if other
     /// transfers have taken the memory or the beginning.
-    pub(super) fn resume(&self, hash: Hash, size: usize, offset: usize) -> Option<Arriving<'_>> {
+    pub(super) fn resume(
+        &self,
+        hash: Hash,
+        size: usize,
+        offset: usize,
+        now: Instant,
+    ) -> Option<Arriving<'_>> {
         let mut kept = lock(&self.kept);
-        let earlier = kept.iter().position(|kept| kept.hash == hash).and_then(|at| kept.remove(at));
         if offset > 0 {
-            let value =
-                earlier.filter(|it| it.bytes.len() == offset && it.bytes.capacity() >= size)?;
+            let fits = |it: &Beginning| it.bytes.len() == offset && it.bytes.capacity() >= size;
+            let at = kept.iter().position(|it| it.hash == hash && fits(it))?;
+            let value = Beginning { continued_at: now, ..kept.remove(at) };
             return Some(Arriving { partials: self, value });
         }
-        drop(earlier);
+        kept.sort_by_key(|it| Reverse(it.worth(now)));
         let mut room = None;
         while size > UNBUDGETED_BYTES_MAX && room.is_none() {
             room = reserve(&self.room, size);
             if room.is_none() {
-                kept.pop_front()?;
+                // The most advanced one stays, even if the others are all in use.
+                let at = kept.iter().rposition(|it| it.room.is_some());
+                let at = at.filter(|at| *at > 0 || kept.iter().all(|it| it.worth(now) == 0))?;
+                kept.remove(at);
             }
         }
-        let value = Beginning { hash, bytes: Vec::with_capacity(size), _room: room };
+        let value = Beginning { hash, bytes: Vec::with_capacity(size), continued_at: now, room };
         Some(Arriving { partials: self, value })
     }
 }
@@ -116,6 +136,7 @@ impl Arriving<'_> {
 
     /// Takes the bytes. Their memory stays reserved until this is dropped.
     pub(super) fn finish(&mut self) -> Bytes {
+        lock(&self.partials.kept).retain(|it| it.hash != self.value.hash);
         std::mem::take(&mut self.value.bytes).into()
     }
 }
@@ -125,17 +146,24 @@ impl Drop for Arriving<'_> {
         if self.value.bytes.is_empty() {
             return;
         }
+        let Beginning { hash, continued_at, .. } = self.value;
+        let (bytes, room) = (std::mem::take(&mut self.value.bytes), self.value.room.take());
         let mut kept = lock(&self.partials.kept);
-        if kept.len() == KEPT_MAX {
-            kept.pop_front();
+        // Two peers may have been sending the same value.
+        if kept.iter().any(|it| it.hash == hash && it.bytes.len() >= bytes.len()) {
+            return;
         }
-        kept.push_back(std::mem::take(&mut self.value));
+        kept.retain(|it| it.hash != hash);
+        kept.push(Beginning { hash, bytes, continued_at, room });
+        kept.sort_by_key(|it| Reverse(it.worth(continued_at)));
+        kept.truncate(KEPT_MAX);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::clock::Clock;
 
     #[test]
     fn a_value_that_is_sent_to_many_peers_counts_once() {
@@ -149,20 +177,37 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_value_resumes_until_newer_ones_need_its_memory() {
-        let partials = Partials::default();
-        let quarter = BUDGET_BYTES / 4;
-        let begin = |number: u8| partials.resume([number; 32], quarter, 0);
-        begin(0).unwrap().append(b"abc");
-        assert_eq!(partials.offset(&[0; 32]), 3);
-        partials.resume([0; 32], quarter, 3).unwrap().append(b"d");
-        assert_eq!(partials.offset(&[0; 32]), 4);
+    fn values_that_arrive_in_brief_turns_all_finish() {
+        const PIECE: usize = 1 << 20;
+        // First the memory runs out, and then the number of beginnings.
+        for (peers, size, piece) in [(5, 15 * PIECE, PIECE), (40, 15_000, 1000)] {
+            let (partials, now) = (Partials::default(), Clock::system().instant());
+            let mut sending: Vec<u8> = (0..peers).collect();
+            for _ in 0..50 {
+                sending.retain(|peer| {
+                    let hash = [*peer; 32];
+                    let mut value =
+                        partials.resume(hash, size, partials.offset(&hash), now).unwrap();
+                    value.append(&vec![0; piece]);
+                    value.len() < size || value.finish().len() < size
+                });
+            }
+            assert_eq!(sending, [0; 0]);
+        }
+    }
 
-        let arriving: Vec<_> = (1..=4).map(|number| begin(number).unwrap()).collect();
-        assert!(partials.resume([0; 32], quarter, 4).is_none(), "it made room");
-        assert!(begin(5).is_none(), "the budget is used up");
-        assert!(partials.resume([6; 32], UNBUDGETED_BYTES_MAX, 0).is_some());
-        drop(arriving);
-        assert!(begin(5).is_some());
+    #[test]
+    fn the_most_advanced_value_stays_until_it_is_stale() {
+        let (partials, now) = (Partials::default(), Clock::system().instant());
+        let quarter = BUDGET_BYTES / 4;
+        let begin = |number: u8, at| partials.resume([number; 32], quarter, 0, at);
+        begin(0, now).unwrap().append(b"abc");
+        begin(0, now).unwrap().append(b"a");
+        assert!(partials.resume([0; 32], quarter, 1, now).is_none());
+        let _arriving: Vec<_> = (1..=3).map(|number| begin(number, now).unwrap()).collect();
+        assert!(begin(4, now).is_none(), "the budget is used up");
+        assert!(partials.resume([5; 32], UNBUDGETED_BYTES_MAX, 0, now).is_some());
+        assert_eq!(partials.offset(&[0; 32]), 3);
+        assert!(begin(4, now + STALE_AFTER).is_some());
     }
 }

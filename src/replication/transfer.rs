@@ -271,8 +271,8 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
             return Err(StreamError::unexpected());
         }
         let partials = &self.shared.partials;
-        let mut value = partials.resume(hash, size, offset).ok_or_else(StreamError::busy)?;
         let began = self.shared.clock.instant();
+        let mut value = partials.resume(hash, size, offset, began).ok_or_else(StreamError::busy)?;
         while value.len() < size {
             self.take_turn()?;
             match self.next_bulk().await? {
