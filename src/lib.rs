@@ -80,7 +80,7 @@
 //! | belief | the time that has lasted long enough to drop dead records by |
 //! | restamp | to correct the timestamp or dot of a local write |
 //! | marker | the entry that each commit replaces, so that a missing commit shows |
-//! | hole | a range of keys that damage makes impossible to list |
+//! | witness | a file with the number of the last durable commit, so that a lost one shows |
 //! | sweep | the job that announces expiries and removes old dead records |
 //! | system set | cluster-wide metadata: revoked tokens and gossip keys |
 //! | register, state | a share of the strong keys that is decided as one value; that value |

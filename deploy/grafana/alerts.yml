@@ -74,8 +74,8 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} cannot read some of its records"
-          description: "Its log names the keys. Stop the node, run `kvs repair` and start it again."
+          summary: "{{ $labels.instance }} has damaged data files"
+          description: "It rejects writes until it has repaired itself. If it cannot, its log says what to do."
 
       - alert: KvsWritesLost
         expr: increase(kvs_superseded_total[15m]) > 0

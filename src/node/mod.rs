@@ -1,7 +1,8 @@
 //! Assembles a node: opens the store and sockets, connects the parts with bounded channels, and
 //! owns their tasks.
 //!
-//! The whole node shuts down when it receives a signal or when any part exits.
+//! The whole node shuts down when it receives a signal or when any part exits. If a repair gives it a
+//! new id, it shuts down and starts again in the same process.
 
 mod chores;
 mod gossip_keys;
@@ -9,9 +10,13 @@ pub mod members;
 mod process;
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use futures_util::FutureExt;
+use rustix::process::{getegid, geteuid};
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
@@ -30,10 +35,10 @@ use crate::proto::secret::Secret;
 use crate::quorum::Quorum;
 use crate::replication::{Replication, SyncRequest};
 use crate::store::identity::OpenError;
-use crate::store::repair::{check_commits, repair};
+use crate::store::repair::{check_commits, heal};
 use crate::store::rocks::{Rocks, RocksSettings, database_dir};
 use crate::store::writer::Writer;
-use crate::store::{self, NodeMode, Store};
+use crate::store::{self, NodeMode, Pinned, Store};
 use crate::telemetry::Metrics;
 use gossip_keys::KeyRotation;
 pub use gossip_keys::read_secret;
@@ -43,6 +48,9 @@ use process::Signals;
 const INCOMING_MAX: usize = 64;
 /// The capacity of the queue of sync requests.
 const SYNC_REQUESTS_MAX: usize = 16;
+/// After a shutdown, the peer socket stays open until its last connection has drained.
+const REBIND_TRIES: usize = 300;
+const REBIND_PAUSE: Duration = Duration::from_millis(100);
 /// The names of parts in [`NodeError::Ended`].
 const WRITER: &str = "the writer";
 const GOSSIP: &str = "gossip";
@@ -82,21 +90,58 @@ impl NodeError {
 pub async fn run(mut config: Config) -> Result<(), NodeError> {
     let data_files_max = process::share_descriptors(&mut config.limits)?;
     let mut signals = Signals::new()?;
+    let clock = Clock::system();
+    let mut sockets = bind_cluster(&config, &clock)?;
+    let listener = net::bind_tcp("http.listen", config.http.listen)
+        .map_err(|error| cannot_listen("http.listen", config.http.listen, &error))?;
+    // The node must come back at the same addresses, even if the system has chosen the ports.
+    let mut again = config.clone();
+    if let Some(sockets) = &sockets {
+        again.gossip.listen = sockets.gossip.local_addr();
+        again.peer.listen = sockets.peer.local_addr();
+    }
+    let has_announced = Arc::default();
+    loop {
+        let listener = TcpListener::from_std(listener.try_clone()?)?;
+        let serving =
+            serve(config, data_files_max, listener, sockets, &mut signals, &has_announced);
+        if serving.await? == End::Stop {
+            return Ok(());
+        }
+        config = again.clone();
+        sockets = rebind_cluster(&config, &clock).await?;
+    }
+}
+
+/// What follows a shutdown.
+#[derive(PartialEq)]
+enum End {
+    Stop,
+    Restart,
+}
+
+/// Runs a node under one id.
+async fn serve(
+    config: Config,
+    data_files_max: u32,
+    listener: TcpListener,
+    sockets: Option<ClusterSockets>,
+    signals: &mut Signals,
+    has_announced: &Arc<AtomicBool>,
+) -> Result<End, NodeError> {
     let config = &Arc::new(config);
     let (clock, metrics) = (Clock::system(), Metrics::new());
     let https = Https::open(config, &clock)
         .map_err(|error| NodeError::Start(format!("http.tls: {error}")))?;
-    let sockets = bind_cluster(config, &clock)?;
-    let listener = net::bind_tcp("http.listen", config.http.listen).and_then(TcpListener::from_std);
-    let listener =
-        listener.map_err(|error| cannot_listen("http.listen", config.http.listen, &error))?;
+    let data_dir = pin_data_dir(&config.node.data_dir)?;
     let (store, writer) = open_store(config, data_files_max, &clock, &metrics, sockets.as_ref())?;
+    let outlived = store.outlived();
     let http_address = listener.local_addr()?;
     let bound = sockets.as_ref().map(|it| (it.gossip.local_addr(), it.peer.local_addr()));
     let me = describe(config, &store, clock.now(), http_address, bound);
     let mut writer = spawn_writer(writer)?;
     store_initial_mode(config, &store).await?;
-    let mut parts = store_parts(config, &store, &clock);
+    let mut parts = store_parts(config, data_dir, &store, &clock);
     let mut certificates = Vec::from_iter(sockets.as_ref().and_then(|s| s.peer.certificates()));
     let https = https.map(|(https, renewal)| {
         certificates.push(renewal.view());
@@ -144,20 +189,45 @@ pub async fn run(mut config: Config) -> Result<(), NodeError> {
         process::report_status(syncing.clone(), waits_for, stop)
     });
     let addresses = process::listening(config, &me, http_address, bound);
-    start(&mut parts, "the ready line", |stop| process::announce(addresses, syncing, stop));
+    start(&mut parts, "the ready line", |stop| {
+        process::announce(addresses, syncing, has_announced.clone(), stop)
+    });
     let ended = tokio::select! {
         biased;
-        () = signals.stop(&reload) => Ok(()),
-        () = left.notified() => Ok(()),
+        () = signals.stop(&reload) => Ok(End::Stop),
+        () = left.notified() => Ok(End::Stop),
+        () = outlived => Ok(End::Restart),
         _ = &mut writer => Err(NodeError::Ended(WRITER)),
         name = first_ended(&mut parts) => Err(NodeError::Ended(name)),
     };
-    tracing::info!("stopping; a second signal stops immediately");
+    if matches!(ended, Ok(End::Restart)) {
+        tracing::info!("restarting with the repaired database");
+    } else {
+        tracing::info!("stopping; a second signal stops immediately");
+    }
     tokio::select! {
         biased;
-        () = signals.stop(&reload) => ended,
+        () = signals.stop(&reload) => ended.and(Ok(End::Stop)),
         stopped = shut_down(parts, writer, ended.is_ok()) => stopped.and(ended),
     }
+}
+
+fn pin_data_dir(dir: &Path) -> Result<Pinned, NodeError> {
+    std::fs::create_dir_all(dir)
+        .map_err(|error| bad_data_dir(dir, &format!("cannot create the directory: {error}")))?;
+    Pinned::open(dir).map_err(|error| bad_data_dir(dir, &error.to_string()))
+}
+
+fn bad_data_dir(dir: &Path, why: &str) -> NodeError {
+    let dir = dir.display();
+    // RocksDB's errors have no kind for this.
+    let advice = if why.contains("Permission denied") {
+        let (user, group) = (geteuid().as_raw(), getegid().as_raw());
+        format!("; give it to the user that runs kvs with `sudo chown -R {user}:{group} {dir}`")
+    } else {
+        String::new()
+    };
+    NodeError::Start(format!("node.data_dir {dir}: {why}{advice}"))
 }
 
 fn open_store(
@@ -168,9 +238,7 @@ fn open_store(
     sockets: Option<&ClusterSockets>,
 ) -> Result<(Store, Writer), NodeError> {
     let dir = &config.node.data_dir;
-    let failed = |why| NodeError::Start(format!("node.data_dir {}: {why}", dir.display()));
-    std::fs::create_dir_all(dir)
-        .map_err(|error| failed(format!("cannot create the directory: {error}")))?;
+    let failed = |why: String| bad_data_dir(dir, &why);
     let sync = config.storage.durability == Durability::Sync;
     // Split the budget evenly between the block cache and the record cache.
     let cache_bytes = config.storage.cache_bytes / 2;
@@ -203,20 +271,24 @@ fn open_store(
         Store::open(Arc::new(engine), clock.clone(), metrics.clone(), &settings)
     };
     let opened = match open() {
-        // Nobody can send a standalone node what it lost, so a backup may be the better choice.
-        Err(OpenError::Storage(why)) if why.is_damage() && sockets.is_none() => {
-            return Err(failed(format!(
-                "{why}; run `kvs repair --data-dir {}` to keep what can be read, or restore a backup",
-                dir.display()
-            )));
-        }
         Err(OpenError::Storage(why)) if why.is_damage() => {
-            tracing::error!(%why, "this node has lost data, so it forgets its context and id");
-            let done = Rocks::open_damaged(&database, rocks).and_then(|it| repair(&it, clock));
-            let done = done.map_err(|error| failed(format!("{why}; cannot repair it: {error}")))?;
-            let old_files = done.old_files.as_deref().unwrap_or(dir).display();
-            tracing::error!(%old_files, "repaired the database and will fetch the rest from a peer; {done}");
-            open()
+            // A standalone node is likely to refuse to start, and says why in a single line.
+            if sockets.is_some() {
+                tracing::error!(%why, "found damage; repairing the database");
+            }
+            let healed = Rocks::open_damaged(&database, rocks)
+                .and_then(|engine| heal(&engine, clock, sockets.is_some()));
+            match healed {
+                Ok(_) => open(),
+                Err(error) if error.is_damage() => {
+                    return Err(failed(format!(
+                        "{why}; run `kvs repair --data-dir {}` to keep what can be read, or \
+                         restore a backup",
+                        dir.display()
+                    )));
+                }
+                Err(error) => return Err(failed(format!("{why}; cannot repair it: {error}"))),
+            }
         }
         opened => opened,
     };
@@ -253,9 +325,16 @@ fn describe(
 }
 
 /// Starts the store's background tasks.
-fn store_parts(config: &Arc<Config>, store: &Store, clock: &Clock) -> Vec<RunningPart> {
-    let (mut parts, audit_dir) = (Vec::new(), config.node.data_dir.join("audit"));
-    start(&mut parts, "the audit log", |stop| store.clone().keep_audited(audit_dir, stop));
+fn store_parts(
+    config: &Arc<Config>,
+    data_dir: Pinned,
+    store: &Store,
+    clock: &Clock,
+) -> Vec<RunningPart> {
+    let (mut parts, audited) = (Vec::new(), store.clone());
+    start(&mut parts, "the audit log", |stop| async move {
+        audited.keep_audited(data_dir.join("audit"), stop).await;
+    });
     start(&mut parts, "the sweep", |stop| store.clone().keep_swept(stop));
     start(&mut parts, "the digest saver", |stop| store.clone().keep_digest_saved(stop));
     start(&mut parts, "the conflict log", |stop| store.clone().log_lost_writes(stop));
@@ -396,6 +475,19 @@ fn bind_cluster(config: &Config, clock: &Clock) -> Result<Option<ClusterSockets>
         .map_err(|error| cannot_listen("gossip.listen", address, &error))?;
     let peer = Bound::new(&config.peer, &config.node.name, clock).map_err(NodeError::Start)?;
     Ok(Some(ClusterSockets { secret, gossip, peer }))
+}
+
+async fn rebind_cluster(
+    config: &Config,
+    clock: &Clock,
+) -> Result<Option<ClusterSockets>, NodeError> {
+    for _ in 0..REBIND_TRIES {
+        if let Ok(sockets) = bind_cluster(config, clock) {
+            return Ok(sockets);
+        }
+        tokio::time::sleep(REBIND_PAUSE).await;
+    }
+    bind_cluster(config, clock)
 }
 
 fn cannot_listen(key: &str, address: SocketAddr, error: &std::io::Error) -> NodeError {

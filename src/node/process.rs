@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::OptionFuture;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -203,15 +204,19 @@ pub(super) fn listening(
 }
 
 /// Prints the ready line once the node is serving, then waits for `stop`. This is the only output
-/// on stdout, and scripts parse it.
+/// on stdout, and scripts parse it, so a restart within the process only logs it.
 pub(super) async fn announce(
     addresses: String,
     mut syncing: watch::Receiver<bool>,
+    has_announced: Arc<AtomicBool>,
     stop: CancellationToken,
 ) {
     let serves = async { syncing.wait_for(|syncing| !syncing).await.is_ok() };
     if stop.run_until_cancelled(serves).await == Some(true) {
         tracing::info!("ready {addresses}");
+        if has_announced.swap(true, Ordering::Relaxed) {
+            return stop.cancelled().await;
+        }
         // Use a thread, because writing to a full pipe can block indefinitely.
         let printing = std::thread::Builder::new()
             .name("kvs-ready".to_owned())

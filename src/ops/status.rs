@@ -15,7 +15,7 @@ use crate::api::code::Code;
 use crate::api::{self, AuditHead, Cluster, Health, Node, Unready};
 use crate::model::member::{PeerStatus, Reach};
 use crate::model::{Member, MemberState, NodeId, Timestamp};
-use crate::store::{NodeMode, Obstacle, REPAIR_ADVICE, StorageRoom, Store, backup};
+use crate::store::{NodeMode, Obstacle, StorageRoom, Store, backup};
 use crate::telemetry::{NodeFigures, PeerFigures};
 
 #[derive(Clone, Copy)]
@@ -258,16 +258,6 @@ fn check_writable(node: &Handles, obstacle: Option<Obstacle>) -> Result<(), Erro
             Obstacle::Gone | Obstacle::Failed | Obstacle::Damaged => Code::Overloaded,
         };
         return Err(Error::new(code, obstacle.to_string()));
-    }
-    if let Some(damage) = node.store.damage() {
-        // Anyone may ask, so keys are only named if anyone may read them too.
-        let what = if damage.is_empty() || node.config.auth.keys_dir.is_some() {
-            "see the log for details".to_owned()
-        } else {
-            format!("this node cannot read {damage}")
-        };
-        let detail = format!("the data files are damaged: {what}; {REPAIR_ADVICE}");
-        return Err(Error::new(Code::Overloaded, detail));
     }
     node.store.clock_error().map_or(Ok(()), |skew| Err(Error::new(Code::Syncing, skew)))
 }

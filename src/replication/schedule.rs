@@ -127,7 +127,6 @@ fn note_failure(
         SessionEnd::Failed => "session",
         SessionEnd::Paused => "storage_full",
         SessionEnd::Stopped(Stop::Clocks) => "clock",
-        SessionEnd::Stopped(Stop::Damaged) => "damaged",
     };
     let why = report.error.as_deref().unwrap_or_default();
     shared.set_error(report.id, why);

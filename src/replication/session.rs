@@ -177,11 +177,6 @@ impl Attempt<'_> {
                 }
                 Ok(Step::Send(Request::End { .. })) => {
                     transfer.fetch().await?;
-                    // With `End`, the peer would treat the session as whole. `finish` returns the
-                    // error.
-                    if shared.store.damage().is_some() {
-                        return Ok(Report::default());
-                    }
                     transfer.send(Request::End { report: shared.report() }).await?;
                     self.handle_response(transfer).await?;
                 }

@@ -34,7 +34,6 @@ pub(super) fn screen(response: Response) -> Result<Response, StreamError> {
         Response::Paused(why) => Ok(Response::Paused(printable(&why))),
         Response::Busy => Err(SessionError::Busy.into()),
         Response::Refused(Stop::Clocks) => Err(StreamError::Clocks),
-        Response::Refused(Stop::Damaged) => Err(StreamError::PeerDamaged),
         response => Ok(response),
     }
 }
@@ -66,8 +65,6 @@ pub(super) enum StreamError {
          (check NTP)"
     )]
     Clocks,
-    #[error("the peer is damaged, so only part of the data was exchanged; run `kvs repair` there")]
-    PeerDamaged,
     #[error("the memory budget for peer contexts is exhausted")]
     NoRoom,
 }
@@ -101,7 +98,6 @@ impl StreamError {
     pub(super) fn stop(&self) -> Option<Stop> {
         match self {
             Self::Clocks => Some(Stop::Clocks),
-            Self::PeerDamaged | Self::Exchange(ExchangeError::Damaged) => Some(Stop::Damaged),
             _ => None,
         }
     }

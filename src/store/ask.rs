@@ -400,15 +400,13 @@ pub struct Applied {
     pub absent: Vec<Key>,
     /// Changes that were skipped because disk space is low.
     pub refused: u64,
-    /// Changes that were skipped because the local record is damaged.
-    pub unreadable: u64,
 }
 
 impl Applied {
     /// Whether every record was merged.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        self.lacking.is_empty() && self.refused == 0 && self.unreadable == 0
+        self.lacking.is_empty() && self.refused == 0
     }
 
     /// Fails if anything was refused, so that the batch does not count as received.

@@ -1,20 +1,17 @@
-//! Finds damage, and lets a node work around it until it is repaired.
+//! Finds damage, and reads what it has spared.
 //!
-//! When a read runs into damaged files, the writer [`survey`]s the records. If all of them are
-//! sound, it [rebuilds](super::repair) the rest. Otherwise the node is *damaged*: it is not ready,
-//! its digest and sessions skip the *holes*, and it shows its peers an empty context, so that they
-//! cannot take what it skips for deletes. Clients get an error for what cannot be read.
+//! The engine remembers when any read runs into damaged files, and the writer then has the database
+//! [repaired](super::repair). Until then, whoever needs the damaged part gets an error, never an
+//! absence.
 
-use std::fmt;
 use std::ops::{ControlFlow, Range};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use rangemap::RangeSet;
 use tokio_util::sync::CancellationToken;
 
-use super::engine::{Changes, Engine, Family, Visit};
+use super::engine::{Engine, Family};
 use super::families::commits::Marker;
 use super::families::records::read_value;
 use super::families::stored::Stored;
@@ -24,8 +21,6 @@ use crate::model::{Key, Prefix, Timestamp};
 
 /// Sorts after every key, because this byte does not occur in UTF-8.
 const END: u8 = 0xff;
-/// How many keys and ranges a message names.
-const NAMED_MAX: usize = 3;
 /// A scrub reads this much at a time, and pauses in between.
 const SCRUB_STEP_BYTES: usize = 1 << 20;
 const SCRUB_PAUSE: Duration = Duration::from_millis(100);
@@ -44,7 +39,7 @@ pub(super) fn only(key: &[u8]) -> Range<Vec<u8>> {
 #[derive(Clone, Debug, Default)]
 pub struct Damage {
     /// Key ranges that cannot be listed.
-    pub(super) holes: RangeSet<Vec<u8>>,
+    pub(super) ranges: RangeSet<Vec<u8>>,
     /// Keys whose record is sound, but whose value is not.
     pub values: Vec<Key>,
 }
@@ -53,7 +48,7 @@ impl Damage {
     /// Whether all records and values can be read.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.holes.is_empty() && self.values.is_empty()
+        self.ranges.is_empty() && self.values.is_empty()
     }
 
     /// Describes each range and value, as in ``the keys from `a` to `b` ``.
@@ -62,31 +57,20 @@ impl Damage {
             let text = String::from_utf8_lossy(key.strip_suffix(&[0]).unwrap_or(key));
             format!("`{}`", text.escape_debug())
         };
-        let holes = self.holes.iter().map(move |hole| match (&*hole.start, &*hole.end) {
+        let ranges = self.ranges.iter().map(move |range| match (&*range.start, &*range.end) {
             ([], [END]) => "all keys".to_owned(),
             ([], to) => format!("the keys up to {}", quoted(to)),
             (from, [END]) => format!("the keys from {} on", quoted(from)),
-            (from, _) if *hole == only(from) => format!("the key {}", quoted(from)),
+            (from, _) if *range == only(from) => format!("the key {}", quoted(from)),
             (from, to) => format!("the keys from {} to {}", quoted(from), quoted(to)),
         });
         let values = self.values.iter();
-        holes.chain(values.map(move |key| format!("the value of {}", quoted(key.as_bytes()))))
-    }
-}
-
-impl fmt::Display for Damage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let named: Vec<_> = self.parts().take(NAMED_MAX).collect();
-        f.write_str(&named.join(", "))?;
-        match self.holes.len() + self.values.len() - named.len() {
-            0 => Ok(()),
-            more => write!(f, " and {more} more"),
-        }
+        ranges.chain(values.map(move |key| format!("the value of {}", quoted(key.as_bytes()))))
     }
 }
 
 /// Visits every record in `range` that can be read together with its value, and adds the rest to
-/// `damage`. A hole starts at the last key before the damage, which has been visited.
+/// `damage`. A damaged range starts at the last key before the damage, which has been visited.
 pub(super) fn survey(
     engine: &dyn Engine,
     range: Range<Vec<u8>>,
@@ -100,7 +84,7 @@ pub(super) fn survey(
             key.clone_into(&mut last);
             let stored = Stored::decode_for(key, &Bytes::copy_from_slice(raw));
             let (Ok(key), Ok(stored)) = (checked_key(key), stored) else {
-                damage.holes.insert(only(key));
+                damage.ranges.insert(only(key));
                 return Ok(());
             };
             match read_value(engine, &key, &stored) {
@@ -118,8 +102,8 @@ pub(super) fn survey(
         visited?;
         match scanned {
             Err(error) if error.is_damage() => {
-                from = end_of_hole(engine, &last).min(range.end.clone());
-                damage.holes.insert(last..from.clone());
+                from = end_of_damage(engine, &last).min(range.end.clone());
+                damage.ranges.insert(last..from.clone());
             }
             scanned => return scanned,
         }
@@ -151,7 +135,7 @@ pub fn visit_values(
 }
 
 /// Finds the first position after `last` from which a scan can continue.
-fn end_of_hole(engine: &dyn Engine, last: &[u8]) -> Vec<u8> {
+fn end_of_damage(engine: &dyn Engine, last: &[u8]) -> Vec<u8> {
     let fails = |prefix: &[u8], byte: u8| {
         let from = [prefix, &[byte]].concat();
         engine.scan(Family::Records, &from, None, &mut |_, _| ControlFlow::Break(())).is_err()
@@ -179,87 +163,7 @@ fn end_of_hole(engine: &dyn Engine, last: &[u8]) -> Vec<u8> {
     end
 }
 
-/// The engine as the digest and sessions see it: scans of the records skip the holes.
-pub(super) struct Sound {
-    engine: Arc<dyn Engine>,
-    /// Set while the node is damaged. It is empty if the rest of the data could not be rebuilt.
-    damage: RwLock<Option<Arc<Damage>>>,
-}
-
-impl Sound {
-    pub fn new(engine: Arc<dyn Engine>) -> Self {
-        Self { engine, damage: RwLock::default() }
-    }
-
-    pub fn damage(&self) -> Option<Arc<Damage>> {
-        self.damage.read().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    pub fn set_damage(&self, damage: Option<Damage>) {
-        *self.damage.write().unwrap_or_else(PoisonError::into_inner) = damage.map(Arc::new);
-    }
-
-    /// Turns known damage into an absence. Only sessions and pushes may use this.
-    pub fn or_absent<T>(
-        &self,
-        read: Result<Option<T>, StorageError>,
-    ) -> Result<Option<T>, StorageError> {
-        match read {
-            Err(error) if error.is_damage() && self.damage().is_some() => Ok(None),
-            read => read,
-        }
-    }
-}
-
-impl Engine for Sound {
-    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.engine.get(family, key)
-    }
-
-    fn scan(
-        &self,
-        family: Family,
-        from: &[u8],
-        to: Option<&[u8]>,
-        visit: &mut Visit<'_>,
-    ) -> Result<(), StorageError> {
-        let Some(damage) = self.damage().filter(|_| family == Family::Records) else {
-            return self.engine.scan(family, from, to, visit);
-        };
-        let range = from.to_vec()..to.unwrap_or(&[END]).to_vec().max(from.to_vec());
-        for sound in damage.holes.gaps(&range) {
-            let mut flow = ControlFlow::Continue(());
-            self.engine.scan(family, &sound.start, Some(&sound.end), &mut |key, value| {
-                flow = visit(key, value);
-                flow
-            })?;
-            if flow.is_break() {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    fn cuts(&self, family: Family, parts: usize) -> Vec<Vec<u8>> {
-        self.engine.cuts(family, parts)
-    }
-
-    fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
-        self.engine.commit(changes)
-    }
-
-    fn reopen(&self) -> Result<(), StorageError> {
-        self.engine.reopen()
-    }
-}
-
 impl Store {
-    /// Returns what cannot be read, if the node is damaged and needs `kvs repair`.
-    #[must_use]
-    pub fn damage(&self) -> Option<Arc<Damage>> {
-        self.shared.sound.damage()
-    }
-
     /// Slowly reads all data at the start and then once a week, until `stop` is cancelled. Damage
     /// is then found while the peers still have their copies, not when a client needs the value.
     pub async fn keep_scrubbed(self, stop: CancellationToken) {

@@ -15,6 +15,7 @@ pub mod engine;
 mod error;
 mod families;
 pub mod feed;
+mod pinned;
 mod read;
 mod reclaim;
 pub mod repair;
@@ -39,6 +40,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use tokio::sync::{Notify, Semaphore, broadcast, mpsc};
+use tokio_util::sync::CancellationToken;
 
 use crate::clock::Clock;
 use crate::model::{Key, NodeId};
@@ -52,7 +54,6 @@ pub use ask::{
 };
 use audit::{AuditLog, Author};
 use clocks::PeerClocks;
-use damage::Sound;
 pub use damage::{Damage, visit_values};
 use engine::{Engine, Family};
 pub use engine::{StorageError, memory, rocks};
@@ -68,6 +69,7 @@ pub use families::votes::Standing;
 use families::{Bookkeeping, meta};
 use feed::Watchers;
 use identity::{Identity, OpenError};
+pub use pinned::Pinned;
 pub use read::children::{ChildEntry, ChildPlace};
 use read::digest::Tree;
 use read::large::LargeReads;
@@ -77,7 +79,7 @@ use session::Witnesses;
 pub use session::{Exchange, ExchangeError, Opening};
 pub use settings::Settings;
 use state::DiskState;
-pub use state::{Obstacle, REPAIR_ADVICE, StorageRoom};
+pub use state::{Obstacle, StorageRoom};
 use write::crowding::Cooldown;
 pub(crate) use write::crowding::Overrun;
 use write::job::Job;
@@ -92,7 +94,6 @@ const QUEUE_JOBS_MAX: usize = 1024;
 /// State shared by the writer and all handles of a [`Store`].
 struct Shared {
     engine: Arc<dyn Engine>,
-    sound: Sound,
     clock: Clock,
     metrics: Arc<Metrics>,
     settings: Settings,
@@ -130,6 +131,8 @@ struct Shared {
     disk: Mutex<DiskState>,
     cooldown: Cooldown,
     is_leaving: AtomicBool,
+    /// Cancelled once a repair has given the data a new id.
+    outlived: CancellationToken,
     /// Wakes the sweep when a new value expires sooner than any it knew about.
     due_earlier: Notify,
 
@@ -161,27 +164,9 @@ impl Store {
     /// Opens the store, reading the records that the saved digest does not cover. The caller must
     /// run the returned writer, or writes will never complete.
     ///
-    /// Damage that has spared the records, the context and the metadata is repaired on the way.
-    ///
     /// # Errors
-    /// Fails if the data needs [`repair::repair`] or belongs to a different cluster.
+    /// Fails if the data needs a [`repair`] or belongs to a different cluster.
     pub fn open(
-        engine: Arc<dyn Engine>,
-        clock: Clock,
-        metrics: Arc<Metrics>,
-        settings: &Settings,
-    ) -> Result<(Self, Writer), OpenError> {
-        match Self::load(engine.clone(), clock.clone(), metrics.clone(), settings) {
-            Err(OpenError::Storage(why)) if why.is_damage() => {
-                tracing::error!(%why, "found damage; checking all records");
-                repair::rebuild(engine.as_ref(), &ElementKey::new(&settings.digest_key))?;
-                Self::load(engine, clock, metrics, settings)
-            }
-            opened => opened,
-        }
-    }
-
-    fn load(
         engine: Arc<dyn Engine>,
         clock: Clock,
         metrics: Arc<Metrics>,
@@ -194,14 +179,14 @@ impl Store {
         let tree = Tree::complete(engine.as_ref(), &digest_key, leaves, &saved_digest.gaps())?;
         let window = Window::open(engine.as_ref(), &clock, settings.boot.as_deref(), 1)?;
         let mut bookkeeping = Bookkeeping::load(engine.as_ref())?;
-        bookkeeping.marker = bookkeeping.marker.vouch(&digest_key, tree.digest.root().all)?;
+        bookkeeping.marker =
+            bookkeeping.marker.vouch(settings.digest_key, tree.digest.root().all)?;
         let must_sync = meta::get::<()>(engine.as_ref(), meta::MUST_SYNC)?.is_some();
         let knowledge = Knowledge::load(engine.as_ref())?;
         let has_served = meta::get::<()>(engine.as_ref(), meta::FILLED)?.is_some();
         let system = meta::get(engine.as_ref(), meta::SYSTEM)?.unwrap_or_default();
         let (opened_at, lines_copied) = (clock.instant(), bookkeeping.audit.first - 1);
         let shared = Arc::new(Shared {
-            sound: Sound::new(engine.clone()),
             settings: settings.clone(),
             digest_key,
             identity,
@@ -230,6 +215,7 @@ impl Store {
             disk: DiskState::new(settings.free_bytes_min, metrics.clone()).into(),
             cooldown: Cooldown::new(opened_at),
             is_leaving: false.into(),
+            outlived: CancellationToken::new(),
             due_earlier: Notify::new(),
             backups: Mutex::default(),
             system_turn: tokio::sync::Mutex::default(),
@@ -239,7 +225,7 @@ impl Store {
             clock,
             metrics,
         });
-        shared.publish_bookkeeping(bookkeeping);
+        shared.publish_bookkeeping(&bookkeeping);
         shared.init_disk_state();
         let (jobs, queue) = mpsc::channel(QUEUE_JOBS_MAX);
         let writer = Writer::new(shared.clone(), queue);
@@ -284,6 +270,12 @@ impl Store {
         self.jobs.is_closed()
     }
 
+    /// Waits until a repair has given the data a new id. This store then stays closed, and the node
+    /// has to open a new one.
+    pub fn outlived(&self) -> impl Future<Output = ()> + use<> {
+        self.shared.outlived.clone().cancelled_owned()
+    }
+
     /// The fingerprint of the whole store.
     #[must_use]
     pub fn fingerprint(&self) -> [u8; 32] {
@@ -319,7 +311,8 @@ impl Store {
             saved.expect("the saved digest can be read");
             let cached = self.shared.bookkeeping();
             let stored = Bookkeeping::load(engine).expect("the meta entries can be read");
-            let marker = stored.marker.vouch(&self.shared.digest_key, tree.digest.root().all);
+            let marker =
+                stored.marker.vouch(self.shared.settings.digest_key, tree.digest.root().all);
             let marker = marker.expect("the last commit left these records");
             assert_eq!(Bookkeeping { due: cached.due, marker, ..stored }, cached);
             let mut problems = Vec::new();

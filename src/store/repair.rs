@@ -1,12 +1,13 @@
 //! The one remedy for damage: copy everything that can be read into a new database.
 //!
 //! The indexes and the digest are derived again. The feed is dropped, and so is any history, report
-//! or remembered request that cannot be read. What else happens depends on the records:
+//! or remembered request that cannot be read. What else is [`Kept`] depends on what can be proved,
+//! not on which file was damaged:
 //!
-//! - If all of them are there, `rebuild` keeps the node's id, context and votes.
-//! - Otherwise [`repair`] gives the node a new id and an empty context. Its peers then send it what
-//!   it lacks, instead of deleting their own copies. That can bring back a value that only this node
-//!   knew to be deleted or replaced.
+//! - The context stays only if the records that were copied, with their values, add up to the sum in
+//!   the last commit. Without it, the node's peers send it what it lacks, instead of deleting their
+//!   own copies. That can bring back a value that only this node knew to be deleted or replaced.
+//! - The id and the votes stay only if, in addition, the witness confirms that commit as the last.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -21,7 +22,7 @@ use super::engine::{Engine, Family, or_damage};
 use super::families::batch::Batch;
 use super::families::check::Check;
 use super::families::commits::{Marker, commit_meta};
-use super::families::context::{Knowledge, Totals};
+use super::families::context::{self, Knowledge, Totals};
 use super::families::identity::Identity;
 use super::families::meta::{self, NodeMode};
 use super::families::stored::{Body, Revisions, Stored};
@@ -37,9 +38,24 @@ use crate::proto::system::SystemSet;
 /// The copy is committed in steps of this size.
 const STEP_BYTES: usize = 1 << 20;
 
+/// How much of its former self a repaired node has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kept {
+    /// The records that could be read. It has a new id, and must sync before it serves.
+    #[default]
+    Records,
+    /// All records of some commit, and their context. Later commits may be lost, so it also has a
+    /// new id and must sync.
+    Context,
+    /// All records, the context, the id and the votes.
+    Everything,
+}
+
 /// The outcome of a repair.
 #[derive(Debug, Default)]
 pub struct Repaired {
+    /// Whether the node still has its context and id.
+    pub kept: Kept,
     /// The records that were kept.
     pub counts: Counts,
     /// What could not be read. Keys in these ranges may be missing or have an earlier value.
@@ -86,67 +102,69 @@ pub fn check_commits(engine: &dyn Engine) -> Result<(), StorageError> {
     Marker::load(engine).map(drop)
 }
 
-/// Rebuilds a database whose records, context and metadata are sound.
+/// The repair that a node makes by itself. Nobody can send a node without peers what it has lost,
+/// and a backup may be the better choice, so it only makes a repair that keeps everything.
 ///
-/// Fails with [`StorageError::is_damage`] if they are not, and changes nothing then.
-pub(super) fn rebuild(engine: &dyn Engine, digest_key: &ElementKey) -> Result<(), StorageError> {
-    let marker = Marker::load(engine)?;
-    Knowledge::load(engine)?;
-    let mut done = Repaired::default();
-    engine.replace(false, &mut |target| {
-        let mut copy = NewDatabase::new(target, &mut done);
-        let mut sum = Sum::default();
-        let mut damage = Damage::default();
-        survey(engine, damage::all_keys(), &mut damage, &mut |key, stored, value| {
-            sum.add(&digest_key.element(key.as_bytes(), &stored.header.hash()));
-            copy.record(engine, &key, stored, value)
-        })?;
-        if !damage.is_empty() {
-            return Err(StorageError::Corrupt(format!("cannot read {damage}")));
+/// # Errors
+/// Like [`repair`]. Also fails with [`StorageError::is_damage`] if the repair is left to a person.
+pub fn heal(engine: &dyn Engine, clock: &Clock, has_peers: bool) -> Result<Kept, StorageError> {
+    let least = if has_peers { Kept::Records } else { Kept::Everything };
+    let done = rebuild(engine, clock, engine.witness(), least)?;
+    let outcome = match done.kept {
+        Kept::Everything => "rebuilt the database with all its records",
+        Kept::Context => {
+            "the latest commits may be lost, so this node takes a new id and syncs with a peer"
         }
-        marker.check(Some(digest_key), sum)?;
-        // The context comes last and in one commit, so that it never exists without its records.
-        let mut last = Batch::new(target);
-        for family in [Family::Meta, Family::Context] {
-            scan_while(engine, family, &[], None, |key, value| {
-                last.put(family, key, value);
-                Ok(true)
-            })?;
+        Kept::Records => {
+            "this node has lost data, so it forgets its context and id and syncs with a peer"
         }
-        last.delete(Family::Meta, meta::FEED_EPOCH.as_bytes());
-        copy.logs(engine, &mut last)?;
-        copy.step()?;
-        last.commit()
-    })?;
-    tracing::error!("rebuilt the database and reset its watchers; {done}");
-    Ok(())
+    };
+    let old_files = done.old_files.as_deref().map(|path| path.display().to_string());
+    tracing::error!(old_files, "{outcome}; {done}");
+    Ok(done.kept)
 }
 
-/// Repairs any database. The node must then sync with a peer before it serves.
+/// The repair that a person orders. It never keeps the id, because the whole directory may have been
+/// rolled back, together with its witness.
 ///
 /// # Errors
 /// Fails on a full disk or a storage error other than damage, and changes nothing then.
 pub fn repair(engine: &dyn Engine, clock: &Clock) -> Result<Repaired, StorageError> {
-    let marker = or_damage(Marker::load(engine))?;
-    let mut done = Repaired { doubt: marker.clone().err(), ..Repaired::default() };
-    let remains = if done.doubt.is_some() { engine.remains()? } else { None };
-    let source = remains.as_deref().unwrap_or(engine);
-    done.old_files = engine.replace(true, &mut |target| {
-        let mut copy = NewDatabase::new(target, &mut done);
+    rebuild(engine, clock, None, Kept::Records)
+}
+
+/// Changes nothing unless at `least` that much can be kept.
+fn rebuild(
+    engine: &dyn Engine,
+    clock: &Clock,
+    witness: Option<u64>,
+    least: Kept,
+) -> Result<Repaired, StorageError> {
+    let mut done = Repaired::default();
+    done.old_files = engine.replace(&mut |target| {
+        let mut marker = or_damage(Marker::load(engine))?;
+        done.doubt = marker.clone().err();
+        let remains = if marker.is_err() { engine.remains()? } else { None };
+        let source = remains.as_deref().unwrap_or(engine);
+        if remains.is_some() {
+            marker = or_damage(Marker::load(source))?;
+        }
+        let marker = marker.ok();
+        let digest_key = marker.and_then(|marker| marker.digest_key());
+        let mut copy = NewDatabase::new(target, digest_key.unwrap_or_default(), &mut done);
         copy.records(source)?;
-        let mut last = Batch::new(target);
-        copy.logs(source, &mut last)?;
-        copy.metadata(source, &mut last)?;
-        copy.step()?;
-        last.commit()?;
-        let cluster = meta::get::<Identity>(target, meta::IDENTITY)?.and_then(|old| old.cluster);
-        commit_meta(target, Identity::draw(clock, cluster).entries(target)?)
+        if let Some(marker) = marker.filter(|_| digest_key.is_some()) {
+            copy.done.kept = copy.judge(source, marker, witness)?;
+        }
+        if copy.done.kept < least {
+            let loss = copy.done.losses().next();
+            return Err(StorageError::Corrupt(loss.unwrap_or("writes may be missing".to_owned())));
+        }
+        if copy.done.kept == Kept::Everything {
+            return copy.old_self(source).map(|()| false);
+        }
+        copy.new_self(source, clock, digest_key).map(|()| true)
     })?;
-    if let Ok(marker) = marker
-        && done.damage.is_empty()
-    {
-        done.doubt = marker.check_count(done.counts.keys + done.counts.tombstones).err();
-    }
     Ok(done)
 }
 
@@ -155,12 +173,92 @@ struct NewDatabase<'a> {
     target: &'a dyn Engine,
     batch: Batch<'a>,
     totals: Totals,
+    element_key: ElementKey,
+    /// The sum of the records that have been copied.
+    sum: Sum,
     done: &'a mut Repaired,
 }
 
 impl<'a> NewDatabase<'a> {
-    fn new(target: &'a dyn Engine, done: &'a mut Repaired) -> Self {
-        Self { target, batch: Batch::new(target), totals: Totals::default(), done }
+    fn new(target: &'a dyn Engine, digest_key: [u8; 32], done: &'a mut Repaired) -> Self {
+        let (batch, element_key) = (Batch::new(target), ElementKey::new(&digest_key));
+        Self { target, batch, totals: Totals::default(), element_key, sum: Sum::default(), done }
+    }
+
+    /// Decides what can be kept, once the records have been copied.
+    fn judge(
+        &mut self,
+        source: &dyn Engine,
+        marker: Marker,
+        witness: Option<u64>,
+    ) -> Result<Kept, StorageError> {
+        let summed: Result<(), StorageError> = marker.check(Some(&self.element_key), self.sum);
+        if let Err(why) = summed {
+            if self.done.damage.is_empty() {
+                self.done.doubt.get_or_insert(why);
+            }
+            return Ok(Kept::Records);
+        }
+        // Whatever could not be read was out of date, or has turned up elsewhere.
+        self.done.damage = Damage::default();
+        if or_damage(Knowledge::load(source))?.is_err() {
+            self.done.dropped.insert(Family::Context);
+            return Ok(Kept::Records);
+        }
+        let mut is_sound = true;
+        for verify in [meta::verify, votes::verify] {
+            let read = verify(&mut Check::new(source, &|_| {}, &mut |_| is_sound = false));
+            is_sound &= or_damage(read)?.is_ok();
+        }
+        if is_sound && witness == Some(marker.number) {
+            self.done.doubt = None;
+            return Ok(Kept::Everything);
+        }
+        Ok(Kept::Context)
+    }
+
+    /// Completes the copy with all the metadata and the context.
+    fn old_self(&mut self, source: &dyn Engine) -> Result<(), StorageError> {
+        self.family(source, Family::Meta)?;
+        self.family(source, Family::Context)?;
+        let mut last = Batch::new(self.target);
+        last.delete(Family::Meta, meta::FEED_EPOCH.as_bytes());
+        self.logs(source, &mut last)?;
+        self.step()?;
+        last.commit()
+    }
+
+    /// Completes the copy with a new id, and with the context if it is kept.
+    fn new_self(
+        &mut self,
+        source: &dyn Engine,
+        clock: &Clock,
+        digest_key: Option<[u8; 32]>,
+    ) -> Result<(), StorageError> {
+        let target = self.target;
+        let mut last = Batch::new(target);
+        self.logs(source, &mut last)?;
+        self.metadata(source, &mut last)?;
+        self.step()?;
+        last.commit()?;
+        let cluster = meta::get::<Identity>(target, meta::IDENTITY)?.and_then(|old| old.cluster);
+        commit_meta(target, Identity::draw(clock, cluster).entries(target)?)?;
+        if self.done.kept == Kept::Context {
+            for run in Knowledge::load(source)?.context.runs() {
+                context::put_run(&mut self.batch, run);
+            }
+        }
+        if let Some(key) = digest_key {
+            Marker::load(target)?.vouch(key, self.sum)?.advance(&mut self.batch);
+        }
+        self.step()
+    }
+
+    fn family(&mut self, source: &dyn Engine, family: Family) -> Result<(), StorageError> {
+        scan_while(source, family, &[], None, |key, value| {
+            self.batch.put(family, key, value);
+            self.step_if_full().map(|()| true)
+        })
     }
 
     fn step(&mut self) -> Result<(), StorageError> {
@@ -175,13 +273,13 @@ impl<'a> NewDatabase<'a> {
     fn records(&mut self, source: &dyn Engine) -> Result<(), StorageError> {
         let mut damage = Damage::default();
         survey(source, damage::all_keys(), &mut damage, &mut |key, stored, value| {
-            self.foreign_record(source, &key, stored, value)
+            self.record(source, &key, stored, value)
         })?;
         if !damage.is_empty()
             && let Some(remains) = source.remains()?
         {
             self.step()?;
-            let mut ranges = damage.holes.clone();
+            let mut ranges = damage.ranges.clone();
             ranges.extend(damage.values.iter().map(|key| damage::only(key.as_bytes())));
             let mut again = Damage::default();
             for range in ranges {
@@ -189,7 +287,7 @@ impl<'a> NewDatabase<'a> {
                     if self.target.get(Family::Records, key.as_bytes())?.is_some() {
                         return Ok(());
                     }
-                    self.foreign_record(remains.as_ref(), &key, stored, value)
+                    self.record(remains.as_ref(), &key, stored, value)
                 })?;
             }
             self.step()?;
@@ -201,18 +299,6 @@ impl<'a> NewDatabase<'a> {
         Ok(())
     }
 
-    /// Copies a record as if it had come from a peer, which is all the new id can say about it.
-    fn foreign_record(
-        &mut self,
-        source: &dyn Engine,
-        key: &Key,
-        mut stored: Stored,
-        value: Bytes,
-    ) -> Result<(), StorageError> {
-        stored.marks.named = true;
-        self.record(source, key, stored, value)
-    }
-
     /// Copies a record with its value, its history and its index entry.
     fn record(
         &mut self,
@@ -221,6 +307,8 @@ impl<'a> NewDatabase<'a> {
         mut stored: Stored,
         value: Bytes,
     ) -> Result<(), StorageError> {
+        // Only a record from a peer may be missing from the context.
+        stored.marks.named = true;
         if or_damage(self.history(source, key, stored.revisions))?.is_err() {
             stored.revisions = Revisions::default();
             self.done.dropped.insert(Family::History);
@@ -230,6 +318,7 @@ impl<'a> NewDatabase<'a> {
             self.batch.put(family, &expiry::expiry_key(at, key), &[]);
         }
         self.totals.add(key, &stored);
+        self.sum.add(&self.element_key.element(key.as_bytes(), &stored.header.hash()));
         self.done.counts.add(stored.is_dead());
         self.step_if_full()
     }
@@ -291,11 +380,7 @@ impl<'a> NewDatabase<'a> {
             self.done.dropped.insert(family);
             return Ok(false);
         }
-        scan_while(source, family, &[], None, |key, value| {
-            self.batch.put(family, key, value);
-            self.step_if_full().map(|()| true)
-        })?;
-        Ok(true)
+        self.family(source, family).map(|()| true)
     }
 
     /// Copies the metadata that does not depend on the context.

@@ -11,7 +11,7 @@ use std::sync::{Arc, MutexGuard};
 
 use super::families::Group;
 use super::write::merge::Via;
-use super::{Applied, REPAIR_ADVICE, Shared, Store, WriteError, lock};
+use super::{Applied, Shared, Store, WriteError, lock};
 use crate::model::{Dot, Key, NodeId, Record, Timestamp};
 use crate::proto::context::{Context, Run};
 use crate::proto::membership::MEMBERS_MAX;
@@ -45,9 +45,6 @@ pub enum ExchangeError {
     /// Storage was reopened, so the context that was sent may no longer be valid.
     #[error("storage was reopened; the session will be retried")]
     Reopened,
-    /// Everything sound was exchanged, but this node cannot read all of its records.
-    #[error("this node is damaged, so only part of the data was exchanged; {REPAIR_ADVICE}")]
-    Damaged,
 }
 
 /// One side of an open session.
@@ -98,9 +95,7 @@ impl Store {
 
     fn opening(&self, reopenings: u64) -> Opening {
         let knowledge = self.shared.knowledge();
-        let (stamps, is_damaged) = (knowledge.stamps, self.damage().is_some());
-        // A damaged node cannot vouch for its context.
-        let context = if is_damaged { Arc::default() } else { knowledge.context.clone() };
+        let (stamps, context) = (knowledge.stamps, knowledge.context.clone());
         let actor = stamps.last.map(|dot| dot.actor);
         Opening { context, high: stamps.totals.high, actor, reopenings }
     }
@@ -263,9 +258,6 @@ impl Exchange {
         let unite = self.store.run(None, move |group| {
             if let Err(error) = own.check(group.shared) {
                 return Ok(Err(error));
-            }
-            if group.shared.sound.damage().is_some() {
-                return Ok(Err(ExchangeError::Damaged));
             }
             group.pending.seen.unite(&news.without(&group.context));
             group.totals().raise(high);

@@ -19,10 +19,6 @@ pub(super) const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// The writer also checks the disk after writing this much.
 pub(super) const CHECK_AFTER_BYTES: usize = 4 << 20;
 
-/// What to do about damage that a running node cannot repair.
-pub const REPAIR_ADVICE: &str =
-    "stop this node, run `kvs repair --data-dir DIR` on its data directory and start it again";
-
 /// Disk sizes are reported in this unit. Exact ones would show how well a write compressed, and so
 /// reveal the values next to it.
 const MIB: u64 = 1 << 20;
@@ -45,7 +41,7 @@ pub enum Obstacle {
     },
     /// Storage failed and is being reopened.
     Failed,
-    /// Storage is damaged. It is being checked, or cannot be reopened.
+    /// Storage is damaged. It is being repaired, or cannot be.
     Damaged,
 }
 
@@ -68,12 +64,10 @@ impl fmt::Display for Obstacle {
             Self::Failed => {
                 f.write_str("storage failed; writes are rejected until it has been reopened")
             }
-            Self::Damaged => {
-                write!(
-                    f,
-                    "the data files are damaged; if this node does not recover, {REPAIR_ADVICE}"
-                )
-            }
+            Self::Damaged => f.write_str(
+                "the data files are damaged; if this node does not repair itself, its log says why \
+                 and how to run `kvs repair`",
+            ),
         }
     }
 }
@@ -135,6 +129,7 @@ impl DiskState {
             why if why.is_damage() => Obstacle::Damaged,
             _ => Obstacle::Failed,
         });
+        self.metrics.storage_damaged.set((self.recovering == Some(Obstacle::Damaged)).into());
         self.metrics.storage_writable.set(self.obstacle().is_none().into());
     }
 
@@ -232,7 +227,8 @@ impl Store {
                 store.shared.check_disk()
             };
             let checked = self.blocking(check).await;
-            if checked.is_err() && self.shared.disk().recovering.is_none() {
+            let has_problem = checked.is_err() || self.shared.engine.damage().is_some();
+            if has_problem && self.shared.disk().recovering.is_none() {
                 // Any job makes the writer notice the problem and start recovery.
                 if let Err(WriteError::ShuttingDown) = self.sweep().await {
                     return;

@@ -90,7 +90,7 @@ metrics! {
     storage_free_bytes: Gauge,
     /// 1 if storage accepts writes, 0 if the disk is full or failing.
     storage_writable: Gauge,
-    /// 1 if the data files are damaged and the node needs `kvs repair`.
+    /// 1 if the data files are damaged and have not been repaired yet.
     storage_damaged: Gauge,
     /// 1 if the node is in read-only mode and rejects client writes.
     read_only: Gauge,
@@ -123,7 +123,7 @@ metrics! {
     /// Attempts to connect to peers, by outcome: connected, unreachable, refused, malformed.
     peer_dials: Family<OneLabel, Counter>,
     /// Peers this node currently cannot sync with, by address and reason (`unreachable`, `refused`,
-    /// `malformed`, `session`, `storage_full`, `clock`, `damaged`).
+    /// `malformed`, `session`, `storage_full`, `clock`).
     peer_unreached: Family<PeerLabels, Gauge>,
     /// Seconds until the HTTPS or peer certificate expires; negative once it has expired.
     certificate_expires_seconds: Family<OneLabel, Gauge>,

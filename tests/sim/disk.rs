@@ -199,9 +199,10 @@ impl Disk {
         state.log.drain(first..end);
         state.unsynced.clear();
         let replay = &mut |new: &dyn Engine| {
-            new.commit(&state.log.iter().flat_map(|(_, writes)| writes.clone()).collect())
+            new.commit(&state.log.iter().flat_map(|(_, writes)| writes.clone()).collect())?;
+            Ok(false)
         };
-        self.memory.replace(false, replay).expect("memory does not fail");
+        self.memory.replace(replay).expect("memory does not fail");
     }
 
     /// Whether commits were lost and no process has started since.
@@ -326,8 +327,8 @@ impl Engine for Disk {
         Ok(())
     }
 
-    fn replace(&self, _: bool, fill: &mut Fill<'_>) -> Result<Option<PathBuf>, StorageError> {
-        self.memory.replace(false, fill)?;
+    fn replace(&self, fill: &mut Fill<'_>) -> Result<Option<PathBuf>, StorageError> {
+        self.memory.replace(fill)?;
         let contents = self.contents();
         let mut state = self.state();
         state.log = vec![(0, contents)];

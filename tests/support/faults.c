@@ -49,6 +49,15 @@ static int counts(const char *path) {
            !(name && strncmp(name, "/LOG", 4) == 0);
 }
 
+/* The database reaches its directory through /proc/self/fd, and the file may not exist yet. */
+static int counts_name(const char *path) {
+    char parent[4097], real[8200];
+    const char *name = strrchr(path, '/');
+    if (!name) return 0;
+    snprintf(parent, sizeof parent, "%.*s", (int)(name - path), path);
+    return realpath(parent, real) && counts(strncat(real, name, 4096));
+}
+
 static int counts_file(int file) {
     char link[64], path[4097];
     if (!control) return 0;
@@ -143,16 +152,15 @@ int fallocate(int file, int mode, off_t at, off_t length) {
 
 int rename(const char *from, const char *to) {
     int kept = errno;
-    if (control && counts(to) && fails('r')) return -1;
+    if (control && counts_name(to) && fails('r')) return -1;
     errno = kept;
     return (int)syscall(SYS_renameat, AT_FDCWD, from, AT_FDCWD, to);
 }
 
-/* A prefix match is enough, because the database always uses full paths. */
 static int open_at(int at, const char *path, int flags, mode_t mode) {
     int kept = errno;
     int writes = (flags & O_ACCMODE) != O_RDONLY || (flags & O_CREAT);
-    if (control && writes && counts(path) && fails('o')) return -1;
+    if (control && writes && counts_name(path) && fails('o')) return -1;
     errno = kept;
     return (int)syscall(SYS_openat, at, path, flags, mode);
 }

@@ -7,6 +7,7 @@
 #include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
 #include <unistd.h>
@@ -52,6 +53,9 @@ int fdatasync(int file) { return sync_and_note(SYS_fdatasync, file); }
 
 int rename(const char *from, const char *to) {
     int status = (int)syscall(SYS_renameat, AT_FDCWD, from, AT_FDCWD, to);
-    if (status == 0) note("R %s\t%s\n", from, to);
+    char real[4097];
+    /* The paths lead through /proc/self/fd, and the database only renames within a directory. */
+    if (status == 0 && realpath(to, real))
+        note("R %.*s%s\t%s\n", (int)(strrchr(real, '/') - real), real, strrchr(from, '/'), real);
     return status;
 }

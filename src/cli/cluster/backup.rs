@@ -98,6 +98,12 @@ pub fn restore(command: &Restore, out: &mut Output<'_>) -> Result {
     if command.key_file.is_none() {
         warn_about_deletes(backup_dir, out)?;
     }
+    if rustix::process::geteuid().is_root() {
+        out.text_only(&format!(
+            "note: the files belong to root; if the node runs as another user, run `chown -R USER: \
+             {dir}`"
+        ))?;
+    }
     out.text_only(&match &command.key_file {
         Some(file) => format!(
             "next: start this node with gossip.key_file = {}, then start the others with the same \

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde::Serialize;
+use tempfile::TempDir;
 
 use super::listing::Under;
 use crate::api::envelope::ContentForm;
@@ -15,6 +16,8 @@ use crate::cli::output::{Counter, Output, printable};
 use crate::cli::words::count;
 use crate::model::{Prefix, Timestamp};
 use crate::store::backup::Backup;
+use crate::store::engine::Engine;
+use crate::store::rocks::{DATABASE_DIR, Rocks};
 use crate::store::{StorageError, visit_values};
 
 /// Problems beyond this number are counted but not listed.
@@ -42,17 +45,23 @@ pub struct Export {
 
 /// Prints the same lines as an export from a node that had this data at `now`.
 pub fn export_dir(dir: &Path, prefix: &Prefix, now: Timestamp, out: &mut Output<'_>) -> Result {
-    let engine = verify::open(dir, "export").map_err(|error| match error {
-        CliError::Failed { .. } => error.context(|_| {
-            let dir = dir.display();
-            format!("{dir} is too damaged to open; run `kvs repair` on a copy, and export that")
-        }),
-        error => error,
-    })?;
+    let mut problems = Vec::new();
+    let scratch;
+    let engine: Box<dyn Engine> = match verify::open(dir, "export") {
+        Err(CliError::Failed { .. }) => {
+            problems
+                .push("the database cannot be opened, so values may be missing or outdated".into());
+            scratch = TempDir::with_prefix("kvs-export-")
+                .map_err(CliError::file("create a directory in", &std::env::temp_dir()))?;
+            Rocks::salvage(&dir.join(DATABASE_DIR), &scratch.path().join("db"), verify::SETTINGS)
+                .map_err(CliError::usage)?
+        }
+        opened => Box::new(opened?),
+    };
     let counter = Counter::unless_printing("exported");
     let mut items = 0;
     let mut printed = Ok(());
-    let read = visit_values(&engine, prefix, now, &mut |key, entry| {
+    let read = visit_values(engine.as_ref(), prefix, now, &mut |key, entry| {
         printed = print(&Envelope::of_line(&key, &entry, ContentForm::Exact), out);
         items += 1;
         counter.set(items);
@@ -60,10 +69,10 @@ pub fn export_dir(dir: &Path, prefix: &Prefix, now: Timestamp, out: &mut Output<
     });
     counter.end();
     printed?;
-    let mut problems = match read {
-        Ok(damage) => damage.parts().map(|part| format!("cannot read {part}")).collect(),
-        Err(error) => vec![error.to_string()],
-    };
+    match read {
+        Ok(damage) => problems.extend(damage.parts().map(|part| format!("cannot read {part}"))),
+        Err(error) => problems.push(error.to_string()),
+    }
     for file in Backup::of(dir).map(|backup| backup.damaged_logs(dir)).unwrap_or_default() {
         problems
             .push(format!("{} is damaged, so values may be missing or outdated", file.display()));
@@ -77,7 +86,7 @@ pub fn export_dir(dir: &Path, prefix: &Prefix, now: Timestamp, out: &mut Output<
     out.flush()?;
     let message = format!(
         "{} is damaged, so the export is incomplete ({}, {}); get the missing values from another \
-         backup or node, or run `kvs repair` on a copy and export that",
+         backup or node, or import it as it is with `kvs import`",
         dir.display(),
         count(items, "record"),
         count(problems.len() as u64, "problem"),

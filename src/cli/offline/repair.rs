@@ -18,10 +18,12 @@ Example:
   kvs repair --data-dir /var/lib/kvs
 
 Stop the node first. Everything that can be read is copied into a new database, so the disk needs
-room for a second copy. The old files are kept beside it until you delete them.
+room for a second copy. The old files are kept beside it until you delete them or another
+repair replaces them.
 
 The node gets a new id. In a cluster, it fetches what it lost from a peer before it serves again,
-and nothing is deleted elsewhere. Values that only this node knew to be deleted may come back.";
+and nothing is deleted elsewhere. If records were lost, values that only this node knew to be deleted
+may come back.";
 
 pub fn repair(data_dir: &Path, out: &mut Output<'_>) -> Result {
     let fail = |problem: String| CliError::Usage(format!("cannot repair: {problem}"));

@@ -80,7 +80,7 @@ function* ofNode(node, unready) {
     yield {
       tone: 'bad',
       title: 'The data files are damaged',
-      text: 'The other nodes are not affected. Stop this node, and run:',
+      text: 'The other nodes are not affected. If this one does not repair itself, stop it and run:',
       command: 'kvs repair --data-dir DATA_DIR',
     };
   } else if (unready) {

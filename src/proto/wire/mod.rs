@@ -227,8 +227,6 @@ pub enum Response {
 pub enum Stop {
     /// The two clocks disagree.
     Clocks,
-    /// The sender cannot read all of its records.
-    Damaged,
 }
 
 /// A message on a push stream.

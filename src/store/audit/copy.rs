@@ -19,6 +19,7 @@ use crate::model::Timestamp;
 use crate::store::engine::Family;
 use crate::store::families::audit::lines_in;
 use crate::store::families::log;
+use crate::store::pinned::unpin;
 use crate::store::{Shared, Store};
 
 /// Each flush costs an fsync, although the writer never waits for it.
@@ -79,7 +80,7 @@ impl Copier {
             Err(error) => {
                 (self.writes, self.refusals, self.refusals_head) = (None, None, None);
                 let why = error.to_string();
-                let dir = self.dir.display();
+                let dir = unpin(&self.dir.display());
                 if self.failure.as_ref() != Some(&why) {
                     tracing::error!(
                         why,
@@ -187,7 +188,7 @@ impl Copier {
 fn check_intact(files: &ChainFiles, dir: &Path) -> bool {
     let is_intact = files.is_intact();
     if !is_intact {
-        let dir = dir.display();
+        let dir = unpin(&dir.display());
         tracing::warn!(
             "an audit log file in {dir} was replaced, truncated or removed while in use; logging \
              continues, but run `kvs audit verify {dir}` to check for missing lines"
@@ -212,7 +213,7 @@ fn set_aside(dir: &Path, last: u64, now: Timestamp) -> io::Result<()> {
     let surplus = (before.len() + 1).saturating_sub(ASIDE_MAX);
     before.iter().take(surplus).try_for_each(fs::remove_dir_all)?;
     fs::rename(dir, &aside)?;
-    let aside = aside.display();
+    let aside = unpin(&aside.display());
     tracing::warn!(
         "the database was rolled back, so the audit log resumes after line {last}; the old files \
          were moved to {aside}"

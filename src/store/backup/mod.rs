@@ -215,6 +215,8 @@ impl Store {
 
     fn make_backup(&self, dir: &Path, scheduled: bool) -> Result<Backup, BackupError> {
         let _one_at_a_time = self.shared.backups.lock();
+        // `dir` may now be on another node's disk, whose backups this one would push out.
+        self.shared.check_disk()?;
         if fs::symlink_metadata(dir).is_ok() {
             return Err(BackupError::Exists(dir.to_owned()));
         }

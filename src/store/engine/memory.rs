@@ -67,7 +67,7 @@ impl Engine for Memory {
         Ok(())
     }
 
-    fn replace(&self, _: bool, fill: &mut Fill<'_>) -> Result<Option<PathBuf>, StorageError> {
+    fn replace(&self, fill: &mut Fill<'_>) -> Result<Option<PathBuf>, StorageError> {
         let new = Self::default();
         fill(&new)?;
         *self.entries.write().unwrap_or_else(PoisonError::into_inner) = new.entries();

@@ -83,6 +83,9 @@ impl Family {
     }
 }
 
+/// The entry with the number of the latest commit. Each commit writes it last.
+pub(super) const LAST_COMMIT: (Family, &[u8]) = (Family::Context, &[]);
+
 /// Why stored data could not be accessed. If a commit fails, its outcome is unknown until
 /// [`Engine::reopen`] succeeds.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -149,8 +152,8 @@ pub(super) fn or_damage<T>(
 /// A scan callback, which receives each key and value.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
-/// Writes the contents of a new database; see [`Engine::replace`].
-pub type Fill<'a> = dyn FnMut(&dyn Engine) -> Result<(), StorageError> + 'a;
+/// Writes the contents of a new database, and returns whether the old files are worth keeping.
+pub type Fill<'a> = dyn FnMut(&dyn Engine) -> Result<bool, StorageError> + 'a;
 
 /// An entry's family and key, and its value unless it is absent.
 pub type Item = (Family, Vec<u8>, Option<Bytes>);
@@ -261,16 +264,17 @@ pub trait Engine: Send + Sync + 'static {
         None
     }
 
+    /// The last commit that was made, according to a source that damage to the data does not affect.
+    fn witness(&self) -> Option<u64> {
+        None
+    }
+
     /// Replaces the whole database with the one that `fill` writes, which can still read the old
-    /// one. If `keeps_old` is set and there are files, returns where the old ones are kept.
+    /// one. Returns where the old files are, if they were kept. Call [`Self::reopen`] to use it.
     ///
     /// # Errors
     /// Fails if `fill` does or there is no room for both databases. The old one then stays.
-    fn replace(
-        &self,
-        _keeps_old: bool,
-        _fill: &mut Fill<'_>,
-    ) -> Result<Option<PathBuf>, StorageError> {
+    fn replace(&self, _fill: &mut Fill<'_>) -> Result<Option<PathBuf>, StorageError> {
         Err(StorageError::Engine("this engine cannot be repaired".to_owned()))
     }
 

@@ -8,7 +8,8 @@
 //! |---|---|
 //! | `#`, number of the commit | the sum of all records after it |
 //!
-//! A missing commit leaves a second marker behind, and a missing record changes the sum.
+//! A missing commit leaves a second marker behind, and a missing record changes the sum. The number
+//! is also stored beside the context, in [`LAST_COMMIT`], which shows that the two belong together.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +18,7 @@ use super::stored::Stored;
 use super::{Group, codec, meta, scan_while};
 use crate::proto::digest::{Delta, ElementKey, ShortId, Sum};
 use crate::store::StorageError;
-use crate::store::engine::{Engine, Family};
+use crate::store::engine::{Engine, Family, LAST_COMMIT};
 use crate::store::read::digest::Summand;
 
 const PREFIX: u8 = b'#';
@@ -33,8 +34,9 @@ pub struct Marker {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RecordSum {
-    /// Identifies the digest key, which changes when a node joins its first cluster.
-    key: ShortId,
+    /// The digest key, which changes when a node joins its first cluster. A repair needs it, and may
+    /// not have the cluster's secret.
+    key: [u8; 32],
     sum: Sum,
 }
 
@@ -67,14 +69,27 @@ impl Marker {
             }
             scan_while(engine, Family::Context, &[], None, |_, _| Err(missing.clone()))?;
         }
+        let (family, key) = LAST_COMMIT;
+        let number = found.map(|found| found.number.to_be_bytes().to_vec());
+        if engine.get(family, key)?.map(Vec::from) != number {
+            let text = "commits are missing from the context or the metadata";
+            return Err(StorageError::Corrupt(text.to_owned()));
+        }
         Ok(found.unwrap_or_default())
+    }
+
+    /// The digest key that the records were summed with, if they have been.
+    pub fn digest_key(&self) -> Option<[u8; 32]> {
+        self.records.map(|left| left.key)
     }
 
     /// Fails unless the records, which add up to `sum`, are the ones that the last commit left. If
     /// they were summed with another key or without one, only their number is compared.
     pub fn check(&self, key: Option<&ElementKey>, sum: Sum) -> Result<(), StorageError> {
         self.check_count(sum.count)?;
-        if self.records.is_some_and(|left| key.map(key_id) == Some(left.key) && sum != left.sum) {
+        let is_same_key =
+            key.map(key_id) == self.digest_key().map(|it| key_id(&ElementKey::new(&it)));
+        if is_same_key && self.records.is_some_and(|left| sum != left.sum) {
             let text = "some records are not the ones that the last commit left";
             return Err(StorageError::Corrupt(text.to_owned()));
         }
@@ -82,7 +97,7 @@ impl Marker {
     }
 
     /// Fails unless the last commit left `found` records.
-    pub fn check_count(&self, found: u64) -> Result<(), StorageError> {
+    fn check_count(&self, found: u64) -> Result<(), StorageError> {
         match self.records.map(|left| left.sum.count) {
             Some(left) if left != found => Err(StorageError::Corrupt(format!(
                 "there are {found} records, but the last commit left {left}"
@@ -92,9 +107,9 @@ impl Marker {
     }
 
     /// Calls [`Self::check`], and returns the marker that later commits build on.
-    pub fn vouch(self, key: &ElementKey, sum: Sum) -> Result<Self, StorageError> {
-        self.check(Some(key), sum)?;
-        Ok(Self { records: Some(RecordSum { key: key_id(key), sum }), ..self })
+    pub fn vouch(self, key: [u8; 32], sum: Sum) -> Result<Self, StorageError> {
+        self.check(Some(&ElementKey::new(&key)), sum)?;
+        Ok(Self { records: Some(RecordSum { key, sum }), ..self })
     }
 
     /// Makes `batch` the next commit in the chain.
@@ -102,6 +117,7 @@ impl Marker {
         batch.delete(Family::Meta, &marker_key(self.number));
         self.number += 1;
         batch.put(Family::Meta, &marker_key(self.number), &codec::encode(&self.records));
+        batch.put(LAST_COMMIT.0, LAST_COMMIT.1, &self.number.to_be_bytes());
     }
 }
 

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | actor, first counter | the last counter of a run of dots |
 //! | actor | empty; this data directory has written under that actor |
+//! | empty | the number of the last [commit](super::commits) |
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::batch::Batch;
 use super::check::{Check, REPAIR};
 use super::stored::Stored;
 use super::{Group, Pending, meta, scan_while};
@@ -106,7 +108,7 @@ impl Knowledge {
 
     fn load_context(engine: &dyn Engine) -> Result<Self, StorageError> {
         let (mut context, mut actors) = (Context::default(), Vec::new());
-        scan_while(engine, Family::Context, &[], None, |key, value| {
+        scan_while(engine, Family::Context, &[0], None, |key, value| {
             match (key.as_chunks(), value.as_chunks()) {
                 (([actor], []), ([], [])) => actors.push(u64::from_be_bytes(*actor)),
                 (([actor, first], []), ([last], [])) if first <= last => {
@@ -128,6 +130,14 @@ impl Knowledge {
         self.actors.extend(&committed.new_actors);
         self.stamps = committed.stamps;
     }
+}
+
+fn run_key(first: Dot) -> [[u8; 8]; 2] {
+    [first.actor, first.counter.get()].map(u64::to_be_bytes)
+}
+
+pub fn put_run(batch: &mut Batch<'_>, Run(first, last): Run) {
+    batch.put(Family::Context, run_key(first).as_flattened(), &last.to_be_bytes());
 }
 
 impl Pending {
@@ -199,13 +209,12 @@ impl Group<'_> {
             (old, runs) = self.changed_runs();
         }
         let mut stale: BTreeSet<Dot> = old.runs().map(|Run(first, _)| first).collect();
-        let key = |first: Dot| [first.actor, first.counter.get()].map(u64::to_be_bytes);
-        for Run(first, last) in runs.runs() {
-            stale.remove(&first);
-            self.batch.put(Family::Context, key(first).as_flattened(), &last.to_be_bytes());
+        for run in runs.runs() {
+            stale.remove(&run.0);
+            put_run(&mut self.batch, run);
         }
         for first in stale {
-            self.batch.delete(Family::Context, key(first).as_flattened());
+            self.batch.delete(Family::Context, run_key(first).as_flattened());
         }
         let totals = *self.totals();
         self.put_meta(meta::TOTALS, &totals);

@@ -264,7 +264,6 @@ impl Shared {
         records > self.settings.unsaved_records_max
             && unsaved > limit
             && self.disk().obstacle().is_none()
-            && self.sound.damage().is_none()
     }
 }
 

@@ -156,8 +156,8 @@ impl Shared {
         *lock(&self.bookkeeping)
     }
 
-    pub fn publish_bookkeeping(&self, new: Bookkeeping) {
-        let old = std::mem::replace(&mut *lock(&self.bookkeeping), new);
+    pub fn publish_bookkeeping(&self, new: &Bookkeeping) {
+        let old = std::mem::replace(&mut *lock(&self.bookkeeping), *new);
         if new.due.expiry < old.due.expiry {
             self.due_earlier.notify_one();
         }

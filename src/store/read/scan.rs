@@ -40,9 +40,8 @@ impl Shared {
         may_skip: bool,
         mut visit: impl FnMut(Key, Stored) -> ControlFlow<()>,
     ) -> Result<bool, StorageError> {
-        // The digest leaves out damaged ranges, and counts a value as dead until the sweep notices
-        // that the clock has gone back.
-        let may_skip = may_skip && self.sound.damage().is_none() && !self.may_revive(now);
+        // The digest counts a value as dead until the sweep notices that the clock has gone back.
+        let may_skip = may_skip && !self.may_revive(now);
         let mut has_skipped = false;
         let mut next = Some(from.to_vec());
         while let Some(from) = next.take() {
@@ -169,7 +168,7 @@ impl Store {
 
     fn sums(&self, from: &[u8], to: Option<&[u8]>) -> Result<RangeSums, StorageError> {
         let tree = self.shared.tree();
-        let engine = &self.shared.sound;
+        let engine = self.shared.engine.as_ref();
         tree.digest.sum(from, to, &mut |from, to| digest::leaf_sums(engine, &tree.key, from, to))
     }
 
@@ -277,7 +276,7 @@ impl Replica for Store {
     ) -> Result<Vec<Piece>, StorageError> {
         let tree = self.shared.tree();
         let pieces = tree.digest.pieces(level, from, to, &mut |from, to| {
-            digest::leaf_sums(&self.shared.sound, &tree.key, from, to)
+            digest::leaf_sums(self.shared.engine.as_ref(), &tree.key, from, to)
         })?;
         Ok(pieces.into_iter().map(|(start, sums)| (start, sums.all)).collect())
     }
@@ -289,7 +288,7 @@ impl Replica for Store {
         visit: &mut dyn FnMut(Listed<'_>) -> ControlFlow<()>,
     ) -> Result<(), StorageError> {
         let element_key = self.shared.tree().element_key();
-        digest::visit_headers(&self.shared.sound, from, to, |key, summary| {
+        digest::visit_headers(self.shared.engine.as_ref(), from, to, |key, summary| {
             let id: ShortId = element_key.element(key, &summary.header.hash()).short();
             visit(Listed { key, id, bytes: summary.header.content.size() })
         })
@@ -303,7 +302,7 @@ impl Replica for Store {
     ) -> Result<Option<Vec<u8>>, StorageError> {
         let high = self.shared.knowledge().stored.high;
         let mut rest = None;
-        digest::try_scan(&self.shared.sound, from, to, |key, bytes| {
+        digest::try_scan(self.shared.engine.as_ref(), from, to, |key, bytes| {
             let stored = Stored::decode_for(key, &Bytes::copy_from_slice(bytes))?;
             if let Body::Inline(body) = stored.body.clone()
                 && take(checked_key(key)?, Record { header: sendable(stored, high)?, body })
@@ -318,14 +317,13 @@ impl Replica for Store {
 
     fn record(&self, key: &Key) -> Result<Option<Record>, StorageError> {
         let high = self.shared.knowledge().stored.high;
-        let found = self.shared.sound.or_absent(self.shared.whole(key))?;
-        let Some((stored, body)) = found else { return Ok(None) };
+        let Some((stored, body)) = self.shared.whole(key)? else { return Ok(None) };
         Ok(Some(Record { header: sendable(stored, high)?, body }))
     }
 
     fn outline(&self, key: &Key, bytes_min: u64) -> Result<Option<Header>, StorageError> {
         let high = self.shared.knowledge().stored.high;
-        let found = self.shared.sound.or_absent(self.shared.stored(key))?;
+        let found = self.shared.stored(key)?;
         let large = found.filter(|s| s.header.content.size() >= bytes_min);
         large.map(|stored| sendable(stored, high)).transpose()
     }

@@ -1,4 +1,4 @@
-//! Tests the chain of commits, holes and repairs on stores without a node around them.
+//! Tests the chain of commits, surveys and repairs on stores without a node around them.
 
 use std::os::unix::fs::FileExt as _;
 
@@ -7,7 +7,7 @@ use crate::model::{NodeId, Prefix};
 use crate::proto::context::{Context, RUNS_STORED_MAX, Run};
 use crate::store::damage::{all_keys, survey};
 use crate::store::engine::{Changes, Visit};
-use crate::store::repair::repair;
+use crate::store::repair::{Kept, heal, repair};
 
 /// An engine that records its commits and counts the entries that scans visit.
 #[derive(Default)]
@@ -102,7 +102,7 @@ async fn a_record_that_is_missing_or_stale_is_noticed() {
         engine.commit(&Changes::from_iter([(Family::Records, b"a".to_vec(), old)])).unwrap();
         assert!(try_open(engine.clone()).unwrap_err().to_string().contains("the last commit left"));
         let done = repair(engine.as_ref(), &Clock::from_source(Fixed::new(START, 2))).unwrap();
-        assert_eq!(done.doubt.is_none(), is_stale, "a missing record is reported");
+        assert!(done.doubt.is_some() && done.kept == Kept::Records, "{done}");
     }
 }
 
@@ -117,13 +117,22 @@ async fn filled(dir: &Path) -> Settings {
     settings
 }
 
-/// Flips a bit in the newest table of `family`, at `percent` of its length.
-fn flip(dir: &Path, family: Family, percent: u64) {
+fn open_damaged(dir: &Path) -> Rocks {
+    let limits = rocks::RocksSettings { cache_bytes: 1 << 20, data_files_max: 64, sync: false };
+    Rocks::open_damaged(dir, limits).unwrap()
+}
+
+fn newest_table(dir: &Path, family: Family) -> std::path::PathBuf {
     let options = ::rocksdb::Options::default();
     let db = ::rocksdb::DB::open_cf_for_read_only(&options, dir, [family.name()], false).unwrap();
     let tables = db.live_files().unwrap().into_iter();
     let table = tables.filter(|it| it.column_family_name == family.name()).map(|it| it.name).max();
-    let path = dir.join(table.unwrap().trim_start_matches('/'));
+    dir.join(table.unwrap().trim_start_matches('/'))
+}
+
+/// Flips a bit in the newest table of `family`, at `percent` of its length.
+fn flip(dir: &Path, family: Family, percent: u64) {
+    let path = newest_table(dir, family);
     let file = std::fs::File::options().read(true).write(true).open(path).unwrap();
     let at = file.metadata().unwrap().len() * percent / 100;
     let mut byte = [0];
@@ -149,7 +158,7 @@ async fn a_survey_skips_exactly_the_damaged_blocks() {
     let keys = (0..3000).map(|n| key(&format!("k/{n:04}")));
     let readable: Vec<_> =
         keys.filter(|key| engine.get(Family::Records, key.as_bytes()).is_ok()).collect();
-    assert_eq!(damage.holes.len(), 3, "{damage}");
+    assert_eq!(damage.ranges.len(), 3, "{damage:?}");
     assert!(
         visited == readable && readable.len() > 2800,
         "{} of {}",
@@ -170,21 +179,67 @@ async fn a_repair_finds_the_records_that_another_damaged_table_hides() {
     }
     opened.close();
     flip(&dir, Family::Records, 1);
-    let limits = rocks::RocksSettings { cache_bytes: 1 << 20, data_files_max: 64, sync: false };
-    let engine = Rocks::open_damaged(&dir, limits).unwrap();
+    let engine = open_damaged(&dir);
     let done = repair(&engine, &Clock::from_source(Fixed::new(START, 3))).unwrap();
+    engine.reopen().unwrap();
     assert_eq!((done.counts.keys, problems(&engine)), (3000, Vec::new()), "{done}");
 }
 
 #[tokio::test]
-async fn a_damaged_digest_is_rebuilt_at_the_start() {
-    let home = tempfile::tempdir().unwrap();
-    let dir = home.path().join("db");
-    let settings = filled(&dir).await;
-    flip(&dir, Family::Digest, 10);
-    let opened = Opened::with(rocks(&dir), &Fixed::new(START, 2), &settings);
-    assert_eq!((opened.store.counts().keys, opened.store.context().count()), (3000, 3000));
-    opened.store.check_invariants(true);
+async fn a_repair_keeps_what_it_can_prove() {
+    fn remove(dir: &Path, suffix: &str) {
+        let files = std::fs::read_dir(dir).unwrap().map(|file| file.unwrap().path());
+        for file in files.filter(|file| file.to_string_lossy().ends_with(suffix)) {
+            std::fs::remove_file(file).unwrap();
+        }
+    }
+    fn lose_tables(dir: &Path, families: &[Family]) {
+        let tables: Vec<_> = families.iter().map(|family| newest_table(dir, *family)).collect();
+        tables.iter().try_for_each(std::fs::remove_file).unwrap();
+    }
+    // Each case has an empty CURRENT, too.
+    type Case = (&'static str, fn(&Path), Kept);
+    let cases: [Case; 6] = [
+        ("nothing else", |_| {}, Kept::Everything),
+        ("the digest", |dir| flip(dir, Family::Digest, 10), Kept::Everything),
+        ("no witness", |dir| remove(dir, ".witness"), Kept::Context),
+        ("no values", |dir| remove(dir, ".blob"), Kept::Records),
+        ("old records", |dir| lose_tables(dir, &[Family::Records]), Kept::Records),
+        (
+            "a newer context",
+            |dir| lose_tables(dir, &[Family::Records, Family::Meta]),
+            Kept::Records,
+        ),
+    ];
+    for (what, damage, kept) in cases {
+        let home = tempfile::tempdir().unwrap();
+        let dir = home.path().join("db");
+        let settings = Settings { unsaved_records_max: 0, ..settings() };
+        let mut before = None;
+        for (seed, at) in [(1, "a"), (2, "b")] {
+            let opened = Opened::with(rocks(&dir), &Fixed::new(START, seed), &settings);
+            opened.store.write(put(at, &[7; 100])).await.unwrap();
+            before = Some((opened.store.identity(), opened.store.context()));
+            opened.close();
+        }
+        damage(&dir);
+        std::fs::write(dir.join("CURRENT"), "").unwrap();
+
+        let clock = Fixed::new(START, 3);
+        let heals =
+            |has_peers| heal(&open_damaged(&dir), &Clock::from_source(clock.clone()), has_peers);
+        assert_eq!(heals(false).is_ok(), kept == Kept::Everything, "{what}, without peers");
+        assert_eq!(heals(true).unwrap(), kept, "{what}");
+        let engine = rocks(&dir);
+        assert_eq!(problems(engine.as_ref()), [""; 0], "{what}");
+        let (opened, (identity, context)) =
+            (Opened::with(engine, &clock, &settings), before.unwrap());
+        let context = if kept == Kept::Records { Arc::default() } else { context };
+        assert_eq!(opened.store.context(), context, "{what}");
+        assert_eq!(opened.store.identity() == identity, kept == Kept::Everything, "{what}");
+        assert_eq!(opened.store.is_filled(), kept == Kept::Everything, "{what}");
+        opened.close();
+    }
 }
 
 #[tokio::test]
@@ -217,7 +272,7 @@ async fn a_rebuild_ends_all_sessions_and_resets_watchers() {
     assert!(matches!(exchange.finish().await, Err(ExchangeError::Reopened)));
     assert!(!store.context().contains(Dot::new(1, 1)));
     assert!(watcher.next().await.is_err(), "it is told to read its keys again");
-    assert!(store.damage().is_none() && store.counts().keys == 3002);
+    assert!(store.obstacle().is_none() && store.counts().keys == 3002);
     stop.cancel();
 }
 

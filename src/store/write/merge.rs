@@ -58,8 +58,6 @@ enum Reception {
     Postponed,
     /// Disk space is low, and the change would not free any.
     Refused,
-    /// The local record cannot be read, and the node is known to be damaged.
-    Unreadable,
 }
 
 /// A peer's header, and its value if that was sent too.
@@ -127,7 +125,6 @@ impl Group<'_> {
             match reception {
                 Reception::Taken => applied.replaced += 1,
                 Reception::Refused => applied.refused += 1,
-                Reception::Unreadable => applied.unreadable += 1,
                 Reception::Kept => applied.kept += 1,
                 Reception::Lacking => applied.lacking.push(key),
                 Reception::Postponed => {
@@ -154,9 +151,7 @@ impl Group<'_> {
         via: &Via,
         is_low: bool,
     ) -> Result<Reception, StorageError> {
-        let Some(current) = self.shared.sound.or_absent(self.current(key).map(Some))? else {
-            return Ok(Reception::Unreadable);
-        };
+        let current = self.current(key)?;
         let ours = current.as_ref().map(|current| &current.header);
         let theirs = sent.as_ref().map(|(header, _)| header);
         if ours == theirs {

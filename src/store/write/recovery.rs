@@ -4,7 +4,7 @@
 //! Clients whose commit failed are told that the outcome is unknown. If their writes did reach the
 //! disk, they become visible after recovery, and the next session replicates them.
 //!
-//! If the failure was caused by [damage](crate::store::damage), recovery also deals with that.
+//! If the failure was caused by [damage](crate::store::damage), the database is repaired first.
 
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
@@ -14,14 +14,14 @@ use tokio::sync::mpsc::error::TryRecvError;
 use tokio::time::Instant;
 
 use super::writer::Writer;
-use crate::store::damage::{self, Damage};
 use crate::store::families::context::Knowledge;
 use crate::store::families::digest::SavedDigest;
 use crate::store::families::feed::Window;
 use crate::store::families::identity::Identity;
 use crate::store::families::{Bookkeeping, CommitError, meta};
 use crate::store::read::digest::Tree;
-use crate::store::{REPAIR_ADVICE, Standing, StorageError, WriteError, lock, repair};
+use crate::store::repair::{Kept, heal};
+use crate::store::{Standing, StorageError, WriteError, lock};
 
 /// The most recovered changes to broadcast. Readers fetch any others from disk.
 const BROADCAST_MAX: usize = 1024;
@@ -31,10 +31,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The backoff starts over once storage has worked for this long, or for this many commits.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 const STABLE_COMMITS: u64 = 16;
-/// The pause if the context or metadata is damaged, which reopening is unlikely to fix.
-const PAUSE_DAMAGED: Duration = Duration::from_secs(60);
-/// How often a damaged node checks its records again. Writes wait while it does.
-const SURVEY_AGAIN: Duration = Duration::from_secs(3600);
+/// The pause after a repair that found no room or a failing disk.
+const REPAIR_AGAIN: Duration = Duration::from_secs(15);
+/// The pause if trying again is of no use.
+const UNTIL_STOPPED: Duration = Duration::from_secs(365 * 86_400);
 /// How often the paused writer thread checks for jobs to reject.
 const POLL_EVERY: Duration = Duration::from_millis(10);
 
@@ -46,7 +46,7 @@ fn log_failure(why: &StorageError) {
     if is_full(why) {
         tracing::error!(%why, "the disk is full; rejecting writes until you free some space");
     } else if why.is_damage() {
-        tracing::error!(%why, "found damage; checking all records");
+        tracing::error!(%why, "found damage; repairing the database");
     } else {
         tracing::error!(%why, "storage failed; rejecting writes until it has been reopened");
     }
@@ -89,11 +89,7 @@ impl Writer {
 
     /// Fails if a read has run into damage that recovery should look at.
     pub(super) fn check_damage(&self) -> Result<(), StorageError> {
-        let Some(found) = self.shared.engine.damage() else { return Ok(()) };
-        let is_recent = |(at, _)| self.shared.clock.instant() - at < SURVEY_AGAIN;
-        let is_known =
-            self.shared.sound.damage().is_some() && self.recovered_at.is_some_and(is_recent);
-        if is_known { Ok(()) } else { Err(found) }
+        self.shared.engine.damage().map_or(Ok(()), Err)
     }
 
     /// Like [`Self::attempt`], but first pauses if the last recovery did not last.
@@ -113,7 +109,12 @@ impl Writer {
     /// Tries to reopen storage. On failure, updates `why` and returns when to try again.
     fn attempt(&mut self, why: &mut StorageError) -> Option<Instant> {
         self.shared.disk().set_recovering(Some(why));
-        let failure = self.reopen(why).err();
+        if why.is_damage()
+            && let Some(pause) = self.repair()
+        {
+            return Some(self.shared.clock.instant() + pause);
+        }
+        let failure = self.reopen().err();
         self.shared.disk().set_recovering(failure.as_ref());
         let now = self.shared.clock.instant();
         let Some(failure) = failure else {
@@ -121,13 +122,11 @@ impl Writer {
             self.recovered_at = Some((now, self.shared.bookkeeping().marker.number));
             return None;
         };
-        if failure.is_damage() {
-            tracing::error!(why = %failure, "storage cannot be reopened; {REPAIR_ADVICE}");
-        } else if is_full(&failure) != is_full(why) {
+        if failure.is_damage() || is_full(&failure) != is_full(why) {
             log_failure(&failure);
         }
         *why = failure;
-        Some(if why.is_damage() { now + PAUSE_DAMAGED } else { self.back_off() })
+        Some(self.back_off())
     }
 
     fn back_off(&mut self) -> Instant {
@@ -139,15 +138,15 @@ impl Writer {
     /// written.
     pub(super) fn resolve(&self, error: CommitError) -> CommitError {
         let CommitError::NoDescriptor { error, at } = error else { return error };
-        if self.reopen(&error).is_ok() && self.shared.window().log.next <= at {
+        if self.reopen().is_ok() && self.shared.window().log.next <= at {
             tracing::warn!(%error, "rejected a group of writes; nothing was written");
             return CommitError::Nothing(error);
         }
         CommitError::Unknown(error)
     }
 
-    /// Reopens the engine after the failure `why`, and reloads all in-memory state.
-    fn reopen(&self, why: &StorageError) -> Result<(), StorageError> {
+    /// Reopens the engine and reloads all in-memory state.
+    fn reopen(&self) -> Result<(), StorageError> {
         let (shared, engine) = (&self.shared, self.shared.engine.as_ref());
         // The records may no longer be those that the contexts of running sessions describe.
         shared.reopenings.fetch_add(1, Ordering::SeqCst);
@@ -158,21 +157,17 @@ impl Writer {
         if identity != Some(shared.identity) {
             return Err(StorageError::Corrupt("they belong to another node".to_owned()));
         }
-        if why.is_damage() || engine.damage().is_some() {
-            self.examine()?;
-        }
         let key = &shared.digest_key;
-        let tree = Tree::build(&shared.sound, key)?;
-        *lock(&shared.saved_digest) = SavedDigest::load(&shared.sound, key)?.0;
+        let tree = Tree::build(engine, key)?;
+        *lock(&shared.saved_digest) = SavedDigest::load(engine, key)?.0;
         // If the feed was dropped, skipping a position tells its readers that they missed something.
         let begin_min = shared.window().log.next + 1;
         let window =
             Window::open(engine, &shared.clock, shared.settings.boot.as_deref(), begin_min)?;
         let mut bookkeeping = Bookkeeping::load(engine)?;
-        if shared.sound.damage().is_none() {
-            bookkeeping.marker = bookkeeping.marker.vouch(key, tree.digest.root().all)?;
-        }
-        shared.publish_bookkeeping(bookkeeping);
+        let sum = tree.digest.root().all;
+        bookkeeping.marker = bookkeeping.marker.vouch(shared.settings.digest_key, sum)?;
+        shared.publish_bookkeeping(&bookkeeping);
         shared.publish_standing(Standing::load(engine, &shared.settings.founders)?);
         let knowledge = Knowledge::load(engine)?;
         let published = std::mem::replace(&mut *shared.window(), window).latest();
@@ -186,22 +181,28 @@ impl Writer {
         Ok(())
     }
 
-    /// Rebuilds the database if all records are sound, and otherwise marks the node as damaged.
-    fn examine(&self) -> Result<(), StorageError> {
-        let (shared, engine) = (&self.shared, self.shared.engine.as_ref());
-        let mut damage = Damage::default();
-        damage::survey(engine, damage::all_keys(), &mut damage, &mut |_, _, _| Ok(()))?;
-        let mut is_damaged = !damage.is_empty();
-        if is_damaged {
-            tracing::error!("not ready: cannot read {damage}; {REPAIR_ADVICE}");
-        } else if let Err(error) = repair::rebuild(engine, &shared.digest_key) {
-            let StorageError::Full(_) = error else { return Err(error) };
-            tracing::error!(%error, "not ready: cannot rebuild the database; {REPAIR_ADVICE}");
-            is_damaged = true;
+    /// Repairs the database. Returns how long to wait if this store cannot go on with it.
+    fn repair(&self) -> Option<Duration> {
+        let shared = &self.shared;
+        shared.reopenings.fetch_add(1, Ordering::SeqCst);
+        match heal(shared.engine.as_ref(), &shared.clock, shared.settings.cluster.is_some()) {
+            Ok(Kept::Everything) => None,
+            Ok(Kept::Context | Kept::Records) => {
+                shared.outlived.cancel();
+                Some(UNTIL_STOPPED)
+            }
+            Err(error) if error.is_damage() => {
+                tracing::error!(
+                    "{error}; this node only serves what it can read; stop it, and run `kvs repair \
+                     --data-dir DIR` to keep that, or restore a backup"
+                );
+                Some(UNTIL_STOPPED)
+            }
+            Err(error) => {
+                tracing::error!(%error, "cannot repair the database; retrying in {REPAIR_AGAIN:?}");
+                Some(REPAIR_AGAIN)
+            }
         }
-        shared.metrics.storage_damaged.set(is_damaged.into());
-        shared.sound.set_damage(is_damaged.then_some(damage));
-        Ok(())
     }
 }
 

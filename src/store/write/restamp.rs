@@ -167,7 +167,7 @@ impl Group<'_> {
         mut is_wrong: impl FnMut(&Header, Marks) -> bool,
     ) -> Result<BTreeSet<Key>, StorageError> {
         let (in_group, mut keys) = (&self.pending.records, BTreeSet::new());
-        visit_headers(&self.shared.sound, &[], None, |key, summary| {
+        visit_headers(self.shared.engine.as_ref(), &[], None, |key, summary| {
             if is_wrong(&summary.header, summary.marks) {
                 keys.extend(checked_key(key).ok().filter(|key| !in_group.contains_key(key)));
             }

@@ -19,7 +19,7 @@ use super::crowding::Crowding;
 use super::job::{Job, Response};
 use super::waiting::Parked;
 use crate::proto::digest::Delta;
-use crate::store::damage::Sound;
+use crate::store::engine::Engine;
 use crate::store::families::records::has_value;
 use crate::store::families::{CommitError, Group, Pending};
 use crate::store::read::digest::{Summand, Tree};
@@ -94,7 +94,9 @@ impl Writer {
             }
         }
         self.save_digest();
-        if let Err(error) = self.shared.engine.flush() {
+        if let Err(error) = self.shared.engine.flush()
+            && !matches!(error, StorageError::Reopening)
+        {
             tracing::warn!(%error, "the latest writes stay in the write-ahead log");
         }
     }
@@ -197,7 +199,7 @@ impl Writer {
                 self.respond(Some(&failure));
                 self.parked.is_stale = true;
                 return match failure {
-                    CommitError::Nothing(_) => Ok(()),
+                    CommitError::Nothing(_) => self.check_damage(),
                     CommitError::Unknown(error) | CommitError::NoDescriptor { error, .. } => {
                         Err(error)
                     }
@@ -205,7 +207,7 @@ impl Writer {
             }
         };
         let shared = Arc::clone(&self.shared);
-        shared.publish_bookkeeping(group.bookkeeping);
+        shared.publish_bookkeeping(&group.bookkeeping);
         if let Some(standing) = group.standing.take() {
             shared.publish_standing(standing);
         }
@@ -231,7 +233,7 @@ impl Writer {
         lock(&shared.saved_digest).publish(&mut group.spans);
         shared.broadcast(group.feed);
         self.respond(None);
-        let updated = update_digest(&mut tree, &shared.sound, group.deltas);
+        let updated = update_digest(&mut tree, shared.engine.as_ref(), &group.deltas);
         drop(tree);
         self.parked.is_stale |= updated.is_err();
         self.count_records();
@@ -258,13 +260,10 @@ impl Writer {
 
 fn update_digest(
     tree: &mut Tree,
-    sound: &Sound,
-    mut deltas: Vec<Delta<Summand>>,
+    engine: &dyn Engine,
+    deltas: &[Delta<Summand>],
 ) -> Result<(), StorageError> {
-    if let Some(damage) = sound.damage() {
-        deltas.retain(|delta| !damage.holes.contains(&delta.key.to_vec()));
-    }
-    for Delta { old, new, .. } in &deltas {
+    for Delta { old, new, .. } in deltas {
         if let Some(old) = old {
             tree.counts.remove(old.is_dead);
         }
@@ -272,5 +271,5 @@ fn update_digest(
             tree.counts.add(new.is_dead);
         }
     }
-    tree.follow(sound, &deltas)
+    tree.follow(engine, deltas)
 }

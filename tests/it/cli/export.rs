@@ -105,7 +105,7 @@ async fn an_export_from_a_backup_with_a_missing_file_fails() {
 }
 
 #[tokio::test]
-async fn an_export_from_a_damaged_log_needs_a_repair_first() {
+async fn an_export_salvages_a_database_that_cannot_be_opened() {
     let mut node = Site::alone().node("n1", &[]).await;
     for n in 0..300 {
         node.client.put(&format!("/kv/k/{n:03}"), noise(1000, n)).await.expect(201);
@@ -114,9 +114,12 @@ async fn an_export_from_a_damaged_log_needs_a_repair_first() {
     let data = node.place.data_dir().display().to_string();
     damage(&data, "log");
     let before = files(&data);
-    kvs(["export", "--from", &data]).failed(1, &["damaged", "kvs repair"]);
+    let exported = kvs(["export", "--from", &data]).expect(1);
     assert!(files(&data) == before, "the directory was modified");
-    kvs(["repair", "--data-dir", &data]).expect(0);
-    let exported = kvs(["export", "--from", &data]).expect(0).text();
-    assert!(exported.contains("k/000") && exported.contains("k/299"));
+    assert!(exported.err.contains("values may be missing"), "{}", exported.err);
+    let empty = Site::alone().node("n2", &[]).await;
+    kvs_with(["--url", empty.url(), "import", "-"], &exported.out).expect(0);
+    for key in ["/kv/k/000", "/kv/k/299"] {
+        empty.client.get(key).await.expect(200);
+    }
 }

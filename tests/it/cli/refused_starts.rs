@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::net::{TcpListener, UdpSocket};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::SystemTime;
 
@@ -11,7 +12,7 @@ use kvs::store::rocks::DATABASE_DIR;
 use serde_json::json;
 
 use crate::support::command::{Ended, kvs};
-use crate::support::node::Place;
+use crate::support::node::{Place, Surroundings};
 use crate::support::{Node, SOON, Site};
 
 /// Returns a stopped node with one value.
@@ -192,8 +193,32 @@ async fn a_path_that_is_no_directory_or_a_damaged_directory() {
     let middle = bad.len() / 2;
     bad[middle..].iter_mut().for_each(|byte| *byte ^= 0xff);
     fs::write(&manifest, bad).expect("damaged");
+    // With its witness, the node could prove that nothing is lost, and would repair itself.
+    for file in fs::read_dir(&db).expect("a directory").map(|file| file.expect("a file").path()) {
+        if file.extension().is_some_and(|kind| kind == "witness") {
+            fs::remove_file(file).expect("removed");
+        }
+    }
     node.place.start_in_vain().failed(2, &["node.data_dir", "damaged", "kvs repair"]);
     fs::write(&manifest, good).expect("mended");
+    still_holds_its_value(node).await;
+}
+
+#[tokio::test]
+async fn files_that_the_node_may_not_use() {
+    let mut node = filled(&Site::alone()).await;
+    if rustix::process::geteuid().is_root() {
+        // Without its capabilities, root is bound by permissions like any other user.
+        node.place.surround(Surroundings::shell("exec setpriv --bounding-set=-all \"$@\""));
+    }
+    let (data, db) = (node.place.data_dir(), node.place.data_dir().join(DATABASE_DIR));
+    for path in [data.clone(), db.join("CURRENT"), db] {
+        let allowed = path.metadata().expect("it exists").permissions();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o000)).expect("it is ours");
+        let refused = node.place.start_in_vain();
+        fs::set_permissions(&path, allowed).expect("it is ours");
+        refused.failed(2, &["Permission denied", "chown -R", data.to_str().expect("text")]);
+    }
     still_holds_its_value(node).await;
 }
 

@@ -110,24 +110,6 @@ fn expect_damage(node: &mut Node) {
     node.place.surround(Surroundings { ready_in_log: true, ..Surroundings::default() });
 }
 
-/// Waits until the node is not ready and asks for a repair. Returns its message.
-async fn asks_for_repair(node: &Node) -> String {
-    eventually(SOON, "the node asks for a repair", async || {
-        let ready = node.client.get("/health/ready").await;
-        ensure(ready.status == 503 && ready.text().contains("cannot read"), || ready.text())?;
-        assert!(ready.text().contains("kvs repair"), "{}", ready.text());
-        Ok(ready.text())
-    })
-    .await
-}
-
-async fn repair_and_restart(mut node: Node) -> Node {
-    node.stop().await;
-    offline(&node, "repair").expect(0);
-    offline(&node, "verify").expect(0);
-    node.restart().await
-}
-
 async fn all_have(cluster: &Cluster, values: &str) {
     cluster.converged().await;
     for node in &cluster.nodes {
@@ -151,7 +133,6 @@ async fn an_old_copy_laid_over_the_directory_deletes_nothing() {
         cluster.nodes[1].client.put("/kv/one-more", "x").await.expect(201);
         cluster.converged().await;
         let (values, node) = (export(&cluster.nodes[1]), &mut cluster.nodes[0]);
-        let old_id = node.id.clone();
         if crashes {
             node.kill()
         } else {
@@ -164,8 +145,7 @@ async fn an_old_copy_laid_over_the_directory_deletes_nothing() {
         assert!(said.contains("commits are missing") && said.contains("kvs repair"), "{said}");
         expect_damage(node);
         cluster.replace(0, Node::restart).await;
-        cluster.nodes[0].logs(&["ERROR", "forgets its context"]).await;
-        assert_ne!(cluster.nodes[0].id, old_id);
+        cluster.nodes[0].logs(&["ERROR", "found damage"]).await;
         all_have(&cluster, &values).await;
     }
 }
@@ -184,6 +164,8 @@ async fn a_refused_start_leaves_the_files_that_a_repair_needs() {
     let values = export(&node);
     node.kill();
     copy_over(&copy, &data);
+    // Otherwise the node could prove that nothing is lost.
+    fs::remove_file(largest(&node, ".witness")).expect("it is deleted");
     node.place.start_in_vain().failed(2, &["commits are missing", "kvs repair"]);
     offline(&node, "repair").expect(0);
     assert!(export(&node.restart().await) == values);
@@ -212,6 +194,39 @@ async fn a_running_node_never_adopts_another_directory() {
     all_have(&cluster, &values).await;
 }
 
+/// Reads all files below `dir`.
+fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let read = |path: PathBuf| match fs::read(&path) {
+        Ok(bytes) => BTreeMap::from([(path, bytes)]),
+        Err(_) => contents(&path),
+    };
+    files(dir).into_iter().flat_map(read).collect()
+}
+
+/// Renaming has the same effect on paths as mounting the real disk late.
+#[tokio::test]
+async fn a_node_never_changes_a_directory_that_it_did_not_open() {
+    let mut place = Site::alone().set("audit.enabled", true).place("n1", &[]);
+    let data = place.data_dir();
+    place.set("backup.dir", data.join("backups").to_str().expect("text"));
+    let [good, hidden] = ["good", "hidden"].map(|name| data.with_file_name(name));
+    let mut node = place.start().await;
+    fill_all_families(&node, "good").await;
+    node.stop().await;
+    let before = contents(&data);
+    fs::rename(&data, &good).expect("it is moved");
+
+    expect_damage(&mut node);
+    let mut node = node.restart().await;
+    node.client.put("/kv/hidden", "x").await.expect(201);
+    fs::rename(&data, &hidden).and_then(|()| fs::rename(&good, &data)).expect("it is replaced");
+    node.logs(&["ERROR", "not the directory that was opened"]).await;
+    assert_ne!(kvs(["--url", node.url(), "backup"]).code, 0);
+    node.stop().await;
+    let after = contents(&data);
+    assert!(after == before, "{:#?} became {:#?}", before.keys(), after.keys());
+}
+
 #[tokio::test]
 async fn a_clean_stop_leaves_nothing_in_the_log() {
     let mut node = Site::alone().set("storage.durability", "os").node("n1", &[]).await;
@@ -221,12 +236,14 @@ async fn a_clean_stop_leaves_nothing_in_the_log() {
 }
 
 #[tokio::test]
-async fn a_log_that_is_deleted_under_a_running_node_is_replaced() {
+async fn a_log_that_is_rotated_under_an_idle_node_is_replaced() {
     let mut node = Site::alone().node("n1", &[]).await;
     expect_damage(&mut node);
     fill(&node, "v", 100, 10).await;
-    fs::remove_file(largest(&node, ".log")).expect("it is deleted");
-    node.logs(&["ERROR", "the write-ahead log was deleted"]).await;
+    let log = largest(&node, ".log");
+    fs::rename(&log, log.with_extension("log.1")).expect("it is renamed");
+    File::create(log).expect("it is created");
+    node.logs(&["ERROR", "the write-ahead log was deleted, renamed or truncated"]).await;
     node.client.put("/kv/later", "x").await.expect(201);
     let values = export(&node);
     assert!(export(&node.kill_and_restart().await) == values);
@@ -236,12 +253,9 @@ async fn a_log_that_is_deleted_under_a_running_node_is_replaced() {
 #[tokio::test]
 async fn a_standalone_node_that_lost_data_does_not_start_until_it_is_repaired() {
     type Case = (&'static str, fn(&Node), u64);
-    let cases: [Case; 7] = [
+    let cases: [Case; 4] = [
         ("a bit in the log", |node| flip_middle(&largest(node, ".log")), 805),
         ("no log", |node| fs::remove_file(largest(node, ".log")).unwrap(), 505),
-        ("no CURRENT", |node| fs::remove_file(largest(node, "CURRENT")).unwrap(), 1005),
-        ("a bit in the manifest", |node| flip_middle(&manifest(node)), 1005),
-        ("half a manifest", |node| truncate(&manifest(node)), 1005),
         ("a bit in a table", |node| flip_middle(&tables(node, "records")[0]), 960),
         ("no table", |node| fs::remove_file(&tables(node, "records")[0]).unwrap(), 500),
     ];
@@ -259,12 +273,16 @@ async fn a_standalone_node_that_lost_data_does_not_start_until_it_is_repaired() 
         assert_ne!(offline(&node, "verify").code, 0, "{what}");
         let refused = node.place.start_in_vain().expect(2).err;
         assert!(refused.contains("kvs repair --data-dir"), "{what}: {refused}");
+        // This is the way out if there is no room for a repair.
+        let saved = kvs(["export", "--from", node.place.data_dir().to_str().expect("text")]);
+        let saved = saved.expect(1).text().lines().count() as u64;
+        assert!(saved >= kept.min(500), "{what}: {saved} values");
         let said = offline(&node, "repair").expect(0).text();
         assert!(
             said.contains("could not read") || said.contains("may be missing"),
             "{what}: {said}"
         );
-        assert!(database(&node).with_extension("damaged-1").is_dir(), "{what}");
+        assert!(database(&node).with_extension("damaged").is_dir(), "{what}");
         offline(&node, "verify").expect(0);
         let node = node.restart().await;
         let left = export(&node);
@@ -286,48 +304,74 @@ fn truncate(file: &Path) {
     opened.set_len(size(file) / 2).expect("it is truncated");
 }
 
-/// Damages n2 while neither node pushes, so that only sessions can deliver what is sound.
-async fn sound_data_still_replicates(damage: impl AsyncFnOnce(&Node), names: &str) {
-    let site = Site::clustered().set("sync.push", false).set("storage.cache_bytes", 1 << 20);
-    let mut cluster = site.cluster(2).await;
-    fill(&cluster.nodes[0], "small", 8_000, 400).await;
+/// A node that restarts after a repair closes its connections, so this allows for that.
+async fn is_ready(node: &Node) -> Result<(), String> {
+    let ready = node.client.try_send(Method::GET, "/health/ready", &[], "").await;
+    let ready = ready.map_err(|error| error.to_string())?;
+    ensure(ready.status == 200, || ready.text())
+}
+
+#[tokio::test]
+async fn a_running_member_heals_by_itself() {
+    let mut cluster = Site::clustered().set("storage.cache_bytes", 1 << 20).cluster(2).await;
+    fill(&cluster.nodes[0], "small", 2_000, 2_000).await;
     fill(&cluster.nodes[0], "large", 100, LARGE).await;
     cluster.converged().await;
     cluster.nodes[1].stop().await;
     expect_damage(&mut cluster.nodes[1]);
     cluster.replace(1, Node::restart).await;
-    let [healthy, damaged] = &cluster.nodes[..] else { unreachable!("two nodes") };
-    damage(damaged).await;
-    assert_ne!(kvs(["--url", damaged.url(), "export"]).code, 0, "an error, not an absence");
-
-    let message = asks_for_repair(damaged).await;
-    assert!(message.contains(names), "{message}");
-    assert_eq!(damaged.client.metric("kvs_storage_damaged", &[]).await, 1);
-    for (from, to) in [(healthy, damaged), (damaged, healthy)] {
-        for key in ["a", "small/00000", "z"] {
-            let path = format!("/kv/{key}/{}", from.place.name);
-            from.client.put(&path, "x").await.expect(201);
-            to.reads(&path, "x").await;
-        }
+    let values = export(&cluster.nodes[0]);
+    for round in 1..=2 {
+        let node = &cluster.nodes[1];
+        flip_middle(&if round == 1 { largest(node, ".blob") } else { largest(node, ".sst") });
+        eventually(SOON, "it has healed", async || {
+            let exported = kvs(["--url", node.url(), "export"]);
+            assert!(exported.code != 0 || exported.text() == values, "an error, not an absence");
+            let repairs = node.log().matches("forgets its context").count();
+            ensure(exported.code == 0 && repairs == round, || exported.err.clone())?;
+            is_ready(node).await
+        })
+        .await;
+        assert!(export(&cluster.nodes[0]) == values, "the peer has lost values");
     }
-    healthy.cannot_sync_with(damaged, "kvs repair").await;
-    assert_eq!(healthy.client.cluster().await["keys"], 8_106);
-
-    let values = export(healthy);
-    cluster.replace(1, repair_and_restart).await;
-    all_have(&cluster, &values).await;
+    let kept = [database(&cluster.nodes[1]), database(&cluster.nodes[1]).with_extension("damaged")];
+    assert_eq!(files(&cluster.nodes[1].place.data_dir()), kept);
 }
 
 #[tokio::test]
-async fn a_damaged_table_block_stops_only_its_own_keys() {
-    let damage = async |node: &Node| flip_middle(&tables(node, "records")[0]);
-    sound_data_still_replicates(damage, "the keys from `small/0").await;
+async fn a_running_standalone_node_leaves_a_loss_to_its_operator() {
+    let mut node = Site::alone().node("n1", &[]).await;
+    fill(&node, "large", 5, LARGE).await;
+    node.stop().await;
+    flip_middle(&largest(&node, ".blob"));
+    expect_damage(&mut node);
+    let node = node.restart().await;
+    node.logs(&["ERROR", "the value of `large/00002`", "kvs repair"]).await;
+    assert!(node.client.get("/health/ready").await.expect(503).text().contains("kvs repair"));
+    assert_eq!(node.client.metric("kvs_storage_damaged", &[]).await, 1);
+    node.client.get("/kv/large/00001").await.expect(200);
+    node.client.get("/kv/large/00002").await.expect(500);
 }
 
 #[tokio::test]
-async fn a_damaged_large_value_stops_only_its_own_key() {
-    let damage = async |node: &Node| flip_middle(&largest(node, ".blob"));
-    sound_data_still_replicates(damage, "the value of `large/000").await;
+async fn a_node_that_can_prove_that_it_lost_nothing_keeps_its_id() {
+    let cases: [fn(&Node); 3] = [
+        |node| fs::write(largest(node, "CURRENT"), "").unwrap(),
+        |node| flip_middle(&manifest(node)),
+        |node| truncate(&manifest(node)),
+    ];
+    let mut node = Site::alone().node("n1", &[]).await;
+    expect_damage(&mut node);
+    for (case, damage) in cases.into_iter().enumerate() {
+        fill_all_families(&node, &case.to_string()).await;
+        node.client.put(&format!("/kv/strong/{case}"), "x").await.expect(201);
+        let (values, id) = (export(&node), node.id.clone());
+        node.kill();
+        damage(&node);
+        node = node.restart().await;
+        assert!((&node.id, export(&node)) == (&id, values), "{case}");
+    }
+    assert!(node.log().contains("rebuilt the database"));
 }
 
 #[tokio::test]
@@ -377,26 +421,20 @@ fn damage_file(kind: &str, file: &Path, older: &Path) -> bool {
     true
 }
 
-/// Starts the damaged last node and follows its advice. Returns how it recovered.
+/// Starts the damaged last node. Returns how it recovered.
 async fn recovers(cluster: &mut Cluster, values: &str) -> &'static str {
     let logged = cluster.nodes[2].log().len();
     cluster.replace(2, Node::restart).await;
-    let needs_command = eventually(SOON, "it has all values or asks for a repair", async || {
+    eventually(SOON, "it has all values", async || {
         let node = &cluster.nodes[2];
-        let ready = node.client.get("/health/ready").await;
-        if ready.text().contains("cannot read") && ready.text().contains("kvs repair") {
-            return Ok(true);
-        }
+        is_ready(node).await?;
         let exported = kvs(["--url", node.url(), "export"]);
-        ensure(ready.status == 200 && exported.code == 0 && exported.text() == values, || {
-            ready.text()
-        })?;
-        Ok(false)
+        ensure(exported.code == 0 && exported.text() == values, || exported.err.clone())
     })
     .await;
     cluster.nodes[2].stop().await;
     // The node may have been stopped before it came across the damage.
-    let needs_command = needs_command || offline(&cluster.nodes[2], "verify").code != 0;
+    let needs_command = offline(&cluster.nodes[2], "verify").code != 0;
     if needs_command {
         offline(&cluster.nodes[2], "repair").expect(0);
         offline(&cluster.nodes[2], "verify").expect(0);
@@ -407,6 +445,7 @@ async fn recovers(cluster: &mut Cluster, values: &str) -> &'static str {
     match &cluster.nodes[2].log()[logged..] {
         _ if needs_command => "kvs repair",
         log if log.contains("forgets its context") => "forgot its context",
+        log if log.contains("takes a new id") => "took a new id",
         log if log.contains("rebuilt the database") => "rebuilt",
         _ => "unharmed",
     }

@@ -20,7 +20,7 @@ const GARBAGE_PART: u64 = 16;
 
 impl Rocks {
     pub(super) fn compact_all(&self, is_cancelled: &dyn Fn() -> bool) -> Result<(), StorageError> {
-        dir::check_space_to_compact(&self.dir)?;
+        dir::check_space_to_compact(&self.dir())?;
         self.flush_all()?;
         // Start with the families that tend to free the most space for the least work.
         let mut families = Family::ALL;
@@ -31,10 +31,10 @@ impl Rocks {
         // Blob files without live values are gone now. The others can only be rewritten oldest
         // first, a few in each pass.
         for family in BLOB_FAMILIES {
-            for _ in 0..dir::blob_files(&self.dir) {
+            for _ in 0..dir::blob_files(&self.dir()) {
                 let garbage =
                     self.database()?.property(family, "rocksdb.live-blob-file-garbage-size");
-                let free = dir::free_bytes(&self.dir).unwrap_or(u64::MAX);
+                let free = dir::free_bytes(&self.dir()).unwrap_or(u64::MAX);
                 if garbage <= free / GARBAGE_PART || is_cancelled() {
                     break;
                 }
@@ -55,9 +55,10 @@ impl Rocks {
             return Err(StorageError::Full("the database is read-only".to_owned()));
         };
         let families = Family::ALL.map(|family| database.family(family));
-        let sequence = database.sequence();
+        let commit = database.last_commit();
         db.flush_cfs_opt(&families, &FlushOptions::default())?;
-        lock(&self.directory).witness.advance(&self.dir, sequence);
+        // Damage must not keep the rest from being saved.
+        lock(&self.directory).confirm(commit.unwrap_or_default());
         Ok(())
     }
 
@@ -68,8 +69,8 @@ impl Rocks {
             return Ok(());
         }
         // A flush that runs out of space would stop all writes, including deletes.
-        dir::check_space_to_compact(&self.dir)?;
-        self.flush()
+        dir::check_space_to_compact(&self.dir())?;
+        self.flush_all()
     }
 
     fn compact_family(
@@ -84,7 +85,7 @@ impl Rocks {
         let cuts = self.cuts(family, usize::try_from(steps).unwrap_or(usize::MAX));
         let mut from = None;
         for to in cuts.iter().map(Some).chain([None]).take_while(|_| !is_cancelled()) {
-            dir::check_space_to_compact(&self.dir)?;
+            dir::check_space_to_compact(&self.dir())?;
             self.update_blob_cutoff()?;
             let database = self.database()?;
             if let Database::Writable(db) = &*database {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::StorageError;
+use crate::store::pinned::unpin;
 
 const PROBE_FILE: &str = "room";
 /// Every RocksDB database has this file.
@@ -20,9 +21,8 @@ const SPARE_BYTES: u64 = 32 << 20;
 const LOCK_TRIES: usize = 100;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
-/// Creates `dir` if necessary and locks it until the returned file is dropped.
+/// Locks `dir` until the returned file is dropped.
 pub(super) fn lock(dir: &Path) -> Result<File, StorageError> {
-    fs::create_dir_all(dir).map_err(failed(dir))?;
     let file = File::open(dir).map_err(failed(dir))?;
     for _ in 0..LOCK_TRIES {
         match file.try_lock() {
@@ -31,11 +31,11 @@ pub(super) fn lock(dir: &Path) -> Result<File, StorageError> {
             Ok(()) | Err(TryLockError::Error(_)) => return Ok(file),
         }
     }
-    Err(StorageError::Locked { path: dir.display().to_string() })
+    Err(StorageError::Locked { path: unpin(&dir.display()) })
 }
 
 pub(super) fn failed(dir: &Path) -> impl Fn(io::Error) -> StorageError {
-    move |error| StorageError::Engine(format!("{}: {error}", dir.display()))
+    move |error| StorageError::Engine(format!("{}: {error}", unpin(&dir.display())))
 }
 
 /// Checks that there is space to flush the write-ahead logs by writing a temporary file. The
@@ -44,7 +44,7 @@ pub(super) fn probe_space(dir: &Path) -> Result<(), StorageError> {
     let tried = file_bytes(dir, ".log").and_then(|logs| write_probe(dir, logs + SPARE_BYTES));
     remove_probe(dir);
     tried.map_err(|error| {
-        let text = format!("checking free space in {}: {error}", dir.display());
+        let text = format!("checking free space in {}: {error}", unpin(&dir.display()));
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => StorageError::Full(text),
             _ => StorageError::Engine(text),
@@ -58,7 +58,7 @@ pub(super) fn check_space(dir: &Path) -> Result<(), StorageError> {
     match free_bytes(dir) {
         Some(free) if free < needed => Err(StorageError::Full(format!(
             "{}: opening the database needs up to {needed} bytes, but only {free} are free",
-            dir.display()
+            unpin(&dir.display())
         ))),
         _ => Ok(()),
     }
@@ -71,13 +71,6 @@ pub(super) fn has_database(dir: &Path) -> bool {
 /// Whether there is a file with records in it.
 pub(super) fn has_data(dir: &Path) -> bool {
     [".sst", ".log", ".blob"].iter().any(|suffix| file_bytes(dir, suffix).is_ok_and(|all| all > 0))
-}
-
-/// Returns the path of `dir` with `.suffix` appended.
-pub(super) fn sibling(dir: &Path, suffix: &str) -> PathBuf {
-    let mut path = dir.as_os_str().to_owned();
-    path.push(format!(".{suffix}"));
-    path.into()
 }
 
 /// Lists the files that are named with a number and `suffix`, such as `000012.sst`.

@@ -8,6 +8,7 @@ mod dir;
 mod open;
 mod remains;
 mod replace;
+mod tail;
 mod witness;
 
 use std::fs::File;
@@ -23,12 +24,15 @@ use rocksdb::{
     SingleThreaded, WriteBatchWithTransaction, WriteBufferManager, WriteOptions,
 };
 
-use crate::store::engine::{Changes, Engine, Family, Fill, StorageError, Visit};
+use crate::store::engine::{Changes, Engine, Family, Fill, LAST_COMMIT, StorageError, Visit};
 use crate::store::identity::OpenError;
 use crate::store::lock;
+use crate::store::pinned::{Pinned, unpin};
 use crate::telemetry::EngineFigures;
 pub use open::RocksSettings;
 use remains::Remains;
+use replace::Place;
+use tail::Tail;
 use witness::Witness;
 
 /// The database's subdirectory in a data directory or backup. The number is the disk format
@@ -51,14 +55,15 @@ pub struct Rocks {
     /// The open database, or the error to return while it is closed. Readers clone the `Arc`, so
     /// the lock is only held briefly.
     database: RwLock<Result<Arc<Database>, StorageError>>,
-    dir: PathBuf,
+    place: Place,
     settings: RocksSettings,
     /// Base options. Clones share their statistics, so the counters survive a reopen.
     statistics: Options,
     cache: Cache,
     buffers: WriteBufferManager,
     directory: Mutex<Directory>,
-    /// While this is set, a reopen turns compactions off. One that runs into damage stops all writes.
+    /// Locked during a commit.
+    tail: Mutex<Tail>,
     damage: Mutex<Option<StorageError>>,
     /// The share of blob files that a compaction may currently rewrite.
     blob_cutoff: Mutex<f64>,
@@ -66,16 +71,23 @@ pub struct Rocks {
 
 /// The directory that was opened, whatever is at its path now.
 struct Directory {
+    pinned: Pinned,
     /// RocksDB does not lock a read-only database, so we lock the directory ourselves.
     _lock: File,
-    /// Its device and inode numbers, used to detect that it has been replaced.
-    inode: (u64, u64),
     witness: Witness,
 }
 
 impl Directory {
+    /// Creates the directory if necessary.
     fn lock(dir: &Path) -> Result<Self, StorageError> {
-        Ok(Self { _lock: dir::lock(dir)?, inode: dir::inode(dir)?, witness: Witness::read(dir) })
+        let pinned = std::fs::create_dir_all(dir).and_then(|()| Pinned::open(dir));
+        let pinned = pinned.map_err(dir::failed(dir))?;
+        Ok(Self { _lock: dir::lock(&pinned)?, witness: Witness::read(&pinned), pinned })
+    }
+
+    /// Tells the witness that `commit` is durable.
+    fn confirm(&mut self, commit: u64) {
+        self.witness.advance(&self.pinned, commit);
     }
 }
 
@@ -87,7 +99,7 @@ impl std::fmt::Debug for Rocks {
 
 impl From<rocksdb::Error> for StorageError {
     fn from(error: rocksdb::Error) -> Self {
-        let text = error.to_string();
+        let text = unpin(&error);
         // `ErrorKind` is too coarse, so match on the message. The first two come from the OS.
         let full = ["No space left on device", "Disk quota exceeded", "Space limit reached"];
         let reads = ["While pread", "While reading", "for random read", "for sequentially reading"];
@@ -158,6 +170,7 @@ impl Rocks {
         check: impl FnOnce(&dyn Engine) -> Result<(), StorageError>,
     ) -> Result<Self, StorageError> {
         let rocks = Self::closed(dir, settings)?;
+        let dir = &rocks.dir();
         dir::remove_probe(dir);
         // Opening for writing deletes the files that the manifest does not list. If commits are
         // missing, a repair needs those, which is worth replaying the logs twice after a crash.
@@ -204,7 +217,21 @@ impl Rocks {
         Ok(rocks)
     }
 
+    /// Gathers what is left of a database that cannot be opened, without modifying it or needing
+    /// room on its disk. The directory `scratch` is used for as long as the result lives.
+    ///
+    /// # Errors
+    /// Fails if the database is missing, in use or inaccessible.
+    pub fn salvage(
+        dir: &Path,
+        scratch: &Path,
+        settings: RocksSettings,
+    ) -> Result<Box<dyn Engine>, StorageError> {
+        Ok(Box::new(Remains::gather(&Self::existing(dir, settings)?, scratch.to_owned())?))
+    }
+
     fn existing(dir: &Path, settings: RocksSettings) -> Result<Self, StorageError> {
+        dir.read_dir().map_err(dir::failed(dir))?;
         if !dir::has_database(dir) && !dir::has_data(dir) {
             let text = format!("{} contains no node data", dir.display());
             return Err(StorageError::Engine(text));
@@ -212,14 +239,32 @@ impl Rocks {
         Self::closed(dir, settings)
     }
 
+    fn dir(&self) -> Pinned {
+        lock(&self.directory).pinned.clone()
+    }
+
+    /// Saves all commits from memory if the log has lost some. That also starts a new log.
+    fn check_log(&self, tail: &mut Tail, must_grow: bool) -> Result<(), StorageError> {
+        // An error says nothing about the log, and the next check will catch up.
+        if tail.is_lost(&self.dir(), must_grow).unwrap_or(false) {
+            self.flush_all()?;
+            *tail = Tail::default();
+            tracing::error!(
+                "the write-ahead log was deleted, renamed or truncated; saved its writes from \
+                 memory; keep log rotation and cleanup scripts out of the data directory"
+            );
+        }
+        Ok(())
+    }
+
     /// Fails if the path no longer leads to the directory that was opened.
     fn check_directory(&self) -> Result<(), StorageError> {
-        if dir::inode(&self.dir)? == lock(&self.directory).inode {
+        if dir::inode(&self.place.path)? == dir::inode(&self.dir())? {
             return Ok(());
         }
         Err(StorageError::Engine(format!(
             "{} is not the directory that was opened",
-            self.dir.display()
+            self.place.path.display()
         )))
     }
 
@@ -257,6 +302,12 @@ impl Rocks {
 }
 
 impl Database {
+    /// See [`LAST_COMMIT`].
+    fn last_commit(&self) -> Result<u64, StorageError> {
+        let (family, key) = LAST_COMMIT;
+        Ok(commit_number(self.get(family, key)?.as_ref()))
+    }
+
     /// The number of the last change.
     fn sequence(&self) -> u64 {
         match self {
@@ -385,9 +436,13 @@ impl Engine for Rocks {
     fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
         let database = self.database()?;
         let sync = self.settings.sync || changes.must_sync;
+        let mut tail = lock(&self.tail);
         self.noting(database.commit(changes, sync))?;
-        if sync {
-            lock(&self.directory).witness.advance(&self.dir, database.sequence());
+        self.check_log(&mut tail, !changes.writes.is_empty())?;
+        let last =
+            changes.writes.last().filter(|(family, key, _)| (*family, &**key) == LAST_COMMIT);
+        if sync && let Some((.., number)) = last {
+            lock(&self.directory).confirm(commit_number(number.as_ref()));
         }
         Ok(())
     }
@@ -398,18 +453,15 @@ impl Engine for Rocks {
     fn reopen(&self) -> Result<(), StorageError> {
         // The disk may have been unmounted, or another directory put in this one's place.
         self.free_bytes()?;
-        // The probe asks for spare room, which must not keep a node from dealing with damage.
-        match self.damage() {
-            Some(_) => dir::check_space(&self.dir)?,
-            None => dir::probe_space(&self.dir)?,
+        // The probe asks for spare room, which is no reason to leave a database closed.
+        match self.database() {
+            Ok(_) => dir::probe_space(&self.dir())?,
+            Err(_) => dir::check_space(&self.dir())?,
         }
         self.close()?;
         let opened = self.open_writable(false).map(Arc::new);
         match &opened {
-            Ok(_) => {
-                self.check_directory()?;
-                self.set_database(opened.clone());
-            }
+            Ok(_) => self.set_database(opened.clone()),
             Err(full @ StorageError::Full(_)) => {
                 self.set_database(self.open_read_only().map(Arc::new).map_err(|_| full.clone()));
             }
@@ -422,7 +474,6 @@ impl Engine for Rocks {
     }
 
     fn flush(&self) -> Result<(), StorageError> {
-        self.check_directory()?;
         self.flush_all()
     }
 
@@ -430,23 +481,20 @@ impl Engine for Rocks {
         lock(&self.damage).clone()
     }
 
-    fn replace(
-        &self,
-        keeps_old: bool,
-        fill: &mut Fill<'_>,
-    ) -> Result<Option<PathBuf>, StorageError> {
-        let old = self.swap_in(fill)?;
-        if !keeps_old {
-            // At worst, they waste space.
-            let _ = std::fs::remove_dir_all(&old);
+    fn witness(&self) -> Option<u64> {
+        match self.database().as_deref() {
+            // It was checked when it was opened, and has made all later commits itself.
+            Ok(open @ Database::Writable(_)) => open.last_commit().ok(),
+            _ => Some(lock(&self.directory).witness.commit()),
         }
-        *lock(&self.damage) = None;
-        self.set_database(Ok(Arc::new(self.open_writable(false)?)));
-        Ok(keeps_old.then_some(old))
+    }
+
+    fn replace(&self, fill: &mut Fill<'_>) -> Result<Option<PathBuf>, StorageError> {
+        self.swap_in(fill)
     }
 
     fn remains(&self) -> Result<Option<Box<dyn Engine>>, StorageError> {
-        Ok(Some(Box::new(Remains::gather(self)?)))
+        Ok(Some(Box::new(Remains::gather(self, self.place.beside(".scratch"))?)))
     }
 
     fn copy_to(&self, dir: &Path) -> Result<(), StorageError> {
@@ -458,24 +506,22 @@ impl Engine for Rocks {
 
     fn free_bytes(&self) -> Result<Option<u64>, StorageError> {
         self.check_directory()?;
-        if !dir::has_database(&self.dir) {
-            let text = format!("{} no longer contains a database", self.dir.display());
+        if !dir::has_database(&self.dir()) {
+            let text = format!("{} no longer contains a database", self.place.path.display());
             return Err(StorageError::Engine(text));
         }
-        Ok(dir::free_bytes(&self.dir))
+        Ok(dir::free_bytes(&self.dir()))
     }
 
     fn used_bytes(&self) -> Result<Option<u64>, StorageError> {
-        dir::used_bytes(&self.dir).map(Some)
+        dir::used_bytes(&self.dir()).map(Some)
     }
 
     fn fit_to_disk(&self) {
-        // Commits to a deleted log would not survive a crash. A flush starts a new log.
-        let has_no_log = self.check_writable().is_ok()
-            && self.free_bytes().is_ok()
-            && dir::numbered(&self.dir, ".log").next().is_none();
-        if has_no_log && self.flush_all().is_ok() {
-            tracing::error!("the write-ahead log was deleted; saved its writes from memory");
+        if self.check_writable().is_ok()
+            && let Err(error) = self.check_log(&mut lock(&self.tail), false)
+        {
+            tracing::debug!(%error, "cannot save the writes of a lost log");
         }
         if let Err(error) = self.update_blob_cutoff() {
             tracing::debug!(%error, "cannot adapt compactions to the free space");
@@ -492,6 +538,10 @@ impl Engine for Rocks {
     fn figures(&self) -> Option<EngineFigures> {
         self.database().ok().map(|database| self.figures_of(&database))
     }
+}
+
+fn commit_number(entry: Option<&Bytes>) -> u64 {
+    entry.and_then(|bytes| bytes.first_chunk()).map_or(0, |number| u64::from_be_bytes(*number))
 }
 
 fn visit_all<D: DBAccess>(

@@ -10,9 +10,12 @@ use rocksdb::{
     DBRecoveryMode, ErrorKind, OptimisticTransactionDB, Options, WriteBufferManager,
 };
 
-use super::{Database, Directory, Rocks, dir, replace};
+use super::replace::Place;
+use super::tail::Tail;
+use super::{Database, Directory, Rocks, dir};
 use crate::store::engine::{Family, StorageError};
 use crate::store::lock;
+use crate::store::pinned::unpin;
 use crate::telemetry::EngineFigures;
 
 /// The memtable size for each family.
@@ -69,8 +72,9 @@ pub struct RocksSettings {
 impl Rocks {
     /// Locks `dir` and sets up the caches, without opening the database yet.
     pub(super) fn closed(dir: &Path, settings: RocksSettings) -> Result<Self, StorageError> {
-        replace::resume(dir)?;
-        let directory = Directory::lock(dir)?.into();
+        let place = Place::open(dir)?;
+        place.resume()?;
+        let directory = Directory::lock(&place.beside(""))?.into();
         // An LRU cache has many small shards. A filter or index that doesn't fit in one would be
         // read and decompressed on every lookup.
         let cache = Cache::new_hyper_clock_cache(settings.cache_bytes, ANY_BLOCK_BYTES);
@@ -82,29 +86,34 @@ impl Rocks {
         // Timers would add two clock reads to every lookup.
         statistics.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
         let database = Err(StorageError::Reopening).into();
-        let dir = dir.to_owned();
         let blob_cutoff = BLOB_GC_AGE_CUTOFF.into();
         Ok(Self {
             database,
-            dir,
+            place,
             settings,
             statistics,
             cache,
             buffers,
             directory,
+            tail: Mutex::default(),
             damage: Mutex::default(),
             blob_cutoff,
         })
     }
 
     pub(super) fn open_writable(&self, create: bool) -> Result<Database, StorageError> {
-        self.tolerating_torn_log(|mode| {
+        let database = self.tolerating_torn_log(|mode| {
             let options = self.options(create, mode);
-            let families = self.families(lock(&self.damage).is_some());
-            OptimisticTransactionDB::open_cf_descriptors(&options, &self.dir, families)
+            let families = self.families(true);
+            OptimisticTransactionDB::open_cf_descriptors(&options, &*self.dir(), families)
                 .map(Database::Writable)
-                .map_err(|error| locked_or_failed(&self.dir, error))
-        })
+                .map_err(|error| locked_or_failed(&self.dir(), error))
+        })?;
+        *lock(&self.tail) = Tail::default();
+        // Opening has flushed the logs.
+        let commit = database.last_commit()?;
+        lock(&self.directory).confirm(commit);
+        Ok(database)
     }
 
     /// This works on a full disk, because the write-ahead logs are only replayed into memory.
@@ -120,12 +129,12 @@ impl Rocks {
     }
 
     fn replay(&self, options: &Options) -> Result<Database, StorageError> {
-        if !dir::has_database(&self.dir) {
+        if !dir::has_database(&self.dir()) {
             return Err(StorageError::Corrupt("the file CURRENT is missing".to_owned()));
         }
-        DB::open_cf_descriptors_read_only(options, &self.dir, self.families(true), false)
+        DB::open_cf_descriptors_read_only(options, &*self.dir(), self.families(false), false)
             .map(Database::ReadOnly)
-            .map_err(|error| locked_or_failed(&self.dir, error))
+            .map_err(|error| locked_or_failed(&self.dir(), error))
     }
 
     /// Calls `open` in a mode that accepts a torn end of the log, but no damage before it.
@@ -151,7 +160,8 @@ impl Rocks {
 
     /// Fails if `database` lacks commits that it once had.
     fn complete(&self, database: Database) -> Result<Database, StorageError> {
-        lock(&self.directory).witness.check(database.sequence())?;
+        let commit = database.last_commit()?;
+        lock(&self.directory).witness.check(commit)?;
         Ok(database)
     }
 
@@ -197,20 +207,17 @@ impl Rocks {
     /// The share of blob files that a compaction can rewrite in about a third of the free space.
     #[expect(clippy::cast_precision_loss, reason = "an estimate is enough")]
     pub(super) fn affordable_blob_cutoff(&self) -> f64 {
-        let files = dir::free_bytes(&self.dir).unwrap_or(u64::MAX) / (3 * FILE_BYTES);
+        let files = dir::free_bytes(&self.dir()).unwrap_or(u64::MAX) / (3 * FILE_BYTES);
         // RocksDB rounds down when it converts the share back to a number of files.
-        BLOB_GC_AGE_CUTOFF.min((files as f64 + 0.9) / dir::blob_files(&self.dir).max(1) as f64)
+        BLOB_GC_AGE_CUTOFF.min((files as f64 + 0.9) / dir::blob_files(&self.dir()).max(1) as f64)
     }
 
-    pub(super) fn families(
-        &self,
-        is_damaged: bool,
-    ) -> impl Iterator<Item = ColumnFamilyDescriptor> {
+    pub(super) fn families(&self, compacts: bool) -> impl Iterator<Item = ColumnFamilyDescriptor> {
         let cutoff = self.affordable_blob_cutoff();
         *self.blob_cutoff.lock().unwrap_or_else(PoisonError::into_inner) = cutoff;
         Family::ALL.into_iter().map(move |family| {
             let mut options = family_options(family, &self.cache, cutoff);
-            options.set_disable_auto_compactions(is_damaged);
+            options.set_disable_auto_compactions(!compacts);
             ColumnFamilyDescriptor::new(family.name(), options)
         })
     }
@@ -259,5 +266,5 @@ fn locked_or_failed(dir: &Path, error: rocksdb::Error) -> StorageError {
     let text = error.to_string();
     let locked = error.kind() == ErrorKind::IOError
         && (text.contains("lock hold by current process") || text.contains("While lock file"));
-    if locked { StorageError::Locked { path: dir.display().to_string() } } else { error.into() }
+    if locked { StorageError::Locked { path: unpin(&dir.display()) } } else { error.into() }
 }

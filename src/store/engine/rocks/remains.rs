@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use rocksdb::{DB, DBRecoveryMode, Options};
 
 use super::{Database, Rocks, dir};
 use crate::store::engine::{Changes, Engine, Family, StorageError, Visit};
+use crate::store::pinned::Pinned;
 
 /// A new database uses fewer file numbers than this.
 const FIRST_FILE_NUMBERS: u64 = 1000;
@@ -38,6 +39,8 @@ pub(super) struct Remains {
     blobs: BTreeMap<Vec<u8>, Blob>,
     blob_files: Vec<PathBuf>,
     _scratch: Scratch,
+    /// The paths above lead through these.
+    _pinned: [Pinned; 2],
 }
 
 /// The place of a compressed value.
@@ -59,13 +62,14 @@ impl Drop for Scratch {
 }
 
 impl Remains {
-    pub fn gather(rocks: &Rocks) -> Result<Self, StorageError> {
-        let scratch = Scratch(dir::sibling(&rocks.dir, "scratch"));
-        let (from, to) = (rocks.dir.as_path(), scratch.0.as_path());
+    /// Works in the directory `scratch`, which may be on another disk.
+    pub fn gather(rocks: &Rocks, scratch: PathBuf) -> Result<Self, StorageError> {
+        let (pinned, scratch) = (rocks.dir(), Scratch(scratch));
+        let (from, to) = (&*pinned, scratch.0.as_path());
         let _ = fs::remove_dir_all(to);
         let mut options = rocks.options(true, DBRecoveryMode::SkipAnyCorruptedRecord);
         options.set_paranoid_checks(false);
-        let open = || DB::open_cf_descriptors(&options, to, rocks.families(true));
+        let open = || DB::open_cf_descriptors(&options, to, rocks.families(false));
 
         // The repair tool drops log records for families that have no table yet. So an empty
         // database, which has all the families, first turns the logs into tables. Their numbers
@@ -81,7 +85,10 @@ impl Remains {
         }
         drop(open()?);
         for (number, table) in dir::numbered(from, ".sst") {
-            link(&table, &to.join(format!("{number:06}.sst")))?;
+            let name = to.join(format!("{number:06}.sst"));
+            // Some file systems have no links.
+            let linked = symlink(&table, &name).or_else(|_| fs::copy(&table, &name).map(drop));
+            linked.map_err(dir::failed(&table))?;
         }
         // Opening the repaired database deletes blob files, because its manifest lists none.
         let from_logs = to.join("blobs");
@@ -100,7 +107,9 @@ impl Remains {
             // Every file ends in an error, at its footer or where it is damaged.
             let _ = index_blobs(path, file, &mut blobs);
         }
-        Ok(Self { database: Database::ReadOnly(open()?), blobs, blob_files, _scratch: scratch })
+        let database = Database::ReadOnly(open()?);
+        let pinned = [pinned, rocks.place.parent.clone()];
+        Ok(Self { database, blobs, blob_files, _scratch: scratch, _pinned: pinned })
     }
 
     /// The result is unverified. Callers compare it with the hash in its record.

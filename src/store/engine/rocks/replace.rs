@@ -4,7 +4,8 @@
 //! |---|---|
 //! | `db-3.partial` | the new database, until it is complete |
 //! | `db-3.new` | the complete one, until the old one is out of the way |
-//! | `db-3.damaged-N` | the files of an old one, if some of its data could not be copied |
+//! | `db-3.old` | the old one, until it is deleted or kept |
+//! | `db-3.damaged` | the last old one that may have had more than its replacement |
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -12,56 +13,90 @@ use std::path::{Path, PathBuf};
 use super::{Directory, Rocks, RocksSettings, dir};
 use crate::store::engine::{Engine as _, Fill, StorageError};
 use crate::store::lock;
+use crate::store::pinned::Pinned;
 
 /// Room for the logs and compactions of the new database.
 const SPARE_BYTES: u64 = 16 << 20;
 /// The new database is written once and flushed at the end.
 const NEW: RocksSettings = RocksSettings { cache_bytes: 8 << 20, data_files_max: 64, sync: false };
 
-/// Completes a replacement that was interrupted after the old database was moved away.
-pub(super) fn resume(dir: &Path) -> Result<(), StorageError> {
-    let new = dir::sibling(dir, "new");
-    if !dir.exists() && new.exists() {
-        let _unused = dir::lock(&new)?;
-        fs::rename(&new, dir).map_err(dir::failed(&new))?;
+/// Where a database is: the directory that contains it, and its name there.
+pub(super) struct Place {
+    pub parent: Pinned,
+    /// The path that it was opened by. Nothing may be changed through it.
+    pub path: PathBuf,
+}
+
+impl Place {
+    pub fn open(path: &Path) -> Result<Self, StorageError> {
+        let parent = path.parent().filter(|it| *it != Path::new("")).unwrap_or(Path::new("."));
+        let parent = fs::create_dir_all(parent).and_then(|()| Pinned::open(parent));
+        Ok(Self { parent: parent.map_err(dir::failed(path))?, path: path.to_owned() })
     }
-    Ok(())
+
+    /// The directory that has the database's name, followed by `suffix`.
+    pub fn beside(&self, suffix: &str) -> PathBuf {
+        let mut name = self.path.file_name().unwrap_or_default().to_owned();
+        name.push(suffix);
+        self.parent.join(name)
+    }
+
+    /// Completes a replacement that was interrupted after the old database was moved away.
+    pub fn resume(&self) -> Result<(), StorageError> {
+        let [current, new] = ["", ".new"].map(|suffix| self.beside(suffix));
+        if !current.exists() && new.exists() {
+            let _unused = dir::lock(&new)?;
+            fs::rename(&new, current).map_err(dir::failed(&new))?;
+        }
+        Ok(())
+    }
 }
 
 impl Rocks {
-    /// Builds the new database and moves it into place. Returns where the old one is now.
-    pub(super) fn swap_in(&self, fill: &mut Fill<'_>) -> Result<PathBuf, StorageError> {
-        let [partial, new] = ["partial", "new"].map(|suffix| dir::sibling(&self.dir, suffix));
-        for leftover in [&partial, &new] {
+    /// Implements [`Engine::replace`](crate::store::engine::Engine::replace).
+    pub(super) fn swap_in(&self, fill: &mut Fill<'_>) -> Result<Option<PathBuf>, StorageError> {
+        let [current, partial, new, old, kept] =
+            ["", ".partial", ".new", ".old", ".damaged"].map(|suffix| self.place.beside(suffix));
+        self.check_directory()?;
+        for leftover in [&partial, &new, &old] {
             let _ = fs::remove_dir_all(leftover);
         }
-        let needed = dir::used_bytes(&self.dir)? + SPARE_BYTES;
-        if dir::free_bytes(&self.dir).is_some_and(|free| free < needed) {
-            let mib = needed.div_ceil(1 << 20);
-            return Err(StorageError::Full(format!(
-                "a repair needs {mib} MiB of free space; make room, or save the values with `kvs \
-                 export --from` and start with an empty data directory"
-            )));
-        }
+        self.check_space_to_copy()?;
         let built = Self::open_with(&partial, NEW).and_then(|target| {
-            fill(&target)?;
-            target.flush()
+            let keeps_old = fill(&target)?;
+            target.flush()?;
+            // Filling can take long.
+            self.check_directory()?;
+            Ok(keeps_old)
         });
-        if let Err(error) = built {
-            // Don't leave this to the next attempt, because the disk may be full.
-            let _ = fs::remove_dir_all(&partial);
-            return Err(error);
-        }
+        // Don't leave this to the next attempt, because the disk may be full.
+        let keeps_old = built.inspect_err(|_| drop(fs::remove_dir_all(&partial)))?;
         let directory = Directory::lock(&partial)?;
         self.close()?;
-        let names = (1..u32::MAX).map(|n| dir::sibling(&self.dir, &format!("damaged-{n}")));
-        let old = names.into_iter().find(|path| !path.exists()).unwrap_or_default();
         fs::rename(&partial, &new)
-            .and_then(|()| fs::rename(&self.dir, &old))
-            .and_then(|()| fs::rename(&new, &self.dir))
-            .and_then(|()| File::open(self.dir.join(".."))?.sync_all())
-            .map_err(dir::failed(&self.dir))?;
+            .and_then(|()| fs::rename(&current, &old))
+            .and_then(|()| fs::rename(&new, &current))
+            .and_then(|()| File::open(&*self.place.parent)?.sync_all())
+            .map_err(dir::failed(&current))?;
         *lock(&self.directory) = directory;
-        Ok(old)
+        *lock(&self.damage) = None;
+        // If these fail, they only waste space. One old copy is enough, or a failing disk fills up.
+        let _ = fs::remove_dir_all(if keeps_old { &kept } else { &old });
+        let is_kept = keeps_old && fs::rename(&old, &kept).is_ok();
+        Ok(is_kept.then(|| self.place.path.with_extension("damaged")))
+    }
+
+    fn check_space_to_copy(&self) -> Result<(), StorageError> {
+        let needed = dir::used_bytes(&self.dir())? + SPARE_BYTES;
+        if dir::free_bytes(&self.dir()).is_none_or(|free| free >= needed) {
+            return Ok(());
+        }
+        let mib = needed.div_ceil(1 << 20);
+        let data_dir = self.place.path.parent().unwrap_or(&self.place.path).display();
+        Err(StorageError::Full(format!(
+            "a repair needs {mib} MiB of free space; make room, or stop the node, save its values \
+             on another disk with `kvs export --from {data_dir} > FILE` and start it with an empty \
+             data directory; its peers then fill it, and if it has none, run `kvs import FILE`"
+        )))
     }
 }

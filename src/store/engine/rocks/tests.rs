@@ -179,6 +179,40 @@ fn reopening_does_not_adopt_another_directory() {
 }
 
 #[test]
+fn a_commit_saves_what_the_log_has_lost() {
+    fn truncate(log: &Path, percent: u64) {
+        let file = std::fs::File::options().write(true).open(log).unwrap();
+        file.set_len(file.metadata().unwrap().len() * percent / 100).unwrap();
+    }
+    let cases: [fn(&Path); 5] = [
+        |log| truncate(log, 0),
+        |log| truncate(log, 95),
+        |log| std::fs::remove_file(log).unwrap(),
+        |log| std::fs::rename(log, log.with_extension("1")).and(std::fs::write(log, "")).unwrap(),
+        |log| {
+            let copy = log.with_extension("copy");
+            std::fs::copy(log, &copy).and(std::fs::rename(&copy, log)).unwrap();
+        },
+    ];
+    for (case, interfere) in cases.into_iter().enumerate() {
+        let [dir, crashed] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let rocks = Rocks::open(dir.path(), 1 << 20, true).unwrap();
+        put(&rocks, b"before");
+        assert!(log_bytes(dir.path()) > 0, "a sound log is left alone");
+        interfere(&super::dir::numbered(dir.path(), ".log").max().unwrap().1);
+        put(&rocks, b"after");
+        for file in std::fs::read_dir(dir.path()).unwrap().map(Result::unwrap) {
+            // RocksDB may delete the old log at any time.
+            let _ = std::fs::copy(file.path(), crashed.path().join(file.file_name()));
+        }
+        let reopened = Rocks::open(crashed.path(), 1 << 20, true).unwrap();
+        for key in ["before", "after"] {
+            assert!(reopened.get(Family::Records, key.as_bytes()).unwrap().is_some(), "{case}");
+        }
+    }
+}
+
+#[test]
 fn an_idle_database_drops_the_deletion_markers_of_removed_records() {
     let dir = tempfile::tempdir().unwrap();
     let rocks = Rocks::open(dir.path(), 1 << 20, false).unwrap();

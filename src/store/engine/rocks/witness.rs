@@ -1,4 +1,4 @@
-//! A small file that records the database's last durable sequence number.
+//! A small file that records the number of the database's last durable commit.
 //!
 //! RocksDB cannot tell a truncated or missing log from the end of a crash, and it accepts an older
 //! manifest. It would then start without the latest commits and report nothing. The witness is only
@@ -15,9 +15,9 @@ use super::{StorageError, dir};
 
 const SUFFIX: &str = ".witness";
 
-/// The greatest sequence number that the database is known to have reached.
+/// The latest commit that the database is known to have reached.
 pub(super) struct Witness {
-    sequence: u64,
+    commit: u64,
     /// Created on first use, so that a read-only database modifies nothing.
     file: Option<File>,
 }
@@ -31,33 +31,38 @@ impl Witness {
             }
             _ => None,
         };
-        let sequence = dir::numbered(dir, SUFFIX).filter_map(read).max();
-        Self { sequence: sequence.unwrap_or_default(), file: None }
+        let commit = dir::numbered(dir, SUFFIX).filter_map(read).max();
+        Self { commit: commit.unwrap_or_default(), file: None }
     }
 
-    /// Fails if a database that ends at `sequence` has lost commits.
-    pub fn check(&self, sequence: u64) -> Result<(), StorageError> {
-        if sequence >= self.sequence {
+    /// The number of that commit, or zero if there is no witness.
+    pub fn commit(&self) -> u64 {
+        self.commit
+    }
+
+    /// Fails if a database that ends at `commit` has lost commits.
+    pub fn check(&self, commit: u64) -> Result<(), StorageError> {
+        if commit >= self.commit {
             return Ok(());
         }
-        let lost = self.sequence - sequence;
-        Err(StorageError::Corrupt(format!("the latest commits are missing ({lost} changes)")))
+        let lost = self.commit - commit;
+        Err(StorageError::Corrupt(format!("the latest commits are missing ({lost} of them)")))
     }
 
-    /// Records that everything up to `sequence` is durable. A witness that lags is still right, so
+    /// Records that everything up to `commit` is durable. A witness that lags is still right, so
     /// this needs no sync and ignores errors.
-    pub fn advance(&mut self, dir: &Path, sequence: u64) {
-        if sequence <= self.sequence {
+    pub fn advance(&mut self, dir: &Path, commit: u64) {
+        if commit <= self.commit {
             return;
         }
-        self.sequence = sequence;
+        self.commit = commit;
         let mut earlier = Vec::new();
         if self.file.is_none() {
-            earlier.extend(dir::numbered(dir, SUFFIX).filter(|(number, _)| *number != sequence));
-            self.file = File::create(dir.join(format!("{sequence}{SUFFIX}"))).ok();
+            earlier.extend(dir::numbered(dir, SUFFIX).filter(|(number, _)| *number != commit));
+            self.file = File::create(dir.join(format!("{commit}{SUFFIX}"))).ok();
         }
         let Some(file) = &self.file else { return };
-        let _ = file.write_all_at([sequence, !sequence].map(u64::to_be_bytes).as_flattened(), 0);
+        let _ = file.write_all_at([commit, !commit].map(u64::to_be_bytes).as_flattened(), 0);
         for (_, path) in earlier {
             let _ = fs::remove_file(path);
         }
