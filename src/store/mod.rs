@@ -314,7 +314,8 @@ impl Store {
             let marker =
                 stored.marker.vouch(self.shared.settings.digest_key, tree.digest.root().all);
             let marker = marker.expect("the last commit left these records");
-            assert_eq!(Bookkeeping { due: cached.due, marker, ..stored }, cached);
+            let Bookkeeping { due, let_go_from, .. } = cached;
+            assert_eq!(Bookkeeping { marker, let_go_from, due, ..stored }, cached);
             let mut problems = Vec::new();
             let mut report = |found| problems.push(found);
             let mut check = Check::new(engine, &|_| {}, &mut report);

@@ -5,8 +5,8 @@
 //! | `0`, number | an entry: one or more items, numbered consecutively from there |
 //! | `1`, name | an attachment, which is added and removed together with an entry |
 //!
-//! Numbers start at 1 and have no gaps. The owner enforces its limit by popping old entries in the
-//! same transaction that appends new ones.
+//! Numbers start at 1, and only reports have gaps. The owner enforces its limit by popping old entries
+//! in the same transaction that appends new ones.
 
 use serde::{Deserialize, Serialize};
 

@@ -121,6 +121,8 @@ pub struct Bookkeeping {
     pub marker: Marker,
     pub requests: Log,
     pub reports: Log,
+    /// No earlier report is of the kind `let_go`. Not stored.
+    pub let_go_from: u64,
     pub audit: Log,
     /// The last audit line, even if it has already left the queue.
     pub audit_head: AuditHead,
@@ -143,6 +145,7 @@ impl Bookkeeping {
             marker: Marker::load(engine)?,
             requests: meta::get(engine, meta::REQUESTS)?.unwrap_or_default(),
             reports: meta::get(engine, meta::REPORTS)?.unwrap_or_default(),
+            let_go_from: 0,
             audit,
             audit_head,
             mode: meta::get(engine, meta::MODE)?.unwrap_or_default(),

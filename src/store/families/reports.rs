@@ -1,8 +1,8 @@
 //! Reports of superseded writes: a [`log`] of the writes that lost a merge.
 //!
 //! A report is stored in the same transaction as its merge. The lost value is an attachment, so
-//! listing reports only reads the values on the requested page. A log has no gaps, so a dismissed
-//! report leaves an empty entry behind.
+//! listing reports only reads the values on the requested page. A gap in the numbers tells a reader
+//! that reports were dropped to make room, so a dismissed report leaves an empty entry behind.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use super::codec::{self, DECODE_BYTES_MAX};
 use super::feed::{Cause, FeedPosition};
 use super::log::{self, KEY_BYTES, Log};
 use super::stored::{Stored, matches_content};
-use super::{Group, meta, scan_while};
+use super::{Bookkeeping, Group, meta, scan_while};
 use crate::model::{Content, Header, Key, Prefix, Timestamp};
 use crate::store::engine::{Engine, Family, or_damage};
 use crate::store::{
@@ -121,45 +121,66 @@ impl Group<'_> {
         Ok(true)
     }
 
-    /// Drops old reports to make room for `needed` bytes. Returns `false` and drops nothing if a
-    /// safety copy of a deleted value would evict a recent report of a lost write.
+    /// Drops the oldest reports to make room for `needed` bytes. Copies of deleted values go first,
+    /// and a `new` one never displaces the report of a lost write: `false` is returned instead.
     fn make_room(&mut self, needed: u64, new: Causal) -> bool {
-        let settings = &self.shared.settings;
-        let log = &mut self.pending.bookkeeping.reports;
-        let mut excess = (log.bytes + needed).saturating_sub(settings.superseded_bytes_max);
-        let mut evicted = Vec::new();
-        for number in log.first..log.first + log.len().min(log::POPPED_MAX) {
-            if excess == 0 {
+        for _ in 0..log::POPPED_MAX {
+            let log = self.pending.bookkeeping.reports;
+            if log.len() == 0 || log.bytes + needed <= self.shared.settings.superseded_bytes_max {
                 break;
             }
-            let raw = self.batch.get_or_fail(FAMILY, &log::entry_key(number));
-            let value_size =
-                match raw.as_deref().filter(|raw| !raw.is_empty()).map(StoredReport::decode) {
-                    Some(Ok(old)) => {
-                        let is_recent = self.now.since(old.at) < settings.tombstones_kept;
-                        if new == Causal::LetGo && old.causal != Causal::LetGo && is_recent {
-                            return false;
-                        }
-                        old.value_size()
-                    }
-                    // It may have a value, but we cannot tell how large.
-                    Some(Err(error)) => {
-                        tracing::error!(%error, number, "dropping a damaged report");
-                        Some(0)
-                    }
-                    None => None,
-                };
-            let size = raw.map_or(0, |raw| raw.len() as u64);
-            excess = excess.saturating_sub(disk_bytes(size, value_size));
-            evicted.push((size, value_size));
-        }
-        for (size, value_size) in evicted {
+            let number = self.oldest_let_go().unwrap_or(log.first);
+            let raw = self.batch.get_or_fail(FAMILY, &log::entry_key(number)).unwrap_or_default();
+            let value_size = match (!raw.is_empty()).then(|| StoredReport::decode(&raw)) {
+                Some(Ok(old)) if new == Causal::LetGo && old.causal != new => return false,
+                Some(Ok(old)) => old.value_size(),
+                // It may have a value, but we cannot tell how large.
+                Some(Err(error)) => {
+                    tracing::error!(%error, number, "dropping a damaged report");
+                    Some(0)
+                }
+                None => None,
+            };
+            let first = if number == log.first { self.report_from(number + 1) } else { log.first };
+            let log = &mut self.pending.bookkeeping.reports;
             if let Some(value_size) = value_size {
-                log.detach(&mut self.batch, FAMILY, &value_key(log.first), value_size);
+                log.detach(&mut self.batch, FAMILY, &value_key(number), value_size);
             }
-            log.pop(&mut self.batch, FAMILY, 1, size);
+            log.detach(&mut self.batch, FAMILY, &log::entry_key(number), raw.len() as u64);
+            log.first = first;
         }
         true
+    }
+
+    fn oldest_let_go(&mut self) -> Option<u64> {
+        let Bookkeeping { reports: log, let_go_from, .. } = self.pending.bookkeeping;
+        let mut number = self.report_from(let_go_from.max(log.first));
+        while number < log.next {
+            let raw = self.batch.get_or_fail(FAMILY, &log::entry_key(number))?;
+            if StoredReport::decode(&raw).is_ok_and(|report| report.causal == Causal::LetGo) {
+                break;
+            }
+            number = self.report_from(number + 1);
+        }
+        self.pending.bookkeeping.let_go_from = number;
+        (number < log.next).then_some(number)
+    }
+
+    /// The number of the first entry from `number` on, or the next number if there is none.
+    fn report_from(&mut self, mut number: u64) -> u64 {
+        let (end, committed_end) =
+            (self.pending.bookkeeping.reports.next, self.shared.bookkeeping().reports.next);
+        while number < end && self.batch.get_or_fail(FAMILY, &log::entry_key(number)).is_none() {
+            // A gap can be long, so jump over the part that is on disk.
+            let mut next = committed_end.max(number + 1);
+            let read = log::read(self.shared.engine.as_ref(), FAMILY, number + 1, |found, _| {
+                next = found;
+                Ok(false)
+            });
+            read.unwrap_or_else(|error| self.batch.fail(error));
+            number = next;
+        }
+        number
     }
 }
 
@@ -184,7 +205,7 @@ impl Store {
             .await
     }
 
-    /// Counts the stored reports. If storage fails, the count may include dismissed ones.
+    /// Counts the stored reports. If storage fails, the count may include removed ones.
     pub async fn superseded_count(&self) -> u64 {
         let all = self.blocking(|store| store.shared.find_reports(|_| true)).await;
         all.map_or_else(|_| self.shared.bookkeeping().reports.len(), |all| all.len() as u64)
@@ -244,9 +265,11 @@ impl Store {
         let mut truncated = valid != since;
         let mut reports = Vec::new();
         let mut content_bytes = 0;
+        let mut has_more = false;
         // Starting before the first report would step over a deletion marker for each evicted one.
         let from = first.max(position + 1);
         log::read(self.shared.engine.as_ref(), FAMILY, from, |number, raw| {
+            has_more = true;
             let report = (!raw.is_empty()).then(|| StoredReport::decode(raw)).transpose()?;
             // Watches load a single report and identify it by the position where the page ends.
             if report.is_none() && reports.len() >= limit {
@@ -261,9 +284,12 @@ impl Store {
                 reports.push((number, report));
             }
             truncated |= number != position + 1;
-            position = number;
+            (position, has_more) = (number, false);
             Ok(true)
         })?;
+        if !has_more && position + 1 < next {
+            (position, truncated) = (next - 1, true);
+        }
         let mut items = Vec::with_capacity(reports.len());
         for (number, report) in reports {
             match self.shared.load_report(number, report)? {
@@ -342,7 +368,7 @@ impl Shared {
     }
 }
 
-/// Copies the reports to another database, where a damaged one counts as dismissed. Returns the new
+/// Copies the reports to another database, where a damaged one counts as dropped. Returns the new
 /// log, and whether it has them all.
 pub fn copy(from: &dyn Engine, to: &mut Batch<'_>) -> Result<(Log, bool), StorageError> {
     let Ok(old) = or_damage(meta::get::<Log>(from, meta::REPORTS))? else {
@@ -350,26 +376,26 @@ pub fn copy(from: &dyn Engine, to: &mut Batch<'_>) -> Result<(Log, bool), Storag
     };
     let read = |number| {
         let missing = || StorageError::damaged("a report", "it is missing");
-        let raw = from.get(FAMILY, &log::entry_key(number))?.ok_or_else(missing)?;
+        let Some(raw) = from.get(FAMILY, &log::entry_key(number))? else { return Ok(None) };
         let report = (!raw.is_empty()).then(|| StoredReport::decode(&raw)).transpose()?;
-        let Some(report) = report.filter(|report| report.has_value) else { return Ok((raw, None)) };
+        let Some(report) = report.filter(|report| report.has_value) else {
+            return Ok(Some((raw, None)));
+        };
         let value = from.get(FAMILY, &value_key(number))?;
         let value = value.filter(|value| matches_content(&report.lost.content, value));
-        Ok((raw, Some(value.ok_or_else(missing)?)))
+        Ok(Some((raw, Some(value.ok_or_else(missing)?))))
     };
     let old = old.unwrap_or_default();
-    let mut new = Log { first: old.first, next: old.first, bytes: 0 };
-    let mut is_complete = true;
+    let mut new = Log { first: old.next, next: old.next, bytes: 0 };
     for number in old.first..old.next {
-        let found = or_damage(read(number))?;
-        is_complete &= found.is_ok();
-        let (raw, value) = found.unwrap_or_default();
-        new.append(to, FAMILY, 1, &raw);
+        let Ok(Some((raw, value))) = or_damage(read(number))? else { continue };
+        new.first = new.first.min(number);
+        new.attach(to, FAMILY, &log::entry_key(number), &raw);
         if let Some(value) = value {
             new.attach(to, FAMILY, &value_key(number), &value);
         }
     }
-    Ok((new, is_complete))
+    Ok((new, new.bytes == old.bytes))
 }
 
 /// Checks that reports and their values match one to one.
@@ -377,9 +403,10 @@ pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     const ADVICE: &str = "records are not affected, but `kvs superseded` may be incomplete";
     let name = |number: u64| format!("report {number}").into_bytes();
     let log = check.meta(meta::REPORTS).unwrap_or_default();
+    // Gaps are allowed, so a missing report only shows in the size.
     log::verify(check, FAMILY, Some(log), ADVICE, |check, number, raw| {
         if raw.is_empty() {
-            return Ok(Some(1));
+            return Ok(None);
         }
         check.done.reports += 1;
         let report = check.decoded(FAMILY, &name(number), StoredReport::decode(raw), ADVICE);
@@ -389,7 +416,7 @@ pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
                 check.found(FAMILY, &name(number), "the lost value is missing or corrupt", ADVICE);
             }
         }
-        Ok(Some(1))
+        Ok(None)
     })?;
     scan_while(check.engine, FAMILY, &[log::ATTACHMENT], None, |at, _| {
         let number = at.last_chunk().map_or(0, |number| u64::from_be_bytes(*number));

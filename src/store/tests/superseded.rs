@@ -207,6 +207,35 @@ async fn a_full_list_evicts_the_oldest_reports_and_is_marked_truncated() {
 }
 
 #[tokio::test]
+async fn copies_of_deleted_values_make_room_before_the_report_of_a_lost_write() {
+    let settings = Settings { superseded_bytes_max: 8000, ..settings() };
+    let clock = Fixed::new(START, 1);
+    let node = Opened::with(Arc::new(Memory::default()), &clock, &settings);
+    let store = &node.store;
+    let lose = async |at: &str| {
+        let lost = store.write(put(at, &[7; 1000])).await.unwrap().header;
+        merge(store, at, winner(&lost, Some(b"won"))).await;
+    };
+    lose("lost/1").await;
+    store.write(put("deleted", &[7; 100])).await.unwrap();
+    // So many that even a trace of each would fill the list.
+    for _ in 0..20 {
+        let delete = store.run(None, |group| {
+            let stored = group.current(&key("deleted"))?.unwrap();
+            (0..100).for_each(|_| group.report(&key("deleted"), &stored, None, Causal::LetGo));
+            Ok(())
+        });
+        delete.await.unwrap();
+    }
+    lose("lost/2").await;
+    store.check_invariants(true);
+    let page = reports(store).await;
+    let keys: Vec<_> = page.items.iter().map(|item| item.key.as_str()).collect();
+    assert!(matches!(keys[..], ["lost/1", "deleted", .., "lost/2"]), "{keys:?}");
+    assert_eq!((page.truncated, page.next.position), (true, 2002));
+}
+
+#[tokio::test]
 async fn a_dismissed_report_leaves_no_gap_and_frees_its_space() {
     let settings = Settings { superseded_bytes_max: 8000, ..settings() };
     let node = Opened::with(Arc::new(Memory::default()), &Fixed::new(START, 1), &settings);

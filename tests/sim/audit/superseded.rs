@@ -126,7 +126,8 @@ impl Audit {
                 self.violated(Some(&loss.key), &what);
             }
         }
-        if page.truncated || items.peek().is_some() {
+        // The reports in commits that a disk lost leave a gap.
+        if (page.truncated && !self.replays[slot].was_damaged) || items.peek().is_some() {
             self.violated(None, &format!("node {slot} has no reason to report {:?}", items.peek()));
         }
     }

@@ -368,7 +368,7 @@ impl Machine {
         let log = self.nodes[0].store().shared.bookkeeping().reports;
         let is_full =
             self.bounds.reports == REPORTS_BYTES[2] && log.next == self.model.lost.len() as u64 + 1;
-        self.model.let_go(&key, is_full.then(|| usize::try_from(log.len()).unwrap()));
+        self.model.let_go(&key, is_full);
         self.met.note(&self.model, &[]);
         Ok(())
     }
@@ -556,15 +556,28 @@ fn compare_superseded(store: &Store, model: &Model, bytes_max: u64) -> Result<bo
     let expected = model.superseded();
     let whole = read(&Prefix::all(), None, usize::MAX, usize::MAX)?;
     let missing = expected.len().saturating_sub(whole.items.len());
-    let (dropped, kept) = expected.split_at(missing);
+    // The oldest of each kind go first.
+    let kind = |item: &Superseded| usize::from(item.causal == crate::store::Causal::LetGo);
+    let mut surplus = [0_isize; 2];
+    for item in &expected {
+        surplus[kind(item)] += 1;
+    }
+    for item in &whole.items {
+        surplus[kind(item)] -= 1;
+    }
+    let (dropped, kept): (Vec<_>, Vec<_>) = expected.iter().cloned().partition(|item| {
+        surplus[kind(item)] -= 1;
+        surplus[kind(item)] >= 0
+    });
+    let kept = &kept[..];
     same("reports", &whole.items[..], kept)?;
     same("truncated", whole.truncated, missing > 0)?;
     same("where the reports end", whole.next.position, expected.len() as u64)?;
     let (_, bytes) = entries(store, Family::Superseded)?;
     let fits = bytes <= bytes_max || kept.len() == 1;
     same(&format!("{bytes} bytes of reports fit"), fits, true)?;
-    // The last dropped report must not have fit. This is an upper bound on its size.
-    let room = dropped.last().map(|last| last.lost.header.content.size() + 2_000);
+    // Some dropped report must not have fit. This is an upper bound on its size.
+    let room = dropped.iter().map(|it| it.lost.header.content.size() + 2_000).max();
     same("dropped to save space", room.is_none_or(|room| bytes + room > bytes_max), true)?;
     // Check pagination.
     let (below, mut since, mut paged) = (Prefix::parse("a").unwrap(), None, Vec::new());
@@ -574,7 +587,7 @@ fn compare_superseded(store: &Store, model: &Model, bytes_max: u64) -> Result<bo
             |items: &[Superseded]| items.iter().map(Superseded::content_bytes).sum::<usize>();
         let is_small = page.items.len() < 2 || small(&page.items) <= 100;
         same("a small page", page.items.len() <= 2 && is_small, true)?;
-        same("a gap after the first page", since.is_some() && page.truncated, false)?;
+        same("a gap without a reason", missing == 0 && page.truncated, false)?;
         since = Some(page.next);
         if page.items.is_empty() {
             break;

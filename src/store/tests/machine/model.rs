@@ -773,20 +773,17 @@ impl Model {
         }
     }
 
-    /// Removes a record that a peer has seen but no longer has. `full` is the number of stored
-    /// reports, if there is no room for another.
-    pub(super) fn let_go(&mut self, key: &Key, full: Option<usize>) {
+    /// Removes a record that a peer has seen but no longer has. `is_full` is set if there was
+    /// no room for a copy.
+    pub(super) fn let_go(&mut self, key: &Key, is_full: bool) {
         let Some(held) = self.records.get(key) else { return };
         let header = held.record.header.clone();
         self.announce_expiry(key);
         if self.live(key).is_some() {
             let is_own = header.origin == self.rules.node;
-            let is_protected = |lost: &Lost| {
-                lost.causal != Causal::LetGo && self.now.since(lost.at) < self.rules.tombstones_kept
-            };
             if is_own {
                 self.lose(key, Causal::Unknown, None);
-            } else if !self.lost.iter().rev().take(full.unwrap_or(0)).any(is_protected) {
+            } else if !is_full {
                 self.lose(key, Causal::LetGo, None);
             }
             self.feed.push((key.clone(), header.clone(), Cause::LetGo));
