@@ -184,7 +184,6 @@ impl Writer {
     /// Repairs the database. Returns how long to wait if this store cannot go on with it.
     fn repair(&self) -> Option<Duration> {
         let shared = &self.shared;
-        shared.reopenings.fetch_add(1, Ordering::SeqCst);
         match heal(shared.engine.as_ref(), &shared.clock, shared.settings.cluster.is_some()) {
             Ok(Kept::Everything) => None,
             Ok(Kept::Context | Kept::Records) => {
