@@ -24,11 +24,20 @@ async fn during_flood(node: &Node, connections: usize, requests: &str, probe: im
     }
     let flood = streams.iter_mut().map(async |stream| {
         let (mut responses, mut to_node) = stream.split();
-        let send = async { while to_node.write_all(requests.as_bytes()).await.is_ok() {} };
+        let send = async {
+            while to_node.write_all(requests.as_bytes()).await.is_ok() {
+                // Otherwise the connections would begin one after the other, as their buffers fill up.
+                tokio::task::yield_now().await;
+            }
+        };
         let mut sink = tokio::io::sink();
         let _ = tokio::join!(send, tokio::io::copy(&mut responses, &mut sink));
     });
     let probes = async {
+        // The first probes get in before the flood has built up, and may take all of its time.
+        for _ in 0..10 {
+            probe().await;
+        }
         let began = Instant::now();
         while began.elapsed() < FLOOD {
             probe().await;
@@ -62,7 +71,7 @@ async fn a_token_that_crowds_the_writer_costs_nobody_else_a_write() {
     let token = guarded.token(&["read:junk", "write:junk"], "1h");
     guarded.ask(&token, Method::PUT, "/kv/junk", &json!(vec![0; 1000])).await.expect(201);
     // This is far more work for the writer than for the rest of the node.
-    let patch = json!(vec![json!({"op": "replace", "path": "/999", "value": 1}); 3]).to_string();
+    let patch = json!(vec![json!({"op": "replace", "path": "/999", "value": 1}); 10]).to_string();
     let authorization = format!("Authorization: Bearer {token}");
     let headers = [authorization.as_str(), "Content-Type: application/json-patch+json"];
     during_flood(
