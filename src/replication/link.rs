@@ -119,10 +119,10 @@ async fn serve(
         StreamKind::Session => session::respond(&shared, &connection, &mut stream).await,
     };
     let Err(error) = result else { return };
-    if let Some(stop) = error.stop() {
+    if matches!(error, StreamError::Clocks) {
         // Start an outgoing session so that the problem also appears in this node's status and log.
         shared.session_due(from.id);
-        return end_with(&mut stream, &Response::Refused(stop)).await;
+        return end_with(&mut stream, &Response::WrongClock).await;
     }
     let response = match error {
         // The initiator ends a session early when it has to wait for its turn.

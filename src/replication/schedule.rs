@@ -18,7 +18,6 @@ use super::session::pull;
 use super::shared::Shared;
 use super::stream::SessionEnd;
 use crate::model::member::SyncReport;
-use crate::proto::wire::Stop;
 
 /// How long the accepting end leaves the first session to the dialer, besides two round trips.
 const DIALER_HEAD_START: Duration = Duration::from_millis(20);
@@ -95,7 +94,7 @@ pub(super) async fn keep_synced(shared: Arc<Shared>, connection: Arc<Connection>
 
 fn stopped_wait(shared: &Shared, connection: &Connection, end: SessionEnd) -> Duration {
     let wait = match end {
-        SessionEnd::Stopped(Stop::Clocks) => STOPPED_WAIT,
+        SessionEnd::WrongClock => STOPPED_WAIT,
         SessionEnd::Paused if shared.store.merge_pause().is_some() => STOPPED_WAIT,
         _ => PEER_STOPPED_WAIT,
     };
@@ -126,7 +125,7 @@ fn note_failure(
         SessionEnd::Done | SessionEnd::Busy => return,
         SessionEnd::Failed => "session",
         SessionEnd::Paused => "storage_full",
-        SessionEnd::Stopped(Stop::Clocks) => "clock",
+        SessionEnd::WrongClock => "clock",
     };
     let why = report.error.as_deref().unwrap_or_default();
     shared.set_error(report.id, why);

@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::model::Timestamp;
 use crate::peer::{PeerError, Stream, printable};
 use crate::proto::reconcile::SessionError;
-use crate::proto::wire::{self, Response, Stop};
+use crate::proto::wire::{self, Response};
 use crate::quorum::ChannelError;
 use crate::store::{ExchangeError, Obstacle, StorageError, WriteError};
 
@@ -33,7 +33,7 @@ pub(super) fn screen(response: Response) -> Result<Response, StreamError> {
         Response::Failed(why) => Err(SessionError::Peer(printable(&why)).into()),
         Response::Paused(why) => Ok(Response::Paused(printable(&why))),
         Response::Busy => Err(SessionError::Busy.into()),
-        Response::Refused(Stop::Clocks) => Err(StreamError::Clocks),
+        Response::WrongClock => Err(StreamError::Clocks),
         response => Ok(response),
     }
 }
@@ -94,13 +94,6 @@ impl StreamError {
             Self::Malformed(_) | Self::OutOfRange(_) | Self::Session(SessionError::Malformed(_))
         )
     }
-
-    pub(super) fn stop(&self) -> Option<Stop> {
-        match self {
-            Self::Clocks => Some(Stop::Clocks),
-            _ => None,
-        }
-    }
 }
 
 /// How a session ended.
@@ -112,8 +105,8 @@ pub(super) enum SessionEnd {
     Busy,
     /// One side is low on disk space. Syncing resumes automatically.
     Paused,
-    /// Syncing is blocked until a clock is corrected or an operator intervenes.
-    Stopped(Stop),
+    /// Syncing is blocked until a clock is corrected.
+    WrongClock,
     /// The session failed, or the peer violated the protocol.
     Failed,
 }
@@ -124,7 +117,7 @@ impl SessionEnd {
         match self {
             Self::Done => "done",
             Self::Busy => "busy",
-            Self::Paused | Self::Stopped(_) => "paused",
+            Self::Paused | Self::WrongClock => "paused",
             Self::Failed => "failed",
         }
     }
@@ -138,7 +131,8 @@ impl From<&Result<(), StreamError>> for SessionEnd {
             Err(StreamError::Session(SessionError::Paused(_)) | StreamError::Paused(_)) => {
                 Self::Paused
             }
-            Err(error) => error.stop().map_or(Self::Failed, Self::Stopped),
+            Err(StreamError::Clocks) => Self::WrongClock,
+            Err(_) => Self::Failed,
         }
     }
 }

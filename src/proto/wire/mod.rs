@@ -216,17 +216,10 @@ pub enum Response {
     /// Reports that a sketch could not be built or decoded. Contains the estimated difference, or
     /// `u64::MAX` if a larger sketch wouldn't help.
     Undecoded(u64),
-    /// Stops the session at any point, but keeps the connection open.
-    Refused(Stop),
+    /// The session ends because the two clocks disagree, or the responder doubts its own.
+    WrongClock,
     /// Precedes the response.
     Bulk(Bulk),
-}
-
-/// A safety check that stopped a session.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Stop {
-    /// The two clocks disagree.
-    Clocks,
 }
 
 /// A message on a push stream.

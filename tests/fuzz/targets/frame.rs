@@ -14,7 +14,7 @@ use kvs::proto::sketch::Sketch;
 use kvs::proto::wire::bulk::{self, Bulk, SessionMessage, WantedValue};
 use kvs::proto::wire::{
     self, Child, CutRange, Given, LinkChange, Mode, Outline, Push, Pushed, Range, Request,
-    Response, Stop, Wanted, WireRecord,
+    Response, Wanted, WireRecord,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -271,7 +271,7 @@ fn responses() -> Vec<Response> {
         Response::Opened(NOW),
         Response::Sums(NOW, context().sums()),
         Response::Runs(context().runs().collect()),
-        Response::Refused(Stop::Clocks),
+        Response::WrongClock,
         Response::Begun { report: super::session::report(3), root: Sum::default() },
         Response::Pieces(vec![
             CutRange::Children { level: 2, children },

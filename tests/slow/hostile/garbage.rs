@@ -11,7 +11,7 @@ use kvs::model::{Content, Dot, Header, Timestamp};
 use kvs::proto::context::Run;
 use kvs::proto::digest::Sum;
 use kvs::proto::wire::{
-    self, Child, CutRange, Given, Mode, Push, PushAnswer, RUNS_MAX, Range, Request, Response, Stop,
+    self, Child, CutRange, Given, Mode, Push, PushAnswer, RUNS_MAX, Range, Request, Response,
     Wanted, WireRecord,
 };
 use tokio::io::AsyncWriteExt;
@@ -472,7 +472,7 @@ async fn a_peer_whose_clock_is_far_ahead_gets_no_record_in_and_drags_no_timestam
     assert_eq!(node.client.metric("kvs_pushes_untaken_total", &[]).await, 1);
     let [_, sums] = opening(far);
     let answers = peer.says([Request::Open(far), sums]).await;
-    assert_eq!(answers.last(), Some(&Response::Refused(Stop::Clocks)));
+    assert_eq!(answers.last(), Some(&Response::WrongClock));
     // The new timestamp is just above the latest one that the node accepted.
     let written = node.client.put("/kv/far", "y").await.expect(201).timestamp();
     assert_eq!(written, near.micros() + 1);
