@@ -17,7 +17,7 @@ use serde_json::json;
 use crate::support::client::noise;
 use crate::support::command::{Ended, kvs};
 use crate::support::node::{Surroundings, copy_directory};
-use crate::support::{Cluster, Node, SOON, Site, ensure, eventually};
+use crate::support::{Cluster, Node, SOON, Site, ensure, eventually, scale};
 
 /// Larger than `storage.blob_threshold_bytes`.
 const LARGE: usize = 20_000;
@@ -401,6 +401,8 @@ fn damage_file(kind: &str, file: &Path, older: &Path) -> bool {
     match kind {
         "deleted" => fs::remove_file(file).expect("it is deleted"),
         "truncated" if size(file) > 0 => truncate(file),
+        // Only the long run tries places that it has not tried before.
+        "flipped" if size(file) > 0 && scale() == 1 => flip_bit(file, size(file) / 2),
         "flipped" if size(file) > 0 => flip_bit(file, rand::random_range(0..size(file))),
         "older" => {
             // RocksDB numbers most files, so the older self is the earlier one of the same kind.
