@@ -233,6 +233,22 @@ async fn a_known_error_also_corrects_writes_that_no_longer_lie_in_the_future() {
 }
 
 #[tokio::test]
+async fn a_strong_write_right_after_a_correction_does_not_save_the_wrong_dates() {
+    let mut rig = Rig::confirmed().await.set_clock(START + 200 * SECOND, false);
+    rig.pass(5).await;
+    rig.write(put("early", b"1")).await;
+    rig.pass(300).await;
+    let rig = rig.correct_clock(false);
+    let write = Arc::new(StrongWrite::new(put("strong/a", b"1"), None));
+    let (register, mut state) = (write.register(), crate::proto::quorum::State::default());
+    let time = VoterTime { earliest: at(rig.real), latest: at(rig.real) };
+    let decision = rig.store().decide_strong(register, &mut state, &[write], time).unwrap();
+    rig.store().publish(register, Arc::new(state), decision.made).await.unwrap();
+    rig.session().await;
+    assert_eq!(rig.header("early").version.timestamp, at(START + 5 * SECOND));
+}
+
+#[tokio::test]
 async fn a_lifetime_is_reported_if_it_was_set_after_booting_with_the_time_of_the_shutdown() {
     for meets_first in [false, true] {
         let mut rig = Rig::confirmed().await.set_clock(START + SECOND, true);

@@ -156,6 +156,12 @@ impl Store {
                 group.author = author;
                 group.audit(kind, &key, version);
             }
+            // Publishing raises *high*, after which the writes of a fast clock would keep their dates.
+            while group.is_confirmed && group.has_misdated() {
+                if group.restamp_misdated()? {
+                    break;
+                }
+            }
             let mut records = made.records;
             let is_news = |record: &Record| !group.has_seen(record.header.dot);
             let others = state.records.iter().filter(|(_, record)| is_news(record));
