@@ -14,6 +14,7 @@ use tokio::sync::mpsc::error::TryRecvError;
 use tokio::time::Instant;
 
 use super::writer::Writer;
+use crate::store::engine::Family;
 use crate::store::families::context::Knowledge;
 use crate::store::families::digest::SavedDigest;
 use crate::store::families::feed::Window;
@@ -195,6 +196,14 @@ impl Writer {
                     "{error}; this node only serves what it can read; stop it, and run `kvs repair \
                      --data-dir DIR` to keep that, or restore a backup"
                 );
+                Some(UNTIL_STOPPED)
+            }
+            // The old database is closed by now, and a start completes the exchange of directories.
+            Err(error)
+                if matches!(shared.engine.get(Family::Meta, b""), Err(StorageError::Reopening)) =>
+            {
+                tracing::error!(%error, "cannot switch to the repaired database");
+                shared.outlived.cancel();
                 Some(UNTIL_STOPPED)
             }
             Err(error) => {

@@ -96,7 +96,8 @@ impl Rocks {
         Err(StorageError::Full(format!(
             "a repair needs {mib} MiB of free space; make room, or stop the node, save its values \
              on another disk with `kvs export --from {data_dir} > FILE` and start it with an empty \
-             data directory; its peers then fill it, and if it has none, run `kvs import FILE`"
+             data directory; once it serves, `kvs import FILE --changed --dry-run` shows what only \
+             this node had, and `kvs import FILE` loads the values"
         )))
     }
 }
