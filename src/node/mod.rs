@@ -92,7 +92,7 @@ pub async fn run(mut config: Config) -> Result<(), NodeError> {
     let mut signals = Signals::new()?;
     let clock = Clock::system();
     let mut sockets = bind_cluster(&config, &clock)?;
-    let listener = net::bind_tcp("http.listen", config.http.listen)
+    let mut listener = net::bind_tcp("http.listen", config.http.listen)
         .map_err(|error| cannot_listen("http.listen", config.http.listen, &error))?;
     // The node must come back at the same addresses, even if the system has chosen the ports.
     let mut again = config.clone();
@@ -102,29 +102,29 @@ pub async fn run(mut config: Config) -> Result<(), NodeError> {
     }
     let has_announced = Arc::default();
     loop {
-        let listener = TcpListener::from_std(listener.try_clone()?)?;
         let serving =
             serve(config, data_files_max, listener, sockets, &mut signals, &has_announced);
-        if serving.await? == End::Stop {
-            return Ok(());
-        }
+        listener = match serving.await? {
+            End::Stop => return Ok(()),
+            End::Restart(listener) => listener,
+        };
         config = again.clone();
         sockets = rebind_cluster(&config, &clock).await?;
     }
 }
 
 /// What follows a shutdown.
-#[derive(PartialEq)]
 enum End {
     Stop,
-    Restart,
+    /// The listener stays open, so that clients wait instead of being refused.
+    Restart(std::net::TcpListener),
 }
 
 /// Runs a node under one id.
 async fn serve(
     config: Config,
     data_files_max: u32,
-    listener: TcpListener,
+    listener: std::net::TcpListener,
     sockets: Option<ClusterSockets>,
     signals: &mut Signals,
     has_announced: &Arc<AtomicBool>,
@@ -136,6 +136,8 @@ async fn serve(
     let data_dir = pin_data_dir(&config.node.data_dir)?;
     let (store, writer) = open_store(config, data_files_max, &clock, &metrics, sockets.as_ref())?;
     let outlived = store.outlived();
+    let spare = listener.try_clone()?;
+    let listener = TcpListener::from_std(listener)?;
     let http_address = listener.local_addr()?;
     let bound = sockets.as_ref().map(|it| (it.gossip.local_addr(), it.peer.local_addr()));
     let me = describe(config, &store, clock.now(), http_address, bound);
@@ -196,11 +198,12 @@ async fn serve(
         biased;
         () = signals.stop(&reload) => Ok(End::Stop),
         () = left.notified() => Ok(End::Stop),
-        () = outlived => Ok(End::Restart),
+        // On any other end, this closes the spare, so that new connections are refused at once.
+        spare = outlived.map(|()| spare) => Ok(End::Restart(spare)),
         _ = &mut writer => Err(NodeError::Ended(WRITER)),
         name = first_ended(&mut parts) => Err(NodeError::Ended(name)),
     };
-    if matches!(ended, Ok(End::Restart)) {
+    if matches!(ended, Ok(End::Restart(_))) {
         tracing::info!("restarting with the repaired database");
     } else {
         tracing::info!("stopping; a second signal stops immediately");
