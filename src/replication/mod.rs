@@ -476,8 +476,10 @@ impl Peers {
         let shared = self.shared.clone();
         let mut members = self.up.clone();
         members.retain(|id, _| !matches!(shared.reach(*id), Reach::Via(_)));
-        // Gossip may not have heard of the newest connections yet.
-        members.extend(shared.neighbours().live().map(|it| (it.peer().id, it.peer().clone())));
+        let connected: Vec<_> = shared.neighbours().live().map(|it| it.peer().clone()).collect();
+        // Gossip may still list the old id of an emptied node, and not yet the newest connections.
+        members.retain(|_, member| connected.iter().all(|peer| peer.name != member.name));
+        members.extend(connected.into_iter().map(|peer| (peer.id, peer)));
         members.retain(|id, _| !self.refused.contains(id));
         let mut answers = Vec::new();
         for (id, member) in members {
