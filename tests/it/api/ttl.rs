@@ -221,6 +221,8 @@ async fn a_clock_that_is_ahead_hides_values_and_loses_none() {
     clock.set(2 * HOUR_MS);
     client.get("/kv/k").await.refused(404, "key_not_found");
     client.get("/kv/later").await.expect(200);
+    // A lone node cannot tell whether its clock was behind before, or is ahead now.
+    assert_eq!(events.told().await, "superseded k");
     assert_eq!(events.told().await, "expire k");
     clock.set(0);
     assert_eq!(client.get("/kv/k").await.expect(200).text(), "x");
