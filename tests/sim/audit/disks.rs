@@ -2,6 +2,7 @@
 //! To stay independent of the implementation, it never reads a node's context.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use kvs::model::ancestry::Kinship;
 use kvs::model::{Content, Dot, Header, Key, NodeId, Timestamp, Version};
@@ -126,7 +127,11 @@ impl Audit {
         require(is_restamp || new.parent == parent, "does not name what it replaced");
         if let Some(old) = old {
             let falls = old.version >= new.version;
-            let is_ahead = old.version.timestamp > commit.now.plus(self.rules.clock_drift_max);
+            // A restamp also corrects a write that no longer lies in the future.
+            let age =
+                if is_restamp { commit.at - self.writes[&id(old)].at } else { Duration::ZERO };
+            let is_ahead =
+                old.version.timestamp.plus(age) > commit.now.plus(self.rules.clock_drift_max);
             let may_fall =
                 is_ahead && (!self.writes[&id(old)].is_shared || self.restored.contains(&id(old)));
             require(!falls || may_fall, "is not later than what it replaced");

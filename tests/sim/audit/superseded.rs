@@ -60,6 +60,7 @@ impl Audit {
         let behind = made.header.version.timestamp.since(made.now);
         let is_early = old.expires_at.unwrap_or_default()
             < made.header.expires_at.unwrap_or_default()
+            || !is_plausible(commit.now)
             || commit.now.since(made.now) > commit.at - made.at + self.rules.clock_drift_max;
         if behind > self.rules.clock_drift_max || !is_plausible(made.now) || is_early {
             self.replays[commit.slot].losses.push(Loss {
