@@ -309,6 +309,8 @@ impl<'a> NewDatabase<'a> {
     ) -> Result<(), StorageError> {
         // Only a record from a peer may be missing from the context.
         stored.marks.named = true;
+        // After lost commits, a slot may hold a revision from before the key was last dropped.
+        stored.revisions.large = stored.revisions.count;
         if or_damage(self.history(source, key, stored.revisions))?.is_err() {
             stored.revisions = Revisions::default();
             self.done.dropped.insert(Family::History);

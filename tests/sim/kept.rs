@@ -84,6 +84,13 @@ fn lost_commits_delete_nothing_elsewhere() {
     assert_eq!(count(&run(plan), "commits lost"), 4);
 }
 
+/// A key is dropped and written again in commits that are then lost. The repair keeps a revision from
+/// its earlier life, whose large value used to stay for ever.
+#[test]
+fn a_repair_leaks_no_large_value() {
+    assert!(count(&run(Plan::draw(19_370_427_072_599)), "commits lost") > 0);
+}
+
 /// A node's disk and clock are both rolled back. Its new writes used to lose silently to forgotten
 /// ones, which appeared to have seen all earlier writes from that node.
 #[test]
