@@ -478,7 +478,8 @@ impl Peers {
         members.retain(|id, _| !matches!(shared.reach(*id), Reach::Via(_)));
         let connected: Vec<_> = shared.neighbours().live().map(|it| it.peer().clone()).collect();
         // Gossip may still list the old id of an emptied node, and not yet the newest connections.
-        members.retain(|_, member| connected.iter().all(|peer| peer.name != member.name));
+        let running = || connected.iter().chain([&shared.me]);
+        members.retain(|_, member| running().all(|node| node.name != member.name));
         members.extend(connected.into_iter().map(|peer| (peer.id, peer)));
         members.retain(|id, _| !self.refused.contains(id));
         let mut answers = Vec::new();

@@ -206,7 +206,7 @@ impl Store {
         };
     }
 
-    /// A time that has certainly been reached, even if clocks have been wrong for less than
+    /// A time that has certainly been reached, even if clocks have been ahead for less than
     /// `storage.tombstones_kept`. Use it to decide what can be forgotten for good.
     #[must_use]
     pub fn believed_time(&self) -> Timestamp {

@@ -188,10 +188,15 @@ impl Cluster {
         sum
     }
 
-    /// Waits for the startup sessions to finish so that they do not skew a test's counts.
+    /// Waits until the nodes have had sessions with each other. A member that was killed may still
+    /// be listed as up, so its failure does not count.
     pub async fn synced(&self) {
         for node in &self.nodes {
-            node.client.sync().await;
+            let answer = node.client.post("/cluster/sync", "").await.expect(200).json();
+            for peer in answer["peers"].as_array().expect("peers") {
+                let is_running = self.nodes.iter().any(|other| peer["id"] == other.id);
+                assert!(!is_running || peer.get("error").is_none(), "a session failed: {answer}");
+            }
         }
     }
 
