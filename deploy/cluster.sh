@@ -210,6 +210,24 @@ must_be_ready() {
 # voters_of NODE: prints each voter of the strong keys and its state, as the node sees them.
 voters_of() { kvs_on "$1" quorum 2>/dev/null | awk 'NF == 2 && $1 != "VOTER" { print $1, $2 }' || true; }
 
+# begin_quorum: names the voters of a new cluster. A node that has been emptied must not begin a second
+# quorum, so every node in the inventory has to confirm that it knows of none.
+begin_quorum() {
+    local name voters=${hubs[0]}
+    for name in "${present[@]}"; do
+        [[ $(kvs_on "$name" quorum 2>&1) =~ knows\ of\ no\ quorum|generation\ 1,\ epoch\ 0 ]] || return 0
+    done
+    if ((${#absent[@]} > 0)); then
+        say "strong keys do not work yet: only ${absent[*]} could still know their voters"
+        return
+    fi
+    # Two voters would survive no failure, and would stop working twice as often as one.
+    ((${#hubs[@]} < 3)) || voters=${hubs[0]},${hubs[1]},${hubs[2]}
+    step "${hubs[0]}" "begin the quorum with the voters $voters"
+    kvs_on "${hubs[0]}" quorum init "$voters" --force >/dev/null ||
+        fail "cannot begin the quorum; see the error above"
+}
+
 # can_spare NODE: succeeds unless the strong keys work now and would stop without the node. With
 # fewer than three voters that cannot be avoided.
 can_spare() {
@@ -471,6 +489,7 @@ up() {
         # A site whose UDP traffic is blocked becomes ready too, but alone.
         if [[ ${kind[$name]} == site ]]; then must_be_ready "$name" 1; else must_be_ready "$name"; fi
     done
+    begin_quorum
     finish "all ${#names[@]} nodes are ready and have converged"
 }
 
@@ -484,6 +503,7 @@ status() {
             "$(on "$name" 'kvs --version 2>/dev/null | cut -d " " -f 2' 2>/dev/null || printf -- -)" \
             "$(sed -n 's/^keys *//p' <<<"$found")" \
             "$(sed -n 's/^\(syncing\|not ready\|no sync with\|seeds\|certificate\|down\) */\1: /p
+                /are available/!s/^quorum */quorum: /p
                 s/^converged *//p' <<<"$found" | paste -sd ';')"
         [[ $found ]] || bad=1
     done

@@ -152,8 +152,7 @@ make_secrets() {
 
 # `cluster init` also writes configurations, but those assume one node per host, HTTPS and tokens.
 write_config() {
-    local i=$1 j seeds='' voters='"n1"'
-    ((nodes < 3)) || voters='"n1", "n2", "n3"'
+    local i=$1 j seeds=''
     for ((j = 1; j <= nodes; j++)); do
         seeds+="${seeds:+, }\"127.0.0.1:$(gossip_port "$j")\""
     done
@@ -184,9 +183,6 @@ key = '$dir/secrets/n$i-key.pem'
 # How long an empty node looks for a peer with data. Local peers respond immediately, so this can be
 # shorter than the default of 10 s.
 bootstrap_wait = "2s"
-
-[quorum]
-voters = [$voters]
 TOML
 }
 
@@ -299,6 +295,11 @@ cmd_up() {
     done
     for ((i = 1; i <= nodes; i++)); do wait_ready "$i"; done
     wait_members
+    # All nodes are here and see each other, so none can know of a quorum that this one does not.
+    local voters=n1
+    ((nodes < 3)) || voters=n1,n2,n3
+    KVS_URL=$(node_url 1) "$bin" quorum &>/dev/null ||
+        KVS_URL=$(node_url 1) "$bin" quorum init "$voters" --force >/dev/null || true
     # A quorum that has lost its disks must not keep the local keys from being used.
     wait_for "$quorum_deadline_s" has_quorum || say "strong keys are not available yet; see: kvs quorum"
     if ((nodes == 1)); then say "1 node is ready:"; else say "$nodes nodes are ready:"; fi

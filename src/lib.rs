@@ -52,6 +52,7 @@
 //! | fingerprint | a hash of a set of records |
 //! | converged | the connected members last reported the same fingerprint as this node |
 //! | strong key, voter | a key under `strong/`; one of the nodes whose majority decides it |
+//! | group | the strong keys below `strong/@NAME/`, which can change together |
 //! | copy | the strong keys as one node has them, which may lag |
 //!
 //! Internal terms:
@@ -85,7 +86,9 @@
 //! | system set | cluster-wide metadata: revoked tokens and gossip keys |
 //! | register, state | a share of the strong keys that is decided as one value; that value |
 //! | ballot, attempt | orders the proposals for a register; one try at having a state accepted |
-//! | batch | the requests that one attempt decides together |
+//! | batch, mark | a voter's requests for one register; the register's note that it has applied them |
+//! | keeper | the voter that proposed last in a register, to which the others forward their batches |
+//! | stray | a strong value in a copy that an earlier generation of the quorum left behind |
 //! | publish | to merge a chosen state into the copy |
 //! | roster, standing | the voters of one epoch; a node's roster and whether it votes under it |
 

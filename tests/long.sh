@@ -56,7 +56,8 @@
 #               the real programs, and cuts off KVS_TEST_SCALE (3) holders of `consul lock`. Requires
 #               micromamba, and access to conda-forge and PyPI.
 #   model       Checks the replication rules on KVS_RULES_RUNS (50000) random schedules and on every
-#               two-node schedule of up to KVS_RULES_DEPTH (6) actions.
+#               two-node schedule of up to KVS_RULES_DEPTH (6) actions. Then plays the model of the
+#               strong keys on KVS_QUORUM_RUNS (50000) fresh schedules.
 #   mutants [OPTION | NAME ...]
 #               Checks that the tests catch each planted bug. See tests/mutants/run.py --help.
 #   fuzz [TARGET ...]
@@ -329,7 +330,9 @@ run_model() {
     KVS_RULES_RUNS=${KVS_RULES_RUNS:-50000} KVS_RULES_DEPTH=${KVS_RULES_DEPTH:-6} \
         cargo test --locked --lib -- --nocapture store::tests::rules | tee "$work/model"
     # Fail if no test ran, for example after a rename.
-    grep -q '^test result: ok. [1-9]' "$work/model"
+    grep -q '^test result: ok. [1-9]' "$work/model" || return 1
+    KVS_QUORUM_FIRST=${KVS_QUORUM_FIRST:-$(fresh_seed)} KVS_QUORUM_RUNS=${KVS_QUORUM_RUNS:-50000} \
+        cargo test --locked --test quorum_model -- --nocapture
 }
 
 run_bench() {

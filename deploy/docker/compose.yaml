@@ -5,8 +5,8 @@
 #   docker compose -f deploy/docker/compose.yaml run --rm kvs put greeting hello
 #
 # On first start, the `keys` service runs `kvs cluster init` and saves the certificates, secrets and
-# configuration in a volume. From the host, connect to https://127.0.0.1:8081 (or 8082 or 8083) with
-# a token and the CA from that volume.
+# configuration in a volume, and the `quorum` service names the voters of the strong keys. From the
+# host, connect to https://127.0.0.1:8081 (or 8082 or 8083) with a token and the CA from that volume.
 # For multiple hosts, use deploy/cluster.sh or deploy/kubernetes.
 
 x-node: &node
@@ -60,6 +60,21 @@ services:
     ports: ["127.0.0.1:8083:8080"]
     volumes: ["kvs-3-etc:/etc/kvs:ro", "kvs-3-data:/var/lib/kvs"]
 
+  quorum:
+    image: ${KVS_IMAGE:-kvs}
+    user: root
+    depends_on: [kvs-1, kvs-2, kvs-3]
+    entrypoint:
+      - sh
+      - -c
+      - |
+        export KVS_TOKEN=$$(kvs token new --key /cluster/ops.key --scope admin --expires 1d)
+        until kvs quorum 2>/dev/null | grep 'epoch [1-9]'; do
+          kvs quorum init kvs-1,kvs-2,kvs-3 || sleep 1
+        done
+    environment: &client { KVS_URL: "https://kvs-1:8080", KVS_CA: /cluster/ca.pem }
+    volumes: *keys
+
   # A client with an admin token: `docker compose run --rm kvs status`
   kvs:
     image: ${KVS_IMAGE:-kvs}
@@ -70,7 +85,7 @@ services:
       - -c
       - KVS_TOKEN=$$(kvs token new --key /cluster/ops.key --scope admin --expires 10m) exec kvs "$$@"
       - kvs
-    environment: { KVS_URL: "https://kvs-1:8080", KVS_CA: /cluster/ca.pem }
+    environment: *client
     volumes: *keys
 
 volumes:

@@ -29,15 +29,23 @@ groups:
           description: "Run `kvs status` for the cause. The member will catch up when it returns, or be dropped from the list after gossip.forget_after."
 
       - alert: KvsNoQuorum
-        expr: kvs_quorum_voters > 0 and 2 * kvs_quorum_voters_connected <= kvs_quorum_voters
+        expr: kvs_quorum_voters > 0 and 2 * kvs_quorum_voters_voting <= kvs_quorum_voters
         for: 2m
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} cannot serve strong keys"
           description: "It reaches no majority of the voters. Run `kvs quorum` to see which are missing. Local keys still work."
 
+      - alert: KvsVotesLost
+        expr: kvs_quorum_registers_lost > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has found that the voters lack acknowledged writes"
+          description: "Some strong keys fail. A voter's disk was probably set back. See \"Votes were lost\" in deploy/RUNBOOKS.md."
+
       - alert: KvsVoterMissing
-        expr: kvs_quorum_voters_connected < kvs_quorum_voters and 2 * kvs_quorum_voters_connected > kvs_quorum_voters
+        expr: kvs_quorum_voters_voting < kvs_quorum_voters and 2 * kvs_quorum_voters_voting > kvs_quorum_voters
         for: 10m
         labels: { severity: warning }
         annotations:

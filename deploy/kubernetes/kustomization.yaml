@@ -8,6 +8,9 @@
 # Clients in the same namespace connect to https://kvs:8080 using the CA in keys/ca.pem and a token
 # from `kvs token new --key keys/ops.key`. Keep `keys` safe: it gives full control of the cluster.
 #
+# The job kvs-quorum makes the first three pods the voters of the strong keys. It needs the admin key
+# in the secret kvs-admin, which you can delete once the job has finished.
+#
 # To scale up, list the new certificates below, raise `replicas`, and rerun both commands with a
 # --node for every node. To scale down, run `kvs leave NAME` on the node, then lower `replicas`.
 apiVersion: kustomize.config.k8s.io/v1beta1
@@ -38,6 +41,12 @@ secretGenerator:
       - keys/kvs-1-key.pem
       - keys/kvs-2.pem
       - keys/kvs-2-key.pem
+    options:
+      disableNameSuffixHash: true
+  - name: kvs-admin
+    files:
+      - keys/ca.pem
+      - keys/ops.key
     options:
       disableNameSuffixHash: true
   - name: kvs-token-keys

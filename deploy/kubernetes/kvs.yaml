@@ -1,4 +1,4 @@
-# The StatefulSet and its Services. See kustomization.yaml for instructions.
+# The StatefulSet, its Services and the job that begins the quorum. See kustomization.yaml for instructions.
 
 # Routes clients to ready nodes.
 apiVersion: v1
@@ -192,3 +192,52 @@ spec:
         resources:
           requests:
             storage: 10Gi
+---
+# Names the voters of a new cluster, and does nothing in one that has them.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: kvs-quorum
+spec:
+  # A job cannot be updated, so it must be gone before the next `kubectl apply`.
+  ttlSecondsAfterFinished: 0
+  template:
+    spec:
+      restartPolicy: OnFailure
+      automountServiceAccountToken: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        fsGroup: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      containers:
+        - name: kvs
+          image: kvs
+          command:
+            - sh
+            - -c
+            - |
+              export KVS_TOKEN=$$(kvs token new --key /etc/kvs/ops.key --scope admin --expires 1d)
+              until kvs quorum 2>/dev/null | grep 'epoch [1-9]'; do
+                kvs quorum init kvs-0,kvs-1,kvs-2 || sleep 1
+              done
+          env:
+            - name: KVS_URL
+              value: https://kvs-0.kvs-nodes:8080
+            - name: KVS_CA
+              value: /etc/kvs/ca.pem
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: ["ALL"]
+          volumeMounts:
+            - name: admin
+              mountPath: /etc/kvs
+      volumes:
+        - name: admin
+          secret:
+            secretName: kvs-admin
+            defaultMode: 0440

@@ -2,6 +2,11 @@
 //!
 //! Once published, a code must keep its name and status.
 
+/// The detail of an `outcome_unknown` that a retry cannot settle.
+pub const UUID_FORGOTTEN: &str = "the uuid is older than what the voters remember, so an earlier \
+                                  try may or may not have written; read the key to find out, and \
+                                  use a new uuid for a new write";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CodeInfo {
     pub(crate) name: &'static str,
@@ -75,7 +80,8 @@ codes! {
         "The node cannot leave because no member that is staying has all of its writes, or because \
          the voters would lose their majority.";
     StrongPrefix = "strong_prefix", 409, None, "Strong prefix",
-        "A transaction or prefix delete names keys under `strong/`.";
+        "A prefix delete names keys under `strong/`, or a transaction names some but does not stay \
+         within one group.";
     PreconditionFailed = "precondition_failed", 412, None, "Precondition failed",
         "A condition was not met. `current` contains the current value.";
     ValueTooLarge = "value_too_large", 413, None, "Value too large",
@@ -101,7 +107,7 @@ codes! {
         "The client exceeded `limits.requests_per_second` or `limits.bytes_per_second`, or sent \
          too many invalid tokens.";
     FeatureDisabled = "feature_disabled", 501, None, "Feature disabled",
-        "The feature is disabled on this node. `detail` names the setting that enables it.";
+        "The feature is disabled on this node. `detail` says how to enable it.";
     Syncing = "syncing", 503, Some(1), "Syncing",
         "The initial sync is not complete, or the node's clock disagrees with most of its peers.";
     StorageFull = "storage_full", 503, Some(5), "Storage full",
@@ -115,7 +121,8 @@ codes! {
     NoQuorum = "no_quorum", 503, Some(1), "No quorum",
         "No majority of the voters answered within `quorum.timeout`. Nothing was or will be written.";
     OutcomeUnknown = "outcome_unknown", 504, None, "Outcome unknown",
-        "The voters stopped answering during a strong write, which may or may not have happened.";
+        "A strong write may or may not have happened. The voters stopped answering, or its uuid is \
+         older than what they remember.";
     NotSeenYet = "not_seen_yet", 504, None, "Not seen yet",
         "The writes in `Kvs-Seen` did not reach this node within `wait`.";
     Internal = "internal", 500, None, "Internal error",

@@ -225,10 +225,16 @@ pub struct LeaveBody {
 pub struct QuorumBody {
     /// The names of the 1 to 5 new voters.
     pub voters: Vec<String>,
-    /// Continue from this node's copy, because a majority of the voters is lost for good. Writes
-    /// that the copy lacks are lost.
+    /// Begin a quorum in a cluster that has none.
+    #[serde(default)]
+    pub init: bool,
+    /// Begin again, because a majority of the voters is lost for good. Writes that no connected node
+    /// knows of are lost.
     #[serde(default)]
     pub recover: bool,
+    /// Begin even if this node sees no other member, and recover even if the old voters answer.
+    #[serde(default)]
+    pub force: bool,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]

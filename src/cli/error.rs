@@ -9,6 +9,7 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::words::count;
+use crate::api::code::UUID_FORGOTTEN;
 use crate::config::ConfigError;
 use crate::node::NodeError;
 
@@ -104,6 +105,11 @@ impl CliError {
     /// Returns the HTTP status if the node rejected the request.
     pub fn status(&self) -> Option<u16> {
         self.rejection().map(|rejection| rejection.status)
+    }
+
+    /// Whether the outcome is unknown, and a retry with the same uuid cannot settle it.
+    pub fn is_uuid_forgotten(&self) -> bool {
+        self.rejection().is_some_and(|rejection| rejection.message.contains(UUID_FORGOTTEN))
     }
 
     fn rejection(&self) -> Option<&Rejection> {

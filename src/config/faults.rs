@@ -68,11 +68,6 @@ impl Config {
                 fault(key, missing);
             }
         }
-        if !self.quorum.voters.is_empty()
-            && let Err(problem) = Member::check_voters(&self.quorum.voters)
-        {
-            fault("quorum.voters", &problem);
-        }
         for seed in &self.gossip.seeds {
             if let Err(problem) = address::check_remote(seed) {
                 fault("gossip.seeds", &format!("{problem} (a seed is \"host:port\")"));

@@ -165,7 +165,6 @@ pub struct SyncConfig {
 
 #[derive(Clone, Debug, Deserialize)]
 pub struct QuorumConfig {
-    pub voters: Vec<String>,
     #[serde(deserialize_with = "span")]
     pub timeout: Duration,
 }
@@ -276,16 +275,6 @@ impl Config {
     /// Fails only if `default.toml` itself is invalid.
     pub fn defaults() -> Result<Self, ConfigError> {
         Self::load(None, &BTreeMap::new(), &[("clustering_enabled".into(), "false".into())])
-    }
-
-    /// The nodes that found the quorum. Without clustering, the node is its own voter.
-    #[must_use]
-    pub fn founders(&self) -> Vec<String> {
-        if self.clustering_enabled {
-            self.quorum.voters.clone()
-        } else {
-            vec![self.node.name.clone()]
-        }
     }
 
     /// Earlier revisions stored per key; 0 when the history is off.

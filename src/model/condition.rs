@@ -8,14 +8,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::patch::{Allowance, Patch, PatchError};
 use super::{Header, Timestamp, json};
 
 /// The state a client expects the key to be in.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Expected {
     /// The version with this uuid.
     Uuid(Uuid),
@@ -40,7 +40,7 @@ pub enum Expected {
 }
 
 /// The entity tags in a conditional header field. For `If-Match`, weak tags are excluded.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Tags {
     /// `*`
     Any,
@@ -49,7 +49,7 @@ pub enum Tags {
 }
 
 /// One condition on the current record.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Condition {
     /// The `expected` field of a compare-and-swap request.
     Expect(Expected),
@@ -59,7 +59,7 @@ pub enum Condition {
     NoneMatch(Tags),
     /// No `test` operation in the patch fails. Only waiting patches need this condition, since the
     /// others run their tests as they are applied.
-    Tests(Arc<Patch>, #[serde(skip)] Allowance),
+    Tests(Arc<Patch>, Allowance),
 }
 
 /// The live record that a condition is evaluated against.

@@ -12,8 +12,8 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 use bytes::Bytes;
-use serde::Serialize;
 use serde::de::Error as _;
+use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 /// Arrays and objects of at least this size are indexed so they can be skipped without a scan.
@@ -55,8 +55,16 @@ pub fn member_names(text: &str) -> impl Iterator<Item = Cow<'_, str>> {
 }
 
 /// JSON that has passed [`check`]. `==` compares bytes; use [`Text::equals`] to compare values.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "Bytes")]
 pub struct Text(Bytes);
+
+impl TryFrom<Bytes> for Text {
+    type Error = serde_json::Error;
+    fn try_from(bytes: Bytes) -> Result<Self, Self::Error> {
+        Self::new(bytes)
+    }
+}
 
 impl Text {
     /// Validates `bytes`.

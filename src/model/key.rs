@@ -100,6 +100,13 @@ impl Key {
         self.0.strip_prefix(STRONG).is_some_and(|rest| rest.starts_with('/'))
     }
 
+    /// Returns `strong/@NAME/` if the key is below that. The keys of such a group can be changed
+    /// together.
+    #[must_use]
+    pub fn group(&self) -> Option<&str> {
+        group_of(&self.0)
+    }
+
     /// The bytes that determine the sort order.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
@@ -210,6 +217,11 @@ impl fmt::Display for Prefix {
     }
 }
 
+fn group_of(text: &str) -> Option<&str> {
+    let (_, rest) = text.strip_prefix(STRONG)?.strip_prefix("/@")?.split_once('/')?;
+    text.strip_suffix(rest)
+}
+
 /// Any text that keys may start with. Unlike a [`Prefix`], `app` covers `app`, `app/x` and `apple`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TextPrefix(Arc<str>);
@@ -225,6 +237,12 @@ impl TextPrefix {
     #[must_use]
     pub fn is_strong(&self) -> bool {
         self.0.split_once('/').is_some_and(|(first, _)| first == STRONG)
+    }
+
+    /// Returns the [group](Key::group) that all of its keys are in, if there is one.
+    #[must_use]
+    pub fn group(&self) -> Option<&str> {
+        group_of(&self.0)
     }
 
     /// Whether `key` starts with this text.

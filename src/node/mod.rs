@@ -254,7 +254,6 @@ fn open_store(
             clock_drift_max: config.sync.clock_drift_max,
             clock_min: EARLIEST,
             name: config.node.name.clone(),
-            founders: config.founders(),
             tombstones_kept: config.storage.tombstones_kept,
             dead_bytes_max: config.storage.dead_bytes_max,
             feed_bytes_max: config.storage.feed_bytes_max as u64,

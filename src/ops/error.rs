@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::fmt::Display;
 use std::time::Duration;
 
-use crate::api::code::Code;
+use crate::api::code::{Code, UUID_FORGOTTEN};
 use crate::model::patch::PatchError;
 use crate::model::{Key, KeyError};
 use crate::proto::quorum::STRONG_VALUE_BYTES_MAX;
@@ -208,17 +208,31 @@ impl From<WriteError> for Error {
             ),
             WriteError::ContentTooLarge => Self::new(
                 Code::BodyTooLarge,
-                "the transaction reads or compares more than limits.body_bytes_max; split it",
+                "the transaction reads or compares more than limits.body_bytes_max, or 4 MiB of \
+                 strong keys; split it",
             ),
             WriteError::StrongKey => Self::new(
                 Code::StrongPrefix,
-                "keys under `strong/` are decided one at a time, so they cannot be part of a \
-                 transaction or a prefix delete; send one request for each key",
+                "keys under `strong/` cannot be part of a prefix delete, and a transaction that names \
+                 one must stay within one group, `strong/@NAME/`; send one request for each key",
             ),
-            WriteError::RegisterFull => Self::new(
-                Code::StorageFull,
-                "the strong keys that share this key's register would exceed 2 MiB, and nothing was \
-                 written; use another key, or keep large values outside `strong/`",
+            WriteError::RegisterFull(keys) => {
+                let keys: Vec<_> = keys.iter().map(Key::as_str).collect();
+                let largest = if keys.is_empty() {
+                    "this token may not read the largest of them".to_owned()
+                } else {
+                    format!("the largest are {}", keys.join(", "))
+                };
+                let detail = format!(
+                    "the strong keys that share this key's register would exceed 2 MiB, and nothing \
+                     was written; keep large values outside `strong/` ({largest})"
+                );
+                Self::new(Code::StorageFull, detail)
+            }
+            WriteError::UuidForgotten => Self::new(Code::OutcomeUnknown, UUID_FORGOTTEN),
+            WriteError::UuidAhead => Self::bad(
+                "the uuid is dated more than sync.clock_drift_max ahead of the voters; check the \
+                 client's clock",
             ),
             WriteError::Crowded => Self::TOO_MANY_WRITES,
             WriteError::ReadOnly => Self::new(
@@ -258,8 +272,8 @@ impl From<QuorumError> for Error {
         match error {
             QuorumError::Disabled => Self::new(
                 Code::FeatureDisabled,
-                "keys under `strong/` need voters; set the same `quorum.voters`, such as [\"n1\", \
-                 \"n2\", \"n3\"], on those nodes and restart them",
+                "this node knows of no quorum, which keys under `strong/` need; in a new cluster, \
+                 name the voters with `kvs quorum init n1,n2,n3`",
             ),
             QuorumError::NoQuorum(why) => Self::new(
                 Code::NoQuorum,
@@ -278,10 +292,7 @@ impl From<QuorumError> for Error {
                      values; use a narrower prefix, or omit `consistency=quorum`"
                 ),
             ),
-            QuorumError::NotLost => Self::bad(
-                "a majority of the voters is answering, so there is nothing to recover; change the \
-                 voters with `kvs quorum set`",
-            ),
+            QuorumError::Unsafe(why) => Self::bad(why),
         }
     }
 }

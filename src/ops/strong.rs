@@ -1,6 +1,7 @@
 //! Strong keys: their writes, which the quorum decides, and its voters. `read` and `list` ask the
 //! quorum themselves.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,18 +12,25 @@ use super::access::{Admin, Caller};
 use super::detached::run_to_completion;
 use super::error::Error;
 use crate::api::code::Code;
+use crate::api::request::QuorumBody;
 use crate::model::condition::Current;
-use crate::model::{Condition, Header, Member, Receipt};
+use crate::model::{Condition, Header, Key, Member, MemberState, Prefix, Receipt};
 use crate::quorum::{Pages, QuorumError, QuorumStatus};
 use crate::store::audit::Author;
 use crate::store::feed::Scope;
-use crate::store::{Entry, Wait, Write, WriteError};
+use crate::store::{Entry, Txn, TxnDone, Wait, Write, WriteError};
 
 /// The shortest pause before a strong key whose value is about to expire is read again.
 const READ_AGAIN_MIN: Duration = Duration::from_millis(5);
+/// A waiting transaction tries again this often, since a value may expire.
+const TXN_AGAIN_EVERY: Duration = Duration::from_millis(500);
 /// How long a recovery waits until every peer has either synced or been marked as down.
 const RECOVERY_SYNC_WAIT: Duration = Duration::from_secs(60);
 const RECOVERY_SYNC_PAUSE: Duration = Duration::from_secs(1);
+
+const IS_IN_MINORITY: &str = "this node sees no majority of the members, so a working quorum among \
+                              the others would be deposed; connect it, or add --force if they are \
+                              gone for good";
 
 /// Who answers a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,6 +132,37 @@ impl Ops {
         }
     }
 
+    /// Has the quorum decide a transaction on a group. With `wait`, its `failure` branch only runs once
+    /// the time is up.
+    pub(super) async fn txn_strong(
+        &self,
+        txn: &Txn,
+        author: Option<Arc<Author>>,
+        wait: Option<Wait>,
+    ) -> Result<TxnDone, QuorumError> {
+        let quorum = &self.node.quorum;
+        let group = txn.keys().next().and_then(Key::group).and_then(|it| Prefix::parse(it).ok());
+        if let Some((Wait { until, stop }, group)) = wait.zip(group) {
+            let mut changes = self.store().changes(Scope::Below(group));
+            while self.clock().instant() < until {
+                match quorum.txn(txn.clone(), true, author.clone()).await {
+                    Err(QuorumError::Rejected(WriteError::PreconditionFailed { .. })) => {}
+                    Err(QuorumError::Rejected(WriteError::InOperation { why, .. }))
+                        if matches!(*why, WriteError::TestFailed { .. }) => {}
+                    result => return result,
+                }
+                let again_at = until.min(self.clock().instant() + TXN_AGAIN_EVERY);
+                tokio::select! {
+                    biased;
+                    () = stop.cancelled() => return Err(WriteError::ShuttingDown.into()),
+                    () = changes.next() => {}
+                    () = tokio::time::sleep_until(again_at) => {}
+                }
+            }
+        }
+        quorum.txn(txn.clone(), false, author).await
+    }
+
     /// Returns when a request that waits for a strong key has to read it again, even if this node's
     /// copy does not change. The copy may miss a write, and it expires values by another clock.
     pub(super) fn until_next_look(&self, current: Option<&Header>) -> Duration {
@@ -140,27 +179,34 @@ impl Ops {
         Ok(self.node.quorum.status().await?)
     }
 
-    /// Changes the voters and returns once all of them vote. With `recover`, the strong keys continue
-    /// from this node's copy.
+    /// Changes the voters and returns once all of them vote.
     pub(crate) async fn set_voters(
         self: &Arc<Self>,
         _: &Admin,
-        names: Vec<String>,
-        recover: bool,
+        QuorumBody { voters: names, init, recover, force }: QuorumBody,
     ) -> Result<QuorumStatus, Error> {
         Member::check_voters(&names).map_err(|why| Error::bad(why).at("voters"))?;
+        if init && recover {
+            return Err(Error::bad("`init` and `recover` exclude each other"));
+        }
         self.check_serving()?;
         let ops = Arc::clone(self);
         let change = run_to_completion(&self.detached, async move {
             let quorum = &ops.node.quorum;
             let change = async {
+                let sync = || ops.sync_for_recovery();
                 if recover {
-                    // The second round hands what the first has collected to the new voters.
-                    let sync = async {
-                        ops.sync_for_recovery().await?;
-                        ops.sync_for_recovery().await
-                    };
-                    quorum.recover(&names, sync).await
+                    // This waits until the dead peers are known to be down.
+                    sync().await.map_err(QuorumError::NoQuorum)?;
+                }
+                let founds = recover || init && !ops.store().standing().roster.is_founded();
+                if founds && !force && ops.is_in_minority() {
+                    return Err(QuorumError::Unsafe(IS_IN_MINORITY));
+                }
+                if recover {
+                    quorum.recover(&names, force, sync).await
+                } else if init {
+                    quorum.init(&names, force, sync).await
                 } else {
                     quorum.set_voters(&names).await
                 }
@@ -175,6 +221,16 @@ impl Ops {
             ),
             error => error.into(),
         })
+    }
+
+    /// Whether this node sees other members, but no majority of them.
+    fn is_in_minority(&self) -> bool {
+        let members = self.node.members.borrow();
+        let names = |is_in: fn(MemberState) -> bool| -> BTreeSet<_> {
+            members.iter().filter(|(_, state)| is_in(*state)).map(|(it, _)| &it.name).collect()
+        };
+        let (up, down) = (names(MemberState::is_up), names(|state| state == MemberState::Down));
+        up.len() > 1 && down.difference(&up).count() >= up.len()
     }
 
     /// A recovery overwrites the copies of all peers, so it must first have what they have. A peer
@@ -205,4 +261,12 @@ fn is_decided(conditions: &[Condition], found: Option<&Entry>) -> bool {
     });
     let is_past = |condition: &Condition| found.is_some_and(|it| condition.is_past(&it.header));
     conditions.iter().all(|condition| condition.holds(current)) || conditions.iter().any(is_past)
+}
+
+/// Removes the keys that the caller may not read from an error.
+pub(super) fn screen(mut error: QuorumError, caller: &Caller) -> QuorumError {
+    if let QuorumError::Rejected(WriteError::RegisterFull(keys)) = &mut error {
+        keys.retain(|key| caller.may_read(key));
+    }
+    error
 }

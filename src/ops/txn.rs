@@ -1,7 +1,6 @@
 //! Transactions: atomic compares, writes and reads on several keys.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::Ops;
@@ -9,11 +8,13 @@ use super::access::Caller;
 use super::error::Error;
 use super::memory::{self, CONTENT_FACTOR, REVISION_BYTES_MAX, Reserved, ResponsePermit};
 use super::seen::Seen;
+use super::strong::screen;
 use super::waiting::check_wait;
 use super::write::{Intent, WriteOptions};
 use crate::api::code::Code;
 use crate::config::LimitsConfig;
 use crate::model::Key;
+use crate::quorum::QuorumError;
 use crate::store::{Change, Operation, OperationResult, Store, Txn, TxnDone, Wait, WriteError};
 
 /// Read limits for a transaction's first attempts. Most transactions read little, and reserving
@@ -50,11 +51,11 @@ impl Ops {
             options.body.size += WAITING_CONTENT_BYTES;
         }
         let ops = Arc::clone(self);
-        let address = caller.address;
+        let owner = caller.clone();
         let outcome = self.commit(caller, options, move |store, wait| async move {
             let (done, permit) = match wait {
-                Some(wait) => (run_waiting(&store, &txn, wait).await?, None),
-                None => ops.run_txn(&store, &txn, address).await?,
+                Some(wait) => (ops.run_waiting(&store, &owner, &txn, wait).await?, None),
+                None => ops.run_txn(&store, &owner, &txn).await?,
             };
             Ok(outcome(&store, &txn, done, permit))
         });
@@ -90,8 +91,8 @@ impl Ops {
     async fn run_txn(
         &self,
         store: &Store,
+        caller: &Caller,
         txn: &Txn,
-        address: Option<IpAddr>,
     ) -> Result<(TxnDone, Option<ResponsePermit>), Error> {
         let most = self.config().limits.body_bytes_max;
         let reads = returns_values(txn);
@@ -99,13 +100,50 @@ impl Ops {
         let steps = CONTENT_BYTES_STEPS.into_iter().filter(|step| reads && *step < most);
         for content_bytes_max in steps.chain([most]) {
             let values_bytes = if reads { CONTENT_FACTOR * content_bytes_max } else { 0 };
-            let permit = self.responses.permit(address, values_bytes + results_bytes).await?;
-            match store.txn(Txn { content_bytes_max, ..txn.clone() }).await {
-                Err(WriteError::ContentTooLarge) => {}
+            let permit =
+                self.responses.permit(caller.address, values_bytes + results_bytes).await?;
+            match self
+                .apply_txn(store, caller, Txn { content_bytes_max, ..txn.clone() }, None)
+                .await
+            {
+                Err(QuorumError::Rejected(WriteError::ContentTooLarge)) => {}
                 done => return Ok((done?, permit)),
             }
         }
         Err(WriteError::ContentTooLarge.into())
+    }
+
+    async fn run_waiting(
+        &self,
+        store: &Store,
+        caller: &Caller,
+        txn: &Txn,
+        wait: Wait,
+    ) -> Result<TxnDone, Error> {
+        let txn = Txn { content_bytes_max: WAITING_CONTENT_BYTES, ..txn.clone() };
+        match self.apply_txn(store, caller, txn, Some(wait)).await {
+            Err(QuorumError::Rejected(WriteError::ContentTooLarge)) => Err(Error::bad(
+                "a transaction with `wait` can read, patch or compare at most 64 KiB; split it or \
+                 omit `wait`",
+            )),
+            done => Ok(done?),
+        }
+    }
+
+    /// Hands a transaction to the writer or, if it names strong keys, to the quorum.
+    pub(super) async fn apply_txn(
+        &self,
+        store: &Store,
+        caller: &Caller,
+        txn: Txn,
+        wait: Option<Wait>,
+    ) -> Result<TxnDone, QuorumError> {
+        if !txn.keys().any(Key::is_strong) {
+            return Ok(store.txn_within(txn, wait).await?);
+        }
+        // Boxed to keep the future of an ordinary transaction small.
+        let done = Box::pin(self.txn_strong(&txn, caller.author.clone(), wait)).await;
+        done.map_err(|error| screen(error, caller))
     }
 }
 
@@ -122,17 +160,6 @@ pub(crate) fn check_list_length(
     let detail =
         format!("`{name}` has more than {max} entries (limits.txn_operations_max); split it");
     Err(Error::new(Code::TooManyOperations, detail))
-}
-
-async fn run_waiting(store: &Store, txn: &Txn, wait: Wait) -> Result<TxnDone, Error> {
-    let txn = Txn { content_bytes_max: WAITING_CONTENT_BYTES, ..txn.clone() };
-    match store.txn_within(txn, Some(wait)).await {
-        Err(WriteError::ContentTooLarge) => Err(Error::bad(
-            "a transaction with `wait` can read, patch or compare at most 64 KiB; split it or \
-             omit `wait`",
-        )),
-        done => Ok(done?),
-    }
 }
 
 fn outcome(

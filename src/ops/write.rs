@@ -12,6 +12,7 @@ use super::error::Error;
 use super::list::range_changed;
 use super::memory::BodyPermit;
 use super::seen::Seen;
+use super::strong::screen;
 use super::waiting::check_wait;
 use crate::api::code::Code;
 use crate::model::{Condition, Key, Prefix, Receipt, Tags};
@@ -103,7 +104,7 @@ impl Ops {
                 ops.write_strong(write, author, wait).await
             });
             // Boxed to keep the future of an ordinary write small.
-            return Box::pin(written).await?.map_err(|error| match error {
+            return Box::pin(written).await?.map_err(|error| match screen(error, caller) {
                 QuorumError::Rejected(error) => Error::of_write(error, &key, is_hidden),
                 error => error.into(),
             });

@@ -40,6 +40,8 @@ pub enum StreamKind {
     System,
     /// Questions from the side that opened the stream, about strong keys.
     Quorum,
+    /// Requests for strong keys from the side that opened the stream, and its answers to the other's.
+    Forward,
 }
 
 impl StreamKind {
@@ -51,6 +53,7 @@ impl StreamKind {
             Self::Session => "session",
             Self::System => "system",
             Self::Quorum => "quorum",
+            Self::Forward => "forward",
         }
     }
 
@@ -61,11 +64,12 @@ impl StreamKind {
             Self::Session => 2,
             Self::System => 3,
             Self::Quorum => 4,
+            Self::Forward => 5,
         }
     }
 
     fn from_code(code: u8) -> Option<Self> {
-        [Self::Push, Self::Session, Self::System, Self::Quorum]
+        [Self::Push, Self::Session, Self::System, Self::Quorum, Self::Forward]
             .into_iter()
             .find(|kind| kind.code() == code)
     }

@@ -26,14 +26,14 @@ use crate::config;
 use crate::model::Timestamp;
 
 /// The ALPN identifier. Increment it when a release changes the proof, the hello or the messages.
-const PROTOCOL: &[u8] = b"kvs-peer/4";
+const PROTOCOL: &[u8] = b"kvs-peer/5";
 pub(super) const OTHER_RELEASE: &str =
     "the two nodes speak different protocols; run the same release of kvs on both";
 const NOT_A_CA: &str = "is not a CA certificate; set `peer.ca` to the cluster's `ca.pem`";
 /// The idle timeout. It is only a backstop, because replication closes a silent connection sooner.
 const IDLE_MS_MAX: u32 = 600_000;
 /// The stream limit per connection: one of each kind, plus one that is closing.
-pub(super) const STREAMS_MAX: u32 = 4;
+pub(super) const STREAMS_MAX: u32 = 6;
 /// The receive window per stream. It is a quarter of the connection's window so that one stalled
 /// stream cannot block the others.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 2 << 20;

@@ -56,6 +56,13 @@ impl Context {
         found.is_some_and(|run| *run.end() >= number(first.actor, last))
     }
 
+    /// Returns the highest counter of `actor`, or 0.
+    #[must_use]
+    pub fn last(&self, actor: u64) -> u64 {
+        let mut runs = self.0.overlapping(number(actor, 1)..=number(actor, u64::MAX));
+        runs.next_back().and_then(run).map_or(0, |Run(_, last)| last)
+    }
+
     /// Adds one write.
     pub fn insert(&mut self, dot: Dot) {
         self.extend([Run(dot, dot.counter.get())]);

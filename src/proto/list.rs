@@ -32,7 +32,14 @@ pub(super) fn counted<T>(decode: impl FnOnce() -> T) -> T {
 pub(super) fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     from: D,
 ) -> Result<Vec<T>, D::Error> {
-    from.deserialize_seq(BoundedList(PhantomData))
+    from.deserialize_seq(BoundedList(LIST_ITEMS_MAX, PhantomData))
+}
+
+/// Like [`list`], with twice the limit.
+pub(super) fn long_list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    from: D,
+) -> Result<Vec<T>, D::Error> {
+    from.deserialize_seq(BoundedList(2 * LIST_ITEMS_MAX, PhantomData))
 }
 
 /// Like [`list`], for a map encoded as a list of pairs.
@@ -54,20 +61,20 @@ where
     Ok(list::<D, T>(from)?.into_iter().collect())
 }
 
-struct BoundedList<T>(PhantomData<T>);
+struct BoundedList<T>(usize, PhantomData<T>);
 
 impl<'de, T: Deserialize<'de>> Visitor<'de> for BoundedList<T> {
     type Value = Vec<T>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a list of at most {LIST_ITEMS_MAX} items")
+        write!(f, "a list of at most {} items", self.0)
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut from: A) -> Result<Vec<T>, A::Error> {
         let mut items = Vec::new();
         while let Some(item) = from.next_element()? {
-            if items.len() == LIST_ITEMS_MAX {
-                return Err(A::Error::custom(format_args!("more than {LIST_ITEMS_MAX} items")));
+            if items.len() == self.0 {
+                return Err(A::Error::custom(format_args!("more than {} items", self.0)));
             }
             let Some(left) = ITEMS_LEFT.get().checked_sub(1) else {
                 return Err(A::Error::custom(format_args!("more than {ITEMS_MAX} items in total")));

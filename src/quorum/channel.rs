@@ -4,36 +4,35 @@
 //! Questions that come up meanwhile share the next frame, and so one sync of the voter's disk. The
 //! stream also spreads the roster. Otherwise it is silent while no strong key is in use.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
-use super::{Quorum, Shared};
-use crate::model::{Member, NodeId, Timestamp};
+use super::Shared;
+use crate::model::{NodeId, Timestamp};
 use crate::peer::{Link, PeerError, Stream, StreamKind};
-use crate::proto::quorum::{Ballot, Question, Questions, Replies, Reply, Roster, Topic, Voter};
+use crate::proto::quorum::{Question, Questions, Register, Replies, Reply, RosterId, Topic};
 use crate::proto::wire::{self, WireError};
 use crate::store::{Standing, WriteError, lock};
 
-/// The memory for the questions that wait for one node. Beyond that, it counts as unable to answer.
+/// The memory for what waits to be sent to one node. Beyond that, it counts as unable to answer.
 const BACKLOG_BYTES_MAX: usize = 32 << 20;
-/// A frame takes no more questions once it has reached one of these.
-const FRAME_BYTES: usize = 1 << 20;
-const FRAME_QUESTIONS_MAX: usize = 1024;
+/// A frame takes no more messages once it has reached one of these.
+pub(super) const FRAME_BYTES: usize = 1 << 20;
+pub(super) const FRAME_MESSAGES_MAX: usize = 1024;
 /// The bounds on the pause before a voter that could not answer is asked again.
-const ASK_AGAIN_MIN: Duration = Duration::from_millis(5);
-const ASK_AGAIN_MAX: Duration = Duration::from_millis(250);
+pub(super) const ASK_AGAIN_MIN: Duration = Duration::from_millis(5);
+pub(super) const ASK_AGAIN_MAX: Duration = Duration::from_millis(250);
 /// The delay before reopening a failed stream.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Two steady clocks drift apart by less than one part in this many.
+const DRIFT_DIVISOR: u32 = 2000;
 
-/// Why a quorum stream ended.
+/// Why a stream of the quorum ended.
 #[derive(Debug, thiserror::Error)]
 pub enum ChannelError {
     /// The connection failed, or the peer closed the stream.
@@ -47,23 +46,32 @@ pub enum ChannelError {
     Write(#[from] WriteError),
 }
 
-/// The way to one node.
+/// The way to one node, for as long as a connection lasts.
 pub(super) struct Channel {
     pub(super) id: NodeId,
-    name: String,
-    queue: mpsc::UnboundedSender<Asked>,
-    /// Bounds `queue`, in bytes.
+    pub(super) name: String,
+    /// The peer's standing, once it has told it and this node has learned its roster.
+    pub(super) standing: watch::Sender<Option<Standing>>,
+    questions: mpsc::UnboundedSender<Asked>,
+    /// Bounds all that waits to be sent, in bytes.
     room: Arc<Semaphore>,
-    /// Whether this node has learned the peer's roster.
-    is_greeted: AtomicBool,
-    /// The peer's clock in its last reply, and when that arrived.
-    clock: Mutex<Option<(Timestamp, Instant)>>,
+    heard: Mutex<Heard>,
+}
+
+#[derive(Default)]
+struct Heard {
+    /// The peer's wall clock and steady clock, each with the moment at which it arrived.
+    clock: Option<(Timestamp, Instant)>,
+    uptime: Option<(Duration, Instant)>,
+    round_trip: Duration,
+    /// When this node first asked for something since the last frame arrived.
+    asked_at: Option<Instant>,
 }
 
 struct Asked {
     question: Question,
-    reply: oneshot::Sender<Reply>,
-    _room: OwnedSemaphorePermit,
+    reply: Option<oneshot::Sender<Reply>>,
+    _room: Option<OwnedSemaphorePermit>,
 }
 
 /// The receiving end of a [`Channel`].
@@ -71,55 +79,105 @@ pub(super) struct Backlog {
     queue: mpsc::UnboundedReceiver<Asked>,
     /// The questions for the next frame.
     next: VecDeque<Asked>,
+    /// The registers for which the peer needs a whole state.
+    behind: BTreeMap<Register, RosterId>,
 }
 
 impl Channel {
-    pub(super) fn new(to: &Member) -> (Arc<Self>, Backlog) {
-        let (sender, queue) = mpsc::unbounded_channel();
+    pub(super) fn new(link: &dyn Link) -> (Self, Backlog) {
+        let (questions, queue) = mpsc::unbounded_channel();
         let channel = Self {
-            id: to.id,
-            name: to.name.clone(),
-            queue: sender,
+            id: link.peer().id,
+            name: link.peer().name.clone(),
+            standing: watch::Sender::new(None),
+            questions,
             room: Arc::new(Semaphore::new(BACKLOG_BYTES_MAX)),
-            is_greeted: AtomicBool::new(false),
-            clock: Mutex::default(),
+            heard: Heard { round_trip: link.round_trip(), ..Heard::default() }.into(),
         };
-        (Arc::new(channel), Backlog { queue, next: VecDeque::new() })
+        (channel, Backlog { queue, next: VecDeque::new(), behind: BTreeMap::new() })
+    }
+
+    pub(super) fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.room).try_acquire_many_owned(u32::try_from(bytes).ok()?).ok()
     }
 
     /// Asks once. Without a reply, this waits for as long as the connection lasts.
     pub(super) async fn ask(&self, question: Question) -> Reply {
-        let size = u32::try_from(size_of::<Asked>() + question.size()).unwrap_or(u32::MAX);
-        let Ok(room) = Arc::clone(&self.room).try_acquire_many_owned(size) else {
+        let Some(room) = self.reserve(size_of::<Asked>() + question.size()) else {
             return Reply::Unable;
         };
         let (reply, replied) = oneshot::channel();
-        let _ = self.queue.send(Asked { question, reply, _room: room });
+        let _ = self.questions.send(Asked { question, reply: Some(reply), _room: Some(room) });
         replied.await.unwrap_or(Reply::Unable)
     }
 
-    fn leads_to(&self, voter: &Voter) -> bool {
-        voter.id.map_or(voter.name == self.name, |id| id == self.id)
+    pub(super) fn note_asked(&self, now: Instant) {
+        lock(&self.heard).asked_at.get_or_insert(now);
+    }
+
+    pub(super) fn note_heard(&self, uptime: u64, now: Instant) {
+        let heard = &mut *lock(&self.heard);
+        heard.uptime = Some((Duration::from_millis(uptime), now));
+        heard.asked_at = None;
+    }
+
+    pub(super) fn note_round_trip(&self, link: &dyn Link) {
+        let round_trip = link.round_trip();
+        lock(&self.heard).round_trip = round_trip;
+    }
+
+    pub(super) fn round_trip(&self) -> Duration {
+        lock(&self.heard).round_trip
+    }
+
+    /// How long an answer is likely to take. It grows while the peer is silent, long before the
+    /// connection is given up.
+    pub(super) fn delay(&self, now: Instant) -> Duration {
+        let heard = lock(&self.heard);
+        heard.round_trip.max(heard.asked_at.map_or(Duration::ZERO, |at| now - at))
+    }
+
+    pub(super) fn was_heard_within(&self, span: Duration, now: Instant) -> bool {
+        lock(&self.heard).uptime.is_some_and(|(_, at)| now - at <= span)
+    }
+
+    /// Returns what the peer's clock shows at least, unless it has been stepped.
+    pub(super) fn clock(&self, now: Instant) -> Option<Timestamp> {
+        lock(&self.heard).clock.map(|(shown, at)| shown.plus(now - at))
+    }
+
+    /// Returns an uptime that the peer reaches before `deadline`, unless the last reading is so old
+    /// that this would give away more than `slack`.
+    pub(super) fn uptime_by(&self, deadline: Instant, slack: Duration) -> Option<u64> {
+        let (uptime, at) = lock(&self.heard).uptime?;
+        let drift = (deadline - at) / DRIFT_DIVISOR;
+        let by = uptime.saturating_add(deadline - at).saturating_sub(drift);
+        u64::try_from(by.as_millis()).ok().filter(|_| drift <= slack)
     }
 }
 
 impl Backlog {
-    /// Waits until there is a question. Cancel safe.
+    /// Waits until there is something to send. Cancel safe.
     async fn ready(&mut self) {
-        if self.next.is_empty() {
+        if self.next.is_empty() && self.behind.is_empty() {
             self.next.extend(self.queue.recv().await);
         }
     }
 
+    fn bytes(&self) -> usize {
+        self.next.iter().map(|asked| asked.question.size()).sum()
+    }
+
     /// Returns the questions for the next frame.
     fn frame(&mut self) -> Vec<Question> {
-        let mut bytes: usize = self.next.iter().map(|asked| asked.question.size()).sum();
+        let mut bytes = self.bytes();
         while bytes < FRAME_BYTES
-            && self.next.len() < FRAME_QUESTIONS_MAX
+            && self.next.len() < FRAME_MESSAGES_MAX
             && let Ok(asked) = self.queue.try_recv()
         {
             // A majority may have answered by now. An accept still keeps this voter up to date.
-            if !asked.reply.is_closed() || matches!(asked.question.topic, Topic::Accept(..)) {
+            let is_awaited = asked.reply.as_ref().is_some_and(|reply| !reply.is_closed());
+            if is_awaited || matches!(asked.question.topic, Topic::Accept(..)) {
                 bytes += asked.question.size();
                 self.next.push_back(asked);
             }
@@ -129,58 +187,33 @@ impl Backlog {
 
     fn deliver(&mut self, replies: Vec<Reply>) {
         for reply in replies {
-            if let Some(asked) = self.next.pop_front() {
-                let _ = asked.reply.send(reply);
+            let Some(Asked { question, reply: to, .. }) = self.next.pop_front() else { return };
+            if let (Topic::Accept(register, _), Reply::Behind) = (question.topic, &reply) {
+                self.behind.insert(register, question.roster);
+            }
+            if let Some(to) = to {
+                let _ = to.send(reply);
             }
         }
     }
 }
 
-/// Lists a channel for as long as its connection is in use.
-struct Listed<'a>(&'a Shared, Arc<Channel>);
-
-impl Drop for Listed<'_> {
-    fn drop(&mut self) {
-        lock(&self.0.channels).retain(|channel| !Arc::ptr_eq(channel, &self.1));
-    }
-}
-
-impl Quorum {
-    /// Sends this node's questions and roster to a peer until the future is dropped.
-    pub async fn keep_asking(self, link: Arc<dyn Link>) -> Infallible {
-        let (channel, mut backlog) = Channel::new(link.peer());
-        lock(&self.0.channels).push(channel.clone());
-        let listed = Listed(&self.0, channel);
+impl Shared {
+    /// Sends this node's questions and standing to a peer.
+    pub(super) async fn keep_asking(
+        &self,
+        link: &dyn Link,
+        channel: &Channel,
+        mut backlog: Backlog,
+    ) -> Infallible {
         loop {
-            let Err(error) = self.0.converse(link.as_ref(), &listed.1, &mut backlog).await;
-            tracing::debug!(peer = %link.peer().name, %error, "cannot reach a voter; trying again");
+            let Err(error) = self.converse(link, channel, &mut backlog).await;
+            tracing::debug!(peer = %channel.name, %error, "cannot reach a voter; trying again");
             backlog.next.clear();
             sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Serves a quorum stream that a peer has opened.
-    ///
-    /// # Errors
-    /// See [`ChannelError`].
-    pub async fn answer(&self, stream: &mut Stream) -> Result<(), ChannelError> {
-        let Shared { store, clock, .. } = &*self.0;
-        while let Some(frame) = stream.receive().await? {
-            let Questions { roster, questions } = wire::decode(&frame)?;
-            let mut own_roster = None;
-            if let Some(roster) = roster {
-                store.learn_roster(roster).await?;
-                own_roster = Some(Roster::clone(&store.standing().roster));
-            }
-            let replies = self.0.vote(questions).await;
-            let replies = Replies { roster: own_roster, clock: clock.now(), replies };
-            stream.send(&wire::encode(&replies)).await?;
-        }
-        Ok(())
-    }
-}
-
-impl Shared {
     async fn converse(
         &self,
         link: &dyn Link,
@@ -189,119 +222,97 @@ impl Shared {
     ) -> Result<Infallible, ChannelError> {
         let mut stream = link.open(StreamKind::Quorum).await?;
         let mut told = None;
+        let summary = |standing: &Standing| Some((standing.roster_id, standing.ready));
         loop {
             tokio::select! {
                 biased;
                 () = backlog.ready() => {}
-                _ = self.store.await_standing(|standing| Some(standing.roster_id) != told) => {}
+                _ = self.store.await_standing(|standing| summary(standing) != told) => {}
             }
+            self.add_whole_states(backlog).await?;
             let questions = backlog.frame();
             let is_empty = questions.is_empty();
             // Taken after the questions, so that it is at least as new as theirs.
-            let Standing { roster, roster_id, .. } = self.store.standing();
-            let is_news = told.replace(roster_id) != Some(roster_id);
-            let roster = is_news.then(|| Roster::clone(&roster));
-            stream.send(&wire::encode(&Questions { roster, questions })).await?;
+            let now = self.store.standing();
+            let is_news = std::mem::replace(&mut told, summary(&now)) != summary(&now);
+            if is_empty && !is_news {
+                continue;
+            }
+            let standing = is_news.then(|| ((*now.roster).clone(), now.ready));
+            channel.note_asked(self.clock.instant());
+            stream.send(&wire::encode(&Questions { standing, questions })).await?;
 
             let closed = || PeerError::Unreachable("the peer closed the stream".to_owned());
             let frame = stream.receive().await?.ok_or_else(closed)?;
-            let Replies { roster, clock, replies } = wire::decode(&frame)?;
-            *lock(&channel.clock) = Some((clock, self.clock.instant()));
+            let Replies { clock, uptime, replies } = wire::decode(&frame)?;
+            let now = self.clock.instant();
+            lock(&channel.heard).clock = Some((clock, now));
+            channel.note_heard(uptime, now);
+            channel.note_round_trip(link);
             if replies.is_empty() && !is_empty {
                 return Err(WireError("no question was answered".to_owned()).into());
             }
-            if let Some(roster) = roster {
-                self.store.learn_roster(roster).await?;
-                channel.is_greeted.store(true, Relaxed);
-            }
             backlog.deliver(replies);
         }
     }
 
-    /// Passes this node's questions to its own store.
-    pub(super) async fn keep_answering_self(&self, mut backlog: Backlog) {
-        loop {
-            backlog.ready().await;
-            let replies = self.vote(backlog.frame()).await;
-            backlog.deliver(replies);
+    /// Repeats this node's own votes to a voter that is behind. To that voter they are only accepts
+    /// that come late, and the changes that follow can build on them.
+    async fn add_whole_states(&self, backlog: &mut Backlog) -> Result<(), WriteError> {
+        let mut bytes = backlog.bytes();
+        while bytes < FRAME_BYTES
+            && let Some((register, roster)) = backlog.behind.pop_first()
+        {
+            let Some(state) = self.store.accepted(register).await? else { continue };
+            let question = Question { roster, topic: Topic::Accept(register, Box::new(state)) };
+            bytes += question.size();
+            backlog.next.push_front(Asked { question, reply: None, _room: None });
         }
+        Ok(())
     }
 
-    async fn vote(&self, questions: Vec<Question>) -> Vec<Reply> {
-        if questions.is_empty() {
-            return Vec::new();
-        }
-        // With the rounds of the other proposers, this node's next ballot is rarely too low.
-        for question in &questions {
-            if let Topic::Prepare(_, ballot) = question.topic {
-                self.note_ballot(ballot);
-            }
-        }
-        self.store.answer(questions, self.may_found()).await
-    }
-
-    fn note_ballot(&self, ballot: Ballot) {
-        // No honest node gets this far, and the counter must not wrap around.
-        self.round.fetch_max(ballot.round.min(u64::MAX / 2), Relaxed);
-    }
-
-    /// A node that has lost its disk must first find out whether there already is a quorum.
-    pub(super) fn may_found(&self) -> bool {
-        !*self.syncing.borrow() && lock(&self.channels).iter().all(|it| it.is_greeted.load(Relaxed))
-    }
-
-    /// Returns the newest channel to a voter.
-    pub(super) fn channel(&self, voter: &Voter) -> Option<Arc<Channel>> {
-        if self.own_channel.leads_to(voter) {
-            return Some(self.own_channel.clone());
-        }
-        lock(&self.channels).iter().rfind(|channel| channel.leads_to(voter)).cloned()
-    }
-
-    /// Returns what a connected voter's clock shows at least, unless it has been stepped.
-    pub(super) fn clock_of(&self, voter: &Voter) -> Option<Timestamp> {
-        if self.own_channel.leads_to(voter) {
-            return Some(self.clock.now());
-        }
-        let (shown, at) = (*lock(&self.channel(voter)?.clock))?;
-        Some(shown.plus(self.clock.instant() - at))
-    }
-
-    /// Asks a voter until it answers.
-    pub(super) async fn call(&self, voter: &Voter, question: &Question) -> Reply {
-        let mut pause = ASK_AGAIN_MIN;
-        loop {
-            if let Some(channel) = self.channel(voter) {
-                match channel.ask(question.clone()).await {
-                    Reply::Unable => {}
-                    reply => return reply,
+    pub(super) async fn answer(
+        &self,
+        channel: &Channel,
+        stream: &mut Stream,
+    ) -> Result<(), ChannelError> {
+        while let Some(frame) = stream.receive().await? {
+            let Questions { standing, questions } = wire::decode(&frame)?;
+            if let Some((roster, ready)) = standing {
+                self.store.learn_roster(roster.clone()).await?;
+                let is_foreign = roster.is_foreign_to(&self.store.standing().roster);
+                channel.standing.send_replace(Some(Standing::new(roster, ready)));
+                if is_foreign {
+                    tracing::warn!("{}", self.explain_foreign(channel));
                 }
             }
-            sleep(pause).await;
-            pause = ASK_AGAIN_MAX.min(2 * pause);
+            let replies = self.store.answer(questions).await;
+            let replies = Replies { clock: self.clock.now(), uptime: self.uptime(), replies };
+            stream.send(&wire::encode(&replies)).await?;
+        }
+        Ok(())
+    }
+
+    /// Asks a node once, which may be this one.
+    pub(super) async fn ask(&self, node: NodeId, question: Question) -> Reply {
+        if node == self.id {
+            return self.store.answer(vec![question]).await.pop().unwrap_or(Reply::Unable);
+        }
+        match self.peer(node) {
+            Some(peer) => peer.channel.ask(question).await,
+            None => Reply::Unable,
         }
     }
 
-    /// Asks all voters, and returns the replies as soon as there are enough. Fails with the higher
-    /// ballot if one of them refuses.
-    pub(super) async fn ask_voters(
-        &self,
-        standing: &Standing,
-        topic: Topic,
-    ) -> Result<Vec<Reply>, Ballot> {
-        let question = Question { roster: standing.roster_id, topic };
-        let calls = standing.roster.voters.iter().map(|voter| self.call(voter, &question));
-        let mut calls: FuturesUnordered<_> = calls.collect();
-        let mut replies = Vec::new();
-        while replies.len() < standing.roster.needed()
-            && let Some(reply) = calls.next().await
-        {
-            if let Reply::Refused(higher) = reply {
-                self.note_ballot(higher);
-                return Err(higher);
+    /// Asks a node until it answers.
+    pub(super) async fn call(&self, node: NodeId, question: &Question) -> Reply {
+        let mut pause = ASK_AGAIN_MIN;
+        loop {
+            match self.ask(node, question.clone()).await {
+                Reply::Unable | Reply::Behind => sleep(pause).await,
+                reply => return reply,
             }
-            replies.push(reply);
+            pause = ASK_AGAIN_MAX.min(2 * pause);
         }
-        Ok(replies)
     }
 }

@@ -1,39 +1,47 @@
 //! Reads and writes of the strong keys, which a majority of the voters decides.
-//!
-//! The node that a client asks proposes by itself, so a dead voter delays nobody.
 //! [`proto::quorum`](crate::proto::quorum) explains the protocol.
 //!
-//! - `queue` gathers the requests for each register into batches.
-//! - `batch` is the proposer, which takes one batch through its attempts.
+//! - `queue` gathers a voter's requests for each register into batches.
+//! - `round` takes the batches of one register to a decision.
 //! - `channel` carries questions to the voters, and theirs to this node's store.
+//! - `forward` has another node do the work. A node that does not vote sends every request that way.
 //! - `voters` founds the quorum, changes its roster and keeps this node's vote in order.
 
-mod batch;
 mod channel;
+mod forward;
 mod queue;
+mod round;
 mod voters;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::BoxStream;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use tokio::sync::{mpsc, oneshot, watch};
+use futures_util::stream::{BoxStream, FuturesUnordered};
+use futures_util::{StreamExt as _, stream};
+use tokio::sync::{OnceCell, mpsc, oneshot, watch};
+use tokio::time::{Instant, timeout_at};
 
 use crate::clock::Clock;
 use crate::config::Config;
-use crate::model::{Content, Key, Member, NodeId, Receipt, Record, TextPrefix};
-use crate::proto::quorum::{Register, Reply, State, Topic, Voter};
+use crate::model::{Key, Member, NodeId, Receipt, Record, TextPrefix, Timestamp};
+use crate::peer::{Link, Stream};
+use crate::proto::quorum::{Question, Register, Reply, Roster, Topic, is_chosen};
 use crate::store::audit::Author;
-use crate::store::{Entry, Standing, Store, StrongWrite, Write, WriteError};
+use crate::store::{
+    Answer, Entry, Obstacle, Selection, Standing, Store, StrongBatch, StrongRequest, Task, Txn,
+    TxnDone, Verdict, Write, WriteError, lock,
+};
 use crate::telemetry::Metrics;
-use batch::{Request, Task};
 use channel::Channel;
 pub use channel::ChannelError;
+use forward::{Errand, Errands, Report};
 pub use queue::QuorumRunner;
+use queue::Work;
+use round::{Answers, Guest, Own};
 pub use voters::{NamedVoter, QuorumStatus, VoterState};
 
 /// The most keys in a [`Quorum::list`].
@@ -42,6 +50,13 @@ pub const LISTED_KEYS_MAX: usize = 1000;
 const REGISTERS_AT_ONCE: usize = 128;
 /// The capacity of the queue of requests. Senders wait while it is full.
 const REQUESTS_MAX: usize = 1024;
+/// The size of the largest request, which has to fit in a frame together with others.
+const REQUEST_BYTES_MAX: usize = 4 << 20;
+/// A request is only begun with this share of the timeout left. After an outage, the oldest request
+/// of every batch would otherwise leave no time for an attempt.
+const TIME_LEFT_DIVISOR: u32 = 5;
+/// How long a node may take to fetch the registers.
+const FETCH_WAIT: Duration = Duration::from_secs(120);
 
 /// See [`Quorum::pages`].
 pub type Pages<'a> = BoxStream<'a, Result<Vec<(Key, Entry)>, QuorumError>>;
@@ -49,7 +64,7 @@ pub type Pages<'a> = BoxStream<'a, Result<Vec<(Key, Entry)>, QuorumError>>;
 /// Why a strong request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum QuorumError {
-    /// No voters are configured.
+    /// This node knows of no quorum.
     #[error("there are no voters")]
     Disabled,
     /// The request had no effect and never will. The text says why.
@@ -64,9 +79,9 @@ pub enum QuorumError {
     /// A list would exceed one of its limits.
     #[error("the list is too large")]
     ListTooLarge,
-    /// A recovery was requested, but a majority of the voters is answering.
-    #[error("the quorum is working")]
-    NotLost,
+    /// A founding could destroy strong keys. The text says why, and what to do instead.
+    #[error("{0}")]
+    Unsafe(&'static str),
 }
 
 /// A handle to the strong keys. Cheap to clone.
@@ -86,21 +101,85 @@ struct Shared {
     metrics: Arc<Metrics>,
     id: NodeId,
     name: String,
+    is_standalone: bool,
     /// `quorum.timeout`, `sync.interval` and `sync.clock_drift_max`.
     timeout: Duration,
     interval: Duration,
     clock_drift_max: Duration,
     syncing: watch::Receiver<bool>,
-    requests: mpsc::Sender<(Register, Request)>,
-    /// The channel to this node's own store, and those to its peers in the order of connecting.
-    own_channel: Arc<Channel>,
-    channels: Mutex<Vec<Arc<Channel>>>,
-    /// The random part of this process's ballots.
-    process: u64,
-    /// The highest round that this process has used or heard of.
-    round: AtomicU64,
-    /// How long an attempt has recently taken, in microseconds.
-    attempt_micros: AtomicU64,
+    work: mpsc::Sender<(Register, Work)>,
+    /// In the order of connecting.
+    peers: Mutex<Vec<Arc<Peer>>>,
+    started_at: Instant,
+    /// The two parts of the number of this node's next batch.
+    start: OnceCell<u64>,
+    batches: AtomicU64,
+    /// How long an accept has recently taken, in microseconds.
+    accept_micros: AtomicU64,
+}
+
+/// A node that this one is connected to.
+struct Peer {
+    channel: Channel,
+    errands: Errands,
+}
+
+/// Lists a peer for as long as its connection is in use.
+struct Listed(QuorumLink);
+
+impl Drop for Listed {
+    fn drop(&mut self) {
+        let QuorumLink { shared, peer } = &self.0;
+        lock(&shared.peers).retain(|other| !Arc::ptr_eq(other, peer));
+        peer.errands.close();
+    }
+}
+
+/// The quorum's part of one connection.
+#[derive(Clone)]
+pub struct QuorumLink {
+    shared: Arc<Shared>,
+    peer: Arc<Peer>,
+}
+
+impl QuorumLink {
+    /// Serves a stream of questions that the peer has opened.
+    ///
+    /// # Errors
+    /// See [`ChannelError`].
+    pub async fn answer(&self, stream: &mut Stream) -> Result<(), ChannelError> {
+        self.shared.answer(&self.peer.channel, stream).await
+    }
+
+    /// Serves a stream of forwarded requests that the peer has opened.
+    ///
+    /// # Errors
+    /// See [`ChannelError`].
+    pub async fn serve_forwards(&self, stream: &mut Stream) -> Result<(), ChannelError> {
+        self.shared.read_letters(&self.peer, stream).await
+    }
+
+    /// Runs `exchange`, which takes data from the peer, for as long as the peer is not known to belong
+    /// to another quorum. Each would replace the other's strong keys in the copies.
+    ///
+    /// # Errors
+    /// Returns the explanation for an operator.
+    pub async fn unless_foreign<T>(&self, exchange: impl Future<Output = T>) -> Result<T, String> {
+        let (store, mut told) = (&self.shared.store, self.peer.channel.standing.subscribe());
+        if store.standing().roster.exists() {
+            // Its roster is on the way. This handle keeps the sender alive.
+            let _ = told.wait_for(Option::is_some).await;
+        }
+        let is_foreign = |theirs: &Option<Standing>| {
+            theirs.as_ref().is_some_and(|it| it.roster.is_foreign_to(&store.standing().roster))
+        };
+        let foreign = async { drop(told.wait_for(is_foreign).await) };
+        tokio::select! {
+            biased;
+            () = foreign => Err(self.shared.explain_foreign(&self.peer.channel)),
+            done = exchange => Ok(done),
+        }
+    }
 }
 
 impl Quorum {
@@ -115,26 +194,48 @@ impl Quorum {
         metrics: &Arc<Metrics>,
         syncing: watch::Receiver<bool>,
     ) -> (Self, QuorumRunner) {
-        let (requests, queued) = mpsc::channel(REQUESTS_MAX);
-        let (own_channel, own_questions) = Channel::new(me);
+        let (work, queued) = mpsc::channel(REQUESTS_MAX);
         let shared = Arc::new(Shared {
             store: store.clone(),
             clock: clock.clone(),
             metrics: metrics.clone(),
             id: me.id,
             name: me.name.clone(),
+            is_standalone: !config.clustering_enabled,
             timeout: config.quorum.timeout,
             interval: config.sync.interval,
             clock_drift_max: config.sync.clock_drift_max,
             syncing,
-            requests,
-            own_channel,
-            channels: Mutex::default(),
-            process: u64::from_le_bytes(clock.random()),
-            round: 0.into(),
-            attempt_micros: 0.into(),
+            work,
+            peers: Mutex::default(),
+            started_at: clock.instant(),
+            start: OnceCell::new(),
+            batches: 0.into(),
+            accept_micros: 0.into(),
         });
-        (Self(shared.clone()), QuorumRunner { shared, queued, own_questions })
+        (Self(shared.clone()), QuorumRunner { shared, queued })
+    }
+
+    /// Starts to use a connection. It is in use until the returned future is dropped.
+    pub fn connect(
+        &self,
+        link: Arc<dyn Link>,
+    ) -> (QuorumLink, impl Future<Output = Infallible> + use<>) {
+        let ((channel, backlog), (errands, outbox)) = (Channel::new(&*link), Errands::new());
+        let handle =
+            QuorumLink { shared: self.0.clone(), peer: Arc::new(Peer { channel, errands }) };
+        lock(&self.0.peers).push(handle.peer.clone());
+        let listed = Listed(handle.clone());
+        let run = async move {
+            let listed = listed;
+            let QuorumLink { shared, peer } = &listed.0;
+            tokio::select! {
+                biased;
+                never = shared.keep_asking(&*link, &peer.channel, backlog) => never,
+                never = shared.keep_posting(&*link, peer, outbox) => never,
+            }
+        };
+        (handle, run)
     }
 
     /// Returns the value of a strong key. It reflects every write that was acknowledged before the
@@ -143,9 +244,8 @@ impl Quorum {
     /// # Errors
     /// See [`QuorumError`].
     pub async fn read(&self, key: &Key) -> Result<Option<Entry>, QuorumError> {
-        let state = self.0.counted("read", self.0.submit(Register::of(key), Task::Read).await)?;
-        let entry = |it: &Record| Entry { header: it.header.clone(), body: Some(it.body.clone()) };
-        Ok(state.value(key).map(entry))
+        let read = self.0.read(|roster| roster.register(key), Selection::Key(key.clone())).await;
+        Ok(self.0.counted("read", read)?.pop().map(|(_, entry)| entry))
     }
 
     /// Writes a strong key, and returns once a majority has stored the write and this node's copy
@@ -158,30 +258,73 @@ impl Quorum {
         write: Write,
         author: Option<Arc<Author>>,
     ) -> Result<Receipt, QuorumError> {
-        let write = Arc::new(StrongWrite::new(write, author));
-        let register = write.register();
-        self.0.counted("write", self.0.submit(register, |reply| Task::Write(write, reply)).await)
+        match self.change(write.key.clone(), Task::Write(write), author).await? {
+            Verdict::Written(receipt) => Ok(receipt),
+            _ => Err(QuorumError::OutcomeUnknown),
+        }
+    }
+
+    /// Like [`Self::write`], for a transaction on the keys of one [group](Key::group). If it
+    /// `must_hold`, it is rejected unless all of its conditions do.
+    ///
+    /// # Errors
+    /// See [`QuorumError`].
+    pub async fn txn(
+        &self,
+        txn: Txn,
+        must_hold: bool,
+        author: Option<Arc<Author>>,
+    ) -> Result<TxnDone, QuorumError> {
+        let first = txn.keys().next().filter(|key| key.group().is_some()).cloned();
+        let first = first.filter(|first| txn.keys().all(|key| key.group() == first.group()));
+        let first = first.ok_or(WriteError::StrongKey)?;
+        match self.change(first, Task::Txn { txn, must_hold }, author).await? {
+            Verdict::Ran(done) => Ok(done),
+            _ => Err(QuorumError::OutcomeUnknown),
+        }
+    }
+
+    async fn change(
+        &self,
+        key: Key,
+        task: Task,
+        author: Option<Arc<Author>>,
+    ) -> Result<Verdict, QuorumError> {
+        let Shared { store, id, .. } = &*self.0;
+        if task.size() > REQUEST_BYTES_MAX {
+            return Err(WriteError::ContentTooLarge.into());
+        }
+        // A retry changes nothing, so it succeeds even while new writes are rejected.
+        let admitted = store.admit_strong(&task);
+        let request = StrongRequest { task, origin: *id, is_admitted: admitted.is_ok() };
+        let change = async {
+            if admitted.is_err() && !request.task.has_uuid() {
+                return Err(WriteError::ReadOnly.into());
+            }
+            let answer = self.0.decide(|roster| roster.register(&key), &request).await?;
+            let store = author.map_or_else(|| store.clone(), |author| store.by(author));
+            if let Err(error) = store.audit_strong(&request.task, &answer).await {
+                tracing::warn!(%error, "cannot add a strong write to the audit log");
+            }
+            Ok(answer.verdict.into_result()?)
+        };
+        let result = match (change.await, admitted) {
+            (Err(QuorumError::Rejected(WriteError::ReadOnly)), Err(why)) => Err(why.into()),
+            (result, _) => result,
+        };
+        self.0.counted("write", result)
     }
 
     /// Returns the values under a strong prefix, one register at a time and in no order. They
-    /// reflect every write that was acknowledged before the call, but they are not a snapshot.
+    /// reflect every write that was acknowledged before the call. Those of a group are a snapshot.
     ///
     /// # Errors
     /// See [`QuorumError`].
     pub async fn pages(&self, prefix: TextPrefix) -> Result<Pages<'_>, QuorumError> {
         let registers = self.0.counted("list", self.0.find_registers(&prefix).await)?;
-        let reads = stream::iter(registers).map(|register| self.0.submit(register, Task::Read));
-        let page = move |state: Arc<State>| {
-            let mut page = Vec::new();
-            for (key, Record { header, body }) in &state.records {
-                if prefix.covers(key) && header.content != Content::Tombstone {
-                    let entry = Entry { header: header.clone(), body: Some(body.clone()) };
-                    page.push((key.clone(), entry));
-                }
-            }
-            page
-        };
-        Ok(reads.buffer_unordered(REGISTERS_AT_ONCE).map_ok(page).boxed())
+        let read =
+            move |register| self.0.read(move |_| register, Selection::Starting(prefix.clone()));
+        Ok(stream::iter(registers).map(read).buffer_unordered(REGISTERS_AT_ONCE).boxed())
     }
 
     /// Returns all [`Self::pages`] at once. The bytes are included if `bytes_max` is set.
@@ -210,60 +353,243 @@ impl Quorum {
 }
 
 impl Shared {
-    /// Fails unless there are voters.
-    fn standing(&self) -> Result<Standing, QuorumError> {
-        let standing = self.store.standing();
-        if standing.roster.voters.is_empty() { Err(QuorumError::Disabled) } else { Ok(standing) }
+    /// Returns the newest connection to a node.
+    fn peer(&self, id: NodeId) -> Option<Arc<Peer>> {
+        lock(&self.peers).iter().rfind(|peer| peer.channel.id == id).cloned()
     }
 
-    /// Queues a task for `register`, and waits for its result.
-    async fn submit<T>(
+    fn peer_named(&self, name: &str) -> Option<Arc<Peer>> {
+        lock(&self.peers).iter().rfind(|peer| peer.channel.name == name).cloned()
+    }
+
+    fn explain_foreign(&self, peer: &Channel) -> String {
+        let is_newcomer = |roster: &Roster| roster.is_standalone || roster.voters.is_empty();
+        let theirs = peer.standing.borrow().as_ref().is_some_and(|it| is_newcomer(&it.roster));
+        let newcomer = match (is_newcomer(&self.store.standing().roster), theirs) {
+            (true, false) => &self.name,
+            (false, true) => &peer.name,
+            _ => "the newcomer",
+        };
+        format!(
+            "{} and {} have strong keys from two different quorums, so they exchange no data; start \
+             {newcomer} with an empty node.data_dir, and add the keys that only it had with `kvs \
+             export --from DIR PREFIX | kvs import - --if-absent`",
+            self.name, peer.name
+        )
+    }
+
+    fn uptime(&self) -> u64 {
+        u64::try_from((self.clock.instant() - self.started_at).as_millis()).unwrap_or(u64::MAX)
+    }
+
+    fn is_too_late(&self, deadline: Instant) -> bool {
+        deadline < self.clock.instant() + self.timeout / TIME_LEFT_DIVISOR
+    }
+
+    /// Whether this node's storage takes votes. It does so below its reserve, too.
+    fn can_store(&self) -> bool {
+        matches!(self.store.obstacle(), None | Some(Obstacle::Low { .. }))
+    }
+
+    fn may_propose(&self, standing: &Standing) -> bool {
+        standing.votes(self.id) && self.can_store()
+    }
+
+    /// Counts the voters that this node is connected to, itself included.
+    fn voters_in_reach(&self, roster: &Roster) -> usize {
+        let is_in_reach = |id| id == self.id || self.peer(id).is_some();
+        roster.voters.iter().filter(|voter| is_in_reach(voter.id)).count()
+    }
+
+    /// Returns the clocks of the other voters that are connected.
+    fn voter_clocks(&self, roster: &Roster) -> Vec<Timestamp> {
+        let now = self.clock.instant();
+        roster.voters.iter().filter_map(|voter| self.peer(voter.id)?.channel.clock(now)).collect()
+    }
+
+    /// Waits until all connected peers have told their rosters.
+    async fn hear_rosters(&self) {
+        let peers = lock(&self.peers).clone();
+        for peer in peers {
+            let _ = peer.channel.standing.subscribe().wait_for(Option::is_some).await;
+        }
+    }
+
+    /// Waits until the quorum has been founded, unless nobody is known to be founding it.
+    async fn founded(&self, deadline: Instant) -> Result<Standing, QuorumError> {
+        let is_unknown = || self.store.standing().roster.voters.is_empty() && !self.is_standalone;
+        if is_unknown() {
+            let _ = timeout_at(deadline, self.hear_rosters()).await;
+            if is_unknown() {
+                return Err(QuorumError::Disabled);
+            }
+        }
+        let founded = self.store.await_standing(|standing| standing.roster.is_founded());
+        timeout_at(deadline, founded).await.map_err(|_| self.no_quorum())
+    }
+
+    async fn read(
         &self,
+        register: impl Fn(&Roster) -> Register,
+        selection: Selection,
+    ) -> Result<Vec<(Key, Entry)>, QuorumError> {
+        let Verdict::Values(values) = self.perform(register, Task::Read(selection)).await? else {
+            return Err(QuorumError::NoQuorum("a voter is faulty".to_owned()));
+        };
+        let entry = |(key, Record { header, body })| (key, Entry { header, body: Some(body) });
+        Ok(values.into_iter().map(entry).collect())
+    }
+
+    async fn perform(
+        &self,
+        register: impl Fn(&Roster) -> Register,
+        task: Task,
+    ) -> Result<Verdict, QuorumError> {
+        let request = StrongRequest { task, origin: self.id, is_admitted: true };
+        Ok(self.decide(register, &request).await?.verdict)
+    }
+
+    /// Has the voters decide a request.
+    async fn decide(
+        &self,
+        register: impl Fn(&Roster) -> Register,
+        request: &StrongRequest,
+    ) -> Result<Answer, QuorumError> {
+        let deadline = self.clock.instant() + self.timeout;
+        loop {
+            let standing = self.founded(deadline).await?;
+            let register = register(&standing.roster);
+            let answer = if standing.roster.seat(self.id).is_some() && self.can_store() {
+                self.decide_here(&standing, register, request, deadline).await?
+            } else {
+                let errand = Errand::Request(register, Box::new(request.clone()));
+                match self.relay(&standing, &errand, request.task.has_effect(), deadline).await? {
+                    Some(Report::Answers(mut answers)) => {
+                        self.take_records(answers.iter_mut().flatten()).await;
+                        Some(answers.pop().flatten().ok_or(QuorumError::OutcomeUnknown)?)
+                    }
+                    Some(_) => return Err(QuorumError::OutcomeUnknown),
+                    None => None,
+                }
+            };
+            if let Some(answer) = answer {
+                return Ok(answer);
+            }
+        }
+    }
+
+    /// Decides a request as a voter. Returns `None` if it has had no effect, and has to be made again.
+    async fn decide_here(
+        &self,
+        standing: &Standing,
         register: Register,
-        task: impl FnOnce(batch::Responder<T>) -> Task,
-    ) -> Result<T, QuorumError> {
-        self.standing()?;
-        let (reply, response) = oneshot::channel();
-        let request = Request { task: task(reply), deadline: self.clock.instant() + self.timeout };
-        let sent = self.requests.send((register, request)).await;
+        request: &StrongRequest,
+        deadline: Instant,
+    ) -> Result<Option<Answer>, QuorumError> {
+        if let Task::Read(selection) = &request.task
+            && standing.votes(self.id)
+        {
+            let read =
+                timeout_at(deadline, self.read_without_promise(standing, register, selection));
+            if let Some(values) = read.await.map_err(|_| self.no_quorum())? {
+                return Ok(Some(Verdict::Values(values).into()));
+            }
+        }
+        let (respond, response) = oneshot::channel();
+        let own = Box::new(Own { request: request.clone(), deadline, respond });
+        let sent = self.work.send((register, Work::Own(own))).await;
         sent.map_err(|_| WriteError::ShuttingDown)?;
         response.await.unwrap_or(Err(QuorumError::OutcomeUnknown))
     }
 
-    /// Makes an attempt that changes nothing, which finishes any that a dead proposer has left.
-    async fn settle(&self, register: Register) -> Result<Arc<State>, QuorumError> {
-        self.submit(register, Task::Settle).await
+    /// Decides another voter's batch, or returns `None` to decline it.
+    async fn host(
+        &self,
+        register: Register,
+        batch: Arc<StrongBatch>,
+        deadline: Instant,
+    ) -> Option<Answers> {
+        let (respond, response) = oneshot::channel();
+        self.work.send((register, Work::Guest(Guest { batch, deadline, respond }))).await.ok()?;
+        response.await.ok()
     }
 
-    /// Returns every register that may have a key under `prefix`. For each acknowledged write, one
-    /// voter of any majority has either published it or knows that it has not.
-    async fn find_registers(&self, prefix: &TextPrefix) -> Result<BTreeSet<Register>, QuorumError> {
-        let ask = async {
-            loop {
-                let standing = self.store.standing();
-                tokio::select! {
-                    biased;
-                    Ok(replies) = self.ask_voters(&standing, Topic::Registers(prefix.clone())) => {
-                        return replies;
-                    }
-                    () = self.roster_replaced(&standing) => {}
-                }
+    /// Reads from this node's vote, if a majority shows that it is the current state. Otherwise it
+    /// takes an attempt to tell.
+    async fn read_without_promise(
+        &self,
+        standing: &Standing,
+        register: Register,
+        selection: &Selection,
+    ) -> Option<Vec<(Key, Record)>> {
+        let roster = &standing.roster;
+        let (vote, seen) = self.store.vote(roster, register);
+        let values = self.store.read_strong(register, vote, selection).await.ok()??;
+        let mut showings = vec![vote.show(seen)];
+        for reply in self.ask_others(standing, Topic::Read(register)).await? {
+            let Reply::Shown(showing, _) = reply else { return None };
+            showings.push(showing);
+        }
+        // Only an attempt can expire a value. One clock is enough to ask for that.
+        let now = self.voter_clocks(roster).into_iter().fold(self.clock.now(), Ord::max);
+        let are_live = values.iter().all(|(_, record)| record.header.is_live(now));
+        (is_chosen(roster, &showings) && are_live).then_some(values)
+    }
+
+    /// Returns the replies of as many other voters as make a majority with this one, or `None` if its
+    /// standing has changed.
+    async fn ask_others(&self, standing: &Standing, topic: Topic) -> Option<Vec<Reply>> {
+        let question = Question { roster: standing.roster_id, topic };
+        let others = standing.roster.voters.iter().filter(|voter| voter.id != self.id);
+        let calls: FuturesUnordered<_> =
+            others.map(|voter| self.call(voter.id, &question)).collect();
+        tokio::select! {
+            biased;
+            _ = self.store.await_standing(|now| now != standing) => None,
+            replies = calls.take(standing.roster.needed() - 1).collect() => Some(replies),
+        }
+    }
+
+    /// Returns every register that may have a key under `prefix`.
+    async fn find_registers(&self, prefix: &TextPrefix) -> Result<Vec<Register>, QuorumError> {
+        let deadline = self.clock.instant() + self.timeout;
+        loop {
+            let standing = self.founded(deadline).await?;
+            if let Some(group) = prefix.group() {
+                return Ok(vec![standing.roster.register_named(group)]);
             }
-        };
-        self.standing()?;
-        let replies =
-            tokio::time::timeout(self.timeout, ask).await.map_err(|_| self.no_quorum())?;
-        let mut registers = BTreeSet::from_iter(self.store.strong_registers(prefix).await);
-        for reply in replies {
-            if let Reply::Registers(named) = reply {
-                registers.extend(named);
+            let found = if standing.votes(self.id) {
+                let asked = timeout_at(deadline, self.ask_for_registers(&standing, prefix));
+                asked.await.map_err(|_| self.no_quorum())?
+            } else {
+                let errand = Errand::Registers(prefix.clone());
+                match self.relay(&standing, &errand, false, deadline).await? {
+                    Some(Report::Registers(registers)) => Some(registers),
+                    _ => None,
+                }
+            };
+            if let Some(registers) = found {
+                return Ok(registers);
             }
         }
-        Ok(registers)
     }
 
-    async fn roster_replaced(&self, standing: &Standing) {
-        self.store.await_standing(|now| now.roster_id != standing.roster_id).await;
+    /// For each acknowledged write, one voter of any majority has either published it or knows that it
+    /// has not. Returns `None` if this node's standing has changed.
+    async fn ask_for_registers(
+        &self,
+        standing: &Standing,
+        prefix: &TextPrefix,
+    ) -> Option<Vec<Register>> {
+        let topic = Topic::Registers(prefix.clone());
+        let own = self.ask(self.id, Question { roster: standing.roster_id, topic: topic.clone() });
+        let (own, others) = tokio::join!(own, self.ask_others(standing, topic));
+        let mut registers = BTreeSet::new();
+        for reply in others?.into_iter().chain([own]) {
+            let Reply::Registers(named) = reply else { return None };
+            registers.extend(named);
+        }
+        Some(registers.into_iter().collect())
     }
 
     /// Explains why the voters did not answer in time.
@@ -271,23 +597,23 @@ impl Shared {
         let roster = self.store.standing().roster;
         let names: Vec<_> = roster.voters.iter().map(|voter| voter.name.as_str()).collect();
         let names = names.join(", ");
-        let has_lost_votes = |voter: &&Voter| {
-            let by_name = Voter { name: voter.name.clone(), id: None };
-            self.channel(voter).is_none() && self.channel(&by_name).is_some()
+        let has_new_id = |name: &str, id| {
+            let other = name == self.name || self.peer_named(name).is_some();
+            other && id != self.id && self.peer(id).is_none()
         };
-        let lost = roster.voters.iter().filter(has_lost_votes).count();
-        QuorumError::NoQuorum(if roster.voters.len() - lost < roster.needed() {
+        let lost = roster.voters.iter().filter(|voter| has_new_id(&voter.name, voter.id)).count();
+        QuorumError::NoQuorum(if !roster.is_founded() {
+            format!(
+                "{names} is founding the quorum; if that was interrupted, repeat `kvs quorum init` \
+                 or `kvs quorum recover`"
+            )
+        } else if roster.voters.len() - lost < roster.needed() {
             format!(
                 "too many of the voters ({names}) have been emptied, restored or repaired to regain \
                  their votes; see `kvs quorum recover --help`"
             )
-        } else if roster.is_founded() {
-            format!("no majority of the voters ({names}) answered within quorum.timeout")
         } else {
-            format!(
-                "the quorum has not been founded yet, which needs all of {names} to be running, \
-                 connected to each other and configured with the same quorum.voters"
-            )
+            format!("no majority of the voters ({names}) answered within quorum.timeout")
         })
     }
 

@@ -1,107 +1,128 @@
-//! Runs one batch at a time for each register. Requests that arrive meanwhile form the next one, so
+//! Runs one round at a time for each register. Requests that arrive meanwhile form the next one, so
 //! a busy key costs one round for many writes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::Shared;
-use super::batch::{Batch, Chosen, Finished, Request};
-use super::channel::Backlog;
-use crate::proto::quorum::Register;
+use super::round::{Guest, Own, Round};
+use crate::model::NodeId;
+use crate::proto::quorum::{Ballot, Register};
 
+/// A batch takes no more requests once it has reached one of these.
 const BATCH_REQUESTS_MAX: usize = 256;
-/// How often to free the chosen states that are too old to build on.
-const FORGET_EVERY: Duration = Duration::from_secs(1);
+const BATCH_BYTES_MAX: usize = 1 << 20;
+/// After this many rounds in a row for the same guest alone, that guest had better keep the register.
+const GUEST_ROUNDS_MAX: u8 = 4;
+
+pub(super) enum Work {
+    Own(Box<Own>),
+    Guest(Guest),
+}
 
 /// Does the work of a [`Quorum`](super::Quorum).
 pub struct QuorumRunner {
     pub(super) shared: Arc<Shared>,
-    pub(super) queued: mpsc::Receiver<(Register, Request)>,
-    pub(super) own_questions: Backlog,
+    pub(super) queued: mpsc::Receiver<(Register, Work)>,
 }
 
 impl QuorumRunner {
-    /// Runs until `stop`. Dropping the future aborts all batches.
+    /// Runs until `stop`. Dropping the future aborts all rounds.
     pub async fn run(self, stop: CancellationToken) {
-        let Self { shared, queued, own_questions } = self;
-        let queues = Queues {
-            shared: shared.clone(),
-            waiting: BTreeMap::new(),
-            chosen: BTreeMap::new(),
-            batches: JoinSet::new(),
-        };
+        let Self { shared, queued } = self;
+        let queues =
+            Queues { shared: shared.clone(), all: BTreeMap::new(), rounds: JoinSet::new() };
         tokio::select! {
             biased;
             () = stop.cancelled() => {}
-            () = shared.keep_answering_self(own_questions) => {}
             () = queues.serve(queued) => {}
             never = shared.keep_vote() => match never {},
         }
     }
 }
 
+#[derive(Default)]
+struct Queue {
+    is_busy: bool,
+    own: VecDeque<Own>,
+    /// A voter only waits for its latest batch.
+    guests: BTreeMap<NodeId, Guest>,
+    kept: Option<Ballot>,
+    /// The guest that the last rounds were for, and their number.
+    sole_guest: Option<(NodeId, u8)>,
+}
+
 struct Queues {
     shared: Arc<Shared>,
-    /// The registers that have a batch running, with the requests that wait for it to end.
-    waiting: BTreeMap<Register, VecDeque<Request>>,
-    /// What the last batches of the other registers have chosen.
-    chosen: BTreeMap<Register, Chosen>,
-    batches: JoinSet<Finished>,
+    all: BTreeMap<Register, Queue>,
+    rounds: JoinSet<(Register, Option<Ballot>)>,
 }
 
 impl Queues {
-    async fn serve(mut self, mut queued: mpsc::Receiver<(Register, Request)>) {
-        let mut forget = Box::pin(sleep(FORGET_EVERY));
+    async fn serve(mut self, mut queued: mpsc::Receiver<(Register, Work)>) {
         loop {
-            tokio::select! {
+            let register = tokio::select! {
                 biased;
-                () = &mut forget, if !self.chosen.is_empty() => {
-                    self.chosen.retain(|_, chosen| chosen.is_recent(&self.shared));
-                    forget.set(sleep(FORGET_EVERY));
-                }
-                Some(finished) = self.batches.join_next() => match finished {
-                    Ok(finished) => self.resume(finished),
+                Some(finished) = self.rounds.join_next() => match finished {
+                    Ok((register, kept)) => {
+                        let queue = self.all.entry(register).or_default();
+                        (queue.is_busy, queue.kept) = (false, kept);
+                        register
+                    }
                     // Its register would stay busy for ever.
-                    Err(error) => return tracing::error!(%error, "a batch of strong requests failed"),
+                    Err(error) => return tracing::error!(%error, "a round of strong requests failed"),
                 },
-                Some((register, request)) = queued.recv() => match self.waiting.get_mut(&register) {
-                    Some(waiting) => waiting.push_back(request),
-                    None => self.start(register, VecDeque::from([request])),
-                },
-            }
+                Some((register, work)) = queued.recv() => {
+                    let queue = self.all.entry(register).or_default();
+                    match work {
+                        Work::Own(own) => queue.own.push_back(*own),
+                        Work::Guest(guest) => drop(queue.guests.insert(guest.batch.voter, guest)),
+                    }
+                    register
+                }
+            };
+            self.start(register);
         }
     }
 
-    fn resume(&mut self, Finished { register, chosen, undecided }: Finished) {
-        self.chosen.extend(chosen.map(|chosen| (register, chosen)));
-        let mut requests = VecDeque::from(undecided);
-        requests.extend(self.waiting.remove(&register).into_iter().flatten());
-        self.start(register, requests);
-    }
-
-    fn start(&mut self, register: Register, mut waiting: VecDeque<Request>) {
-        let now = self.shared.clock.instant();
-        let mut requests = Vec::new();
-        while requests.len() < BATCH_REQUESTS_MAX
-            && let Some(request) = waiting.pop_front()
-        {
-            if request.deadline <= now {
-                request.task.fail(self.shared.no_quorum());
-            } else if !request.task.is_abandoned() {
-                requests.push(request);
-            }
-        }
-        if requests.is_empty() {
+    fn start(&mut self, register: Register) {
+        let queue = self.all.entry(register).or_default();
+        if queue.is_busy {
             return;
         }
-        self.waiting.insert(register, waiting);
-        let chosen = self.chosen.remove(&register);
-        self.batches.spawn(Batch::new(self.shared.clone(), register, requests, chosen).run());
+        let (mut own, mut bytes) = (Vec::new(), 0);
+        while own.len() < BATCH_REQUESTS_MAX
+            && bytes < BATCH_BYTES_MAX
+            && let Some(next) = queue.own.pop_front()
+        {
+            if self.shared.is_too_late(next.deadline) {
+                let _ = next.respond.send(Err(self.shared.no_quorum()));
+            } else if !next.respond.is_closed() {
+                bytes += next.request.task.size();
+                own.push(next);
+            }
+        }
+        if queue.own.is_empty() {
+            // There are thousands of queues.
+            queue.own = VecDeque::new();
+        }
+        let guests: Vec<_> = std::mem::take(&mut queue.guests).into_values().collect();
+        queue.sole_guest = match (own.as_slice(), guests.as_slice(), queue.sole_guest) {
+            ([], [], _) => return,
+            ([], [guest], Some((id, rounds))) if id == guest.batch.voter => Some((id, rounds + 1)),
+            ([], [guest], _) => Some((guest.batch.voter, 1)),
+            _ => None,
+        };
+        if queue.sole_guest.take_if(|(_, rounds)| *rounds > GUEST_ROUNDS_MAX).is_some() {
+            return;
+        }
+        queue.is_busy = true;
+        let round = Round::run(self.shared.clone(), register, own, guests, queue.kept.take());
+        self.rounds.spawn(round.map(move |kept| (register, kept)));
     }
 }

@@ -3,20 +3,21 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::batch::Task;
-use super::{Quorum, QuorumError, REGISTERS_AT_ONCE, Shared};
+use super::forward::{Errand, Report};
+use super::{FETCH_WAIT, Quorum, QuorumError, REGISTERS_AT_ONCE, Shared};
 use crate::model::NodeId;
 use crate::proto::quorum::{Question, Register, Reply, Roster, Topic, Voter, VoterStatus};
-use crate::store::{Standing, WriteError};
+use crate::store::{Standing, Task, VoterTime, WriteError, lock};
 
 /// A node that takes longer to say whether it votes counts as absent.
 const STATUS_WAIT: Duration = Duration::from_secs(2);
@@ -28,19 +29,29 @@ const LOOK_AGAIN: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Two nodes with one name would otherwise take the vote from each other all the time.
 const REGAIN_EVERY: Duration = Duration::from_secs(60);
-/// How long a change of voters waits for all of them to fetch the registers.
-const FETCH_WAIT: Duration = Duration::from_secs(120);
+/// How many strays a voter corrects in one interval.
+const STRAYS_MAX: usize = 1024;
+
+const IS_ALONE: &str = "this node sees no other member, so a working quorum may be just out of its \
+                        reach, and would be deposed; connect it, or add --force if all others are \
+                        gone for good";
+const EXISTS: &str = "this cluster already has a quorum; change its voters with `kvs quorum set`";
+const IS_WORKING: &str = "a majority of the voters is answering, so there is nothing to recover; \
+                          change the voters with `kvs quorum set`";
 
 /// The voters, as one node sees them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Quorum")]
 pub struct QuorumStatus {
-    /// The number of recoveries.
+    /// Rises with each founding and recovery.
     pub generation: u64,
     /// Rises with each change of voters. 0 until the quorum has been founded.
     pub epoch: u64,
     /// Sorted by name.
     pub voters: Vec<NamedVoter>,
+    /// Whether a voter has found that acknowledged writes are missing from the votes. Some strong
+    /// keys then fail until a forced recovery.
+    pub votes_lost: bool,
 }
 
 /// A voter and its state.
@@ -78,24 +89,33 @@ impl Quorum {
     /// # Errors
     /// Fails if there are no voters.
     pub async fn status(&self) -> Result<QuorumStatus, QuorumError> {
-        let Standing { roster, roster_id, .. } = self.0.standing()?;
-        let voting = VoterStatus { roster: roster_id, ready: roster.epoch };
-        let describe = async |voter: &Voter| {
-            let state = match self.0.probe(voter, STATUS_WAIT).await {
-                Some((_, status)) if status == voting && roster.is_founded() => VoterState::Voting,
+        let Standing { roster, roster_id, .. } = self.0.store.standing();
+        if roster.voters.is_empty() {
+            return Err(QuorumError::Disabled);
+        }
+        let probes =
+            join_all(roster.voters.iter().map(|it| self.0.probe(it.id, STATUS_WAIT))).await;
+        let describe = |(voter, status): (&Voter, &Option<VoterStatus>)| {
+            let is_ready = |it: &VoterStatus| (it.roster, it.ready) == (roster_id, roster.epoch);
+            let state = match status {
+                Some(status) if is_ready(status) && roster.is_founded() => VoterState::Voting,
                 Some(_) => VoterState::Fetching,
                 None => VoterState::Absent,
             };
             NamedVoter { name: voter.name.clone(), state }
         };
-        let voters = join_all(roster.voters.iter().map(describe)).await;
-        Ok(QuorumStatus { generation: roster.generation, epoch: roster.epoch, voters })
+        Ok(QuorumStatus {
+            generation: roster.generation,
+            epoch: roster.epoch,
+            voters: roster.voters.iter().zip(&probes).map(describe).collect(),
+            votes_lost: probes.iter().flatten().any(|status| status.votes_lost),
+        })
     }
 
     /// Returns whether strong keys are in use and would lose their majority without this node.
     pub async fn depends_on_this_node(&self) -> bool {
         let standing = self.0.store.standing();
-        let ballots = self.0.store.accepted_ballots().await.unwrap_or_default();
+        let ballots = self.0.store.accepted_ballots();
         let is_in_use = ballots.keys().any(|register| *register != Register::ROSTER);
         if !is_in_use || !standing.votes(self.0.id) {
             return false;
@@ -107,79 +127,121 @@ impl Quorum {
 
     /// Returns whether a connected node, which need not be a voter, confirms that it is not leaving.
     pub async fn is_staying(&self, id: NodeId) -> bool {
-        let node = Voter { name: String::new(), id: Some(id) };
-        self.0.probe(&node, STAYING_WAIT).await.is_some()
+        self.0.probe(id, STAYING_WAIT).await.is_some()
     }
 
-    /// Updates the gauges. Unlike [`Self::status`], this sends nothing.
+    /// Updates the gauges from what the voters have last told. This sends nothing.
     pub fn update_metrics(&self) {
-        let roster = self.0.store.standing().roster;
-        let is_connected = |voter: &&Voter| roster.is_founded() && self.0.channel(voter).is_some();
-        let connected = roster.voters.iter().filter(is_connected).count();
-        self.0.metrics.quorum_voters.set(i64::try_from(roster.voters.len()).unwrap_or(i64::MAX));
-        self.0.metrics.quorum_voters_connected.set(i64::try_from(connected).unwrap_or(i64::MAX));
+        let Shared { store, metrics, .. } = &*self.0;
+        let standing = store.standing();
+        let votes = |voter: &&Voter| {
+            let Some(peer) = self.0.peer(voter.id) else {
+                return voter.id == self.0.id && self.0.may_propose(&standing);
+            };
+            let told = peer.channel.standing.borrow();
+            told.as_ref().is_some_and(|it| it.roster_id == standing.roster_id && it.votes(voter.id))
+        };
+        let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
+        let all = &standing.roster.voters;
+        metrics.quorum_voters.set(gauge(all.len()));
+        metrics.quorum_voters_voting.set(gauge(all.iter().filter(votes).count()));
+        metrics.quorum_registers_lost.set(gauge(store.lost_registers()));
     }
 
     /// Makes the named nodes the voters, and returns once all of them vote. The names must pass
     /// [`Member::check_voters`](crate::model::Member::check_voters).
     ///
     /// # Errors
-    /// Fails without a change if one of them or the old majority does not answer.
+    /// Fails without a change unless each of them reaches a majority of the old and the new voters.
     pub async fn set_voters(&self, names: &[String]) -> Result<QuorumStatus, QuorumError> {
-        let standing = self.0.standing()?;
-        if !standing.roster.is_founded() {
-            return Err(self.0.no_quorum());
-        }
-        let next = standing.roster.followed_by(self.0.identify(names).await?);
-        if next.voters != standing.roster.voters {
-            self.0.elect(&standing, next.clone()).await?;
-        }
-        if self.0.store.standing().roster.voters != next.voters {
-            return Err(overtaken());
-        }
+        let standing = self.0.founded(self.0.clock.instant() + self.0.timeout).await?;
+        let voters = self.0.identify(names).await?;
+        self.0.change_voters(&standing, voters).await?;
         self.await_votes().await
     }
 
-    /// Starts a new generation with the named voters, after a majority of the old ones has been lost
-    /// for good. The strong keys continue from this node's copy, once `sync` has updated that.
+    /// Begins a quorum with the named voters. The strong keys start from this node's copy, once `sync`
+    /// has updated that. Does nothing if they are the voters already.
     ///
     /// # Errors
-    /// Fails without a change if the old majority answers, one of the new voters does not, `sync`
-    /// says why it could not finish, or another recovery comes first.
-    pub async fn recover(
+    /// Fails if a connected node knows of voters or, unless `is_forced`, if none is connected.
+    pub async fn init<F: Future<Output = Result<(), String>>>(
         &self,
         names: &[String],
-        sync: impl Future<Output = Result<(), String>>,
+        is_forced: bool,
+        sync: impl Fn() -> F,
     ) -> Result<QuorumStatus, QuorumError> {
-        let Shared { store, .. } = &*self.0;
-        let generation = self.0.standing()?.roster.generation.saturating_add(1);
+        if self.0.is_standalone {
+            // It founds its quorum by itself, and may have just started.
+            self.0.founded(self.0.clock.instant() + self.0.timeout).await?;
+        }
+        let is_founded = self.0.store.standing().roster.is_founded();
+        let voters = if is_founded { Vec::new() } else { self.0.identify(names).await? };
+        let _ = timeout(self.0.timeout, self.0.hear_rosters()).await;
+        let standing = self.0.store.standing();
+        if !is_founded && !standing.roster.is_founded() {
+            self.0.check_company(is_forced)?;
+            return self.found(&standing, voters, sync).await;
+        }
+        let Roster { voters, is_standalone, .. } = &*standing.roster;
+        let is_same =
+            voters.len() == names.len() && voters.iter().all(|it| names.contains(&it.name));
+        match (is_same, is_standalone) {
+            (true, _) => self.status().await,
+            (false, true) => self.set_voters(names).await,
+            (false, false) => Err(QuorumError::Unsafe(EXISTS)),
+        }
+    }
+
+    /// Starts a new generation with the named voters, after a majority of the old ones has been lost
+    /// for good. The strong keys continue from the newest that the connected nodes have.
+    ///
+    /// # Errors
+    /// Unless `is_forced`, fails if the old majority answers or if no other node is connected.
+    pub async fn recover<F: Future<Output = Result<(), String>>>(
+        &self,
+        names: &[String],
+        is_forced: bool,
+        sync: impl Fn() -> F,
+    ) -> Result<QuorumStatus, QuorumError> {
+        if !self.0.store.standing().roster.exists() {
+            return Err(QuorumError::Disabled);
+        }
+        self.0.check_company(is_forced)?;
+        let standing = self.0.store.standing();
+        if !is_forced
+            && standing.roster.is_founded()
+            && self.0.settle(Register::ROSTER).await.is_ok()
+        {
+            return Err(QuorumError::Unsafe(IS_WORKING));
+        }
         let voters = self.0.identify(names).await?;
-        sync.await.map_err(QuorumError::NoQuorum)?;
-        // The sync can take a minute, in which nodes may have come and gone.
-        if store.standing().roster.is_founded() && self.0.settle(Register::ROSTER).await.is_ok() {
-            return Err(QuorumError::NotLost);
-        }
-        if self.0.identify(names).await? != voters {
-            return Err(QuorumError::NoQuorum("a new voter has lost its data".to_owned()));
-        }
-        if store.standing().roster.generation >= generation {
-            return Err(overtaken());
-        }
-        tracing::warn!(generation, voters = names.join(","), "recovering the quorum");
-        store.learn_roster(Roster::founding(generation, names)).await?;
-        let status = self.await_votes().await?;
-        let chosen = store.standing().roster;
-        if chosen.voters != chosen.followed_by(voters).voters {
-            return Err(overtaken());
-        }
-        // The voters do this by themselves, but the caller wants to know when it is done.
-        let start_all = async {
-            while self.0.settle_all(Register::for_keys().collect()).await.is_err() {
-                sleep(RETRY_DELAY).await;
+        if !is_forced {
+            // A connection outlasts its peer for a few seconds.
+            let peers = lock(&self.0.peers).clone();
+            let probes = peers.iter().map(|peer| self.0.probe(peer.channel.id, STATUS_WAIT));
+            if join_all(probes).await.iter().all(Option::is_none) {
+                return Err(QuorumError::Unsafe(IS_ALONE));
             }
-        };
-        timeout(FETCH_WAIT, start_all).await.map_err(|_| QuorumError::OutcomeUnknown)?;
-        Ok(status)
+        }
+        self.found(&standing, voters, sync).await
+    }
+
+    async fn found<F: Future<Output = Result<(), String>>>(
+        &self,
+        before: &Standing,
+        voters: Vec<Voter>,
+        sync: impl Fn() -> F,
+    ) -> Result<QuorumStatus, QuorumError> {
+        let standing = self.0.found(before, sync).await?;
+        self.0.change_voters(&standing, voters).await.map_err(|error| match error {
+            QuorumError::NoQuorum(why) => QuorumError::NoQuorum(format!(
+                "the quorum has begun with this node as its only voter, but {why}; finish with `kvs \
+                 quorum set`"
+            )),
+            error => error,
+        })?;
+        self.await_votes().await
     }
 
     async fn await_votes(&self) -> Result<QuorumStatus, QuorumError> {
@@ -200,37 +262,191 @@ fn overtaken() -> QuorumError {
 }
 
 impl Shared {
-    /// Asks a node for its status once. Returns it as a voter with its present id.
-    async fn probe(&self, voter: &Voter, within: Duration) -> Option<(Voter, VoterStatus)> {
-        let channel = self.channel(voter)?;
-        let question = Question { roster: 0, topic: Topic::Status };
-        let Ok(Reply::Status(status)) = timeout(within, channel.ask(question)).await else {
-            return None;
-        };
-        Some((Voter { name: voter.name.clone(), id: Some(channel.id) }, status))
+    /// Asks a node for its status once.
+    async fn probe(&self, node: NodeId, within: Duration) -> Option<VoterStatus> {
+        match timeout(within, self.ask(node, Question { roster: 0, topic: Topic::Status })).await {
+            Ok(Reply::Status(status)) => Some(status),
+            _ => None,
+        }
     }
 
-    /// Finds the running nodes with these names.
+    pub(super) async fn reaches_majority(&self, nodes: &[Voter]) -> bool {
+        let probes = nodes.iter().map(|node| self.probe(node.id, STATUS_WAIT));
+        let answers = probes.collect::<FuturesUnordered<_>>().filter_map(async |status| status);
+        let needed = nodes.len() / 2 + 1;
+        answers.take(needed).count().await == needed
+    }
+
+    fn check_company(&self, is_forced: bool) -> Result<(), QuorumError> {
+        let is_alone = lock(&self.peers).is_empty();
+        if is_alone && !is_forced { Err(QuorumError::Unsafe(IS_ALONE)) } else { Ok(()) }
+    }
+
+    /// Has each of `nodes` run an errand. `failure` says what is wrong with one that does not finish it.
+    async fn have_all(
+        &self,
+        nodes: &[Voter],
+        errand: &Errand,
+        within: Duration,
+        failure: &str,
+    ) -> Result<(), QuorumError> {
+        let (roster, deadline) = (self.store.standing().roster_id, self.clock.instant() + within);
+        let run = async |node: &Voter| {
+            let report = match self.peer(node.id) {
+                Some(peer) => {
+                    let report = self.send(&peer, roster, errand.clone(), deadline);
+                    timeout(within, report).await.ok().flatten()
+                }
+                None if node.id == self.id => {
+                    Some(Box::pin(self.run_errand(roster, errand.clone(), deadline)).await)
+                }
+                None => None,
+            };
+            match report {
+                Some(Report::Done) => Ok(()),
+                _ => Err(QuorumError::NoQuorum(format!("{} {failure}", node.name))),
+            }
+        };
+        try_join_all(nodes.iter().map(run)).await.map(drop)
+    }
+
+    /// Finds the running nodes with these names, and checks that they could work together. Nodes that
+    /// have just started get some time to connect.
     async fn identify(&self, names: &[String]) -> Result<Vec<Voter>, QuorumError> {
         let find = async |name: &String| {
-            let found = self.probe(&Voter { name: name.clone(), id: None }, STATUS_WAIT).await;
-            found.map(|(voter, _)| voter).ok_or_else(|| {
-                QuorumError::NoQuorum(format!(
+            let peer = self.peer_named(name).map(|peer| peer.channel.id);
+            let id = if *name == self.name { Some(self.id) } else { peer };
+            match id {
+                Some(id) if self.probe(id, STATUS_WAIT).await.is_some() => {
+                    Ok(Voter { name: name.clone(), id })
+                }
+                _ => Err(QuorumError::NoQuorum(format!(
                     "{name} does not answer; every new voter must be a running member that is \
                      connected to this node"
-                ))
-            })
+                ))),
+            }
         };
-        join_all(names.iter().map(find)).await.into_iter().collect()
+        let deadline = self.clock.instant() + self.timeout;
+        loop {
+            let check = async {
+                let voters = try_join_all(names.iter().map(find)).await?;
+                let failure = "is not connected to a majority of the new voters";
+                self.have_all(&voters, &Errand::Reach(voters.clone()), 2 * STATUS_WAIT, failure)
+                    .await?;
+                Ok(voters)
+            };
+            match check.await {
+                Err(_) if self.clock.instant() < deadline => sleep(LOOK_AGAIN).await,
+                found => return found,
+            }
+        }
     }
 
+    /// Ends the epoch only once each new voter has shown that it can fetch the registers. It then has
+    /// little left to fetch while strong requests wait.
+    async fn change_voters(&self, old: &Standing, voters: Vec<Voter>) -> Result<(), QuorumError> {
+        let next = old.roster.followed_by(voters);
+        if next.voters == old.roster.voters {
+            return Ok(());
+        }
+        let failure = "is not connected to a majority of the present voters";
+        let reach = Errand::Reach(old.roster.voters.clone());
+        self.have_all(&next.voters, &reach, 2 * STATUS_WAIT, failure).await?;
+        // The roster travels ahead of a question, so this makes sure that all of them have it.
+        join_all(next.voters.iter().map(|voter| self.probe(voter.id, STATUS_WAIT))).await;
+        let failure = "cannot fetch the strong keys from a majority of the present voters";
+        self.have_all(&next.voters, &Errand::Fetch, FETCH_WAIT, failure).await?;
+        self.elect(old, next).await
+    }
+
+    /// Has the voters choose `next` as the successor of the `current` roster.
     async fn elect(&self, current: &Standing, next: Roster) -> Result<(), QuorumError> {
-        let task = |reply| Task::Elect(current.roster_id, next, reply);
-        self.submit(Register::ROSTER, task).await.map(drop)
+        let task = Task::Elect(current.roster_id, Box::new(next.clone()));
+        let elected = self.perform(|_| Register::ROSTER, task).await;
+        let is_over = |standing: &Standing| standing.roster_id != current.roster_id;
+        if !is_over(&self.store.standing()) {
+            elected?;
+        }
+        let learned = timeout(self.timeout, self.store.await_standing(is_over)).await;
+        let chosen = learned.map_err(|_| QuorumError::OutcomeUnknown)?.roster;
+        if chosen.voters == next.voters { Ok(()) } else { Err(overtaken()) }
+    }
+
+    /// Begins a generation with this node as its only voter.
+    async fn found<F: Future<Output = Result<(), String>>>(
+        &self,
+        before: &Standing,
+        sync: impl Fn() -> F,
+    ) -> Result<Standing, QuorumError> {
+        let Self { store, clock, .. } = self;
+        let now = match store.clock_error() {
+            Some(error) if !self.is_standalone => return Err(QuorumError::NoQuorum(error)),
+            Some(_) => store.high(),
+            None => store.lone_date().map_err(QuorumError::NoQuorum)?,
+        };
+        let me = Voter { name: self.name.clone(), id: self.id };
+        let seed = u64::from_le_bytes(clock.random());
+        let peers = lock(&self.peers).clone();
+        let is_foreign = |told: &Standing| told.roster.is_foreign_to(&before.roster);
+        let mut channels = peers.iter().map(|peer| &peer.channel);
+        if let Some(peer) =
+            channels.find(|it| it.standing.borrow().as_ref().is_some_and(is_foreign))
+        {
+            return Err(QuorumError::NoQuorum(self.explain_foreign(peer)));
+        }
+        // Uuids from before this date are turned away, so one fast clock must not set it.
+        let clocks = peers.iter().filter_map(|peer| peer.channel.clock(clock.instant()));
+        let mut clocks: Vec<_> = clocks.chain([now]).collect();
+        let middle = (clocks.len() - 1) / 2;
+        let date = *clocks.select_nth_unstable(middle).1;
+        let mut founding = before.roster.founding(me, clock.random(), seed, date);
+        if self.is_standalone {
+            // It may return to a cluster whose quorum has gone on working.
+            founding.lineage = founding.lineage.and(Some(seed));
+        }
+        let check = |roster: &Roster| {
+            let standing = store.standing();
+            if *standing.roster == *roster { Ok(standing) } else { Err(overtaken()) }
+        };
+        store.begin_founding(&before.roster, founding.clone()).await?;
+        let standing = check(&founding)?;
+
+        // Each node that has stored the roster has stopped voting, so what it hands over is final.
+        let gather = async |id| match self.probe(id, STATUS_WAIT).await {
+            Some(status) if status.roster != standing.roster_id => Err(overtaken()),
+            Some(_) => Ok(self.fetch_pages(&standing, id).await?),
+            None => Ok(()),
+        };
+        let gathered = try_join_all(peers.iter().map(|peer| gather(peer.channel.id)));
+        timeout(FETCH_WAIT, gathered).await.map_err(|_| self.no_quorum())??;
+        sync().await.map_err(QuorumError::NoQuorum)?;
+
+        let (mut registers, latest) = store.survey_copy().await.map_err(WriteError::Failed)?;
+        registers.extend(store.accepted_ballots().into_keys());
+        let first = Arc::new(Roster {
+            floor: latest.max(before.roster.floor),
+            is_standalone: self.is_standalone,
+            ..founding.followed_by(founding.voters.clone())
+        });
+        let time = VoterTime { earliest: now, latest: now, date: now };
+        let restart = |register| store.restart_register(Arc::clone(&first), register, time);
+        let restarts = stream::iter(registers).map(restart).buffer_unordered(REGISTERS_AT_ONCE);
+        restarts.try_collect::<()>().await?;
+        check(&founding)?;
+        store.learn_roster(Roster::clone(&first)).await?;
+        check(&first)
     }
 
     /// Does whatever this node's standing calls for, and starts over whenever that changes.
     pub(super) async fn keep_vote(&self) -> Infallible {
+        // A former member keeps the voters of its cluster.
+        let has_voters = |roster: &Roster| roster.exists() && !roster.voters.is_empty();
+        while self.is_standalone && !has_voters(&self.store.standing().roster) {
+            if let Err(error) = self.found(&self.store.standing(), || async { Ok(()) }).await {
+                tracing::debug!(%error, "cannot found the quorum; trying again");
+                sleep(RETRY_DELAY).await;
+            }
+        }
         let mut may_regain_at = self.clock.instant();
         loop {
             let standing = self.store.standing();
@@ -243,10 +459,16 @@ impl Shared {
                     sleep(RETRY_DELAY).await;
                 }
             };
-            tokio::select! {
+            let next = tokio::select! {
                 biased;
-                _ = self.store.await_standing(|now| *now != standing) => {}
-                _ = chores => {}
+                next = self.store.await_standing(|now| *now != standing) => next,
+                never = chores => never,
+            };
+            if standing.votes(self.id) && next.roster.seed != standing.roster.seed {
+                tracing::warn!(
+                    "`kvs quorum recover` has replaced the voters; strong writes that it did not \
+                     reach are lost"
+                );
             }
         }
     }
@@ -266,42 +488,42 @@ impl Shared {
         may_regain_at: &mut Instant,
     ) -> Result<(), QuorumError> {
         let roster = &standing.roster;
-        let Some(seat) = roster.voters.iter().find(|voter| voter.name == self.name) else {
+        let seat = roster.voters.iter().find(|voter| voter.name == self.name);
+        let Some(seat) = seat.filter(|_| roster.is_founded()) else {
             return std::future::pending().await;
         };
-        match seat.id {
-            None => self.found(standing).await,
-            Some(id) if id != self.id => {
-                sleep_until(*may_regain_at).await;
-                // The new roster cancels this future, so assume success until it has failed.
-                *may_regain_at = self.clock.instant() + REGAIN_EVERY;
-                let regained = self.regain(standing).await;
-                regained.inspect_err(|_| *may_regain_at = self.clock.instant())
-            }
-            Some(_) if standing.votes(self.id) => {
-                self.finish_recovery(standing).await?;
-                self.keep_settled().await
-            }
-            Some(_) => Ok(self.fetch(standing).await?),
+        if seat.id != self.id {
+            sleep_until(*may_regain_at).await;
+            // The new roster cancels this future, so assume success until it has failed.
+            *may_regain_at = self.clock.instant() + REGAIN_EVERY;
+            let regained = self.regain(standing).await;
+            return regained.inspect_err(|_| *may_regain_at = self.clock.instant());
         }
-    }
-
-    async fn found(&self, standing: &Standing) -> Result<(), QuorumError> {
-        let voters = &standing.roster.voters;
-        while !self.may_found() || voters.iter().any(|voter| self.channel(voter).is_none()) {
-            self.clock.tick(2 * LOOK_AGAIN).await;
+        if standing.votes(self.id) {
+            self.keep_settled().await
+        } else {
+            Ok(self.fetch(standing).await?)
         }
-        let names: Vec<_> = voters.iter().map(|voter| voter.name.clone()).collect();
-        self.elect(standing, standing.roster.followed_by(self.identify(&names).await?)).await
     }
 
     /// Takes the place of the voter that had this node's name before its disk was lost.
     async fn regain(&self, standing: &Standing) -> Result<(), QuorumError> {
         let mut voters = standing.roster.voters.clone();
         for voter in voters.iter_mut().filter(|voter| voter.name == self.name) {
-            voter.id = Some(self.id);
+            voter.id = self.id;
         }
         self.elect(standing, standing.roster.followed_by(voters)).await
+    }
+
+    /// Fetches from a majority of the present voters, unless this node is one that votes.
+    pub(super) async fn fetch_ahead(&self, standing: &Standing) -> Result<(), WriteError> {
+        if standing.votes(self.id) {
+            return Ok(());
+        }
+        let sources = standing.roster.voters.iter();
+        let fetches = sources.map(|source| self.fetch_from(standing, source, false));
+        let fetches = fetches.collect::<FuturesUnordered<_>>().take(standing.roster.needed());
+        fetches.map_ok(drop).try_collect().await
     }
 
     /// Fetches the registers, and starts to vote. Every chosen state is at a majority of the previous
@@ -338,9 +560,9 @@ impl Shared {
         was_voter: bool,
     ) -> Result<bool, WriteError> {
         let Standing { roster, roster_id, .. } = standing;
-        let ask = |topic| Question { roster: *roster_id, topic };
+        let question = Question { roster: *roster_id, topic: Topic::Status };
         let is_voting = loop {
-            if let Reply::Status(status) = self.call(source, &ask(Topic::Status)).await
+            if let Reply::Status(status) = self.call(source.id, &question).await
                 && status.roster == *roster_id
                 && (status.ready == roster.epoch || (was_voter && status.ready == roster.epoch - 1))
             {
@@ -348,54 +570,60 @@ impl Shared {
             }
             sleep(2 * LOOK_AGAIN).await;
         };
-        let mut next = Some(Register::FIRST);
-        while let Some(from) = next {
-            let known = self.store.accepted_ballots().await?.split_off(&from);
-            let question = ask(Topic::Fetch { from, known: known.into_iter().collect() });
-            if let Reply::Page(page) = self.call(source, &question).await {
-                next = page.next;
-                self.store.take_page(*roster_id, page).await?;
-            }
-        }
+        self.fetch_pages(standing, source.id).await?;
         Ok(is_voting)
     }
 
-    /// Whether this node may start an empty register from its copy. After a recovery, only the
-    /// voters are known to have synced. Any other node may have been away, and would bring back old
-    /// values.
-    pub(super) fn may_start_registers(&self, standing: &Standing) -> bool {
-        standing.roster.generation == 0 || (standing.votes(self.id) && !*self.syncing.borrow())
-    }
-
-    /// Starts the registers that a recovery has left empty, since other nodes have to wait for that.
-    async fn finish_recovery(&self, standing: &Standing) -> Result<(), QuorumError> {
-        if standing.roster.generation == 0 {
-            return Ok(());
+    async fn fetch_pages(&self, standing: &Standing, source: NodeId) -> Result<(), WriteError> {
+        let roster = standing.roster_id;
+        let mut next = Some(Register::FIRST);
+        while let Some(from) = next {
+            let known = self.store.accepted_ballots().split_off(&from).into_iter().collect();
+            let question = Question { roster, topic: Topic::Fetch { from, known } };
+            if let Reply::Page(page) = self.call(source, &question).await {
+                next = page.next;
+                self.store.take_page(roster, page).await?;
+            }
         }
-        let started = self.store.accepted_ballots().await.map_err(WriteError::Failed)?;
-        self.settle_all(Register::for_keys().filter(|it| !started.contains_key(it)).collect()).await
+        Ok(())
     }
 
-    /// Finishes the work of proposers that died before they published it.
+    /// Brings this node's votes and its copy into line with the registers: after a proposer has died,
+    /// after this node has missed writes, and after a node has brought strays.
     async fn keep_settled(&self) -> Result<(), QuorumError> {
-        let mut before = BTreeMap::new();
+        let (mut unsettled_before, mut strays_before) = (BTreeMap::new(), BTreeMap::new());
         loop {
             self.clock.tick(self.interval).await;
             if *self.syncing.borrow() || self.store.obstacle().is_some() {
                 continue;
             }
-            let unsettled = self.store.unsettled().await.map_err(WriteError::Failed)?;
-            // A proposer that is alive has published or moved on by now.
-            before.retain(|register, ballot| unsettled.get(register) == Some(ballot));
-            self.settle_all(before.into_keys().collect()).await?;
-            before = unsettled;
+            let mut unsettled = self.store.unsettled();
+            if self.store.has_accepted_roster().map_err(WriteError::Failed)? {
+                unsettled.insert(Register::ROSTER, None);
+            }
+            let strays = self.store.strays(STRAYS_MAX).await?;
+            // Whatever has changed since the last look is being taken care of.
+            unsettled_before.retain(|register, ballot| unsettled.get(register) == Some(ballot));
+            strays_before.retain(|key, timestamp| strays.get(key) == Some(timestamp));
+            let roster = self.store.standing().roster;
+            let mut tasks: Vec<_> =
+                unsettled_before.into_keys().map(|it| (it, Task::Settle)).collect();
+            for (key, timestamp) in strays_before {
+                tasks.push((roster.register(&key), Task::Correct(key, timestamp)));
+            }
+            // One register that fails must not hold up the others.
+            let perform = async |(register, task)| {
+                if self.perform(move |_| register, task).await.is_ok() {
+                    let _ = self.store.note_lost(register, false);
+                }
+            };
+            stream::iter(tasks).for_each_concurrent(REGISTERS_AT_ONCE, perform).await;
+            (unsettled_before, strays_before) = (unsettled, strays);
         }
     }
 
-    async fn settle_all(&self, registers: Vec<Register>) -> Result<(), QuorumError> {
-        let attempts = stream::iter(registers).map(|register| self.settle(register));
-        let mut attempts = attempts.buffer_unordered(REGISTERS_AT_ONCE);
-        while attempts.try_next().await?.is_some() {}
-        Ok(())
+    /// Makes an attempt that changes nothing.
+    async fn settle(&self, register: Register) -> Result<(), QuorumError> {
+        self.perform(|_| register, Task::Settle).await.map(drop)
     }
 }

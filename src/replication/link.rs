@@ -15,6 +15,7 @@ use super::{log_panic, push, schedule, session, system};
 use crate::peer::{Closed, PeerError, Stream, StreamKind};
 use crate::proto::reconcile::SessionError;
 use crate::proto::wire::Response;
+use crate::quorum::QuorumLink;
 
 /// Silence is measured in quarters of the heartbeat interval.
 const TICKS_PER_HEARTBEAT: u32 = 4;
@@ -28,10 +29,11 @@ pub(super) async fn run(shared: Arc<Shared>, connection: Arc<Connection>) {
     tasks.spawn(push::keep_pushing(shared.clone(), connection.clone()));
     tasks.spawn(system::keep_telling(shared.clone(), connection.clone()));
     tasks.spawn(schedule::keep_synced(shared.clone(), connection.clone()));
-    tasks.spawn(shared.quorum.clone().keep_asking(connection.link.clone()));
+    let (quorum, keep_quorum) = shared.quorum.connect(connection.link.clone());
+    tasks.spawn(keep_quorum);
     ending.closed = tokio::select! {
         biased;
-        closed = serve_streams(&shared, &connection) => closed,
+        closed = serve_streams(&shared, &connection, &quorum) => closed,
         () = watch_silence(&shared, &connection) => Closed::Lost,
         // These only end with a panic. The next connection starts them again.
         Some(ended) = tasks.join_next() => {
@@ -41,13 +43,21 @@ pub(super) async fn run(shared: Arc<Shared>, connection: Arc<Connection>) {
     };
 }
 
-async fn serve_streams(shared: &Arc<Shared>, connection: &Arc<Connection>) -> Closed {
+async fn serve_streams(
+    shared: &Arc<Shared>,
+    connection: &Arc<Connection>,
+    quorum: &QuorumLink,
+) -> Closed {
     let mut streams = JoinSet::new();
     loop {
         match connection.link.accept().await {
-            Ok((kind, stream)) => {
-                streams.spawn(serve(shared.clone(), connection.clone(), kind, stream))
-            }
+            Ok((kind, stream)) => streams.spawn(serve(
+                shared.clone(),
+                connection.clone(),
+                quorum.clone(),
+                kind,
+                stream,
+            )),
             Err(closed) => return closed,
         };
         std::iter::from_fn(|| streams.try_join_next()).for_each(log_panic);
@@ -108,15 +118,29 @@ impl Drop for Ending<'_> {
 async fn serve(
     shared: Arc<Shared>,
     connection: Arc<Connection>,
+    quorum: QuorumLink,
     kind: StreamKind,
     mut stream: Stream,
 ) {
     let from = connection.peer();
     let result = match kind {
-        StreamKind::Push => push::merge_pushes(&shared, &connection, &mut stream).await,
+        StreamKind::Push => {
+            let merge = push::merge_pushes(&shared, &connection, &mut stream);
+            quorum
+                .unless_foreign(merge)
+                .await
+                .unwrap_or_else(|why| Err(StreamError::OtherQuorum(why)))
+        }
         StreamKind::System => system::learn(&shared, from, &mut stream).await,
-        StreamKind::Quorum => shared.quorum.answer(&mut stream).await.map_err(StreamError::from),
-        StreamKind::Session => session::respond(&shared, &connection, &mut stream).await,
+        StreamKind::Quorum => quorum.answer(&mut stream).await.map_err(StreamError::from),
+        StreamKind::Forward => quorum.serve_forwards(&mut stream).await.map_err(StreamError::from),
+        StreamKind::Session => {
+            let respond = session::respond(&shared, &connection, &mut stream);
+            quorum
+                .unless_foreign(respond)
+                .await
+                .unwrap_or_else(|why| Err(StreamError::OtherQuorum(why)))
+        }
     };
     let Err(error) = result else { return };
     if matches!(error, StreamError::Clocks) {
@@ -131,6 +155,10 @@ async fn serve(
             return tracing::debug!(peer = %from.name, why, "a stream ended");
         }
         StreamError::Session(SessionError::Busy) => Response::Busy,
+        StreamError::OtherQuorum(why) => {
+            shared.set_error(from.id, &why);
+            Response::Failed(why)
+        }
         StreamError::Refused(why) => {
             // `note_rivals` has already logged this.
             shared.metrics.peer_refused.get_or_create(&[("reason", "name")]).inc();

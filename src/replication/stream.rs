@@ -57,6 +57,8 @@ pub(super) enum StreamError {
     Paused(Obstacle),
     #[error("{0}")]
     Refused(String),
+    #[error("{0}")]
+    OtherQuorum(String),
     #[error(transparent)]
     Exchange(#[from] ExchangeError),
     #[error(

@@ -14,7 +14,7 @@ use crate::model::record::RecordHash;
 use crate::model::{Condition, Content, ContentType, Header, Key, Receipt, Timestamp, Version};
 
 /// The lifetime of a new value.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Lifetime {
     /// Never expires.
     #[default]
@@ -26,14 +26,13 @@ pub enum Lifetime {
 }
 
 /// A change to one key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     /// Creates or replaces the value.
     Put {
         /// The value's type, size and hash.
         content: Content,
         /// The value.
-        #[serde(skip)]
         body: Bytes,
         /// When it expires.
         lifetime: Lifetime,
@@ -52,14 +51,13 @@ pub(super) const PATCH_WORK_BYTES: usize = 1 << 30;
 type PatchResult = Result<(Content, Bytes), PatchError>;
 
 /// A change that depends on the value that it replaces.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PatchChange {
     /// The edit.
     pub patch: Arc<Patch>,
     /// When the new value expires.
     pub lifetime: Lifetime,
     /// The size limit for the new value, in bytes.
-    #[serde(skip)]
     pub value_bytes_max: usize,
     /// The live record that the patch was applied to ahead of time, and the result.
     #[serde(skip)]
@@ -89,6 +87,18 @@ impl Change {
         Self::Put { content: Content::value(content_type, &body), body, lifetime }
     }
 
+    /// Returns what makes it the same change in a retry: neither the bytes, which the content
+    /// describes, nor a limit, which may differ between nodes.
+    pub(super) fn essence(&self) -> Self {
+        let mut essence = self.clone();
+        match &mut essence {
+            Self::Put { body, .. } => body.clear(),
+            Self::Patch(change) => change.value_bytes_max = 0,
+            Self::Delete | Self::Touch(_) => {}
+        }
+        essence
+    }
+
     /// Returns a patch's `test` operations as a condition.
     pub(crate) fn tests(&self) -> Option<Condition> {
         let Self::Patch(change) = self else { return None };
@@ -102,7 +112,7 @@ impl Change {
 }
 
 /// A client's write to one key.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Write {
     /// The key to write.
     pub key: Key,
@@ -136,7 +146,7 @@ impl From<Written> for Receipt {
 }
 
 /// Reads and writes that are applied atomically.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Txn {
     /// The conditions and the keys they apply to.
     pub compare: Vec<(Key, Condition)>,
@@ -153,7 +163,7 @@ pub struct Txn {
 
 impl Txn {
     /// Every key that it compares, changes or reads.
-    pub(super) fn keys(&self) -> impl Iterator<Item = &Key> {
+    pub fn keys(&self) -> impl Iterator<Item = &Key> {
         let operations = self.success.iter().chain(&self.failure).map(Operation::key);
         self.compare.iter().map(|(key, _)| key).chain(operations)
     }
@@ -175,7 +185,7 @@ impl Txn {
 }
 
 /// One step of a transaction. It sees the effects of earlier steps.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Operation {
     /// Changes a key. Deleting a missing key succeeds and does nothing.
     Write(Key, Change),

@@ -220,6 +220,32 @@ impl Store {
         self.shared.clock_error(self.shared.clock.now())
     }
 
+    /// Judges the clock for a write that cannot be dated again, and that no other voter's clock vouches
+    /// for. Returns its date, which moves *high* no further than a local write would.
+    ///
+    /// # Errors
+    /// Fails if a peer contradicts the clock and none confirms it.
+    pub fn lone_date(&self) -> Result<Timestamp, String> {
+        let Shared { clock, settings, .. } = &*self.shared;
+        let (now, stamps) = (clock.now(), self.shared.knowledge().stamps);
+        // The last peer that confirmed the clock counts even if it is gone.
+        let mut readings: Vec<_> = lock(&self.shared.peer_clocks).values().copied().collect();
+        readings.extend(stamps.peer_clock);
+        if readings.iter().any(|reading| self.shared.confirms(*reading, now)) {
+            return Ok(now);
+        }
+        if !readings.is_empty() {
+            return Err(
+                "this node is the only voter, and its clock differs from that of its peers \
+                        by more than sync.clock_drift_max; check NTP"
+                    .to_owned(),
+            );
+        }
+        let Belief { time, has_had_peer, .. } = stamps.totals.belief;
+        let may_meet_peer = settings.cluster.is_some() && has_had_peer;
+        Ok(if may_meet_peer { time.max(stamps.totals.high).min(now) } else { now })
+    }
+
     /// Whether to merge a push from a peer whose clock now reads `peer`.
     #[must_use]
     pub fn accepts_push(&self, peer: Timestamp) -> bool {

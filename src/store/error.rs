@@ -53,12 +53,19 @@ pub enum WriteError {
         /// The operation's error.
         why: Box<WriteError>,
     },
-    /// A local write, transaction or prefix delete names a key under `strong/`.
+    /// A local write or a prefix delete names a key under `strong/`, or a transaction names one
+    /// together with keys outside its group.
     #[error("only a quorum can write under strong/")]
     StrongKey,
-    /// The write would make the strong keys in its register too large.
+    /// The write would make the strong keys in its register too large. These are the largest.
     #[error("the key's register is full")]
-    RegisterFull,
+    RegisterFull(Vec<Key>),
+    /// A strong request has a uuid that is older than what its register remembers.
+    #[error("the uuid may have been used already")]
+    UuidForgotten,
+    /// A strong request has a uuid that is dated in the future.
+    #[error("the uuid is dated in the future")]
+    UuidAhead,
     /// The node is overloaded and the write was queued for too long.
     #[error("this node is overloaded with writes")]
     Crowded,
@@ -99,10 +106,10 @@ impl WriteError {
             Self::Crowded => "crowded",
             Self::NotFound => "not_found",
             Self::Patch(_) => "misfit",
-            Self::OtherRequest => "other_request",
+            Self::OtherRequest | Self::UuidForgotten | Self::UuidAhead => "other_request",
             Self::StrongKey => "strong_prefix",
             Self::ContentTooLarge
-            | Self::RegisterFull
+            | Self::RegisterFull(_)
             | Self::RangeTooLarge
             | Self::PatchNeedsWork
             | Self::ValueTooLarge(_) => "too_much",

@@ -66,6 +66,7 @@ use families::feed::{FeedEntry, Window};
 pub use families::identity;
 pub use families::meta::NodeMode;
 pub use families::votes::Standing;
+use families::votes::Votes;
 use families::{Bookkeeping, meta};
 use feed::Watchers;
 use identity::{Identity, OpenError};
@@ -83,7 +84,10 @@ pub use state::{Obstacle, StorageRoom};
 use write::crowding::Cooldown;
 pub(crate) use write::crowding::Overrun;
 use write::job::Job;
-pub use write::strong::{Decision, Made, StrongWrite, VoterTime};
+pub use write::strong::{
+    Answer, Decision, Made, Refusal, Selection, StrongAttempt, StrongBatch, StrongRequest, Task,
+    Verdict, VoterTime,
+};
 pub use write::waiting::Wait;
 pub use write::writer;
 use writer::Writer;
@@ -111,7 +115,7 @@ struct Shared {
     window: Mutex<Window>,
     recent: Recent,
     system: tokio::sync::watch::Sender<Arc<SystemSet>>,
-    standing: Mutex<Standing>,
+    votes: Mutex<Votes>,
     standing_changed: Notify,
     strong_keys: StrongKeys,
     is_filled: AtomicBool,
@@ -172,7 +176,6 @@ impl Store {
         metrics: Arc<Metrics>,
         settings: &Settings,
     ) -> Result<(Self, Writer), OpenError> {
-        identity::check_newcomer(engine.as_ref(), settings)?;
         let identity = identity::open(engine.as_ref(), &clock, settings.cluster, &settings.name)?;
         let digest_key = ElementKey::new(&settings.digest_key);
         let (saved_digest, leaves) = SavedDigest::load(engine.as_ref(), &digest_key)?;
@@ -185,6 +188,7 @@ impl Store {
         let knowledge = Knowledge::load(engine.as_ref())?;
         let has_served = meta::get::<()>(engine.as_ref(), meta::FILLED)?.is_some();
         let system = meta::get(engine.as_ref(), meta::SYSTEM)?.unwrap_or_default();
+        let votes = Votes::load(engine.as_ref())?;
         let (opened_at, lines_copied) = (clock.instant(), bookkeeping.audit.first - 1);
         let shared = Arc::new(Shared {
             settings: settings.clone(),
@@ -202,9 +206,9 @@ impl Store {
             window: window.into(),
             recent: Recent::new(settings.recent_bytes_max, &clock),
             system: tokio::sync::watch::Sender::new(Arc::new(system)),
-            standing: Standing::load(engine.as_ref(), &settings.founders)?.into(),
+            strong_keys: StrongKeys::load(engine.as_ref(), &votes.standing.roster)?,
+            votes: votes.into(),
             standing_changed: Notify::new(),
-            strong_keys: StrongKeys::load(engine.as_ref())?,
             feed: broadcast::Sender::new(settings.feed_entries_max),
             witnesses: Mutex::default(),
             peer_clocks: Mutex::default(),

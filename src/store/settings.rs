@@ -21,8 +21,6 @@ pub struct Settings {
     pub dead_bytes_max: u64,
     /// The node's name. Changing it gives the node a new id.
     pub name: String,
-    /// The names of the voters that found the quorum, unless a roster is already stored.
-    pub founders: Vec<String>,
     /// The capacity of the feed's in-memory ring. A peer that falls further behind needs a session.
     pub feed_entries_max: usize,
     /// The disk limit for the feed.
@@ -62,7 +60,6 @@ impl Default for Settings {
             tombstones_kept: Duration::from_secs(86_400),
             dead_bytes_max: 1 << 30,
             name: String::new(),
-            founders: Vec::new(),
             feed_entries_max: 4096,
             feed_bytes_max: 64 << 20,
             free_bytes_min: 0,

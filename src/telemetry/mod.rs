@@ -114,7 +114,7 @@ metrics! {
     gossip_keys: Gauge,
     /// Members by state, including this node.
     members: Family<OneLabel, Gauge>,
-    /// Frame bytes by direction and stream (hello, push, session, system, quorum).
+    /// Frame bytes by direction and stream (hello, push, session, system, quorum, forward).
     peer_bytes: Family<TwoLabels, Counter>,
     /// Peers and streams rejected, by reason: tls, cluster, name, malformed, oversized, timeout.
     peer_refused: Family<OneLabel, Counter>,
@@ -155,12 +155,15 @@ metrics! {
     /// Strong requests by kind (read, write, list) and outcome (`done`, `rejected`, `no_quorum`,
     /// `unknown`).
     quorum_requests: Family<TwoLabels, Counter>,
-    /// Attempts to change a register, by outcome: chosen, or refused because another node competed.
+    /// Attempts to change a register, by outcome: chosen, forwarded to the voter that keeps it, or
+    /// refused because another voter competed.
     quorum_attempts: Family<OneLabel, Counter>,
     /// Voters in the roster; 0 if strong keys are off.
     quorum_voters: Gauge,
-    /// Voters that this node is connected to, itself included; 0 until the quorum is founded.
-    quorum_voters_connected: Gauge,
+    /// Voters that this node is connected to and that vote, itself included.
+    quorum_voters_voting: Gauge,
+    /// Registers for which this voter has found that acknowledged writes are missing from the votes.
+    quorum_registers_lost: Gauge,
 }
 
 fn seconds() -> Histogram {

@@ -48,7 +48,7 @@ at_exit() {
         for i in 0 1 2; do $docker logs --tail 20 "kvs-$i" 2>&1 || true; done
     fi
     compose down --volumes --timeout 5 >/dev/null 2>&1 || true
-    $docker rm --force kvs-0 kvs-1 kvs-2 >/dev/null 2>&1 || true
+    $docker rm --force kvs-0 kvs-1 kvs-2 kvs-quorum >/dev/null 2>&1 || true
     $docker volume rm kvs-0-data kvs-1-data kvs-2-data >/dev/null 2>&1 || true
     $docker network rm kvs-pods >/dev/null 2>&1 || true
     stop_engine
@@ -83,6 +83,7 @@ for i in 1 2 3; do eventually 60 alive "$i" 3; done
 for i in 1 2 3; do eventually 60 healthy "$i"; done
 eventually 60 node 1 put greeting hello
 eventually 20 holds 3 greeting hello
+eventually 60 node 2 put strong/greeting hello
 curl --silent --fail --cacert <(compose run --rm -T --entrypoint cat kvs /cluster/ca.pem 2>/dev/null) \
     https://localhost:8082/health/ready || fail "the published port is not responding"
 
@@ -148,7 +149,7 @@ for version in 1.28 1.37; do
 done
 $docker network create --subnet 10.213.0.0/24 kvs-pods >/dev/null
 "$work/python/bin/python" tests/outside/pods.py "$work/manifest" "$work/pods" kvs-test >"$work/commands"
-pods() { while read -r -a words; do "$docker" "${words[@]}" >/dev/null; done <"$work/commands"; }
+pods() { docker=$docker bash -e "$work/commands" >/dev/null; }
 # Start them together, like podManagementPolicy: Parallel.
 pods
 token=$("$bin" token new --key "$work/kubernetes/keys/ops.key" --scope admin --expires 1h)
@@ -158,15 +159,18 @@ pod_holds() { [[ $(pod "$1" get "$2") == "$3" ]]; }
 for i in 0 1 2; do eventually 60 pod_alive "$i"; done
 eventually 60 pod 0 put greeting hello
 eventually 20 pod_holds 2 greeting hello
+[[ $(timeout 60 "$docker" wait kvs-quorum) == 0 ]] || fail "the job failed: $($docker logs kvs-quorum)"
+pod 2 put strong/greeting hello >/dev/null
 printf 'three empty pods found each other through one DNS name\n'
 $docker kill kvs-0 kvs-1 kvs-2 >/dev/null
-$docker rm kvs-0 kvs-1 kvs-2 >/dev/null
+$docker rm kvs-0 kvs-1 kvs-2 kvs-quorum >/dev/null
 # Restart with the same volumes but different addresses.
 sed -i 's/10\.213\.0\.1\([0-9]\)/10.213.0.2\1/g' "$work/commands"
 pods
 for i in 0 1 2; do
     eventually 90 pod_alive "$i"
     eventually 60 pod_holds "$i" greeting hello
+    eventually 60 pod_holds "$i" strong/greeting hello
 done
 printf 'they rejoined with their data at new addresses\n'
 

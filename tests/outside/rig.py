@@ -200,7 +200,6 @@ class Cluster:
                 "peer.key": f"{node.name}-key.pem",
                 "sync.interval": "2s",
                 "sync.bootstrap_wait": "2s",
-                "quorum.voters": [voter.name for voter in self.nodes[:3]],
                 **node.settings,
             }
 
@@ -213,6 +212,9 @@ class Cluster:
             node.start()
         for node in self.nodes:
             eventually(f"{node.name} is ready", lambda: node.get("/health/ready").status == 200)
+        founding = {"voters": [node.name for node in self.nodes[:3]], "init": True, "force": True}
+        assert self.nodes[0].put("/quorum", json.dumps(founding)).status == 200
+        for node in self.nodes:
             votes = lambda: {voter["state"] for voter in node.get("/quorum").json()["voters"]}
             eventually(f"{node.name} sees all voters", lambda: votes() == {"voting"})
         return self.nodes

@@ -357,7 +357,8 @@ impl State {
         if is_lost || self.is_severed((from, to), port) {
             return Err(Dropped::Lost);
         }
-        Ok((to, leaves_at + delay))
+        let distance = self.topology.site(from).distance + self.topology.site(to).distance;
+        Ok((to, leaves_at + distance + delay))
     }
 
     /// Lets a packet onto the receiver's link. Returns when it arrives.

@@ -243,7 +243,6 @@ impl Node {
             tombstones_kept: common.config.storage.tombstones_kept,
             dead_bytes_max: common.config.storage.dead_bytes_max,
             name: format!("n{}", self.slot),
-            founders: common.config.quorum.voters.clone(),
             feed_entries_max: common.push_queue_max,
             feed_bytes_max: 16 << 10,
             superseded_bytes_max: 64 << 20,

@@ -1,4 +1,5 @@
-//! Strong keys under the faults of a plan, with changes of voters, lost disks and recoveries.
+//! Strong keys under the faults of a plan, with far nodes, changes of voters, lost disks and
+//! recoveries.
 //!
 //! Clients on every node use a few keys that share a register. Afterwards each key's history must
 //! be linearizable, all voters must vote, and every node's copy must equal the registers. Replay a
@@ -6,6 +7,7 @@
 
 mod checker;
 mod clients;
+mod edges;
 #[path = "../support/history.rs"]
 mod history;
 
@@ -14,19 +16,21 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kvs::clock::Clock;
-use kvs::model::{Condition, Content, Expected, Key, Timestamp};
+use kvs::model::{Content, Key};
 use kvs::proto::quorum::Voter;
+use kvs::store::Standing;
 use kvs::store::repair::repair;
-use kvs::store::{Change, Standing, Write};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
 use crate::client::lock;
 use crate::faults::Action;
 use crate::node::Up;
 use crate::plan::{Event, Plan, pick};
+use crate::topology::Site;
 use crate::world::{World, in_virtual_time};
 use crate::{many, number};
 use clients::{Book, Client};
@@ -42,7 +46,7 @@ struct Run {
     world: World,
     rng: StdRng,
     book: Arc<Mutex<Book>>,
-    /// The founder that keeps its disk. If all lost theirs, they could found a second quorum.
+    /// The node that keeps its disk, so that some node always knows of the quorum.
     keeper: usize,
     /// The chance in each step that an operator changes the voters.
     changes: f64,
@@ -50,8 +54,8 @@ struct Run {
     recovery: Option<Instant>,
     /// Whether at most one clock is wrong.
     is_timely: bool,
-    /// Whether a recovery was started without making sure that the old quorum is gone.
-    may_split: bool,
+    /// Shared with a founding that is under way.
+    founding: Arc<()>,
 }
 
 /// Adapts the plan of `seed`, and returns it with the slot of the keeper.
@@ -74,6 +78,12 @@ fn draw_plan(seed: u64, rng: &mut StdRng, is_timely: bool) -> (Plan, usize) {
             *skew = 0;
         }
     }
+    let far = *pick(rng, &[0.0, 0.0, 0.3]);
+    let site = |_| {
+        let millis = if rng.random_bool(far) { *pick(rng, &[20, 50, 150]) } else { 0 };
+        Site { distance: Duration::from_millis(millis), ..Site::default() }
+    };
+    plan.topology.sites = (0..plan.nodes).map(site).collect();
     (plan, keeper)
 }
 
@@ -87,6 +97,9 @@ fn play(seed: u64) -> Counts {
         run.check_histories();
         let mut counts = run.world.faults.clone();
         counts.extend(run.book().counts.clone());
+        let forwarded =
+            |up: &Up| up.metrics.quorum_attempts.get_or_create(&[("outcome", "forwarded")]).get();
+        counts.insert("forwarded batches", run.world.up().map(forwarded).sum());
         counts
     })
 }
@@ -99,18 +112,21 @@ impl Run {
         let world = World::new(plan);
         let moment = world.start + world.plan.lasting.mul_f64(rng.random());
         let mut run = Self {
-            may_split: false,
+            founding: Arc::default(),
             book: Arc::new(Mutex::new(Book::new(world.start))),
             keeper,
             changes: *pick(&mut rng, &[0.0, 0.003, 0.01, 0.05]),
-            recovery: rng.random_bool(0.15).then_some(moment),
+            recovery: rng.random_bool(0.3).then_some(moment),
             is_timely,
             world,
             rng,
         };
-        run.world.common.config.quorum.timeout =
-            Duration::from_millis(*pick(&mut run.rng, &[300, 1000, 5000]));
-        run.world.common.config.quorum.voters = run.draw_voters(run.world.plan.founders, true);
+        // A relayed write has to fit in the timeout, or nothing would ever happen.
+        let Plan { noise, topology, .. } = &run.world.plan;
+        let distance = topology.sites.iter().map(|site| site.distance).max().unwrap_or_default();
+        let one_way = Duration::from_millis(noise.delay_ms_max) + 2 * distance;
+        let timeout = Duration::from_millis(*pick(&mut run.rng, &[300, 1000, 5000]));
+        run.world.common.config.quorum.timeout = timeout.max(10 * one_way);
         run
     }
 
@@ -157,6 +173,7 @@ impl Run {
                     self.give_new_id(at);
                 }
             }
+            self.found();
             self.start_clients();
             self.operate();
             self.world.check_panics();
@@ -171,6 +188,28 @@ impl Run {
             let clock = Clock::from_source(node.clock.clone());
             repair(node.disk.as_ref(), &clock).expect("the disk is good");
         }
+    }
+
+    /// Asks the keeper to begin the quorum, unless it has done so or is still trying.
+    fn found(&mut self) {
+        let up = self.world.nodes[self.keeper].up.as_ref();
+        if Arc::strong_count(&self.founding) > 1
+            || up.is_none_or(|up| up.store.standing().roster.exists())
+        {
+            return;
+        }
+        let names = self.draw_voters(self.world.plan.founders, true);
+        // The founder is the only voter for a moment, and so its clock is the only one.
+        self.book().may_expire_early |= self.world.plan.skews[self.keeper] != 0;
+        let up = self.world.nodes[self.keeper].up.as_mut().expect("it is up");
+        let (quorum, stop, founding) =
+            (up.quorum.clone(), up.no_more.clone(), self.founding.clone());
+        // Once the faults have ended, the clients have been stopped and no node will be.
+        let stop = if stop.is_cancelled() { CancellationToken::new() } else { stop };
+        up.spawn(async move {
+            stop.run_until_cancelled(quorum.init(&names, true, || async { Ok(()) })).await;
+            drop(founding);
+        });
     }
 
     fn start_clients(&mut self) {
@@ -196,7 +235,6 @@ impl Run {
         if !recovers && !self.rng.random_bool(self.changes) {
             return;
         }
-        self.may_split |= recovers;
         let slot = self.rng.random_range(0..self.world.plan.nodes);
         let names = self.draw_voters(self.world.plan.nodes, recovers);
         self.world.report(format!("node {slot} is told to use {names:?} (recover: {recovers})"));
@@ -204,7 +242,7 @@ impl Run {
         let (quorum, book, stop) = (up.quorum.clone(), self.book.clone(), up.no_more.clone());
         let change = async move {
             let (kind, changed) = if recovers {
-                ("recoveries", quorum.recover(&names, async { Ok(()) }).await)
+                ("recoveries", quorum.recover(&names, true, || async { Ok(()) }).await)
             } else {
                 ("changes of voters", quorum.set_voters(&names).await)
             };
@@ -223,14 +261,15 @@ impl Run {
     /// Whether the disks that are left cannot make a majority.
     fn is_lost(&self, Standing { roster, .. }: &Standing) -> bool {
         let ready = |voter: &Voter| {
-            let up = self.world.up().find(|up| Some(up.identity.node) == voter.id)?;
+            let up = self.world.up().find(|up| up.identity.node == voter.id)?;
             Some(up.store.standing().ready)
         };
         let left: Vec<_> = roster.voters.iter().filter_map(ready).collect();
         let sources = roster.previous.iter().filter_map(ready);
         let sources = sources.filter(|ready| ready + 1 >= roster.epoch).count();
         let can_fetch = left.contains(&roster.epoch) || 2 * sources > roster.previous.len();
-        roster.is_founded() && (left.len() < roster.needed() || !can_fetch)
+        // A founder may have been killed, or have had a wrong clock.
+        !roster.is_founded() || left.len() < roster.needed() || !can_fetch
     }
 
     /// Waits until all voters vote. That must need no help, unless too many disks are gone.
@@ -242,9 +281,10 @@ impl Run {
         while healthy_since.elapsed() < 4 * self.world.common.config.sync.interval {
             sleep(5 * STEP).await;
             self.world.check_panics();
-            let standing = self.common_standing();
+            self.found();
+            let standing = self.common_standing().filter(|it| it.roster.exists());
             let votes = |voter: &Voter| {
-                let is_it = |up: &&Up| Some(up.identity.node) == voter.id;
+                let is_it = |up: &&Up| up.identity.node == voter.id;
                 self.world
                     .up()
                     .find(is_it)
@@ -265,13 +305,14 @@ impl Run {
 
     async fn recover(&mut self) {
         let losses = ["emptied", "set back", "commits lost"];
-        if !losses.iter().any(|kind| self.world.faults.contains_key(kind)) {
+        let is_founded = self.common_standing().is_some_and(|it| it.roster.is_founded());
+        if is_founded && !losses.iter().any(|kind| self.world.faults.contains_key(kind)) {
             self.violated(None, "the quorum is lost, although no disk is");
         }
         let names = self.draw_voters(self.world.plan.nodes, true);
         self.world.report(format!("the quorum is lost, and is recovered with {names:?}"));
         let quorum = self.world.up().next().expect("all are up").quorum.clone();
-        let recovered = quorum.recover(&names, async { Ok(()) }).await;
+        let recovered = quorum.recover(&names, true, || async { Ok(()) }).await;
         self.book().count("recoveries", recovered.is_ok());
     }
 
@@ -297,13 +338,7 @@ impl Run {
             };
         }
         let differs = |world: &World| {
-            let generation =
-                world.up().next().expect("all are up").store.standing().roster.generation;
-            // A recovery at a random moment may give up voters that are still writing. The copies of
-            // their keys can then be wrong until those keys are written again.
-            let is_sound = |key| !self.may_split || clients::generation_of(key) == generation;
-            let mut checked = values.iter().filter(|(key, _)| is_sound(key));
-            checked.find_map(|(key, value)| {
+            values.iter().find_map(|(key, value)| {
                 let copies = world.up().map(|up| up.store.record_now(key).expect("a good disk"));
                 let copies = copies.map(|record| record.map(|record| record.header));
                 let copies = copies.map(|it| it.filter(|it| it.content != Content::Tombstone));
@@ -318,14 +353,6 @@ impl Run {
         while let Some((key, what)) = differs(&self.world) {
             if Instant::now() > deadline {
                 self.violated(Some(&key), &format!("a copy stays wrong: {what}"));
-            }
-            // A record that a recovery has missed stays in the copies until the next attempt.
-            let up = self.world.up().next().expect("all are up");
-            if clients::generation_of(&key) < up.store.standing().roster.generation {
-                let never = Condition::Expect(Expected::Timestamp(Timestamp::ZERO));
-                let write =
-                    Write { key, change: Change::Delete, conditions: vec![never], uuid: None };
-                assert!(up.quorum.write(write, None).await.is_err());
             }
             sleep(50 * STEP).await;
         }
@@ -357,14 +384,13 @@ fn fresh_seeds_are_linearizable() {
     let is_enough = has("writes", 20 * seeds)
         && has("rejections", 5 * seeds)
         && has("lists", seeds)
+        && has("transactions", seeds)
+        && has("forwarded batches", seeds)
+        && has("distance", seeds / 20)
+        && has("recoveries", seeds / 20)
         && has("writes in doubt", seeds / 10)
         && has("changes of voters", seeds / 10);
     assert!(seeds < 40 || is_enough, "too little happened to prove anything");
-}
-
-#[test]
-fn a_voter_fetches_again_from_one_that_has_finished_first() {
-    play(382);
 }
 
 #[test]

@@ -27,6 +27,8 @@ pub struct Site {
     /// Whether it listens on all interfaces and advertises no IP address.
     pub is_unadvertised: bool,
     pub rate: Option<Rate>,
+    /// What its link adds to the delay of each packet.
+    pub distance: Duration,
     /// `sync.metered`.
     pub is_metered: bool,
 }
@@ -117,6 +119,7 @@ impl Topology {
             ("nat", any(|site| matches!(site.door, Door::Nat { .. }))),
             ("unadvertised", any(|site| site.is_unadvertised)),
             ("rate", self.slowest().is_some()),
+            ("distance", any(|site| !site.distance.is_zero())),
             ("metered", self.has_metered()),
         ];
         features.into_iter().filter(|(_, is_present)| *is_present).map(|(name, _)| name).collect()
@@ -135,6 +138,7 @@ impl Topology {
             let queue = Duration::from_millis(*pick(rng, &[100, 1_000, 8_000]));
             let rate = Rate::kbit(*pick(rng, &[128, 256, 2_000]), queue);
             Site {
+                distance: Duration::ZERO,
                 door: if is_closed { door } else { Door::Open },
                 is_unadvertised: rng.random_bool(unadvertised),
                 rate: rng.random_bool(slow).then_some(rate),

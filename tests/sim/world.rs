@@ -134,6 +134,7 @@ impl World {
         let mut entropy = [0; 64];
         rng.fill_bytes(&mut entropy);
         let mut config = Config::defaults().expect("valid defaults");
+        config.clustering_enabled = true;
         config.sync.interval = Duration::from_secs(2);
         config.sync.bootstrap_wait = BOOTSTRAP_WAIT;
         config.sync.push = plan.push;

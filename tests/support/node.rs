@@ -236,11 +236,18 @@ impl Node {
         .await;
     }
 
+    /// Begins a quorum of n1, n2 and n3.
+    pub async fn init_quorum(&self) {
+        self.serves().await;
+        let body = r#"{"voters":["n1","n2","n3"],"init":true}"#;
+        self.client.put("/quorum", body).await.expect(200);
+    }
+
     /// Waits until this node finds that all voters vote.
     pub async fn sees_all_vote(&self) {
         eventually(SOON, "all voters vote", async || {
-            let quorum = self.client.get("/quorum").await.expect(200).json();
-            let voters = quorum["voters"].as_array().expect("voters");
+            let quorum = self.client.get("/quorum").await.json();
+            let voters = quorum["voters"].as_array().ok_or_else(|| quorum.to_string())?;
             ensure(voters.iter().all(|voter| voter["state"] == "voting"), || quorum.to_string())
         })
         .await;

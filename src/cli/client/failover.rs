@@ -23,7 +23,7 @@ pub(super) enum Failover {
     Never,
     /// A local write. Another node could not tell that it is a retry.
     IfUnsent,
-    /// A strong write. Its uuid is only remembered for a while, so it might count twice.
+    /// A strong write. If the next node refused it, the first try could still take effect.
     IfUnwritten,
     /// A read, or a strong write that replaces one certain version.
     Always,

@@ -169,7 +169,7 @@ impl Client {
             let error = doubt.take().filter(|_| !is_decided).unwrap_or(error);
             match (again.filter(|_| moves_on && nodes_left > 0), &uuid) {
                 (Some(again), _) => request = again,
-                (None, Some(uuid)) if is_in_doubt(&error) => {
+                (None, Some(uuid)) if is_in_doubt(&error) && !error.is_uuid_forgotten() => {
                     return Err(error.context(|cause| {
                         let cause = cause.to_string();
                         let cause = cause.split(';').next().unwrap_or_default();

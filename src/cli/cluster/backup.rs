@@ -26,7 +26,8 @@ Examples:
       Recover a node that lost its disk. It rejoins its cluster under a new id and catches up.
   kvs restore monday --data-dir /var/lib/kvs --new-cluster --key-file /etc/kvs/gossip.key
       Recover from losing every node by starting a new cluster from the backup. Copy the secret
-      file to the other nodes and start them with empty data directories.
+      file to the other nodes and start them with empty data directories. Strong keys then
+      need `kvs quorum init`.
 
 It is safe to rejoin from a backup of any age. Keys deleted since the backup stay deleted. To undo
 a delete, run `kvs export --from BACKUP PREFIX | kvs import -` instead.";
@@ -107,7 +108,7 @@ pub fn restore(command: &Restore, out: &mut Output<'_>) -> Result {
     out.text_only(&match &command.key_file {
         Some(file) => format!(
             "next: start this node with gossip.key_file = {}, then start the others with the same \
-             file and empty data directories",
+             file and empty data directories, and run `kvs quorum init` for the strong keys",
             file.display()
         ),
         None => "next: start the node".to_owned(),

@@ -39,7 +39,7 @@ The first one creates:
   hosts/edge-1/         the files for edge-1: copy them to /etc/kvs, make the kvs user their
                         owner, and install kvs.service in /etc/systemd/system
 
-The first three nodes become the voters for strong keys, or the first one if there are fewer.
+Once the nodes run, name the voters for strong keys with `kvs quorum init`.
 
 Keep this directory safe, because anyone who has it has full control of the cluster. To add a
 node, run the command again with the full list of nodes. That also reissues each certificate that
@@ -127,7 +127,7 @@ pub fn cluster(command: &ClusterCommand, out: &mut Output<'_>) -> Result {
         let from = printable(&hosts.join(&node.name).display().to_string());
         out.line(&format!("wrote {from}: copy it to /etc/kvs on {place}"))?;
     }
-    out.line("next: start kvs on each host (deploy/cluster.sh can copy and start for you)")
+    out.line("next: start kvs on each host, then run `kvs quorum init` (or use deploy/cluster.sh)")
 }
 
 /// Creates the CA, cluster secret and token key if they do not exist yet.
@@ -215,9 +215,6 @@ fn configuration(node: &NodeAt, seeds: &[NodeAt], is_metered: bool) -> String {
     let is_seed = seeds.iter().any(|seed| seed.name == node.name);
     let listen =
         |port| if is_seed { format!("listen = \"{}\"\n", node.at(port)) } else { String::new() };
-    // two voters would survive no failure, and would stop working twice as often as one
-    let voters = seeds.iter().take(if seeds.len() < 3 { 1 } else { 3 });
-    let voters: Vec<_> = voters.map(|voter| format!("\"{}\"", voter.name)).collect();
     let seeds: Vec<_> = seeds.iter().map(|seed| format!("\"{}\"", seed.at(7946))).collect();
     format!(
         r#"# Written by `kvs cluster init`. `kvs config default` describes all settings.
@@ -246,9 +243,6 @@ key_file = "/etc/kvs/gossip.key"
 {peer}ca = "/etc/kvs/ca.pem"
 cert = "/etc/kvs/node.pem"
 key = "/etc/kvs/node-key.pem"
-
-[quorum]
-voters = [{voters}]
 {sync}"#,
         name = node.name,
         http = node.at(8080),
@@ -256,7 +250,6 @@ voters = [{voters}]
         peer = listen(7947),
         sync = if is_metered { "\n[sync]\nmetered = true\n" } else { "" },
         seeds = seeds.join(", "),
-        voters = voters.join(", "),
     )
 }
 

@@ -7,6 +7,7 @@ use reqwest::Method;
 use serde_json::json;
 use serde_json::value::RawValue;
 
+use super::quorum;
 use crate::api::request::LeaveBody;
 use crate::api::{self, Cluster, Member, Sessions};
 use crate::cli::client::{Client, LONG_TIMEOUT, RESPONSE_TIMEOUT};
@@ -80,7 +81,9 @@ pub async fn status(client: &Client, out: &mut Output<'_>) -> Result {
             }
         }
         out.red_if(["down", "not ready", "no sync with"].contains(label), &line)
-    })
+    })?;
+    let (text, has_failed) = quorum::summary(client).await;
+    out.red_if(has_failed, &format!("{:<16} {}", "quorum", printable(&text)))
 }
 
 fn status_lines(cluster: &Cluster) -> Vec<(&'static str, String)> {
@@ -342,6 +345,8 @@ pub async fn mode(client: &Client, new: Option<&str>, out: &mut Output<'_>) -> R
 }
 
 pub async fn leave(client: &Client, name: &str, force: bool, out: &mut Output<'_>) -> Result {
+    // afterwards the node no longer answers
+    let warning = quorum::warning_without(client, name).await;
     let options = json!(LeaveBody { name: name.to_owned(), force }).to_string();
     let request = client.request(Method::POST, "/cluster/leave").body(options);
     let body = client.fetch(request, RESPONSE_TIMEOUT).await?;
@@ -350,6 +355,9 @@ pub async fn leave(client: &Client, name: &str, force: bool, out: &mut Output<'_
         &body,
         &format!("{name} left the cluster and is stopping; restart it to rejoin"),
     )?;
+    if let Some(warning) = &warning {
+        note(warning);
+    }
     if superseded > 0 {
         let writes = count(superseded, "superseded write");
         out.text_only(&format!("{writes} can only be recovered from that node"))?;

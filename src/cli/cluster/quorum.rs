@@ -13,6 +13,7 @@ use crate::cli::output::{Grid, Output, printable};
 const AFTER_HELP: &str = "\
 Examples:
   kvs quorum                    show the voters and whether they have a majority
+  kvs quorum init n1,n2,n3      name the voters of a new cluster
   kvs quorum set n1,n2,n4       replace n3 with n4
 
 A majority of the voters decides each key under strong/. Three voters survive the loss of one, and
@@ -32,13 +33,25 @@ enum Change {
     ///
     /// All new voters and a majority of the old ones must be running.
     Set(Names),
+    /// Begin the quorum of a new cluster
+    ///
+    /// All voters must be running. This is refused if the cluster has a quorum with other voters.
+    Init(Founding),
     /// Start over after a majority of the voters has lost its data for good
     ///
-    /// The strong keys continue from the copy on the node at --url, which first syncs with its
-    /// peers, or waits up to a minute for them to be marked as down. Writes that none of them has
-    /// are lost. Make sure that the lost voters cannot come back with their old data before they
-    /// have seen the new quorum.
-    Recover(Names),
+    /// The strong keys continue from the newest that the node at --url and its peers have. Writes
+    /// that none of them knows of are lost. Make sure that the lost voters cannot come back with
+    /// their old data before they have seen the new quorum.
+    Recover(Founding),
+}
+
+#[derive(Debug, Args)]
+struct Founding {
+    #[command(flatten)]
+    names: Names,
+    /// Go ahead although the node sees no majority of the members, or although the old voters answer
+    #[arg(long)]
+    force: bool,
 }
 
 #[derive(Debug, Args)]
@@ -49,11 +62,15 @@ struct Names {
 }
 
 pub async fn quorum(client: &Client, command: QuorumCommand, out: &mut Output<'_>) -> Result {
-    let change = match command.change {
-        None => None,
-        Some(Change::Set(Names { voters })) => Some(QuorumBody { voters, recover: false }),
-        Some(Change::Recover(Names { voters })) => Some(QuorumBody { voters, recover: true }),
-    };
+    let change = command.change.map(|change| {
+        let (init, recover) =
+            (matches!(change, Change::Init(_)), matches!(change, Change::Recover(_)));
+        let (Names { voters }, force) = match change {
+            Change::Set(names) => (names, false),
+            Change::Init(it) | Change::Recover(it) => (it.names, it.force),
+        };
+        QuorumBody { voters, init, recover, force }
+    });
     let body = match change {
         None => client.get("/quorum").await?,
         Some(change) => {
@@ -74,16 +91,65 @@ pub async fn quorum(client: &Client, command: QuorumCommand, out: &mut Output<'_
         vec![printable(&voter.name), state.to_owned()]
     });
     out.table(&mut Grid::new(&["VOTER", "STATE"]), &rows.collect::<Vec<_>>())?;
-    let has_majority = 2 * status.voting() > status.voters.len();
-    let QuorumStatus { generation, epoch, voters } = &status;
-    let verdict = match (epoch, has_majority) {
-        (0, _) => "not founded yet: all voters must be running, with the same quorum.voters",
-        (_, true) => "strong keys are available",
-        (_, false) => "no majority: start the absent voters or, if their data is gone, recover",
+    let QuorumStatus { generation, epoch, .. } = status;
+    let (verdict, counts) = (verdict(&status), counts(&status));
+    let line = format!("{verdict} ({counts}, generation {generation}, epoch {epoch})");
+    out.red_if(!is_available(&status), &line)
+}
+
+fn is_available(status: &QuorumStatus) -> bool {
+    2 * status.voting() > status.voters.len() && !status.votes_lost
+}
+
+fn verdict(status: &QuorumStatus) -> &'static str {
+    match status {
+        QuorumStatus { epoch: 0, .. } => {
+            "being founded: if that was interrupted, repeat `kvs quorum init` or `recover`"
+        }
+        QuorumStatus { votes_lost: true, .. } => {
+            "votes were lost: see \"Votes were lost\" in deploy/RUNBOOKS.md"
+        }
+        _ if is_available(status) => "strong keys are available",
+        _ => "no majority: start or reconnect the absent voters",
+    }
+}
+
+fn counts(status: &QuorumStatus) -> String {
+    format!("{} of {} voting", status.voting(), status.voters.len())
+}
+
+async fn fetch(client: &Client) -> Result<QuorumStatus> {
+    client.parse(&client.get("/quorum").await?)
+}
+
+/// Returns the line for `kvs status`, and whether it reports a failure.
+pub async fn summary(client: &Client) -> (String, bool) {
+    let status = match fetch(client).await {
+        Ok(status) => status,
+        Err(error) if error.code() == "feature_disabled" => {
+            return ("none yet; strong keys need `kvs quorum init`".to_owned(), false);
+        }
+        Err(error) => return (format!("unknown: {error}"), true),
     };
-    let counts = format!("{} of {} voting", status.voting(), voters.len());
-    out.red_if(
-        !has_majority,
-        &format!("{verdict} ({counts}, generation {generation}, epoch {epoch})"),
-    )
+    let missing = status.voters.iter().filter(|voter| voter.state != VoterState::Voting);
+    let missing: Vec<_> = missing.map(|voter| voter.name.as_str()).collect();
+    let without =
+        if missing.is_empty() { String::new() } else { format!(", not {}", missing.join(", ")) };
+    (format!("{} ({}{without})", verdict(&status), counts(&status)), !is_available(&status))
+}
+
+/// Returns a warning for an operator who retires the node `name`, if that is a voter.
+pub async fn warning_without(client: &Client, name: &str) -> Option<String> {
+    let mut status = fetch(client).await.ok()?;
+    status.voters.iter_mut().find(|voter| voter.name == name)?.state = VoterState::Absent;
+    let outlook = match status.voting().checked_sub(status.voters.len() / 2 + 1) {
+        None => "have no majority",
+        Some(0) => "stop if one more fails",
+        Some(_) => "survive fewer failures",
+    };
+    Some(format!(
+        "{name} is still one of the voters; with {}, strong keys {outlook}. Replace it with `kvs \
+         quorum set`",
+        counts(&status)
+    ))
 }

@@ -139,9 +139,8 @@ impl<'a> Lease<'a> {
     async fn take(client: &'a Client, args: &'a Lock) -> Result<(Self, u64)> {
         let clock = Clock::system();
         let uuid = clock.uuid();
-        let next = clock.uuid();
         let asked = clock.instant();
-        let mut lease = Self { client, args, clock: clock.clone(), uuid, next, began: asked };
+        let mut lease = Self { client, args, clock: clock.clone(), uuid, next: uuid, began: asked };
         let left =
             || args.wait.map_or(WAIT_MAX, |most| most.saturating_sub(clock.instant() - asked));
         let timed_out = || CliError::timed_out(&format!("the lock {}", args.key));
@@ -151,6 +150,10 @@ impl<'a> Lease<'a> {
         loop {
             // a node limits waiting requests, so only ask to wait if the lock is known to be held
             let wait = std::mem::take(&mut held).then(|| left().min(WAIT_MAX));
+            // the voters turn away an old UUID, so keep one only while it may stand for a lease
+            if wait.is_some() || clock.instant() >= lease.began + args.ttl {
+                (lease.uuid, lease.began) = (clock.uuid(), clock.instant());
+            }
             let (why, pause, error) = match lease.swap(WaitOption { wait }).await {
                 Ok(timestamp) if !retried && clock.instant() < asked + args.ttl / 3 => {
                     return Ok((lease, timestamp));
@@ -159,14 +162,18 @@ impl<'a> Lease<'a> {
                     // the response may be late or a replay, so the age of the lease is unknown
                     lease.began = clock.instant();
                     let Err(why) = lease.renew().await else { return Ok((lease, timestamp)) };
-                    // reusing the UUIDs would only replay these requests
-                    (lease.uuid, lease.next) = (clock.uuid(), clock.uuid());
+                    // reusing the UUID would only replay these requests
+                    lease.uuid = clock.uuid();
                     (why, RETRY_WAIT, timed_out())
                 }
                 Err(error) if error.status() == Some(412) => {
                     held = true;
                     let pause = if wait.is_some() { RETRY_WAIT } else { Duration::ZERO };
                     ("held by another client".to_owned(), pause, timed_out())
+                }
+                Err(error) if error.is_uuid_forgotten() => {
+                    lease.uuid = clock.uuid();
+                    ("the voters have been recovered".to_owned(), RETRY_WAIT, error)
                 }
                 // the node may be busy or restarting
                 Err(error) => match retry_after(&error, retried, RETRY_WAIT) {
@@ -201,11 +208,12 @@ impl<'a> Lease<'a> {
         let mut why = "it could not be renewed in time".to_owned();
         // a retry may only replay the first attempt, so the new lease counts from that one
         let sent = self.clock.instant();
+        self.next = self.clock.uuid();
         let end = self.began + self.args.ttl * 2 / 3;
         while let Ok(touched) = timeout_at(end, self.touch()).await {
             match touched {
                 Ok(()) => {
-                    (self.uuid, self.next, self.began) = (self.next, self.clock.uuid(), sent);
+                    (self.uuid, self.began) = (self.next, sent);
                     return Ok(());
                 }
                 Err(error) if matches!(error.status(), Some(404 | 412)) => {

@@ -260,7 +260,8 @@ static SWAP: Endpoint = Endpoint {
 
 static TXN: Endpoint = Endpoint {
     summary: "Checks conditions, then writes and reads several keys. The transaction is atomic on \
-              this node only, so send all clients of these keys to one node.",
+              this node only, so send all clients of these keys to one node. On the keys of one \
+              group, `strong/@NAME/`, it is atomic for the whole cluster.",
     query: Some(schema_of::<txn::TxnQuery>),
     headers: &[&IDEMPOTENCY_KEY, &AFTER_SEEN],
     body: Some(Payload::json::<TxnBody<'_>>(
@@ -271,7 +272,14 @@ static TXN: Endpoint = Endpoint {
     )),
     replies: &[Reply::json::<TxnOutcome<'_>>("Either `success` or `failure` ran and is durable.")
         .with(&[&SEEN])],
-    errors: &[KEY_ERRORS, BODY_ERRORS, WRITE_ERRORS, &[Code::StrongPrefix], PATCH_ERRORS],
+    errors: &[
+        KEY_ERRORS,
+        BODY_ERRORS,
+        WRITE_ERRORS,
+        KEY_WRITE_ERRORS,
+        &[Code::StrongPrefix],
+        PATCH_ERRORS,
+    ],
     example: r#"{"succeeded":true,"failed":[],"results":[{"put":{"key":"app/new",
         "uuid":"0d6a3c1e-8c0f-4e0e-a6f0-2f4f7f0c7d3b","timestamp":1700000000000002}},
         {"delete":{"key":"app/old","deleted":false}},{"get":{"key":"app/config",
@@ -542,8 +550,8 @@ static LEAVE: Endpoint = Endpoint {
     ..endpoint("leave", Right::Admin)
 };
 
-const QUORUM_EXAMPLE: &str =
-    r#"{"generation":0,"epoch":1,"voters":[{"name":"n1","state":"voting"}]}"#;
+const QUORUM_EXAMPLE: &str = r#"{"generation":1,"epoch":1,
+    "voters":[{"name":"n1","state":"voting"}],"votes_lost":false}"#;
 
 static QUORUM: Endpoint = Endpoint {
     summary: "Lists the voters that decide the keys under `strong/`, and asks each for its state.",
@@ -554,8 +562,8 @@ static QUORUM: Endpoint = Endpoint {
 };
 
 static SET_VOTERS: Endpoint = Endpoint {
-    summary: "Changes the voters. All new ones and a majority of the old ones must be connected to \
-              this node. Strong requests wait while the new voters fetch the data.",
+    summary: "Changes the voters, or begins a quorum with `init` or `recover`. Nothing changes \
+              unless each new voter reaches this node and a majority of the old and new voters.",
     body: Some(Payload::json::<QuorumBody>(r#"{"voters":["n1"]}"#)),
     replies: &[Reply::json::<QuorumStatus>("All new voters are voting.")],
     errors: &[ADMIN_ERRORS, QUORUM_ERRORS, &[Code::OutcomeUnknown, Code::Syncing]],

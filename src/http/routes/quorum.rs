@@ -24,6 +24,6 @@ pub(in crate::http) async fn set(
     _: Params<NoParams>,
     body: RequestBody,
 ) -> Result<Json<QuorumStatus>, Error> {
-    let QuorumBody { voters, recover } = body.json(&caller).await?;
-    ops.set_voters(&admin, voters, recover).await.map(Json)
+    let change: QuorumBody = body.json(&caller).await?;
+    ops.set_voters(&admin, change).await.map(Json)
 }

@@ -48,7 +48,6 @@ pub(crate) fn handles(
         recent_bytes_max: 0,
         digest_key: [5; 32],
         cluster: None,
-        founders: vec!["n1".to_owned()],
         history_depth: config.history_depth(),
         idempotency_bytes_max: config.limits.idempotency_bytes_max,
         audit_bytes_max: config.audit.enabled.then_some(config.audit.bytes_max),

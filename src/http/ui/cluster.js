@@ -86,7 +86,7 @@ function nodeFacts({ node, keys, unreplicated, members }, quorum) {
 }
 
 function majority(quorum) {
-  if (!quorum) return quorum === null ? 'No voters configured' : 'Asking the voters…';
+  if (!quorum) return quorum === null ? 'No voters yet' : 'Asking the voters…';
   const voting = quorum.voters.filter(({ state }) => state === 'voting').length;
   const verdict =
     2 * voting > quorum.voters.length ? badge('good', 'Majority') : badge('bad', 'No majority');

@@ -162,6 +162,14 @@ function* ofPeers(node, peers) {
 
 function* ofQuorum(quorum) {
   if (!quorum) return;
+  if (quorum.votes_lost) {
+    yield {
+      tone: 'bad',
+      title: 'The voters have lost strong writes',
+      text: 'Some keys under strong/ fail, probably because a disk was set back. Start any absent voter, then see “Votes were lost” in the runbooks. To list the voters:',
+      command: kvs('quorum'),
+    };
+  }
   const missing = quorum.voters.filter(({ state }) => state !== 'voting');
   if (2 * missing.length < quorum.voters.length) return;
   yield {
@@ -169,9 +177,9 @@ function* ofQuorum(quorum) {
     title: 'Strong keys have no majority',
     text:
       quorum.epoch === 0
-        ? 'The quorum forms once all voters are running with the same quorum.voters setting. To see who is missing:'
-        : `Requests under strong/ fail until a majority is back. Missing: ${names(missing)}. If a majority is lost for good, see:`,
-    command: quorum.epoch === 0 ? kvs('quorum') : 'kvs quorum recover --help',
+        ? 'The quorum is being founded. If that was interrupted, it has to be repeated. To see how far it is:'
+        : `Requests under strong/ fail until a majority is back. Missing: ${names(missing)}. This node may just be cut off, so ask another one too:`,
+    command: kvs('quorum'),
   };
 }
 

@@ -10,7 +10,7 @@ mod pointer;
 mod tests;
 
 use num_bigint::BigInt;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::json::{self, Text};
 use edit::{add, find, merge, remove, slice};
@@ -21,7 +21,7 @@ const DIGITS_MAX: usize = 1000;
 
 /// Resource limits for patches. Without them, a short patch could double a value repeatedly or scan
 /// it thousands of times.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Allowance {
     /// The maximum size of the value after any operation.
     pub value_bytes_max: usize,
@@ -30,7 +30,7 @@ pub struct Allowance {
 }
 
 /// A change to a JSON value.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Patch {
     /// A merge patch. An object is merged member by member, and `null` removes a member. Anything
     /// else replaces the whole value.
@@ -40,7 +40,7 @@ pub enum Patch {
 }
 
 /// A JSON Patch operation.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PatchOperation {
     /// Sets an object member or inserts an array element.
     Add(Pointer, Text),
@@ -59,7 +59,7 @@ pub enum PatchOperation {
 }
 
 /// Why a patch failed. The number is the index of the operation, or zero for a merge patch.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum PatchError {
     /// The stored value is not JSON.
     #[error("the value is not JSON")]

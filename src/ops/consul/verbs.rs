@@ -104,7 +104,7 @@ impl Ops {
         }
     }
 
-    /// Runs the verbs atomically: on this node or, for one strong key, in the whole cluster.
+    /// Runs the verbs atomically: on this node or, for one strong key or group, in the whole cluster.
     pub(crate) async fn consul_txn(
         self: &Arc<Self>,
         caller: &Caller,
@@ -114,11 +114,13 @@ impl Ops {
         self.check_serving()?;
         verbs.iter().try_for_each(|verb| self.admit_verb(caller, verb))?;
         if let Some(strong) = verbs.iter().map(Verb::key).find(|key| key.is_strong())
-            && verbs.iter().any(|verb| verb.key() != strong)
+            && !verbs.iter().map(Verb::key).all(|key| {
+                key == strong || (strong.group().is_some() && key.group() == strong.group())
+            })
         {
             return Err(Error::bad(
-                "keys under `strong/` are decided one at a time, so a transaction that names one \
-                 cannot name any other key; send one request for each key",
+                "a transaction that names a key under `strong/` can name other keys only within one \
+                 group, `strong/@NAME/`; send one request for each key",
             ));
         }
         let ops = Arc::clone(self);
@@ -344,7 +346,9 @@ impl<'a> Plan<'a> {
         let txn = Txn { compare, success, failure: Vec::new(), uuid: None, content_bytes_max: 0 };
         ops.check_txn(caller, &txn)?;
         let keys: Vec<_> = txn.success.iter().map(Operation::key).cloned().collect();
-        let run = |store: Store, _| async move { store.txn(txn).await };
+        let (owner, caller_copy) = (Arc::clone(ops), caller.clone());
+        let run =
+            |store: Store, _| async move { owner.apply_txn(&store, &caller_copy, txn, None).await };
         let done = ops.commit(caller, WriteOptions::default(), run).await??;
         for (key, result) in keys.into_iter().zip(done.results) {
             if let OperationResult::Put(uuid, timestamp) = result {

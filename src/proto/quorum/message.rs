@@ -10,8 +10,8 @@ use crate::proto::list::list;
 /// A frame for a voter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Questions {
-    /// The sender's roster, in the first frame and whenever it has changed.
-    pub roster: Option<Roster>,
+    /// The sender's roster and [`VoterStatus::ready`], in the first frame and after each change.
+    pub standing: Option<(Roster, u64)>,
     /// The questions.
     #[serde(deserialize_with = "list")]
     pub questions: Vec<Question>,
@@ -20,10 +20,10 @@ pub struct Questions {
 /// A frame from a voter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replies {
-    /// The voter's roster, if the sender has sent its own.
-    pub roster: Option<Roster>,
     /// The voter's clock when it sent the frame.
     pub clock: Timestamp,
+    /// Its steady clock, in milliseconds since it started.
+    pub uptime: u64,
     /// In the order of the questions. If the frame is full, the rest have to be asked again.
     #[serde(deserialize_with = "list")]
     pub replies: Vec<Reply>,
@@ -41,17 +41,24 @@ pub struct Question {
 /// What a voter can be asked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Topic {
-    /// What it has accepted.
+    /// Which ballot it has accepted.
     Read(Register),
-    /// To promise a ballot, and say what it has accepted.
-    Prepare(Register, Ballot),
+    /// To promise a ballot, and to say which it has accepted.
+    Prepare {
+        /// The register.
+        register: Register,
+        /// The ballot to promise.
+        ballot: Ballot,
+        /// The ballot that the sender has accepted. A voter with a higher one sends its state.
+        known: Option<Ballot>,
+    },
     /// To accept a proposal.
-    Accept(Register, Proposal),
+    Accept(Register, Box<Proposal>),
     /// Which registers may contain keys under a prefix.
     Registers(TextPrefix),
     /// Whether it votes. Any node answers this, under any roster, unless it is leaving.
     Status,
-    /// For its accepted proposals from register `from` on, unless the sender has them or newer ones.
+    /// For its accepted states from register `from` on, unless the sender has them or newer ones.
     Fetch {
         /// The first register.
         from: Register,
@@ -68,14 +75,29 @@ pub enum Reply {
     Unable,
     /// It has promised this higher ballot.
     Refused(Ballot),
-    /// Grants a read or a prepare, with what it has accepted. Grants an accept with `None`.
-    Granted(Option<Proposal>),
+    /// It lacks the base of the proposal, and needs a whole state.
+    Behind,
+    /// It has accepted the proposal.
+    Accepted,
+    /// Grants a read, or a prepare with the whole state if the sender lacks it.
+    Shown(Showing, Option<Box<Proposal>>),
     /// Answers [`Topic::Registers`].
     Registers(#[serde(deserialize_with = "list")] Vec<Register>),
     /// Answers [`Topic::Status`].
     Status(VoterStatus),
     /// Answers [`Topic::Fetch`].
     Page(Page),
+}
+
+/// How far a voter has come with a register.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Showing {
+    /// The ballot that it has accepted.
+    pub accepted: Option<Ballot>,
+    /// The number of writes in that state.
+    pub count: u64,
+    /// The number of the latest write that its copy has seen. Only chosen writes reach a copy.
+    pub seen: u64,
 }
 
 /// A node's part in the quorum.
@@ -85,12 +107,14 @@ pub struct VoterStatus {
     pub roster: RosterId,
     /// The latest epoch in which it had all registers, or 0.
     pub ready: u64,
+    /// Whether it has found a register that lacks writes which were chosen.
+    pub votes_lost: bool,
 }
 
-/// Some of a voter's accepted proposals.
+/// Some of a voter's accepted states.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
-    /// The proposals, in the order of their registers.
+    /// The whole states, in the order of their registers.
     #[serde(deserialize_with = "list")]
     pub proposals: Vec<(Register, Proposal)>,
     /// Where to continue, or `None` at the end.
@@ -102,10 +126,10 @@ impl Question {
     #[must_use]
     pub fn size(&self) -> usize {
         64 + match &self.topic {
-            Topic::Accept(_, proposal) => proposal.state.len(),
+            Topic::Accept(_, proposal) => proposal.size(),
             Topic::Registers(prefix) => prefix.as_str().len(),
             Topic::Fetch { known, .. } => 40 * known.len(),
-            Topic::Read(_) | Topic::Prepare(..) | Topic::Status => 0,
+            Topic::Read(_) | Topic::Prepare { .. } | Topic::Status => 0,
         }
     }
 }
@@ -115,12 +139,11 @@ impl Reply {
     /// within the limit on items.
     #[must_use]
     pub fn size(&self) -> usize {
-        let of = |proposal: &Proposal| 256 + proposal.state.len();
         64 + match self {
-            Self::Granted(proposal) => proposal.as_ref().map_or(0, of),
+            Self::Shown(_, proposal) => proposal.as_deref().map_or(0, Proposal::size),
             Self::Registers(registers) => 256 * registers.len(),
-            Self::Page(page) => page.proposals.iter().map(|(_, proposal)| of(proposal)).sum(),
-            Self::Unable | Self::Refused(_) | Self::Status(_) => 0,
+            Self::Page(page) => page.proposals.iter().map(|(_, proposal)| proposal.size()).sum(),
+            Self::Unable | Self::Refused(_) | Self::Behind | Self::Accepted | Self::Status(_) => 0,
         }
     }
 }

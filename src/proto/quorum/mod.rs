@@ -1,27 +1,39 @@
-//! The data and messages of CASPaxos (Rystsov, arXiv:1802.07000), which decides the strong keys.
+//! The rules of CASPaxos (Rystsov, arXiv:1802.07000), which decides the strong keys.
 //!
-//! The keys hash into [`Register`]s. To change one, a node asks a majority of the voters to promise
-//! a [`Ballot`], takes the newest [`State`] that they report, changes it, and asks a majority to
-//! accept the result. Any node can do that at any time, so there is no leader and no log.
+//! The keys hash into [`Register`]s. To change one, a voter asks a majority to promise a [`Ballot`],
+//! takes the newest state that they report, changes it, and asks a majority to accept the result.
+//! Any voter can do that at any time, so there is no leader and no log.
 //!
-//! This module has the voter's rule ([`Vote`]), the state, the [`Roster`] of voters and the
-//! messages. The proposer is in [`crate::quorum`].
+//! A state is a [`Head`] and some [`Row`]s, and a [`Proposal`] carries only the rows that change.
+//! This module has the voter's rule ([`Vote`]), the [`Proposer`]'s choices, the [`Roster`] of voters
+//! and the messages. [`crate::quorum`] drives them.
 
 mod message;
+mod proposer;
 mod roster;
-mod state;
+#[cfg(test)]
+mod tests;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::context::Run;
-use crate::model::{Invalid, Key};
-pub use message::{Page, Question, Questions, Replies, Reply, Topic, VoterStatus};
+use super::list::long_list;
+use crate::model::{Dot, Invalid, Timestamp};
+pub use message::{Page, Question, Questions, Replies, Reply, Showing, Topic, VoterStatus};
+pub use proposer::{Base, Proposer, Situation, Step, is_chosen};
 pub use roster::{Roster, RosterId, Voter};
-pub use state::{Mark, STATE_BYTES_MAX, STRONG_VALUE_BYTES_MAX, State};
 
 /// The number of registers for keys.
 const REGISTERS: u16 = 4096;
+/// The maximum size of a strong key's value.
+pub const STRONG_VALUE_BYTES_MAX: usize = 512 << 10;
+
+/// A voter's position in the roster.
+pub type Seat = u8;
+
+/// A named part of a state, or `None` to remove it. Voters do not look inside.
+pub type Row = (String, Option<Bytes>);
 
 /// A share of the strong keys that is decided as one value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -33,13 +45,6 @@ impl Register {
     pub const FIRST: Self = Self(0);
     /// The register that decides the next roster. It has no keys.
     pub const ROSTER: Self = Self(REGISTERS);
-
-    /// Returns the register that contains `key`.
-    #[must_use]
-    pub fn of(key: &Key) -> Self {
-        let [low, high, ..] = *blake3::hash(key.as_bytes()).as_bytes();
-        Self(u16::from_le_bytes([low, high]) % REGISTERS)
-    }
 
     /// Returns every register but [`Self::ROSTER`].
     pub fn for_keys() -> impl Iterator<Item = Self> {
@@ -61,16 +66,55 @@ impl TryFrom<u16> for Register {
 }
 
 /// Orders the proposals for a register. It contains no time, so wrong clocks cannot disturb it.
+///
+/// A proposer's own promise is on its disk before it proposes, so it never uses a ballot twice.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Ballot {
-    /// The epoch of the roster that it was made under.
+    /// The generation of the roster that it was made under.
+    pub generation: u64,
+    /// The epoch of that roster.
     pub epoch: u64,
     /// Rises with each prepare.
     pub round: u64,
-    /// The random id of the proposer's process.
-    pub process: u64,
+    /// The proposer.
+    pub seat: Seat,
     /// Rises with each state that is proposed under the same promise.
     pub step: u64,
+}
+
+/// The part of a state that every proposal carries. It sums up the rows, so that a request has to
+/// read only those that it names.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Head {
+    /// The dot of the latest write. The register is the actor, so its dots have no gaps, whichever
+    /// voter proposed them.
+    pub last: Option<Dot>,
+    /// The timestamp of the latest write. It outlives deletes, so a key's timestamps always rise.
+    pub latest: Timestamp,
+    /// The size of the values.
+    pub bytes: u64,
+    /// No value expires earlier.
+    pub ends: Option<Timestamp>,
+    /// How many requests with a client's uuid are remembered. A long response counts as several.
+    pub remembered: u64,
+    /// None of them is dated earlier.
+    pub remembered_since: Option<Timestamp>,
+    /// A version 7 uuid up to this date may have been used and forgotten.
+    pub forgotten: Timestamp,
+}
+
+impl Head {
+    /// The number of writes that have led to this state.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.last.map_or(0, |last| last.counter.get())
+    }
+
+    /// The dots of those writes.
+    #[must_use]
+    pub fn writes(&self) -> Option<Run> {
+        self.last.map(|last| Run(Dot::new(last.actor, 1), last.counter.get()))
+    }
 }
 
 /// A state that is proposed for a register, or that a voter has accepted.
@@ -78,21 +122,34 @@ pub struct Ballot {
 pub struct Proposal {
     /// Its ballot.
     pub ballot: Ballot,
-    /// See [`State::writes`].
-    pub writes: Option<Run>,
-    /// The encoded [`State`]. Voters do not look inside.
-    pub state: Bytes,
+    /// The ballot of the state that `rows` change, or `None` if they are the whole state.
+    pub base: Option<Ballot>,
+    /// The new head.
+    pub head: Head,
+    /// The new rows.
+    #[serde(deserialize_with = "long_list")]
+    pub rows: Vec<Row>,
 }
 
-/// What a voter has said about one register, without the accepted state itself.
+impl Proposal {
+    /// Estimates the encoded size. A row counts for enough that a frame also stays within the limit
+    /// on items.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        let of = |(name, value): &Row| 128 + name.len() + value.as_ref().map_or(0, Bytes::len);
+        256 + self.rows.iter().map(of).sum::<usize>()
+    }
+}
+
+/// What a voter has said about one register, without the rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vote {
     /// The highest ballot that it has promised or accepted.
     pub promised: Ballot,
     /// The ballot of the accepted proposal.
     pub accepted: Option<Ballot>,
-    /// The writes of that proposal.
-    pub writes: Option<Run>,
+    /// The head of that proposal.
+    pub head: Head,
 }
 
 impl Vote {
@@ -103,23 +160,31 @@ impl Vote {
         is_higher
     }
 
-    /// Accepts a proposal. Returns `false` if a promise forbids that.
-    pub fn accept(&mut self, proposal: &Proposal) -> bool {
-        let is_allowed = proposal.ballot >= self.promised;
-        if is_allowed {
-            self.adopt(proposal);
+    /// Accepts a proposal, unless a promise forbids that or its base is missing.
+    pub fn accept(&mut self, proposal: &Proposal) -> Reply {
+        if proposal.ballot < self.promised {
+            return Reply::Refused(self.promised);
         }
-        is_allowed
+        let is_repeated = self.accepted == Some(proposal.ballot);
+        if is_repeated || self.adopt(proposal) { Reply::Accepted } else { Reply::Behind }
     }
 
-    /// Takes over what another voter has accepted. Returns `false` if that is not newer.
+    /// Takes over a proposal regardless of promises. Returns `false` if it is not newer, or if its
+    /// base is missing.
     pub fn adopt(&mut self, proposal: &Proposal) -> bool {
-        let is_newer = Some(proposal.ballot) > self.accepted;
-        if is_newer {
-            self.promised = self.promised.max(proposal.ballot);
-            self.accepted = Some(proposal.ballot);
-            self.writes = proposal.writes;
+        let has_base = proposal.base.is_none() || proposal.base == self.accepted;
+        if !has_base || Some(proposal.ballot) <= self.accepted {
+            return false;
         }
-        is_newer
+        self.promised = self.promised.max(proposal.ballot);
+        self.accepted = Some(proposal.ballot);
+        self.head = proposal.head;
+        true
+    }
+
+    /// Describes the vote of a node that has `seen` the register's writes up to that count.
+    #[must_use]
+    pub fn show(&self, seen: u64) -> Showing {
+        Showing { accepted: self.accepted, count: self.head.count(), seen }
     }
 }

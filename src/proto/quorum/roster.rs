@@ -2,11 +2,15 @@
 //!
 //! A voter serves only the roster that it has stored, so storing the next one ends the old epoch.
 //! The voters of the new epoch then fetch the registers before they vote.
+//!
+//! A quorum begins with a *founder*. In epoch 0 nobody votes, while the founder gathers what the
+//! others know. In epoch 1 it is the only voter, and from there the roster changes as usual.
 
 use serde::{Deserialize, Serialize};
 
+use super::{Ballot, REGISTERS, Register, Seat};
 use crate::model::member::VOTERS_MAX;
-use crate::model::{Member, NodeId};
+use crate::model::{Key, Member, NodeId, Timestamp};
 use crate::proto::list::list;
 use crate::proto::wire;
 
@@ -18,19 +22,31 @@ pub type RosterId = u64;
 pub struct Voter {
     /// Its `node.name`.
     pub name: String,
-    /// Its id, or `None` before the founding. A node that may have lost a vote has a new id, so it
-    /// is no longer this voter.
-    pub id: Option<NodeId>,
+    /// Its id. A node that may have lost a vote has a new one, so it is no longer this voter.
+    pub id: NodeId,
 }
 
-/// The voters of one epoch.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The voters of one epoch. The default has none, and stands for a node that knows of no quorum.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Roster {
-    /// Rises with each recovery. Nothing carries over from an earlier generation.
+    /// Identifies the quorum across recoveries, once it has had voters in this cluster.
+    pub lineage: Option<u64>,
+    /// Identifies the strong keys, also across a restore. It is the key of the hash that assigns the
+    /// registers, so clients must never see it.
+    pub secret: [u8; 32],
+    /// Rises with each founding.
     pub generation: u64,
-    /// Rises with each change of voters. Epoch 0 only decides the roster of epoch 1.
+    /// Drawn at each founding. The registers' actors derive from it.
+    pub seed: u64,
+    /// When the generation replaced an earlier one.
+    pub recovered_at: Option<Timestamp>,
+    /// All writes of the generation are dated later, and all that its founder knew of are not.
+    pub floor: Timestamp,
+    /// Whether a node without clustering has founded it for itself.
+    pub is_standalone: bool,
+    /// Rises with each change of voters.
     pub epoch: u64,
-    /// In the order of their names. Empty if strong keys are turned off.
+    /// In the order of their names.
     #[serde(deserialize_with = "list")]
     pub voters: Vec<Voter>,
     /// The voters of the epoch before.
@@ -39,21 +55,35 @@ pub struct Roster {
 }
 
 impl Roster {
-    /// Returns the roster that founds a generation.
+    /// Returns epoch 0 of the next generation. `secret` is only used if there is no quorum yet.
     #[must_use]
-    pub fn founding(generation: u64, names: &[String]) -> Self {
-        let mut voters: Vec<_> =
-            names.iter().map(|name| Voter { name: name.clone(), id: None }).collect();
-        voters.sort_by(|a, b| a.name.cmp(&b.name));
-        Self { generation, epoch: 0, voters, previous: Vec::new() }
+    pub fn founding(&self, founder: Voter, secret: [u8; 32], seed: u64, now: Timestamp) -> Self {
+        Self {
+            lineage: self.lineage,
+            secret: if self.exists() { self.secret } else { secret },
+            generation: self.generation.saturating_add(1),
+            seed,
+            recovered_at: self.exists().then_some(now),
+            voters: vec![founder],
+            ..Self::default()
+        }
+    }
+
+    /// Returns what is left of the quorum on a node that has taken its keys to a new cluster. It has
+    /// no voters and waits for a founding, but its keys cannot be mixed with those of another.
+    #[must_use]
+    pub fn vacated(&self, now: Timestamp) -> Self {
+        let Self { secret, floor, .. } = *self;
+        Self { secret, floor, recovered_at: Some(now), ..Self::default() }
     }
 
     /// Returns a roster for the next epoch.
     #[must_use]
     pub fn followed_by(&self, mut voters: Vec<Voter>) -> Self {
         voters.sort_by(|a, b| a.name.cmp(&b.name));
-        let previous = if self.is_founded() { self.voters.clone() } else { Vec::new() };
-        Self { generation: self.generation, epoch: self.epoch.saturating_add(1), voters, previous }
+        let epoch = self.epoch.saturating_add(1);
+        let (lineage, previous) = (self.lineage.or(Some(self.seed)), self.voters.clone());
+        Self { lineage, epoch, voters, previous, is_standalone: false, ..*self }
     }
 
     /// Returns its hash.
@@ -63,14 +93,25 @@ impl Roster {
         hash.as_bytes().first_chunk().copied().map_or(0, u64::from_le_bytes)
     }
 
-    /// Whether a node that has `current` must store this roster instead. What a node derives from
-    /// its own configuration replaces nothing.
+    /// Whether a node that has `current` must store this roster instead.
     #[must_use]
     pub fn replaces(&self, current: &Self) -> bool {
-        let rank = |roster: &Self| (roster.generation, roster.epoch, roster.id());
         let names: Vec<_> = self.voters.iter().map(|voter| voter.name.clone()).collect();
-        let is_valid = Member::check_voters(&names).is_ok() && self.previous.len() <= VOTERS_MAX;
-        is_valid && (self.generation > 0 || self.is_founded()) && rank(self) > rank(current)
+        let is_vacated = self.generation == 0 && !self.is_founded() && self.exists();
+        let is_valid = (is_vacated && names.is_empty() || Member::check_voters(&names).is_ok())
+            && self.previous.len() <= VOTERS_MAX;
+        // Of two foundings, one that has finished wins. Their epochs must not race each other.
+        let rank = |it: &Self| {
+            let age = (it.lineage.is_some(), it.exists(), it.generation);
+            (age, it.is_founded(), it.seed, it.epoch, it.id())
+        };
+        is_valid && !self.is_foreign_to(current) && rank(self) > rank(current)
+    }
+
+    /// Whether the quorum may ever have decided something. Until then, another may take its place.
+    #[must_use]
+    pub fn exists(&self) -> bool {
+        self.is_founded() || self.recovered_at.is_some()
     }
 
     /// Whether its voters can decide keys.
@@ -79,22 +120,65 @@ impl Roster {
         self.epoch > 0
     }
 
-    /// The number of voters that have to agree. A founding needs all of them, so that voters who
-    /// have lost their disks cannot found a second quorum.
+    /// Whether the two belong to different quorums, whose keys must not be mixed.
+    #[must_use]
+    pub fn is_foreign_to(&self, other: &Self) -> bool {
+        let have_parted = self.lineage.zip(other.lineage).is_some_and(|(a, b)| a != b);
+        self.exists() && other.exists() && (self.secret != other.secret || have_parted)
+    }
+
+    /// The number of voters that have to agree.
     #[must_use]
     pub fn needed(&self) -> usize {
-        if self.is_founded() { self.voters.len() / 2 + 1 } else { self.voters.len() }
+        self.voters.len() / 2 + 1
     }
 
-    /// Whether the node is one of the voters.
-    #[must_use]
-    pub fn has_voter(&self, node: NodeId) -> bool {
-        self.voters.iter().any(|voter| voter.id == Some(node))
+    /// Returns the voters with their seats.
+    pub fn seats(&self) -> impl Iterator<Item = (Seat, &Voter)> {
+        (0..=Seat::MAX).zip(&self.voters)
     }
 
-    /// Whether the node voted in the epoch before.
+    /// Returns the node's seat, if it is one of the voters.
     #[must_use]
-    pub fn had_voter(&self, node: NodeId) -> bool {
-        self.previous.iter().any(|voter| voter.id == Some(node))
+    pub fn seat(&self, node: NodeId) -> Option<Seat> {
+        self.seats().find(|(_, voter)| voter.id == node).map(|(seat, _)| seat)
+    }
+
+    /// Whether the node is a voter in this epoch, or was in the one before.
+    #[must_use]
+    pub fn names(&self, node: NodeId) -> bool {
+        self.voters.iter().chain(&self.previous).any(|voter| voter.id == node)
+    }
+
+    /// A ballot of this epoch that is below all that are proposed in it.
+    #[must_use]
+    pub fn first_ballot(&self) -> Ballot {
+        Ballot { generation: self.generation, epoch: self.epoch, ..Ballot::default() }
+    }
+
+    /// Whether `ballot` was made in this epoch.
+    #[must_use]
+    pub fn has_made(&self, ballot: Ballot) -> bool {
+        (ballot.generation, ballot.epoch) == (self.generation, self.epoch)
+    }
+
+    /// Returns the register that contains `key`.
+    #[must_use]
+    pub fn register(&self, key: &Key) -> Register {
+        self.register_named(key.group().unwrap_or(key.as_str()))
+    }
+
+    /// Returns the register of a group, or of a key outside any.
+    #[must_use]
+    pub fn register_named(&self, name: &str) -> Register {
+        let [low, high, ..] = *blake3::keyed_hash(&self.secret, name.as_bytes()).as_bytes();
+        Register(u16::from_le_bytes([low, high]) % REGISTERS)
+    }
+
+    /// Returns the actor of a register's writes in this generation.
+    #[must_use]
+    pub fn actor(&self, register: Register) -> u64 {
+        // Sessions compare contexts in buckets of neighbouring actors, so these are spread out.
+        self.seed.wrapping_add(u64::from(register.0).wrapping_mul(0x9e37_79b9_7f4a_7c15))
     }
 }

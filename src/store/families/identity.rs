@@ -7,12 +7,13 @@ use uuid::Uuid;
 
 use super::commits::commit_meta;
 use super::meta::{self, FEED_EPOCH, FORMER_IDS, IDENTITY, MetaChanges, NAME};
+use super::stored::decode_summary;
 use super::{scan_while, votes};
 use crate::clock::Clock;
-use crate::model::{NodeId, Prefix, Timestamp};
+use crate::model::{Content, NodeId, Prefix, Timestamp};
 use crate::proto::quorum::Roster;
+use crate::store::StorageError;
 use crate::store::engine::{Engine, Family};
-use crate::store::{Settings, StorageError};
 
 /// The persistent identity of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,38 +51,6 @@ pub enum OpenError {
         /// The cluster that the configured secret belongs to.
         configured: Uuid,
     },
-    /// A standalone node's strong keys would enter a cluster whose voters have not decided them.
-    #[error(
-        "the data directory has strong keys from when it ran without clustering; if this node starts \
-         a new cluster, add it to quorum.voters; to join an existing one, use an empty node.data_dir \
-         and bring the data along with `kvs export --from DIR | kvs import -`"
-    )]
-    OwnStrongKeys,
-}
-
-/// Fails if a standalone node is about to join a cluster with strong keys of its own. They would
-/// replace the cluster's in every node's copy. Only a founder of the quorum may bring some.
-///
-/// # Errors
-/// See [`OpenError`].
-pub(in crate::store) fn check_newcomer(
-    engine: &dyn Engine,
-    settings: &Settings,
-) -> Result<(), OpenError> {
-    let stored: Option<Identity> = meta::get(engine, IDENTITY)?;
-    // A member whose repair has lost its cluster's id has lost its roster, too.
-    let was_alone = stored.is_some_and(|it| it.cluster.is_none())
-        && meta::get::<Roster>(engine, votes::ROSTER)?.is_some();
-    if !was_alone || settings.cluster.is_none() || settings.founders.contains(&settings.name) {
-        return Ok(());
-    }
-    let strong = Prefix::strong();
-    let mut has_any = false;
-    scan_while(engine, Family::Records, &strong.first(), strong.end().as_deref(), |_, _| {
-        has_any = true;
-        Ok(false)
-    })?;
-    if has_any { Err(OpenError::OwnStrongKeys) } else { Ok(()) }
 }
 
 /// Reads or creates the identity, and checks that the cluster matches.
@@ -148,14 +117,32 @@ impl Identity {
             // Feed positions from the original node are not valid here.
             entries.push((FEED_EPOCH.into(), None));
         }
-        entries.extend(votes::forget(engine)?);
-        // A node that is on its own, or new to its cluster, continues from its copy of the strong
-        // keys. No other node knows its roster.
-        if self.cluster.is_none() || self.cluster != stored.cluster {
-            entries.push((votes::ROSTER.into(), None));
+        // No other node knows the roster of a node that is on its own, or new to its cluster.
+        let is_unknown = self.cluster.is_none() || self.cluster != stored.cluster;
+        let has_keys = is_unknown && has_strong_values(engine)?;
+        // A standalone node that grows into a cluster stays its voter.
+        if has_keys && stored.cluster.is_none() && stored.node == self.node {
+            return Ok(entries);
         }
+        if is_unknown {
+            let roster = meta::get::<Roster>(engine, votes::ROSTER)?;
+            let kept = roster.filter(|roster| has_keys && roster.exists());
+            let kept = kept.map(|roster| meta::encode(&roster.vacated(self.joined_at)));
+            entries.push((votes::ROSTER.into(), kept));
+        }
+        entries.extend(votes::forget(engine)?);
         Ok(entries)
     }
+}
+
+fn has_strong_values(engine: &dyn Engine) -> Result<bool, StorageError> {
+    let strong = Prefix::strong();
+    let mut has_any = false;
+    scan_while(engine, Family::Records, &strong.first(), strong.end().as_deref(), |key, raw| {
+        has_any = decode_summary(key, raw)?.header.content != Content::Tombstone;
+        Ok(!has_any)
+    })?;
+    Ok(has_any)
 }
 
 #[cfg(test)]

@@ -52,6 +52,7 @@ use super::{Causal, Shared, StorageError, lock};
 use crate::model::{Key, Timestamp};
 use crate::proto::context::Context;
 use crate::proto::digest::Delta;
+use crate::proto::quorum::{Register, Vote};
 use batch::Batch;
 use commits::Marker;
 use context::Stamps;
@@ -96,6 +97,8 @@ pub struct Pending {
     pub stamps: Stamps,
     /// Set if the group has changed it.
     pub standing: Option<votes::Standing>,
+    /// The votes that it has changed or dropped.
+    pub votes: BTreeMap<Register, Option<Vote>>,
     /// Forces the totals to disk even if the context is unchanged.
     pub stores_totals: bool,
     /// Dots to add to the context.

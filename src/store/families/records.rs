@@ -186,8 +186,10 @@ impl Group<'_> {
         let slot = self.slot(key);
         (slot.raw, slot.is_written) = (raw, true);
         let old = std::mem::replace(&mut slot.now, new.clone());
-        if key.is_strong() && has_value(new.as_deref()) {
-            self.shared.strong_keys.insert(key);
+        if key.is_strong()
+            && let Some(new) = &new
+        {
+            self.shared.strong_keys.insert(key, &new.header);
         }
         self.update_context(key, old.as_deref(), new.as_deref());
         self.update_indexes(key, old.as_deref(), new.as_deref());

@@ -17,8 +17,8 @@ use crate::model::{Header, Key};
 use crate::store::ask::charge;
 use crate::store::engine::Family;
 use crate::store::{
-    CURRENT_BYTES_MAX, Change, OperationResult, StorageError, Txn, TxnDone, Write, WriteError,
-    Written,
+    CURRENT_BYTES_MAX, Change, Operation, OperationResult, StorageError, Txn, TxnDone, Write,
+    WriteError, Written,
 };
 
 /// The most value bytes stored with one response. A retry reads the rest from the history.
@@ -39,12 +39,17 @@ pub struct RequestId {
 
 impl RequestId {
     pub fn of_write(write: &Write) -> Option<Self> {
-        let request = (&write.key, &write.change, &write.conditions);
+        let request = (&write.key, write.change.essence(), &write.conditions);
         Some(Self { uuid: write.uuid?, fingerprint: hash_of("kvs 2026-12 write v1", &request) })
     }
 
     pub fn of_txn(txn: &Txn) -> Option<Self> {
-        let request = (&txn.compare, &txn.success, &txn.failure);
+        let essence = |operation: &Operation| match operation {
+            Operation::Write(key, change) => Operation::Write(key.clone(), change.essence()),
+            Operation::Get(_) => operation.clone(),
+        };
+        let branch = |operations: &[Operation]| operations.iter().map(essence).collect::<Vec<_>>();
+        let request = (&txn.compare, branch(&txn.success), branch(&txn.failure));
         Some(Self { uuid: txn.uuid?, fingerprint: hash_of("kvs 2026-12 txn v1", &request) })
     }
 }

@@ -3,46 +3,49 @@
 //! | key | value |
 //! |---|---|
 //! | `roster` | the newest roster that this node knows |
+//! | `start` | a number that rises with each process that has proposed |
 //! | `vote/ready` | the latest epoch in which it had all registers |
 //! | `vote/ballots/` register | its [`Vote`] |
-//! | `vote/state/` register | the [`Proposal`] that it has accepted |
+//! | `vote/rows/` register `/` name | a row of the state that it has accepted |
 //!
 //! A voter must never go back on its word. So votes are synced whatever `storage.durability` says,
 //! and a node that may have lost one takes a new id, which [drops](forget) them all.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
+
 use super::check::{Check, REPAIR};
 use super::meta::{self, MetaChanges};
-use super::{Group, codec, scan_while};
+use super::{Group, Pending, scan_while};
 use crate::model::NodeId;
 use crate::proto::quorum::{
-    Ballot, Page, Proposal, Question, Register, Reply, Roster, RosterId, State, Topic, Vote,
+    Ballot, Page, Proposal, Question, Register, Reply, Roster, RosterId, Row, Topic, Vote,
     VoterStatus,
 };
-use crate::proto::wire::FRAME_BYTES_MAX;
 use crate::store::engine::{Engine, Family};
 use crate::store::{Shared, StorageError, Store, WriteError, lock};
 
 pub const ROSTER: &str = "roster";
+const START: &str = "start";
 const ALL_VOTES: &str = "vote/";
 const READY: &str = "vote/ready";
 const BALLOTS: &str = "vote/ballots/";
-const STATES: &str = "vote/state/";
+const ROWS: &str = "vote/rows/";
 
 /// A voter stops answering once its replies have this size. The last one can add a page.
-const REPLIES_BYTES_MAX: usize = 4 << 20;
+const REPLIES_BYTES_MAX: usize = 2 << 20;
 /// A page ends once it has this size.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
-type Ballots = BTreeMap<Register, Ballot>;
+pub type Rows = BTreeMap<String, Bytes>;
 
 /// The roster that this node has stored, and whether it can vote under it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Standing {
-    /// The roster. Until one is stored, this is the founding roster of the configuration.
+    /// The roster, which has no voters until this node has learned of a quorum.
     pub roster: Arc<Roster>,
     /// The roster's hash.
     pub roster_id: RosterId,
@@ -51,66 +54,88 @@ pub struct Standing {
 }
 
 impl Standing {
-    fn new(roster: Roster, ready: u64) -> Self {
+    /// Pairs a roster with the epoch that a node is `ready` for.
+    #[must_use]
+    pub fn new(roster: Roster, ready: u64) -> Self {
         Self { roster_id: roster.id(), roster: Arc::new(roster), ready }
     }
 
-    pub(in crate::store) fn load(
-        engine: &dyn Engine,
-        founders: &[String],
-    ) -> Result<Self, StorageError> {
-        let roster = meta::get(engine, ROSTER)?.unwrap_or_else(|| Roster::founding(0, founders));
-        Ok(Self::new(roster, meta::get(engine, READY)?.unwrap_or_default()))
-    }
-
-    /// Whether this node, which has the id `me`, votes.
+    /// Whether the node with this standing, which has the id `me`, votes.
     #[must_use]
     pub fn votes(&self, me: NodeId) -> bool {
-        self.roster.has_voter(me) && self.ready == self.roster.epoch
+        let Self { roster, ready, .. } = self;
+        roster.is_founded() && roster.seat(me).is_some() && *ready == roster.epoch
     }
 }
 
-fn entry_name(kind: &str, register: Register) -> String {
-    format!("{kind}{:04}", register.number())
+/// Everything but the rows, as of the last commit. Reads are answered from here.
+pub struct Votes {
+    pub standing: Standing,
+    all: BTreeMap<Register, Vote>,
+    /// The registers that lack writes which were chosen. Not stored.
+    lost: BTreeSet<Register>,
 }
 
-/// Visits the meta entries whose names start with `prefix`, which ends in a slash.
+impl Votes {
+    pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
+        let roster = meta::get(engine, ROSTER)?.unwrap_or_default();
+        let standing = Standing::new(roster, meta::get(engine, READY)?.unwrap_or_default());
+        Ok(Self { standing, all: read_votes(engine)?, lost: BTreeSet::new() })
+    }
+
+    fn get(&self, register: Register) -> Vote {
+        self.all.get(&register).copied().unwrap_or_default()
+    }
+
+    fn serves(&self, roster: RosterId, me: NodeId) -> bool {
+        self.standing.roster_id == roster && self.standing.votes(me)
+    }
+}
+
+fn vote_name(register: Register) -> String {
+    format!("{BALLOTS}{:04}", register.number())
+}
+
+fn row_name(register: Register, name: &str) -> String {
+    format!("{ROWS}{:04}/{name}", register.number())
+}
+
+/// Returns the register whose number `text` starts with.
+fn register_in(text: &str) -> Option<Register> {
+    Register::try_from(text.get(..4)?.parse::<u16>().ok()?).ok()
+}
+
+/// Visits the meta entries whose names start with `prefix`, and passes the rest of each name.
 fn visit_entries(
     engine: &dyn Engine,
     prefix: &str,
     mut visit: impl FnMut(&str, &[u8]) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
-    let end = format!("{}0", prefix.trim_end_matches('/'));
-    scan_while(engine, Family::Meta, prefix.as_bytes(), Some(end.as_bytes()), |name, value| {
-        visit(&String::from_utf8_lossy(name), value).map(|()| true)
+    // UTF-8 has no such byte.
+    let end = [prefix.as_bytes(), &[0xFF]].concat();
+    scan_while(engine, Family::Meta, prefix.as_bytes(), Some(&end), |name, value| {
+        let rest = name.get(prefix.len()..).unwrap_or_default();
+        visit(&String::from_utf8_lossy(rest), value).map(|()| true)
     })
 }
 
 fn read_votes(engine: &dyn Engine) -> Result<BTreeMap<Register, Vote>, StorageError> {
     let mut votes = BTreeMap::new();
-    visit_entries(engine, BALLOTS, |name, value| {
-        let number = name.strip_prefix(BALLOTS).and_then(|number| number.parse::<u16>().ok());
-        let register = number.and_then(|number| Register::try_from(number).ok());
-        let register = register.ok_or_else(|| StorageError::damaged(name, "no such register"))?;
-        votes.insert(register, meta::decode(name, value)?);
+    visit_entries(engine, BALLOTS, |number, value| {
+        let register = register_in(number);
+        let register =
+            register.ok_or_else(|| StorageError::damaged(BALLOTS, "no such register"))?;
+        votes.insert(register, meta::decode(BALLOTS, value)?);
         Ok(())
     })?;
     Ok(votes)
 }
 
-fn accepted_ballots(votes: BTreeMap<Register, Vote>) -> Ballots {
-    votes.into_iter().filter_map(|(register, vote)| Some((register, vote.accepted?))).collect()
-}
-
-fn decode_proposal(name: &str, bytes: &[u8]) -> Result<Proposal, StorageError> {
-    codec::decode::<_, FRAME_BYTES_MAX>(name, bytes)
-}
-
 /// Returns the changes that drop all votes.
 pub fn forget(engine: &dyn Engine) -> Result<MetaChanges, StorageError> {
     let mut changes = MetaChanges::new();
-    visit_entries(engine, ALL_VOTES, |name, _| {
-        changes.push((name.to_owned().into(), None));
+    visit_entries(engine, ALL_VOTES, |rest, _| {
+        changes.push((format!("{ALL_VOTES}{rest}").into(), None));
         Ok(())
     })?;
     Ok(changes)
@@ -118,70 +143,100 @@ pub fn forget(engine: &dyn Engine) -> Result<MetaChanges, StorageError> {
 
 impl Shared {
     pub fn standing(&self) -> Standing {
-        lock(&self.standing).clone()
+        lock(&self.votes).standing.clone()
     }
 
-    pub fn publish_standing(&self, standing: Standing) {
-        *lock(&self.standing) = standing;
-        self.standing_changed.notify_waiters();
-    }
-
-    fn accepted(&self, register: Register) -> Result<Option<Proposal>, StorageError> {
-        let name = entry_name(STATES, register);
-        let raw = self.engine.get(Family::Meta, name.as_bytes())?;
-        raw.map(|raw| decode_proposal(&name, &raw)).transpose()
-    }
-
-    /// Returns the accepted ballots whose writes this node has not all seen.
-    fn unpublished(&self) -> Result<Ballots, StorageError> {
-        // A context from after the votes were read could hide a write that a list must show.
-        let context = self.knowledge().context.clone();
-        let mut votes = read_votes(self.engine.as_ref())?;
-        votes.retain(|_, vote| vote.writes.is_some_and(|writes| !context.covers(writes)));
-        Ok(accepted_ballots(votes))
-    }
-
-    /// Answers a question that reads many registers, and so must not hold up the writer.
-    fn survey(&self, question: &Question) -> Result<Reply, StorageError> {
-        let standing = self.standing();
-        if standing.roster_id != question.roster {
-            return Ok(Reply::Unable);
+    /// Shows the votes of a group that has been committed.
+    pub fn publish_votes(&self, group: &mut Pending) -> Result<(), StorageError> {
+        let standing = group.standing.take();
+        let indexed =
+            standing.as_ref().map(|it| self.strong_keys.follow(&*self.engine, &it.roster));
+        let mut votes = lock(&self.votes);
+        for (register, vote) in std::mem::take(&mut group.votes) {
+            match vote {
+                Some(vote) => votes.all.insert(register, vote),
+                None => votes.all.remove(&register),
+            };
         }
-        let reply = match &question.topic {
-            Topic::Registers(prefix) if standing.votes(self.identity.node) => {
-                // A write that was published before the context was read is in the copy now.
-                let mut registers: Vec<_> = self.unpublished()?.into_keys().collect();
-                registers.extend(self.strong_keys.registers(prefix));
-                Reply::Registers(registers)
+        if let Some(standing) = standing {
+            if standing.roster.seed != votes.standing.roster.seed {
+                votes.lost.clear();
             }
-            Topic::Fetch { from, known } => {
-                let known: Ballots = known.iter().copied().collect();
-                let mut page = Page { proposals: Vec::new(), next: None };
-                let mut bytes = 0;
-                for (register, vote) in read_votes(self.engine.as_ref())?.split_off(from) {
-                    if bytes >= PAGE_BYTES_MAX {
-                        page.next = Some(register);
-                        break;
-                    }
-                    if vote.accepted > known.get(&register).copied()
-                        && let Some(proposal) = self.accepted(register)?
-                    {
-                        bytes += proposal.state.len();
-                        page.proposals.push((register, proposal));
+            votes.standing = standing;
+            self.standing_changed.notify_waiters();
+        }
+        indexed.unwrap_or(Ok(()))
+    }
+
+    pub fn reload_votes(&self) -> Result<(), StorageError> {
+        let votes = Votes::load(&*self.engine)?;
+        self.strong_keys.follow(&*self.engine, &votes.standing.roster)?;
+        *lock(&self.votes) = votes;
+        self.standing_changed.notify_waiters();
+        Ok(())
+    }
+
+    pub fn row(&self, register: Register, name: &str) -> Result<Option<Bytes>, StorageError> {
+        self.engine.get(Family::Meta, row_name(register, name).as_bytes())
+    }
+
+    /// Returns the rows whose names start with `prefix`.
+    pub fn rows(&self, register: Register, prefix: &str) -> Result<Rows, StorageError> {
+        let mut rows = Rows::new();
+        visit_entries(&*self.engine, &row_name(register, prefix), |rest, value| {
+            rows.insert(format!("{prefix}{rest}"), Bytes::copy_from_slice(value));
+            Ok(())
+        })?;
+        Ok(rows)
+    }
+
+    /// Whether the disk still has the state with this ballot. Ballots only rise, so all rows that
+    /// were read since it was accepted then belong to it.
+    pub fn still_has(&self, register: Register, ballot: Ballot) -> Result<bool, StorageError> {
+        let vote: Option<Vote> = meta::get(&*self.engine, &vote_name(register))?;
+        Ok(vote.and_then(|vote| vote.accepted) == Some(ballot))
+    }
+
+    /// Returns how many of a register's writes this node's copy has seen, at least.
+    fn seen(&self, roster: &Roster, register: Register) -> u64 {
+        self.knowledge().context.last(roster.actor(register))
+    }
+
+    /// Answers a question that needs no commit, and so does not have to wait for the writer.
+    fn look_up(&self, question: &Question) -> Option<Reply> {
+        let me = self.identity.node;
+        match &question.topic {
+            Topic::Read(register) => {
+                let seen = self.seen(&self.standing().roster, *register);
+                let votes = lock(&self.votes);
+                let shown = Reply::Shown(votes.get(*register).show(seen), None);
+                Some(if votes.serves(question.roster, me) { shown } else { Reply::Unable })
+            }
+            Topic::Registers(prefix) => {
+                // A context from after the votes were read could hide a write that a list must show.
+                let context = self.knowledge().context.clone();
+                let votes = lock(&self.votes);
+                if !votes.serves(question.roster, me) {
+                    return Some(Reply::Unable);
+                }
+                let mut registers = BTreeSet::new();
+                for (register, vote) in &votes.all {
+                    if vote.head.writes().is_some_and(|writes| !context.covers(writes)) {
+                        registers.insert(*register);
                     }
                 }
-                Reply::Page(page)
+                drop(votes);
+                // A write that was published before the context was read is in the copy now.
+                registers.extend(self.strong_keys.registers(prefix));
+                Some(Reply::Registers(registers.into_iter().collect()))
             }
-            _ => Reply::Unable,
-        };
-        // A new roster may have dropped the votes in the meantime. It would be on disk first.
-        let stored = Standing::load(self.engine.as_ref(), &self.settings.founders)?;
-        Ok(if stored.roster_id == question.roster { reply } else { Reply::Unable })
+            _ => None,
+        }
     }
 }
 
 impl Group<'_> {
-    fn standing(&self) -> Standing {
+    pub fn standing(&self) -> Standing {
         self.pending.standing.clone().unwrap_or_else(|| self.shared.standing())
     }
 
@@ -192,98 +247,185 @@ impl Group<'_> {
         self.pending.standing = Some(standing);
     }
 
-    fn load_vote(&mut self, register: Register) -> Result<Vote, StorageError> {
-        Ok(self.meta(&entry_name(BALLOTS, register))?.unwrap_or_default())
+    pub fn load_vote(&self, register: Register) -> Vote {
+        match self.pending.votes.get(&register) {
+            Some(changed) => changed.unwrap_or_default(),
+            None => lock(&self.shared.votes).get(register),
+        }
     }
 
-    fn store_vote(&mut self, register: Register, vote: Vote, accepted: Option<&Proposal>) {
-        self.put_meta(&entry_name(BALLOTS, register), &vote);
-        if let Some(proposal) = accepted {
-            self.put_meta(&entry_name(STATES, register), proposal);
-        }
+    fn store_vote(&mut self, register: Register, vote: Vote) {
+        self.put_meta(&vote_name(register), &vote);
+        self.pending.votes.insert(register, Some(vote));
         self.batch.changes.must_sync = true;
     }
 
-    fn load_accepted(&mut self, register: Register) -> Result<Option<Proposal>, StorageError> {
-        let name = entry_name(STATES, register);
-        let raw = self.batch.get(Family::Meta, name.as_bytes())?;
-        raw.map(|raw| decode_proposal(&name, &raw)).transpose()
+    fn voted_registers(&self) -> BTreeSet<Register> {
+        lock(&self.shared.votes).all.keys().chain(self.pending.votes.keys()).copied().collect()
     }
 
-    fn vote(&mut self, question: &Question, may_found: bool) -> Result<Reply, StorageError> {
+    /// Returns the whole state that this node has accepted.
+    pub fn accepted(&mut self, register: Register) -> Result<Option<Proposal>, StorageError> {
+        let Vote { accepted: Some(ballot), head, .. } = self.load_vote(register) else {
+            return Ok(None);
+        };
+        let mut rows = self.shared.rows(register, "")?;
+        if self.pending.votes.contains_key(&register) {
+            let prefix = row_name(register, "");
+            for (_, name, value) in
+                self.batch.changes.writes.iter().filter(|it| it.0 == Family::Meta)
+            {
+                let Some(name) = name.strip_prefix(prefix.as_bytes()) else { continue };
+                let name = String::from_utf8_lossy(name).into_owned();
+                match value {
+                    Some(value) => rows.insert(name, value.clone()),
+                    None => rows.remove(&name),
+                };
+            }
+        }
+        let rows = rows.into_iter().map(|(name, value)| (name, Some(value))).collect();
+        let state = Proposal { ballot, base: None, head, rows };
+        self.batch.bytes += state.size();
+        Ok(Some(state))
+    }
+
+    fn store_rows(&mut self, register: Register, rows: &[Row]) {
+        for (name, value) in rows {
+            self.batch.set(Family::Meta, row_name(register, name).into_bytes(), value.clone());
+        }
+    }
+
+    fn drop_rows(&mut self, register: Register) -> Result<(), StorageError> {
+        for (name, _) in self.accepted(register)?.map(|state| state.rows).unwrap_or_default() {
+            self.batch.delete(Family::Meta, row_name(register, &name).as_bytes());
+        }
+        Ok(())
+    }
+
+    pub fn drop_vote(&mut self, register: Register) -> Result<(), StorageError> {
+        self.drop_rows(register)?;
+        self.batch.delete(Family::Meta, vote_name(register).as_bytes());
+        self.pending.votes.insert(register, None);
+        Ok(())
+    }
+
+    fn store_accepted(
+        &mut self,
+        register: Register,
+        vote: Vote,
+        proposal: &Proposal,
+    ) -> Result<(), StorageError> {
+        if proposal.base.is_none() {
+            self.drop_rows(register)?;
+        }
+        self.store_rows(register, &proposal.rows);
+        self.store_vote(register, vote);
+        Ok(())
+    }
+
+    /// Takes over a whole state if it is newer, regardless of promises.
+    pub fn adopt(&mut self, register: Register, state: &Proposal) -> Result<(), StorageError> {
+        let mut vote = self.load_vote(register);
+        if vote.adopt(state) { self.store_accepted(register, vote, state) } else { Ok(()) }
+    }
+
+    fn vote(&mut self, question: &Question) -> Result<Reply, StorageError> {
         let standing = self.standing();
+        let Standing { roster, roster_id, ready } = &standing;
         if question.topic == Topic::Status {
             // Nobody may count on a node that is leaving, although it votes until it stops.
             if self.shared.is_leaving.load(Ordering::Relaxed) {
                 return Ok(Reply::Unable);
             }
-            let Standing { roster_id: roster, ready, .. } = standing;
-            return Ok(Reply::Status(VoterStatus { roster, ready }));
+            let votes_lost = !lock(&self.shared.votes).lost.is_empty();
+            return Ok(Reply::Status(VoterStatus {
+                roster: *roster_id,
+                ready: *ready,
+                votes_lost,
+            }));
         }
-        let may_vote = if standing.roster.is_founded() {
-            standing.votes(self.shared.identity.node)
-        } else {
-            may_found
-        };
-        if !may_vote || standing.roster_id != question.roster {
+        if *roster_id != question.roster {
             return Ok(Reply::Unable);
         }
         match &question.topic {
-            Topic::Read(register) => Ok(Reply::Granted(self.load_accepted(*register)?)),
-            Topic::Prepare(register, ballot) => {
-                let mut vote = self.load_vote(*register)?;
+            Topic::Fetch { from, known } => self.page(*from, known).map(Reply::Page),
+            _ if !standing.votes(self.shared.identity.node) => Ok(Reply::Unable),
+            Topic::Prepare { register, ballot, known } if roster.has_made(*ballot) => {
+                let mut vote = self.load_vote(*register);
                 if !vote.promise(*ballot) {
                     return Ok(Reply::Refused(vote.promised));
                 }
-                let accepted = self.load_accepted(*register)?;
-                self.store_vote(*register, vote, None);
-                Ok(Reply::Granted(accepted))
+                let state = if vote.accepted > *known { self.accepted(*register)? } else { None };
+                self.store_vote(*register, vote);
+                let seen = self.context.last(roster.actor(*register));
+                Ok(Reply::Shown(vote.show(seen), state.map(Box::new)))
             }
-            Topic::Accept(register, proposal) => {
-                let mut vote = self.load_vote(*register)?;
-                if !vote.accept(proposal) {
-                    return Ok(Reply::Refused(vote.promised));
+            Topic::Accept(register, proposal) if roster.has_made(proposal.ballot) => {
+                let old = self.load_vote(*register);
+                let mut vote = old;
+                let reply = vote.accept(proposal);
+                if vote != old {
+                    self.store_accepted(*register, vote, proposal)?;
                 }
-                self.store_vote(*register, vote, Some(proposal));
-                Ok(Reply::Granted(None))
+                Ok(reply)
             }
-            Topic::Registers(_) | Topic::Status | Topic::Fetch { .. } => Ok(Reply::Unable),
+            _ => Ok(Reply::Unable),
         }
     }
 
-    fn learn_roster(&mut self, roster: Roster) -> Result<(), StorageError> {
-        let old = self.standing();
-        if !roster.replaces(&old.roster) {
-            return Ok(());
-        }
-        let me = self.shared.identity.node;
-        let mut ready = old.ready;
-        let is_needed = roster.has_voter(me) || roster.had_voter(me);
-        if roster.generation != old.roster.generation || !is_needed {
-            // The scan does not see the votes that this group has cast.
-            let cast = self.batch.changes.writes.iter().filter(|(family, name, _)| {
-                *family == Family::Meta && name.starts_with(ALL_VOTES.as_bytes())
-            });
-            let mut names: Vec<_> = cast.map(|(_, name, _)| name.clone()).collect();
-            let stored = forget(self.shared.engine.as_ref())?;
-            names.extend(stored.iter().map(|(name, _)| name.as_bytes().to_vec()));
-            for name in names {
-                self.batch.delete(Family::Meta, &name);
+    fn page(&mut self, from: Register, known: &[(Register, Ballot)]) -> Result<Page, StorageError> {
+        let known: BTreeMap<_, _> = known.iter().copied().collect();
+        let mut page = Page { proposals: Vec::new(), next: None };
+        let mut bytes = 0;
+        for register in self.voted_registers().split_off(&from) {
+            if bytes >= PAGE_BYTES_MAX {
+                page.next = Some(register);
+                break;
             }
-            ready = 0;
+            if self.load_vote(register).accepted > known.get(&register).copied()
+                && let Some(state) = self.accepted(register)?
+            {
+                bytes += state.size();
+                page.proposals.push((register, state));
+            }
         }
-        // The first voters have nothing to fetch.
-        if roster.epoch == 1 && roster.has_voter(me) {
+        Ok(page)
+    }
+
+    fn learn_roster(&mut self, roster: Roster) -> Result<(), StorageError> {
+        if roster.replaces(&self.standing().roster) { self.store_roster(roster) } else { Ok(()) }
+    }
+
+    fn store_roster(&mut self, roster: Roster) -> Result<(), StorageError> {
+        let Standing { roster: old, mut ready, .. } = self.standing();
+        let me = self.shared.identity.node;
+        let is_same_generation = roster.seed == old.seed;
+        let keeps_votes = if roster.epoch == 0 {
+            // The founder is about to fetch them.
+            ready = 0;
+            roster.secret == old.secret
+        } else if roster.epoch == 1 && old.seat(me).is_some() && is_same_generation {
+            // This node is the founder, and has restarted the registers.
             ready = 1;
+            true
+        } else {
+            is_same_generation && old.is_founded() && roster.names(me)
+        };
+        if !keeps_votes {
+            ready = 0;
+            for register in self.voted_registers() {
+                // Half of the votes must not be committed.
+                self.drop_vote(register).inspect_err(|error| self.batch.fail(error.clone()))?;
+            }
         }
         self.store_standing(Standing::new(roster, ready));
         Ok(())
     }
 
-    /// Whether this node has yet to fetch the registers for the given roster.
-    fn is_fetching(&self, roster: RosterId) -> bool {
+    /// Whether this node has the given roster, but does not vote under it.
+    fn may_fetch(&self, roster: RosterId) -> bool {
         let standing = self.standing();
-        standing.roster_id == roster && standing.ready < standing.roster.epoch
+        standing.roster_id == roster && !standing.votes(self.shared.identity.node)
     }
 }
 
@@ -317,74 +459,137 @@ impl Store {
         self.run(None, move |group| Ok(group.learn_roster(roster)?)).await
     }
 
-    /// Answers questions as a voter, once the votes are durable. If the replies would not fit in a
-    /// frame, it answers only the first ones. It takes part in a founding only if `may_found`.
-    pub async fn answer(&self, questions: Vec<Question>, may_found: bool) -> Vec<Reply> {
-        let is_survey =
-            |it: &Question| matches!(it.topic, Topic::Registers(_) | Topic::Fetch { .. });
-        let questions: Arc<[Question]> = questions.into();
-        let asked = Arc::clone(&questions);
-        let voted = self.run(None, move |group| {
-            let vote = |question| group.vote(question, may_found).unwrap_or(Reply::Unable);
-            Ok(fill_frame(asked.iter().map(vote)))
-        });
-        let Ok(replies) = voted.await else { return vec![Reply::Unable; questions.len()] };
-        if !questions.iter().any(is_survey) {
-            return replies;
-        }
-        self.blocking(move |store| {
-            fill_frame(questions.iter().zip(replies).map(|(question, reply)| {
-                if is_survey(question) {
-                    store.shared.survey(question).unwrap_or(Reply::Unable)
-                } else {
-                    reply
-                }
-            }))
+    /// Stores the first roster of a generation that this node founds, unless another generation has
+    /// replaced the one in `before`.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn begin_founding(&self, before: &Roster, roster: Roster) -> Result<(), WriteError> {
+        let generation = |it: &Roster| (it.exists(), it.lineage, it.generation);
+        let before = generation(before);
+        self.run(None, move |group| {
+            if generation(&group.standing().roster) == before {
+                group.store_roster(roster)?;
+            }
+            Ok(())
         })
         .await
+    }
+
+    /// Returns a number that is higher than any that an earlier process on this disk has got.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn count_start(&self) -> Result<u64, WriteError> {
+        self.run(None, |group| {
+            // The clock helps if the disk has been set back.
+            let start = group.meta::<u64>(START)?.unwrap_or_default().saturating_add(1);
+            let start = start.max(group.now.micros() / 1_000_000);
+            group.put_meta(START, &start);
+            group.batch.changes.must_sync = true;
+            Ok(start)
+        })
+        .await
+    }
+
+    /// Answers questions as a voter, once the votes are durable. If the replies would not fit in a
+    /// frame, it answers only the first ones.
+    pub async fn answer(&self, questions: Vec<Question>) -> Vec<Reply> {
+        let has_list = questions.iter().any(|it| matches!(it.topic, Topic::Registers(_)));
+        let look_up = move |store: &Self| {
+            let (mut looked_up, mut bytes) = (Vec::new(), 0);
+            for question in questions {
+                let reply = store.shared.look_up(&question);
+                bytes += reply.as_ref().map_or(0, Reply::size);
+                looked_up.push((question, reply));
+                if bytes >= REPLIES_BYTES_MAX {
+                    break;
+                }
+            }
+            looked_up
+        };
+        let looked_up = if has_list { self.blocking(look_up).await } else { look_up(self) };
+        if looked_up.iter().all(|(_, reply)| reply.is_some()) {
+            return looked_up.into_iter().filter_map(|(_, reply)| reply).collect();
+        }
+        let count = looked_up.len();
+        let voted = self.run(None, move |group| {
+            let (mut replies, mut bytes) = (Vec::new(), 0);
+            for (question, reply) in looked_up {
+                let reply = reply.unwrap_or_else(|| group.vote(&question).unwrap_or(Reply::Unable));
+                bytes += reply.size();
+                replies.push(reply);
+                if bytes >= REPLIES_BYTES_MAX {
+                    break;
+                }
+            }
+            Ok(replies)
+        });
+        voted.await.unwrap_or_else(|_| vec![Reply::Unable; count])
+    }
+
+    /// Returns this node's vote, and how many of the register's writes its copy had seen before.
+    #[must_use]
+    pub fn vote(&self, roster: &Roster, register: Register) -> (Vote, u64) {
+        let seen = self.shared.seen(roster, register);
+        (lock(&self.shared.votes).get(register), seen)
+    }
+
+    /// Returns the whole state that this node has accepted for `register`.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn accepted(&self, register: Register) -> Result<Option<Proposal>, WriteError> {
+        self.run(None, move |group| Ok(group.accepted(register)?)).await
     }
 
     /// Returns the ballot that this node has accepted for each register.
-    ///
-    /// # Errors
-    /// Fails on a storage error or damaged data.
-    pub async fn accepted_ballots(&self) -> Result<Ballots, StorageError> {
-        self.blocking(|store| read_votes(store.shared.engine.as_ref()).map(accepted_ballots)).await
+    #[must_use]
+    pub fn accepted_ballots(&self) -> BTreeMap<Register, Ballot> {
+        let votes = lock(&self.shared.votes);
+        votes.all.iter().filter_map(|(register, vote)| Some((*register, vote.accepted?))).collect()
     }
 
-    /// Returns the accepted ballots that show unfinished work: an accepted write that this node has
-    /// not seen, or an accepted roster that it has not stored.
-    ///
-    /// # Errors
-    /// Fails on a storage error or damaged data.
-    pub async fn unsettled(&self) -> Result<Ballots, StorageError> {
-        self.blocking(|store| {
-            let mut ballots = store.shared.unpublished()?;
-            if let Some(proposal) = store.shared.accepted(Register::ROSTER)?
-                && let Ok(State { next_roster: Some(next), .. }) = State::decode(&proposal)
-                && next.epoch > store.standing().roster.epoch
-            {
-                ballots.insert(Register::ROSTER, proposal.ballot);
+    /// Returns the registers whose vote and copy do not have the same writes, with their ballots.
+    #[must_use]
+    pub fn unsettled(&self) -> BTreeMap<Register, Option<Ballot>> {
+        let context = self.context();
+        let votes = lock(&self.shared.votes);
+        let mut unsettled = BTreeMap::new();
+        for register in Register::for_keys() {
+            let Vote { accepted, head, .. } = votes.get(register);
+            let is_ahead = head.writes().is_some_and(|writes| !context.covers(writes));
+            let is_behind = head.count() < context.last(votes.standing.roster.actor(register));
+            if is_ahead || is_behind || votes.lost.contains(&register) {
+                unsettled.insert(register, accepted);
             }
-            Ok(ballots)
-        })
-        .await
+        }
+        unsettled
     }
 
-    /// Takes over the proposals of a page that are newer than this node's. A voter that is already
+    /// Notes whether a register lacks writes that were chosen. Returns whether that is news.
+    #[must_use]
+    pub fn note_lost(&self, register: Register, is_lost: bool) -> bool {
+        let lost = &mut lock(&self.shared.votes).lost;
+        if is_lost { lost.insert(register) } else { lost.remove(&register) }
+    }
+
+    /// The number of registers that lack writes which were chosen.
+    #[must_use]
+    pub fn lost_registers(&self) -> usize {
+        lock(&self.shared.votes).lost.len()
+    }
+
+    /// Takes over the states of a page that are newer than this node's. A voter that is already
     /// serving the roster ignores them, since a page could go back on a promise.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
     pub async fn take_page(&self, roster: RosterId, page: Page) -> Result<(), WriteError> {
         self.run(None, move |group| {
-            if !group.is_fetching(roster) {
-                return Ok(());
-            }
-            for (register, proposal) in &page.proposals {
-                let mut vote = group.load_vote(*register)?;
-                if vote.adopt(proposal) {
-                    group.store_vote(*register, vote, Some(proposal));
+            if group.may_fetch(roster) {
+                for (register, state) in &page.proposals {
+                    group.adopt(*register, state)?;
                 }
             }
             Ok(())
@@ -398,7 +603,7 @@ impl Store {
     /// Fails on shutdown or a storage error.
     pub async fn start_voting(&self, roster: RosterId) -> Result<(), WriteError> {
         self.run(None, move |group| {
-            if group.is_fetching(roster) {
+            if group.may_fetch(roster) {
                 let standing = group.standing();
                 group.store_standing(Standing { ready: standing.roster.epoch, ..standing });
             }
@@ -408,32 +613,19 @@ impl Store {
     }
 }
 
-/// Takes replies until they fill a frame.
-fn fill_frame(replies: impl Iterator<Item = Reply>) -> Vec<Reply> {
-    let mut frame = Vec::new();
-    let mut bytes = 0;
-    for reply in replies {
-        bytes += reply.size();
-        frame.push(reply);
-        if bytes >= REPLIES_BYTES_MAX {
-            break;
-        }
-    }
-    frame
-}
-
-/// Checks that the roster and the votes can be read, and that each vote matches its proposal.
+/// Checks that the roster and the votes can be read, and that each row belongs to a vote.
 pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     check.meta::<Roster>(ROSTER);
+    check.meta::<u64>(START);
     check.meta::<u64>(READY);
-    for (register, vote) in read_votes(check.engine)? {
-        let name = entry_name(STATES, register);
-        let raw = check.engine.get(Family::Meta, name.as_bytes())?;
-        let proposal = raw.map(|raw| decode_proposal(&name, &raw)).transpose()?;
-        let is_valid = proposal.as_ref().is_none_or(|proposal| State::decode(proposal).is_ok());
-        if !is_valid || proposal.map(|proposal| proposal.ballot) != vote.accepted {
-            check.found(Family::Meta, name.as_bytes(), "the vote is damaged", REPAIR);
+    let engine = check.engine;
+    let votes = read_votes(engine)?;
+    visit_entries(engine, ROWS, |rest, _| {
+        let vote = register_in(rest).and_then(|register| votes.get(&register));
+        if vote.is_none_or(|vote| vote.accepted.is_none()) {
+            let name = format!("{ROWS}{rest}");
+            check.found(Family::Meta, name.as_bytes(), "the vote for this row is missing", REPAIR);
         }
-    }
-    Ok(())
+        Ok(())
+    })
 }

@@ -1,62 +1,148 @@
-//! An in-memory index of the strong keys that have a value in this node's copy, by register.
+//! An in-memory index of the strong keys that have a value in this node's copy.
 //!
 //! A key is added before its value is committed and removed after its delete is, so the index may
 //! list too much but never too little.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
-use std::sync::Mutex;
+use std::ops::{Bound, ControlFlow};
+use std::sync::{Arc, Mutex};
 
 use super::digest::visit_headers;
-use crate::model::{Content, Key, Prefix, TextPrefix};
-use crate::proto::quorum::Register;
+use crate::model::{Content, Header, Key, Prefix, TextPrefix, Timestamp};
+use crate::proto::quorum::{Register, Roster};
 use crate::store::engine::Engine;
-use crate::store::{StorageError, Store, lock};
+use crate::store::{StorageError, Store, WriteError, lock};
 
 #[derive(Default)]
-pub struct StrongKeys(Mutex<BTreeMap<Register, BTreeSet<Key>>>);
+pub struct StrongKeys(Mutex<Index>);
+
+#[derive(Default)]
+struct Index {
+    roster: Arc<Roster>,
+    by_name: BTreeMap<Box<str>, Register>,
+    by_register: BTreeMap<Register, BTreeSet<Key>>,
+    /// The keys whose records may be [strays](is_stray).
+    suspects: BTreeSet<Key>,
+}
+
+/// Whether a record comes from outside the current generation, and could make the copies differ from
+/// the register. A node that was away during a recovery brings such records.
+pub fn is_stray(roster: &Roster, key: &Key, header: &Header) -> bool {
+    roster.is_founded()
+        && header.dot.actor != roster.actor(roster.register(key))
+        && (header.content != Content::Tombstone || header.version.timestamp > roster.floor)
+}
+
+impl Index {
+    fn insert(&mut self, key: &Key, header: &Header) {
+        if header.content != Content::Tombstone && !self.by_name.contains_key(key.as_str()) {
+            let register = self.roster.register(key);
+            self.by_name.insert(key.as_str().into(), register);
+            self.by_register.entry(register).or_default().insert(key.clone());
+        }
+        if is_stray(&self.roster, key, header) {
+            self.suspects.insert(key.clone());
+        } else {
+            self.suspects.remove(key);
+        }
+    }
+}
+
+fn visit_strong(
+    engine: &dyn Engine,
+    mut visit: impl FnMut(&Key, &Header),
+) -> Result<(), StorageError> {
+    let all = Prefix::strong();
+    visit_headers(engine, &all.first(), all.end().as_deref(), |key, summary| {
+        if let Ok(key) = Key::from_bytes(key) {
+            visit(&key, &summary.header);
+        }
+        ControlFlow::Continue(())
+    })
+}
 
 impl StrongKeys {
-    pub fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
-        let index = Self::default();
-        let all = Prefix::strong();
-        visit_headers(engine, &all.first(), all.end().as_deref(), |key, summary| {
-            if let Ok(key) = Key::from_bytes(key)
-                && summary.header.content != Content::Tombstone
-            {
-                index.insert(&key);
-            }
-            ControlFlow::Continue(())
-        })?;
-        Ok(index)
+    pub fn load(engine: &dyn Engine, roster: &Arc<Roster>) -> Result<Self, StorageError> {
+        let mut index = Index { roster: Arc::clone(roster), ..Index::default() };
+        visit_strong(engine, |key, header| index.insert(key, header))?;
+        Ok(Self(index.into()))
     }
 
-    pub fn insert(&self, key: &Key) {
-        lock(&self.0).entry(Register::of(key)).or_default().insert(key.clone());
+    /// Builds the index again if `roster` begins a generation. No write may be in progress.
+    pub fn follow(&self, engine: &dyn Engine, roster: &Arc<Roster>) -> Result<(), StorageError> {
+        let old = Arc::clone(&lock(&self.0).roster);
+        if (old.seed, old.is_founded()) != (roster.seed, roster.is_founded()) {
+            let new = Self::load(engine, roster)?;
+            *lock(&self.0) = std::mem::take(&mut lock(&new.0));
+        }
+        Ok(())
+    }
+
+    pub fn insert(&self, key: &Key, header: &Header) {
+        lock(&self.0).insert(key, header);
     }
 
     pub fn remove(&self, key: &Key) {
-        if let Some(keys) = lock(&self.0).get_mut(&Register::of(key)) {
+        let index = &mut *lock(&self.0);
+        let register = index.by_name.remove(key.as_str());
+        if let Some(keys) = register.and_then(|register| index.by_register.get_mut(&register)) {
             keys.remove(key);
         }
     }
 
     pub fn of(&self, register: Register) -> BTreeSet<Key> {
-        lock(&self.0).get(&register).cloned().unwrap_or_default()
+        lock(&self.0).by_register.get(&register).cloned().unwrap_or_default()
     }
 
     /// Returns the registers that have a key under `prefix`.
-    pub fn registers(&self, prefix: &TextPrefix) -> Vec<Register> {
+    pub fn registers(&self, prefix: &TextPrefix) -> BTreeSet<Register> {
         let index = lock(&self.0);
-        let covered = index.iter().filter(|(_, keys)| keys.iter().any(|key| prefix.covers(key)));
-        covered.map(|(register, _)| *register).collect()
+        let from =
+            index.by_name.range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded));
+        let covered = from.take_while(|(name, _)| name.starts_with(prefix.as_str()));
+        covered.map(|(_, register)| *register).collect()
     }
 }
 
 impl Store {
-    /// Returns the registers that have a key under `prefix` in this node's copy.
-    pub async fn strong_registers(&self, prefix: &TextPrefix) -> Vec<Register> {
-        let prefix = prefix.clone();
-        self.blocking(move |store| store.shared.strong_keys.registers(&prefix)).await
+    /// Returns the registers that have a key in this node's copy, and a timestamp that no record of
+    /// this node or its peers is known to exceed.
+    ///
+    /// # Errors
+    /// Fails on a storage error or damaged data.
+    pub async fn survey_copy(&self) -> Result<(BTreeSet<Register>, Timestamp), StorageError> {
+        self.blocking(|store| {
+            let mut latest = store.high();
+            let note = |_: &Key, header: &Header| latest = latest.max(header.version.timestamp);
+            visit_strong(&*store.shared.engine, note)?;
+            Ok((store.shared.strong_keys.registers(&(&Prefix::strong()).into()), latest))
+        })
+        .await
+    }
+
+    /// Returns up to `count` strays in this node's copy, with their timestamps.
+    ///
+    /// # Errors
+    /// Fails on a storage error or damaged data.
+    pub async fn strays(&self, count: usize) -> Result<BTreeMap<Key, Timestamp>, WriteError> {
+        let suspects: Vec<_> =
+            lock(&self.shared.strong_keys.0).suspects.iter().take(count).cloned().collect();
+        if suspects.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        // Only the writer can tell that no stray is about to be committed.
+        self.run(None, move |group| {
+            let (roster, mut strays) = (group.standing().roster, BTreeMap::new());
+            for key in suspects {
+                match group.current(&key)? {
+                    Some(it) if is_stray(&roster, &key, &it.header) => {
+                        strays.insert(key, it.header.version.timestamp);
+                    }
+                    _ => drop(lock(&group.shared.strong_keys.0).suspects.remove(&key)),
+                }
+            }
+            Ok(strays)
+        })
+        .await
     }
 }

@@ -239,11 +239,7 @@ async fn a_strong_write_right_after_a_correction_does_not_save_the_wrong_dates()
     rig.write(put("early", b"1")).await;
     rig.pass(300).await;
     let rig = rig.correct_clock(false);
-    let write = Arc::new(StrongWrite::new(put("strong/a", b"1"), None));
-    let (register, mut state) = (write.register(), crate::proto::quorum::State::default());
-    let time = VoterTime { earliest: at(rig.real), latest: at(rig.real) };
-    let decision = rig.store().decide_strong(register, &mut state, &[write], time).unwrap();
-    rig.store().publish(register, Arc::new(state), decision.made).await.unwrap();
+    super::votes::write_strong(rig.store(), put("strong/a", b"1"), at(rig.real)).await;
     rig.session().await;
     assert_eq!(rig.header("early").version.timestamp, at(START + 5 * SECOND));
 }

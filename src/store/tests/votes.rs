@@ -1,49 +1,65 @@
 //! The rules of a voter that random schedules rarely put to the test.
 
 use super::*;
-use crate::proto::quorum::{Ballot, Question, Register, Reply, Roster, State, Topic, Voter};
+use crate::model::Timestamp;
+use crate::proto::quorum::{Base, Head, Proposal, Question, Register, Reply, Roster, Topic, Voter};
 
-const BALLOT: Ballot = Ballot { epoch: 1, round: 1, process: 1, step: 0 };
-
-/// Makes the store the only voter of a generation.
-async fn found(store: &Store, generation: u64) -> Roster {
-    let me = Voter { name: "n1".to_owned(), id: Some(store.identity().node) };
-    let roster = Roster::founding(generation, &[]).followed_by(vec![me]);
-    store.learn_roster(roster.clone()).await.unwrap();
-    roster
+/// Makes the store the only voter of the next generation.
+async fn found(store: &Store) -> Roster {
+    let (me, old) = (Voter { name: "n1".to_owned(), id: store.identity().node }, store.standing());
+    let founding = old.roster.founding(me, [1; 32], old.roster.seed + 1, Timestamp::ZERO);
+    let first = founding.followed_by(founding.voters.clone());
+    store.learn_roster(founding).await.unwrap();
+    store.learn_roster(first.clone()).await.unwrap();
+    first
 }
 
 async fn ask(store: &Store, roster: &Roster, topic: Topic) -> Reply {
-    store.answer(vec![Question { roster: roster.id(), topic }], true).await.remove(0)
+    store.answer(vec![Question { roster: roster.id(), topic }]).await.remove(0)
 }
 
-fn accept() -> Topic {
-    Topic::Accept(Register::FIRST, State::default().propose(BALLOT))
+fn accept(roster: &Roster) -> Topic {
+    let ballot = roster.first_ballot();
+    let proposal = Proposal { ballot, base: None, head: Head::default(), rows: Vec::new() };
+    Topic::Accept(Register::FIRST, Box::new(proposal))
+}
+
+/// Decides and publishes the first write of a new quorum.
+pub(super) async fn write_strong(store: &Store, write: Write, now: Timestamp) {
+    let roster = Arc::new(found(store).await);
+    let (register, ballot) = (roster.register(&write.key), roster.first_ballot());
+    let voter = store.identity().node;
+    let requests =
+        vec![StrongRequest { task: Task::Write(write), origin: voter, is_admitted: true }];
+    let batch = StrongBatch { voter, number: (1, 1), made_in: (roster.seed, 1), requests };
+    let time = VoterTime { earliest: now, latest: now, date: now };
+    let (base, batches) = (Base::Own(None), vec![Arc::new(batch)]);
+    let attempt = StrongAttempt { roster, register, ballot, base, batches, time };
+    let decision = store.decide_strong(attempt).await.unwrap().unwrap();
+    store.publish(register, ballot, decision.proposal.head, decision.made).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_voter_serves_only_its_latest_roster() {
     let opened = Opened::new(Arc::new(Memory::default()), &Fixed::new(START, 1));
-    let old = found(&opened.store, 0).await;
+    let old = found(&opened.store).await;
     let new = old.followed_by(old.voters.clone());
     opened.store.learn_roster(new.clone()).await.unwrap();
-    assert_eq!(ask(&opened.store, &new, accept()).await, Reply::Unable, "it has not fetched");
+    assert_eq!(ask(&opened.store, &new, accept(&new)).await, Reply::Unable, "it has not fetched");
     opened.store.start_voting(new.id()).await.unwrap();
-    assert_eq!(ask(&opened.store, &old, accept()).await, Reply::Unable);
-    assert_eq!(ask(&opened.store, &new, accept()).await, Reply::Granted(None));
+    assert_eq!(ask(&opened.store, &old, accept(&new)).await, Reply::Unable);
+    assert_eq!(ask(&opened.store, &new, accept(&new)).await, Reply::Accepted);
 }
 
 #[tokio::test]
-async fn a_recovery_drops_all_votes() {
+async fn votes_last_until_the_founder_of_the_next_generation_has_had_them() {
     let opened = Opened::new(Arc::new(Memory::default()), &Fixed::new(START, 1));
-    let old = found(&opened.store, 0).await;
-    assert_eq!(ask(&opened.store, &old, accept()).await, Reply::Granted(None));
-    let new = found(&opened.store, 1).await;
-    assert_eq!(ask(&opened.store, &new, Topic::Read(Register::FIRST)).await, Reply::Granted(None));
-}
-
-#[test]
-fn a_founding_needs_all_voters() {
-    let founding = Roster::founding(0, &["a", "b", "c"].map(str::to_owned));
-    assert_eq!((founding.needed(), founding.followed_by(founding.voters.clone()).needed()), (3, 2));
+    let (store, old) = (&opened.store, found(&opened.store).await);
+    assert_eq!(ask(store, &old, accept(&old)).await, Reply::Accepted);
+    let founder = Voter { name: "n2".to_owned(), id: NodeId::from_u128(2) };
+    let founding = old.founding(founder, [2; 32], 9, Timestamp::ZERO);
+    store.learn_roster(founding.clone()).await.unwrap();
+    assert_eq!(store.accepted_ballots().len(), 1);
+    store.learn_roster(founding.followed_by(old.voters)).await.unwrap();
+    assert_eq!(store.accepted_ballots().len(), 0);
 }

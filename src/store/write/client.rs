@@ -304,6 +304,18 @@ impl Change {
     }
 }
 
+impl Txn {
+    /// Returns the keys that it has written, each with its name in the audit log.
+    pub(super) fn written(&self, done: &TxnDone) -> Vec<(&'static str, Key)> {
+        let operations = if done.failed.is_empty() { &self.success } else { &self.failure };
+        let written = operations.iter().zip(&done.results).filter_map(|step| match step {
+            (Operation::Get(_), _) | (_, OperationResult::Deleted(false)) => None,
+            (Operation::Write(key, change), _) => Some((change.kind(), key.clone())),
+        });
+        written.collect()
+    }
+}
+
 impl Write {
     /// Its name in the audit log.
     pub(super) fn kind(&self) -> &'static str {

@@ -22,7 +22,7 @@ use crate::store::families::identity::Identity;
 use crate::store::families::{Bookkeeping, CommitError, meta};
 use crate::store::read::digest::Tree;
 use crate::store::repair::{Kept, heal};
-use crate::store::{Standing, StorageError, WriteError, lock};
+use crate::store::{StorageError, WriteError, lock};
 
 /// The most recovered changes to broadcast. Readers fetch any others from disk.
 const BROADCAST_MAX: usize = 1024;
@@ -169,7 +169,7 @@ impl Writer {
         let sum = tree.digest.root().all;
         bookkeeping.marker = bookkeeping.marker.vouch(shared.settings.digest_key, sum)?;
         shared.publish_bookkeeping(&bookkeeping);
-        shared.publish_standing(Standing::load(engine, &shared.settings.founders)?);
+        shared.reload_votes()?;
         let knowledge = Knowledge::load(engine)?;
         let published = std::mem::replace(&mut *shared.window(), window).latest();
         // Without a broadcast, readers would not notice these changes until the next write.

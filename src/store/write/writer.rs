@@ -208,9 +208,7 @@ impl Writer {
         };
         let shared = Arc::clone(&self.shared);
         shared.publish_bookkeeping(&group.bookkeeping);
-        if let Some(standing) = group.standing.take() {
-            shared.publish_standing(standing);
-        }
+        let indexed = shared.publish_votes(&mut group);
         for (key, slot) in &group.records {
             if key.is_strong() && !has_value(slot.now.as_deref()) {
                 shared.strong_keys.remove(key);
@@ -237,7 +235,7 @@ impl Writer {
         drop(tree);
         self.parked.is_stale |= updated.is_err();
         self.count_records();
-        updated.and_then(|()| self.check_damage())
+        updated.and(indexed).and_then(|()| self.check_damage())
     }
 
     fn respond(&mut self, failure: Option<&CommitError>) {

@@ -73,13 +73,16 @@ impl Server {
             self.signal(0, Signal::STOP);
             return done;
         }
-        if let Some((cluster, _)) = self.runs.downcast_ref::<(Cluster, Option<Proxy>)>() {
-            for node in &cluster.nodes {
-                node.client.post("/cluster/sync", "").await;
-            }
+        for node in self.cluster().iter().flat_map(|cluster| &cluster.nodes) {
+            node.client.post("/cluster/sync", "").await;
         }
         load::settle(&self.processes).await;
         done
+    }
+
+    /// Returns the nodes, if this is a cluster of kvs.
+    pub fn cluster(&self) -> Option<&Cluster> {
+        self.runs.downcast_ref::<(Cluster, Option<Proxy>)>().map(|(cluster, _)| cluster)
     }
 
     pub fn kill(&self, node: usize) {
@@ -137,9 +140,10 @@ pub async fn single() -> Vec<Server> {
 
 /// Starts the three-node clusters, with a one-way `delay` between their nodes.
 pub async fn clusters(delay: Duration) -> Vec<Server> {
-    let site = load::clustered().set("quorum.voters", vec!["n1", "n2", "n3"]);
+    let site = load::clustered();
     let (cluster, proxy) =
         if delay.is_zero() { (site.cluster(3).await, None) } else { distant(site, delay).await };
+    cluster.nodes[0].init_quorum().await;
     for node in &cluster.nodes {
         node.sees_all_vote().await;
     }

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
 use super::figure::{figure, spread};
@@ -9,38 +10,44 @@ use super::lines::Speaker;
 use super::servers::{self, KVS, Protocol, Server};
 use super::{Client, Work, compare, load, rounds};
 
-const KEYS: u64 = 1000;
+const KEYS: u64 = 100_000;
+/// The keys for measuring a pause, which takes new clusters for each round.
+const FEW_KEYS: u64 = 1000;
 /// Half of the round trip between two distant nodes.
 const ONE_WAY: Duration = Duration::from_millis(5);
 /// A client that gets no response for this long tries again. etcd loses what it had forwarded to a
 /// dead leader.
 const PATIENCE: Duration = Duration::from_millis(250);
+/// The number of requests whose traffic is counted.
+const COUNTED: u64 = 900;
 /// How long a client goes on after a node is killed.
 const AFTER_KILL: Duration = Duration::from_secs(5);
 
 /// Starts both clusters, and writes every key once.
-async fn start(delay: Duration) -> Vec<Server> {
+async fn start(delay: Duration, keys: u64) -> Vec<Server> {
     let mut servers = servers::clusters(delay).await;
     for server in &mut servers {
         server.prefix = "strong/";
-        let mut clients = super::connect(server, Work::Fill, KEYS).await;
-        load::warm_up(&mut clients, Duration::ZERO, 2 * KEYS).await;
+        let mut clients = super::connect(server, Work::Fill, keys).await;
+        load::warm_up(&mut clients, Duration::ZERO, keys + u64::from(load::clients())).await;
     }
     servers
 }
 
 pub async fn run() {
-    let servers = start(Duration::ZERO).await;
+    let servers = start(Duration::ZERO, KEYS).await;
+    compare("Strong put", &servers, Work::Put, KEYS).await;
     compare("Strong swap", &servers, Work::Swap, KEYS).await;
     compare("Strong increment of one counter", &servers, Work::Increment, KEYS).await;
     compare("Strong get", &servers, Work::Get, KEYS).await;
     print_latencies("on loopback", &servers).await;
+    print_traffic(&servers[0]).await;
     drop(servers);
-    print_latencies("with round trips of 10 ms", &start(ONE_WAY).await).await;
+    print_latencies("with round trips of 10 ms", &start(ONE_WAY, KEYS).await).await;
 
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
     for _ in 0..rounds() {
-        for server in start(Duration::ZERO).await {
+        for server in start(Duration::ZERO, FEW_KEYS).await {
             let pauses = if server.name == KVS { &mut ours } else { &mut theirs };
             pauses.push(pause_after_kill(&server).await.as_secs_f64() * 1e3);
         }
@@ -49,6 +56,38 @@ pub async fn run() {
     if !theirs.is_empty() {
         let typical = spread(&theirs).0;
         figure("Pause after a voter is killed / etcd", ours.iter().map(|pause| pause / typical));
+    }
+}
+
+/// Counts the frame bytes between the nodes for one client, whose requests cannot share a frame.
+async fn print_traffic(server: &Server) {
+    let cluster = server.cluster().expect("kvs comes first");
+    let sent = async || {
+        let mut bytes = 0;
+        for node in &cluster.nodes {
+            bytes += node.client.metric("kvs_peer_bytes_total", &[("direction", "sent")]).await;
+        }
+        bytes as f64
+    };
+    let large = vec![b'v'; 500_000];
+    cluster.nodes[0].client.put("/kv/strong/@group/large", large).await.expect(201);
+    let mut speakers = join_all((0..3).map(|node| Speaker::open(server, node))).await;
+    for (prefix, place) in [("strong/k/", ""), ("strong/@group/", " beside a large value")] {
+        for name in ["put", "get"] {
+            server.turn(async {}).await;
+            let before = sent().await;
+            for n in 0..COUNTED {
+                let key = format!("{prefix}{}", load::scattered(n, KEYS));
+                let speaker = &mut speakers[n as usize % 3];
+                assert!(if name == "put" {
+                    speaker.put(&key).await
+                } else {
+                    speaker.get(&key).await
+                });
+            }
+            let bytes = (sent().await - before) / COUNTED as f64;
+            figure(&format!("Bytes between nodes for a strong {name}{place}"), [bytes]);
+        }
     }
 }
 

@@ -48,12 +48,7 @@ fn node() -> Router {
     config.limits.value_bytes_max = 200;
     config.limits.txn_operations_max = 4;
     let me = super::frame::member();
-    let settings = Settings {
-        name: me.name.clone(),
-        founders: vec![me.name.clone()],
-        free_bytes_min: 0,
-        ..Settings::default()
-    };
+    let settings = Settings { name: me.name.clone(), free_bytes_min: 0, ..Settings::default() };
     let clock: Clock = super::session::Still::clock(1);
     let metrics = Metrics::new();
     let opened =

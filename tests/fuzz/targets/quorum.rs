@@ -1,18 +1,23 @@
 //! Fuzzes what a voter and a proposer receive from other nodes.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use kvs::model::{ContentType, Key};
+use kvs::model::{ContentType, Key, Timestamp};
 use kvs::proto::quorum::{
-    Ballot, Proposal, Question, Questions, Register, Replies, Roster, State, Topic, Voter,
+    Base, Proposal, Question, Questions, Register, Replies, Roster, Topic, Voter,
 };
 use kvs::proto::wire;
-use kvs::store::{Change, Lifetime, Store, StrongWrite, VoterTime, Write};
+use kvs::store::{
+    Change, Lifetime, Store, StrongAttempt, StrongBatch, StrongRequest, Task, VoterTime, Write,
+};
 use uuid::Uuid;
 
 use super::session::{Side, Still};
 
 const QUESTIONS: u8 = 0;
 const STATE: u8 = 1;
+const BATCH: u8 = 2;
 
 fn key() -> Key {
     Key::parse("strong/a").expect("a key")
@@ -20,26 +25,32 @@ fn key() -> Key {
 
 /// Returns a roster in which the node is the only voter.
 fn roster(store: &Store) -> Roster {
-    let me = Voter { name: "n1".to_owned(), id: Some(store.identity().node) };
-    Roster::founding(0, &[]).followed_by(vec![me])
+    let me = Voter { name: "n1".to_owned(), id: store.identity().node };
+    Roster::default().founding(me.clone(), [1; 32], 0, Timestamp::ZERO).followed_by(vec![me])
 }
 
-/// Does to `state` what a proposer does, and returns the state that it would propose.
-async fn propose(store: &Store, mut state: State) -> Proposal {
+fn batch(store: &Store) -> StrongBatch {
     let change = Change::put(ContentType::json(), Bytes::from("1"), Lifetime::Unbounded);
     let uuid = Some(Uuid::from_u128(7));
-    let write = StrongWrite::new(Write { key: key(), change, conditions: Vec::new(), uuid }, None);
-    let now = Still::clock(1).now();
-    let (register, time) = (write.register(), VoterTime { earliest: now, latest: now });
-    let decision = store.decide_strong(register, &mut state, &[write.into()], time);
-    state.mark(Ballot::default());
-    let proposal = state.propose(Ballot { epoch: 1, ..Ballot::default() });
-    // The store may refuse it, for example if it is dated far ahead.
-    let _ = store.publish(register, state.into(), decision.expect("a good disk").made).await;
-    proposal
+    let task = Task::Write(Write { key: key(), change, conditions: Vec::new(), uuid });
+    let voter = store.identity().node;
+    let requests = vec![StrongRequest { task, origin: voter, is_admitted: true }];
+    StrongBatch { voter, number: (1, 1), made_in: (0, 1), requests }
 }
 
-/// Treats the input as a frame for a voter, or as a state that a voter reports.
+/// Does what a proposer does, and returns the state that it would propose.
+async fn propose(store: &Store, base: Base, batch: StrongBatch) -> Option<Proposal> {
+    let (roster, now) = (Arc::new(roster(store)), Still::clock(1).now());
+    let (register, ballot) = (roster.register(&key()), roster.first_ballot());
+    let (batches, time) = (vec![batch.into()], VoterTime { earliest: now, latest: now, date: now });
+    let attempt = StrongAttempt { roster, register, ballot, base, batches, time };
+    let decision = store.decide_strong(attempt).await.ok()??;
+    // The store may refuse it, for example if it is dated far ahead.
+    let _ = store.publish(register, ballot, decision.proposal.head, decision.made).await;
+    Some(decision.proposal)
+}
+
+/// Treats the input as a frame for a voter, a state that a voter reports, or a forwarded batch.
 pub fn run(data: &[u8]) {
     let Some((kind, bytes)) = data.split_first() else { return };
     let _ = wire::decode::<Replies>(bytes);
@@ -47,19 +58,20 @@ pub fn run(data: &[u8]) {
         let side = Side::new(1);
         let store = &side.store;
         store.learn_roster(roster(store)).await.expect("a good disk");
-        if kind % 2 == STATE {
-            let state = Bytes::copy_from_slice(bytes);
-            let reported = Proposal { ballot: Ballot::default(), writes: None, state };
-            if let Ok(state) = State::decode(&reported) {
-                propose(store, state).await;
+        if kind % 3 == STATE {
+            if let Ok(state) = wire::decode(bytes) {
+                propose(store, Base::Sent(state), batch(store)).await;
             }
-        } else if let Ok(Questions { roster, questions }) = wire::decode(bytes) {
-            if let Some(roster) = roster {
+        } else if kind % 3 == BATCH {
+            if let Ok(batch) = wire::decode(bytes) {
+                propose(store, Base::Own(None), batch).await;
+            }
+        } else if let Ok(Questions { standing, questions }) = wire::decode(bytes) {
+            if let Some((roster, _)) = standing {
                 store.learn_roster(roster).await.expect("a good disk");
             }
             let count = questions.len();
-            assert!(store.answer(questions, true).await.len() <= count);
-            store.unsettled().await.expect("whatever was accepted can be read");
+            assert!(store.answer(questions).await.len() <= count);
         }
         side.check();
     });
@@ -68,19 +80,24 @@ pub fn run(data: &[u8]) {
 pub fn seeds() -> Vec<Vec<u8>> {
     super::block_on(async {
         let store = &Side::new(1).store;
-        let proposal = propose(store, State::default()).await;
-        let register = Register::of(&key());
+        let proposal = propose(store, Base::Own(None), batch(store)).await.expect("a valid write");
+        let roster = roster(store);
+        let (register, ballot) = (roster.register(&key()), proposal.ballot);
         let topics = [
-            Topic::Prepare(register, proposal.ballot),
-            Topic::Accept(register, proposal.clone()),
+            Topic::Prepare { register, ballot, known: None },
+            Topic::Accept(register, Box::new(proposal.clone())),
             Topic::Read(register),
             Topic::Registers("strong/".into()),
-            Topic::Fetch { from: Register::FIRST, known: vec![(register, Ballot::default())] },
+            Topic::Fetch { from: Register::FIRST, known: Vec::new() },
             Topic::Status,
         ];
-        let roster = roster(store);
         let questions = topics.map(|topic| Question { roster: roster.id(), topic }).into();
-        let frame = wire::encode(&Questions { roster: Some(roster), questions });
-        vec![[&[QUESTIONS][..], &frame].concat(), [&[STATE][..], &proposal.state].concat()]
+        let frame = wire::encode(&Questions { standing: Some((roster, 1)), questions });
+        let seeds = [
+            (QUESTIONS, frame),
+            (STATE, wire::encode(&proposal)),
+            (BATCH, wire::encode(&batch(store))),
+        ];
+        seeds.map(|(kind, bytes)| [vec![kind], bytes].concat()).into()
     })
 }

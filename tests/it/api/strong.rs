@@ -81,3 +81,43 @@ async fn a_strong_value_has_its_own_limit() {
     larger.refused(413, "value_too_large");
     assert_eq!(node.client.get("/kv/strong/a").await.body, noise(512 << 10, 1));
 }
+
+#[tokio::test]
+async fn an_increment_counts_once_however_many_writes_come_before_its_retry() {
+    let node = start().await;
+    let add = async |uuid: &str| {
+        let headers = [("content-type", "application/json-patch+json"), ("idempotency-key", uuid)];
+        let patch = r#"[{"op":"increment","path":"/n"}]"#;
+        node.client.send(Method::PATCH, "/kv/strong/n", &headers, patch).await
+    };
+    let uuid = |n: u32| format!("{n:08x}-8f3b-4a57-9d7c-1f2e3d4c5b6a");
+    for n in (0..120).chain([0]) {
+        assert_eq!(add(&uuid(n)).await.json()["data"]["n"], n + 1);
+    }
+    add("7fffffff-ffff-7fff-8fff-ffffffffffff").await.refused(400, "bad_request");
+    assert_eq!(node.client.get("/kv/strong/n").await.json()["n"], 120);
+}
+
+#[tokio::test]
+async fn the_keys_of_a_group_change_together_and_share_their_room() {
+    let node = start().await;
+    let lock = node.client.put("/kv/strong/@job/lock", "me").await.expect(201).uuid();
+    let put = |key: &str| json!({"put": {"key": key, "data": 1}});
+    let txn = |second| {
+        let holds = json!({"key": "strong/@job/lock", "expected": {"uuid": lock}});
+        json!({"compare": [holds], "success": [put("strong/@job/a"), put(second)]})
+    };
+    node.client.post_json("/txn", &txn("strong/@other/b")).await.refused(409, "strong_prefix");
+    node.client.post_json("/txn", &txn("strong/@job/b")).await.expect(200);
+    node.client.delete("/kv/strong/@job/lock").await.expect(200);
+    node.client.post_json("/txn", &txn("strong/@job/c")).await;
+    let listed = node.client.get("/scan/strong/@job?consistency=quorum").await.expect(200).json();
+    assert_eq!(listed["items"].as_array().map(Vec::len), Some(2), "{listed}");
+
+    let fill =
+        async |n| node.client.put(&format!("/kv/strong/@job/large{n}"), noise(512 << 10, n)).await;
+    for n in 0..3 {
+        fill(n).await.expect(201);
+    }
+    assert!(fill(3).await.refused(503, "storage_full").text().contains("strong/@job/large0"));
+}

@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use kvs::model::patch::{Patch, PatchOperation, Pointer};
 use kvs::model::{Condition, ContentType, Expected, Header, Key, Prefix, Receipt, Timestamp, json};
-use kvs::proto::quorum::Register;
 use kvs::quorum::{Quorum, QuorumError};
-use kvs::store::{Change, Entry, Lifetime, PatchChange, Store, Write, WriteError};
+use kvs::store::{
+    self, Change, Entry, Lifetime, OperationResult, PatchChange, Store, Txn, TxnDone, Write,
+    WriteError,
+};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
@@ -17,15 +19,19 @@ use uuid::Uuid;
 
 use super::Counts;
 use super::history::{CALLS_MAX, Call, Operation, Response};
+use crate::clock::EPOCH_US;
 use crate::plan::pick;
 
 pub const LIFETIME_MAX: Duration = Duration::from_secs(3);
-/// The clients move on to new keys after this many requests. A register remembers more uuids.
+/// The clients move on to new keys after this many requests.
 const GROUP_REQUESTS: usize = 80;
 /// The calls that a key keeps free for retries and the last read.
 const _: () = assert!(GROUP_REQUESTS + 16 <= CALLS_MAX);
 
-/// Keys under one prefix. The first two share a register.
+/// Two more keys of a group, which only change together.
+const TWINS: [&str; 2] = ["left", "right"];
+
+/// Keys under one prefix. Every other time, they are a group and so share a register.
 struct Group {
     prefix: Prefix,
     keys: [Key; 3],
@@ -34,20 +40,18 @@ struct Group {
 
 impl Group {
     fn new(generation: u64, number: usize) -> Self {
-        let prefix = format!("strong/{generation}/{number}");
+        let at = if number.is_multiple_of(2) { "@" } else { "" };
+        let prefix = format!("strong/{at}{generation}-{number}");
         let key = |name: u32| Key::parse(&format!("{prefix}/{name}")).expect("a key");
-        // Any two names will do, so a few dozen tries are enough.
-        let mut names = BTreeMap::new();
-        let collides = |name| Some((names.insert(Register::of(&key(name)), name)?, name));
-        let (first, second) = (1..).find_map(collides).expect("there are few registers");
-        let keys = [key(first), key(second), key(0)];
+        let keys = [key(0), key(1), key(2)];
         Self { prefix: Prefix::parse(&prefix).expect("a prefix"), keys, requests: 0 }
     }
 }
 
 /// Returns the generation whose clients have used `key`.
 pub fn generation_of(key: &Key) -> u64 {
-    key.as_str().split('/').nth(1).and_then(|part| part.parse().ok()).expect("a group's key")
+    let name = key.as_str().trim_start_matches("strong/").trim_start_matches('@');
+    name.split('-').next().and_then(|part| part.parse().ok()).expect("a group's key")
 }
 
 /// A request, which may be sent more than once.
@@ -58,7 +62,9 @@ struct Request {
     key: Key,
     operation: Operation,
     lifetime: Option<Duration>,
-    has_uuid: bool,
+    uuid: Option<Uuid>,
+    /// Whether it is sent as a transaction, which also writes the group's [`TWINS`].
+    is_txn: bool,
 }
 
 /// What all clients know together.
@@ -162,6 +168,10 @@ pub struct Client {
 impl Client {
     pub async fn run(mut self, no_more: CancellationToken) {
         while !no_more.is_cancelled() {
+            if !self.store.standing().roster.is_founded() {
+                sleep(Duration::from_millis(20)).await;
+                continue;
+            }
             // Bursts make requests share batches, and let batches continue without a prepare.
             if self.rng.random_bool(0.4) {
                 sleep(Duration::from_millis(self.rng.random_range(0..=self.pause_ms_max))).await;
@@ -199,8 +209,9 @@ impl Client {
         self.book.lock().expect("one thread")
     }
 
-    fn generation(&self) -> u64 {
-        self.store.standing().roster.generation
+    fn current_generation(&self) -> u64 {
+        // Two recoveries can have the same number, but not the same seed.
+        self.store.standing().roster.seed
     }
 
     fn request(&self, generation: u64, key: Key, operation: Operation) -> Request {
@@ -212,12 +223,13 @@ impl Client {
             key,
             operation,
             lifetime: None,
-            has_uuid: false,
+            uuid: None,
+            is_txn: false,
         }
     }
 
     fn draw(&mut self) -> Request {
-        let generation = self.generation();
+        let generation = self.current_generation();
         let shared = self.book.clone();
         let mut book = shared.lock().expect("one thread");
         let key = book.group(generation).keys[*pick(&mut self.rng, &[0, 0, 0, 1, 1, 2])].clone();
@@ -244,13 +256,21 @@ impl Client {
         {
             request.lifetime = Some(LIFETIME_MAX / *pick(&mut self.rng, &[1, 10, 100]));
         }
-        request.has_uuid = operation != Operation::Get && self.rng.random_bool(0.4);
+        let is_put = matches!(operation, Operation::Put(_) | Operation::Swap(..));
+        request.is_txn = is_put && request.key.group().is_some() && self.rng.random_bool(0.5);
+        if operation != Operation::Get && self.rng.random_bool(0.4) {
+            // Only version 7 is safe from a voter whose clock jumps past the time that it is kept.
+            let now = Duration::from_micros(EPOCH_US.unsigned_abs()) + self.book().start.elapsed();
+            let millis = u64::try_from(now.as_millis()).expect("a date");
+            let uuid = uuid::Builder::from_unix_timestamp_millis(millis, &self.rng.random());
+            request.uuid = Some(uuid.into_uuid());
+        }
         request
     }
 
     /// Records a response, unless it may come from another generation.
     fn end(&self, request: &Request, at: usize, response: Option<Response>) {
-        if self.generation() == request.generation {
+        if self.current_generation() == request.generation {
             self.book().end(&request.key, at, response);
         }
     }
@@ -277,15 +297,33 @@ impl Client {
             self.end(read, at, listed.as_ref().ok().map(|listed| saw(listed.get(&read.key))));
         }
         self.book().count("lists", listed.is_ok());
+        // Only a recovery may split a transaction, and the clients then move on to other keys.
+        if let Ok(listed) = listed
+            && self.current_generation() == request.generation
+        {
+            let twins = twins(&reads[0].key).map(|key| listed.get(&key).map(|it| it.body.clone()));
+            assert_eq!(twins[0], twins[1], "a list of {prefix:?} shows half of a transaction");
+        }
     }
 
     async fn write(&mut self, request: &Request) {
         let at = self.book().begin(request);
-        if request.has_uuid && self.rng.random_bool(0.3) {
+        if request.uuid.is_some() && self.rng.random_bool(0.3) {
             self.book().repeatable.push(request.clone());
         }
-        let (kind, response) = match self.quorum.write(request.to_write(), None).await {
-            Ok(receipt) => ("writes", Some(wrote(request.operation, &receipt))),
+        let written = if request.is_txn {
+            let done = self.quorum.txn(request.to_txn(), true, None).await;
+            done.map(|done| ("transactions", ran(request.operation, &done)))
+        } else {
+            let receipt = self.quorum.write(request.to_write(), None).await;
+            receipt.map(|receipt| ("writes", wrote(request.operation, &receipt)))
+        };
+        let (kind, response) = match written {
+            Ok((kind, response)) => (kind, Some(response)),
+            // It does not say what it saw.
+            Err(QuorumError::Rejected(WriteError::PreconditionFailed { .. })) if request.is_txn => {
+                ("rejections", None)
+            }
             Err(QuorumError::Rejected(WriteError::PreconditionFailed { current })) => {
                 ("rejections", Some(saw(current.as_deref())))
             }
@@ -296,7 +334,7 @@ impl Client {
         };
         self.end(request, at, response);
         self.book().count(kind, true);
-        if request.has_uuid && response == Some(Response::InDoubt) {
+        if request.uuid.is_some() && response == Some(Response::InDoubt) {
             let mut book = self.book();
             let group = book.groups[&request.generation].last().expect("it was drawn from one");
             if group.keys.contains(&request.key) {
@@ -306,7 +344,23 @@ impl Client {
     }
 }
 
+/// Returns the twins in the group of `key`.
+fn twins(key: &Key) -> [Key; 2] {
+    let (group, _) = key.as_str().rsplit_once('/').expect("it has a prefix");
+    TWINS.map(|name| Key::parse(&format!("{group}/{name}")).expect("a key"))
+}
+
 impl Request {
+    fn to_txn(&self) -> Txn {
+        let Write { key, change, conditions, uuid } = self.to_write();
+        let number = self.number.to_string();
+        let twin = Change::put(ContentType::json(), number.into(), Lifetime::Unbounded);
+        let mut success = vec![store::Operation::Write(key.clone(), change)];
+        success.extend(twins(&key).map(|key| store::Operation::Write(key, twin.clone())));
+        let compare = conditions.into_iter().map(|condition| (key.clone(), condition)).collect();
+        Txn { compare, success, failure: Vec::new(), uuid, content_bytes_max: usize::MAX }
+    }
+
     fn to_write(&self) -> Write {
         let lifetime = self.lifetime.map_or(Lifetime::Unbounded, Lifetime::For);
         let put = |number| {
@@ -327,7 +381,7 @@ impl Request {
             }
             Operation::Delete(expected) => (Change::Delete, expected.map(is_at)),
         };
-        let uuid = self.has_uuid.then(|| Uuid::from_u128(self.number.into()));
+        let uuid = self.uuid;
         Write { key: self.key.clone(), change, conditions: condition.into_iter().collect(), uuid }
     }
 }
@@ -341,6 +395,15 @@ fn saw(entry: Option<&Entry>) -> Response {
     Response::Saw(entry.map(|Entry { header, body }| {
         (header.version.timestamp.micros(), number_in(body.as_ref().expect("a value")))
     }))
+}
+
+fn ran(operation: Operation, done: &TxnDone) -> Response {
+    let (Operation::Put(number) | Operation::Swap(_, number), OperationResult::Put(_, timestamp)) =
+        (operation, &done.results[0])
+    else {
+        panic!("a transaction begins with a put: {done:?}");
+    };
+    Response::Wrote(timestamp.micros(), Some(number))
 }
 
 fn wrote(operation: Operation, receipt: &Receipt) -> Response {

@@ -55,8 +55,7 @@ impl Rig {
     /// If `is_guarded` is set, clients need HTTPS and a token.
     pub async fn new(seed: u64, is_guarded: bool) -> Self {
         let (proxy, networks, addresses) = network(seed).await;
-        let voters: Vec<_> = (1..=VOTERS).map(|number| format!("n{number}")).collect();
-        let site = Site::clustered().set("quorum.voters", voters);
+        let site = Site::clustered();
         let (site, token) = match is_guarded {
             true => rotation::guarded(site),
             false => (site.set("http.insecure", true), String::new()),
@@ -115,6 +114,7 @@ impl Rig {
             site,
         };
         rig.converged().await;
+        rig.nodes[0].init_quorum().await;
         for at in 0..NODES {
             rig.enter_origin(at).await;
         }

@@ -69,7 +69,8 @@ async fn one_stays(nodes: &[Node], path: &str) {
 
 #[tokio::test]
 async fn two_voters_of_three_cannot_leave_at_once() {
-    let cluster = Site::clustered().set("quorum.voters", vec!["n1", "n2", "n3"]).cluster(3).await;
+    let cluster = Site::clustered().cluster(3).await;
+    cluster.nodes[0].init_quorum().await;
     for node in &cluster.nodes {
         node.sees_all_vote().await;
     }

@@ -12,7 +12,8 @@ use crate::support::{Client, Cluster, Node, SOON, Site, ensure, eventually, scal
 
 /// Starts `count` nodes, the first three of which vote.
 async fn founded(site: Site, count: usize) -> Cluster {
-    let cluster = site.set("quorum.voters", vec!["n1", "n2", "n3"]).cluster(count).await;
+    let cluster = site.cluster(count).await;
+    cluster.nodes[0].init_quorum().await;
     for node in &cluster.nodes {
         node.sees_all_vote().await;
     }
@@ -102,10 +103,25 @@ async fn the_voters_can_be_replaced_and_recovered() {
     assert_eq!(last.client.get("/kv/strong/a?consistency=local").await.text(), "2");
     last.client.put("/kv/local", "x").await.expect(201);
     assert!(on(last, &["quorum"]).text().contains("no majority"));
+    let status = on(last, &["status"]).expect(0).text();
+    assert!(status.contains("no majority") && status.contains("not n2, n3"), "{status}");
+    assert_eq!(last.client.metric("kvs_quorum_voters", &[]).await, 3);
+    eventually(SOON, "the metric counts one voter", async || {
+        ensure(last.client.metric("kvs_quorum_voters_voting", &[]).await == 1, String::new)
+    })
+    .await;
 
-    on(last, &["quorum", "recover", "n4"]).expect(0);
+    on(last, &["quorum", "recover", "n4"]).failed(1, &["sees no other member"]);
+    on(last, &["quorum", "recover", "n4", "--force"]).expect(0);
     assert_eq!(last.client.get("/kv/strong/a").await.text(), "2");
     assert!(last.client.put("/kv/strong/a", "4").await.expect(200).timestamp() > token);
+}
+
+#[tokio::test]
+async fn retiring_the_spare_voter_is_not_silent() {
+    let cluster = founded(Site::clustered(), 3).await;
+    let left = on(&cluster.nodes[2], &["leave", "n3"]).expect(0);
+    assert!(left.err.contains("with 2 of 3 voting, strong keys stop if one more fails"));
 }
 
 #[tokio::test]
@@ -115,7 +131,7 @@ async fn a_recovery_waits_until_the_lost_voters_are_down() {
     let mut cluster = founded(site, 3).await;
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
-    on(&cluster.nodes[0], &["quorum", "recover", "n1"]).expect(0);
+    on(&cluster.nodes[0], &["quorum", "recover", "n1", "--force"]).expect(0);
     cluster.nodes[0].client.put("/kv/strong/a", "1").await.expect(201);
 }
 
@@ -136,10 +152,17 @@ async fn a_node_that_was_away_brings_no_old_values_into_an_interrupted_recovery(
 
     let client = cluster.nodes[0].new_client();
     let recover = async move {
-        client.try_send(Method::PUT, "/quorum", &[], r#"{"voters":["n1"],"recover":true}"#).await
+        client
+            .try_send(
+                Method::PUT,
+                "/quorum",
+                &[],
+                r#"{"voters":["n1"],"recover":true,"force":true}"#,
+            )
+            .await
     };
     let recovery = tokio::spawn(recover);
-    cluster.nodes[0].logs(&["the voters are n1 ", "generation=1"]).await;
+    cluster.nodes[0].logs(&["the voters are n1 ", "generation=2"]).await;
     recovery.abort();
     cluster.replace(0, Node::kill_and_restart).await;
 
@@ -199,21 +222,152 @@ async fn the_command_line_moves_on_to_the_next_node() {
     assert_eq!(status["voters"][0], json!({"name": "n1", "state": "absent"}));
 }
 
-#[tokio::test]
-async fn only_a_founder_brings_strong_keys_into_a_cluster() {
-    let site = Site::clustered();
-    let mut place = site.place("n1", &[]);
+/// Starts a node that has written a strong key without clustering, and is now told to use `seeds`.
+async fn grown(site: &Site, name: &str, seeds: &[&Node]) -> Node {
+    let mut place = site.place(name, seeds);
     place.set("clustering_enabled", false);
     let mut node = place.start().await;
-    node.client.put("/kv/strong/a", "1").await.expect(201);
+    node.client.put("/kv/strong/a", "alone").await.expect(201);
     node.stop().await;
     node.place.set("clustering_enabled", true);
-    node.place.write_config();
-    assert!(node.place.start_in_vain().err.contains("add it to quorum.voters"));
-    node.place.set("quorum.voters", vec!["n1", "n2", "n3"]);
-    let node = node.restart().await;
-    let site = site.set("quorum.voters", vec!["n1", "n2", "n3"]);
-    let others = [site.node("n2", &[&node]).await, site.node("n3", &[&node]).await];
-    others[1].sees_all_vote().await;
-    others[1].reads("/kv/strong/a", "1").await;
+    node.restart().await
+}
+
+#[tokio::test]
+async fn a_node_grows_into_a_cluster_and_an_early_read_destroys_nothing() {
+    let site = Site::clustered().set("quorum.timeout", "2s");
+    let first = grown(&site, "n1", &[]).await;
+    first.pause();
+    let early = site.node("n2", &[&first]).await;
+    early.serves().await;
+    early.client.get("/kv/strong/a").await.refused(501, "feature_disabled");
+    first.resume();
+    let last = site.node("n3", &[&first]).await;
+    crate::support::cluster::converged(&[&first, &early, &last], SOON).await;
+    early.init_quorum().await;
+    last.sees_all_vote().await;
+    last.reads("/kv/strong/a", "alone").await;
+}
+
+#[tokio::test]
+async fn a_node_with_its_own_strong_keys_exchanges_nothing_with_another_quorum() {
+    let cluster = founded(Site::clustered(), 3).await;
+    let member = &cluster.nodes[0];
+    member.client.put("/kv/strong/a", "cluster").await.expect(201);
+    let newcomer = grown(&cluster.site, "n4", &[member]).await;
+    newcomer.logs(&["two different quorums"]).await;
+    for (node, value) in [(member, "cluster"), (&newcomer, "alone")] {
+        assert_eq!(node.client.get("/kv/strong/a?consistency=local").await.text(), value);
+    }
+}
+
+#[tokio::test]
+async fn a_quorum_begins_only_once_and_only_on_request() {
+    let mut cluster = founded(Site::clustered(), 3).await;
+    on(&cluster.nodes[1], &["quorum", "init", "n1,n2,n3"]).expect(0);
+    on(&cluster.nodes[1], &["quorum", "init", "n2", "--force"]).failed(1, &["already has"]);
+    cluster.nodes[1..].iter().for_each(Node::pause);
+    empty(&mut cluster, 0).await;
+    let emptied = &cluster.nodes[0];
+    emptied.serves().await;
+    emptied.client.put("/kv/strong/lock", "x").await.refused(501, "feature_disabled");
+    on(emptied, &["quorum", "init", "n1"]).failed(1, &["sees no other member"]);
+}
+
+#[tokio::test]
+async fn a_voter_that_was_set_back_is_noticed_and_a_recovery_keeps_the_write() {
+    let mut cluster = founded(Site::clustered().set("quorum.timeout", "2s"), 4).await;
+    for node in &mut cluster.nodes {
+        node.place.bear("have lost strong writes");
+    }
+    let mut first = cluster.nodes[0].client.put("/kv/strong/n", "1").await.expect(201).timestamp();
+    cluster.converged().await;
+    cluster.nodes[2].kill();
+    let (data, copy) = (cluster.nodes[1].place.data_dir(), cluster.nodes[1].place.dir.join("copy"));
+    cluster.nodes[1].kill();
+    crate::support::node::copy_directory(&data, &copy);
+    cluster.replace(1, Node::restart).await;
+    cluster.nodes[0].reads("/kv/strong/n", "1").await;
+    first =
+        first.max(cluster.nodes[0].client.put("/kv/strong/n", "4").await.expect(200).timestamp());
+    cluster.nodes[3].reads("/kv/strong/n?consistency=local", "4").await;
+
+    // Only the copy of the node that does not vote is left of the write.
+    cluster.nodes[0].kill();
+    cluster.nodes[1].kill();
+    std::fs::remove_dir_all(&data).expect("the directory is removed");
+    std::fs::rename(&copy, &data).expect("the copy takes its place");
+    cluster.replace(1, Node::restart).await;
+    cluster.nodes[1].reads("/kv/strong/n?consistency=local", "4").await;
+    cluster.replace(2, Node::restart).await;
+    let node = &cluster.nodes[1];
+    node.logs(&["have lost strong writes"]).await;
+    node.client.get("/kv/strong/n").await.refused(503, "no_quorum");
+    assert_eq!(node.client.get("/quorum").await.json()["votes_lost"], true);
+    on(node, &["quorum", "recover", "n2,n3,n4", "--force"]).expect(0);
+    assert_eq!(node.client.get("/kv/strong/n").await.text(), "4");
+    assert!(node.client.put("/kv/strong/n", "5").await.expect(200).timestamp() > first);
+}
+
+#[tokio::test]
+async fn restored_strong_keys_wait_for_their_own_quorum() {
+    let site = Site::clustered();
+    let backups = site.file("backups");
+    let old = founded(site.set("backup.dir", backups.as_str()), 3).await;
+    old.nodes[0].client.put("/kv/strong/a", "kept").await.expect(201);
+    on(&old.nodes[0], &["backup", "last"]).expect(0);
+    let (backup, secret) = (format!("{backups}/last"), old.site.file("new.secret"));
+    let place = |name: &str, seeds: &[&Node]| {
+        let mut place = old.site.place(name, seeds);
+        place.set("gossip.key_file", secret.as_str());
+        place
+    };
+    let restored = place("m1", &[]);
+    let data = restored.data_dir().to_str().expect("text").to_owned();
+    kvs(["restore", &backup, "--data-dir", &data, "--new-cluster", "--key-file", &secret])
+        .expect(0);
+    let restored = restored.start().await;
+
+    restored.pause();
+    let mut hasty = place("m2", &[&restored]).start().await;
+    hasty.serves().await;
+    hasty.client.get("/kv/strong/a").await.refused(501, "feature_disabled");
+    on(&hasty, &["quorum", "init", "m2", "--force"]).expect(0);
+    restored.resume();
+    restored.logs(&["two different quorums", "start m1 with an empty"]).await;
+    hasty.kill();
+
+    let joined = place("m3", &[&restored]).start().await;
+    joined.reads("/kv/strong/a?consistency=local", "kept").await;
+    joined.shows(&hasty.id, "down").await;
+    on(&joined, &["quorum", "init", "m1,m3"]).expect(0);
+    assert_eq!(joined.client.get("/kv/strong/a").await.text(), "kept");
+}
+
+#[tokio::test]
+async fn half_of_the_members_recover_only_by_force() {
+    let cluster = founded(Site::clustered().set("quorum.timeout", "2s"), 4).await;
+    cluster.nodes[..2].iter().for_each(Node::pause);
+    on(&cluster.nodes[3], &["quorum", "recover", "n3,n4"])
+        .failed(1, &["no majority of the members"]);
+    on(&cluster.nodes[3], &["quorum", "recover", "n3,n4", "--force"]).expect(0);
+}
+
+#[tokio::test]
+async fn a_former_member_that_has_recovered_alone_deposes_nobody() {
+    let mut cluster = founded(Site::clustered().set("quorum.timeout", "2s"), 4).await;
+    cluster.nodes[3].client.put("/kv/strong/a", "old").await.expect(201);
+    let mut former = cluster.nodes.pop().expect("four nodes");
+    former.kill();
+    former.place.set("clustering_enabled", false);
+    let mut former = former.restart().await;
+    on(&former, &["quorum", "recover", "n4", "--force"]).expect(0);
+    assert_eq!(former.client.get("/kv/strong/a").await.text(), "old");
+    former.kill();
+
+    cluster.nodes[0].client.put("/kv/strong/a", "new").await.expect(200);
+    former.place.set("clustering_enabled", true);
+    let _former = former.restart().await;
+    cluster.nodes[0].logs(&["two different quorums", "start n4 with an empty"]).await;
+    assert_eq!(cluster.nodes[0].client.get("/kv/strong/a").await.text(), "new");
 }

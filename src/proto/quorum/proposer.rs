@@ -1,0 +1,202 @@
+//! The proposer's choices: whether to forward, prepare or continue, and what the replies mean.
+//!
+//! The voter that proposed last is the register's *keeper*. It skips the prepare, and the other
+//! voters forward their batches to it. That is only a courtesy, which keeps them from outbidding
+//! each other. A voter that gets no prompt answer proposes by itself, and safety never depends on
+//! who does.
+
+use std::collections::BTreeMap;
+
+use super::{Ballot, Proposal, Reply, Roster, Seat, Showing, Vote};
+
+/// After each refusal, a proposer skips this many more rounds, so that it cannot lose for ever.
+const ROUNDS_PER_REFUSAL: u64 = 4;
+
+/// What a proposer knows when it has to choose.
+#[derive(Clone, Debug, Default)]
+pub struct Situation {
+    /// Its own vote.
+    pub vote: Vote,
+    /// See [`Showing::seen`].
+    pub seen: u64,
+    /// The other voters that are likely to answer within a few of its own attempts' time.
+    pub prompt: Vec<Seat>,
+    /// Whether it has batches from other voters, which are never passed on.
+    pub has_guests: bool,
+    /// Whether a lifetime begins or ends. That takes fresh clock readings, which a prepare gives.
+    pub needs_clocks: bool,
+}
+
+/// What a proposer has to do next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Send the batch to the keeper. Without a prompt answer, choose again.
+    Forward(Seat),
+    /// Wait for a random one to four attempts' time, and choose again.
+    Pause,
+    /// Ask all voters to promise this ballot.
+    Prepare(Ballot),
+    /// Decide the batches on this state, and ask all voters to accept the result.
+    Propose(Ballot, Base),
+    /// The proposal has been chosen.
+    Chosen(Ballot),
+    /// Another proposer is at work. Send the guests away, and choose again.
+    Yield,
+    /// No voter has all the writes that were chosen.
+    Lost,
+}
+
+/// The state that a proposal builds on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Base {
+    /// The proposer's own vote, which must still have this ballot.
+    Own(Option<Ballot>),
+    /// A newer state from another voter.
+    Sent(Box<Proposal>),
+}
+
+/// Takes the batches of one register to a decision.
+#[derive(Debug)]
+pub struct Proposer<'a> {
+    roster: &'a Roster,
+    seat: Seat,
+    /// Its last chosen ballot. A majority's promise for it may still stand.
+    kept: Option<Ballot>,
+    /// The highest ballot that it knows of.
+    highest: Ballot,
+    /// The keeper's ballot at the last forward, without its step.
+    forwarded_to: Option<Ballot>,
+    refusals: u64,
+    owes_pause: bool,
+    /// How many writes are known to have been chosen before the current question was asked.
+    chosen_before: u64,
+    /// The ballot in question, and who has granted it.
+    ballot: Ballot,
+    promises: BTreeMap<Seat, (Showing, Option<Box<Proposal>>)>,
+    accepts: Vec<Seat>,
+    has_missed_writes: bool,
+}
+
+impl<'a> Proposer<'a> {
+    /// Creates the proposer of the voter in `seat`. `kept` is the ballot of the last
+    /// [`Step::Chosen`] of this process, and must not be used twice.
+    #[must_use]
+    pub fn new(roster: &'a Roster, seat: Seat, kept: Option<Ballot>) -> Self {
+        Self {
+            roster,
+            seat,
+            kept: kept.filter(|kept| roster.has_made(*kept)),
+            highest: roster.first_ballot(),
+            forwarded_to: None,
+            refusals: 0,
+            owes_pause: false,
+            chosen_before: 0,
+            ballot: Ballot::default(),
+            promises: BTreeMap::new(),
+            accepts: Vec::new(),
+            has_missed_writes: false,
+        }
+    }
+
+    /// Chooses how to go on, while no question is open.
+    pub fn choose(&mut self, situation: &Situation) -> Step {
+        let Situation { vote, seen, prompt, .. } = situation;
+        self.highest = self.highest.max(vote.promised);
+        self.chosen_before = self.chosen_before.max(*seen);
+        self.promises.clear();
+        self.accepts.clear();
+
+        // Without a majority in reach, an accept would only turn a clean failure into a doubt.
+        if let Some(kept) = self.kept.take()
+            && kept == self.highest
+            && !situation.needs_clocks
+            && prompt.len() + 1 >= self.roster.needed()
+            && vote.head.count() >= self.chosen_before
+        {
+            self.ballot = Ballot { step: kept.step + 1, ..kept };
+            return Step::Propose(self.ballot, Base::Own(Some(kept)));
+        }
+        let keeper = Ballot { step: 0, ..self.highest };
+        if keeper.round > 0
+            && prompt.contains(&keeper.seat)
+            && !situation.has_guests
+            && self.forwarded_to.replace(keeper) != Some(keeper)
+        {
+            return Step::Forward(keeper.seat);
+        }
+        if std::mem::take(&mut self.owes_pause) {
+            return Step::Pause;
+        }
+        let round = self.highest.round.saturating_add(1 + ROUNDS_PER_REFUSAL * self.refusals);
+        self.ballot = Ballot { round, seat: self.seat, ..self.roster.first_ballot() };
+        self.highest = self.highest.max(self.ballot);
+        Step::Prepare(self.ballot)
+    }
+
+    /// Takes a voter's reply to the open question. Returns `None` while more are needed.
+    pub fn hear(&mut self, from: Seat, reply: Reply) -> Option<Step> {
+        match reply {
+            Reply::Refused(higher) => {
+                self.highest = self.highest.max(higher);
+                self.refusals += 1;
+                // The first ballot is only a guess. The pause must not grow, or a voter could starve.
+                self.owes_pause = self.refusals > 1;
+                Some(Step::Yield)
+            }
+            Reply::Shown(showing, state) => {
+                self.promises.insert(from, (showing, state));
+                self.count_promises()
+            }
+            Reply::Accepted if !self.accepts.contains(&from) => {
+                self.accepts.push(from);
+                // The next proposal is decided on the own rows, so the own vote has to be among them.
+                let is_chosen =
+                    self.accepts.len() >= self.roster.needed() && self.accepts.contains(&self.seat);
+                is_chosen.then_some(Step::Chosen(self.ballot))
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether a majority has lacked writes that were chosen, so that some voter has lost its votes.
+    #[must_use]
+    pub fn has_missed_writes(&self) -> bool {
+        self.has_missed_writes
+    }
+
+    fn count_promises(&mut self) -> Option<Step> {
+        let own = self.promises.get(&self.seat)?.0;
+        if self.promises.len() < self.roster.needed() {
+            return None;
+        }
+        let showings = || self.promises.iter().map(|(seat, (showing, _))| (*seat, *showing));
+        let (source, newest) = showings().max_by_key(|(_, showing)| showing.accepted)?;
+        let seen = showings().map(|(_, showing)| showing.seen).max()?;
+        if newest.count < self.chosen_before {
+            // A voter that has yet to answer may still have them.
+            self.has_missed_writes = true;
+            return (self.promises.len() == self.roster.voters.len()).then_some(Step::Lost);
+        }
+        if newest.count < seen {
+            // That write may have been chosen between two of the replies. Asking again will tell.
+            self.chosen_before = seen;
+            return Some(Step::Yield);
+        }
+        let base = if newest.accepted == own.accepted {
+            Base::Own(own.accepted)
+        } else {
+            Base::Sent(self.promises.get_mut(&source)?.1.take()?)
+        };
+        Some(Step::Propose(self.ballot, base))
+    }
+}
+
+/// Whether the replies of a majority to a read prove that the state they show is the current one.
+#[must_use]
+pub fn is_chosen(roster: &Roster, showings: &[Showing]) -> bool {
+    let Some(first) = showings.first() else { return false };
+    // Voters may all have fetched a ballot of an earlier epoch that was never chosen.
+    showings.len() >= roster.needed()
+        && first.accepted.is_none_or(|ballot| roster.has_made(ballot))
+        && showings.iter().all(|it| it.accepted == first.accepted && it.seen <= it.count)
+}

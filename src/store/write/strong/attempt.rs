@@ -1,0 +1,511 @@
+//! Applies batches to the state of a register, with the same [`decide`] as for any other key.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use uuid::Uuid;
+
+use super::request::{Answer, StrongBatch, StrongRequest, Task, Verdict};
+use super::state::{Mark, Remembered, State, size};
+use crate::model::patch::Allowance;
+use crate::model::{Condition, Content, Dot, Key, NodeId, Receipt, Record, Timestamp};
+use crate::proto::quorum::{Register, Roster, STRONG_VALUE_BYTES_MAX};
+use crate::store::ask::charge;
+use crate::store::families::identity::Identity;
+use crate::store::families::records::NewValue;
+use crate::store::families::requests::RequestId;
+use crate::store::families::stored::{Body, Marks, Stored};
+use crate::store::write::decide::{self, Budget, Stamp};
+use crate::store::{
+    Change, Entry, Operation, OperationResult, Shared, StorageError, Txn, TxnDone, Write,
+    WriteError, Written,
+};
+
+/// No write may grow the values of a register beyond this size.
+const REGISTER_BYTES_MAX: u64 = 2 << 20;
+/// Small values outside groups may use this much more, so that large neighbours cannot block a lock.
+const RESERVE_BYTES: u64 = 512 << 10;
+/// The size of a small value, and of the values that a remembered response may contain.
+const SMALL_BYTES_MAX: usize = 1 << 10;
+/// How many keys the error for a full register names.
+const LARGEST_NAMED: usize = 5;
+/// How much JSON one request's patches may scan. Its register waits meanwhile.
+const PATCH_WORK_BYTES: usize = 64 << 20;
+/// The most that a transaction returns. Its answer has to fit in a frame together with others.
+const RETURNED_BYTES_MAX: usize = 4 << 20;
+/// An attempt leaves further requests to the next one once its answers have this size.
+const ATTEMPT_BYTES_MAX: usize = 2 << 20;
+
+/// The present by the voters' clocks. Each bound errs on the side of a longer lifetime.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct VoterTime {
+    /// Values have expired if they ended by this time.
+    pub earliest: Timestamp,
+    /// New lifetimes begin at this time.
+    pub latest: Timestamp,
+    /// The date of new versions. It is `latest`, unless no second clock confirms that.
+    pub date: Timestamp,
+}
+
+/// The records that an attempt has made, including those that it has already replaced again.
+#[derive(Debug, Default)]
+pub struct Made {
+    pub(super) records: Vec<(Key, Record)>,
+    /// The indexes of those that replace a stray.
+    pub(super) corrections: Vec<usize>,
+}
+
+/// A state that is being changed.
+pub(super) struct Attempt<'a> {
+    shared: &'a Shared,
+    roster: &'a Roster,
+    register: Register,
+    time: VoterTime,
+    pub(super) state: State<'a>,
+    pub(super) made: Made,
+    bytes: usize,
+}
+
+/// A write that has been decided but not stored: the key, its old value and its new record.
+type Draft = (Key, Option<Record>, Record);
+
+fn stored(Record { header, body }: &Record) -> Stored {
+    Stored::new(header.clone(), Body::Inline(body.clone()))
+}
+
+fn entry(Record { header, body }: &Record) -> Box<Entry> {
+    Box::new(Entry { header: header.clone(), body: Some(body.clone()) })
+}
+
+/// Returns the date in a version 7 uuid.
+fn date_of(uuid: Uuid) -> Option<Timestamp> {
+    let (seconds, nanos) = uuid.get_timestamp()?.to_unix();
+    (uuid.get_version_num() == 7).then(|| Timestamp::ZERO.plus(Duration::new(seconds, nanos)))
+}
+
+/// Returns a verdict without the values that are too large to keep.
+fn slim(verdict: &Verdict) -> Verdict {
+    let mut verdict = verdict.clone();
+    match &mut verdict {
+        Verdict::Written(receipt) => drop(receipt.patched.take_if(|it| it.len() > SMALL_BYTES_MAX)),
+        Verdict::Ran(done) if done.content_bytes() > SMALL_BYTES_MAX => {
+            for entry in done.results.iter_mut().filter_map(OperationResult::entry_mut) {
+                entry.body = None;
+            }
+        }
+        _ => {}
+    }
+    verdict
+}
+
+impl<'a> Attempt<'a> {
+    pub(super) fn new(
+        shared: &'a Shared,
+        roster: &'a Roster,
+        register: Register,
+        mut state: State<'a>,
+        time: VoterTime,
+    ) -> Result<Self, StorageError> {
+        state.head.latest = state.head.latest.max(roster.floor);
+        state.head.forgotten = state.head.forgotten.max(roster.recovered_at.unwrap_or_default());
+        state.check_head()?;
+        Ok(Self { shared, roster, register, time, state, made: Made::default(), bytes: 0 })
+    }
+
+    /// Removes what has had its time. Expiry is a delete, or a proposer with a slower clock would
+    /// revive the value.
+    pub(super) fn sweep(&mut self) -> Result<(), StorageError> {
+        let now = self.time.earliest;
+        if self.state.head.ends.is_some_and(|ends| ends <= now) {
+            let values = self.state.values("")?;
+            let ends = values.iter().filter_map(|(_, record)| record.header.expires_at);
+            self.state.head.ends = ends.filter(|ends| *ends > now).min();
+            for (key, old) in values.iter().filter(|(_, old)| !old.header.is_live(now)) {
+                self.restate(key, Some(old), None);
+            }
+        }
+        if State::is_forgetting_due(&self.state.head, now) {
+            self.state.forget(now)?;
+        }
+        Ok(())
+    }
+
+    /// Writes `value` again as a new version with the same uuid, or else a tombstone. `old` is what
+    /// the state has.
+    pub(super) fn restate(&mut self, key: &Key, old: Option<&Record>, value: Option<&Record>) {
+        let stamp = self.stamp(value.map(|it| it.header.version.uuid), self.shared.identity.node);
+        let replaced = value.or(old).map(stored);
+        let mut record = Record {
+            header: stamp.header(replaced.as_ref(), Content::Tombstone, None),
+            body: Bytes::new(),
+        };
+        if let Some(Record { header, body }) = value {
+            record.header.content = header.content.clone();
+            record.header.expires_at = header.expires_at;
+            record.header.parent = header.parent;
+            record.header.origin = header.origin;
+            record.body = body.clone();
+        }
+        record.header.version.timestamp = self.next_timestamp();
+        self.store(vec![(key.clone(), old.cloned(), record)]);
+    }
+
+    /// Decides a batch. A request without an answer has had no effect, and no other copy of the batch
+    /// can give it one once this attempt is chosen.
+    pub(super) fn run(&mut self, batch: &StrongBatch) -> Result<Vec<Option<Answer>>, StorageError> {
+        let has_writes = batch.requests.iter().any(|request| request.task.is_write());
+        let mark = if has_writes { self.state.mark(batch.voter)? } else { None };
+        let mut answers = vec![None; batch.requests.len()];
+        if let Some(mark) = mark.filter(|mark| mark.number >= batch.number) {
+            // After a later batch, nobody is waiting for these answers.
+            let results = if mark.number == batch.number { mark.results } else { Vec::new() };
+            for ((answer, request), result) in answers.iter_mut().zip(&batch.requests).zip(results)
+            {
+                let Some((verdict, version)) = result else { continue };
+                *answer = Some(Answer { version, ..self.refill(&request.task, verdict)?.into() });
+            }
+            return Ok(answers);
+        }
+        for (answer, request) in answers.iter_mut().zip(&batch.requests) {
+            if self.bytes < ATTEMPT_BYTES_MAX {
+                *answer = Some(self.answer(request)?);
+            }
+        }
+        if has_writes {
+            // Even a batch that was refused leaves its mark, or a slower copy could still succeed.
+            let result = |answer: &Option<Answer>| match answer.as_ref()? {
+                Answer {
+                    verdict: it @ (Verdict::Written(_) | Verdict::Ran(_)), version, ..
+                } => Some((slim(it), *version)),
+                _ => None,
+            };
+            let mark = Mark { number: batch.number, results: answers.iter().map(result).collect() };
+            self.state.set_mark(batch.voter, &mark);
+        }
+        Ok(answers)
+    }
+
+    fn answer(&mut self, request: &StrongRequest) -> Result<Answer, StorageError> {
+        let made_before = self.made.records.len();
+        let verdict =
+            self.decide(request).or_else(Verdict::of_error).map_err(|error| match error {
+                WriteError::Failed(error) => error,
+                error => StorageError::damaged("a strong request", error.to_string()),
+            })?;
+        let records = self.made.records.get(made_before..).unwrap_or_default().to_vec();
+        self.bytes += verdict.size() + records.iter().map(|(_, it)| it.body.len()).sum::<usize>();
+        Ok(Answer { verdict, version: records.first().map(|(_, it)| it.header.version), records })
+    }
+
+    fn decide(&mut self, request: &StrongRequest) -> Result<Verdict, WriteError> {
+        match &request.task {
+            Task::Read(selection) => return Ok(Verdict::Values(self.state.select(selection)?)),
+            Task::Write(write) => {
+                let id = RequestId::of_write(write);
+                return self.once(request, id, Some(&write.key), |it| it.write(request, write));
+            }
+            Task::Txn { txn, must_hold } => {
+                let id = RequestId::of_txn(txn);
+                return self.once(request, id, None, |it| it.txn(request, txn, *must_hold));
+            }
+            Task::Settle => {}
+            Task::Correct(key, stray) => self.correct(key, *stray)?,
+            Task::Elect(current, next) => {
+                let chosen = self.state.next_roster()?;
+                let is_decided = chosen.is_some_and(|chosen| chosen.epoch > self.roster.epoch);
+                if self.register == Register::ROSTER && *current == self.roster.id() && !is_decided
+                {
+                    self.state.set_next_roster(next);
+                }
+            }
+        }
+        Ok(Verdict::Done)
+    }
+
+    /// Calls `decide`, unless the request is a retry.
+    fn once(
+        &mut self,
+        request: &StrongRequest,
+        id: Option<RequestId>,
+        key: Option<&Key>,
+        decide: impl FnOnce(&mut Self) -> Result<Verdict, WriteError>,
+    ) -> Result<Verdict, WriteError> {
+        let Some(RequestId { uuid, fingerprint }) = id else { return decide(self) };
+        let hash = fingerprint.first_chunk().copied().unwrap_or_default();
+        if let Some(first) = self.state.recall(uuid, key)? {
+            if first.request != hash {
+                return Err(WriteError::OtherRequest);
+            }
+            return Ok(self.refill(&request.task, first.verdict)?);
+        }
+        let horizon = self.time.latest.plus(self.shared.settings.clock_drift_max);
+        let forgotten = &mut self.state.head.forgotten;
+        if *forgotten > horizon {
+            // The clocks were ahead. Every uuid would be turned away until they have caught up.
+            *forgotten = self.time.earliest;
+        }
+        let date = date_of(uuid);
+        if date.is_some_and(|date| date <= *forgotten) {
+            return Err(WriteError::UuidForgotten);
+        }
+        // Forgetting it would turn away every uuid up to its date.
+        if date > Some(horizon) {
+            return Err(WriteError::UuidAhead);
+        }
+        let verdict = decide(self)?;
+        let response = Remembered {
+            date: date.unwrap_or(self.time.latest),
+            is_version_7: date.is_some(),
+            request: hash,
+            verdict: slim(&verdict),
+        };
+        self.state.remember(uuid, key, &response);
+        Ok(verdict)
+    }
+
+    /// Puts back the values that [`slim`] has removed, if the state still has them.
+    fn refill(&self, task: &Task, mut verdict: Verdict) -> Result<Verdict, StorageError> {
+        let body = |key, uuid| {
+            let value = self.state.value(key)?.filter(|it| it.header.version.uuid == uuid);
+            Ok::<_, StorageError>(value.map(|it| it.body))
+        };
+        match (task, &mut verdict) {
+            (
+                Task::Write(Write { key, change: Change::Patch(_), .. }),
+                Verdict::Written(receipt),
+            ) if receipt.patched.is_none() => {
+                receipt.patched = body(key, receipt.uuid)?;
+            }
+            (Task::Txn { txn, .. }, Verdict::Ran(done)) => {
+                let operations = if done.failed.is_empty() { &txn.success } else { &txn.failure };
+                for (operation, result) in operations.iter().zip(&mut done.results) {
+                    if let Some(entry) = result.entry_mut().filter(|entry| entry.body.is_none()) {
+                        entry.body = body(operation.key(), entry.header.version.uuid)?;
+                    }
+                }
+            }
+            _ => {}
+        }
+        Ok(verdict)
+    }
+
+    fn correct(&mut self, key: &Key, stray: Timestamp) -> Result<(), WriteError> {
+        let value = self.load(key, None)?;
+        // A later version replaces the stray without any help.
+        if value.as_ref().is_none_or(|it| it.header.version.timestamp <= stray) {
+            self.state.head.latest = self.state.head.latest.max(stray);
+            self.state.check_head()?;
+            self.made.corrections.push(self.made.records.len());
+            self.restate(key, value.as_ref(), value.as_ref());
+        }
+        Ok(())
+    }
+
+    /// Returns the value of a key that a request with this `uuid` is about to use.
+    fn load(&self, key: &Key, uuid: Option<Uuid>) -> Result<Option<Record>, WriteError> {
+        if !key.is_strong() || self.roster.register(key) != self.register {
+            return Err(WriteError::StrongKey);
+        }
+        let value = self.state.value(key)?;
+        // A swap could not tell two versions with the same uuid apart.
+        let has_uuid =
+            |it: &Record| uuid == Some(it.header.version.uuid) || uuid == it.header.parent;
+        if uuid.is_some() && value.as_ref().is_some_and(has_uuid) {
+            return Err(WriteError::UuidForgotten);
+        }
+        Ok(value)
+    }
+
+    fn write(&mut self, request: &StrongRequest, write: &Write) -> Result<Verdict, WriteError> {
+        check_request(request, write.uuid, &write.conditions)?;
+        let old = self.load(&write.key, write.uuid)?;
+        let stamp = self.stamp(write.uuid, request.origin);
+        let mut work_bytes = PATCH_WORK_BYTES;
+        let record = self.draft(old.as_ref(), write.clone(), &stamp, &mut work_bytes)?;
+        let receipt = Receipt::from(Written {
+            header: record.header.clone(),
+            previous: old.as_ref().map(|it| (it.header.version.uuid, it.header.version.timestamp)),
+            patched: matches!(write.change, Change::Patch(_)).then(|| record.body.clone()),
+        });
+        let drafts = vec![(write.key.clone(), old, record)];
+        self.check_room(&drafts)?;
+        self.store(drafts);
+        Ok(Verdict::Written(receipt))
+    }
+
+    fn txn(
+        &mut self,
+        request: &StrongRequest,
+        txn: &Txn,
+        must_hold: bool,
+    ) -> Result<Verdict, WriteError> {
+        check_request(request, txn.uuid, txn.compare.iter().map(|(_, condition)| condition))?;
+        let budget = &mut Budget::new(self.shared.settings.compared_bytes_max, None);
+        let mut failed = Vec::new();
+        for (index, (key, condition)) in (0_u32..).zip(&txn.compare) {
+            let value = self.load(key, None)?.as_ref().map(stored);
+            if decide::holds(value.as_ref(), condition, budget)? != Some(true) {
+                failed.push(index);
+            }
+        }
+        if must_hold && !failed.is_empty() {
+            return Err(WriteError::PreconditionFailed { current: None });
+        }
+
+        let operations = if failed.is_empty() { &txn.success } else { &txn.failure };
+        let mut stamp = self.stamp(txn.uuid, request.origin);
+        let mut work_bytes = PATCH_WORK_BYTES;
+        let mut bytes_left = txn.content_bytes_max.min(RETURNED_BYTES_MAX);
+        let (mut drafts, mut results) = (Vec::<Draft>::new(), Vec::new());
+        for (index, operation) in operations.iter().enumerate() {
+            let key = operation.key();
+            let drafted = drafts.iter().find(|(other, ..)| other == key).map(|(.., it)| it.clone());
+            let Operation::Write(_, change) = operation else {
+                let value = if drafted.is_some() { drafted } else { self.load(key, None)? };
+                let value = value.filter(|it| it.header.content != Content::Tombstone);
+                value.iter().try_for_each(|it| charge(&it.header, &mut bytes_left))?;
+                results.push(OperationResult::Got(value.as_ref().map(entry)));
+                continue;
+            };
+            let old = self.load(key, txn.uuid)?;
+            if old.is_none() && matches!(change, Change::Delete) {
+                results.push(OperationResult::Deleted(false));
+                continue;
+            }
+            let write = Write {
+                key: key.clone(),
+                change: change.clone(),
+                conditions: Vec::new(),
+                uuid: None,
+            };
+            let record =
+                self.draft(old.as_ref(), write, &stamp, &mut work_bytes).map_err(|why| {
+                    WriteError::InOperation {
+                        operation: index,
+                        key: key.clone(),
+                        why: Box::new(why),
+                    }
+                })?;
+            results.push(match change {
+                Change::Put { .. } | Change::Touch(_) => {
+                    OperationResult::Put(stamp.uuid, record.header.version.timestamp)
+                }
+                Change::Patch(_) => {
+                    charge(&record.header, &mut bytes_left)?;
+                    OperationResult::Patched(entry(&record))
+                }
+                Change::Delete => OperationResult::Deleted(true),
+            });
+            stamp.dot = stamp.dot.next();
+            drafts.push((key.clone(), old, record));
+        }
+        self.check_room(&drafts)?;
+        self.store(drafts);
+        Ok(Verdict::Ran(TxnDone { failed, results }))
+    }
+
+    /// Calls [`decide::decide`] for a key that has the value `old`.
+    fn draft(
+        &self,
+        old: Option<&Record>,
+        mut write: Write,
+        stamp: &Stamp,
+        work_bytes: &mut usize,
+    ) -> Result<Record, WriteError> {
+        if let Change::Patch(change) = &mut write.change {
+            change.value_bytes_max = change.value_bytes_max.min(STRONG_VALUE_BYTES_MAX);
+            let mut allowance = Allowance { work_bytes: *work_bytes, ..change.allowance() };
+            let value = old.map(|old| (&old.header.content, &*old.body));
+            let result = decide::patched(&change.patch, value, &mut allowance);
+            change.prepared = Some((old.map(|old| old.header.hash()), result));
+            *work_bytes = allowance.work_bytes;
+        }
+        let old_body = old.map(|old| old.body.clone());
+        let budget = &mut Budget::new(usize::MAX, None);
+        let draft = match decide::decide(old.map(stored).as_ref(), &write, stamp, budget) {
+            Ok(Some(draft)) => draft,
+            Ok(None) => unreachable!("the value of a strong key is always at hand"),
+            Err(mut rejection) => {
+                if let Some(entry) = rejection.current_to_fill() {
+                    entry.body = old_body;
+                }
+                return Err(rejection);
+            }
+        };
+        let body = match draft.value {
+            NewValue::Bytes(body) => body,
+            NewValue::Touched | NewValue::Restamped => old_body.unwrap_or_default(),
+        };
+        let mut record = Record { header: draft.header, body };
+        record.header.version.timestamp = self.next_timestamp();
+        // The request may have come from another node.
+        if record.body.len() > STRONG_VALUE_BYTES_MAX || !record.is_whole() {
+            return Err(WriteError::ValueTooLarge(STRONG_VALUE_BYTES_MAX));
+        }
+        Ok(record)
+    }
+
+    fn check_room(&self, drafts: &[Draft]) -> Result<(), WriteError> {
+        let added: u64 = drafts.iter().map(|(key, _, new)| size(key, new)).sum();
+        let freed = drafts.iter().filter_map(|(key, old, _)| Some(size(key, old.as_ref()?))).sum();
+        // A client could fill the reserve of a group's register, because it can aim at that.
+        let is_small =
+            |(key, _, new): &Draft| key.group().is_none() && new.body.len() <= SMALL_BYTES_MAX;
+        let reserve = if drafts.iter().all(is_small) { RESERVE_BYTES } else { 0 };
+        let growth = added.saturating_sub(freed);
+        if growth == 0
+            || self.state.head.bytes.saturating_add(growth) <= REGISTER_BYTES_MAX + reserve
+        {
+            return Ok(());
+        }
+        let values = self.state.values("")?.into_iter();
+        let by_size: BTreeSet<_> = values.map(|(key, it)| (it.body.len(), key)).collect();
+        let largest = by_size.into_iter().rev().take(LARGEST_NAMED).map(|(_, key)| key);
+        Err(WriteError::RegisterFull(largest.collect()))
+    }
+
+    fn next_timestamp(&self) -> Timestamp {
+        self.time.date.max(self.state.head.latest.next())
+    }
+
+    fn stamp(&self, uuid: Option<Uuid>, origin: NodeId) -> Stamp {
+        let Shared { identity, settings, clock, .. } = self.shared;
+        let count = self.state.head.count();
+        Stamp {
+            now: self.time.earliest,
+            write_time: self.time.latest,
+            uptime: Duration::ZERO,
+            high: self.state.head.latest,
+            clock_drift_max: settings.clock_drift_max,
+            may_share: true,
+            is_behind: false,
+            identity: Identity { node: origin, ..*identity },
+            dot: Dot::new(self.roster.actor(self.register), count + 1),
+            uuid: uuid.unwrap_or_else(|| clock.uuid()),
+            marks: Marks::default(),
+        }
+    }
+
+    fn store(&mut self, drafts: Vec<Draft>) {
+        for (key, old, record) in drafts {
+            debug_assert_eq!(record.header.dot.counter.get(), self.state.head.count() + 1);
+            self.state.write(&key, old.as_ref(), &record);
+            self.made.records.push((key, record));
+        }
+    }
+}
+
+fn check_request<'c>(
+    request: &StrongRequest,
+    uuid: Option<Uuid>,
+    conditions: impl IntoIterator<Item = &'c Condition>,
+) -> Result<(), WriteError> {
+    if !request.is_admitted {
+        return Err(WriteError::ReadOnly);
+    }
+    if uuid.is_some_and(|uuid| conditions.into_iter().any(|condition| condition.expects(uuid))) {
+        return Err(WriteError::OtherRequest);
+    }
+    Ok(())
+}

@@ -1,0 +1,359 @@
+//! The store's part in a strong request. [`Store::decide_strong`] applies batches to a register's
+//! state. Once a majority has accepted the result, [`Store::publish`] merges it into this node's
+//! copy, and replication takes it from there.
+
+mod attempt;
+mod request;
+mod state;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::merge::Via;
+use crate::model::{Content, Key, Record, Timestamp};
+use crate::proto::context::Context;
+use crate::proto::quorum::{Ballot, Base, Head, Proposal, Register, Roster, Vote};
+use crate::store::families::Group;
+use crate::store::families::feed::Cause;
+use crate::store::read::strong::is_stray;
+use crate::store::{Causal, Change, StorageError, Store, WriteError};
+use attempt::Attempt;
+pub use attempt::{Made, VoterTime};
+pub use request::{Answer, Refusal, Selection, StrongBatch, StrongRequest, Task, Verdict};
+use state::State;
+
+/// A register with more values is worked on outside the runtime's threads.
+const INLINE_BYTES_MAX: u64 = 64 << 10;
+
+/// What an attempt proposes, and what follows if that is chosen.
+#[derive(Debug)]
+pub struct Decision {
+    /// The new state.
+    pub proposal: Proposal,
+    /// For each batch, the answers to its requests. One without an answer has to be made again.
+    pub answers: Vec<Vec<Option<Answer>>>,
+    /// What to publish.
+    pub made: Made,
+    /// The roster that the state names.
+    pub next_roster: Option<Roster>,
+}
+
+/// What an attempt is made of.
+#[derive(Debug)]
+pub struct StrongAttempt {
+    /// The roster that it is made under.
+    pub roster: Arc<Roster>,
+    /// The register.
+    pub register: Register,
+    /// The ballot to propose.
+    pub ballot: Ballot,
+    /// The state to build on.
+    pub base: Base,
+    /// The batches, which must be valid under the roster.
+    pub batches: Vec<Arc<StrongBatch>>,
+    /// The present.
+    pub time: VoterTime,
+}
+
+impl Store {
+    /// Applies batches to a state, without storing anything. Returns `None` if the base is this
+    /// node's vote, and another proposer has replaced that.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read, or if it or a request is invalid.
+    pub async fn decide_strong(
+        &self,
+        what: StrongAttempt,
+    ) -> Result<Option<Decision>, StorageError> {
+        let (vote, _) = self.vote(&what.roster, what.register);
+        let mut changes = what.batches.iter().flat_map(|batch| batch.changes());
+        let is_heavy = vote.head.bytes > INLINE_BYTES_MAX
+            || State::is_forgetting_due(&vote.head, what.time.earliest)
+            || matches!(what.base, Base::Sent(_))
+            || changes.any(|change| match change {
+                Change::Put { body, .. } => body.len() as u64 > INLINE_BYTES_MAX,
+                // Even on a small value, a patch can take long.
+                Change::Patch(_) => true,
+                Change::Delete | Change::Touch(_) => false,
+            });
+        drop(changes);
+        if is_heavy {
+            self.blocking(move |store| store.attempt(what, vote)).await
+        } else {
+            self.attempt(what, vote)
+        }
+    }
+
+    fn attempt(&self, what: StrongAttempt, vote: Vote) -> Result<Option<Decision>, StorageError> {
+        let StrongAttempt { roster, register, ballot, base, batches, time } = what;
+        let (base_ballot, state) = match base {
+            Base::Own(base) if base != vote.accepted => return Ok(None),
+            Base::Own(base) => (base, State::own(&self.shared, register, base, vote.head)),
+            Base::Sent(sent) => (Some(sent.ballot), State::whole(&self.shared, register, *sent)),
+        };
+        let mut attempt = Attempt::new(&self.shared, &roster, register, state, time)?;
+        let mut decide = || {
+            if base_ballot.is_some_and(|base| !roster.has_made(base)) {
+                attempt.state.drop_marks(&roster)?;
+            }
+            attempt.sweep()?;
+            let answers =
+                batches.iter().map(|batch| attempt.run(batch)).collect::<Result<_, _>>()?;
+            let next =
+                if register == Register::ROSTER { attempt.state.next_roster()? } else { None };
+            Ok::<_, StorageError>((answers, next))
+        };
+        // Rows of two different states can look like damage.
+        let decided = decide();
+        if !attempt.state.is_intact()? {
+            return Ok(None);
+        }
+        let (answers, next_roster) = decided?;
+        let proposal = attempt.state.propose(ballot);
+        Ok(Some(Decision { proposal, answers, made: attempt.made, next_roster }))
+    }
+
+    /// Reads from this node's `vote`. Returns `None` if it has been replaced since.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub async fn read_strong(
+        &self,
+        register: Register,
+        vote: Vote,
+        selection: &Selection,
+    ) -> Result<Option<Vec<(Key, Record)>>, StorageError> {
+        let read = move |store: &Self, selection: &Selection| {
+            let state = State::own(&store.shared, register, vote.accepted, vote.head);
+            let values = state.select(selection);
+            if state.is_intact()? { values.map(Some) } else { Ok(None) }
+        };
+        if vote.head.bytes <= INLINE_BYTES_MAX {
+            return read(self, selection);
+        }
+        let selection = selection.clone();
+        self.blocking(move |store| read(store, &selection)).await
+    }
+
+    /// Whether this node has accepted a roster that it has not stored.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn has_accepted_roster(&self) -> Result<bool, StorageError> {
+        let roster = self.standing().roster;
+        let (vote, _) = self.vote(&roster, Register::ROSTER);
+        let state = State::own(&self.shared, Register::ROSTER, vote.accepted, vote.head);
+        Ok(state.next_roster()?.is_some_and(|next| next.epoch > roster.epoch))
+    }
+
+    /// Brings this node's copy up to the state with `ballot` and `head`, which has been chosen. A
+    /// late call revives nothing. Returns `false` if that has to be left to a later proposer.
+    ///
+    /// # Errors
+    /// Fails on shutdown, low disk space or a storage error.
+    pub async fn publish(
+        &self,
+        register: Register,
+        ballot: Ballot,
+        head: Head,
+        made: Made,
+    ) -> Result<bool, WriteError> {
+        if head.writes().is_none_or(|writes| self.context().covers(writes)) {
+            return Ok(true);
+        }
+        self.run(Some("publish"), move |group| group.publish(register, ballot, head, made)).await
+    }
+
+    /// Fails if this node would not accept the changes of `task` from a client.
+    ///
+    /// # Errors
+    /// Fails if it is leaving, read-only or short of disk space.
+    pub fn admit_strong(&self, task: &Task) -> Result<(), WriteError> {
+        let changes = task.changes().into_iter().map(|(_, change)| change);
+        self.shared.admit(self.shared.bookkeeping().mode, changes)
+    }
+
+    /// Merges records that another voter has published, so that the client who wrote them finds them
+    /// in this node's copy.
+    ///
+    /// # Errors
+    /// Fails on shutdown, low disk space or a storage error.
+    pub async fn take_published(&self, records: Vec<(Key, Record)>) -> Result<(), WriteError> {
+        let context = self.context();
+        let is_news = |(_, record): &(Key, Record)| !context.contains(record.header.dot);
+        let is_valid = |(key, record): &(Key, Record)| {
+            key.is_strong()
+                && record.is_whole()
+                && record.header.version.timestamp <= Timestamp::YEAR_2201
+        };
+        let records: Vec<_> = records.into_iter().filter(is_news).filter(is_valid).collect();
+        drop(context);
+        if records.is_empty() {
+            return Ok(());
+        }
+        let via = Via::Push { replaced: Vec::new() };
+        self.run(Some("merge"), move |group| group.merge_chosen(records, &via)).await
+    }
+
+    /// Adds the writes of an answered `task` to the audit log.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn audit_strong(&self, task: &Task, answer: &Answer) -> Result<(), WriteError> {
+        let (Some(version), Some(_)) = (answer.version, &self.shared.audit) else { return Ok(()) };
+        let mut lines = Vec::new();
+        match (task, &answer.verdict) {
+            (Task::Write(write), _) => lines.push((write.kind(), write.key.clone())),
+            (Task::Txn { txn, .. }, Verdict::Ran(done)) => lines.extend(txn.written(done)),
+            _ => return Ok(()),
+        }
+        self.run(None, move |group| {
+            for (kind, key) in &lines {
+                group.audit(kind, key, version);
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Starts a register of the generation that this node is founding. `roster` is that of epoch 1.
+    ///
+    /// The register gets the newest that this node's vote and copy have for each key. All values are
+    /// written again, because a node that is away may have other writes under the old dots.
+    ///
+    /// # Errors
+    /// Fails on shutdown, low disk space or a storage error.
+    pub async fn restart_register(
+        &self,
+        roster: Arc<Roster>,
+        register: Register,
+        time: VoterTime,
+    ) -> Result<(), WriteError> {
+        self.run(Some("publish"), move |group| {
+            let founding = group.standing().roster;
+            if founding.seed != roster.seed || founding.is_founded() {
+                return Ok(());
+            }
+            if register == Register::ROSTER {
+                return Ok(group.drop_vote(register)?);
+            }
+            let ballot = founding.first_ballot();
+            let empty = Proposal { ballot, base: None, head: Head::default(), rows: Vec::new() };
+            let accepted = group.accepted(register)?.unwrap_or(empty);
+            let mut state = State::whole(group.shared, register, accepted);
+            let values = group.surviving_values(register, &state)?;
+            state.clear();
+            let mut attempt = Attempt::new(group.shared, &roster, register, state, time)?;
+            for (key, value) in values {
+                attempt.restate(&key, None, value.as_ref());
+            }
+            let proposal = attempt.state.propose(ballot);
+            group.drop_vote(register)?;
+            group.adopt(register, &proposal)?;
+            // A full disk must not stop a recovery. The voters publish what is left.
+            match group.publish(register, ballot, proposal.head, attempt.made) {
+                Err(WriteError::StorageFull(_)) => Ok(()),
+                published => published.map(drop),
+            }
+        })
+        .await
+    }
+}
+
+impl Group<'_> {
+    fn merge_chosen(&mut self, records: Vec<(Key, Record)>, via: &Via) -> Result<(), WriteError> {
+        // Merging raises *high*, after which the writes of a fast clock would keep their dates.
+        while self.is_confirmed && self.has_misdated() {
+            if self.restamp_misdated()? {
+                break;
+            }
+        }
+        self.merge(records, Vec::new(), via)?.require_all().map(drop)
+    }
+
+    fn publish(
+        &mut self,
+        register: Register,
+        ballot: Ballot,
+        head: Head,
+        made: Made,
+    ) -> Result<bool, WriteError> {
+        let unseen = Context::from_iter(head.writes()).without(&self.context);
+        let news = made.records.iter().filter(|(_, it)| !self.has_seen(it.header.dot)).count();
+        // A copy that has missed earlier writes needs the whole state. With the changes alone, it
+        // could later take a value that they have deleted.
+        let mut whole = None;
+        if unseen.without(&self.pending.seen).count() > news as u64 {
+            // Another state may have given the same dots to other writes.
+            whole = self.accepted(register)?.filter(|it| it.ballot == ballot);
+            if whole.is_none() {
+                return Ok(false);
+            }
+        }
+        let roster = self.standing().roster;
+        for (key, record) in made.corrections.iter().filter_map(|at| made.records.get(*at)) {
+            if let Some(old) = self.live(key)?
+                && is_stray(&roster, key, &old.header)
+                && old.header.content != record.header.content
+            {
+                self.report(key, &old, None, Causal::LetGo);
+            }
+        }
+        self.merge_chosen(made.records, &Via::Quorum)?;
+        let Some(whole) = whole else { return Ok(true) };
+        let mut values = State::whole(self.shared, register, whole).values("")?;
+        let mut gone = self.shared.strong_keys.of(register);
+        for (key, _) in &values {
+            gone.remove(key);
+        }
+        values.retain(|(_, record)| !self.has_seen(record.header.dot));
+        self.merge_chosen(values, &Via::Quorum)?;
+        for key in gone {
+            if let Some(old) = self.current(&key)?
+                && old.header.content != Content::Tombstone
+                && head.last.is_some_and(|last| old.header.dot.actor == last.actor)
+                && old.header.version.timestamp <= head.latest
+            {
+                if old.is_live(self.now) {
+                    self.announce(&key, &old.header, Cause::LetGo);
+                }
+                self.remove(&key, &old);
+            }
+        }
+        self.pending.seen.unite(&unseen);
+        Ok(true)
+    }
+
+    /// Merges the copy's values with those of an accepted `state`, which may not have been chosen.
+    /// `None` stands for a value of the copy that the state has deleted.
+    fn surviving_values(
+        &mut self,
+        register: Register,
+        state: &State<'_>,
+    ) -> Result<BTreeMap<Key, Option<Record>>, StorageError> {
+        // If the copy has seen as many writes, it is at least as far along.
+        let is_ahead = state.head.writes().is_some_and(|writes| !self.context.covers(writes));
+        let voted = if is_ahead { state.values("")? } else { Vec::new() };
+        let mut voted: BTreeMap<_, _> = voted.into_iter().collect();
+        let mut values = BTreeMap::new();
+        let mut keys = self.shared.strong_keys.of(register);
+        keys.extend(voted.keys().cloned());
+        for key in keys {
+            let copied = self.current(&key)?;
+            let is_later =
+                copied.as_ref().is_some_and(|it| it.header.version.timestamp > state.head.latest);
+            let voted = voted.remove(&key);
+            // A write that the copy has seen is still there, or has been replaced.
+            let is_seen = voted.as_ref().is_some_and(|it| self.context.contains(it.header.dot));
+            if is_ahead && !is_later && !is_seen {
+                values.insert(key, voted);
+                continue;
+            }
+            if let Some(value) = copied.filter(|it| it.header.content != Content::Tombstone) {
+                let body = self.value(&key, &value)?;
+                values.insert(key, Some(Record { header: value.header.clone(), body }));
+            }
+        }
+        Ok(values)
+    }
+}

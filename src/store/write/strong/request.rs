@@ -1,0 +1,261 @@
+//! What can be asked of a register, and what it answers. Both travel between nodes.
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::patch::PatchError;
+use crate::model::{Key, NodeId, Receipt, Record, TextPrefix, Timestamp, Version};
+use crate::proto::quorum::{Roster, RosterId};
+use crate::store::{Change, Entry, Lifetime, Operation, Txn, TxnDone, Write, WriteError};
+
+/// Some of the keys of a register.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Selection {
+    /// One key.
+    Key(Key),
+    /// Those that start with a text.
+    Starting(TextPrefix),
+}
+
+/// Something for one register to decide.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Task {
+    /// Returns values.
+    Read(Selection),
+    /// Changes one key.
+    Write(Write),
+    /// Runs a transaction on the keys of a group.
+    Txn {
+        /// The transaction.
+        txn: Txn,
+        /// Whether to reject it if a condition fails, instead of running its `failure` branch.
+        must_hold: bool,
+    },
+    /// Nothing. The attempt finishes what a dead proposer has left, and brings all voters up to date.
+    Settle,
+    /// Makes the copies show what the register has, although one has a stray with this timestamp.
+    Correct(Key, Timestamp),
+    /// Proposes a successor to the roster with this id, unless one has been chosen already.
+    Elect(RosterId, Box<Roster>),
+}
+
+/// A task, and what the node that the client asked has to add.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct StrongRequest {
+    /// The task.
+    pub task: Task,
+    /// That node.
+    pub origin: NodeId,
+    /// Whether it accepts the changes. If not, only a retry can succeed.
+    pub is_admitted: bool,
+}
+
+/// The requests that a voter has gathered for one register. It has one batch under way at a time.
+///
+/// The register remembers the number of each voter's last batch, so a batch takes effect once,
+/// however many copies of it are proposed.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct StrongBatch {
+    /// The voter.
+    pub voter: NodeId,
+    /// The [start](crate::store::Store::count_start) of its process, and a counter.
+    pub number: (u64, u64),
+    /// The seed and epoch of its roster at the time.
+    pub made_in: (u64, u64),
+    /// The requests.
+    pub requests: Vec<StrongRequest>,
+}
+
+/// What has become of a request.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Answer {
+    /// What the client is told.
+    pub verdict: Verdict,
+    /// The version that the request has written, unless it was a retry.
+    pub version: Option<Version>,
+    /// The records that it has written, for a node whose copy may not have them yet.
+    pub records: Vec<(Key, Record)>,
+}
+
+/// The result of a task.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Verdict {
+    /// Answers [`Task::Read`].
+    Values(Vec<(Key, Record)>),
+    /// Answers [`Task::Write`].
+    Written(Receipt),
+    /// Answers [`Task::Txn`].
+    Ran(TxnDone),
+    /// Answers the other tasks.
+    Done,
+    /// Nothing was changed. In a transaction, this may name the operation that failed.
+    Refused(Option<(usize, Key)>, Refusal),
+}
+
+/// The kinds of [`WriteError`] that a register can answer with.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "each is described at its `WriteError`")]
+pub enum Refusal {
+    PreconditionFailed(Option<Box<Entry>>),
+    TestFailed(usize, Option<Box<Entry>>),
+    NotFound,
+    OtherRequest,
+    UuidForgotten,
+    UuidAhead,
+    ContentTooLarge,
+    ValueTooLarge(usize),
+    Patch(PatchError),
+    RegisterFull(Vec<Key>),
+    NotAdmitted,
+}
+
+impl Task {
+    /// The changes that it may make, with their keys.
+    pub(super) fn changes(&self) -> Vec<(&Key, &Change)> {
+        match self {
+            Self::Write(write) => vec![(&write.key, &write.change)],
+            Self::Txn { txn, .. } => writes(&txn.success).chain(writes(&txn.failure)).collect(),
+            Self::Read(_) | Self::Settle | Self::Correct(..) | Self::Elect(..) => Vec::new(),
+        }
+    }
+
+    /// Whether it must not be decided twice.
+    #[must_use]
+    pub fn is_write(&self) -> bool {
+        matches!(self, Self::Write(_) | Self::Txn { .. })
+    }
+
+    /// Whether it has a client's uuid, and so may be a retry.
+    #[must_use]
+    pub fn has_uuid(&self) -> bool {
+        match self {
+            Self::Write(write) => write.uuid.is_some(),
+            Self::Txn { txn, .. } => txn.uuid.is_some(),
+            Self::Read(_) | Self::Settle | Self::Correct(..) | Self::Elect(..) => false,
+        }
+    }
+
+    /// Whether it matters to the caller if the outcome is unknown.
+    #[must_use]
+    pub fn has_effect(&self) -> bool {
+        self.is_write() || matches!(self, Self::Elect(..))
+    }
+
+    /// Its encoded size.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        let mut size = bincode::enc::write::SizeWriter::default();
+        // Counting cannot fail.
+        let _ = bincode::serde::encode_into_writer(self, &mut size, bincode::config::standard());
+        size.bytes_written
+    }
+}
+
+fn writes(operations: &[Operation]) -> impl Iterator<Item = (&Key, &Change)> {
+    operations.iter().filter_map(|operation| match operation {
+        Operation::Write(key, change) => Some((key, change)),
+        Operation::Get(_) => None,
+    })
+}
+
+impl StrongBatch {
+    /// Whether the register still knows if it has applied this batch. It forgets a voter two epochs
+    /// after its last one.
+    #[must_use]
+    pub fn is_valid_under(&self, roster: &Roster) -> bool {
+        let (seed, epoch) = self.made_in;
+        seed == roster.seed && roster.epoch <= epoch.saturating_add(1) && roster.names(self.voter)
+    }
+
+    /// Whether it may give a value a time to live.
+    #[must_use]
+    pub fn sets_lifetime(&self) -> bool {
+        self.changes().any(|change| {
+            let lifetime = match change {
+                Change::Put { lifetime, .. } | Change::Touch(lifetime) => *lifetime,
+                Change::Patch(change) => change.lifetime,
+                Change::Delete => Lifetime::Unbounded,
+            };
+            matches!(lifetime, Lifetime::For(_))
+        })
+    }
+
+    pub(super) fn changes(&self) -> impl Iterator<Item = &Change> {
+        self.requests.iter().flat_map(|request| request.task.changes()).map(|(_, change)| change)
+    }
+}
+
+impl Verdict {
+    /// Converts a rejection. Any other error is returned as it is.
+    pub(super) fn of_error(error: WriteError) -> Result<Self, WriteError> {
+        let (operation, error) = match error {
+            WriteError::InOperation { operation, key, why } => (Some((operation, key)), *why),
+            error => (None, error),
+        };
+        let refusal = match error {
+            WriteError::PreconditionFailed { current } => Refusal::PreconditionFailed(current),
+            WriteError::TestFailed { operation, current } => {
+                Refusal::TestFailed(operation, current)
+            }
+            WriteError::NotFound => Refusal::NotFound,
+            WriteError::OtherRequest => Refusal::OtherRequest,
+            WriteError::UuidForgotten => Refusal::UuidForgotten,
+            WriteError::UuidAhead => Refusal::UuidAhead,
+            WriteError::ContentTooLarge => Refusal::ContentTooLarge,
+            WriteError::ValueTooLarge(bytes) => Refusal::ValueTooLarge(bytes),
+            WriteError::Patch(error) => Refusal::Patch(error),
+            WriteError::RegisterFull(keys) => Refusal::RegisterFull(keys),
+            WriteError::ReadOnly => Refusal::NotAdmitted,
+            error => return Err(error),
+        };
+        Ok(Self::Refused(operation, refusal))
+    }
+
+    /// Turns a refusal into its error.
+    ///
+    /// # Errors
+    /// Fails with [`WriteError::ReadOnly`] if the request was not admitted, for whatever reason.
+    pub fn into_result(self) -> Result<Self, WriteError> {
+        let Self::Refused(operation, refusal) = self else { return Ok(self) };
+        let why = match refusal {
+            Refusal::PreconditionFailed(current) => WriteError::PreconditionFailed { current },
+            Refusal::TestFailed(operation, current) => {
+                WriteError::TestFailed { operation, current }
+            }
+            Refusal::NotFound => WriteError::NotFound,
+            Refusal::OtherRequest => WriteError::OtherRequest,
+            Refusal::UuidForgotten => WriteError::UuidForgotten,
+            Refusal::UuidAhead => WriteError::UuidAhead,
+            Refusal::ContentTooLarge => WriteError::ContentTooLarge,
+            Refusal::ValueTooLarge(bytes) => WriteError::ValueTooLarge(bytes),
+            Refusal::Patch(error) => WriteError::Patch(error),
+            Refusal::RegisterFull(keys) => WriteError::RegisterFull(keys),
+            Refusal::NotAdmitted => WriteError::ReadOnly,
+        };
+        Err(match operation {
+            Some((operation, key)) => {
+                WriteError::InOperation { operation, key, why: Box::new(why) }
+            }
+            None => why,
+        })
+    }
+
+    /// The number of value bytes it contains, and an allowance for the rest.
+    pub(super) fn size(&self) -> usize {
+        let of = |entry: &Option<Box<Entry>>| entry.as_deref().map_or(0, Entry::content_bytes);
+        256 + match self {
+            Self::Values(values) => values.iter().map(|(_, it)| 256 + it.body.len()).sum(),
+            Self::Written(receipt) => receipt.patched.as_ref().map_or(0, bytes::Bytes::len),
+            Self::Ran(done) => 256 * done.results.len() + done.content_bytes(),
+            Self::Refused(_, Refusal::PreconditionFailed(it) | Refusal::TestFailed(_, it)) => {
+                of(it)
+            }
+            Self::Done | Self::Refused(..) => 0,
+        }
+    }
+}
+
+impl From<Verdict> for Answer {
+    fn from(verdict: Verdict) -> Self {
+        Self { verdict, version: None, records: Vec::new() }
+    }
+}

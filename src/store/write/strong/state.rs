@@ -1,0 +1,292 @@
+//! The state of a register, as a proposer reads and changes it.
+//!
+//! | row | value |
+//! |---|---|
+//! | `k` key | its [`Record`]. A deleted key has no row, so nothing ever has to be collected |
+//! | `m` voter | the [`Mark`] of its last batch |
+//! | `u` uuid, hash of the key | a [`Remembered`] response |
+//! | `r` | the next roster, only in the register that decides it |
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::request::{Selection, Verdict};
+use crate::model::{Content, Key, NodeId, Record, Timestamp, Version};
+use crate::proto::quorum::{Ballot, Head, Proposal, Register, Roster};
+use crate::proto::wire::{self, record_bytes};
+use crate::store::families::votes::Rows;
+use crate::store::{Shared, StorageError, checked_key};
+
+const VALUE: &str = "k";
+const MARK: &str = "m";
+const UUID: &str = "u";
+const NEXT_ROSTER: &str = "r";
+
+/// How long a client's uuid is remembered, and how many are.
+const REMEMBERED_FOR: Duration = Duration::from_secs(600);
+const REMEMBERED_MAX: u64 = 10_000;
+/// Forgetting reads all of them, so it waits until these limits are exceeded by a tenth.
+const SLACK: u32 = 10;
+/// A longer response counts as several.
+const RESPONSE_BYTES: usize = 256;
+/// The writes of a register can be this much later than the latest plausible time.
+const AHEAD_MAX: Duration = Duration::from_secs(365 * 86_400);
+
+/// A voter's last batch, and the results of those requests in it that were accepted.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Mark {
+    pub(super) number: (u64, u64),
+    pub(super) results: Vec<Option<(Verdict, Option<Version>)>>,
+}
+
+/// The response to a request with a client's uuid.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Remembered {
+    /// The date in a version 7 uuid, or else that of the request.
+    pub(super) date: Timestamp,
+    pub(super) is_version_7: bool,
+    /// A hash of the request.
+    pub(super) request: [u8; 8],
+    pub(super) verdict: Verdict,
+}
+
+pub(super) struct State<'a> {
+    shared: &'a Shared,
+    register: Register,
+    /// The ballot of this node's vote, which has the rows that are not in `changed`. `None` if
+    /// `changed` is the whole state.
+    base: Option<Ballot>,
+    pub(super) head: Head,
+    changed: BTreeMap<String, Option<Bytes>>,
+}
+
+fn value_name(key: &Key) -> String {
+    format!("{VALUE}{}", key.as_str())
+}
+
+fn mark_name(voter: NodeId) -> String {
+    // The other half of an id is its date.
+    let random = voter.as_bytes().last_chunk().copied().map_or(0, u64::from_be_bytes);
+    format!("{MARK}{random:x}")
+}
+
+/// `key` is `None` for a transaction.
+fn uuid_name(uuid: Uuid, key: Option<&Key>) -> String {
+    let hash = blake3::hash(key.map(Key::as_bytes).unwrap_or_default());
+    format!("{UUID}{}{:.8}", uuid.simple(), hash.to_hex().as_str())
+}
+
+fn decode<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> Result<T, StorageError> {
+    wire::decode(bytes).map_err(|error| StorageError::damaged(name, error.to_string()))
+}
+
+fn weight(row: &[u8]) -> u64 {
+    row.len().div_ceil(RESPONSE_BYTES) as u64
+}
+
+pub(super) fn size(key: &Key, record: &Record) -> u64 {
+    match record.header.content {
+        Content::Tombstone => 0,
+        Content::Value { .. } => {
+            record_bytes(key.as_bytes().len(), record.body.len() as u64) as u64
+        }
+    }
+}
+
+impl<'a> State<'a> {
+    /// The state that this node has accepted with `ballot`. What is read from it only counts if it
+    /// [is still there](Self::is_intact) afterwards.
+    pub(super) fn own(
+        shared: &'a Shared,
+        register: Register,
+        ballot: Option<Ballot>,
+        head: Head,
+    ) -> Self {
+        Self { shared, register, base: ballot, head, changed: BTreeMap::new() }
+    }
+
+    pub(super) fn whole(shared: &'a Shared, register: Register, state: Proposal) -> Self {
+        let changed = state.rows.into_iter().collect();
+        Self { shared, register, base: None, head: state.head, changed }
+    }
+
+    pub(super) fn is_intact(&self) -> Result<bool, StorageError> {
+        self.base.map_or(Ok(true), |ballot| self.shared.still_has(self.register, ballot))
+    }
+
+    /// Fails unless there is room for more writes, which only a faulty voter can prevent.
+    pub(super) fn check_head(&self) -> Result<(), StorageError> {
+        let Head { latest, .. } = self.head;
+        if latest > Timestamp::YEAR_2201.plus(AHEAD_MAX) || self.head.count() > u64::MAX / 2 {
+            return Err(StorageError::damaged("a register", "its last write is out of range"));
+        }
+        Ok(())
+    }
+
+    pub(super) fn propose(mut self, ballot: Ballot) -> Proposal {
+        if self.base.is_none() {
+            self.changed.retain(|_, value| value.is_some());
+        }
+        let rows = self.changed.into_iter().collect();
+        Proposal { ballot, base: self.base, head: self.head, rows }
+    }
+
+    fn get<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, StorageError> {
+        let row = match self.changed.get(name) {
+            Some(changed) => changed.clone(),
+            None if self.base.is_some() => self.shared.row(self.register, name)?,
+            None => None,
+        };
+        row.map(|row| decode(name, &row)).transpose()
+    }
+
+    fn starting(&self, prefix: &str) -> Result<Rows, StorageError> {
+        let mut rows = if self.base.is_some() {
+            self.shared.rows(self.register, prefix)?
+        } else {
+            Rows::new()
+        };
+        for (name, value) in self.changed.iter().filter(|(name, _)| name.starts_with(prefix)) {
+            match value {
+                Some(value) => rows.insert(name.clone(), value.clone()),
+                None => rows.remove(name),
+            };
+        }
+        Ok(rows)
+    }
+
+    fn set(&mut self, name: String, value: &impl Serialize) {
+        self.changed.insert(name, Some(wire::encode(value).into()));
+    }
+
+    fn checked(&self, key: &Key, record: Record) -> Result<Record, StorageError> {
+        let Record { header, .. } = &record;
+        let is_valid = key.is_strong()
+            && header.content != Content::Tombstone
+            && header.version.timestamp <= self.head.latest
+            && record.is_whole();
+        if is_valid { Ok(record) } else { Err(StorageError::damaged(key.as_str(), "invalid vote")) }
+    }
+
+    /// Returns the value of `key`. It stays until an attempt deletes it, even if it has expired.
+    pub(super) fn value(&self, key: &Key) -> Result<Option<Record>, StorageError> {
+        self.get(&value_name(key))?.map(|record| self.checked(key, record)).transpose()
+    }
+
+    /// Returns the values whose keys start with `prefix`.
+    pub(super) fn values(&self, prefix: &str) -> Result<Vec<(Key, Record)>, StorageError> {
+        let mut values = Vec::new();
+        for (name, row) in self.starting(&format!("{VALUE}{prefix}"))? {
+            let key = checked_key(name.get(VALUE.len()..).unwrap_or_default().as_bytes())?;
+            let record = self.checked(&key, decode(&name, &row)?)?;
+            values.push((key, record));
+        }
+        Ok(values)
+    }
+
+    pub(super) fn select(&self, selection: &Selection) -> Result<Vec<(Key, Record)>, StorageError> {
+        match selection {
+            Selection::Key(key) => Ok(Vec::from_iter(self.value(key)?.map(|it| (key.clone(), it)))),
+            Selection::Starting(prefix) => self.values(prefix.as_str()),
+        }
+    }
+
+    /// Replaces `old`, the value of `key`, with the register's next write.
+    pub(super) fn write(&mut self, key: &Key, old: Option<&Record>, record: &Record) {
+        let (head, header) = (&mut self.head, &record.header);
+        head.last = Some(header.dot);
+        head.latest = header.version.timestamp;
+        head.bytes = head.bytes.saturating_sub(old.map_or(0, |old| size(key, old)));
+        head.bytes = head.bytes.saturating_add(size(key, record));
+        head.ends = head.ends.into_iter().chain(header.expires_at).min();
+        if header.content == Content::Tombstone {
+            self.changed.insert(value_name(key), None);
+        } else {
+            self.set(value_name(key), record);
+        }
+    }
+
+    /// Removes everything but the remembered uuids.
+    pub(super) fn clear(&mut self) {
+        debug_assert!(self.base.is_none(), "only a whole state can be cleared");
+        self.changed.retain(|name, _| name.starts_with(UUID));
+        self.head = Head { last: None, bytes: 0, ends: None, ..self.head };
+    }
+
+    pub(super) fn mark(&self, voter: NodeId) -> Result<Option<Mark>, StorageError> {
+        self.get(&mark_name(voter))
+    }
+
+    pub(super) fn set_mark(&mut self, voter: NodeId, mark: &Mark) {
+        self.set(mark_name(voter), mark);
+    }
+
+    /// Drops the marks of the nodes whose batches are no longer valid.
+    pub(super) fn drop_marks(&mut self, roster: &Roster) -> Result<(), StorageError> {
+        let voters = roster.voters.iter().chain(&roster.previous);
+        let kept: Vec<_> = voters.map(|voter| mark_name(voter.id)).collect();
+        let stale = self.starting(MARK)?.into_keys().filter(|name| !kept.contains(name));
+        self.changed.extend(stale.map(|name| (name, None)));
+        Ok(())
+    }
+
+    pub(super) fn recall(
+        &self,
+        uuid: Uuid,
+        key: Option<&Key>,
+    ) -> Result<Option<Remembered>, StorageError> {
+        self.get(&uuid_name(uuid, key))
+    }
+
+    pub(super) fn remember(&mut self, uuid: Uuid, key: Option<&Key>, response: &Remembered) {
+        let (head, row) = (&mut self.head, wire::encode(response));
+        head.remembered = head.remembered.saturating_add(weight(&row));
+        head.remembered_since = head.remembered_since.into_iter().chain([response.date]).min();
+        self.changed.insert(uuid_name(uuid, key), Some(row.into()));
+    }
+
+    /// Whether [`Self::forget`] has work to do.
+    pub(super) fn is_forgetting_due(head: &Head, now: Timestamp) -> bool {
+        let is_old = |since| now.since(since) > REMEMBERED_FOR + REMEMBERED_FOR / SLACK;
+        head.remembered > REMEMBERED_MAX + REMEMBERED_MAX / u64::from(SLACK)
+            || head.remembered_since.is_some_and(is_old)
+    }
+
+    /// Forgets the earliest uuids until the rest are within the limits.
+    pub(super) fn forget(&mut self, now: Timestamp) -> Result<(), StorageError> {
+        let mut all = Vec::new();
+        for (name, row) in self.starting(UUID)? {
+            let Remembered { date, is_version_7, .. } = decode(&name, &row)?;
+            all.push((date, is_version_7, weight(&row), name));
+        }
+        all.sort_unstable();
+        let head = &mut self.head;
+        head.remembered = all.iter().map(|(_, _, weight, _)| weight).sum();
+        head.remembered_since = None;
+        for (date, is_version_7, weight, name) in all {
+            if head.remembered <= REMEMBERED_MAX && now.since(date) <= REMEMBERED_FOR {
+                head.remembered_since = Some(date);
+                break;
+            }
+            head.remembered -= weight;
+            if is_version_7 {
+                head.forgotten = head.forgotten.max(date);
+            }
+            self.changed.insert(name, None);
+        }
+        Ok(())
+    }
+
+    pub(super) fn next_roster(&self) -> Result<Option<Roster>, StorageError> {
+        self.get(NEXT_ROSTER)
+    }
+
+    pub(super) fn set_next_roster(&mut self, next: &Roster) {
+        self.set(NEXT_ROSTER.to_owned(), next);
+    }
+}

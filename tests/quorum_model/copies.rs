@@ -1,0 +1,121 @@
+//! How chosen states reach the copies, and how the copies merge.
+
+use crate::Rule;
+use crate::state::{Ballot, Body, DRIFT, Head, KEYS, NODES, Record, SKEW, Store};
+use crate::world::World;
+
+/// What a proposer needs to publish a state.
+#[derive(Clone)]
+pub struct Decided {
+    pub register: usize,
+    pub actor: u64,
+    pub ballot: Ballot,
+    pub head: Head,
+    /// The records of the attempt, in order.
+    pub made: Vec<Record>,
+}
+
+impl Store {
+    /// Returns whether the record wins.
+    pub fn merge(&mut self, record: Record) -> bool {
+        let rank = |it: Record| (it.timestamp, it.dot);
+        let wins = self.records[record.key].is_none_or(|own| rank(record) > rank(own));
+        let is_taken = self.context.insert(record.dot) && wins;
+        if is_taken {
+            self.records[record.key] = Some(record);
+        }
+        is_taken
+    }
+
+    pub fn covers(&self, actor: u64, count: u64) -> bool {
+        (1..=count).all(|count| self.context.contains(&(actor, count)))
+    }
+
+    pub fn value(&self, key: usize) -> Option<Record> {
+        self.records[key].filter(|record| record.value.is_some())
+    }
+}
+
+impl World {
+    pub fn actor(&self, node: usize, register: usize) -> u64 {
+        let generation = if self.obeys(Rule::NewActor) { self.roster(node).generation } else { 1 };
+        10 * generation + register as u64
+    }
+
+    /// Returns the count of the register's latest write that the node's copy has seen.
+    pub fn seen(&self, node: usize, register: usize) -> u64 {
+        let actor = self.actor(node, register);
+        let context = &self.nodes[node].disk.store.context;
+        context.range((actor, 0)..(actor + 1, 0)).next_back().map_or(0, |dot| dot.1)
+    }
+
+    pub fn publish(&mut self, node: usize, decided: Decided) {
+        let Decided { register, actor, ballot, head, made } = decided;
+        let disk = &self.nodes[node].disk;
+        let vote = disk.votes[register].clone();
+        let has_base = disk.store.covers(actor, head.count - made.len() as u64);
+        let has_state = vote.accepted == Some(ballot) || !self.obeys(Rule::SameBallot);
+        if has_base || has_state || !self.obeys(Rule::Gapless) {
+            made.into_iter().for_each(|record| self.push(node, record));
+        }
+        if has_base || !has_state {
+            return;
+        }
+        if self.obeys(Rule::Whole) {
+            vote.state.values().into_iter().for_each(|record| self.push(node, record));
+        }
+        let prunes = self.obeys(Rule::Prune);
+        let store = &mut self.nodes[node].disk.store;
+        for key in (0..KEYS).filter(|key| prunes && vote.state.value(*key).is_none()) {
+            let is_gone = |it: &mut Record| it.dot.0 == actor && it.timestamp <= head.latest;
+            store.records[key].take_if(|it| it.value.is_some() && is_gone(it));
+        }
+        store.context.extend((1..=head.count).map(|count| (actor, count)));
+    }
+
+    fn push(&mut self, node: usize, record: Record) {
+        let first = *self.published.entry(record.dot).or_insert(record);
+        self.check(first == record, "two records have one dot");
+        self.check(record.timestamp <= self.now + 2 * DRIFT, "one clock dates a write far ahead");
+        let store = &mut self.nodes[node].disk.store;
+        let replaced = store.records[record.key].map(|old| old.dot);
+        if store.merge(record) {
+            for to in (0..NODES).filter(|to| *to != node) {
+                self.send((node, to), 0, 0, Body::Push(record, replaced));
+            }
+        }
+    }
+
+    /// A session that is not whole covers only some keys, and does not unite the contexts.
+    pub fn sync(&mut self, a: usize, b: usize, is_whole: bool) {
+        let before = [a, b].map(|node| self.nodes[node].disk.store.clone());
+        for (node, other) in [(a, &before[1]), (b, &before[0])] {
+            for key in 0..KEYS {
+                let is_compared = is_whole || self.percent(50);
+                let store = &mut self.nodes[node].disk.store;
+                if is_compared && store.records[key] != other.records[key] {
+                    store.records[key].take_if(|own| other.context.contains(&own.dot));
+                    other.records[key].map(|theirs| store.merge(theirs));
+                }
+            }
+            if is_whole {
+                self.nodes[node].disk.store.context.extend(&other.context);
+            }
+        }
+    }
+
+    /// Drops a tombstone, or a value that has expired by every good clock.
+    ///
+    /// Dead records are kept for far longer than a correction takes, so this assumes that no stray is
+    /// dropped. One that had replaced a value would leave the copies without it until its next write.
+    pub fn collect(&mut self, node: usize, key: usize) {
+        let actor = 10 * self.newest_roster().generation;
+        if self.nodes[node].disk.store.records[key].is_some_and(|it| it.dot.0 < actor) {
+            return;
+        }
+        let now = self.now;
+        let is_dead =
+            |it: &mut Record| it.value.is_none() || it.ends.is_some_and(|at| at + SKEW < now);
+        self.nodes[node].disk.store.records[key].take_if(is_dead);
+    }
+}

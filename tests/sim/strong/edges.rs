@@ -1,0 +1,230 @@
+//! Strong keys in the situations that an operator meets: distance, poor links, a wrong clock and a
+//! voter that was away.
+
+use std::time::Duration;
+
+use kvs::model::{Condition, ContentType, Expected, Key, Receipt};
+use kvs::quorum::QuorumError;
+use kvs::store::{Change, Lifetime, Write, WriteError};
+use tokio::time::{Instant, sleep};
+
+use crate::node::Up;
+use crate::plan::{DAY, HOUR_US, Plan};
+use crate::topology::{Site, Topology};
+use crate::world::{World, in_virtual_time};
+
+const SECOND: Duration = Duration::from_secs(1);
+const LOCK: &str = "strong/@job/lock";
+
+struct Cluster(World);
+
+/// Four nodes on fast links, without clients or faults.
+fn calm() -> Plan {
+    let mut plan = Plan { tombstones_kept: DAY, ..crate::kept::plan(4, []) };
+    plan.load.clients = 0;
+    plan.noise.delay_ms_max = 1;
+    plan
+}
+
+/// Runs a test in which the first `voters` vote.
+fn with_quorum(voters: usize, plan: Plan, test: impl AsyncFnOnce(&mut Cluster)) {
+    in_virtual_time(1, async {
+        let mut world = World::new(plan);
+        (0..4).for_each(|slot| world.start(slot));
+        world.agree().await;
+        let mut cluster = Cluster(world);
+        let names = names(0..voters);
+        cluster.node(0).quorum.init(&names, false, || async { Ok(()) }).await.expect("all are up");
+        test(&mut cluster).await;
+        cluster.0.check_panics();
+    });
+}
+
+fn names(slots: impl IntoIterator<Item = usize>) -> Vec<String> {
+    slots.into_iter().map(|slot| format!("n{slot}")).collect()
+}
+
+fn key(text: &str) -> Key {
+    Key::parse(text).expect("a key")
+}
+
+fn put(name: &str, bytes: usize, lifetime: Lifetime) -> Write {
+    let change = Change::put(ContentType::octet_stream(), vec![0; bytes].into(), lifetime);
+    Write { key: key(name), change, conditions: Vec::new(), uuid: None }
+}
+
+fn lock() -> Write {
+    let conditions = vec![Condition::Expect(Expected::Absent)];
+    Write { conditions, ..put(LOCK, 1, Lifetime::For(60 * SECOND)) }
+}
+
+fn is_held(result: &Result<Receipt, QuorumError>) -> bool {
+    matches!(result, Err(QuorumError::Rejected(WriteError::PreconditionFailed { .. })))
+}
+
+impl Cluster {
+    fn node(&self, slot: usize) -> &Up {
+        self.0.nodes[slot].up.as_ref().expect("it is up")
+    }
+
+    async fn write(&self, slot: usize, write: Write) -> Result<Receipt, QuorumError> {
+        self.node(slot).quorum.write(write, None).await
+    }
+
+    async fn put(&self, slot: usize, name: &str, bytes: usize) -> Result<Receipt, QuorumError> {
+        self.write(slot, put(name, bytes, Lifetime::Unbounded)).await
+    }
+
+    fn cut(&self, is_cut: impl Fn(usize, usize) -> bool) -> u64 {
+        self.0.network().cut(self.0.ways(|a, b| is_cut(a, b) || is_cut(b, a)))
+    }
+
+    /// Returns how many writes a voter's vote for a key has.
+    fn voted(&self, slot: usize, name: &str) -> u64 {
+        let store = &self.node(slot).store;
+        let roster = store.standing().roster;
+        store.vote(&roster, roster.register(&key(name))).0.head.count()
+    }
+}
+
+#[test]
+fn a_far_client_keeps_its_lock_among_busy_near_ones() {
+    const ROUND_TRIP: Duration = Duration::from_millis(100);
+    // Node 2 votes, and node 3 does not.
+    for far in [2, 3] {
+        let mut sites = vec![Site::default(); 4];
+        sites[far].distance = ROUND_TRIP / 2;
+        with_quorum(3, Plan { topology: Topology { hubs: 0, sites }, ..calm() }, async |cluster| {
+            let cluster = &*cluster;
+            let mut held = cluster.write(far, lock()).await.expect("it is free").uuid;
+            let hold = async {
+                for _ in 0..50 {
+                    let renewal = Write {
+                        key: key(LOCK),
+                        change: Change::Touch(Lifetime::For(2 * SECOND)),
+                        conditions: vec![Condition::Expect(Expected::Uuid(held))],
+                        uuid: None,
+                    };
+                    let began = Instant::now();
+                    held = cluster.write(far, renewal).await.expect("it holds the lock").uuid;
+                    assert!(began.elapsed() <= 4 * ROUND_TRIP, "n{far}: {:?}", began.elapsed());
+                    sleep(SECOND / 3).await;
+                }
+            };
+            let compete = async |near| {
+                loop {
+                    assert!(is_held(&cluster.write(near, lock()).await));
+                    cluster.put(near, "strong/@job/near", 1).await.expect("a majority is near");
+                    sleep(SECOND / 12).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = hold => {}
+                _ = futures_util::future::join_all([0, 1, 1].map(compete)) => {}
+            }
+        });
+    }
+}
+
+#[test]
+fn nodes_that_reach_one_old_voter_do_not_become_the_voters() {
+    with_quorum(3, calm(), async |cluster| {
+        cluster.put(0, "strong/a", 1).await.expect("all are up");
+        let before = cluster.node(0).store.standing();
+        cluster.cut(|a, b| a == 3 && b != 0);
+        sleep(30 * SECOND).await;
+        let refused = cluster.node(0).quorum.set_voters(&names([3])).await.expect_err("cut off");
+        assert!(refused.to_string().contains("n3 is not connected to a majority"), "{refused}");
+        assert_eq!(cluster.node(0).store.standing(), before);
+        cluster.put(3, "strong/a", 1).await.expect("one voter is enough to ask");
+    });
+}
+
+#[test]
+fn a_write_avoids_a_voter_that_has_just_fallen_silent() {
+    for silent in 0..3 {
+        with_quorum(3, calm(), async |cluster| {
+            cluster.put(3, "strong/a", 1).await.expect("all are up");
+            sleep(2 * SECOND).await;
+            cluster.cut(|a, _| a == silent);
+            cluster.put(3, "strong/a", 1).await.expect("a majority is left");
+        });
+    }
+}
+
+#[test]
+fn a_single_voter_that_is_a_day_ahead_gives_no_lock_away() {
+    with_quorum(1, calm(), async |cluster| {
+        cluster.write(1, lock()).await.expect("it is free");
+        cluster.0.nodes[0].clock.step(24 * HOUR_US);
+        let quorum = cluster.node(0).quorum.clone();
+        let early = tokio::spawn(async move { quorum.write(lock(), None).await });
+        sleep(4 * SECOND).await;
+        cluster.0.nodes[0].clock.step(-24 * HOUR_US);
+        assert!(early.await.expect("no panic").is_err());
+        sleep(20 * SECOND).await;
+        assert!(is_held(&cluster.write(2, lock()).await));
+        assert!(cluster.0.up().all(|up| up.store.high_ahead().is_none()));
+    });
+}
+
+#[test]
+fn a_voter_that_was_away_catches_up_without_a_request() {
+    with_quorum(3, calm(), async |cluster| {
+        cluster.put(2, "strong/n", 1).await.expect("all are up");
+        let cut = cluster.cut(|a, _| a == 2);
+        sleep(30 * SECOND).await;
+        for _ in 0..3 {
+            cluster.put(0, "strong/n", 1).await.expect("a majority is left");
+        }
+        assert_eq!(cluster.voted(2, "strong/n"), 1);
+        cluster.0.network().uncut(cut);
+        sleep(60 * SECOND).await;
+        assert_eq!(cluster.voted(2, "strong/n"), 4);
+    });
+}
+
+#[test]
+fn a_recovery_keeps_a_write_that_is_only_in_a_survivors_vote() {
+    with_quorum(3, Plan { push: false, ..calm() }, async |cluster| {
+        let written = cluster.put(0, "strong/n", 1).await.expect("all are up");
+        cluster.cut(|a, _| a == 0);
+        let survivor =
+            (1..3).find(|slot| cluster.voted(*slot, "strong/n") == 1).expect("a majority");
+        cluster.cut(|a, _| a == 3 - survivor);
+        sleep(30 * SECOND).await;
+        let copy = cluster.node(survivor).store.head(&key("strong/n")).expect("a good disk");
+        assert!(copy.is_none(), "a session has brought the write");
+
+        let quorum = &cluster.node(3).quorum;
+        quorum.recover(&names([3]), false, || async { Ok(()) }).await.expect("it has company");
+        let kept = quorum.read(&key("strong/n")).await.expect("it votes").expect("a value");
+        assert_eq!(kept.header.version.uuid, written.uuid);
+        assert!(kept.header.version.timestamp > written.timestamp);
+    });
+}
+
+#[test]
+fn a_full_register_names_its_large_keys_and_still_takes_a_lock() {
+    with_quorum(3, calm(), async |cluster| {
+        let roster = cluster.node(0).store.standing().roster;
+        let register = roster.register(&key("strong/b/lock"));
+        let all = (0..).map(|n| format!("strong/a/{n}"));
+        let aimed: Vec<_> =
+            all.filter(|it| roster.register(&key(it)) == register).take(5).collect();
+        // Only a node can aim like this. Under another secret, the same names are spread out.
+        let other = kvs::proto::quorum::Roster { secret: [0; 32], ..(*roster).clone() };
+        assert!(aimed.iter().any(|it| other.register(&key(it)) != other.register(&key(&aimed[0]))));
+
+        for name in &aimed[..4] {
+            cluster.put(0, name, (512 << 10) - 400).await.expect("there is room");
+        }
+        let refusal = cluster.put(0, &aimed[4], 2000).await;
+        let Err(QuorumError::Rejected(WriteError::RegisterFull(largest))) = refusal else {
+            panic!("the register is not full: {refusal:?}");
+        };
+        assert!(largest.contains(&key(&aimed[0])), "{largest:?}");
+        cluster.put(1, "strong/b/lock", 1000).await.expect("small values have a reserve");
+    });
+}
