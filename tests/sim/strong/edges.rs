@@ -156,6 +156,9 @@ fn a_write_avoids_a_voter_that_has_just_fallen_silent() {
 #[test]
 fn a_single_voter_that_is_a_day_ahead_gives_no_lock_away() {
     with_quorum(1, calm(), async |cluster| {
+        // One peer cannot outnumber its clock.
+        let cut = cluster.cut(|a, _| a > 1);
+        sleep(60 * SECOND).await;
         cluster.write(1, lock()).await.expect("it is free");
         cluster.0.nodes[0].clock.step(24 * HOUR_US);
         let quorum = cluster.node(0).quorum.clone();
@@ -163,8 +166,9 @@ fn a_single_voter_that_is_a_day_ahead_gives_no_lock_away() {
         sleep(4 * SECOND).await;
         cluster.0.nodes[0].clock.step(-24 * HOUR_US);
         assert!(early.await.expect("no panic").is_err());
+        cluster.0.network().uncut(cut);
         sleep(20 * SECOND).await;
-        assert!(is_held(&cluster.write(2, lock()).await));
+        assert!(is_held(&cluster.write(1, lock()).await));
         assert!(cluster.0.up().all(|up| up.store.high_ahead().is_none()));
     });
 }
