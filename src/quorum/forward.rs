@@ -164,6 +164,7 @@ impl Shared {
     ) -> Result<Option<Report>, QuorumError> {
         let their_deadline = deadline - self.timeout / MARGIN_DIVISOR;
         let (mut declined, mut pause) = (Vec::new(), ASK_AGAIN_MIN);
+        let mut patience = self.patience(&standing.roster);
         while self.store.standing().roster_id == standing.roster_id {
             if self.is_too_late(their_deadline) {
                 return Err(self.no_quorum());
@@ -175,9 +176,12 @@ impl Shared {
                 continue;
             };
             // Only a write that has left has to wait for a voter that has fallen silent.
+            // It may only be slow, so the next one gets longer, or none might ever finish.
+            let wait = patience;
+            patience = self.timeout.min(2 * patience);
             let is_overtaken = async || {
                 loop {
-                    sleep(self.patience(&standing.roster)).await;
+                    sleep(wait).await;
                     let nearest = self.nearest_voter(standing, &declined);
                     if nearest.is_some_and(|nearest| nearest.channel.id != voter.channel.id) {
                         return;
