@@ -272,7 +272,7 @@ impl Shared {
 
     pub(super) async fn reaches_majority(&self, nodes: &[Voter]) -> bool {
         let probes = nodes.iter().map(|node| self.probe(node.id, STATUS_WAIT));
-        let answers = probes.collect::<FuturesUnordered<_>>().filter_map(async |status| status);
+        let answers = probes.collect::<FuturesUnordered<_>>().filter_map(std::future::ready);
         let needed = nodes.len() / 2 + 1;
         answers.take(needed).count().await == needed
     }
