@@ -110,12 +110,13 @@ impl Disk {
 
     /// Describes the next commit for the auditor.
     fn commit_of(&self, state: &State, changes: &Changes) -> Commit {
-        let (mut records, mut reports) = (Vec::new(), 0);
+        let (mut records, mut reports, mut has_strong) = (Vec::new(), 0, false);
         for (family, key, value) in &changes.writes {
             if *family == Family::Records {
                 let header = |value| Stored::decode_for(key, value).expect("an entry").header;
                 let key = Key::from_bytes(key).expect("a key");
                 // Strong keys have their own checker.
+                has_strong |= key.is_strong();
                 if !key.is_strong() {
                     records.push((key, value.as_ref().map(header)));
                 }
@@ -124,6 +125,10 @@ impl Disk {
             } else if *family == Family::Superseded && value.is_some() {
                 reports += usize::from(layout::report_number(key).is_some());
             }
+        }
+        if has_strong && records.is_empty() {
+            // These can only be about strays, which a recovery has left behind.
+            reports = 0;
         }
         let (at, now) = (Instant::now(), self.host.clock.now());
         Commit { slot: self.host.slot, number: state.commits + 1, records, reports, at, now }
