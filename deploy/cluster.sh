@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs, upgrades and manages a kvs cluster over SSH.
+# Installs, upgrades and manages the members of a kvs cluster over SSH. For sites, see `kvs site`.
 #
 #   deploy/cluster.sh [--inventory FILE] [--dry-run] [--yes] [--force] COMMAND [ARGUMENTS]
 #
@@ -11,7 +11,8 @@
 #                        others have a majority without it
 #   remove NODE          hand a node's vote to another, stop it and take it out of the inventory
 #   renew-certs          issue new certificates from the same CA; clients notice nothing
-#   rotate-certs         replace the CA, which locks out stolen keys; HTTPS clients need the new one
+#   rotate-certs         replace the CA, which locks out stolen keys; HTTPS clients need the new one.
+#                        If a site has not learned it yet, stops while both CAs are trusted
 #   rotate-gossip-key    replace the gossip key without downtime
 #   backup [DIR]         back up the first ready node to DIR (default: backups)
 #   restore BACKUP       start a new cluster from a backup after all nodes have lost their data
@@ -22,7 +23,8 @@
 #   --dry-run            print the steps for each host without changing anything
 #   --yes                do not ask for confirmation
 #   --force              with remove: do not contact the node, because it is lost or stolen
-#                        with rotate-certs: cut off unreachable hosts until `up` reaches them
+#                        with rotate-certs: cut off unreachable hosts until `up` reaches them, and
+#                        sites that are away until they get a new join string
 #
 # A command stops at the first failure and is safe to run again. Hosts that cannot be reached are
 # skipped and listed, except by remove, rotate-certs and restore, or if they are new.
@@ -35,11 +37,10 @@ http_port=8080 gossip_port=7946 peer_port=7947
 
 inventory=cluster.conf dry_run='' yes='' force=''
 keys=keys program='' login=root
-# `names` has the `hubs`, which accept connections, followed by the `sites`, which only dial out.
-names=() hubs=() sites=() settings=()
+names=() settings=()
 # `find_hosts` divides `names` into those that ssh can reach and those that it cannot.
 present=() absent=()
-declare -A address=() host=() kind=() metered=()
+declare -A address=() host=()
 
 say() { printf '%s\n' "$*"; }
 fail() {
@@ -58,24 +59,14 @@ step() {
 
 # --- the inventory --------------------------------------------------------------------------------
 
-# read_node PLACE KIND NAME ADDRESS REST: adds a `node` or `site` line. PLACE is for error messages.
+# read_node PLACE NAME ADDRESS HOST: adds a `node` line. PLACE is for error messages.
 read_node() {
-    local name=$3 rest
-    read -r -a rest <<<"$5"
-    [[ $name =~ ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$ && -n $4 && $4 != metered ]] ||
-        usage "$1: expected: $2 NAME ADDRESS [HOST] [metered]"
-    if ((${#rest[@]} > 0)) && [[ ${rest[-1]} == metered ]]; then
-        metered[$name]=1
-        unset 'rest[-1]'
-    fi
-    ((${#rest[@]} <= 1)) || usage "$1: expected: $2 NAME ADDRESS [HOST] [metered]"
+    local name=$2
+    [[ $name =~ ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$ && -n $3 && $4 != *[[:space:]]* ]] ||
+        usage "$1: expected: node NAME ADDRESS [HOST]"
     [[ -z ${address[$name]:-} ]] || usage "$1: $name is listed twice"
-    address[$name]=$4 host[$name]=${rest[0]:-$4} kind[$name]=$2
-    if [[ $2 == node ]]; then hubs+=("$name") && return; fi
-    # Without this check, ssh would install the site on this machine.
-    [[ ${#rest[@]} == 1 || ! $4 =~ ^(127\.|::1$|localhost$) ]] ||
-        usage "$1: ssh cannot reach $name at $4; add a HOST after the address"
-    sites+=("$name")
+    address[$name]=$3 host[$name]=${4:-$3}
+    names+=("$name")
 }
 
 read_inventory() {
@@ -90,13 +81,12 @@ read_inventory() {
             program) program=$one ;;
             login) login=$one ;;
             set) settings+=("$one=$two${three:+ $three}") ;;
-            node | site) read_node "$inventory:$number" "$word" "$one" "$two" "$three" ;;
-            *) usage "$inventory:$number: unknown directive: $word (keys, program, login, node, site, set)" ;;
+            node) read_node "$inventory:$number" "$one" "$two" "$three" ;;
+            site) usage "$inventory:$number: the inventory lists only members; delete this line and run: kvs site add $one" ;;
+            *) usage "$inventory:$number: unknown directive: $word (keys, program, login, node, set)" ;;
         esac
     done <"$inventory"
-    names=("${hubs[@]}" "${sites[@]}")
     ((${#names[@]} > 0)) || usage "$inventory lists no nodes"
-    ((${#hubs[@]} > 0)) || usage "$inventory lists only sites; add a node that they can reach"
     [[ $keys == /* ]] || keys=$base/$keys
     [[ -z $program || $program == /* ]] || program=$base/$program
     [[ -n $program ]] || program=$(command -v kvs || true)
@@ -213,7 +203,7 @@ voters_of() { kvs_on "$1" quorum 2>/dev/null | awk 'NF == 2 && $1 != "VOTER" { p
 # begin_quorum: names the voters of a new cluster. A node that has been emptied must not begin a second
 # quorum, so every node in the inventory has to confirm that it knows of none.
 begin_quorum() {
-    local name voters=${hubs[0]}
+    local name voters=${names[0]}
     for name in "${present[@]}"; do
         [[ $(kvs_on "$name" quorum 2>&1) =~ knows\ of\ no\ quorum|generation\ 1,\ epoch\ 0 ]] || return 0
     done
@@ -222,9 +212,9 @@ begin_quorum() {
         return
     fi
     # Two voters would survive no failure, and would stop working twice as often as one.
-    ((${#hubs[@]} < 3)) || voters=${hubs[0]},${hubs[1]},${hubs[2]}
-    step "${hubs[0]}" "begin the quorum with the voters $voters"
-    kvs_on "${hubs[0]}" quorum init "$voters" --force >/dev/null ||
+    ((${#names[@]} < 3)) || voters=${names[0]},${names[1]},${names[2]}
+    step "${names[0]}" "begin the quorum with the voters $voters"
+    kvs_on "${names[0]}" quorum init "$voters" --force >/dev/null ||
         fail "cannot begin the quorum; see the error above"
 }
 
@@ -245,7 +235,7 @@ the missing voter, or replace it with kvs quorum set. The voters: $(voters_of "$
 # hand_over_vote NODE: if the node is a voter, replaces it with a running node that is not.
 hand_over_vote() {
     local name asked='' voters=() spare=()
-    for name in "${hubs[@]}"; do
+    for name in "${names[@]}"; do
         if [[ $name != "$1" ]] && kvs_on "$name" status --health live >/dev/null 2>&1; then spare+=("$name"); fi
     done
     asked=${spare[0]:-}
@@ -308,10 +298,7 @@ check() {
 make_keys() {
     local name nodes=()
     [[ -d $keys ]] || step here "generate cluster keys in $keys" || return 0
-    for name in "${names[@]}"; do
-        nodes+=("--${kind[$name]}" "$name=${address[$name]}")
-        [[ -z ${metered[$name]:-} ]] || nodes+=(--metered "$name")
-    done
+    for name in "${names[@]}"; do nodes+=(--node "$name=${address[$name]}"); done
     "$program" cluster init --dir "$keys" "${nodes[@]}" >/dev/null
 }
 
@@ -485,10 +472,7 @@ up() {
         put_secret "$name"
         must_be_ready "$name" "$peers"
     done
-    for name in "${present[@]}"; do
-        # A site whose UDP traffic is blocked becomes ready too, but alone.
-        if [[ ${kind[$name]} == site ]]; then must_be_ready "$name" 1; else must_be_ready "$name"; fi
-    done
+    for name in "${present[@]}"; do must_be_ready "$name"; done
     begin_quorum
     finish "all ${#names[@]} nodes are ready and have converged"
 }
@@ -538,14 +522,12 @@ upgrade() {
 
 # drop NODE: takes the node out of the inventory, so that no later command sends it new keys.
 drop() {
-    sed -E -i --follow-symlinks "s/^[[:space:]]*(node|site)[[:space:]]+${1//./\\.}[[:space:]]/#&/" "$inventory"
+    sed -E -i --follow-symlinks "s/^[[:space:]]*node[[:space:]]+${1//./\\.}[[:space:]]/#&/" "$inventory"
     rm -rf "$keys/hosts/$1" "$keys/$1.pem" "$keys/$1-key.pem"
 }
 
 remove() {
     known "$1"
-    [[ ${hubs[*]} != "$1" || ${#sites[@]} == 0 ]] ||
-        fail "$1 is the only node that the sites can reach; add another node or remove them first"
     ((${#names[@]} > 1)) || fail "$1 is the last node; use uninstall"
     [[ $dry_run ]] || need_keys
     if [[ $force ]]; then
@@ -601,15 +583,38 @@ renew_certs() {
 
 trusts_new_ca() { [[ $(<"$keys/ca.pem") == *"$(<"$keys/new/ca.pem")"* ]]; }
 
+# sites_away_since TIME: prints the sites that have not been connected since then, on one line.
+sites_away_since() {
+    local name listed
+    for name in "${present[@]}"; do
+        listed=$(kvs_on "$name" site list -o json 2>/dev/null) || continue
+        tr ',{' '\n' <<<"$listed" | awk -F '"' -v since="$1" '
+            $2 == "name" { away[site = $4] }
+            $2 == "state" && $4 == "connected" || $2 == "last_contact_at" && $4 > since { delete away[site] }
+            END { for (site in away) print site }' | sort | paste -sd ' '
+        return
+    done
+    return 1
+}
+
 rotate_certs() {
-    local new=$keys/new
+    local new=$keys/new away
     step all "trust a new CA, switch certificates, then remove the old CA" || return 0
     find_hosts
     [[ ${#absent[@]} == 0 || $force ]] || fail "a new CA would cut off ${absent[*]}; nothing was \
 changed. To accept that, add --force. If you only need new certificates, use renew-certs"
     [[ -f $new/ca.pem ]] || "$program" cert ca --dir "$new" >/dev/null
-    trusts_new_ca || cat "$new/ca.pem" >>"$keys/ca.pem"
+    if ! trusts_new_ca; then
+        rm -f "$new/trusted-at"
+        cat "$new/ca.pem" >>"$keys/ca.pem"
+    fi
     push_files "trust both the old and the new CA"
+    # A site learns the new CA from a hub that still has a certificate from the old one.
+    [[ -s $new/trusted-at ]] || now >"$new/trusted-at"
+    away=$(sites_away_since "$(<"$new/trusted-at")") || away='(unknown, because no node lists them)'
+    [[ -z $away || $force ]] || fail "the nodes now trust both CAs, so no stolen key is locked out \
+yet. These sites have not learned the new CA: $away. Run this command again once each has been \
+connected, or add --force to cut them off"
     cp "$new/ca-key.pem" "$keys/ca-key.pem"
     certify_all
     push_files "switch to a certificate from the new CA"
@@ -618,6 +623,7 @@ changed. To accept that, add --force. If you only need new certificates, use ren
     rm -rf "$new"
     finish "replaced the CA and all certificates"
     say "HTTPS clients now need $keys/ca.pem"
+    [[ -z $away ]] || say "these sites need a new join string from kvs site rekey: $away"
 }
 
 # has_rotated NODE: succeeds if the node answers, and has nothing to report about its gossip key.

@@ -9,7 +9,7 @@
 #   --bin         use this binary instead of building one
 #   --down        stop the nodes at the end
 #
-# The demo writes keys under demo/ and strong/demo/.
+# The demo writes keys under demo/ and strong/demo/, and adds and removes the site demo-shop.
 # The first build takes about 15 minutes on two cores.
 # Exit status: 0 success, 1 a step failed, 2 usage error or missing dependency.
 set -euo pipefail
@@ -53,10 +53,17 @@ done
 if [[ -z $dir ]]; then default_dir=1; fi
 dir=$(realpath -m "${dir:-"${XDG_STATE_HOME:-${HOME:?must be set, or pass --dir}/.local/state}/kvs-local"}")
 
-started=0
+started=0 site_pid='' site_url=''
 work=$(mktemp -d)
+stop_site() {
+    [[ -n $site_pid ]] || return 0
+    kill "$site_pid" 2>/dev/null || true
+    wait "$site_pid" || true
+    site_pid=''
+}
 at_exit() {
     local status=$?
+    stop_site
     rm -rf "$work"
     if ((started && down)); then cluster down || true; fi
     exit "$status"
@@ -72,11 +79,15 @@ show() { printf '   $ %s\n' "$*"; }
 fail() {
     printf '\ndemo.sh: this step failed: %s\n' "$*" >&2
     printf 'demo.sh: see the logs in %s/n*/log\n' "$dir" >&2
+    [[ -z $site_pid ]] || tail -n 5 "$work/site.log" >&2
     exit 1
 }
 
 cluster() { "$root/deploy/local.sh" "$@" --dir "$dir"; }
-url() { printf 'http://127.0.0.1:%d' "$((http_base + $1 - 1))"; }
+# url NODE: NODE is a member's number, or `site`.
+url() {
+    if [[ $1 == site ]]; then printf '%s' "$site_url"; else printf 'http://127.0.0.1:%d' "$((http_base + $1 - 1))"; fi
+}
 # at NODE COMMAND...: runs a client command against a node.
 at() {
     local node=$1
@@ -300,6 +311,70 @@ kill_step() {
     show_fingerprints
 }
 
+start_site() {
+    (
+        unset "${!KVS_@}"
+        exec "$bin" serve --join "$work/shop.join" --data-dir "$work/shop" --set http.listen=127.0.0.1:0
+    ) </dev/null >"$work/site.ready" 2>"$work/site.log" &
+    site_pid=$!
+    wait_for grep -qs '^ready ' "$work/site.ready" || fail "the site did not start"
+    site_url=http://$(sed -nE 's/^ready http=([^ ]*).*/\1/p' "$work/site.ready")
+}
+
+# site_refuses COMMAND...: shows how the site rejects a command that is outside its scope.
+site_refuses() {
+    show "kvs $*        (on the site)"
+    if at site "$@" >"$work/refusal" 2>&1; then fail "the site allowed it"; fi
+    sed 's/^/   /' "$work/refusal"
+    grep -q scope "$work/refusal" || fail "the site gave another reason"
+}
+
+site_is_locked_out() { [[ $(curl -fs -m 5 "$site_url/cluster") == *removed* ]]; }
+
+site_step() {
+    local run=$1 begin
+    # Node 3 is its only hub, so pausing that node cuts the site off.
+    local add=(site add demo-shop --read demo/config --write demo/shop --hub "127.0.0.1:$((http_base + 1005))")
+    step "6. A site joins with one line, holds only its share, and is removed with one command"
+    at 3 put demo/config/price 10 >/dev/null || fail "the value could not be written"
+    # An interrupted run may have left these behind.
+    at 3 site remove demo-shop &>/dev/null || true
+    at 3 del demo/shop/sale &>/dev/null || true
+    begin=$(now_ms)
+    show "kvs ${add[*]} > shop.join"
+    (umask 077 && at 3 "${add[@]}" >"$work/shop.join" 2>"$work/added") || fail "$(<"$work/added")"
+    show "kvs serve --join shop.join --data-dir shop"
+    start_site
+    wait_for has_value site demo/config/price 10 || fail "the site did not get its data"
+    say "After $(since "$begin") s the site has its share: $(cluster_field site keys) of the cluster's $(cluster_field 3 keys) keys."
+    (($(cluster_field site keys) < $(cluster_field 3 keys))) || fail "the site has all keys"
+    site_refuses get demo/durable
+    site_refuses put demo/config/price 0
+
+    say "Now the site loses its hub, and both sides keep writing:"
+    show "deploy/local.sh pause 3"
+    cluster pause 3 >/dev/null
+    show "kvs put demo/shop/sale $run        (on the site)"
+    at site put demo/shop/sale "$run" >/dev/null || fail "the site rejected a write while it was cut off"
+    show "kvs put demo/config/price 12        (on node 1)"
+    at 1 put demo/config/price 12 >/dev/null || fail "node 1 rejected a write"
+    say "The site still reads a price of $(at site get demo/config/price), and has $(cluster_field site unreplicated) write to send."
+    show "deploy/local.sh resume 3"
+    cluster resume 3 >/dev/null
+    wait_for has_value 1 demo/shop/sale "$run" || fail "the site's write did not arrive"
+    wait_for has_value site demo/config/price 12 || fail "the site did not catch up"
+    say "The sale has reached node 1, and the new price has reached the site."
+    show "kvs site list"
+    at 3 site list | sed 's/^/   /'
+
+    show "kvs site remove demo-shop        (on node 1)"
+    begin=$(now_ms)
+    at 1 site remove demo-shop >/dev/null || fail "the site could not be removed"
+    wait_for site_is_locked_out || fail "the site was not locked out"
+    say "The site was locked out within $(since "$begin") s, and no other node needed a new key."
+    stop_site
+}
+
 farewell() {
     local option=" --dir $dir"
     if ((default_dir)); then option=; fi
@@ -342,6 +417,7 @@ main() {
     pause_step "$run"
     strong_step
     kill_step "$run"
+    site_step "$run"
     farewell
 }
 

@@ -75,7 +75,7 @@ name=kvs-$version-$(uname -m)-linux
 mkdir "$work/$name"
 cp -r "$built/kvs" "$built/kvs.1.gz" "$built/shell" README.md CHANGELOG.md LICENSE-* certs deploy \
     "$work/$name"
-rm -f "$work/$name"/{certs,deploy/kubernetes/keys}/*.{pem,key}
+rm -f "$work/$name"/{certs,deploy/kubernetes/keys}/*.{pem,key,join}
 find "$work/$name" -exec touch --no-dereference --date="@$SOURCE_DATE_EPOCH" {} +
 tar -C "$work" --sort=name --owner=0 --group=0 --numeric-owner -c "$name" | gzip -9n >"$out/$name.tar.gz"
 

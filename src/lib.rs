@@ -11,6 +11,7 @@
 //! - [`gossip`]: finds members and says whom to dial, over encrypted UDP.
 //! - [`quorum`]: has a majority of the voters decide the keys under `strong/`.
 //! - [`replication`]: pushes new writes to peers and runs sessions with them.
+//! - [`site`]: both ends of the connection between a site and its hub.
 //! - [`ops`]: what a client can do, with every rule about rights, limits and waiting.
 //! - [`http`]: the axum front end to `ops`. `api` has the JSON types that it shares with `cli`.
 //! - [`node`]: connects the parts, owns their tasks and shuts them down in order.
@@ -35,6 +36,7 @@
 //! |---|---|
 //! | node | a running `kvs serve`, with a persistent id and `joined_at` time |
 //! | member | a node as the others know it: `alive`, `suspect`, `down` or `stopped` |
+//! | site, hub, scope | an untrusted node that is no member; the member that it dials; its prefixes |
 //! | peer | another node, reached over QUIC |
 //! | key, prefix | a slash-separated path; the leading segments of one |
 //! | value | the bytes that a client stores, with their content type |
@@ -67,7 +69,6 @@
 //! | digest | the tree of hash sums over key ranges that sessions compare |
 //! | sketch | a short summary from which two sets' difference can be decoded |
 //! | knock | a datagram that asks who is at a gossip address |
-//! | neighbour, route | a connected peer; how data reaches a member, directly or via a neighbour |
 //! | outline | a record without its value |
 //! | push | sending a new write to peers immediately |
 //! | session | two nodes, *initiator* and *responder*, comparing and exchanging their records |
@@ -83,6 +84,12 @@
 //! | marker | the entry that each commit replaces, so that a missing commit shows |
 //! | witness | a file with the number of the last durable commit, so that a lost one shows |
 //! | sweep | the job that announces expiries and removes old dead records |
+//! | internal key | one below `.kvs/`, where the nodes keep their records about sites |
+//! | share, terms | a site's scope plus its reports; its scope, hubs and CAs |
+//! | visit | a site's connection, as its hub sees it |
+//! | unsent | said of a site's write that no hub has acknowledged |
+//! | claim | the writes that a site asks its hub to count as seen after a whole session |
+//! | caught up | said of a hub that has synced with every member since a site connected |
 //! | system set | cluster-wide metadata: revoked tokens and gossip keys |
 //! | register, state | a share of the strong keys that is decided as one value; that value |
 //! | ballot, attempt | orders the proposals for a register; one try at having a state accepted |
@@ -114,5 +121,6 @@ pub mod peer;
 pub mod proto;
 pub mod quorum;
 pub mod replication;
+pub mod site;
 pub mod store;
 pub mod telemetry;

@@ -184,13 +184,13 @@ skip "the programs in deploy/CONSUL.md" "they take minutes and come from conda-f
 if ! command -v python3 >/dev/null; then
     skip "links" "python3 is not installed"
 elif tests/links.py --check; then
-    phase "links" "a site behind NAT or in a star does not work; run: tests/links.py BIN gate" \
+    phase "links" "a site behind NAT or a proxy does not work; run: tests/links.py BIN gate" \
         tests/links.py "$CARGO_TARGET_DIR/debug/kvs" gate
 fi
 skip "the Dockerfile, Compose file, pods and Debian package" \
     "they need a Docker engine and a release build; run: tests/long.sh containers"
 test_phase
-for suite in quorum_model readme sim slow; do
+for suite in quorum_model readme sim site_model slow; do
     phase "tests: $suite" "run the failing test alone with: cargo test --test $suite NAME" \
         cargo test --locked --test "$suite"
 done

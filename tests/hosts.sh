@@ -1,8 +1,7 @@
 #!/usr/bin/env bash
-# Tests deploy/cluster.sh on four simulated hosts, each with its own network namespace, /etc,
-# /usr/local, /var/lib and sshd. Two of them are sites that only dial out. Installs a cluster,
-# upgrades it under load, replaces a host, locks out a stolen one, then backs it up, wipes it and
-# restores it.
+# Tests deploy/cluster.sh on five simulated hosts, each with its own network namespace, /etc,
+# /usr/local, /var/lib and sshd. Four are members, and one is a site. Installs a cluster, upgrades
+# it under load, replaces a host, locks out a stolen one, then backs it up, wipes it and restores it.
 #
 #   tests/hosts.sh --bin PATH [--short]
 #   tests/hosts.sh --check
@@ -163,7 +162,7 @@ ip link set lo up
 ip link add hosts type bridge
 ip address add 10.79.0.254/24 dev hosts
 ip link set hosts up
-for number in 1 2 3 4; do
+for number in 1 2 3 4 5; do
     home=$work/edge-$number
     mkdir "$home"
     unshare --net --mount bash "$work/host.sh" "$home" "10.79.0.$number" "edge$number" 2>"$home/sshd" &
@@ -173,21 +172,21 @@ export CLUSTER_SSH_OPTIONS="-F /dev/null -i $work/key -o StrictHostKeyChecking=n
 read -r -a ssh_options <<<"$CLUSTER_SSH_OPTIONS"
 # shellcheck disable=SC2029 # the arguments are commands for the host
 on() { ssh "${ssh_options[@]}" "root@10.79.0.$1" "${@:2}"; }
-for number in 1 2 3 4; do
+for number in 1 2 3 4 5; do
     until problem=$(on "$number" true 2>&1); do
         ((SECONDS - begin < 300)) || fail "edge-$number did not start: $problem"
         sleep 0.1
     done
 done
-did "four hosts are up"
+did "five hosts are up"
 
 # --- the cluster ----------------------------------------------------------------------------------
 
 cp "$bin" "$work/kvs"
 sed -e 's/10\.0\.0\./10.79.0./' -e 's/^program .*/program kvs/' -e '/^set /d' \
-    -e '/edge-3/s/^node/site/' deploy/cluster.conf >"$work/cluster.conf"
+    deploy/cluster.conf >"$work/cluster.conf"
 cat >>"$work/cluster.conf" <<CONF
-site edge-4 127.0.0.1 10.79.0.4 metered
+node edge-4 10.79.0.4
 set sync.interval 1s
 set gossip.probe_period 200ms
 set sync.bootstrap_wait 2s
@@ -226,27 +225,38 @@ refused() {
     said "$2"
 }
 
-refused 'site a 10.79.0.1' 'lists only sites' up
-refused 'node a 10.79.0.1\nsite b 127.0.0.1 metered' 'add a HOST' up
-refused 'node a 10.79.0.1\nsite b 10.79.0.2 host meterd' 'expected: site NAME' up
-refused 'node a 10.79.0.1\nsite b 10.79.0.2' 'the only node that the sites can reach' remove a
+refused 'node a 10.79.0.1\nsite b 10.79.0.2' 'kvs site add b' up
+refused 'node a 10.79.0.1 host more' 'expected: node NAME' up
 cluster --dry-run up
 said 'edge-3 .*install or update'
 ! on 1 'test -e /etc/kvs' || fail "the dry run made changes"
 cluster up
 did "installed and converged"
 all_ready 4
-on 4 'grep -qx "metered = true" /etc/kvs/kvs.toml' || fail "edge-4 is not metered"
-for ((tries = 0; ; tries++)); do
-    client 3 members >"$work/said"
-    ! grep -q '^edge-4  *alive  *via edge-[12] ' "$work/said" || break
-    ((tries < 60)) || fail "edge-3 does not reach edge-4 through a hub: $(cat "$work/said")"
-    sleep 1
-done
-said '^edge-1  *alive  *direct '
 client 1 put a one >/dev/null
 cluster up
 ! grep -q 'start' "$work/said" || fail "the second run restarted a node: $(cat "$work/said")"
+
+# site_syncs WHEN: checks that a write travels in each direction.
+site_syncs() {
+    local end=$((SECONDS + 120))
+    client 2 put shop/down "$1" >/dev/null
+    until [[ $(on 5 'kvs get shop/down') == "$1" ]] && on 5 "kvs put shop/up '$1'" >/dev/null &&
+        [[ $(client 2 get shop/up) == "$1" ]]; do
+        ((SECONDS < end)) || break
+        sleep 0.5
+    done 2>/dev/null
+    ((SECONDS < end)) || fail "the site does not sync $1"
+}
+
+# The site gets the binary, the unit and its join string, and nothing else.
+join=$(client 2 site add shop --write shop --hub 10.79.0.2 2>"$work/said") || fail "$(<"$work/said")"
+on 5 'cat >/usr/local/bin/kvs && chmod 755 /usr/local/bin/kvs' <"$bin"
+on 5 'cat >/etc/systemd/system/kvs.service' <deploy/systemd/kvs.service
+on 5 'mkdir /etc/kvs && cat >/etc/kvs/environment' <<<"KVS_JOIN=$join"
+on 5 'id kvs >/dev/null 2>&1 || useradd --system kvs; systemctl start kvs'
+site_syncs 'at first'
+did "started a site from its join string"
 
 # writes NODE CLIENT: writes continuously and records the acknowledged keys.
 writes() {
@@ -321,6 +331,9 @@ if [[ -z $short ]]; then
     did "replaced a lost host"
 fi
 
+client 1 site add van --write van >/dev/null 2>&1
+in_vain 'have not learned the new CA: van[.]' rotate-certs
+
 # edge-3 is stolen while it is connected, and keeps running. edge-4 is off in the meantime.
 thief() { KVS_TOKEN=$stolen_token "$bin" --url https://10.79.0.3:8080 --ca "$work/trusted.pem" "$@"; }
 stolen_token=$("$bin" token new --key "$work/keys/ops.key" --scope admin --expires 1h)
@@ -333,6 +346,7 @@ cluster --force remove edge-3
 in_vain 'first run: .* rotate-certs' rotate-gossip-key
 in_vain 'would cut off edge-4' rotate-certs
 cluster --force rotate-certs
+said 'need a new join string.*: van$'
 cluster rotate-gossip-key
 said 'except for edge-4'
 thief put stolen/forged x >/dev/null
@@ -343,6 +357,8 @@ thief sync >/dev/null 2>&1 || true
 [[ $(on 3 'cat /etc/kvs/*.pem /etc/kvs/gossip.key') == "$stolen_files" ]] || fail "the thief got new files"
 thief status >"$work/said"
 ! grep -q '^gossip key' "$work/said" || fail "the thief was sent the new gossip key"
+on 5 'systemctl restart kvs'
+site_syncs 'with the new CA'
 did "locked out a stolen host"
 ip route del unreachable 10.79.0.4
 
@@ -354,6 +370,14 @@ if [[ -z $short ]]; then
     cluster up
     all_ready 3
     did "brought back a host that had missed the rotations"
+    client 1 site remove van >/dev/null
+    on 5 'systemctl stop kvs'
+    cluster --force rotate-certs
+    on 5 'systemctl start kvs; for _ in {1..60}; do kvs put shop/unsent kept && break; sleep 1; done' >/dev/null 2>&1
+    on 5 'cat >/etc/kvs/environment; systemctl restart kvs' <<<"KVS_JOIN=$(client 2 site rekey shop 2>/dev/null)"
+    site_syncs 'with a new join string'
+    [[ $(client 2 get shop/unsent --wait 1m) == kept ]] || fail "the site lost a write with its old key"
+    did "brought back a site that had missed a new CA"
     client 2 put strong/a one >/dev/null
     cluster remove edge-1
     [[ $(client 2 get strong/a) == one ]] || fail "the strong keys did not survive the removal of a voter"
@@ -366,6 +390,9 @@ if [[ -z $short ]]; then
     all_ready 2
     [[ $(client 2 get a) == one ]] || fail "the restored cluster is missing a value"
     client 2 put strong/b two >/dev/null || fail "the restored cluster has no quorum"
+    # The backup has the site's first key.
+    on 5 'cat >/etc/kvs/environment; systemctl restart kvs' <<<"KVS_JOIN=$(client 2 site rekey shop 2>/dev/null)"
+    site_syncs 'with the restored cluster'
     did "deleted everything, and restored it"
 fi
 cluster --yes uninstall

@@ -7,6 +7,7 @@
 #               starting at KVS_SIM_FIRST (random). A failure prints its seed and the key's
 #               timeline.
 #   strong      The same for the strong keys, with changes of voters and a linearizability checker.
+#   sites       The same for sites, with changes of hub and scope, stale hubs and a thief.
 #   locks       Runs 100 rounds of `kvs lock` on a healthy cluster and 100 with a node cut off or
 #               killed, then 10,000 strong increments while each voter in turn is emptied.
 #   machine     Compares both storage engines with a model for KVS_MACHINE_SECONDS (1800), starting
@@ -25,12 +26,12 @@
 #               scaled by KVS_TEST_SCALE (5). Uses network namespaces as root or with `unshare
 #               -Urn`.
 #   links [CASE ...]
-#               Measures a release build on slow, brief and metered links, behind NAT and in stars,
+#               Measures a release build on slow, brief and metered links, behind NAT and proxies,
 #               and prints each result next to its target. Takes about 7 minutes and needs an idle
 #               machine. Requires python3 and network namespaces. See tests/links.py --help.
 #   members     Simulates membership with KVS_SIM_MEMBERS (200) nodes for KVS_SIM_MEMBERS_SEEDS (1)
 #               seeds, starting at KVS_SIM_MEMBERS_FIRST (0).
-#   star        Simulates a hub with KVS_SIM_SITES (200) sites behind NAT, and prints their traffic.
+#   fleet       Measures a release build as the hub of KVS_BENCH_SITES (1000) sites over real QUIC.
 #   outside     Tests a release build with third-party clients, behind the sample proxies, in a
 #               container and with few file descriptors.
 #   containers  Tests a release build's image, Compose file and pods in Docker, and its Debian
@@ -57,7 +58,8 @@
 #               micromamba, and access to conda-forge and PyPI.
 #   model       Checks the replication rules on KVS_RULES_RUNS (50000) random schedules and on every
 #               two-node schedule of up to KVS_RULES_DEPTH (6) actions. Then plays the model of the
-#               strong keys on KVS_QUORUM_RUNS (50000) fresh schedules.
+#               strong keys on KVS_QUORUM_RUNS (50000) fresh schedules, and the model of sites on
+#               KVS_SITE_RUNS (300000) in each of its six settings.
 #   mutants [OPTION | NAME ...]
 #               Checks that the tests catch each planted bug. See tests/mutants/run.py --help.
 #   fuzz [TARGET ...]
@@ -94,6 +96,7 @@ fresh_seed() { echo $((RANDOM << 30 | RANDOM << 15 | RANDOM)); }
 
 run_sim() { simulate fresh_seeds_violate_no_promise; }
 run_strong() { simulate strong::fresh_seeds_are_linearizable; }
+run_sites() { simulate sites::fresh_seeds_keep_the_promises; }
 
 simulate() {
     local test=$1 binary
@@ -172,14 +175,24 @@ run_api() {
     prepare_schemathesis
     [[ -x $kvs_tools/schemathesis/bin/schemathesis ]] ||
         stop "cannot install schemathesis; it needs python3 with venv, and PyPI"
-    "$CARGO_TARGET_DIR/debug/kvs" serve --dev --set http.listen=127.0.0.1:0 \
-        --set "backup.dir=$work/backups" >"$work/ready" &
+    # Only a member of a cluster serves /sites.
+    local kvs=$CARGO_TARGET_DIR/debug/kvs
+    "$kvs" cluster init --node n1=127.0.0.1 --dir "$work" >/dev/null || return 1
+    cat >"$work/n1.toml" <<EOF
+node = { name = "n1", data_dir = "$work/data" }
+http.listen = "127.0.0.1:0"
+backup.dir = "$work/backups"
+gossip = { listen = "127.0.0.1:0", key_file = "$work/gossip.key" }
+peer = { listen = "127.0.0.1:0", ca = "$work/ca.pem", cert = "$work/n1.pem", key = "$work/n1-key.pem" }
+EOF
+    "$kvs" serve --config "$work/n1.toml" >"$work/ready" &
     node=$!
     until grep -qs '^ready ' "$work/ready"; do
         kill -0 "$node" 2>/dev/null || return 1
         sleep 0.1
     done
     address=$(sed -n 's/^ready http=\([^ ]*\).*/\1/p' "$work/ready")
+    "$kvs" --url "http://$address" quorum init n1 --force >/dev/null || status=$?
     local config=$PWD/tests/outside/schemathesis.toml
     # schemathesis writes its findings to the working directory.
     (cd "$work" && "$kvs_tools/schemathesis/bin/schemathesis" --config-file "$config" run \
@@ -246,14 +259,7 @@ run_members() {
     KVS_SIM_MEMBERS=${KVS_SIM_MEMBERS:-200} "$binary" membership:: --nocapture
 }
 
-run_star() {
-    local binary
-    binary=$(test_binary sim)
-    [[ -x $binary ]] || stop "the simulation could not be built; see above"
-    KVS_SIM_SITES=${KVS_SIM_SITES:-200} "$binary" a_large_star --nocapture --test-threads 1 |
-        tee "$work/star"
-    grep -q '^test result: ok. 2 passed' "$work/star"
-}
+run_fleet() { cargo bench --locked --quiet --bench fleet; }
 
 # fuzz_line NAME LOG FINDINGS: prints a target's row of the summary table.
 fuzz_line() {
@@ -332,7 +338,9 @@ run_model() {
     # Fail if no test ran, for example after a rename.
     grep -q '^test result: ok. [1-9]' "$work/model" || return 1
     KVS_QUORUM_FIRST=${KVS_QUORUM_FIRST:-$(fresh_seed)} KVS_QUORUM_RUNS=${KVS_QUORUM_RUNS:-50000} \
-        cargo test --locked --test quorum_model -- --nocapture
+        cargo test --locked --test quorum_model -- --nocapture || return 1
+    KVS_SITE_FIRST=${KVS_SITE_FIRST:-$(fresh_seed)} KVS_SITE_RUNS=${KVS_SITE_RUNS:-300000} \
+        cargo test --locked --test site_model -- --nocapture
 }
 
 run_bench() {
@@ -385,7 +393,7 @@ run_mutants() {
 }
 
 case ${1:-} in
-    sim | strong | locks | machine | kill | power | faults | damage | limits | chaos | links | members | star | outside | containers | hosts | bench | api | clients | page | consul | model | mutants | fuzz)
+    sim | strong | sites | locks | machine | kill | power | faults | damage | limits | chaos | links | members | fleet | outside | containers | hosts | bench | api | clients | page | consul | model | mutants | fuzz)
         begin=$SECONDS
         if "run_$1" "${@:2}"; then
             printf 'long.sh %s: passed in %d s\n' "$1" $((SECONDS - begin))
@@ -396,8 +404,8 @@ case ${1:-} in
         ;;
     -h | --help) sed -n '2,/^set /p' tests/long.sh | sed '$d; s/^# \{0,1\}//' ;;
     *)
-        stop "choose a suite: tests/long.sh sim, strong, locks, machine, kill, power, faults," \
-            "damage, limits, chaos, links, members, star, outside, containers, hosts," \
+        stop "choose a suite: tests/long.sh sim, strong, sites, locks, machine, kill, power, faults," \
+            "damage, limits, chaos, links, members, fleet, outside, containers, hosts," \
             "bench, api, clients, page, consul, model, mutants or fuzz"
         ;;
 esac

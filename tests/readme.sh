@@ -80,7 +80,9 @@ with_options() {
     case $1 in
         deploy/demo.sh*) printf '%s --no-install --bin %q --http-base %d' "$1" "$bin" "$http_base" ;;
         'deploy/local.sh up'*) printf '%s --http-base %d' "$1" "$http_base" ;;
-        'kvs serve --dev'*) printf '%s --set http.listen=127.0.0.1:%d' "$1" "$((http_base + 3))" ;;
+        'kvs serve --dev'* | 'kvs serve --join'*)
+            printf '%s --set http.listen=127.0.0.1:%d' "$1" "$((http_base + 3))"
+            ;;
         *) printf '%s' "$1" ;;
     esac
 }

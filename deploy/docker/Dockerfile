@@ -8,6 +8,10 @@
 #   docker build -f deploy/docker/Dockerfile -t kvs --build-arg PROGRAM=built DIRECTORY
 #
 # Requires BuildKit, which skips unused stages. See compose.yaml for a three-node cluster.
+#
+# A site needs only its join string. It listens on loopback, so it shares the host's network here:
+#
+#   KVS_JOIN=$(cat shop-7.join) docker run --detach --env KVS_JOIN --network host -v kvs:/var/lib/kvs kvs
 ARG PROGRAM=compiled
 
 FROM rust:1-bookworm AS compiled

@@ -1,6 +1,5 @@
 # Prometheus alert rules. Load them with `rule_files`. The scrape job must be named `kvs`.
-# KvsPeerDown and KvsNotConverged assume that all members are always on. If some sites are often
-# offline, raise their `for` to the longest absence that you expect.
+# Scrape only the members. They report totals over all sites, and a site that is away is no alarm.
 groups:
   - name: kvs
     rules:
@@ -91,6 +90,22 @@ groups:
         annotations:
           summary: "Writes accepted by {{ $labels.instance }} lost to conflicting writes"
           description: "List them with `kvs superseded` and restore one with --resolve. To avoid conflicts, send all updates of a key to the same node."
+
+      - alert: KvsSitesFailing
+        expr: max(kvs_sites_failing) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Sites with an error: {{ $value }}"
+          description: "Run `kvs site list` to see which and why, such as a wrong clock, a full quota or a cloned disk."
+
+      - alert: KvsSiteWritesLost
+        expr: max(kvs_sites_lost_writes) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Unresolved lost writes of sites: {{ $value }}"
+          description: "Review them on any member, with `kvs superseded` or on the page."
 
       - alert: KvsClockWrong
         expr: kvs_clock_skewed == 1 or abs(kvs_peer_clock_skew_seconds) > 30

@@ -64,10 +64,14 @@ codes! {
         "The token is missing or invalid.";
     Forbidden = "forbidden", 403, None, "Forbidden",
         "The token lacks a required scope, or the request's origin is not in `http.origins`.";
+    OutOfScope = "out_of_scope", 403, None, "Out of scope",
+        "This node is a site, and its scope does not allow reading or writing the key.";
     KeyNotFound = "key_not_found", 404, None, "Key not found",
         "The key does not exist.";
     RevisionNotFound = "revision_not_found", 404, None, "Revision not found",
         "This node does not have the value of that revision.";
+    SiteNotFound = "site_not_found", 404, None, "Site not found",
+        "No site has this name.";
     NoSuchRoute = "no_such_route", 404, None, "No such route",
         "The path matches no route.";
     MethodNotAllowed = "method_not_allowed", 405, None, "Method not allowed",
@@ -84,6 +88,8 @@ codes! {
          within one group.";
     PreconditionFailed = "precondition_failed", 412, None, "Precondition failed",
         "A condition was not met. `current` contains the current value.";
+    SiteExists = "site_exists", 412, None, "Site exists",
+        "A site already has this name, and the request has `If-None-Match: *`.";
     ValueTooLarge = "value_too_large", 413, None, "Value too large",
         "A value exceeds `limits.value_bytes_max`, or 512 KiB under `strong/`.";
     BodyTooLarge = "body_too_large", 413, None, "Body too large",
@@ -119,7 +125,8 @@ codes! {
     Overloaded = "overloaded", 503, Some(1), "Overloaded",
         "The node has reached a memory, connection or load limit.";
     NoQuorum = "no_quorum", 503, Some(1), "No quorum",
-        "No majority of the voters answered within `quorum.timeout`. Nothing was or will be written.";
+        "No majority of the voters answered within `quorum.timeout`, or this site is cut off from its \
+         hub. Nothing was or will be written.";
     OutcomeUnknown = "outcome_unknown", 504, None, "Outcome unknown",
         "A strong write may or may not have happened. The voters stopped answering, or its uuid is \
          older than what they remember.";
@@ -132,7 +139,10 @@ codes! {
 impl Code {
     /// Whether the request was denied access, which the audit log records.
     pub(crate) fn is_denial(self) -> bool {
-        matches!(self, Self::Unauthenticated | Self::Forbidden | Self::Misdirected)
+        matches!(
+            self,
+            Self::Unauthenticated | Self::Forbidden | Self::OutOfScope | Self::Misdirected
+        )
     }
 }
 

@@ -50,6 +50,7 @@ impl<'a> Envelope<'a> {
             omitted: false,
             deleted: true,
             scope: None,
+            unsent: false,
         }
     }
 
@@ -163,6 +164,7 @@ impl<'a> Revision<'a> {
             text,
             data_base64,
             omitted: content_type.is_some() && value.is_none(),
+            unsent: false,
         }
     }
 }
@@ -176,6 +178,8 @@ impl<'a> SupersededItem<'a> {
             causal: item.causal.name().into(),
             txn: item.txn,
             at: item.at.rfc3339(),
+            site: None,
+            unverified: false,
         }
     }
 }

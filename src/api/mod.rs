@@ -13,6 +13,7 @@ pub(crate) mod code;
 pub(crate) mod envelope;
 pub(crate) mod request;
 pub(crate) mod schema;
+pub(crate) mod sites;
 
 use std::borrow::Cow;
 use std::fmt;
@@ -119,6 +120,9 @@ pub struct Envelope<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
     pub scope: Option<Cow<'a, str>>,
+    /// Present on a site if no hub has this version yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unsent: bool,
 }
 
 /// An accepted write to a single key.
@@ -257,6 +261,9 @@ pub struct Child {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Timestamp")]
     pub timestamp: Option<Timestamp>,
+    /// Present on a site if no hub has this version yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unsent: bool,
 }
 
 /// A page of `/scan`.
@@ -291,7 +298,7 @@ pub struct EndLine {
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Erased {
-    /// The number of keys or reports deleted.
+    /// The number of keys, reports or sites deleted.
     pub deleted: u64,
 }
 
@@ -346,6 +353,9 @@ pub struct Revision<'a> {
     /// `true` if the value is too large to include or is no longer stored.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub omitted: bool,
+    /// Present on a site if no hub has this version yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unsent: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -354,7 +364,8 @@ pub struct SupersededPage<'a> {
     /// Pass this as `since` in the next request. Present even on the last page.
     pub next: String,
     /// Whether reports between `since` and `next` may be missing. The oldest reports are dropped
-    /// once `storage.superseded_bytes_max` is exceeded.
+    /// once `storage.superseded_bytes_max` is exceeded. At most 1,000 reports of a site are listed
+    /// at a time, and the others follow as those are removed.
     pub truncated: bool,
 }
 
@@ -365,15 +376,23 @@ pub struct SupersededItem<'a> {
     pub lost: Envelope<'a>,
     /// The write that replaced it, or `null` if the peer no longer had a record of the key.
     pub winner: Option<Envelope<'a>>,
-    #[schemars(extend("enum" = ["concurrent", "unknown", "let_go"]))]
+    #[schemars(extend("enum" = ["concurrent", "unknown", "let_go", "refused"]))]
     pub causal: Cow<'a, str>,
     /// The transaction the lost write belonged to. All its writes share this uuid.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Uuid")]
     pub txn: Option<Uuid>,
-    /// When this node merged the two writes.
+    /// When this node, or the site, merged the two writes.
     #[schemars(with = "MomentSchema")]
     pub at: String,
+    /// The site that made this report. Absent if this node made it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub site: Option<String>,
+    /// `true` if the site may not write the key, or was removed. It may have made the report up, so
+    /// do not write either value back.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub unverified: bool,
 }
 
 /// One node's view of the cluster.
@@ -397,6 +416,32 @@ pub struct Cluster {
     /// The number of writes this node has acknowledged that no other member has seen, or `null` if
     /// unknown.
     pub unreplicated: Option<u64>,
+    /// Present if this node is a site. It then lists only itself as a member, and has converged
+    /// only while it is connected and up to date.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "OwnSite")]
+    pub site: Option<OwnSite>,
+}
+
+/// A site's scope and its connection to a hub.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct OwnSite {
+    pub name: String,
+    /// The prefixes that it may read, besides those that it may write.
+    pub read: Vec<String>,
+    /// The prefixes that it may write.
+    pub write: Vec<String>,
+    pub connected: bool,
+    /// The name of its current or latest hub.
+    pub hub: Option<String>,
+    /// The address that this hub answered at.
+    pub address: Option<String>,
+    /// When it last heard from a hub (RFC 3339).
+    pub last_contact_at: Option<String>,
+    /// When its last session ended (RFC 3339).
+    pub last_sync_at: Option<String>,
+    /// Why it cannot connect or sync.
+    pub error: Option<String>,
 }
 
 /// The node that served the request.
@@ -470,11 +515,6 @@ pub struct Member {
     /// Whether this node has a connection of its own to the member.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub connected: bool,
-    /// The name of the member through which this one is reached, if this node has no connection of
-    /// its own to it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "String")]
-    pub via: Option<String>,
     /// Why this node cannot exchange data with the member.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]

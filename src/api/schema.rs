@@ -57,6 +57,11 @@ schemas! {
     marker ConsistencySchema = { "type": "string", "enum": ["local", "quorum"] };
     marker WaitSchema = { "type": "string", "pattern": "^[1-9][0-9]*(ms|s|m)?$" };
     marker PositionSchema = { "type": "string", "pattern": "^[0-9a-f]{16}-[0-9]+$" };
+    marker ReportCursorSchema = {
+        "type": "string", "pattern": "^[0-9a-f]{16}-[0-9]+(_[0-9a-f]{16}-[0-9]+)?$"
+    };
+    marker NameSchema = { "type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9.-]*$" };
+    marker PublicKeySchema = { "type": "string", "pattern": "^[0-9a-fA-F]{64}$" };
     marker TouchSchema = { "type": "string", "pattern": "^(none|[1-9][0-9]*(ms|s|m|h|d)?)$" };
     marker LifetimeTextSchema = { "type": "string", "pattern": TTL };
     marker LifetimeSchema = {

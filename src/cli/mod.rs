@@ -34,7 +34,7 @@ use rustix::fs::Mode;
 use rustix::process::umask;
 
 use self::client::{Client, Connection};
-use self::cluster::{backup, init, manage, quorum, ui};
+use self::cluster::{backup, init, manage, quorum, site, ui};
 pub use self::data::lines;
 use self::data::listing::{self, ConsistencyOption, Under};
 use self::data::write::WaitOption;
@@ -70,7 +70,7 @@ With -o json, errors are printed to standard error as a JSON object with `code` 
 Exit status: 0 success, 1 request rejected, 2 usage or configuration error, 3 node unreachable.
 Run `kvs COMMAND --help` for details on a command.";
 
-/// A masterless key-value store. Every node keeps a full copy of the data, serves it locally and
+/// A masterless key-value store. Every node keeps its own copy of the data, serves it locally and
 /// merges changes with its peers
 #[derive(Debug, Parser)]
 #[command(name = "kvs", bin_name = "kvs", version = env!("KVS_VERSION"))]
@@ -179,6 +179,9 @@ enum Command {
     },
     /// List the cluster members known to a node
     Members,
+    /// Add, list, change and remove sites: untrusted nodes that hold only their share of the keys
+    #[command(subcommand, alias = "sites", after_help = site::AFTER_HELP)]
+    Site(site::SiteCommand),
     /// Open a node's page in the browser, and print its address
     ///
     /// The page shows the cluster, the keys and the lost writes, and asks for a token if the node
@@ -411,6 +414,7 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         Command::Status { health: None } => block_on(manage::status(&open()?, out)),
         Command::Status { health: Some(state) } => block_on(manage::health(&open()?, &state, out)),
         Command::Members => block_on(manage::members(&open()?, out)),
+        Command::Site(command) => block_on(site::site(&open()?, command, out)),
         Command::Ui => block_on(ui::ui(&open()?, out)),
         Command::Quorum(command) => block_on(quorum::quorum(&open()?, command, out)),
         Command::Sync => block_on(manage::sync(&open()?, out)),

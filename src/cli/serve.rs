@@ -12,6 +12,7 @@ use super::note;
 use super::output::Output;
 use crate::config::Config;
 use crate::node;
+use crate::proto::site::Join;
 use crate::telemetry::{self, LogFormat};
 
 /// How long to wait for blocking tasks after a graceful shutdown.
@@ -23,18 +24,30 @@ const BLOCKING_THREADS_MAX: usize = 128;
 /// Settings that `--dev` controls and `--set` cannot override.
 const DEV_KEYS: [&str; 2] = ["clustering_enabled", "node.data_dir"];
 
+/// The image and the systemd unit always name this file, but a site does not need it.
+const SERVICE_CONFIG: &str = "/etc/kvs/kvs.toml";
+/// Where a site that runs as a service keeps its data if that file is missing.
+const SERVICE_DATA_DIR: &str = "/var/lib/kvs/data";
+
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("source").required(true))]
+#[command(group = ArgGroup::new("source").required(true).multiple(true))]
 pub struct Serve {
     /// Configuration file. Run `kvs config default` for a template
     #[arg(long, value_name = "FILE", group = "source")]
     config: Option<PathBuf>,
+    /// Run a site. FILE contains the join string from `kvs site add`. The variable may also hold
+    /// the string itself
+    #[arg(long, value_name = "FILE", group = "source", env = "KVS_JOIN", hide_env_values = true)]
+    join: Option<String>,
+    /// Directory for the node's data, created if missing. Overrides the configuration
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<String>,
     /// Override a setting, e.g. --set http.listen=127.0.0.1:8081 (repeatable)
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     set: Vec<(String, String)>,
     /// Run a standalone development node. It needs no configuration, and its data is deleted on
     /// exit
-    #[arg(long, group = "source")]
+    #[arg(long, group = "source", conflicts_with_all = ["config", "join", "data_dir"])]
     dev: bool,
     /// Format of the log on standard error. Set the level with `KVS_LOG`: trace, debug, info
     /// (default), warn, error or off
@@ -63,8 +76,22 @@ pub fn environment() -> BTreeMap<String, String> {
 /// Runs a node until SIGTERM or SIGINT.
 pub fn serve(args: Serve, out: &mut Output<'_>) -> Result {
     let temporary = if args.dev { Some(dev_dir()?) } else { None };
-    let file = args.config.as_deref();
-    let (config, warnings) = configure(file, args.set, temporary.as_ref(), &environment())?;
+    let (mut file, mut sets, mut env) = (args.config.as_deref(), args.set, environment());
+    sets.extend(args.data_dir.map(|dir| ("node.data_dir".to_owned(), dir)));
+    let join = args.join.as_deref().map(read_join).transpose()?;
+    if let Some(join) = &join {
+        sets.push(("clustering_enabled".to_owned(), "false".to_owned()));
+        sets.push(("node.name".to_owned(), join.name.clone()));
+        let service = Path::new(SERVICE_CONFIG);
+        if file == Some(service) && matches!(service.try_exists(), Ok(false)) {
+            file = None;
+            env.entry("KVS_NODE__DATA_DIR".to_owned()).or_insert(SERVICE_DATA_DIR.to_owned());
+        }
+    }
+    let (config, mut warnings) = configure(file, sets, temporary.as_ref(), &env)?;
+    if config.sync.metered && join.is_none() {
+        warnings.push("sync.metered only affects sites; see `kvs site add --help`".to_owned());
+    }
     let level = std::env::var_os("KVS_LOG").map(|level| level.to_string_lossy().into_owned());
     telemetry::start_logging(args.log, level.as_deref()).map_err(CliError::Usage)?;
     for warning in warnings {
@@ -84,10 +111,21 @@ pub fn serve(args: Serve, out: &mut Output<'_>) -> Result {
         .max_blocking_threads(BLOCKING_THREADS_MAX)
         .build()
         .map_err(|e| CliError::Usage(format!("cannot start the runtime: {e}")))?;
-    let ended = runtime.block_on(node::run(config)).map_err(CliError::Node);
+    let ended = runtime.block_on(node::run(config, join)).map_err(CliError::Node);
     runtime.shutdown_timeout(EXIT_WAIT);
     telemetry::log::flush();
     ended
+}
+
+/// Parses a join string, or reads one from a file. Errors never quote `given`, because what seems to
+/// be a missing file may be a damaged secret.
+fn read_join(given: &str) -> Result<Join> {
+    let join = Join::parse(given).or_else(|why| match std::fs::read_to_string(given) {
+        Ok(text) => Join::parse(&text).map_err(|why| format!("in the file: {why}")),
+        Err(error) if given.contains('/') => Err(format!("cannot read the file: {error}")),
+        Err(_) => Err(format!("this is not a readable file, and {why}")),
+    });
+    join.map_err(|why| CliError::Usage(format!("--join (KVS_JOIN): {why}")))
 }
 
 /// Returns the configuration and any warnings about it.

@@ -31,7 +31,8 @@ pub(super) const OPTIONAL_KEYS: [&str; 11] = [
 ];
 
 /// Environment variables that kvs reads for other purposes.
-const OTHER_VARIABLES: [&str; 5] = ["KVS_LOG", "KVS_URL", "KVS_TOKEN", "KVS_TOKEN_FILE", "KVS_CA"];
+const OTHER_VARIABLES: [&str; 6] =
+    ["KVS_JOIN", "KVS_LOG", "KVS_URL", "KVS_TOKEN", "KVS_TOKEN_FILE", "KVS_CA"];
 
 /// The maximum edit distance at which a variable is reported as a likely typo.
 const MISSPELT_CHANGES_MAX: usize = 2;
@@ -242,7 +243,7 @@ fn from_text(key: &str, default: &Value, text: &str) -> Result<Value, String> {
 }
 
 /// Parses a whole number with an optional binary or decimal unit.
-fn parse_size(text: &str) -> Option<i64> {
+pub(crate) fn parse_size(text: &str) -> Option<i64> {
     let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
     let factor = match unit.to_ascii_lowercase().as_str() {
         "" | "b" => 1,

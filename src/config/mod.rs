@@ -20,6 +20,7 @@ use serde::{Deserialize, Deserializer};
 
 use crate::model::duration;
 pub use address::{TrustedProxies, listen_advice};
+pub(crate) use load::parse_size;
 pub use load::{DEFAULT_TOML, Examined};
 
 /// All settings of a node. See `default.toml` for each field's meaning, range and default.

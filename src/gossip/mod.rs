@@ -24,9 +24,10 @@ use self::seeds::Seeds;
 pub use self::socket::{Datagrams, GossipSocket, Received};
 use crate::clock::Clock;
 use crate::config;
-use crate::model::member::{Found, KnownMember, Routes, SeedAnswer};
+use crate::model::member::{Connected, Found, KnownMember, SeedAnswer};
 use crate::model::{Member, MemberState, NodeId, Timestamp};
 use crate::proto::membership::{Membership, MembershipError};
+use crate::proto::probe;
 use crate::telemetry::Metrics;
 
 /// The minimum interval between warnings about dropped datagrams.
@@ -45,10 +46,8 @@ pub struct Gossip {
     pub keys: watch::Receiver<Arc<Keyring>>,
     /// The `[gossip]` settings.
     pub settings: config::GossipConfig,
-    /// `sync.metered`.
-    pub is_metered: bool,
-    /// What replication's connections say about the members.
-    pub routes: watch::Receiver<Routes>,
+    /// The members that replication is connected to.
+    pub connected: watch::Receiver<Connected>,
     /// Receives the members to dial.
     pub found: mpsc::Sender<Found>,
     /// Starts with the members saved by the previous run, and publishes the list to save for the
@@ -79,7 +78,7 @@ impl Gossip {
         let roster = Roster::new(&self.known.borrow());
         let known: Vec<_> = self.known.borrow().iter().map(|known| known.member.clone()).collect();
         let (me, rng) = (self.me.clone(), self.clock.rng());
-        let mut machine = match Membership::new(me, incarnation, period, &known, rng) {
+        let machine = match Membership::new(me, incarnation, period, &known, rng) {
             Ok(machine) => machine,
             Err(error) => {
                 tracing::error!(
@@ -88,7 +87,6 @@ impl Gossip {
                 return;
             }
         };
-        machine.set_metered(self.is_metered);
         let driver = Driver {
             machine,
             start: self.clock.instant(),
@@ -98,7 +96,6 @@ impl Gossip {
                 self.settings.seeds.clone(),
                 self.me.gossip,
                 period,
-                self.is_metered,
                 self.clock.clone(),
             ),
             drops_logged_at: None,
@@ -141,9 +138,9 @@ impl Driver {
                         self.machine.knock(now, seed);
                     }
                 }
-                Ok(()) = self.io.routes.changed() => {
+                Ok(()) = self.io.connected.changed() => {
                     let now = self.now();
-                    self.machine.set_routes(now, &self.io.routes.borrow_and_update());
+                    self.machine.set_connected(now, &self.io.connected.borrow_and_update());
                 }
                 received = self.io.socket.receive() => {
                     match received {
@@ -177,6 +174,12 @@ impl Driver {
     fn handle(&mut self, received: &Received) {
         let Received { bytes: sealed, from, at } = received;
         self.count("received", sealed.len());
+        if *sealed == probe::QUESTION {
+            // If this fails, the site asks again.
+            let _ = self.io.socket.send(*from, *at, &probe::WRONG_PORT);
+            let why = "a site is dialing the gossip port; give it the port of peer.listen";
+            return self.drop_datagram("refused", *from, &why);
+        }
         if sealed.len() > SEALED_BYTES_MAX {
             let error = MembershipError::Oversized;
             return self.drop_datagram(error.reason(), *from, &"it is too large");
@@ -195,6 +198,9 @@ impl Driver {
                 return self.drop_datagram("unsealed", *from, &error);
             }
         };
+        if let Some(at) = at {
+            self.machine.heard_at(self.now(), at.to_canonical());
+        }
         match self.machine.handle_datagram(self.now(), &plain) {
             // A reply is sealed only once, so that it is no larger than what it answers.
             Ok(Some(reply)) => self.send(keys.seals(false), *from, *at, &reply),

@@ -20,7 +20,6 @@ const STARTING_PERIODS: u32 = 10;
 /// The number of probe periods between attempts while this node has no connection, and while it has
 /// one. Attempts never stop, because a seed may be the only bridge to another part of the cluster.
 const PERIODS_BETWEEN: (u32, u32) = (2, 30);
-const METERED_PERIODS_BETWEEN: (u32, u32) = (4, 600);
 /// The maximum number of addresses used per host name.
 const ADDRESSES_MAX: usize = 8;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,7 +35,6 @@ pub(super) struct Seeds {
     members: BTreeMap<SocketAddr, NodeId>,
     /// The number of turns that the addresses have taken.
     turns: usize,
-    periods_between: (u32, u32),
     period: Duration,
     clock: Clock,
     /// Fires at the end of the probe period. It is stored here, like `lookup`, because every
@@ -77,13 +75,7 @@ impl Seed {
 
 impl Seeds {
     /// Takes seeds in `host:port` form and skips this node's `own` address.
-    pub(super) fn new(
-        seeds: Vec<String>,
-        own: SocketAddr,
-        period: Duration,
-        is_metered: bool,
-        clock: Clock,
-    ) -> Self {
+    pub(super) fn new(seeds: Vec<String>, own: SocketAddr, period: Duration, clock: Clock) -> Self {
         let seed = |text: String| {
             let address = text.parse::<SocketAddr>().ok();
             let addresses = address.into_iter().collect();
@@ -96,7 +88,6 @@ impl Seeds {
             aliases: BTreeSet::new(),
             members: BTreeMap::new(),
             turns: 0,
-            periods_between: if is_metered { METERED_PERIODS_BETWEEN } else { PERIODS_BETWEEN },
             period,
             clock,
             tick: Box::pin(sleep(Duration::ZERO)),
@@ -139,13 +130,13 @@ impl Seeds {
         let ticks = self.ticks;
         self.ticks = ticks.wrapping_add(1);
         let is_starting = eager && ticks < STARTING_PERIODS;
-        let (often, rarely) = self.periods_between;
+        let (often, rarely) = PERIODS_BETWEEN;
         if !is_starting && !ticks.is_multiple_of(if eager { often } else { rarely }) {
             return Vec::new();
         }
         let has_failed = self.all.iter().any(|seed| seed.addresses.is_empty() && !seed.names_own);
         // A lookup costs more than a knock, so one that has succeeded is rarely repeated.
-        if is_starting || has_failed || ticks.is_multiple_of(PERIODS_BETWEEN.1) {
+        if is_starting || has_failed || ticks.is_multiple_of(rarely) {
             self.look_up_names();
         }
         let mut addresses: Vec<_> = self.all.iter().flat_map(|it| it.addresses.clone()).collect();
@@ -264,7 +255,7 @@ mod tests {
 
     fn seeds() -> Seeds {
         let list = ["10.0.0.1:1", "10.0.0.1:2", "10.0.0.1:3"].map(str::to_owned).to_vec();
-        Seeds::new(list, address(1), Duration::from_secs(1), false, Clock::system())
+        Seeds::new(list, address(1), Duration::from_secs(1), Clock::system())
     }
 
     #[tokio::test(start_paused = true)]

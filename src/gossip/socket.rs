@@ -28,7 +28,7 @@ pub struct Received {
 /// A datagram socket, implemented by [`GossipSocket`] and by the simulator.
 pub trait Datagrams: Send + 'static {
     /// Sends one datagram to `to`. The network may lose it. A reply passes [`Received::at`] as
-    /// `from`, because a NAT router drops replies from any other address.
+    /// `from`, because a firewall drops replies from any other address.
     ///
     /// # Errors
     /// Fails if there is no route, or the socket's buffer is full.

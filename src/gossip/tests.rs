@@ -74,8 +74,7 @@ fn start_on(socket: GossipSocket, id: u128, secret: &Secret, listed: &[String]) 
         me,
         keys: ring(secret),
         settings,
-        is_metered: false,
-        routes: watch::Sender::default().subscribe(),
+        connected: watch::Sender::default().subscribe(),
         found: found_sender,
         known: watch::Sender::default(),
         since: watch::Sender::default(),
@@ -255,11 +254,13 @@ async fn a_seed_that_listens_everywhere_is_dialed_at_the_address_that_was_asked(
     let mut node = start(2, &secret(1), &[asked.to_string()]);
     let found = timeout(DEADLINE, node.found.recv()).await.unwrap().unwrap();
     assert_eq!((found.member, found.at), (member(1, asked), asked));
+    node.sees(&ALL[..2]).await;
+    assert_eq!(node.members.borrow()[0].0.gossip, asked, "it is probed there too");
 
-    // Like a NAT router, a connected socket drops answers from any other address.
+    // Like a firewall, a connected socket drops answers from any other address.
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     socket.connect(asked).await.unwrap();
-    let mut knock = [0; 201];
+    let mut knock = [0; 200];
     knock[0] = 3;
     let seal = Seal::new(&secret(1).gossip_key().0, secret(1).cluster_id());
     let sent = socket.send(&seal.seal([0; 24], &knock)).await.unwrap();
@@ -306,8 +307,7 @@ async fn a_backlog_delays_timers_by_one_probe_period() {
         me: member(1, (Ipv4Addr::LOCALHOST, 1).into()),
         keys: ring(&secret(1)),
         settings: Config::defaults().unwrap().gossip,
-        is_metered: false,
-        routes: watch::Sender::default().subscribe(),
+        connected: watch::Sender::default().subscribe(),
         found: mpsc::channel(1).0,
         known: watch::Sender::new(vec![absent]),
         since: watch::Sender::default(),

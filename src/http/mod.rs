@@ -8,6 +8,7 @@
 //! - `respond` builds the response.
 //!
 //! `ui` has the page for people, and `consul` a second router for programs written for Consul.
+//! `forward` and `relay` carry a site's requests for strong keys to its hub.
 //!
 //! To add a route, write a handler in `routes`, list it in [`router`], and describe it in
 //! `openapi/endpoints.rs`.
@@ -15,8 +16,10 @@
 mod consul;
 mod extract;
 mod fallback;
+mod forward;
 mod layers;
 mod openapi;
+mod relay;
 mod respond;
 mod routes;
 mod server;
@@ -27,12 +30,16 @@ mod ui;
 use std::sync::Arc;
 
 use axum::Router;
+use axum::middleware::from_fn_with_state;
 use axum::routing::{MethodRouter, get, post};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
+pub use forward::serve_sites;
 pub use openapi::reference;
-use routes::{admin, cas, cluster, history, kv, quorum, range, superseded, txn, watch};
+use routes::{
+    admin, cas, cluster, history, kv, quorum, range, sites, superseded, tunnel, txn, watch,
+};
 pub(crate) use server::SURPLUS_MAX;
 use server::Server;
 pub use server::{Https, check_https_files};
@@ -41,7 +48,7 @@ use crate::ops::Ops;
 
 /// Returns the whole API as a service.
 pub fn router(ops: Arc<Ops>) -> Router {
-    let routes = Router::new()
+    let mut routes = Router::new()
         .merge(under("/kv", get(kv::get).put(kv::put).patch(kv::patch).delete(kv::delete)))
         .merge(under("/touch", post(kv::touch)))
         .merge(under("/cas", post(cas::swap)))
@@ -56,8 +63,11 @@ pub fn router(ops: Arc<Ops>) -> Router {
         .route("/cluster/mode", get(admin::mode).put(admin::set_mode))
         .route("/cluster/leave", post(admin::leave))
         .route("/quorum", get(quorum::status).put(quorum::set))
+        .route("/sites", get(sites::list))
+        .route("/sites/{name}", get(sites::get).put(sites::put).delete(sites::remove))
         .route("/admin/backup", get(admin::backups).post(admin::back_up))
         .route("/access/revocations", get(admin::revocations).post(admin::revoke))
+        .route("/tunnel", get(tunnel::open))
         .route("/health/live", get(cluster::live))
         .route("/health/ready", get(cluster::ready))
         .route("/health/readable", get(cluster::readable))
@@ -67,6 +77,9 @@ pub fn router(ops: Arc<Ops>) -> Router {
         .nest(consul::BASE, consul::router())
         .method_not_allowed_fallback(fallback::method_not_allowed)
         .fallback(fallback::no_such_route);
+    if ops.is_site() {
+        routes = routes.layer(from_fn_with_state(Arc::clone(&ops), forward::divert));
+    }
     layers::wrap(routes.with_state(Arc::clone(&ops)), ops)
 }
 

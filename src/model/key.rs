@@ -100,6 +100,19 @@ impl Key {
         self.0.strip_prefix(STRONG).is_some_and(|rest| rest.starts_with('/'))
     }
 
+    /// Whether the key is `.kvs` or below it. Nodes keep their own records there, out of the clients'
+    /// reach.
+    #[must_use]
+    pub fn is_internal(&self) -> bool {
+        Self::names_internal(self.as_bytes())
+    }
+
+    /// Like [`Self::is_internal`], for the bytes of a key or a prefix.
+    #[must_use]
+    pub fn names_internal(path: &[u8]) -> bool {
+        matches!(path.strip_prefix(b".kvs"), Some([] | [b'/', ..]))
+    }
+
     /// Returns `strong/@NAME/` if the key is below that. The keys of such a group can be changed
     /// together.
     #[must_use]
@@ -141,7 +154,8 @@ impl From<Key> for String {
 
 /// Zero or more whole segments. `app` covers `app/x`, but neither `app` nor `apple/x`; the empty
 /// prefix covers every key.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String")]
 pub struct Prefix(Arc<str>);
 
 impl Prefix {
@@ -208,6 +222,14 @@ impl Prefix {
     #[must_use]
     pub fn end(&self) -> Option<Vec<u8>> {
         (!self.0.is_empty()).then(|| [self.0.as_bytes(), &[b'/' + 1]].concat())
+    }
+}
+
+impl TryFrom<String> for Prefix {
+    type Error = KeyError;
+
+    fn try_from(text: String) -> Result<Self, KeyError> {
+        Self::parse(&text)
     }
 }
 

@@ -203,25 +203,9 @@ impl Member {
     }
 }
 
-/// What this node's connections say about a member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Route {
-    /// This node is connected to it.
-    Direct,
-    /// This neighbour is connected to it.
-    Via(NodeId),
-    /// It closed its connections because it was shutting down.
-    Stopped,
-}
-
-/// The route to each member that has one.
-pub type Routes = BTreeMap<NodeId, (Member, Route)>;
-
-/// Returns the members that have shown a certificate to this node or to a neighbour, and are still
-/// connected. Only these may stand in another's way, because anyone with the secret file can gossip.
-pub fn authenticated(routes: &Routes) -> impl Iterator<Item = &Member> {
-    routes.values().filter(|(_, route)| *route != Route::Stopped).map(|(member, _)| member)
-}
+/// The members that have shown this node a certificate, and are still heard on that connection.
+/// Only these may stand in another's way, because anyone with the secret file can gossip.
+pub type Connected = BTreeMap<NodeId, Member>;
 
 /// A member that gossip has found, and that is worth dialing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -259,26 +243,16 @@ pub struct HeldReport {
     pub at: Timestamp,
 }
 
-/// How data reaches a member.
+/// Whether data reaches a member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Reach {
-    /// There is no route, and no attempt to connect has failed since there was one.
+    /// There is no connection, and no attempt to connect has failed since there was one.
     #[default]
     Untried,
-    /// Over a connection on which the member has been heard recently.
+    /// The member has been heard recently on its connection.
     Reached,
-    /// Through this neighbour.
-    Via(NodeId),
-    /// There is no route, and the latest attempt to connect failed.
+    /// There is no connection, and the latest attempt to connect failed.
     Unreached,
-}
-
-impl Reach {
-    /// Whether data reaches the member, directly or through a neighbour.
-    #[must_use]
-    pub fn has_route(self) -> bool {
-        matches!(self, Self::Reached | Self::Via(_))
-    }
 }
 
 /// The replication status of a peer.
@@ -286,12 +260,14 @@ impl Reach {
 pub struct PeerStatus {
     /// The latest report.
     pub report: Option<HeldReport>,
-    /// How data reaches the peer.
+    /// Whether data reaches the peer.
     pub reach: Reach,
     /// The latest connection or session error. Cleared when a session succeeds.
     pub error: Option<String>,
     /// When the latest session ended, regardless of which side started it.
     pub last_sync_at: Option<Timestamp>,
+    /// When that session began. This node has since seen all that the peer had then.
+    pub synced_from: Option<Instant>,
     /// How far the peer's clock is ahead of ours, accurate to half a round trip. `None` while the
     /// peer is unreachable.
     pub clock_skew_ms: Option<i64>,

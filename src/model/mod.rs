@@ -12,6 +12,7 @@ pub mod member;
 mod network;
 pub mod patch;
 pub mod record;
+pub mod site;
 pub mod timestamp;
 pub mod version;
 
@@ -23,6 +24,7 @@ pub use key::{Key, KeyError, Prefix, TextPrefix};
 pub use member::{Member, MemberState, NodeId};
 pub use network::client_network;
 pub use record::{Content, ContentType, Header, Receipt, Record};
+pub use site::{CaHash, HubAddress, Share, SiteKey, SiteNumber, SiteRecord, SiteScope};
 pub use timestamp::Timestamp;
 pub use version::{Dot, Version};
 

@@ -198,6 +198,15 @@ impl Header {
         matches!(self.content, Content::Value { .. }) && self.expires_at.is_none_or(|at| now < at)
     }
 
+    /// Whether this write replaced the live value `old` with the same bytes. A put that does so
+    /// counts too.
+    #[must_use]
+    pub fn is_touch_of(&self, old: &Self) -> bool {
+        self.parent == Some(old.version.uuid)
+            && self.content == old.content
+            && old.is_live(self.version.timestamp)
+    }
+
     /// Hashes all fields with BLAKE3. Each field has a fixed width or a length prefix, so different
     /// headers never produce the same input.
     #[must_use]

@@ -13,7 +13,7 @@ use super::{NodeError, process};
 use crate::clock::Clock;
 use crate::config::Config;
 use crate::gossip::seal::Keyring;
-use crate::model::member::{Routes, authenticated};
+use crate::model::member::Connected;
 use crate::model::{NodeId, Timestamp};
 use crate::ops::Handles;
 use crate::proto::secret::Secret;
@@ -31,7 +31,7 @@ pub(super) struct KeyRotation {
     metrics: Arc<Metrics>,
     me: NodeId,
     cluster_id: Uuid,
-    routes: watch::Receiver<Routes>,
+    connected: watch::Receiver<Connected>,
     /// The key most recently read from the secret file.
     file: GossipKey,
     in_use: KeysInUse,
@@ -43,7 +43,11 @@ pub(super) struct KeyRotation {
 }
 
 impl KeyRotation {
-    pub(super) fn new(state: &Handles, secret: &Secret, routes: watch::Receiver<Routes>) -> Self {
+    pub(super) fn new(
+        state: &Handles,
+        secret: &Secret,
+        connected: watch::Receiver<Connected>,
+    ) -> Self {
         let Handles { config, store, clock, metrics, .. } = state;
         let file = secret.gossip_key();
         let cluster_id = secret.cluster_id();
@@ -55,7 +59,7 @@ impl KeyRotation {
             metrics: metrics.clone(),
             me: store.identity().node,
             cluster_id,
-            routes,
+            connected,
             file,
             in_use,
             shown: watch::channel(Arc::new(Keyring::first(secret))).0,
@@ -74,7 +78,7 @@ impl KeyRotation {
         self.said.subscribe()
     }
 
-    /// Watches the file and the routes until `stop`.
+    /// Watches the file and the connections until `stop`.
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let mut system = self.store.watch_system();
         loop {
@@ -87,7 +91,7 @@ impl KeyRotation {
                 () = stop.cancelled() => return,
                 // These channels only close during shutdown.
                 Ok(()) = system.changed() => {}
-                Ok(()) = self.routes.changed() => {}
+                Ok(()) = self.connected.changed() => {}
                 () = self.clock.tick(POLL_INTERVAL) => self.read_file(),
             }
         }
@@ -103,7 +107,7 @@ impl KeyRotation {
             self.shown.send_replace(Arc::new(Keyring::new(&in_use, self.cluster_id)));
             self.in_use = in_use;
         }
-        // A new node may learn of a rotation before it has any routes, and must not complete it
+        // A new node may learn of a rotation before it has any connections, and must not complete it
         // alone.
         if all.len() > 1 || self.store.is_filled() {
             // Confirm only after publishing the keyring, so that gossip already accepts the key.
@@ -129,7 +133,7 @@ impl KeyRotation {
     /// Returns the members that must confirm a rotation. One that is away could be a thief, and is
     /// not waited for. It gets the new key when it next passes TLS.
     fn members_now(&self) -> BTreeSet<NodeId> {
-        authenticated(&self.routes.borrow()).map(|member| member.id).chain([self.me]).collect()
+        self.connected.borrow().keys().copied().chain([self.me]).collect()
     }
 
     fn read_file(&mut self) {
@@ -173,10 +177,10 @@ impl KeyRotation {
     }
 
     fn names(&self, ids: &BTreeSet<NodeId>) -> String {
-        let routes = self.routes.borrow();
+        let connected = self.connected.borrow();
         let name = |id: &NodeId| {
-            let found = routes.get(id);
-            found.map_or_else(|| id.to_string(), |(member, _)| member.name.clone())
+            let found = connected.get(id);
+            found.map_or_else(|| id.to_string(), |member| member.name.clone())
         };
         ids.iter().map(name).collect::<Vec<_>>().join(", ")
     }

@@ -29,11 +29,13 @@ use crate::http::{self, Https};
 use crate::model::{Member, MemberState, Timestamp};
 use crate::net;
 use crate::ops::{Handles, Ops, PublicKeys};
-use crate::peer::{Bound, Endpoint};
+use crate::peer::{Bound, Endpoint, SiteDialer};
 use crate::proto::reconcile::SessionLimits;
 use crate::proto::secret::Secret;
+use crate::proto::site::Join;
 use crate::quorum::Quorum;
 use crate::replication::{Replication, SyncRequest};
+use crate::site::{Forwarded, Hub, HubParts, Site, SiteParts};
 use crate::store::identity::OpenError;
 use crate::store::repair::{check_commits, heal};
 use crate::store::rocks::{Rocks, RocksSettings, database_dir};
@@ -48,6 +50,8 @@ use process::Signals;
 const INCOMING_MAX: usize = 64;
 /// The capacity of the queue of sync requests.
 const SYNC_REQUESTS_MAX: usize = 16;
+/// The capacity of the queue of requests that sites have forwarded.
+const FORWARDED_MAX: usize = 1024;
 /// After a shutdown, the peer socket stays open until its last connection has drained.
 const REBIND_TRIES: usize = 300;
 const REBIND_PAUSE: Duration = Duration::from_millis(100);
@@ -80,14 +84,15 @@ impl NodeError {
     }
 }
 
-/// Runs a node until it receives SIGTERM or SIGINT, leaves the cluster, or fails.
+/// Runs a node until it receives SIGTERM or SIGINT, leaves the cluster, or fails. With `join`, it is
+/// a site, and clustering must be off in `config`.
 ///
 /// Normally waits for the database to close before returning. A failure or a second signal skips
 /// the wait.
 ///
 /// # Errors
 /// Fails if the node cannot start or one of its parts exits unexpectedly.
-pub async fn run(mut config: Config) -> Result<(), NodeError> {
+pub async fn run(mut config: Config, join: Option<Join>) -> Result<(), NodeError> {
     let data_files_max = process::share_descriptors(&mut config.limits)?;
     let mut signals = Signals::new()?;
     let clock = Clock::system();
@@ -102,8 +107,15 @@ pub async fn run(mut config: Config) -> Result<(), NodeError> {
     }
     let has_announced = Arc::default();
     loop {
-        let serving =
-            serve(config, data_files_max, listener, sockets, &mut signals, &has_announced);
+        let serving = serve(
+            config,
+            join.as_ref(),
+            data_files_max,
+            listener,
+            sockets,
+            &mut signals,
+            &has_announced,
+        );
         listener = match serving.await? {
             End::Stop => return Ok(()),
             End::Restart(listener) => listener,
@@ -123,6 +135,7 @@ enum End {
 /// Runs a node under one id.
 async fn serve(
     config: Config,
+    join: Option<&Join>,
     data_files_max: u32,
     listener: std::net::TcpListener,
     sockets: Option<ClusterSockets>,
@@ -134,7 +147,8 @@ async fn serve(
     let https = Https::open(config, &clock)
         .map_err(|error| NodeError::Start(format!("http.tls: {error}")))?;
     let data_dir = pin_data_dir(&config.node.data_dir)?;
-    let (store, writer) = open_store(config, data_files_max, &clock, &metrics, sockets.as_ref())?;
+    let (store, writer) =
+        open_store(config, data_files_max, &clock, &metrics, sockets.as_ref(), join)?;
     let outlived = store.outlived();
     let spare = listener.try_clone()?;
     let listener = TcpListener::from_std(listener)?;
@@ -162,8 +176,11 @@ async fn serve(
     let has_sources = !config.gossip.seeds.is_empty() || store.must_sync();
     let syncing = watch::Sender::new(sockets.is_some() && has_sources && !store.is_filled());
     let (quorum, runner) = Quorum::new(&store, &me, config, &clock, &metrics, syncing.subscribe());
-    start(&mut parts, "the quorum", |stop| runner.run(stop));
-    // This describes a standalone node until `start_cluster` connects the remaining channels.
+    // A site drops the runner here, or its handle would keep the store open at shutdown.
+    if let Some(runner) = join.is_none().then_some(runner) {
+        start(&mut parts, "the quorum", |stop| runner.run(stop));
+    }
+    // This describes a standalone node until `start_cluster` or `start_site` connects the rest.
     let mut state = Handles {
         cluster_id: sockets.as_ref().map(|sockets| sockets.secret.cluster_id()),
         members: members.subscribe(),
@@ -172,18 +189,25 @@ async fn serve(
         keys: watch_token_keys(config, &mut parts)?,
         ..Handles::standalone(store, quorum, config.clone(), metrics, clock, me.clone())
     };
+    let (forward, forwarded) = mpsc::channel(FORWARDED_MAX);
     if let Some(sockets) = sockets {
-        let members = members.clone();
-        start_cluster(&mut state, sockets, members, syncing, requests, left.clone(), &mut parts)?;
+        let (members, left) = (members.clone(), left.clone());
+        let endpoint =
+            start_cluster(&mut state, sockets, members, syncing, requests, left, &mut parts)?;
+        start_hub(&mut state, &endpoint, forward, &mut parts);
+    } else if let Some(join) = join {
+        start_site(&mut state, join, &mut parts)?;
     } else {
         tokio::spawn(sync_without_peers(requests));
     }
     let (syncing, waits_for) = (state.syncing.clone(), state.waits_for.clone());
     start(&mut parts, "the HTTP server", |stop| async move {
         let ops = Ops::new(state, stop.clone());
+        let sites = http::serve_sites(forwarded, Arc::clone(&ops), stop.clone());
+        let clients = http::serve(listener, Arc::clone(&ops), https, stop);
         tokio::select! {
             biased;
-            () = http::serve(listener, Arc::clone(&ops), https, stop) => {}
+            _ = futures_util::future::join(clients, sites) => {}
             never = ops.tend_sessions() => match never {},
         }
     });
@@ -239,7 +263,10 @@ fn open_store(
     clock: &Clock,
     metrics: &Arc<Metrics>,
     sockets: Option<&ClusterSockets>,
+    join: Option<&Join>,
 ) -> Result<(Store, Writer), NodeError> {
+    let cluster = sockets.map(|it| it.secret.cluster_id()).or(join.map(|join| join.cluster));
+    let digest_key = sockets.map(|it| it.secret.digest_key()).or(join.map(Join::digest_key));
     let dir = &config.node.data_dir;
     let failed = |why: String| bad_data_dir(dir, &why);
     let sync = config.storage.durability == Durability::Sync;
@@ -262,8 +289,9 @@ fn open_store(
             boot: (!sync).then(|| process::boot_id(clock)),
             recent_bytes_max: cache_bytes,
             // A standalone node never compares digests, so any key will do.
-            digest_key: sockets.map_or([0; 32], |s| s.secret.digest_key()),
-            cluster: sockets.map(|s| s.secret.cluster_id()),
+            digest_key: digest_key.unwrap_or_default(),
+            cluster,
+            site: join.map(|join| join.id),
             history_depth: config.history_depth(),
             idempotency_bytes_max: config.limits.idempotency_bytes_max,
             audit_bytes_max: config.audit.enabled.then_some(config.audit.bytes_max),
@@ -275,11 +303,11 @@ fn open_store(
     let opened = match open() {
         Err(OpenError::Storage(why)) if why.is_damage() => {
             // A standalone node is likely to refuse to start, and says why in a single line.
-            if sockets.is_some() {
+            if cluster.is_some() {
                 tracing::error!(%why, "found damage; repairing the database");
             }
             let healed = Rocks::open_damaged(&database, rocks)
-                .and_then(|engine| heal(&engine, clock, sockets.is_some()));
+                .and_then(|engine| heal(&engine, clock, cluster.is_some()));
             match healed {
                 Ok(_) => open(),
                 Err(error) if error.is_damage() => {
@@ -379,16 +407,15 @@ fn start_cluster(
     requests: mpsc::Receiver<SyncRequest>,
     left: Arc<Notify>,
     parts: &mut Vec<RunningPart>,
-) -> Result<(), NodeError> {
+) -> Result<Arc<Endpoint>, NodeError> {
     let Handles { config, clock, metrics, store, me, .. } = &*state;
     let (known_sender, known) = watch::channel(members::known(store));
     members.send_replace(members::at_start(me, &known.borrow()));
-    let routes = watch::Sender::default();
-    let keys = KeyRotation::new(state, &sockets.secret, routes.subscribe());
+    let connected = watch::Sender::default();
+    let keys = KeyRotation::new(state, &sockets.secret, connected.subscribe());
     let (found_sender, found) = mpsc::channel(INCOMING_MAX);
     let gossip = Gossip {
-        is_metered: config.sync.metered,
-        routes: routes.subscribe(),
+        connected: connected.subscribe(),
         found: found_sender,
         socket: Box::new(sockets.gossip),
         me: me.clone(),
@@ -411,7 +438,7 @@ fn start_cluster(
         clock.clone(),
         metrics.clone(),
         accepted,
-        routes.subscribe(),
+        connected.subscribe(),
     );
     let endpoint = Arc::new(endpoint.map_err(NodeError::Start)?);
     let replication = Replication {
@@ -420,7 +447,7 @@ fn start_cluster(
         dialer: endpoint.clone(),
         incoming,
         found,
-        routes,
+        connected,
         probe_period: config.gossip.probe_period,
         members: state.members.clone(),
         me: me.clone(),
@@ -448,13 +475,68 @@ fn start_cluster(
 
     start(parts, GOSSIP, |stop| gossip.run(stop));
     start(parts, "gossip key rotation", |stop| keys.run(stop));
-    start(parts, "the peer endpoint", |stop| async move { endpoint.run(stop).await });
+    let running = endpoint.clone();
+    start(parts, "the peer endpoint", |stop| async move { running.run(stop).await });
     start(parts, "replication", |stop| replication.run(stop));
     start(parts, "the member table", |stop| members::persist(store.clone(), known, stop));
     start(parts, "the leave handler", |stop| {
         chores::serve_leave(store, state.quorum.clone(), sync, clock, leave_requests, left, stop)
     });
     start(parts, "the membership log", |stop| members::log_changes(state, stop));
+    Ok(endpoint)
+}
+
+/// Lets sites connect to this member.
+fn start_hub(
+    state: &mut Handles,
+    endpoint: &Arc<Endpoint>,
+    forwarded: mpsc::Sender<Forwarded>,
+    parts: &mut Vec<RunningPart>,
+) {
+    let (hub, runner) = Hub::new(HubParts {
+        store: state.store.clone(),
+        me: state.me.clone(),
+        clock: state.clock.clone(),
+        metrics: state.metrics.clone(),
+        settings: state.config.sync.clone(),
+        members: state.members.clone(),
+        peers: state.peers.clone(),
+        syncing: state.syncing.clone(),
+        sync: state.sync.clone(),
+        authorities: endpoint.authorities(),
+        forwarded,
+    });
+    endpoint.serve_sites(Arc::new(hub.clone()));
+    state.hub = Some(hub);
+    state.site_door = Some(endpoint.site_door());
+    start(parts, "the hub", |stop| runner.run(stop));
+}
+
+/// Starts to dial this site's hubs.
+fn start_site(
+    state: &mut Handles,
+    join: &Join,
+    parts: &mut Vec<RunningPart>,
+) -> Result<(), NodeError> {
+    let Handles { config, clock, metrics, store, me, .. } = &*state;
+    let dialer = SiteDialer::new(join.secret, config.sync.metered, clock.clone(), metrics.clone());
+    let site = SiteParts {
+        store: store.clone(),
+        join: join.clone(),
+        dialer: Arc::new(dialer.map_err(NodeError::Start)?),
+        clock: clock.clone(),
+        metrics: metrics.clone(),
+        settings: config.sync.clone(),
+        software: me.software.clone(),
+        syncing: watch::Sender::new(!store.is_filled()),
+        waits_for: watch::Sender::default(),
+    };
+    state.cluster_id = Some(join.cluster);
+    state.syncing = site.syncing.subscribe();
+    state.waits_for = site.waits_for.subscribe();
+    let (site, runner) = Site::new(site);
+    state.site = Some(site);
+    start(parts, "the connection to the hub", |stop| runner.run(stop));
     Ok(())
 }
 
@@ -502,7 +584,8 @@ fn cannot_listen(key: &str, address: SocketAddr, error: &std::io::Error) -> Node
 async fn store_initial_mode(config: &Config, store: &Store) -> Result<(), NodeError> {
     let mode = if config.read_only { NodeMode::ReadOnly } else { NodeMode::Normal };
     let mut done = store.start_in(mode).await;
-    if done.is_ok() && !config.clustering_enabled && !store.is_filled() {
+    let is_standalone = !config.clustering_enabled && store.site_scope().is_none();
+    if done.is_ok() && is_standalone && !store.is_filled() {
         done = store.set_filled().await;
     }
     match done {

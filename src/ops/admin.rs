@@ -23,9 +23,12 @@ const BACKUP_PATH_BYTES_MAX: usize = 255;
 const BACKUPS_LISTED_MAX: usize = 100;
 
 impl Ops {
-    /// Runs a session with every alive peer.
+    /// Runs a session with every alive peer, or with this site's hub.
     pub(crate) async fn sync(&self, _: &Admin) -> Result<Vec<SyncReport>, Error> {
-        self.sync_with_peers().await
+        match &self.node.site {
+            Some(site) => Ok(vec![self.sync_with_hub(site).await?]),
+            None => self.sync_with_peers().await,
+        }
     }
 
     pub(super) async fn sync_with_peers(&self) -> Result<Vec<SyncReport>, Error> {
@@ -46,6 +49,7 @@ impl Ops {
 
     /// Takes this node out of its cluster. `name` must be its own, as a safeguard.
     pub(crate) async fn leave(&self, _: &Admin, name: &str, force: bool) -> Result<Left, Error> {
+        self.check_not_site("; run `kvs sync` here, then `kvs site remove` on a member")?;
         if !self.config().clustering_enabled {
             return Err(Error::feature_disabled("clustering_enabled = true"));
         }
@@ -115,6 +119,7 @@ impl Ops {
 
     /// Revokes the token with the id `jti` on every node.
     pub(crate) async fn revoke(&self, _: &Admin, jti: String) -> Result<Revocation, Error> {
+        self.check_not_site("; revoke the token on a member, which tells all sites")?;
         let id = TokenId::try_from(jti).map_err(Error::bad)?;
         if let Some(skew) = self.store().clock_error() {
             // With a slow clock, the entry could be dropped before the token expires.

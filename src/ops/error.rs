@@ -114,6 +114,15 @@ impl Error {
         Self::new(Code::Unauthenticated, why.to_string()).with(Extra::InvalidToken)
     }
 
+    /// For a site's request that has not changed anything at its hub.
+    pub(crate) fn cut_off(why: impl Display) -> Self {
+        let detail = format!(
+            "this site needs its hub for strong keys ({why}); nothing was changed. To read the \
+             site's copy, add `consistency=local`, or `stale` under /v1"
+        );
+        Self::new(Code::NoQuorum, detail)
+    }
+
     pub(crate) fn key_not_found(key: &Key) -> Self {
         Self::new(Code::KeyNotFound, format!("no such key: {key}"))
     }

@@ -12,7 +12,9 @@ use crate::clock::Clock;
 use crate::config::Config;
 use crate::model::member::{CertificateLife, PeerStatus, SeedAnswer, SyncReport};
 use crate::model::{Member, MemberState, NodeId, Timestamp};
+use crate::peer::SiteDoor;
 use crate::quorum::Quorum;
+use crate::site::{Hub, Site};
 use crate::store::{Store, WriteError};
 use crate::telemetry::Metrics;
 
@@ -52,6 +54,12 @@ pub struct Handles {
     pub gossip_key: watch::Receiver<String>,
     /// The HTTPS and peer certificates, if configured.
     pub certificates: Vec<watch::Receiver<CertificateLife>>,
+    /// The cluster's sites. Only members have this.
+    pub hub: Option<Hub>,
+    /// The connection to a hub. Only sites have this.
+    pub site: Option<Site>,
+    /// Lets sites in over a WebSocket. Only members have one.
+    pub site_door: Option<Arc<SiteDoor>>,
     /// The keys that verify tokens, or `None` if authentication is disabled.
     pub keys: Option<watch::Receiver<Arc<PublicKeys>>>,
 }
@@ -99,6 +107,9 @@ impl Handles {
             seeds: watch::channel(Vec::new()).1,
             gossip_key: watch::channel(String::new()).1,
             certificates: Vec::new(),
+            hub: None,
+            site: None,
+            site_door: None,
             keys: None,
         }
     }

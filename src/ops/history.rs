@@ -1,4 +1,4 @@
-//! Reading the past: a key's revisions, and the writes that lost a merge.
+//! Reading a key's revisions.
 
 use uuid::Uuid;
 
@@ -6,13 +6,10 @@ use super::Ops;
 use super::access::Caller;
 use super::error::Error;
 use super::list::ITEMS_MAX;
-use super::memory::{
-    self, CONTENT_FACTOR, ITEM_BYTES_MAX, REVISION_BYTES_MAX, Reserved, SHOWN_BYTES_MAX,
-};
+use super::memory::{self, CONTENT_FACTOR, REVISION_BYTES_MAX, Reserved, SHOWN_BYTES_MAX};
 use crate::api::code::Code;
-use crate::model::{Content, Key, Prefix};
-use crate::store::feed::FeedPosition;
-use crate::store::{CURRENT_BYTES_MAX, Entry, Revision, Superseded, SupersededPage};
+use crate::model::{Content, Key};
+use crate::store::{CURRENT_BYTES_MAX, Entry, Revision};
 
 impl Ops {
     /// Lists the revisions of a key, newest first. Values above 64 KiB are left out.
@@ -82,32 +79,5 @@ impl Ops {
             return Err(error);
         }
         Ok(revisions)
-    }
-
-    /// Lists this node's writes under a prefix that lost a merge, oldest first.
-    pub(crate) async fn superseded(
-        &self,
-        caller: &Caller,
-        prefix: &Prefix,
-        since: Option<FeedPosition>,
-        limit: Option<usize>,
-    ) -> Result<Reserved<SupersededPage>, Error> {
-        caller.check_read_prefix(prefix)?;
-        self.check_serving()?;
-        let limit = limit.unwrap_or(ITEMS_MAX);
-        let limits = &self.config().limits;
-        // A page always has room for one report, however large. Each report has two envelopes.
-        let report_bytes_max = limits.value_bytes_max.saturating_add(SHOWN_BYTES_MAX);
-        let page_bytes_max = limits.body_bytes_max.max(report_bytes_max);
-        let values = page_bytes_max.min(limit.saturating_mul(report_bytes_max));
-        let bytes = CONTENT_FACTOR * values + 2 * limit * ITEM_BYTES_MAX;
-        let permit = self.responses.permit(caller.address, bytes).await?;
-        let page = self.store().superseded(prefix, since, limit, limits.body_bytes_max).await?;
-        let entries = page
-            .items
-            .iter()
-            .flat_map(|Superseded { lost, winner, .. }| std::iter::once(lost).chain(winner));
-        let text_bytes = entries.map(|entry| memory::envelope_bytes(entry.content_bytes())).sum();
-        Ok(Reserved::new(page, text_bytes, permit))
     }
 }

@@ -6,15 +6,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use uuid::Uuid;
 
 use super::access::Caller;
 use super::error::{Error, Extra};
+use super::forwarded::Visit;
 use super::gather::Gather;
 use super::memory::{self, CONTENT_FACTOR, ITEM_BYTES_MAX, Reserved, ResponsePermit};
 use super::{Consistency, Ops, Positioned};
 use crate::api::code::Code;
 use crate::model::{Key, Prefix, Tags, json};
+use crate::quorum::{LISTED_KEYS_MAX, QuorumError};
 use crate::store::feed::Scope;
 use crate::store::{ChildEntry, ChildPlace, Entry, Page};
 
@@ -144,7 +147,13 @@ impl Ops {
         prefix: &Prefix,
         conditions: &RangeConditions,
     ) -> Result<Positioned<Listing<Reserved<Vec<Bytes>>>>, Error> {
-        let gather = Gather::all(prefix.into(), conditions.consistency);
+        let reader = caller.clone();
+        let gather = Gather {
+            parts: caller.readable_parts(&prefix.into()),
+            consistency: conditions.consistency,
+            with_values: true,
+            naming: Arc::new(move |key| reader.may_read(key).then(|| key.to_string())),
+        };
         // The quorum lists twice here, but the first time only for the tag, without values.
         let read = async |_: Source| {
             let found = self.gather(caller, &gather).await?;
@@ -172,6 +181,10 @@ impl Ops {
         caller.check_read_prefix(prefix)?;
         self.check_serving()?;
         conditions.consistency.check(prefix.is_strong())?;
+        if caller.site().is_some() && conditions.consistency == Consistency::Local {
+            // Only a quorum list is cut down to the site's scope.
+            return Err(Error::bad("a site lists its own copy; add `consistency=quorum`"));
+        }
         let mut waiter =
             self.wait_for_change(caller, conditions.wait, || Scope::Below(prefix.clone()))?;
         loop {
@@ -218,9 +231,31 @@ impl Ops {
         with_values: bool,
     ) -> Result<Listed, Error> {
         let bytes_max = with_values.then_some(self.config().limits.body_bytes_max);
+        let _turn = OptionFuture::from(caller.visit().map(Visit::turn_to_list)).await;
         let _gathering = self.gathering.permit(bytes_max.unwrap_or_default()).await?;
-        let entries = self.node.quorum.list(&prefix.into(), bytes_max).await?;
-        let bytes = entries.values().map(Entry::content_bytes).sum();
+        let quorum = &self.node.quorum;
+        let mut entries = BTreeMap::new();
+        let mut bytes = 0;
+        // A site may list a prefix that is wider than its scope. The keys outside the scope must not
+        // even count towards the limits.
+        for part in caller.readable_parts(&prefix.into()) {
+            match part {
+                Scope::Key(key) => {
+                    if let Some(Entry { header, body }) = quorum.read(&key).await? {
+                        entries.insert(key, Entry { header, body: body.filter(|_| with_values) });
+                    }
+                }
+                Scope::Below(part) => {
+                    entries.extend(quorum.list(&(&part).into(), bytes_max).await?);
+                }
+                Scope::Starting(part) => entries.extend(quorum.list(&part, bytes_max).await?),
+            }
+            entries.retain(|key, _| caller.may_read(key));
+            bytes = entries.values().map(Entry::content_bytes).sum();
+            if entries.len() > LISTED_KEYS_MAX || bytes_max.is_some_and(|max| bytes > max) {
+                return Err(QuorumError::ListTooLarge.into());
+            }
+        }
         Ok(Listed { entries, _memory: self.responses.permit(caller.address, bytes).await? })
     }
 

@@ -4,12 +4,13 @@
 //! rights, limits, waiting and the audit log. A front end only translates, and cannot reach the
 //! store in any other way.
 //!
-//! - Reads: `read` (one key), `list` and `gather` (prefixes), `history` (revisions and lost writes)
-//!   and `watch`.
+//! - Reads: `read` (one key), `list` and `gather` (prefixes), `history` (revisions), `superseded`
+//!   (lost writes) and `watch`.
 //! - Writes: `write` and `txn`. Every one of them ends in `Ops::commit`.
 //! - Other nodes: `strong` (keys that the quorum decides) and `seen` (reading your writes anywhere).
+//! - Sites: `uplink` (on a site) and `forwarded` (the requests that a hub runs for one).
 //! - Consul's API: `consul`, which builds on all of the above.
-//! - The node itself: `status` and `admin`.
+//! - The node itself: `status`, `admin` and `sites`.
 //! - Shared rules: `access`, `memory`, `waiting`, `turns`, `detached` and `error`.
 
 mod access;
@@ -17,6 +18,7 @@ mod admin;
 pub(crate) mod consul;
 mod detached;
 mod error;
+mod forwarded;
 mod gather;
 mod handles;
 mod history;
@@ -24,10 +26,13 @@ mod list;
 mod memory;
 mod read;
 mod seen;
+mod sites;
 mod status;
 mod strong;
+mod superseded;
 mod turns;
 mod txn;
+mod uplink;
 mod waiting;
 mod watch;
 mod write;
@@ -41,10 +46,12 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use access::{AccessControl, WritesInFlight};
-pub(crate) use access::{Admin, Caller, ClientConnection};
+pub(crate) use crate::peer::{Tunnel, websocket_accept};
+use access::{AccessControl, Bounds, WritesInFlight};
+pub(crate) use access::{Admin, Caller, ClientConnection, Rights};
 pub use access::{Claims, PublicKeys, SigningKey, TokenError, TokenScope, read_token, sign_token};
 pub(crate) use error::{Error, Extra, FailedCondition};
+use forwarded::Visitors;
 pub use handles::{Handles, LeaveRequest};
 pub(crate) use list::{ITEMS_MAX, RangeConditions, Scan, ScanStream};
 use memory::{BodyBudget, Budget, LARGE_BYTES_MIN, ResponseBudget};
@@ -53,6 +60,7 @@ pub(crate) use read::{Load, Read, ReadConditions, ReadOutcome};
 pub(crate) use seen::Seen;
 pub(crate) use status::MetricsFormat;
 pub(crate) use strong::Consistency;
+pub(crate) use superseded::{Report, ReportCursor};
 use turns::Turns;
 pub(crate) use txn::check_list_length;
 use waiting::WaitLimits;
@@ -63,9 +71,9 @@ use crate::api::code::Code;
 use crate::clock::Clock;
 use crate::config::Config;
 use crate::model::{Member, NodeId};
-use crate::store::Store;
 use crate::store::audit::{Author, RejectedAccess};
 use crate::store::feed::FeedPosition;
+use crate::store::{SiteReports, Store};
 use crate::telemetry::Metrics;
 
 /// Longer paths are truncated in the audit log.
@@ -87,8 +95,10 @@ pub struct Ops {
     waits: WaitLimits,
     in_flight: WritesInFlight,
     turns: Turns,
+    visitors: Visitors,
     /// Locked during an atomic prefix delete.
     atomic_delete: Arc<Mutex<()>>,
+    site_reports: Arc<Mutex<SiteReports>>,
     /// Writes that keep running after their client has disconnected.
     detached: TaskTracker,
     /// Ends watches and waiting requests on shutdown.
@@ -130,7 +140,9 @@ impl Ops {
             waits: WaitLimits::new(&config.limits),
             in_flight: WritesInFlight::default(),
             turns: Turns::new(clock.clone()),
+            visitors: Visitors::default(),
             atomic_delete: Arc::default(),
+            site_reports: Arc::default(),
             detached: TaskTracker::new(),
             stop,
             node,
@@ -143,6 +155,10 @@ impl Ops {
 
     pub(crate) fn clock(&self) -> &Clock {
         &self.node.clock
+    }
+
+    pub(crate) fn site_door(&self) -> Option<&Arc<crate::peer::SiteDoor>> {
+        self.node.site_door.as_ref()
     }
 
     pub(crate) fn metrics(&self) -> &Arc<Metrics> {
@@ -170,10 +186,21 @@ impl Ops {
     ) -> Result<Caller, Error> {
         let mut caller = self.access.authenticate(token, author.address)?;
         caller.connection = connection;
+        if self.is_site() {
+            // In this order, a site that has finished syncing is certain to have its scope.
+            let syncing = self.check_serving().err();
+            let scope = self.store().site_scope().unwrap_or_default();
+            caller.bounds = Some(Arc::new(Bounds::Own { scope, syncing }));
+        }
+        Ok(self.attribute(caller, author))
+    }
+
+    /// Names the caller's writes in the audit log, if there is one.
+    pub(crate) fn attribute(&self, mut caller: Caller, author: Author) -> Caller {
         if self.is_audited() {
             caller.author = Some(Arc::new(with_claims(author, caller.claims())));
         }
-        Ok(caller)
+        caller
     }
 
     /// Admits a request that needs no token, or fails with `rate_limited`.

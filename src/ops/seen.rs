@@ -102,6 +102,9 @@ impl Ops {
     ) -> Result<(), Error> {
         let until = self.clock().instant() + check_wait(wait)?.unwrap_or(DEFAULT_WAIT);
         let has_seen = || {
+            if let Some(site) = &self.node.site {
+                return site.has_seen(&seen.0);
+            }
             let context = self.store().context();
             seen.0.iter().all(|run| context.covers(*run))
         };
@@ -110,6 +113,9 @@ impl Ops {
         }
         let _place = self.reserve_wait(caller, 0)?;
         let poll = async {
+            if let Some(site) = &self.node.site {
+                return site.await_seen(&seen.0).await;
+            }
             let mut pause = POLL_MIN;
             while !has_seen() {
                 tokio::time::sleep(pause).await;

@@ -14,7 +14,8 @@ use super::handles::Handles;
 use crate::api::code::Code;
 use crate::api::{self, AuditHead, Cluster, Health, Node, Unready};
 use crate::model::member::{PeerStatus, Reach};
-use crate::model::{Member, MemberState, NodeId, Timestamp};
+use crate::model::{Member, MemberState, NodeId, Prefix, Timestamp};
+use crate::site::{Site, Uplink};
 use crate::store::{NodeMode, Obstacle, StorageRoom, Store, backup};
 use crate::telemetry::{NodeFigures, PeerFigures};
 
@@ -62,7 +63,7 @@ impl Ops {
         Ok(self.health("readable", unready))
     }
 
-    fn check_running(&self) -> Result<(), Error> {
+    pub(super) fn check_running(&self) -> Result<(), Error> {
         if self.stop.is_cancelled() { Err(Error::SHUTTING_DOWN) } else { self.check_serving() }
     }
 
@@ -98,6 +99,10 @@ impl Ops {
             (store.engine_figures(), latest)
         };
         let (engine, backup_at) = self.store().blocking(read_disk).await;
+        if self.is_site() {
+            self.metrics().clock_skewed.set(clock_error(&self.node).is_some().into());
+        }
+        let sites = self.site_figures().await;
         let cluster = status(&self.node).await;
         // Without this, a node that is cut off from all the others would look healthy.
         let any_down = cluster.members.iter().any(|member| member.state == MemberState::Down);
@@ -111,6 +116,8 @@ impl Ops {
             high_ahead: Duration::from_millis(cluster.node.high_ahead_ms.unwrap_or_default()),
             feed: self.store().feed_size(),
             uncopied_lines: self.store().uncopied_lines(),
+            sites,
+            has_hub: self.node.site.as_ref().map(|site| site.status().is_connected),
             engine,
             backup_at,
         }
@@ -137,13 +144,10 @@ async fn status(node: &Handles) -> Cluster {
         }
         let since = node.since.borrow().get(&member.id).copied().unwrap_or(now);
         let body = member_body(member, member_state, since, peers.get(&member.id));
-        let reach = peers.get(&member.id).map(|status| status.reach);
-        let via = members.iter().find(|(other, _)| reach == Some(Reach::Via(other.id)));
-        let via = via.map(|(neighbour, _)| neighbour.name.clone());
-        api::Member { unseen: store.unseen(member.id), via, ..body }
+        api::Member { unseen: store.unseen(member.id), ..body }
     };
     let others: Vec<_> = members.iter().filter(|(member, _)| member.id != me.id).cloned().collect();
-    Cluster {
+    let cluster = Cluster {
         cluster_id: node.cluster_id,
         node: node_body(node, describe(me, MemberState::Alive), room),
         members: members.iter().map(|(member, state)| describe(member, *state)).collect(),
@@ -152,7 +156,46 @@ async fn status(node: &Handles) -> Cluster {
         tombstones: counts.tombstones,
         converged: converged(&others, &peers, fingerprint),
         unreplicated: store.unreplicated(others.iter().map(|(member, _)| member.id)),
+        site: None,
+    };
+    match &node.site {
+        Some(site) => site_status(node, site.status(), cluster),
+        None => cluster,
     }
+}
+
+fn site_status(node: &Handles, uplink: Uplink, mut cluster: Cluster) -> Cluster {
+    for member in cluster.members.iter_mut().chain([&mut cluster.node.member]) {
+        // A site listens on neither.
+        member.gossip.clear();
+        member.peer.clear();
+    }
+    let scope = node.store.site_scope().unwrap_or_default();
+    let texts = |prefixes: &[Prefix]| prefixes.iter().map(|it| it.as_str().to_owned()).collect();
+    let unsent = node.store.unsent();
+    Cluster {
+        converged: Some(uplink.is_connected && uplink.is_up_to_date && unsent == 0),
+        unreplicated: Some(unsent),
+        site: Some(api::OwnSite {
+            name: node.me.name.clone(),
+            read: texts(scope.read()),
+            write: texts(scope.write()),
+            connected: uplink.is_connected,
+            hub: uplink.hub,
+            address: uplink.address.map(|address| address.to_string()),
+            last_contact_at: uplink.last_contact_at.map(Timestamp::rfc3339),
+            last_sync_at: uplink.last_sync_at.map(Timestamp::rfc3339),
+            error: uplink.error,
+        }),
+        ..cluster
+    }
+}
+
+/// Says why this node's clock is wrong. A site's is wrong if it disagrees with its hub's.
+fn clock_error(node: &Handles) -> Option<String> {
+    let uplink = node.site.as_ref().map(Site::status).filter(|uplink| uplink.has_wrong_clock);
+    let advice = "this site's clock disagrees with its hub's; correct it (check NTP)";
+    node.store.clock_error().or(uplink.map(|_| advice.to_owned()))
 }
 
 /// Returns the members sorted by name, adding this node if gossip does not list it yet.
@@ -166,7 +209,7 @@ fn all_members(known: &[(Member, MemberState)], me: &Member) -> Vec<(Member, Mem
 }
 
 /// Returns whether every alive member in `others` last reported `fingerprint`, or `None` if none
-/// differs but one is not connected. Members that are reached through a neighbour don't report.
+/// differs but one is not connected.
 fn converged(
     others: &[(Member, MemberState)],
     peers: &BTreeMap<NodeId, PeerStatus>,
@@ -175,7 +218,6 @@ fn converged(
     let mut converged = Some(true);
     for (member, _) in others.iter().filter(|(_, state)| *state == MemberState::Alive) {
         match peers.get(&member.id).map(|status| (status.reach, status.report)) {
-            Some((Reach::Via(_), _)) => {}
             Some((_, Some(last))) if last.report.fingerprint != fingerprint => return Some(false),
             Some((Reach::Reached, Some(_))) => {}
             _ => converged = None,
@@ -195,7 +237,7 @@ fn node_body(node: &Handles, member: api::Member, storage: StorageRoom) -> Node 
         seed.error = is_gone.then(|| "no answer".to_owned());
     }
     let syncing = *node.syncing.borrow();
-    let clock_error = node.store.clock_error();
+    let clock_error = clock_error(node);
     // A wrong clock says nothing about the timestamps.
     let high_ahead = node.store.high_ahead().filter(|_| clock_error.is_none());
     Node {
@@ -241,7 +283,6 @@ fn member_body(
         last_sync_at: peer.and_then(|peer| peer.last_sync_at).map(Timestamp::rfc3339),
         clock_skew_ms: peer.and_then(|peer| peer.clock_skew_ms),
         connected: peer.is_some_and(|peer| peer.reach == Reach::Reached),
-        via: None,
         error: peer.and_then(|peer| peer.error.clone()).or(silence),
     }
 }
@@ -259,7 +300,7 @@ fn check_writable(node: &Handles, obstacle: Option<Obstacle>) -> Result<(), Erro
         };
         return Err(Error::new(code, obstacle.to_string()));
     }
-    node.store.clock_error().map_or(Ok(()), |skew| Err(Error::new(Code::Syncing, skew)))
+    clock_error(node).map_or(Ok(()), |skew| Err(Error::new(Code::Syncing, skew)))
 }
 
 fn peer_figures(node: &Handles, member: api::Member) -> PeerFigures {
@@ -268,7 +309,7 @@ fn peer_figures(node: &Handles, member: api::Member) -> PeerFigures {
     PeerFigures {
         id: member.id.to_string(),
         name: member.name,
-        is_up: member.state == MemberState::Alive && status.reach.has_route(),
+        is_up: member.state == MemberState::Alive && status.reach == Reach::Reached,
         lag: status.lag(node.clock.instant().into_std()).map(|lag| lag.as_secs_f64()),
         synced_at: status.last_sync_at.map(seconds),
         clock_skew: member.clock_skew_ms.map(|ms| SignedDuration::from_millis(ms).as_secs_f64()),
@@ -321,7 +362,6 @@ mod tests {
         assert_eq!(check(Reach::Reached, [2; 32]), Some(false));
         assert_eq!(check(Reach::Unreached, [1; 32]), None, "a stale match proves nothing");
         assert_eq!(check(Reach::Unreached, [2; 32]), Some(false), "a stale mismatch counts");
-        assert_eq!(check(Reach::Via(NodeId::from_u128(9)), [2; 32]), Some(true));
         assert_eq!(converged(&members[1..], &BTreeMap::new(), [1; 32]), None, "no report yet");
         assert_eq!(converged(&[], &BTreeMap::new(), [1; 32]), Some(true));
     }

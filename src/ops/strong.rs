@@ -28,6 +28,7 @@ const TXN_AGAIN_EVERY: Duration = Duration::from_millis(500);
 const RECOVERY_SYNC_WAIT: Duration = Duration::from_secs(60);
 const RECOVERY_SYNC_PAUSE: Duration = Duration::from_secs(1);
 
+const NO_VOTERS_HERE: &str = ", and its hub asks the voters for it; run `kvs quorum` on a member";
 const IS_IN_MINORITY: &str = "this node sees no majority of the members, so a working quorum among \
                               the others would be deposed; connect it, or add --force if they are \
                               gone for good";
@@ -176,6 +177,7 @@ impl Ops {
 
     pub(crate) async fn quorum(&self, caller: &Caller) -> Result<QuorumStatus, Error> {
         caller.check_token()?;
+        self.check_not_site(NO_VOTERS_HERE)?;
         Ok(self.node.quorum.status().await?)
     }
 
@@ -185,6 +187,7 @@ impl Ops {
         _: &Admin,
         QuorumBody { voters: names, init, recover, force }: QuorumBody,
     ) -> Result<QuorumStatus, Error> {
+        self.check_not_site(NO_VOTERS_HERE)?;
         Member::check_voters(&names).map_err(|why| Error::bad(why).at("voters"))?;
         if init && recover {
             return Err(Error::bad("`init` and `recover` exclude each other"));

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use tokio::sync::OwnedSemaphorePermit;
+
 use super::Ops;
 use super::access::Caller;
 use super::error::Error;
@@ -45,6 +47,7 @@ impl Ops {
         mut options: WriteOptions,
     ) -> Result<Reserved<TxnOutcome>, Error> {
         self.check_txn(caller, &txn)?;
+        let _room = self.reserve_for_txn(caller, &txn).await?;
         options.wait = check_wait(options.wait)?.filter(|_| is_conditional(&txn));
         if returns_values(&txn) {
             // While it waits, the memory for its reads has to be set aside too.
@@ -69,7 +72,31 @@ impl Ops {
         self.check_branch("success", &txn.success)?;
         self.check_branch("failure", &txn.failure)?;
         self.check_cas_enabled(is_conditional(txn) || txn.failure.iter().any(Operation::has_test))?;
-        caller.check_txn(txn)
+        caller.check_txn(txn)?;
+        let is_strong = txn.keys().any(Key::is_strong);
+        // A site forwards a transaction only if all of its keys are strong.
+        if (is_strong && self.is_site()) || (!is_strong && caller.site().is_some()) {
+            return Err(WriteError::StrongKey.into());
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::reserve_strong`], for both branches.
+    pub(super) async fn reserve_for_txn(
+        &self,
+        caller: &Caller,
+        txn: &Txn,
+    ) -> Result<Option<OwnedSemaphorePermit>, Error> {
+        if caller.site().is_none() {
+            return Ok(None);
+        }
+        let mut writes = Vec::new();
+        for operation in txn.success.iter().chain(&txn.failure) {
+            if let Operation::Write(key, change) = operation {
+                writes.push((key, change));
+            }
+        }
+        Box::pin(self.reserve_strong(caller, writes)).await
     }
 
     fn check_branch(&self, name: &str, operations: &[Operation]) -> Result<(), Error> {

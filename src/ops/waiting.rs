@@ -66,7 +66,10 @@ impl Ops {
     /// Reserves a place for a waiting request with a body of `bytes`, or fails with `overloaded`.
     pub(super) fn reserve_wait(&self, caller: &Caller, bytes: usize) -> Result<Place, Error> {
         let bytes = Some(REQUEST_BYTES + bytes);
-        let permits = self.waits.reserve(caller.address, caller.token_id(), bytes)?;
+        let mut permits = self.waits.reserve(caller.address, caller.token_id(), bytes)?;
+        if let Some(visit) = caller.visit() {
+            permits.push(visit.reserve_wait()?);
+        }
         Ok(Place::new(permits, &self.metrics().http_waiting))
     }
 

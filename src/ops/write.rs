@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use uuid::Uuid;
-
 use super::Ops;
 use super::access::Caller;
 use super::detached::run_to_completion;
@@ -98,6 +96,7 @@ impl Ops {
         options.wait = check_wait(options.wait)?.filter(|_| can_wait);
         let is_hidden = !caller.may_read(&key);
         if key.is_strong() {
+            let _room = Box::pin(self.reserve_strong(caller, vec![(&key, &write.change)])).await?;
             let ops = Arc::clone(self);
             let author = caller.author.clone();
             let written = self.commit(caller, options, move |_, wait| async move {
@@ -182,20 +181,6 @@ impl Ops {
             WriteError::RangeTooLarge => too_large(),
             error => error.into(),
         })
-    }
-
-    /// Removes the report of a lost write, and returns how many were removed.
-    pub(crate) async fn dismiss_superseded(
-        &self,
-        caller: &Caller,
-        key: Key,
-        uuid: Uuid,
-    ) -> Result<u64, Error> {
-        self.admit(caller, Intent::Write(&key, &[]))?;
-        let dismissed = self.commit(caller, WriteOptions::default(), move |store, _| async move {
-            store.dismiss_superseded(key, uuid).await
-        });
-        Ok(dismissed.await??)
     }
 
     /// Runs an admitted `write` on a handle that attributes its changes to the caller.

@@ -22,12 +22,12 @@ use super::{Link, hello, tls};
 use crate::certificate;
 use crate::clock::Clock;
 use crate::model::Member;
-use crate::model::member::Routes;
+use crate::model::member::Connected;
 use crate::proto::secret::{PeerKey, Side};
 use crate::telemetry::Metrics;
 
 /// The timeout for the TLS handshake, which takes seconds on a slow link.
-const HANDSHAKE_MAX: Duration = Duration::from_secs(15);
+pub(super) const HANDSHAKE_MAX: Duration = Duration::from_secs(15);
 /// The timeout for the proof and the hello, besides a few round trips.
 const GREETING_MAX: Duration = Duration::from_secs(5);
 /// The QUIC error codes that carry TLS alerts (RFC 9000, section 20.1).
@@ -182,7 +182,7 @@ pub(super) async fn read_hello(
         );
     };
     let peer = hello::read(&frame, &shared.own, &certified_names(connection))?;
-    hello::check_id(&peer, &shared.routes.borrow())?;
+    hello::check_id(&peer, &shared.connected.borrow())?;
     Ok(peer)
 }
 
@@ -201,7 +201,7 @@ pub(super) struct EndpointShared {
     pub(super) open: Mutex<BTreeMap<[u8; 32], SameCertificate>>,
     pub(super) trust: Mutex<Trust>,
     /// The members that are connected, from replication.
-    pub(super) routes: watch::Receiver<Routes>,
+    pub(super) connected: watch::Receiver<Connected>,
 }
 
 /// The open connections that presented the same certificate.

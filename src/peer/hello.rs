@@ -9,7 +9,7 @@ use super::framing::HELLO_BYTES_MAX;
 use super::rejection::{Failure, Reason, Rejection};
 use crate::certificate;
 use crate::model::Member;
-use crate::model::member::{Routes, authenticated};
+use crate::model::member::Connected;
 use crate::proto::secret::{PeerKey, Side};
 
 const PROOF_BYTES: usize = 32;
@@ -39,9 +39,9 @@ pub(super) fn read(hello: &[u8], own: &Member, certified: &[String]) -> Result<M
 
 /// Rejects a peer that claims the id of a connected member with a different name. Certificates don't
 /// cover the id.
-pub(super) fn check_id(peer: &Member, routes: &Routes) -> Result<(), Rejection> {
+pub(super) fn check_id(peer: &Member, connected: &Connected) -> Result<(), Rejection> {
     let Member { id, name, .. } = peer;
-    match authenticated(routes).find(|member| member.id == *id) {
+    match connected.get(id) {
         Some(owner) if owner.name != *name => {
             let detail = format!("{name:?} claims the id of {:?} ({id})", owner.name);
             Err(Rejection::new(Reason::Name, detail))

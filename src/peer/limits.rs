@@ -28,8 +28,9 @@ const UNIT_BYTES: usize = 1024;
 /// are dropped, and a real peer retries.
 const HANDSHAKES_MAX: usize = 64;
 const HANDSHAKES_PER_ADDRESS_MAX: usize = 16;
-/// The total and per-address counts at which address validation (QUIC retry) becomes mandatory.
-const UNPROVEN_MAX: (usize, usize) = (HANDSHAKES_MAX / 2, HANDSHAKES_PER_ADDRESS_MAX / 2);
+/// The same limits for sites, which are many and often share an address.
+pub(super) const SITE_HANDSHAKES_MAX: usize = 1024;
+const SITE_HANDSHAKES_PER_ADDRESS_MAX: usize = 128;
 
 /// One peer's share of the memory for incoming frames.
 #[derive(Clone)]
@@ -79,8 +80,12 @@ impl FrameBudget {
 }
 
 /// The source addresses of the handshakes in progress.
-#[derive(Clone, Default)]
-pub(super) struct Handshakes(Arc<Mutex<Vec<IpAddr>>>);
+#[derive(Clone)]
+pub(super) struct Handshakes {
+    addresses: Arc<Mutex<Vec<IpAddr>>>,
+    max: usize,
+    per_address_max: usize,
+}
 
 /// A handshake slot, released on drop.
 pub(super) struct Handshake {
@@ -89,14 +94,24 @@ pub(super) struct Handshake {
 }
 
 impl Handshakes {
-    fn addresses(&self) -> MutexGuard<'_, Vec<IpAddr>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn for_members() -> Self {
+        let (max, per_address_max) = (HANDSHAKES_MAX, HANDSHAKES_PER_ADDRESS_MAX);
+        Self { addresses: Arc::default(), max, per_address_max }
     }
 
-    /// Returns whether `address` must be validated before it gets another slot.
+    pub(super) fn for_sites() -> Self {
+        let (max, per_address_max) = (SITE_HANDSHAKES_MAX, SITE_HANDSHAKES_PER_ADDRESS_MAX);
+        Self { addresses: Arc::default(), max, per_address_max }
+    }
+
+    fn addresses(&self) -> MutexGuard<'_, Vec<IpAddr>> {
+        self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether `address` must be validated (QUIC retry) before it gets another slot.
     pub(super) fn need_proof(&self, address: IpAddr) -> bool {
         let (all, own) = count(&self.addresses(), client_network(address));
-        all >= UNPROVEN_MAX.0 || own >= UNPROVEN_MAX.1
+        all >= self.max / 2 || own >= self.per_address_max / 2
     }
 
     /// Takes a slot, or returns `None` if a limit has been reached.
@@ -104,7 +119,7 @@ impl Handshakes {
         let address = client_network(address);
         let mut addresses = self.addresses();
         let (all, own) = count(&addresses, address);
-        if all >= HANDSHAKES_MAX || own >= HANDSHAKES_PER_ADDRESS_MAX {
+        if all >= self.max || own >= self.per_address_max {
             return None;
         }
         addresses.push(address);
@@ -162,7 +177,7 @@ mod tests {
 
     #[test]
     fn handshakes_are_limited_per_address_and_in_total() {
-        let all = Handshakes::default();
+        let all = Handshakes::for_members();
         let many = |address: [u8; 4]| -> Vec<_> {
             (0..100).map_while(|_| all.begin(address.into())).collect()
         };

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use super::accept::{AcceptedConnection, EndpointShared, GRACEFUL_CLOSE, SHUTTING_DOWN};
 use super::framing::{Counters, Stream};
 use super::limits::FrameBudget;
-use super::rejection::{Reason, Rejection};
+use super::rejection::{Reason, Rejection, printable, turned_away};
 use super::{Closed, Link, PeerError, StreamKind, tls};
 use crate::model::Member;
 
@@ -48,10 +48,6 @@ impl QuicLink {
         self.shared.metrics.peer_connections.get_or_create(&[("side", side)]).inc_by(change);
     }
 
-    fn stream_wait(&self) -> Duration {
-        STREAM_WAIT + 4 * self.round_trip()
-    }
-
     fn framed(&self, kind: StreamKind, writer: SendStream, reader: RecvStream) -> Stream {
         // A new write must not wait behind a session. This only fails if the stream is closed.
         let _ = writer.set_priority(i32::from(kind != StreamKind::Session));
@@ -63,7 +59,7 @@ impl QuicLink {
     async fn read_kind(&self, reader: &mut RecvStream) -> Result<Option<StreamKind>, Rejection> {
         let name = &self.peer.name;
         let mut code = [0];
-        match timeout(self.stream_wait(), reader.read_exact(&mut code)).await {
+        match timeout(stream_wait(&self.connection), reader.read_exact(&mut code)).await {
             Ok(Ok(())) => StreamKind::from_code(code[0]).map(Some).ok_or_else(|| {
                 let detail = format!("{name:?} opened a stream of unknown kind {code:?}");
                 Rejection::new(Reason::Malformed, detail)
@@ -88,10 +84,7 @@ impl Link for QuicLink {
 
     fn open(&self, kind: StreamKind) -> BoxFuture<'_, Result<Stream, PeerError>> {
         Box::pin(async move {
-            let opened = timeout(self.stream_wait(), self.connection.open_bi()).await;
-            let full = || PeerError::Unreachable("timed out while opening a stream".into());
-            let opened = opened.map_err(|_| full())?;
-            let (writer, reader) = opened.map_err(|e| PeerError::Unreachable(e.to_string()))?;
+            let (writer, reader) = open_halves(&self.connection).await?;
             Ok(self.framed(kind, writer, reader).with_preamble(&[kind.code()]))
         })
     }
@@ -99,15 +92,7 @@ impl Link for QuicLink {
     fn accept(&self) -> BoxFuture<'_, Result<(StreamKind, Stream), Closed>> {
         Box::pin(async move {
             loop {
-                let (mut writer, mut reader) = match self.connection.accept_bi().await {
-                    Ok(halves) => halves,
-                    Err(ConnectionError::ApplicationClosed(close))
-                        if close.error_code == SHUTTING_DOWN =>
-                    {
-                        return Err(Closed::ShuttingDown);
-                    }
-                    Err(_) => return Err(Closed::Lost),
-                };
+                let (mut writer, mut reader) = accept_halves(&self.connection).await?;
                 match self.read_kind(&mut reader).await {
                     Ok(Some(kind)) => {
                         return Ok((kind, self.framed(kind, writer, reader).with_received(1)));
@@ -125,21 +110,53 @@ impl Link for QuicLink {
     }
 
     fn close(&self, why: Closed) {
-        match why {
-            Closed::Lost => self.connection.close(GRACEFUL_CLOSE, b""),
-            Closed::ShuttingDown => self.connection.close(SHUTTING_DOWN, b""),
-        }
+        close(&self.connection, why);
     }
 
     fn received(&self) -> u64 {
-        // The count of datagrams would include forged ones.
-        let frames = self.connection.stats().frame_rx;
-        frames.acks + frames.stream
+        received(&self.connection)
     }
 
     fn round_trip(&self) -> Duration {
         self.connection.rtt()
     }
+}
+
+fn stream_wait(connection: &Connection) -> Duration {
+    STREAM_WAIT + 4 * connection.rtt()
+}
+
+pub(super) async fn open_halves(
+    connection: &Connection,
+) -> Result<(SendStream, RecvStream), PeerError> {
+    let opened = timeout(stream_wait(connection), connection.open_bi()).await;
+    let lost = |why: &str| PeerError::Unreachable(printable(why));
+    let opened = opened.map_err(|_| lost("timed out while opening a stream"))?;
+    opened.map_err(|e| turned_away(&e).unwrap_or_else(|| lost(&e.to_string())))
+}
+
+pub(super) async fn accept_halves(
+    connection: &Connection,
+) -> Result<(SendStream, RecvStream), Closed> {
+    connection.accept_bi().await.map_err(|error| match error {
+        ConnectionError::ApplicationClosed(close) if close.error_code == SHUTTING_DOWN => {
+            Closed::ShuttingDown
+        }
+        _ => Closed::Lost,
+    })
+}
+
+pub(super) fn close(connection: &Connection, why: Closed) {
+    match why {
+        Closed::Lost => connection.close(GRACEFUL_CLOSE, b""),
+        Closed::ShuttingDown => connection.close(SHUTTING_DOWN, b""),
+    }
+}
+
+pub(super) fn received(connection: &Connection) -> u64 {
+    // The count of datagrams would include forged ones.
+    let frames = connection.stats().frame_rx;
+    frames.acks + frames.stream
 }
 
 impl Drop for QuicLink {

@@ -6,6 +6,8 @@
 //! On the first stream, both sides prove that they know the cluster secret and then identify
 //! themselves. Nothing is read before the proof, so a stolen certificate alone grants no access.
 //! After that, it no longer matters which side dialed.
+//!
+//! Sites have neither a certificate nor the secret. They take a separate path, in `site`.
 
 mod accept;
 mod endpoint;
@@ -14,25 +16,28 @@ mod hello;
 mod limits;
 mod link;
 mod rejection;
+mod site;
 mod tls;
 mod trust;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
-use crate::model::Member;
+use crate::model::{CaHash, HubAddress, Member, SiteKey};
 pub use endpoint::{Bound, Endpoint};
 pub use framing::{Counters, FRAME_BYTES_MAX, Stream};
 pub use hello::{decode_member, encode_member};
 pub use rejection::printable;
+pub use site::{SiteDialer, SiteDoor, Tunnel, site_key, websocket_accept};
 pub use tls::check_files;
 
 /// The purpose of a stream, encoded in its first byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StreamKind {
-    /// New commits, reports, routes and heartbeats from the side that opened the stream.
+    /// New commits, reports and heartbeats from the side that opened the stream.
     Push,
     /// One reconcile session, driven by the side that opened the stream.
     Session,
@@ -85,11 +90,11 @@ pub trait Dialer: Send + Sync + 'static {
 /// The result of [`Dialer::dial`].
 pub type Dialed = Result<Arc<dyn Link>, PeerError>;
 
-/// An open connection to one member. It sends nothing while it is idle, so its user has to send
+/// An open connection to one node. It sends nothing while it is idle, so its user has to send
 /// heartbeats and close it when they go unanswered.
-pub trait Link: Send + Sync + 'static {
-    /// The identity from the peer's hello.
-    fn peer(&self) -> &Member;
+pub trait Link<Peer = Member>: Send + Sync + 'static {
+    /// Who is at the other end.
+    fn peer(&self) -> &Peer;
     /// Opens a stream. The peer doesn't see it until the first frame is sent.
     fn open(&self, kind: StreamKind) -> BoxFuture<'_, Result<Stream, PeerError>>;
     /// Waits for the next stream that the peer opens, or for the end of the connection. Not
@@ -101,6 +106,48 @@ pub trait Link: Send + Sync + 'static {
     fn received(&self) -> u64;
     /// The recent round-trip time, including the time that packets spend in queues.
     fn round_trip(&self) -> Duration;
+}
+
+/// A site, as its hub sees it.
+#[derive(Clone, Debug)]
+pub struct SitePeer {
+    /// The public key whose private half the site has proven that it holds.
+    pub key: SiteKey,
+    /// Where the connection came from.
+    pub address: SocketAddr,
+}
+
+/// A hub, as its site sees it.
+#[derive(Clone, Debug)]
+pub struct HubPeer {
+    /// The address that answered.
+    pub address: HubAddress,
+    /// Whether the hub's certificate is valid by the site's clock. The handshake ignores dates, so
+    /// that both ends can name a wrong clock. The site must not sync if this is false.
+    pub is_certificate_current: bool,
+}
+
+/// Opens a site's connection to a hub.
+pub trait HubDialer: Send + Sync + 'static {
+    /// Connects to the first of `hubs` that answers, preferring earlier ones, and UDP to URLs. The
+    /// hub needs a certificate from one of `authorities`. Cancel-safe.
+    ///
+    /// If no hub answers, this fails after about 5 s and can be called again at once. The error
+    /// names the cause for each hub, and is `Rejected` if a handshake was refused.
+    fn dial<'a>(
+        &'a self,
+        hubs: &'a [HubAddress],
+        authorities: &'a [CaHash],
+    ) -> BoxFuture<'a, Result<Arc<dyn Link<HubPeer>>, PeerError>>;
+}
+
+/// Decides which sites may connect to a hub.
+pub trait SiteGate: Send + Sync + 'static {
+    /// Takes over a connection right after its handshake.
+    ///
+    /// # Errors
+    /// Returns why the site is turned away. The transport logs this text and sends it to the site.
+    fn admit(&self, link: Arc<dyn Link<SitePeer>>) -> Result<(), String>;
 }
 
 /// Why a connection ended.

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use quinn::{Connection, VarInt};
+use quinn::{Connection, ConnectionError, ReadError, VarInt, WriteError};
 use tokio::time::Instant;
 
+use super::PeerError;
 use super::framing::FrameError;
 
 /// The maximum number of rejections logged per [`LOG_SPAN`].
@@ -28,6 +29,8 @@ pub(super) enum Reason {
     Oversized,
     /// The peer missed a deadline.
     Timeout,
+    /// A site was turned away.
+    Site,
 }
 
 impl Reason {
@@ -39,6 +42,7 @@ impl Reason {
             Self::Malformed => "malformed",
             Self::Oversized => "oversized",
             Self::Timeout => "timeout",
+            Self::Site => "site",
         }
     }
 
@@ -51,6 +55,7 @@ impl Reason {
             Self::Malformed => 4,
             Self::Oversized => 5,
             Self::Timeout => 6,
+            Self::Site => 7,
         }
     }
 }
@@ -105,6 +110,41 @@ impl From<FrameError> for Failure {
             _ => Self::Lost(error.to_string()),
         }
     }
+}
+
+impl From<FrameError> for PeerError {
+    fn from(error: FrameError) -> Self {
+        match &error {
+            FrameError::Truncated | FrameError::Damaged(_) | FrameError::Oversized { .. } => {
+                Self::Malformed(error.to_string())
+            }
+            FrameError::Lost(cause) => connection_error(cause)
+                .and_then(turned_away)
+                .unwrap_or_else(|| Self::Unreachable(error.to_string())),
+            FrameError::Silent(_)
+            | FrameError::Crowded(_)
+            | FrameError::Stuck(_)
+            | FrameError::Slow
+            | FrameError::Broken => Self::Unreachable(error.to_string()),
+        }
+    }
+}
+
+fn connection_error(error: &std::io::Error) -> Option<&ConnectionError> {
+    let inner = error.get_ref()?;
+    match (inner.downcast_ref(), inner.downcast_ref()) {
+        (Some(ReadError::ConnectionLost(e)), _) | (_, Some(WriteError::ConnectionLost(e))) => {
+            Some(e)
+        }
+        _ => None,
+    }
+}
+
+/// Returns the hub's reason if it has turned this site away.
+pub(super) fn turned_away(error: &ConnectionError) -> Option<PeerError> {
+    let ConnectionError::ApplicationClosed(close) = error else { return None };
+    let said = printable(&String::from_utf8_lossy(&close.reason));
+    (close.error_code == Reason::Site.code().into()).then_some(PeerError::Rejected(said))
 }
 
 /// Sanitizes text from a peer by truncating it and replacing control characters.

@@ -18,6 +18,7 @@ use rustls::time_provider::TimeProvider;
 use rustls::version::TLS13;
 use rustls::{CertificateError as Verdict, ClientConfig, Error, RootCertStore, ServerConfig};
 
+use super::limits::SITE_HANDSHAKES_MAX;
 use crate::certificate::files::{CertifiedFiles, provider, read_certificates, unusable};
 use crate::certificate::renewal::{DoorFiles, Loaded, Renewal};
 use crate::certificate::{self, CertificateError, FileFindings};
@@ -26,7 +27,7 @@ use crate::config;
 use crate::model::Timestamp;
 
 /// The ALPN identifier. Increment it when a release changes the proof, the hello or the messages.
-const PROTOCOL: &[u8] = b"kvs-peer/5";
+const PROTOCOL: &[u8] = b"kvs-peer/6";
 pub(super) const OTHER_RELEASE: &str =
     "the two nodes speak different protocols; run the same release of kvs on both";
 const NOT_A_CA: &str = "is not a CA certificate; set `peer.ca` to the cluster's `ca.pem`";
@@ -41,8 +42,8 @@ pub(super) const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 /// The receive window before authentication, large enough for a proof and a hello.
 const STRANGER_WINDOW_BYTES: u32 = 8 << 10;
-/// The size of the accept backlog.
-const ATTEMPTS_MAX: usize = 256;
+/// The size of the accept backlog. Handshakes count until their task first runs.
+const ATTEMPTS_MAX: usize = 256 + SITE_HANDSHAKES_MAX;
 /// Bytes buffered for one waiting attempt.
 const ATTEMPT_BYTES_MAX: u64 = 16 << 10;
 /// Bytes buffered for all waiting attempts.
@@ -54,6 +55,8 @@ pub(super) struct Tls {
     pub(super) client: quinn::ClientConfig,
     /// Checks the certificates of connections that are already open.
     pub(super) verifier: Arc<dyn ClientCertVerifier>,
+    /// What the settings for sites are made from.
+    pub(super) material: Material,
 }
 
 /// A node's certificates and key, read but not verified.
@@ -217,7 +220,7 @@ impl<'a> Files<'a> {
     }
 }
 
-fn verifiers(
+pub(super) fn verifiers(
     authorities: &[CertificateDer<'static>],
 ) -> Result<(Arc<WebPkiServerVerifier>, Arc<dyn ClientCertVerifier>), Error> {
     let mut roots = RootCertStore::empty();
@@ -233,8 +236,8 @@ fn verifiers(
 
 /// Configures both sides with `material`, without checking that peers will accept it.
 pub(super) fn configure(material: Material, clock: &Clock) -> Result<Tls, Error> {
-    let Material { authorities, chain, key } = material;
-    let (server_verifier, client_verifier) = verifiers(&authorities)?;
+    let Material { authorities, chain, key } = &material;
+    let (server_verifier, client_verifier) = verifiers(authorities)?;
     let time: Arc<dyn TimeProvider> = Arc::new(clock.clone());
 
     let mut server = ServerConfig::builder_with_details(provider(), time.clone())
@@ -249,24 +252,32 @@ pub(super) fn configure(material: Material, clock: &Clock) -> Result<Tls, Error>
     let mut client = ClientConfig::builder_with_details(provider(), time)
         .with_protocol_versions(&[&TLS13])?
         .with_webpki_verifier(server_verifier)
-        .with_client_auth_cert(chain, key)?;
+        .with_client_auth_cert(chain.clone(), key.clone_key())?;
     client.alpn_protocols.clone_from(&server.alpn_protocols);
     client.resumption = Resumption::disabled();
     client.enable_early_data = false;
 
     let unfit = |e: quinn::crypto::rustls::NoInitialCipherSuite| Error::General(e.to_string());
     let server = QuicServerConfig::try_from(server).map_err(unfit)?;
-    let mut server = quinn::ServerConfig::with_crypto(Arc::new(server));
-    server
-        .transport_config(Arc::new(transport(1, STRANGER_WINDOW_BYTES)))
-        .max_incoming(ATTEMPTS_MAX)
-        .incoming_buffer_size(ATTEMPT_BYTES_MAX)
-        .incoming_buffer_size_total(ATTEMPTS_BYTES_MAX);
+    let server = server_config(server, transport(1, STRANGER_WINDOW_BYTES));
     let client = QuicClientConfig::try_from(client).map_err(unfit)?;
     let mut client = quinn::ClientConfig::new(Arc::new(client));
     // The peer may open streams once it has proven itself.
     client.transport_config(Arc::new(transport(0, CONNECTION_WINDOW_BYTES)));
-    Ok(Tls { server, client, verifier: client_verifier })
+    Ok(Tls { server, client, verifier: client_verifier, material })
+}
+
+pub(super) fn server_config(
+    tls: QuicServerConfig,
+    transport: TransportConfig,
+) -> quinn::ServerConfig {
+    let mut server = quinn::ServerConfig::with_crypto(Arc::new(tls));
+    server
+        .transport_config(Arc::new(transport))
+        .max_incoming(ATTEMPTS_MAX)
+        .incoming_buffer_size(ATTEMPT_BYTES_MAX)
+        .incoming_buffer_size_total(ATTEMPTS_BYTES_MAX);
+    server
 }
 
 /// Returns the peer's verified certificate chain, leaf first. Empty until the handshake completes.
@@ -281,7 +292,7 @@ pub(super) fn trust(connection: &Connection) {
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(STREAMS_MAX));
 }
 
-fn transport(streams_max: u32, window_bytes: u32) -> TransportConfig {
+pub(super) fn transport(streams_max: u32, window_bytes: u32) -> TransportConfig {
     // By default, a slow link acknowledges every packet, which adds a twentieth to its traffic.
     // The delay never exceeds the round-trip time or 25 ms, whichever is longer.
     let mut acknowledgements = AckFrequencyConfig::default();

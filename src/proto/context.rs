@@ -11,7 +11,7 @@ use rangemap::RangeInclusiveSet;
 use serde::{Deserialize, Serialize};
 
 use super::list::list;
-use crate::model::Dot;
+use crate::model::{Dot, SiteNumber};
 
 /// Actors are grouped into this many buckets for comparison. With 50,000 actors, the sums take 5 kB
 /// and each bucket's runs take 1.4 kB.
@@ -20,6 +20,8 @@ const BUCKET_WIDTH: u128 = u128::MAX / BUCKETS + 1;
 
 /// The most runs that a node stores. Each process that ever wrote usually needs one.
 pub const RUNS_STORED_MAX: usize = 1 << 19;
+/// The most runs that a member stores for one site.
+pub const SITE_RUNS_MAX: usize = 512;
 
 /// A set of dots, stored as runs of consecutive counters. Most actors need a single run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -100,6 +102,12 @@ impl Context {
     /// Iterates over the runs in order.
     pub fn runs(&self) -> impl Iterator<Item = Run> {
         self.0.iter().filter_map(run)
+    }
+
+    /// Iterates over the runs of a site's actors.
+    pub fn runs_of(&self, site: SiteNumber) -> impl Iterator<Item = Run> {
+        let (first, last) = site.actors().into_inner();
+        self.0.overlapping(number(first, 1)..=number(last, u64::MAX)).filter_map(run)
     }
 
     /// Returns the number of runs.

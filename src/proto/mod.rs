@@ -7,6 +7,8 @@
 //! - [`sketch`]: compact summaries for finding the difference between large sets.
 //! - [`reconcile`]: sessions that exchange differing records.
 //! - [`wire`]: the messages between peers.
+//! - [`site`]: the join string, and the messages between a site and its hub.
+//! - [`probe`]: how a site finds out whether a hub is there.
 //! - [`context`]: the set of writes that a node has seen.
 //! - [`membership`]: failure detection.
 //! - [`quorum`]: the registers, votes and rosters behind the strong keys.
@@ -18,9 +20,11 @@ pub mod digest;
 pub mod element;
 mod list;
 pub mod membership;
+pub mod probe;
 pub mod quorum;
 pub mod reconcile;
 pub mod secret;
+pub mod site;
 pub mod sketch;
 pub mod system;
 pub mod wire;

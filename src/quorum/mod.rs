@@ -201,7 +201,7 @@ impl Quorum {
             metrics: metrics.clone(),
             id: me.id,
             name: me.name.clone(),
-            is_standalone: !config.clustering_enabled,
+            is_standalone: !config.clustering_enabled && store.site_scope().is_none(),
             timeout: config.quorum.timeout,
             interval: config.sync.interval,
             clock_drift_max: config.sync.clock_drift_max,

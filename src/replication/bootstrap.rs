@@ -54,7 +54,7 @@ impl Candidate {
             (_, Reach::Reached) if serve_alone && self.error.is_some() => false,
             // An untried member will be dialed soon, and a session with a serving member will end
             // the wait.
-            (_, Reach::Untried | Reach::Via(_)) | (false, Reach::Reached) => true,
+            (_, Reach::Untried) | (false, Reach::Reached) => true,
             (true, Reach::Unreached) => must_sync && !serve_alone,
             (false, Reach::Unreached) => !serve_alone,
             (true, Reach::Reached) if self.misses_member => !(self.equal && serve_alone),

@@ -8,12 +8,9 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::lock;
-use super::outbox::Outbox;
 use crate::model::Member;
 use crate::peer::Link;
 
-/// The longest interval that a peer can ask for, which is that of the longest probe period.
-const HEARTBEAT_MAX: Duration = Duration::from_secs(120);
 /// Longer round trips are a sign of distance, or of a queue.
 pub(super) const LAN_ROUND_TRIP_MAX: Duration = Duration::from_millis(20);
 /// A busy machine can stall for a moment, so a shorter silence never has a connection replaced.
@@ -25,7 +22,12 @@ pub(super) struct Connection {
     /// Whether this node dialed.
     pub(super) is_dialed: bool,
     pub(super) opened_at: Instant,
-    pub(super) outbox: Outbox,
+    /// The interval between heartbeats.
+    pub(super) heartbeat: Duration,
+    /// Signals that a heartbeat is due.
+    pub(super) heartbeat_due: Notify,
+    /// Signals that the report may have changed.
+    pub(super) has_news: Notify,
     /// Held by the running session. A pair has only one at a time.
     pub(super) session: tokio::sync::Mutex<()>,
     /// Whether this node's own session is running, or waiting for `session`.
@@ -36,13 +38,8 @@ pub(super) struct Connection {
 }
 
 #[derive(Clone, Copy, Default)]
-#[expect(clippy::struct_excessive_bools, reason = "independent facts about the connection")]
 pub(super) struct ConnectionState {
-    /// The longer of the heartbeat intervals that the two ends want.
-    pub(super) heartbeat: Duration,
-    /// Whether either end has set `sync.metered`.
-    pub(super) is_metered: bool,
-    /// Whether the peer has listed its links, which it does first.
+    /// Whether the first report of the peer has arrived.
     pub(super) has_greeted: bool,
     /// Whether there is much to exchange with the peer. The next whole session clears it.
     pub(super) has_backlog: bool,
@@ -59,7 +56,6 @@ pub(super) struct ConnectionState {
 }
 
 impl Connection {
-    /// `heartbeat` is the interval that this node wants.
     pub(super) fn new(
         link: Arc<dyn Link>,
         is_dialed: bool,
@@ -67,17 +63,15 @@ impl Connection {
         has_backlog: bool,
         now: Instant,
     ) -> Self {
-        let state = ConnectionState {
-            heartbeat,
-            has_backlog,
-            received: link.received(),
-            ..Default::default()
-        };
+        let state =
+            ConnectionState { has_backlog, received: link.received(), ..Default::default() };
         Self {
             link,
             is_dialed,
             opened_at: now,
-            outbox: Outbox::default(),
+            heartbeat,
+            heartbeat_due: Notify::new(),
+            has_news: Notify::new(),
             session: tokio::sync::Mutex::new(()),
             is_initiating: AtomicBool::new(false),
             session_due: Notify::new(),
@@ -108,20 +102,16 @@ impl Connection {
         self.session_due.notify_one();
     }
 
-    /// Takes the settings that the peer sends with its links, as far as they slow things down.
-    pub(super) fn greeted(&self, heartbeat: Duration, is_metered: bool) {
-        let mut state = lock(&self.state);
-        state.heartbeat = heartbeat.min(HEARTBEAT_MAX).max(state.heartbeat);
-        state.is_metered = is_metered;
-        state.has_greeted = true;
+    pub(super) fn greeted(&self) {
+        lock(&self.state).has_greeted = true;
         self.session_due.notify_one();
     }
 
     /// Whether it has been silent for so long that a new connection would recover sooner. QUIC
     /// doubles the pause before each retransmission.
     pub(super) fn is_stale(&self) -> bool {
-        let ConnectionState { received, silence, heartbeat, .. } = self.state();
-        silence >= heartbeat.max(REPLACED_AFTER_MIN) && self.link.received() == received
+        let ConnectionState { received, silence, .. } = self.state();
+        silence >= self.heartbeat.max(REPLACED_AFTER_MIN) && self.link.received() == received
     }
 
     /// Returns how long nothing has arrived, given that this was last called a `tick` ago. Counting

@@ -14,10 +14,11 @@ use super::shared::Shared;
 use crate::model::member::Found;
 use crate::model::{Member, NodeId};
 use crate::peer::{Dialed, Dialer, Link, PeerError};
-use crate::proto::membership::{KNOCKS_PER_DIAL, MEMBERS_MAX};
+use crate::proto::membership::MEMBERS_MAX;
 
 /// A dial may take this long, plus [`KNOCKS_PER_DIAL`] times what the knock before it took.
 const DIAL_WAIT: Duration = Duration::from_secs(5);
+const KNOCKS_PER_DIAL: u32 = 10;
 /// The pause after a failed dial is the duration of the failure divided by this, up to
 /// [`PAUSE_MAX`].
 const FAILURE_PER_PAUSE: u32 = 10;
@@ -61,7 +62,7 @@ impl Dials {
     /// Does nothing if the member is connected, or is being dialed. Two connections in the same
     /// direction could each replace the other.
     fn dial(&mut self, member: Member, within: Duration) {
-        let old = self.shared.neighbours().connection(member.id).cloned();
+        let old = self.shared.connections().get(member.id).cloned();
         if old.is_some_and(|old| old.peer().started_at == member.started_at && !old.is_stale()) {
             return;
         }
@@ -107,7 +108,7 @@ impl Dials {
         };
         self.count(reason);
         let key = (member.id, member.peer);
-        let old = self.shared.neighbours().connection(member.id).cloned();
+        let old = self.shared.connections().get(member.id).cloned();
         if old.is_some_and(|old| !old.is_stale()) {
             // The member has dialed this node in the meantime.
             self.attempts.remove(&key);

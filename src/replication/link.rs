@@ -24,42 +24,26 @@ const CLOSED_AFTER_MIN: Duration = Duration::from_secs(10);
 
 /// Uses the connection until it ends.
 pub(super) async fn run(shared: Arc<Shared>, connection: Arc<Connection>) {
-    let mut ending = Ending { connection: &connection, shared: &shared, closed: Closed::Lost };
+    let _ending = Ending { connection: &connection, shared: &shared };
     let mut tasks = JoinSet::new();
     tasks.spawn(push::keep_pushing(shared.clone(), connection.clone()));
     tasks.spawn(system::keep_telling(shared.clone(), connection.clone()));
     tasks.spawn(schedule::keep_synced(shared.clone(), connection.clone()));
     let (quorum, keep_quorum) = shared.quorum.connect(connection.link.clone());
     tasks.spawn(keep_quorum);
-    ending.closed = tokio::select! {
-        biased;
-        closed = serve_streams(&shared, &connection, &quorum) => closed,
-        () = watch_silence(&shared, &connection) => Closed::Lost,
-        // These only end with a panic. The next connection starts them again.
-        Some(ended) = tasks.join_next() => {
-            log_panic(ended);
-            Closed::Lost
-        }
-    };
+    tokio::select! {
+            biased;
+            () = serve_streams(&shared, &connection, &quorum) => {}
+            () = watch_silence(&shared, &connection) => {}
+            // These only end with a panic. The next connection starts them again.
+            Some(ended) = tasks.join_next() => log_panic(ended),
+    }
 }
 
-async fn serve_streams(
-    shared: &Arc<Shared>,
-    connection: &Arc<Connection>,
-    quorum: &QuorumLink,
-) -> Closed {
+async fn serve_streams(shared: &Arc<Shared>, connection: &Arc<Connection>, quorum: &QuorumLink) {
     let mut streams = JoinSet::new();
-    loop {
-        match connection.link.accept().await {
-            Ok((kind, stream)) => streams.spawn(serve(
-                shared.clone(),
-                connection.clone(),
-                quorum.clone(),
-                kind,
-                stream,
-            )),
-            Err(closed) => return closed,
-        };
+    while let Ok((kind, stream)) = connection.link.accept().await {
+        streams.spawn(serve(shared.clone(), connection.clone(), quorum.clone(), kind, stream));
         std::iter::from_fn(|| streams.try_join_next()).for_each(log_panic);
     }
 }
@@ -68,22 +52,22 @@ async fn serve_streams(
 async fn watch_silence(shared: &Shared, connection: &Connection) {
     let mut was_silent = false;
     loop {
-        let heartbeat = connection.state().heartbeat;
+        let heartbeat = connection.heartbeat;
         let tick = heartbeat / TICKS_PER_HEARTBEAT;
         shared.clock.tick(tick).await;
         let silence = connection.measure_silence(tick);
         // One heartbeat and its acknowledgement serve both ends, so only the dialer sends one
-        // as a rule. It is also the end whose address may have changed.
+        // as a rule.
         let due = if connection.is_dialed { heartbeat.saturating_sub(tick) } else { heartbeat };
         if silence >= due {
-            connection.outbox.heartbeat_due.notify_one();
+            connection.heartbeat_due.notify_one();
         }
         let patience = heartbeat + tick / 2 + 2 * connection.round_trip();
         let is_silent = silence >= patience;
         if std::mem::replace(&mut was_silent, is_silent) != is_silent {
-            shared.change_neighbours(|all| all.set_silent(connection, is_silent));
+            shared.change_connections(|all| all.set_silent(connection, is_silent));
             if !is_silent {
-                // Nothing was passed on to either end in the meantime.
+                // The peer's clock was forgotten in the meantime.
                 connection.request_session();
             }
         }
@@ -100,15 +84,14 @@ async fn watch_silence(shared: &Shared, connection: &Connection) {
 struct Ending<'a> {
     connection: &'a Connection,
     shared: &'a Shared,
-    closed: Closed,
 }
 
 impl Drop for Ending<'_> {
     fn drop(&mut self) {
-        let Self { connection, shared, closed } = *self;
-        tracing::debug!(peer = %connection.peer().name, ?closed, "a connection ended");
+        let Self { connection, shared } = *self;
+        tracing::debug!(peer = %connection.peer().name, "a connection ended");
         connection.link.close(Closed::Lost);
-        if shared.change_neighbours(|all| all.remove(connection, closed == Closed::ShuttingDown)) {
+        if shared.change_connections(|all| all.remove(connection)) {
             shared.fail_orders(connection.peer().id, "the connection was lost");
         }
     }

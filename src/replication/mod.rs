@@ -1,18 +1,17 @@
 //! Keeps one connection to every member that can be reached, and moves data over it.
 //!
 //! Gossip says whom to dial, and [`Replication::run`] starts one task per connection. Records from
-//! peers go through the store's writer like any other write. They are passed on only to peers that
-//! are not connected to the sender, so in a full mesh nothing is passed on.
+//! peers go through the store's writer like any other write. Pushes are not passed on, so two
+//! members that cannot reach each other converge through their sessions with a third.
 
 mod bootstrap;
 mod connection;
+mod connections;
 mod dial;
 mod lag;
 mod leave;
 mod link;
-mod neighbours;
 mod outage;
-mod outbox;
 mod partial;
 mod push;
 mod schedule;
@@ -38,7 +37,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::clock::Clock;
 use crate::config;
-use crate::model::member::{Found, PeerStatus, Reach, Routes, SeedAnswer, SyncReport};
+use crate::model::member::{Connected, Found, PeerStatus, Reach, SeedAnswer, SyncReport};
 use crate::model::{Member, MemberState, NodeId};
 use crate::peer::{Closed, Dialer, Link};
 use crate::proto::membership::MEMBERS_MAX;
@@ -50,28 +49,19 @@ use bootstrap::{Bootstrap, Candidate};
 use connection::Connection;
 use dial::Dials;
 pub use leave::{LeaveError, leave};
-use neighbours::Neighbours;
 use outage::Outages;
-use partial::Partials;
+pub(crate) use partial::Partials;
 use shared::{RUNS_HELD_MAX, Shared};
 
 /// The limit on sync requests that wait for one peer.
 const ORDERS_MAX: usize = 16;
 /// The number of probe periods between heartbeats.
 const PERIODS_PER_HEARTBEAT: u32 = 2;
-/// The interval on a metered link. NAT routers forget an idle flow after 30 s at the earliest.
-const METERED_HEARTBEAT: Duration = Duration::from_secs(25);
-/// The pause after computing the routes, and its share for each member. Changes come in bursts, and
-/// every neighbour is told of them.
-const ROUTES_PAUSE: Duration = Duration::from_millis(10);
-const ROUTES_PAUSE_PER_MEMBER: Duration = Duration::from_millis(2);
 /// Connections that are made in opposite directions within this time have crossed.
 const CROSSED_WITHIN: Duration = Duration::from_secs(2);
 /// While the fingerprints match, a node has one session in this many sync intervals. It still needs
 /// those to compare clocks and contexts.
 const IDLE_INTERVALS: u32 = 3;
-/// The same for each metered connection.
-const METERED_IDLE: Duration = Duration::from_secs(900);
 /// How often to reevaluate the bootstrap rule during the initial sync.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The overall timeout for a [`SyncRequest`].
@@ -94,8 +84,8 @@ pub struct Replication {
     pub incoming: mpsc::Receiver<Arc<dyn Link>>,
     /// The members to dial, from gossip.
     pub found: mpsc::Receiver<Found>,
-    /// Publishes what the connections say about the members.
-    pub routes: watch::Sender<Routes>,
+    /// Publishes the members whose connections carry data.
+    pub connected: watch::Sender<Connected>,
     /// `gossip.probe_period`, which sets the pace of heartbeats.
     pub probe_period: Duration,
     /// All members and their states, from gossip.
@@ -127,27 +117,22 @@ pub struct Replication {
 
 impl Replication {
     fn shared(&self) -> Shared {
-        let heartbeat = self.probe_period * PERIODS_PER_HEARTBEAT;
         Shared {
             me: self.me.clone(),
             store: self.store.clone(),
             quorum: self.quorum.clone(),
             settings: self.settings.clone(),
-            heartbeat: if self.settings.metered {
-                heartbeat.max(METERED_HEARTBEAT)
-            } else {
-                heartbeat
-            },
+            heartbeat: self.probe_period * PERIODS_PER_HEARTBEAT,
             limits: self.limits,
             clock: self.clock.clone(),
             metrics: self.metrics.clone(),
             peers: self.peers.clone(),
             syncing: self.syncing.clone(),
             has_absent_member: self.store.must_sync().into(),
-            neighbours: Mutex::new(Neighbours::new(self.me.id)),
-            routes_changed: Notify::new(),
-            routes: self.routes.clone(),
-            routes_published: Notify::new(),
+            connections: Mutex::default(),
+            connections_changed: Notify::new(),
+            connected: self.connected.clone(),
+            connected_published: Notify::new(),
             orders: Mutex::default(),
             outages: Mutex::new(Outages::new(self.metrics.clone())),
             lags: Mutex::default(),
@@ -162,7 +147,7 @@ impl Replication {
     pub async fn run(mut self, stop: CancellationToken) {
         let shared = Arc::new(self.shared());
         let mut peers = Peers::new(shared.clone(), self.dialer);
-        peers.tasks.spawn(publish_routes(shared.clone()));
+        peers.tasks.spawn(publish_connected(shared.clone()));
         let mut waits = shared.is_syncing();
         self.metrics.syncing.set(i64::from(waits));
         if !waits && !self.store.is_filled() {
@@ -185,7 +170,7 @@ impl Replication {
                     let members = self.members.borrow_and_update().clone();
                     peers.follow(&members);
                 }
-                () = shared.routes_published.notified() => {
+                () = shared.connected_published.notified() => {
                     let members = self.members.borrow().clone();
                     peers.follow(&members);
                 }
@@ -211,24 +196,22 @@ impl Replication {
                 Some(ended) = peers.tasks.join_next() => log_panic(ended),
             }
         }
-        shared.neighbours().connections().for_each(|it| it.link.close(Closed::ShuttingDown));
+        shared.connections().iter().for_each(|it| it.link.close(Closed::ShuttingDown));
     }
 }
 
-/// Tells gossip and the neighbours whenever the routes may have changed.
-async fn publish_routes(shared: Arc<Shared>) {
+/// Publishes who is connected whenever that changes.
+async fn publish_connected(shared: Arc<Shared>) {
     loop {
-        shared.routes_changed.notified().await;
-        let routes = shared.neighbours().routes();
-        let members = u32::try_from(routes.len()).unwrap_or(u32::MAX);
-        if *shared.routes.borrow() != routes {
-            shared.show_routes(&routes);
-            shared.routes.send_replace(routes);
-            shared.routes_published.notify_one();
+        shared.connections_changed.notified().await;
+        let connected: Connected =
+            shared.connections().live().map(|it| (it.peer().id, it.peer().clone())).collect();
+        if *shared.connected.borrow() != connected {
+            shared.show_connected(&connected);
+            shared.connected.send_replace(connected);
+            shared.connected_published.notify_one();
+            shared.wake_pushers();
         }
-        // A neighbour may have been told of a change that was undone before this task saw it.
-        shared.wake_pushers();
-        sleep(ROUTES_PAUSE + ROUTES_PAUSE_PER_MEMBER * members).await;
     }
 }
 
@@ -252,7 +235,7 @@ struct Peers {
 impl Drop for Peers {
     fn drop(&mut self) {
         // This covers connections whose task has not started yet.
-        self.shared.neighbours().connections().for_each(|it| it.link.close(Closed::Lost));
+        self.shared.connections().iter().for_each(|it| it.link.close(Closed::Lost));
     }
 }
 
@@ -281,7 +264,7 @@ impl Peers {
         let shared = &self.shared;
         let connection = Arc::new(shared.connection(link, is_dialed));
         let peer = connection.peer();
-        let old = shared.neighbours().connection(peer.id).cloned();
+        let old = shared.connections().get(peer.id).cloned();
         let is_unwanted = match &old {
             Some(old) => {
                 let has_crossed = old.is_dialed != is_dialed
@@ -289,13 +272,13 @@ impl Peers {
                     && connection.opened_at - old.opened_at < CROSSED_WITHIN + 4 * old.round_trip();
                 has_crossed && old.is_dialed == (shared.me.id < peer.id)
             }
-            None => shared.neighbours().connections().count() >= MEMBERS_MAX,
+            None => shared.connections().iter().count() >= MEMBERS_MAX,
         };
         if is_unwanted {
             return connection.link.close(Closed::Lost);
         }
         tracing::debug!(peer = %peer.name, is_dialed, "connected");
-        shared.change_neighbours(|all| all.insert(connection.clone()));
+        shared.change_connections(|all| all.insert(connection.clone()));
         old.inspect(|old| old.link.close(Closed::Lost));
         self.tasks.spawn(link::run(shared.clone(), connection));
     }
@@ -307,17 +290,15 @@ impl Peers {
         let up: Vec<&Member> = others()
             .filter(|(_, state)| state.is_up())
             .map(|(member, _)| member)
-            // Without a route, a member at this node's own address must be a stale entry.
-            .filter(|member| {
-                !member.shares_address(&shared.me) || shared.reach(member.id).has_route()
-            })
+            // Without a connection, a member at this node's own address must be a stale entry.
+            .filter(|member| !member.shares_address(&shared.me) || shared.is_reached(member.id))
             .collect();
         self.note_rivals(&up);
         let up = up.into_iter().filter(|member| !self.refused.contains(&member.id));
         let up: BTreeMap<_, _> = up.map(|member| (member.id, member.clone())).collect();
         for gone in self.up.keys().filter(|id| !up.contains_key(id)) {
             shared.fail_orders(*gone, PEER_GONE);
-            if !shared.reach(*gone).has_route() {
+            if !shared.is_reached(*gone) {
                 shared.disconnected(*gone);
             }
         }
@@ -418,9 +399,7 @@ impl Peers {
                 error: status.error,
             }
         };
-        let mut candidates: Vec<_> = self.up.values().map(candidate).collect();
-        // The neighbour through which a member is reached waits for it on this node's behalf.
-        candidates.retain(|candidate| !matches!(candidate.reach, Reach::Via(_)));
+        let candidates: Vec<_> = self.up.values().map(candidate).collect();
         let store = &self.shared.store;
         if !store.must_sync() && (own.records > 0 || candidates.iter().any(|it| !it.syncing)) {
             // If this fails, the records that follow still show it after a restart.
@@ -456,16 +435,12 @@ impl Peers {
     fn sync_one(&mut self) {
         let shared = &self.shared;
         let now = shared.clock.instant();
-        let live: Vec<_> = shared.neighbours().live().cloned().collect();
-        let is_recent = |connection: &Connection, within| {
-            connection.state().synced_at.is_some_and(|at| now < at + within)
-        };
+        let live: Vec<_> = shared.connections().live().cloned().collect();
         let idle_pause = shared.settings.interval * IDLE_INTERVALS;
-        let has_synced = live.iter().any(|connection| is_recent(connection, idle_pause));
-        let is_worthwhile = |connection: &&Arc<Connection>| {
-            let is_spared = connection.state().is_metered && is_recent(connection, METERED_IDLE);
-            !shared.is_equal(connection.peer().id) || !(has_synced || is_spared)
-        };
+        let has_synced =
+            live.iter().any(|it| it.state().synced_at.is_some_and(|at| now < at + idle_pause));
+        let is_worthwhile =
+            |connection: &&Arc<Connection>| !shared.is_equal(connection.peer().id) || !has_synced;
         if let Some(connection) = live.iter().filter(is_worthwhile).choose(&mut self.rng) {
             connection.request_session();
         }
@@ -475,8 +450,7 @@ impl Peers {
     fn sync_all(&mut self, request: SyncRequest) {
         let shared = self.shared.clone();
         let mut members = self.up.clone();
-        members.retain(|id, _| !matches!(shared.reach(*id), Reach::Via(_)));
-        let connected: Vec<_> = shared.neighbours().live().map(|it| it.peer().clone()).collect();
+        let connected: Vec<_> = shared.connections().live().map(|it| it.peer().clone()).collect();
         // Gossip may still list the old id of an emptied node, and not yet the newest connections.
         let running = || connected.iter().chain([&shared.me]);
         members.retain(|_, member| running().all(|node| node.name != member.name));
@@ -520,11 +494,11 @@ impl Peers {
 }
 
 /// Takes `count` permits, or returns `None` if that would have to wait.
-fn reserve(budget: &Arc<Semaphore>, count: usize) -> Option<OwnedSemaphorePermit> {
+pub(crate) fn reserve(budget: &Arc<Semaphore>, count: usize) -> Option<OwnedSemaphorePermit> {
     budget.clone().try_acquire_many_owned(u32::try_from(count).ok()?).ok()
 }
 
-fn log_panic<T>(ended: Result<T, tokio::task::JoinError>) {
+pub(crate) fn log_panic<T>(ended: Result<T, tokio::task::JoinError>) {
     if let Err(error) = ended
         && error.is_panic()
     {

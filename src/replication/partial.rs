@@ -40,7 +40,7 @@ impl Beginning {
     }
 }
 
-pub(super) struct Partials {
+pub(crate) struct Partials {
     kept: Mutex<Vec<Beginning>>,
     room: Arc<Semaphore>,
     leaving: Mutex<Vec<Weak<Leaving>>>,
@@ -48,9 +48,9 @@ pub(super) struct Partials {
 }
 
 /// A value that is being sent.
-pub(super) struct Leaving {
+pub(crate) struct Leaving {
     hash: Hash,
-    pub(super) bytes: Bytes,
+    pub(crate) bytes: Bytes,
     _room: Option<OwnedSemaphorePermit>,
 }
 
@@ -67,17 +67,15 @@ impl Default for Partials {
 
 impl Partials {
     /// Holds a value while it is sent. Returns `None` if other values have taken the memory.
-    pub(super) fn hold(&self, hash: Hash, bytes: Bytes) -> Option<Arc<Leaving>> {
-        if bytes.len() <= UNBUDGETED_BYTES_MAX {
-            return Some(Arc::new(Leaving { hash, bytes, _room: None }));
-        }
+    pub(crate) fn hold(&self, hash: Hash, bytes: Bytes) -> Option<Arc<Leaving>> {
         let mut leaving = lock(&self.leaving);
         leaving.retain(|value| value.strong_count() > 0);
         if let Some(same) = leaving.iter().filter_map(Weak::upgrade).find(|it| it.hash == hash) {
             return Some(same);
         }
-        let room = reserve(&self.leaving_room, bytes.len())?;
-        let value = Arc::new(Leaving { hash, bytes, _room: Some(room) });
+        let is_large = bytes.len() > UNBUDGETED_BYTES_MAX;
+        let room = if is_large { Some(reserve(&self.leaving_room, bytes.len())?) } else { None };
+        let value = Arc::new(Leaving { hash, bytes, _room: room });
         leaving.push(Arc::downgrade(&value));
         Some(value)
     }

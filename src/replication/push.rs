@@ -1,10 +1,10 @@
-//! Both ends of a push stream, which carries new writes, reports, links and heartbeats.
+//! Both ends of a push stream, which carries new writes, reports and heartbeats.
 //!
 //! The feed serves as the send queue for this node's own writes. Only a small window of them is in
 //! flight on a slow link. A peer that falls behind misses pushes and gets a session instead, so the
 //! next write reaches it at once.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,8 +79,6 @@ struct Pusher<'a> {
     in_flight: VecDeque<InFlight>,
     in_flight_bytes: usize,
     window_bytes: usize,
-    /// The links that the peer knows of.
-    told: BTreeMap<NodeId, Member>,
     reported: Report,
     /// The earliest time for the next report of a new fingerprint.
     paused_until: Instant,
@@ -101,7 +99,6 @@ impl<'a> Pusher<'a> {
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
             window_bytes: WINDOW_BYTES_MIN,
-            told: BTreeMap::new(),
             reported: shared.report(),
             paused_until: shared.clock.instant(),
         };
@@ -109,15 +106,12 @@ impl<'a> Pusher<'a> {
         // feed does, so no commit is missed by both.
         shared.lags(id, Lag::cut);
         connection.request_session();
-        // The peer relies on the report as soon as it has the links.
         send(&mut pusher.stream, &Push::Report(pusher.reported)).await?;
-        pusher.send_links(true).await?;
         pusher.keep_sending().await
     }
 
     async fn keep_sending(&mut self) -> Result<Infallible, StreamError> {
         let Shared { clock, settings, .. } = self.shared;
-        let outbox = &self.connection.outbox;
         let poll_interval = POLL_INTERVAL.min(settings.interval);
         let mut report_at = clock.instant();
         loop {
@@ -128,12 +122,12 @@ impl<'a> Pusher<'a> {
                     self.acknowledged(wire::decode(&frame?.ok_or(StreamError::Ended)?)?);
                     continue;
                 }
-                () = outbox.heartbeat_due.notified() => {
+                () = self.connection.heartbeat_due.notified() => {
                     send(&mut self.stream, &Push::Heartbeat).await?;
                     continue;
                 }
-                () = outbox.has_news.notified() => {
-                    self.send_news().await?;
+                () = self.connection.has_news.notified(), if self.reported.syncing => {
+                    self.send_report().await?;
                     continue;
                 }
                 // This comes before the writes, which are always ready under load.
@@ -141,15 +135,6 @@ impl<'a> Pusher<'a> {
                     self.send_report().await?;
                     report_at = clock.instant() + clock.until_tick(poll_interval);
                     continue;
-                }
-                // Neither kind of write may starve the other.
-                () = outbox.has_relayed.notified(), if has_room => {
-                    let own = self.feed.try_next();
-                    let mut records = self.collect_relayed();
-                    if let Some(own) = own {
-                        records.extend(self.collect(Ok(own)).await);
-                    }
-                    records
                 }
                 first = self.feed.next(), if has_room => self.collect(first).await,
             };
@@ -180,27 +165,6 @@ impl<'a> Pusher<'a> {
         self.in_flight_bytes -= frame.bytes;
     }
 
-    async fn send_news(&mut self) -> Result<(), StreamError> {
-        // During the initial sync, the peer has to know what a new link means before it sees it.
-        if self.reported.syncing {
-            self.send_report().await?;
-        }
-        self.send_links(false).await
-    }
-
-    async fn send_links(&mut self, is_first: bool) -> Result<(), StreamError> {
-        let changes = self.shared.neighbours().changes(self.id, &mut self.told);
-        if changes.is_empty() && !is_first {
-            return Ok(());
-        }
-        let links = Push::Links {
-            heartbeat_ms: u32::try_from(self.shared.heartbeat.as_millis()).unwrap_or(u32::MAX),
-            is_metered: self.shared.settings.metered,
-            changes,
-        };
-        Ok(send(&mut self.stream, &links).await?)
-    }
-
     /// Sends a report if it has changed, unless it is too soon after the last one.
     async fn send_report(&mut self) -> Result<(), StreamError> {
         let report = self.shared.report();
@@ -209,7 +173,7 @@ impl<'a> Pusher<'a> {
         if !has_changed || (now < self.paused_until && !self.reported.syncing) {
             return Ok(());
         }
-        let peers = u32::try_from(self.told.len() + 1).unwrap_or(u32::MAX);
+        let peers = u32::try_from(self.shared.connected.borrow().len()).unwrap_or(u32::MAX);
         self.paused_until = now + REPORT_PAUSE_MAX.min(REPORT_PAUSE * peers.saturating_mul(peers));
         self.reported = report;
         Ok(send(&mut self.stream, &Push::Report(report)).await?)
@@ -246,24 +210,6 @@ impl<'a> Pusher<'a> {
     /// Whether writes that have waited for `age` are better left to a session.
     fn is_too_late(&self, age: Duration) -> bool {
         age > PUSH_WAIT && self.window_bytes < BATCH_BYTES_MAX && !self.in_flight.is_empty()
-    }
-
-    /// Takes up to one frame of the writes to pass on.
-    fn collect_relayed(&self) -> Vec<Pushed> {
-        let outbox = &self.connection.outbox;
-        let now = self.shared.clock.instant();
-        if outbox.relayed_since().is_some_and(|since| self.is_too_late(now - since)) {
-            self.missed(outbox.take_relayed(usize::MAX).len() as u64);
-        }
-        let size_max = self.size_max();
-        let mut records = Vec::new();
-        for record in outbox.take_relayed(self.frame_bytes()) {
-            let mut record = Arc::unwrap_or_clone(record);
-            // The link that it came over may be faster than this one.
-            record.body.take_if(|body| body.len() as u64 >= size_max);
-            records.push(record);
-        }
-        records
     }
 
     /// The size from which values are left to a session. A pushed value holds up the writes behind
@@ -309,7 +255,7 @@ impl<'a> Pusher<'a> {
         let mut skipped = 0;
         let mut next = Some(first);
         while let Some(entry) = next {
-            // Other changes reach the peer from their origin, by relay or through a session.
+            // Other changes reach the peer from their origin or through a session.
             if entry.cause == Cause::Client {
                 let age = || self.shared.clock.now().since(entry.header.version.timestamp);
                 let skips = *skips.get_or_insert_with(|| self.is_too_late(age()));
@@ -336,22 +282,18 @@ impl<'a> Pusher<'a> {
     }
 
     fn missed(&self, writes: u64) {
-        note_missed(self.shared, self.connection, writes);
+        self.shared.metrics.push_dropped.inc_by(writes);
+        let peer = &self.connection.peer().name;
+        // This is routine on a slow link.
+        tracing::debug!(%peer, writes, "the peer missed pushes; a session will follow");
+        self.shared.lags(self.id, Lag::missed);
+        self.connection.request_session();
     }
 
     fn leave_to_session(&self) {
         self.shared.lags(self.id, Lag::missed);
         self.shared.session_due(self.id);
     }
-}
-
-fn note_missed(shared: &Shared, connection: &Connection, missed: u64) {
-    let peer = connection.peer();
-    shared.metrics.push_dropped.inc_by(missed);
-    // This is routine on a slow link.
-    tracing::debug!(peer = %peer.name, missed, "the peer missed pushes; a session will follow");
-    shared.lags(peer.id, Lag::missed);
-    connection.request_session();
 }
 
 /// Returns what to push for a feed entry. If the value has to be read from the store, the result may
@@ -389,7 +331,6 @@ pub(super) async fn merge_pushes(
     stream: &mut Stream,
 ) -> Result<(), StreamError> {
     let from = connection.peer();
-    let mut is_first = true;
     while let Some(frame) = stream.receive().await? {
         match wire::decode(&frame)? {
             Push::Records { now, records } => {
@@ -399,15 +340,13 @@ pub(super) async fn merge_pushes(
             }
             Push::Report(report) => {
                 shared.reported(from.id, report);
+                if !connection.state().has_greeted {
+                    shared.change_connections(|all| all.set_greeted(connection));
+                    connection.greeted();
+                }
                 if shared.is_syncing() && !report.syncing {
                     shared.session_due(from.id);
                 }
-            }
-            Push::Links { heartbeat_ms, is_metered, changes } => {
-                shared.change_neighbours(|all| all.apply(connection, changes, is_first))?;
-                let heartbeat = Duration::from_millis(heartbeat_ms.into());
-                connection.greeted(heartbeat, is_metered || shared.settings.metered);
-                is_first = false;
             }
             Push::Heartbeat => {}
         }
@@ -415,8 +354,7 @@ pub(super) async fn merge_pushes(
     Ok(())
 }
 
-/// Merges one frame, sent at `now` by the peer's clock, and passes on what was new. Returns whether
-/// every record was accepted.
+/// Merges one frame, sent at `now` by the peer's clock. Returns whether every record was accepted.
 async fn take_pushed(
     shared: &Shared,
     from: &Member,
@@ -431,13 +369,6 @@ async fn take_pushed(
         return Ok(false);
     }
     shared.check_time(records.iter().map(|record| &record.header))?;
-    let targets = shared.neighbours().relayed_from(from.id);
-    let has_seen = |record: &Pushed| shared.store.context().contains(record.header.dot);
-    // Passing on only what this merge adds to the context keeps a write from going in circles.
-    let mut news = Vec::new();
-    if !targets.is_empty() {
-        news.extend(records.iter().filter(|it| !has_seen(it)).cloned().map(Arc::new));
-    }
     let is_taken = match merge(shared, records).await {
         Ok(is_complete) => is_complete,
         Err(StreamError::Write(_)) if shared.store.merge_pause().is_some() => {
@@ -447,12 +378,6 @@ async fn take_pushed(
         }
         Err(error) => return Err(error),
     };
-    news.retain(|record| has_seen(record));
-    for target in targets.iter().filter(|_| shared.settings.push && !news.is_empty()) {
-        if !target.outbox.relay(&news, shared.clock.instant()) {
-            note_missed(shared, target, news.len() as u64);
-        }
-    }
     if !is_taken {
         shared.session_due(from.id);
     }

@@ -28,8 +28,6 @@ const RETRY_MAX: Duration = Duration::from_secs(4);
 const STOPPED_WAIT: Duration = Duration::from_secs(1);
 /// The delay while the peer has a problem. It starts its own sessions when it recovers.
 const PEER_STOPPED_WAIT: Duration = Duration::from_secs(10);
-/// On a metered link, these two delays are this many times longer.
-const METERED_FACTOR: u32 = 30;
 /// The number of consecutive failed sessions that counts as an outage. A single failure is normal
 /// when a peer stops.
 const SESSIONS_FAILED_MAX: u32 = 2;
@@ -80,7 +78,8 @@ pub(super) async fn keep_synced(shared: Arc<Shared>, connection: Arc<Connection>
                 retry = (retry * 2).min(RETRY_MAX);
                 retry.mul_f64(rng.random_range(0.5..1.0))
             }
-            _ => stopped_wait(&shared, &connection, end),
+            SessionEnd::Paused if shared.store.merge_pause().is_none() => PEER_STOPPED_WAIT,
+            SessionEnd::Paused | SessionEnd::WrongClock => STOPPED_WAIT,
         };
         // An operator does not have to wait, unless it is for another session.
         let is_ordered = async {
@@ -90,15 +89,6 @@ pub(super) async fn keep_synced(shared: Arc<Shared>, connection: Arc<Connection>
         };
         let _ = timeout(wait, is_ordered).await;
     }
-}
-
-fn stopped_wait(shared: &Shared, connection: &Connection, end: SessionEnd) -> Duration {
-    let wait = match end {
-        SessionEnd::WrongClock => STOPPED_WAIT,
-        SessionEnd::Paused if shared.store.merge_pause().is_some() => STOPPED_WAIT,
-        _ => PEER_STOPPED_WAIT,
-    };
-    if connection.state().is_metered { wait * METERED_FACTOR } else { wait }
 }
 
 /// Sends `report` to the oldest `count` orders for its peer.

@@ -88,7 +88,7 @@ fn count_records(shared: &Shared, direction: &'static str, records: u64) {
 fn admit(shared: &Shared, connection: &Connection) -> Result<(), StreamError> {
     shared.check_name(connection.peer())?;
     let id = connection.peer().id;
-    let must_wait = shared.neighbours().must_wait(id, shared.clock.instant());
+    let must_wait = shared.connections().must_wait(id, shared.clock.instant());
     if must_wait && !shared.is_equal(id) { Err(StreamError::busy()) } else { Ok(()) }
 }
 

@@ -8,17 +8,15 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 
 use super::connection::Connection;
+use super::connections::Connections;
 use super::lag::Lag;
 use super::lock;
-use super::neighbours::Neighbours;
 use super::outage::Outages;
 use super::partial::Partials;
 use super::stream::StreamError;
 use crate::clock::{Clock, EARLIEST};
 use crate::config;
-use crate::model::member::{
-    HeldReport, PeerStatus, Reach, Report, Route, Routes, SyncReport, authenticated,
-};
+use crate::model::member::{Connected, HeldReport, PeerStatus, Reach, Report, SyncReport};
 use crate::model::{Header, Key, Member, MemberState, NodeId, Record, Timestamp};
 use crate::peer::Link;
 use crate::proto::context::RUNS_STORED_MAX;
@@ -53,7 +51,7 @@ pub(super) struct Shared {
     pub(super) store: Store,
     pub(super) quorum: Quorum,
     pub(super) settings: config::SyncConfig,
-    /// The interval between heartbeats that this node wants.
+    /// The interval between heartbeats.
     pub(super) heartbeat: Duration,
     pub(super) limits: SessionLimits,
     pub(super) clock: Clock,
@@ -62,14 +60,14 @@ pub(super) struct Shared {
     pub(super) syncing: watch::Sender<bool>,
     /// Whether the initial sync is waiting for a member that is not connected.
     pub(super) has_absent_member: AtomicBool,
-    pub(super) neighbours: Mutex<Neighbours>,
-    /// Signals that the routes have to be computed again.
-    pub(super) routes_changed: Notify,
-    /// The routes as last computed.
-    pub(super) routes: watch::Sender<Routes>,
-    /// Tells the main task that `routes` has changed. A second waiter on that channel would be woken
+    pub(super) connections: Mutex<Connections>,
+    /// Signals that `connected` may be out of date.
+    pub(super) connections_changed: Notify,
+    /// The members whose connections carry data.
+    pub(super) connected: watch::Sender<Connected>,
+    /// Tells the main task that `connected` has changed. A second waiter on that channel would be woken
     /// in random order, which the simulator could not replay.
-    pub(super) routes_published: Notify,
+    pub(super) connected_published: Notify,
     /// The orders for each peer, oldest first. They outlast a change of connection.
     pub(super) orders: Mutex<BTreeMap<NodeId, Vec<Order>>>,
     pub(super) outages: Mutex<Outages>,
@@ -98,15 +96,15 @@ impl Shared {
         }
     }
 
-    /// Whether some member may have data that this node lacks. Peers that only reach it through this
-    /// node rely on that, so it has to be true from the moment that the member is connected.
+    /// Whether some member may have data that this node lacks. Peers that cannot reach that member
+    /// rely on that, so it has to be true from the moment that the member is connected.
     fn misses_member(&self, fingerprint: [u8; 32]) -> bool {
         let may_have_more = |id: NodeId| {
             let report = self.status(id).report.map(|held| held.report);
             !report.is_some_and(|report| report.syncing && report.fingerprint == fingerprint)
         };
         self.has_absent_member.load(Ordering::Relaxed)
-            || self.neighbours().live().any(|connection| may_have_more(connection.peer().id))
+            || self.connections().live().any(|connection| may_have_more(connection.peer().id))
     }
 
     /// Permanently marks the initial sync as complete.
@@ -120,9 +118,9 @@ impl Shared {
         Ok(())
     }
 
-    /// Has every push stream check whether its peer needs new links or a new report.
+    /// Has every push stream check whether its peer needs a new report.
     pub(super) fn wake_pushers(&self) {
-        self.neighbours().connections().for_each(|it| it.outbox.has_news.notify_one());
+        self.connections().iter().for_each(|it| it.has_news.notify_one());
     }
 
     /// Creates the state for a new link.
@@ -130,20 +128,20 @@ impl Shared {
         Connection::new(link, is_dialed, self.heartbeat, self.is_syncing(), self.clock.instant())
     }
 
-    pub(super) fn neighbours(&self) -> MutexGuard<'_, Neighbours> {
-        lock(&self.neighbours)
+    pub(super) fn connections(&self) -> MutexGuard<'_, Connections> {
+        lock(&self.connections)
     }
 
-    /// Changes the neighbours in a way that may affect the routes.
-    pub(super) fn change_neighbours<T>(&self, change: impl FnOnce(&mut Neighbours) -> T) -> T {
-        let result = change(&mut self.neighbours());
-        self.routes_changed.notify_one();
+    /// Changes the connections in a way that may affect who counts as connected.
+    pub(super) fn change_connections<T>(&self, change: impl FnOnce(&mut Connections) -> T) -> T {
+        let result = change(&mut self.connections());
+        self.connections_changed.notify_one();
         result
     }
 
     /// Requests a session now, if the peer is connected.
     pub(super) fn order(&self, id: NodeId) {
-        if let Some(connection) = self.neighbours().connection(id) {
+        if let Some(connection) = self.connections().get(id) {
             connection.request_session();
         }
     }
@@ -206,23 +204,22 @@ impl Shared {
         };
         let is_settled = |peers: &BTreeMap<NodeId, PeerStatus>| {
             let agreeing = 1 + peers.values().filter(|status| agrees(status) == Some(true)).count();
-            // The clocks of members that cannot be connected will never be known. But a member also
-            // looks relayed just before its connection is made, which is worth waiting for if this
-            // clock may have jumped.
-            let relayed = peers.values().filter(|status| matches!(status.reach, Reach::Via(_)));
-            let unknowable = if may_have_jumped { 0 } else { relayed.count() };
-            2 * agreeing + unknowable >= self.members.borrow().len()
+            2 * agreeing >= self.members.borrow().len()
         };
         // A watch channel wakes its waiters in random order, which the simulator could not replay.
         while self.clock.instant() < deadline && !is_settled(&self.peers.borrow()) {
             tokio::time::sleep(CLOCKS_POLL).await;
         }
         let peers = self.peers.borrow();
-        let is_unmeasured =
-            |status: &PeerStatus| status.reach.has_route() && agrees(status).is_none();
+        let is_unmeasured = |(member, state): &(Member, MemberState)| {
+            state.is_up()
+                && member.id != self.me.id
+                && peers.get(&member.id).and_then(agrees).is_none()
+        };
         let has_disagreement = peers.values().any(|status| agrees(status) == Some(false));
-        let is_undecided =
-            may_have_jumped && !is_settled(&peers) && peers.values().any(is_unmeasured);
+        let is_undecided = may_have_jumped
+            && !is_settled(&peers)
+            && self.members.borrow().iter().any(is_unmeasured);
         // On a very slow link, a clock is never measured, so this must end.
         let makes_way =
             is_undecided && has_disagreement && self.clock.instant() < deadline + 3 * CLOCKS_WAIT;
@@ -257,7 +254,7 @@ impl Shared {
 
     /// Returns the older member that has the name of `member`, if it is this node or is connected.
     pub(super) fn rival(&self, member: &Member) -> Option<Member> {
-        member.rival(authenticated(&self.routes.borrow()).chain([&self.me])).cloned()
+        member.rival(self.connected.borrow().values().chain([&self.me])).cloned()
     }
 
     /// Fails if an older running member has the same name as `peer`.
@@ -311,35 +308,17 @@ impl Shared {
         *self.syncing.borrow()
     }
 
-    /// Shows the routes in the peers' status.
-    pub(super) fn show_routes(&self, routes: &Routes) {
+    /// Shows in the peers' status who is connected.
+    pub(super) fn show_connected(&self, connected: &Connected) {
         let mut ids: BTreeSet<_> = self.peers.borrow().keys().copied().collect();
-        ids.extend(routes.keys());
+        ids.extend(connected.keys());
         for id in ids {
-            let before = self.reach(id);
-            let reach = match routes.get(&id) {
-                Some((_, Route::Direct)) => Reach::Reached,
-                Some((_, Route::Via(neighbour))) => Reach::Via(*neighbour),
-                _ if before == Reach::Unreached => before,
-                _ => Reach::Untried,
-            };
-            if reach == before {
-                continue;
+            match (self.is_reached(id), connected.contains_key(&id)) {
+                // A connection alone doesn't clear an error. That takes a session.
+                (false, true) => self.change(id, |status| status.reach = Reach::Reached),
+                (true, false) => self.disconnected(id),
+                _ => {}
             }
-            // A connection alone doesn't clear an error. That takes a session.
-            if reach != Reach::Reached {
-                self.disconnected(id);
-            }
-            if let Reach::Via(neighbour) = reach {
-                if matches!(before, Reach::Reached | Reach::Via(_)) {
-                    // The old route may have swallowed writes before its loss was noticed.
-                    self.session_due(neighbour);
-                }
-                if self.neighbours().connection(id).is_none() {
-                    self.fail_orders(id, "the peer is only reached through another member");
-                }
-            }
-            self.change(id, |status| status.reach = reach);
         }
     }
 
@@ -354,9 +333,9 @@ impl Shared {
         });
     }
 
-    /// Records why a member cannot be connected. That is no problem if it has a route anyway.
+    /// Records why a member cannot be dialed, unless it is connected anyway.
     pub(super) fn unreached(&self, member: &Member, why: &str, reason: &'static str) {
-        if !self.reach(member.id).has_route() {
+        if !self.is_reached(member.id) {
             self.change(member.id, |status| status.reach = Reach::Unreached);
             self.set_error(member.id, why);
             lock(&self.outages).begin(member, why, reason, self.clock.instant());
@@ -378,8 +357,8 @@ impl Shared {
         report.is_some_and(|held| held.report.fingerprint == self.store.fingerprint())
     }
 
-    pub(super) fn reach(&self, id: NodeId) -> Reach {
-        self.peers.borrow().get(&id).map(|status| status.reach).unwrap_or_default()
+    pub(super) fn is_reached(&self, id: NodeId) -> bool {
+        self.peers.borrow().get(&id).is_some_and(|status| status.reach == Reach::Reached)
     }
 
     /// Records that a peer was heard, so that its latest report is still current.
@@ -417,6 +396,7 @@ impl Shared {
             status.error = None;
             replace_older(&mut status.report, report, &self.clock);
             status.last_sync_at = Some(self.clock.now());
+            status.synced_from = Some(began);
         });
     }
 }

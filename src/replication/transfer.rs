@@ -13,8 +13,8 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until};
 
 use super::connection::Connection;
+use super::connections::Moving;
 use super::lock;
-use super::neighbours::Moving;
 use super::shared::Shared;
 use super::stream::{StreamError, receive, screen, send};
 use crate::model::{Content, Header, Key, Record};
@@ -108,11 +108,11 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
         lock(&self.connection.state).has_backlog |= is_long;
         // A session that has begun gets the time to finish, if it is small.
         let is_young = self.moving_since.is_some() && !is_long;
-        let mut neighbours = self.shared.neighbours();
-        if !is_young && neighbours.must_wait(self.connection.peer().id, now) {
+        let mut connections = self.shared.connections();
+        if !is_young && connections.must_wait(self.connection.peer().id, now) {
             return Err(StreamError::busy());
         }
-        neighbours.set_moving(self.connection, Moving::Since(since));
+        connections.set_moving(self.connection, Moving::Since(since));
         self.moving_since = Some(since);
         Ok(())
     }
@@ -327,19 +327,14 @@ impl<Out, In> Drop for Transfer<'_, Out, In> {
             lock(&self.connection.state).is_fast = now - since <= allowed;
         }
         let id = self.connection.peer().id;
-        let mut neighbours = self.shared.neighbours();
+        let mut connections = self.shared.connections();
         // After a slow session, the peer gets a moment to pass on what it has received. Otherwise
-        // its neighbours would get that over the slow link as well.
+        // the others would get that over the slow link as well.
         let moving = if is_slow { Moving::Until(now + SLOW_SESSION) } else { Moving::No };
-        neighbours.set_moving(self.connection, moving);
-        if !self.shared.settings.push || !(self.has_news || self.exchange.has_let_go()) {
-            return;
-        }
-        if is_slow {
-            let others = neighbours.live().filter(|other| other.peer().id != id);
+        connections.set_moving(self.connection, moving);
+        if is_slow && self.shared.settings.push && (self.has_news || self.exchange.has_let_go()) {
+            let others = connections.live().filter(|other| other.peer().id != id);
             others.for_each(|other| other.request_session());
-        } else {
-            neighbours.beyond(id).for_each(|other| other.request_session());
         }
     }
 }

@@ -368,6 +368,8 @@ pub enum Causal {
     Unknown,
     /// Another node's value, which a peer had deleted while this node was away.
     LetGo,
+    /// A site made the write, and its scope changed before a hub had it.
+    Refused,
 }
 
 impl Causal {
@@ -378,6 +380,7 @@ impl Causal {
             Self::Concurrent => "concurrent",
             Self::Unknown => "unknown",
             Self::LetGo => "let_go",
+            Self::Refused => "refused",
         }
     }
 }
@@ -441,7 +444,7 @@ pub struct Page<Item = (Key, Entry), Cursor = Key> {
     pub next: Option<Cursor>,
 }
 
-/// The number of records, by state.
+/// The number of records, by state. Internal keys are not counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Live values.

@@ -160,6 +160,17 @@ impl Shared {
         self.settings.clocks_agree(clock, peer) && self.clock_error(clock).is_none()
     }
 
+    /// Whether the clock is implausible or outnumbered, or disagrees with that of every peer. A site
+    /// must not settle that.
+    pub(super) fn is_contradicted(&self) -> bool {
+        let clock = self.clock.now();
+        let peers: Vec<_> = lock(&self.peer_clocks).values().copied().collect();
+        if peers.is_empty() {
+            return !self.settings.is_plausible(clock);
+        }
+        !peers.into_iter().any(|peer| self.confirms(peer, clock))
+    }
+
     /// See [`Store::clock_error`].
     pub(super) fn clock_error(&self, clock: Timestamp) -> Option<String> {
         if !self.settings.is_plausible(clock) {

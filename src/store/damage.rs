@@ -125,7 +125,7 @@ pub fn visit_values(
     let mut damage = Damage::default();
     let range = prefix.first()..prefix.end().unwrap_or(vec![END]);
     survey(engine, range, &mut damage, &mut |key, stored, value| {
-        if !stored.is_live(now) {
+        if !stored.is_live(now) || key.is_internal() {
             return Ok(());
         }
         visit(key, Entry { header: stored.header, body: Some(value) })

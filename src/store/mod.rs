@@ -4,7 +4,8 @@
 //! expiry, goes through a single writer (`write`) and becomes visible only once it is durable.
 //! `families` defines what is stored, one file per kind of data. `ask` has the request and response
 //! types, and `session` is the store's part in syncing with a peer. `damage` and [`repair`] deal with
-//! a disk that has lost data, and `clocks` with a clock that is wrong.
+//! a disk that has lost data, and `clocks` with a clock that is wrong. `sites` has the rules between a
+//! site and its hub.
 
 mod ask;
 pub mod audit;
@@ -21,6 +22,7 @@ mod reclaim;
 pub mod repair;
 mod session;
 mod settings;
+mod sites;
 mod state;
 pub mod verify;
 mod write;
@@ -37,13 +39,13 @@ pub mod layout {
 }
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
 use tokio::sync::{Notify, Semaphore, broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::Clock;
-use crate::model::{Key, NodeId};
+use crate::model::{Key, NodeId, SiteScope};
 use crate::proto::digest::ElementKey;
 use crate::proto::system::SystemSet;
 use crate::telemetry::Metrics;
@@ -53,6 +55,7 @@ pub use ask::{
     TxnDone, Write, Written,
 };
 use audit::{AuditLog, Author};
+pub use clocks::ClockReading;
 use clocks::PeerClocks;
 pub use damage::{Damage, visit_values};
 use engine::{Engine, Family};
@@ -75,10 +78,14 @@ pub use read::children::{ChildEntry, ChildPlace};
 use read::digest::Tree;
 use read::large::LargeReads;
 use read::recent::Recent;
+pub use read::site_reports::{SiteReport, SiteReports};
 use read::strong::StrongKeys;
 use session::Witnesses;
 pub use session::{Exchange, ExchangeError, Opening};
 pub use settings::Settings;
+pub use sites::lost::LostWrite;
+pub use sites::on_site::Followed;
+use sites::sums::PublicSums;
 use state::DiskState;
 pub use state::{Obstacle, StorageRoom};
 use write::crowding::Cooldown;
@@ -120,6 +127,10 @@ struct Shared {
     strong_keys: StrongKeys,
     is_filled: AtomicBool,
     must_sync: AtomicBool,
+    /// `None` on a member.
+    site_scope: Option<Mutex<Arc<SiteScope>>>,
+    /// Created when it is first needed, since most members have no sites.
+    public_sums: OnceLock<PublicSums>,
 
     /// The feed's in-memory ring.
     feed: broadcast::Sender<Arc<FeedEntry>>,
@@ -176,7 +187,7 @@ impl Store {
         metrics: Arc<Metrics>,
         settings: &Settings,
     ) -> Result<(Self, Writer), OpenError> {
-        let identity = identity::open(engine.as_ref(), &clock, settings.cluster, &settings.name)?;
+        let identity = identity::open(engine.as_ref(), &clock, settings)?;
         let digest_key = ElementKey::new(&settings.digest_key);
         let (saved_digest, leaves) = SavedDigest::load(engine.as_ref(), &digest_key)?;
         let tree = Tree::complete(engine.as_ref(), &digest_key, leaves, &saved_digest.gaps())?;
@@ -187,6 +198,8 @@ impl Store {
         let must_sync = meta::get::<()>(engine.as_ref(), meta::MUST_SYNC)?.is_some();
         let knowledge = Knowledge::load(engine.as_ref())?;
         let has_served = meta::get::<()>(engine.as_ref(), meta::FILLED)?.is_some();
+        let has_written = settings.site.is_none() && !knowledge.actors.is_empty();
+        let grant: meta::Grant = meta::get(engine.as_ref(), meta::GRANT)?.unwrap_or_default();
         let system = meta::get(engine.as_ref(), meta::SYSTEM)?.unwrap_or_default();
         let votes = Votes::load(engine.as_ref())?;
         let (opened_at, lines_copied) = (clock.instant(), bookkeeping.audit.first - 1);
@@ -198,7 +211,9 @@ impl Store {
             opened_at,
             tree: tree.into(),
             saved_digest: saved_digest.into(),
-            is_filled: (has_served || !knowledge.actors.is_empty()).into(),
+            is_filled: (has_served || has_written).into(),
+            site_scope: settings.site.map(|_| Arc::new(grant.terms.scope).into()),
+            public_sums: OnceLock::new(),
             must_sync: must_sync.into(),
             knowledge: knowledge.into(),
             bookkeeping: Mutex::default(),
@@ -374,6 +389,10 @@ impl Store {
 }
 
 impl Shared {
+    fn is_site(&self) -> bool {
+        self.settings.site.is_some()
+    }
+
     fn tree(&self) -> std::sync::RwLockReadGuard<'_, Tree> {
         self.tree.read().unwrap_or_else(PoisonError::into_inner)
     }

@@ -9,7 +9,7 @@
 //!   own copies. That can bring back a value that only this node knew to be deleted or replaced.
 //! - The id and the votes stay only if, in addition, the witness confirms that commit as the last.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::PathBuf;
 
@@ -27,10 +27,11 @@ use super::families::identity::Identity;
 use super::families::meta::{self, NodeMode};
 use super::families::stored::{Body, Revisions, Stored};
 use super::families::{audit, expiry, history, records, reports, requests, scan_while, votes};
+use super::sites::quota::{Usage, payer};
 use super::{Counts, StorageError};
 use crate::clock::Clock;
 use crate::model::member::KnownMember;
-use crate::model::{Key, NodeId};
+use crate::model::{Key, NodeId, SiteNumber};
 use crate::proto::digest::{ElementKey, Sum};
 use crate::proto::quorum::Roster;
 use crate::proto::system::SystemSet;
@@ -173,6 +174,7 @@ struct NewDatabase<'a> {
     target: &'a dyn Engine,
     batch: Batch<'a>,
     totals: Totals,
+    usage: BTreeMap<SiteNumber, Usage>,
     element_key: ElementKey,
     /// The sum of the records that have been copied.
     sum: Sum,
@@ -182,7 +184,15 @@ struct NewDatabase<'a> {
 impl<'a> NewDatabase<'a> {
     fn new(target: &'a dyn Engine, digest_key: [u8; 32], done: &'a mut Repaired) -> Self {
         let (batch, element_key) = (Batch::new(target), ElementKey::new(&digest_key));
-        Self { target, batch, totals: Totals::default(), element_key, sum: Sum::default(), done }
+        Self {
+            target,
+            batch,
+            totals: Totals::default(),
+            usage: BTreeMap::new(),
+            element_key,
+            sum: Sum::default(),
+            done,
+        }
     }
 
     /// Decides what can be kept, once the records have been copied.
@@ -241,8 +251,9 @@ impl<'a> NewDatabase<'a> {
         self.metadata(source, &mut last)?;
         self.step()?;
         last.commit()?;
-        let cluster = meta::get::<Identity>(target, meta::IDENTITY)?.and_then(|old| old.cluster);
-        commit_meta(target, Identity::draw(clock, cluster).entries(target)?)?;
+        let old = meta::get::<Identity>(target, meta::IDENTITY)?;
+        let cluster = old.and_then(|old| old.cluster);
+        commit_meta(target, Identity::renew(old, clock, cluster).entries(target)?)?;
         if self.done.kept == Kept::Context {
             for run in Knowledge::load(source)?.context.runs() {
                 context::put_run(&mut self.batch, run);
@@ -320,8 +331,11 @@ impl<'a> NewDatabase<'a> {
             self.batch.put(family, &expiry::expiry_key(at, key), &[]);
         }
         self.totals.add(key, &stored);
+        if let Some(site) = payer(&stored) {
+            self.usage.entry(site).or_default().change(&stored, u64::saturating_add);
+        }
         self.sum.add(&self.element_key.element(key.as_bytes(), &stored.header.hash()));
-        self.done.counts.add(stored.is_dead());
+        self.done.counts.add(key.as_bytes(), stored.is_dead());
         self.step_if_full()
     }
 
@@ -396,6 +410,13 @@ impl<'a> NewDatabase<'a> {
         self.entry::<Vec<KnownMember>>(source, last, meta::MEMBERS)?;
         self.entry::<SystemSet>(source, last, meta::SYSTEM)?;
         self.entry::<NodeMode>(source, last, meta::MODE)?;
+        // A site may be cut off for weeks, so it goes on serving what it has.
+        if self.entry::<meta::Grant>(source, last, meta::GRANT)?.is_some() {
+            self.entry::<()>(source, last, meta::FILLED)?;
+        }
+        for (site, usage) in &self.usage {
+            last.put(Family::Meta, Usage::meta_name(*site).as_bytes(), &meta::encode(usage));
+        }
         // Writes that peers may already have must not be dated again.
         if let Some(old) = self.entry::<Totals>(source, last, meta::TOTALS)? {
             self.totals.raise(old.high);

@@ -132,7 +132,10 @@ impl Store {
 
     /// Returns whether this process can keep `actor`. If a peer has `seen` more writes than this
     /// process made, the machine was resumed from a snapshot.
-    async fn check_actor(&self, actor: u64, seen: Context) -> Result<bool, WriteError> {
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn check_actor(&self, actor: u64, seen: Context) -> Result<bool, WriteError> {
         self.run(None, move |group| {
             let stamps = &mut group.pending.stamps;
             let Some(last) = stamps.last.filter(|last| last.actor == actor) else {

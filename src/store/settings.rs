@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use crate::model::Timestamp;
+use crate::model::{NodeId, Timestamp};
 
 /// Store settings. Disk limits apply to uncompressed sizes.
 #[derive(Clone, Debug)]
@@ -37,6 +37,8 @@ pub struct Settings {
     pub unsaved_records_max: u64,
     /// The cluster that the data must belong to, if any.
     pub cluster: Option<Uuid>,
+    /// The id from the join string, if this node is a site.
+    pub site: Option<NodeId>,
     /// How many earlier revisions to keep per key.
     pub history_depth: u32,
     /// The disk limit for remembered requests.
@@ -68,6 +70,7 @@ impl Default for Settings {
             digest_key: [0; 32],
             unsaved_records_max: 100_000,
             cluster: None,
+            site: None,
             history_depth: 8,
             idempotency_bytes_max: 256 << 20,
             superseded_bytes_max: 64 << 20,

@@ -31,6 +31,23 @@ pub struct NodeFigures {
     pub backup_at: Option<f64>,
     /// Storage engine statistics, if available.
     pub engine: Option<EngineFigures>,
+    /// On a member, the totals over the cluster's sites.
+    pub sites: Option<SiteFigures>,
+    /// On a site, whether it is connected.
+    pub has_hub: Option<bool>,
+}
+
+/// Totals over all sites. There can be thousands, so none has a series of its own.
+#[derive(Clone, Copy, Debug)]
+pub struct SiteFigures {
+    /// The number of sites.
+    pub all: u64,
+    /// Those that are connected to this member.
+    pub connected: u64,
+    /// Those that have an error.
+    pub failing: u64,
+    /// Their unresolved reports.
+    pub lost_writes: u64,
 }
 
 /// A snapshot of one peer's state.
@@ -122,6 +139,18 @@ impl NodeFigures {
         if let Some(at) = self.backup_at {
             let help = "Unix time of the latest backup, or 0 if there is none";
             gauge(registry, "backup_timestamp_seconds", help, at);
+        }
+        if let Some(SiteFigures { all, connected, failing, lost_writes }) = self.sites {
+            gauge(registry, "sites", "Sites in the cluster", number(all));
+            gauge(registry, "sites_connected", "Sites connected to this member", number(connected));
+            let help = "Sites in the cluster that have an error; being away is not one";
+            gauge(registry, "sites_failing", help, number(failing));
+            let help = "Unresolved lost writes of all sites in the cluster";
+            gauge(registry, "sites_lost_writes", help, number(lost_writes));
+        }
+        if let Some(has_hub) = self.has_hub {
+            let help = "1 while this site is connected to a hub";
+            gauge(registry, "hub_connected", help, f64::from(has_hub));
         }
         let mut per_peer = |name: &str, help: &str, value: fn(&PeerFigures) -> Option<f64>| {
             let family: Family<[(&str, String); 2], Gauge<f64, AtomicU64>> = Family::default();

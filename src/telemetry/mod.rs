@@ -14,7 +14,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
-pub use figures::{EngineFigures, NodeFigures, PeerFigures};
+pub use figures::{EngineFigures, NodeFigures, PeerFigures, SiteFigures};
 pub use log::{LogFormat, start as start_logging};
 
 /// A single label name and value.

@@ -123,7 +123,7 @@ macro_rules! replays {
     };
 }
 
-replays!(seal, gossip, frame, session, quorum, record, import, http, consul, head, json);
+replays!(seal, gossip, frame, session, site, quorum, record, import, http, consul, head, json);
 
 /// Returns the name and version of every package in a lock file.
 fn packages(lock: &str) -> BTreeSet<(String, String)> {

@@ -4,14 +4,17 @@ A case sleeps only where time is part of the scenario, such as an outage or a me
 """
 
 import json
+import shutil
 import socket
+import ssl
 import statistics
 import struct
 import time
 from collections import namedtuple
 from functools import partial
 
-from .nodes import DOWN, GOSSIP, Failure, endpoint, expect, values
+from .nodes import CONNECTED, DOWN, GOSSIP, HTTP, PEER, Failure, Site, endpoint, expect, values
+from .proxy import start_proxy
 
 Row = namedtuple("Row", "what measured target verdict")
 Case = namedtuple("Case", "run seconds alone")
@@ -22,6 +25,8 @@ SETTLE, WINDOW = 60, 180  # seconds before and while idle traffic is measured
 METERED = {"sync.metered": True}
 # With this, only pushes and the sessions that an event triggers can deliver a write.
 NO_TIMER = {"sync.interval": "1h"}
+SHOP = ("--read", "config", "--write", "shop")
+FAR = 0.6  # seconds for a round trip by satellite
 
 
 def case(name, seconds, alone=False, **arguments):
@@ -55,36 +60,41 @@ def mesh(cluster, size, **options):
 
 
 def star(cluster, size, **options):
-    """A hub, and sites that can only reach the hub."""
+    """A hub, and sites behind NAT."""
     hub = cluster.start_hub()
-    hosts = [cluster.internet.host(nat=options.get("nat")) for _ in range(size)]
-    for number, host in enumerate(hosts, 1):
-        host.down.drop(f"ip saddr != {hub.host.address}")
-        cluster.start(f"site{number}", [hub.host.address], host, **options)
+    sites = cluster.start_sites(size, hub, nat=True, **options)
     cluster.formed()
-    return hub, cluster.nodes[1:]
+    return hub, sites
 
 
-def slow_site(cluster, size=2, **link):
+def slow_site(cluster, size=2, member=False, round_trip=0, **link):
     """A cluster of `size` nodes, one of which has a slow link. Returns a fast node and that one."""
     hub = mesh(cluster, size - 1)[0]
-    site = cluster.start("site", [hub.host.address], **link)
+    cluster.formed()
+    if member:
+        site = cluster.start("far", [hub.host.address], **link)
+    else:
+        site = cluster.add_site("site", hub, **link)
+        if round_trip:
+            site.host.delay(round_trip)
+        site.start()
     cluster.formed()
     cluster.exchange()
     return hub, site
 
 
-def join(cluster, hub, seed=None, **options):
-    """Starts a site behind NAT. Returns it, and the seconds until data has flowed both ways."""
-    data = hub.write(values("before", 1, 100))
-    site = cluster.start("site", [seed or hub.host.address], nat=True, **options)
-    seconds = cluster.wait("the site serves", site.is_ready)
+def join(cluster, hub, **options):
+    """Adds a site behind NAT. Returns it, and the seconds until data has flowed both ways."""
+    data, began = hub.write(values("before", 1, 100)), time.monotonic()
+    site = cluster.add_site("site", hub, nat=True, **options).start()
+    cluster.wait("the site serves", site.is_ready)
     expect(site.has(data), "the site became ready without the hub's data")
-    return site, seconds + cluster.formed() + cluster.exchange()
+    cluster.exchange()
+    return site, time.monotonic() - began
 
 
 def recover(cluster):
-    """Returns the seconds until writes flow everywhere and all nodes are shown as alive."""
+    """Returns the seconds until writes flow everywhere and every node has joined."""
     return cluster.exchange() + cluster.formed()
 
 
@@ -94,17 +104,21 @@ def recover(cluster):
 @case("nat", 60)
 def nat(cluster):
     site, seconds = join(cluster, cluster.start_hub())
-    yield at_most("a site behind NAT joins and syncs both ways", seconds, 15, "s")
+    yield at_most("one command on each side: a site behind NAT has its data", seconds, 5, "s")
     site.host.renumber(site.host.another_address())
     yield at_most("it is back after its router gets a new address", recover(cluster), 30, "s")
     site.host.renumber(site.host.public)
     yield at_most("it is back after its router forgets all ports", recover(cluster), 30, "s")
 
 
-@case("seed-only", 15)
-def seed_only(cluster):
-    _, seconds = join(cluster, cluster.start_hub(), listen=False)
-    yield at_most("a site with the default listen addresses joins", seconds, 15, "s")
+@case("nat-late", 30)
+def nat_late(cluster):
+    site = cluster.add_site("site", cluster.start_hub(), nat=True)
+    site.host.unload_nat_rule()
+    site.start()
+    cluster.wait("a packet leaves untranslated", site.host.up.bytes)
+    site.host.load_nat_rule()
+    yield at_most("a router forwards a packet before its NAT is set up", recover(cluster), 30, "s")
 
 
 @case("secondary-address", 15)
@@ -114,13 +128,13 @@ def secondary_address(cluster):
     secondary = hub.host.another_address()
     hub.host.add_address(secondary)
     hub.host.down.drop(f"ip daddr {hub.host.address}")
-    _, seconds = join(cluster, hub, secondary)
+    _, seconds = join(cluster, hub, hubs=[secondary])
     yield at_most("a site joins a hub on 0.0.0.0 at its second address", seconds, 15, "s")
 
 
 @case("same-private-address", 20)
 def same_private_address(cluster):
-    cluster.start_many("site", 3, cluster.start_hub(), nat=True, private="192.168.1.2")
+    cluster.start_sites(3, cluster.start_hub(), nat=True, private="192.168.1.2")
     yield at_most("3 sites that are all 192.168.1.2 join and sync", recover(cluster), 15, "s")
 
 
@@ -131,45 +145,89 @@ def dual_stack(cluster):
     address = cluster.internet.address(ipv6=True)
     cluster.internet.ip(f"route add {address} dev {hub.host.port}")
     hub.host.add_address(address)
-    cluster.start("site4", [hub.host.address], nat=True)
-    cluster.start("site6", [address], ipv6=True)
+    cluster.add_site("site4", hub, [hub.host.address], nat=True).start()
+    cluster.add_site("site6", hub, [endpoint(address, PEER)], ipv6=True).start()
     yield at_most("an IPv4 and an IPv6 site sync through a hub on [::]", recover(cluster), 15, "s")
 
 
-@case("lease-any", 40, listen="0.0.0.0")
-@case("lease-specific", 40, listen=True)
-def lease(cluster, listen):
-    (site,) = cluster.start_many("site", 1, cluster.start_hub(), listen=listen)
+@case("lease", 40)
+def lease(cluster):
+    (site,) = cluster.start_sites(1, cluster.start_hub())
     recover(cluster)
     site.host.renumber(site.host.another_address())
-    where = "its old address" if listen is True else listen
-    yield at_most(f"a site that listens on {where} gets a new lease", recover(cluster), 30, "s")
+    yield at_most("a site gets a new lease", recover(cluster), 30, "s")
 
 
-@case("boot-name", 40, lacks="DNS")
-@case("boot-address", 40, lacks="its address")
-def boot(cluster, lacks):
-    hosts, hub = cluster.own_resolver(), cluster.start_hub()
-    # An earlier run gives the site data to serve, but no knowledge of the hub.
-    site = cluster.start_hub("site")
-    data, address = site.write(values("before", 1, 100)), site.host.address
-    site.stop()
-    if lacks == "DNS":
-        site.settings["gossip.seeds"] = [endpoint("hub.test", GOSSIP)]
-        site.set_addresses("advertise", "site.test")
-        names = f"{hub.host.address} hub.test\n{address} site.test\n"
-        network_comes = partial(hosts.write_text, names)
-    else:
-        site.settings["gossip.seeds"] = [endpoint(hub.host.address, GOSSIP)]
-        site.host.remove_address(address)
-        network_comes = partial(site.host.add_address, address)
-    site.start()
-    yield at_most(f"a node that boots without {lacks} serves", cluster.spread(data, [site]), 3, "s")
-    data.update(site.write(values("offline", 1, 100)))
+def boot(cluster, node, data, lacks, network_comes):
+    node.start()
+    yield at_most(f"it boots without {lacks} and serves", cluster.spread(data, [node]), 3, "s")
+    data.update(node.write(values("offline", 1, 100)))
     time.sleep(GAP)
     network_comes()
     seconds = cluster.spread(data) + recover(cluster)
     yield at_most("it joins when the network comes", seconds, 30, "s")
+
+
+@case("boot-site", 50)
+def boot_site(cluster):
+    hosts, hub = cluster.own_resolver(), cluster.start_hub()
+    names = f"{hub.host.address} hub.test\n"
+    hosts.write_text(names)
+    site = cluster.add_site("site", hub, ["hub.test"]).start()
+    cluster.formed()
+    data, address = site.write(values("before", 1, 100)), site.host.address
+    site.stop()
+    hosts.write_text("")
+    yield from boot(cluster, site, data, "DNS", partial(hosts.write_text, names))
+    site.stop()
+    site.host.remove_address(address)
+    yield from boot(cluster, site, data, "its address", partial(site.host.add_address, address))
+
+
+@case("boot-member-name", 40, lacks="DNS")
+@case("boot-member-address", 40, lacks="its address")
+def boot_member(cluster, lacks):
+    hosts, hub = cluster.own_resolver(), cluster.start_hub()
+    # An earlier run gives the node data to serve, but no knowledge of the other one.
+    node = cluster.start_hub("n1")
+    data, address = node.write(values("before", 1, 100)), node.host.address
+    node.stop()
+    if lacks == "DNS":
+        node.settings["gossip.seeds"] = [endpoint("hub.test", GOSSIP)]
+        node.set_addresses("advertise", "n1.test")
+        names = f"{hub.host.address} hub.test\n{address} n1.test\n"
+        network_comes = partial(hosts.write_text, names)
+    else:
+        node.settings["gossip.seeds"] = [endpoint(hub.host.address, GOSSIP)]
+        node.host.remove_address(address)
+        network_comes = partial(node.host.add_address, address)
+    yield from boot(cluster, node, data, lacks, network_comes)
+
+
+@case("gate-proxy", 25)
+@case("proxy", 25)
+def proxy(cluster):
+    hub, middle = cluster.start_hub(), cluster.internet.host()
+    url, udp = f"https://{endpoint(hub.host.address, HTTP)}", endpoint(hub.host.address, PEER)
+    site = cluster.add_site("site", hub, [url, udp])
+    site.host.up.drop(f"ip daddr != {middle.address}")
+    site.environment["HTTPS_PROXY"] = start_proxy(middle)
+    hub.stop()
+    site.start()
+    cluster.wait("the site names the URL that fails", lambda: site.complains(url))
+    expect(not site.is_ready(), "the site is ready without a hub")
+    hub.settings.update({"http.listen": endpoint("0.0.0.0", HTTP), "http.insecure": True})
+    hub.settings.update({"http.tls.cert": "hub.pem", "http.tls.key": "hub-key.pem"})
+    hub.tls = ssl.create_default_context(cafile=cluster.home / "ca.pem")
+    hub.start()
+    recover(cluster)
+    for node in cluster.nodes:
+        cluster.spread(node.write(values(node.name, 1, 1_000_000)))
+    yield works("UDP is blocked, and HTTPS goes through a proxy: it syncs")
+    site.host.reconnect()
+    cluster.wait("the site uses UDP", lambda: site.uplink().get("address") == udp)
+    cluster.exchange()
+    yield works("it changes to UDP once that works")
 
 
 # --- slow and brief links -------------------------------------------------------------------------
@@ -225,6 +283,66 @@ def contacts(cluster, upload, count, size, target):
     raise Failure(f"{arrived} of {count} values after {contact} contacts and {megabytes:.1f} MB")
 
 
+@case("own-first", 40)
+def own_first(cluster):
+    hub, site = slow_site(cluster, kbit=256)
+    site.host.cut()
+    hub.write(values("prices", 1200, 4000))
+    sale = site.write({"z/sale": b"1"})
+    time.sleep(GAP)
+    site.host.reconnect()
+    what = "4.8 MB wait for it at 256 kbit/s: its own write is at the hub"
+    yield at_most(what, cluster.spread(sale, [hub], 240), 3, "s")
+
+
+@case("contacts-brief", 110)
+def brief_contacts(cluster):
+    hub, site = slow_site(cluster, kbit=256, round_trip=FAR)
+    site.host.cut()
+    hub.write(values("waiting", 400, 4000))
+    late, stalled = 0, 0
+    for contact in range(4):
+        sales = site.write(values(f"z/sales{contact}", 5, 100))
+        # The gaps differ, so that contacts do not keep step with the site's timers.
+        time.sleep(GAP + 1.3 * contact)
+        keys = site.status()["keys"]
+        site.host.reconnect()
+        time.sleep(5)
+        site.host.cut()
+        time.sleep(1)
+        late += not hub.has(sales)
+        stalled += site.status()["keys"] == keys
+    yield at_most("4 contacts of 5 s at 600 ms: those that leave its writes unsent", late, 0)
+    yield at_most("those in which it downloads nothing", stalled, 0)
+
+
+@case("hot-keys", 90)
+def hot_keys(cluster):
+    hub = cluster.start_hub()
+    data = hub.write(values("cold", 100, 1000))
+    site = cluster.add_site("site", hub, kbit=32).start()
+
+    def is_ready_under_load():
+        hub.write(values("hot", 10, 1000))  # several times what the link can carry
+        time.sleep(0.2)
+        return site.is_ready()
+
+    seconds = cluster.wait("the site serves", is_ready_under_load, 240)
+    expect(site.has(data), "the site became ready without the hub's data")
+    yield at_most("hot keys fill 32 kbit/s: a new site has 100 kB (ideal: 25 s)", seconds, 75, "s")
+
+
+@case("lossy-down", 120, upload=False)
+@case("lossy-up", 120, upload=True)
+def lossy(cluster, upload):
+    hub, site = slow_site(cluster, kbit=2000, round_trip=FAR)
+    site.host.lose(20)
+    for count in [1, 100]:
+        data = (site if upload else hub).write(values(f"in{count}", count, 400_000 // count))
+        what = f"600 ms and 20 % loss each way: {count} x {400 // count} kB"
+        yield at_most(what, cluster.spread(data, limit=240), 45, "s")
+
+
 def cost(cluster, host, before, data):
     """The bytes on a slow link since `before`, until all have `data`, relative to its size."""
     cluster.spread(data, limit=300)
@@ -264,14 +382,12 @@ def write(cluster, size):
         return cost(cluster, site.host, before, writer.write(values(writer.name, 1, 400_000)))
 
     yield at_most("bytes on the link to receive 400 kB", cost_of_write(hub), 1.25, "times")
-    peers = sum(not member.get("via") for member in site.members().values())
-    what = f"bytes to send 400 kB, for each connected peer ({peers})"
-    yield at_most(what, cost_of_write(site) / peers, 1.25, "times")
+    yield at_most("bytes on the link to send 400 kB", cost_of_write(site), 1.25, "times")
 
 
 @case("heal", 50)
 def heal(cluster):
-    _, site = slow_site(cluster, 3, kbit=128)
+    _, site = slow_site(cluster, 3, member=True, kbit=128)
     left, right = pair = cluster.nodes[:2]
     site.host.cut()
     bulk = site.write(values("bulk", 750, 4000))
@@ -288,10 +404,10 @@ def heal(cluster):
     for node in pair:
         node.host.reconnect()
     seconds = cluster.spread(data, pair)
-    yield at_most("two nodes heal a cut while they fetch from a slow third", seconds, 3, "s")
+    yield at_most("two members heal a cut while they fetch from a slow third", seconds, 3, "s")
 
 
-# --- stars ----------------------------------------------------------------------------------------
+# --- hubs -----------------------------------------------------------------------------------------
 
 
 @case("star", 260)
@@ -314,26 +430,70 @@ def twelve_sites(cluster):
     yield at_most('false "down" in 4 min', cluster.downs() - downs, 0)
 
 
-@case("two-hubs", 50)
-def two_hubs(cluster):
+def two_hubs(cluster, **options):
+    """Returns a site, its hub and the other member."""
     hubs = mesh(cluster, 2)
-    for number in range(3):
-        cluster.start(f"site{number + 1}", [hub.host.address for hub in hubs], nat=True)
+    cluster.formed()
+    (site,) = cluster.start_sites(1, hubs[0], nat=True, **options)
     recover(cluster)
-    # Kill the hub that carries the traffic between the sites, and then the other one.
-    relay = cluster.nodes[-1].members()["site1"].get("via")
-    for turn, hub in zip(["one", "the other"], sorted(hubs, key=lambda hub: hub.name != relay)):
-        hub.host.cut()
-        hub.stop(kill=True)
-        yield at_most(f"3 sites sync after {turn} of two hubs dies", recover(cluster), 30, "s")
+    current = site.uplink()["hub"]
+    return (site, *sorted(hubs, key=lambda hub: hub.name != current))
+
+
+def power_off(node):
+    node.host.cut()
+    node.stop(kill=True)
+
+
+@case("hub-dies-metered", 40, settings=METERED)
+@case("hub-dies", 40)
+def hub_dies(cluster, **options):
+    site, *hubs = two_hubs(cluster, **options)
+    for turn in ["its hub", "its next hub"]:
+        current = site.uplink()["hub"]
+        hub = next(hub for hub in hubs if hub.name == current)
+        power_off(hub)
+        yield at_most(f"{turn} dies: writes flow through the other", cluster.exchange(), 10, "s")
         hub.host.reconnect()
         hub.start()
         recover(cluster)
+    expect(site.logged(CONNECTED) > 2, f"no lines like '{CONNECTED}', which other cases count")
+
+
+@case("hub-full", 30)
+def hub_full(cluster):
+    for name in ["hub", "n1"]:
+        (cluster.home / name).mkdir()
+        cluster.internet.run(f"mount -t tmpfs -o size=1g,mode=700 tmpfs {cluster.home / name}")
+    site, hub, other = two_hubs(cluster)
+    disk, began = cluster.home / hub.name, time.monotonic()
+    size = shutil.disk_usage(disk).used + 10_000_000
+    cluster.internet.run(f"mount --options-mode ignore -o remount,size={size} {disk}")
+    cluster.wait("the site changes its hub", lambda: site.uplink().get("hub") == other.name)
+    cluster.spread(site.write(values("sale", 1, 100)), [other])
+    yield at_most("its hub's disk is full: it uses the other", time.monotonic() - began, 10, "s")
+
+
+@case("hub-behind", 40)
+def hub_behind(cluster):
+    site, hub, stale = two_hubs(cluster)
+    cluster.spread(hub.write({**values("config", 5, 100), "gone": b"1"}))
+    stale.stop()
+    hub.kvs("del", "gone")
+    newer = {**hub.write(values("config", 10, 100)), **site.write(values("sales", 10, 100))}
+    cluster.spread(newer)
+    power_off(hub)
+    stale.start()
+    yield at_most("only a hub that is behind is left: writes flow", cluster.exchange(), 10, "s")
+    time.sleep(GAP)
+    expect(site.has(newer), "the site lost newer values")
+    expect(site.request("GET", "/kv/gone")[0] == 404, "a deleted value is back")
+    yield works("nothing goes back in time")
 
 
 @case("hub-restart", 60)
 def hub_restart(cluster):
-    hub, _ = star(cluster, 3, nat=True)
+    hub, _ = star(cluster, 3)
     outages = [("restarts", False, 0), ("crashes", True, 0), (f"was off for {GAP} s", True, GAP)]
     for what, kill, pause in outages:
         hub.stop(kill)
@@ -342,18 +502,143 @@ def hub_restart(cluster):
         yield at_most(f"3 sites behind NAT sync after their hub {what}", recover(cluster), 30, "s")
 
 
+@case("strong", 40)
+def strong(cluster):
+    *others, hub = members = mesh(cluster, 3)
+    cluster.formed()
+    hub.kvs("quorum", "init", ",".join(member.name for member in members))
+    site = cluster.add_site("site", hub, scope=("--write", "strong/locks"), kbit=2000)
+    site.host.up.drop(f"ip daddr != {hub.host.address}")
+    site.host.delay(FAR)
+    site.start()
+    cluster.formed()
+
+    def lock(node, number):
+        return node.request("PUT", f"/kv/strong/locks/{number}", b"1", {"If-None-Match": "*"})[0]
+
+    trips = []
+    for number in range(5):
+        began = time.monotonic()
+        expect(lock(site, number) == 201, "the site did not get the lock")
+        trips.append((time.monotonic() - began) / FAR)
+        expect(lock(others[0], number) == 412, "a member got the same lock")
+    what = "it reaches one hub of three and takes a strong lock, median of 5"
+    yield at_most(what, statistics.median(trips), 1.25, "round trips")
+
+
+# --- thefts and mistakes --------------------------------------------------------------------------
+
+
+@case("stolen", 20)
+def stolen(cluster):
+    hub, other = mesh(cluster, 2)
+    cluster.formed()
+    own, foreign = hub.write(values("config", 1, 32)), hub.write(values("secret", 1, 32))
+    (site,) = cluster.start_sites(1, other, hubs=[hub.host.address], scope=SHOP, nat=True)
+    cluster.spread(own)
+    files = [path for path in (cluster.home / site.name).rglob("*") if path.is_file()]
+    disk = b"".join(path.read_bytes() for path in files)
+    expect(own["config/0"] in disk and foreign["secret/0"] not in disk, "its disk has other data")
+    expect(site.request("PUT", "/kv/config/0", b"1")[0] == 403, "it may write what it only reads")
+    yield works("a site's disk has only its scope")
+    began = time.monotonic()
+    other.kvs("site", "remove", site.name)
+    cluster.wait("the site is locked out", lambda: not site.is_joined())
+    yield at_most("one command on another member locks it out", time.monotonic() - began, 1, "s")
+    loot = site.write(values("shop", 1, 100))
+    time.sleep(GAP)
+    expect(not hub.has(loot), "the site got back in")
+
+
+@case("clones", 120)
+def clones(cluster):
+    hub, (van,) = star(cluster, 1)
+    cluster.exchange()
+    van.stop()
+    shutil.copytree(cluster.home / van.name, cluster.home / "copy")
+    vans = [van.start(), Site(cluster, "copy", cluster.internet.host(nat=True), van.join).start()]
+    cluster.wait("the hub reports it", lambda: hub.get(f"/sites/{van.name}")["error"])
+    for node in vans:
+        cluster.spread(node.write(values(node.name, 1, 100)), limit=240)
+    yield works("two vans run from one card: both sync, and the operator is told")
+    yield at_most("the traffic of each", megabytes_a_day(vans, 0, 90), 120, "MB/day")
+
+
+def names_cause(cluster, what, site, hub, cause):
+    cluster.wait(f"the site names {what}", lambda: site.complains(cause))
+    cluster.wait(f"the hub names {what}", lambda: hub.logged(f"WARN.*site.*{cause}"))
+    expect(not site.is_ready(), "the site is ready nonetheless")
+    return works(f"both ends name {what}")
+
+
+@case("wrong-clock", 20)
+def wrong_clock(cluster):
+    hub, (healthy,) = star(cluster, 1)
+    clock = cluster.wrong_clock(3600)
+    sites = [cluster.add_site(f"fast{number}", hub, nat=True) for number in range(3)]
+    for site in sites:
+        site.environment = clock
+        site.start()
+    cluster.wait_each("the sites name their clocks", sites, lambda site: site.complains("clock"))
+    yield names_cause(cluster, "a wrong clock", sites[0], hub, "clock")
+    time.sleep(GAP)
+    for node in [hub, healthy]:
+        expect(node.is_ready(), f"{node.name} has stopped serving")
+        cluster.spread(node.write(values(node.name, 1, 100)), [hub, healthy])
+    yield works("three sites share a wrong clock, and only they stop")
+
+
+@case("wrong-settings", 30)
+def wrong_settings(cluster):
+    hub = cluster.start_hub()
+    site = cluster.add_site("a", hub, [endpoint(hub.host.address, GOSSIP)]).start()
+    yield names_cause(cluster, "the gossip port", site, hub, "gossip port")
+    site = cluster.add_site("b", hub, [endpoint(hub.host.address, HTTP)]).start()
+    cluster.wait("the site names the port", lambda: site.complains("nothing listens"))
+    yield works("the site names a port on which nothing listens")
+    site = cluster.add_site("c", hub)
+    hub.kvs("site", "rekey", site.name)
+    yield names_cause(cluster, "a replaced key", site.start(), hub, "join string")
+    site = cluster.add_site("d", hub)
+    hub.stop()
+    cluster.kvs("cert", "ca", "--dir", ".", "--force")
+    cluster.kvs("cert", "node", "--dir", ".", "--force", hub.name)
+    yield names_cause(cluster, "another CA", site.start(), hub.start(), "CA")
+
+
+@case("lost-writes", 30)
+def lost_writes(cluster):
+    hub, (site,) = star(cluster, 1, scope=SHOP)
+
+    def reports(node):
+        return node.get("/superseded/")["items"]
+
+    site.host.cut()
+    for node in [site, hub]:
+        node.write(values("shop", 32, 100))
+    site.host.reconnect()
+    cluster.wait("the hub lists 32 lost writes", lambda: len(reports(hub)) == 32)
+    site.host.cut()
+    for report in reports(hub):
+        query = f"uuid={report['lost']['uuid']}&site={report['site']}"
+        hub.request("DELETE", f"/superseded/{report['key']}?{query}")
+    site.host.reconnect()
+    cluster.wait("the reports are gone", lambda: not reports(hub) and not reports(site))
+    yield works("32 lost writes are seen and resolved at the hub")
+
+
 # --- traffic --------------------------------------------------------------------------------------
 
 
-def megabytes_a_day(nodes):
+def megabytes_a_day(nodes, settle=SETTLE, window=WINDOW, spend=time.sleep):
     """The mean traffic of `nodes` in both directions, once it has settled."""
 
     def read():
         return [(node.host.traffic(), time.monotonic()) for node in nodes]
 
-    time.sleep(SETTLE)
+    spend(settle)
     first = read()
-    time.sleep(WINDOW)
+    spend(window)
     pairs = zip(first, read())
     rates = [(after - before) / (end - began) for (before, began), (after, end) in pairs]
     return statistics.mean(rates) * 86_400 / 1e6
@@ -368,16 +653,15 @@ def idle(cluster, what, nodes, target):
     yield at_most("afterwards, writes reach every node", cluster.exchange(), 15, "s")
 
 
-@case("idle-mesh-metered", 260, settings=METERED, target=10)
-@case("idle-mesh", 260, settings={}, target=80)
-def idle_mesh(cluster, settings, target):
-    yield from idle(cluster, "a node in a mesh of 10", mesh(cluster, 10, settings=settings), target)
+@case("idle-mesh", 260)
+def idle_mesh(cluster):
+    yield from idle(cluster, "a member in a mesh of 10", mesh(cluster, 10), 80)
 
 
-@case("idle-star-metered", 260, settings=METERED, target=10, nat=True)
+@case("idle-star-metered", 260, settings=METERED, target=10)
 @case("idle-star", 260, settings={}, target=120)
 def idle_star(cluster, target, **options):
-    yield from idle(cluster, "a site in a star of 12", star(cluster, 12, **options)[1], target)
+    yield from idle(cluster, "one of 12 sites", star(cluster, 12, **options)[1], target)
 
 
 @case("idle-alone", 260)
@@ -385,9 +669,43 @@ def idle_alone(cluster):
     *others, node = mesh(cluster, 10)
     recover(cluster)
     for other in others:
-        other.host.cut()
-        other.stop(kill=True)
-    yield at_most("a node whose 9 peers are off", megabytes_a_day([node]), 20, "MB/day")
+        power_off(other)
+    yield at_most("a member whose 9 peers are off", megabytes_a_day([node]), 20, "MB/day")
+
+
+@case("idle-away", 260)
+def idle_away(cluster):
+    hubs = mesh(cluster, 3)
+    cluster.formed()
+    plain = cluster.add_site("plain", hubs[0]).start()
+    metered = cluster.add_site("metered", hubs[0], settings=METERED).start()
+    recover(cluster)
+    for hub in hubs:
+        power_off(hub)
+    yield at_most("a site whose 3 hubs are off", megabytes_a_day([plain], window=90), 20, "MB/day")
+    yield at_most("a metered one", megabytes_a_day([metered], 0, 90), 3, "MB/day")
+
+
+@case("vans-1000", 260, size=1000)
+@case("vans-200", 260, size=200)
+def fleet_traffic(cluster, size):
+    hub, scope = cluster.start_hub(), ("--read", "config", "--write", "vans/0")
+    van = cluster.add_site("van", hub, scope=scope, settings=METERED, nat=True).start()
+    # So many processes would not fit on a small machine, so three make the others' writes.
+    others = cluster.start_sites(3, hub, scope=("--write", "vans"), nat=True)
+    cluster.formed()
+
+    def report(seconds):
+        began = time.monotonic()
+        for turn in range(seconds * size // 60):
+            number = turn % size
+            data = (others[number % 3] if number else van).write(values(f"vans/{number}", 1, 100))
+            if not number:
+                cluster.spread(data, [hub])
+            sleep_until(began + (turn + 1) * 60 / size)
+
+    what = f"a metered site writes 100 B a minute, beside {size - 1} other such writes"
+    yield at_most(what, megabytes_a_day([van], spend=report), 3, "MB/day")
 
 
 @case("reports-30", 70, alone=True, size=30)
@@ -449,9 +767,10 @@ def gossip_in(packets):
 def replay(cluster):
     hub, other = mesh(cluster, 2)
     stranger, tap = cluster.internet.host(), udp_socket(hub.host, socket.SOCK_RAW)
-    join(cluster, hub)
+    cluster.start("new", [hub.host.address])
+    recover(cluster)
     time.sleep(3)
-    # The first datagrams include the site's request to join, which has the largest answer.
+    # The first datagrams include the new member's request to join, which has the largest answer.
     captured = list(gossip_in(received(tap)))[:40]
     expect(captured, "no gossip was captured")
 
@@ -490,15 +809,8 @@ def gate_nat(cluster):
 @case("gate-star", 20)
 def gate_star(cluster):
     hub = cluster.start_hub(settings=NO_TIMER)
-    sites = cluster.start_many("site", 3, hub, nat=True, settings=NO_TIMER)
+    cluster.start_sites(3, hub, nat=True, settings=NO_TIMER)
     cluster.formed()
-
-    def knows_the_way(site):
-        ways = {name: member.get("via") for name, member in site.members().items()}
-        return ways == {hub.name: None, **{s.name: hub.name for s in sites if s is not site}}
-
-    cluster.wait_each("the sites reach each other via the hub", sites, knows_the_way)
-    yield works("3 sites see each other alive via their hub")
     cluster.exchange()
     yield works("a write at one site reaches the others")
     for node in cluster.nodes:

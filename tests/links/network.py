@@ -1,4 +1,4 @@
-"""Hosts in network namespaces, with links that can be slowed, translated, cut and metered.
+"""Hosts in network namespaces, whose links can be slowed, delayed, translated, cut and metered.
 
     host ------------------ internet
     host ----- router ----- internet
@@ -12,11 +12,17 @@ import ctypes
 import itertools
 import os
 import re
+import socket
 import subprocess
-from contextlib import contextmanager
+import time
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from queue import SimpleQueue
+
+from .proxy import background
 
 CLONE_NEWNET = 0x40000000
+ETH_P_IP = 0x0800
 LIBC = ctypes.CDLL(None, use_errno=True)
 # Links have the same hardware address at both ends and no ARP, whose packets would otherwise time
 # out in a deep queue. Without segmentation offload, every datagram is queued and counted singly.
@@ -24,7 +30,7 @@ WIRE = "address 02:00:00:00:00:01 arp off gso_max_segs 1"
 
 
 class Unavailable(Exception):
-    """The kernel lacks something that one case needs."""
+    """This machine lacks something that one case needs."""
 
 
 def checked(result):
@@ -75,9 +81,9 @@ class Namespace:
     def nft(self, *lines):
         self.run("nft -f -", "\n".join(lines) + "\n")
 
-    def sysctl(self, path):
+    def sysctl(self, path, value="1"):
         with self.entered():
-            Path("/proc/sys/net", path).write_text("1")
+            Path("/proc/sys/net", path).write_text(value)
 
     def wire(self, port, other):
         """Connects the interface `port` to eth0 in `other`."""
@@ -149,18 +155,57 @@ class Host(Namespace):
         self.router.add_address(self.public)
         self.router.nft(
             "table ip nat {",
-            "chain leaving { type nat hook postrouting priority 100",
-            "oifname eth0 meta l4proto udp masquerade to :30000-40000 fully-random; }",
+            "chain leaving { type nat hook postrouting priority 100; }",
             "chain arriving { type filter hook prerouting priority 0",
             "iifname eth0 ct state new drop; }",
             "}",
         )
+        self.load_nat_rule()
+
+    def load_nat_rule(self):
+        rule = "oifname eth0 meta l4proto udp masquerade to :30000-40000 fully-random"
+        self.router.nft(f"add rule ip nat leaving {rule}")
+
+    def unload_nat_rule(self):
+        """Flows that begin now are tracked, and stay untranslated for as long as they last."""
+        self.router.nft("flush chain ip nat leaving")
 
     def shape(self, queue):
         self.router.ip("route replace default dev eth0")
         bucket = f"tbf rate {self.kbit}kbit burst 3000 limit {self.kbit * 125 * queue}"
         for interface in ["eth0", "lan"]:
             self.router.run(f"tc qdisc add dev {interface} root {bucket}")
+
+    def delay(self, round_trip):
+        """Delays UDP on a slow link without NAT. Many kernels lack netem, so threads forward it."""
+
+        def receive(source, frames):
+            while True:
+                frame = source.recv(65536)
+                if frame[23] == socket.IPPROTO_UDP:
+                    # veth leaves checksums unfinished, and zero means that there is none.
+                    frame = frame[:40] + bytes(2) + frame[42:]
+                    frames.put((time.monotonic() + round_trip / 2, frame))
+
+        def send(frames, target):
+            for due, frame in iter(frames.get, None):
+                time.sleep(max(0, due - time.monotonic()))
+                with suppress(OSError):  # the link's queue is full
+                    target.send(frame)
+
+        with self.router.entered():
+            ends = [socket.socket(socket.AF_PACKET, socket.SOCK_RAW) for _ in range(2)]
+        for end, interface in zip(ends, ["eth0", "lan"]):
+            end.bind((interface, ETH_P_IP))
+        self.router.sysctl("ipv4/ip_forward", "0")
+        for source, target in [ends, ends[::-1]]:
+            frames = SimpleQueue()
+            background(receive, source, frames)
+            background(send, frames, target)
+
+    def lose(self, percent):
+        for end in [self.down, self.up]:
+            end.drop(f"numgen random mod 100 < {percent}")
 
     def cut(self):
         """Drops everything silently in both directions, including what is still queued."""

@@ -48,7 +48,7 @@ at_exit() {
         for i in 0 1 2; do $docker logs --tail 20 "kvs-$i" 2>&1 || true; done
     fi
     compose down --volumes --timeout 5 >/dev/null 2>&1 || true
-    $docker rm --force kvs-0 kvs-1 kvs-2 kvs-quorum >/dev/null 2>&1 || true
+    $docker rm --force --volumes kvs-0 kvs-1 kvs-2 kvs-quorum kvs-site >/dev/null 2>&1 || true
     $docker volume rm kvs-0-data kvs-1-data kvs-2-data >/dev/null 2>&1 || true
     $docker network rm kvs-pods >/dev/null 2>&1 || true
     stop_engine
@@ -86,6 +86,12 @@ eventually 20 holds 3 greeting hello
 eventually 60 node 2 put strong/greeting hello
 curl --silent --fail --cacert <(compose run --rm -T --entrypoint cat kvs /cluster/ca.pem 2>/dev/null) \
     https://localhost:8082/health/ready || fail "the published port is not responding"
+
+say "starting a site from its join string"
+KVS_JOIN=$(node 1 site add shop --read greeting --hub kvs-1) $docker run --detach --name kvs-site \
+    --env KVS_JOIN --read-only --network kvs-test_default kvs-test >/dev/null
+eventually 60 "$docker" exec kvs-site kvs get greeting
+$docker rm --force --volumes kvs-site >/dev/null
 
 say "killing and restarting a node"
 $docker kill "$(compose ps -q kvs-2)" >/dev/null

@@ -4,7 +4,7 @@
 #   tests/outside/package.sh --bin PATH
 #
 # Builds the package twice to check that it is reproducible. Then installs it, writes data, kills
-# the node, upgrades the package and purges it. Requires root and docker.io.
+# the node, upgrades the package, purges it and makes it a site. Requires root and docker.io.
 # Exit status: 0 passed, 1 failed, 2 usage error, 3 missing prerequisite.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -36,7 +36,7 @@ start_engine
 need_debian
 $docker build --quiet --tag kvs-systemd - >/dev/null <<'IMAGE' || cannot "cannot build the image"
 FROM debian:bookworm-slim
-RUN apt-get update && apt-get install --yes --no-install-recommends systemd dbus
+RUN apt-get update && apt-get install --yes --no-install-recommends systemd dbus curl
 CMD ["/lib/systemd/systemd"]
 IMAGE
 $docker run --detach --name "$machine" --cap-add SYS_ADMIN --cap-add SYS_PTRACE \
@@ -79,3 +79,13 @@ on 'test -d /var/lib/kvs/data && ! test -e /etc/kvs/kvs.toml && ! test -e /usr/b
 on 'dpkg --install /srv/kvs.deb' >/dev/null 2>&1
 [[ $(on 'systemctl start kvs; kvs get greeting') == hello ]] || fail "purge deleted the data"
 printf 'purged and reinstalled with the data intact\n'
+
+on 'systemctl stop kvs && rm -r /var/lib/kvs/data && systemctl start kvs'
+$docker cp deploy/local.sh "$machine:/srv/local.sh"
+# shellcheck disable=SC2016 # expands in the container
+on 'export KVS_URL=http://127.0.0.1:8081; /srv/local.sh up --nodes 1 && kvs put config/a shared &&
+    echo "KVS_JOIN=$(kvs site add shop --read config)" >/etc/kvs/environment &&
+    systemctl restart kvs' >/dev/null || fail "the site did not start"
+for _ in {1..60}; do ! on 'kvs status --health ready' >/dev/null 2>&1 || break; sleep 0.5; done
+[[ $(on 'kvs get config/a') == shared ]] || fail "the site did not get its data"
+printf 'became a site with only a join string\n'

@@ -3,8 +3,8 @@
 #
 #   tests/outside/proxies.sh BIN     BIN is the kvs binary
 #
-# Covers writes, conditional writes, watches and failover. Proxies that are not installed are
-# reported as skipped. Exit status: 0 passed, 1 failed, 2 usage error.
+# Covers writes, conditional writes, watches, a site and failover. Proxies that are not installed
+# are reported as skipped. Exit status: 0 passed, 1 failed, 2 usage error.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 # shellcheck source=tests/skip.sh
@@ -12,7 +12,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 [[ $# == 1 && -x $1 ]] || { printf 'usage: tests/outside/proxies.sh BIN\n' >&2; exit 2; }
 
 bin=$(realpath "$1")
-work=$(mktemp -d) base=18281 port=18290 proxy=''
+work=$(mktemp -d) base=18281 port=18290 proxy='' site=''
 cluster() { deploy/local.sh "$@" --dir "$work/cluster" >"$work/said" || fail "$(<"$work/said")"; }
 fail() {
     printf 'proxies.sh: %s\n' "$*" >&2
@@ -21,6 +21,7 @@ fail() {
 at_exit() {
     local status=$?
     [[ -z $proxy ]] || kill "$proxy" 2>/dev/null || true
+    [[ -z $site ]] || kill "$site" 2>/dev/null || true
     deploy/local.sh wipe --dir "$work/cluster" >/dev/null 2>&1 || true
     rm -rf "$work"
     exit "$status"
@@ -44,7 +45,7 @@ until_answers() {
 }
 
 scenario() {
-    local tag watch i served=0
+    local tag watch i served=0 end=$((SECONDS + 120))
     until_answers "$1"
     ask -X PUT -H 'Content-Type: text/plain' -d first "$at/kv/doc" >/dev/null
     tag=$(ask -D - -o /dev/null -H 'Accept-Encoding: gzip' "$at/kv/doc" | sed -n 's/^etag: *//Ip' | tr -d '\r')
@@ -60,6 +61,18 @@ scenario() {
     done
     kill "$watch"
     ((i < 100)) || fail "$1 buffers watch events"
+
+    "$bin" --url "$at" site add "$1" --read doc --hub "$at" >"$work/join" 2>"$work/said" || fail "$(<"$work/said")"
+    NO_PROXY=localhost "$bin" serve --join "$work/join" --data-dir "$work/site-$1" \
+        --set "http.listen=127.0.0.1:$((port + 1))" >"$work/site.log" 2>&1 &
+    site=$!
+    until [[ $(ask "http://localhost:$((port + 1))/kv/doc") == second ]]; do
+        ((SECONDS < end)) || fail "a site does not sync through $1: $(tail -n 3 "$work/site.log")"
+        sleep 0.2
+    done
+    kill "$site"
+    wait "$site"
+    site=''
 
     # The surviving node must have the value before the others die.
     "$bin" --url "http://127.0.0.1:$((base + 2))" sync >/dev/null

@@ -91,15 +91,17 @@ class Relay:
     def run(self):
         while self.is_open:
             for ready, _ in self.selector.select(0.1):
-                data, (_, sender) = ready.fileobj.recvfrom(65536)
-                if sender in self.faces and not {sender, ready.data} & self.cut:
+                data, (host, sender) = ready.fileobj.recvfrom(65536)
+                if isinstance(ready.data, Uplink):
+                    ready.data.carry(data, (host, sender))
+                elif sender in self.faces and not {sender, ready.data} & self.cut:
                     self.faces[sender].sendto(data, ("127.0.0.1", ready.data))
 
     def close(self):
         self.is_open = False
         self.thread.join()
-        for face in self.faces.values():
-            face.close()
+        for registered in self.selector.get_map().values():
+            registered.fileobj.close()
         self.selector.close()
 
 
@@ -113,6 +115,7 @@ class Node:
         self.url = f"http://{self.address}"
         self.log = cluster.home / f"{name}.log"
         self.udp_ports = []
+        self.environment = {}
         self.settings = {
             "node.name": name,
             "node.data_dir": name,
@@ -127,7 +130,7 @@ class Node:
         )
         with open(self.log, "a") as log:
             self.process = self.cluster.spawn(
-                [binary(), "serve", "--config", config], stdout=log, stderr=log
+                [binary(), "serve", "--config", config], self.environment, stdout=log, stderr=log
             )
         eventually(f"{self.name} listens", lambda: self.get("/health/live").status == 200)
 
@@ -159,6 +162,24 @@ class Node:
         eventually(
             f"{self.name} reads {key}", lambda: self.get(f"/kv/{key}").body == value.encode()
         )
+
+
+class Uplink:
+    """A site's way to a hub's UDP port. Like a NAT, it answers whichever port has sent last."""
+
+    def __init__(self, hub):
+        self.hub = ("127.0.0.1", hub.udp_ports[-1])
+        self.site = None
+        self.is_cut = False
+        self.socket = bound(socket.SOCK_DGRAM)
+        self.address = f"127.0.0.1:{self.socket.getsockname()[1]}"
+        hub.cluster.relay.selector.register(self.socket, selectors.EVENT_READ, self)
+
+    def carry(self, data, sender):
+        if sender != self.hub:
+            self.site = sender
+        if not self.is_cut:
+            self.socket.sendto(data, self.site if sender == self.hub else self.hub)
 
 
 class Cluster:
@@ -218,6 +239,19 @@ class Cluster:
             votes = lambda: {voter["state"] for voter in node.get("/quorum").json()["voters"]}
             eventually(f"{node.name} sees all voters", lambda: votes() == {"voting"})
         return self.nodes
+
+    def start_site(self, name, join):
+        site = Node(self, name, {})
+        del site.settings["node.name"]
+        site.environment["KVS_JOIN"] = join
+        site.start()
+        return site
+
+    def add_unused_sites(self, count):
+        for number in range(count):
+            scope = {"read": ["config"], "write": [f"shops/{number}"]}
+            site = json.dumps({"public_key": os.urandom(32).hex(), **scope})
+            self.nodes[0].put(f"/sites/shop-{number}", site, "application/json")
 
     def __exit__(self, failure, *_):
         for process in self.processes:

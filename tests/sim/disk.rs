@@ -256,6 +256,18 @@ impl Disk {
         self.memory.commit(&Changes::from_iter(writes)).expect("memory does not fail");
     }
 
+    /// Returns all records, even while the disk is unreadable.
+    pub fn records(&self) -> BTreeMap<Key, Header> {
+        let mut records = BTreeMap::new();
+        let scanned = self.memory.scan(Family::Records, &[], None, &mut |key, value| {
+            let stored = Stored::decode_for(key, &Bytes::copy_from_slice(value)).expect("an entry");
+            records.insert(Key::from_bytes(key).expect("a key"), stored.header);
+            ControlFlow::Continue(())
+        });
+        scanned.expect("memory does not fail");
+        records
+    }
+
     /// Whether a sweep has marked the value of a key as expired.
     pub fn is_marked(&self, key: &Key) -> bool {
         let raw = self.memory.get(Family::Records, key.as_bytes()).expect("memory does not fail");

@@ -17,7 +17,6 @@ use crate::mirror::Mirror;
 use crate::network::Way;
 use crate::node::{Node, Up};
 use crate::plan::{Event, HOUR_US};
-use crate::topology::Door;
 use crate::world::World;
 
 /// A scheduled step.
@@ -106,9 +105,6 @@ impl World {
             Event::Rolling { .. } => ("rolling", true),
             Event::Flapping { .. } => ("flapping", true),
             Event::Contacts { .. } => ("brief contacts", true),
-            Event::NewAddress { at } => {
-                ("new address", matches!(self.plan.topology.site(at).door, Door::Nat { .. }))
-            }
             Event::Blocked { .. } => ("blocked", true),
             Event::Paused { at, .. } => ("paused", here(at)),
             Event::Killed { at, .. } => ("killed", here(at)),
@@ -145,7 +141,6 @@ impl World {
             Event::Rolling { each } => self.roll(0, each),
             Event::Flapping { a, b, each, times } => self.flap(a, b, each, times),
             Event::Contacts { at, apart, contact, times } => self.part(at, apart, contact, times),
-            Event::NewAddress { at } => self.network().change_address(at),
             Event::Blocked { at, lasting } => {
                 self.network().set_blocked(at, true);
                 self.plan_after(lasting, Action::Unblock(at));

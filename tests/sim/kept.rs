@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::plan::{DAY, Event, HOUR_US, Load, Noise, Plan, YEAR_US};
-use crate::topology::{Door, Site, Topology};
+use crate::topology::{Site, Topology};
 use crate::world::{Outcome, World, in_virtual_time, run};
 
 /// A light, mixed workload.
@@ -205,12 +205,6 @@ fn a_backdated_write_is_not_lost_to_a_copy_of_its_disk() {
     assert!(count(&outcome, "cloned") > 0 && outcome.audited.restamped > 0);
 }
 
-/// A node is paused for 21 s after a knock. The member that answers returns under a new id.
-#[test]
-fn a_late_answer_does_not_keep_a_dead_member_alive() {
-    assert!(count(&run(Plan::draw(281_991_583_696)), "commits lost") > 0);
-}
-
 /// A commit fails either before or after it is applied, and the client retries.
 #[test]
 fn a_retry_tells_what_became_of_a_request() {
@@ -252,14 +246,12 @@ fn an_empty_node_waits_for_a_member_that_it_only_hears_of() {
     assert_eq!(outcome.waits_ended, 1, "the end of its wait was checked");
 }
 
-/// Neither an emptied hub nor its site advertises an IP address. The hub used to take the site for a
-/// stale entry at its own address, and served without waiting for its data.
+/// Neither node advertises an IP address. The emptied one used to take the other for a stale entry
+/// at its own address, and served without waiting for its data.
 #[test]
 fn an_empty_node_waits_for_a_member_that_advertises_no_address_either() {
-    let site = |door| Site { door, is_unadvertised: true, ..Site::default() };
-    let topology = Topology { hubs: 1, sites: vec![site(Door::Open), site(Door::Firewall)] };
+    let topology = Topology { sites: vec![Site { is_unadvertised: true, ..Site::default() }; 2] };
     let waits_ended = (0..8).map(|n| {
-        // The site has to knock within the hub's first second.
         let (begin, absent) = (Duration::from_secs(2), Duration::from_millis(6_000 + 250 * n));
         let blocked = Event::Blocked { at: 0, lasting: Duration::from_secs(14) };
         let mut plan = plan(2, [(begin, blocked), (begin, Event::Emptied { at: 0, absent })]);
@@ -277,14 +269,14 @@ fn nodes_that_start_together_all_serve() {
     assert_eq!(outcome.waits_ended, 0, "nobody served before them");
 }
 
-/// A hub knows that it is outnumbered, but the one site that shares its error cannot know. The hub
-/// must not confirm that site's clock, or the whole cluster would continue from its timestamps.
+/// A node knows that it is outnumbered, but one that shares its error and reaches only it cannot
+/// know. If that clock were confirmed, the whole cluster would continue from its timestamps.
 #[test]
-fn a_hub_that_doubts_its_clock_confirms_no_other() {
+fn a_node_that_doubts_its_clock_confirms_no_other() {
     in_virtual_time(1, async {
-        let topology = Topology { hubs: 1, ..Topology::default() };
         let load = Load { clients: 1, pause_ms_max: 1_000, ..LOAD };
-        let mut world = World::new(Plan { topology, load, ..plan(5, []) });
+        let mut world = World::new(Plan { load, ..plan(5, []) });
+        world.network().cut(world.ways(|a, b| a.min(b) == 1));
         (0..5).for_each(|slot| world.start(slot));
         tokio::time::sleep(Duration::from_secs(10)).await;
         world.nodes[..2].iter().for_each(|node| node.clock.set(YEAR_US));

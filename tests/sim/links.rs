@@ -1,9 +1,7 @@
-//! What replication promises on the links of the edge: stars, NAT, low rates and brief contacts.
-//!
-//! - `KVS_SIM_SITES` (30): the size of the large star (`tests/long.sh star` uses 200)
+//! What replication promises on the links between members, including slow and brief ones.
 
+mod mesh;
 mod slow;
-mod stars;
 
 use std::time::Duration;
 

@@ -6,7 +6,7 @@
 //! violation. Replay a seed with `KVS_SIM_SEED=N cargo test --test sim one_seed`, and add
 //! regression tests to `kept`.
 //!
-//! - `KVS_SIM_SEEDS` (60, and 40 for the strong keys): number of seeds to run
+//! - `KVS_SIM_SEEDS` (60, and 40 for the strong keys and for sites): number of seeds to run
 //! - `KVS_SIM_MINUTES`: run for this long instead
 //! - `KVS_SIM_FIRST` (0; `tests/long.sh` draws one): first seed
 //! - `KVS_SIM_THREADS` (all cores): number of parallel runs
@@ -29,6 +29,7 @@ mod node;
 mod operator;
 mod panics;
 mod plan;
+mod sites;
 mod story;
 mod strong;
 mod topology;
@@ -50,7 +51,7 @@ fn number(name: &str) -> Option<u64> {
 fn the_same_seed_gives_the_same_trace() {
     let is_at_the_edge = |plan: &Plan| {
         let features = plan.topology.features();
-        ["two hubs", "nat", "rate"].iter().all(|feature| features.contains(feature))
+        ["unadvertised", "rate"].iter().all(|feature| features.contains(feature))
     };
     let edge = (0..).map(Plan::draw).find(is_at_the_edge).expect("some seed has it all");
     let traces = [Plan::draw_for_mesh(7), edge].map(|plan| {

@@ -119,5 +119,5 @@ fn shows_enough(outcomes: &[Outcome]) -> bool {
     let lasting = waits > seeds / 20
         && all.let_go.min(all.restamped) > 0
         && sum(outcomes, |o| o.watched) > seeds;
-    is_enough && lasting && network > seeds / 2 && merges > 5 && kinds >= 30
+    is_enough && lasting && network > seeds / 2 && merges > 5 && kinds >= 24
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use kvs::gossip::{Datagrams, Received};
 use kvs::model::Member;
-use kvs::peer::{Dialer, Link};
+use kvs::peer::{Dialer, Link, SiteGate};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::mpsc;
@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use self::dial::SimDialer;
+pub use self::dial::SimSiteDialer;
 use self::socket::Socket;
 use crate::plan::Noise;
 use crate::topology::{Door, GOSSIP_PORT, PEER_PORT, Rate, Topology, public_ip};
@@ -65,6 +66,7 @@ struct Process {
     member: Member,
     datagrams: mpsc::Sender<Received>,
     accepted: mpsc::Sender<Arc<dyn Link>>,
+    gate: Option<Arc<dyn SiteGate>>,
     ended: CancellationToken,
 }
 
@@ -117,13 +119,6 @@ impl Traffic {
         match port {
             Port::Gossip => self.datagram_bytes += bytes as u64,
             Port::Peer => self.stream_bytes += bytes as u64,
-        }
-    }
-
-    pub fn and(self, other: Self) -> Self {
-        Self {
-            datagram_bytes: self.datagram_bytes + other.datagram_bytes,
-            stream_bytes: self.stream_bytes + other.stream_bytes,
         }
     }
 }
@@ -184,13 +179,19 @@ impl Network {
         let (datagrams, inbox) = mpsc::channel(1024);
         let (accepted, incoming) = mpsc::channel(64);
         let ended = CancellationToken::new();
-        let process = Process { slot, member: member.clone(), datagrams, accepted, ended };
+        let process =
+            Process { slot, member: member.clone(), datagrams, accepted, gate: None, ended };
         self.state().hosts[slot].process = Some(process.clone());
         Sockets {
             gossip: Box::new(Socket { network: self.clone(), slot, inbox }),
             dialer: Arc::new(SimDialer { network: self.clone(), process }),
             incoming,
         }
+    }
+
+    /// Lets sites connect to a process.
+    pub fn serve_sites(&self, slot: usize, gate: Arc<dyn SiteGate>) {
+        self.state().hosts[slot].process.as_mut().expect("it is attached").gate = Some(gate);
     }
 
     /// Ends a process. Its peers aren't told.
@@ -235,6 +236,10 @@ impl Network {
         let host = &mut self.state().hosts[slot];
         host.lease = host.lease.wrapping_add(1);
         host.flows.clear();
+    }
+
+    pub fn set_noise(&self, noise: Noise) {
+        self.state().noise = noise;
     }
 
     /// Clears all faults.
@@ -328,7 +333,6 @@ impl State {
     fn is_severed(&self, (from, to): Way, port: Port) -> bool {
         let is_blocked = self.hosts[from].is_blocked || self.hosts[to].is_blocked;
         (is_blocked && port == Port::Peer)
-            || !self.topology.has_path(from, to)
             || self.cuts.values().any(|ways| ways.contains(&(from, to)))
     }
 

@@ -11,12 +11,14 @@ use kvs::config::{self, Config};
 use kvs::gossip::Gossip;
 use kvs::gossip::seal::Keyring;
 use kvs::model::member::PeerStatus;
-use kvs::model::{Key, Member, MemberState, NodeId, Version};
+use kvs::model::{CaHash, Key, Member, MemberState, NodeId, Version};
 use kvs::node::members;
 use kvs::proto::reconcile::SessionLimits;
 use kvs::proto::secret::Secret;
+use kvs::proto::site::Join;
 use kvs::quorum::Quorum;
 use kvs::replication::{Replication, SyncRequest};
+use kvs::site::{Hub, HubParts};
 use kvs::store::engine::Engine;
 use kvs::store::identity::Identity;
 use kvs::store::identity::OpenError;
@@ -175,29 +177,42 @@ impl Node {
         }
     }
 
-    /// Starts the process. Returns `false` on a disk error, which would also stop a real node.
-    pub fn start(&mut self, common: &Common, rng: &mut StdRng) -> bool {
-        if self.disk.reopen().is_err() {
-            return false;
-        }
-        let (metrics, clock) = (Metrics::new(), Clock::from_source(self.clock.clone()));
+    /// Opens the store and starts its writer. Returns `None` on a disk error.
+    pub fn start_store(
+        &mut self,
+        common: &Common,
+        join: Option<&Join>,
+        metrics: &Arc<Metrics>,
+        rng: &mut StdRng,
+    ) -> Option<(Store, Arc<AtomicBool>, JoinHandle<()>)> {
+        self.disk.reopen().ok()?;
         let failures = self.disk.failures();
-        let opened = match self.open(common, &metrics) {
+        let opened = match self.open(common, join, metrics) {
             Err(OpenError::Storage(why)) if why.is_damage() && self.disk.is_damaged() => {
+                let clock = Clock::from_source(self.clock.clone());
                 repair(self.disk.as_ref(), &clock).expect("the disk can be repaired");
-                self.open(common, &metrics)
+                self.open(common, join, metrics)
             }
             opened => opened,
         };
         let (store, writer) = match opened {
             Ok(opened) => opened,
-            Err(_) if self.disk.failures() != failures => return false,
+            Err(_) if self.disk.failures() != failures => return None,
             Err(error) => panic!("the store does not open what it wrote: {error}"),
         };
         self.was_started = true;
         let recomputed = store.recomputed_fingerprint().expect("the disk can be read");
         assert_eq!(store.fingerprint(), recomputed, "VIOLATION: the digest after a restart");
         let (between, writer) = self.spawn_writer(writer, common.network.clone(), rng);
+        Some((store, between, writer))
+    }
+
+    /// Starts the process. Returns `false` on a disk error, which would also stop a real node.
+    pub fn start(&mut self, common: &Common, rng: &mut StdRng) -> bool {
+        let (metrics, clock) = (Metrics::new(), Clock::from_source(self.clock.clone()));
+        let Some((store, between, writer)) = self.start_store(common, None, &metrics, rng) else {
+            return false;
+        };
         let identity = store.identity();
         let me = member(self.slot, common.topology.advertised_ip(self.slot), identity, &clock);
         let stop = CancellationToken::new();
@@ -235,7 +250,39 @@ impl Node {
         true
     }
 
-    fn open(&self, common: &Common, metrics: &Arc<Metrics>) -> Result<(Store, Writer), OpenError> {
+    /// Makes the process that has just started a hub for sites.
+    pub fn start_hub(&mut self, common: &Common) -> Hub {
+        let up = self.up.as_mut().expect("it is up");
+        let clock = Clock::from_source(self.clock.clone());
+        let authorities = watch::Sender::new(vec![CaHash::default()]);
+        let (hub, runner) = Hub::new(HubParts {
+            store: up.store.clone(),
+            me: member(self.slot, common.topology.advertised_ip(self.slot), up.identity, &clock),
+            clock,
+            metrics: up.metrics.clone(),
+            settings: common.config.sync.clone(),
+            members: up.members.clone(),
+            peers: up.peers.clone(),
+            syncing: up.syncing.clone(),
+            sync: up.sync.clone(),
+            authorities: authorities.subscribe(),
+            forwarded: mpsc::channel(1).0,
+        });
+        let stop = up.stop.clone();
+        up.spawn(async move {
+            runner.run(stop).await;
+            drop(authorities);
+        });
+        common.network.serve_sites(self.slot, Arc::new(hub.clone()));
+        hub
+    }
+
+    fn open(
+        &self,
+        common: &Common,
+        join: Option<&Join>,
+        metrics: &Arc<Metrics>,
+    ) -> Result<(Store, Writer), OpenError> {
         let settings = Settings {
             blob_threshold_bytes: BLOB_THRESHOLD_BYTES,
             clock_drift_max: common.config.sync.clock_drift_max,
@@ -250,7 +297,8 @@ impl Node {
             boot: (!self.disk.host.synced).then(|| self.power_losses.to_string()),
             recent_bytes_max: 8192,
             unsaved_records_max: 0,
-            digest_key: common.secret.digest_key(),
+            site: join.map(|join| join.id),
+            digest_key: join.map_or(common.secret.digest_key(), Join::digest_key),
             cluster: Some(common.secret.cluster_id()),
             history_depth: common.config.revision_history_depth,
             idempotency_bytes_max: common.config.limits.idempotency_bytes_max,
@@ -362,8 +410,7 @@ impl Parts<'_> {
     fn spawn(self, common: &Common, stop: &CancellationToken, tasks: &mut JoinSet<()>) -> Views {
         let Self { slot, store, me, clock, metrics } = self;
         let Sockets { gossip: socket, dialer, incoming } = common.network.attach(slot, &me);
-        let is_metered = common.topology.site(slot).is_metered;
-        let (routes, routes_seen) = watch::channel(BTreeMap::new());
+        let (connected, connected_seen) = watch::channel(BTreeMap::new());
         let (found_sender, found) = mpsc::channel(64);
         let (peers, peers_seen) = watch::channel(BTreeMap::new());
         // The list may include this node.
@@ -379,8 +426,7 @@ impl Parts<'_> {
             me: me.clone(),
             keys: watch::channel(Arc::new(Keyring::first(&common.secret))).1,
             settings: config::GossipConfig { seeds, ..common.config.gossip.clone() },
-            is_metered,
-            routes: routes_seen,
+            connected: connected_seen,
             found: found_sender,
             known,
             since: watch::Sender::default(),
@@ -402,11 +448,11 @@ impl Parts<'_> {
             dialer,
             incoming,
             found,
-            routes,
+            connected,
             probe_period: common.config.gossip.probe_period,
             members: members.clone(),
             me: me.clone(),
-            settings: config::SyncConfig { metered: is_metered, ..common.config.sync.clone() },
+            settings: common.config.sync.clone(),
             limits: common.limits,
             clock,
             metrics,

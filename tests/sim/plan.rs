@@ -120,8 +120,6 @@ pub enum Event {
     Flapping { a: usize, b: usize, each: Duration, times: u32 },
     /// A node is cut off from all others, except for brief contacts.
     Contacts { at: usize, apart: Duration, contact: Duration, times: u32 },
-    /// The NAT router of a node gets a new address and forgets its mappings.
-    NewAddress { at: usize },
     /// A node's peer connections are blocked, but gossip still works.
     Blocked { at: usize, lasting: Duration },
     /// A node freezes, along with its traffic, disk and clients.
@@ -161,7 +159,7 @@ pub enum Event {
 }
 
 impl Plan {
-    /// Draws a plan. Half of them have a topology other than the full mesh.
+    /// Draws a plan. Half of them have slow links, brief contacts or unadvertised addresses.
     pub fn draw(seed: u64) -> Self {
         let mut plan = Self::draw_for_mesh(seed);
         // A separate generator leaves the rest of the plan as it is.
@@ -257,10 +255,6 @@ impl Plan {
     /// May give routers new addresses, and leave nodes with only brief contacts.
     fn draw_edge_events(&self, rng: &mut StdRng) -> Vec<(Duration, Event)> {
         let mut events = Vec::new();
-        for _ in 0..*pick(rng, &[0, 2, 8]) {
-            let at = rng.random_range(0..self.nodes);
-            events.push((self.draw_moment(rng), Event::NewAddress { at }));
-        }
         for _ in 0..*pick(rng, &[0, 0, 1, 2]) {
             let contacts = Event::Contacts {
                 at: rng.random_range(0..self.nodes),
@@ -378,7 +372,7 @@ impl Plan {
 const KINDS: u32 = 18;
 
 impl Noise {
-    fn draw(rng: &mut StdRng) -> Self {
+    pub fn draw(rng: &mut StdRng) -> Self {
         // Keep the rate low for most seeds and high for a few.
         let mut part = |most: f64| {
             let scale = *pick(rng, &[0.0, 0.1, 0.3, 1.0]);

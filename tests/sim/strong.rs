@@ -116,7 +116,7 @@ impl Run {
             book: Arc::new(Mutex::new(Book::new(world.start))),
             keeper,
             changes: *pick(&mut rng, &[0.0, 0.003, 0.01, 0.05]),
-            recovery: rng.random_bool(0.3).then_some(moment),
+            recovery: rng.random_bool(0.6).then_some(moment),
             is_timely,
             world,
             rng,

@@ -14,8 +14,6 @@ pub const PEER_PORT: u16 = 7947;
 /// The default is a full mesh of fast links.
 #[derive(Clone, Debug, Default)]
 pub struct Topology {
-    /// If this isn't zero, the first nodes are hubs, and the others reach only those.
-    pub hubs: usize,
     /// By slot. Nodes beyond the end have the default.
     pub sites: Vec<Site>,
 }
@@ -29,8 +27,6 @@ pub struct Site {
     pub rate: Option<Rate>,
     /// What its link adds to the delay of each packet.
     pub distance: Duration,
-    /// `sync.metered`.
-    pub is_metered: bool,
 }
 
 /// What gets in from outside.
@@ -75,11 +71,6 @@ impl Topology {
         self.sites.get(slot).copied().unwrap_or_default()
     }
 
-    /// Returns whether packets are routed between two nodes.
-    pub fn has_path(&self, a: usize, b: usize) -> bool {
-        self.hubs == 0 || a.min(b) < self.hubs || a == b
-    }
-
     /// Returns the address of a node's own interface.
     pub fn local_ip(&self, slot: usize) -> IpAddr {
         match self.site(slot).door {
@@ -95,56 +86,40 @@ impl Topology {
         self.local_ip(slot)
     }
 
-    /// Returns the seeds of every node: the hubs, or else the first two nodes.
+    /// Returns the seeds of every node: the first two nodes.
     pub fn seeds(&self) -> Vec<String> {
-        let count = if self.hubs == 0 { 2 } else { self.hubs };
-        (0..count).map(|slot| SocketAddr::new(public_ip(slot), GOSSIP_PORT).to_string()).collect()
+        (0..2).map(|slot| SocketAddr::new(public_ip(slot), GOSSIP_PORT).to_string()).collect()
     }
 
     pub fn slowest(&self) -> Option<Rate> {
         self.sites.iter().filter_map(|site| site.rate).min_by_key(|rate| rate.bytes_per_second)
     }
 
-    pub fn has_metered(&self) -> bool {
-        self.sites.iter().any(|site| site.is_metered)
-    }
-
     /// Names what sets this topology apart, for the coverage tally.
     pub fn features(&self) -> Vec<&'static str> {
         let any = |is: fn(&Site) -> bool| self.sites.iter().any(is);
         let features = [
-            ("one hub", self.hubs == 1),
-            ("two hubs", self.hubs == 2),
-            ("firewall", any(|site| site.door == Door::Firewall)),
-            ("nat", any(|site| matches!(site.door, Door::Nat { .. }))),
             ("unadvertised", any(|site| site.is_unadvertised)),
             ("rate", self.slowest().is_some()),
             ("distance", any(|site| !site.distance.is_zero())),
-            ("metered", self.has_metered()),
         ];
         features.into_iter().filter(|(_, is_present)| *is_present).map(|(name, _)| name).collect()
     }
 
-    /// Draws a topology in which any two nodes reach each other or share a neighbour.
+    /// Draws a topology in which all nodes reach each other.
     pub fn draw(rng: &mut StdRng, nodes: usize) -> Self {
-        let hubs = (*pick(rng, &[0, 0, 1, 2])).min(nodes - 1);
-        let closed = *pick(rng, &[0.0, 0.5, 1.0]);
         let unadvertised = *pick(rng, &[0.0, 0.0, 0.5]);
         let slow = *pick(rng, &[0.0, 0.3, 0.6]);
-        let metered = *pick(rng, &[0.0, 0.0, 0.4]);
-        let draw_site = |slot| {
-            let is_closed = slot >= hubs.max(1) && rng.random_bool(closed);
-            let door = *pick(rng, &[Door::Firewall, Door::Nat { host: 2 }, Door::Nat { host: 3 }]);
+        let draw_site = |_| {
             let queue = Duration::from_millis(*pick(rng, &[100, 1_000, 8_000]));
             let rate = Rate::kbit(*pick(rng, &[128, 256, 2_000]), queue);
             Site {
                 distance: Duration::ZERO,
-                door: if is_closed { door } else { Door::Open },
+                door: Door::Open,
                 is_unadvertised: rng.random_bool(unadvertised),
                 rate: rng.random_bool(slow).then_some(rate),
-                is_metered: rng.random_bool(metered),
             }
         };
-        Self { hubs, sites: (0..nodes).map(draw_site).collect() }
+        Self { sites: (0..nodes).map(draw_site).collect() }
     }
 }

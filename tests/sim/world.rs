@@ -34,10 +34,6 @@ const STEP: Duration = Duration::from_millis(500);
 const THOROUGH_EVERY: u64 = 4;
 /// Virtual time allowed for convergence: a suspicion timeout, dial backoff and a few sessions.
 const AGREE: Duration = Duration::from_secs(90);
-/// The extra time if a link is metered, because its silence takes a minute to end a connection.
-const AGREE_METERED: Duration = Duration::from_secs(120);
-/// The interval between sessions on an idle metered link.
-const METERED_IDLE: Duration = Duration::from_secs(900);
 /// How long they must then stay unchanged.
 const STAY: Duration = Duration::from_secs(10);
 
@@ -303,8 +299,7 @@ impl World {
 
     /// Returns how long the nodes may take to agree.
     fn patience(&self) -> Duration {
-        let metered = if self.plan.topology.has_metered() { AGREE_METERED } else { Duration::ZERO };
-        AGREE + metered + self.transfer_time()
+        AGREE + self.transfer_time()
     }
 
     /// Returns how long the slowest link takes for what may be waiting to cross it.
@@ -396,10 +391,6 @@ impl World {
         // The new time has to last, and simulating a whole day would take too long.
         if self.plan.tombstones_kept == DAY {
             return self.stay().await;
-        }
-        if self.plan.topology.has_metered() {
-            // It takes a session to confirm the time, and those are rare here.
-            tokio::time::sleep(METERED_IDLE).await;
         }
         // Future-dated records that two wrong clocks agreed on are not due yet.
         let is_due = |header: Header| match header.content {

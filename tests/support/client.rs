@@ -173,7 +173,8 @@ impl Client {
             let (found, rest) = sample.split_once('{').unwrap_or((sample, ""));
             let given: Vec<_> = rest.trim_end_matches('}').split(',').collect();
             let all = wanted.iter().all(|label| given.contains(&label.as_str()));
-            (found == name && all).then(|| value.parse::<u64>().expect("a whole number"))
+            (found == name && all)
+                .then(|| value.trim_end_matches(".0").parse::<u64>().expect("a whole number"))
         });
         samples.sum()
     }

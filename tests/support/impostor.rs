@@ -62,8 +62,7 @@ impl Impostor {
             me: me.clone(),
             keys: watch::channel(Arc::new(Keyring::first(&secret))).1,
             settings: config.gossip.clone(),
-            is_metered: false,
-            routes: watch::Sender::default().subscribe(),
+            connected: watch::Sender::default().subscribe(),
             // It never dials.
             found: mpsc::channel(1).0,
             known: watch::Sender::default(),
@@ -95,11 +94,8 @@ async fn serve_link(
 ) {
     // A node starts no session before it has this greeting.
     let Ok(mut pushes) = link.open(StreamKind::Push).await else { return };
-    let links = Push::Links { heartbeat_ms: 0, is_metered: false, changes: Vec::new() };
-    for message in [Push::Report(Report::default()), links] {
-        // If the connection is lost, the loop below ends at once.
-        let _ = pushes.send(&wire::encode(&message)).await;
-    }
+    // If the connection is lost, the loop below ends at once.
+    let _ = pushes.send(&wire::encode(&Push::Report(Report::default()))).await;
     let mut streams = JoinSet::new();
     while let Ok((kind, stream)) = link.accept().await {
         streams.spawn(serve(kind, stream, answer.clone()));

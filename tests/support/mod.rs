@@ -19,6 +19,7 @@ pub mod preload;
 pub mod proxy;
 pub mod raw;
 pub mod relay;
+pub mod site;
 pub mod skew;
 mod skip;
 pub mod wait;

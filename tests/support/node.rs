@@ -27,6 +27,8 @@ pub struct Place {
     settings: toml::Table,
     /// The directory for `--dev` mode, if enabled.
     develops: Option<PathBuf>,
+    /// The join string, if this is a site.
+    pub join: Option<String>,
     /// How to start the process.
     surroundings: Surroundings,
     /// Logged errors that contain any of these strings are expected.
@@ -79,6 +81,7 @@ impl Place {
             dir,
             settings,
             develops: None,
+            join: None,
             surroundings: Surroundings::default(),
             bears: Vec::new(),
             trusted: None,
@@ -161,6 +164,7 @@ impl Place {
             None => command::clean(command::binary()),
         };
         command.envs(self.surroundings.environment.iter().cloned()).arg("serve");
+        command.envs(self.join.iter().map(|join| ("KVS_JOIN", join)));
         match &self.develops {
             Some(dir) => {
                 command.env("TMPDIR", dir).args(["--dev", "--set", "http.listen=127.0.0.1:0"])
@@ -180,7 +184,7 @@ impl Place {
         command::finish(command, b"")
     }
 
-    /// Starts the node and waits until it is ready or, if it has seeds, until it is listening.
+    /// Starts the node and waits until it is ready or, if it has seeds or hubs, until it is listening.
     pub async fn start(self) -> Node {
         let logged = fs::read(self.log_file()).map_or(0, |log| log.len());
         let out = self.dir.join("out");
@@ -279,7 +283,10 @@ impl Node {
         if let Some(status) = self.child.try_wait().expect("its status") {
             panic!("{} ended instead of serving: {status}", self.place.name);
         }
-        if self.place.surroundings.ready_in_log || self.place.has_seeds() {
+        if self.place.surroundings.ready_in_log
+            || self.place.has_seeds()
+            || self.place.join.is_some()
+        {
             let log = self.log();
             let found = log.get(logged..).and_then(|new| new.split_once("listening http="));
             if let Some((rest, _)) = found.and_then(|(_, rest)| rest.split_once('\n')) {

@@ -22,7 +22,7 @@ const FUNCTION_LINES_MAX: usize = 120;
 const FILE_LINES: (usize, usize) = (600, 1000);
 
 /// The allowed imports of each module: `model <- proto <- shells <- node <- cli`.
-const DIRECTION: [(&str, &[&str]); 17] = [
+const DIRECTION: [(&str, &[&str]); 18] = [
     ("model", &[]),
     ("net", &[]),
     ("clock", &["model"]),
@@ -36,9 +36,12 @@ const DIRECTION: [(&str, &[&str]); 17] = [
     ("gossip", &["net", "model", "proto", "clock", "config", "telemetry"]),
     ("quorum", &["store", "peer", "model", "proto", "clock", "config", "telemetry"]),
     ("replication", &["quorum", "store", "peer", "model", "proto", "clock", "config", "telemetry"]),
+    ("site", &["replication", "store", "peer", "model", "proto", "clock", "config", "telemetry"]),
     (
         "ops",
         &[
+            "site",
+            "peer",
             "api",
             "quorum",
             "store",
@@ -52,11 +55,24 @@ const DIRECTION: [(&str, &[&str]); 17] = [
     ),
     (
         "http",
-        &["ops", "api", "store", "certificate", "model", "proto", "clock", "config", "telemetry"],
+        &[
+            "ops",
+            "site",
+            "peer",
+            "api",
+            "store",
+            "certificate",
+            "model",
+            "proto",
+            "clock",
+            "config",
+            "telemetry",
+        ],
     ),
     (
         "node",
         &[
+            "site",
             "net",
             "model",
             "proto",

@@ -28,18 +28,18 @@ const NETWORK_OPTIONAL: &str = "\nAfter=network.target\n";
 const NETWORK_AWAITED: &str = "\nWants=network-online.target\nAfter=network-online.target\n";
 
 const AFTER_HELP: &str = "\
-Examples:
+Example:
   kvs cluster init --node edge-1=10.0.0.1 --node edge-2=10.0.0.2 --dir prod
-  kvs cluster init --node hub=203.0.113.1 --site van=127.0.0.1 --metered van --dir fleet
 
-The first one creates:
+This creates:
   ca.pem, ca-key.pem    the certificate authority
   gossip.key            the cluster secret
   ops.key               signs tokens: kvs token new --key prod/ops.key --scope admin --expires 12h
   hosts/edge-1/         the files for edge-1: copy them to /etc/kvs, make the kvs user their
                         owner, and install kvs.service in /etc/systemd/system
 
-Once the nodes run, name the voters for strong keys with `kvs quorum init`.
+Once the nodes run, name the voters for strong keys with `kvs quorum init`. Machines behind NAT or
+in places that you do not trust need none of these files: add them with `kvs site add`.
 
 Keep this directory safe, because anyone who has it has full control of the cluster. To add a
 node, run the command again with the full list of nodes. That also reissues each certificate that
@@ -51,16 +51,9 @@ pub enum ClusterCommand {
     #[command(after_help = AFTER_HELP)]
     Init {
         /// A node's name and the address other machines use to reach it (repeatable)
-        #[arg(long = "node", value_name = "NAME=ADDRESS", required_unless_present = "sites")]
+        #[arg(long = "node", value_name = "NAME=ADDRESS", required = true)]
         #[arg(value_parser = parse_node)]
         nodes: Vec<NodeAt>,
-        /// A node that only dials out, e.g. from behind NAT, and the address its own clients use
-        /// (repeatable)
-        #[arg(long = "site", value_name = "NAME=ADDRESS", value_parser = parse_node)]
-        sites: Vec<NodeAt>,
-        /// Reduce the idle traffic of this node or site by setting `sync.metered` (repeatable)
-        #[arg(long, value_name = "NAME")]
-        metered: Vec<String>,
         /// Extra host name or IP address to add to the certificates, e.g. for a load balancer
         /// (repeatable)
         #[arg(long = "host", value_name = "HOST")]
@@ -97,35 +90,22 @@ fn parse_node(text: &str) -> Result<NodeAt, String> {
 }
 
 pub fn cluster(command: &ClusterCommand, out: &mut Output<'_>) -> Result {
-    let ClusterCommand::Init { nodes, sites, metered, hosts, dir } = command;
-    if nodes.is_empty() {
-        let problem = "sites only dial out, so add at least one --node that they can reach";
-        return Err(CliError::Usage(problem.to_owned()));
-    }
-    let all = || nodes.iter().chain(sites);
+    let ClusterCommand::Init { nodes, hosts, dir } = command;
     let mut names = BTreeSet::new();
-    if let Some(twice) = all().find(|node| !names.insert(&node.name)) {
+    if let Some(twice) = nodes.iter().find(|node| !names.insert(&node.name)) {
         return Err(CliError::Usage(format!("node {} is listed twice", twice.name)));
     }
-    if let Some(unknown) = metered.iter().find(|name| !names.contains(name)) {
-        let name = printable(unknown);
-        return Err(CliError::Usage(format!(
-            "--metered {name}: no --node or --site has that name"
-        )));
-    }
     make_keys(dir)?;
-    for node in all() {
-        write_host(dir, node, hosts, &configuration(node, nodes, metered.contains(&node.name)))?;
+    for node in nodes {
+        write_host(dir, node, hosts, &configuration(node, nodes))?;
     }
     let hosts = dir.join("hosts");
     if out.is_json() {
         return out.line(&json!({ "hosts": hosts, "nodes": names }).to_string());
     }
-    // sites may all have the same address
-    let places = nodes.iter().map(|node| &node.address).chain(sites.iter().map(|site| &site.name));
-    for (node, place) in all().zip(places) {
+    for node in nodes {
         let from = printable(&hosts.join(&node.name).display().to_string());
-        out.line(&format!("wrote {from}: copy it to /etc/kvs on {place}"))?;
+        out.line(&format!("wrote {from}: copy it to /etc/kvs on {}", node.address))?;
     }
     out.line("next: start kvs on each host, then run `kvs quorum init` (or use deploy/cluster.sh)")
 }
@@ -209,12 +189,8 @@ fn write_host(dir: &Path, node: &NodeAt, hosts: &[String], configuration: &str) 
     files::write(&host.join("kvs.toml"), configuration, true)
 }
 
-/// Returns a node's `kvs.toml`. One that is not among the `seeds` is a site, which keeps the default
-/// loopback addresses for gossip and peers and so only dials out.
-fn configuration(node: &NodeAt, seeds: &[NodeAt], is_metered: bool) -> String {
-    let is_seed = seeds.iter().any(|seed| seed.name == node.name);
-    let listen =
-        |port| if is_seed { format!("listen = \"{}\"\n", node.at(port)) } else { String::new() };
+/// Returns a node's `kvs.toml`.
+fn configuration(node: &NodeAt, seeds: &[NodeAt]) -> String {
     let seeds: Vec<_> = seeds.iter().map(|seed| format!("\"{}\"", seed.at(7946))).collect();
     format!(
         r#"# Written by `kvs cluster init`. `kvs config default` describes all settings.
@@ -236,19 +212,20 @@ keys_dir = "/etc/kvs/keys"
 dir = "/var/lib/kvs/backups"
 
 [gossip]
-{gossip}seeds = [{seeds}]
+listen = "{gossip}"
+seeds = [{seeds}]
 key_file = "/etc/kvs/gossip.key"
 
 [peer]
-{peer}ca = "/etc/kvs/ca.pem"
+listen = "{peer}"
+ca = "/etc/kvs/ca.pem"
 cert = "/etc/kvs/node.pem"
 key = "/etc/kvs/node-key.pem"
-{sync}"#,
+"#,
         name = node.name,
         http = node.at(8080),
-        gossip = listen(7946),
-        peer = listen(7947),
-        sync = if is_metered { "\n[sync]\nmetered = true\n" } else { "" },
+        gossip = node.at(7946),
+        peer = node.at(7947),
         seeds = seeds.join(", "),
     )
 }
@@ -260,15 +237,10 @@ mod tests {
     use super::*;
     use crate::config::Config;
 
-    fn init(dir: &Path, nodes: &[&str], sites: &[&str], metered: &[&str]) -> Result {
+    fn init(dir: &Path, nodes: &[&str]) -> Result {
         let parse = |texts: &[&str]| texts.iter().map(|text| parse_node(text).unwrap()).collect();
-        let command = ClusterCommand::Init {
-            nodes: parse(nodes),
-            sites: parse(sites),
-            metered: metered.iter().map(|&name| name.to_owned()).collect(),
-            hosts: Vec::new(),
-            dir: dir.to_owned(),
-        };
+        let command =
+            ClusterCommand::Init { nodes: parse(nodes), hosts: Vec::new(), dir: dir.to_owned() };
         cluster(&command, &mut Output::new(&mut Vec::new(), crate::cli::output::Format::Text))
     }
 
@@ -278,33 +250,12 @@ mod tests {
     }
 
     #[test]
-    fn sites_dial_the_nodes_and_are_never_seeds() {
-        let home = tempfile::tempdir().unwrap();
-        let dir = home.path().join("fleet");
-        let hubs = ["hub=10.0.0.1"];
-        let sites = ["shop=192.168.1.2", "van=127.0.0.1"];
-        let problem = |result: Result| result.unwrap_err().to_string();
-        assert!(problem(init(&dir, &[], &sites, &[])).contains("at least one --node"));
-        assert!(problem(init(&dir, &hubs, &hubs, &[])).contains("hub is listed twice"));
-        assert!(problem(init(&dir, &hubs, &sites, &["bus"])).contains("--metered bus"));
-        assert!(!dir.exists());
-        init(&dir, &hubs, &sites, &["van"]).unwrap();
-        for host in ["hub", "shop", "van"] {
-            let Config { gossip, peer, sync, .. } = load(&dir, host);
-            assert_eq!(gossip.seeds, ["10.0.0.1:7946"]);
-            let is_hidden = [gossip.listen, peer.listen].map(|listen| listen.ip().is_loopback());
-            assert_eq!((is_hidden, sync.metered), ([host != "hub"; 2], host == "van"), "{host}");
-        }
-        assert_eq!(load(&dir, "shop").http.listen.to_string(), "192.168.1.2:8080");
-    }
-
-    #[test]
     fn a_certificate_that_no_longer_fits_is_reissued() {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path();
         let read = |path: &str| fs::read_to_string(dir.join(path)).unwrap();
         let run = |node| {
-            init(dir, &[node], &[], &[]).unwrap();
+            init(dir, &[node]).unwrap();
             certificate::describe(&read("hosts/a/node.pem")).unwrap()
         };
         run("a=10.0.0.1");
@@ -332,7 +283,7 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join("prod");
         let nodes = ["a=localhost", "b=::1"];
-        let run = |nodes: &[&str]| init(&dir, nodes, &[], &[]);
+        let run = |nodes: &[&str]| init(&dir, nodes);
         run(&nodes[..1]).unwrap();
         let read = |path: &str| fs::read_to_string(dir.join(path)).unwrap();
         let before = ["ca.pem", "gossip.key", "a.pem", "hosts/a/keys/ops.pub.pem"].map(read);

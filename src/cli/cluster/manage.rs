@@ -7,7 +7,7 @@ use reqwest::Method;
 use serde_json::json;
 use serde_json::value::RawValue;
 
-use super::quorum;
+use super::{quorum, site};
 use crate::api::request::LeaveBody;
 use crate::api::{self, Cluster, Member, Sessions};
 use crate::cli::client::{Client, LONG_TIMEOUT, RESPONSE_TIMEOUT};
@@ -82,6 +82,14 @@ pub async fn status(client: &Client, out: &mut Output<'_>) -> Result {
         }
         out.red_if(["down", "not ready", "no sync with"].contains(label), &line)
     })?;
+    if cluster.site.is_some() {
+        return Ok(());
+    }
+    if cluster.cluster_id.is_some()
+        && let Some(text) = site::summary(client).await
+    {
+        out.line(&format!("{:<16} {text}", "sites"))?;
+    }
     let (text, has_failed) = quorum::summary(client).await;
     out.red_if(has_failed, &format!("{:<16} {}", "quorum", printable(&text)))
 }
@@ -110,7 +118,11 @@ fn status_lines(cluster: &Cluster) -> Vec<(&'static str, String)> {
         ("fingerprint", short(&cluster.fingerprint)),
         ("converged", converged),
     ];
-    if cluster.cluster_id.is_some() {
+    if let Some(site) = &cluster.site {
+        // a site knows no members, and its fingerprint matches no other node's
+        lines.retain(|(label, _)| !["members", "fingerprint", "converged"].contains(label));
+        lines.extend(site_lines(cluster, site));
+    } else if cluster.cluster_id.is_some() {
         let writes = cluster.unreplicated.map_or("unknown".to_owned(), |n| n.to_string());
         lines.push(("unreplicated", writes));
     }
@@ -132,27 +144,45 @@ fn status_lines(cluster: &Cluster) -> Vec<(&'static str, String)> {
     lines
 }
 
+fn site_lines(cluster: &Cluster, site: &api::OwnSite) -> Vec<(&'static str, String)> {
+    let list = |prefixes: &[String]| {
+        let names = prefixes.iter().map(|it| if it.is_empty() { "(everything)" } else { it });
+        names.collect::<Vec<_>>().join(", ")
+    };
+    let (name, address) = (or_dash(site.hub.as_ref()), or_dash(site.address.as_ref()));
+    let hub = match &site.last_contact_at {
+        _ if site.connected => format!("connected to {name} at {address}"),
+        Some(at) => format!("not connected; last contact at {}", short_time(at, false)),
+        None => "not connected".to_owned(),
+    };
+    let converged = match cluster.converged {
+        Some(true) => "yes, this site is up to date with its hub",
+        _ if site.connected => "no, this site is catching up with its hub",
+        _ => "unknown, this site is not connected",
+    };
+    vec![
+        ("site reads", list(&site.read)),
+        ("site writes", list(&site.write)),
+        ("hub", hub),
+        ("last error", site.error.clone().unwrap_or_default()),
+        ("converged", converged.to_owned()),
+        ("unsent", or_dash(cluster.unreplicated)),
+    ]
+}
+
 fn short(fingerprint: &str) -> String {
     fingerprint.chars().take(FINGERPRINT_CHARS_MAX).collect()
 }
 
 fn convergence(cluster: &Cluster) -> String {
     let alive = cluster.peers().filter(|member| member.state == MemberState::Alive);
-    // members that are reached through another do not report to this node
-    let (relayed, compared): (Vec<_>, Vec<_>) = alive.partition(|member| member.via.is_some());
-    let alive = relayed.len() + compared.len();
+    let compared: Vec<_> = alive.collect();
     let (verdict, separator) = match cluster.converged {
-        Some(true) if alive == 0 => {
+        Some(true) if compared.is_empty() => {
             // members that did not shut down may be accepting writes on the other side of a cut
             let is_cut_off = cluster.peers().any(|member| member.state != MemberState::Stopped);
             let verdict = if is_cut_off { "unknown," } else { "yes, but" };
             return format!("{verdict} no other member is alive");
-        }
-        Some(true) if !relayed.is_empty() => {
-            return format!(
-                "yes, with all directly connected members ({} of {alive})",
-                compared.len()
-            );
         }
         Some(true) => return "yes, all alive members report the same fingerprint".into(),
         Some(false) => ("no", ": "),
@@ -226,6 +256,9 @@ pub async fn members(client: &Client, out: &mut Output<'_>) -> Result {
         let fields: BTreeMap<&str, &RawValue> = client.parse(&body)?;
         return out.json(fields.get("members").map_or("[]", |json| json.get()).as_bytes());
     }
+    if cluster.site.is_some() {
+        note("this node is a site, so it knows only itself; `kvs status` shows its hub");
+    }
     let wide = out.is_wide();
     let (data, skew) = if wide { ("FINGERPRINT", "CLOCK SKEW") } else { ("DATA", "SKEW") };
     let columns = [
@@ -250,16 +283,8 @@ fn member_row(cluster: &Cluster, member: &Member, wide: bool) -> Vec<String> {
     let age =
         cluster.stale_for(member).map(|age| format!(", {} ago", span(age))).unwrap_or_default();
     let is_local = member.id == cluster.node.member.id;
-    let link = match &member.via {
-        Some(neighbour) => format!("via {neighbour}"),
-        None if member.connected => "direct".to_owned(),
-        None => "-".to_owned(),
-    };
-    // a relayed member's fingerprint and `unseen` can only be left over from an earlier connection
-    let is_relayed = member.via.is_some();
     let data = match &member.fingerprint {
         _ if is_local => "(this node)".to_owned(),
-        _ if is_relayed => "-".to_owned(),
         None => "unknown".to_owned(),
         Some(theirs) if *theirs == cluster.fingerprint => format!("equal{age}"),
         Some(theirs) if wide => format!("differs: {}{age}", short(theirs)),
@@ -269,13 +294,13 @@ fn member_row(cluster: &Cluster, member: &Member, wide: bool) -> Vec<String> {
         member.name.clone(),
         member.id.to_string(),
         state_name(member).to_owned() + if member.error.is_some() { ", no sync" } else { "" },
-        link,
+        if member.connected { "direct" } else { "-" }.to_owned(),
         member.http.clone(),
         member.gossip.clone(),
         member.peer.clone(),
         data,
         short_time(&or_dash(member.last_sync_at.as_ref()), wide),
-        or_dash(member.unseen.filter(|_| !is_relayed)),
+        or_dash(member.unseen),
         or_dash(member.clock_skew_ms.map(|ms| format!("{ms} ms"))),
     ]
 }
@@ -291,14 +316,16 @@ pub async fn sync(client: &Client, out: &mut Output<'_>) -> Result {
     } else {
         // the sync has already happened, so fall back to IDs if the names cannot be fetched
         let cluster = client.get("/cluster").await.and_then(|body| client.parse::<Cluster>(&body));
-        let members = cluster.map(|cluster| cluster.members).unwrap_or_default();
+        let (members, site) = cluster.map(|it| (it.members, it.site)).unwrap_or_default();
+        let hub = site.map(|site| or_dash(site.hub));
         let wide = out.is_wide();
         let numbers = &["ROUNDS", "SENT", "RECEIVED", "RECORDS SENT", "RECORDS RECEIVED", "TIME"];
         let mut grid = Grid::new(&[&["PEER", "ID"][..], numbers, &["RESULT"]].concat())
             .only_if(wide, &["ID", "ROUNDS", "SENT", "RECEIVED"])
             .right(numbers)
             .whole(&["RESULT"]);
-        let rows: Vec<_> = peers.iter().map(|peer| session_row(peer, &members, wide)).collect();
+        let rows: Vec<_> =
+            peers.iter().map(|peer| session_row(peer, &members, hub.clone(), wide)).collect();
         out.table(&mut grid, &rows)?;
     }
     match peers.iter().filter(|peer| peer.error.is_some()).count() {
@@ -310,11 +337,16 @@ pub async fn sync(client: &Client, out: &mut Output<'_>) -> Result {
     }
 }
 
-fn session_row(session: &SyncReport, members: &[Member], wide: bool) -> Vec<String> {
+fn session_row(
+    session: &SyncReport,
+    members: &[Member],
+    hub: Option<String>,
+    wide: bool,
+) -> Vec<String> {
     let id = session.id.to_string();
     let name = match members.iter().find(|member| member.id == session.id.uuid()) {
         Some(member) => member.name.clone(),
-        None => format!("..{}", short_id(&id)),
+        None => hub.unwrap_or_else(|| format!("..{}", short_id(&id))),
     };
     let records =
         |n: u64, bytes| if wide { n.to_string() } else { format!("{n} ({})", size(bytes)) };
@@ -528,35 +560,6 @@ mod tests {
         let lines = status_lines(&cluster);
         let absent = ["syncing", "seeds", "certificate"];
         assert!(lines.iter().all(|(name, _)| !absent.contains(name)), "{lines:?}");
-    }
-
-    #[test]
-    fn a_site_is_compared_only_with_its_hub() {
-        let mut report = report();
-        let print = report["fingerprint"].clone();
-        let at = |time: &str| format!("2026-11-23T03:{time}.000000Z");
-        report["members"] = json!([
-            member(1, &json!({"fingerprint": print, "fingerprint_at": at("13:30")})),
-            member(
-                2,
-                &json!({"fingerprint": print, "fingerprint_at": at("13:01"), "connected": true})
-            ),
-            member(3, &json!({"via": "n2"})),
-            member(4, &json!({"via": "n2", "fingerprint": "cd".repeat(32), "unseen": 7})),
-        ]);
-        report["converged"] = json!(true);
-        let yes = "yes, with all directly connected members (1 of 3)";
-        assert_eq!(words(&report, "converged"), yes);
-        let cluster = cluster(&report);
-        let cells = |member| {
-            let row = member_row(&cluster, member, false);
-            format!("{}; {}; {}", row[3], row[7], row[9])
-        };
-        let rows: Vec<_> = cluster.peers().map(cells).collect();
-        assert_eq!(rows, ["direct; equal; -", "via n2; -; -", "via n2; -; -"]);
-        report["converged"] = json!(false);
-        report["members"][1]["fingerprint"] = json!("ef".repeat(32));
-        assert_eq!(words(&report, "converged"), "no: n2 differs");
     }
 
     #[test]

@@ -4,4 +4,5 @@ pub mod backup;
 pub mod init;
 pub mod manage;
 pub mod quorum;
+pub mod site;
 pub mod ui;

@@ -73,6 +73,8 @@ struct Fields<'a> {
     _parent: Option<IgnoredAny>,
     #[serde(rename = "size")]
     _size: Option<IgnoredAny>,
+    #[serde(rename = "unsent")]
+    _unsent: Option<IgnoredAny>,
 }
 
 /// Field names and their common synonyms, for "did you mean" suggestions.

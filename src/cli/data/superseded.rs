@@ -34,13 +34,18 @@ Examples:
   kvs superseded --resolve app/name --dismiss          discard the lost write
 
 When two nodes write the same key concurrently, one of the writes loses in the merge. Only the
-node that accepted that write reports it, so check each node that your clients write to.
+node that accepted that write reports it, so check each member that your clients write to. Sites
+send their reports to the cluster, so you can resolve those on any member.
 
 Values in the CAUSAL column:
   concurrent  the winning write was made without seeing the lost one
   unknown     cannot be determined: more than 16 nodes wrote the key, the winner is gone, or
               correcting a slow clock made the value expire early
   let_go      a value from another node that was deleted while this node was offline
+  refused     a site made the write, but its scope changed before the write reached a hub
+
+A site's report is `unverified` if the site may not write the key, or was removed. It could be
+forged, so you can read and dismiss it, but not use --keep.
 
 --keep only succeeds if the key is still at the winning version. If it has changed, review the
 new version and pass it with --expect-uuid. Both --keep and --dismiss remove the report. The
@@ -165,6 +170,10 @@ pub async fn superseded(client: &Client, args: Superseded, out: &mut Output<'_>)
                 out.raw(&bytes)
             }
         }
+        (None, Some(_)) if report.unverified => Err(CliError::Failed {
+            code: "unverified",
+            message: format!("nothing was written: {}", distrust(&report)),
+        }),
         (None, Some(keep)) => {
             let swap = resolution(client, key, &report, keep, &args).await?;
             let sent = swap.send(client, key, WaitOption::default(), "resolved", out).await;
@@ -184,8 +193,18 @@ pub async fn superseded(client: &Client, args: Superseded, out: &mut Output<'_>)
     }
 }
 
+fn distrust(report: &SupersededItem<'_>) -> String {
+    format!(
+        "site {} may not write {}, so this report could be forged. Read the value with --get lost, \
+         store it with `kvs put` if you trust it, and remove the report with --dismiss",
+        or_dash(report.site.as_ref()),
+        report.key
+    )
+}
+
 async fn dismiss(client: &Client, report: &SupersededItem<'_>) -> Result<Vec<u8>> {
-    let path = format!("{}?uuid={}", key_path("superseded", &report.key), report.lost.uuid);
+    let mut path = format!("{}?uuid={}", key_path("superseded", &report.key), report.lost.uuid);
+    path.extend(report.site.as_ref().map(|site| format!("&site={}", query_value(site))));
     client.fetch(client.request(Method::DELETE, &path), RESPONSE_TIMEOUT).await
 }
 
@@ -219,14 +238,21 @@ async fn for_each_page(
 
 async fn list(client: &Client, args: &Superseded, out: &mut Output<'_>) -> Result {
     let wide = out.is_wide();
-    let mut grid =
-        Grid::new(&["KEY", "LOST", "MERGED", "CAUSAL", "SIZE", "TXN", "WINNER", "WON BY", "VALUE"])
+    let columns =
+        ["KEY", "SITE", "LOST", "MERGED", "CAUSAL", "SIZE", "TXN", "WINNER", "WON BY", "VALUE"];
+    let new_grid = |has_sites| {
+        Grid::new(&columns)
+            .only_if(has_sites, &["SITE"])
             .only_if(wide, &["TXN", "WINNER", "WON BY"])
             .right(&["SIZE"])
-            .whole(&["LOST", "MERGED"]);
-    let row = |SupersededItem { key, lost, winner, causal, txn, at }: SupersededItem<'_>| {
+            .whole(&["LOST", "MERGED"])
+    };
+    let (mut grid, mut has_sites) = (new_grid(false), false);
+    let row = |item: SupersededItem<'_>| {
+        let SupersededItem { key, lost, winner, causal, txn, at, site, unverified } = item;
         vec![
             key.to_string(),
+            or_dash(site) + if unverified { " (unverified)" } else { "" },
             lost.uuid.to_string(),
             short_time(&at, wide),
             causal.into(),
@@ -238,16 +264,26 @@ async fn list(client: &Client, args: &Superseded, out: &mut Output<'_>) -> Resul
         ]
     };
     let listed = for_each_page(client, &args.under.prefix, args.limit, |page| {
+        let items: Vec<SupersededItem<'_>> = page.parse(client)?;
+        if !has_sites && items.iter().any(|item| item.site.is_some()) {
+            (grid, has_sites) = (new_grid(true), true);
+        }
         if page.truncated {
             out.flush()?;
-            note("older reports were dropped to stay within storage.superseded_bytes_max");
+            let dropped = "older reports were dropped to stay within storage.superseded_bytes_max";
+            let held = if has_sites {
+                "a site has more reports, which follow as you resolve these, or "
+            } else {
+                ""
+            };
+            note(&format!("{held}{dropped}"));
         }
         if page.items.is_empty() {
             Ok(())
         } else if out.is_json() {
             page.print_json(out)
         } else {
-            out.table(&mut grid, &page.parse(client)?.into_iter().map(row).collect::<Vec<_>>())
+            out.table(&mut grid, &items.into_iter().map(row).collect::<Vec<_>>())
         }
     });
     if listed.await? == 0 && !out.is_json() {
@@ -262,10 +298,13 @@ async fn find(client: &Client, key: &Key, uuid: Option<Uuid>) -> Result<Vec<u8>>
     let parent = key.as_str().rsplit_once('/').map_or("", |(parent, _)| parent);
     let prefix = Prefix::parse(parent).unwrap_or_else(|_| Prefix::all());
     let mut found = None;
+    let mut has_verified = false;
     for_each_page(client, &prefix, None, |page| {
         for (report, json) in page.parse::<SupersededItem<'_>>(client)?.iter().zip(&page.items) {
             let is_wanted = uuid.is_none_or(|uuid| uuid == report.lost.uuid);
-            if report.key == *key && is_wanted {
+            // a forged report must not hide a real one
+            if report.key == *key && is_wanted && !(has_verified && report.unverified) {
+                has_verified = !report.unverified;
                 found = Some(json.get().as_bytes().to_vec());
             }
         }
@@ -325,9 +364,18 @@ async fn show(
     let grid = Grid::new(&["WHICH", "UUID", "TIME", "ORIGIN", "SIZE", "VALUE"]);
     out.table(&mut grid.right(&["SIZE"]).whole(&["UUID"]).ids(&["ORIGIN"]), &rows)?;
     out.flush()?;
+    if report.unverified {
+        note(&distrust(report));
+        return Ok(());
+    }
+    if let Some(site) = &report.site {
+        note(&format!("site {site} reported this lost write"));
+    }
     note(&format!(
-        "to resolve, run: kvs superseded --resolve '{key}' --keep lost{expect} (or keep `winner` \
-         or `@FILE`, or --dismiss); use --get lost or --get winner to see a full value"
+        "to resolve, run: kvs superseded --resolve '{}' --keep lost{expect} (or keep `winner` \
+         or `@FILE`, or --dismiss); use --get lost or --get winner to see a full value",
+        // a site chooses the key, and the operator pastes this into a shell
+        key.as_str().replace('\'', r"'\''")
     ));
     Ok(())
 }

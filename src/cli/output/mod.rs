@@ -19,7 +19,7 @@ use crate::clock::Clock;
 /// A shortened UUID keeps its last digits, because the first ones are a timestamp.
 pub const SHORT_ID_CHARS: usize = 8;
 /// The table columns whose times are shown relative to now on a terminal.
-const TIME_COLUMNS: [&str; 4] = ["TIME", "EXPIRES", "MERGED", "LAST SYNC"];
+const TIME_COLUMNS: [&str; 5] = ["TIME", "CONTACT", "EXPIRES", "MERGED", "LAST SYNC"];
 
 /// Longer than any key, but small enough for a `u16` column width.
 const CELL_CHARS_MAX: usize = 8192;

@@ -20,8 +20,8 @@ use axum::routing::{any, get, put};
 use serde::Serialize;
 use serde_json::json;
 
-pub(super) use request::token;
 use request::{Client, DATACENTER};
+pub(super) use request::{parameter, token};
 
 use super::extract::Anyone;
 use super::respond::{self, JSON, Rejection};
@@ -133,7 +133,7 @@ impl From<Error> for Failure {
         let info = error.code.info();
         let (status, lead) = match error.code {
             Code::Unauthenticated => (403, "ACL not found"),
-            Code::Forbidden => (403, "Permission denied"),
+            Code::Forbidden | Code::OutOfScope => (403, "Permission denied"),
             Code::NoQuorum => (500, "No cluster leader"),
             Code::OutcomeUnknown => (500, info.title),
             // OpenTofu splits its state when it reads "too large".

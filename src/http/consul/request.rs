@@ -54,7 +54,7 @@ pub(in crate::http) fn token<'a>(
 }
 
 /// Returns the first value of a query parameter, still escaped.
-fn parameter<'a>(uri: &'a Uri, name: &str) -> Option<&'a str> {
+pub(in crate::http) fn parameter<'a>(uri: &'a Uri, name: &str) -> Option<&'a str> {
     let mut pairs = uri.query()?.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     pairs.find(|(given, _)| *given == name).map(|(_, value)| value)
 }

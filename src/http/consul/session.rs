@@ -34,7 +34,8 @@ pub(super) async fn create(
         let text = format!("Request too large: a session is limited to {BODY_BYTES_MAX} bytes");
         return Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, text));
     }
-    let session = parse(if body.is_empty() { b"{}" } else { &body }, &ops.member().name)?;
+    let node = client.caller.site().map_or(&ops.member().name, |site| &site.name);
+    let session = parse(if body.is_empty() { b"{}" } else { &body }, node)?;
     json_response(&json!({ "ID": ops.create_session(&client.caller, session).await? }))
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::extract::State;
+use axum::extract::{Extension, State};
 use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -17,6 +17,7 @@ use super::request::{Client, fields, undecodable};
 use super::{Reply, json_response};
 use crate::config::LimitsConfig;
 use crate::http::extract::RequestBody;
+use crate::http::relay::Relay;
 use crate::http::respond::{self, JSON};
 use crate::model::shown;
 use crate::ops::consul::{Verb, VerbFailure, key_of};
@@ -41,10 +42,13 @@ type Parsed = Result<Verb, String>;
 pub(super) async fn txn(
     State(ops): State<Arc<Ops>>,
     client: Client,
+    relay: Option<Extension<Relay>>,
     body: Result<RequestBody, Error>,
 ) -> Reply {
     ops.admit(&client.caller, Intent::Txn)?;
-    let (parsed, permit) = body?.parse(&client.caller, 1, parse_verbs).await?;
+    let parse =
+        |text: &Bytes, limits: &LimitsConfig| Ok((parse_verbs(text, limits)?, text.clone()));
+    let ((parsed, text), permit) = body?.parse(&client.caller, 1, parse).await?;
     let mut verbs = Vec::new();
     let mut mistakes = Vec::new();
     for (index, verb) in parsed.into_iter().enumerate() {
@@ -56,6 +60,15 @@ pub(super) async fn txn(
     if !mistakes.is_empty() {
         return rolled_back(mistakes);
     }
+    if let Some(Extension(relay)) = relay
+        && !verbs.is_empty()
+        && verbs.iter().all(|verb| verb.key().is_strong())
+    {
+        verbs.iter().try_for_each(|verb| ops.admit_verb(&client.caller, verb))?;
+        let is_write = verbs.iter().any(Verb::is_write);
+        return Ok(Box::pin(relay.send(&ops, &client.caller, &text, is_write)).await?);
+    }
+    drop(text);
     match ops.consul_txn(&client.caller, verbs, permit).await? {
         Ok(found) => {
             let text = ops.render(found, |items, to| {

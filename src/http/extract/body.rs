@@ -108,8 +108,12 @@ impl RequestBody {
         self.parse(caller, 0, |body, _| parse_swap(body)).await
     }
 
-    pub(in crate::http) async fn txn(self, caller: &Caller) -> Result<(Txn, BodyPermit), Error> {
-        self.parse(caller, 3, parse_txn).await
+    /// Returns the text too, which a site may have to forward.
+    pub(in crate::http) async fn txn(
+        self,
+        caller: &Caller,
+    ) -> Result<((Txn, Bytes), BodyPermit), Error> {
+        self.parse(caller, 3, |text, limits| Ok((parse_txn(text, limits)?, text.clone()))).await
     }
 
     /// Reads a small JSON object.
@@ -155,7 +159,7 @@ impl RequestBody {
     ///
     /// # Errors
     /// `request_timeout`, `overloaded`, or `bad_request` for a truncated body.
-    async fn read(
+    pub(in crate::http) async fn read(
         &mut self,
         caller: &Caller,
         max: usize,

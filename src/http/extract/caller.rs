@@ -47,6 +47,9 @@ pub(in crate::http) fn authenticate_with(
     token: Option<&str>,
 ) -> Result<Caller, Error> {
     let author = author(ops, &parts.method, &parts.headers, &parts.extensions);
+    if let Some(Forwarder { caller, .. }) = parts.extensions.get() {
+        return Ok(ops.attribute(caller.clone(), author));
+    }
     ops.authenticate(token, author, parts.extensions.get().map(Client::connection))
 }
 
@@ -62,6 +65,13 @@ impl FromRequestParts<Arc<Ops>> for Anyone {
     }
 }
 
+/// A request extension that replaces the token and connection if a site has forwarded the request.
+#[derive(Clone)]
+pub(in crate::http) struct Forwarder {
+    pub(in crate::http) caller: Caller,
+    pub(in crate::http) address: IpAddr,
+}
+
 /// A request extension with the route's name in the audit log.
 #[derive(Clone, Copy)]
 pub(in crate::http) struct RouteName(pub(in crate::http) &'static str);
@@ -75,8 +85,11 @@ pub(in crate::http) fn author(
 ) -> Author {
     let proxies = &ops.config().http.trusted_proxies;
     let client = extensions.get::<Client>();
+    let address = client.map(|client| client_address(client.address, headers, proxies));
+    let forwarder = extensions.get::<Forwarder>();
     Author {
-        address: client.map(|client| client_address(client.address, headers, proxies)),
+        address: address.or(forwarder.map(|it| it.address)),
+        site: forwarder.and_then(|it| it.caller.site()).map(|site| site.name.clone()),
         method: Some(method_name(method)),
         route: extensions.get::<RouteName>().map(|name| name.0),
         ..Author::default()

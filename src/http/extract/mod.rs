@@ -17,13 +17,15 @@ mod unknown;
 mod writes;
 
 pub(super) use body::RequestBody;
-pub(super) use caller::{Anyone, RouteName, authenticate_with, author, bearer_token};
+pub(super) use caller::{Anyone, Forwarder, RouteName, authenticate_with, author, bearer_token};
 pub(super) use headers::{ReadHeaders, WriteHeaders, prefers_ndjson, range_conditions};
 pub(super) use path::unescape;
 pub(super) use query::{
     AskedConsistency, Exact, Limit, NoParams, Params, PatchTtl, TouchTtl, Ttl, Wait,
 };
 pub(super) use range::byte_range;
-pub(super) use rights::{AdminCaller, ReadKey, ReadPrefix, SwapKey, WriteKey, WritePrefix};
+pub(super) use rights::{
+    AdminCaller, ReadKey, ReadPrefix, ReportPrefix, SwapKey, WriteKey, WritePrefix,
+};
 #[cfg(test)]
 pub(super) use writes::parse_txn;

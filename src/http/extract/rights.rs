@@ -84,6 +84,25 @@ impl FromRequestParts<Arc<Ops>> for WritePrefix {
     }
 }
 
+/// For reading or dismissing reports. On a site, they also cover keys that have left its scope.
+pub(in crate::http) struct ReportPrefix(pub(in crate::http) Caller, pub(in crate::http) Prefix);
+
+impl FromRequestParts<Arc<Ops>> for ReportPrefix {
+    type Rejection = Error;
+
+    async fn from_request_parts(parts: &mut Parts, ops: &Arc<Ops>) -> Result<Self, Error> {
+        let caller = authenticate(ops, parts).await?.for_reports();
+        let prefix = path::prefix(parts.uri.path())?;
+        if parts.method.is_safe() {
+            caller.check_read_prefix(&prefix)?;
+        } else {
+            // `Intent::Write` would also admit a `cas` token that sends a conditional header.
+            ops.admit(&caller, Intent::DeleteRange(&prefix))?;
+        }
+        Ok(Self(caller, prefix))
+    }
+}
+
 pub(in crate::http) struct AdminCaller(pub(in crate::http) Caller, pub(in crate::http) Admin);
 
 impl FromRequestParts<Arc<Ops>> for AdminCaller {

@@ -18,9 +18,9 @@ const NO_ROUTE: &str = "none";
 /// before `/{` it starts with.
 const UNDESCRIBED: &[&str] =
     &["/ui/{file}", "/v1/kv/{key}", "/v1/txn", "/v1/session/{action}", "/v1/{other}"];
-const STATUSES: [u16; 23] = [
-    200, 201, 204, 206, 304, 307, 400, 401, 403, 404, 405, 408, 409, 412, 413, 415, 416, 421, 429,
-    500, 501, 503, 504,
+const STATUSES: [u16; 24] = [
+    101, 200, 201, 204, 206, 304, 307, 400, 401, 403, 404, 405, 408, 409, 412, 413, 415, 416, 421,
+    429, 500, 501, 503, 504,
 ];
 const OTHER: &str = "other";
 

@@ -8,6 +8,7 @@ use crate::api::request::{
     BackupOptions, LeaveBody, ModeBody, QuorumBody, RevokeBody, SwapBody, TxnBody,
 };
 use crate::api::schema::{AnySchema, schema_of};
+use crate::api::sites::{Site, SiteBody, Sites};
 use crate::api::{
     Backup, Backups, Children, Cluster, Envelope, Erased, Health, History, Left, Mode,
     QuorumStatus, Revocation, Revocations, Scanned, Sessions, SupersededPage, TxnOutcome, Written,
@@ -33,8 +34,11 @@ pub(in crate::http) static ROUTES: &[Route] = &[
     route("/cluster/mode", &[("GET", &MODE), ("PUT", &SET_MODE)]),
     route("/cluster/leave", &[("POST", &LEAVE)]),
     route("/quorum", &[("GET", &QUORUM), ("PUT", &SET_VOTERS)]),
+    route("/sites", &[("GET", &SITES)]),
+    route("/sites/{name}", &[("GET", &SITE), ("PUT", &PUT_SITE), ("DELETE", &REMOVE_SITE)]),
     route("/admin/backup", &[("GET", &BACKUPS), ("POST", &BACK_UP)]),
     route("/access/revocations", &[("GET", &REVOCATIONS), ("POST", &REVOKE)]),
+    route("/tunnel", &[("GET", &TUNNEL)]),
     route("/health/live", &[("GET", &LIVE)]),
     route("/health/ready", &[("GET", &READY)]),
     route("/health/readable", &[("GET", &READABLE)]),
@@ -71,7 +75,7 @@ const TIMESTAMP: Field = field("Kvs-Timestamp", "The version's timestamp in micr
 const ORIGIN: Field = field("Kvs-Origin", "The node that accepted the write.");
 const EXPIRES_AT: Field = field("Kvs-Expires-At", "When the value expires, if ever.");
 
-const KEY_ERRORS: &[Code] = &[Code::BadKey, Code::KeyTooLong];
+const KEY_ERRORS: &[Code] = &[Code::BadKey, Code::KeyTooLong, Code::OutOfScope];
 const READ_ERRORS: &[Code] = &[Code::Syncing, Code::StorageFull];
 const WRITE_ERRORS: &[Code] =
     &[Code::Syncing, Code::ReadOnly, Code::StorageFull, Code::IdempotencyMismatch];
@@ -402,7 +406,8 @@ static HISTORY: Endpoint = Endpoint {
 static SUPERSEDED: Endpoint = Endpoint {
     summary: "Lists writes under a prefix that this node acknowledged but that lost to a \
               concurrent write. Values that other nodes deleted while this node was away are \
-              listed as `let_go`.",
+              listed as `let_go`. A member also lists the reports of all sites, including writes \
+              that a change of scope has `refused`.",
     query: Some(schema_of::<superseded::SupersededQuery>),
     replies: &[Reply::json::<SupersededPage<'_>>(
         "Up to `limit` reports (default 1,000) in merge order, or fewer if they exceed \
@@ -478,6 +483,12 @@ static CLUSTER: Endpoint = Endpoint {
         "fingerprint":"0000000000000000000000000000000000000000000000000000000000000000",
         "keys":1,"tombstones":0,"converged":true,"unreplicated":1}"#,
     ..endpoint("cluster", Right::Token)
+};
+
+static TUNNEL: Endpoint = Endpoint {
+    summary: "Opens the WebSocket through which a site reaches this member where UDP is blocked.",
+    replies: &[Reply::raw(101, &[], "Each binary message now carries one QUIC datagram.")],
+    ..endpoint("tunnel", Right::Open)
 };
 
 static LIVE: Endpoint = Endpoint {
@@ -571,6 +582,76 @@ static SET_VOTERS: Endpoint = Endpoint {
     ..endpoint("set_voters", Right::Admin)
 };
 
+/// The example of a site, with `$more` fields.
+macro_rules! site_example {
+    ($more:literal) => {
+        concat!(
+            r#"{"name":"shop-7","id":"3f1c9a52-7c3c-8b6f-9d11-0f5f0c2b9a10",
+        "public_key":"cc0be6c3063c2ab47041db56ae356e80867821057bddadb9923ff6d666d2aa45",
+        "read":["config"],"write":["shops/7"],"hubs":["a.example.com:7947"],"default_hubs":false,
+        "quota_bytes":268435456,"used_bytes":0,"state":"never","hub":null,"last_contact_at":null,
+        "up_to_date":false,"software":null,"lost_writes":0,"error":null"#,
+            $more,
+            "}"
+        )
+    };
+}
+
+const HUB_ERRORS: &[Code] = &[Code::FeatureDisabled, Code::Syncing, Code::StorageFull];
+
+static SITES: Endpoint = Endpoint {
+    summary: "Lists all sites, including those that are away or connected to another member.",
+    replies: &[Reply::json::<Sites>("The sites.")],
+    errors: &[HUB_ERRORS],
+    example: concat!(r#"{"sites":["#, site_example!(""), "]}"),
+    ..endpoint("sites", Right::Admin)
+};
+
+static SITE: Endpoint = Endpoint {
+    summary: "Returns a site's settings and state.",
+    replies: &[Reply::json::<Site>("The site.")],
+    errors: &[HUB_ERRORS, &[Code::SiteNotFound]],
+    example_path: Some("/sites/shop-7"),
+    example: site_example!(""),
+    ..endpoint("site", Right::Admin)
+};
+
+static PUT_SITE: Endpoint = Endpoint {
+    summary: "Adds a site, or changes its key, scope, hubs or quota. The client makes the key pair \
+              and sends only the public key. A change applies at once if the site is connected, \
+              and otherwise when it next connects.",
+    headers: &[
+        &field("If-Match", "With `*`, only changes an existing site."),
+        &field("If-None-Match", "With `*`, only adds a new site."),
+    ],
+    body: Some(Payload::json::<SiteBody>(
+        r#"{"public_key":"cc0be6c3063c2ab47041db56ae356e80867821057bddadb9923ff6d666d2aa45",
+        "read":["config"],"write":["shops/7"],"hubs":["a.example.com"]}"#,
+    )),
+    replies: &[
+        Reply { status: 201, ..Reply::json::<Site>("The site was added.") },
+        Reply::json::<Site>("The site was changed."),
+    ],
+    errors: &[
+        HUB_ERRORS,
+        &[Code::BadJson, Code::BodyTooLarge, Code::SiteNotFound, Code::SiteExists],
+    ],
+    example_path: Some("/sites/shop-7"),
+    example_headers: &[("if-none-match", "*")],
+    example: site_example!(r#","join_prefix":"kvs1.BnNob3AtNxA_HJpS.""#),
+    ..endpoint("put_site", Right::Admin)
+};
+
+static REMOVE_SITE: Endpoint = Endpoint {
+    summary: "Locks a site out for good. Reachable members end its connection within a second; the \
+              rest do so when they reconnect. Its writes stay, and its name can be used again.",
+    replies: &[Reply::json::<Erased>("The removal is durable and in effect on this node.")],
+    errors: &[HUB_ERRORS, &[Code::SiteNotFound]],
+    example_path: Some("/sites/shop-7"),
+    example: r#"{"deleted":1}"#,
+    ..endpoint("remove_site", Right::Admin)
+};
+
 static BACKUPS: Endpoint = Endpoint {
     summary: "Lists the 100 most recent backups in `backup.dir`, newest first.",
     replies: &[Reply::json::<Backups>("The backups. Each was verified when it was created.")],
@@ -603,7 +684,7 @@ static REVOKE: Endpoint = Endpoint {
               members reject the token within a second; the rest do so when they reconnect.",
     body: Some(Payload::json::<RevokeBody>(r#"{"jti":"019ae0c4-37a1-7c55-b1d2-2f0c6f1d9a3e"}"#)),
     replies: &[Reply::json::<Revocation>("The revocation is durable and in effect on this node.")],
-    errors: &[ADMIN_ERRORS],
+    errors: &[&[Code::FeatureDisabled], ADMIN_ERRORS],
     example: r#"{"jti":"019ae0c4-37a1-7c55-b1d2-2f0c6f1d9a3e",
         "revoked_at":"2023-11-14T22:13:20.000001Z",
         "kept_until":"2023-12-14T22:15:20.000001Z"}"#,

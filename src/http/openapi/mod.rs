@@ -25,13 +25,14 @@ pub use reference::reference;
 
 use crate::api::Problem;
 use crate::api::code::Code;
-use crate::api::schema::schema_of;
+use crate::api::schema::{NameSchema, schema_of};
 use crate::http::extract::{Anyone, NoParams, Params};
 use crate::http::respond::{self, JSON, OCTET_STREAM, PROBLEM_JSON, Rejection};
 use crate::model::Key;
 use crate::ops::Error;
 
-const ABOUT: &str = "Every node has a full copy of the data and serves requests \
+const ABOUT: &str = "Members have a full copy of the data, and sites have their share. \
+    Every node serves requests \
     locally, except that a majority of the voters decides the keys under `strong/`. Each \
     response includes `Kvs-Node`, the id of the node that served it, and `X-Request-Id`, which \
     identifies the request in the log. Key segments are separated by `/`, which \
@@ -112,7 +113,8 @@ fn document() -> Value {
             path.insert(method.to_ascii_lowercase(), described);
         }
         if let Some((_, name)) = route.template.trim_end_matches('}').split_once('{') {
-            let schema = schema_of::<Key>(&mut requests);
+            let schema = if name == "name" { schema_of::<NameSchema> } else { schema_of::<Key> };
+            let schema = schema(&mut requests);
             let key = json!({ "name": name, "in": "path", "required": true, "schema": schema });
             path.insert("parameters".to_owned(), json!([key]));
         }
@@ -177,7 +179,7 @@ fn tag(base: &str) -> &'static str {
     match base.split('/').nth(1).unwrap_or_default() {
         "kv" | "touch" | "cas" | "txn" | "history" => "keys",
         "ls" | "scan" | "watch" | "superseded" => "prefixes",
-        "cluster" | "quorum" => "cluster",
+        "cluster" | "quorum" | "sites" => "cluster",
         "admin" | "access" => "admin",
         _ => "node",
     }

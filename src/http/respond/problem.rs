@@ -86,9 +86,9 @@ impl Rejection {
         serde_json::to_vec(&problem).unwrap_or_default()
     }
 
-    /// Attaches a denial or an internal error to its response, for the logs.
+    /// Attaches a denial or a failure to its response, for the logs and for `forward`.
     pub(in crate::http) fn keep_behind(response: &mut Response, error: Error) {
-        if error.code.is_denial() || error.code == Code::Internal {
+        if error.code.is_denial() || error.code.info().status >= 500 {
             response.extensions_mut().insert(Arc::new(error));
         }
     }

@@ -77,9 +77,10 @@ async fn envelope_response(
     form: ContentForm,
 ) -> Result<Response, Error> {
     let tag = respond::etag(found.value.header.version.uuid);
+    let unsent = ops.is_unsent(&found.value.header);
     let text = ops.render(found, move |entry, to| {
         let scope = (read.consistency == Consistency::Quorum).then(|| "quorum".into());
-        respond::write_json(&Envelope { scope, ..Envelope::of(&read.key, entry, form) }, to)
+        respond::write_json(&Envelope { scope, unsent, ..Envelope::of(&read.key, entry, form) }, to)
     });
     let mut response = respond::ok(JSON, text.await?);
     response.headers_mut().insert(ETAG, tag);

@@ -50,7 +50,7 @@ pub(in crate::http) async fn list(
     let response = listed.value.content.map(|page| {
         let body = Children {
             prefix: prefix.as_str().to_owned(),
-            children: page.items.iter().map(child).collect(),
+            children: page.items.iter().map(|it| child(&ops, it)).collect(),
             next: page.next.as_ref().map(cursor),
         };
         Json(body).into_response()
@@ -58,13 +58,14 @@ pub(in crate::http) async fn list(
     Ok(respond::with_scope(range_response(response, listed.value.tag, listed.position), scope))
 }
 
-fn child(child: &ChildEntry) -> Child {
+fn child(ops: &Ops, child: &ChildEntry) -> Child {
     let path = child.place.path().as_str();
     Child {
         name: path.rsplit_once('/').map_or(path, |(_, name)| name).to_owned(),
         kind: if child.version.is_some() { "key" } else { "dir" }.into(),
         uuid: child.version.map(|version| version.uuid),
         timestamp: child.version.map(|version| version.timestamp),
+        unsent: child.version.is_some() && ops.is_key_unsent(child.place.path()),
     }
 }
 
@@ -147,10 +148,14 @@ async fn page_response(
     page: Reserved<Page>,
     form: ContentForm,
 ) -> Result<Response, Error> {
+    let unsent: Vec<_> = page.value.items.iter().map(|(_, it)| ops.is_unsent(&it.header)).collect();
     let text = ops.render(page, move |page, to| {
+        let items = page.items.iter().zip(unsent);
         let body = api::Page {
             prefix: prefix.as_str().to_owned(),
-            items: page.items.iter().map(|(key, entry)| Envelope::of(key, entry, form)).collect(),
+            items: items
+                .map(|((key, entry), unsent)| Envelope { unsent, ..Envelope::of(key, entry, form) })
+                .collect(),
             next: page.next.clone().map(|key| cursor(&ChildPlace::Key(key))),
         };
         respond::write_json(&body, to)

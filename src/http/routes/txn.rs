@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::extract::State;
+use axum::extract::{Extension, State};
 use axum::response::Response;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -10,10 +10,11 @@ use serde::Deserialize;
 use crate::api::envelope::{self, ContentForm};
 use crate::api::{Envelope, TxnOutcome, TxnResult};
 use crate::http::extract::{Exact, Params, RequestBody, Wait, WriteHeaders};
+use crate::http::relay::Relay;
 use crate::http::respond::{self, JSON};
 use crate::model::{Key, Version};
 use crate::ops::{Caller, Error, Intent, Ops, WriteOptions};
-use crate::store::OperationResult;
+use crate::store::{Operation, OperationResult};
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
@@ -27,11 +28,22 @@ pub(in crate::http) async fn txn(
     caller: Caller,
     Params(query): Params<TxnQuery>,
     headers: WriteHeaders,
+    relay: Option<Extension<Relay>>,
     body: RequestBody,
 ) -> Result<Response, Error> {
     ops.admit(&caller, Intent::Txn)?;
     headers.check_unconditional("compare")?;
-    let (mut txn, permit) = body.txn(&caller).await?;
+    let ((mut txn, text), permit) = body.txn(&caller).await?;
+    if let Some(Extension(relay)) = relay
+        && txn.keys().next().is_some()
+        && txn.keys().all(Key::is_strong)
+    {
+        caller.check_txn(&txn)?;
+        let is_write =
+            txn.success.iter().chain(&txn.failure).any(|it| matches!(it, Operation::Write(..)));
+        return Box::pin(relay.send(&ops, &caller, &text, is_write)).await;
+    }
+    drop(text);
     txn.uuid = headers.uuid_or(txn.uuid)?;
     let options = WriteOptions { wait: query.wait.0, queue: false, body: permit };
     let outcome = ops.txn(&caller, txn, options).await?;

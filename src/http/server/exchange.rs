@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -15,7 +15,8 @@ use tokio_util::sync::CancellationToken;
 use tower::{Service, ServiceExt as _};
 
 use super::activity::{Activity, ConnectionState, TrackedRequest, TrackedResponse};
-use crate::ops::ClientConnection;
+use crate::ops::{ClientConnection, Tunnel};
+use crate::store::lock;
 
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 pub(super) const CLOSE: HeaderValue = HeaderValue::from_static("close");
@@ -45,6 +46,8 @@ pub(super) struct Exchanges<S> {
     /// The `Keep-Alive` header that advertises the idle timeout.
     pub(super) keep_alive: HeaderValue,
     pub(super) stop: CancellationToken,
+    /// Takes over the connection after the last response.
+    pub(super) tunnel: Mutex<Option<Tunnel>>,
 }
 
 impl<S: Service<Request, Response = Response, Error = Infallible> + Clone> Exchanges<S> {
@@ -91,8 +94,12 @@ impl<S: Service<Request, Response = Response, Error = Infallible> + Clone> Excha
             && conn.is_reusable(expects_continue).await
             && !conn.is_surplus()
             && !self.stop.is_cancelled();
+        let tunnel = response.extensions_mut().remove::<Arc<Tunnel>>();
         let headers = response.headers_mut();
-        if stays_open {
+        if let Some(tunnel) = tunnel {
+            *lock(&self.tunnel) = Arc::into_inner(tunnel);
+            headers.insert(CONNECTION, const { HeaderValue::from_static("upgrade") });
+        } else if stays_open {
             headers.insert(CONNECTION, const { HeaderValue::from_static("keep-alive") });
             headers.insert(KEEP_ALIVE, self.keep_alive.clone());
         } else {

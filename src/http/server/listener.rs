@@ -38,6 +38,7 @@ use crate::config::Config;
 use crate::http::respond::{Rejection, add_common_headers, uuid_header};
 use crate::model::NodeId;
 use crate::ops::{Error, Ops};
+use crate::store::lock;
 use crate::telemetry::Metrics;
 
 /// Delay after a failed accept, which usually means the process is out of file descriptors.
@@ -167,6 +168,7 @@ impl Server {
             keep_alive: keep_alive.try_into().unwrap_or(HeaderValue::from_static("timeout=1")),
             // Checking a token takes its lock, so each connection gets its own.
             stop: self.stop.child_token(),
+            tunnel: None.into(),
         };
         let Exchanges { stream, conn, stop, .. } = &exchanges;
         let (_, head_max) = self.silence_max(conn);
@@ -186,6 +188,14 @@ impl Server {
         } else {
             self.serve_requests(&mut socket, &exchanges).await
         };
+        let tunnel = lock(&exchanges.tunnel).take();
+        if let Some(tunnel) = tunnel.filter(|_| error.is_none() && !conn.is_busy()) {
+            // A busy connection is never evicted.
+            conn.begin();
+            // The box keeps the tasks of all other connections small.
+            stop.run_until_cancelled(Box::pin(tunnel.serve(socket.transport))).await;
+            return;
+        }
         self.finish(socket.transport, stream, conn, error).await;
     }
 

@@ -100,8 +100,8 @@ const ROUTES: &[Mistake] = &[
         "no route matches `/`; the routes are `/kv/{key}`, `/touch/{key}`, `/cas/{key}`, \
          `/txn`, `/ls/{prefix}`, `/scan/{prefix}`, `/history/{key}`, `/superseded/{prefix}`, \
          `/watch/{prefix}`, `/cluster`, `/cluster/sync`, `/cluster/mode`, `/cluster/leave`, \
-         `/quorum`, `/admin/backup`, `/access/revocations`, `/health/live`, `/health/ready`, \
-         `/health/readable`, `/metrics`, `/openapi.json`",
+         `/quorum`, `/sites`, `/sites/{name}`, `/admin/backup`, `/access/revocations`, `/tunnel`, \
+         `/health/live`, `/health/ready`, `/health/readable`, `/metrics`, `/openapi.json`",
     ),
     (
         "POST",

@@ -9,4 +9,5 @@ mod openapi;
 mod operations;
 pub(super) mod rig;
 mod schemas;
+mod sites;
 mod txn;

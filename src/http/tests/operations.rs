@@ -119,12 +119,20 @@ fn reply_schema(schema: SchemaOf) -> Schemas {
 #[tokio::test]
 async fn examples_match_real_responses() {
     let home = tempfile::tempdir().unwrap();
-    // The API description is tested separately.
-    for operation in operations().filter(|operation| operation.id != "openapi") {
+    // The API description and the tunnel are tested separately.
+    for operation in operations().filter(|operation| !["openapi", "tunnel"].contains(&operation.id))
+    {
         let (id, status) = (operation.id, operation.replies[0].status);
         let ops = match id {
             "leave" => {
                 rig::ops(Arc::new(Memory::default()), |config| config.clustering_enabled = true)
+            }
+            "put_site" => rig::hub(),
+            "sites" | "site" | "remove_site" => {
+                let ops = rig::hub();
+                rig::send(&ops, request(operations().find(|it| it.id == "put_site").unwrap()))
+                    .await;
+                ops
             }
             "backups" | "back_up" => with_backup(&home).await,
             _ => node().await,

@@ -20,8 +20,10 @@ use crate::http::router;
 use crate::model::{Member, Timestamp};
 use crate::ops::{Caller, Handles, LeaveRequest, Ops};
 use crate::quorum::Quorum;
+use crate::site::{Hub, HubParts};
 use crate::store::audit::Author;
 use crate::store::engine::Engine;
+use crate::store::memory::Memory;
 use crate::store::{Settings, Store};
 use crate::telemetry::Metrics;
 
@@ -85,6 +87,26 @@ pub(crate) fn handles(
     Handles { leave, ..Handles::standalone(store, quorum, Arc::new(config), metrics, clock, me) }
 }
 
+/// Creates the only member of a cluster, to which sites can be added.
+pub(crate) fn hub() -> Arc<Ops> {
+    let node = handles(Arc::new(Memory::default()), Clock::system(), |_| {});
+    let (hub, runner) = Hub::new(HubParts {
+        store: node.store.clone(),
+        me: node.me.clone(),
+        clock: node.clock.clone(),
+        metrics: node.metrics.clone(),
+        settings: node.config.sync.clone(),
+        members: node.members.clone(),
+        peers: node.peers.clone(),
+        syncing: node.syncing.clone(),
+        sync: node.sync.clone(),
+        authorities: tokio::sync::watch::channel(Vec::new()).1,
+        forwarded: mpsc::channel(1).0,
+    });
+    tokio::spawn(runner.run(CancellationToken::new()));
+    Ops::new(Handles { hub: Some(hub), ..node }, CancellationToken::new())
+}
+
 /// Returns a caller of a node without authentication.
 pub(crate) fn caller(ops: &Ops) -> Caller {
     ops.authenticate(None, Author::default(), None).unwrap()
@@ -112,7 +134,10 @@ fn endpoint_of(request: &Request<Body>) -> Option<&'static Endpoint> {
     let path = request.uri().path();
     let is_under = |base: &str| path.strip_prefix(base).is_some_and(|rest| rest.starts_with('/'));
     let route = ROUTES.iter().find(|route| {
-        path == route.base() || (route.template != route.base() && is_under(route.base()))
+        let is_site = route.template == "/sites/{name}" && is_under("/sites");
+        is_site
+            || path == route.base()
+            || (route.template != route.base() && is_under(route.base()))
     })?;
     route.endpoints.iter().find(|(method, _)| request.method() == *method).map(|(_, it)| *it)
 }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-use super::scope::{TokenScope, covered_parts, covers, covers_all, escaped};
+use super::scope::{TokenScope, covered_parts, covers, covers_all, escaped, overlap};
+use super::site::Bounds;
 use super::token::{Claims, Token};
 use crate::api::code::Code;
 use crate::model::{Condition, Expected, Key, Prefix, Tags, TextPrefix};
@@ -22,12 +23,12 @@ pub(crate) trait ClientConnection: Send + Sync {
 }
 
 /// The authenticated sender of a request. Only [`Ops::authenticate`](crate::ops::Ops::authenticate)
-/// can create one, and every operation needs one.
+/// and, for sites, `Ops::admit_forwarded` can create one, and every operation needs one.
 #[derive(Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a right of its own")]
 pub(crate) struct Caller {
     /// Set when the node acts by its own authority.
-    pub(super) is_node: bool,
+    pub(in crate::ops) is_node: bool,
     /// Set when authentication is disabled.
     pub(super) may_do_anything: bool,
     pub(super) anyone_may_read: bool,
@@ -41,6 +42,8 @@ pub(crate) struct Caller {
     pub(in crate::ops) author: Option<Arc<Author>>,
     /// `None` for in-process requests.
     pub(in crate::ops) connection: Option<Arc<dyn ClientConnection>>,
+    /// Set if the request was sent to a site, whose scope then narrows all other rights.
+    pub(in crate::ops) bounds: Option<Arc<Bounds>>,
 }
 
 /// Proof that the caller has the `admin` scope.
@@ -59,6 +62,7 @@ impl Caller {
             address: None,
             author: None,
             connection: None,
+            bounds: None,
         }
     }
 
@@ -69,7 +73,7 @@ impl Caller {
 
     /// Fails unless the caller has the `admin` scope.
     pub(crate) fn admin(&self) -> Result<Admin, Error> {
-        self.require(self.is_admin(), || "admin".to_owned())?;
+        self.require(self.is_admin() && self.site().is_none(), || "admin".to_owned())?;
         Ok(Admin(()))
     }
 
@@ -78,7 +82,8 @@ impl Caller {
     }
 
     pub(in crate::ops) fn token_id(&self) -> Option<&str> {
-        self.claims().map(|claims| claims.jti.as_str())
+        // A site could name any token, and use up that token's share of the limits.
+        self.claims().filter(|_| self.site().is_none()).map(|claims| claims.jti.as_str())
     }
 
     pub(in crate::ops) fn is_admin(&self) -> bool {
@@ -90,6 +95,9 @@ impl Caller {
     }
 
     pub(in crate::ops) fn may_read(&self, key: &Key) -> bool {
+        if self.bounds.as_ref().is_some_and(|bounds| !bounds.allows(key, false)) {
+            return false;
+        }
         self.anyone_may_read
             || self.has_scope(|scope| matches!(scope, TokenScope::Read(own) if covers(own, key)))
     }
@@ -106,7 +114,7 @@ impl Caller {
 
     /// Cuts `prefix` down to what the caller may read, so that nothing else has to be scanned.
     pub(in crate::ops) fn readable_parts(&self, prefix: &TextPrefix) -> Vec<Scope> {
-        self.parts(prefix, self.anyone_may_read, |scope| match scope {
+        self.parts(prefix, false, |scope| match scope {
             TokenScope::Read(own) => Some(own),
             _ => None,
         })
@@ -114,7 +122,7 @@ impl Caller {
 
     /// Cuts `prefix` down to what the caller may write.
     pub(in crate::ops) fn writable_parts(&self, prefix: &TextPrefix) -> Vec<Scope> {
-        self.parts(prefix, self.anyone_may_write, |scope| match scope {
+        self.parts(prefix, true, |scope| match scope {
             TokenScope::Write(own) => Some(own),
             _ => None,
         })
@@ -123,14 +131,22 @@ impl Caller {
     fn parts(
         &self,
         prefix: &TextPrefix,
-        anyone_may: bool,
+        is_write: bool,
         granted: fn(&TokenScope) -> Option<&Prefix>,
     ) -> Vec<Scope> {
-        if anyone_may || self.is_admin() {
-            return vec![Scope::Starting(prefix.clone())];
-        }
+        let anyone_may = if is_write { self.anyone_may_write } else { self.anyone_may_read };
+        let all = Prefix::all();
         let scopes = self.token.iter().flat_map(|token| &token.scopes);
-        covered_parts(scopes.filter_map(granted).collect(), prefix)
+        let mut owned = if anyone_may || self.is_admin() {
+            vec![&all]
+        } else {
+            scopes.filter_map(granted).collect()
+        };
+        if let Some(bounds) = &self.bounds {
+            let narrow = |own| bounds.prefixes(is_write).filter_map(move |it| overlap(own, it));
+            owned = owned.into_iter().flat_map(narrow).collect();
+        }
+        covered_parts(owned, prefix)
     }
 
     /// Whether the caller is an admin or has a scope that `allows` accepts.
@@ -153,19 +169,25 @@ impl Caller {
     }
 
     pub(crate) fn check_read(&self, key: &Key) -> Result<(), Error> {
+        check_external(key.as_str())?;
+        self.check_in_scope(key, false)?;
         self.require(self.may_read(key), || scope_name("read", key.as_str()))
     }
 
     pub(crate) fn check_read_prefix(&self, prefix: &Prefix) -> Result<(), Error> {
+        check_external(prefix.as_str())?;
         let allowed = self.anyone_may_read
             || self.has_scope(|it| matches!(it, TokenScope::Read(own) if covers_all(own, prefix)));
-        self.require(allowed, || scope_name("read", prefix.as_str()))
+        self.require(allowed, || scope_name("read", prefix.as_str()))?;
+        self.check_prefix_in_scope(prefix, false)
     }
 
     pub(in crate::ops) fn check_write_prefix(&self, prefix: &Prefix) -> Result<(), Error> {
+        check_external(prefix.as_str())?;
         let allowed = self.anyone_may_write
             || self.has_scope(|it| matches!(it, TokenScope::Write(own) if covers_all(own, prefix)));
-        self.require(allowed, || scope_name("write", prefix.as_str()))
+        self.require(allowed, || scope_name("write", prefix.as_str()))?;
+        self.check_prefix_in_scope(prefix, true)
     }
 
     /// Checks the least that any write to `key` needs.
@@ -182,10 +204,13 @@ impl Caller {
             }
             _ => false,
         };
-        self.require(self.anyone_may_write || self.has_scope(allows), || "cas:strong".to_owned())
+        self.require(self.anyone_may_write || self.has_scope(allows), || "cas:strong".to_owned())?;
+        self.check_some_strong_in_scope()
     }
 
     fn check_unreserved(&self, key: &Key) -> Result<(), Error> {
+        check_external(key.as_str())?;
+        self.check_in_scope(key, true)?;
         if is_reserved(key) && !self.is_node {
             let detail = "the node keeps its Consul sessions under `strong/.consul/`; use \
                           `/v1/session`, or another key";
@@ -209,7 +234,7 @@ impl Caller {
     }
 
     /// Authorizes every part of a transaction. The error names the first missing scope.
-    pub(in crate::ops) fn check_txn(&self, txn: &Txn) -> Result<(), Error> {
+    pub(crate) fn check_txn(&self, txn: &Txn) -> Result<(), Error> {
         for (key, condition) in &txn.compare {
             self.check_compare(key, condition)?;
         }
@@ -250,6 +275,8 @@ impl Caller {
 
     /// Authorizes a comparison, since its outcome reveals something about the key.
     fn check_compare(&self, key: &Key, condition: &Condition) -> Result<(), Error> {
+        check_external(key.as_str())?;
+        self.check_in_scope(key, false)?;
         let is_by_content =
             matches!(condition, Condition::Expect(Expected::Json(_) | Expected::Bytes(_)));
         if is_by_content || !self.may_swap(key) { self.check_read(key) } else { Ok(()) }
@@ -264,6 +291,15 @@ impl Caller {
         let detail = format!("the token lacks the scope `{scope}`");
         Err(Error::new(Code::Forbidden, detail).with(Extra::MissingScope(scope)))
     }
+}
+
+/// Refuses a key or prefix that is internal. The store leaves such keys out of wider ranges.
+fn check_external(path: &str) -> Result<(), Error> {
+    if Key::names_internal(path.as_bytes()) {
+        let detail = "the nodes keep their own records under `.kvs`; use another key";
+        return Err(Error::fixed(Code::Forbidden, detail));
+    }
+    Ok(())
 }
 
 /// Whether the condition requires a specific version or an absent key.

@@ -9,6 +9,7 @@ mod in_flight;
 mod keys;
 mod rates;
 mod scope;
+mod site;
 mod token;
 
 use std::collections::HashMap;
@@ -24,6 +25,8 @@ pub(super) use in_flight::WritesInFlight;
 pub use keys::{PublicKeys, SigningKey};
 use rates::ClientRates;
 pub use scope::TokenScope;
+pub(super) use site::Bounds;
+pub(crate) use site::Rights;
 use token::Token;
 pub use token::{Claims, TokenError, read as read_token, sign as sign_token};
 
@@ -93,6 +96,7 @@ impl AccessControl {
             address,
             author: None,
             connection: None,
+            bounds: None,
         };
         if !caller.anyone_may_read && !caller.anyone_may_write {
             caller.check_token()?;
@@ -119,7 +123,8 @@ impl AccessControl {
 
     /// Waits until the caller's token becomes invalid, and returns the reason.
     pub(super) async fn invalidated(&self, caller: &Caller) -> TokenError {
-        let (Some(token), Some(keys)) = (&caller.token, &self.keys) else {
+        // A site watches the tokens of its own clients.
+        let (Some(token), Some(keys), None) = (&caller.token, &self.keys, caller.site()) else {
             return pending().await;
         };
         let mut keys = keys.clone();

@@ -84,6 +84,11 @@ pub(super) fn covers_all(prefix: &Prefix, other: &Prefix) -> bool {
     prefix.as_str().is_empty() || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
+/// Returns the narrower prefix if one covers the other.
+pub(super) fn overlap<'a>(a: &'a Prefix, b: &'a Prefix) -> Option<&'a Prefix> {
+    if covers_all(a, b) { Some(b) } else { covers_all(b, a).then_some(a) }
+}
+
 /// Returns the parts of `prefix` that scopes on `owned` cover. They do not overlap.
 pub(super) fn covered_parts(mut owned: Vec<&Prefix>, prefix: &TextPrefix) -> Vec<Scope> {
     // In this order, the prefixes that another one covers come right after it.

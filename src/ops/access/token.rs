@@ -8,7 +8,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use ring::signature::{ED25519, UnparsedPublicKey};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::keys::{PublicKeys, SigningKey};
@@ -17,7 +17,7 @@ use crate::model::Timestamp;
 use crate::proto::system::{SystemSet, TokenId};
 
 /// The required claims of a token.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claims {
     /// The token's owner, shown in logs.
     pub sub: String,
@@ -44,6 +44,12 @@ pub struct Token {
 }
 
 impl Token {
+    pub(super) fn new(claims: Claims, key: String, not_before: u64) -> Self {
+        let scopes = claims.scope.split_ascii_whitespace();
+        let scopes = scopes.filter_map(|word| TokenScope::parse(word).ok()).collect();
+        Self { claims, scopes, key, not_before }
+    }
+
     pub(crate) fn check_times(
         &self,
         now: Timestamp,
@@ -157,9 +163,7 @@ pub(crate) fn verify(text: &str, keys: &PublicKeys) -> Result<Token, TokenError>
     let not_before = if has("nbf") { seconds(&payload, "nbf")? } else { 0 };
     let claims = Claims::parse(&payload)?;
     TokenId::try_from(claims.jti.clone()).map_err(|_| TokenError::Unnamed)?;
-    let scopes = claims.scope.split_ascii_whitespace();
-    let scopes = scopes.filter_map(|word| TokenScope::parse(word).ok()).collect();
-    Ok(Token { claims, scopes, key, not_before })
+    Ok(Token::new(claims, key, not_before))
 }
 
 /// Returns a token's claims and key id without verifying its signature.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::{KEYS_AT_ONCE, is_reserved};
+use super::{is_reserved, keys_at_once};
 use crate::api::code::Code;
 use crate::model::{Key, Prefix, TextPrefix};
 use crate::ops::access::Caller;
@@ -36,7 +36,7 @@ impl Ops {
         let pages = self.strong_pages(scope).await?;
         let entries = pages.map_ok(|page| stream::iter(page).map(Ok::<_, Error>)).try_flatten();
         let delete = |(key, _)| self.delete_if_there(caller, key);
-        entries.boxed().try_for_each_concurrent(KEYS_AT_ONCE, delete).await
+        entries.boxed().try_for_each_concurrent(keys_at_once(caller), delete).await
     }
 
     async fn delete_if_there(self: &Arc<Self>, caller: &Caller, key: Key) -> Result<(), Error> {

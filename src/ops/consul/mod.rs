@@ -21,8 +21,8 @@ pub(crate) use read::ConsulQuery;
 pub(crate) use sessions::{ConsulSession, ConsulSessionInfo};
 pub(crate) use verbs::{Verb, VerbFailure};
 
-use super::Ops;
 use super::error::Error;
+use super::{Caller, Ops};
 use crate::api::code::Code;
 use crate::model::Key;
 
@@ -31,6 +31,11 @@ const RESERVED: &str = "strong/.consul/";
 
 /// How many keys one request writes at a time, so that they share syncs and round trips.
 const KEYS_AT_ONCE: usize = 64;
+
+/// A site's requests must not fill the quorum's queue.
+fn keys_at_once(caller: &Caller) -> usize {
+    if caller.site().is_some() { 1 } else { KEYS_AT_ONCE }
+}
 
 pub(crate) fn is_reserved(key: &Key) -> bool {
     key.as_str().starts_with(RESERVED)

@@ -66,6 +66,10 @@ impl Ops {
         options: ReadOptions,
     ) -> Result<Indexed<Item>, Error> {
         let current = self.look(caller, query, consistency, options).await?;
+        if self.is_site() {
+            // A site has no copy of the sessions, so it cannot tell who has ended.
+            return Ok(current);
+        }
         let orphans = self.orphans(&current.found.value, consistency).await?;
         if orphans.is_empty() {
             return Ok(current);

@@ -5,7 +5,8 @@
 //! whose session is not live frees it, and each node sweeps for those that nobody reads. So nothing
 //! has to be repaired after a crash.
 //!
-//! The ids of one owner's sessions start alike, so they can be counted and listed as a range.
+//! The ids of one owner's sessions start alike, so they can be counted and listed as a range. A site
+//! counts as one owner there, because it can make up any `sub`.
 //!
 //! Every node times every session on its own steady clock. An `expires_at` would let a node with a
 //! fast clock end a lock early.
@@ -24,7 +25,7 @@ use uuid::Uuid;
 
 use super::blocking::{Held, Indexed, ReadOptions};
 use super::item::{Item, unchanged};
-use super::{KEYS_AT_ONCE, RESERVED};
+use super::{KEYS_AT_ONCE, RESERVED, keys_at_once};
 use crate::api::code::Code;
 use crate::model::{Condition, ContentType, Expected, Key, Prefix, TextPrefix};
 use crate::ops::access::Caller;
@@ -35,6 +36,8 @@ use crate::ops::{Consistency, ITEMS_MAX, Ops, WriteOptions};
 use crate::store::feed::Scope;
 use crate::store::{Change, Entry, Lifetime, StorageError, Write};
 
+/// The most sessions that the clients of one site can have.
+const SITE_SESSIONS_MAX: usize = 100;
 /// A longer lock delay is accepted, but has no more effect.
 const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
 /// The lifetime of the note that a key is in its lock delay.
@@ -71,6 +74,9 @@ pub(crate) struct ConsulSession {
 pub(crate) struct SessionProgress {
     /// The `sub` of the token that created it.
     owner: Option<String>,
+    /// The id of the site that it was created on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    site: Option<Uuid>,
     /// The timestamp of its first version, once it has been renewed.
     created: Option<u64>,
     has_ended: bool,
@@ -95,6 +101,16 @@ impl ConsulSessionInfo {
             version: entry.header.version.uuid,
             session,
         })
+    }
+
+    fn belongs_to(&self, caller: &Caller) -> bool {
+        let progress = &self.session.progress;
+        progress.owner.as_ref() == owner(caller) && progress.site == site(caller)
+    }
+
+    /// For a site, only its own sessions exist.
+    fn exists_for(&self, caller: &Caller) -> bool {
+        self.is_live() && site(caller).is_none_or(|id| self.session.progress.site == Some(id))
     }
 
     fn is_live(&self) -> bool {
@@ -163,9 +179,17 @@ fn owner(caller: &Caller) -> Option<&String> {
     caller.claims().map(|claims| &claims.sub)
 }
 
+fn site(caller: &Caller) -> Option<Uuid> {
+    caller.site().map(|site| site.id.uuid())
+}
+
 /// Returns the first group of digits in the ids of the caller's sessions.
 fn owner_mark(caller: &Caller) -> u32 {
-    let [a, b, c, d, ..] = short_hash(&[owner(caller).map_or(&[], String::as_bytes)]).to_le_bytes();
+    let hash = match site(caller) {
+        Some(id) => short_hash(&[id.as_bytes()]),
+        None => short_hash(&[owner(caller).map_or(&[], String::as_bytes)]),
+    };
+    let [a, b, c, d, ..] = hash.to_le_bytes();
     u32::from_le_bytes([a, b, c, d])
 }
 
@@ -188,14 +212,19 @@ impl Ops {
     ) -> Result<Uuid, Error> {
         self.admit_sessions(caller)?;
         let most = self.config().limits.sessions_per_owner_max;
+        let (who, most) = match caller.site() {
+            Some(_) => ("site", most.min(SITE_SESSIONS_MAX)),
+            None => ("token's `sub`", most),
+        };
         if self.store().count(Scope::Starting(own_sessions(caller))).await? >= most {
             let detail = format!(
-                "this token's `sub` already has {most} sessions (limits.sessions_per_owner_max), \
+                "this {who} already has {most} sessions (limits.sessions_per_owner_max), \
                  counting those in their lock delay; destroy some, and give new ones a `TTL`"
             );
             return Err(Error::new(Code::RateLimited, detail));
         }
         session.progress.owner = owner(caller).cloned();
+        session.progress.site = site(caller);
         let random = uuid::Builder::from_random_bytes(self.clock().random()).into_uuid();
         let (_, second, third, rest) = random.as_fields();
         let id = Uuid::from_fields(owner_mark(caller), second, third, rest);
@@ -229,8 +258,8 @@ impl Ops {
     ) -> Result<Option<ConsulSessionInfo>, Error> {
         self.admit_sessions(caller)?;
         self.until_swapped(|| async move {
-            let Some(info) = self.live_session(id).await? else { return Ok(Some(None)) };
-            if owner(caller) != info.session.progress.owner.as_ref() && !caller.is_admin() {
+            let Some(info) = self.live_session(caller, id).await? else { return Ok(Some(None)) };
+            if !info.belongs_to(caller) && !caller.is_admin() {
                 let detail = "the session was created by a token with a different `sub`; use that \
                               token, or one with the scope `admin`";
                 return Err(Error::new(Code::Forbidden, detail));
@@ -250,19 +279,22 @@ impl Ops {
         node: Option<&str>,
         options: ReadOptions,
     ) -> Result<Indexed<ConsulSessionInfo>, Error> {
-        let may_read_all = caller.check_read_prefix(&sessions()).is_ok();
+        let may_read_all = match caller.site() {
+            Some(_) => caller.is_admin(),
+            None => caller.check_read_prefix(&sessions()).is_ok(),
+        };
         if !may_read_all {
             caller.check_some_strong_swap()?;
         }
         let prefix = match id {
             Some(id) => session_key(id).as_str().into(),
-            None if may_read_all => (&sessions()).into(),
+            None if may_read_all && caller.site().is_none() => (&sessions()).into(),
             None => own_sessions(caller),
         };
         let is_listed = &|info: &ConsulSessionInfo| {
             // Two owners may have the same mark.
-            let is_own = info.session.progress.owner.as_ref() == owner(caller);
-            info.is_live()
+            let is_own = info.belongs_to(caller);
+            info.exists_for(caller)
                 && node.is_none_or(|node| info.session.node == node)
                 && (is_own || may_read_all || id.is_some())
         };
@@ -297,8 +329,12 @@ impl Ops {
         Ok(entry.and_then(|entry| ConsulSessionInfo::of(&key, &entry)))
     }
 
-    pub(super) async fn live_session(&self, id: Uuid) -> Result<Option<ConsulSessionInfo>, Error> {
-        Ok(self.session(id, Consistency::Quorum).await?.filter(ConsulSessionInfo::is_live))
+    pub(super) async fn live_session(
+        &self,
+        caller: &Caller,
+        id: Uuid,
+    ) -> Result<Option<ConsulSessionInfo>, Error> {
+        Ok(self.session(id, Consistency::Quorum).await?.filter(|info| info.exists_for(caller)))
     }
 
     /// Returns the keys among `items` whose holder is not live.
@@ -325,7 +361,7 @@ impl Ops {
         keys: Vec<Key>,
     ) -> Result<(), Error> {
         let free = |key| async move { self.freed(caller, &key).await.map(drop) };
-        stream::iter(keys).map(Ok).try_for_each_concurrent(KEYS_AT_ONCE, free).await
+        stream::iter(keys).map(Ok).try_for_each_concurrent(keys_at_once(caller), free).await
     }
 
     /// Reads a strong key from the majority, and frees it first if its holder is not live.
@@ -415,6 +451,9 @@ impl Ops {
 
     /// Ends the Consul sessions that are not renewed, and frees their keys. Runs until it is dropped.
     pub async fn tend_sessions(self: &Arc<Self>) -> Infallible {
+        if self.is_site() {
+            return std::future::pending().await;
+        }
         tokio::select! {
             biased;
             never = self.time_sessions() => never,

@@ -63,7 +63,14 @@ pub(crate) enum VerbFailure {
 pub(crate) type Verdict = Result<Reserved<Vec<Item>>, Vec<(usize, VerbFailure)>>;
 
 impl Verb {
-    fn key(&self) -> &Key {
+    pub(crate) fn is_write(&self) -> bool {
+        matches!(
+            self,
+            Self::Set { .. } | Self::Lock { .. } | Self::Unlock { .. } | Self::Delete { .. }
+        )
+    }
+
+    pub(crate) fn key(&self) -> &Key {
         match self {
             Self::Set { key, .. }
             | Self::Lock { key, .. }
@@ -233,7 +240,7 @@ impl<'a> Plan<'a> {
         let name = &item.name;
         let id: Result<Uuid, _> = id.parse().map_err(|_| shown(id));
         let session = match &id {
-            Ok(id) => self.ops.live_session(*id).await?,
+            Ok(id) => self.ops.live_session(self.caller, *id).await?,
             Err(_) => None,
         };
         let Some(session) = session else {
@@ -345,6 +352,7 @@ impl<'a> Plan<'a> {
         let success = changes.into_iter().map(|(key, it)| Operation::Write(key, it)).collect();
         let txn = Txn { compare, success, failure: Vec::new(), uuid: None, content_bytes_max: 0 };
         ops.check_txn(caller, &txn)?;
+        let _room = ops.reserve_for_txn(caller, &txn).await?;
         let keys: Vec<_> = txn.success.iter().map(Operation::key).cloned().collect();
         let (owner, caller_copy) = (Arc::clone(ops), caller.clone());
         let run =

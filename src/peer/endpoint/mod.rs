@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
-use quinn::{Connection, ConnectionError, VarInt};
+use quinn::{Connection, ConnectionError, Runtime as _, VarInt};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -25,17 +25,19 @@ use super::link::QuicLink;
 use super::rejection::{Failure, LogWindow, Reason, Rejection, printable};
 use super::tls::{self, Tls};
 use super::trust::Trust;
-use super::{Dialed, Dialer, Link, PeerError};
+use super::{Dialed, Dialer, Link, PeerError, SiteGate};
 use crate::certificate::renewal::{DoorView, Renewal};
 use crate::clock::Clock;
-use crate::model::Member;
-use crate::model::member::Routes;
+use crate::model::member::Connected;
+use crate::model::{CaHash, Member};
+use crate::peer::site::{AnsweringSocket, SITE_CONNECTIONS_MAX, SiteDoor, is_site};
 use crate::proto::secret::{PeerKey, Side};
 use crate::telemetry::Metrics;
 use crate::{config, net};
 
-/// The limit on incoming connections, including handshakes. This is twice what 1,024 members need.
-const CONNECTIONS_MAX: usize = 4096;
+/// The limit on incoming connections, including handshakes. Sites cannot take the last 4,096, which
+/// is twice what 1,024 members need.
+const CONNECTIONS_MAX: usize = SITE_CONNECTIONS_MAX + 4096;
 /// The requested socket buffer size in each direction. The kernel may grant less.
 const SOCKET_BYTES: usize = 4 << 20;
 /// How long shutdown waits for peers to acknowledge the close.
@@ -105,6 +107,7 @@ pub struct Endpoint {
     certificates: Mutex<Option<Renewal<Tls>>>,
     shared: Arc<EndpointShared>,
     handshakes: Handshakes,
+    sites: Arc<SiteDoor>,
 }
 
 impl Endpoint {
@@ -120,15 +123,21 @@ impl Endpoint {
         clock: Clock,
         metrics: Arc<Metrics>,
         incoming: mpsc::Sender<Arc<dyn Link>>,
-        routes: watch::Receiver<Routes>,
+        connected: watch::Receiver<Connected>,
     ) -> Result<Self, String> {
         let own_bytes =
             encode_member(&me).map_err(|why| format!("peers would reject this node: {why}"))?;
         let listen = bound.address;
         let runtime = Arc::new(quinn::TokioRuntime);
         let settings = quinn::EndpointConfig::default();
-        let quic = quinn::Endpoint::new(settings, Some(bound.tls.server), bound.socket, runtime)
-            .map_err(|error| cannot_listen(listen, &error))?;
+        let failed = |error| cannot_listen(listen, &error);
+        let socket =
+            Arc::new(AnsweringSocket(runtime.wrap_udp_socket(bound.socket).map_err(failed)?));
+        let server = Some(bound.tls.server);
+        let quic = quinn::Endpoint::new_with_abstract_socket(settings, server, socket, runtime)
+            .map_err(failed)?;
+        let sites = SiteDoor::new(&bound.tls.material, clock.clone(), metrics.clone())
+            .map_err(|error| format!("peer.cert cannot be used for sites: {error}"))?;
         let shared = EndpointShared {
             own: me,
             own_bytes,
@@ -140,7 +149,7 @@ impl Endpoint {
             metrics,
             incoming,
             open: Mutex::default(),
-            routes,
+            connected,
         };
         Ok(Self {
             quic,
@@ -149,8 +158,26 @@ impl Endpoint {
             client: Mutex::new(bound.tls.client),
             certificates: Mutex::new(bound.certificates),
             shared: Arc::new(shared),
-            handshakes: Handshakes::default(),
+            handshakes: Handshakes::for_members(),
+            sites: Arc::new(sites),
         })
+    }
+
+    /// Passes the connections of sites to `gate`. Only the first call has an effect.
+    pub fn serve_sites(&self, gate: Arc<dyn SiteGate>) {
+        self.sites.gate.get_or_init(|| gate);
+    }
+
+    /// Returns the door through which the HTTP server lets sites in.
+    #[must_use]
+    pub fn site_door(&self) -> Arc<SiteDoor> {
+        self.sites.clone()
+    }
+
+    /// Watches the hashes of the CAs in `peer.ca`.
+    #[must_use]
+    pub fn authorities(&self) -> watch::Receiver<Vec<CaHash>> {
+        self.sites.authorities.subscribe()
     }
 
     /// Returns the endpoint from which to dial `to`.
@@ -178,6 +205,9 @@ impl Endpoint {
         self.quic.set_server_config(Some(tls.server));
         *self.client.lock().unwrap_or_else(PoisonError::into_inner) = tls.client;
         self.shared.trust().replace(tls.verifier);
+        if let Err(error) = self.sites.renew(&tls.material) {
+            tracing::error!("sites still get the previous peer.cert; issue another one: {error}");
+        }
     }
 
     /// Accepts connections until `stop` or a socket failure. Then closes all connections, including
@@ -236,14 +266,26 @@ impl Endpoint {
 
     fn admit(&self, arrived: quinn::Incoming, connections: &mut JoinSet<()>) {
         let address = arrived.remote_address().ip();
-        if !arrived.remote_address_validated() && self.handshakes.need_proof(address) {
+        let (handshakes, connections_max) = if is_site(&arrived) {
+            (&self.sites.handshakes, SITE_CONNECTIONS_MAX)
+        } else {
+            (&self.handshakes, CONNECTIONS_MAX)
+        };
+        if !arrived.remote_address_validated() && handshakes.need_proof(address) {
             if let Err(error) = arrived.retry() {
                 error.into_incoming().ignore();
             }
             return;
         }
-        let handshake = self.handshakes.begin(address);
-        match handshake.filter(|_| self.quic.open_connections() < CONNECTIONS_MAX) {
+        let handshake = handshakes.begin(address);
+        match handshake.filter(|_| self.quic.open_connections() < connections_max) {
+            Some(handshake) if is_site(&arrived) => {
+                let sites = self.sites.clone();
+                connections.spawn(async move {
+                    sites.enter(arrived).await;
+                    drop(handshake);
+                });
+            }
             Some(handshake) => {
                 connections.spawn(serve(self.shared.clone(), arrived, handshake));
             }

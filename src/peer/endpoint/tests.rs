@@ -8,10 +8,12 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use super::*;
 use crate::certificate;
 use crate::clock::Fixed;
-use crate::model::member::Route;
 use crate::model::{NodeId, Timestamp};
 use crate::peer::accept::CONNECTIONS_PER_CERTIFICATE_MAX;
-use crate::peer::{Closed, FRAME_BYTES_MAX, StreamKind};
+use crate::peer::{
+    Closed, FRAME_BYTES_MAX, HubDialer, HubPeer, SiteDialer, SitePeer, StreamKind, site_key,
+    websocket_accept,
+};
 use crate::proto::secret::{Secret, Side};
 
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -71,8 +73,8 @@ struct Node {
     me: Member,
     incoming: mpsc::Receiver<Incoming>,
     metrics: Arc<Metrics>,
-    /// Sets the routes that this node sees.
-    shown: watch::Sender<Routes>,
+    /// Sets the connections that this node sees.
+    shown: watch::Sender<Connected>,
     stop: CancellationToken,
     tasks: JoinSet<()>,
 }
@@ -101,11 +103,12 @@ impl Node {
         let (sender, links) = mpsc::channel(16);
         let (streams, incoming) = mpsc::channel(16);
         tokio::spawn(accept_streams(links, streams));
-        let (shown, routes) = watch::channel(Routes::new());
+        let (shown, connected) = watch::channel(Connected::new());
         let key = Secret::from_entropy([cluster; 64]).peer_key();
         let clock = Clock::system();
         let own = me.clone();
-        let new = Endpoint::new(bound, own, key, clock, metrics.clone(), sender, routes).unwrap();
+        let new =
+            Endpoint::new(bound, own, key, clock, metrics.clone(), sender, connected).unwrap();
         let endpoint = Arc::new(new);
         let stop = CancellationToken::new();
         let running = endpoint.clone();
@@ -373,7 +376,7 @@ async fn a_peer_without_a_certificate_is_rejected() {
         .unwrap()
         .with_root_certificates(roots)
         .with_no_client_auth();
-    bare.alpn_protocols = vec![b"kvs-peer/5".to_vec()];
+    bare.alpn_protocols = vec![b"kvs-peer/6".to_vec()];
     let bare = quinn::crypto::rustls::QuicClientConfig::try_from(bare).unwrap();
     let bare = quinn::ClientConfig::new(Arc::new(bare));
     let connecting = n2.endpoint.quic.connect_with(bare, n1.me.peer, "n1").unwrap();
@@ -405,7 +408,7 @@ async fn a_peer_with_another_name_or_another_id_is_rejected() {
 #[tokio::test]
 async fn the_id_of_a_member_is_rejected_under_another_name_but_not_at_another_address() {
     let (ca, mut n1, mut n2) = pair();
-    n2.shown.send_replace([(n1.me.id, (n1.me.clone(), Route::Direct))].into());
+    n2.shown.send_replace([(n1.me.id, n1.me.clone())].into());
     let impostor = Node::good(&ca, "n3", 1);
     let why = impostor.rejected(&n1.me).await;
     assert!(why.contains("both ends have the id"), "{why}");
@@ -560,4 +563,120 @@ async fn an_address_that_is_taken_is_named() {
     let (ca, n1, _n2) = pair();
     let error = Bound::with_tls(ca.tls("n3", &ca), n1.me.peer).err().unwrap();
     assert!(error.contains("peer.listen") && error.contains(&n1.me.peer.to_string()), "{error}");
+}
+
+/// Admits the site whose private key is [`SITE`].
+struct OneSite(mpsc::UnboundedSender<Arc<dyn Link<SitePeer>>>);
+
+const SITE: [u8; 32] = [7; 32];
+
+impl SiteGate for OneSite {
+    fn admit(&self, link: Arc<dyn Link<SitePeer>>) -> Result<(), String> {
+        if link.peer().key != site_key(&SITE) {
+            return Err("no such site".to_owned());
+        }
+        self.0.send(link).map_err(|e| e.to_string())
+    }
+}
+
+fn open_to_sites(hub: &Node) -> mpsc::UnboundedReceiver<Arc<dyn Link<SitePeer>>> {
+    let (sender, admitted) = mpsc::unbounded_channel();
+    hub.endpoint.serve_sites(Arc::new(OneSite(sender)));
+    admitted
+}
+
+fn site(secret: [u8; 32]) -> SiteDialer {
+    SiteDialer::new(secret, false, Clock::system(), Metrics::new()).unwrap()
+}
+
+async fn dial_hubs(
+    site: &SiteDialer,
+    hubs: &[&Node],
+    ca: &Ca,
+) -> Result<Arc<dyn Link<HubPeer>>, PeerError> {
+    let hubs: Vec<_> = hubs.iter().map(|hub| hub.me.peer.into()).collect();
+    let hash = blake3::hash(&CertificateDer::from_pem_slice(ca.0.as_bytes()).unwrap());
+    within(site.dial(&hubs, &[hash.into()])).await
+}
+
+#[tokio::test]
+async fn a_site_needs_its_private_key_and_can_send_only_small_frames() {
+    let (ca, mut hub, _) = pair();
+    let mut admitted = open_to_sites(&hub);
+    let stranger = dial_hubs(&site([8; 32]), &[&hub], &ca).await.unwrap();
+    let heard = within(async { stranger.open(StreamKind::System).await?.receive().await }).await;
+    assert_eq!(heard.unwrap_err().to_string(), "refused: no such site");
+
+    let mut forger = site([8; 32]);
+    Arc::make_mut(&mut forger.signer).cert.clone_from(&site(SITE).signer.cert);
+    let _forged = dial_hubs(&forger, &[&hub], &ca).await;
+    hub.counted("site", 2).await;
+    assert!(admitted.is_empty());
+
+    let link = dial_hubs(&site(SITE), &[&hub], &ca).await.unwrap();
+    let mut sending = link.open(StreamKind::Session).await.unwrap();
+    let most = crate::proto::site::FRAME_BYTES_MAX;
+    for bytes in [most, most + 1] {
+        sending.send(&vec![0; bytes]).await.unwrap();
+    }
+    let accepted = within(admitted.recv()).await.unwrap();
+    let (_, mut receiving) = within(accepted.accept()).await.unwrap();
+    assert_eq!(within(receiving.receive()).await.unwrap().unwrap().len(), most);
+    assert!(matches!(within(receiving.receive()).await, Err(PeerError::Malformed(_))));
+    assert!(hub.incoming.try_recv().is_err(), "a site is not a member");
+}
+
+#[tokio::test]
+async fn a_site_accepts_only_hubs_of_its_authority_and_notes_an_expired_certificate() {
+    let (ca, hub, _) = pair();
+    let other = Ca::new();
+    // Anyone can present the CA's own certificate.
+    let mut forged = other.tls("n3", &ca);
+    forged.material.chain.extend(forged.material.authorities.clone());
+    let impostor = Node::start(forged, "n3", 3, 1);
+    let _admitted = [&hub, &impostor].map(open_to_sites);
+    let refused = dial_hubs(&site(SITE), &[&impostor], &ca).await;
+    assert!(matches!(refused, Err(PeerError::Rejected(why)) if why.contains("CA")));
+    let link = dial_hubs(&site(SITE), &[&impostor, &hub], &ca).await.unwrap();
+    assert_eq!(link.peer().address, hub.me.peer.into());
+    assert!(link.peer().is_certificate_current);
+
+    let authorities = hub.endpoint.authorities();
+    let long_ago = Clock::from_source(Fixed::new(1_000_000_000_000_000, 1));
+    hub.endpoint.renew(other.tls_issued(&long_ago, "n1", &other));
+    assert!(authorities.has_changed().unwrap());
+    assert!(matches!(dial_hubs(&site(SITE), &[&hub], &ca).await, Err(PeerError::Rejected(_))));
+    let link = dial_hubs(&site(SITE), &[&hub], &other).await.unwrap();
+    assert!(!link.peer().is_certificate_current);
+}
+
+#[tokio::test]
+async fn sites_and_members_have_separate_handshake_slots() {
+    let (ca, mut hub, member) = pair();
+    let _admitted = open_to_sites(&hub);
+    let here = hub.me.peer.ip();
+    let fill = |slots: &Handshakes| std::iter::from_fn(|| slots.begin(here)).collect::<Vec<_>>();
+    let flood = fill(&hub.endpoint.sites.handshakes);
+    assert!(hub.endpoint.site_door().tunnel(here).is_none());
+    hub.serves(&member).await;
+    drop(flood);
+    let _flood = fill(&hub.endpoint.handshakes);
+    // With this many slots taken, the site has to prove its address first.
+    let mut crowd = fill(&hub.endpoint.sites.handshakes);
+    crowd.pop();
+    dial_hubs(&site(SITE), &[&hub], &ca).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tunnel_ends_on_silence_and_at_once_on_an_oversized_message() {
+    let (_, hub, _) = pair();
+    let oversized = b"\x82\xfe\x10\x00mask".as_slice();
+    for (sent, limit) in [(&[][..], DEADLINE), (oversized, Duration::from_secs(1))] {
+        let (mut client, server) = tokio::io::duplex(64);
+        tokio::io::AsyncWriteExt::write_all(&mut client, sent).await.unwrap();
+        let tunnel = hub.endpoint.site_door().tunnel(hub.me.peer.ip()).unwrap();
+        timeout(limit, tunnel.serve(server)).await.unwrap();
+    }
+    // The example from RFC 6455.
+    assert_eq!(websocket_accept(b"dGhlIHNhbXBsZSBub25jZQ=="), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
 }

@@ -443,21 +443,5 @@ pub(super) enum FrameError {
     Broken,
 }
 
-impl From<FrameError> for PeerError {
-    fn from(error: FrameError) -> Self {
-        match error {
-            FrameError::Truncated | FrameError::Damaged(_) | FrameError::Oversized { .. } => {
-                Self::Malformed(error.to_string())
-            }
-            FrameError::Lost(_)
-            | FrameError::Silent(_)
-            | FrameError::Crowded(_)
-            | FrameError::Stuck(_)
-            | FrameError::Slow
-            | FrameError::Broken => Self::Unreachable(error.to_string()),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests;

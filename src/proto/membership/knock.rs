@@ -1,9 +1,9 @@
 //! Finds out whom to dial, at the cost of one small datagram per attempt.
 //!
 //! A node *knocks* at the gossip address of seeds and of members that it is not connected to.
-//! Whoever is there answers to the source address, so this works from behind NAT. It is the only
-//! datagram that is sent to a source address, and it is safe to: the answer is no larger than the
-//! knock, a repeated knock gets none, and an answer counts only if it echoes a fresh nonce.
+//! Whoever is there answers to the source address, so neither has to know its own. That is safe: the
+//! answer is no larger than the knock, a repeated knock gets none, and an answer counts only if it
+//! echoes a fresh nonce.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -13,7 +13,6 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::wire::Nonce;
-use crate::model::member::Route;
 use crate::model::{MemberState, NodeId};
 
 /// How long an answer may take.
@@ -28,8 +27,6 @@ const EAGER_MAX: usize = 16;
 /// [`MISSING_PAUSE_MAX`]. So an outage of a few minutes ends within two probe periods.
 const ABSENCE_PER_PAUSE: u32 = 120;
 const MISSING_PAUSE_MAX: Duration = Duration::from_secs(20);
-/// The longest pause for a member that has only ever been reached through a neighbour.
-const RELAYED_PAUSE_MAX: Duration = Duration::from_secs(600);
 
 /// The search for one member.
 struct Search {
@@ -40,7 +37,7 @@ struct Search {
     eager: u8,
     /// The number of knocks since the last answer.
     unanswered: u32,
-    route: Option<Route>,
+    is_connected: bool,
     is_up: bool,
     was_connected: bool,
 }
@@ -58,17 +55,13 @@ impl Search {
 
     fn is_due(&self, now: Duration) -> bool {
         let absence = now.saturating_sub(self.since);
-        let pause = if self.route.is_some() && !self.was_connected {
-            (absence / 2).min(RELAYED_PAUSE_MAX)
-        } else {
-            (absence / ABSENCE_PER_PAUSE).min(MISSING_PAUSE_MAX)
-        };
+        let pause = (absence / ABSENCE_PER_PAUSE).min(MISSING_PAUSE_MAX);
         self.knocked_at.is_none_or(|at| at + pause <= now)
     }
 }
 
-/// A member as [`Knocks::choose`] needs it.
-pub(super) type Listed = (NodeId, MemberState, Option<Route>);
+/// A member as [`Knocks::choose`] needs it, and whether it is connected.
+pub(super) type Listed = (NodeId, MemberState, bool);
 
 pub(super) struct Knocks {
     searches: BTreeMap<NodeId, Search>,
@@ -112,8 +105,7 @@ impl Knocks {
         routine: usize,
     ) -> Vec<(NodeId, u32)> {
         self.follow(now, members);
-        let unconnected =
-            self.searches.iter_mut().filter(|(_, it)| it.route != Some(Route::Direct));
+        let unconnected = self.searches.iter_mut().filter(|(_, it)| !it.is_connected);
         let mut waiting: Vec<_> = unconnected.collect();
         waiting.sort_by_key(|(_, search)| search.rank());
         let mut routine = routine;
@@ -138,27 +130,27 @@ impl Knocks {
     /// Keeps one search per member.
     fn follow(&mut self, now: Duration, members: &[Listed]) {
         let mut before = std::mem::take(&mut self.searches);
-        for &(id, state, route) in members {
+        for &(id, state, is_connected) in members {
             let mut search = before.remove(&id).unwrap_or(Search {
                 since: now,
                 knocked_at: None,
                 eager: EAGER_KNOCKS,
                 unanswered: 0,
-                route,
+                is_connected,
                 is_up: false,
                 was_connected: false,
             });
-            if search.route == Some(Route::Direct) {
+            if search.is_connected {
                 search.since = now;
                 search.unanswered = 0;
                 search.was_connected = true;
                 search.eager = if state == MemberState::Stopped { 0 } else { EAGER_KNOCKS };
-            } else if search.was_connected && search.route.is_none() && route.is_some() {
-                // A neighbour has found it again, so the outage may be over for this node too.
+            } else if !search.is_up && state.is_up() {
+                // Gossip has found it again, so the outage may be over for this node too.
                 search.since = now;
                 search.eager = EAGER_KNOCKS;
             }
-            search.route = route;
+            search.is_connected = is_connected;
             search.is_up = state.is_up();
             self.searches.insert(id, search);
         }

@@ -4,17 +4,15 @@
 //! A node that restarts or moves therefore replaces its old entry immediately. A new node at an old
 //! address is a separate member.
 //!
-//! Gossip only says whom to dial. Once a member has a route, its connection says whether it is
-//! alive, and probes of it are answered locally. So a cluster whose members all have routes sends no
-//! datagrams.
+//! foca probes every member. Its verdict has one exception: a member that is heard on its connection
+//! is shown as alive, because a busy link can delay probes for longer than foca waits.
 
 mod effects;
 mod knock;
-mod routes;
 mod wire;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
 
@@ -24,12 +22,11 @@ use rand::rngs::StdRng;
 
 use self::effects::Effects;
 use self::knock::Knocks;
-use self::routes::RouteTable;
 use self::wire::{
     Answer, Codec, Datagram, DatagramHeader, MemberIdentity, Message, Stage, Update, from_foca,
 };
 pub use self::wire::{DATAGRAM_BYTES_MAX, MembershipError};
-use crate::model::member::{Found, Route, Routes};
+use crate::model::member::{Connected, Found};
 use crate::model::{Member, MemberState, NodeId};
 
 /// How many times peers may report a higher bump for this id before a duplicate process is assumed.
@@ -42,15 +39,9 @@ pub const MEMBERS_MAX: usize = 1024;
 /// it.
 const REMOVE_DOWN_AFTER: Duration = Duration::from_secs(24 * 3600);
 /// The number of probe periods between routine knocks at members. A node that is alone and has
-/// seeds mostly knocks at those, and one on a metered link pays for every knock.
+/// seeds mostly knocks at those.
 const KNOCK_EVERY: u64 = 2;
 const KNOCK_ALONE_EVERY: u64 = 10;
-const KNOCK_METERED_EVERY: u64 = 60;
-/// On a slow link, a dial can take this many times as long as the knock before it.
-pub const KNOCKS_PER_DIAL: u32 = 10;
-/// The longest that an answer vouches for a member. If this process was paused, a knock seems to
-/// have been slow, and a member that has died since would keep out its successor for minutes.
-const VOUCHED_MAX: Duration = Duration::from_secs(60);
 /// A member that others vouch for is dialed anyway after this many unanswered knocks.
 const UNANSWERED_MAX: u32 = 2;
 
@@ -76,10 +67,11 @@ pub struct Membership {
     probe_period: Duration,
     /// When [`Self::reach`] is next due.
     reach_at: Duration,
-    routes: RouteTable,
+    connected: Connected,
+    /// This node as it was configured. See [`Self::heard_at`].
+    configured: Member,
     knocks: Knocks,
     found: VecDeque<Found>,
-    is_metered: bool,
     /// The period in which [`Self::knock`] was last called.
     seed_knocked: Option<u64>,
     /// The round-robin cursor for [`Self::learn`].
@@ -113,7 +105,8 @@ impl Membership {
         known: &[Member],
         mut rng: StdRng,
     ) -> Result<Self, MembershipError> {
-        let identity = MemberIdentity { member: me, bump: incarnation, stage: Stage::Serving };
+        let identity =
+            MemberIdentity { member: me.clone(), bump: incarnation, stage: Stage::Serving };
         identity.check()?;
         let config = foca_config(probe_period);
         let mut effects = Effects::default();
@@ -130,9 +123,9 @@ impl Membership {
             outputs: VecDeque::new(),
             probe_period,
             reach_at: Duration::ZERO,
-            routes: RouteTable::new(probe_period),
+            connected: Connected::new(),
+            configured: me,
             found: VecDeque::new(),
-            is_metered: false,
             seed_knocked: None,
             asked: None,
             periods: 0,
@@ -144,9 +137,21 @@ impl Membership {
         })
     }
 
-    /// Makes routine knocks rare. See `sync.metered`.
-    pub fn set_metered(&mut self, is_metered: bool) {
-        self.is_metered = is_metered;
+    /// Takes note that an authentic datagram was sent to the local address `ip`. A node that
+    /// advertises no IP address announces that one, so that the others can probe it.
+    pub fn heard_at(&mut self, now: Duration, ip: IpAddr) {
+        let me = self.foca.identity();
+        let current = me.member.gossip.ip();
+        if self.left || current == ip || !self.configured.gossip.ip().is_unspecified() {
+            return;
+        }
+        // A node with several addresses keeps one for as long as it works.
+        let is_useless = current.is_loopback() || self.foca.num_members() == 0;
+        if current.is_unspecified() || (is_useless && !ip.is_loopback()) {
+            self.effects.now = now;
+            self.renew(self.configured.clone().seen_at(ip), me.stage);
+            self.flush();
+        }
     }
 
     /// Handles a decrypted datagram. Returns the reply to send to its source address, if any.
@@ -168,8 +173,7 @@ impl Membership {
         self.effects.now = now;
         let result = match wire::decode_any(bytes)? {
             Datagram::Knock(nonce) if self.knocks.admit(nonce) => {
-                let MemberIdentity { member, stage, .. } = self.foca.identity().clone();
-                let answer = Answer { nonce, member, is_syncing: stage == Stage::Syncing };
+                let answer = Answer { nonce, member: self.configured.clone() };
                 return wire::encode_answer(&answer).map(Some);
             }
             Datagram::Knock(_) => Ok(()),
@@ -184,22 +188,16 @@ impl Membership {
     }
 
     fn handle_answer(&mut self, answer: Answer) -> Result<(), MembershipError> {
-        let Answer { nonce, member, is_syncing } = answer;
+        let Answer { nonce, member } = answer;
         let Some((at, knocked)) = self.knocks.close(nonce, member.id) else { return Ok(()) };
         let now = self.effects.now;
         let round_trip = now.saturating_sub(knocked);
-        let me = &self.foca.identity().member;
+        let me = &self.configured;
         if member.id == me.id && member != *me {
             return Err(MembershipError::SameId(at));
         }
         let mut member = member.seen_at(at.ip());
-        let is_new = !self.effects.known.contains_key(&member.id);
-        // A member is dialed even if invented ones have filled the list.
-        let has_room = !is_new || self.effects.known.len() < MEMBERS_MAX;
-        if member.id != me.id && self.routes.route(member.id).is_none() && has_room {
-            let by = now + VOUCHED_MAX.min(round_trip * KNOCKS_PER_DIAL);
-            self.routes.answered(by, &member, is_syncing, is_new);
-            self.effects.meet(&member);
+        if member.id != me.id {
             self.foca.announce(MemberIdentity::anyone_at(at), &mut self.effects)?;
         }
         // It has several addresses, or ports are forwarded to it. This address is known to work.
@@ -233,7 +231,7 @@ impl Membership {
     ) -> Result<(), MembershipError> {
         let me = self.foca.identity();
         if header.src == *me {
-            // Another member advertises the same private address as this node.
+            // The datagram was meant for an earlier node at this address.
             return Ok(());
         }
         if header.src.member.id == me.member.id {
@@ -341,37 +339,35 @@ impl Membership {
         }
     }
 
-    /// Replaces the routes. A member that loses its route becomes suspect, and then down unless it
-    /// answers a knock.
-    pub fn set_routes(&mut self, now: Duration, routes: &Routes) {
+    /// Replaces the list of connected members.
+    pub fn set_connected(&mut self, now: Duration, connected: &Connected) {
         self.effects.now = now;
-        let mut usable = Routes::new();
-        for (id, (member, route)) in routes {
-            if *id == self.foca.identity().member.id || wire::check_member(member).is_err() {
+        self.connected.clear();
+        for (id, member) in connected {
+            if *id == self.configured.id || wire::check_member(member).is_err() {
                 continue;
             }
-            if *route != Route::Stopped {
-                self.effects.meet(member);
-            }
+            self.effects.meet(member);
             // The list of members may be full.
             if self.effects.known.contains_key(id) {
-                usable.insert(*id, (member.clone(), *route));
+                self.connected.insert(*id, member.clone());
             }
         }
-        self.routes.set(now, &usable);
         self.search(0);
+        self.revive();
+        self.flush();
     }
 
     /// Returns whether this node is connected to the member `id`.
     #[must_use]
     pub fn is_connected_to(&self, id: NodeId) -> bool {
-        self.routes.route(id) == Some(Route::Direct)
+        self.connected.contains_key(&id)
     }
 
     /// Returns whether this node is connected to any member.
     #[must_use]
     pub fn is_connected(&self) -> bool {
-        self.routes.has_connection()
+        !self.connected.is_empty()
     }
 
     /// Announces whether this node is in its initial sync. The default is `false`. Each change
@@ -388,8 +384,11 @@ impl Membership {
     }
 
     fn enter(&mut self, stage: Stage) {
-        let me = self.foca.identity();
-        let next = MemberIdentity { stage, bump: me.bump.saturating_add(1), ..me.clone() };
+        self.renew(self.foca.identity().member.clone(), stage);
+    }
+
+    fn renew(&mut self, member: Member, stage: Stage) {
+        let next = MemberIdentity { member, stage, bump: self.incarnation().saturating_add(1) };
         // This cannot fail, because valid identities always fit in a datagram.
         let _ = self.foca.change_identity(next, &mut self.effects);
         self.effects.connected = false;
@@ -419,7 +418,6 @@ impl Membership {
         let forgotten = away.filter(|held| *held == id || self.effects.forgotten.contains(held));
         self.effects.forgotten = forgotten.collect();
         self.effects.known.remove(&id);
-        self.routes.forget(id);
     }
 
     /// Returns the next member to dial.
@@ -471,13 +469,14 @@ impl Membership {
         members.into_values().map(|(member, state)| (member.clone(), state)).collect()
     }
 
-    /// Combines what is known about the other members. Routes take precedence over gossip.
+    /// Combines what is known about the other members. A connection overrides gossip.
     fn others(&self) -> BTreeMap<NodeId, (&Member, MemberState)> {
         let known = self.effects.known.iter();
         let mut others: BTreeMap<_, _> =
             known.map(|(id, member)| (*id, (member, MemberState::Down))).collect();
         others.extend(self.heard().map(|(member, state)| (member.id, (member, state))));
-        for (member, mut state) in self.routes.states(self.effects.now) {
+        for member in self.connected.values() {
+            let mut state = MemberState::Alive;
             // A node announces its shutdown first, and stays connected while its requests drain.
             if let Some((gossiped, MemberState::Stopped)) = others.get(&member.id)
                 && gossiped.started_at == member.started_at
@@ -510,8 +509,7 @@ impl Membership {
         let me = self.foca.identity().member.id;
         let active = self.foca.iter_members().map(foca::Member::id);
         let syncing = active.filter(|identity| identity.stage == Stage::Syncing);
-        let syncing = syncing.map(|identity| identity.member.id).chain(self.routes.syncing());
-        syncing.filter(|id| *id != me).collect()
+        syncing.map(|identity| identity.member.id).filter(|id| *id != me).collect()
     }
 
     fn flush(&mut self) {
@@ -553,34 +551,12 @@ impl Membership {
     fn checked(&mut self, to: &MemberIdentity, bytes: Vec<u8>) -> Option<Vec<u8>> {
         let Ok(header) = wire::decode_header(&mut bytes.as_slice()) else { return Some(bytes) };
         self.announced = (header.src.bump, header.src_incarnation);
-        match (&header.message, self.routes.route(to.member.id)) {
-            (Message::Ping(probe), Some(_)) => {
-                self.acknowledge(to, *probe);
-                None
-            }
-            // Neighbours list their connections anyway, and a datagram would not reach a member
-            // that could not be dialed.
-            (Message::Announce, Some(_)) | (_, Some(Route::Via(_))) => None,
+        match header.message {
             _ if to.member.gossip.ip().is_unspecified() => None,
-            (Message::TurnUndead { .. }, _) => self.undead(to, header),
-            (Message::Ping(_), _) => Some(self.with_suspicion(to, &bytes).unwrap_or(bytes)),
+            Message::TurnUndead { .. } => self.undead(to, header),
+            Message::Ping(_) => Some(self.with_suspicion(to, &bytes).unwrap_or(bytes)),
             _ => Some(bytes),
         }
-    }
-
-    /// Answers a probe on behalf of a member that has a route.
-    fn acknowledge(&mut self, member: &MemberIdentity, probe: u8) {
-        let held = self.foca.iter_members().find(|held| held.id() == member);
-        let ack = DatagramHeader {
-            src: member.clone(),
-            src_incarnation: held.map_or(0, foca::Member::incarnation),
-            dst: self.foca.identity().clone(),
-            message: Message::Ack(probe),
-        };
-        let mut bytes = Vec::new();
-        // These calls cannot fail, because both identities are valid.
-        let _ = wire::encode_header(&ack, &mut bytes);
-        let _ = self.foca.handle_data(&bytes, &mut self.effects);
     }
 
     /// Suppresses a false "you are down" message, or adds the known bump to a true one.
@@ -621,8 +597,8 @@ impl Membership {
         let now = self.effects.now;
         self.periods += 1;
         self.reach_at = now.saturating_add(self.probe_period);
-        self.routes.expire(now);
         self.knocks.begin_period(now);
+        self.revive();
         let active = self.foca.num_members();
         if active > self.active {
             self.learned = self.periods;
@@ -637,20 +613,24 @@ impl Membership {
             }
         }
         let has_seeds = self.seed_knocked.is_some_and(|at| self.periods - at <= KNOCK_ALONE_EVERY);
-        let every = if self.is_metered {
-            KNOCK_METERED_EVERY
-        } else if has_seeds && self.is_alone() {
-            KNOCK_ALONE_EVERY
-        } else {
-            KNOCK_EVERY
-        };
+        let every = if has_seeds && self.is_alone() { KNOCK_ALONE_EVERY } else { KNOCK_EVERY };
         self.search(usize::from(self.periods.is_multiple_of(every)));
     }
 
-    /// Asks the next few active members without a route for their member lists.
+    /// Contacts the connected members that foca does not probe, since nobody knocks at those.
+    fn revive(&mut self) {
+        let heard = self.heard().filter(|(_, state)| *state != MemberState::Down);
+        let heard: BTreeSet<_> = heard.map(|(it, _)| (it.id, it.started_at)).collect();
+        let lost = self.connected.values().filter(|it| !heard.contains(&(it.id, it.started_at)));
+        for member in lost.take(LEARN_FROM) {
+            // This cannot fail, because valid identities always fit in a datagram.
+            let _ = self.foca.announce(MemberIdentity::anyone_at(member.gossip), &mut self.effects);
+        }
+    }
+
+    /// Asks the next few active members for their member lists.
     fn learn(&mut self) {
         let active = self.heard().filter(|(_, state)| state.is_up());
-        let active = active.filter(|(member, _)| self.routes.route(member.id).is_none());
         let mut active: Vec<_> = active.map(|(member, _)| (member.id, member.gossip)).collect();
         active.sort_unstable();
         let (earlier, later) =
@@ -665,7 +645,7 @@ impl Membership {
     /// Knocks at the unconnected members that deserve it promptly, and at `routine` others.
     fn search(&mut self, routine: usize) {
         let now = self.effects.now;
-        let listed = |(id, (_, state)): (NodeId, (_, _))| (id, state, self.routes.route(id));
+        let listed = |(id, (_, state)): (NodeId, (_, _))| (id, state, self.is_connected_to(id));
         let listed: Vec<_> = self.others().into_iter().map(listed).collect();
         let chosen = self.knocks.choose(now, &listed, routine);
         if chosen.is_empty() {
@@ -682,8 +662,7 @@ impl Membership {
                 continue;
             }
             self.send_knock(now, at);
-            let has_route = self.routes.route(member.id).is_some();
-            if state == MemberState::Alive && !has_route && unanswered >= UNANSWERED_MAX {
+            if state == MemberState::Alive && unanswered >= UNANSWERED_MAX {
                 self.found.push_back(Found { member, at, round_trip: None });
             }
         }

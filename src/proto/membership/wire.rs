@@ -22,7 +22,7 @@ const FORMAT: u8 = 2;
 const KNOCK: u8 = 3;
 const ANSWER: u8 = 4;
 /// A knock is padded to the size of the largest answer.
-const KNOCK_BYTES: usize = 201;
+const KNOCK_BYTES: usize = 200;
 const UNDECODABLE: MembershipError = MembershipError::Malformed("truncated or undecodable");
 
 /// A node's self-reported stage. Changing it increments `bump`. The variant order is part of the
@@ -81,7 +81,6 @@ pub(super) type Nonce = [u8; 8];
 pub(super) struct Answer {
     pub(super) nonce: Nonce,
     pub(super) member: Member,
-    pub(super) is_syncing: bool,
 }
 
 pub(super) enum Datagram {

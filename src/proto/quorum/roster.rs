@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Ballot, REGISTERS, Register, Seat};
 use crate::model::member::VOTERS_MAX;
+use crate::model::site::SITE_ACTOR;
 use crate::model::{Key, Member, NodeId, Timestamp};
 use crate::proto::list::list;
 use crate::proto::wire;
@@ -180,5 +181,6 @@ impl Roster {
     pub fn actor(&self, register: Register) -> u64 {
         // Sessions compare contexts in buckets of neighbouring actors, so these are spread out.
         self.seed.wrapping_add(u64::from(register.0).wrapping_mul(0x9e37_79b9_7f4a_7c15))
+            & !SITE_ACTOR
     }
 }

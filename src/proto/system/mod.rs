@@ -92,6 +92,13 @@ impl SystemSet {
         self.first_hand.entry(None).or_default().add(id, now, most)
     }
 
+    /// Adds the revocations that a hub has sent to this site, as far as there is room.
+    pub fn learn_revoked(&mut self, revoked: &[(TokenId, Timestamp)]) {
+        for (id, at) in revoked {
+            self.revocations.insert(id, *at, RELAYED_MAX);
+        }
+    }
+
     /// Drops the revocations that are older than `kept`.
     pub fn forget_revocations(&mut self, now: Timestamp, kept: Duration) {
         self.lists_mut().for_each(|list| list.forget(now, kept));

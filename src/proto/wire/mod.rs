@@ -14,7 +14,7 @@ use super::context::{Run, Sums};
 use super::digest::{ShortId, Sum};
 use super::list::{counted, list};
 use crate::model::member::Report;
-use crate::model::{Dot, Header, Key, Member, NodeId, Record, Timestamp};
+use crate::model::{Dot, Header, Key, Record, Timestamp};
 
 /// The maximum number of context runs per message.
 pub const RUNS_MAX: usize = 8192;
@@ -233,18 +233,8 @@ pub enum Push {
         #[serde(deserialize_with = "list")]
         records: Vec<Pushed>,
     },
-    /// A summary of the sender's store.
+    /// A summary of the sender's store. Every stream begins with one.
     Report(Report),
-    /// Says whom the sender is connected to. The first one on a stream lists them all.
-    Links {
-        /// The shortest interval between heartbeats that the sender wants.
-        heartbeat_ms: u32,
-        /// The sender's `sync.metered`.
-        is_metered: bool,
-        /// What has changed since the previous one.
-        #[serde(deserialize_with = "list")]
-        changes: Vec<LinkChange>,
-    },
     /// Makes the transport send an acknowledgement.
     Heartbeat,
 }
@@ -269,18 +259,6 @@ impl Pushed {
     pub fn size(&self) -> usize {
         record_bytes(self.key.as_bytes().len(), self.body.as_ref().map_or(0, Bytes::len) as u64)
     }
-}
-
-/// An entry in a [`Push::Links`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LinkChange {
-    /// The sender is now connected to this member.
-    Connected(Member),
-    /// The sender no longer hears this member.
-    Lost(NodeId),
-    /// This member closed its connection because it was shutting down. The time is its
-    /// [`Member::started_at`], since another neighbour may already list its next process.
-    Stopped(NodeId, Timestamp),
 }
 
 /// The acknowledgement of a [`Push::Records`]. Acknowledgements are sent in order.

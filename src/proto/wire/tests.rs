@@ -52,8 +52,6 @@ fn hex(bytes: &[u8]) -> String {
 
 #[test]
 fn the_bytes_are_pinned() {
-    let id = NodeId::from_u128(7);
-    let changes = vec![LinkChange::Lost(id), LinkChange::Stopped(id, Timestamp::ZERO)];
     let wanted = WantedValue { key: Key::parse("a").unwrap(), hash: [8; 32], offset: 5 };
     let pinned = [
         hex(&encode(&push(vec![sample()]))),
@@ -64,7 +62,6 @@ fn the_bytes_are_pinned() {
         hex(&encode(&Request::Sketch { level: 1, symbols: 16 })),
         hex(&encode(&Request::WantKeys(Vec::new()))),
         hex(&encode(&Response::Undecoded(7))),
-        hex(&encode(&Push::Links { heartbeat_ms: 2000, is_metered: true, changes })),
         hex(&encode(&Push::Heartbeat)),
         hex(&encode(&Request::Bulk(Bulk::Part(Vec::new())))),
         hex(&encode(&Request::Bulk(Bulk::Fetch(vec![wanted])))),
@@ -74,7 +71,7 @@ fn the_bytes_are_pinned() {
     assert_eq!(pinned, GOLDEN, "this change breaks compatibility between releases");
 }
 
-const GOLDEN: [&str; 14] = [
+const GOLDEN: [&str; 13] = [
     "000901056170702f78fd00401e18240a0600fd0000a40731af0500000000000000000001234567\
      89abcdef05060000000000000000000000000000000701000000000000000000000000000000010000\
      01106170706c69636174696f6e2f6a\
@@ -87,8 +84,7 @@ const GOLDEN: [&str; 14] = [
     "090110",
     "0b00",
     "0d07",
-    "02fbd00701020100000000000000000000000000000007020000000000000000000000000000000700",
-    "03",
+    "02",
     "0c0000",
     "0c01010161080808080808080808080808080808080808080808080808080808080808080805",
     "0f020005",

@@ -1,6 +1,6 @@
 //! Tests recovery from a panic and the sync request timeout.
 
-mod neighbours;
+mod connections;
 
 use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;
@@ -63,7 +63,7 @@ fn replication(dialer: Arc<dyn Dialer>) -> Replication {
         dialer,
         incoming: mpsc::channel(1).1,
         found: mpsc::channel(1).1,
-        routes: watch::Sender::default(),
+        connected: watch::Sender::default(),
         probe_period: Duration::from_secs(1),
         members: watch::Sender::default().subscribe(),
         me: member(1),

@@ -35,6 +35,9 @@ pub struct Author {
     pub method: Option<&'static str>,
     /// The route template.
     pub route: Option<&'static str>,
+    /// The site that the write came from, if any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub site: Option<String>,
 }
 
 /// Audit state shared by all handles of a store.

@@ -81,7 +81,7 @@ fn copy(from: &Path, to: &Path, sum: &FileSum) -> Result<(), BackupError> {
 fn prepare(engine: &dyn Engine, new_cluster: Option<Uuid>, clock: &Clock) -> Result<(), OpenError> {
     let old: Option<Identity> = meta::get(engine, meta::IDENTITY)?;
     let cluster = new_cluster.or(old.and_then(|old| old.cluster));
-    let mut entries = Identity::draw(clock, cluster).entries(engine)?;
+    let mut entries = Identity::renew(old, clock, cluster).entries(engine)?;
     if new_cluster.is_some() {
         let system: Option<SystemSet> = meta::get(engine, meta::SYSTEM)?;
         let keyless = |set| meta::encode(&SystemSet { gossip_keys: GossipKeys::default(), ..set });

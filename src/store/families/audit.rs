@@ -35,7 +35,8 @@ pub fn lines_in(block: &[u8]) -> impl Iterator<Item = &[u8]> {
 impl Group<'_> {
     /// Adds a line for an accepted write, if auditing is enabled.
     pub fn audit(&mut self, kind: &'static str, key: &Key, version: Version) {
-        if self.shared.audit.is_none() {
+        // The node's own bookkeeping would drown out the clients.
+        if self.shared.audit.is_none() || (key.is_internal() && self.author.is_none()) {
             return;
         }
         if self.audit_lines.len() >= BLOCK_BYTES {

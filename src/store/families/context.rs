@@ -17,8 +17,9 @@ use super::batch::Batch;
 use super::check::{Check, REPAIR};
 use super::stored::Stored;
 use super::{Group, Pending, meta, scan_while};
-use crate::model::{Dot, Key, Timestamp};
-use crate::proto::context::{Context, RUNS_STORED_MAX, Run};
+use crate::model::site::SITE_ACTOR;
+use crate::model::{Dot, Key, SiteNumber, Timestamp};
+use crate::proto::context::{Context, RUNS_STORED_MAX, Run, SITE_RUNS_MAX};
 use crate::store::clocks::{Belief, ClockReading};
 use crate::store::engine::{Engine, Family};
 use crate::store::{Settings, StorageError, Store};
@@ -76,6 +77,8 @@ pub struct Stamps {
     pub fastest_start: Timestamp,
     /// The uptime at which the [`Belief`] was last brought up to date.
     pub watched_at: Option<Duration>,
+    /// While *high* is far ahead: the greatest timestamp to take from a site, until this uptime.
+    pub site_limit: Option<(Timestamp, Duration)>,
 }
 
 impl Stamps {
@@ -169,7 +172,11 @@ impl Group<'_> {
 
     /// The dot for the next local write. It stays available until that write is stored.
     pub fn next_dot(&self) -> Dot {
-        let first = || Dot::new(self.shared.clock.actor(self.shared.opened_at), 1);
+        let first = || {
+            let random = self.shared.clock.actor(self.shared.opened_at);
+            let site = self.shared.settings.site.map(SiteNumber::within);
+            Dot::new(site.map_or(random & !SITE_ACTOR, |site| site.actor(random)), 1)
+        };
         self.pending.stamps.last.map_or_else(first, Dot::next)
     }
 
@@ -186,8 +193,9 @@ impl Group<'_> {
     pub(super) fn update_context(&mut self, key: &Key, old: Option<&Stored>, new: Option<&Stored>) {
         self.pending.stores_totals = true;
         if let Some(old) = old {
-            // Keeping the dot of a removed record stops peers from bringing it back.
-            if new.is_none_or(|new| new.header.dot != old.header.dot) {
+            // Keeping the dot of a removed record stops peers from bringing it back. A site leaves that
+            // to its hub.
+            if new.is_none_or(|new| new.header.dot != old.header.dot) && !self.shared.is_site() {
                 self.see(old.header.dot);
             }
             let totals = self.totals();
@@ -203,6 +211,7 @@ impl Group<'_> {
         if !self.pending.stores_context() && self.context.len() <= RUNS_STORED_MAX {
             return;
         }
+        self.limit_runs_of_sites();
         let (mut old, mut runs) = self.changed_runs();
         if self.context.len() - old.len() + runs.len() > RUNS_STORED_MAX {
             self.forget_short_runs();
@@ -227,6 +236,29 @@ impl Group<'_> {
         let mut new = old.clone();
         self.pending.change_context(&mut new);
         (old, new)
+    }
+
+    /// Keeps each site's part of a member's context small, so that it cannot crowd out the others.
+    fn limit_runs_of_sites(&mut self) {
+        if self.shared.is_site() {
+            return;
+        }
+        let actors = self.pending.seen.runs().map(|Run(first, _)| first.actor);
+        for site in actors.filter_map(SiteNumber::of_actor).collect::<BTreeSet<_>>() {
+            if self.context.runs_of(site).chain(self.pending.seen.runs_of(site)).count()
+                <= SITE_RUNS_MAX
+            {
+                continue;
+            }
+            let all: Context =
+                self.context.runs_of(site).chain(self.pending.seen.runs_of(site)).collect();
+            if all.len() > SITE_RUNS_MAX {
+                // The runs after a gap go first, because the site's next whole session restores them.
+                let mut kept: Context = all.runs().filter(|run| run.0.counter.get() == 1).collect();
+                kept.remove(&kept.shortest(kept.len().saturating_sub(SITE_RUNS_MAX * 3 / 4)));
+                self.pending.forgotten.unite(&all.without(&kept));
+            }
+        }
     }
 
     /// Halves a context that has grown too large for a new node to read. Forgetting a dot never
@@ -283,7 +315,9 @@ pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
 /// `named`, may be added later.
 pub fn verify_record(check: &mut Check<'_>, key: &Key, stored: &Stored) {
     let Some(context) = &check.context else { return };
-    if !stored.marks.named && !context.contains(stored.header.dot) {
+    // A site's context has only its unsent writes.
+    let is_members = SiteNumber::of_node(stored.header.origin).is_none();
+    if is_members && !stored.marks.named && !context.contains(stored.header.dot) {
         let problem = "this local write is missing from the context";
         check.found(Family::Context, key.as_bytes(), problem, REPAIR);
     }

@@ -190,7 +190,8 @@ impl Shared {
     /// Counts expired values that are not marked yet, up to [`DUE_COUNTED_MAX`].
     pub fn count_due(&self) -> Result<u64, StorageError> {
         let from = self.bookkeeping().due.expiry;
-        Ok(self.read_index(Family::Expiry, from, self.now(), DUE_COUNTED_MAX)?.len() as u64)
+        let due = self.read_index(Family::Expiry, from, self.now(), DUE_COUNTED_MAX)?;
+        Ok(due.iter().filter(|(_, key, _)| !key.is_internal()).count() as u64)
     }
 
     /// Returns the first `limit` committed entries in `from..=to`.
@@ -362,6 +363,9 @@ impl Group<'_> {
         stored: &Stored,
         swept: &mut Swept,
     ) -> Result<usize, StorageError> {
+        if self.keeps_dead(key, stored)? {
+            return Ok(0);
+        }
         if self.is_in_the_way() {
             self.shared.disk().has_garbage = true;
         }

@@ -6,12 +6,14 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::commits::commit_meta;
+use super::context::Totals;
 use super::meta::{self, FEED_EPOCH, FORMER_IDS, IDENTITY, MetaChanges, NAME};
 use super::stored::decode_summary;
 use super::{scan_while, votes};
 use crate::clock::Clock;
-use crate::model::{Content, NodeId, Prefix, Timestamp};
+use crate::model::{Content, NodeId, Prefix, SiteNumber, Timestamp};
 use crate::proto::quorum::Roster;
+use crate::store::Settings;
 use crate::store::StorageError;
 use crate::store::engine::{Engine, Family};
 
@@ -40,6 +42,17 @@ pub enum OpenError {
         .0.display()
     )]
     OtherFormat(PathBuf),
+    /// The directory is a site's, and this node is none.
+    #[error(
+        "the data directory belongs to a site; start it with --join, or use an empty node.data_dir"
+    )]
+    IsSite,
+    /// This node is a site, and the directory has another kind of node's data.
+    #[error(
+        "the data directory belongs to a member or a standalone node, and a site would drop its \
+         data; give the site an empty directory with --data-dir"
+    )]
+    IsMember,
     /// The directory belongs to a different cluster.
     #[error(
         "the data directory belongs to cluster {found}, but gossip.key_file is for cluster \
@@ -63,10 +76,14 @@ pub enum OpenError {
 pub fn open(
     engine: &dyn Engine,
     clock: &Clock,
-    cluster: Option<Uuid>,
-    name: &str,
+    settings: &Settings,
 ) -> Result<Identity, OpenError> {
+    let (cluster, name) = (settings.cluster, settings.name.as_str());
     let stored: Option<Identity> = meta::get(engine, IDENTITY)?;
+    // A site stays the same if its cluster is restored under a new id.
+    if let Some(same) = stored.filter(|stored| Some(stored.node) == settings.site) {
+        return Ok(same);
+    }
     let found = stored.and_then(|stored| stored.cluster);
     if let (Some(found), Some(configured)) = (found, cluster)
         && found != configured
@@ -74,6 +91,12 @@ pub fn open(
         return Err(OpenError::OtherCluster { found, configured });
     }
     let cluster = cluster.or(found);
+    if let Some(node) = settings.site {
+        return open_site(engine, stored, Identity { node, joined_at: clock.now(), cluster });
+    }
+    if stored.is_some_and(|stored| stored.is_site()) {
+        return Err(OpenError::IsSite);
+    }
     let named: Option<String> = meta::get(engine, NAME)?;
     let is_new_name = !name.is_empty() && named.as_deref() != Some(name);
     let old_name = named.filter(|_| is_new_name);
@@ -93,9 +116,48 @@ pub fn open(
     Ok(identity)
 }
 
+/// A site's id comes from its join string.
+fn open_site(
+    engine: &dyn Engine,
+    stored: Option<Identity>,
+    new: Identity,
+) -> Result<Identity, OpenError> {
+    match stored {
+        Some(stored) if !stored.is_site() => {
+            let mut has_records = false;
+            scan_while(engine, Family::Records, &[], None, |_, _| {
+                has_records = true;
+                Ok(false)
+            })?;
+            // A repair that could not read a site's identity has made one up. A standalone node has no
+            // cluster either, but it has never had a peer.
+            let Totals { belief, .. } = meta::get(engine, meta::TOTALS)?.unwrap_or_default();
+            let was_site = meta::get::<meta::Grant>(engine, meta::GRANT)?.is_some()
+                || (stored.cluster.is_none() && belief.has_had_peer);
+            if !was_site && (has_records || stored.cluster.is_some()) {
+                return Err(OpenError::IsMember);
+            }
+        }
+        _ => {}
+    }
+    let mut entries = new.entries(engine)?;
+    entries.push((meta::FILLED.into(), None));
+    commit_meta(engine, entries)?;
+    Ok(new)
+}
+
 impl Identity {
+    pub(in crate::store) fn is_site(&self) -> bool {
+        SiteNumber::of_node(self.node).is_some()
+    }
+
+    /// The identity after a repair or a restore. Only a site keeps its `old` one.
+    pub(in crate::store) fn renew(old: Option<Self>, clock: &Clock, cluster: Option<Uuid>) -> Self {
+        old.filter(Self::is_site).unwrap_or_else(|| Self::draw(clock, cluster))
+    }
+
     /// Generates a new identity.
-    pub(in crate::store) fn draw(clock: &Clock, cluster: Option<Uuid>) -> Self {
+    fn draw(clock: &Clock, cluster: Option<Uuid>) -> Self {
         Self { node: NodeId::from_bytes(*clock.uuid().as_bytes()), joined_at: clock.now(), cluster }
     }
 
@@ -155,10 +217,17 @@ mod tests {
     fn another_name_takes_a_new_id_and_remembers_the_former_ones() {
         let (engine, clock) = (Memory::default(), Clock::from_source(Fixed::new(1 << 50, 1)));
         let cluster = Some(Uuid::from_u128(1));
-        let first = open(&engine, &clock, cluster, "a").unwrap();
-        let foreign = open(&engine, &clock, Some(Uuid::from_u128(2)), "b");
+        let open_as = |cluster, name: &str| {
+            open(
+                &engine,
+                &clock,
+                &Settings { cluster, name: name.to_owned(), ..Settings::default() },
+            )
+        };
+        let first = open_as(cluster, "a").unwrap();
+        let foreign = open_as(Some(Uuid::from_u128(2)), "b");
         assert!(matches!(foreign, Err(OpenError::OtherCluster { .. })));
-        let served_as = |name| open(&engine, &clock, None, name).unwrap();
+        let served_as = |name| open_as(None, name).unwrap();
         assert_eq!([served_as(""), served_as("a")], [first, first]);
         let second = served_as("b");
         assert_eq!((served_as("b"), second.cluster), (second, cluster));

@@ -15,6 +15,7 @@ pub use super::codec::encode;
 use super::codec::{self, DECODE_BYTES_MAX};
 use crate::model::member::KnownMember;
 use crate::model::{NodeId, Timestamp};
+use crate::proto::site::Terms;
 use crate::proto::system::{MEMBER_REVOCATIONS_MAX, SystemSet, TokenId};
 use crate::store::engine::{Engine, Family};
 use crate::store::{StorageError, Store, WriteError};
@@ -32,6 +33,8 @@ pub const TOTALS: &str = "totals";
 pub const FILLED: &str = "filled";
 /// Present if the cluster is known to have data, so that the node must not start serving on its own.
 pub const MUST_SYNC: &str = "must_sync";
+/// The terms that a site was last given.
+pub const GRANT: &str = "grant";
 pub const SYSTEM: &str = "system";
 pub const MODE: &str = "mode";
 /// The feed's epoch, its first position, and the boot id at its start.
@@ -47,6 +50,16 @@ const SYSTEM_BYTES_MAX: usize = 8 << 20;
 
 /// New values by name. `None` deletes the entry.
 pub type MetaChanges = Vec<(Cow<'static, str>, Option<Vec<u8>>)>;
+
+/// What a site remembers of its last hub.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grant {
+    /// The hash of the join string that the terms were given for.
+    pub join: [u8; 32],
+    pub terms: Terms,
+    /// The actors from before the last change of scope. No session compares all of their keys.
+    pub unclaimed: BTreeSet<u64>,
+}
 
 /// Whether a node accepts client writes. Merges, sweeps and retries of remembered requests work in
 /// either mode.
@@ -279,6 +292,7 @@ pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     check.meta::<()>(MUST_SYNC);
     check.meta::<Vec<NodeId>>(FORMER_IDS);
     check.meta::<NodeMode>(MODE);
+    check.meta::<Grant>(GRANT);
     if check.engine.get(Family::Meta, IDENTITY.as_bytes())?.is_none() {
         check.found(Family::Meta, IDENTITY.as_bytes(), "the node's identity is missing", REPAIR);
     }

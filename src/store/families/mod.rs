@@ -106,6 +106,8 @@ pub struct Pending {
     /// Dots to remove from the context.
     pub forgotten: Context,
     new_actors: Vec<u64>,
+    /// The records that a site has yet to write or delete for its reports.
+    pub shared_reports: Vec<(Key, Option<bytes::Bytes>)>,
     pub feed: Vec<FeedEntry>,
     feed_blocks: Vec<Block>,
     feed_log: Log,
@@ -225,6 +227,7 @@ impl<'a> Group<'a> {
 
     /// Makes the group's changes durable.
     pub fn commit(mut self) -> Result<Pending, CommitError> {
+        self.finish_shared_reports();
         let (old, new) = (self.shared.bookkeeping(), self.pending.bookkeeping);
         if new.requests != old.requests {
             self.put_meta(meta::REQUESTS, &new.requests);

@@ -180,12 +180,16 @@ impl Group<'_> {
     }
 
     /// Writes or deletes the entry itself, and updates everything derived from it.
-    pub(super) fn set_record(&mut self, key: &Key, new: Option<Stored>) {
+    pub(super) fn set_record(&mut self, key: &Key, mut new: Option<Stored>) {
+        let old = self.slot(key).now.take();
+        if let Err(error) = self.charge(key, old.as_deref(), new.as_mut()) {
+            self.batch.fail(error);
+        }
         let (raw, new) = (new.as_ref().map(Stored::encode), new.map(Arc::new));
         self.batch.set(Family::Records, key.as_bytes().to_vec(), raw.clone());
         let slot = self.slot(key);
         (slot.raw, slot.is_written) = (raw, true);
-        let old = std::mem::replace(&mut slot.now, new.clone());
+        slot.now.clone_from(&new);
         if key.is_strong()
             && let Some(new) = &new
         {
@@ -224,7 +228,10 @@ impl Group<'_> {
         self.pending.records.retain(|_, slot| slot.is_written);
         for slot in self.pending.records.values() {
             let Some(stored) = &slot.now else { continue };
-            let is_same = |old: &Stored| (&old.header, old.marks) == (&stored.header, stored.marks);
+            let is_same = |old: &Stored| {
+                let marks = Marks { charged_bytes: old.marks.charged_bytes, ..stored.marks };
+                (&old.header, old.marks) == (&stored.header, marks)
+            };
             assert!(
                 !self.pending.feed.is_empty() || slot.before.as_deref().is_some_and(is_same),
                 "a record changed without a feed entry"
@@ -280,7 +287,7 @@ pub fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
             histories.insert(key.to_vec(), stored.as_ref().map(|stored| stored.revisions));
             let Some(stored) = stored else { return Ok(true) };
             revisions += u64::from(stored.revisions.count);
-            check.done.counts.add(stored.is_dead());
+            check.done.counts.add(key, stored.is_dead());
             match &check.digest_key {
                 Some(digest_key) => sum.add(&digest_key.element(key, &stored.header.hash())),
                 None => sum.count += 1,

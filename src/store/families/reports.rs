@@ -18,7 +18,8 @@ use super::feed::{Cause, FeedPosition};
 use super::log::{self, KEY_BYTES, Log};
 use super::stored::{Stored, matches_content};
 use super::{Bookkeeping, Group, meta, scan_while};
-use crate::model::{Content, Header, Key, Prefix, Timestamp};
+use crate::model::{Content, Header, Key, Prefix, Record, Timestamp};
+use crate::store::LostWrite;
 use crate::store::engine::{Engine, Family, or_damage};
 use crate::store::{
     CURRENT_BYTES_MAX, Causal, Entry, Shared, StorageError, Store, Superseded, SupersededPage,
@@ -71,6 +72,9 @@ fn disk_bytes(entry_size: u64, value_size: Option<u64>) -> u64 {
 impl Group<'_> {
     /// Reports the current record of `key` as lost. The caller must then replace or remove it.
     pub fn report(&mut self, key: &Key, lost: &Stored, winner: Option<&Header>, causal: Causal) {
+        if key.is_internal() {
+            return;
+        }
         let value = match self.value(key, lost) {
             Ok(value) => value,
             // A damaged value must not block merging.
@@ -99,18 +103,26 @@ impl Group<'_> {
         if report.has_value {
             log.attach(&mut self.batch, FAMILY, &value_key(number), &value);
         }
+        let StoredReport { at, in_txn, lost: header, winner, .. } = report;
+        let record = Record { header, body: value };
+        let shared = LostWrite { key: key.clone(), at, causal, in_txn, winner, lost: record };
+        self.share_report(number, lost.header.version.uuid, Some(&shared));
         self.pending.reported.push(causal);
         self.announce(key, &lost.header, Cause::Superseded { report: number });
         self.mark_superseded(key, lost);
     }
 
-    /// Removes a report and its value. Returns `false` if it is already gone.
-    fn dismiss(&mut self, number: u64) -> Result<bool, StorageError> {
+    /// Removes a report about the write `uuid`, and its value. Returns `false` if it is already gone.
+    pub fn dismiss(&mut self, number: u64, uuid: Uuid) -> Result<bool, StorageError> {
         let at = log::entry_key(number);
         let Some(raw) = self.batch.get(FAMILY, &at)?.filter(|raw| !raw.is_empty()) else {
             return Ok(false);
         };
         let report = StoredReport::decode(&raw)?;
+        if report.lost.version.uuid != uuid {
+            return Ok(false);
+        }
+        self.share_report(number, uuid, None);
         let log = &mut self.pending.bookkeeping.reports;
         if let Some(size) = report.value_size() {
             log.detach(&mut self.batch, FAMILY, &value_key(number), size);
@@ -133,7 +145,10 @@ impl Group<'_> {
             let raw = self.batch.get_or_fail(FAMILY, &log::entry_key(number)).unwrap_or_default();
             let value_size = match (!raw.is_empty()).then(|| StoredReport::decode(&raw)) {
                 Some(Ok(old)) if new == Causal::LetGo && old.causal != new => return false,
-                Some(Ok(old)) => old.value_size(),
+                Some(Ok(old)) => {
+                    self.share_report(number, old.lost.version.uuid, None);
+                    old.value_size()
+                }
                 // It may have a value, but we cannot tell how large.
                 Some(Err(error)) => {
                     tracing::error!(%error, number, "dropping a damaged report");
@@ -222,7 +237,7 @@ impl Store {
         self.run(Some("dismiss"), move |group| {
             numbers
                 .into_iter()
-                .try_fold(0, |sum, number| Ok(sum + u64::from(group.dismiss(number)?)))
+                .try_fold(0, |sum, number| Ok(sum + u64::from(group.dismiss(number, uuid)?)))
         })
         .await
     }
@@ -231,13 +246,13 @@ impl Store {
     pub async fn log_lost_writes(self, stop: CancellationToken) {
         // This also exports the counters at zero. Otherwise Prometheus would miss their first
         // increase.
-        let [concurrent, unknown, _] =
-            [Causal::Concurrent, Causal::Unknown, Causal::LetGo].map(|causal| {
+        let [concurrent, unknown, refused, _] =
+            [Causal::Concurrent, Causal::Unknown, Causal::Refused, Causal::LetGo].map(|causal| {
                 self.shared.metrics.superseded.get_or_create_owned(&[("causal", causal.name())])
             });
         let mut logged = 0;
         while stop.run_until_cancelled(self.shared.clock.tick(CHECK_EVERY)).await.is_some() {
-            let writes = concurrent.get() + unknown.get() - logged;
+            let writes = concurrent.get() + unknown.get() + refused.get() - logged;
             if writes > 0 {
                 tracing::warn!(writes, "acknowledged writes lost a merge; see `kvs superseded`");
                 stop.run_until_cancelled(tokio::time::sleep(WARN_EVERY)).await;
@@ -349,7 +364,7 @@ impl Shared {
     }
 
     /// Returns the winner's value if it is small and still in the history.
-    fn winning_value(&self, key: &Key, winner: &Header) -> Result<Option<Bytes>, StorageError> {
+    pub fn winning_value(&self, key: &Key, winner: &Header) -> Result<Option<Bytes>, StorageError> {
         if winner.content == Content::Tombstone {
             return Ok(Some(Bytes::new()));
         }

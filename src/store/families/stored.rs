@@ -60,6 +60,8 @@ pub struct Marks {
     pub written_after: Option<Duration>,
     /// The uptime of that process at which its lifetime ends, if that process set it.
     pub ends_after: Option<Duration>,
+    /// What it counts against its site's quota, with its history. Zero unless a site wrote it.
+    pub charged_bytes: u64,
 }
 
 impl Marks {
@@ -126,6 +128,7 @@ pub struct Stored {
 const TOUCHED: u8 = 1 << 6;
 const APART: u8 = 1 << 7;
 /// These flags share a byte with the format, because the marks' byte is full.
+const CHARGED: u8 = 1 << 3;
 const WRITTEN_AFTER: u8 = 1 << 4;
 const ENDS_AFTER: u8 = 1 << 5;
 const ENDS_EARLY: u8 = 1 << 6;
@@ -155,6 +158,7 @@ impl Stored {
         };
         let flags = self.marks.bits() | apart | self.touched.map_or(0, |_| TOUCHED);
         let format = FORMAT
+            + CHARGED * u8::from(self.marks.charged_bytes > 0)
             + WRITTEN_AFTER * u8::from(self.marks.written_after.is_some())
             + ENDS_AFTER * u8::from(self.marks.ends_after.is_some())
             + ENDS_EARLY * u8::from(self.marks.ends_early)
@@ -173,6 +177,9 @@ impl Stored {
         }
         for uptime in [self.marks.written_after, self.marks.ends_after].into_iter().flatten() {
             put_number(&mut bytes, Timestamp::ZERO.plus(uptime).micros());
+        }
+        if self.marks.charged_bytes > 0 {
+            put_number(&mut bytes, self.marks.charged_bytes);
         }
         // The cache keeps this buffer, and counts only its length.
         bytes.reserve_exact(body.len());
@@ -236,7 +243,7 @@ const COUNTED_MAX: u64 = 1 << 62;
 /// Reads the metadata only. An inline value is left empty for [`Stored::decode_for`] to fill in.
 fn read_metadata(from: &mut Reader<'_>) -> Option<Stored> {
     let [format, flags, count, slots, large] = from.array()?;
-    if format & !(WRITTEN_AFTER | ENDS_AFTER | ENDS_EARLY | LIFETIME_SET_AT) != FORMAT {
+    if format & !(CHARGED | WRITTEN_AFTER | ENDS_AFTER | ENDS_EARLY | LIFETIME_SET_AT) != FORMAT {
         return None;
     }
     let revisions = Revisions { next: from.number()?, count, slots, large };
@@ -255,6 +262,9 @@ fn read_metadata(from: &mut Reader<'_>) -> Option<Stored> {
     }
     if format & ENDS_AFTER != 0 {
         marks.ends_after = Some(read_uptime(from)?);
+    }
+    if format & CHARGED != 0 {
+        marks.charged_bytes = from.number()?;
     }
     let body =
         if flags & APART == 0 { Body::Inline(Bytes::new()) } else { Body::Apart(from.array()?) };

@@ -1,4 +1,4 @@
-//! Delivers changes to watchers, in order.
+//! Delivers changes to watchers, in order. Changes to internal keys are left out.
 //!
 //! A single dispatcher task reads the feed and queues each change only for the subscribers that
 //! match its key. A watcher whose queue overflows is unsubscribed. It then resubscribes and catches
@@ -117,7 +117,9 @@ impl Watchers {
     fn dispatch(&mut self, entry: Arc<FeedEntry>) {
         assert!(entry.position > self.dispatched.position, "changes are dispatched in order");
         self.dispatched.position = entry.position;
-        if self.below.is_empty() && self.of_key.is_empty() && self.starting.is_empty() {
+        let is_unwatched =
+            self.below.is_empty() && self.of_key.is_empty() && self.starting.is_empty();
+        if is_unwatched || entry.key.is_internal() {
             return;
         }
         let key = entry.key.clone();
@@ -296,7 +298,7 @@ impl Watcher {
             }
             assert!(entry.position > self.read.position, "the window is read in order");
             self.read.position = entry.position;
-            if self.prefix.covers(&entry.key) {
+            if self.prefix.covers(&entry.key) && !entry.key.is_internal() {
                 self.backlog.push_back(WatchedChange::new(Arc::new(entry), self.read.epoch));
             }
         }

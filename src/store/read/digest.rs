@@ -8,6 +8,7 @@ use std::thread;
 
 use uuid::Uuid;
 
+use crate::model::Key;
 use crate::proto::digest::{Delta, Digest, Element, ElementKey, Piece, Sum, Total};
 use crate::store::engine::{Engine, Family};
 use crate::store::families::stored::{self, Summary};
@@ -15,6 +16,12 @@ use crate::store::{Counts, StorageError};
 
 /// The keys in `[from, to)`. `None` means no upper bound.
 pub type KeyRange<'a> = (&'a [u8], Option<&'a [u8]>);
+
+/// The first key after those below `.kvs/`.
+pub(super) const AFTER_INTERNAL: &[u8] = b".kvs0";
+/// All keys that are not internal.
+const CLIENT_RANGES: [KeyRange<'static>; 3] =
+    [(b"", Some(b".kvs")), (b".kvs\0", Some(b".kvs/")), (AFTER_INTERNAL, None)];
 
 /// The digest sums for a key range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -70,6 +77,7 @@ impl Total for RangeSums {
 /// The digest and the record counts.
 pub struct Tree {
     pub digest: Digest<RangeSums>,
+    /// Excludes the internal keys.
     pub counts: Counts,
     pub(super) key: ElementKey,
 }
@@ -85,7 +93,7 @@ pub fn visit_headers(
 }
 
 /// Scans the encoded records in `[from, to)` until `visit` breaks or fails.
-pub(super) fn try_scan(
+pub fn try_scan(
     engine: &dyn Engine,
     from: &[u8],
     to: Option<&[u8]>,
@@ -140,9 +148,25 @@ impl Tree {
         for (start, sums) in leaves {
             digest.append_block(&start, &sums);
         }
-        let RangeSums { all, live } = digest.root();
-        let counts = Counts { keys: live.count, tombstones: all.count - live.count };
-        Ok(Self { digest, counts, key: key.clone() })
+        let mut tree = Self { digest, counts: Counts::default(), key: key.clone() };
+        // Counts that are a little too high are no reason to refuse a start.
+        let RangeSums { all, live } =
+            tree.client_sums(engine).unwrap_or_else(|_| tree.digest.root());
+        tree.counts = Counts { keys: live.count, tombstones: all.count - live.count };
+        Ok(tree)
+    }
+
+    /// Sums all keys that are not internal.
+    pub(super) fn client_sums(&self, engine: &dyn Engine) -> Result<RangeSums, StorageError> {
+        let mut sums = RangeSums::default();
+        for (from, to) in CLIENT_RANGES {
+            sums.add_all(
+                &self
+                    .digest
+                    .sum(from, to, &mut |from, to| leaf_sums(engine, &self.key, from, to))?,
+            );
+        }
+        Ok(sums)
     }
 
     /// The secret key used to hash the digest's elements.
@@ -206,11 +230,14 @@ pub fn tag_of(sum: &Sum) -> Uuid {
 }
 
 impl Counts {
-    pub(in crate::store) fn add(&mut self, is_dead: bool) {
-        *self.of(is_dead) += 1;
+    pub(in crate::store) fn add(&mut self, key: &[u8], is_dead: bool) {
+        *self.of(is_dead) += u64::from(!Key::names_internal(key));
     }
 
-    pub(in crate::store) fn remove(&mut self, is_dead: bool) {
+    pub(in crate::store) fn remove(&mut self, key: &[u8], is_dead: bool) {
+        if Key::names_internal(key) {
+            return;
+        }
         let count = self.of(is_dead);
         assert!(*count > 0, "record count underflow");
         *count -= 1;

@@ -8,6 +8,7 @@ pub(super) mod digest;
 pub(super) mod large;
 pub(super) mod recent;
 mod scan;
+pub(super) mod site_reports;
 pub(super) mod strong;
 
 use bytes::Bytes;

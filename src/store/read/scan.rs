@@ -20,6 +20,8 @@ const DEAD_RUN_MAX: usize = 128;
 impl Shared {
     /// Visits the records from `from` up to `end` that are live at `now`, in key order.
     /// After a long run of dead records, it continues in a newer snapshot.
+    ///
+    /// Every list and prefix delete comes through here, so this is where internal keys are hidden.
     pub(in crate::store) fn visit_live(
         &self,
         end: Option<&[u8]>,
@@ -52,6 +54,10 @@ impl Shared {
                     stopped_at = Some(key.to_vec());
                     return Ok(ControlFlow::Break(()));
                 }
+                if Key::names_internal(key) {
+                    dead_run += 1;
+                    return Ok(ControlFlow::Continue(()));
+                }
                 let stored = Stored::decode_for(key, &Bytes::copy_from_slice(bytes))?;
                 let key = checked_key(key)?;
                 if !stored.is_live(now) {
@@ -61,7 +67,13 @@ impl Shared {
                 dead_run = 0;
                 Ok(visit(key, stored))
             })?;
-            if let Some(key) = stopped_at {
+            if let Some(mut key) = stopped_at {
+                if key.starts_with(b".kvs/") {
+                    key = digest::AFTER_INTERNAL.to_vec();
+                }
+                if end.is_some_and(|end| end <= key.as_slice()) {
+                    break;
+                }
                 let tree = self.tree();
                 let found = tree.digest.seek(&key, end, |sums| sums.live.count > 0);
                 next = found.map(<[u8]>::to_vec);
@@ -123,12 +135,12 @@ impl Store {
     /// Fails on a storage error or a corrupt record.
     pub async fn count(&self, scope: Scope) -> Result<usize, StorageError> {
         let (from, end) = scope.bounds();
-        let sums = self.blocking(move |store| store.sums(&from, end.as_deref())).await?;
+        let sums = self.blocking(move |store| store.client_sums(&from, end.as_deref())).await?;
         Ok(usize::try_from(sums.live.count).unwrap_or(usize::MAX))
     }
 
     /// Returns a tag that changes exactly when the live values under `prefix` change. Get the tag
-    /// before reading the values. At most two digest leaves are read from disk.
+    /// before reading the values. Only a few digest leaves are read from disk.
     ///
     /// Returns `None` while storage is not writable, because expired values cannot be removed from
     /// the digest then.
@@ -141,7 +153,7 @@ impl Store {
         }
         let from = prefix.first();
         let to = prefix.end();
-        let sums = self.blocking(move |store| store.sums(&from, to.as_deref())).await?;
+        let sums = self.blocking(move |store| store.client_sums(&from, to.as_deref())).await?;
         Ok(Some(digest::tag_of(&sums.live)))
     }
 
@@ -166,10 +178,22 @@ impl Store {
         Ok(())
     }
 
-    fn sums(&self, from: &[u8], to: Option<&[u8]>) -> Result<RangeSums, StorageError> {
+    pub(in crate::store) fn sums(
+        &self,
+        from: &[u8],
+        to: Option<&[u8]>,
+    ) -> Result<RangeSums, StorageError> {
         let tree = self.shared.tree();
         let engine = self.shared.engine.as_ref();
         tree.digest.sum(from, to, &mut |from, to| digest::leaf_sums(engine, &tree.key, from, to))
+    }
+
+    /// Sums the range of a prefix. The empty one leaves out the internal keys.
+    fn client_sums(&self, from: &[u8], to: Option<&[u8]>) -> Result<RangeSums, StorageError> {
+        if from.is_empty() && to.is_none() {
+            return self.shared.tree().client_sums(self.shared.engine.as_ref());
+        }
+        self.sums(from, to)
     }
 
     fn scan_now(

@@ -181,7 +181,7 @@ impl Group<'_> {
     }
 
     /// Returns the stamp for the next local write, generating a uuid if the client supplied none.
-    pub(super) fn stamp(&self, uuid: Option<Uuid>, in_txn: bool) -> Stamp {
+    pub(in crate::store) fn stamp(&self, uuid: Option<Uuid>, in_txn: bool) -> Stamp {
         let settings = &self.shared.settings;
         let high = self.pending.stamps.totals.high;
         let is_plausible = settings.is_plausible(self.clock);

@@ -201,37 +201,56 @@ impl Group<'_> {
     fn take(&mut self, key: &Key, current: Option<&Stored>, sent: Sent, via: &Via) -> Reception {
         let (header, body) = sent;
         let value = match body {
-            _ if current.is_some_and(|old| is_touch(&header, &old.header)) => NewValue::Touched,
+            _ if current.is_some_and(|old| header.is_touch_of(&old.header)) => NewValue::Touched,
             Some(body) => NewValue::Bytes(body),
             None => return Reception::Lacking,
         };
-        let mut marks = Marks { named: true, ..Marks::default() };
-        if let Some(old) = current {
-            marks.displaced_twin = old.header.version.timestamp == header.version.timestamp;
-            if let Some(causal) = self.conflict(&old.header, &header, via)
-                && !key.is_strong()
-            {
-                self.report(key, old, Some(&header), causal);
-            }
-        }
+        let causal = current.filter(|_| !key.is_strong()).and_then(|old| {
+            let is_unseen = matches!(via, Via::Session { seen } if !seen.contains(old.header.dot));
+            self.conflict(&old.header, &header, is_unseen)
+        });
         // Only a client's writes are pushed.
         let cause = if matches!(via, Via::Quorum) { Cause::Client } else { Cause::Peer };
-        self.put(key, Draft { header, value, marks }, cause);
+        self.replace(key, current, (header, value), causal, cause);
         Reception::Taken
     }
 
+    /// Stores another node's record. With `causal`, the `current` one is reported as lost.
+    pub fn replace(
+        &mut self,
+        key: &Key,
+        current: Option<&Stored>,
+        (header, value): (Header, NewValue),
+        causal: Option<Causal>,
+        cause: Cause,
+    ) {
+        let mut marks = Marks { named: true, ..Marks::default() };
+        if let Some(old) = current {
+            marks.displaced_twin = old.header.version.timestamp == header.version.timestamp;
+            if let Some(causal) = causal {
+                self.report(key, old, Some(&header), causal);
+            }
+        }
+        self.put(key, Draft { header, value, marks }, cause);
+    }
+
+    /// Whether this node has to report it if the write is lost.
+    pub fn is_at_stake(&self, write: &Header) -> bool {
+        self.is_local(write) && write.expires_at.is_none_or(|at| at > self.now)
+    }
+
     /// Returns how `lost` relates to `winner`, or `None` if replacing it needs no report.
-    fn conflict(&self, lost: &Header, winner: &Header, via: &Via) -> Option<Causal> {
+    /// `is_unseen` says that the sender is known not to have seen `lost`.
+    pub fn conflict(&self, lost: &Header, winner: &Header, is_unseen: bool) -> Option<Causal> {
         // A request that was sent to two nodes counts as one write.
         let is_same = lost.version.uuid == winner.version.uuid && lost.content == winner.content;
-        if is_same || !self.is_local(lost) || lost.expires_at.is_some_and(|at| at <= self.now) {
+        if is_same || !self.is_at_stake(lost) {
             return None;
         }
         // Ancestors are forgotten when there are too many, and when a key is written again after its
         // tombstone was dropped.
         let apart = winner.version.timestamp.since(lost.version.timestamp);
         let may_forget = winner.ancestry.is_full() || apart >= self.shared.settings.tombstones_kept;
-        let is_unseen = matches!(via, Via::Session { seen } if !seen.contains(lost.dot));
         match winner.kinship(lost) {
             Kinship::Descends => None,
             Kinship::Unrelated if may_forget && !is_unseen => Some(Causal::Unknown),
@@ -243,11 +262,4 @@ impl Group<'_> {
     fn is_local(&self, write: &Header) -> bool {
         write.origin == self.shared.identity.node || self.shared.former_ids.contains(&write.origin)
     }
-}
-
-/// Whether `new` replaced the live value `old` with the same bytes. A put that does so counts too.
-fn is_touch(new: &Header, old: &Header) -> bool {
-    new.parent == Some(old.version.uuid)
-        && new.content == old.content
-        && old.is_live(new.version.timestamp)
 }

@@ -142,6 +142,6 @@ fn candidates(
             if is_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         },
     )?;
-    found.extend(in_group.keys().filter(|key| prefix.covers(key)).cloned());
+    found.extend(in_group.keys().filter(|key| prefix.covers(key) && !key.is_internal()).cloned());
     Ok(found)
 }

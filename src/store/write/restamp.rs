@@ -140,7 +140,7 @@ impl Group<'_> {
             "this machine was resumed from a snapshot; resending its last writes"
         );
         unsure.remove(&kept);
-        self.pending.forgotten = unsure;
+        self.pending.forgotten.unite(&unsure);
         Ok(())
     }
 
@@ -161,7 +161,7 @@ impl Group<'_> {
     }
 
     /// Returns the keys of up to roughly `limit` matching records.
-    fn find_keys(
+    pub fn find_keys(
         &self,
         limit: usize,
         mut is_wrong: impl FnMut(&Header, Marks) -> bool,

@@ -261,12 +261,12 @@ fn update_digest(
     engine: &dyn Engine,
     deltas: &[Delta<Summand>],
 ) -> Result<(), StorageError> {
-    for Delta { old, new, .. } in deltas {
+    for Delta { key, old, new, .. } in deltas {
         if let Some(old) = old {
-            tree.counts.remove(old.is_dead);
+            tree.counts.remove(key, old.is_dead);
         }
         if let Some(new) = new {
-            tree.counts.add(new.is_dead);
+            tree.counts.add(key, new.is_dead);
         }
     }
     tree.follow(engine, deltas)

@@ -13,8 +13,8 @@ use kvs::proto::digest::Sum;
 use kvs::proto::sketch::Sketch;
 use kvs::proto::wire::bulk::{self, Bulk, SessionMessage, WantedValue};
 use kvs::proto::wire::{
-    self, Child, CutRange, Given, LinkChange, Mode, Outline, Push, Pushed, Range, Request,
-    Response, Wanted, WireRecord,
+    self, Child, CutRange, Given, Mode, Outline, Push, Pushed, Range, Request, Response, Wanted,
+    WireRecord,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -303,18 +303,11 @@ fn pushed(WireRecord { key, header, body }: WireRecord) -> Pushed {
     Pushed { key, header, body: Some(body), replaced: Some(Dot::new(7, 2)) }
 }
 
-fn pushes() -> [Push; 4] {
+fn pushes() -> [Push; 3] {
     let outlined = Pushed { body: None, replaced: None, ..pushed(record::sample(&[7; 40])) };
-    let id = member().id;
-    let changes = vec![
-        LinkChange::Connected(member()),
-        LinkChange::Lost(id),
-        LinkChange::Stopped(id, Timestamp::ZERO),
-    ];
     [
         Push::Records { now: NOW, records: vec![pushed(record::sample(b"{}")), outlined] },
         Push::Report(super::session::report(2)),
-        Push::Links { heartbeat_ms: 2000, is_metered: true, changes },
         Push::Heartbeat,
     ]
 }
@@ -372,10 +365,6 @@ pub fn seeds() -> Vec<Vec<u8>> {
     };
     seeds.extend([many(4, &[0, 0, 1]), many(4, &[1, 0]), many(5, &[0, 0, 0, 0])]);
     seeds.extend([many(5, &[0, 0, 0]), many(6, &wire::encode(&record::sample(b"")))]);
-    // A list of links that are lost.
-    let links = [2, 0, 0, 0xfc, 0xff, 0xff, 0xff, 0];
-    let lost = wire::encode(&LinkChange::Lost(member().id));
-    seeds.push(Pen::default().byte(REPEATED).bytes(&links).bytes(&lost).number(3, 50_000).done());
     let hello = encode_member(&member()).expect("a sane member");
     seeds.push([&[HELLO], &*hello].concat());
     seeds

@@ -1,13 +1,12 @@
 //! Fuzzes membership with anything an attacker who has the gossip key could send.
 //!
 //! Three state machines form an in-memory cluster. One of them also receives mutated datagrams and
-//! well-formed lies about other members, in gossip, in answers to its knocks and as routes.
+//! well-formed lies about other members, in gossip, in answers to its knocks and as connections.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use kvs::model::member::Route;
 use kvs::model::{Member, MemberState, NodeId, Timestamp};
 use kvs::proto::membership::{DATAGRAM_BYTES_MAX, MEMBERS_MAX, Membership, MembershipError};
 use rand::SeedableRng;
@@ -32,7 +31,7 @@ const LIED_ABOUT: u8 = 16;
 
 const KNOCK: u8 = 3;
 const ANSWER: u8 = 4;
-const KNOCK_BYTES: usize = 201;
+const KNOCK_BYTES: usize = 200;
 
 type Nonce = [u8; 8];
 
@@ -224,7 +223,7 @@ impl World {
         for (n, node) in (0..).zip(&self.nodes) {
             node.check_invariants();
             let members = node.members();
-            // Members that only answers or routes have named do not count against gossip's limit.
+            // Members that only connections have named do not count against gossip's limit.
             let most = MEMBERS_MAX + usize::from(LIED_ABOUT);
             assert!(members.len() <= most, "{} members", members.len());
             assert!(members.is_sorted_by(|(a, _), (b, _)| a.id < b.id), "one member, one entry");
@@ -323,8 +322,8 @@ fn lie(script: &mut Script<'_>, world: &World) -> Vec<u8> {
     datagram(&Header { src, src_incarnation, dst, message }, &updates)
 }
 
-/// Sends a knock of about the right size, answers the latest knock, or replaces the routes.
-fn knock_or_route(script: &mut Script<'_>, world: &mut World) {
+/// Sends a knock of about the right size, answers the latest knock, or replaces the connections.
+fn knock_or_connect(script: &mut Script<'_>, world: &mut World) {
     match script.byte() % 3 {
         0 => {
             let mut knock = vec![KNOCK, script.byte()];
@@ -334,8 +333,8 @@ fn knock_or_route(script: &mut Script<'_>, world: &mut World) {
         1 => {
             world.nodes[0].knock(world.now, member(script.byte().into()).gossip);
             world.drain(0);
-            let Identity { member, stage, .. } = who(script, world);
-            let answer = encoded(&(ANSWER, world.nonce, member, matches!(stage, Stage::Syncing)));
+            let member = who(script, world).member;
+            let answer = encoded(&(ANSWER, world.nonce, member));
             world.attack(&answer);
             // An error is as good as ignoring it.
             let _ = world.nodes[0].handle_datagram(world.now, &answer);
@@ -343,13 +342,12 @@ fn knock_or_route(script: &mut Script<'_>, world: &mut World) {
             world.drain(0);
         }
         _ => {
-            let routes = [Route::Direct, Route::Via(member(1).id), Route::Stopped];
-            let routes = (0..script.byte() % 4).map(|_| {
+            let connected = (0..script.byte() % 4).map(|_| {
                 let member = who(script, world).member;
-                (member.id, (member, script.pick(&routes)))
+                (member.id, member)
             });
-            let routes = routes.collect();
-            world.nodes[0].set_routes(world.now, &routes);
+            let connected = connected.collect();
+            world.nodes[0].set_connected(world.now, &connected);
             world.drain(0);
         }
     }
@@ -422,7 +420,7 @@ fn play(data: &[u8]) -> u64 {
                 world.attack(bytes);
             }
             5 if script.byte() >= 240 => crowd(&mut script, &mut world),
-            7 => knock_or_route(&mut script, &mut world),
+            7 => knock_or_connect(&mut script, &mut world),
             _ => {
                 let bytes = lie(&mut script, &world);
                 world.attack(&bytes);
@@ -456,14 +454,12 @@ pub fn seeds() -> Vec<Vec<u8>> {
     seeds.extend([2, 3, 4, 5].map(about));
     seeds.extend([news(1, 1), news(1, 2), news(4, 2), news(5, 0)]);
     seeds.push(after(from_1(met()).byte(9).byte(0).number(8, 5000).byte(0)));
-    // A knock and its replay, an answer from a stranger, and each kind of route and its loss.
+    // A knock and its replay, an answer from a stranger, and a connection and its loss.
     let knock = |pen: Pen| pen.byte(7).byte(0).byte(5).byte(0);
     seeds.push(after(knock(knock(met()))));
     seeds.push(after(met().byte(7).byte(1).byte(9).byte(9).byte(1).byte(0).byte(0)));
-    for route in [0, 1, 2] {
-        let routed = met().byte(7).byte(2).byte(1).byte(1).byte(1).byte(0).byte(0).byte(route);
-        seeds.push(after(routed.byte(0).byte(250).byte(7).byte(2).byte(0)));
-    }
+    let connected = met().byte(7).byte(2).byte(1).byte(1).byte(1).byte(0).byte(0);
+    seeds.push(after(connected.byte(0).byte(250).byte(7).byte(2).byte(0)));
     // Exceed the member limit.
     let crowds = (0..4).map(|n| 500 * n);
     let crowds = crowds.fold(met(), |pen, first| pen.byte(5).byte(255).number(2, first).byte(60));

@@ -17,6 +17,7 @@ mod record;
 mod script;
 mod seal;
 mod session;
+mod site;
 
 use std::sync::Arc;
 
@@ -42,11 +43,12 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 11] = [
+pub const TARGETS: [Target; 12] = [
     Target { name: "seal", run: seal::run, seeds: seal::seeds, changed: 20_000 },
     Target { name: "gossip", run: gossip::run, seeds: gossip::seeds, changed: 500 },
     Target { name: "frame", run: frame::run, seeds: frame::seeds, changed: 3_000 },
     Target { name: "session", run: session::run, seeds: session::seeds, changed: 1_000 },
+    Target { name: "site", run: site::run, seeds: site::seeds, changed: 1_000 },
     Target { name: "quorum", run: quorum::run, seeds: quorum::seeds, changed: 2_000 },
     Target { name: "record", run: record::run, seeds: record::seeds, changed: 50_000 },
     Target { name: "import", run: import::run, seeds: import::seeds, changed: 50_000 },

@@ -90,6 +90,7 @@ pub fn laws(key: &Key, record: &Record) {
     let marks = [(true, false), (false, true), (true, true)];
     for ((displaced_twin, named), body) in marks.into_iter().zip(bodies) {
         let marks = Marks {
+            charged_bytes: 0,
             displaced_twin,
             named,
             in_txn: named,

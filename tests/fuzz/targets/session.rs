@@ -118,17 +118,18 @@ impl Side {
         self.store.check_invariants(true);
         let recomputed = self.store.recomputed_fingerprint().expect("readable");
         assert_eq!(self.store.fingerprint(), recomputed, "the digest agrees with the records");
-        let mut count = 0;
+        let (mut count, mut internal) = (0, 0);
         let visit = &mut |key: &[u8], _: &[u8]| {
             let key = Key::from_bytes(key).expect("a key");
             let record = self.store.record_now(&key).expect("readable").expect("it is there");
             assert!(record.is_whole(), "the bytes of {key} match their hash");
             count += 1;
+            internal += u64::from(key.is_internal());
             ControlFlow::Continue(())
         };
         self.engine.scan(Family::Records, &[], None, visit).expect("memory does not fail");
         let counts = self.store.counts();
-        assert_eq!(counts.keys + counts.tombstones, count);
+        assert_eq!(counts.keys + counts.tombstones + internal, count);
         assert_eq!(self.store.root().count, count);
         // Every blob must belong to a record or a revision.
         let mut owned = BTreeSet::new();

@@ -63,6 +63,9 @@ fn opening(
         ("delete", "/scan/{prefix}" | "/superseded/{prefix}") => same(&WRITE),
         // A transaction's keys are in the body.
         ("post", "/txn") | ("get", "/cluster" | "/cluster/mode" | "/quorum") => same(&SCOPES),
+        // A site proves who it is inside the tunnel.
+        ("get", "/tunnel") => None,
+        ("get", "/sites") | ("get" | "put" | "delete", "/sites/{name}") => same(&["admin"]),
         ("get", "/metrics") => same(&["metrics", "admin"]),
         ("get", "/access/revocations" | "/admin/backup") | ("put", "/cluster/mode" | "/quorum") => {
             same(&["admin"])
@@ -136,7 +139,8 @@ async fn each_operation_requires_its_scopes_and_rejects_forged_tokens() {
     let routes = described["paths"].as_object().expect("paths");
     let mut count = 0;
     for (route, operations) in routes {
-        let path = route.replace("{key}", PLACE).replace("{prefix}", PLACE);
+        let path =
+            route.replace("{key}", PLACE).replace("{name}", "van").replace("{prefix}", PLACE);
         let path = path + HARMLESS;
         let verbs = operations.as_object().expect("operations").keys();
         for verb in verbs.filter(|verb| *verb != "parameters") {

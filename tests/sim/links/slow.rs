@@ -5,23 +5,23 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::{Cluster, SECOND, with_cluster};
-use crate::topology::{Door, Rate, Site, Topology};
+use crate::topology::{Rate, Site, Topology};
 
 const CONTACT: Duration = Duration::from_secs(20);
 /// Long enough for both ends to give up the connection.
 const APART: Duration = Duration::from_secs(41);
 
-/// A mesh whose last node is behind NAT on a slow link.
-fn with_slow_site(nodes: usize, rate: Rate) -> Topology {
+/// A mesh whose last node is on a slow link.
+fn with_slow_member(nodes: usize, rate: Rate) -> Topology {
     let mut sites = vec![Site::default(); nodes];
-    sites[nodes - 1] = Site { door: Door::Nat { host: 2 }, rate: Some(rate), ..Site::default() };
-    Topology { hubs: 0, sites }
+    sites[nodes - 1] = Site { rate: Some(rate), ..Site::default() };
+    Topology { sites }
 }
 
 /// Writes values on one of two nodes while they are apart. Returns how many contacts deliver them.
 fn contacts_needed(writer: usize, values: usize, bytes: usize) -> u32 {
     let mut contacts = 0;
-    with_cluster(2, with_slow_site(2, Rate::kbit(256, SECOND)), async |cluster| {
+    with_cluster(2, with_slow_member(2, Rate::kbit(256, SECOND)), async |cluster| {
         let mut cut = cluster.isolate(1);
         for _ in 0..values {
             cluster.put(writer, bytes).await;
@@ -58,7 +58,7 @@ fn brief_contacts_deliver_a_large_value() {
 fn a_small_write_overtakes_a_large_value_and_nobody_is_down() {
     let rate = Rate::kbit(128, 8 * SECOND);
     for (writer, reader) in [(0, 1), (1, 0)] {
-        with_cluster(2, with_slow_site(2, rate), async |cluster| {
+        with_cluster(2, with_slow_member(2, rate), async |cluster| {
             let large = cluster.put(writer, 500_000).await;
             // By now the large value fills the queue.
             let head_start = 10 * SECOND;
@@ -77,9 +77,9 @@ fn a_small_write_overtakes_a_large_value_and_nobody_is_down() {
 }
 
 #[test]
-fn a_slow_site_that_is_behind_four_peers_receives_the_data_once() {
+fn a_slow_member_that_is_behind_four_peers_receives_the_data_once() {
     for (values, bytes) in [(200, 4_000), (2, 400_000)] {
-        with_cluster(5, with_slow_site(5, Rate::kbit(256, SECOND)), async |cluster| {
+        with_cluster(5, with_slow_member(5, Rate::kbit(256, SECOND)), async |cluster| {
             let cut = cluster.isolate(4);
             sleep(APART).await;
             for value in 0..values {

@@ -1,8 +1,8 @@
 //! A simulated connection, with the traits of QUIC that replication depends on.
 //!
 //! Packets are acknowledged, and sent again after a pause that doubles. The congestion window grows
-//! until a queue overflows, so a large transfer fills the queue of a slow link. Sessions yield to
-//! other streams. An idle connection sends nothing and never times out.
+//! until a queue overflows, so a large transfer fills the queue of a slow link. Between members,
+//! sessions yield to other streams. An idle connection sends nothing and never times out.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -12,7 +12,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use kvs::model::Member;
 use kvs::peer::{Closed, Counters, Link, PeerError, Stream, StreamKind};
 use rand::RngExt;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -21,7 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::pipe::{Chunk, Pipe, wake};
-use super::{Dropped, Network, Port, Process};
+use super::{Dropped, Network, Port};
 
 /// The shortest pause before a lost packet is sent again.
 pub(super) const RESEND_AFTER: Duration = Duration::from_millis(50);
@@ -36,6 +35,7 @@ const WINDOW_BYTES_MIN: usize = 2 * PAYLOAD_BYTES;
 struct Connection {
     network: Network,
     chunk_bytes: usize,
+    order: Order,
     /// The dialer's end comes first.
     ends: [End; 2],
 }
@@ -56,6 +56,8 @@ struct EndState {
     /// By stream number, which is even for streams that the dialer opened.
     pipes: BTreeMap<usize, Pipe>,
     opened: usize,
+    /// The stream that sent last.
+    turn: usize,
     /// The streams that the peer has opened.
     unaccepted: VecDeque<(usize, StreamKind)>,
     closed: Option<Closed>,
@@ -70,37 +72,49 @@ struct EndState {
     shrunk_at: Option<Instant>,
 }
 
-/// Connects two processes, and returns their links.
-pub(super) fn connect(
+/// A running process: its slot, and the token that is cancelled when it ends.
+pub(super) type Party<'a> = (usize, &'a CancellationToken);
+
+/// Which stream sends next.
+#[derive(Clone, Copy)]
+pub(super) enum Order {
+    SessionsLast,
+    InTurn,
+}
+
+/// Connects two processes, and returns their links. `peers` is how each sees the other.
+pub(super) fn connect<A, B>(
     network: &Network,
-    processes: [&Process; 2],
+    parties: [Party<'_>; 2],
+    peers: (A, B),
     round_trip: Duration,
-) -> [SimLink; 2] {
-    let has_rate = |it: &&Process| network.state().topology.site(it.slot).rate.is_some();
-    let chunk_bytes = if processes.iter().any(has_rate) { PAYLOAD_BYTES } else { BURST_BYTES };
-    let ends = processes.map(|process| End::new(process, round_trip));
-    let connection = Arc::new(Connection { network: network.clone(), chunk_bytes, ends });
-    [0, 1].map(|index| {
+    order: Order,
+) -> (SimLink<A>, SimLink<B>) {
+    let has_rate = |(slot, _): &Party<'_>| network.state().topology.site(*slot).rate.is_some();
+    let chunk_bytes = if parties.iter().any(has_rate) { PAYLOAD_BYTES } else { BURST_BYTES };
+    let ends = parties.map(|party| End::new(party, round_trip));
+    let connection = Arc::new(Connection { network: network.clone(), chunk_bytes, order, ends });
+    let [dialer, acceptor] = [0, 1].map(|index| {
         let side = Side { connection: connection.clone(), index };
         tokio::spawn(side.clone().keep_sending());
-        let peer = processes[1 - index];
-        let seen_at = network.state().source(peer.slot, Port::Peer).ip();
-        SimLink { side, peer: peer.member.clone().seen_at(seen_at) }
-    })
+        side
+    });
+    (SimLink { side: dialer, peer: peers.0 }, SimLink { side: acceptor, peer: peers.1 })
 }
 
 impl End {
-    fn new(process: &Process, round_trip: Duration) -> Self {
+    fn new((slot, ended): Party<'_>, round_trip: Duration) -> Self {
         Self {
-            slot: process.slot,
-            process_ended: process.ended.clone(),
-            over: process.ended.child_token(),
+            slot,
+            process_ended: ended.clone(),
+            over: ended.child_token(),
             may_send: Notify::new(),
             may_accept: Notify::new(),
             heard: Notify::new(),
             state: Mutex::new(EndState {
                 pipes: BTreeMap::new(),
                 opened: 0,
+                turn: 0,
                 unaccepted: VecDeque::new(),
                 closed: None,
                 owes_close: false,
@@ -128,12 +142,16 @@ impl End {
 
 impl EndState {
     /// Takes the next chunk to send, if the window has room.
-    fn next_chunk(&mut self, bytes_max: usize) -> Option<(usize, Chunk)> {
+    fn next_chunk(&mut self, bytes_max: usize, order: Order) -> Option<(usize, Chunk)> {
         if self.in_flight_bytes >= self.window_bytes {
             return None;
         }
         let waiting = self.pipes.iter_mut().filter(|(_, pipe)| pipe.has_unsent());
-        let (stream, pipe) = waiting.min_by_key(|(_, pipe)| pipe.kind == StreamKind::Session)?;
+        let (stream, pipe) = waiting.min_by_key(|(stream, pipe)| match order {
+            Order::SessionsLast => pipe.kind == StreamKind::Session,
+            Order::InTurn => **stream <= self.turn,
+        })?;
+        self.turn = *stream;
         let chunk = pipe.take_chunk(bytes_max);
         self.in_flight_bytes += chunk.bytes.len();
         Some((*stream, chunk))
@@ -212,7 +230,8 @@ impl Side {
     async fn keep_sending(self) {
         let near = self.near();
         while near.over.run_until_cancelled(near.may_send.notified()).await.is_some() {
-            let next = || near.state().next_chunk(self.connection.chunk_bytes);
+            let next =
+                || near.state().next_chunk(self.connection.chunk_bytes, self.connection.order);
             while let Some((stream, chunk)) = next() {
                 let (side, over) = (self.clone(), near.over.clone());
                 tokio::spawn(over.run_until_cancelled_owned(side.deliver(stream, chunk)));
@@ -311,19 +330,19 @@ impl Side {
     }
 }
 
-pub(super) struct SimLink {
+pub(super) struct SimLink<Peer> {
     side: Side,
-    peer: Member,
+    peer: Peer,
 }
 
-impl Drop for SimLink {
+impl<Peer> Drop for SimLink<Peer> {
     fn drop(&mut self) {
         self.side.close(Closed::Lost, true);
     }
 }
 
-impl Link for SimLink {
-    fn peer(&self) -> &Member {
+impl<Peer: Send + Sync + 'static> Link<Peer> for SimLink<Peer> {
+    fn peer(&self) -> &Peer {
         &self.peer
     }
 

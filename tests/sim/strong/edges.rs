@@ -94,7 +94,7 @@ fn a_far_client_keeps_its_lock_among_busy_near_ones() {
     for far in [2, 3] {
         let mut sites = vec![Site::default(); 4];
         sites[far].distance = ROUND_TRIP / 2;
-        with_quorum(3, Plan { topology: Topology { hubs: 0, sites }, ..calm() }, async |cluster| {
+        with_quorum(3, Plan { topology: Topology { sites }, ..calm() }, async |cluster| {
             let cluster = &*cluster;
             let mut held = cluster.write(far, lock()).await.expect("it is free").uuid;
             let hold = async {

@@ -637,7 +637,7 @@ async fn a_repeated_or_altered_sealed_datagram_does_no_harm() {
     // The answer lets the new node join, wherever it comes from.
     victim.send_to(&answer[..answered], knocker).await.expect("sent");
     node.shows(&third.id, "alive").await;
-    third.shows(&node.id, "alive").await;
+    crate::support::cluster::converged(&[node, &cluster.nodes[1], &third], SOON).await;
     third.stop().await;
     node.shows(&third.id, "stopped").await;
     for _ in 0..50 {

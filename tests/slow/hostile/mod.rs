@@ -11,3 +11,4 @@ mod leftovers;
 mod memory;
 mod modes;
 mod outputs;
+mod site;

@@ -1,4 +1,4 @@
-//! Tests knocks, and how routes take precedence over gossip.
+//! Tests knocks, and how a connection overrides gossip.
 
 use super::*;
 
@@ -33,11 +33,11 @@ fn the_largest_response_is_as_large_as_a_knock() {
 #[test]
 fn the_bytes_of_a_knock_and_its_response_are_golden() {
     let knock = wire::encode_knock([9; 8]);
-    assert_eq!(hex(&knock), format!("03{}{}", "09".repeat(8), "00".repeat(192)));
+    assert_eq!(hex(&knock), format!("03{}{}", "09".repeat(8), "00".repeat(191)));
     assert_eq!(
         hex(&answer(&mut lone(), &knock)),
         "04090909090909090900000000000000000000000000000001026e31fd00401e18240a060000000a00000101\
-         000a000001fbe903000a000001fbd10705302e312e3000"
+         000a000001fbe903000a000001fbd10705302e312e30"
     );
 }
 
@@ -92,106 +92,41 @@ fn a_member_is_dialed_at_the_ip_address_where_it_answered() {
 }
 
 impl Net {
-    /// Replaces the routes of the node at `port`.
-    fn set_routes(&mut self, port: u16, routes: &[(u16, Route)]) {
-        let entry = |&(to, route): &(u16, Route)| (id(to.into()), (member(to.into(), to), route));
+    /// Sets whom the node at `port` is connected to.
+    fn set_connected(&mut self, port: u16, to: &[u16]) {
+        let entry = |&to: &u16| (id(to.into()), member(to.into(), to));
         let node = self.nodes.get_mut(&port).unwrap();
         let now = self.now.saturating_sub(node.started);
-        node.machine.set_routes(now, &routes.iter().map(entry).collect());
+        node.machine.set_connected(now, &to.iter().map(entry).collect());
         self.drain(port);
     }
 
-    /// Starts two nodes that are connected to each other, and lets their gossip die down.
     fn connected_pair() -> Self {
         let mut net = Self::cluster(2, 1, 0.0);
-        net.set_routes(1, &[(2, Route::Direct)]);
-        net.set_routes(2, &[(1, Route::Direct)]);
+        net.set_connected(1, &[2]);
+        net.set_connected(2, &[1]);
         net.run(10);
         net
     }
 }
 
 #[test]
-fn connected_members_stay_alive_without_any_datagram() {
+fn a_connected_member_is_probed_but_is_shown_as_alive_whatever_the_result() {
     let mut net = Net::connected_pair();
-    let before = net.sent;
-    for _ in 0..120 {
-        net.run(1);
-        assert!(net.all_alive(2));
-    }
-    assert_eq!(net.sent, before);
-    let mut heard = net.nodes[&1].machine.heard();
-    assert_eq!(heard.next().unwrap().1, MemberState::Alive, "the probes count as answered");
+    let verdicts = |net: &Net| [1, 2].map(|at| net.nodes[&at].machine.heard().next().unwrap().1);
+    net.nodes.get_mut(&2).unwrap().island = 1;
+    net.run_until(10, "the probes fail", |net| verdicts(net) == [MemberState::Down; 2]);
+    net.run(30);
+    assert!(net.all_alive(2));
+    net.nodes.get_mut(&2).unwrap().island = 0;
+    net.run_until(5, "the probes resume", |net| verdicts(net) == [MemberState::Alive; 2]);
 }
 
 #[test]
-fn a_member_behind_a_neighbour_stays_alive_while_knocks_back_off() {
-    let mut net = Net::cluster(3, 1, 0.0);
-    net.nodes.remove(&3);
-    net.set_routes(1, &[(2, Route::Direct), (3, Route::Via(id(2)))]);
-    net.set_routes(2, &[(1, Route::Direct), (3, Route::Direct)]);
-    net.run(10);
-    let machine = &mut net.nodes.get_mut(&1).unwrap().machine;
-    let mut knocks = 0;
-    for second in 0..3600 {
-        machine.handle_timeout(net.now + Duration::from_secs(second)).unwrap();
-        while let Some((to, bytes)) = machine.poll_output() {
-            assert!(to == address(3) && matches!(wire::decode_any(&bytes), Ok(Datagram::Knock(_))));
-            knocks += 1;
-        }
-        assert!(machine.members().iter().all(|(_, state)| *state == MemberState::Alive));
-    }
-    assert!((6..20).contains(&knocks), "{knocks} knocks in an hour");
-}
-
-#[test]
-fn a_member_that_loses_its_route_is_suspect_and_then_down() {
-    let mut net = Net::connected_pair();
-    net.nodes.remove(&2);
-    net.set_routes(1, &[]);
-    assert_eq!(net.state(1, 2), Some(MemberState::Suspect));
-    let took = net.run_until(6, "down", |net| net.state(1, 2) == Some(MemberState::Down));
-    assert!(took >= PERIOD * 4, "{took:?}");
-    net.set_routes(1, &[(2, Route::Direct)]);
-    assert_eq!(net.state(1, 2), Some(MemberState::Alive));
-}
-
-#[test]
-fn a_member_that_loses_its_route_but_answers_a_knock_stays_alive_and_is_dialed() {
+fn a_member_that_loses_its_connection_but_answers_probes_stays_alive_and_is_dialed() {
     let mut net = Net::connected_pair();
     net.found.clear();
-    net.set_routes(1, &[]);
-    net.set_routes(2, &[]);
-    net.run_until(1, "the knocks are answered", |net| net.all_alive(2));
-    assert!(net.found.contains(&(1, id(2))), "{:?}", net.found);
-    for _ in 0..30 {
-        net.run(1);
-        assert!(net.all_alive(2));
-    }
-}
-
-#[test]
-fn a_member_that_closed_its_connection_to_shut_down_is_stopped_until_it_returns() {
-    let mut net = Net::connected_pair();
-    net.nodes.remove(&2);
-    net.set_routes(1, &[(2, Route::Stopped), (3, Route::Stopped)]);
-    assert_eq!(net.state(1, 3), None, "a stop introduces nobody");
-    for _ in 0..30 {
-        assert_eq!(net.state(1, 2), Some(MemberState::Stopped));
-        net.run(1);
-    }
-    net.start(2, 2, &[]);
-    net.run_until(12, "it is found again", |net| net.all_alive(2));
-}
-
-#[test]
-fn a_stop_does_not_bring_back_a_forgotten_member() {
-    let mut net = Net::connected_pair();
-    net.nodes.remove(&2);
-    net.set_routes(1, &[(2, Route::Stopped)]);
-    net.run(30);
-    net.nodes.get_mut(&1).unwrap().machine.forget(id(2));
-    net.set_routes(1, &[(2, Route::Stopped)]);
-    net.run(30);
-    assert_eq!(net.state(1, 2), None);
+    net.set_connected(1, &[]);
+    assert!(net.all_alive(2));
+    net.run_until(1, "it is dialed", |net| net.found.contains(&(1, id(2))));
 }

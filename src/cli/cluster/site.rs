@@ -1,0 +1,374 @@
+//! The `site` command. A site's private key is made here, and is never sent to a node.
+
+use std::net::SocketAddr;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use clap::{Args, Subcommand};
+use reqwest::Method;
+use reqwest::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
+use serde::Serialize;
+use serde_json::json;
+
+use crate::api::Cluster;
+use crate::api::sites::{Site, SiteBody, Sites};
+use crate::cli::client::{Client, RESPONSE_TIMEOUT};
+use crate::cli::error::{CliError, Result};
+use crate::cli::note;
+use crate::cli::output::envelope::{or_dash, short_time};
+use crate::cli::output::{Grid, Output, printable, size};
+use crate::cli::words::count;
+use crate::clock::Clock;
+use crate::config::parse_size;
+use crate::model::site::HubAddress;
+use crate::model::{Member, Prefix};
+use crate::peer::site_key;
+
+pub const AFTER_HELP: &str = "\
+Examples:
+  kvs site add shop-7 --read config --write shops/7 > shop-7.join
+  kvs serve --join shop-7.join --data-dir /var/lib/kvs    on the site; it needs no other file
+  kvs site list                                           see which sites are connected
+  kvs site set shop-7 --read config --read prices         replace what it may read
+  kvs site remove shop-7                                  lock it out
+
+A site dials out to one member at a time, its hub, and keeps working while it is cut off. Send these
+commands to any member, with an admin token. The join string is secret and does not expire: anyone
+who has it can act as the site, until you rekey or remove the site.";
+
+#[derive(Debug, Subcommand)]
+pub enum SiteCommand {
+    /// Add a site, and print its join string
+    Add {
+        #[command(flatten)]
+        site: Name,
+        #[command(flatten)]
+        settings: Settings,
+    },
+    /// List all sites, or show one in full
+    #[command(visible_alias = "ls", alias = "show")]
+    List {
+        /// The site to show
+        #[arg(value_parser = parse_name)]
+        name: Option<String>,
+    },
+    /// Change a site's scope, hubs or quota. Each option replaces the whole list that it names
+    ///
+    /// Settings that you leave out stay as they are. The site drops the keys that it may no longer
+    /// read. If it has unsent writes that it may no longer make, `kvs superseded` lists them.
+    Set {
+        #[command(flatten)]
+        site: Name,
+        #[command(flatten)]
+        settings: Settings,
+        /// Let it read only what it may write
+        #[arg(long, conflicts_with = "read")]
+        no_read: bool,
+        /// Let it write nothing
+        #[arg(long, conflicts_with = "write")]
+        no_write: bool,
+        /// Let it dial the addresses that the members advertise
+        #[arg(long, conflicts_with = "hubs")]
+        default_hubs: bool,
+    },
+    /// Print a new join string for a site, and lock out the previous one
+    ///
+    /// The site keeps its data and its unsent writes. Restart it with the new join string.
+    Rekey(Name),
+    /// Lock a site out for good. What it has written stays, but its unsent writes never arrive
+    #[command(visible_alias = "rm")]
+    Remove(Name),
+}
+
+#[derive(Debug, Args)]
+pub struct Name {
+    /// The site's name, e.g. `shop-7`
+    #[arg(value_parser = parse_name)]
+    name: String,
+}
+
+#[derive(Debug, Args)]
+pub struct Settings {
+    /// A prefix that it may read; '' is every key (repeatable)
+    #[arg(long, value_name = "PREFIX", value_parser = Prefix::parse)]
+    read: Option<Vec<Prefix>>,
+    /// A prefix that it may read and write; '' is every key (repeatable)
+    #[arg(long, value_name = "PREFIX", value_parser = Prefix::parse)]
+    write: Option<Vec<Prefix>>,
+    /// A member's peer address as the site reaches it or, where UDP is blocked, the URL of its HTTP
+    /// port (repeatable). A new site defaults to the addresses that the members advertise
+    #[arg(long = "hub", value_name = "HOST[:PORT]|URL", value_delimiter = ',')]
+    hubs: Option<Vec<HubAddress>>,
+    /// How much it may store on the members, with history. A new site defaults to `256MiB`
+    #[arg(long, value_name = "SIZE", value_parser = parse_quota)]
+    quota: Option<u64>,
+}
+
+impl From<Settings> for SiteBody {
+    fn from(Settings { read, write, hubs, quota }: Settings) -> Self {
+        Self { public_key: None, read, write, hubs, quota_bytes: quota }
+    }
+}
+
+fn parse_name(text: &str) -> Result<String, String> {
+    Member::check_name(text).map(|()| text.to_owned()).map_err(|why| why.to_string())
+}
+
+fn parse_quota(text: &str) -> Result<u64, &'static str> {
+    parse_size(text).map(i64::unsigned_abs).ok_or("expected a size such as 64MiB or 2GB")
+}
+
+pub async fn site(client: &Client, command: SiteCommand, out: &mut Output<'_>) -> Result {
+    match command {
+        SiteCommand::Add { site: Name { name }, settings } => {
+            if settings.read.is_none() && settings.write.is_none() {
+                return Err(CliError::usage(
+                    "name the site's keys with --read PREFIX, --write PREFIX or both",
+                ));
+            }
+            let site = issue(client, &name, IF_NONE_MATCH, settings.into(), out).await?;
+            if !out.is_json() {
+                welcome(&site);
+            }
+            Ok(())
+        }
+        SiteCommand::List { name: None } => list(client, out).await,
+        SiteCommand::List { name: Some(name) } => {
+            show(client, &client.get(&format!("/sites/{name}")).await?, out)
+        }
+        SiteCommand::Set { site: Name { name }, settings, no_read, no_write, default_hubs } => {
+            let mut change = SiteBody::from(settings);
+            change.read = change.read.or(no_read.then(Vec::new));
+            change.write = change.write.or(no_write.then(Vec::new));
+            change.hubs = change.hubs.or(default_hubs.then(Vec::new));
+            set(client, &name, &change, out).await
+        }
+        SiteCommand::Rekey(Name { name }) => {
+            issue(client, &name, IF_MATCH, SiteBody::default(), out).await?;
+            if !out.is_json() {
+                note(&format!(
+                    "{name} is locked out until you restart it with the new join string"
+                ));
+                warn_of_unreached(client).await;
+            }
+            Ok(())
+        }
+        SiteCommand::Remove(Name { name }) => {
+            let request = client.request(Method::DELETE, &format!("/sites/{name}"));
+            let body = client.fetch(request, RESPONSE_TIMEOUT).await?;
+            if !out.is_json() {
+                warn_of_unreached(client).await;
+            }
+            out.json_or_text(
+                body,
+                &format!("removed {name}; its join string no longer works, and its writes stay"),
+            )
+        }
+    }
+}
+
+async fn put(
+    client: &Client,
+    name: &str,
+    condition: HeaderName,
+    body: &SiteBody,
+) -> Result<Vec<u8>> {
+    let request = client.request(Method::PUT, &format!("/sites/{name}")).header(condition, "*");
+    client.fetch(request.body(json!(body).to_string()), RESPONSE_TIMEOUT).await
+}
+
+/// Gives a site a new key, and prints its join string.
+async fn issue(
+    client: &Client,
+    name: &str,
+    condition: HeaderName,
+    mut body: SiteBody,
+    out: &mut Output<'_>,
+) -> Result<Site> {
+    #[derive(Serialize)]
+    struct Issued<'a> {
+        #[serde(flatten)]
+        site: &'a Site,
+        join: &'a str,
+    }
+
+    let secret = Clock::system().random();
+    body.public_key = Some(site_key(&secret).to_string());
+    let mut site: Site = client.parse(&put(client, name, condition, &body).await?)?;
+    let prefix = site.join_prefix.take().ok_or_else(|| client.bad_response("no `join_prefix`"))?;
+    let join = prefix + &URL_SAFE_NO_PAD.encode(secret);
+    let printed = out.json_or_text(json!(Issued { site: &site, join: &join }).to_string(), &join);
+    printed.and_then(|()| out.flush()).map_err(|error| CliError::Failed {
+        code: "join_string_lost",
+        message: format!("{error}; get another join string with `kvs site rekey {name}`"),
+    })?;
+    Ok(site)
+}
+
+fn welcome(site: &Site) {
+    let Site { name, read, write, hubs, .. } = site;
+    let (read, write) = (prefixes(read), prefixes(write));
+    note(&format!("added {name} (read: {read}; write: {write}; hubs: {})", hubs.join(", ")));
+    warn_of_patterns(site);
+    let is_loopback =
+        |hub: &String| hub.parse::<SocketAddr>().is_ok_and(|it| it.ip().is_loopback());
+    if site.default_hubs && hubs.iter().all(is_loopback) {
+        note("these hubs are loopback addresses, so a site on another machine cannot reach them");
+    }
+    note("keep the join string secret. On the site, run: kvs serve --join FILE --data-dir DIR");
+}
+
+/// Prints the previous settings too, because it is easy to replace a list by mistake.
+async fn set(client: &Client, name: &str, change: &SiteBody, out: &mut Output<'_>) -> Result {
+    if *change == SiteBody::default() {
+        return Err(CliError::usage("nothing to change; pass --read, --write, --hub or --quota"));
+    }
+    let before: Site = client.parse(&client.get(&format!("/sites/{name}")).await?)?;
+    let body = put(client, name, IF_MATCH, change).await?;
+    let after: Site = client.parse(&body)?;
+    if out.is_json() {
+        return out.json(&body);
+    }
+    for ((label, now), (_, was)) in setting_lines(&after).into_iter().zip(setting_lines(&before)) {
+        let text = if now == was { now } else { format!("{now} (was: {was})") };
+        out.text_only(&format!("{label:<6} {text}"))?;
+    }
+    out.flush()?;
+    warn_of_patterns(&after);
+    if after.hubs != before.hubs && before.state != "connected" {
+        note(&format!(
+            "{name} learns of this from one of its previous hubs; if it cannot reach any, give it \
+             a new join string with `kvs site rekey {name}`"
+        ));
+    }
+    Ok(())
+}
+
+/// Such prefixes are valid, but rarely meant.
+fn warn_of_patterns(site: &Site) {
+    if let Some(prefix) = site.read.iter().chain(&site.write).find(|it| it.contains(['*', ','])) {
+        note(&format!(
+            "`{prefix}` is taken literally, as one prefix; to correct that, run `kvs site set` \
+             with one --read or --write for each prefix, and no wildcard"
+        ));
+    }
+}
+
+/// Names the members at which a join string that was just withdrawn may still work.
+async fn warn_of_unreached(client: &Client) {
+    let cluster = client.get("/cluster").await.and_then(|body| client.parse(&body));
+    let Ok(Cluster { node, members, .. }) = cluster else { return };
+    for member in members.iter().filter(|it| !it.connected && it.id != node.member.id) {
+        let name = &member.name;
+        note(&format!("{name} is not connected; it accepts the old join string until it syncs"));
+    }
+}
+
+fn prefixes(list: &[String]) -> String {
+    match list {
+        [] => "-".to_owned(),
+        _ if list.iter().any(String::is_empty) => "every key".to_owned(),
+        _ => list.iter().map(|prefix| format!("{prefix}/")).collect::<Vec<_>>().join(" "),
+    }
+}
+
+fn setting_lines(site: &Site) -> [(&'static str, String); 4] {
+    let source = if site.default_hubs { ", as the members advertise" } else { "" };
+    [
+        ("read", prefixes(&site.read)),
+        ("write", prefixes(&site.write)),
+        ("hubs", site.hubs.join(", ") + source),
+        ("quota", size(site.quota_bytes)),
+    ]
+}
+
+fn synced(site: &Site) -> String {
+    or_dash((site.state != "never").then_some(if site.up_to_date { "yes" } else { "no" }))
+}
+
+fn show(client: &Client, body: &[u8], out: &mut Output<'_>) -> Result {
+    let site: Site = client.parse(body)?;
+    if out.is_json() {
+        return out.json(body);
+    }
+    let contact = short_time(&or_dash(site.last_contact_at.as_ref()), out.is_wide());
+    let mut lines = vec![
+        ("site", format!("{}  {}", site.name, site.id)),
+        ("state", site.state.clone()),
+        ("hub", or_dash(site.hub.as_ref())),
+        ("last contact", out.relative_time(&contact).unwrap_or(contact)),
+        ("synced", synced(&site)),
+        ("version", or_dash(site.software.as_ref())),
+    ];
+    lines.extend(setting_lines(&site));
+    lines.extend([("used", size(site.used_bytes)), ("lost writes", site.lost_writes.to_string())]);
+    lines.extend(site.error.map(|error| ("error", error)));
+    lines.iter().try_for_each(|(label, text)| {
+        out.red_if(*label == "error", &format!("{label:<13} {}", printable(text)))
+    })
+}
+
+async fn list(client: &Client, out: &mut Output<'_>) -> Result {
+    let body = client.get("/sites").await?;
+    let Sites { sites } = client.parse(&body)?;
+    if out.is_json() {
+        return out.json(&body);
+    }
+    if sites.is_empty() {
+        note("this cluster has no sites; add one with `kvs site add`");
+        return Ok(());
+    }
+    let wide = out.is_wide();
+    // a terminal would cut the errors short, so there they follow the table
+    let errors_follow = out.is_terminal() && !wide;
+    let usual = ["NAME", "STATE", "HUB", "CONTACT", "SYNCED", "VERSION", "LOST"];
+    let more = ["ID", "USED", "QUOTA", "READ", "WRITE"];
+    let mut grid = Grid::new(&[&usual[..], &more, &["ERROR"]].concat())
+        .only_if(wide, &more)
+        .only_if(!errors_follow, &["ERROR"])
+        .right(&["LOST", "USED", "QUOTA"])
+        .whole(&["NAME", "STATE", "CONTACT"]);
+    let row = |site: &Site| {
+        vec![
+            site.name.clone(),
+            site.state.clone(),
+            or_dash(site.hub.as_ref()),
+            short_time(&or_dash(site.last_contact_at.as_ref()), wide),
+            synced(site),
+            or_dash(site.software.as_ref().map(|it| it.trim_start_matches("kvs "))),
+            site.lost_writes.to_string(),
+            site.id.to_string(),
+            size(site.used_bytes),
+            size(site.quota_bytes),
+            prefixes(&site.read),
+            prefixes(&site.write),
+            or_dash(site.error.as_ref()),
+        ]
+    };
+    out.table(&mut grid, &sites.iter().map(row).collect::<Vec<_>>())?;
+    for Site { name, error, .. } in &sites {
+        if errors_follow && let Some(error) = error {
+            out.red_if(true, &printable(&format!("{name}: {error}")))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the line for `kvs status`, if there are sites and the token may list them.
+pub async fn summary(client: &Client) -> Option<String> {
+    let Sites { sites } = client.parse(&client.get("/sites").await.ok()?).ok()?;
+    let mut states = Vec::new();
+    for (state, label) in [("connected", "connected"), ("away", "away"), ("never", "never seen")] {
+        if let number @ 1.. = sites.iter().filter(|site| site.state == state).count() {
+            states.push(format!("{number} {label}"));
+        }
+    }
+    let mut parts = vec![format!("{}: {}", sites.len(), states.join(", "))];
+    if let number @ 1.. = sites.iter().filter(|site| site.error.is_some()).count() {
+        parts.push(format!("{number} with an error (`kvs site list`)"));
+    }
+    if let number @ 1.. = sites.iter().map(|site| site.lost_writes).sum::<u64>() {
+        parts.push(format!("{} (`kvs superseded`)", count(number, "lost write")));
+    }
+    (!sites.is_empty()).then(|| parts.join("; "))
+}

@@ -1,0 +1,69 @@
+//! `/sites`: adding, changing and removing sites.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::{StatusCode, Uri};
+use axum::response::Json;
+
+use crate::api::Erased;
+use crate::api::sites::{Site, Sites};
+use crate::http::extract::{AdminCaller, NoParams, Params, RequestBody, WriteHeaders, unescape};
+use crate::model::{Condition, Tags};
+use crate::ops::{Error, Ops};
+
+pub(in crate::http) async fn list(
+    State(ops): State<Arc<Ops>>,
+    AdminCaller(_, admin): AdminCaller,
+    _: Params<NoParams>,
+) -> Result<Json<Sites>, Error> {
+    Ok(Json(Sites { sites: ops.sites(&admin).await? }))
+}
+
+pub(in crate::http) async fn get(
+    State(ops): State<Arc<Ops>>,
+    AdminCaller(_, admin): AdminCaller,
+    _: Params<NoParams>,
+    uri: Uri,
+) -> Result<Json<Site>, Error> {
+    ops.site_named(&admin, &name(&uri)).await.map(Json)
+}
+
+pub(in crate::http) async fn put(
+    State(ops): State<Arc<Ops>>,
+    AdminCaller(caller, _): AdminCaller,
+    _: Params<NoParams>,
+    uri: Uri,
+    headers: WriteHeaders,
+    body: RequestBody,
+) -> Result<(StatusCode, Json<Site>), Error> {
+    let is_new = match headers.conditions.as_slice() {
+        [] => None,
+        [Condition::NoneMatch(Tags::Any)] => Some(true),
+        [Condition::Match(Tags::Any)] => Some(false),
+        _ => {
+            return Err(Error::bad(
+                "a site has no ETag; send either `If-Match: *` or `If-None-Match: *`",
+            ));
+        }
+    };
+    let body = body.json(&caller).await?;
+    let (is_created, site) = ops.put_site(&caller, &name(&uri), is_new, body).await?;
+    Ok((if is_created { StatusCode::CREATED } else { StatusCode::OK }, Json(site)))
+}
+
+pub(in crate::http) async fn remove(
+    State(ops): State<Arc<Ops>>,
+    AdminCaller(caller, _): AdminCaller,
+    _: Params<NoParams>,
+    uri: Uri,
+) -> Result<Json<Erased>, Error> {
+    ops.remove_site(&caller, &name(&uri)).await?;
+    Ok(Json(Erased { deleted: 1 }))
+}
+
+/// A broken escape gives an empty name, which is rejected like any other invalid one.
+fn name(uri: &Uri) -> Cow<'_, str> {
+    unescape(uri.path().rsplit('/').next().unwrap_or_default(), false).unwrap_or_default()
+}

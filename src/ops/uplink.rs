@@ -1,0 +1,92 @@
+//! What is different when this node is a site.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::access::Caller;
+use super::error::Error;
+use super::{Ops, Positioned};
+use crate::api::code::Code;
+use crate::model::member::SyncReport;
+use crate::model::{Header, Key, NodeId};
+use crate::peer::Stream;
+use crate::site::Site;
+use crate::store::{NodeMode, WriteError};
+
+/// How long a client waits for the session that it has asked for. The session itself continues.
+const SYNC_WAIT: Duration = Duration::from_secs(300);
+/// How long a request waits while all streams to the hub are in use.
+const STREAM_WAIT: Duration = Duration::from_secs(5);
+
+impl Ops {
+    pub(crate) fn is_site(&self) -> bool {
+        self.node.site.is_some()
+    }
+
+    /// Fails on a site. `advice` completes the sentence "this node is a site".
+    pub(super) fn check_not_site(&self, advice: &str) -> Result<(), Error> {
+        if self.is_site() {
+            return Err(Error::new(Code::FeatureDisabled, format!("this node is a site{advice}")));
+        }
+        Ok(())
+    }
+
+    /// Whether this is a write of this site that no hub has yet.
+    pub(crate) fn is_unsent(&self, header: &Header) -> bool {
+        self.is_site() && self.store().is_unsent(header.dot)
+    }
+
+    /// Like [`Self::is_unsent`], for the current record of a key that the caller has listed.
+    pub(crate) fn is_key_unsent(&self, key: &Key) -> bool {
+        let store = self.store();
+        self.is_site()
+            && store.unsent() > 0
+            && matches!(store.dot_of(key), Ok(Some(dot)) if store.is_unsent(dot))
+    }
+
+    pub(super) async fn sync_with_hub(&self, site: &Site) -> Result<SyncReport, Error> {
+        let session = self.stop.run_until_cancelled(timeout(SYNC_WAIT, site.sync())).await;
+        let error = match session.ok_or(Error::SHUTTING_DOWN)? {
+            Ok(Ok(report)) => return Ok(report),
+            Ok(Err(why)) => why,
+            Err(_) => "the session is still running; follow it with `kvs status`".to_owned(),
+        };
+        Ok(SyncReport {
+            id: site.status().hub_id.unwrap_or(NodeId::from_u128(0)),
+            rounds: 0,
+            bytes_sent: 0,
+            bytes_received: 0,
+            records_sent: 0,
+            records_received: 0,
+            duration_ms: 0,
+            error: Some(error),
+        })
+    }
+
+    /// Opens a stream for a request that the hub has to run. Its token is cancelled when the
+    /// connection ends.
+    pub(crate) async fn open_to_hub(
+        &self,
+        is_write: bool,
+    ) -> Result<Positioned<(Stream, CancellationToken)>, Error> {
+        self.check_running()?;
+        if is_write && self.store().mode() == NodeMode::ReadOnly {
+            return Err(WriteError::ReadOnly.into());
+        }
+        let site = self.node.site.as_ref().ok_or_else(|| Error::internal("this is not a site"))?;
+        let position = self.store().feed_position();
+        let opened = timeout(STREAM_WAIT, site.forward()).await;
+        let opened = opened.unwrap_or_else(|_| Err("too many requests are in progress".to_owned()));
+        Ok(Positioned { position, value: opened.map_err(Error::cut_off)? })
+    }
+
+    /// Waits until a forwarded request should stop waiting, and returns the reason.
+    pub(crate) async fn abandoned(&self, caller: &Caller) -> Error {
+        self.stop
+            .run_until_cancelled(self.interrupted(caller))
+            .await
+            .unwrap_or(Error::SHUTTING_DOWN)
+    }
+}

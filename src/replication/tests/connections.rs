@@ -1,0 +1,117 @@
+//! Tests which connections count, and when sessions take turns.
+
+use super::*;
+use crate::replication::connections::{Connections, Moving};
+
+const WAN: Duration = Duration::from_millis(50);
+
+fn id(id: u128) -> NodeId {
+    NodeId::from_u128(id)
+}
+
+/// The connections of one node.
+struct View {
+    all: Connections,
+    shared: Shared,
+}
+
+impl View {
+    fn new() -> Self {
+        Self { all: Connections::default(), shared: replication(Arc::new(Hangs)).shared() }
+    }
+
+    /// Adds a connection whose peer has not reported yet.
+    fn open(&mut self, peer: Member, round_trip: Duration) -> Arc<Connection> {
+        let link = Arc::new(BrokenLink { peer, round_trip, closed: CancellationToken::new() });
+        let connection = Arc::new(self.shared.connection(link, true));
+        self.all.insert(connection.clone());
+        connection
+    }
+
+    fn connect(&mut self, peer: u128) -> Arc<Connection> {
+        let connection = self.open(member(peer), WAN);
+        self.all.set_greeted(&connection);
+        connection
+    }
+
+    fn begin_moving(&mut self, connection: &Connection) {
+        self.all.set_moving(connection, Moving::Since(self.shared.clock.instant()));
+    }
+
+    fn must_wait(&self, peer: u128) -> bool {
+        self.all.must_wait(id(peer), self.shared.clock.instant())
+    }
+}
+
+#[tokio::test]
+async fn a_peer_stays_connected_over_a_new_connection_unless_it_has_restarted() {
+    let mut node = View::new();
+    let old = node.connect(2);
+    node.open(member(2), WAN);
+    assert!(!node.all.remove(&old), "the old connection no longer counts");
+    assert_eq!(node.all.live().count(), 1);
+    node.open(Member { started_at: Timestamp::saturating(9), ..member(2) }, WAN);
+    assert_eq!(node.all.live().count(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_session_waits_for_one_that_is_making_progress() {
+    let mut node = View::new();
+    let moving = node.connect(2);
+    node.connect(3);
+    assert!(!node.must_wait(3));
+    node.begin_moving(&moving);
+    assert_eq!([2, 3].map(|peer| node.must_wait(peer)), [false, true]);
+
+    node.all.set_silent(&moving, true);
+    assert!(!node.must_wait(3), "that session is making no progress");
+    node.all.set_silent(&moving, false);
+
+    let pause = Duration::from_secs(1);
+    node.all.set_moving(&moving, Moving::Until(node.shared.clock.instant() + pause));
+    assert!(node.must_wait(3));
+    sleep(pause).await;
+    assert!(!node.must_wait(3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_session_on_a_lan_waits_only_once_it_is_large_and_only_for_an_earlier_one() {
+    let mut node = View::new();
+    let [later, earlier] = [2, 3].map(|peer| node.open(member(peer), Duration::from_millis(1)));
+    for connection in [&earlier, &later] {
+        node.all.set_greeted(connection);
+        node.begin_moving(connection);
+        sleep(Duration::from_millis(1)).await;
+    }
+    assert_eq!([2, 3].map(|peer| node.must_wait(peer)), [false, false]);
+    for connection in [earlier, later] {
+        lock(&connection.state).has_backlog = true;
+    }
+    assert_eq!([2, 3].map(|peer| node.must_wait(peer)), [true, false]);
+}
+
+#[tokio::test]
+async fn a_session_does_not_wait_for_one_on_a_much_slower_link() {
+    for (ours, theirs, waits) in [(1, 20, true), (1, 21, false), (50, 500, true), (50, 501, false)]
+    {
+        let mut node = View::new();
+        let moving = node.open(member(2), Duration::from_millis(theirs));
+        node.all.set_greeted(&moving);
+        node.begin_moving(&moving);
+        let waiting = node.open(member(3), Duration::from_millis(ours));
+        lock(&waiting.state).has_backlog = true;
+        assert_eq!(node.must_wait(3), waits, "{ours} ms beside {theirs} ms");
+    }
+}
+
+#[tokio::test]
+async fn at_most_32_sessions_move_records_even_on_a_lan() {
+    let mut node = View::new();
+    node.open(member(2), Duration::from_millis(1));
+    for peer in 100..132 {
+        assert!(!node.must_wait(2));
+        let connection = node.connect(peer);
+        node.begin_moving(&connection);
+    }
+    assert!(node.must_wait(2));
+}

@@ -1,0 +1,95 @@
+//! A site's reports of lost writes, as records below `.kvs/lost/NUMBER/`.
+//!
+//! The site writes one for each report in its log. They then travel, count against the quota and
+//! are deleted like its other records. Deleting either the record or the report removes the other.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::model::site::below;
+use crate::model::{Header, Key, Record, SiteNumber, Timestamp};
+use crate::proto::wire;
+use crate::store::families::Group;
+use crate::store::{Causal, Entry, StorageError, Store, Superseded};
+
+/// The value of such a record.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct LostWrite {
+    /// See [`Superseded::key`].
+    pub key: Key,
+    /// See [`Superseded::at`].
+    pub at: Timestamp,
+    /// See [`Superseded::causal`].
+    pub causal: Causal,
+    /// Whether the lost write was part of a transaction.
+    pub in_txn: bool,
+    /// The winning write, if any.
+    pub winner: Option<Header>,
+    /// The lost write. Its value is empty if it was damaged.
+    pub lost: Record,
+}
+
+impl LostWrite {
+    /// Decodes a report. A stolen site can make up any of it, including the key and the origins.
+    #[must_use]
+    pub fn decode(value: &Bytes) -> Option<Superseded> {
+        let Self { key, at, causal, in_txn, winner, lost } = wire::decode(value).ok()?;
+        let txn = in_txn.then_some(lost.header.version.uuid);
+        let lost = Entry { body: lost.is_whole().then_some(lost.body), header: lost.header };
+        let winner = winner.map(|header| Entry { header, body: None });
+        Some(Superseded { key, at, causal, txn, lost, winner })
+    }
+
+    /// Whether the record under `key` is about the lost write `uuid`.
+    #[must_use]
+    pub fn describes(key: &Key, uuid: Uuid) -> bool {
+        parse_key(key).is_some_and(|(_, found)| found == uuid)
+    }
+}
+
+/// Returns the number of a report in its site's log, and the uuid of the lost write.
+fn parse_key(key: &Key) -> Option<(u64, Uuid)> {
+    SiteNumber::of_report(key)?;
+    let (number, uuid) = key.as_str().rsplit_once('/')?.1.split_once('.')?;
+    Some((number.parse().ok()?, uuid.parse().ok()?))
+}
+
+impl Group<'_> {
+    /// On a site, has the record for the report `number` written, or deleted if `lost` is `None`.
+    pub fn share_report(&mut self, number: u64, uuid: Uuid, lost: Option<&LostWrite>) {
+        let Some(site) = self.shared.settings.site else { return };
+        // The numbers begin again after a reinstall, so the uuid is needed too.
+        let key = format!("{}/{number:012}.{uuid}", SiteNumber::within(site).lost_prefix());
+        let value = lost.map(|lost| wire::encode(lost).into());
+        self.pending.shared_reports.extend(Key::parse(&key).map(|key| (key, value)));
+    }
+
+    /// Writes those records. This waits for the commit, because a report can arise in the middle of
+    /// a transaction whose dots are already given out.
+    pub fn finish_shared_reports(&mut self) {
+        self.author = None;
+        for (key, value) in std::mem::take(&mut self.pending.shared_reports) {
+            self.put_internal(&key, value);
+        }
+    }
+
+    /// Dismisses the report whose record was under `key`, if there is one.
+    pub(super) fn dismiss_shared(&mut self, key: &Key) -> Result<(), StorageError> {
+        if let Some((number, uuid)) = parse_key(key) {
+            self.dismiss(number, uuid)?;
+        }
+        Ok(())
+    }
+}
+
+impl Store {
+    /// Counts the reports that a site has sent. May block.
+    ///
+    /// # Errors
+    /// Fails on a storage error or damaged data.
+    pub fn lost_writes(&self, site: SiteNumber) -> Result<u64, StorageError> {
+        let range = below(site.lost_prefix().as_str());
+        Ok(self.sums(&range.start, Some(&range.end))?.live.count)
+    }
+}

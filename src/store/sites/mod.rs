@@ -1,0 +1,127 @@
+//! The store's part in the exchange between a site and its hub.
+//!
+//! A site shows what its hub has, plus its own writes that the hub has not seen. `on_hub` has the
+//! rules of the member, which believes nothing that a site says about others, and `on_site` those of
+//! the site. Both compare the `sums` of ranges. `quota` counts what a site costs, and `lost` turns
+//! its reports into records.
+
+pub(super) mod lost;
+mod on_hub;
+pub(super) mod on_site;
+pub(super) mod quota;
+pub(super) mod sums;
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+
+use super::families::Group;
+use super::families::records::NewValue;
+use super::families::stored::Stored;
+use super::read::digest::visit_headers;
+use super::{StorageError, Store, WriteError};
+use crate::model::site::KeyRange;
+use crate::model::{Content, ContentType, Header, Key};
+use crate::proto::site::Offer;
+
+impl Store {
+    /// Writes [internal](Key::is_internal) keys atomically. `None` deletes a key. This works in any
+    /// mode and on a low disk, so that a stolen site can always be removed.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn put_internal(&self, values: Vec<(Key, Option<Bytes>)>) -> Result<(), WriteError> {
+        self.run(None, move |group| {
+            for (key, value) in values {
+                group.put_internal(&key, value);
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Reads the record of `key` in order to send it. A value above `value_bytes_max` is left out.
+    /// May block.
+    ///
+    /// # Errors
+    /// Fails on a storage error or damaged data, and on a site if the record may yet be restamped.
+    pub fn offer(&self, key: Key, value_bytes_max: usize) -> Result<Option<Offer>, StorageError> {
+        let Some(stored) = self.shared.stored(&key)? else { return Ok(None) };
+        // A hub uses `release` instead, because it may have no peer to confirm its clock.
+        if self.shared.is_site()
+            && stored.marks.unconfirmed
+            && stored.header.version.timestamp > self.shared.knowledge().stored.high
+        {
+            return Err(StorageError::Unconfirmed);
+        }
+        self.offer_of(key, stored, value_bytes_max).map(Some)
+    }
+
+    fn offer_of(&self, key: Key, stored: Stored, bytes_max: usize) -> Result<Offer, StorageError> {
+        let is_sent = stored.header.content.size() <= bytes_max as u64;
+        let body = if is_sent { self.shared.value(&key, &stored)? } else { None };
+        Ok(Offer { key, header: stored.header, body })
+    }
+
+    /// Collects up to `limit` results of `wanted` for the records in `range`, live or dead.
+    /// May block.
+    ///
+    /// # Errors
+    /// Fails on a storage error or damaged data.
+    pub fn find<T>(
+        &self,
+        range: &KeyRange,
+        limit: usize,
+        mut wanted: impl FnMut(Key, &Header) -> Option<T>,
+    ) -> Result<Vec<T>, StorageError> {
+        let mut found = Vec::new();
+        visit_headers(
+            self.shared.engine.as_ref(),
+            &range.start,
+            Some(&range.end),
+            |key, record| {
+                found.extend(Key::from_bytes(key).ok().and_then(|key| wanted(key, &record.header)));
+                if found.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            },
+        )?;
+        Ok(found)
+    }
+}
+
+impl Group<'_> {
+    fn put_internal(&mut self, key: &Key, value: Option<Bytes>) {
+        let current = match self.current(key) {
+            Ok(current) => current,
+            Err(error) => return self.batch.fail(error),
+        };
+        let (kind, content) = match &value {
+            Some(value) => ("put", Content::value(ContentType::octet_stream(), value)),
+            None if current.as_ref().is_some_and(|it| !it.is_dead()) => {
+                ("delete", Content::Tombstone)
+            }
+            None => return,
+        };
+        let stamp = self.stamp(None, false);
+        let header = stamp.header(current.as_deref(), content, None);
+        self.put_local(key, stamp.draft(header, NewValue::Bytes(value.unwrap_or_default())), kind);
+    }
+
+    /// Finds the value for a record that replaces `current`. If none was sent, only that record can
+    /// supply it. Looking it up by its hash would let a site read other keys.
+    fn value_for(
+        &mut self,
+        key: &Key,
+        current: Option<&Stored>,
+        header: &Header,
+        body: Option<Bytes>,
+    ) -> Result<Option<NewValue>, StorageError> {
+        Ok(match (current, body) {
+            (Some(old), _) if header.is_touch_of(&old.header) => Some(NewValue::Touched),
+            (_, Some(body)) => Some(NewValue::Bytes(body)),
+            (Some(old), None) if old.header.content == header.content => {
+                Some(NewValue::Bytes(self.value(key, old)?))
+            }
+            (_, None) => None,
+        })
+    }
+}

@@ -1,0 +1,266 @@
+//! What a member takes from a site, and what it tells one.
+//!
+//! The site may be stolen. So the member takes only the site's own records inside its scope,
+//! believes only the site's own dots, and never removes anything because the site lacks it.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::quota::charge_for;
+use crate::model::site::KeyRange;
+use crate::model::{Content, Header, Share, Timestamp};
+use crate::proto::context::{Context, Run};
+use crate::proto::site::{Difference, Holding, Offer, PART_BYTES, Uptake};
+use crate::store::clocks::ClockReading;
+use crate::store::families::Group;
+use crate::store::families::feed::Cause;
+use crate::store::families::records::has_value;
+use crate::store::families::stored::Stored;
+use crate::store::read::digest::try_scan;
+use crate::store::{StorageError, Store, WriteError, checked_key};
+
+/// The largest `limits.value_bytes_max`. Only a report, which contains a value, may be larger.
+const VALUE_BYTES_MAX: u64 = 16 << 20;
+/// How far sites may raise a *high* that lies in the future, and how often. The clock is faster.
+pub(super) const LEEWAY: Duration = Duration::from_secs(1);
+const LEEWAY_EVERY: Duration = Duration::from_secs(10);
+/// Once a commit has this much, no more values are copied for records that came without one.
+const COPIED_BYTES_MAX: usize = 1 << 20;
+
+impl Store {
+    /// Returns why this member cannot serve sites, in words that a site may see.
+    #[must_use]
+    pub fn unfit_for_sites(&self) -> Option<&'static str> {
+        if self.merge_pause().is_some() {
+            Some("its disk is full")
+        } else if self.obstacle().is_some() {
+            Some("its storage has failed")
+        } else if self.shared.is_leaving.load(Ordering::Relaxed) {
+            Some("it is leaving the cluster")
+        } else if self.shared.is_contradicted() {
+            Some("its clock is in doubt")
+        } else {
+            None
+        }
+    }
+
+    /// Whether this node has ever had a session with another member.
+    #[must_use]
+    pub fn has_had_peer(&self) -> bool {
+        self.shared.knowledge().stamps.totals.belief.has_had_peer
+    }
+
+    /// Lets records up to the timestamp `latest` go to the site whose clock gave `site_clock`. Call
+    /// this between reading and sending them. They can then no longer be restamped.
+    ///
+    /// # Errors
+    /// Fails if the clocks disagree or the records had to be restamped, and on a storage error.
+    pub async fn release(
+        &self,
+        latest: Timestamp,
+        site_clock: ClockReading,
+    ) -> Result<(), WriteError> {
+        if latest <= self.shared.knowledge().stored.high {
+            return Ok(());
+        }
+        self.run(None, move |group| {
+            group.check_site_clock(site_clock)?;
+            let all = group.totals().latest;
+            if latest > all {
+                return Err(StorageError::Unconfirmed.into());
+            }
+            group.totals().raise(all);
+            group.pending.stores_totals = true;
+            Ok(())
+        })
+        .await
+    }
+
+    /// Merges a site's records, which must be [sound](Offer::is_sound). They are pushed to the other
+    /// members like this node's own.
+    ///
+    /// # Errors
+    /// Fails if the clocks disagree, on shutdown or on a storage error.
+    pub async fn take_from_site(
+        &self,
+        share: Arc<Share>,
+        quota_bytes: u64,
+        site_clock: ClockReading,
+        offers: Vec<Offer>,
+    ) -> Result<Vec<Uptake>, WriteError> {
+        self.run(Some("merge"), move |group| {
+            if group.shared.is_leaving.load(Ordering::Relaxed) {
+                return Err(WriteError::ShuttingDown);
+            }
+            group.check_site_clock(site_clock)?;
+            let latest = group.latest_from_site();
+            let take = |offer| Ok(group.take_offer(&share, quota_bytes, latest, offer)?);
+            offers.into_iter().map(take).collect()
+        })
+        .await
+    }
+
+    /// Adds the writes that a site claims after a whole session to the context.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn believe(&self, share: &Share, mut claim: Vec<Run>) -> Result<(), WriteError> {
+        // Otherwise a thief could make the members let go of any write.
+        claim.retain(|Run(first, _)| share.owns(first.actor));
+        let news = Context::from_iter(claim).without(&self.context());
+        if news.len() == 0 {
+            return Ok(());
+        }
+        self.run(None, move |group| {
+            group.pending.seen.unite(&news);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Decides each key of `range` in which the site's `holdings` differ, until a frame is full.
+    /// Also returns where it stopped, if it did. Values above `value_bytes_max` are left out. May
+    /// block.
+    ///
+    /// # Errors
+    /// Fails on a storage error or damaged data.
+    pub fn differences(
+        &self,
+        share: &Share,
+        is_caught_up: bool,
+        (range, holdings): (&KeyRange, &[Holding]),
+        value_bytes_max: usize,
+    ) -> Result<(Vec<Difference>, Option<Bytes>), StorageError> {
+        let reopenings = self.shared.reopenings.load(Ordering::SeqCst);
+        // The context is read first. A write that arrived between the two reads would otherwise look
+        // as if it had been let go.
+        let context = self.context();
+        let goes = |theirs: &Holding, held: Option<&Header>| {
+            // A restamped write keeps its dot, and the versions then decide.
+            let is_twin = held.is_some_and(|held| held.dot == theirs.dot);
+            let is_let_go = context.contains(theirs.dot) && !is_twin;
+            let is_foreign = !share.owns(theirs.dot.actor) || !share.may_write(&theirs.key);
+            (is_let_go || (is_foreign && is_caught_up)).then_some(theirs.dot)
+        };
+        let mut theirs: BTreeMap<_, _> =
+            holdings.iter().map(|it| (it.key.as_bytes(), it)).collect();
+        let (mut found, mut bytes, mut reached) = (Vec::new(), 0, None);
+        try_scan(self.shared.engine.as_ref(), &range.start, Some(&range.end), |key, raw| {
+            if bytes >= PART_BYTES as u64 {
+                reached = Some(Bytes::copy_from_slice(key));
+                return Ok(ControlFlow::Break(()));
+            }
+            let stored = Stored::decode_for(key, &Bytes::copy_from_slice(raw))?;
+            let (holding, key) = (theirs.remove(key), checked_key(key)?);
+            if holding.is_none_or(|it| *it != Holding::of(key.clone(), &stored.header)) {
+                bytes += charge_for(&key, &stored.header).min(PART_BYTES as u64);
+                found.push((key, holding.and_then(|it| goes(it, Some(&stored.header))), stored));
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        let mut differences = Vec::new();
+        for (key, goes, stored) in found {
+            let offer = self.offer_of(key, stored, value_bytes_max)?;
+            differences.push(Difference { goes, ..offer.into() });
+        }
+        let compared = &*range.start..&**reached.as_ref().unwrap_or(&range.end);
+        for (_, absent) in theirs.into_iter().filter(|(key, _)| compared.contains(key)) {
+            let key = absent.key.clone();
+            differences.push(Difference { key, goes: goes(absent, None), held: None });
+        }
+        if self.shared.reopenings.load(Ordering::SeqCst) != reopenings {
+            return Err(StorageError::Reopening);
+        }
+        Ok((differences, reached))
+    }
+}
+
+impl Group<'_> {
+    /// Fails unless records may be exchanged with a site. Unlike a member's clock, the site's is not
+    /// remembered, so it has no say in anything else.
+    fn check_site_clock(&mut self, site_clock: ClockReading) -> Result<(), StorageError> {
+        if !self.shared.confirms(site_clock, self.clock) || self.shared.is_contradicted() {
+            return Err(StorageError::Unconfirmed);
+        }
+        if self.has_misdated() {
+            self.restamp_misdated()?;
+            return Err(StorageError::Unconfirmed);
+        }
+        Ok(())
+    }
+
+    /// The greatest timestamp that a site's record may have.
+    fn latest_from_site(&mut self) -> Timestamp {
+        let (high, drift) = (self.totals().high, self.shared.settings.clock_drift_max);
+        // After the members have shared a fast clock, a site counts on from their timestamps. No site
+        // can take *high* this far by itself.
+        if high.since(self.now) > 3 * drift {
+            let limit = &mut self.pending.stamps.site_limit;
+            limit.take_if(|(_, until)| *until <= self.uptime);
+            let (limit, _) = limit.get_or_insert((high.plus(LEEWAY), self.uptime + LEEWAY_EVERY));
+            return high.max(*limit);
+        }
+        high.max(self.now.plus(drift))
+    }
+
+    fn take_offer(
+        &mut self,
+        share: &Share,
+        quota_bytes: u64,
+        latest: Timestamp,
+        Offer { key, header, body }: Offer,
+    ) -> Result<Uptake, StorageError> {
+        let is_oversized = header.content.size() > VALUE_BYTES_MAX && !key.is_internal();
+        if !share.may_give(&key, &header) || is_oversized {
+            return Ok(Uptake::Refused);
+        }
+        let postponed = |why: &str| Ok(Uptake::Postponed(why.to_owned()));
+        if header.version.timestamp > latest {
+            return postponed("they are dated in the future; check the site's clock");
+        }
+        let current = self.current(&key)?;
+        let ours = current.as_ref().map(|current| &current.header);
+        let dot = header.dot;
+        let is_let_go = self.has_seen(dot) && ours.is_none_or(|ours| ours.dot != dot);
+        if is_let_go || !header.beats(ours) {
+            // The site's write is gone for good, so the winner must never be restamped to before it.
+            if !is_let_go && header.version.timestamp > self.totals().high {
+                self.totals().raise(header.version.timestamp);
+                self.pending.stores_totals = true;
+            }
+            self.see(dot);
+            return Ok(if ours == Some(&header) { Uptake::Held } else { Uptake::Outdated });
+        }
+        let is_tombstone = header.content == Content::Tombstone;
+        let is_touch = ours.is_some_and(|it| it.origin == header.origin && header.is_touch_of(it));
+        if !(is_touch || (is_tombstone && has_value(current.as_deref()))) {
+            if self.shared.require_space().is_err() {
+                return postponed("the hub's disk is full");
+            }
+            if !self.usage(share.number())?.has_room(charge_for(&key, &header), quota_bytes) {
+                return postponed(
+                    "the site has reached its quota; delete some of its values, or raise the \
+                     quota with `kvs site set NAME --quota SIZE`",
+                );
+            }
+        }
+        // One small frame could otherwise have a large value copied hundreds of times.
+        let needs_copy = body.is_none() && !ours.is_some_and(|it| header.is_touch_of(it));
+        if needs_copy && self.batch.bytes > COPIED_BYTES_MAX {
+            return Ok(Uptake::Lacking);
+        }
+        let Some(value) = self.value_for(&key, current.as_deref(), &header, body)? else {
+            return Ok(Uptake::Lacking);
+        };
+        self.audit(if is_tombstone { "delete" } else { "put" }, &key, header.version);
+        let causal = ours.and_then(|ours| self.conflict(ours, &header, false));
+        self.replace(&key, current.as_deref(), (header, value), causal, Cause::Client);
+        self.see(dot);
+        Ok(Uptake::Held)
+    }
+}

@@ -1,0 +1,121 @@
+//! Members and sites under random faults, running the real `site::Hub` and `site::Site`.
+//!
+//! Clients write on every node, an operator changes scopes, hubs and quotas, and a thief forges
+//! messages. The [`audit`] checks every commit. Once the faults end, each site must come to hold
+//! exactly its share of what the members hold. Replay a seed with
+//! `KVS_SIM_SEED=N cargo test --test sim sites::one_seed`.
+
+mod audit;
+mod client;
+mod faults;
+mod fleet;
+mod scripts;
+mod thief;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use crate::plan::{DAY, Load, Noise, Plan, pick};
+use crate::topology::{Door, Rate, Site};
+use crate::world::in_virtual_time;
+use crate::{kept, many, number};
+use fleet::Fleet;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// How often each thing of interest has happened.
+type Counts = BTreeMap<&'static str, u64>;
+
+/// The founders are the members. After them come the sites, a spare machine and the thief.
+fn draw_plan(seed: u64, rng: &mut StdRng) -> Plan {
+    let founders = *pick(rng, &[1, 2, 2, 3, 3, 3]);
+    let nodes = founders + *pick(rng, &[1, 2, 2, 3]) + 2;
+    let plain = kept::plan(nodes, []);
+    let lasting = *pick(rng, &[20, 40, 40, 80]) * SECOND;
+    let mut plan = Plan {
+        seed,
+        founders,
+        lasting,
+        load: Load {
+            clients: rng.random_range(1..3),
+            keys: *pick(rng, &[1, 2, 2, 5, 40]),
+            // A later write hides what went wrong with an earlier one, so most runs are calm.
+            pause_ms_max: lasting.as_secs() * *pick(rng, &[20, 60, 200]),
+            large: *pick(rng, &[0.0, 0.03, 0.2]),
+            ending: *pick(rng, &[0.0, 0.1, 0.4]),
+            touching: *pick(rng, &[0.0, 0.1, 0.3]),
+            ..plain.load
+        },
+        push: rng.random_bool(0.8),
+        push_queue_max: *pick(rng, &[2, 16, 64]),
+        disk_ms_max: *pick(rng, &[0, 2, 10, 50]),
+        clock_drift_max: *pick(rng, &[5, 10]) * SECOND,
+        tombstones_kept: *pick(rng, &[2 * SECOND, 5 * SECOND, 15 * SECOND, DAY]),
+        history_depth: *pick(rng, &[0, 1, 3, 8]),
+        skews: (0..nodes).map(|_| rng.random_range(-500_000..500_000)).collect(),
+        ..plain
+    };
+    let draw_link = |_| Site {
+        door: *pick(rng, &[Door::Firewall, Door::Nat { host: 2 }]),
+        rate: rng.random_bool(0.2).then_some(Rate::kbit(*pick(rng, &[256, 2_000]), SECOND)),
+        distance: Duration::from_millis(*pick(rng, &[0, 0, 20, 300])),
+        ..Site::default()
+    };
+    plan.topology.sites = vec![Site::default(); founders];
+    plan.topology.sites.extend((founders..nodes).map(draw_link));
+    plan
+}
+
+/// Returns what happened, and a hash of it.
+fn play(seed: u64) -> (Counts, String) {
+    in_virtual_time(seed, async {
+        let mut rng = StdRng::seed_from_u64(seed.wrapping_mul(43).wrapping_add(17));
+        let plan = draw_plan(seed, &mut rng);
+        let mut fleet = Fleet::found(plan.clone()).await;
+        for slot in plan.founders..plan.nodes - 2 {
+            let hubs = faults::draw_hubs(&mut rng, plan.founders);
+            fleet.add_site(slot, &hubs, rng.random_bool(0.15)).await;
+        }
+        if rng.random_bool(0.3) {
+            thief::let_loose(&mut fleet, plan.nodes - 1).await;
+        }
+        fleet.network().set_noise(Noise::draw(&mut rng));
+        fleet.start_clients();
+        faults::trouble(&mut fleet, rng).await;
+        fleet.heal_and_judge().await;
+        (fleet.audit.counts.clone(), fleet.network().trace())
+    })
+}
+
+#[test]
+fn fresh_seeds_keep_the_promises() {
+    let mut counts = Counts::new();
+    let outcomes = many::play_seeds(40, |seed| play(seed).0);
+    for (kind, count) in outcomes.iter().flatten() {
+        *counts.entry(kind).or_default() += count;
+    }
+    println!("{counts:?}");
+    let seeds = outcomes.len() as u64;
+    let has = |kind, least| counts.get(kind).is_some_and(|count| *count > least);
+    let is_enough = has("writes taken from sites", 10 * seeds)
+        && has("reports read on members", seeds)
+        && has("dead records dropped on sites", seeds)
+        && has("changes of hub", seeds / 2)
+        && has("changes of scope", seeds / 2)
+        && has("writes of the thief", seeds / 10)
+        && has("refusals", seeds / 20)
+        && has("restamps", seeds / 20)
+        && has("replaced disks", seeds / 10);
+    assert!(seeds < 40 || is_enough, "too little happened to prove anything");
+}
+
+#[test]
+fn one_seed() {
+    let seed = number("KVS_SIM_SEED").unwrap_or(1);
+    let outcome = play(seed);
+    println!("{outcome:#?}");
+    assert_eq!(outcome, play(seed), "time or entropy leaks into the simulation");
+}

@@ -1,0 +1,367 @@
+//! Replays the commits of members and sites, and demands a reason for every step back.
+//!
+//! A key's version may fall only for the reasons in [`Audit::check_fall`], and nothing that a node
+//! has replaced may return to it. So once all copies are equal, the greatest write has remained.
+//! Reports are records too, and so they cannot get lost on their way to the members either. The
+//! auditor never reads a context.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use kvs::model::{Content, Header, Key, NodeId, SiteNumber, SiteScope, Version};
+use kvs::store::LostWrite;
+use uuid::Uuid;
+
+use super::{Counts, SECOND};
+use crate::clock::SimClock;
+use crate::disk::{Commit, Journal};
+use crate::story::Story;
+use crate::world::World;
+
+/// A write, which keeps its uuid when it is restamped.
+struct Made {
+    slot: usize,
+    parent: Option<Uuid>,
+    /// Whether a member has stored it.
+    has_arrived: bool,
+    /// Whether another node has stored it.
+    is_shared: bool,
+    /// Whether it was on a disk that was started from a copy, or was damaged.
+    is_copied: bool,
+    /// Whether its node has yet to account for it.
+    is_at_stake: bool,
+}
+
+/// One key on one disk.
+#[derive(Clone, Default)]
+struct Place {
+    held: Option<Header>,
+    /// The greatest version that it has held.
+    top: Option<Version>,
+    /// The writes that must not return.
+    gone: BTreeSet<Uuid>,
+}
+
+/// All that is known about one key.
+#[derive(Default)]
+struct Fate {
+    writes: BTreeMap<Uuid, Made>,
+    /// By slot.
+    places: Vec<Place>,
+    /// The greatest dead record that a member has dropped.
+    dropped: Option<Version>,
+    /// The greatest that was dropped before every member had it. Older values may then come back
+    /// to a site.
+    dropped_early: Option<Version>,
+    /// The greatest that its node has dated back.
+    lowered: Option<Version>,
+    /// The greatest that a member has lost with its disk, or that two disks may have restamped.
+    in_doubt: Option<Version>,
+}
+
+impl Fate {
+    /// Returns a write and all that it has replaced.
+    fn line(&self, header: &Header) -> impl Iterator<Item = Uuid> {
+        std::iter::successors(Some(header.version.uuid), |uuid| self.writes.get(uuid)?.parent)
+    }
+}
+
+/// A machine that runs a site.
+pub struct Seat {
+    pub id: NodeId,
+    /// The scope that it showed at the previous check, and the one that it shows now.
+    pub scopes: [Arc<SiteScope>; 2],
+}
+
+pub struct Audit {
+    pub story: Story,
+    pub counts: Counts,
+    pub seats: BTreeMap<usize, Seat>,
+    /// Every scope that each site has been given.
+    pub granted: BTreeMap<NodeId, Vec<SiteScope>>,
+    pub thief: Option<NodeId>,
+    journal: Journal,
+    nodes: usize,
+    member_clocks: Vec<Arc<SimClock>>,
+    clock_drift_max: Duration,
+    fates: BTreeMap<Key, Fate>,
+}
+
+type Verdict = Result<(), &'static str>;
+
+fn require(holds: bool, otherwise: &'static str) -> Verdict {
+    if holds { Ok(()) } else { Err(otherwise) }
+}
+
+pub fn described(header: Option<&Header>) -> String {
+    let Some(Header { version, dot, content, expires_at, .. }) = header else {
+        return "nothing".to_owned();
+    };
+    let what = match content {
+        Content::Tombstone => "a tombstone".to_owned(),
+        Content::Value { size, .. } => format!("{size} bytes"),
+    };
+    let end = expires_at.map(|at| format!(" until {}", at.micros())).unwrap_or_default();
+    format!("{what} ({:x}:{}) of {}{end}", dot.actor, dot.counter, version.timestamp.micros())
+}
+
+impl Audit {
+    pub fn new(World { plan, nodes, start, .. }: &World) -> Self {
+        let mut story = Story::new(*start);
+        story.add(None, format!("{plan:?}"));
+        Self {
+            story,
+            counts: Counts::new(),
+            seats: BTreeMap::new(),
+            granted: BTreeMap::new(),
+            thief: None,
+            journal: nodes[0].disk.host.journal.clone(),
+            nodes: plan.nodes,
+            member_clocks: nodes[..plan.founders].iter().map(|node| node.clock.clone()).collect(),
+            clock_drift_max: plan.clock_drift_max,
+            fates: BTreeMap::new(),
+        }
+    }
+
+    pub fn count(&mut self, kind: &'static str) {
+        *self.counts.entry(kind).or_default() += 1;
+    }
+
+    pub fn violated(&self, key: Option<&Key>, what: &str) -> ! {
+        panic!("VIOLATION: {what}\n{}", self.story.about(key))
+    }
+
+    fn members(&self) -> usize {
+        self.member_clocks.len()
+    }
+
+    /// Returns each key with the record that `slot` has for it.
+    pub fn held(&self, slot: usize) -> impl Iterator<Item = (&Key, Option<&Header>)> {
+        self.fates.iter().map(move |(key, fate)| (key, fate.places[slot].held.as_ref()))
+    }
+
+    /// Checks the commits that were made since the last call.
+    pub fn follow_commits(&mut self) {
+        for commit in self.journal.take() {
+            for (key, new) in &commit.records {
+                let (slot, new) = (commit.slot, new.as_ref());
+                let mut fate = self.fates.remove(key).unwrap_or_default();
+                fate.places.resize(self.nodes, Place::default());
+                let old = std::mem::replace(&mut fate.places[slot].held, new.cloned());
+                if old.as_ref() != new {
+                    let text = format!("node {slot} stores {}", described(new));
+                    self.story.add_at(commit.at, Some(key), text);
+                    if let Err(what) = self.follow(&commit, key, &mut fate, old.as_ref(), new) {
+                        self.violated(Some(key), &format!("{what}: {key} on node {slot}"));
+                    }
+                }
+                self.fates.insert(key.clone(), fate);
+            }
+        }
+    }
+
+    fn follow(
+        &mut self,
+        commit: &Commit,
+        key: &Key,
+        fate: &mut Fate,
+        old: Option<&Header>,
+        new: Option<&Header>,
+    ) -> Verdict {
+        let (slot, version) = (commit.slot, new.map(|new| new.version));
+        new.map_or(Ok(()), |new| self.check_rights(commit, key, new))?;
+        if new.or(old).map(|it| it.origin) == self.thief {
+            // It may do as it likes with its own keys.
+            self.count("writes of the thief");
+            return Ok(());
+        }
+        fate.places[slot].top = fate.places[slot].top.max(version);
+        if let Some((old, new)) =
+            old.zip(new).filter(|(old, new)| old.version.uuid == new.version.uuid)
+        {
+            self.count("restamps");
+            return Self::check_lowered(slot, fate, old, new);
+        }
+        fate.places[slot].gone.extend(old.map(|old| old.version.uuid));
+        match new {
+            Some(new) if !fate.writes.contains_key(&new.version.uuid) => {
+                let is_own = match self.seats.get(&slot) {
+                    Some(seat) => seat.id == new.origin,
+                    None => SiteNumber::of_node(new.origin).is_none(),
+                };
+                require(is_own, "a write arrived before its origin had stored it")?;
+                let made = Made {
+                    slot,
+                    parent: old.map(|old| old.version.uuid),
+                    has_arrived: slot < self.members(),
+                    is_shared: false,
+                    is_copied: false,
+                    is_at_stake: true,
+                };
+                fate.writes.insert(new.version.uuid, made);
+                old.map_or(Ok(()), |old| Self::check_lowered(slot, fate, old, new))?;
+            }
+            _ => {
+                new.map_or(Ok(()), |new| self.check_taken(commit, fate, new))?;
+                if let Some(old) = old.filter(|old| Some(old.version) > version) {
+                    self.check_fall(commit, key, fate, old)?;
+                }
+                let place = &fate.places[slot];
+                if new.is_some_and(|new| {
+                    new.is_live(commit.now) && place.gone.contains(&new.version.uuid)
+                }) {
+                    let may_return = slot >= self.members() && version <= fate.dropped_early;
+                    require(may_return || version <= fate.in_doubt, "a replaced value is back")?;
+                }
+            }
+        }
+        old.map_or(Ok(()), |old| self.check_loss(commit, key, fate, old, new))
+    }
+
+    /// Checks that the record's origin may write it, and that this node may hold it.
+    fn check_rights(&self, commit: &Commit, key: &Key, new: &Header) -> Verdict {
+        let may = |id: NodeId, right: fn(&SiteScope, &Key) -> bool| {
+            SiteNumber::of_report(key) == SiteNumber::of_node(id)
+                || self.granted[&id].iter().any(|scope| right(scope, key))
+        };
+        let site = SiteNumber::of_node(new.origin);
+        require(site == SiteNumber::of_actor(new.dot.actor), "a record has another node's dot")?;
+        require(
+            site.is_none() || may(new.origin, SiteScope::writes),
+            "a site wrote outside its scope",
+        )?;
+        if let Some(seat) = self.seats.get(&commit.slot) {
+            return require(may(seat.id, SiteScope::reads), "a site holds a key outside its scope");
+        }
+        let latest = self.member_clocks.iter().map(|clock| clock.furthest(commit.at)).max();
+        let dated = new.version.timestamp.minus(self.clock_drift_max + SECOND);
+        require(Some(dated) <= latest, "a record is ahead of every member's clock")
+    }
+
+    /// A node may correct the date of its own write only while no other node has that.
+    fn check_lowered(slot: usize, fate: &mut Fate, old: &Header, new: &Header) -> Verdict {
+        if old.version <= new.version {
+            return Ok(());
+        }
+        fate.places[slot].top = Some(new.version);
+        fate.lowered = fate.lowered.max(Some(old.version));
+        let made = &fate.writes[&old.version.uuid];
+        if fate.line(old).any(|uuid| fate.writes[&uuid].is_copied) {
+            fate.in_doubt = fate.in_doubt.max(Some(old.version));
+        }
+        require(
+            !made.is_shared || Some(old.version) <= fate.in_doubt,
+            "a write that others have was dated back",
+        )
+    }
+
+    fn check_taken(&mut self, commit: &Commit, fate: &mut Fate, new: &Header) -> Verdict {
+        let made = fate.writes.get_mut(&new.version.uuid).expect("it is known");
+        made.is_shared = true;
+        if !std::mem::replace(&mut made.has_arrived, true) {
+            require(commit.slot < self.members(), "a site has a write that no hub has stored")?;
+            self.count("writes taken from sites");
+        }
+        // A value may survive on a member that first hears of it when its tombstone is gone.
+        if commit.slot < self.members() && Some(new.version) <= fate.dropped {
+            fate.dropped_early = fate.dropped_early.max(Some(new.version));
+        }
+        Ok(())
+    }
+
+    /// Checks a record that has made way for an older one, or for nothing.
+    fn check_fall(&mut self, commit: &Commit, key: &Key, fate: &mut Fate, old: &Header) -> Verdict {
+        let (version, is_dead) = (Some(old.version), !old.is_live(commit.now));
+        let is_explained = version <= fate.dropped.max(fate.in_doubt);
+        let Some(Seat { id, scopes }) = self.seats.get(&commit.slot) else {
+            // The members' own simulation checks that they wait for long enough.
+            if is_dead {
+                if fate.places[..self.members()].iter().any(|place| place.top < version) {
+                    fate.dropped_early = fate.dropped_early.max(version);
+                }
+                fate.dropped = fate.dropped.max(version);
+            }
+            return require(is_dead || is_explained, "a value that nobody deleted has vanished");
+        };
+        let lacks = |right: fn(&SiteScope, &Key) -> bool| {
+            !key.is_internal() && scopes.iter().any(|scope| !right(scope, key))
+        };
+        let is_refused = old.origin == *id && lacks(SiteScope::writes);
+        if is_refused || lacks(SiteScope::reads) {
+            if !fate.writes[&old.version.uuid].has_arrived {
+                self.count("refusals");
+            }
+            fate.places[commit.slot].gone.clear();
+            return Ok(());
+        }
+        if is_dead {
+            self.count("dead records dropped on sites");
+        }
+        // A copy of a disk cannot know what the original has sent since.
+        let seems_unsent = |made: &Made| !made.has_arrived || made.is_copied;
+        let is_private = is_dead && fate.line(old).all(|uuid| seems_unsent(&fate.writes[&uuid]));
+        if is_private && !is_explained {
+            let copied: Vec<_> =
+                fate.line(old).filter(|uuid| fate.writes[uuid].is_copied).collect();
+            fate.places[commit.slot].gone.retain(|uuid| !copied.contains(uuid));
+        }
+        require(is_explained || is_private, "a site has gone back in time")
+    }
+
+    /// Checks that a node reports a live write of its own, unless the winner knew of it.
+    fn check_loss(
+        &self,
+        commit: &Commit,
+        key: &Key,
+        fate: &mut Fate,
+        old: &Header,
+        new: Option<&Header>,
+    ) -> Verdict {
+        let uuid = old.version.uuid;
+        let made = fate.writes.get_mut(&uuid).expect("it is known");
+        if made.slot != commit.slot || !std::mem::take(&mut made.is_at_stake) {
+            return Ok(());
+        }
+        let (has_arrived, is_copied) = (made.has_arrived, made.is_copied);
+        let was_known = new.is_some_and(|new| fate.line(new).any(|it| it == uuid));
+        if was_known || key.is_internal() || !old.is_live(commit.now) {
+            return Ok(());
+        }
+        let Some(seat) = self.seats.get(&commit.slot) else {
+            let is_to_site = new.is_some_and(|new| SiteNumber::of_node(new.origin).is_some());
+            return require(commit.reports > 0 || !is_to_site, "a write is lost in silence");
+        };
+        // A write that a hub has is not lost by leaving the scope. A damaged disk cannot tell.
+        let has_left =
+            (has_arrived || is_copied) && seat.scopes.iter().any(|scope| !scope.reads(key));
+        let is_reported = commit.records.iter().any(|(key, _)| LostWrite::describes(key, uuid));
+        // The spare machine may have become another site since.
+        let is_own = seat.id == old.origin;
+        require(is_reported || has_left || !is_own, "a write is lost in silence")
+    }
+
+    /// Records that a disk was damaged or swapped, and now has these records.
+    pub fn disk_replaced(&mut self, slot: usize, mut records: BTreeMap<Key, Header>) {
+        self.count("replaced disks");
+        let is_member = slot < self.members();
+        for (key, fate) in &mut self.fates {
+            let held = records.remove(key);
+            let top = held.as_ref().map(|held| held.version);
+            for uuid in held.iter().flat_map(|held| fate.line(held)).collect::<Vec<_>>() {
+                fate.writes.entry(uuid).and_modify(|made| made.is_copied = true);
+            }
+            let lost =
+                std::mem::replace(&mut fate.places[slot], Place { held, top, ..Place::default() });
+            fate.in_doubt = fate.in_doubt.max(fate.lowered.min(top));
+            if is_member && lost.top > top {
+                fate.in_doubt = fate.in_doubt.max(lost.top);
+            }
+            if is_member {
+                fate.dropped_early = fate.dropped;
+                // It may have a new id, and then no longer knows its earlier writes.
+                fate.writes.values_mut().for_each(|made| made.is_at_stake &= made.slot != slot);
+            }
+        }
+    }
+}

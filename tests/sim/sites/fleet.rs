@@ -1,0 +1,441 @@
+//! Starts and stops members and sites, and judges them once everything has healed.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use kvs::clock::{Clock, Source as _};
+use kvs::config::SyncConfig;
+use kvs::model::{CaHash, Header, HubAddress, Key, Prefix, SiteKey, SiteNumber, SiteScope};
+use kvs::proto::site::Join;
+use kvs::site::{Hub, Site, SiteChange, SiteParts};
+use kvs::store::{LostWrite, Store};
+use kvs::telemetry::Metrics;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::SECOND;
+use super::audit::{Audit, Seat, described};
+use super::client::Client;
+use crate::disk::Disk;
+use crate::network::{Network, SimSiteDialer};
+use crate::node::{Common, Node};
+use crate::panics;
+use crate::plan::Plan;
+use crate::topology::{PEER_PORT, public_ip};
+use crate::world::World;
+
+/// How often the auditor looks.
+pub const STEP: Duration = Duration::from_millis(50);
+/// How long anything may take that the test waits for.
+const PATIENCE: Duration = Duration::from_secs(180);
+/// The same if a site is metered, or has to take turns with a copy of itself.
+const PATIENCE_LONG: Duration = Duration::from_secs(2_000);
+/// No run fills this quota.
+pub const AMPLE_BYTES: u64 = 1 << 30;
+
+/// How a machine is set up as a site.
+#[derive(Clone)]
+pub struct Install {
+    pub join: Join,
+    pub is_metered: bool,
+}
+
+/// A site's running process.
+pub struct SiteUp {
+    /// Dropped first, so that a killed process tells nobody.
+    _ended: DropGuard,
+    pub site: Site,
+    store: Store,
+    syncing: watch::Receiver<bool>,
+    /// Set between a commit and the matching digest update.
+    between: Arc<AtomicBool>,
+    last_hub: Option<String>,
+    writer: AbortOnDropHandle<()>,
+    tasks: JoinSet<()>,
+}
+
+pub struct Fleet {
+    pub plan: Plan,
+    pub common: Common,
+    pub nodes: Vec<Node>,
+    pub audit: Audit,
+    pub rng: StdRng,
+    pub installs: BTreeMap<usize, Install>,
+    pub sites: BTreeMap<usize, SiteUp>,
+    hubs: BTreeMap<usize, Hub>,
+    /// Stops the clients and the thief.
+    pub no_more: CancellationToken,
+    has_clients: bool,
+}
+
+impl Drop for Fleet {
+    fn drop(&mut self) {
+        // The network and the hubs refer to each other, and would never be freed.
+        (0..self.plan.nodes).for_each(|slot| self.network().detach(slot));
+    }
+}
+
+pub fn addresses(hubs: &[usize]) -> Vec<HubAddress> {
+    hubs.iter().map(|slot| SocketAddr::new(public_ip(*slot), PEER_PORT).into()).collect()
+}
+
+pub fn scope(read: &[&str], write: &[&str]) -> SiteChange {
+    let parse = |list: &[&str]| list.iter().map(|it| Prefix::parse(it).ok()).collect();
+    SiteChange { read: parse(read), write: parse(write), ..SiteChange::default() }
+}
+
+fn scope_in(change: &SiteChange) -> Option<SiteScope> {
+    SiteScope::new(change.read.clone()?, change.write.clone()?).ok()
+}
+
+impl Fleet {
+    /// Starts the members, and waits until they know each other.
+    pub async fn found(plan: Plan) -> Self {
+        let world = World::new(plan);
+        let audit = Audit::new(&world);
+        let World { plan, common, nodes, rng, .. } = world;
+        let (installs, sites, hubs, no_more, has_clients) = Default::default();
+        let mut fleet =
+            Self { plan, common, nodes, audit, rng, installs, sites, hubs, no_more, has_clients };
+        fleet.start_all();
+        let has_formed = |fleet: &Self| {
+            let all = || fleet.nodes.iter().filter_map(|node| node.up.as_ref());
+            all().all(|up| up.serves() && all().all(|other| up.sees(other.identity.node).is_some()))
+        };
+        fleet.until("the cluster has formed", has_formed).await;
+        fleet
+    }
+
+    pub fn network(&self) -> &Network {
+        &self.common.network
+    }
+
+    /// Adds an event to the trace and the timeline.
+    pub fn report(&mut self, text: String) {
+        self.network().note(&text);
+        self.audit.story.add(None, text);
+    }
+
+    /// The members and the machines that are set up as sites.
+    pub fn slots(&self) -> Vec<usize> {
+        (0..self.plan.founders).chain(self.installs.keys().copied()).collect()
+    }
+
+    pub fn store(&self, slot: usize) -> Option<&Store> {
+        let member = self.nodes[slot].up.as_ref().map(|up| &up.store);
+        member.or(self.sites.get(&slot).map(|up| &up.store))
+    }
+
+    /// Does what `kvs site add` does, and waits until all members know of it.
+    pub async fn register(&mut self, name: String, change: SiteChange) -> Join {
+        let (hub, secret, scope) = (self.hubs[&0].clone(), self.rng.random(), scope_in(&change));
+        // Nothing is signed here, so the secret can stand for the public key.
+        let change = SiteChange { key: Some(SiteKey(secret)), ..change };
+        hub.put(self.store(0).expect("it is up"), &name, change).await.expect("a valid site");
+        let record = hub.site(&name).await.expect("it was added").record;
+        self.audit.granted.insert(record.id, Vec::from_iter(scope));
+        let is_known =
+            |it: &Self| it.hubs.values().all(|hub| hub.record(record.number()).is_some());
+        self.until("all members know the site", is_known).await;
+        let (cluster, hubs) = (self.common.secret.cluster_id(), hub.hubs_for(&record));
+        Join { name, id: record.id, cluster, secret, hubs, authorities: vec![CaHash::default()] }
+    }
+
+    pub async fn add_site(&mut self, slot: usize, hubs: &[usize], is_metered: bool) {
+        let change =
+            SiteChange { hubs: Some(addresses(hubs)), ..scope(&["config"], &["shared", "shop"]) };
+        let join = self.register(format!("s{slot}"), change).await;
+        self.report(format!("node {slot} is a site of {hubs:?}, metered: {is_metered}"));
+        self.install(slot, Install { join, is_metered });
+        self.start(slot);
+    }
+
+    pub fn install(&mut self, slot: usize, install: Install) {
+        self.audit.seats.insert(slot, Seat { id: install.join.id, scopes: Default::default() });
+        self.installs.insert(slot, install);
+    }
+
+    /// Does what `kvs site set` does, if the member serves.
+    pub fn change_site(&mut self, member: usize, site: usize, change: SiteChange) {
+        let Some(up) = self.nodes[member].up.as_mut().filter(|up| up.serves()) else { return };
+        let Join { name, id, .. } = self.installs[&site].join.clone();
+        self.audit.granted.entry(id).or_default().extend(scope_in(&change));
+        let (hub, store) = (self.hubs[&member].clone(), up.store.clone());
+        up.spawn(async move {
+            let _ = hub.put(&store, &name, SiteChange { is_new: Some(false), ..change }).await;
+        });
+    }
+
+    pub fn start_all(&mut self) {
+        self.slots().into_iter().for_each(|slot| self.start(slot));
+    }
+
+    /// Starts a node, unless it is up.
+    pub fn start(&mut self, slot: usize) {
+        if self.store(slot).is_some() {
+            return;
+        }
+        self.report(format!("node {slot} starts"));
+        self.nodes[slot].disk.heal();
+        if slot < self.plan.founders {
+            assert!(self.nodes[slot].start(&self.common, &mut self.rng), "the disk is good");
+            self.hubs.insert(slot, self.nodes[slot].start_hub(&self.common));
+        } else {
+            self.start_site(slot);
+        }
+        if let Some(salvage) = self.nodes[slot].disk.take_loss() {
+            self.audit.disk_replaced(slot, salvage.records);
+        }
+        self.start_clients_of(slot);
+    }
+
+    fn start_site(&mut self, slot: usize) {
+        let Install { join, is_metered } = self.installs[&slot].clone();
+        let (node, metrics, ended) =
+            (&mut self.nodes[slot], Metrics::new(), CancellationToken::new());
+        let started = node.start_store(&self.common, Some(&join), &metrics, &mut self.rng);
+        let (store, between, writer) = started.expect("the disk is good");
+        let (network, key) = (self.common.network.clone(), SiteKey(join.secret));
+        let (syncing_sender, syncing) = watch::channel(!store.is_filled());
+        let (site, runner) = Site::new(SiteParts {
+            store: store.clone(),
+            join,
+            dialer: Arc::new(SimSiteDialer { network, slot, key, ended: ended.clone() }),
+            clock: Clock::from_source(node.clock.clone()),
+            metrics,
+            settings: SyncConfig { metered: is_metered, ..self.common.config.sync.clone() },
+            software: "sim".to_owned(),
+            syncing: syncing_sender,
+            waits_for: watch::Sender::default(),
+        });
+        let mut tasks = JoinSet::new();
+        tasks.spawn(runner.run(ended.clone()));
+        tasks.spawn(store.clone().keep_swept(ended.clone()));
+        tasks.spawn(store.clone().keep_digest_saved(ended.clone()));
+        let (_ended, writer) = (ended.drop_guard(), AbortOnDropHandle::new(writer));
+        let up = SiteUp { _ended, site, store, syncing, between, last_hub: None, writer, tasks };
+        self.sites.insert(slot, up);
+    }
+
+    pub fn start_clients(&mut self) {
+        self.has_clients = true;
+        self.slots().into_iter().for_each(|slot| self.start_clients_of(slot));
+    }
+
+    fn start_clients_of(&mut self, slot: usize) {
+        let (store, syncing, tasks, count) =
+            match (&mut self.nodes[slot].up, self.sites.get_mut(&slot)) {
+                _ if !self.has_clients => return,
+                (Some(up), _) => (&up.store, &up.syncing, &mut up.clients, 1),
+                (_, Some(up)) => (&up.store, &up.syncing, &mut up.tasks, self.plan.load.clients),
+                _ => return,
+            };
+        for _ in 0..count {
+            let (load, rng) = (self.plan.load.clone(), StdRng::from_rng(&mut self.rng));
+            let client = Client { store: store.clone(), syncing: syncing.clone(), load, rng };
+            let run = self.no_more.clone().run_until_cancelled_owned(client.run());
+            tasks.spawn(async { run.await.unwrap_or_default() });
+        }
+    }
+
+    pub fn kill(&mut self, slot: usize) {
+        self.look();
+        self.network().detach(slot);
+        self.nodes[slot].up = None;
+        self.hubs.remove(&slot);
+        self.sites.remove(&slot);
+    }
+
+    /// Kills a node, and gives it a copy of `disk` or an empty one.
+    pub fn swap_disk(&mut self, slot: usize, disk: Option<&Disk>) {
+        self.kill(slot);
+        let host = self.nodes[slot].disk.host.clone();
+        let disk = disk.map_or_else(|| Disk::new(host.clone()), |disk| disk.copy(host.clone()));
+        self.audit.disk_replaced(slot, disk.records());
+        self.nodes[slot].disk = Arc::new(disk);
+    }
+
+    pub fn copy_disk(&self, slot: usize) -> Disk {
+        let disk = &self.nodes[slot].disk;
+        disk.copy(disk.host.clone())
+    }
+
+    /// Cuts the links between two groups of nodes, and returns the id of the cut.
+    pub fn cut(&self, these: &[usize], those: &[usize]) -> u64 {
+        let pairs = these.iter().flat_map(|a| those.iter().flat_map(|b| [(*a, *b), (*b, *a)]));
+        self.network().cut(pairs.filter(|(a, b)| a != b).collect())
+    }
+
+    /// Shows the auditor what has happened.
+    fn look(&mut self) {
+        for (slot, up) in &mut self.sites {
+            let scope = up.store.site_scope().expect("it is a site");
+            let [before, now] = &mut self.audit.seats.get_mut(slot).expect("it has a seat").scopes;
+            *before = std::mem::replace(now, scope.clone());
+            if *before != scope {
+                let is_first = **before == SiteScope::default();
+                self.audit.count(if is_first { "first contacts" } else { "changes of scope" });
+                self.audit.story.add(None, format!("node {slot} has {scope:?}"));
+            }
+            if let Some(hub) = up.site.status().hub.filter(|hub| Some(hub) != up.last_hub.as_ref())
+            {
+                self.audit.story.add(None, format!("node {slot} has the hub {hub}"));
+                if up.last_hub.replace(hub).is_some() {
+                    self.audit.count("changes of hub");
+                }
+            }
+        }
+        self.audit.follow_commits();
+        if panics::seen() || self.sites.values().any(|up| up.writer.is_finished()) {
+            self.audit.violated(None, "a task has panicked or ended, see above");
+        }
+    }
+
+    /// Lets time pass while the auditor watches.
+    pub async fn pass(&mut self, time: Duration) {
+        let end = Instant::now() + time;
+        while Instant::now() < end {
+            sleep(STEP).await;
+            self.look();
+        }
+    }
+
+    pub async fn until(&mut self, what: &str, is_done: impl Fn(&Self) -> bool) {
+        let deadline = Instant::now() + PATIENCE;
+        while !is_done(self) {
+            if Instant::now() > deadline {
+                self.violated(None, &format!("waited in vain until {what}"));
+            }
+            self.pass(STEP).await;
+        }
+    }
+
+    fn violated(&self, key: Option<&Key>, what: &str) -> ! {
+        let states =
+            self.sites.iter().map(|(slot, up)| format!("node {slot}: {:?}", up.site.status()));
+        self.audit.violated(key, &format!("{what}\n{}", states.collect::<Vec<_>>().join("\n")))
+    }
+
+    /// Ends all faults. Running nodes are not restarted, since they must recover on their own.
+    pub async fn heal_and_judge(&mut self) {
+        self.report("all faults end".to_owned());
+        self.no_more.cancel();
+        self.network().heal();
+        for (node, skew) in self.nodes.iter().zip(&self.plan.skews) {
+            node.disk.heal();
+            node.disk_ms_max.store(self.plan.disk_ms_max, Ordering::Relaxed);
+            node.clock.set(*skew);
+        }
+        self.start_all();
+        let is_slow = self
+            .installs
+            .iter()
+            .any(|(slot, it)| it.is_metered || it.join.name != format!("s{slot}"));
+        let deadline = Instant::now() + if is_slow { PATIENCE_LONG } else { PATIENCE };
+        let mut calm_since = Instant::now();
+        while calm_since.elapsed() < 3 * SECOND {
+            self.pass(SECOND).await;
+            self.audit.count("seconds of healing");
+            self.lift_quotas();
+            self.hurry_metered_sites();
+            if let Some((key, what)) = self.slots().into_iter().find_map(|slot| self.flaw(slot)) {
+                if Instant::now() > deadline {
+                    self.violated(key.as_ref(), &what);
+                }
+                calm_since = Instant::now();
+            }
+        }
+        self.check_stores();
+    }
+
+    fn lift_quotas(&mut self) {
+        for (slot, Install { join, .. }) in self.installs.clone() {
+            let record = self.hubs[&0].record(SiteNumber::within(join.id));
+            if record.is_some_and(|record| record.quota_bytes < 1 << 20) {
+                self.change_site(
+                    0,
+                    slot,
+                    SiteChange { quota_bytes: Some(AMPLE_BYTES), ..SiteChange::default() },
+                );
+            }
+        }
+    }
+
+    /// Runs `kvs sync` on the metered sites that have a dead record to drop. They would get to that
+    /// within a quarter of an hour, which is slow to simulate.
+    fn hurry_metered_sites(&mut self) {
+        let now = self.nodes[0].clock.now();
+        for (slot, up) in self.sites.iter_mut().filter(|(slot, _)| self.installs[slot].is_metered) {
+            let mut pairs = self.audit.held(0).zip(self.audit.held(*slot));
+            if pairs.any(|((_, due), (_, held))| {
+                due.is_none() && held.is_some_and(|it| !it.is_live(now))
+            }) {
+                let site = up.site.clone();
+                up.tasks.spawn(async move { drop(site.sync().await) });
+            }
+        }
+    }
+
+    /// Describes how a node differs from its share of what the first member holds.
+    fn flaw(&self, slot: usize) -> Option<(Option<Key>, String)> {
+        let site = self.installs.get(&slot).map(|it| SiteNumber::within(it.join.id));
+        let scope = site.and_then(|site| self.hubs[&0].record(site)).map(|it| it.scope.clone());
+        if self.store(slot)?.site_scope().as_deref() != scope.as_ref() {
+            return Some((None, format!("a scope is out of date on node {slot}")));
+        }
+        for ((key, due), (_, held)) in self.audit.held(0).zip(self.audit.held(slot)) {
+            let is_shared =
+                scope.as_ref().is_none_or(|it| it.reads(key) || SiteNumber::of_report(key) == site);
+            let due = due.filter(|_| is_shared);
+            // Copies of one site keep changing its status.
+            if held != due && !key.as_str().starts_with(".kvs/status/") {
+                let (held, due) = (described(held), described(due));
+                return Some((
+                    Some(key.clone()),
+                    format!("copies differ: node {slot} has {held}, not {due}"),
+                ));
+            }
+        }
+        let up = self.sites.get(&slot)?;
+        let (unsent, is_syncing) = (up.store.unsent(), *up.syncing.borrow());
+        let what =
+            format!("not done: node {slot} has {unsent} unsent writes, syncing: {is_syncing}");
+        (unsent > 0 || is_syncing).then_some((None, what))
+    }
+
+    /// Checks the stores' invariants, and that every value and report can be read.
+    fn check_stores(&mut self) {
+        for slot in self.slots() {
+            let store = self.store(slot).expect("all are up").clone();
+            store.check_invariants(match &self.nodes[slot].up {
+                Some(up) => up.is_settled(),
+                None => !self.sites[&slot].between.load(Ordering::Relaxed),
+            });
+            for (key, Header { origin, .. }) in self.nodes[slot].disk.records() {
+                let Some(record) = store.record_now(&key).expect("the disk is good") else {
+                    continue;
+                };
+                let mut is_sound = record.is_whole();
+                let is_report = SiteNumber::of_report(&key).is_some() && !record.body.is_empty();
+                if slot == 0 && is_report && Some(origin) != self.audit.thief {
+                    self.audit.count("reports read on members");
+                    is_sound &= LostWrite::decode(&record.body).is_some_and(|it| {
+                        it.lost.body.is_some()
+                            && LostWrite::describes(&key, it.lost.header.version.uuid)
+                    });
+                }
+                if !is_sound {
+                    self.violated(Some(&key), &format!("a value is damaged on node {slot}"));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Schedules that random seeds rarely find.
+
+use bytes::Bytes;
+use kvs::model::{Content, ContentType, Key};
+use kvs::site::SiteChange;
+use kvs::store::{Change, Lifetime, Write};
+
+use super::fleet::{Fleet, scope};
+use super::{SECOND, faults, thief};
+use crate::kept;
+use crate::plan::{Plan, YEAR_US};
+use crate::world::in_virtual_time;
+
+const MEMBERS: [usize; 3] = [0, 1, 2];
+const SITE: usize = 3;
+const THIEF: usize = 4;
+
+/// Three members and a site that reaches at most one of them. All writes are to one key.
+struct Script {
+    fleet: Fleet,
+    key: Key,
+    cut: u64,
+}
+
+impl Script {
+    async fn begin() -> Self {
+        let mut fleet = Fleet::found(Plan { founders: 3, ..kept::plan(5, []) }).await;
+        fleet.add_site(SITE, &MEMBERS, false).await;
+        let (key, cut) = (Key::parse("shop/1").expect("a key"), fleet.cut(&[], &[]));
+        let mut script = Self { fleet, key, cut };
+        script.visit(0).await;
+        script
+    }
+
+    fn cut_site_from(&mut self, members: &[usize]) {
+        self.fleet.network().uncut(self.cut);
+        self.cut = self.fleet.cut(&[SITE], members);
+    }
+
+    /// Moves the site to this hub, and leaves it time for a few sessions.
+    async fn visit(&mut self, hub: usize) {
+        self.cut_site_from(&[(hub + 1) % 3, (hub + 2) % 3]);
+        let is_there = |fleet: &Fleet| {
+            let status = fleet.sites[&SITE].site.status();
+            status.is_connected && status.hub == Some(format!("n{hub}"))
+        };
+        self.fleet.until("the site has moved", is_there).await;
+        self.fleet.pass(10 * SECOND).await;
+    }
+
+    /// Cuts the site off, and waits until it has noticed.
+    async fn leave(&mut self) {
+        self.cut_site_from(&MEMBERS);
+        self.fleet
+            .until("the site is away", |it| !it.sites[&SITE].site.status().is_connected)
+            .await;
+    }
+
+    async fn write(&mut self, slot: usize, change: Change) {
+        let write = Write { key: self.key.clone(), change, conditions: Vec::new(), uuid: None };
+        self.fleet.store(slot).expect("it is up").write(write).await.expect("the disk is good");
+        self.fleet.pass(SECOND).await;
+    }
+
+    async fn put(&mut self, slot: usize, value: impl Into<Bytes>) {
+        self.write(slot, Change::put(ContentType::text(), value.into(), Lifetime::Unbounded)).await;
+    }
+
+    /// Heals everything, and checks the value that all nodes agree on.
+    async fn end_with(&mut self, value: Option<&str>) {
+        self.fleet.heal_and_judge().await;
+        let found =
+            self.fleet.store(0).expect("it is up").record_now(&self.key).expect("a good disk");
+        let found = found.filter(|it| it.header.content != Content::Tombstone).map(|it| it.body);
+        assert_eq!(found.as_deref(), value.map(str::as_bytes));
+    }
+}
+
+#[test]
+fn a_stale_hub_takes_nothing_away() {
+    in_virtual_time(1, async {
+        let mut script = Script::begin().await;
+        let stale = script.fleet.cut(&[2], &MEMBERS);
+        script.put(SITE, "first").await;
+        script.fleet.cut(&[1], &MEMBERS);
+        script.put(1, "second").await;
+        script.visit(1).await;
+        script.visit(2).await;
+        // If it had been told that the first write is accounted for, it would now delete that.
+        script.fleet.network().uncut(stale);
+        script.fleet.pass(60 * SECOND).await;
+        script.end_with(Some("second")).await;
+    });
+}
+
+#[test]
+fn a_key_that_has_left_the_scope_keeps_its_value() {
+    in_virtual_time(1, async {
+        let mut script = Script::begin().await;
+        script.fleet.cut(&[0], &MEMBERS);
+        script.put(SITE, "sent").await;
+        script.leave().await;
+        script.put(SITE, "refused").await;
+        script.fleet.change_site(1, SITE, scope(&["config"], &[]));
+        script.visit(1).await;
+        script.end_with(Some("sent")).await;
+        assert_eq!(script.fleet.audit.counts.get("reports read on members"), Some(&1));
+    });
+}
+
+#[test]
+fn a_delete_outlasts_a_long_absence_and_reaches_a_hub_that_was_cut_off() {
+    in_virtual_time(1, async {
+        let mut script = Script::begin().await;
+        script.fleet.cut(&[0], &MEMBERS);
+        script.put(SITE, "deleted").await;
+        script.leave().await;
+        script.write(SITE, Change::Delete).await;
+        script.fleet.pass(30 * SECOND).await;
+        script.visit(1).await;
+        script.fleet.pass(30 * SECOND).await;
+        script.end_with(None).await;
+    });
+}
+
+#[test]
+fn a_write_beyond_the_quota_waits() {
+    in_virtual_time(1, async {
+        let (mut script, value) = (Script::begin().await, "large".repeat(1_000));
+        let change = SiteChange { quota_bytes: Some(1 << 10), ..SiteChange::default() };
+        script.fleet.change_site(0, SITE, change);
+        script.leave().await;
+        script.put(SITE, value.clone()).await;
+        script.visit(1).await;
+        assert_eq!(script.fleet.store(SITE).expect("it is up").unsent(), 1);
+        script.end_with(Some(&value)).await;
+    });
+}
+
+#[test]
+fn a_site_follows_a_cluster_that_was_restored() {
+    in_virtual_time(1, async {
+        let mut script = Script::begin().await;
+        script.put(0, "saved").await;
+        let backup = script.fleet.copy_disk(0);
+        script.put(0, "undone").await;
+        faults::restore(&mut script.fleet, &backup);
+        script.end_with(Some("saved")).await;
+    });
+}
+
+#[test]
+fn a_site_recovers_from_a_fast_clock_that_it_shared_with_its_hub() {
+    in_virtual_time(1, async {
+        let mut script = Script::begin().await;
+        script.leave().await;
+        script.fleet.nodes.iter().for_each(|node| node.clock.step(YEAR_US));
+        script.visit(0).await;
+        // The site writes before it has noticed that its hub is gone.
+        script.cut_site_from(&MEMBERS);
+        MEMBERS.iter().for_each(|slot| script.fleet.nodes[*slot].clock.set(0));
+        script.fleet.pass(5 * SECOND).await;
+        script.put(SITE, "early").await;
+        script.end_with(Some("early")).await;
+        assert!(script.fleet.audit.counts.contains_key("restamps"));
+    });
+}
+
+#[test]
+fn a_thief_harms_only_its_own_keys() {
+    in_virtual_time(1, async {
+        let mut script = Script::begin().await;
+        thief::let_loose(&mut script.fleet, THIEF).await;
+        for slot in (0..=SITE).cycle().take(60) {
+            script.put(slot, "honest").await;
+        }
+        script.end_with(Some("honest")).await;
+        assert!(script.fleet.audit.counts.contains_key("writes of the thief"));
+    });
+}

@@ -1,0 +1,305 @@
+//! A thief who has a site's join string, and speaks its protocol by hand.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kvs::clock::Clock;
+use kvs::model::site::{ALL_KEYS, KeyRange, below};
+use kvs::model::{
+    Ancestry, Content, ContentType, Dot, Header, Key, SiteNumber, Timestamp, Version,
+};
+use kvs::peer::{HubDialer, HubPeer, Link, SiteDialer, Stream, StreamKind};
+use kvs::proto::context::Run;
+use kvs::proto::site::{
+    Hello, HubResponse, Inventory, Join, News, Offer, PART_BYTES, PROTOCOL, Piece, Progress,
+    Release, SiteRequest, Uptake,
+};
+use kvs::proto::wire;
+use kvs::telemetry::Metrics;
+use serde::de::DeserializeOwned;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::support::client::{noise, text};
+use crate::support::command::on;
+use crate::support::{Node, SOON, Site, site};
+
+const SECRET: &str = "\"not for shop 1\"";
+/// Keys that lie right beside the thief's scope.
+const HIDDEN: [&str; 5] = ["config.", "config0", "shops", "shops/10/a", "shops/2/a"];
+
+fn key(text: &str) -> Key {
+    Key::parse(text).expect("a key")
+}
+
+fn steal(hub: &Node, quota: &str) -> Join {
+    let scope = ["--read", "config", "--write", "shops/1", "--write", "strong/1"];
+    let peer = hub.peer.expect("it is clustered").to_string();
+    let options = [&scope[..], &["--hub", &peer, "--quota", quota]].concat();
+    Join::parse(&site::add(hub, "stolen", &options)).expect("a join string")
+}
+
+/// Returns the next message, or `None` if the hub has ended the stream.
+async fn receive<T: DeserializeOwned>(stream: &mut Stream) -> Option<T> {
+    let frame = timeout(SOON, stream.receive()).await.expect("the hub reacts").ok()??;
+    Some(wire::decode(&frame).expect("a valid message"))
+}
+
+struct Thief {
+    join: Join,
+    link: Arc<dyn Link<HubPeer>>,
+    news: Stream,
+    requests: Stream,
+    next: Dot,
+    _dialer: SiteDialer,
+}
+
+impl Thief {
+    async fn try_connect(join: &Join) -> Option<Self> {
+        let clock = Clock::system();
+        let dialer =
+            SiteDialer::new(join.secret, false, clock.clone(), Metrics::new()).expect("a key");
+        let link = dialer.dial(&join.hubs, &join.authorities).await.ok()?;
+        let mut news = link.open(StreamKind::System).await.ok()?;
+        let release = Release { protocol: PROTOCOL, software: "\x1b[2J".repeat(99) };
+        news.send(&wire::encode(&release)).await.ok()?;
+        // A metered site may be silent for longer.
+        let hello = Hello { now: clock.now(), is_metered: true, ..Hello::default() };
+        news.send(&wire::encode(&hello)).await.ok()?;
+        let News::Welcome(_) = receive(&mut news).await? else { return None };
+        let requests = link.open(StreamKind::Session).await.ok()?;
+        let next = Dot::new(SiteNumber::within(join.id).actor(clock.now().micros()), 1);
+        Some(Self { join: join.clone(), link, news, requests, next, _dialer: dialer })
+    }
+
+    async fn connect(join: &Join) -> Self {
+        Self::try_connect(join).await.expect("the hub welcomes it")
+    }
+
+    async fn ask(&mut self, request: SiteRequest) -> Option<HubResponse> {
+        self.requests.send(&wire::encode(&request)).await.ok()?;
+        receive(&mut self.requests).await
+    }
+
+    async fn give(&mut self, offers: Vec<Offer>) -> Vec<Uptake> {
+        match self.ask(SiteRequest::Give(offers)).await {
+            Some(HubResponse::Given(uptakes)) => uptakes,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Makes a record as an honest site would.
+    fn write(&mut self, at: &str, value: impl Into<Bytes>) -> Offer {
+        let (clock, body, dot) = (Clock::system(), value.into(), self.next);
+        self.next = dot.next();
+        let header = Header {
+            version: Version {
+                timestamp: clock.now(),
+                origin_joined_at: Timestamp::ZERO,
+                uuid: clock.uuid(),
+            },
+            dot,
+            origin: self.join.id,
+            parent: None,
+            ancestry: Ancestry::default(),
+            expires_at: None,
+            content: Content::value(ContentType::json(), &body),
+        };
+        Offer { key: key(at), header, body: Some(body) }
+    }
+
+    async fn next_push(&mut self) -> Vec<Offer> {
+        match receive(&mut self.news).await {
+            Some(News::Records(offers)) => offers,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Sends `frame` on a new stream, and returns that.
+    async fn open(&self, kind: StreamKind, frame: &[u8]) -> Stream {
+        let mut stream = self.link.open(kind).await.expect("a stream");
+        // The hub may stop reading after the first bytes.
+        let _ = stream.send(frame).await;
+        stream
+    }
+}
+
+fn list(range: KeyRange) -> SiteRequest {
+    SiteRequest::Compare(vec![(range, Inventory::Records(Vec::new()))])
+}
+
+fn fetch(at: &str) -> SiteRequest {
+    SiteRequest::Fetch(key(at), None, Progress::default())
+}
+
+#[tokio::test]
+async fn a_thief_learns_nothing_outside_the_scope_and_is_locked_out_by_one_command() {
+    let hub = Site::clustered().node("n1", &[]).await;
+    let join = steal(&hub, "1000000");
+    let mut thief = Thief::connect(&join).await;
+    for at in HIDDEN {
+        hub.client.put_json(&format!("/kv/{at}"), SECRET).await.expect(201);
+    }
+    hub.client.put("/kv/config/a", "public").await.expect(201);
+    let pushed = thief.next_push().await;
+    assert!(pushed.iter().map(|it| it.key.as_str()).eq(["config/a"]), "{pushed:?}");
+    let Some(HubResponse::Compared(listed)) = thief.ask(list(below("config"))).await else {
+        panic!("it may list its scope")
+    };
+    assert_eq!(listed.differences, [pushed[0].clone().into()]);
+
+    // Knowing the hash of a value must not yield its bytes, nor confirm the guess.
+    let guesses = ["shops/1/copy", "shops/2/a", "shops/2/absent"];
+    let guesses = guesses.map(|at| Offer { body: None, ..thief.write(at, SECRET) });
+    assert_eq!(
+        thief.give(guesses.into()).await,
+        [Uptake::Lacking, Uptake::Refused, Uptake::Refused]
+    );
+
+    let mut questions: Vec<_> =
+        HIDDEN.into_iter().chain([".kvs/sites/stolen", "absent"]).map(fetch).collect();
+    let spans = [("config", "config0"), ("config/", "shops/1/z"), ("shops/1/z", "shops/1/a")];
+    let spans = spans.map(|(from, to)| from.into()..to.into());
+    for range in spans.into_iter().chain([ALL_KEYS, below(".kvs/lost")]) {
+        questions
+            .push(SiteRequest::Compare(vec![(range.clone(), Inventory::Fingerprint([0; 16]))]));
+        questions.push(list(range));
+    }
+    for question in questions {
+        assert_eq!(Thief::connect(&join).await.ask(question.clone()).await, None, "{question:?}");
+    }
+    hub.logs(&["WARN", "site stolen", "if it may be stolen, remove it"]).await;
+    assert!(!text(&hub.client.get("/sites/stolen").await.json()["software"]).contains('\x1b'));
+    for kind in [StreamKind::Push, StreamKind::System, StreamKind::Quorum] {
+        let thief = Thief::connect(&join).await;
+        let mut stream = thief.open(kind, &[0]).await;
+        assert_eq!(receive::<()>(&mut stream).await, None, "{kind:?} is for members");
+    }
+
+    let mut thief = Thief::connect(&join).await;
+    on(&hub, &["site", "remove", "stolen"]).expect(0);
+    assert_eq!(thief.ask(fetch("config/a")).await, None);
+    assert!(Thief::try_connect(&join).await.is_none());
+}
+
+#[tokio::test]
+async fn a_thief_changes_nothing_outside_the_scope() {
+    let mut cluster = Site::clustered().cluster(2).await;
+    let [hub, other] = &cluster.nodes[..] else { unreachable!() };
+    let join = steal(hub, "1000000");
+    let honest = site::start(hub, "honest", &["--write", "config", "--read", "shops"]).await;
+    let mut thief = Thief::connect(&join).await;
+    let mut known = Vec::new();
+    for (node, at) in [(other, "/kv/config/a"), (&honest, "/kv/config/b")] {
+        node.client.put(at, "kept").await.expect(201);
+        known.push(thief.next_push().await.remove(0).header);
+    }
+
+    let reports = |id| SiteNumber::within(id).lost_prefix();
+    let foreign_report = format!("{}/1", reports(known[1].origin));
+    let keys = ["config/a", "strong/1/a", ".kvs/sites/stolen", &foreign_report];
+    let mut forged: Vec<_> = keys.iter().chain(&HIDDEN).map(|at| thief.write(at, "1")).collect();
+    let mut delete = thief.write("config/b", "");
+    delete.header.content = Content::Tombstone;
+    forged.push(delete);
+    for victim in &known {
+        let [mut by_dot, mut by_origin] = [(); 2].map(|()| thief.write("shops/1/a", "1"));
+        (by_dot.header.dot, by_origin.header.origin) = (victim.dot.next(), victim.origin);
+        forged.extend([by_dot, by_origin]);
+    }
+    assert_eq!(thief.give(forged.clone()).await, vec![Uptake::Refused; forged.len()]);
+    let mut late = thief.write("shops/1/late", "1");
+    late.header.version.timestamp = Timestamp::MAX;
+    assert!(matches!(thief.give(vec![late]).await[..], [Uptake::Postponed(_)]));
+
+    // What it may write must not spoil what others read.
+    let mut odd = thief.write("shops/1/odd", r#"1,"key":"config/a"}"#);
+    (odd.header.expires_at, odd.header.version.origin_joined_at) =
+        (Some(Timestamp::MAX), Timestamp::MAX);
+    odd.header.ancestry =
+        Ancestry::from_dots(known.iter().map(|it| it.dot.next()).collect()).expect("few");
+    let report = thief.write(&format!("{}/1", reports(join.id)), "not a report");
+    assert_eq!(thief.give(vec![odd, report]).await, [Uptake::Held, Uptake::Held]);
+    for path in ["/scan/", "/ls/shops/1", "/history/shops/1/odd", "/superseded", "/sites"] {
+        assert!(hub.client.get(path).await.expect(200).json().is_object());
+    }
+
+    // If the hub believed this, it would ignore the next writes of both, and have them dropped.
+    let claim = known.iter().map(|it| Run(it.dot, u64::MAX)).collect();
+    let finish = SiteRequest::Finish { now: Clock::system().now(), is_whole: true, claim };
+    assert!(matches!(thief.ask(finish).await, Some(HubResponse::Finished(_))));
+    other.client.put("/kv/config/c", "kept").await.expect(201);
+    honest.client.put("/kv/config/d", "kept").await.expect(201);
+    site::settled(&honest).await;
+    cluster.synced().await;
+    for node in [hub, other, &honest] {
+        for name in ["a", "b", "c", "d"] {
+            node.reads(&format!("/kv/config/{name}"), "kept").await;
+        }
+    }
+    let view = hub.client.cluster().await;
+    assert!(view["keys"] == 5 && view["node"]["high_ahead_ms"].is_null(), "{view}");
+    cluster.replace(0, Node::kill_and_restart).await;
+    cluster.converged().await;
+}
+
+#[tokio::test]
+async fn a_small_frame_cannot_make_the_hub_copy_a_large_value_again_and_again() {
+    let hub = Site::clustered().node("n1", &[]).await;
+    let value = Bytes::from(format!("\"{}\"", "a".repeat(1_000_000)));
+    hub.client.put_json("/kv/shops/1/large", value.clone()).await.expect(201);
+    let mut thief = Thief::connect(&steal(&hub, "100000000")).await;
+    let outline = |_| Offer { body: None, ..thief.write("shops/1/large", value.clone()) };
+    let outlines = (0..200).map(outline).collect();
+    let copies = thief.give(outlines).await.into_iter().filter(|it| *it == Uptake::Held).count();
+    assert!((1..=2).contains(&copies), "{copies} copies");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_thief_who_takes_all_he_can_keeps_no_other_site_from_syncing() {
+    const QUOTA: u64 = 100_000;
+    let hub = Site::clustered().node("n1", &[]).await;
+    let large = noise(1_000_000, 1);
+    hub.client.put("/kv/config/large", large.clone()).await.expect(201);
+    let mut thief = Thief::connect(&steal(&hub, &QUOTA.to_string())).await;
+
+    // It reads no answers or pushes, and finishes neither its upload nor its forwarded requests.
+    let piece = Piece { after: Progress::default(), size: 16 << 20, bytes: noise(PART_BYTES, 2) };
+    let mut held =
+        vec![thief.open(StreamKind::Session, &wire::encode(&SiteRequest::Piece(piece))).await];
+    let head = br#"{"method":"PUT","target":"/kv/strong/1/a","headers":[],"body_bytes":2000000,
+        "rights":{"anything":true,"read":true,"write":true}}"#;
+    for _ in 0..50 {
+        held.push(thief.open(StreamKind::Forward, head).await);
+    }
+    for request in [fetch("config/large"), fetch("config/large"), list(below("shops/1"))] {
+        let frame = wire::encode(&request);
+        let mut stream = thief.open(StreamKind::Session, &frame).await;
+        for _ in 0..100 {
+            stream.send(&frame).await.expect("it is connected");
+        }
+        held.push(stream);
+    }
+    let mut flood = JoinSet::new();
+    flood.spawn(async move {
+        for round in 0_u64.. {
+            let offers = (0..200).map(|at| thief.write(&format!("shops/1/{round}/{at}"), "1"));
+            let offers = offers.collect();
+            thief.give(offers).await;
+        }
+    });
+    hub.logs(&["site stolen", "quota"]).await;
+
+    let honest = site::start(&hub, "honest", &["--read", "config", "--write", "shops/2"]).await;
+    assert!(honest.client.get("/kv/config/large").await.expect(200).body == large);
+    honest.client.put("/kv/shops/2/large", large.clone()).await.expect(201);
+    hub.client.put("/kv/config/new", "x").await.expect(201);
+    honest.reads("/kv/config/new", "x").await;
+    site::settled(&honest).await;
+    assert!(hub.client.get("/kv/shops/2/large").await.expect(200).body == large);
+
+    assert!(flood.try_join_next().is_none(), "the attack has ended early");
+    let stolen = hub.client.get("/sites/stolen").await.json();
+    assert_eq!(stolen["state"], "connected");
+    assert!(stolen["used_bytes"].as_u64().is_some_and(|used| used <= QUOTA), "{stolen}");
+}
