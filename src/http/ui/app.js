@@ -3,6 +3,8 @@
 //   #/cluster               members, problems and charts
 //   #/keys/app/             a folder; `?filter=` searches, `?new` creates a key
 //   #/keys/app/name         a key; `?as=hex` chooses how it is shown, `?edit` edits it
+//   #/sites                 all sites; `?new` adds one
+//   #/sites/shop-7          a site and its settings
 //   #/lost                  writes that lost a merge
 
 import { pause } from './api.js';
@@ -12,12 +14,14 @@ import { name, refreshTimes, sentence } from './format.js';
 import { keysView } from './keys.js';
 import { lostView } from './lost.js';
 import { account, may, openSession, roots } from './session.js';
+import { sitesView } from './sites.js';
 import { announce, followStatus, status } from './status.js';
 
 const mayReadKeys = () => roots().length > 0;
 const VIEWS = [
   { id: 'cluster', label: 'Cluster', open: clusterView, isAllowed: may.seeCluster },
   { id: 'keys', label: 'Keys', open: keysView, isAllowed: mayReadKeys },
+  { id: 'sites', label: 'Sites', open: sitesView, isAllowed: may.manageSites },
   { id: 'lost', label: 'Lost writes', open: lostView, isAllowed: mayReadKeys },
 ];
 
@@ -71,7 +75,10 @@ function showHeader() {
   show(document.querySelector('nav'), VIEWS.filter((view) => view.isAllowed()).map(link));
   const node = status.cluster?.node;
   const tone = !status.isConnected ? 'bad' : status.unready ? 'warn' : 'good';
-  show(document.getElementById('node'), node && badge(tone, ['Node ', name(node.name)]));
+  show(
+    document.getElementById('node'),
+    node && badge(tone, [status.cluster.site ? 'Site ' : 'Node ', name(node.name)]),
+  );
 }
 
 function showBanner() {
@@ -103,8 +110,8 @@ for (;;) {
   }
 }
 show(document.getElementById('identity'), h('span', { id: 'node' }), account());
+await followStatus();
 status.addEventListener('change', showHeader);
 addEventListener('hashchange', route);
 setInterval(refreshTimes, 1000);
-followStatus();
 route();

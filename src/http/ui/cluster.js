@@ -1,9 +1,9 @@
-// The Cluster view.
+// The Cluster view. A site knows no members, so it shows its hub and its scope instead.
 
 import { getJson, poll, unless } from './api.js';
 import { charts } from './charts.js';
 import { diagnose } from './diagnose.js';
-import { badge, card, facts, h, loading, show } from './dom.js';
+import { badge, card, facts, h, loading, show, table } from './dom.js';
 import { count, name, number, size, span, time } from './format.js';
 import { map, standing } from './map.js';
 import { may } from './session.js';
@@ -34,13 +34,16 @@ export function clusterView(place, signal) {
     show(verdict, status.isConnected && diagnose(status, quorum).map(finding));
     show(
       overview,
-      card(['Links, as ', name(cluster.node.name), ' sees them'], map(cluster, quorum)),
+      cluster.site
+        ? card('Hub and scope', siteFacts(cluster.site))
+        : card(['Links, as ', name(cluster.node.name), ' sees them'], map(cluster, quorum)),
       card('This node', nodeFacts(cluster, quorum)),
     );
-    show(members, card('Members', memberTable(cluster, quorum)));
+    show(members, !cluster.site && card('Members', memberTable(cluster, quorum)));
   };
   status.addEventListener('change', render, { signal });
   poll(QUORUM_POLL_MS, signal, async () => {
+    if (status.cluster?.site) return;
     quorum = await unless(['feature_disabled'], getJson('/quorum', signal));
     render();
   });
@@ -57,17 +60,32 @@ function finding({ tone, title, text, command, link }) {
   );
 }
 
-function nodeFacts({ node, keys, unreplicated, members }, quorum) {
+function siteFacts(site) {
+  const prefixes = (list) =>
+    list.length === 0
+      ? 'Nothing'
+      : list.map((prefix) => h('p', {}, prefix ? name(prefix) : 'All keys'));
+  return facts(
+    ['Link', site.connected ? badge('good', 'Connected') : badge('plain', 'Offline')],
+    site.hub && ['Hub', name(site.hub), site.address && [' at ', name(site.address)]],
+    !site.connected && site.last_contact_at && ['Last contact', time(site.last_contact_at)],
+    site.last_sync_at && ['Last sync', time(site.last_sync_at)],
+    ['Read only', prefixes(site.read.filter((prefix) => !site.write.includes(prefix)))],
+    ['Read and write', prefixes(site.write)],
+  );
+}
+
+function nodeFacts({ node, keys, unreplicated, members, site }, quorum) {
   const { used_bytes: used, free_bytes: free, writable } = node.storage;
   const room = [used != null && `${size(used)} used`, free != null && `${size(free)} free`];
   const doors = { peer: 'Peer certificate', http: 'HTTPS certificate' };
   return facts(
     ['Keys', number(keys)],
-    members.length > 1 && [
-      'Only on this node',
+    (site || members.length > 1) && [
+      site ? 'Not sent yet' : 'Only on this node',
       unreplicated == null ? 'Unknown' : count(unreplicated, 'write'),
     ],
-    ['Strong keys', majority(quorum)],
+    !site && ['Strong keys', majority(quorum)],
     [
       'Disk',
       !writable && [badge('bad', 'Not writable'), ' '],
@@ -96,8 +114,6 @@ function majority(quorum) {
 function memberTable(cluster, quorum) {
   const isSelf = (member) => member.id === cluster.node.id;
   const ofPeers = (describe) => (member) => (isSelf(member) ? null : describe(member));
-  // A member that is reached through another does not report to this node.
-  const ofReporting = (describe) => ofPeers((member) => !member.via && describe(member));
   const votes = {
     voting: ['strong', 'Voting'],
     fetching: ['warn', 'Catching up'],
@@ -109,11 +125,11 @@ function memberTable(cluster, quorum) {
         ? name(member.name)
         : h('a', { href: `${memberUrl(member)}/ui/` }, name(member.name)),
     Link: (member) => badge(standing(cluster, member).tone, standing(cluster, member).label),
-    Data: ofReporting(({ connected, fingerprint }) => {
+    Data: ofPeers(({ connected, fingerprint }) => {
       if (!connected || !fingerprint) return 'Unknown';
       return fingerprint === cluster.fingerprint ? 'Same' : 'Differs';
     }),
-    'Writes behind': ofReporting(({ unseen }) => {
+    'Writes behind': ofPeers(({ unseen }) => {
       if (unseen == null) return 'Unknown';
       return unseen > 0 ? badge('warn', count(unseen, 'write')) : 'None';
     }),
@@ -129,32 +145,5 @@ function memberTable(cluster, quorum) {
     }),
     'Last sync': ofPeers((member) => member.last_sync_at && time(member.last_sync_at)),
   };
-  const cell =
-    (member) =>
-    ([title, describe], index) =>
-      index === 0
-        ? h('th', { scope: 'row' }, describe(member))
-        : h(
-            'td',
-            { 'data-title': title },
-            describe(member) || h('span', { class: 'muted none' }, '–'),
-          );
-  return h(
-    'table',
-    { class: 'members' },
-    h(
-      'thead',
-      {},
-      h(
-        'tr',
-        {},
-        Object.keys(columns).map((title) => h('th', { scope: 'col' }, title)),
-      ),
-    ),
-    h(
-      'tbody',
-      {},
-      cluster.members.map((member) => h('tr', {}, Object.entries(columns).map(cell(member)))),
-    ),
-  );
+  return table(columns, cluster.members);
 }

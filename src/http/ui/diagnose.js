@@ -11,16 +11,17 @@ const NAMES_MAX = 5;
 export function diagnose({ cluster, unready, hasLostWrites }, quorum) {
   const peers = cluster.members.filter((member) => member.id !== cluster.node.id);
   const findings = [
-    ...ofNode(cluster.node, unready),
+    ...ofNode(cluster, unready),
     ...ofPeers(cluster.node, peers),
     ...ofQuorum(quorum),
     ...cluster.node.certificates.flatMap(ofCertificate),
   ];
+  if (cluster.site && !cluster.node.syncing) findings.push(uplink(cluster));
   if (hasLostWrites) {
     findings.push({
       tone: 'warn',
       title: 'Some writes lost a merge',
-      text: 'This node accepted them, but another node wrote the same keys later.',
+      text: 'They were accepted, but later replaced by writes that had not seen them.',
       link: h('a', { href: '#/lost' }, 'Review the lost writes'),
     });
   }
@@ -51,8 +52,36 @@ function names(members) {
   return new Intl.ListFormat('en').format(shown);
 }
 
-function* ofNode(node, unready) {
-  if (node.syncing) {
+/** A site is made to work offline, so that alone is no warning. */
+function uplink({ site, unreplicated, converged }) {
+  const unsent = unreplicated > 0 && `It has ${count(unreplicated, 'write')} to send. `;
+  const error = site.error && sentence(site.error);
+  if (!site.connected) {
+    return {
+      tone: 'plain',
+      title: 'This site is offline',
+      text: ['It keeps serving its local keys. ', unsent, error],
+    };
+  }
+  return {
+    tone: error ? 'warn' : 'good',
+    title: `This site is connected to ${visible(site.hub)}`,
+    text: [unsent, error || (converged ? 'It is up to date.' : 'It is catching up.')],
+  };
+}
+
+function* ofNode({ node, site }, unready) {
+  if (node.syncing && site) {
+    yield {
+      tone: 'warn',
+      title: 'This site is waiting for its first sync',
+      text: [
+        sentence(node.waits_for || 'it has no data yet'),
+        ' To see the other end, run this on a member:',
+      ],
+      command: 'kvs site list',
+    };
+  } else if (node.syncing) {
     yield {
       tone: 'warn',
       title: 'This node is waiting for its first sync',

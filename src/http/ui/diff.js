@@ -131,11 +131,11 @@ export function difference(before, after) {
   ];
 }
 
-/** Shows two values next to each other. Each side is `{title, value, action}`. */
+/** Shows two values next to each other. Each side is `{title, value, action, absence}`. */
 export function sideBySide(left, right) {
   const rows = folded(compare(comparable(left.value), comparable(right.value)));
-  const side = ({ title, value, action }, otherKind) => {
-    let content = remark('No value: the key is deleted.');
+  const side = ({ title, value, action, absence }, otherKind) => {
+    let content = remark(absence || 'No value: the key is deleted.');
     if (value?.bytes && value.size > 0)
       content = listing(
         rows.filter(({ kind }) => kind !== otherKind),

@@ -62,6 +62,35 @@ export function facts(...pairs) {
   return h('dl', { class: 'facts' }, pairs.filter(Boolean).map(fact));
 }
 
+export function field(label, control, hint) {
+  if (!hint) return h('label', {}, label, control);
+  const id = `hint-${label.replaceAll(' ', '-')}`;
+  control.setAttribute('aria-describedby', id);
+  return h(
+    'div',
+    { class: 'field' },
+    h('label', {}, label, control),
+    h('p', { id, class: 'muted' }, hint),
+  );
+}
+
+/** Shows one row for each item. `columns` maps each title to a function that describes an item. */
+export function table(columns, items) {
+  const cell =
+    (item) =>
+    ([title, describe], index) =>
+      index === 0
+        ? h('th', { scope: 'row' }, describe(item))
+        : h(
+            'td',
+            { 'data-title': title },
+            describe(item) || h('span', { class: 'muted none' }, '–'),
+          );
+  const titles = Object.keys(columns).map((title) => h('th', { scope: 'col' }, title));
+  const rows = items.map((item) => h('tr', {}, Object.entries(columns).map(cell(item))));
+  return h('table', { class: 'nodes' }, h('thead', {}, h('tr', {}, titles)), h('tbody', {}, rows));
+}
+
 /** A button that ignores clicks while `action` runs, and reports its failure. */
 export function button(label, action, attributes = {}) {
   const onclick = () => whileBusy(element, action).catch((error) => toast(error.message, 'bad'));
@@ -93,7 +122,7 @@ export function ask({ title, body, yes, no = 'Cancel', danger = false }) {
   const choices = h(
     'form',
     { method: 'dialog', class: 'actions' },
-    h('button', { autofocus: true }, no),
+    no && h('button', { autofocus: true }, no),
     h('button', { value: 'yes', class: danger ? 'primary danger' : 'primary' }, yes),
   );
   const dialog = h('dialog', { 'aria-label': title }, h('h2', {}, title), body, choices);
@@ -105,4 +134,15 @@ export function ask({ title, body, yes, no = 'Cancel', danger = false }) {
       resolve(dialog.returnValue === 'yes');
     });
   });
+}
+
+/** Returns a function that aborts the signal that it returned before, and returns a new one. */
+export function renewer(signal) {
+  let controller;
+  signal.addEventListener('abort', () => controller?.abort());
+  return () => {
+    controller?.abort();
+    controller = new AbortController();
+    return controller.signal;
+  };
 }

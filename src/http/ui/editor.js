@@ -1,9 +1,9 @@
 // The form that creates or replaces a value, from typed text or from a file.
 
-import { badge, button, h, notice, show, toast, whileBusy } from './dom.js';
+import { badge, button, field, h, notice, show, toast, whileBusy } from './dom.js';
 import { name, size, time } from './format.js';
 import { keyHref, trail } from './links.js';
-import { may } from './session.js';
+import { may, refusal } from './session.js';
 import {
   forms,
   indented,
@@ -46,18 +46,6 @@ function editableText(value) {
   const hasMixedBreaks = text?.includes('\r') && /\r(?!\n)|(?<!\r)\n/.test(text);
   const isSlow = (line) => line.replace(/[ -~]/g, '').length > LINE_CHARS_MAX;
   return hasMixedBreaks || text?.split('\n').some(isSlow) ? null : text;
-}
-
-function field(label, control, hint) {
-  if (!hint) return h('label', {}, label, control);
-  const id = `hint-${label.replaceAll(' ', '-')}`;
-  control.setAttribute('aria-describedby', id);
-  return h(
-    'div',
-    { class: 'field' },
-    h('label', {}, label, control),
-    h('p', { id, class: 'muted' }, hint),
-  );
 }
 
 function newForm(id, key, value) {
@@ -130,7 +118,7 @@ function newForm(id, key, value) {
   async function save() {
     show(problem);
     const target = key ?? keyInput.value;
-    if (!may.swap(target)) throw new Error('Your token cannot write this key.');
+    if (!may.swap(target)) throw new Error(refusal(target));
     const bytes = await content();
     const next = { bytes, size: bytes.length, type: type.value };
     // Whatever was typed during a slow write would be lost.

@@ -1,13 +1,13 @@
 // One key: its value, what is known about it, and its history.
 
-import { reloader } from './api.js';
+import { getJson, path, reloader, unless } from './api.js';
 import { ask, badge, button, empty, facts, h, loading, notice, show, toast } from './dom.js';
 import { editor } from './editor.js';
 import { name, size, time, visible } from './format.js';
 import { historyCard } from './history.js';
 import { keyHref, trail } from './links.js';
 import { may } from './session.js';
-import { nodeName } from './status.js';
+import { learnNames, nodeName, status } from './status.js';
 import { forms, isStrong, readValue, readWhole, showValue } from './value.js';
 import { swap } from './write.js';
 
@@ -43,13 +43,21 @@ export function keyPane(place, key, query, signal) {
   } else {
     const history = historyCard(key, signal);
     show(place, main, history.element);
+    // No watch tells when a write has been sent.
+    let isUnsent;
+    status.addEventListener('change', () => isUnsent && reload(), { signal });
     reload = reloader(
       signal,
       async () => {
         const value = await readValue(key, signal);
-        const state = value && `${value.uuid} ${value.isCopy}`;
+        isUnsent = Boolean(value) && (await checkUnsent(key, signal));
+        const state = value && `${value.uuid} ${value.isCopy} ${isUnsent}`;
+        await learnNames([value?.origin]);
         if (state !== shown)
-          show(main, value ? await present(key, value, query, signal) : absent(key));
+          show(
+            main,
+            value ? await present(key, { ...value, isUnsent }, query, signal) : absent(key),
+          );
         shown = state;
         await history.load(value);
       },
@@ -58,6 +66,14 @@ export function keyPane(place, key, query, signal) {
   }
   reload();
   return (changed) => (changed === undefined || changed === key) && reload();
+}
+
+/** Whether this node is a site whose hub lacks the key's latest value. */
+async function checkUnsent(key, signal) {
+  if (!status.cluster?.site) return false;
+  const latest = getJson(path('history', key, { limit: 1 }), signal);
+  const history = await unless(['feature_disabled', 'key_not_found'], latest);
+  return Boolean(history?.revisions[0]?.unsent);
 }
 
 function scope(key) {
@@ -91,7 +107,7 @@ async function present(key, value, query, signal) {
     h(
       'div',
       { class: 'heading' },
-      trail(key, scope(key)),
+      trail(key, scope(key), value.isUnsent && badge('warn', 'Not sent yet')),
       h(
         'div',
         { class: 'actions', 'data-version': value.uuid },

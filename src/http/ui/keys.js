@@ -1,7 +1,7 @@
 // The Keys view: a tree or search results on one side, and a key or a folder on the other.
 
 import { pollKey, watch } from './api.js';
-import { empty, h, show } from './dom.js';
+import { empty, h, renewer, show } from './dom.js';
 import { editor } from './editor.js';
 import { visible } from './format.js';
 import { keyPane } from './key.js';
@@ -117,15 +117,4 @@ export function keysView(place, signal) {
 function invitation(isReadOnly) {
   const text = `Choose a key to see its value and history${isReadOnly ? '' : ', or create a new one'}.`;
   return empty('No key selected', h('p', {}, text));
-}
-
-/** Returns a function that aborts the signal that it returned before, and returns a new one. */
-function renewer(signal) {
-  let controller;
-  signal.addEventListener('abort', () => controller?.abort());
-  return () => {
-    controller?.abort();
-    controller = new AbortController();
-    return controller.signal;
-  };
 }

@@ -1,4 +1,4 @@
-// The Lost writes view: writes that this node accepted and that later lost a merge.
+// The Lost writes view: writes that this node or a site accepted and that later lost a merge.
 
 import { path, poll, request } from './api.js';
 import { sideBySide } from './diff.js';
@@ -6,7 +6,7 @@ import { button, empty, h, loading, notice, show, toast } from './dom.js';
 import { name, time } from './format.js';
 import { keyHref } from './links.js';
 import { may, roots } from './session.js';
-import { announce, memberUrl, status } from './status.js';
+import { announce, learnNames, memberUrl, status } from './status.js';
 import { fromEnvelope, parseExactly } from './value.js';
 import { restore } from './write.js';
 
@@ -16,6 +16,7 @@ const CAUSES = {
   concurrent: 'Two nodes wrote this key without seeing each other’s write.',
   unknown: 'The winning write may not have seen the lost one.',
   let_go: 'Other nodes deleted this key while this one was away.',
+  refused: 'The site’s scope changed before it sent this write, so its hub refused it.',
 };
 
 export function lostView(place, signal) {
@@ -52,7 +53,11 @@ export function lostView(place, signal) {
     ];
     show(
       others,
-      peers.length > 0 && ['Each node keeps its own list. See also ', peers.map(link), '.'],
+      peers.length > 0 && [
+        'Each member lists its own and those of all sites. See also ',
+        peers.map(link),
+        '.',
+      ],
     );
   };
   status.addEventListener('change', showOthers, { signal });
@@ -60,6 +65,8 @@ export function lostView(place, signal) {
 
   /** Where the next page begins, by prefix. */
   const cursors = new Map();
+  /** A member that has restarted sends the sites' reports again. */
+  const shown = new Set();
   let wanted = PAGE_ITEMS;
   let hadLostWrites;
   const showState = () => {
@@ -70,10 +77,7 @@ export function lostView(place, signal) {
         h(
           'div',
           { class: 'card' },
-          empty(
-            'No lost writes',
-            h('p', {}, 'Nothing that this node accepted is waiting for a decision.'),
-          ),
+          empty('No lost writes', h('p', {}, 'No write is waiting for a decision.')),
         ),
     );
     show(
@@ -96,12 +100,20 @@ export function lostView(place, signal) {
         { signal },
       );
       const page = parseExactly(await response.text());
+      await learnNames(page.items.flatMap(({ lost, winner }) => [lost.origin, winner?.origin]));
       cursors.set(root, page.next);
-      list.append(...page.items.map((item) => report(item, showState)));
+      for (const item of page.items) {
+        const id = JSON.stringify([item.key, item.lost.uuid, item.site]);
+        if (!shown.has(id)) list.append(report(item, showState));
+        shown.add(id);
+      }
       if (page.truncated)
         show(
           dropped,
-          notice('warn', 'Older reports were dropped to stay within storage.superseded_bytes_max.'),
+          notice(
+            'warn',
+            'This list is incomplete. Older reports were dropped to stay within storage.superseded_bytes_max, or a site has more than 1,000.',
+          ),
         );
     }
     showState();
@@ -117,7 +129,9 @@ function report(item, onResolved) {
   const lost = fromEnvelope(item.lost);
   const winner = fromEnvelope(item.winner);
   const resolve = async (done) => {
-    await request(path('superseded', item.key, { uuid: item.lost.uuid }), { method: 'DELETE' });
+    await request(path('superseded', item.key, { uuid: item.lost.uuid, site: item.site }), {
+      method: 'DELETE',
+    });
     (element.nextSibling ?? element.closest('main')).focus({ preventScroll: true });
     element.remove();
     toast(done);
@@ -127,6 +141,8 @@ function report(item, onResolved) {
     if (await restore(item.key, winner?.uuid, lost)) await resolve('Restored the lost write.');
   };
   const mayResolve = may.dismiss(item.key);
+  // A stolen site could invent a report to get a value into a key that it may not write.
+  const mayRestore = mayResolve && !item.unverified && may.swap(item.key) && (!lost || lost.bytes);
   const element = h(
     'section',
     { class: 'card stack', tabindex: -1 },
@@ -140,20 +156,32 @@ function report(item, onResolved) {
         CAUSES[item.causal],
         ' Detected ',
         time(item.at),
+        item.site && [' by site ', name(item.site)],
         '.',
         item.txn && ' The lost write was part of a transaction.',
       ),
     ),
+    item.unverified &&
+      notice(
+        'warn',
+        h('strong', {}, 'Unverified. '),
+        'The site is not allowed to write this key, and could have made this up. You can only dismiss this report.',
+      ),
     sideBySide(
       {
         title: 'Lost',
         value: lost,
-        action: mayResolve && (!lost || lost.bytes) && button('Restore the lost write', keepLost),
+        action: mayRestore && button('Restore the lost write', keepLost),
       },
       {
         title: 'Won',
         value: winner,
-        action: mayResolve && button('Keep the winner', () => resolve('Kept the winner.')),
+        absence: item.causal === 'refused' && 'The key stayed as it was on the members.',
+        action:
+          mayResolve &&
+          (item.unverified || item.causal === 'refused'
+            ? button('Dismiss', () => resolve('Dismissed the report.'))
+            : button('Keep the winner', () => resolve('Kept the winner.'))),
       },
     ),
   );

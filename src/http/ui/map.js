@@ -16,7 +16,6 @@ export function standing(cluster, member) {
   if (member.state === 'down') return { tone: 'bad', label: 'Down', isCut: true };
   if (member.state === 'suspect') return { tone: 'warn', label: 'Not responding', isCut: true };
   if (member.error) return { tone: 'bad', label: 'No sync', isCut: true };
-  if (member.via) return { tone: 'good', label: `Via ${visible(member.via)}` };
   return member.connected
     ? { tone: 'good', label: 'Connected' }
     : { tone: 'warn', label: 'Connecting' };
@@ -29,16 +28,9 @@ export function map(cluster, quorum) {
     isVoter: quorum?.voters.some((voter) => voter.name === member.name),
   }));
   const self = nodes.find((node) => node.tone === 'self');
-  const links = nodes
-    .filter((node) => node !== self)
-    .map((to) => ({ from: nodes.find((node) => node.name === to.via) ?? self, to }));
-
-  // The member with the most links goes in the middle. On a site, that is its hub.
-  const degree = (node) => links.filter(({ from, to }) => from === node || to === node).length;
-  const middle = nodes.reduce((best, node) => (degree(node) > degree(best) ? node : best), self);
-  const others = nodes.filter((node) => node !== middle);
+  const others = nodes.filter((node) => node !== self);
   const isCrowded = others.length > NAMED_MAX;
-  Object.assign(middle, { x: 0, y: 0, radius: 24, side: 'below' });
+  Object.assign(self, { x: 0, y: 0, radius: 24, side: 'below' });
   others.forEach((node, index) =>
     Object.assign(node, (isCrowded ? inRing : inColumns)(index, others.length)),
   );
@@ -51,7 +43,7 @@ export function map(cluster, quorum) {
     svg(
       'svg',
       { viewBox, role: 'img', 'aria-label': summary },
-      links.map((link) => drawLink(link, isCrowded)),
+      others.map((node) => drawLink(self, node, isCrowded)),
       nodes.map((node) => drawNode(node, isCrowded)),
     ),
     quorum && h('figcaption', { class: 'muted' }, h('span', { class: 'ring' }), 'Voter'),
@@ -81,7 +73,7 @@ function inRing(index, count) {
   };
 }
 
-function drawLink({ from, to }, isCrowded) {
+function drawLink(from, to, isCrowded) {
   const middle = `translate(${(from.x + to.x) / 2} ${(from.y + to.y) / 2})`;
   return svg(
     'g',

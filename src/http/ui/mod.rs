@@ -46,6 +46,8 @@ const FILES: &[(&str, &str)] = files![
     "map.js",
     "search.js",
     "session.js",
+    "site.js",
+    "sites.js",
     "status.js",
     "tree.js",
     "value.js",

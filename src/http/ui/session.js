@@ -1,4 +1,5 @@
-// The token and what it allows. The node enforces the rights; the page only avoids offering more.
+// The token, and what it and a site's scope allow. The node enforces the rights; the page only
+// avoids offering more.
 
 import { button, h, notice, show, whileBusy } from './dom.js';
 import { sentence } from './format.js';
@@ -7,6 +8,12 @@ import { sentence } from './format.js';
 let token = sessionStorage.getItem('token');
 let scopes = [];
 let signingIn = null;
+/** The prefixes that this node may `read` and `write`, if it is a site. */
+let site;
+
+export function setSite(scope) {
+  site = scope;
+}
 
 /** Fetches a path of the API. It is relative, so that a proxy may serve the node under a prefix. */
 export function fetchAs(path, options = {}, bearer = token) {
@@ -48,12 +55,19 @@ export const covers = (prefix, path) => prefix === '' || `${path}/`.startsWith(`
 
 const allows = (kinds, path) => prefixes(...kinds).some((prefix) => covers(prefix, path));
 
+const siteWrites = (path) => !site || site.write.some((prefix) => covers(prefix, path));
+
+/** Says why the user cannot write a key. */
+export const refusal = (key) =>
+  `${siteWrites(key) ? 'Your token' : 'This site'} cannot write this key.`;
+
 export const may = {
   seeCluster: () => Boolean(token) || scopes.includes('admin'),
   seeMetrics: () => scopes.includes('admin') || scopes.includes('metrics'),
+  manageSites: () => scopes.includes('admin') && !site,
   read: (path) => allows(['read'], path),
   // Every write of the page names a version, which is all that the `cas` scope asks for.
-  swap: (path) => allows(['write', 'cas'], path),
+  swap: (path) => allows(['write', 'cas'], path) && siteWrites(path),
   dismiss: (key) => allows(['write'], key),
 };
 
@@ -66,7 +80,8 @@ export function roots() {
 /** The prefix to suggest for a new key in `folder`, or `undefined` if none can be written there. */
 export function writablePrefix(folder) {
   if (may.swap(folder)) return folder;
-  return prefixes('write', 'cas').find((prefix) => covers(folder, prefix));
+  const candidates = [...prefixes('write', 'cas'), ...(site?.write ?? [])];
+  return candidates.find((prefix) => covers(folder, prefix) && may.swap(prefix));
 }
 
 export function account() {

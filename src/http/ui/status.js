@@ -2,7 +2,7 @@
 
 import { getJson, path, poll } from './api.js';
 import { setNodeTime } from './format.js';
-import { may, roots } from './session.js';
+import { may, roots, setSite } from './session.js';
 
 const POLL_MS = 2000;
 const RECHECK_MS = 30_000;
@@ -23,8 +23,15 @@ export function announce(news) {
   Object.assign(status, news).dispatchEvent(new Event('change'));
 }
 
-export function followStatus() {
-  poll(POLL_MS, null, () => check().catch(() => announce({ isConnected: false })));
+/** Resolves after the first check, because a site offers other views and actions than a member. */
+export async function followStatus() {
+  await new Promise((resolve) => {
+    poll(POLL_MS, null, () =>
+      check()
+        .catch(() => announce({ isConnected: false }))
+        .then(resolve),
+    );
+  });
   let checkedAt = 0;
   poll(POLL_MS, null, async () => {
     // A report includes its values, so don't fetch the same one over and over.
@@ -53,15 +60,31 @@ async function check() {
   ]);
   if (cluster.node) {
     status.cluster = cluster;
+    setSite(cluster.site);
     setNodeTime(cluster.node.fingerprint_at);
   }
   announce({ isConnected: true, unready: health.unready ?? cluster.unready });
 }
 
-/** Returns the name of the node with this id, or the end of the id if it is not a member. */
+/** Only sites have version 8 UUIDs. */
+const isSiteId = (id) => id[14] === '8';
+const siteNames = new Map();
+
+/** Looks up the sites among `ids` for `nodeName`. The list is long, so each id gets one try. */
+export async function learnNames(ids) {
+  const unknown = ids.filter((id) => id && isSiteId(id) && !siteNames.has(id));
+  if (unknown.length === 0 || !may.manageSites()) return;
+  const { sites } = await getJson('/sites').catch(() => ({ sites: [] }));
+  for (const id of unknown) siteNames.set(id, null);
+  for (const site of sites) siteNames.set(site.id, site.name);
+}
+
+/** Returns the name of the node with this id, or the end of the id if that is not known. */
 export function nodeName(id) {
   return (
-    status.cluster?.members.find((member) => member.id === id)?.name ?? `node …${id.slice(-8)}`
+    status.cluster?.members.find((member) => member.id === id)?.name ??
+    siteNames.get(id) ??
+    `${isSiteId(id) ? 'site' : 'node'} …${id.slice(-8)}`
   );
 }
 

@@ -2,10 +2,11 @@
 // depend on the size of the store. The keyboard follows the tree pattern of WAI-ARIA.
 
 import { getJson, path, reloader } from './api.js';
-import { empty, h, loading, notice, show } from './dom.js';
+import { badge, empty, h, loading, notice, show } from './dom.js';
 import { name } from './format.js';
 import { keyHref } from './links.js';
 import { covers } from './session.js';
+import { status } from './status.js';
 
 const FIRST_CHILDREN = 200;
 const PAGE_ITEMS_MAX = 1000;
@@ -35,6 +36,13 @@ export class Tree {
     this.#signal = signal;
     this.element = h('div', {}, this.#state, this.#list);
     this.#open(root);
+    // No watch tells when a write has been sent.
+    const recheck = () => {
+      for (const folder of this.#folders.values()) {
+        if (folder.children?.some((child) => child.isUnsent)) folder.reload();
+      }
+    };
+    status.addEventListener('change', recheck, { signal });
   }
 
   /** Marks a key or folder, and opens the folders above it. */
@@ -56,7 +64,13 @@ export class Tree {
       } else if (prefix !== key && covers(prefix, key)) {
         const child = key.slice(0, key.indexOf('/', prefix.length + 1) + 1) || key;
         // Replacing a value changes no list, but a list that is on its way may lack the key.
-        if (kind !== 'put' || !this.#rows.has(child) || folder.loaded < folder.asked)
+        // On a site, it makes the key unsent.
+        if (
+          kind !== 'put' ||
+          status.cluster?.site ||
+          !this.#rows.has(child) ||
+          folder.loaded < folder.asked
+        )
           folder.reload();
       }
     }
@@ -97,7 +111,11 @@ export class Tree {
       const page = await getJson(path('ls', prefix, { limit, after }), this.#signal);
       for (const child of page.children) {
         const slash = child.kind === 'dir' ? '/' : '';
-        children.push({ id: join(prefix, child.name) + slash, label: child.name });
+        children.push({
+          id: join(prefix, child.name) + slash,
+          label: child.name,
+          isUnsent: child.unsent,
+        });
       }
       after = page.next;
     } while (after && children.length < wanted);
@@ -129,6 +147,9 @@ export class Tree {
       if (row === next) next = row.nextSibling;
       else this.#list.insertBefore(row, next);
       row.setAttribute('aria-selected', child.id === this.#selected);
+      const mark = row.querySelector('.badge');
+      if (!child.isUnsent) mark?.remove();
+      else if (!mark) row.prepend(badge('warn', 'Not sent'));
       if (isFolder(child.id))
         row.setAttribute('aria-expanded', this.#folders.has(child.id.slice(0, -1)));
       if (isNew && child.id === this.#selected) row.scrollIntoView({ block: 'nearest' });

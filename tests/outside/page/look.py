@@ -19,7 +19,7 @@ sys.dont_write_bytecode = True
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from browser import chromium, click, shows, tab
-from rig import Cluster
+from rig import Cluster, Uplink
 
 WIDTHS = {390: 800, 820: 900, 1280: 860}
 
@@ -56,13 +56,18 @@ def screens(browser, directory):
                 node.put("/kv/tills/1/total", str(random.random()))
             time.sleep(0.2)
 
+    def add_site(page):
+        page.get_by_label("Name").fill("van-7")
+        page.get_by_label("Read only").fill("config")
+        click(page, "Add")
+
     def collide(page):
         page.get_by_role("textbox", name="Value").fill(settings(tax_percent=7)[0])
         hub.put("/kv/shops/berlin/settings", *settings(self_checkout=True, currency="CHF"))
         click(page, "Save")
 
-    with Cluster("depot", "berlin", "lyon", "porto", "truck-7") as cluster:
-        hub, *_, truck = cluster.start()
+    with Cluster("depot", "berlin", "lyon", "porto", "oslo") as cluster:
+        hub, *_, oslo = cluster.start()
         shoot("empty", hub, "#/keys", "No keys yet")
         for key in [
             "flags/dark-mode",
@@ -78,16 +83,39 @@ def screens(browser, directory):
         shoot("key", hub, "#/keys/shops/berlin/settings", "Undo this change")
         shoot("edit", hub, "#/keys/shops/berlin/settings?edit", "Expires after")
         shoot("conflict", hub, "#/keys/shops/berlin/settings?edit", "Replace it with mine", collide)
-        truck.cut()
-        truck.put("/kv/shops/lyon/settings", *settings(tax_percent=20))
+        oslo.cut()
+        oslo.put("/kv/shops/lyon/settings", *settings(tax_percent=20))
         hub.put("/kv/shops/lyon/settings", *settings(self_checkout=True))
         busy = threading.Thread(target=keep_busy, args=(hub, time.monotonic() + 45))
         busy.start()
-        shoot("cut", hub, "", "truck-7 is not responding", linger=30)
-        shoot("alone", truck, "", "no majority")
+        shoot("cut", hub, "", "oslo is not responding", linger=30)
+        shoot("alone", oslo, "", "no majority")
         busy.join()
-        truck.heal()
-        shoot("lost", truck, "#/lost", "Keep the winner")
+        oslo.heal()
+        shoot("lost", oslo, "#/lost", "Keep the winner")
+    with Cluster("depot", "berlin") as cluster:
+        hub, _ = cluster.start()
+        hub.put("/kv/config/tax", "19")
+        site = lambda *words: cluster.kvs("site", *words, "--url", hub.url)
+        for name in ["bus-1", "bus-2", "bus-3"]:
+            uplink = Uplink(hub)
+            scope = ["--read", "config", "--write", f"buses/{name}", "--write", "notes"]
+            bus = cluster.start_site(name, site("add", name, *scope, "--hub", uplink.address))
+            bus.reads("config/tax", "19")
+        cluster.add_unused_sites(996)
+        uplink.is_cut = True
+        bus.put("/kv/notes/door", "stuck")
+        bus.put("/kv/buses/bus-3/settings", *settings(tax_percent=20))
+        hub.put("/kv/buses/bus-3/settings", *settings())
+        hub.put("/sites/bus-3", '{"write": ["buses/bus-3"]}', "application/json")
+        shoot("site-offline", bus, "", "This site is offline")
+        shoot("site-unsent", bus, "#/keys/buses/bus-3/settings", "Not sent yet")
+        uplink.is_cut = False
+        shoot("site-lost", hub, "#/lost", "Unverified")
+        uplink.is_cut = True
+        shoot("site", hub, "#/sites/bus-3", "Away")
+        shoot("site-join", hub, "#/sites?new", "shown only once", add_site)
+        shoot("sites", hub, "#/sites", "of 1,000 sites")
     with Cluster("depot", tokens=True) as cluster:
         shoot("sign-in", cluster.start()[0], "", "requires a token")
     print(f"the screenshots are in {directory}")

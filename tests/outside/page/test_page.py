@@ -8,7 +8,7 @@ from urllib.parse import quote
 import pytest
 from browser import check_accessible, chromium, click, shows, tab, value
 from playwright.sync_api import expect
-from rig import Cluster, binary, eventually
+from rig import Cluster, Uplink, binary, eventually
 
 JSON = "application/json"
 PIXEL = base64.b64decode("R0lGODlhAQABAIAAAAAAAP///yH5BAEAAAAALAAAAAABAAEAAAIBRAA7")
@@ -107,6 +107,127 @@ def test_a_new_user_changes_a_key_undoes_it_and_resolves_a_lost_write(page):
         n1.reads("shop/other", "wins")
         assert n3.get("/superseded").json()["items"] == []
         expect(page.get_by_role("link", name="n1")).to_have_attribute("href", f"{n1.url}/ui/#/lost")
+
+
+def test_a_site_is_added_cut_off_changed_and_removed(browser, page):
+    with Cluster("n1", "n2") as cluster, tab(browser) as van_page:
+        n1, n2 = cluster.start()
+        uplink = Uplink(n1)
+        for key in ["config/price", "secret/plan", "vans/7/route"]:
+            n1.put(f"/kv/{key}", "first")
+        sent = []
+        page.on("request", lambda it: sent.append(f"{it.url} {it.post_data}"))
+        page.goto(f"{n2.url}/ui/#/sites")
+        shows(page, "No sites yet")
+        click(page, "Add a site", "link")
+        page.get_by_label("Name").fill("van-7")
+        page.get_by_label("Read only").fill("config\n\n")
+        page.get_by_label("Read and write").fill("vans/7\nnotes")
+        page.get_by_label("Hubs").fill(uplink.address)
+        check_accessible(page)
+        click(page, "Add")
+        join = page.locator(".join").inner_text()
+        check_accessible(page)
+        click(page, "Done")
+        shows(page, "Never connected")
+        assert join.split(".")[-1] not in str(sent)
+
+        uplink.is_cut = True
+        van = cluster.start_site("van-7", join)
+        van_page.goto(van.url)
+        shows(van_page, "This site is waiting for its first sync")
+        uplink.is_cut = False
+        shows(van_page, "This site is connected to n1")
+        shows(van_page, "vans/7")
+        expect(van_page.get_by_role("link", name="Sites")).to_be_hidden()
+        check_accessible(van_page)
+        shows(page, "Up to date")
+        van_page.goto(f"{van.url}/ui/#/keys/config/price")
+        expect(value(van_page)).to_have_text("first")
+        expect(van_page.get_by_role("link", name="Edit")).to_be_hidden()
+        expect(row(van_page, "secret")).to_be_hidden()
+
+        uplink.is_cut = True
+        expect(page.get_by_text("Away", exact=True)).to_be_visible()
+        click(van_page, "Cluster", "link")
+        shows(van_page, "This site is offline")
+        for parked in [page, van_page]:
+            expect(parked.locator(".bad, .warn")).to_have_count(0)
+        for key in ["vans/7/route", "vans/7/sale", "notes/a"]:
+            van.put(f"/kv/{key}", "from the van")
+        n1.put("/kv/vans/7/route", "from the depot")
+        shows(van_page, "3 writes to send")
+        van_page.goto(f"{van.url}/ui/#/keys/vans/7/sale")
+        expect(van_page.get_by_text("Not sent")).to_have_count(3)
+        check_accessible(van_page)
+
+        # Saving one field must not undo a colleague's change of another.
+        n2.put("/sites/van-7", '{"read": ["prices"]}', JSON)
+        page.get_by_label("Read and write").fill("vans/7")
+        click(page, "Save")
+        eventually("n1 knows", lambda: n1.get("/sites/van-7").json()["write"] == ["vans/7"])
+        assert n1.get("/sites/van-7").json()["read"] == ["prices"]
+        uplink.is_cut = False
+        expect(van_page.get_by_text("Not sent")).to_have_count(0)
+
+        click(page, "2 writes", "link")
+        report = lambda key: page.locator("section", has=page.get_by_role("link", name=key))
+        expect(report("notes/a")).to_contain_text("its hub refused it")
+        expect(report("notes/a")).to_contain_text("Unverified")
+        expect(report("notes/a").get_by_role("button")).to_have_text(["Dismiss"])
+        expect(report("vans/7/route")).to_contain_text("on van-7")
+        check_accessible(page)
+        click(report("notes/a"), "Dismiss")
+        click(report("vans/7/route"), "Restore the lost write")
+        shows(page, "No lost writes")
+        van.reads("vans/7/route", "from the van")
+
+        click(page, "Sites", "link")
+        click(page, "van-7", "link")
+        click(page, "New join string")
+        click(page, "Replace it")
+        van.kill()
+        van = cluster.start_site("van-7", page.locator(".join").inner_text())
+        click(page, "Done")
+        van_page.goto(van.url)
+        shows(van_page, "This site is connected to n1")
+        click(page, "Remove")
+        click(page.get_by_role("dialog"), "Remove")
+        shows(page, "No sites yet")
+        shows(van_page, "removed")
+
+
+def test_one_of_1000_sites_is_found_on_a_phone(browser):
+    with Cluster("n1", "n2") as cluster, tab(browser, viewport={"width": 360, "height": 700}) as page:
+        n1, _ = cluster.start()
+        cluster.add_unused_sites(1000)
+        page.goto(n1.url)
+        shows(page, "All 2 nodes are up")
+        click(page, "Sites", "link")
+        names = page.locator("tbody th")
+        shows(page, "The first 100 of 1,000 sites")
+        click(page, "Show more")
+        expect(names.last).to_have_text("shop-199")
+        click(page, "Needs attention 0")
+        shows(page, "No site matches")
+        click(page, "Never connected 1,000")
+        page.get_by_label("Search sites").fill("SHOPS/987")
+        expect(names).to_have_text(["shop-987"])
+        check_accessible(page)
+        click(page, "shop-987", "link")
+        expect(page.get_by_label("Read and write")).to_have_value("shops/987")
+        check_accessible(page)
+        page.go_back()
+        expect(names).to_have_text(["shop-987"])
+
+        # Adding a name twice would lock the first site out.
+        key = n1.get("/sites/shop-1").json()["public_key"]
+        click(page, "Add a site", "link")
+        page.get_by_label("Name").fill("shop-1")
+        page.get_by_label("Read only").fill("/")
+        click(page, "Add")
+        expect(page.get_by_role("alert")).to_contain_text("already")
+        assert n1.get("/sites/shop-1").json()["public_key"] == key
 
 
 def test_a_stale_page_asks_before_it_replaces_a_newer_value(page, node):
