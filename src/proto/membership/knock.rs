@@ -39,20 +39,9 @@ struct Search {
     unanswered: u32,
     is_connected: bool,
     is_up: bool,
-    was_connected: bool,
 }
 
 impl Search {
-    /// Orders the searches for routine knocks. The likelier one is to succeed, the sooner its turn.
-    fn rank(&self) -> Option<Duration> {
-        let handicap = match (self.is_up, self.was_connected) {
-            (true, true) => 0,
-            (false, _) => 3,
-            (true, false) => 9,
-        };
-        Some(self.knocked_at? + MISSING_PAUSE_MAX * handicap)
-    }
-
     fn is_due(&self, now: Duration) -> bool {
         let absence = now.saturating_sub(self.since);
         let pause = (absence / ABSENCE_PER_PAUSE).min(MISSING_PAUSE_MAX);
@@ -107,7 +96,7 @@ impl Knocks {
         self.follow(now, members);
         let unconnected = self.searches.iter_mut().filter(|(_, it)| !it.is_connected);
         let mut waiting: Vec<_> = unconnected.collect();
-        waiting.sort_by_key(|(_, search)| search.rank());
+        waiting.sort_by_key(|(_, search)| search.knocked_at);
         let mut routine = routine;
         let mut chosen = Vec::new();
         for (id, search) in waiting {
@@ -138,12 +127,10 @@ impl Knocks {
                 unanswered: 0,
                 is_connected,
                 is_up: false,
-                was_connected: false,
             });
             if search.is_connected {
                 search.since = now;
                 search.unanswered = 0;
-                search.was_connected = true;
                 search.eager = if state == MemberState::Stopped { 0 } else { EAGER_KNOCKS };
             } else if !search.is_up && state.is_up() {
                 // Gossip has found it again, so the outage may be over for this node too.
