@@ -303,3 +303,19 @@ async fn a_thief_who_takes_all_he_can_keeps_no_other_site_from_syncing() {
     assert_eq!(stolen["state"], "connected");
     assert!(stolen["used_bytes"].as_u64().is_some_and(|used| used <= QUOTA), "{stolen}");
 }
+
+#[tokio::test]
+async fn both_ends_name_a_protocol_of_another_release() {
+    let hub = Site::clustered().node("n1", &[]).await;
+    let join = steal(&hub, "1000000");
+    let dialer =
+        SiteDialer::new(join.secret, false, Clock::system(), Metrics::new()).expect("a key");
+    let link = dialer.dial(&join.hubs, &join.authorities).await.expect("the hub answers");
+    let mut news = link.open(StreamKind::System).await.expect("a stream");
+    let release = Release { protocol: PROTOCOL + 1, software: "9.9.9".to_owned() };
+    news.send(&wire::encode(&release)).await.expect("it is open");
+    let Some(News::Farewell(why)) = receive(&mut news).await else { panic!("it is refused") };
+    let why = why.to_string();
+    assert!(why.contains("9.9.9") && why.contains("run the same release"), "{why}");
+    assert_eq!(hub.client.get("/sites/stolen").await.json()["error"], why);
+}
