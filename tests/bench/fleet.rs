@@ -9,7 +9,6 @@
 
 #![allow(clippy::disallowed_methods, reason = "time is real here")]
 
-#[allow(dead_code, unused_imports, reason = "the other benchmarks use the rest")]
 mod load;
 mod settings;
 #[path = "../support/mod.rs"]
